@@ -32,7 +32,7 @@ const MAX_RETRYABLE: usize = 8;
 
 pub(super) struct Clients {
     clients: Vec<Client>,
-    /// A client that only lists keys. Its index follows those of the others.
+    /// A client that only lists keys. Its client index comes after those of all other clients.
     lister: Option<Lister>,
     /// Number of requests that the clients may still start.
     left: u64,
@@ -55,7 +55,7 @@ struct Client {
 
 /// A follow-up request that a client has scheduled.
 enum Planned {
-    /// Retries a write whose outcome is unknown, through another node than the last one if possible.
+    /// Retries a write whose outcome is unknown, through a different node if possible.
     Retry(Request, NodeIndex),
     /// Reads a key as the first half of a read-modify-write.
     Read(Key),
@@ -130,7 +130,7 @@ impl Clients {
             serving.retain(|node| node != last);
         }
         let mut node = serving[env.rng.index(serving.len())];
-        // Half of the clients use a removed node as long as it runs, because they do not know of the removal.
+        // Half of the clients do not know when a node has been removed, and keep using it as long as it runs.
         let nodes = &env.checker.model.nodes;
         if client.is_multiple_of(2)
             && let Some(removed) = serving.iter().find(|index| nodes[**index].is_removed)
@@ -216,7 +216,7 @@ impl Clients {
         let retryable = &self.clients[client].retryable;
         match env.rng.below(100) {
             0..40 => {
-                // Some reads must show what the client has seen before.
+                // Some reads carry a context, so they must return what the client has already seen.
                 let after = self.context(client, &key).filter(|_| env.rng.per_mille(300)).cloned();
                 Request::Get(Get { key, options: options(env, false), after })
             }
@@ -240,7 +240,7 @@ impl Clients {
         let options = options(env, true);
         let request = if env.rng.per_mille(env.config.deletes) {
             let mode = match mode {
-                // These are valid only for a put.
+                // These write modes are valid only for a put.
                 WriteMode::Sibling | WriteMode::Absent => WriteMode::Blind,
                 mode => mode,
             };
@@ -268,7 +268,7 @@ impl Clients {
             (0..15, _) => WriteMode::Sibling,
             (15..50, Some(contexts)) => WriteMode::Context(contexts[0].clone()),
             (50..58, Some(contexts)) => WriteMode::Context(contexts[env.rng.index(contexts.len())].clone()),
-            // The context of another key.
+            // Send a context that belongs to another key.
             (58..60, _) => match all.iter().rfind(|(other, _)| *other != key) {
                 Some((_, contexts)) => WriteMode::Context(contexts[0].clone()),
                 None => WriteMode::Blind,
@@ -280,19 +280,20 @@ impl Clients {
     }
 }
 
-/// A client that lists partitions page by page. It has its own random generator, so it does not perturb the others.
+/// A client that lists the keys of partitions page by page. It has its own random generator, so it does not perturb the
+/// other clients.
 struct Lister {
     /// Its index among the clients.
     client: usize,
     rng: SimRng,
     calls: u64,
     pending: Option<(u64, ListKeys)>,
-    /// The next page, if the last one did not reach the end of its partition.
+    /// The request for the next page, if the last page did not reach the end of its partition.
     next: Option<ListKeys>,
 }
 
 impl Lister {
-    /// Returns a lister in half of the runs.
+    /// Creates a lister in half of the runs, and returns `None` in the others.
     fn new(client: usize, rng: &SimRng) -> Option<Lister> {
         let mut rng = SimRng::new(rng.clone().next_u64());
         rng.per_mille(500).then(|| Lister { client, rng, calls: 0, pending: None, next: None })

@@ -28,14 +28,14 @@ macro_rules! points {
             /// All points, in the order of reports.
             pub const ALL: &[CoveragePoint] = &[$($(CoveragePoint::$variant,)*)*];
 
-            /// Returns its name in reports.
+            /// Returns the name of the point in reports.
             pub fn name(self) -> &'static str {
                 match self {
                     $($(CoveragePoint::$variant => $name,)*)*
                 }
             }
 
-            /// Returns its category.
+            /// Returns the kind of the point.
             pub fn kind(self) -> CoverageKind {
                 match self {
                     $($(CoveragePoint::$variant => CoverageKind::$kind,)*)*
@@ -188,7 +188,7 @@ impl Coverage {
         self.counts[point as usize]
     }
 
-    /// Iterates over the points of one category with their counts.
+    /// Iterates over the points of one kind with their counts.
     pub fn of(&self, kind: CoverageKind) -> impl Iterator<Item = (CoveragePoint, u64)> {
         let all = CoveragePoint::ALL.iter().filter(move |point| point.kind() == kind);
         all.map(|point| (*point, self.hits(*point)))

@@ -63,9 +63,9 @@ pub(super) enum CoreEvent {
     Fetched(Key),
     /// The scrubber checks the Merkle tree of a partition against its data.
     Scrubbed(Partition),
-    /// A scan of the LSM tree starts, with the newer entries that were in memory when the shard requested it.
+    /// A scan of the LSM tree runs. It includes the unflushed entries that were in memory when the shard requested it.
     Scanned(ScanId, Box<Scan>, Vec<UnflushedKey>),
-    /// A read of a garbage collection queue reaches the tree.
+    /// A read of a garbage collection queue runs against the LSM tree.
     QueueRead(Box<QueueRead>),
     View(Arc<View>),
     /// A connection to a peer is ready.
@@ -89,7 +89,7 @@ pub(super) enum CoreEvent {
 #[derive(Debug)]
 pub(super) enum MembersEvent {
     Timer,
-    /// The node reports to its membership whether it holds data.
+    /// The node tells the membership protocol whether it holds data.
     Count,
     Packet(NodeIndex, Transport, Bytes),
     /// A request from another node.
@@ -137,7 +137,7 @@ pub(super) enum WorldEvent {
 #[derive(Clone, Debug)]
 pub(super) enum FaultEnd {
     Restart(NodeIndex),
-    /// The node starts again, and the next one is restarted.
+    /// The node starts again, and the rolling restart continues with the next node.
     RollingRestart(NodeIndex),
     /// The node resumes from a pause.
     Resume(NodeIndex),

@@ -11,7 +11,7 @@ use crate::event::{Event, FaultEnd, NodeIndex, WorldEvent};
 use crate::operator::Operator;
 use crate::run_config::{FaultMix, MAX_DRIFT_PPM};
 
-/// Maximum number of nodes that are down or paused at the same time. Sometimes there is one more.
+/// Number of down or paused nodes from which 90% of further process faults are skipped.
 const MAX_DOWN: usize = 2;
 
 /// Maximum offset of a wall clock.
@@ -20,7 +20,7 @@ const HOUR_MS: i64 = 3_600_000;
 /// Chance per thousand that a node with an empty disk starts before its network is up.
 const OFFLINE_PER_MILLE: u64 = 250;
 
-/// Injects faults into a cluster. The operator has to repair some of them.
+/// Injects faults into a cluster. Some faults, such as a lost disk, need the operator to recover from them.
 pub(super) struct Faults<'a> {
     pub cluster: &'a mut Cluster,
     pub operator: &'a mut Operator,
@@ -238,7 +238,7 @@ impl Faults<'_> {
                 self.cluster.start_fault(index, CoveragePoint::WalFailure);
                 let core = self.random_core(index);
                 self.cluster.nodes[index].fail_next_wal_write(core);
-                // The operator restarts a node that reports a failed log.
+                // The operator restarts a node that reports a WAL failure.
                 self.cluster.end_fault_after(500, 3_000, FaultEnd::Restart(index));
             }
         }
@@ -274,8 +274,8 @@ impl Faults<'_> {
         }
     }
 
-    /// Destroys one replica's data. The other copies must be intact, so this happens at most once between quiescent
-    /// states.
+    /// Destroys one replica's data. The other replicas must be intact, so this happens at most once before the cluster
+    /// is next quiescent.
     fn lose_data(&mut self) {
         if self.cluster.env.checker.model.losses > 0 || self.operator.is_replacing() {
             return;
@@ -309,8 +309,8 @@ impl Faults<'_> {
         self.cluster.env.checker.model.losses += 1;
     }
 
-    /// Makes a node unresponsive so that the operator can remove it. It may only be paused, and later resume without
-    /// knowing of its removal. If only its control thread is paused, its shards still respond.
+    /// Makes a node unresponsive so that the operator can remove it. The node may be paused rather than killed, and
+    /// later resume without knowing of its removal. If only its control thread is paused, its shards still respond.
     fn make_unresponsive(&mut self, index: NodeIndex) {
         match self.cluster.env.rng.below(4) {
             0 => {
@@ -322,8 +322,8 @@ impl Faults<'_> {
         }
     }
 
-    /// Starts each node that has lost its disk, with the original `join` list and sometimes without a network. Even if
-    /// no node on the list responds, it must not bootstrap a second cluster.
+    /// Starts each node that has lost its disk, with the original `join` list and sometimes without a network. The node
+    /// must not bootstrap a second cluster, even if no node on the list responds.
     fn start_on_lost_disks(&mut self) {
         let initial_nodes = self.cluster.env.config.nodes;
         for index in 0..initial_nodes {
@@ -386,7 +386,7 @@ impl Faults<'_> {
     }
 
     fn restart(&mut self, index: NodeIndex) {
-        // An operator restarts a node that reports a failed log or corruption.
+        // The operator restarts a node that reports a WAL failure or corruption.
         let node = &self.cluster.nodes[index];
         if node.wal_failed() || !node.store.corrupt_keys.is_empty() {
             self.cluster.kill(index, false);
@@ -433,7 +433,7 @@ impl Faults<'_> {
             self.end_fault(FaultEnd::SpeedUp(index));
             self.end_fault(FaultEnd::Resume(index));
             self.end_fault(FaultEnd::Restart(index));
-            // A log write in flight may still fail.
+            // A WAL write in flight may still fail.
             self.cluster.end_fault_after(1_000, 3_000, FaultEnd::Restart(index));
         }
         for (one, other) in (0..nodes).flat_map(|one| (0..one).map(move |other| (one, other))) {

@@ -15,7 +15,7 @@
 //!   operator       admin commands that change the membership
 //!   faults         fault injection
 //!   world          the event loop
-//!   run            the phases of a run, and sweeps over many seeds
+//!   run            the phases of a run, and sweeps (runs of many seeds)
 //!   scripts        short scripted tests
 //! ```
 //! The protocol, the wire format, the WAL, crash recovery and the memtable are the production code. The LSM tree is a

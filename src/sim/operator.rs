@@ -15,10 +15,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of polls without an outcome after which the operator assumes that the node has died, and repeats the command.
 const MAX_POLLS: u32 = 20;
 
-/// Number of attempts after which the operator believes a rejection. Earlier, the node may just be behind on gossip.
+/// Number of attempts after which the operator accepts a rejection as final. Until then, the node may just be behind on
+/// gossip.
 const ATTEMPTS_BEFORE_GIVING_UP: u32 = 15;
 
-/// Number of attempts after which the operator abandons a goal, unless data depends on it.
+/// Number of attempts after which the operator abandons a goal, unless the goal is needed to protect data.
 const MAX_ATTEMPTS: u32 = 60;
 
 /// The operator's state: a queue of goals, and the command in flight.
@@ -47,7 +48,7 @@ enum Goal {
     Join(NodeIndex),
     Leave(NodeIndex),
     Remove(NodeIndex),
-    /// Repeats a removal that the members have lost.
+    /// Stages a removal again, after the members have lost the staged change.
     RemoveAgain(NodeIndex),
     /// Lets a new node take over this node's name. [`Goal::Rejoin`] follows.
     Replace(NodeIndex),
@@ -89,7 +90,7 @@ impl Operator {
         self.goals.is_empty() && !self.must_commit
     }
 
-    /// Whether a node must stay down, because the operator removes or replaces it.
+    /// Whether a node must stay down, because the operator is removing or replacing it.
     pub(super) fn keeps_down(&self, index: NodeIndex) -> bool {
         self.goals.iter().any(|goal| [Goal::Remove(index), Goal::Replace(index), Goal::Rejoin(index)].contains(goal))
     }
@@ -130,7 +131,8 @@ impl Operator {
     pub(super) fn operate(&mut self, cluster: &mut Cluster) {
         self.is_busy = false;
         self.check_outcome(cluster);
-        // A change that began earlier can win over a staged removal or replacement: then it has to be committed again.
+        // A layout change that started earlier can override a staged removal or replacement, which must then be
+        // committed again.
         self.must_commit |= !cluster.is_injecting_faults && (cluster.has_removed() || cluster.has_lost_data());
         if self.pending.is_none() {
             self.next_command(cluster);
@@ -161,7 +163,7 @@ impl Operator {
     fn on_outcome(&mut self, goal: Goal, outcome: Result<(), CommandError>, cluster: &mut Cluster) {
         match (goal, outcome) {
             (Goal::Commit, Ok(())) => self.must_commit = false,
-            // The node that knew of the removal has lost it, or another staged change has won.
+            // The node that knew of the removal has lost the staged change, or another change has overridden it.
             (
                 Goal::Commit,
                 Err(
@@ -179,7 +181,7 @@ impl Operator {
                 let is_sure = !cluster.is_injecting_faults && self.attempts > ATTEMPTS_BEFORE_GIVING_UP && !is_left;
                 self.must_commit = !is_sure;
             }
-            // Another node must join before this one can go.
+            // Another node must join before this one can be removed.
             (Goal::Commit, Err(CommandError::TooFewNodes { .. })) if cluster.has_removed() => {
                 let index = cluster.add_node();
                 self.goals.push_front(Goal::Join(index));
@@ -221,7 +223,7 @@ impl Operator {
 
     fn done(&mut self, goal: Goal, cluster: &mut Cluster) {
         self.attempts = 0;
-        // Also after `Clear`: nodes that came back on an empty disk stay staged.
+        // A commit is needed even after `Clear`, because nodes that rejoined with an empty disk stay staged.
         self.must_commit = true;
         self.goals.retain(|other| *other != goal);
         match goal {

@@ -1,5 +1,6 @@
 //! The phases of a run: a cluster forms, serves clients under faults, and must become quiescent once the faults end.
-//! That repeats for a few rounds. A sweep runs many seeds.
+//! Each period of faults followed by quiescence is a *round*, and a run has a few of them. A *sweep* runs one scenario
+//! with many seeds.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -40,7 +41,7 @@ const QUIET_PERIOD: Duration = Duration::from_millis(5_500);
 /// Maximum duration of a phase with a single paused or slow node.
 const PAUSE: Duration = Duration::from_secs(4);
 
-/// Number of requests during such a phase.
+/// Number of requests in a phase with a single paused or slow node.
 const CALLS_PER_PHASE: u64 = 60;
 
 /// Range of the extra latency of a slow node.
@@ -49,10 +50,11 @@ const LAG: (Duration, Duration) = (Duration::from_millis(300), Duration::from_mi
 /// Maximum gap between the starts of two nodes of a new cluster.
 const START_GAP: Duration = Duration::from_millis(1_500);
 
-/// Number of requests during such a gap.
+/// Number of requests between the starts of two nodes of a new cluster.
 const CALLS_PER_START: u64 = 20;
 
-/// A disk image must be rejected if it lacks a write that the node stored at least this long before it was killed.
+/// Age from which a disk image must be rejected: it lacks a write that the node stored at least this long before it was
+/// killed.
 const IMAGE_AGE: Duration = Duration::from_secs(3);
 
 /// Time between killing a node and starting it from an image, long enough for all its packets to arrive.
@@ -82,12 +84,13 @@ pub struct Report {
     pub time: Duration,
     /// The event log, which is empty unless [`Options::traced`] is set.
     pub trace: Trace,
-    /// How the trace spells the key of the violation and its partition.
+    /// The key of the violation and its partition, as they are written in the trace.
     pub names: Vec<String>,
 }
 
 impl Report {
-    /// Returns the report of a run that panicked in a build without unwinding, where everything else is lost.
+    /// Returns the report of a run that panicked in a build without unwinding, where only the panic message is
+    /// available.
     pub fn of_panic(message: String) -> Report {
         let violation = Some(Violation { invariant: "panic", message, key: None, at: Instant(0) });
         let (coverage, trace) = (Coverage::default(), Trace::off());
@@ -162,7 +165,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// Adds a run. Returns false after a violation.
+    /// Adds the report of a run. Returns false if the run found a violation.
     pub fn add(&mut self, seed: u64, report: &Report) -> bool {
         self.seeds += 1;
         self.calls += report.calls;
@@ -200,7 +203,7 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
         let calls = world.cluster.env.config.calls;
         world.clients.start(calls, &mut world.cluster.env);
         world.faults().start_schedule();
-        // If no node replies, clients wait longer than this.
+        // Ignore a timeout: if no node replies, the clients take longer than this to finish.
         let _all = world.wait(MAX_ROUND_TIME, |world| world.clients.are_done());
         if world.cluster.env.checker.violation.is_none() {
             world.clients.stop();
@@ -237,8 +240,8 @@ fn pause_one(world: &mut World) -> Result<(), LivenessFailure> {
     quiesce(world)
 }
 
-/// Kills a node and restarts it from a disk image of its last run. The cluster must reject the image unless it is very
-/// recent, in which case the other replicas must restore the few writes that it lacks.
+/// Kills a node and restarts it from a disk image taken while it was running. The cluster must reject the image unless
+/// it is very recent, in which case the other replicas must restore the few writes that it lacks.
 fn restart_from_image(world: &mut World) -> Result<(), LivenessFailure> {
     let index = random_member(world);
     let image = world.cluster.nodes[index].take_image(&mut world.cluster.env);
@@ -279,8 +282,8 @@ fn run_clients(world: &mut World) {
     world.clients.stop();
 }
 
-/// Starts nodes with the same `join` list one after the other, while clients already send requests. Real nodes make
-/// clients wait until all have started, but the quorums must hold even without that.
+/// Starts nodes with the same `join` list one after the other, while clients are already sending requests. Real nodes
+/// make clients wait until all nodes have started, but the quorum guarantees must hold even without that.
 fn bootstrap(world: &mut World) -> Result<(), LivenessFailure> {
     let RunConfig { nodes, cluster, context_key, partitions, replication, .. } = world.cluster.env.config;
     let mut candidates = Vec::new();
@@ -304,7 +307,7 @@ fn bootstrap(world: &mut World) -> Result<(), LivenessFailure> {
             world.cluster.start_fault(seed, CoveragePoint::PowerLoss);
             world.cluster.kill(seed, true);
             world.start(seed);
-            // A candidate keeps nothing across a restart.
+            // A bootstrap candidate persists no state, so a restart resets it.
             world.cluster.nodes[index].lose_disk(&mut world.cluster.env);
         }
         let known = world.cluster.nodes[seed].cluster_state().expect("it runs");
@@ -441,7 +444,7 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
             return Some(format!("n{index} has not copied {missing} partitions"));
         }
     }
-    // A node that has left still holds hints.
+    // Check all nodes, because one that has left the cluster may still hold hints.
     for (index, node) in world.cluster.nodes.iter().enumerate() {
         let hints: u64 = node.stats().map(|stats| stats.hints_pending).sum();
         if hints > 0 {
@@ -477,7 +480,8 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
             return Some(format!("{key} was deleted or has expired, and is not garbage-collected: {summaries:?}"));
         }
     }
-    // A replica may have dropped a value that others still keep. Until they drop it too, garbage collection continues.
+    // If a replica has dropped a value that others still store, garbage collection stays in flight until they drop it
+    // too.
     let busy = members.iter().find(|index| !is_disputed && world.cluster.nodes[**index].in_flight() > 0);
     busy.map(|index| format!("n{index} still has entries for requests that have ended"))
 }
@@ -486,7 +490,8 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
 fn key_to_collect(world: &World, partition: Partition, replicas: &[NodeIndex]) -> Option<Key> {
     let model = &world.cluster.env.checker.model;
     let now = world.cluster.env.cluster_time();
-    // Deleted keys count as expired at time 0. Without a cluster time, only they are due.
+    // Deleted keys count as expired at time 0. If the cluster time is unknown, only deleted keys are due for
+    // collection.
     let is_expired = |versions: &VersionSet| versions.expires_at().is_some_and(|at| at <= now.unwrap_or(WallTime(0)));
     // A replica whose clock was ahead may have dropped a value that the others still keep.
     let is_kept = |key: &Key| {

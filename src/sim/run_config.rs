@@ -30,7 +30,7 @@ pub enum Scenario {
     Network,
     /// Disk faults only.
     Disks,
-    /// Crashes, pauses, restarts and clocks only.
+    /// Crashes, pauses, restarts and clock faults only.
     Processes,
     /// The layout changes all the time, with few other faults.
     Changes,
@@ -47,7 +47,7 @@ impl Scenario {
         &[Default, Five, Calm, Network, Disks, Processes, Changes, Deletes, Small]
     };
 
-    /// Returns its name on the command line.
+    /// Returns the name of the scenario on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Scenario::Default => "default",
@@ -162,7 +162,7 @@ pub(crate) struct RunConfig {
     pub rounds: u64,
     /// Deletes per thousand writes.
     pub deletes: u64,
-    /// Puts with an expiry per thousand.
+    /// Puts with a TTL, per thousand puts.
     pub expiring: u64,
     /// The smallest W that clients ask for.
     pub min_w: u8,
@@ -182,7 +182,7 @@ impl RunConfig {
         let replication = replication(rng);
         let kib = 1_024;
         let nodes = usize::from(replication.n) + rng.index(3);
-        // One flush fills while another is written, as on a real node.
+        // Leave room for one memtable to fill while another is being flushed, as on a real node.
         let flush_bytes = rng.pick(&[6, 16, 64]) * kib;
         let max_memtable_bytes = (rng.pick(&[64, 128, 512]) * kib).max(2 * flush_bytes);
         let mut config = RunConfig {
@@ -229,7 +229,7 @@ impl RunConfig {
         };
         config.adapt_to(scenario, rng);
         if config.fault_mix.losses > 0 {
-            // Data on a single node would be lost with its disk.
+            // With W = 1, an acknowledged write could be lost with a single disk.
             config.min_w = 2;
         }
         config
@@ -270,7 +270,7 @@ impl RunConfig {
     }
 
     fn draw_faults(&mut self, rng: &mut SimRng) {
-        // Lost disks require W 2, so many runs are without them.
+        // Disk loss requires W >= 2 for all writes, so many runs disable it to cover W = 1.
         if self.replication.w < 2 || rng.per_mille(300) {
             self.fault_mix.losses = 0;
         } else if rng.per_mille(500) {
@@ -283,7 +283,7 @@ impl RunConfig {
         }
     }
 
-    /// Three nodes and few requests, but as many faults per second as in other scenarios.
+    /// Reduces the run to three nodes and a few requests, with as many faults per second as in other scenarios.
     fn shrink(&mut self, rng: &mut SimRng) {
         self.replication = ReplicationConfig { n: 3, r: 2, w: 2 };
         self.nodes = 3;

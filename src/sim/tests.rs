@@ -1,4 +1,4 @@
-//! Short sweeps of whole clusters under random faults.
+//! Short simulation runs of whole clusters under random faults.
 
 use super::coverage::{Coverage, CoverageKind};
 use super::run::Sweep;
@@ -14,7 +14,7 @@ fn a_cluster_without_faults_has_no_violation() {
     assert_eq!((totals.seeds, totals.found), (3, None));
 }
 
-/// The first seed of each scenario. `.ci/run` runs many others, in a faster build.
+/// Runs only the first seed of each scenario. `.ci/run` runs many more, in a faster build.
 #[test]
 fn every_scenario_passes_its_first_seed() {
     for scenario in Scenario::ALL {

@@ -45,9 +45,9 @@ impl Trace {
         self.digest
     }
 
-    /// Returns the last `max` lines that mention a key or respond to such a line, interleaved with up to `max` faults,
-    /// layout changes and messages about its partition. `names` holds the key and its partition as the trace spells
-    /// them.
+    /// Returns the last `max` lines that mention a key or respond to a request about it, interleaved with up to `max`
+    /// faults, layout changes and messages about its partition. `names` holds the key and its partition as they are
+    /// written in the trace.
     pub fn lines_about(&self, names: &[String], max: usize) -> Vec<&str> {
         let mut filter = Filter::new(names);
         let mut relevant: Vec<(Relevance, &str)> = Vec::new();

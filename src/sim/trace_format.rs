@@ -181,7 +181,7 @@ pub(super) fn version(version: &Version) -> String {
     format!("{} {}", short(version.dot), value(version.value.as_ref()))
 }
 
-/// Formats a dot as the last 16 bits of its actor and its counter.
+/// Formats a dot as the last 16 bits of its actor id, followed by its counter.
 pub(super) fn short(dot: Dot) -> String {
     format!("{:04x}:{}", dot.actor.0 & 0xffff, dot.counter)
 }

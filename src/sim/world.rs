@@ -49,8 +49,8 @@ impl World {
         false
     }
 
-    /// Runs the cluster until the condition holds, and returns how long that took. `None` if that takes longer than
-    /// `limit`, or after a violation.
+    /// Runs the cluster until the condition holds, and returns the elapsed virtual time. Returns `None` if `limit` is
+    /// exceeded or an invariant is violated.
     pub(super) fn wait(&mut self, limit: Duration, is_met: impl Fn(&World) -> bool) -> Option<Duration> {
         let started_at = self.cluster.env.now;
         while !is_met(self) {

@@ -15,14 +15,14 @@ use sloop_protocol::causality::{Context, ContextKey, Operation, Version, Version
 use sloop_wire::message::{Outcome, ReadResult, Reply, Request, WriteMode};
 use sloop_wire::types::{Dot, Instant, Key, OperationId, Value};
 
-/// Everything that happened to one key.
+/// The versions of one key, and the requests and replies that link them causally.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     /// Every version that was ever created.
     versions: BTreeMap<Dot, CreatedVersion>,
     /// The versions created by the attempts of each operation.
     operations: BTreeMap<Operation, Vec<Dot>>,
-    /// What each reply returned, keyed by its context.
+    /// The versions that each reply returned, by the reply's context token.
     shown: BTreeMap<Bytes, Observed>,
     /// The author of each write request.
     requests: BTreeMap<WriteId, Author>,
@@ -32,8 +32,8 @@ pub(crate) struct History {
 #[derive(Clone, Debug, Default)]
 struct Observed {
     versions: BTreeSet<Dot>,
-    /// Whether `versions` may be a superset: the reply to a retry says that the operation was replaced, but not which
-    /// attempt.
+    /// Whether `versions` may contain more than the client saw. This happens if the reply to a retry says that the
+    /// operation was superseded, without saying which attempt created the version.
     is_approximate: bool,
 }
 
@@ -48,7 +48,8 @@ pub(super) struct CreatedVersion {
 /// The causal past of a write at the time its client sent it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Author {
-    /// The versions that the client had read. For a blind write, also those that its coordinator had seen.
+    /// The versions that the client had read. For a blind write, this includes the versions that its coordinator had
+    /// seen.
     pub saw: BTreeSet<Dot>,
     /// The write mode of the request.
     pub mode: WriteMode,
@@ -91,7 +92,7 @@ impl History {
         }
     }
 
-    /// Whether a client has sent the write of this value more than once.
+    /// Whether a client has sent the put of this value more than once.
     pub(super) fn is_retried(&self, value: &Value) -> bool {
         self.requests.get(&WriteId::Value(value.clone())).is_some_and(|author| author.is_retried)
     }
@@ -105,7 +106,7 @@ impl History {
         }
     }
 
-    /// Records a reply. A later write that carries its context has seen the versions that it returned.
+    /// Records the versions that a reply returned. A later write with the reply's context counts as having seen them.
     pub(super) fn on_reply(&mut self, context_key: ContextKey, key: &Key, request: &Request, outcome: &Outcome) {
         let (context, mut shown) = match outcome {
             Ok(Reply::Read(result)) => (
@@ -131,7 +132,7 @@ impl History {
     }
 
     /// Returns the versions created by the attempts of a write. If the client sent no operation id, a node generated
-    /// one, so any version with the same value may belong to it.
+    /// one, so any version with the same value counts as an attempt.
     fn attempts_of(&self, request: &Request) -> Vec<Dot> {
         if let Some(operation) = client_operation(request) {
             return self.versions_of(&operation).to_vec();
@@ -142,7 +143,7 @@ impl History {
         all.map(|(dot, _)| *dot).collect()
     }
 
-    /// Returns what a client that sends the context in `mode` has seen.
+    /// Returns the versions that a client has seen, judging by the context token in `mode`.
     fn seen_with(&self, mode: &WriteMode) -> Observed {
         mode.context().and_then(|token| self.shown.get(token)).cloned().unwrap_or_default()
     }
@@ -164,7 +165,8 @@ impl History {
         shown
     }
 
-    /// Records that a coordinator has appended a version as part of `delta`. Returns false if it was already known.
+    /// Records that a coordinator has appended a version as part of `delta`. Returns false if the version was already
+    /// known.
     pub(super) fn created(&mut self, at: Instant, version: &Version, delta: &VersionSet) -> bool {
         if self.versions.contains_key(&version.dot) {
             return false;
@@ -204,7 +206,7 @@ impl History {
         self.versions.get(&dot)
     }
 
-    /// Returns the versions in the causal history of `versions`, including those that were superseded.
+    /// Returns the versions in the causal history of `set`, including those that were superseded.
     pub(super) fn covered_by(&self, set: &VersionSet) -> BTreeSet<Dot> {
         self.versions.keys().copied().filter(|dot| set.history().covers(*dot)).collect()
     }
@@ -215,7 +217,7 @@ impl History {
         author.filter(|author| author.is_certain).into_iter().flat_map(|author| &author.saw).copied()
     }
 
-    /// The versions of an operation.
+    /// Returns the versions that the attempts of an operation created.
     pub(super) fn versions_of(&self, operation: &Operation) -> &[Dot] {
         self.operations.get(operation).map_or(&[], |versions| &versions[..])
     }
@@ -227,12 +229,12 @@ impl History {
         duplicates.iter().copied().filter(move |duplicate| *duplicate != dot)
     }
 
-    /// Whether `to`, or a duplicate of it, is in `from` or in the causal past of one of those versions.
+    /// Whether one of the versions in `from` is `to` or a duplicate of `to`, or has one of these in its causal past.
     pub(super) fn descends_from(&self, from: impl IntoIterator<Item = Dot>, to: Dot) -> bool {
         self.first_not_descended(from, [to]).is_none()
     }
 
-    /// Returns the first version in `to` that `from` does not descend from, using a single graph search.
+    /// Returns the first version in `to` for which `descends_from` is false, using a single graph search.
     pub(super) fn first_not_descended(
         &self,
         from: impl IntoIterator<Item = Dot>,

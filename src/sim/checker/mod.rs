@@ -59,7 +59,8 @@ impl Checker {
         self.model.calls.insert(caller, call);
     }
 
-    /// Records that a node has received a request. `left` is the time until its deadline, or `None` if it has expired.
+    /// Records that a node has received a request. `left` is the time until the request's deadline, or `None` if the
+    /// deadline has passed.
     pub(super) fn arrived(
         &mut self,
         now: Instant,

@@ -35,7 +35,7 @@ pub(crate) struct Model {
     pub changed_at: Instant,
     /// The one slow node in an otherwise healthy cluster, and since when it has been slow.
     pub slow: Option<(NodeIndex, Instant)>,
-    /// The median of all clocks. `None` if some node may not know it yet.
+    /// The median of all wall clocks, or `None` if some node may not have measured it yet.
     pub cluster_time: Option<WallTime>,
 }
 
@@ -47,11 +47,11 @@ pub(crate) struct Call {
     pub request: Request,
     /// When the client sent it.
     pub started_at: Instant,
-    /// When the node must have replied. `None` before the node has received it.
+    /// The time by which the node must reply, or `None` until the node has received the request.
     pub deadline: Option<Instant>,
     /// Number of writes that had been acknowledged when the client sent it.
     pub acknowledged: u64,
-    /// The version of an earlier attempt under the same operation id, if W replicas had acknowledged it.
+    /// The version created by an earlier attempt with the same operation id, if W replicas had acknowledged it.
     pub done: Option<Dot>,
 }
 
@@ -62,7 +62,7 @@ impl Call {
     }
 }
 
-/// Everything that happened to one key.
+/// The model of one key: its versions, and which of them were acknowledged or garbage-collected.
 #[derive(Debug, Default)]
 pub(crate) struct KeyModel {
     /// The causal history of the key.
@@ -73,7 +73,7 @@ pub(crate) struct KeyModel {
     pub acked_by_quorum: BTreeMap<u8, AckedWrites>,
     /// Every version in the causal history of the key at the time it was garbage-collected.
     pub purged: BTreeSet<Dot>,
-    /// The subset that was still stored at that time: tombstones and expired values.
+    /// The versions in `purged` that were still stored when they were collected: tombstones and expired values.
     pub collected: BTreeSet<Dot>,
     /// The version that W replicas acknowledged for each operation.
     pub done: BTreeMap<OperationId, Dot>,
@@ -84,7 +84,7 @@ pub(crate) struct KeyModel {
 pub(crate) struct AckedWrites {
     /// Their versions, each with the time and the global sequence number of its acknowledgement.
     pub dots: BTreeMap<Dot, (Instant, u64)>,
-    /// The versions that they superseded, each with the sequence number of the first write that did.
+    /// The versions that they superseded, each with the sequence number of the first write that superseded it.
     pub replaced: BTreeMap<Dot, u64>,
 }
 
@@ -104,7 +104,7 @@ impl AckedWrites {
 pub(crate) struct Acknowledged {
     /// When the client got the reply.
     pub at: Instant,
-    /// Whether W replicas stored it, not counting fallbacks.
+    /// Whether W replicas stored the write, not counting fallbacks.
     pub by_replicas: bool,
 }
 
@@ -112,33 +112,33 @@ pub(crate) struct Acknowledged {
 pub(crate) struct NodeModel {
     pub id: NodeId,
     pub is_alive: bool,
-    /// Whether its process, or a thread of it, is paused.
+    /// Whether the node's process, or one of its threads, is paused.
     pub is_paused: bool,
-    /// Whether the threads that read its LSM tree hang.
+    /// Whether the threads that read the node's LSM tree are hung.
     pub has_hung_store: bool,
     /// A partition whose Merkle tree has been corrupted by an injected fault.
     pub corrupt_tree: Option<Partition>,
-    /// Partitions that it lost to corruption and is copying from other replicas.
+    /// Partitions that the node lost to corruption and is restoring from other replicas.
     pub missing: BTreeSet<Partition>,
-    /// Partitions that it knows to be corrupt, and will discard at its next start.
+    /// Partitions that the node knows to be corrupt, and will discard at its next start.
     pub corrupt: BTreeSet<Partition>,
     pub is_removed: bool,
-    /// Whether its disk was overwritten with an old image since its last start.
+    /// Whether the node's disk was overwritten with an old image since its last start.
     pub is_restored: bool,
     /// When a fault last affected the node.
     pub last_fault_at: Instant,
-    /// Its durable data.
+    /// The versions that the node stores durably.
     pub data: BTreeMap<Key, Arc<VersionSet>>,
-    /// The causal histories of the keys that it no longer stores.
+    /// The causal histories of the keys that the node no longer stores.
     pub dropped: BTreeMap<Key, CausalHistory>,
-    /// The hints that it holds durably.
+    /// The hints that the node stores durably.
     pub hints: BTreeMap<(Key, NodeId), Hint>,
     pub view: Option<Arc<View>>,
-    /// When it last switched to another layout, or to another step of a layout change.
+    /// When the node last switched to another layout, or to another step of a layout change.
     pub viewed_at: Instant,
-    /// When it last resumed from a pause.
+    /// When the node last resumed from a pause.
     pub resumed_at: Instant,
-    /// The latest cluster time that one of its shards has used.
+    /// The latest cluster time that one of the node's shards has used.
     pub latest_time: WallTime,
     pub cores: ShardMap,
 }
@@ -199,8 +199,8 @@ impl Model {
     }
 
     /// Whether the guarantees apply to a reply. A removed node that was only paused may serve stale data until it
-    /// learns of its removal (docs/concepts/guarantees.md). Other nodes reject its requests, so replies that involve
-    /// several nodes are always covered.
+    /// learns of its removal (docs/concepts/guarantees.md). Other nodes reject its requests, so the guarantees always
+    /// apply to replies that involve several nodes.
     pub(crate) fn is_guaranteed(&self, call: &Call, outcome: &Outcome) -> bool {
         let quorum = match outcome {
             Ok(Reply::Read(found)) => Some(found.quorum),
@@ -337,7 +337,7 @@ impl Model {
 }
 
 impl NodeModel {
-    /// A node that was never started.
+    /// Creates the model of a node that has never been started.
     pub(crate) fn new(id: NodeId, cores: ShardMap) -> NodeModel {
         NodeModel {
             id,
@@ -367,7 +367,7 @@ impl NodeModel {
         }
     }
 
-    /// Whether the node is running and has been free of faults since `quiet` before `started_at`.
+    /// Whether the node is running, and no fault has affected it since `started_at - quiet`.
     pub(crate) fn is_healthy_since(&self, started_at: Instant, quiet: Duration) -> bool {
         self.is_alive && !self.is_paused && !self.has_hung_store && self.last_fault_at + quiet < started_at
     }

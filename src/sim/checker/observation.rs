@@ -16,8 +16,8 @@ use sloop_wire::types::{CoreId, Instant, Key};
 use super::model::{Call, Model, PartitionAccess, RecoveredState};
 use crate::event::{CallId, NodeIndex};
 
-/// An event in the cluster. The [`Model`] already reflects it, except that for [`Observation::Durable`] it still has
-/// the previous state of the key.
+/// An event in the cluster. The [`Model`] has already been updated with the event, except for [`Observation::Durable`],
+/// where it still has the previous state of the key.
 pub(crate) enum Observation<'a> {
     /// A node appends to its log.
     Appended {
@@ -38,7 +38,7 @@ pub(crate) enum Observation<'a> {
     },
     /// A node replies to a request.
     Replied { call: &'a Call, outcome: &'a Outcome },
-    /// A node replies to a retry that an earlier attempt was applied and has since been superseded.
+    /// A node replies to a retry, saying that an earlier attempt was applied and has since been superseded.
     Superseded { call: &'a Call },
     /// A client gets a reply. The outcome is `None` if the connection ended or the client gave up.
     Received { call: &'a Call, outcome: Option<&'a Outcome> },

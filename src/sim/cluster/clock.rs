@@ -7,14 +7,15 @@ use sloop_wire::types::{Instant, Now, WallTime};
 
 use crate::run_config::MAX_DRIFT_PPM;
 
-/// The wall-clock time at the start of a run: 2026.
+/// The wall-clock time at the start of a run: 2026-01-01 00:00 UTC.
 const WALL_MS: u64 = 1_767_225_600_000;
 
 const MILLION: u64 = 1_000_000;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
-    /// The monotonic clock read `base` at the virtual time `base_at`, and has drifted by `drift_ppm` since.
+    /// The reading of the monotonic clock at the virtual time `base_at`. The clock has drifted by `drift_ppm` since
+    /// then.
     base: Instant,
     base_at: Instant,
     drift_ppm: i64,

@@ -1,4 +1,5 @@
-//! The control thread of a simulated node, which runs membership. Events replace the sockets and files of `control`.
+//! The control thread of a simulated node, which runs the membership protocol. Simulator events replace the sockets and
+//! files of the production `control` module.
 
 use core::net::SocketAddr;
 use std::collections::BTreeMap;
@@ -42,7 +43,7 @@ pub(super) struct SimControl {
 }
 
 impl SimControl {
-    /// Starts membership from the state on the node's disk.
+    /// Starts the membership protocol from the state on the node's disk.
     pub(super) fn start(node: NodeIndex, config: MembershipConfig, env: &mut Env) -> SimControl {
         let mut effects = Vec::new();
         let membership = Membership::new(env.clocks(node), config, &mut effects);
@@ -120,7 +121,7 @@ impl SimControl {
         must_stop
     }
 
-    /// Tells membership that a worker has written to its WAL.
+    /// Tells the membership protocol that a worker has written to its WAL.
     pub(super) fn on_appended(&mut self, env: &mut Env) {
         self.handle(Input::Appended, env);
     }
@@ -199,7 +200,7 @@ impl SimControl {
 
     fn send(&self, to: SocketAddr, transport: Transport, packet: &Packet, env: &mut Env) {
         let Some(to) = (0..env.endpoints.len()).find(|i| address(*i) == to) else { return };
-        // No attacker listens in the simulator, so all packets may have the same nonce.
+        // The simulator has no eavesdroppers, so it is safe to reuse the nonce.
         let bytes = encode_packet(env.config.cluster, packet, &env.config.secret, &[0; NONCE_BYTES]);
         match (transport, env.endpoints[to].pid) {
             (Transport::Udp, _) => env.send_packet(self.node, to, bytes),

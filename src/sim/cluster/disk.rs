@@ -28,11 +28,11 @@ pub(crate) struct SimStorage {
     pub is_hung: bool,
     /// Keys whose blocks in the LSM tree are corrupt.
     pub corrupt_keys: BTreeSet<Key>,
-    /// Partitions that a salvage has discarded because of such keys, and that have not been restored yet.
+    /// Partitions that were discarded because they contained corrupt keys, and have not been restored yet.
     pub missing: BTreeSet<Partition>,
     /// A partition whose stored Merkle tree was corrupted, and has not been corrected by a scrub yet.
     pub corrupt_tree: Option<Partition>,
-    /// Whether a WAL write has completed since membership was last told.
+    /// Whether a WAL write has completed since the control thread was last notified of one.
     pub has_appended: bool,
     last_segment: u32,
 }

@@ -20,7 +20,7 @@ use crate::trace::Trace;
 /// Clocks that differ by less than this many milliseconds count as equal.
 const CLOCK_TOLERANCE_MS: u64 = 100;
 
-/// Each node probes all others within this time, so by then every node has measured the clock skew after a fault.
+/// Time after a fault by which every node has probed all others, and so has measured their clock skew.
 const CLOCK_SYNC_TIME: Duration = Duration::from_secs(10);
 
 /// The state of a node that the simulated network needs.
@@ -55,11 +55,11 @@ pub(crate) struct NetworkFaults {
     pub duplicate_per_mille: u64,
     /// Maximum additional latency of a delayed message.
     pub max_delay: Duration,
-    /// Partitioned directions, in which no message arrives.
+    /// Links, as (sender, receiver), that are cut, so no message arrives.
     pub cut: BTreeSet<(NodeIndex, NodeIndex)>,
-    /// Congested directions, in which the send buffer is full.
+    /// Links, as (sender, receiver), whose send buffer is full.
     pub congested: BTreeSet<(NodeIndex, NodeIndex)>,
-    /// Additional latency per direction.
+    /// Additional latency of each link, by (sender, receiver).
     pub slow: BTreeMap<(NodeIndex, NodeIndex), Duration>,
 }
 
@@ -142,9 +142,9 @@ impl Env {
         self.endpoints[node].clock.now(self.now)
     }
 
-    /// Returns the median of all members' wall clocks. Returns `None` if a fault or a layout change was so recent that
-    /// some node may not know of it yet, or if the clocks of members that are down could change the median, since only
-    /// nodes that have not restarted remember those.
+    /// Returns the median of all members' wall clocks, or `None` if the nodes may disagree on it. They may disagree
+    /// shortly after a fault or a layout change, and also if the clocks of members that are down could change the
+    /// median, because a node forgets those clocks when it restarts.
     pub(crate) fn cluster_time(&self) -> Option<WallTime> {
         let model = &self.checker.model;
         let is_past = |time: Instant| time + CLOCK_SYNC_TIME < self.now;
@@ -184,7 +184,8 @@ impl Env {
         (0..self.endpoints.len()).filter(|node| self.is_serving(*node)).collect()
     }
 
-    /// Records that a worker has received its first view. Once all have, connects the node to the others.
+    /// Records that a worker has received its first view. Once all of its workers have a view, the node connects to its
+    /// peers.
     pub(crate) fn on_first_view(&mut self, node: NodeIndex) {
         self.endpoints[node].ready_workers += 1;
         if self.is_serving(node) {

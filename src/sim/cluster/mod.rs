@@ -68,7 +68,7 @@ impl Cluster {
     }
 
     /// Starts a node unless it is running or removed. Returns false if its WAL is corrupt, in which case the disk
-    /// counts as lost and an operator must replace the node.
+    /// counts as lost and the operator must replace the node.
     #[must_use]
     pub(super) fn start(&mut self, index: NodeIndex) -> bool {
         let Cluster { env, nodes, .. } = self;
@@ -92,7 +92,7 @@ impl Cluster {
         false
     }
 
-    /// Kills a node's process. If it `loses_power`, some writes in flight do not survive.
+    /// Kills a node's process. If `loses_power` is set, some writes in flight are lost.
     pub(super) fn kill(&mut self, index: NodeIndex, loses_power: bool) {
         self.nodes[index].kill(loses_power, &mut self.env);
     }
@@ -223,7 +223,8 @@ impl Cluster {
     /// Returns the newest view that any node has.
     fn newest_view(&self) -> Option<&View> {
         let views = self.env.checker.model.nodes.iter().filter_map(|node| node.view.as_deref());
-        // A node that was lost during a change still knows the change, and never learns that it has ended.
+        // A node that was lost during a layout change never learns that the change has ended, so prefer views without
+        // one.
         views.max_by_key(|view| (view.newest_layout_id().number, view.layout.id().number, view.change.is_none()))
     }
 }

@@ -69,7 +69,7 @@ impl Env {
         self.schedule(delay, Event::Core(reply_to.addr, event));
     }
 
-    /// Breaks all connections to a node. It may or may not have executed the requests on them.
+    /// Breaks all connections to a node. The node may or may not have executed the requests that were in flight.
     pub(crate) fn break_connections(&mut self, to: NodeIndex) {
         for reply_to in self.in_flight.remove(&to).unwrap_or_default().into_values() {
             let delay = self.delay(to, reply_to.addr.node);

@@ -51,10 +51,10 @@ pub(crate) struct SimNode {
     pub(super) process: Option<Process>,
     pid: Pid,
     pub paused: Option<Pause>,
-    /// Whether the node has been removed for good.
+    /// Whether the node has been permanently removed from the cluster.
     pub is_removed: bool,
     pub has_bit_flip: bool,
-    /// The actors of the last process if it shut down cleanly, which the next process continues as.
+    /// The actor ids and counters that the last process saved at a clean shutdown, and that the next process reuses.
     saved_actors: Vec<(ActorId, u64)>,
 }
 
@@ -100,7 +100,7 @@ impl SimNode {
         self.process.is_some()
     }
 
-    /// Returns whether its disk belongs to a cluster.
+    /// Returns whether the node has joined a cluster, according to the state on its disk.
     pub(crate) fn has_joined(&self) -> bool {
         self.persisted.is_some()
     }
@@ -110,7 +110,8 @@ impl SimNode {
         Candidate::new(MemberRecord::staged(self.name.as_str().into(), 0, self.data_dir_id, self.boot_info(0)))
     }
 
-    /// Joins the cluster that a member has described. Returns `None` if another node has the same name.
+    /// Joins a cluster, given the cluster state from one of its members. Returns `None` if another node has the same
+    /// name.
     pub(crate) fn join(&mut self, cluster: ClusterState) -> Option<()> {
         let state = admit(&self.name, self.data_dir_id, self.boot_info(0), cluster).ok()?;
         self.data_dir_id = state.members.get(state.me)?.data_dir_id;
@@ -134,7 +135,7 @@ impl SimNode {
         DiskImage { store, persisted, last_boot }
     }
 
-    /// Overwrites the disk with an image of the last run. The process must have exited.
+    /// Overwrites the disk with an image taken while the last process was running. That process must have exited.
     pub(crate) fn restore(&mut self, image: DiskImage, env: &mut Env) {
         self.store = image.store;
         self.persisted = Some(image.persisted);
@@ -218,8 +219,8 @@ impl SimNode {
             engine.inherit_dedup_blocks(env.clocks(index).instant, std::mem::take(&mut operations.blocks));
             workers.push(SimWorker::new(CoreAddr { node: index, pid, core: id }, shard, engine, env));
         }
-        // A scrub may take a week to reach the partition. Until then, only repairs that find nothing to copy
-        // reveal the corrupt tree.
+        // In production, the scrubber may take a week to reach the partition, so some runs schedule no scrub. The
+        // corrupt tree is then detected only by repairs that find nothing to copy.
         if let Some(partition) = self.store.corrupt_tree
             && (!self.has_other_replicas() || env.rng.per_mille(500))
         {
@@ -304,7 +305,8 @@ impl SimNode {
         }
     }
 
-    /// Shuts the process down gracefully. Its shards keep their actors if all their appends are durable.
+    /// Shuts the process down gracefully. If all appends are durable, the shards keep their actor ids across the
+    /// restart.
     pub(super) fn stop(&mut self, env: &mut Env) {
         let Some(process) = &mut self.process else { return };
         process.control.leave(env);
@@ -314,7 +316,7 @@ impl SimNode {
         self.saved_actors = if is_clean { actors } else { Vec::new() };
     }
 
-    /// Kills the process. If it `loses_power`, some writes in flight do not survive.
+    /// Kills the process. If `loses_power` is set, some writes in flight are lost.
     pub(crate) fn kill(&mut self, loses_power: bool, env: &mut Env) {
         let Some(process) = self.process.take() else { return };
         if loses_power {
@@ -338,7 +340,7 @@ impl SimNode {
         env.break_connections(self.index);
     }
 
-    /// Delivers an event to the node's process, unless it is addressed to an earlier one.
+    /// Delivers an event to the node's process, unless the event is addressed to an earlier process.
     pub(crate) fn on_event(&mut self, event: Event, env: &mut Env) {
         let (Event::Core(CoreAddr { pid, .. }, _) | Event::Members(_, pid, _)) = event else { return };
         let (Some(Process { workers, control }), true) = (&mut self.process, pid == self.pid) else {
@@ -424,7 +426,7 @@ impl SimNode {
         }
     }
 
-    /// Cancels [`Node::fail_next_wal_write`].
+    /// Cancels [`SimNode::fail_next_wal_write`].
     pub(crate) fn cancel_wal_failure(&mut self) {
         for worker in self.process.iter_mut().flat_map(|process| &mut process.workers) {
             worker.fail_next_write = false;

@@ -1,5 +1,6 @@
-//! A simulated worker. Events replace the event loop, the sockets and the files of `runtime`. The [`ShardDriver`], with
-//! its admission control, deadlines and load sampling, and the encoding of every message are the production code.
+//! A simulated worker thread. Simulator events replace the event loop, the sockets and the files of `runtime`. The rest
+//! is production code: the message encoding, and the [`ShardDriver`] with its admission control, deadlines and load
+//! sampling.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -53,7 +54,7 @@ pub(super) struct SimWorker {
     /// Appends that are not durable yet, in order.
     unsynced: VecDeque<Append>,
     writing: Option<WalWrite>,
-    /// The segment of the last write that has started, and that of the last durable write.
+    /// The WAL segment of the most recently started write.
     last_segment: Option<SegmentId>,
     last_durable_segment: Option<SegmentId>,
     is_allocating_segment: bool,
@@ -159,7 +160,8 @@ impl SimWorker {
         self.unsynced.len()
     }
 
-    /// Returns the segments whose last write no later write confirms. Corruption there looks like a torn write.
+    /// Returns the WAL segments that contain the last started and the last durable write. Recovery would mistake
+    /// corruption of those writes for a torn write.
     pub(super) fn last_segments(&self) -> impl Iterator<Item = SegmentId> {
         self.last_segment.into_iter().chain(self.last_durable_segment)
     }
@@ -292,8 +294,8 @@ impl SimWorker {
         }
     }
 
-    /// Verifies a partition against its Merkle tree, and corrects the tree. This repeats until the corrected tree has
-    /// been flushed, since a scrub may run before the next flush.
+    /// Verifies a partition against its Merkle tree, and corrects the tree. The scrub is repeated until the stored tree
+    /// matches, because the correction only reaches the disk with the next flush.
     fn on_scrubbed(&mut self, partition: Partition, store: &mut SimStorage, env: &mut Env) {
         let (stored, computed) = store.lsm.verify_partition(env.ring(), partition);
         env.checker.model.nodes[self.addr.node].corrupt_tree.take_if(|corrupt| *corrupt == partition);
@@ -330,7 +332,7 @@ impl SimWorker {
         self.feed(Input::QueueRead { partition, page: Ok(store.lsm.read_queue(read)) }, env);
     }
 
-    /// Marks a partition as unreadable. Blocks are only corrupted on nodes whose data has other replicas.
+    /// Marks a partition as unreadable. The simulator corrupts blocks only on nodes whose data has other replicas.
     fn on_corruption(&mut self, partition: Partition, env: &mut Env) {
         self.driver.engine.mark_corrupt(partition);
         env.checker.model.nodes[self.addr.node].corrupt.insert(partition);
@@ -420,7 +422,8 @@ impl SimWorker {
                 env.log(|_| {
                     format!("{} request n{node} #{}: {}", self.addr, id.0, trace_format::peer_request(request))
                 });
-                // A rejected write could succeed if it arrived twice. Real connections never duplicate messages.
+                // Never duplicate a forwarded write: the copy could succeed after the original was rejected, which
+                // cannot happen on a real connection.
                 let repeatable = !matches!(request, PeerRequest::Forward(request) if request.is_write());
                 env.send_request(self.addr, (node, core), id, frame.freeze(), repeatable)
             }

@@ -37,7 +37,7 @@ const TRACED_KEY: &str = "k";
 
 /// The outcome of a command.
 pub(super) struct Output {
-    /// The messages, line by line.
+    /// The messages that the command caused, one per line.
     pub(super) messages: Vec<String>,
     /// The reply to a client, or the state that the command prints.
     pub(super) result: String,
@@ -252,8 +252,8 @@ impl Script {
         }
     }
 
-    /// Corrupts a key on a node's disk. The node is restarted first so that it has nothing cached, and because a later
-    /// start would discard the corrupt data.
+    /// Corrupts a key on a node's disk. The node is restarted first to empty its cache. Restarting it afterwards would
+    /// discard the corrupt data.
     fn corrupt(&mut self, name: &str, node: &str) {
         let index = self.node(node);
         self.world.cluster.kill(index, false);

@@ -39,7 +39,7 @@ mod tests;
 
 use interpreter::{Output, Script};
 
-/// Runs a script, and returns its text with the messages that it causes now.
+/// Runs a script, and returns its text with the recorded messages replaced by those of this run.
 ///
 /// # Panics
 /// If a command is unknown or has an unexpected result, or if an invariant is violated.

@@ -104,7 +104,7 @@ impl Transcript {
         coalesce(messages).iter().map(Message::line).collect()
     }
 
-    /// Formats statements about nodes, which are given by index.
+    /// Formats pairs of a node index and a text as transcript lines, merging nodes that have the same text.
     pub(super) fn format_per_node(&mut self, statements: &[(usize, String)]) -> Vec<String> {
         let mut messages = Vec::new();
         for (index, text) in statements {
@@ -114,7 +114,7 @@ impl Transcript {
         coalesce(messages).iter().map(Message::line).collect()
     }
 
-    /// Translates a line, if it is about the key.
+    /// Translates a line of the trace, or returns `None` if it is not about the traced key.
     fn translate_line(&mut self, line: &str) -> Option<Message> {
         let (sender, rest) = line.split_once(' ')?;
         let (verb, rest) = rest.split_once(' ').unwrap_or((rest, ""));
@@ -178,7 +178,7 @@ impl Transcript {
         self.names.get(node).cloned()
     }
 
-    /// Replaces the names of the trace with those of the script.
+    /// Replaces the names used in the trace with those used in the script.
     fn rename(&mut self, text: &str) -> String {
         let mut text = without_round(text);
         for (topic, word) in &self.topics {
@@ -213,7 +213,7 @@ impl Transcript {
     }
 }
 
-/// Removes the number of a collection round, which depends on a clock.
+/// Removes the number of a garbage collection round, which depends on a clock.
 fn without_round(text: &str) -> String {
     match text.split_once(" round ") {
         Some((before, after)) => before.to_owned() + after.trim_start_matches(|c: char| c.is_ascii_digit()),
@@ -227,8 +227,8 @@ fn is_dot(word: &str) -> bool {
     word.split_once(':').is_some_and(|(actor, counter)| is_actor(actor) && is_counter(counter))
 }
 
-/// Merges adjacent identical messages. Identical local events are merged wherever they are, at the position of the last
-/// one.
+/// Merges adjacent identical messages. Identical local events are merged even if they are not adjacent, and take the
+/// position of the last one.
 fn coalesce(messages: Vec<Message>) -> Vec<Message> {
     let mut by_sender: Vec<Message> = Vec::new();
     for mut message in messages {
@@ -256,8 +256,8 @@ fn coalesce(messages: Vec<Message>) -> Vec<Message> {
     lines
 }
 
-/// Retains only the last liveness that a node reports for another, because a restarting node first sees all others as
-/// down.
+/// Retains only the last up or down status that a node reports for each peer, because a restarting node initially sees
+/// all peers as down.
 fn drop_older_liveness(messages: &mut Vec<Message>, newest: &Message) {
     if newest.kind != Kind::Liveness {
         return;

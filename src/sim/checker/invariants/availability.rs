@@ -10,7 +10,7 @@ use super::{Call, CheckResult, Instant, Model, Observation, fail_on_key};
 /// Time after the end of a fault by which every node has noticed the recovery.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
-/// Shorter timeouts may leave no time for a hedge or a fallback, so such requests are not checked.
+/// Minimum timeout of a checked request. A shorter timeout may leave no time to send a hedge or try a fallback node.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
@@ -27,7 +27,7 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
 fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult {
     let (node, request) = (&model.nodes[call.node], &call.request);
     if matches!(request, Request::Get(get) if get.after.is_some()) {
-        // The context may refer to garbage-collected versions, which takes all replicas to establish.
+        // The context may refer to garbage-collected versions, and the read needs all replicas to confirm that.
         return Ok(());
     }
     if is_reused(model, call) {
@@ -46,10 +46,10 @@ fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult {
     let replicas = view.layout.replicas(partition).filter(|replica| view.has_data(&view.layout, *replica));
     let is_healthy = |index: &usize| model.nodes[*index].is_healthy_since(call.started_at, QUIET_PERIOD);
     let healthy: Vec<usize> = replicas.filter_map(|replica| model.index_of(replica)).filter(is_healthy).collect();
-    // A write that was forwarded twice is a retry, which first asks more replicas about the earlier attempt. A delete
-    // starts with a read.
+    // A write may need more than W replicas: if it was forwarded twice, it is a retry, which first asks N + 1 - W
+    // replicas about the earlier attempt, and a delete starts with a read from R replicas.
     let duplicates = u8::try_from(view.layout.replicas(partition).count()).unwrap_or(u8::MAX);
-    // If fewer replicas cannot prove the requested staleness bound, the read needs the cluster's R.
+    // A read with a staleness bound falls back to the cluster's R if fewer replicas cannot prove the bound.
     let is_bounded = request
         .options()
         .max_staleness_ms
@@ -69,13 +69,13 @@ fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult {
     )
 }
 
-/// A read that has R responses succeeds, even if it was waiting for more.
+/// Checks that a read with R responses succeeds, even if it was waiting for more.
 pub(super) fn on_reply(_: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied { call, outcome: Err(ServerError::QuorumNotMet { needed, got }) } = observation else {
         return Ok(());
     };
     match &call.request {
-        // A read with a staleness bound may fail if R replicas cannot prove it.
+        // A read with a staleness bound may fail if R replicas cannot prove the bound.
         Request::Get(get) if needed <= got && get.options.max_staleness_ms.is_none() => fail_on_key(
             &get.key,
             format!("n{} fails a read with {got} responses, although it needs {needed}", call.node),

@@ -1,4 +1,4 @@
-//! Tables and queues stay within their bounds. A node forwards a request at most once.
+//! Resource bounds: a shard's tables and queues stay within their size limits, and a request is forwarded at most once.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const WRITE_BYTES: usize = 4 * 1_024;
 /// Tolerance for the memory limits, in bytes. It covers writes that were just admitted and data from peers.
 const TOLERANCE: u64 = 256 * 1_024;
 
-/// How late a shard may be in cleaning up writes that it has already acknowledged.
+/// Tolerance for the timeout after which a shard stops waiting for the remaining replicas of an acknowledged write.
 const MAX_LATENESS: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
@@ -32,7 +32,7 @@ impl Invariant for Bounds {
     fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
             Observation::Tick { node, shard, engine, .. } => check(model, *node, shard, engine),
-            // A node forwards only what a client has sent to it.
+            // A node forwards only requests that came directly from a client.
             Observation::PeerRequest { node, request: PeerRequest::Forward(request) } => {
                 let open = model.calls.values().map(|call| (call.node, &call.request));
                 let timed_out = self.timed_out.iter().map(|(node, request)| (*node, request));

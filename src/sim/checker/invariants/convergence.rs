@@ -1,5 +1,5 @@
-//! Convergence: in a quiescent cluster, all replicas of a key hold the same data, no other node holds it, and no hints
-//! remain.
+//! Convergence (eventual consistency): in a quiescent cluster, all replicas of a key hold the same data, no other node
+//! holds the key, and no hints remain.
 
 use super::{CheckResult, Instant, Model, Observation, QuiescentState, fail_on_key};
 

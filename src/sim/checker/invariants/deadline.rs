@@ -13,7 +13,7 @@ use crate::run_config::MAX_DRIFT_PPM;
 /// Tolerance for a busy shard, which only reads the clock once per tick.
 const MAX_LATENESS: Duration = Duration::from_millis(2 * BUSY_TICK.as_millis() as u64);
 
-/// The clock of a node may run slow by one part in this many.
+/// Reciprocal of the maximum clock drift: a node's clock may run slow by 1 / `DRIFT_ONE_IN`.
 const DRIFT_ONE_IN: u32 = 1_000_000 / MAX_DRIFT_PPM as u32;
 
 pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
@@ -23,7 +23,7 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
         _ => return Ok(()),
     };
     let late = call.deadline.map_or(Duration::ZERO, |deadline| now.since(deadline));
-    // A node that was paused may be late.
+    // A node that was paused may miss the deadline.
     let is_healthy = || model.nodes[call.node].is_healthy_since(call.started_at, Duration::ZERO);
     if late <= MAX_LATENESS + now.since(call.started_at) / DRIFT_ONE_IN || !is_healthy() {
         return Ok(());
@@ -37,7 +37,7 @@ const DELAY_WINDOW: Duration = Duration::from_secs(10);
 /// Tolerance for clocks that have millisecond resolution.
 const TOLERANCE: Duration = Duration::from_millis(5);
 
-/// A node does not start a request that arrives after its client has timed out.
+/// Checks that a node does not start a request that arrives after its client has timed out.
 #[derive(Default)]
 pub(super) struct ExpiredRequests {
     /// Arrival time and network delay of recent requests, per connection.
@@ -50,7 +50,7 @@ impl Invariant for ExpiredRequests {
             Observation::Arrived { caller, core, call, is_started } => {
                 return self.arrives(now, (caller.client, *core), call, *is_started);
             }
-            // Connections end with the process.
+            // A restart closes all connections to the node.
             Observation::Restarted { node, .. } => self.delays.retain(|(_, index, _), _| index != node),
             _ => {}
         }
@@ -64,7 +64,7 @@ impl ExpiredRequests {
         let delay = now.since(call.started_at);
         let delays = self.delays.entry((client, call.node, core)).or_default();
         delays.retain(|(at, _)| now.since(*at) < DELAY_WINDOW);
-        // Both clocks may be wrong by up to 1 %, and the node allows for it.
+        // The client's and the node's clock may each drift by up to 1%, and the node allows for that drift.
         let drift = |at: Instant| now.since(at) * (4 * MAX_DRIFT_PPM as u32) / 1_000_000;
         let fastest = delays.iter().map(|(at, delay)| *delay + drift(*at)).min();
         delays.push((now, delay));

@@ -52,7 +52,7 @@ mod tests {
         observe(&fixture.model, Instant(1), observation)
     }
 
-    /// Checks a reply which claims that `quorum` replicas have stored the first version.
+    /// Runs the invariant on a reply that reports the first version as stored on `quorum` replicas.
     fn check_claim(fixture: &Fixture, quorum: u8) -> CheckResult {
         let quorum = QuorumReport { n: 3, required: quorum, replicas: quorum, fallbacks: 0, ..QuorumReport::default() };
         let outcome = Ok(Reply::Write(WriteResult { quorum, ..written(dot(1, 1), &[], false) }));

@@ -1,6 +1,6 @@
-//! Expiry: reads return a value until its TTL ends and no longer, and no replica drops it early. Cluster time is the
-//! median of all clocks. Nodes need a few seconds after a fault to agree on it, so nothing is checked during that time,
-//! and values dropped then are exempt.
+//! Expiry: reads return a value until its TTL ends and no longer, and no replica drops it early. TTLs are measured in
+//! cluster time, the median of all nodes' clocks. After a fault, nodes need a few seconds to agree on the cluster time.
+//! Nothing is checked during those seconds, and values that are dropped then are exempt from later checks.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +11,13 @@ use sloop_wire::types::{Dot, Key, WallTime};
 
 use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail_on_key};
 
-/// Maximum difference between a node's time and the median. Nodes ignore offsets below a second, and changes of an
-/// offset below a second.
+/// Maximum difference between a node's estimate of the cluster time and the true median. Nodes ignore clock offsets
+/// below one second, and also changes to an offset below one second.
 const TOLERANCE_MS: i64 = 2_000;
 
 #[derive(Default)]
 pub(super) struct Expiry {
-    /// Values that a replica dropped while the time was not known.
+    /// Versions whose value a replica dropped while the cluster time was unknown.
     unchecked: BTreeSet<Dot>,
 }
 
@@ -55,7 +55,8 @@ impl Expiry {
         let Ok(context) = Context::decode(&result.context, model.config.context_key, key) else { return Ok(()) };
         let mut data = model.nodes.iter().filter_map(|node| node.data.get(key));
         let Some(first) = data.next() else { return Ok(()) };
-        // A read must return every version that its context covers and that all holders have, or a duplicate of it.
+        // A read must return an unexpired version, or a duplicate of it, if the read's context covers the version and
+        // every node that stores the key has it.
         let is_checked =
             |version: &Version| context.history().covers(version.dot) && !self.unchecked.contains(&version.dot);
         for (version, _) in first.with_values().filter(|(version, _)| is_checked(version)) {
@@ -112,8 +113,9 @@ fn written(now: WallTime, node: NodeIndex, key: &Key, incoming: &VersionSet) -> 
     }
 }
 
-/// Checks that a replica only purges a key whose values have expired, by its own clock as well. Other nodes may delete
-/// the key at any time. During a layout change, a shard may not know yet that it is a replica again.
+/// Checks that a replica purges a key only after its values have expired, both by the true cluster time and by the
+/// replica's own estimate. Nodes that are not replicas may delete the key at any time. Layout changes are exempt,
+/// because a shard may not know yet that it has become a replica again.
 fn dropped(model: &Model, now: Option<WallTime>, node: NodeIndex, key: &Key) -> CheckResult {
     let node_model = &model.nodes[node];
     let is_replica =
@@ -142,7 +144,7 @@ mod tests {
     use super::super::fixture::{Fixture, append, dot, found, get, key, version_set};
     use super::*;
 
-    /// Returns a first version that expires after 10 s.
+    /// Returns the first version of the key, with a TTL of 10 s.
     fn expiring(fixture: &mut Fixture) -> Version {
         let extras = VersionExtras { expires_at: Some(WallTime(10_000)), ..VersionExtras::default() }.boxed();
         Version { extras, ..fixture.create(dot(1, 1), &[], Some("a")) }
@@ -180,7 +182,7 @@ mod tests {
         let observation = Observation::Appended { node: 0, append: &drop, is_new: false };
         assert!(check(&mut fixture, 1_000, &observation).is_err());
         assert_eq!(check(&mut fixture, 20_000, &observation), Ok(()));
-        // The cluster time is not known, so the replica's own time decides.
+        // The cluster time is unknown, so only the replica's own estimate is checked.
         fixture.model.cluster_time = None;
         fixture.model.nodes[0].latest_time = WallTime(1_000);
         assert!(Expiry::default().observe(&fixture.model, Instant(1), &observation).is_err());

@@ -1,5 +1,5 @@
-//! If a node's copy of a partition may be missing acknowledged writes, the first read of each key waits for R + 1
-//! replicas. The key then counts as verified for a few seconds only.
+//! First reads: if a node's copy of a partition may be missing acknowledged writes, the first read of each key waits
+//! for R + 1 replicas. The key is then *verified*, so reads need only R replicas, but only for a few seconds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,11 +19,12 @@ const TOLERANCE: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(super) struct FirstReads {
-    /// Per shard: the keys whose next read needs an extra response, and since when.
+    /// For each shard, the keys whose next read needs an extra response, with the time when that was first observed.
     keys: BTreeMap<(NodeIndex, CoreId), BTreeMap<Key, Instant>>,
-    /// Per shard: the keys that count as verified, and since when.
+    /// For each shard, the verified keys, with the id of the verification and the time when it was first observed.
     marks: BTreeMap<(NodeIndex, CoreId), BTreeMap<Key, (u32, Instant)>>,
-    /// A read with too few responses, to be confirmed at the next observation of its shard.
+    /// A read that had too few responses. It is a violation if its key still needs an extra response at the shard's
+    /// next tick.
     suspect: Option<((NodeIndex, CoreId), Key, u8)>,
 }
 
@@ -72,7 +73,7 @@ impl FirstReads {
         }
     }
 
-    /// Checks that no key stays verified for longer than a few seconds, because it may fall behind again.
+    /// Checks that no key stays verified for longer than a few seconds, because the local copy may become stale again.
     fn check_marks(
         &mut self,
         model: &Model,
@@ -93,7 +94,7 @@ impl FirstReads {
         Ok(())
     }
 
-    /// Flags a read with too few responses, provided that all other replicas are healthy.
+    /// Marks a read with too few responses as suspect, provided that all other replicas are healthy.
     fn on_reply(&mut self, model: &Model, now: Instant, call: &Call, result: &ReadResult) {
         let (key, quorum, replication) = (call.key(), result.quorum, model.config.replication);
         let is_below = quorum.n == replication.n
@@ -129,7 +130,8 @@ mod tests {
 
     const STARTED_AT: Instant = Instant(20_000_000);
 
-    /// Whether a read with R = 1 may be answered by `replicas` nodes, given the shard's state before and after it.
+    /// Whether the invariant accepts a read with R = 1 that `replicas` nodes answered. `needs_more` says whether the
+    /// key needed an extra response before and after the read.
     fn may_answer(replicas: u8, took: Duration, needs_more: [bool; 2]) -> bool {
         let mut fixture = Fixture::new(3);
         fixture.create(dot(1, 1), &[], Some("a"));

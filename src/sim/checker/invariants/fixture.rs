@@ -74,7 +74,7 @@ impl Fixture {
         version
     }
 
-    /// Records that the client received an acknowledgement from `replicas` nodes.
+    /// Records that the client received an acknowledgement of `dot` that reports `replicas` replicas.
     pub(super) fn acknowledge(&mut self, dot: Dot, replicas: u8) {
         let quorum = QuorumReport { n: 3, required: replicas, replicas, fallbacks: 0, ..QuorumReport::default() };
         let reply = Reply::Write(WriteResult { quorum, ..written(dot, &[], false) });
@@ -82,7 +82,7 @@ impl Fixture {
         self.model.received(Instant(10), &call, Some(&Ok(reply)));
     }
 
-    /// Records that a node has durably stored `versions`.
+    /// Records that a node has durably stored `set`.
     pub(super) fn hold(&mut self, node: NodeIndex, set: &Arc<VersionSet>) {
         self.model.nodes[node].data.insert(key(), Arc::clone(set));
     }
@@ -93,7 +93,7 @@ impl Fixture {
         Call { node: 0, request, started_at: Instant(11), deadline: None, acknowledged, done: None }
     }
 
-    /// An empty store.
+    /// Creates an empty storage engine.
     pub(super) fn engine(&self) -> Engine {
         let (log, ring) = (LogId { start: 1, core: CoreId(0) }, self.model.ring);
         let config = self.model.config.store.engine_config(log, ring, 1);
@@ -133,13 +133,13 @@ pub(super) fn append(change: Mutation) -> Append {
     Append { lsn: Lsn(1), key: key(), mutation: change }
 }
 
-/// An append of this version, which replaces all others.
+/// Returns an append that makes this version the only version of the key.
 pub(super) fn append_version(version: &Version) -> Append {
     let state = version_set(&[(version.dot.actor.0, version.dot.counter)], &[version]);
     append_set(&state, &state)
 }
 
-/// An append of `incoming` that results in `state`.
+/// Returns an append of `incoming` that results in `state`.
 pub(super) fn append_set(state: &Arc<VersionSet>, incoming: &Arc<VersionSet>) -> Append {
     append_of(key(), state, incoming)
 }
@@ -176,7 +176,7 @@ pub(super) fn written(dot: Dot, superseded: &[Dot], deduplicated: bool) -> Write
     WriteResult { dot, superseded: superseded.iter().copied().collect(), deduplicated, ..WriteResult::default() }
 }
 
-/// The reply to a read from `r` of three replicas that returns these versions.
+/// Returns the reply to a read that found the versions in `shown` on `r` of three replicas.
 pub(super) fn found(context_key: ContextKey, shown: &[(Dot, &'static str)], r: u8) -> ReadResult {
     let sibling = |(dot, value): &(Dot, &'static str)| Sibling {
         dot: *dot,

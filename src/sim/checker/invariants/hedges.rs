@@ -1,5 +1,6 @@
-//! Hedged requests: the hedge budget grows only with successful requests, hedges keep reads fast while one node is
-//! slow, and a shard that resumes from a pause does not hedge requests whose responses are already in its sockets.
+//! Hedged requests (speculative retry): the hedge budget grows only with successful requests, hedges keep reads fast
+//! while one node is slow, and a shard that resumes from a pause does not hedge requests whose responses are already
+//! waiting in its sockets.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +23,8 @@ const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Hedges {
-    /// Shards that resume from a pause during which all peers were healthy, with the time and their hedge count.
+    /// Shards that have just resumed from a pause during which all peers were healthy, with the time of the resumption
+    /// and the number of hedges sent before it.
     resumed: BTreeMap<(NodeIndex, CoreId), (Instant, u64)>,
 }
 
@@ -69,13 +71,13 @@ impl Invariant for Hedges {
 /// Time by which all coordinators have noticed that a node is slow.
 const DETECTION_TIME: Duration = Duration::from_millis(200);
 
-/// While exactly one node is slow, reads coordinated by other replicas do not wait for it.
+/// Checks that while exactly one node is slow, reads coordinated by other replicas do not wait for it.
 #[derive(Default)]
 pub(super) struct SlowNodeIsolation {
-    /// Per shard: the number of hedges that its budget has denied, and the time of the last one.
+    /// For each shard, the number of hedges that the hedge budget has denied, and the time of the last denial.
     denied: BTreeMap<(NodeIndex, CoreId), (u64, Instant)>,
-    /// A read that took too long. It is confirmed at the next observation of its shard, unless the budget denied its
-    /// hedge.
+    /// A read that took too long. It becomes a violation at the next observation of its shard, unless the budget denied
+    /// its hedge.
     suspect: Option<Suspect>,
 }
 
@@ -127,7 +129,7 @@ impl SlowNodeIsolation {
     }
 }
 
-/// Checks that a slow replica does not raise the hedge delay. One partition per shard is enough.
+/// Checks that a slow replica does not raise the hedge delay. Sampling one partition per shard is enough.
 fn check_hedge_delay(model: &Model, (node, core): (NodeIndex, CoreId), shard: &Shard) -> CheckResult {
     let mut partitions = (0..model.ring.partitions()).map(Partition);
     let partition = partitions.find(|partition| model.nodes[node].cores.core_of(*partition) == core);

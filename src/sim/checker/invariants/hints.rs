@@ -1,6 +1,6 @@
-//! Hinted handoff: a hint that counted towards W is not lost. As many fallbacks hold a hint as the reply claims, and a
-//! fallback deletes its hint only when the target has the data, or when the current replicas have the data or hints for
-//! it.
+//! Hinted handoff: a *counted* hint, one that counted towards W, is never lost. The number of fallback nodes that hold
+//! a hint is at least what the reply reports. A fallback deletes its hint only when the hint's target has the data, or
+//! when the current replicas have the data or hints for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,9 +18,9 @@ const SETTLING_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Hints {
-    /// The causal history that the holder had when it last stored a counted hint, by holder, key and target.
+    /// The key's causal history when a fallback last stored a counted hint for it, by fallback, key and target.
     hinted: BTreeMap<(NodeIndex, Key, NodeId), CausalHistory>,
-    /// All targets for which a node has ever stored a counted hint for the key.
+    /// For each node and key, all targets for which the node has ever stored a counted hint.
     all_targets: BTreeMap<(NodeIndex, Key), BTreeSet<NodeId>>,
 }
 
@@ -39,7 +39,7 @@ impl Invariant for Hints {
             Observation::Replied { call, outcome: Ok(Reply::Write(written)) } if written.quorum.fallbacks > 0 => {
                 return self.written(model, call, written);
             }
-            // Hints that are recovered at startup still count.
+            // Counted hints that are recovered at startup must still be delivered.
             Observation::Restarted { node, found } => {
                 self.hinted.retain(|(holder, ..), _| holder != node);
                 for (key, hint) in found.hints.iter().filter(|(_, hint)| hint.counted) {
@@ -59,7 +59,7 @@ impl Hints {
         self.all_targets.entry((node, key.clone())).or_default().insert(target);
     }
 
-    /// Checks that as many nodes hold or have delivered a hint as the reply reports fallbacks.
+    /// Checks that each fallback that the reply reports is backed by a node that holds or has delivered a hint.
     fn written(&self, model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &WriteResult) -> CheckResult {
         let (expected, key) = (usize::from(quorum.fallbacks), call.key());
         let keeps =
@@ -79,8 +79,8 @@ impl Hints {
     }
 }
 
-/// Checks that the target has the data, or else that it is no longer a replica and the current replicas have the data
-/// or hints for it.
+/// Checks that a hint may be deleted: either its target has the data, or the target is no longer a replica and the
+/// current replicas have the data or hints for it.
 fn delivered(
     model: &Model,
     now: Instant,
@@ -90,7 +90,8 @@ fn delivered(
     let Some(view) = &model.nodes[node].view else { return Ok(()) };
     let lacks = |index: NodeIndex| hinted.dots().find(|dot| !model.nodes[index].has_seen(key, *dot));
     let partition = model.ring.partition(key);
-    // A shard that resumes from a pause first works through the views that it missed.
+    // A shard that resumes from a pause first processes the cluster views that it missed, so its layout may be
+    // outdated.
     let holder = &model.nodes[node];
     if holder.is_paused || now.since(holder.viewed_at.max(holder.resumed_at)) < SETTLING_TIME {
         return Ok(());
@@ -120,7 +121,7 @@ mod tests {
 
     const LATER: Instant = Instant(10_000_000);
 
-    /// Three replicas, of which the first holds a hint for the last.
+    /// Creates three replicas, of which the first holds a hint for the last.
     fn with_hint() -> (Fixture, Hints, NodeId) {
         let (mut fixture, mut hints) = (Fixture::new(3), Hints::default());
         let version = fixture.create(dot(1, 1), &[], Some("a"));

@@ -1,6 +1,7 @@
-//! A listing contains the keys for which a read with the same quorum would return a value. A key that W replicas had
-//! acknowledged is on its page unless a write has replaced it, and a key whose delete they had acknowledged is on none.
-//! Each page starts where the previous one ended, so no key appears twice.
+//! Key listings: a listing contains the keys for which a read with the same quorum would return a value. A key whose
+//! put W replicas had acknowledged appears on its page unless a later write has replaced the value, and a key whose
+//! delete they had acknowledged appears on no page. Each page starts where the previous one ended, so no key appears
+//! twice.
 
 use std::collections::BTreeSet;
 
@@ -52,7 +53,7 @@ fn find_error(key_model: &KeyModel, call: &Call, known: &AckedWrites, is_listed:
     is_deleted.then(|| "shows the key in spite of a delete".to_owned())
 }
 
-/// Whether a version has a value without a TTL that no write can have replaced.
+/// Whether a version has a value that cannot be gone: it has no TTL, and no write can have replaced it.
 fn is_permanent(key_model: &KeyModel, dot: Dot) -> bool {
     let history = &key_model.history;
     let duplicates: BTreeSet<Dot> = history.duplicates(dot).chain([dot]).collect();

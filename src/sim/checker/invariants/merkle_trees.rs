@@ -12,7 +12,7 @@ use sloop_wire::types::{CoreId, Key};
 
 use super::{CheckResult, Instant, Invariant, Model, NodeIndex, NodeModel, Observation, RecoveredState, fail};
 
-/// A tree is checked at one in this many observations of a shard.
+/// Sampling interval: a Merkle tree is checked once every this many shard ticks.
 const ONE_IN: u64 = 16;
 
 #[derive(Default)]

@@ -36,7 +36,7 @@ use crate::checker::observation::{CheckResult, Failure, Observation, QuiescentSt
 use crate::event::NodeIndex;
 use crate::run_config::RunConfig;
 
-/// A guarantee that the checker verifies: a function, or a type if it needs state.
+/// A guarantee that the checker verifies. Stateless invariants are plain functions.
 pub(super) trait Invariant {
     /// Verifies an observation.
     ///

@@ -1,6 +1,6 @@
-//! A put without a context replaces every value that was acknowledged before the put started, if the two write quorums
-//! overlap. No read from R replicas shows such a value afterwards, and no replica holds it when the cluster is
-//! quiescent.
+//! Blind writes: a put without a context replaces every value that was acknowledged before the put started, if the two
+//! write quorums overlap. No read from R replicas returns such a value afterwards, and no replica holds it when the
+//! cluster is quiescent.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ use super::{Call, CheckResult, Instant, Invariant, Model, Observation, fail_on_k
 
 #[derive(Default)]
 pub(super) struct Overwritten {
-    /// For each value of a put without a context, how many writes had been acknowledged before its first attempt.
+    /// For each put without a context, identified by its value, the number of writes that had been acknowledged before
+    /// its first attempt.
     started: BTreeMap<Value, u64>,
     gone: BTreeMap<(Key, Dot), Overwrite>,
 }
@@ -21,7 +22,7 @@ pub(super) struct Overwritten {
 struct Overwrite {
     dot: Dot,
     w: u8,
-    /// The put's position among all acknowledged writes, from 1.
+    /// The put's position among all acknowledged writes, starting at 1.
     number: u64,
 }
 
@@ -70,7 +71,7 @@ impl Overwritten {
         if quorum.replicas < quorum.required || model.losses > 0 || is_replaced {
             return;
         }
-        // Among several attempts, timestamps decide which values are older than the put.
+        // A retried put only has to replace values whose timestamps are older than its first attempt.
         let versions =
             || duplicates.iter().filter_map(|duplicate| history.get(*duplicate)).map(|created| &created.version);
         let is_retried = written.deduplicated
@@ -119,7 +120,7 @@ mod tests {
     use super::super::fixture::{Fixture, dot, found, get, put, written};
     use super::*;
 
-    /// Whether a read may show an acknowledged value after a later put that `w` replicas have acknowledged.
+    /// Whether the invariant lets a read return an acknowledged value after `w` replicas have acknowledged a later put.
     fn may_show_old_value(w: u8) -> bool {
         let (mut fixture, mut invariant) = (Fixture::new(3), Overwritten::default());
         fixture.create(dot(1, 1), &[], Some("old"));

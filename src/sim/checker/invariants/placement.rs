@@ -1,5 +1,6 @@
-//! Replica placement: every layout gives each partition N distinct replicas, in distinct zones if there are enough, and
-//! balances the partitions over equal nodes. The check is independent of the code that computes layouts.
+//! Replica placement: every layout gives each partition N distinct replicas, in distinct zones (racks) if there are
+//! enough, and balances the partitions evenly across equivalent nodes. The check is independent of the code that
+//! computes layouts.
 
 use std::collections::BTreeSet;
 

@@ -58,7 +58,7 @@ fn done(model: &Model, call: &Call, WriteResult { dot: by, quorum, .. }: &WriteR
     Ok(())
 }
 
-/// A delete without a context deletes every value that W replicas had acknowledged before.
+/// Checks that a delete without a context removes every value that W replicas had acknowledged before it started.
 pub(super) fn deleted(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied {
         call,
@@ -86,8 +86,8 @@ pub(super) fn deleted(model: &Model, _: Instant, observation: &Observation<'_>) 
     Ok(())
 }
 
-/// Returns the size of the read quorum that precedes a write which depends on the stored state. A cluster with fewer
-/// than N nodes uses a majority.
+/// Returns the quorum size of the read that precedes a conditional write or a delete without a context. A cluster with
+/// fewer than N nodes uses a majority.
 fn reads_before_write(model: &Model, n: u8) -> u8 {
     if n < model.config.replication.n { n / 2 + 1 } else { model.config.replication.r }
 }
@@ -108,7 +108,8 @@ impl Preconditions {
         Ok(())
     }
 
-    /// Checks that a rejected write does not appear later. A retry may, because the key can have changed again.
+    /// Checks that a rejected write does not create a version later. A retry of it may, because its precondition may
+    /// hold by then.
     fn created(&self, append: &Append) -> CheckResult {
         let Mutation::Merge { incoming, .. } = &append.mutation else { return Ok(()) };
         let is_first_attempt = |version: &&Version| !version.is_retry();
@@ -122,8 +123,8 @@ impl Preconditions {
     }
 }
 
-/// Whether a precondition permits the write `by` although `dot` exists. `Unchanged` requires that the writer had seen
-/// `dot` or a successor; `Absent` requires a delete or an expiry that ended it.
+/// Whether a precondition permits the write `by` although the version `dot` exists. `Unchanged` requires that the
+/// writer had seen `dot` or a successor; `Absent` requires that `dot` was deleted or has expired.
 fn is_allowed(key_model: &KeyModel, precondition: Precondition, dot: Dot, by: Dot) -> bool {
     let history = &key_model.history;
     let Some(created) = history.get(by).filter(|created| created.author.is_certain) else { return true };

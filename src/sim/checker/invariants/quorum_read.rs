@@ -1,7 +1,7 @@
 //! Quorum intersection: if R + W > N, a read from R replicas sees every write that W replicas had acknowledged, even
 //! during a layout change. Besides checking each read, the invariant checks the stored data whenever a write is
-//! acknowledged or a node switches layouts: fewer than R replicas may lack an acknowledged write, because a read could
-//! ask exactly those.
+//! acknowledged or a node switches layouts: an acknowledged write must not be missing from R or more replicas, because
+//! a read could ask exactly those.
 
 use bytes::Bytes;
 use sloop_protocol::causality::Context;
@@ -30,7 +30,7 @@ fn acknowledged(model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &Wr
     views.try_for_each(|view| are_visible(model, view, call.key(), [*dot], quorum.required))
 }
 
-/// Checks that a node which now reads from other replicas still sees all acknowledged writes.
+/// Checks that reads through a node still see all acknowledged writes after the node has switched to a new view.
 fn viewed(model: &Model, node: &NodeModel, view: &View) -> CheckResult {
     let is_same = node.view.as_ref().is_some_and(|before| layouts_of(before) == layouts_of(view));
     if node.is_removed || is_same || !coordinates(view) {
@@ -44,7 +44,7 @@ fn viewed(model: &Model, node: &NodeModel, view: &View) -> CheckResult {
     Ok(())
 }
 
-/// Returns the view that a node uses for reads, if the guarantee applies to it.
+/// Returns the view that a node uses for reads, or `None` if the guarantee does not apply to the node.
 fn view_for_reads(node: &NodeModel) -> Option<&View> {
     node.view.as_deref().filter(|view| node.is_alive && !node.is_removed && coordinates(view))
 }
@@ -103,15 +103,15 @@ fn read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
     Ok(())
 }
 
-/// Whether a replica that has seen `dot` holds only tombstones and expiring values. The last step of garbage collection
-/// hides those from reads.
+/// Whether some node that has seen `dot` holds only tombstones and values with a TTL for the key. Reads may miss such
+/// versions during the last step of garbage collection.
 pub(super) fn has_no_value(model: &Model, key: &Key, dot: Dot) -> bool {
     let mut data = model.nodes.iter().filter_map(|node| node.data.get(key));
     data.any(|set| set.history().covers(dot) && set.expires_at().is_some())
 }
 
-/// Session guarantee: a read with a context returns everything that the context has seen. Otherwise its reply says so,
-/// and either all replicas have responded or the client accepts any staleness.
+/// Checks the session guarantee: a read with a context token returns everything that the token covers. If it cannot,
+/// its reply must say so, and either all replicas have responded or the client accepts any staleness.
 pub(super) fn session(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied { call, outcome: Ok(Reply::Read(result)) } = observation else { return Ok(()) };
     let Request::Get(get) = &call.request else { return Ok(()) };

@@ -1,5 +1,6 @@
 //! Anti-entropy: no divergent partition is starved, a slow replica does not delay repairs with other replicas, the
-//! reported age of a divergence is correct, and all background work is charged to the throttle.
+//! reported age of a divergence is correct, and all background work is charged to the throttle. A *divergence* is a
+//! partition in which a shard's data differs from that of one other replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,20 +17,21 @@ use super::{CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail
 /// A shard, identified by its node and core.
 type ShardId = (NodeIndex, CoreId);
 
-/// A divergence is skipped while another repair of its partition runs, which lasts as long as a few repairs.
+/// Number of extra repairs that a divergence may wait for, because it is skipped while its partition is being repaired
+/// with another replica.
 const SKIP_TOLERANCE: u64 = 2 * OLDEST_ONE_IN;
 
-/// Every fourth repair with a peer shard takes the oldest divergence, so each one waits for a bounded number of more
-/// urgent ones.
+/// Checks that each divergence waits for a bounded number of more urgent ones. This holds because every fourth repair
+/// with a peer shard picks the oldest divergence.
 #[derive(Default)]
 pub(super) struct RepairFairness(BTreeMap<ShardId, BTreeMap<(Partition, NodeId), Waiting>>);
 
 /// A divergence that is ready to be repaired.
 struct Waiting {
     since: Instant,
-    /// Number of repairs with the peer shard at that time.
+    /// Number of repairs that had been started with the peer shard at `since`.
     repairs: u64,
-    /// Partitions whose divergence has been older than this one at some point since then.
+    /// Partitions that have had an older divergence than this one at some point after `since`.
     older: BTreeSet<Partition>,
 }
 
@@ -48,8 +50,8 @@ impl Invariant for RepairFairness {
 }
 
 impl RepairFairness {
-    /// Checks a shard's divergences, which are sorted oldest first. `repairs` returns the number of repairs that it has
-    /// started with a replica.
+    /// Checks a shard's divergences, which are sorted oldest first. `repairs` returns the number of repairs that the
+    /// shard has started with a replica.
     fn check(
         &mut self,
         shard_id: ShardId,
@@ -94,8 +96,8 @@ const MAX_IDLE: Duration = Duration::from_secs(1);
 /// A shard on another node.
 type Peer = (NodeId, CoreId);
 
-/// A slow replica does not delay repairs with other replicas. The map records since when a shard could have started a
-/// repair with a peer but has not.
+/// Checks that a slow replica does not delay repairs with other replicas. For each shard and peer, the map records how
+/// long a repair has been ready to start without being started.
 #[derive(Default)]
 pub(super) struct RepairIsolation(BTreeMap<ShardId, BTreeMap<Peer, Instant>>);
 
@@ -114,7 +116,8 @@ impl Invariant for RepairIsolation {
 }
 
 impl RepairIsolation {
-    /// `syncs` are the sessions in flight with their peers, or `None` if the shard may not start another.
+    /// Checks that no repair with an idle peer waits too long. `syncs` are the repair sessions in flight with their
+    /// peers, or `None` if the shard may not start another session.
     fn check(
         &mut self,
         shard_id: ShardId,
@@ -148,17 +151,19 @@ impl RepairIsolation {
 /// Interval between checks of a shard's divergence ages.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Tolerance because a comparison does not read both replicas at the same instant.
+/// Tolerance for the age of a divergence, because a comparison does not read both replicas at the same instant.
 const TOLERANCE: Duration = Duration::from_millis(500);
 
-/// The clock of a node runs at most one part in this many fast or slow.
+/// Reciprocal of the tolerated clock drift: a node's clock may run fast or slow by 1 / `DRIFT_ONE_IN`.
 const DRIFT_ONE_IN: u32 = 50;
 
-/// The reported age of a divergence grows until that divergence is repaired. Other repairs do not reset it.
+/// Checks that the reported age of a divergence grows until that divergence is repaired, and that other repairs do not
+/// reset it.
 #[derive(Default)]
 pub(super) struct DivergenceAge(BTreeMap<ShardId, LastCheck>);
 
-/// The Merkle leaves in which a shard differs from other replicas, and since when it has known.
+/// The Merkle leaves in which a shard differed from other replicas at the last check, and when it detected each
+/// divergence.
 struct LastCheck {
     at: Instant,
     leaves: BTreeMap<(Partition, NodeId), BTreeMap<Leaf, Instant>>,
@@ -241,7 +246,7 @@ fn forget<T>(cores: &mut BTreeMap<ShardId, T>, observation: &Observation<'_>) ->
     Ok(())
 }
 
-/// A shard charges its throttle for every key that it copies from or to another node.
+/// Checks that a shard charges its throttle for every key that it copies from or to another node.
 pub(super) fn throttle(_: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Tick { node, stats, .. } = observation else { return Ok(()) };
     check_charged(*node, stats)
@@ -263,13 +268,13 @@ mod tests {
 
     const CORE: CoreId = CoreId(0);
 
-    /// A divergence that is waiting for its repair.
+    /// Returns a divergence that is waiting to be repaired.
     fn waits(partition: Partition, replica: NodeId, age: Duration) -> OutOfSync {
         let state = RepairState::Waiting;
         OutOfSync { partition, replica, core: CORE, age, leaves: 1, is_outlier: false, repairs: 0, state }
     }
 
-    /// Whether the last of `partitions` may wait while `repairs` other repairs run.
+    /// Whether the invariant lets `partitions` divergent partitions keep waiting while `repairs` other repairs run.
     fn may_wait(partitions: u16, repairs: u64) -> bool {
         let divergence = |n| waits(Partition(n), NodeId(1), Duration::from_secs(60 - u64::from(n)));
         let divergences: Vec<OutOfSync> = (0..partitions).map(divergence).collect();

@@ -63,17 +63,17 @@ fn is_expired(model: &Model, key: &Key, replica: NodeIndex, set: &VersionSet) ->
     Ok(())
 }
 
-/// Whether the key's history records the operation of a superseded version, which is the case if a retry wrote it and
-/// its tombstone still exists. If two nodes with different data applied the same blind write, one duplicate may remain
-/// (docs/internals/architecture.md).
+/// Whether the key's stored versions still record the operation of a superseded version. They do if a retry wrote that
+/// version and its tombstone still exists. Blind writes are exempt: if two nodes with different data applied the same
+/// one, a duplicate may remain (docs/internals/architecture.md).
 fn is_recorded(key_model: &KeyModel, superseded: Dot) -> bool {
     let is_retry = |created: &CreatedVersion| created.version.is_retry();
     is_checked(key_model, superseded) && key_model.history.get(superseded).is_some_and(is_retry)
 }
 
-/// Whether the replicas' deduplication tables know that the first attempt was superseded. That requires an unchanged
-/// replica set, and that the replicas acknowledged the superseding write. If only fallbacks acknowledged the first
-/// attempt, no replica may ever have seen it.
+/// Whether the replicas' deduplication tables record that the first attempt was superseded. This requires that the
+/// replica set is unchanged, and that the replicas acknowledged the superseding write. If only fallbacks acknowledged
+/// the first attempt, it is possible that no replica ever saw it.
 fn is_deduplicated(model: &Model, key_model: &KeyModel, superseded: Dot, duplicate: Dot, by: &Acknowledged) -> bool {
     let written_at = [superseded, duplicate]
         .into_iter()

@@ -13,19 +13,19 @@ use sloop_wire::types::{CoreId, Key, NodeId};
 use super::{CheckResult, Instant, Invariant, Model, NodeIndex, Observation, RecoveredState, fail, fail_on_key};
 use crate::checker::PartitionAccess;
 
-/// Everything that a node logs can be decoded, so that the node can restart.
+/// Checks that everything that a node appends to its log can be decoded, so that the node can restart.
 pub(super) fn readable(_: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Durable { node, append } = observation else { return Ok(()) };
     let Mutation::Merge { incoming, .. } = &append.mutation else { return Ok(()) };
-    // Decoding ends with this validation.
+    // The decoder runs this same validation as its last step.
     match VersionSet::new(incoming.history().clone(), incoming.as_slice()) {
         Ok(_) => Ok(()),
         Err(error) => fail_on_key(&append.key, format!("n{node} logs versions that it cannot read again: {error}")),
     }
 }
 
-/// A node serves no reads from a partition that it lost to corruption until it has copied it again, and accepts no
-/// writes to a partition that it will discard at its next start.
+/// Checks that a node serves no reads from a partition that it lost to corruption until it has restored the partition,
+/// and accepts no writes to a partition that it will discard at its next start.
 pub(super) fn corruption(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::PeerResponse { node, access, response } = observation else { return Ok(()) };
     let PartitionAccess { partition, is_read, is_corrupt } = access;
@@ -157,7 +157,7 @@ impl Restart {
 /// Whether the recovered state `after` results from applying some prefix of the pending appends to `before`.
 fn is_prefix(pending: &VecDeque<Pending>, before: Stored<'_>, after: Stored<'_>) -> bool {
     let cells: BTreeSet<&Cell> = pending.iter().filter_map(|pending| Some(&pending.change.as_ref()?.0)).collect();
-    // For each prefix length, the number of cells that the prefix explains.
+    // For each prefix length, the number of cells whose recovered value matches the result of that prefix.
     let mut fits = vec![0; pending.len() + 1];
     for cell in &cells {
         let (found, mut value) = (after.value(cell), before.value(cell));

@@ -29,9 +29,9 @@ fn read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
     }
 }
 
-/// Checks that a node stores no value that the garbage-collected versions had superseded. Those versions themselves may
-/// come back, with their expired values, from a replica that has not durably purged them yet. They must then stay
-/// invisible and be collected again.
+/// Checks that a node stores no value that a garbage-collected version had superseded. The collected versions
+/// themselves may come back, with their expired values, from a replica that has not durably purged them yet. They must
+/// then stay invisible and be collected again.
 fn durable(model: &Model, node: NodeIndex, Append { key, mutation: change, .. }: &Append) -> CheckResult {
     let Mutation::Merge { merged: state, .. } = change else { return Ok(()) };
     let (purged, before) = (&model.keys[key].purged, model.nodes[node].data.get(key));

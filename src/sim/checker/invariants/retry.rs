@@ -65,7 +65,7 @@ fn is_first_attempt_new(model: &Model, call: &Call, written: &WriteResult) -> Ch
     }
 }
 
-/// Checks that an operation which a reply reports as applied and superseded really was both.
+/// Checks that an operation really was applied and then superseded, if a reply says so.
 fn is_superseded(model: &Model, call: &Call) -> CheckResult {
     let (key, key_model) = model.key_of(call);
     let Some(requested) = client_operation(&call.request) else { return Ok(()) };
@@ -155,7 +155,8 @@ mod tests {
     use super::super::fixture::{Fixture, dot, found, get, put, written};
     use super::*;
 
-    /// Checks a reply to a retry of "a" under "id", which was acknowledged as 1:1.
+    /// Whether the invariant accepts this reply to a retry of the put of "a" with the operation id "id", which was
+    /// acknowledged with the dot 1:1.
     fn check(fixture: &Fixture, name: &str, reply: WriteResult) -> bool {
         let mut request = put("a", WriteMode::Blind, Some(name));
         let options = request.options_mut().unwrap();

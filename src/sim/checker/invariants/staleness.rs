@@ -1,6 +1,6 @@
-//! Bounded staleness (SAC): a read that reports a staleness bound returns everything that W replicas had acknowledged
-//! before that bound. Only clients that accept staleness get replies from fewer than R replicas. The invariant also
-//! checks every bound that a shard could report for its local copy.
+//! Bounded staleness (SAC): a read that reports a staleness bound returns every write that W replicas had acknowledged
+//! longer ago than that bound. Only clients that accept staleness get replies from fewer than R replicas. The invariant
+//! also checks every bound that a shard could report for its local copy.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
             format!("a read is {:?} ms stale, and the client accepts {accepted} ms", quorum.staleness_ms),
         );
     }
-    // With fewer nodes than N, the quorums differ.
+    // A cluster with fewer than N nodes uses different quorums, so it is not checked.
     let Some(max_staleness_ms) = quorum.staleness_ms.filter(|_| quorum.n == replication.n) else { return Ok(()) };
     let Ok(context) = Context::decode(&result.context, model.config.context_key, key) else { return Ok(()) };
     let bound = Duration::from_millis(max_staleness_ms.into());

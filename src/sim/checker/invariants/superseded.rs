@@ -53,8 +53,8 @@ fn durable(model: &Model, node: NodeIndex, Append { key, mutation: change, .. }:
     }
 }
 
-/// Whether a write in the history of `after` superseded this version or a duplicate of it. Tombstones and expired
-/// values that another replica has garbage-collected need no such write.
+/// Whether a write in the history of `after` superseded the version `gone` or a duplicate of it. Tombstones and expired
+/// values that another replica has garbage-collected may disappear without such a write.
 fn is_replaced(key_model: &KeyModel, gone: &Version, after: &VersionSet) -> bool {
     let is_collected = gone.is_tombstone() || gone.expires_at().is_some();
     let is_purged = is_collected && key_model.purged.contains(&gone.dot);

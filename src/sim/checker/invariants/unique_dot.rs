@@ -1,5 +1,5 @@
 //! A dot identifies exactly one version of one key, on every node and at all times. Every version was requested by a
-//! client, and a request creates only one.
+//! client, and each request creates only one version.
 
 use std::collections::BTreeMap;
 

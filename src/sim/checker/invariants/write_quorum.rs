@@ -1,5 +1,6 @@
-//! No write is acknowledged before W nodes hold it durably. W comes from the request or from the configuration of the
-//! run, never from the reply or a layout: a node that mistakes itself for the whole cluster reports a W of 1.
+//! No write is acknowledged before W nodes hold it durably. The invariant takes W from the request or from the
+//! configuration of the run, never from the reply or a layout, because a node that wrongly believes it is the whole
+//! cluster would report W = 1.
 
 use sloop_wire::message::Reply;
 

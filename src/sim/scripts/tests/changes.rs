@@ -49,8 +49,8 @@ fn removed_member_cannot_read_with_stale_layout() {
 
 #[test]
 fn read_restarts_when_the_layout_changes() {
-    // All replicas know of the change before the requests arrive, and refuse them. The change cannot continue while
-    // spare1 is silent.
+    // All replicas know of the change before the requests arrive, and reject the requests. The change cannot continue
+    // while spare1 is paused.
     check(
         "cluster nodes=4
          > put k 1 at replica1
@@ -67,7 +67,7 @@ fn read_restarts_when_the_layout_changes() {
 
 #[test]
 fn transfer_includes_a_replica_that_lost_data() {
-    // Reads skip this replica. But with W 1 it may have the only copy of a write.
+    // Reads skip a replica that has lost data, but with W = 1 it may have the only copy of a later write.
     check(
         "cluster nodes=3 r=3 w=1 hints=off
          > lose the disk of replica2

@@ -40,7 +40,7 @@ fn collecting_an_expired_value_resurrects_nothing() {
     );
 }
 
-/// Garbage collection needs all members, but nodes free the space of expired values without it.
+/// Garbage collection needs all members, but nodes can free the space of expired values before it runs.
 #[test]
 fn down_member_does_not_pin_expired_values() {
     check(
@@ -75,7 +75,7 @@ fn expired_values_are_dropped_while_rounds_fail() {
     let mut script = Script::start(&["nodes=3", "grace=20s"]);
     script.perform(&["put", "k", "1", "ttl=1s", "at", "replica1"]);
     script.perform(&["wait", "1s"]);
-    // The third node stays up, but cannot read its garbage collection queue or confirm a round.
+    // The third node stays up, but cannot read its garbage collection queue or confirm a collection round.
     script.world.cluster.kill(2, false);
     script.world.start(2);
     script.world.cluster.nodes[2].store.is_hung = true;

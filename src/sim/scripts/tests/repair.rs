@@ -90,7 +90,7 @@ fn dropped_hint_triggers_an_immediate_repair() {
     assert!(stats(&script, 0).hints_dropped > 0 && stats(&script, 0).partitions_with_lost_hints > 0);
 
     script.world.start(2);
-    // Two comparisons that confirm a divergence take longer.
+    // Regular anti-entropy would take longer than this, because it needs two comparisons to confirm a divergence.
     script.world.run(RECOMPARE_DELAY);
     assert!((0..100).all(|n| holds_key(&script, 2, n)));
     assert_eq!(stats(&script, 0).partitions_with_lost_hints, 0);
@@ -163,7 +163,7 @@ fn transfer_respects_its_rate_limit() {
     perform(&mut script, "join new1 by replica1 / wait 1s / admin commit at replica1 at once");
     for second in 1..4 {
         script.world.run(SECOND);
-        // One page for each partition in flight may exceed the rate.
+        // The transfer may exceed the rate limit by one page for each partition in flight.
         let most = rate * second + rate / 8 + MAX_CONCURRENT_SESSIONS as u64 * PAGE_BYTES as u64;
         let received = stats(&script, 2).transferred_bytes;
         assert!(rate * second / 2 <= received && received <= most, "{received} bytes in {second} s");
@@ -216,13 +216,13 @@ fn divergence_keeps_its_age_until_repaired() {
 fn hot_key_raises_no_divergence_alert() {
     let (alert_threshold, pause) = (60 * SECOND, Duration::from_millis(700));
     let mut script = cluster("nodes=2 n=2 r=1 w=1 anti-entropy=300ms");
-    // Each write arrives after the next one has begun.
+    // Each write reaches replica2 only after the next write has started.
     perform(&mut script, "slow replica1 to replica2 by 1500ms");
     let mut differed = 0;
     for _ in 0..160 {
         write(&mut script, 0, 7..8, 10);
         script.world.run(pause);
-        // Requests of replica1 are as late as its writes, so replica2 sees the difference.
+        // The comparison requests of replica1 are delayed as much as its writes, so only replica2 sees the divergence.
         let (stats, now) = (stats(&script, 1), script.world.cluster.env.clocks(1).instant);
         differed += stats.partitions_differing;
         assert!(
@@ -235,7 +235,7 @@ fn hot_key_raises_no_divergence_alert() {
     assert!(differed > 0, "every comparison found the copies equal");
 }
 
-/// A cluster of two nodes in which a write takes 300 ms to reach the other one.
+/// Creates a cluster of two nodes in which a write takes 300 ms to reach the other node.
 fn slow_pair() -> Script {
     let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off anti-entropy=1s");
     perform(&mut script, "slow replica1 to replica2 by 300ms / slow replica2 to replica1 by 300ms");

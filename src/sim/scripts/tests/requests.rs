@@ -1,4 +1,4 @@
-//! Replies to clients, and their latency, while nodes are down, silent or full.
+//! Replies to clients, and their latency, while nodes are down, unresponsive or out of disk space.
 
 use sloop_protocol::limits::MAX_REPLACED_OPERATIONS;
 

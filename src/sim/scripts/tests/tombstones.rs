@@ -59,7 +59,8 @@ fn tombstone_dated_in_the_future_is_collected() {
 
 #[test]
 fn corrected_clock_does_not_block_collection() {
-    // The leader learns a future round number from its peers, who forget it when they restart.
+    // Collection rounds are numbered by the clock. The leader learns from its peers the round number that it used while
+    // its clock was ahead, and the peers forget that number when they restart.
     check(
         "cluster nodes=3 grace=2s
          > clock of replica1 is 3600s ahead
@@ -83,8 +84,8 @@ fn corrected_clock_does_not_block_collection() {
 
 #[test]
 fn write_delayed_past_collection_is_rejected() {
-    // A write from replica1 to replica3 takes 100 s. Meanwhile replica3 gets the same write through a hint, and the
-    // delete, and garbage-collects both.
+    // A write from replica1 to replica3 takes 100 s. Meanwhile replica3 receives the same write through a hint, then
+    // receives the delete, and garbage-collects both.
     check(
         "cluster nodes=3 grace=1s
          > slow replica1 to replica3 by 100s

@@ -1,6 +1,6 @@
 //! Checks each key of a history for lost writes, resurrected versions and versions that no client wrote.
 //!
-//! The checker never reports a correct store, so it has to allow everything that an eventually consistent cluster may
+//! The checker must not report false positives, so it has to allow everything that an eventually consistent cluster may
 //! do:
 //! - An unacknowledged write may be visible to one read and not to the next.
 //! - A write to a sloppy quorum becomes visible only after hinted handoff.
@@ -21,8 +21,8 @@
 //! | is blind, and was retried or has no response | any version |
 //! | replaced a dot that appears in no response | also any write that was retried or has no response |
 //!
-//! The third row is unbounded because a paused node may execute an attempt much later, and replace whatever it stores
-//! at that time. [`Mode::SingleNode`] tightens these rules.
+//! The third row allows any version because a paused node may execute an attempt much later, and replace whatever it
+//! stores at that time. [`Mode::SingleNode`] tightens these rules.
 
 mod missed;
 mod single_node;
@@ -161,7 +161,7 @@ struct Write<'a> {
     replaces: Replaces,
     /// The first dot that a response attributed to this write.
     dot: Option<Dot>,
-    /// The level in the acknowledgement, or the default if there was none.
+    /// The consistency level in the acknowledgement, or the default value if the write was not acknowledged.
     level: AchievedLevel,
     /// When the write is known to have taken effect: at its acknowledgement or, on a single node, as soon as a read
     /// returned it. [`Timestamp::NEVER`] if neither happened.
@@ -261,8 +261,8 @@ impl<'a> KeyChecker<'a> {
         if self.context_source(*replaces).and_then(Operation::as_read).is_some() {
             write.replaced = self.context_dots(*replaces);
         } else {
-            // The context of a write may list its dot separately, and then replaces that version only if the
-            // coordinator has seen it.
+            // A context returned by a write may list that write's dot separately from the version vector. It then
+            // replaces that version only if the coordinator has seen it.
             write.maybe_replaced = self.context_dots(*replaces);
         }
         if let Outcome::Written { superseded, level, .. } = &operation.outcome {
@@ -301,7 +301,8 @@ impl<'a> KeyChecker<'a> {
 
     /// Finds the write behind every version that a read returned.
     fn attribute_versions(&mut self) {
-        // In order of completion, so that a read is not charged with tombstones of deletes that started after it.
+        // Process reads in order of completion, so that a read is not blamed for tombstones of deletes that started
+        // after it.
         let mut reads = self.reads.clone();
         reads.sort_by_key(|read| read.operation.end);
         for read in reads {
@@ -332,7 +333,8 @@ impl<'a> KeyChecker<'a> {
         self.assign_dot(dot, index, read);
     }
 
-    /// A tombstone has no value to identify it by, so only an acknowledgement can tell which delete created it.
+    /// Attributes a tombstone that a read returned to a delete. A tombstone has no value to identify it by, so only an
+    /// acknowledgement can tell which delete created it.
     fn attribute_tombstone(&mut self, read: &Operation, dot: Dot) {
         let id = read.id;
         let mut is_possible = self.writes.iter().any(|write| write.operation.may_delete_before(read));

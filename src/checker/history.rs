@@ -150,7 +150,8 @@ pub enum Outcome {
     Read {
         /// The versions that it returned.
         versions: Vec<ObservedVersion>,
-        /// Whether the read returns tombstones. A siblings request does, and inspects only one replica. A GET does not.
+        /// Whether the read returns tombstones. A siblings request returns them, but inspects only one replica; a GET
+        /// omits them.
         tombstones: bool,
         /// The nodes that responded.
         level: AchievedLevel,

@@ -17,8 +17,8 @@ use crate::history::{Read, Timestamp, VersionList};
 /// Maximum number of related operations in a violation.
 const MAX_RELATED: usize = 6;
 
-/// The "may have replaced" relation between writes. Edges that involve all indeterminate writes, or all writes, are
-/// implicit.
+/// The "may have replaced" relation between writes. Edges from a write to all indeterminate writes, or to all writes,
+/// are implicit rather than stored.
 struct ReplacementGraph {
     /// For each write, the writes that it may have replaced.
     replaced: Vec<Vec<usize>>,
@@ -81,8 +81,8 @@ struct Frontier<'a> {
     indeterminate_visited: usize,
     /// Whether [`Frontier::cover_below`] has followed the edges of each write.
     expanded: Vec<bool>,
-    /// For each write, the later writes that it may have replaced. They are covered once an even later write reaches
-    /// it.
+    /// For each write, the later writes that it may have replaced. Covering them is deferred until this write is
+    /// reached from a write that is later than they are.
     deferred: Vec<Vec<usize>>,
     /// For each write, the number of the last search that visited it.
     visited_by: Vec<usize>,
@@ -181,8 +181,9 @@ impl<'a> Frontier<'a> {
         missed
     }
 
-    /// Returns whether the write `from`, or one that may transitively have replaced it, is among the writes that `read`
-    /// returned or is a delete that `read` cannot show. Later writes are tried first, since reads usually return those.
+    /// Returns whether `read` is consistent with the write `from`: that write, or one that may transitively have
+    /// replaced it, was returned by `read` or is a delete whose tombstone `read` would not return. Later writes are
+    /// tried first, since reads usually return those.
     fn search(&mut self, from: usize, read: &Read<'_>, returned: &BTreeSet<usize>, with_implicit_edges: bool) -> bool {
         // Writes that started after the read ended cannot explain anything.
         let end = self.checker.writes.partition_point(|write| write.operation.start < read.operation.end);
@@ -230,8 +231,7 @@ impl KeyChecker<'_> {
         }
     }
 
-    /// Returns the indexes of each read and write for which the read [must see](KeyChecker::must_see) the write, but
-    /// does not.
+    /// Returns a pair of read and write indexes for each write that a read [must see](KeyChecker::must_see) but misses.
     fn missed_by_quorum_reads(&self, graph: &ReplacementGraph, commit_order: &[usize]) -> Vec<(usize, usize)> {
         let levels: BTreeSet<_> = self.reads.iter().map(consistency_level).collect();
         let mut missed = vec![];
@@ -256,8 +256,8 @@ impl KeyChecker<'_> {
         missed
     }
 
-    /// Returns the indexes of each read and write for which the read misses the write, although the write is older than
-    /// the read's staleness bound.
+    /// Returns a pair of read and write indexes for each write that a read misses although it is older than the read's
+    /// staleness bound.
     fn missed_by_bounded_reads(&self, graph: &ReplacementGraph, commit_order: &[usize]) -> Vec<(usize, usize)> {
         let mut bounded: Vec<(Timestamp, usize)> =
             self.reads.iter().enumerate().filter_map(|(i, read)| Some((fresh_until(read)?, i))).collect();

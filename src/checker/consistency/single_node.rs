@@ -1,7 +1,7 @@
 //! The additional rules of [`Mode::SingleNode`](super::Mode::SingleNode).
 //!
 //! On a single node all clients observe the same state. A write is therefore committed as soon as any read returns it,
-//! a version that has disappeared never returns, and reads that return tombstones are checked like any other. An
+//! a version that has disappeared never comes back, and reads that return tombstones are checked like any other. An
 //! outcome is unknown only if the node was killed, so such a write cannot take effect after its recorded end.
 
 use sloop_wire::types::Dot;

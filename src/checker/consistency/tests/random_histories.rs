@@ -110,7 +110,7 @@ fn correct_store_has_no_violations() {
     }
 }
 
-/// Not every history reveals its bug, because a write without a response can explain a lot.
+/// Not every history reveals the injected bug, because a write without a response can explain many anomalies.
 #[test]
 fn buggy_store_is_detected() {
     for bug in [Bug::LosesData, Bug::StaleRead, Bug::ReplacesUnseen] {

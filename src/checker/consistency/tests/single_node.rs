@@ -227,7 +227,7 @@ fn overlapping_reads_count_tombstones_in_completion_order() {
     assert_eq!(run_model(Bug::None, &schedule), []);
 }
 
-/// Not every history reveals its bug.
+/// Not every history reveals the injected bug.
 #[test]
 fn buggy_node_is_detected() {
     for bug in [Bug::LosesLastWrite, Bug::Resurrects, Bug::LeavesSibling] {

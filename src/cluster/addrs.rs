@@ -30,7 +30,8 @@ impl NodeAddrs {
 
     /// Allocates a loopback IP address for one node and its proxy.
     ///
-    /// The address is derived from the process id and a counter, so its ports stay available while the node is down.
+    /// The address is derived from the process id and a counter, so no other test takes its ports while the node is
+    /// down.
     ///
     /// # Errors
     /// Returns the error of the last candidate if no address has all of its ports free.
@@ -59,7 +60,8 @@ impl NodeAddrs {
 /// Checks that a TCP port is free, and leaves it free for the caller to bind immediately.
 ///
 /// A child process that another thread is spawning holds a copy of every socket until it calls `exec`, so closing the
-/// socket may not release the port. Shutting it down does. UDP has no equivalent, which is why it is not probed.
+/// socket may not release the port, whereas `shutdown` does. UDP has no equivalent, which is why UDP ports are not
+/// probed.
 ///
 /// # Errors
 /// Fails if the port is in use, or the address does not belong to this machine.

@@ -47,7 +47,7 @@ pub struct HistoryRecorder {
     pub credentials: Credentials,
     sender: UnboundedSender<Report>,
     reports: UnboundedReceiver<Report>,
-    /// Time zero of the history.
+    /// The instant from which the history's timestamps count.
     epoch: Instant,
     file: Option<BufWriter<File>>,
 }
@@ -136,9 +136,9 @@ impl RateSchedule {
 /// Keys that are written before a run, and the size of their values in bytes.
 #[derive(Clone)]
 pub enum Preload {
-    /// Keys that are only read afterwards, starting with this [`preloaded_key`].
+    /// Keys that are never written again: the index of the first [`preloaded_key`], and the value size.
     Static(u64, usize),
-    /// The keys of YCSB workloads.
+    /// The keys of YCSB workloads, and the value size.
     Keys(Arc<KeySpace>, usize),
 }
 
@@ -191,7 +191,7 @@ impl HistoryRecorder {
         Ok(HistoryRecorder { file: Some(file), ..HistoryRecorder::new(seed) })
     }
 
-    /// Creates a client of these nodes. Consecutive clients prefer consecutive nodes.
+    /// Creates a client that connects to these nodes. Preferred nodes are assigned to clients round-robin.
     pub fn worker(&mut self, nodes: &[SocketAddr]) -> Worker {
         self.clients += 1;
         Worker::new(self.clients, nodes, &self.credentials, self.rng.split(), self.sender.clone())
@@ -370,7 +370,8 @@ impl HistoryRecorder {
 }
 
 impl ClientGroup {
-    /// Starts a thread on which each worker runs its workload. `nodes` are those that the workers were created with.
+    /// Starts a thread on which each worker runs its workload. `nodes` must be the addresses that the workers were
+    /// created with.
     ///
     /// # Errors
     /// Fails if the thread or its runtime cannot be created.
@@ -415,7 +416,7 @@ impl ClientGroup {
         }
     }
 
-    /// Makes the clients write a new generation of hot keys.
+    /// Makes the clients move on to a fresh set (generation) of hot keys.
     pub(crate) fn next_generation(&self) {
         self.state.send_modify(|state| state.generation += 1);
     }

@@ -1,4 +1,4 @@
-//! The event log of a test run (`faults.log`), which has every fault and topology change with its time.
+//! The event log of a test run (`faults.log`), which records every fault and topology change with a timestamp.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ pub struct EventLog<'a> {
 }
 
 impl<'a> EventLog<'a> {
-    /// Creates the log in `dir`. The fault counts always include `kinds`, even if they are zero.
+    /// Creates the log in `dir`. The fault counts have an entry for each of `kinds`, even if no such fault occurs.
     pub fn create(
         dir: &Path,
         kinds: impl Iterator<Item = &'static str>,

@@ -98,7 +98,8 @@ impl TopologyChange {
     }
 }
 
-/// Samples without replacement and refills when it is empty, so that even a short run covers every kind of fault.
+/// A random sampler that draws without replacement and refills when it is empty, so that even a short run covers every
+/// kind of fault.
 pub(crate) struct ShuffleBag<T> {
     all: Vec<T>,
     remaining: Vec<T>,

@@ -55,7 +55,7 @@ const LINK_FAULT_GRACE: Duration = Duration::from_secs(1);
 /// Maximum duration of a clean shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How much of its log is shown when a node exits unexpectedly.
+/// Number of bytes to show from the end of the log when a node exits unexpectedly.
 const LOG_TAIL_BYTES: u64 = 1_500;
 
 /// Why a test run, or one of its steps, failed.
@@ -137,7 +137,7 @@ impl<'a> TestRun<'a> {
         self.remaining().is_zero()
     }
 
-    /// Returns why the cluster failed the run, if it did, after logging the state of every node.
+    /// Returns the reason for a failed run after logging the state of every node, or `None` if `result` is `Ok`.
     ///
     /// # Errors
     /// Passes on [`Error::Io`], which is a problem of this machine rather than of the cluster.
@@ -186,7 +186,7 @@ impl<'a> TestRun<'a> {
         }
     }
 
-    /// Collects the reports of the clients, and checks on the nodes.
+    /// Collects the reports of the clients, and checks that no node has exited unexpectedly.
     ///
     /// # Errors
     /// Returns [`Error::Failed`] if a client got an invalid response, or a node exited unexpectedly.

@@ -26,7 +26,7 @@ pub struct ClusterConfig {
     pub seeds: Option<Vec<String>>,
     /// Zones, which are assigned to the nodes round-robin.
     pub zones: Vec<String>,
-    /// If set, each node runs behind a [`Proxy`], which starts with these delays and can cut links.
+    /// If set, each node runs behind a [`Proxy`] that can cut links and initially applies these delays.
     pub link_delays: Option<Delays>,
     /// The random seed of those delays.
     pub seed: u64,

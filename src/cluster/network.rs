@@ -13,7 +13,7 @@ use crate::addrs::NodeAddrs;
 pub enum Cut {
     /// TCP connections stall, as if a cable were unplugged. Their data arrives once the link has healed.
     Stall,
-    /// TCP connections are closed in both directions, and so are new ones, as by a firewall.
+    /// Existing TCP connections are closed in both directions, and new ones are closed at once, as a firewall would do.
     Reset,
     /// TCP keeps working, as for a container that does not publish its UDP port.
     UdpOnly,

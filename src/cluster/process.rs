@@ -110,7 +110,8 @@ impl NodeProcess {
         self.child.stderr.take()
     }
 
-    /// Returns the addresses that the node prints once it serves clients, or `None` before that. Does not block.
+    /// Returns the addresses that the node prints when it starts serving clients, or `None` if it has not printed them
+    /// yet. Does not block.
     pub fn poll_ready(&mut self) -> io::Result<Option<NodeAddrs>> {
         if let Err(error) = self.stdout.read_to_end(&mut self.printed)
             && error.kind() != ErrorKind::WouldBlock
@@ -135,7 +136,7 @@ impl NodeProcess {
     /// Sends a signal, unless the process has exited.
     pub fn signal(&self, signal: Signal) {
         if self.status.is_none() {
-            // A child can be signalled until it is reaped.
+            // The process id stays valid until the child is reaped.
             let _ = kill_process(Pid::from_child(&self.child), signal);
         }
     }

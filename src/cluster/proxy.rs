@@ -2,7 +2,8 @@
 //!
 //! The node advertises the proxy's address, so all traffic from other nodes passes through it. Connections between
 //! replicas are forwarded frame by frame, and their frames are counted by kind. The proxy identifies the sending node
-//! by the source address of its UDP packets, and by the node id in its TCP handshake. Clients are forwarded unchanged.
+//! by the source address of its UDP packets, and by the node id in its TCP handshake. Client connections are forwarded
+//! unchanged.
 
 #[cfg(test)]
 mod tests;
@@ -49,7 +50,7 @@ const MAX_QUEUED_FRAMES: usize = 16;
 /// The distribution of message delays. Later messages overtake delayed ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delays {
-    /// The share of frames that are delayed.
+    /// Number of frames per thousand that are delayed.
     pub per_thousand: u64,
     /// The minimum delay.
     pub min: Duration,
@@ -149,7 +150,7 @@ impl Drop for Proxy {
     fn drop(&mut self) {
         self.shutdown = None;
         if let Some(thread) = self.thread.take() {
-            // If the proxy failed, its cluster has already reported the consequences.
+            // If the proxy thread failed, the test run has already reported the resulting errors.
             let _ = thread.join();
         }
     }
@@ -178,7 +179,7 @@ impl Shared {
         loop {
             let (len, source) = socket.recv_from(&mut packet).await?;
             if self.links.accepts_udp_from(source) {
-                // While the node is down, this reports the ICMP error of an earlier packet.
+                // Ignore errors: while the node is down, a send fails with the ICMP error of an earlier packet.
                 let _ = outbound.send_to(&packet[..len], self.addrs.listen).await;
             }
         }
@@ -189,7 +190,7 @@ impl Shared {
         loop {
             if let Ok((inbound, _)) = listener.accept().await {
                 let (proxy, rng) = (Arc::clone(self), rng.split());
-                // An error closes both sockets, which is how the nodes find out.
+                // An error closes both sockets, so the nodes see a broken connection.
                 connections.spawn(async move { proxy.forward_connection(inbound, rng).await });
             }
             while connections.try_join_next().is_some() {}

@@ -139,7 +139,8 @@ impl TestRun<'_> {
         Ok(())
     }
 
-    /// Commits staged changes through the node `via`. Returns [`Error::Retryable`] until it sees the intended layout.
+    /// Commits staged changes through the node `via`. Returns [`Error::Retryable`] until that node has the intended
+    /// layout.
     async fn commit(&self, via: usize) -> Result<()> {
         let plan: ChangePlan = self.query(via, "plan").await?;
         // A change in progress may be waiting for a dead node, whose removal must then be committed right away.
@@ -182,7 +183,8 @@ impl TestRun<'_> {
 
     /// Retries `attempt`, each time through another node, until it succeeds.
     ///
-    /// After [`MAX_TIME_UNDER_FAULTS`], transient faults are paused. [`CONVERGENCE_TIMEOUT`] later, the run fails.
+    /// After [`MAX_TIME_UNDER_FAULTS`], transient faults are paused. After a further [`CONVERGENCE_TIMEOUT`], the run
+    /// fails.
     async fn retry(&self, step: &str, mut attempt: impl AsyncFnMut(usize) -> Result<()>) -> Result<()> {
         let started = self.log.elapsed();
         let were_faults_paused = self.are_faults_paused.get();

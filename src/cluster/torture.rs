@@ -133,7 +133,7 @@ async fn start_nodes_and_clients(run: &TestRun<'_>, config: &TortureConfig) -> R
     Ok(run.log.progress(&format!("{} nodes are serving {CLIENTS} clients, injecting faults", config.nodes))?)
 }
 
-/// Checks on clients and nodes, and reports progress, until the run is over.
+/// Monitors clients and nodes for failures, and reports progress, until the run is over.
 async fn monitor(run: &TestRun<'_>) -> Result<()> {
     let mut next_progress = run.log.elapsed() + PROGRESS_INTERVAL;
     let mut next_generation = run.log.elapsed() + GENERATION_INTERVAL;

@@ -32,7 +32,7 @@ const SEQUENCE_DIGITS: usize = 16;
 /// How clients authenticate.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
-    /// The authentication token; empty for none.
+    /// The access token; empty for none.
     pub token: Token,
     /// The trusted CAs; `None` for connections without TLS.
     pub tls: Option<ClientTls>,
@@ -41,9 +41,9 @@ pub struct Credentials {
 /// The options of all requests of a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct RequestOptions {
-    /// R; 0 for the cluster's default.
+    /// The read quorum R, or 0 for the cluster's default.
     pub read_quorum: u8,
-    /// W; 0 for the cluster's default.
+    /// The write quorum W, or 0 for the cluster's default.
     pub write_quorum: u8,
     /// The timeout of each request, including retries.
     pub deadline: Option<Duration>,
@@ -53,7 +53,7 @@ pub struct RequestOptions {
     pub routing: Option<bool>,
 }
 
-/// The versions that a write replaces, in the terms of both the checker and the protocol.
+/// The versions that a write replaces, expressed both for the checker and for the wire protocol.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WriteContext {
     replaces: Replaces,
@@ -122,7 +122,7 @@ pub struct Worker {
     pub(crate) options: RequestOptions,
     /// Labels the client's latency samples, for example with the id of its group.
     pub label: u16,
-    /// Maps a value to what the history stores of it. Distinct values must stay distinct.
+    /// Maps a value to the fingerprint that the history stores in its place. Distinct values must stay distinct.
     pub fingerprint: fn(&Value) -> Value,
     pub rng: Rng,
     pub next: NextOp,
@@ -193,7 +193,8 @@ impl Worker {
         self.client = None;
     }
 
-    /// Returns a string that is unique in the history, provided that an operation follows each call.
+    /// Returns a string that is unique in the history, provided that the worker starts an operation between any two
+    /// calls.
     pub fn unique_id(&self) -> String {
         format!("{}/{}", self.id, self.operations)
     }
@@ -391,7 +392,7 @@ impl Worker {
     }
 
     fn report(&self, report: Report) {
-        // The recorder is gone if the run has failed.
+        // Sending fails if the run has failed and dropped the recorder.
         let _ = self.reports.send(report);
     }
 }

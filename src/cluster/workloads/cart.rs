@@ -14,7 +14,7 @@ use crate::worker::Worker;
 /// A cart with this many changes is full, and clients move on to a new key.
 const MAX_CHANGES: usize = 200;
 
-/// The configuration of a group of shoppers.
+/// The configuration of a group of shopping cart clients.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Carts {
     pub count: u64,

@@ -22,7 +22,8 @@ use crate::worker::{GroupState, NextOp, Phase, Worker};
 
 /// The behaviour of one client.
 pub trait Workload: Send + 'static {
-    /// Performs one step, such as a read followed by a write. Breaks when the client has finished.
+    /// Performs one step, such as a read followed by a write. Returns `ControlFlow::Break` when the client has
+    /// finished.
     ///
     /// The worker records and counts failed operations, so a workload may ignore their errors.
     fn step(&mut self, worker: &mut Worker) -> impl Future<Output = ControlFlow<()>> + Send;
@@ -81,7 +82,7 @@ pub(crate) async fn run_client(
         let state = group_state.borrow_and_update().clone();
         match state.phase {
             Phase::Run => {}
-            // An open loop ends with its schedule.
+            // An open loop continues until its schedule ends.
             Phase::Finish if ticks.is_some() => {}
             Phase::Finish | Phase::Stop | Phase::Abort => break,
             Phase::Pause => {

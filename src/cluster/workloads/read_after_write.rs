@@ -28,7 +28,7 @@ pub struct ReadAfterWrite {
 
 pub(crate) struct Client {
     config: Arc<ReadAfterWrite>,
-    /// A second client, which prefers another node than the writer does.
+    /// A second client, which prefers a different node from the writer's.
     reader: Worker,
 }
 

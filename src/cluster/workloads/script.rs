@@ -14,7 +14,7 @@ use crate::worker::{Worker, WriteContext};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Script {
-    /// At least one step.
+    /// The steps to run; must not be empty.
     pub steps: Vec<Step>,
     /// How many times each client runs the script.
     pub times: u32,

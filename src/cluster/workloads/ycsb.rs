@@ -37,7 +37,7 @@ struct KeyState {
 #[derive(Debug)]
 pub struct Ycsb {
     pub workload: Workload,
-    /// At least as many keys as the workload uses.
+    /// The shared key space, which must have at least as many keys as the workload uses.
     pub keys: Arc<KeySpace>,
 }
 
@@ -70,7 +70,7 @@ impl KeySpace {
         }
     }
 
-    /// Returns the sequence number that a read of the key should at least return, if it is known.
+    /// Returns the lowest sequence number that a read of the key can return without being stale, if it is known.
     fn latest(&self, index: u64) -> Option<u64> {
         match self.state(index)?.latest.load(Ordering::Relaxed) {
             0 => None,

@@ -34,7 +34,7 @@ pub struct ClusterCase {
 pub struct Setting {
     pub name: String,
     pub value: String,
-    /// Whether other cases have other values.
+    /// Whether the value differs between cases.
     pub is_swept: bool,
 }
 

@@ -113,7 +113,7 @@ impl Default for RunSpec {
     }
 }
 
-/// Values that override the rest of the experiment with `--quick`.
+/// Values that override the rest of the experiment when it is run with `--quick`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuickOverrides {
@@ -242,7 +242,7 @@ pub struct FaultSpec {
     pub to: Option<NodeSelector>,
     /// Option of `cut`: only messages from `cut` to `to` are lost.
     pub one_way: bool,
-    /// Nodes that receive messages of other nodes after a `delay`.
+    /// Nodes whose incoming messages from other nodes are delayed by `delay`.
     pub slow: Option<NodeSelector>,
     /// Nodes whose write-ahead log takes `delay` longer for each write.
     pub slow_disk: Option<NodeSelector>,
@@ -260,7 +260,7 @@ pub struct FaultSpec {
     pub random: bool,
 }
 
-/// A bound on a measure or metric. The experiment fails if the bound is exceeded.
+/// A lower or upper bound on a measure or metric. The experiment fails if a result is out of bounds.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Assertion {
@@ -275,7 +275,7 @@ pub struct Assertion {
     /// The assertion must hold for every case that matches this filter.
     #[serde(default, rename = "where")]
     pub filter: Filter,
-    /// The measure is divided by the same measure of the cases that match this filter.
+    /// If set, the measure is divided by its value in the baseline cases that match this filter.
     #[serde(default)]
     pub relative_to: Option<Filter>,
     pub at_most: Option<f64>,
@@ -311,9 +311,9 @@ pub struct Plot {
     pub metric: Option<Sweep<String>>,
     /// The horizontal axis.
     pub x: Option<Dimension>,
-    /// Each value has its own line or box.
+    /// The dimension whose values each get their own line or box.
     pub by: Option<Dimension>,
-    /// Each value has its own panel.
+    /// The dimension whose values each get their own panel.
     pub panels: Option<Dimension>,
     /// The plot shows the results that match this filter.
     #[serde(default, rename = "where")]
@@ -388,7 +388,7 @@ names! {
 }
 
 names! {
-    /// A measure of the results.
+    /// A quantity that the lab computes from the results, as opposed to a metric that nodes export.
     Measure {
         /// Successful operations per second.
         Throughput = "throughput", "operations per second";

@@ -156,7 +156,8 @@ impl Translation {
         }
     }
 
-    /// Adds a fault. `until` is its end time in milliseconds, or its duration if it is not after `start_ms`.
+    /// Adds a fault. `until` is in milliseconds: an end time if it is greater than `start_ms`, and otherwise a
+    /// duration.
     fn add_fault(&mut self, start_ms: u64, until: Option<u64>, fields: &str) {
         let _ = writeln!(self.faults, "[[faults]]\nat = \"{start_ms}ms\"\n{fields}");
         if let Some(until) = until {

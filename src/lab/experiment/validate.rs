@@ -1,4 +1,4 @@
-//! Validates what the types of an experiment cannot express, such as conflicting fields and unknown names.
+//! Checks an experiment for errors that its types cannot rule out, such as conflicting fields and unknown names.
 
 use std::ops::Range;
 

@@ -23,8 +23,8 @@ pub(super) fn parse_script(script: &[ScriptStep]) -> Result<Vec<Step>, String> {
 }
 
 impl ClientSpec {
-    /// Builds the workload of the group. Random workloads use `keys`, scripts name their own keys, and all other keys
-    /// start with `prefix`. `is_checked` says whether every read must see all acknowledged writes.
+    /// Builds the workload of the group. YCSB workloads use `keys`, scripts name their own keys, and the keys of all
+    /// other workloads start with `prefix`. `is_checked` says whether every read must see all acknowledged writes.
     pub(crate) fn client_workload(
         &self,
         case: &ClientCase,

@@ -37,7 +37,7 @@ impl Axis {
         Axis { from, to, ..axis }
     }
 
-    /// Creates a logarithmic axis for the positive ones among `values`.
+    /// Creates a logarithmic axis, ignoring values that are not positive.
     pub(crate) fn log(values: impl Iterator<Item = f64>) -> Axis {
         let (low, high) = bounds(values.filter(|value| *value > 0.0));
         let (low, high) = if low <= high { (low, high) } else { (1.0, 10.0) };

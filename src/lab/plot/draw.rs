@@ -17,7 +17,7 @@ const HEIGHT: u32 = 540;
 /// The resolution of a PNG, which is 1,920 by 1,080 pixels.
 const PIXELS_PER_UNIT: u32 = 2;
 
-/// The font of all figures and of the report, reduced to the characters that they need.
+/// The font of all figures and of the report, subsetted to the characters that they need.
 pub(crate) const REGULAR: &[u8] = include_bytes!("fonts/Inter-Regular.otf");
 /// The font of titles.
 pub(crate) const SEMI_BOLD: &[u8] = include_bytes!("fonts/Inter-SemiBold.otf");

@@ -10,9 +10,9 @@ pub(crate) struct Figure {
     pub title: String,
     /// Explains the vertical axis and the shapes.
     pub subtitle: String,
-    /// Empty if there is only one series.
+    /// The legend, which is empty if there is only one series.
     pub legend: Vec<LegendEntry>,
-    /// Row by row.
+    /// The panels, in row-major order.
     pub panels: Vec<Panel>,
 }
 
@@ -20,7 +20,7 @@ pub(crate) struct Figure {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct LegendEntry {
     pub label: String,
-    /// `None` for failures.
+    /// The index of the series, or `None` for the entry that explains failure markers.
     pub series: Option<usize>,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct Panel {
     pub x: Axis,
     pub x_label: String,
     pub y: Axis,
-    /// In the order in which they are drawn.
+    /// The shapes, in drawing order.
     pub shapes: Vec<Shape>,
 }
 

@@ -23,7 +23,7 @@ pub(crate) struct SampleSet<'a> {
     pub samples: Vec<&'a Sample>,
 }
 
-/// The sample sets that have the same values in some dimensions, one for each run.
+/// The sample sets, one per run, that share the same values in the grouping dimensions.
 #[derive(Clone, Debug)]
 pub(crate) struct Selection<'a> {
     /// The values, in the order of the dimensions.
@@ -77,7 +77,7 @@ impl RunResult {
     }
 }
 
-/// Groups samples by the dimensions of individual operations, leaving the values of other dimensions `None`.
+/// Groups samples by the per-operation dimensions (operation and delay). The values of all other dimensions are `None`.
 fn split_samples<'a>(
     group: &'a GroupResult,
     filter: &Filter,
@@ -186,7 +186,7 @@ pub(crate) fn quantiles_ms(samples: &[&Sample], quantiles: &[f64]) -> Option<Vec
     let successes = samples.iter().filter(|sample| sample.result.is_success());
     let mut latencies: Vec<(u32, u64)> = successes.map(|sample| (sample.latency_us, sample.weight.into())).collect();
     latencies.sort_unstable();
-    // Turns the weights into ranks.
+    // Accumulates the weights, which gives each sample its rank.
     let mut total = 0;
     for (_, weight) in &mut latencies {
         total += *weight;

@@ -15,7 +15,7 @@ pub struct AssertionResult {
     pub detail: String,
 }
 
-/// Checks all assertions of the experiment, preceded by the implicit one that no run was aborted.
+/// Checks all assertions of the experiment. The first result is the implicit assertion that no run was aborted.
 pub fn check_assertions(result: &ExperimentResult) -> Vec<AssertionResult> {
     let abort_reason = result.runs.iter().find_map(|run| run.abort_reason.clone());
     let completed = AssertionResult {

@@ -8,8 +8,8 @@
 /// The statistic that reduces the samples in a third of the run to one level.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Statistic {
-    /// The 95th percentile, which tracks the peaks of a sawtooth that a node needs capacity for. Unlike the maximum, it
-    /// is not raised by a short spike after a restart, which could hide later growth.
+    /// The 95th percentile, which tracks the peaks of a sawtooth, since those determine the capacity that a node needs.
+    /// Unlike the maximum, it is not raised by a short spike after a restart, which could mask later growth.
     Peak,
     /// The median, for noisy series such as latencies.
     Median,
@@ -41,7 +41,8 @@ impl Statistic {
 mod tests {
     use super::*;
 
-    /// Returns the growth of a function of the minute, sampled every 3 s for 45 minutes.
+    /// Returns the growth of a time series that is given as a function of the minute, and sampled every 3 s for 45
+    /// minutes.
     fn growth_of(value: impl Fn(f64) -> f64) -> f64 {
         let points: Vec<(f64, f64)> =
             (0..900).map(|i| f64::from(3 * i)).map(|time| (time, value(time / 60.0))).collect();

@@ -120,7 +120,8 @@ fn extreme(experiment: &Experiment, assertion: &Assertion, is_high: bool) -> Exp
     };
     let run = |(case, all): (usize, &Case)| {
         let group = |group_index: usize| {
-            // Cases outside the filter get one operation in two, as the baseline of relative assertions.
+            // In cases outside the filter, half of the operations count towards the measure, which gives relative
+            // assertions a baseline.
             let share = if all.matches(&assertion.filter, group_index) { 2 * u32::from(is_high) } else { 1 };
             let samples = (0..40).map(|number| {
                 let is_selected = number / 2 % 2 < share;

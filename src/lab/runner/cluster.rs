@@ -19,7 +19,8 @@ pub(super) struct ExperimentCluster<'a> {
     case: ClusterCase,
     /// The addresses of an existing cluster. Empty for a local cluster.
     existing: Vec<SocketAddr>,
-    /// What raw clients have preloaded: the number of keys, and the value size in bytes.
+    /// The data sets that raw client groups (`raw = true`) have preloaded, as the number of keys and the value size in
+    /// bytes.
     pub(super) preloaded: Vec<(u64, usize)>,
     /// Declared after `test_run`, so that the nodes are killed before their files are removed.
     pub(super) directory: NodesDirectory,

@@ -13,8 +13,8 @@ use super::GroupResult;
 use super::case::{Capacities, CaseRun};
 use crate::experiment::{Case, Experiment, Rate};
 
-/// The capacity for latency samples is this many per second, within the bounds below. A long run needs more samples to
-/// estimate the p99 at each point of a timeline.
+/// Number of latency samples to retain per second of the run, with the total clamped to the limits below. A long run
+/// needs more samples to estimate the p99 at each point of a timeline.
 const SAMPLES_PER_SECOND: u64 = 100;
 const MIN_SAMPLES: u64 = 50_000;
 const MAX_SAMPLES: u64 = 500_000;
@@ -30,8 +30,8 @@ fn raw_groups<'a>(experiment: &'a Experiment, case: &'a Case) -> impl Iterator<I
 }
 
 impl CaseRun<'_, '_> {
-    /// Preloads the keys, and measures the capacity for rates that are percentages. Returns a result for every group,
-    /// still without samples.
+    /// Preloads the keys, and measures the cluster's capacity for groups whose rate is a percentage of it. Returns a
+    /// result without samples for every group.
     pub(super) async fn prepare_raw_clients(&mut self, capacities: &mut Capacities) -> Result<Vec<GroupResult>> {
         let mut groups = vec![GroupResult::default(); self.experiment.clients.len()];
         for (i, workload) in raw_groups(self.experiment, self.case) {
@@ -44,7 +44,7 @@ impl CaseRun<'_, '_> {
                 self.cluster.preloaded.push(size);
             }
             if workload.mix.has_deletes() || self.experiment.clients[i].get_ref().ttl.is_some() {
-                // The keys will not survive until the next run.
+                // Deletes or TTLs will remove keys, so the next run has to preload them again.
                 self.cluster.preloaded.clear();
             }
             let clients = &self.case.clients[i];
@@ -84,7 +84,7 @@ impl CaseRun<'_, '_> {
         Ok(())
     }
 
-    /// Returns a closed loop for the duration of a run.
+    /// Returns the configuration of a closed loop that lasts for the whole run.
     fn load_config(&self, group: usize) -> Result<LoadConfig> {
         let clients = &self.case.clients[group];
         let addresses = self.cluster.addresses(&self.experiment.clients[group].get_ref().via)?;

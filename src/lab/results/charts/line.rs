@@ -61,7 +61,7 @@ fn lines(panel: &PanelData<'_>, measures: &[Measure]) -> Vec<Line> {
     lines
 }
 
-/// Creates a panel with the values from left to right.
+/// Creates a panel with the dimension's values on the horizontal axis.
 fn horizontal(
     title: String,
     lines: &[Line],
@@ -88,7 +88,7 @@ fn horizontal(
     Panel { title, x: axis, x_label: x.label().to_owned(), y: y.clone(), shapes }
 }
 
-/// Creates a panel with the values from top to bottom, for long labels.
+/// Creates a panel with the dimension's values on the vertical axis, which leaves room for long labels.
 fn vertical(title: String, lines: &[Line], values: &[String], measure: &Axis, legend: &[LegendEntry]) -> Panel {
     let position = |value: &String| values.iter().rev().position(|known| known == value).unwrap_or(0) as f64;
     let shape = |line: &Line| {

@@ -24,7 +24,7 @@ pub(super) fn figure(result: &ExperimentResult, plot: &Plot) -> Option<Figure> {
 
 /// The results that belong in one panel, grouped into series.
 struct PanelData<'a> {
-    /// The dimension and its value.
+    /// The panel's dimension and its value.
     title: String,
     series: Vec<(String, Vec<Selection<'a>>)>,
 }

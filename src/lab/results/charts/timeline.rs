@@ -169,7 +169,7 @@ fn fault_spans(faults: &[FaultSpan]) -> Vec<Shape> {
         if row == row_ends.len() {
             row_ends.push(0.0);
         }
-        // A label is often wider than its fault.
+        // Reserve at least 3 s, because a label is often wider than the span of its fault.
         row_ends[row] = fault.until.max(fault.from + 3.0);
         spans.push(Shape::Span { between: (fault.from, fault.until), label: fault.label.clone(), row });
     }

@@ -54,7 +54,7 @@ pub struct Sample {
 }
 
 impl Sample {
-    /// Creates a sample of a single operation that is neither stale nor delayed.
+    /// Creates a sample of a single operation that is not stale and has no read-after-write delay.
     pub fn new(start_us: i64, latency_us: u32, operation: &'static str, result: OpResult) -> Sample {
         Sample { start_us, latency_us, operation, result, is_stale: false, delay_ms: None, weight: 1 }
     }

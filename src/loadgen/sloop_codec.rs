@@ -35,7 +35,7 @@ use crate::workload::OpGenerator;
 pub struct SloopCodec {
     token: Token,
     is_ready: bool,
-    /// The zero of the clock for [`SendTime::sent_at_ms`].
+    /// The instant from which [`SendTime::sent_at_ms`] counts.
     epoch: Instant,
     operation_ids: Option<Arc<OperationIds>>,
     get: Template,
@@ -204,7 +204,8 @@ const OPERATION_PREFIX_BYTES: usize = 16 + 1;
 const MAX_OPERATION_ID_BYTES: usize = OPERATION_PREFIX_BYTES + 16;
 
 impl OperationIds {
-    /// The prefix must not be derived from the seed, or nodes would mistake a second run for retries of the first.
+    /// Creates a generator with a random prefix. The prefix must not be derived from the seed, or nodes would mistake a
+    /// second run for retries of the first.
     fn new() -> io::Result<OperationIds> {
         let failed = |error| io::Error::other(format!("no random numbers for operation ids: {error}"));
         let mut prefix = [b'-'; OPERATION_PREFIX_BYTES];

@@ -37,7 +37,7 @@ pub(super) struct Connection<C> {
     output: OutputBuffer,
     slots: Vec<SlotState>,
     free: Vec<Slot>,
-    /// When the server last sent something, or when the connection last stopped being idle.
+    /// The start of the response timeout: when the server last sent data, or when an idle connection sent a request.
     received_at: Instant,
     connect_at: Instant,
     failures: u32,

@@ -61,7 +61,7 @@ pub struct LoadConfig {
 }
 
 impl LoadConfig {
-    /// Creates a closed loop without TLS, pipelining, warm-up, deadline or samples.
+    /// Creates the configuration of a closed loop without TLS, pipelining, warm-up, deadline or samples.
     pub fn new(addresses: Vec<SocketAddr>, connections: usize, limit: Limit) -> LoadConfig {
         LoadConfig {
             addresses,

@@ -160,8 +160,8 @@ impl Scheduler {
         self.deadline.is_some_and(|deadline| now.saturating_duration_since(start) > deadline)
     }
 
-    /// Returns whether an operation has spent half of its deadline waiting for a connection. Without shedding these, an
-    /// overloaded server would receive only requests that are about to time out.
+    /// Returns whether to shed an operation, because it has spent half of its timeout waiting for a connection. Without
+    /// load shedding, an overloaded server would receive only requests that are about to time out.
     fn should_shed(&self, start: Instant, now: Instant) -> bool {
         self.deadline.is_some_and(|deadline| now.saturating_duration_since(start) > deadline / 2)
     }

@@ -37,7 +37,7 @@ impl<S> Socket<S> {
 
 impl<S: Read + Write> Read for Socket<S> {
     /// Fills `into` completely if enough bytes are available, as a plain socket does.
-    /// [`InputBuffer::receive`](super::buffer::InputBuffer::receive) relies on a short read meaning that the socket is
+    /// [`InputBuffer::receive`](super::buffer::InputBuffer::receive) takes a short read to mean that the socket is
     /// drained.
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let Some(TlsState { session, encrypted, plain }) = &mut self.tls else { return self.socket.read(into) };

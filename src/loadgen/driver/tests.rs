@@ -9,7 +9,7 @@ use super::*;
 use crate::codec::{Decoded, KeyRequest, Outcome, RequestError, Slot};
 use crate::workload::{OpKind, Workload};
 
-/// Each message has three bytes: the slot, and the kind of the request or of the response.
+/// A codec with three-byte messages: two bytes for the slot, and one for the kind of request or response.
 #[derive(Clone, Debug)]
 struct TestCodec;
 
@@ -86,7 +86,7 @@ fn respond(request: &[u8; 3]) -> [u8; 3] {
     [low, high, if kind == GET { FOUND } else { DONE }]
 }
 
-/// Returns a load of one request at a time.
+/// Returns a configuration with one request in flight at a time.
 fn config(address: SocketAddr, limit: Limit) -> LoadConfig {
     LoadConfig::new(vec![address], 1, limit)
 }
@@ -133,7 +133,7 @@ fn preload_retries_until_every_key_is_written() {
     let count = Arc::new(AtomicUsize::new(0));
     let address = server(1_000, move |requests| {
         let busy_or_done = |request: &[u8; 3]| match count.fetch_add(1, Ordering::Relaxed) {
-            // Some keys in the middle, and the last ones.
+            // Reject some requests in the middle of the preload, and some at its end.
             100..200 | 1_080..1_140 => [request[0], request[1], BUSY],
             _ => respond(request),
         };

@@ -38,8 +38,8 @@ impl Distribution {
 /// The exponent of all Zipf distributions.
 const THETA: f64 = 0.99;
 
-/// For scrambled keys, YCSB always draws the rank from this many items, so their zeta (1 + 1/2^θ + 1/3^θ and so on) is
-/// a constant.
+/// Number of items from which YCSB draws ranks for scrambled keys. Because it is fixed, the normalising sum zeta (1 +
+/// 1/2^θ + 1/3^θ and so on) is a constant.
 const SCRAMBLED_ITEMS: u64 = 10_000_000_000;
 const SCRAMBLED_ZETA: f64 = 26.469_028_201_783_02;
 

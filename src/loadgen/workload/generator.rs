@@ -7,8 +7,8 @@ use super::distribution::KeyGenerator;
 use super::operation::{KEY_BYTES, Mix, OpKind, Operation, PREFIX_BYTES, key_bytes, write_digits};
 use super::rng::Rng;
 
-/// Values are slices of a pool of random bytes, so generating one costs nothing but the copy. The pool has this size
-/// plus the size of a value.
+/// Size of the pool of random bytes, not counting room for one more value. Values are slices of the pool, so generating
+/// one costs only a copy.
 const POOL_BYTES: usize = 1 << 20;
 
 /// Generates the operations of one thread. The sequence is determined by the seed, the thread, the number of threads
@@ -40,7 +40,7 @@ enum Sequence {
 }
 
 impl Workload {
-    /// Creates a generator of the workload's mix for each thread.
+    /// Creates one generator per thread, each of which draws operations from the workload's mix.
     pub fn generators(&self, seed: u64, threads: u64) -> Vec<OpGenerator> {
         let mixed = |thread| MixedOps {
             mix: self.mix.clone(),
@@ -117,7 +117,7 @@ impl OpGenerator {
         matches!(self.sequence, Sequence::Preload(_))
     }
 
-    /// Returns whether a preload has issued all its operations. A mix never ends.
+    /// Returns whether a preload has issued all its operations. Always false for a random mix.
     pub fn is_done(&self) -> bool {
         match &self.sequence {
             Sequence::Mixed(_) => false,
@@ -147,7 +147,7 @@ pub enum Completion {
 }
 
 /// Generates random operations from a mix. Threads share no state: each inserts its own key numbers, and never reads
-/// keys that other threads inserted. It also reads none of its own inserts past the first incomplete one, so every key
+/// keys that other threads inserted. A thread reads its own inserts only up to the first incomplete one, so every key
 /// that it reads exists.
 #[derive(Clone, Debug)]
 struct MixedOps {

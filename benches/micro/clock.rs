@@ -1,4 +1,4 @@
-//! Causal histories, which every write and every read of a key compares.
+//! Benchmarks of causal histories, which are compared on every read and write.
 
 use divan::{Bencher, black_box};
 

@@ -49,7 +49,7 @@ pub(crate) fn write(bytes: usize, supersedes: Supersedes) -> Write {
     Write { value: Some(value(bytes)), supersedes, operation: None, is_retry: false, written_at, expires_at: None }
 }
 
-/// Returns one sibling by each of these actors.
+/// Returns a version set with one sibling from each of these actors.
 pub(crate) fn siblings(actors: std::ops::Range<usize>, bytes: usize) -> VersionSet {
     let add_sibling = |versions: VersionSet, actor| {
         versions.create(dot(actor, 1), write(bytes, Supersedes::Nothing)).unwrap().versions

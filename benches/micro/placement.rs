@@ -18,7 +18,7 @@ fn shard_of_key(bencher: Bencher<'_, '_>) {
     bencher.bench_local(|| -> CoreId { black_box(shards).core_of(ring.partition(black_box(&key))) });
 }
 
-/// Adds a key with this many siblings to its leaf, or removes it.
+/// Adds a key with this many siblings to its Merkle leaf, or removes it.
 #[divan::bench(args = [1, 8])]
 fn toggle(bencher: Bencher<'_, '_>, count: usize) {
     let key = key(17);
@@ -27,7 +27,7 @@ fn toggle(bencher: Bencher<'_, '_>, count: usize) {
     bencher.bench_local(|| tree.toggle(black_box(&key), black_box(&versions)));
 }
 
-/// Computes the root of this many leaves.
+/// Computes the Merkle root of this many leaves.
 #[divan::bench(args = [1_024, 32_768])]
 fn root(bencher: Bencher<'_, '_>, leaves: usize) {
     let tree = MerkleSnapshot::new(TokenRange::new(i64::MIN, i64::MAX, leaves).unwrap());

@@ -118,7 +118,8 @@ fn batch(request: fn(usize) -> Request, first: usize) -> Vec<Bytes> {
     (first..first + BATCH).map(|n| encoded(request(n))).collect()
 }
 
-/// Every request is distinct, because the shard would treat a repeated operation id as a retry.
+/// Measures serving batches of requests. Every request is distinct, because the shard would treat a repeated operation
+/// id as a retry.
 fn serve(bencher: Bencher<'_, '_>, request: fn(usize) -> Request) {
     let mut node = SingleShard::new();
     let next = Cell::new(KEYS + BATCH);

@@ -26,7 +26,7 @@ fn create(bencher: Bencher<'_, '_>, count: usize) {
     writes.bench_local_values(|write| black_box(&versions).create(dot(OTHER, 1), write).unwrap());
 }
 
-/// Merges the delta of such a write on a replica.
+/// Merges into a replica the delta of a write that replaces this many siblings.
 #[divan::bench(args = [0, 1, 8, 64])]
 fn join_delta(bencher: Bencher<'_, '_>, count: usize) {
     let versions = siblings(0..count, 16);
@@ -43,7 +43,7 @@ fn encode(bencher: Bencher<'_, '_>, count: usize) {
         .bench_local(|| encode_versions(black_box(&versions)));
 }
 
-/// Decodes the same siblings.
+/// Decodes this many siblings of 256 bytes.
 #[divan::bench(args = [1, 8, 64])]
 fn decode(bencher: Bencher<'_, '_>, count: usize) {
     let encoded = encode_versions(&siblings(0..count, 256));

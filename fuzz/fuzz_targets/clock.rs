@@ -6,7 +6,8 @@
 use libfuzzer_sys::fuzz_target;
 use sloop_protocol::causality::naive::{Step, World};
 
-/// Histories grow with every write and are compared in full, so more steps are expensive and find little.
+/// Maximum number of steps per input. Histories grow with every write and are compared in full, so longer inputs are
+/// slow and find few new bugs.
 const MAX_STEPS: usize = 64;
 
 fuzz_target!(|bytes: &[u8]| {

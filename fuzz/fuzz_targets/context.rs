@@ -13,7 +13,7 @@ fuzz_target!(|bytes: &[u8]| {
     let context_key = ContextKey::new(7);
     let decoded = Context::decode(bytes, context_key, &key);
 
-    // The fuzzer cannot guess a MAC, so it reaches the decoder without one.
+    // The fuzzer cannot guess a MAC, so skip its verification to reach the decoder.
     let Ok(context) = Context::decode_unverified(bytes) else { return };
     let token = context.encode(context_key, &key);
     assert!(decoded.is_err() || token == bytes, "a forged token was accepted");

@@ -54,7 +54,8 @@ fn persisted_state(bytes: &[u8]) {
     assert_eq!(get_persisted_state(&mut Reader::new(&encoded)), Ok(state));
 }
 
-/// Encrypts the input after the header, because the decoder would otherwise stop at the authentication tag.
+/// Fuzzes the gossip packet decoder. The input after the header is encrypted first, because it would otherwise fail
+/// authentication.
 fn packet(bytes: &[u8]) {
     let cluster = ClusterId(7);
     let secret = Secret::new(b"secret");

@@ -1,5 +1,5 @@
-//! Fuzzes the replay of corrupt write-ahead logs. Nothing may panic, no record may appear that was never appended or is
-//! out of order, and an intact log must be replayed completely.
+//! Fuzzes the replay of corrupt write-ahead logs. Replay must not panic, must return only records that were appended,
+//! in their original order, and must return all records of an intact log.
 //!
 //! The first byte selects the input: a real log with random corruption, or records with random content and valid
 //! checksums, which random corruption alone would never produce.

@@ -40,7 +40,7 @@ const READ_BYTES: usize = 64 * 1024;
 /// The position of the correlation id in a frame (docs/reference/protocol.md).
 const ID: Range<usize> = 4..12;
 
-/// The epoll token of the listener. Connections have higher ones.
+/// The epoll token of the listener. Connections have higher epoll tokens.
 const LISTENER: u64 = 0;
 
 /// The dot of every version. Responses have the same size as sloop's, but not the same content.
@@ -89,7 +89,8 @@ pub(crate) fn serve(address: SocketAddr, directory: &Path) -> io::Result<()> {
     }
 }
 
-/// A client connection. The socket is blocking, but it is read only when ready, and the generator never stops reading.
+/// A client connection. A blocking socket is safe here: it is read only when ready, and writes cannot stall because the
+/// load generator never stops reading.
 struct Connection {
     socket: TcpStream,
     /// Whether the handshake is complete.

@@ -175,7 +175,7 @@ impl EtcdCodec {
         Ok(if is_first { Message::Ready } else { Message::Control })
     }
 
-    /// Handles a window update. Only the connection's window matters, because that of a stream is always large enough.
+    /// Handles a window update. Only the connection's window matters, because a stream's window is always large enough.
     fn on_window_update<'a>(&mut self, frame: Frame<'_>, out: &mut Vec<u8>) -> Result<Message<'a>, RequestError> {
         let increment =
             frame.number().ok_or_else(|| RequestError::malformed("a WINDOW_UPDATE without an increment"))?;
@@ -255,8 +255,8 @@ impl Call {
 }
 
 /// Returns whether a response has protobuf field 2, judging by its first bytes. In a RangeResponse, that field holds
-/// the key-value pairs. In a PutResponse, it is the previous pair, which is never requested. Returns `None` if the
-/// message does not start with a response header.
+/// the key-value pairs. In a PutResponse, it holds the previous pair, which this client never requests. Returns `None`
+/// if the message does not start with a response header.
 fn has_key_values(head: &[u8], length: usize) -> Option<bool> {
     const HEADER: u8 = 0x0a;
     const PAIR: u8 = 0x12;

@@ -7,10 +7,9 @@
 //! cargo run --release -p sloop-compare -- --nodes 3 --peer etcd,redis --cases put-64,get-64 --keys 100000
 //! cargo run --release -p sloop-compare -- --peer /tmp/sloop-before,cores=2,no-operation-ids --cases put-64
 //! ```
-//! The benchmark starts sloop and each other server on loopback addresses, in new directories below `--dir`. This
-//! directory should be on a disk, not in memory. It writes the same keys to all servers, and then measures them with
-//! the
-//! same generator. Its requests to sloop are those of the bundled clients, so every write has an operation id.
+//! The benchmark starts sloop and the other servers on loopback addresses, in new directories below `--dir`, which
+//! should be on a disk rather than in memory. It writes the same keys to all servers, and then measures them with the
+//! same load generator. Requests to sloop match those of the bundled clients, so every write has an operation id.
 //!
 //! Each round measures the servers one after the other, case by case, and reverses their order every time, so the
 //! ratios stay valid on a machine whose speed drifts. Each measurement starts with a warm-up on separate connections.
@@ -141,7 +140,7 @@ struct Options {
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
-/// The advice to print if the rounds are too noisy.
+/// The advice to print if the results vary too much between rounds.
 const INCONCLUSIVE_ADVICE: &str = "no conclusion for these cases: other programs probably used the machine. Stop them, \
                              give the servers and the generator their own CPUs (--server-cpus 0 --generator-cpus 1), \
                              and run the cases again";
@@ -163,7 +162,7 @@ fn parse_time(text: &str) -> Result<Duration, String> {
     sloop_wire::duration::parse_duration(text).map_err(|error| format!("not a duration such as 10s: {error}"))
 }
 
-/// Runs the comparison and prints the results. Returns the problems that make them unreliable.
+/// Runs the comparison and prints the results. Returns a description of each problem that makes the results unreliable.
 fn run(options: &Options) -> io::Result<Vec<String>> {
     let cases: Vec<Case> = parse_list(&options.cases, str::parse)?;
     let named = |name: &str| Distribution::named(name).ok_or_else(|| format!("{name:?} is not a distribution"));
@@ -275,8 +274,8 @@ fn start_peer(
     Ok(Backend::Server(Box::new(server)))
 }
 
-/// Returns sloop with another number of cores (`cores=2`), sloop without operation ids, or another build of sloop (its
-/// path).
+/// Returns the configuration of a sloop variant: a different number of cores (`cores=2`), no operation ids, or another
+/// build (given by its path).
 fn other_sloop(peer: &str, mut sloop: SloopConfig) -> io::Result<SloopConfig> {
     if peer == "no-operation-ids" {
         sloop.requests.operation_ids = false;

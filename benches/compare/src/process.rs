@@ -47,7 +47,7 @@ impl Drop for Process {
     }
 }
 
-/// Calls `work` on these CPUs. Processes that it spawns stay on them.
+/// Calls `work` with the thread pinned to these CPUs. Processes that it spawns inherit the affinity.
 pub(crate) fn on_cpus<T>(cpus: &CpuSet, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let previous = sched_getaffinity(None)?;
     sched_setaffinity(None, cpus)?;
@@ -68,7 +68,7 @@ pub(crate) fn own_cpu() -> io::Result<Duration> {
 /// precise times in `schedstat` do not.
 pub(crate) fn usage(pids: impl IntoIterator<Item = u32>) -> ResourceUsage {
     let mut total = ResourceUsage::default();
-    // A child may exit in between, and its CPU time is then accounted to its parent.
+    // A child may exit before its statistics are read, and its CPU time is then accounted to its parent.
     for stat in pids.into_iter().flat_map(process_tree).flat_map(|process| process.stat()) {
         total.cpu += from_ticks(stat.utime + stat.stime + (stat.cutime + stat.cstime).cast_unsigned());
         total.resident_bytes += stat.rss * procfs::page_size();

@@ -52,7 +52,7 @@ pub(crate) struct Measurement {
     pub generator_cpu_us: Option<f64>,
 }
 
-/// Something to measure.
+/// A server or baseline that the benchmark measures.
 pub(crate) struct Target {
     /// The name in the report.
     pub name: String,

@@ -22,12 +22,12 @@ use crate::process::{Process, ResourceUsage, on_cpus, usage};
 use crate::resp::RespCodec;
 use crate::runner::RunConfig;
 
-/// How long a server may take until it accepts requests.
+/// Maximum time for a server to start accepting requests.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How much of its log to print when a sloop node exits.
+/// Number of bytes to print from the end of the log when a sloop node exits.
 const LOG_TAIL_BYTES: u64 = 4_096;
 
 /// The database size at which etcd stops accepting writes. The default of 2 GiB would end a long comparison, because
@@ -63,10 +63,10 @@ pub(crate) struct Server {
 impl Server {
     /// Starts a sloop cluster, one node after the other.
     pub(crate) fn sloop(sloop: &SloopConfig, directory: &Path, config: &RunConfig) -> io::Result<Server> {
-        // Without --no-pin, only the first node of the machine pins its cores, and the comparison is unfair.
+        // Without --no-pin, only the first node on the machine would pin its cores, which would skew the comparison.
         let flags = ["--log-level", "warn", "--no-pin", "--cores", &sloop.cores.to_string()].map(str::to_owned);
         let mut cluster_config = ClusterConfig::new(sloop.binary.clone(), directory.to_owned(), flags.into());
-        // Settings in the environment apply to the nodes.
+        // Let the nodes inherit sloop settings from the environment.
         cluster_config.env_filter = |_| true;
         let mut server = Server::new(sloop_protocol(sloop.requests)?, vec![]);
         for _ in 0..sloop.nodes {

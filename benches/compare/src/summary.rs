@@ -1,4 +1,4 @@
-//! Summarises all rounds: medians, ratios and their spread.
+//! Summarises all rounds (repetitions of the measurements): medians, ratios and their spread.
 
 use std::fmt::Write as _;
 
@@ -46,7 +46,7 @@ impl TargetResult {
         Spread::of(self.rounds.iter().map(|round| round.stats.throughput()))
     }
 
-    /// Returns the throughput if its rounds differ too much for a conclusion.
+    /// Returns the spread of the throughput if it varies too much between rounds to be conclusive.
     fn noisy_throughput(&self) -> Option<Spread> {
         self.throughput().filter(|spread| spread.max > spread.min * MAX_ROUND_RATIO)
     }

@@ -221,6 +221,8 @@ pub struct MemberStats {
     pub bytes: Option<u64>,
     /// Size of the LSM tree on disk, in bytes.
     pub disk_bytes: Option<u64>,
+    /// Size of the write-ahead log records that have not been flushed to the LSM tree, in bytes.
+    pub wal_bytes: Option<u64>,
     /// Number of hints awaiting delivery.
     pub hints: Option<u64>,
     /// Number of partitions that the node no longer replicates, but has not cleaned up.

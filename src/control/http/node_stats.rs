@@ -80,6 +80,7 @@ async fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
         tombstones: Some(status.tombstones),
         bytes: Some(status.bytes),
         disk_bytes: Some(status.disk_bytes),
+        wal_bytes: Some(status.wal_bytes),
         hints: Some(status.hints),
         unowned_partitions: Some(status.unowned_partitions),
         out_of_sync_partitions: Some(status.out_of_sync_partitions),

@@ -26,6 +26,8 @@ pub struct NodeStatus {
     pub bytes: u64,
     /// Size of the LSM tree on disk.
     pub disk_bytes: u64,
+    /// Size of the WAL records that have not been flushed to the LSM tree.
+    pub wal_bytes: u64,
     /// Number of hints awaiting delivery.
     pub hints: u64,
     /// Number of partitions that have moved to other nodes, but still have keys on this node.
@@ -97,6 +99,7 @@ impl NodeStatus {
             tombstones: self.tombstones + other.tombstones,
             bytes: self.bytes + other.bytes,
             disk_bytes: self.disk_bytes + other.disk_bytes,
+            wal_bytes: self.wal_bytes + other.wal_bytes,
             hints: self.hints + other.hints,
             unowned_partitions: self.unowned_partitions + other.unowned_partitions,
             out_of_sync_partitions: self.out_of_sync_partitions + other.out_of_sync_partitions,

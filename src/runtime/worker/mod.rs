@@ -371,13 +371,15 @@ impl Worker {
 
     fn publish_metrics(&mut self) {
         let metrics = &self.parts.metrics;
-        metrics.publish_engine(&self.parts.driver.engine.stats());
+        let engine = self.parts.driver.engine.stats();
+        metrics.publish_engine(&engine);
         metrics.requests_in_flight.set(self.requests.len() as f64);
         metrics.saturated.set(f64::from(u8::from(self.parts.driver.is_saturated())));
         let shard = self.parts.driver.shard.stats();
         let now = self.now.instant;
         let summary = self.parts.driver.engine.summary();
-        let status = self.parts.status.publish(now, NodeStatus::of(now, summary, &shard));
+        let status = NodeStatus { wal_bytes: engine.log_bytes, ..NodeStatus::of(now, summary, &shard) };
+        let status = self.parts.status.publish(now, status);
         metrics.shard.publish(now, &summary, &shard, status.repair_left());
     }
 }

@@ -3,6 +3,7 @@
 
 import assert from 'node:assert/strict'
 import { spawn } from 'node:child_process'
+import { randomBytes } from 'node:crypto'
 import { once } from 'node:events'
 import { mkdtempSync, rmSync } from 'node:fs'
 import { createServer, request } from 'node:http'
@@ -101,6 +102,11 @@ test('the mock server uses only fields of the real API', SLOW, async () => {
     assert.deepEqual(unknownFields(document, real, path), [])
   }
   server.close()
+})
+
+test('the data size includes unflushed writes', SLOW, async () => {
+  await write(1, 'large', randomBytes(500 * 1024))
+  await page.until("/^[5-9]\\d\\d KiB|MiB/.test($('.nodes [data-name=Data]').textContent)")
 })
 
 test('the keyboard reaches everything', SLOW, async () => {

@@ -36,7 +36,8 @@ function node(i, { zones = 1 } = {}) {
     partitions: PARTITIONS,
     share: 0.3,
     keys: 4.1e6 + i * 1000,
-    diskBytes: 80 * GIB,
+    diskBytes: 79 * GIB,
+    walBytes: GIB,
     hints: 0,
     outOfSyncPartitions: 0,
     outOfSyncMs: null,
@@ -100,8 +101,9 @@ const version = (text, by, nodes, more = {}) => ({
 
 function markDown(state, ...names) {
   for (const member of state.nodes.filter(({ name }) => names.includes(name))) {
-    const unknown = { keys: null, diskBytes: null, hints: null, outOfSyncPartitions: null, inSyncAgeMs: null }
-    Object.assign(member, { liveness: 'down', ...unknown })
+    member.liveness = 'down'
+    for (const name of ['keys', 'diskBytes', 'walBytes', 'hints', 'outOfSyncPartitions', 'inSyncAgeMs'])
+      member[name] = null
     delete state.activity[member.name]
     state.events.push({ t: Date.now() - 30000, text: `${member.name} went down` })
   }

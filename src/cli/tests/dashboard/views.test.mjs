@@ -186,3 +186,10 @@ test('listing keys without permission explains what is needed', async () => {
   await listKeys(page, 'cart:', /"monitor" does not have the permission "read". To list keys, use a token/)
   await page.tab.close()
 })
+
+test('the data size includes the write-ahead log', async () => {
+  const page = await openPage(browser, `${url}/?state=down#cluster`)
+  await page.until("$('.nodes tbody tr')")
+  assert.deepEqual(await page.tab.locator('.nodes [data-name=Data]').allTextContents(), ['80 GiB', '–', '80 GiB'])
+  await page.tab.close()
+})

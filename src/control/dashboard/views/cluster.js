@@ -29,6 +29,7 @@ const VITALS = [
   { label: 'Success, last minute', value: successRate, index: 2, window: 30, format: percent, tone: 'ok', floor: 1 },
 ]
 
+const dataSize = node => bytes(node.diskBytes == null ? null : node.diskBytes + node.walBytes)
 const syncAge = node =>
   node.outOfSyncMs > OUT_OF_SYNC_MS ? `not for ${duration(node.outOfSyncMs)}` : ago(node.inSyncAgeMs)
 
@@ -39,7 +40,7 @@ const COLUMNS = [
   ['CPU', 'of its data cores', (node, activity) => activity && percent(activity.cpu)],
   ['Memory', 'of the process', (node, activity) => activity && bytes(activity.memory)],
   ['Network', 'to and from other nodes', (node, activity) => activity && `${bytes(activity.network)}/s`],
-  ['Data', 'size on disk', node => bytes(node.diskBytes)],
+  ['Data', 'size of the LSM tree and the unflushed write-ahead log', dataSize],
   ['Keys', 'keys that the node replicates', node => count(node.keys)],
   ['Pending hints', 'writes stored for nodes that are down', node => count(node.hints), node => node.hints > 0],
   [

@@ -33,7 +33,7 @@ export async function request(path, { timeout = 10000, ...options } = {}) {
   // Relative to the page, which a proxy may serve under a prefix.
   const response = await fetch(`.${path}`, { signal: AbortSignal.timeout(timeout), ...options, headers })
   if (response.status === 401) {
-    await promptForToken({ isNeeded: true, why: token ? 'This token is wrong. ' : '' })
+    await promptForToken({ isNeeded: true, why: token ? 'Invalid token. ' : '' })
     return request(path, { timeout, ...options })
   }
   const body = await response.json()
@@ -61,15 +61,15 @@ function promptForToken({ isNeeded, why = '' }) {
         'p',
         {},
         why,
-        'The token is in the configuration of the node, as ',
+        'Enter the node’s ',
         h('code', {}, 'token'),
-        ', or was made by ',
+        ' setting, or a token created with ',
         h('code', {}, 'sloop token add'),
-        '. This tab forgets it when it closes.',
+        '. It is stored only until you close this tab.',
       ),
       h('label', { htmlFor: 'token' }, 'Token'),
       field,
-      h('button', { className: 'primary' }, 'Open'),
+      h('button', { className: 'primary' }, 'Sign in'),
     )
     const cancel = event => isNeeded && event.preventDefault()
     const box = h('dialog', { className: 'token', oncancel: cancel, onclose: close }, form)
@@ -97,7 +97,7 @@ async function refresh() {
     problem = error.status ? error.message : null
     // Stop showing data that the token may no longer see.
     if (error.status === 403) state.live = null
-    if (!state.live) showError(problem ?? 'The node does not respond: is it running?', error.status)
+    if (!state.live) showError(problem ?? 'the node is not responding: check that it is running', error.status)
     next = Math.min(next, RETRY_MS)
   }
   isFetching = false
@@ -167,7 +167,7 @@ function draw() {
     ? unresponsiveFinding(live, clock(seenAt), problem)
     : health(live, state.layout, state.history, state.layoutsDifferSince)
   setTabStatus(finding)
-  setText($('served'), `seen from ${live.cluster.self}`)
+  setText($('served'), `Served by ${live.cluster.self}`)
   document.querySelector('nav [href="#experiments"]').hidden = !live.experiments
   const drawn = view
   const show = () => {

@@ -71,12 +71,12 @@ export function sparkline({ tone, value, floor }) {
 function queryButton(query) {
   const copy = event => {
     navigator.clipboard?.writeText(query)
-    setText(event.target, 'copied')
+    setText(event.target, 'Copied')
     setTimeout(() => setText(event.target, 'Copy query'), 1500)
   }
   return h(
     'button',
-    { type: 'button', className: 'metric', title: 'Copy the query for Prometheus', onclick: copy },
+    { type: 'button', className: 'metric', title: 'Copy the PromQL query', onclick: copy },
     'Copy query',
   )
 }

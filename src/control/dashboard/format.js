@@ -60,7 +60,7 @@ const DAY = 24 * HOUR
 
 export function duration(ms) {
   if (ms == null) return NONE
-  if (ms < SECOND) return 'a second'
+  if (ms < SECOND) return '1 s'
   if (ms < 1.5 * MINUTE) return `${Math.round(ms / SECOND)} s`
   if (ms < 1.5 * HOUR) return `${Math.round(ms / MINUTE)} min`
   return ms < 2 * DAY ? `${Math.round(ms / HOUR)} h` : `${Math.round(ms / DAY)} days`

@@ -42,7 +42,7 @@ export function timeLeft(nodes) {
       const bytesEach = node.transfersBytes / (node.transfers - node.transfersLeft)
       return ((node.transfersLeft * bytesEach) / node.transfersRate) * 1000
     })
-  return times.length ? `, ${duration(Math.max(...times))} left` : ''
+  return times.length ? `, ${duration(Math.max(...times))} remaining` : ''
 }
 
 /** Derives the facts that the rules check. */
@@ -75,30 +75,30 @@ function summarize(live, layout, history, layoutsDifferSince) {
 function recover({ nodes }, [first, ...others]) {
   const { address } = nodes.find(node => node.name === first)
   const restart = others.length
-    ? 'Start them again, each on its own data.'
-    : `Start ${first} again on its own data. It was at ${address}.`
-  return [step(restart), step(`Is the disk of ${first} lost? Replace ${first}.`, `#changes/${first}`)]
+    ? 'Restart them with their existing data directories.'
+    : `Restart ${first} (${address}) with its existing data directory.`
+  return [step(restart), step(`If ${first} has lost its data, replace it.`, `#changes/${first}`)]
 }
 
 function unavailable(facts) {
   const { notUp, unavailable, needed } = facts
   if (unavailable <= 0 || !notUp.length) return null
   const text =
-    `${names(notUp)} ${verb(notUp.length, 'does', 'do')} not respond: ${percent(unavailable)} of the keys have fewer ` +
-    `than ${plural(needed, 'replica')} up. No acknowledged write is lost.`
+    `${names(notUp)} ${verb(notUp.length, 'is', 'are')} not responding, so ${percent(unavailable)} of keys have ` +
+    `fewer than ${plural(needed, 'live replica')}. No acknowledged writes have been lost.`
   return finding('bad', 'Keys are unavailable', text, ...recover(facts, notUp))
 }
 
 function down(facts) {
   const { down, unavailable } = facts
   if (!down.length || unavailable > 0) return null
-  const text = 'The other nodes serve all keys. If one more node fails, requests could stop.'
+  const text = 'All keys are still available, but another node failure could cause requests to fail.'
   return finding('warn', `${names(down)} ${verb(down.length, 'is', 'are')} down`, text, ...recover(facts, down))
 }
 
 function suspect({ suspect, down, unavailable }) {
   if (!suspect.length || down.length || unavailable > 0) return null
-  const text = `${names(suspect)} ${verb(suspect.length, 'does', 'do')} not respond. The other nodes serve all keys.`
+  const text = `${names(suspect)} ${verb(suspect.length, 'is', 'are')} not responding. All keys are still available.`
   const wait = step('Wait a few seconds: the node will either recover or be marked down.')
   return finding('warn', `${names(suspect)} ${verb(suspect.length, 'is', 'are')} unresponsive`, text, wait)
 }
@@ -129,30 +129,30 @@ function brokenLink({ nodes }) {
 function failing({ lastMinute }) {
   const failed = lastMinute('quorum') + lastMinute('error')
   if (!failed) return null
-  const text = `${plural(failed, 'request')} failed in the last minute: replicas responded too late, or with an error.`
-  return finding('bad', 'Requests fail', text, step('Compare the nodes below: is a disk or a CPU too slow?'))
+  const text = `${plural(failed, 'request')} failed in the last minute because of replica timeouts or errors.`
+  return finding('bad', 'Requests are failing', text, step('Check the nodes below for a slow disk or CPU.'))
 }
 
 function overloaded({ lastMinute }) {
   const rejected = lastMinute('overloaded')
   if (!rejected) return null
-  const text = `${plural(rejected, 'request')} were rejected in the last minute: too much data waits for the disks.`
-  return finding('warn', 'Nodes are overloaded', text, step('Send fewer requests, or add nodes.'))
+  const text = `Nodes shed ${plural(rejected, 'request')} in the last minute because their disks cannot keep up.`
+  return finding('warn', 'Nodes are overloaded', text, step('Reduce the load or add nodes.'))
 }
 
 function nearlyFull({ live }) {
   const isFull = ([, node]) => node.diskSize && node.diskFree < MIN_DISK_FREE * node.diskSize
   const [name, node] = Object.entries(live.nodes).find(isFull) ?? []
   if (!name) return null
-  const text = `${bytes(node.diskFree)} of ${bytes(node.diskSize)} are free. A node with a full disk rejects writes.`
-  return finding('warn', `${name} is nearly full`, text, step('Free disk space, or add nodes.'))
+  const text = `${bytes(node.diskFree)} of ${bytes(node.diskSize)} free. A node with a full disk rejects writes.`
+  return finding('warn', `${name} is low on disk space`, text, step('Free up disk space or add nodes.'))
 }
 
 function corrupt({ live }) {
   const all = Object.keys(live.nodes).filter(name => live.nodes[name].isCorrupt)
   if (!all.length) return null
-  const text = `Some files of ${names(all)} cannot be read. The other nodes serve their keys.`
-  const restart = step(`Restart ${all[0]}: the node then repairs itself.`)
+  const text = `Some data files on ${names(all)} are unreadable. Other replicas are serving the affected keys.`
+  const restart = step(`Restart ${all[0]} to repair it automatically.`)
   return finding('warn', `${all[0]} has corrupt data`, text, restart)
 }
 
@@ -161,16 +161,16 @@ function slow({ history }) {
   const lastMinute = history.slice(-15).map(worst)
   const median = lastMinute.sort((a, b) => a - b)[7] ?? 0
   if (median <= SLOW_MS) return null
-  const text = `One request in a hundred takes more than ${millis(median)}.`
-  return finding('warn', 'Requests are slow', text, step('Compare the nodes below: is a disk or a CPU too slow?'))
+  const text = `The p99 latency is ${millis(median)}.`
+  return finding('warn', 'High latency', text, step('Check the nodes below for a slow disk or CPU.'))
 }
 
 function disagreeing({ live, layoutsDifferMs }) {
   if (layoutsDifferMs < MINUTE_MS) return null
   const layouts = [...new Set(Object.values(live.nodes).map(node => node.layout))].sort((a, b) => a - b)
   const text = `Nodes have used different layouts for ${duration(layoutsDifferMs)}: ${names(layouts)}.`
-  const check = 'Check that all nodes reach each other by TCP and UDP, and have the same cluster secret.'
-  return finding('warn', 'Nodes disagree', text, step(check))
+  const check = 'Check that all nodes can reach each other over TCP and UDP and share the same cluster secret.'
+  return finding('warn', 'Layout mismatch', text, step(check))
 }
 
 function clocks({ nodes }) {
@@ -182,9 +182,9 @@ function clocks({ nodes }) {
   if (!node) return null
   const { name } = node
   const text =
-    `The clock of ${name} is ${duration(Math.abs(skew(node)))} ${skew(node) > 0 ? 'ahead of' : 'behind'} the others. ` +
+    `The clock on ${name} is ${duration(Math.abs(skew(node)))} ${skew(node) > 0 ? 'ahead of' : 'behind'} the others. ` +
     `${name} uses the median of all clocks until this is fixed.`
-  return finding('warn', 'Clocks differ', text, step(`Set the clock of ${name} by NTP.`))
+  return finding('warn', 'Clock skew', text, step(`Check NTP on ${name}.`))
 }
 
 function expiring({ nodes }) {
@@ -193,10 +193,10 @@ function expiring({ nodes }) {
   if (!node || node.certificateLeftMs >= CERTIFICATE_MS) return null
   const { name, certificateLeftMs: left } = node
   const text = left
-    ? `The certificate of ${name} expires in ${duration(left)}. Then clients and nodes reject it.`
-    : `The certificate of ${name} has expired: clients and nodes reject it.`
-  const renew = step('Renew it with “sloop tls init”, or its CA if the node’s log names that.')
-  return finding(left ? 'warn' : 'bad', `Certificate ${left ? 'expires' : 'expired'}`, text, renew)
+    ? `The certificate for ${name} expires in ${duration(left)}, after which TLS connections will fail.`
+    : `The certificate for ${name} has expired, so clients and other nodes reject it.`
+  const renew = step('Renew it with “sloop tls init”. If the node’s log names the CA, renew the CA.')
+  return finding(left ? 'warn' : 'bad', `Certificate ${left ? 'expiring' : 'expired'}`, text, renew)
 }
 
 function changing({ cluster, nodes }) {
@@ -205,11 +205,11 @@ function changing({ cluster, nodes }) {
   const left = sum(nodes, node => node.transfersLeft)
   const isNew = node => node.state === 'staged' || (node.transfers && !node.share)
   const joining = nodes.filter(isNew).map(node => node.name)
-  const title = joining.length ? `${names(joining)} ${verb(joining.length, 'joins', 'join')}` : 'Data is moving'
+  const title = joining.length ? `${names(joining)} ${verb(joining.length, 'is', 'are')} joining` : 'Rebalancing'
   const done = all
-    ? `${percent(1 - left / all)} of the data is copied${timeLeft(nodes)}`
-    : 'The nodes are preparing the change'
-  return finding('busy', title, `${done}. Requests continue.`)
+    ? `${percent(1 - left / all)} of the data transferred${timeLeft(nodes)}`
+    : 'Preparing the layout change'
+  return finding('busy', title, `${done}. The cluster remains available.`)
 }
 
 function behind({ cluster, nodes, notUp }) {
@@ -217,16 +217,16 @@ function behind({ cluster, nodes, notUp }) {
   const hints = sum(nodes, node => node.hints)
   if (hints > NORMAL_HINTS) {
     const text = `${plural(hints, 'hint')} are being delivered to nodes that were down.`
-    return finding('busy', 'Catching up', `${text} Clients already read the newest values.`)
+    return finding('busy', 'Delivering hints', `${text} Quorum reads already return the latest values.`)
   }
   const oldest = Math.max(0, ...nodes.map(node => node.outOfSyncMs ?? 0))
   if (cluster.change || oldest < OUT_OF_SYNC_MS) return null
   const partitions = sum(nodes, node => node.outOfSyncPartitions)
   const some = `${plural(partitions, 'partition')} ${verb(partitions, 'is', 'are')} out of sync`
-  const readers = 'Clients already read the newest values.'
+  const readers = 'Quorum reads already return the latest values.'
   if (oldest < MINUTE_MS) return finding('busy', 'Repairing replicas', `${some}. ${readers}`)
-  const advice = step('Look at the logs of the nodes that are out of sync.')
-  return finding('warn', 'Replicas are out of sync', `${some} for ${duration(oldest)}. ${readers}`, advice)
+  const advice = step('Check the logs of the affected nodes.')
+  return finding('warn', 'Replicas are out of sync', `${some} (for ${duration(oldest)}). ${readers}`, advice)
 }
 
 function unverified({ cluster, nodes, notUp }) {
@@ -234,20 +234,20 @@ function unverified({ cluster, nodes, notUp }) {
   if (notUp.length || cluster.change || oldest < UNVERIFIED_MS) return null
   const { name } = nodes.find(node => node.inSyncAgeMs === oldest)
   const text = `${name} last verified that all its replicas were in sync ${ago(oldest)}. Newer writes may be missing.`
-  return finding('warn', 'Sync is not verified', text, step(`Look at the logs of ${name} and of its neighbours.`))
+  return finding('warn', 'Anti-entropy is overdue', text, step(`Check the logs of ${name} and its peers.`))
 }
 
 function staged({ cluster, nodes }) {
   const list = nodes.filter(node => node.state === 'staged').map(node => node.name)
   if (cluster.change || !list.length) return null
-  const text = `${names(list)} ${verb(list.length, 'has', 'have')} joined the cluster, but no data yet.`
-  const title = `${names(list)} ${verb(list.length, 'waits', 'wait')}`
-  return finding('busy', title, text, step('Look at the plan, and commit it.', '#changes'))
+  const text = `${names(list)} joined the cluster, but ${verb(list.length, 'owns', 'own')} no partitions yet.`
+  const title = `${names(list)} ${verb(list.length, 'is', 'are')} staged`
+  return finding('busy', title, text, step('Review and commit the plan.', '#changes'))
 }
 
 function healthy({ cluster, members }) {
   const up = `${plural(members.length, 'node')} ${verb(members.length, 'is', 'are')} up`
-  return finding('ok', 'All’s well', `${up}. Every key has ${plural(cluster.layout.copies, 'replica')}.`)
+  return finding('ok', 'Healthy', `${up}. Every key has ${plural(cluster.layout.copies, 'replica')}.`)
 }
 
 /** Among findings of equal severity, the first one in this order becomes the headline. */
@@ -277,7 +277,7 @@ export function unresponsiveFinding(live, since, problem = null) {
   const { self, nodes, layout } = live.cluster
   const others = nodes.filter(node => node.name !== self && node.liveness === 'up').slice(0, 2)
   const steps = others.map(({ name, http }) => step(`Open ${name} at ${http}`, `${location.protocol}//${http}/`))
-  const suspect = `${self} serves this page, and last responded at ${since}. The other nodes may be healthy.`
+  const suspect = `${self} serves this page and last responded at ${since}. The other nodes may be healthy.`
   const found = problem
     ? finding('bad', `${self} is not ready`, sentences(problem).join(' '), ...steps)
     : finding('bad', `${self} is unresponsive`, suspect, ...steps)

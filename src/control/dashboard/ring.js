@@ -11,8 +11,8 @@ export const FLOWS = {
   client: { label: 'Clients', title: 'client requests' },
   request: { label: 'Replication', title: 'reads and writes between replicas' },
   hint: { label: 'Hint delivery', title: 'hinted handoff of writes that a node missed' },
-  repair: { label: 'Repairs', title: 'repair of replicas that are out of sync' },
-  transfer: { label: 'Transfers', title: 'data that a layout change moves to its new replicas' },
+  repair: { label: 'Repairs', title: 'repair of out-of-sync replicas' },
+  transfer: { label: 'Transfers', title: 'data streamed to new replicas during a layout change' },
 }
 const KINDS = Object.keys(FLOWS)
 const COLOURS = ['soft', 'line', 'ok', 'warn', ...KINDS]

@@ -76,7 +76,7 @@ async function write(node, key, value, ttl) {
 const read = async key => (await fetch(`${http(1)}/kv/${key}`)).json()
 
 test('a new cluster is healthy', SLOW, async () => {
-  await page.until(headline('All’s well'))
+  await page.until(headline('Healthy'))
   await page.until("$('.nodes tbody').children.length === 3")
   await page.until("/ago|just now/.test($('.vitals').innerText)")
   assert.deepEqual(await page.problems(), [])
@@ -126,7 +126,7 @@ test('the keyboard reaches everything', SLOW, async () => {
 test('an operator resolves siblings by keeping one', SLOW, async () => {
   await write(2, 'cart:17', 'pear')
   await page.submit('.lookup', { key: 'cart:17' })
-  await page.until("$('.answer h2')?.textContent === '2 values'")
+  await page.until("$('.answer h2')?.textContent === '2 siblings'")
   await page.click('Keep this', '.versions tr', 'apple')
   await page.until("$('.answer h2')?.textContent === 'One value'")
   assert.match(await page.evaluate("$('.versions').innerText"), /apple/)
@@ -142,7 +142,7 @@ test('resolving siblings keeps the expiry', SLOW, async () => {
   for (const [key, survivor, resolve] of resolutions) {
     const written = [await write(1, key, `${key}-early`, '1h'), await write(2, key, `${key}-late`, '2h')]
     await page.submit('.lookup', { key })
-    await page.until(`$('.answer h2')?.textContent === '2 values' && $('.versions').innerText.includes('${key}')`)
+    await page.until(`$('.answer h2')?.textContent === '2 siblings' && $('.versions').innerText.includes('${key}')`)
     await resolve()
     await page.until("$('.answer h2')?.textContent === 'One value'")
     const expiries = (await read(key)).siblings.map(sibling => sibling.expiresAtMillis)
@@ -190,7 +190,7 @@ test('the dashboard reads and writes behind a proxy with a path prefix', SLOW, a
     await write(1, key, 'apple')
     await write(2, key, 'pear')
     const proxied = await openPage(browser, `http://127.0.0.1:${proxy.address().port}${prefix}#keys/${key}`)
-    await proxied.until("$('main > :not([hidden])') && $('.answer h2')?.textContent === '2 values'")
+    await proxied.until("$('main > :not([hidden])') && $('.answer h2')?.textContent === '2 siblings'")
     await proxied.click('Keep this', '.versions tr', 'apple')
     await proxied.until("$('.answer h2')?.textContent === 'One value'")
     await proxied.tab.close()
@@ -202,7 +202,7 @@ test('a change can be staged and discarded', SLOW, async () => {
   await page.tab.keyboard.press('4')
   await page.until("$('.plan tbody tr')")
   await page.submit('.stage', { what: 'weight', value: 2 })
-  await page.until("$('.staged li')?.textContent === 'n1 gets weight 2 instead of 1'")
+  await page.until("$('.staged li')?.textContent === 'Change the weight of n1 from 1 to 2'")
   await page.click('Discard')
   await page.until("!$('.staged li')")
 })
@@ -212,7 +212,7 @@ test('an experiment puts a load on the cluster', SLOW, async () => {
   await page.until("$('.stage')")
   await page.submit('.stage', { speed: 100, seconds: 5 })
   await page.until("$('.runs li')?.dataset.state === 'running'")
-  await page.until("/none failed/.test($('.runs li').innerText)", 60000)
+  await page.until("/no errors/.test($('.runs li').innerText)", 60000)
 })
 
 test('a node that joins gets its share', SLOW, async () => {
@@ -221,7 +221,7 @@ test('a node that joins gets its share', SLOW, async () => {
   const rest = ['--join', `127.0.0.1:${PORT}`, '--auto-join', '--cores', '1', '--no-pin', '--memory', '128MiB']
   run('serve', '--name', 'n4', '--data-dir', join(directory, 'n4'), ...addresses, ...rest)
   await page.until("/n4 joined/.test($('.events')?.textContent)")
-  await page.until(`${headline('All’s well')} && $('.why').textContent.startsWith('4 nodes are up')`, 90000)
+  await page.until(`${headline('Healthy')} && $('.why').textContent.startsWith('4 nodes are up')`, 90000)
   assert.deepEqual(await page.problems(), [])
 })
 

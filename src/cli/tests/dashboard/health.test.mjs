@@ -52,7 +52,7 @@ function check(changed = {}, { history = minute(), replicas = REPLICAS, layoutsD
 
 test('three idle nodes are healthy', () => {
   const { level, title, text, minReplicasUp, steps, also } = check()
-  assert.deepEqual([level, title, minReplicasUp, steps, also], ['ok', 'All’s well', 3, [], []])
+  assert.deepEqual([level, title, minReplicasUp, steps, also], ['ok', 'Healthy', 3, [], []])
   assert.equal(text, '3 nodes are up. Every key has 3 replicas.')
 })
 
@@ -66,12 +66,12 @@ test('one node that is down is a warning, with its address', () => {
 test('two nodes that are down make keys unavailable', () => {
   const { level, title, text } = check({ b: { liveness: 'down' }, c: { liveness: 'suspect' } })
   assert.deepEqual([level, title], ['bad', 'Keys are unavailable'])
-  assert.match(text, /^b and c do not respond: 100 % of the keys have fewer than 2 replicas up/)
+  assert.match(text, /^b and c are not responding, so 100 % of keys have fewer than 2 live replicas/)
 })
 
 test('failed requests outrank slow requests', () => {
   const { title, text, also } = check({}, { history: minute({ quorum: 3 }, { read: [5, 90, 900] }) })
-  assert.deepEqual([title, also.map(other => other.title)], ['Requests fail', ['Requests are slow']])
+  assert.deepEqual([title, also.map(other => other.title)], ['Requests are failing', ['High latency']])
   assert.match(text, /^180 requests failed in the last minute/)
 })
 
@@ -79,35 +79,35 @@ test('a joining node is not a warning', () => {
   const transfers = { transfers: 100, transfersLeft: 25, transfersBytes: 7500, transfersRate: 100 }
   const change = { step: 'transfer' }
   const { level, title, text } = check({ c: { state: 'staged', share: 0, ...transfers } }, { cluster: { change } })
-  assert.deepEqual([level, title], ['busy', 'c joins'])
-  assert.match(text, /^75 % of the data is copied, 25 s left/)
+  assert.deepEqual([level, title], ['busy', 'c is joining'])
+  assert.match(text, /^75 % of the data transferred, 25 s remaining/)
 })
 
 test('node findings name the node', () => {
   const activity = more => ({ b: { layout: 2, diskFree: 50, diskSize: 100, ...more } })
   const titleOf = more => check({}, { activity: activity(more) }).title
-  assert.equal(titleOf({}), 'All’s well')
-  assert.equal(titleOf({ diskFree: 19 }), 'b is nearly full')
+  assert.equal(titleOf({}), 'Healthy')
+  assert.equal(titleOf({ diskFree: 19 }), 'b is low on disk space')
   const having = (name, blocking) => check({ b: { problems: [{ name, message: 'x', advice: 'Do y.', blocking }] } })
   assert.equal(having('disk_full', true).title, 'b is not ready')
   assert.equal(having('link_stalled', false).title, 'b has a broken link')
   assert.equal(having('link_stalled', false).steps[0].text, 'Do y.')
-  assert.match(check({ b: { clockOffsetMs: -5000 } }).text, /The clock of b is 5 s behind the others/)
+  assert.match(check({ b: { clockOffsetMs: -5000 } }).text, /The clock on b is 5 s behind the others/)
   const others = { clockOffsetMs: 9000 }
-  assert.match(check({ b: others, c: others }).text, /The clock of a is 9 s behind the others/)
+  assert.match(check({ b: others, c: others }).text, /The clock on a is 9 s behind the others/)
 })
 
 test('nodes that use different layouts disagree after a minute', () => {
   const activity = { a: { layout: 2 }, b: { layout: 3 } }
-  assert.equal(check({}, { activity, layoutsDifferSince: NOW - 30000 }).title, 'All’s well')
+  assert.equal(check({}, { activity, layoutsDifferSince: NOW - 30000 }).title, 'Healthy')
   assert.match(check({}, { activity, layoutsDifferSince: NOW - 90000 }).text, /layouts for 2 min: 2 and 3/)
 })
 
 test('divergence becomes a warning after a minute', () => {
   const titleOf = outOfSyncMs => check({ b: { outOfSyncPartitions: 4, outOfSyncMs } }).title
   const titles = [2000, 9000, 90000].map(titleOf)
-  assert.deepEqual(titles, ['All’s well', 'Repairing replicas', 'Replicas are out of sync'])
-  assert.equal(check({ b: { hints: 2000 } }).title, 'Catching up')
+  assert.deepEqual(titles, ['Healthy', 'Repairing replicas', 'Replicas are out of sync'])
+  assert.equal(check({ b: { hints: 2000 } }).title, 'Delivering hints')
 })
 
 test('corruption, expiring certificates and unverified sync are reported', () => {
@@ -115,7 +115,7 @@ test('corruption, expiring certificates and unverified sync are reported', () =>
   const titleOf = b => check({ b }).title
   assert.equal(check({}, { activity: { b: { isCorrupt: true } } }).title, 'b has corrupt data')
   const titles = [15 * day, 13 * day, 0].map(certificateLeftMs => titleOf({ certificateLeftMs }))
-  assert.deepEqual(titles, ['All’s well', 'Certificate expires', 'Certificate expired'])
+  assert.deepEqual(titles, ['Healthy', 'Certificate expiring', 'Certificate expired'])
   assert.match(
     check({ b: { inSyncAgeMs: 600000 } }).text,
     /^b last verified that all its replicas were in sync 10 min ago/,

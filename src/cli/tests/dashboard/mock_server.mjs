@@ -175,7 +175,7 @@ export const STATES = {
   rejected() {
     const state = cluster()
     state.staged = [{ node: 'n3', change: 'leave', from: null, to: null }]
-    state.rejection = '2 nodes would be left, and each key has 3 copies: add a node first'
+    state.rejection = '2 nodes would be left, but the replication factor is 3: add nodes first'
     return state
   },
   failing() {
@@ -410,7 +410,7 @@ export async function startMockServer(port = 0) {
       return json(403, { error: 'permission denied: the token "shop" does not have the permission "metrics"' })
     const isMetricsOnly = authorization === `Bearer ${METRICS_TOKEN}`
     if (isMetricsOnly && url.pathname.startsWith('/kv/'))
-      return json(403, { error: 'not allowed: the token "monitor" does not have the permission "read"' })
+      return json(403, { error: 'permission denied: the token "monitor" does not have the permission "read"' })
     if (state.token && !isMetricsOnly && authorization !== `Bearer ${state.token}`)
       return json(401, { error: 'no token' })
     if (state.isStarting) return json(503, { error: 'starting: the node is recovering its data' })

@@ -85,10 +85,10 @@ test('a token without permission can be replaced', async () => {
     await page.submit('.token form', { token })
   }
   await enter(UNPRIVILEGED_TOKEN)
-  await page.until("$('#absent h1')?.innerText === 'Not allowed'")
+  await page.until("$('#absent h1')?.innerText === 'Permission denied'")
   await page.click('Use another token', '#absent')
   await enter('right')
-  await page.until("$('.health h1')?.innerText === 'All’s well'")
+  await page.until("$('.health h1')?.innerText === 'Healthy'")
   await page.tab.close()
 })
 

@@ -6,28 +6,28 @@ import { bytes, count, names, percent, plural, duration } from '../format.js'
 import { timeLeft } from '../health.js'
 
 const DESCRIPTIONS = {
-  join: item => `${item.node} joins`,
-  leave: item => `${item.node} leaves`,
-  remove: item => `${item.node} is removed, and the other nodes re-replicate its data`,
-  replace: item => `${item.node} is replaced${item.to ? ` by ${item.to}` : ''}`,
-  weight: item => `${item.node} gets weight ${item.to} instead of ${item.from}`,
-  zone: item => `${item.node} moves to zone ${item.to || '(none)'}`,
+  join: item => `Add ${item.node}`,
+  leave: item => `Decommission ${item.node}`,
+  remove: item => `Remove ${item.node} and re-replicate its data`,
+  replace: item => `Replace ${item.node}${item.to ? ` with ${item.to}` : ''}`,
+  weight: item => `Change the weight of ${item.node} from ${item.from} to ${item.to}`,
+  zone: item => `Move ${item.node} to zone ${item.to || '(none)'}`,
 }
 const describe = item => DESCRIPTIONS[item.change](item)
 
 const ACTIONS = {
-  leave: 'leaves',
-  weight: 'gets another weight',
-  zone: 'gets another zone',
-  remove: 'is lost: remove it',
-  replace: 'is lost: replace it',
+  leave: 'Leave (decommission)',
+  weight: 'Set weight',
+  zone: 'Set zone',
+  remove: 'Remove dead node',
+  replace: 'Replace dead node',
 }
 
 /** The steps of a layout change, in order. */
 const STEPS = {
-  write: 'All nodes write to old and new replicas',
-  transfer: 'The new replicas copy the data',
-  read: 'All nodes read from the new replicas',
+  write: 'Write to old and new replicas',
+  transfer: 'Stream data to the new replicas',
+  read: 'Switch reads to the new replicas',
 }
 const NAMES = Object.keys(STEPS)
 
@@ -35,17 +35,17 @@ function summary(plan, change, nodes) {
   if (change) {
     const all = change.nodes.reduce((sum, node) => sum + node.transfers, 0)
     const left = change.nodes.reduce((sum, node) => sum + node.left, 0)
-    const done = all ? `${percent(1 - left / all)} of the data is copied${timeLeft(nodes)}. ` : ''
-    return `${done}Requests continue, and so does the change if you close this page.`
+    const done = all ? `${percent(1 - left / all)} of the data transferred${timeLeft(nodes)}. ` : ''
+    return `${done}The cluster remains available, and you can safely close this page.`
   }
   if (!plan.staged.length)
-    return 'Start a node with --join and it appears here, or stage a change below. Nothing happens before you commit.'
-  return plan.rejection ? 'You cannot commit them as they are.' : `${cost(plan)} Requests continue meanwhile.`
+    return 'Start a node with --join, or stage a change below. Changes take effect only when you commit them.'
+  return plan.rejection ? 'This plan cannot be committed.' : `${cost(plan)} The cluster remains available.`
 }
 
 function cost(plan) {
-  if (!plan.estimatedBytes) return 'No data has to move.'
-  return `About ${bytes(plan.estimatedBytes)} move between nodes. This takes ${duration(plan.estimatedMs)} or more.`
+  if (!plan.estimatedBytes) return 'No data needs to be transferred.'
+  return `Transferring about ${bytes(plan.estimatedBytes)} will take at least ${duration(plan.estimatedMs)}.`
 }
 
 /** Describes the nodes that are down, if there are any. */
@@ -89,12 +89,12 @@ export default function changes({ request, refresh }) {
     h(
       'form',
       { method: 'dialog', onsubmit: decide },
-      h('h2', {}, 'Start the change?'),
+      h('h2', {}, 'Commit the staged changes?'),
       confirmation,
       h(
         'div',
         { className: 'buttons' },
-        h('button', {}, 'Not yet'),
+        h('button', {}, 'Cancel'),
         h('button', { className: 'primary', value: 'yes' }, 'Commit'),
       ),
     ),
@@ -148,7 +148,8 @@ export default function changes({ request, refresh }) {
   updateForm()
 
   const rows = h('tbody')
-  const heads = ['Node', 'Now and after', 'Partitions', 'To copy', 'Time'].map(name => h('th', { scope: 'col' }, name))
+  const columns = ['Node', 'Current and planned', 'Partitions', 'Transfer', 'Time']
+  const heads = columns.map(name => h('th', { scope: 'col' }, name))
   const table = h(
     'table',
     { className: 'plan' },
@@ -187,7 +188,7 @@ export default function changes({ request, refresh }) {
         toCopy,
         moving.transfers ? `${percent(1 - moving.left / moving.transfers)} of ${count(moving.transfers)}` : '–',
       )
-      setText(time, moving.isWaitedFor ? `not done${timeLeft(member)}` : 'done')
+      setText(time, moving.isWaitedFor ? `in progress${timeLeft(member)}` : 'done')
     } else {
       setText(toCopy, load.gains ? bytes(load.estimatedBytes) : '–')
       setText(time, load.gains ? duration(load.estimatedMs) : '–')
@@ -218,7 +219,7 @@ export default function changes({ request, refresh }) {
     const count = plan.staged.length
     setText(
       title,
-      change ? 'A change is in progress' : count ? `${plural(count, 'change')} staged` : 'Nothing is staged',
+      change ? 'Layout change in progress' : count ? `${plural(count, 'change')} staged` : 'No staged changes',
     )
     setText(text, summary(plan, change, nodes))
     renderList(staged, plan.staged, JSON.stringify, item => h('li', {}, describe(item)))
@@ -226,7 +227,7 @@ export default function changes({ request, refresh }) {
     showError(rejection, reason)
     commit.hidden = clear.hidden = !count
     commit.disabled = !!reason
-    setText(confirmation, `${plan.staged.map(describe).join('; ')}. ${cost(plan)} You cannot stop a change halfway.`)
+    setText(confirmation, `${plan.staged.map(describe).join('; ')}. ${cost(plan)} This cannot be cancelled.`)
     const max = Math.max(...plan.nodes.map(load => Math.max(load.before, load.after)), 1)
     renderList(
       rows,

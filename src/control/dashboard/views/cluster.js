@@ -25,26 +25,26 @@ const VITALS = [
     tone: 'client',
     floor: 10,
   },
-  { label: 'Latency, p99', value: slowest, index: 1, format: millis, tone: 'request', floor: 1 },
-  { label: 'Success, last minute', value: successRate, index: 2, window: 30, format: percent, tone: 'ok', floor: 1 },
+  { label: 'p99 latency', value: slowest, index: 1, format: millis, tone: 'request', floor: 1 },
+  { label: 'Success rate (1 min)', value: successRate, index: 2, window: 30, format: percent, tone: 'ok', floor: 1 },
 ]
 
 const dataSize = node => bytes(node.diskBytes == null ? null : node.diskBytes + node.walBytes)
 const syncAge = node =>
-  node.outOfSyncMs > OUT_OF_SYNC_MS ? `not for ${duration(node.outOfSyncMs)}` : ago(node.inSyncAgeMs)
+  node.outOfSyncMs > OUT_OF_SYNC_MS ? `${duration(node.outOfSyncMs)} behind` : ago(node.inSyncAgeMs)
 
 /** Each column has a title, a tooltip and a formatter. `activity` is undefined if the node does not respond. */
 const COLUMNS = [
   ['Requests', 'client requests per second on this node', (node, activity) => activity && rate(activity.requests)],
-  ['p99', 'latency: one request in a hundred takes longer', (node, activity) => activity && millis(activity.p99)],
-  ['CPU', 'of its data cores', (node, activity) => activity && percent(activity.cpu)],
-  ['Memory', 'of the process', (node, activity) => activity && bytes(activity.memory)],
-  ['Network', 'to and from other nodes', (node, activity) => activity && `${bytes(activity.network)}/s`],
+  ['p99', '99th percentile of request latency', (node, activity) => activity && millis(activity.p99)],
+  ['CPU', 'CPU usage per worker core', (node, activity) => activity && percent(activity.cpu)],
+  ['Memory', 'resident memory of the process', (node, activity) => activity && bytes(activity.memory)],
+  ['Network', 'internode traffic, sent and received', (node, activity) => activity && `${bytes(activity.network)}/s`],
   ['Data', 'size of the LSM tree and the unflushed write-ahead log', dataSize],
-  ['Keys', 'keys that the node replicates', node => count(node.keys)],
+  ['Keys', 'keys stored on this node', node => count(node.keys)],
   ['Pending hints', 'writes stored for nodes that are down', node => count(node.hints), node => node.hints > 0],
   [
-    'In sync',
+    'Last in sync',
     'when the node last verified that all its replicas were in sync',
     syncAge,
     node => node.outOfSyncMs > OUT_OF_SYNC_MS,
@@ -89,7 +89,7 @@ export default function cluster() {
   )
 
   const scope = h('h2')
-  const back = h('button', { type: 'button', className: 'quiet', onclick: () => select(selected) }, 'Whole cluster')
+  const back = h('button', { type: 'button', className: 'quiet', onclick: () => select(selected) }, 'Show all nodes')
   const vitals = VITALS.map(vital => {
     const value = point => (selected ? point.nodes[selected]?.[vital.index] : vital.value(point))
     const line = sparkline({ tone: vital.tone, value, floor: vital.floor })
@@ -112,7 +112,7 @@ export default function cluster() {
       'dl',
       {},
       vitals.map(vital => vital.root),
-      h('div', { className: 'vital' }, h('dt', {}, 'In sync'), sync, syncNote),
+      h('div', { className: 'vital' }, h('dt', {}, 'Last in sync'), sync, syncNote),
     ),
   )
 
@@ -124,7 +124,7 @@ export default function cluster() {
   )
   const diagramPanel = h(
     'section',
-    { className: 'diagram', ariaLabel: 'The ring of data, the nodes, and the traffic between them' },
+    { className: 'diagram', ariaLabel: 'Token ring and internode traffic' },
     diagram.root,
     legend,
   )
@@ -156,7 +156,7 @@ export default function cluster() {
     }
     setText(title, found.title)
     setText(text, found.text)
-    const todo = found.steps.length ? found.steps : [{ text: 'Nothing to do.' }]
+    const todo = found.steps.length ? found.steps : [{ text: 'No action needed.' }]
     renderList(
       steps,
       todo,
@@ -186,7 +186,7 @@ export default function cluster() {
     const ages = members.map(node => node.inSyncAgeMs).filter(age => age != null)
     const isOld = ages.length < members.length || Math.max(...ages) > 60000
     setText(sync, ages.length ? ago(Math.max(...ages)) : '–')
-    setText(syncNote, isOld ? 'a replica may lack newer writes' : 'every replica has all older writes')
+    setText(syncNote, isOld ? 'replicas may be missing newer writes' : 'earlier writes are on all replicas')
   }
 
   function drawFlow({ live, history }) {

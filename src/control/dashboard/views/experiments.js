@@ -1,24 +1,24 @@
 // The experiments view: runs load tests against the cluster, if the node allows it (`sloop dev` does).
 
 import { renderList, h, icon, setAttr, setText } from '../dom.js'
-import { clock, count, millis, rate } from '../format.js'
+import { clock, count, millis, plural, rate } from '../format.js'
 
 const PATH = '/admin/experiments'
-const WORKLOADS = { a: 'Half reads, half writes', b: 'Mostly reads', put: 'Writes only', get: 'Reads only' }
+const WORKLOADS = { a: '50 % reads, 50 % writes', b: 'Read-heavy', put: 'Write-only', get: 'Read-only' }
 
 // The `sloop lab` experiments that inject no faults, with their approximate duration in seconds.
-const JOBS = { ycsb: ['YCSB: throughput and latency', 45], overload: ['Overload beyond capacity', 30] }
+const JOBS = { ycsb: ['YCSB: throughput and latency', 45], overload: ['Overload', 30] }
 
 function assertionSummary({ assertions, report }) {
   const failed = assertions.filter(({ passed }) => !passed).map(({ description }) => description)
   const outcome = failed.length ? `Failed: ${failed.join('; ')}` : 'All assertions passed'
-  return `${outcome}. Report on the node's machine: ${report}`
+  return `${outcome}. Report (on the node’s host): ${report}`
 }
 
 function summary({ errors, throughput, readP99, writeP99 }) {
-  const reads = readP99 != null && `p99 of reads ${millis(readP99)}`
-  const writes = writeP99 != null && `of writes ${millis(writeP99)}`
-  return [`${rate(throughput)}/s`, reads, writes, errors ? `${count(errors)} failed` : 'none failed']
+  const reads = readP99 != null && `read p99 ${millis(readP99)}`
+  const writes = writeP99 != null && `write p99 ${millis(writeP99)}`
+  return [`${rate(throughput)}/s`, reads, writes, errors ? plural(errors, 'error') : 'no errors']
     .filter(Boolean)
     .join(', ')
 }
@@ -36,7 +36,7 @@ export default function experiments({ request }) {
   const none = h(
     'p',
     { className: 'soft' },
-    'None so far. Start one and watch it under Cluster. Then kill a node: requests should continue.',
+    'No runs yet. Start a load test and watch the Cluster view. If you kill a node, requests should still succeed.',
   )
 
   async function call(options, path = PATH) {
@@ -57,11 +57,11 @@ export default function experiments({ request }) {
   const form = h(
     'form',
     { className: 'stage', onsubmit: start },
-    h('label', { htmlFor: 'kind' }, 'Load'),
+    h('label', { htmlFor: 'kind' }, 'Workload'),
     workload,
     h('label', { htmlFor: 'speed' }, 'Requests per second'),
     speed,
-    h('label', { htmlFor: 'seconds' }, 'Seconds'),
+    h('label', { htmlFor: 'seconds' }, 'Duration (s)'),
     seconds,
     h('button', { className: 'primary' }, 'Start'),
   )
@@ -85,7 +85,7 @@ export default function experiments({ request }) {
 
   function row(run) {
     const [title, seconds] = run.job ? (JOBS[run.job] ?? [run.job, 60]) : [WORKLOADS[run.workload], run.seconds]
-    const from = `from ${clock(run.startedAt)}`
+    const from = `started at ${clock(run.startedAt)}`
     const what = run.job ? from : `${count(run.rate)}/s for ${seconds} s, ${from}`
     return h(
       'li',
@@ -117,6 +117,6 @@ export default function experiments({ request }) {
   }
 
   const title = h('h1', {}, 'Experiments')
-  const panel = h('section', { className: 'panel' }, h('h2', {}, 'Start a load'), form, jobs, problem)
+  const panel = h('section', { className: 'panel' }, h('h2', {}, 'Run a load test'), form, jobs, problem)
   return { root: h('div', { className: 'page' }, title, panel, list, none), update: () => call() }
 }

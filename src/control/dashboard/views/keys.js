@@ -48,10 +48,10 @@ function finding(replicas, versions) {
   const responded = replicas.filter(replica => replica.answered)
   const behind = responded.filter(replica => versions.some(version => !version.on.includes(replica.name)))
   if (!versions.length)
-    return { level: 'ok', title: 'No value', text: 'The key was never written, or was deleted long ago.' }
+    return { level: 'ok', title: 'Not found', text: 'The key was never written, or its tombstone has been purged.' }
   if (values > 1) {
-    const text = 'Clients wrote these siblings concurrently. Keep one, or write a value that merges them.'
-    return { level: 'warn', title: `${values} values`, text }
+    const text = 'These values were written concurrently. Keep one of them, or write a merged value.'
+    return { level: 'warn', title: `${values} siblings`, text }
   }
   const title = values ? 'One value' : versions[0].expired ? 'Expired' : 'Deleted'
   if (behind.length) {
@@ -59,11 +59,11 @@ function finding(replicas, versions) {
     return {
       level: 'busy',
       title,
-      text: `${names(list)} ${list.length > 1 ? 'lack' : 'lacks'} a version. The nodes repair that by themselves.`,
+      text: `${names(list)} ${list.length > 1 ? 'are' : 'is'} missing a version and will be repaired automatically.`,
     }
   }
-  const all = `All ${plural(replicas.length, 'replica')} agree.`
-  const some = `${responded.length} of ${plural(replicas.length, 'replica')} responded, and agree.`
+  const all = replicas.length === 1 ? 'The key has a single replica.' : `All ${replicas.length} replicas agree.`
+  const some = `${responded.length} of ${plural(replicas.length, 'replica')} responded, with no differences.`
   return { level: 'ok', title, text: responded.length === replicas.length ? all : some }
 }
 
@@ -202,16 +202,16 @@ export default function keys({ request }) {
       ? [h('em', {}, version.expired ? 'expired' : 'deleted')]
       : [
           h('pre', {}, h(version.expired ? 's' : 'span', {}, text, isTruncated ? ' …' : '')),
-          h('small', {}, `${bytes(version.valueBytes)}${isText ? '' : ', not text'}`),
+          h('small', {}, `${bytes(version.valueBytes)}${isText ? '' : ', binary'}`),
         ]
     const written = [
       ago(Date.now() - version.lwwMillis),
-      h('small', {}, `${clock(version.lwwMillis)}, by ${version.by}`),
+      h('small', {}, `${clock(version.lwwMillis)} via ${version.by}`),
       expiry(version),
     ]
     const replicaCell = replica => {
       const has = replica.answered ? version.on.includes(replica.name) : 'unknown'
-      const label = { true: 'has it', false: 'lacks it', unknown: 'no response' }[has]
+      const label = { true: 'present', false: 'missing', unknown: 'no response' }[has]
       return h('td', { className: 'replica', 'data-name': replica.name, 'data-has': has }, h('span', {}, label))
     }
     const choice = h('button', { type: 'button', onclick: () => keep(key, version.dot) }, 'Keep this')
@@ -235,7 +235,7 @@ export default function keys({ request }) {
     return h(
       'form',
       { className: 'merge', onsubmit: submit },
-      h('label', { htmlFor: 'draft' }, 'Or write one value in place of all of them:'),
+      h('label', { htmlFor: 'draft' }, 'Or replace all siblings with a merged value:'),
       draft,
       h('button', { className: 'primary' }, 'Replace all'),
     )

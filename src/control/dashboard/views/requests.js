@@ -64,18 +64,18 @@ const CHARTS = [
     ],
   },
   {
-    title: 'Reads with fewer replicas than R',
+    title: 'Degraded reads',
     query: queries.DEGRADED_READS,
-    lines: [rateLine('readsDegraded', 'allowed by the client', 'repair')],
+    lines: [rateLine('readsDegraded', 'served by fewer than R replicas', 'repair')],
   },
-  times('staleness', 'Staleness bound of reads', queries.STALENESS),
+  times('staleness', 'Read staleness bound', queries.STALENESS),
 ]
 
 /** The table of the hottest keys. It is hidden while no key stands out. */
 function hotKeys(request) {
   const rows = h('tbody')
   const heads = ['Share', 'Requests', 'Key'].map(name => h('th', { scope: 'col' }, name))
-  const caption = h('caption', {}, 'Hottest keys, last minute')
+  const caption = h('caption', {}, 'Hot keys (last minute)')
   const root = h('table', { className: 'hot', hidden: true }, caption, h('thead', {}, h('tr', {}, heads)), rows)
   let isFetching = false
   async function update() {
@@ -88,7 +88,7 @@ function hotKeys(request) {
     const fill = ({ cells }, hot) => {
       setText(cells[0], percent(Math.min(1, hot.requestsPerSecond / requestsPerSecond)))
       setText(cells[1], perSecond(hot.requestsPerSecond))
-      setText(cells[2], hot.key ?? 'Hidden: the token may not read this key')
+      setText(cells[2], hot.key ?? 'Hidden (no read permission)')
     }
     renderList(rows, hotKeys, hot => hotKeys.indexOf(hot), create, fill)
   }

@@ -66,7 +66,7 @@ pub(super) fn prefix(text: &str, hex: bool) -> Result<Vec<u8>, CliError> {
 /// Parses the `--prefix` that limits a write or a backup. Returns an empty prefix if the option is absent, but rejects
 /// an empty argument, which is usually an unset shell variable. `for_all` tells the user how to select all keys on
 /// purpose.
-pub(super) fn required_prefix(text: Option<&str>, hex: bool, for_all: &str) -> Result<Vec<u8>, CliError> {
+pub(super) fn parse_prefix_option(text: Option<&str>, hex: bool, for_all: &str) -> Result<Vec<u8>, CliError> {
     if text == Some("") {
         return Err(CliError::usage(format!("--prefix is empty, which would match every key: {for_all}")));
     }

@@ -41,7 +41,7 @@ struct LogQueue {
     queue: flume::Sender<Line>,
     lost: DroppedLines,
     /// Whether journald reads the log. Each line then starts with its priority, as in sd-daemon(3).
-    have_priorities: bool,
+    is_journald: bool,
 }
 
 enum Line {
@@ -67,7 +67,7 @@ impl Logger {
         // too.
         let log = File::from(io::stderr().as_fd().try_clone_to_owned()?);
         let lost = DroppedLines { all: lost, unreported: Arc::default() };
-        let lines = LogQueue { queue, lost: lost.clone(), have_priorities: is_journal(&log) };
+        let lines = LogQueue { queue, lost: lost.clone(), is_journald: is_journal(&log) };
         std::thread::Builder::new().name("log".to_owned()).spawn(move || write(&queued, log, &lost))?;
         let (filter, level) = reload::Layer::new(filter(&config.log_level));
         let format = fmt::layer()
@@ -195,7 +195,7 @@ impl Write for EventWriter<'_> {
         // line break in a field cannot forge an event.
         let lines: Vec<String> = text.trim_ascii_end().split(|byte| *byte == b'\n').map(escape).collect();
         let event = (lines.join("\n    ") + "\n").into_bytes();
-        let logged = if self.lines.have_priorities { with_syslog_priority(&event, self.level) } else { event };
+        let logged = if self.lines.is_journald { with_syslog_priority(&event, self.level) } else { event };
         self.lines.send(Line::Logged(logged));
         Ok(text.len())
     }

@@ -29,7 +29,7 @@ const RELOADABLE: [&str; 5] = ["log_level", "acl_file", "tls_cert", "tls_key", "
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of polls for which the files must stay the same if one of them may be partially written.
-const PARTIAL_POLLS: u32 = 10;
+const PARTIAL_FILE_POLLS: u32 = 10;
 
 /// Number of polls between attempts to reload files that were rejected. They can become acceptable without changing,
 /// for example when a certificate's validity period starts.
@@ -86,7 +86,7 @@ impl Watcher {
         if self.latest == self.attempted {
             return (self.should_retry && self.stable_polls >= RETRY_POLLS).then_some(Trigger::Retry);
         }
-        let needed = if self.latest.may_be_partial(&self.attempted) { PARTIAL_POLLS } else { 1 };
+        let needed = if self.latest.may_be_partial(&self.attempted) { PARTIAL_FILE_POLLS } else { 1 };
         (self.stable_polls >= needed).then_some(Trigger::Change)
     }
 
@@ -213,8 +213,8 @@ impl Reloader {
 
 /// Rejects a configuration that drops the cluster secret that the other nodes still use, which would cut this node off.
 fn check_secret_change(current: &Config, new: &Config) -> Result<(), CliError> {
-    let used = own_secret(current);
-    if used == own_secret(new) || (used.is_some() && used == new.accepted_secret.as_ref()) {
+    let used = node_auth_secret(current);
+    if used == node_auth_secret(new) || (used.is_some() && used == new.accepted_secret.as_ref()) {
         return Ok(());
     }
     let cause = match current.cluster_secret {
@@ -235,8 +235,9 @@ fn check_secret_change(current: &Config, new: &Config) -> Result<(), CliError> {
 /// shortened, the token would grant access to more keys.
 fn check_acl_is_complete(current: &Config, new: &Config) -> Result<(), CliError> {
     let (Some(path), Some(last)) = (&new.acl_file, new.acl.last()) else { return Ok(()) };
-    let is_cut_from = |old: &Grant| old != last && acl::format_line(old).starts_with(acl::format_line(last).trim_end());
-    if new.watched_files.is_unterminated(path) && current.acl.iter().any(is_cut_from) {
+    let is_truncation_of =
+        |old: &Grant| old != last && acl::format_line(old).starts_with(acl::format_line(last).trim_end());
+    if new.watched_files.is_unterminated(path) && current.acl.iter().any(is_truncation_of) {
         return Err(CliError::usage(format!(
             "{} seems to be truncated in the line of \"{}\": if it is complete, end it with a line break",
             path.display(),
@@ -261,19 +262,19 @@ fn guard(config: &Config, metrics: &Metrics) -> Authenticator {
         prefixes: vec![],
     });
     // Without a cluster secret, nodes authenticate each other with the access token.
-    let node_secret = own_secret(config).is_some().then(|| cluster_secret(config));
+    let node_secret = node_auth_secret(config).is_some().then(|| cluster_secret(config));
     Authenticator::new(config.acl.iter().cloned().chain(default), node_secret, |token| {
         metrics.access_denied_counter(token)
     })
 }
 
 /// Returns the secret with which nodes authenticate each other: the cluster secret, or else the access token.
-fn own_secret(config: &Config) -> Option<&Token> {
+fn node_auth_secret(config: &Config) -> Option<&Token> {
     config.cluster_secret.as_ref().or(config.token.as_ref())
 }
 
 fn cluster_secret(config: &Config) -> Secret {
-    let own = Secret::new(own_secret(config).map_or("", Token::reveal).as_bytes());
+    let own = Secret::new(node_auth_secret(config).map_or("", Token::reveal).as_bytes());
     match &config.accepted_secret {
         Some(second) => own.with_secondary(second.reveal().as_bytes()),
         None => own,
@@ -310,7 +311,7 @@ mod tests {
         assert_eq!(polls(&mut watcher), None);
 
         fs::write(&path, "ha").unwrap();
-        assert_eq!(polls(&mut watcher), Some((1 + PARTIAL_POLLS, Trigger::Change)));
+        assert_eq!(polls(&mut watcher), Some((1 + PARTIAL_FILE_POLLS, Trigger::Change)));
         fs::write(&path, "half and half\n").unwrap();
         assert_eq!(polls(&mut watcher), Some((2, Trigger::Change)));
         fs::write(&next, "renamed").unwrap();

@@ -51,7 +51,7 @@ use super::signals::{StopSignals, stop_on_stdin_eof};
 const MAX_BLOCKING_THREADS: usize = 2;
 
 /// Maximum time that startup waits for connections to the other nodes.
-const CONNECT_WAIT: Duration = Duration::from_secs(1);
+const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Polling interval while waiting for those connections.
 const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -118,7 +118,7 @@ async fn run_control_thread(
             return Ok(CommandOutput::default());
         }
     };
-    tokio::spawn(wake_late_cores(Arc::clone(&node.heartbeats)));
+    tokio::spawn(wake_stalled_workers(Arc::clone(&node.heartbeats)));
     let data_dir = absolute(&config.data_dir)?;
     let ready = ready(&config, addresses, &data_dir);
     let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(config.cores, limits.clients));
@@ -280,7 +280,7 @@ async fn start(
         memory: config.memory,
         snapshot: members,
         time_series: history,
-        experiments: config.experiments.then(load_source),
+        experiments: config.experiments.then(experiment_launcher),
         status: Arc::new(node.status_reader()),
         store_health: store,
         maintenance: scrubs,
@@ -308,7 +308,7 @@ async fn start(
 }
 
 /// Returns a function that builds the command line of `sloop bench` or `sloop lab` for the dashboard.
-fn load_source() -> ExperimentLauncher {
+fn experiment_launcher() -> ExperimentLauncher {
     Arc::new(|experiment, addresses, token| {
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         let mut command = Command::new("/proc/self/exe");
@@ -400,14 +400,14 @@ async fn wait_for_links(context: &NodeContext) {
             sleep(CONNECT_POLL_INTERVAL).await;
         }
     };
-    if timeout(CONNECT_WAIT, linked).await.is_err() {
+    if timeout(PEER_CONNECT_TIMEOUT, linked).await.is_err() {
         tracing::warn!("serving, but some nodes cannot be reached: see `sloop cluster status`");
     }
 }
 
 /// Periodically wakes workers that are asleep although they have work. This keeps running during shutdown, which also
 /// needs the workers.
-async fn wake_late_cores(heartbeats: Arc<Heartbeats>) {
+async fn wake_stalled_workers(heartbeats: Arc<Heartbeats>) {
     loop {
         sleep(WATCHDOG_INTERVAL).await;
         heartbeats.wake_stalled();
@@ -424,7 +424,7 @@ fn startup_config(config: &Config, address: SocketAddr, bound: SocketAddr, reloa
         join: config.join.clone(),
         found: config.found,
         address,
-        has_new_port: config.listen.port() == 0,
+        has_ephemeral_port: config.listen.port() == 0,
         http,
         cores: config.cores,
         zone: config.zone.clone(),

@@ -57,11 +57,11 @@ impl Command {
         }
         fs::create_dir_all(&dir).map_err(CliError::for_path(&dir))?;
         let (authority, is_new) = authority(&dir)?;
-        let is_written = path(&dir, CA, "").exists();
+        let has_ca_certificate = path(&dir, CA, "").exists();
         let issue = |names: &Vec<&str>| authority.issue(names, valid).map_err(CliError::usage);
         let issued = nodes.iter().map(issue).collect::<Result<Vec<IssuedCertificate>, CliError>>()?;
         // The certificate may be missing even for an existing CA, if the disk filled up after its key was written.
-        if !is_written {
+        if !has_ca_certificate {
             write(&dir, CA, &authority.self_signed()?)?;
         }
         for (names, issued) in nodes.iter().zip(&issued) {

@@ -30,7 +30,7 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 const RECONNECT_BACKOFF: Backoff = Backoff { min: Duration::from_millis(100), max: Duration::from_secs(5) };
 
 /// How long the client waits before requesting a core again after the node assigned it a different one.
-const WRONG_SHARD_DELAY: Duration = Duration::from_secs(30);
+const MISASSIGNED_CORE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The result of one of the pool's background tasks.
 enum TaskResult {
@@ -49,7 +49,7 @@ pub(super) struct Pool {
     failures: BTreeMap<NodeId, u32>,
     connecting: BTreeSet<Target>,
     /// Targets for which the node assigned a different core, and when they may be requested again.
-    wrong_shards: BTreeMap<Target, Instant>,
+    misassigned_cores: BTreeMap<Target, Instant>,
     /// Requests that are waiting for any connection to open.
     waiting: Vec<QueuedRequest>,
     is_discovering: bool,
@@ -80,7 +80,7 @@ impl Pool {
             table: RoutingTable::default(),
             failures: BTreeMap::new(),
             connecting: BTreeSet::new(),
-            wrong_shards: BTreeMap::new(),
+            misassigned_cores: BTreeMap::new(),
             waiting: Vec::new(),
             is_discovering: false,
             next_seed: 0,
@@ -148,7 +148,7 @@ impl Pool {
                 match connection {
                     Ok(connection) => {
                         if connection.target() != to {
-                            self.wrong_shards.insert(to, Instant::now() + WRONG_SHARD_DELAY);
+                            self.misassigned_cores.insert(to, Instant::now() + MISASSIGNED_CORE_BACKOFF);
                         }
                         self.add_connection(connection);
                     }
@@ -173,7 +173,7 @@ impl Pool {
 
     fn on_timer(&mut self) {
         let now = Instant::now();
-        self.wrong_shards.retain(|_, until| now < *until);
+        self.misassigned_cores.retain(|_, until| now < *until);
         let backed_off = self.table.backoff_until.len();
         // Once a node's backoff has expired, the next request that needs it reconnects.
         self.table.backoff_until.retain(|_, until| now < *until);
@@ -188,7 +188,7 @@ impl Pool {
     /// Opens a connection in the background, unless it already exists, the node is in backoff or the pool is full.
     fn open(&mut self, to: Target) {
         if self.usable().any(|(target, _)| *target == to)
-            || self.wrong_shards.contains_key(&to)
+            || self.misassigned_cores.contains_key(&to)
             || self.table.backoff_until.contains_key(&to.node)
             || self.table.connections.len() + self.connecting.len() >= MAX_CONNECTIONS
         {

@@ -73,7 +73,7 @@ impl Resolver {
 
     /// Returns `preferred` if it is among the results, or else an address of the same family, or else any address. This
     /// keeps the choice stable when DNS returns several addresses in varying order.
-    pub(crate) fn closest_address(&self, preferred: SocketAddr) -> Option<SocketAddr> {
+    pub(crate) fn pick_address(&self, preferred: SocketAddr) -> Option<SocketAddr> {
         let distance = |address: &SocketAddr| (*address != preferred, address.is_ipv4() != preferred.is_ipv4());
         self.addresses().into_iter().min_by_key(distance)
     }
@@ -136,8 +136,8 @@ mod tests {
     fn closest_address_prefers_the_current_one() {
         let names = ["10.0.0.5:1", "[::1]:1", "10.0.0.6:1"].map(str::to_owned);
         let resolver = Resolver::start(&names).unwrap();
-        let closest = |address: &str| resolver.closest_address(address.parse().unwrap()).unwrap().to_string();
+        let closest = |address: &str| resolver.pick_address(address.parse().unwrap()).unwrap().to_string();
         assert_eq!(["10.0.0.6:1", "10.0.0.7:1", "[::2]:1"].map(closest), ["10.0.0.6:1", "10.0.0.5:1", "[::1]:1"]);
-        assert!(Resolver::start(&[]).unwrap().closest_address(([10, 0, 0, 5], 1).into()).is_none());
+        assert!(Resolver::start(&[]).unwrap().pick_address(([10, 0, 0, 5], 1).into()).is_none());
     }
 }

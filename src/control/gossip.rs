@@ -352,7 +352,7 @@ impl Gossip {
         self.handle(Input::Seeds(self.context.join.addresses()));
         let current = self.membership.members().get(self.context.identity.node).map(|member| member.boot.address);
         let moved = current
-            .and_then(|current| self.context.advertise.closest_address(current).filter(|address| *address != current));
+            .and_then(|current| self.context.advertise.pick_address(current).filter(|address| *address != current));
         if let Some(address) = moved {
             tracing::info!(%address, "this node's address has changed");
             self.handle(Input::AddressChanged(address));

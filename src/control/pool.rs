@@ -120,11 +120,11 @@ impl Pool {
     }
 
     /// Waits until there is room for another connection, and returns whether one was evicted to make room. New clients
-    /// wait in the listen backlog meanwhile. `on_workers` returns the number of the port's connections that have been
-    /// handed to a worker.
-    pub(crate) async fn wait_for_capacity(&self, on_workers: impl Fn() -> usize) -> bool {
+    /// wait in the listen backlog meanwhile. `worker_connections` returns the number of the port's connections that
+    /// have been handed to a worker.
+    pub(crate) async fn wait_for_capacity(&self, worker_connections: impl Fn() -> usize) -> bool {
         let has_evicted = loop {
-            if let Some(has_evicted) = self.lock().try_free_capacity(on_workers()) {
+            if let Some(has_evicted) = self.lock().try_free_capacity(worker_connections()) {
                 break has_evicted;
             }
             sleep(FULL_POLL_PERIOD).await;
@@ -212,11 +212,11 @@ impl PoolState {
 
     /// Tries to make room for a new connection. Returns whether that took an eviction, or `None` if there is no room
     /// yet.
-    fn try_free_capacity(&mut self, on_workers: usize) -> Option<bool> {
+    fn try_free_capacity(&mut self, worker_connections: usize) -> Option<bool> {
         let classes = [Stage::LargeHead, Stage::Buffered, Stage::Handshaking, Stage::Queued, Stage::Waiting]
             .map(Class::Unauthenticated);
         let count: usize = classes.iter().map(|class| self.count(*class)).sum();
-        let has_descriptor = self.entries.len() + on_workers < self.limits.descriptors;
+        let has_descriptor = self.entries.len() + worker_connections < self.limits.descriptors;
         if count == 0 || (count < self.limits.unauthenticated && has_descriptor) {
             return Some(false);
         }

@@ -55,7 +55,7 @@ pub struct StartupConfig {
     /// The advertised address.
     pub address: SocketAddr,
     /// Whether the node listens on an ephemeral port, in which case no other node can know its address.
-    pub has_new_port: bool,
+    pub has_ephemeral_port: bool,
     pub http: SocketAddr,
     pub cores: u16,
     /// The node's zone and weight in the first layout of a new cluster; `None` for the defaults.
@@ -176,7 +176,7 @@ pub async fn resolve_advertised_address(
     let last = cluster_file::read(data_dir)?.and_then(|state| Some(state.members.get(state.me)?.boot.address));
     let mut last_logged = None;
     loop {
-        if let Some(address) = resolver.closest_address(last.unwrap_or(listen)).or(last) {
+        if let Some(address) = resolver.pick_address(last.unwrap_or(listen)).or(last) {
             return Ok((address, resolver));
         }
         if last_logged.is_none_or(|time: Instant| time.elapsed() >= LOG_INTERVAL) {
@@ -271,7 +271,7 @@ async fn check_rejoin(
             }
             Err(rejection @ (NodeRejection::OldBoot { .. } | NodeRejection::OldImage { .. })) => {
                 if let Some(own_record) = own_record {
-                    report_old_image(&local, &members, own_record).await;
+                    report_rollback(&local, &members, own_record).await;
                 }
                 return Err(rejection.into());
             }
@@ -282,7 +282,7 @@ async fn check_rejoin(
 
 /// Sends the members the record of this node that was found in the restored, outdated disk image, so that they log and
 /// count the rollback. This process is about to exit, so its own metrics would never be scraped.
-async fn report_old_image(identity: &LocalIdentity, members: &[SocketAddr], own_record: &MemberRecord) {
+async fn report_rollback(identity: &LocalIdentity, members: &[SocketAddr], own_record: &MemberRecord) {
     let state = ClusterState { members: MemberTable::from_iter([own_record.clone()]), ..ClusterState::default() };
     let mut reports = JoinSet::new();
     for &address in members {

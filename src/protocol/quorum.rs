@@ -39,24 +39,24 @@ impl Quorums {
     }
 
     /// Returns a write quorum of `quorum` nodes, capped at N. A `quorum` of 0 selects the default W.
-    pub fn write_at_most(self, quorum: u8) -> Quorum {
+    pub fn write_capped(self, quorum: u8) -> Quorum {
         Quorum::new(self.n, if quorum == 0 { self.w } else { quorum.min(self.n) })
     }
 
     /// Returns a read quorum of `quorum` replicas, capped at N. A `quorum` of 0 selects the default R.
-    pub fn read_at_most(self, quorum: u8) -> Quorum {
+    pub fn read_capped(self, quorum: u8) -> Quorum {
         Quorum::new(self.n, if quorum == 0 { self.r } else { quorum.min(self.n) })
     }
 
     /// Returns the quorum for the read of a conditional write: R, or more if R replicas may miss an acknowledged write.
     pub fn precondition_read(self) -> Quorum {
-        Quorum::new(self.n, self.r.max(self.write_at_most(0).min_intersecting()))
+        Quorum::new(self.n, self.r.max(self.write_capped(0).min_intersecting()))
     }
 
     /// Returns whether a read of this many replicas overlaps every write quorum, and thus sees every acknowledged
     /// write: R + W > N (Dynamo, §4.5).
     pub fn intersects_writes(self, replicas: usize) -> bool {
-        replicas >= usize::from(self.write_at_most(0).min_intersecting())
+        replicas >= usize::from(self.write_capped(0).min_intersecting())
     }
 }
 

@@ -49,7 +49,7 @@ pub(super) fn on_list(state: &mut ShardState, reply_to: ReplyTo, list: List) {
 
 /// Responds with the page that the store has scanned.
 pub(super) fn on_list_scanned(state: &mut ShardState, requester: Requester, page: ScanResult) {
-    let response = match page.map(|page| state.fences.visible_page(page)) {
+    let response = match page.map(|page| state.fences.without_hidden_keys(page)) {
         Ok(ScanPage { entries, next, .. }) => {
             PeerResponse::Page(Box::new(Page { entries, matched: vec![], next, pause_ms: 0 }))
         }
@@ -128,7 +128,7 @@ fn report_response(state: &ShardState, key: &Key, sent: &Arc<VersionSet>, merged
             replaced_response(state, key, merged, operations)
                 .unwrap_or_else(|| PeerResponse::Report(Some(Arc::clone(merged))))
         }
-        _ if state.has_readable_copy(state.ring.partition(key)) => PeerResponse::Stored,
+        _ if state.is_readable_replica(state.ring.partition(key)) => PeerResponse::Stored,
         _ => PeerResponse::Report(None),
     }
 }

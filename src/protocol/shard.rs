@@ -231,7 +231,7 @@ impl Shard {
 
     /// Runs this shard's own part of the garbage collection rounds that it leads.
     fn run_local_gc_steps(&mut self, trees: &MerkleTrees) {
-        while let Some(request) = self.gc.own_steps.pop_front() {
+        while let Some(request) = self.gc.local_requests.pop_front() {
             self.run_gc_step(None, request, trees);
         }
     }
@@ -285,7 +285,7 @@ impl Shard {
             Ok(newest) => newest,
             // The stored versions are lost, so the key starts out empty. They may have had dots of the current actor.
             Err(unreadable) if unreadable.is_undecodable => {
-                self.state.actor.note_dropped(self.state.ring.partition(key));
+                self.state.actor.record_key_removal(self.state.ring.partition(key));
                 None
             }
             Err(unreadable) => {
@@ -470,7 +470,7 @@ impl Shard {
         };
         let divergence = state.divergence_of(key);
         divergence.is_some_and(|divergence| divergence.may_be_stale)
-            && state.has_readable_copy(partition)
+            && state.is_readable_replica(partition)
             && state.view.layout.replicas(partition).any(is_available)
     }
 
@@ -491,8 +491,8 @@ impl Shard {
     }
 
     /// Returns the key's verification tag if a read from all replicas has recently found the local one up to date.
-    pub fn verification_of(&self, key: &Key) -> Option<u32> {
-        self.state.divergence.verification_of(key, self.state.now.instant)
+    pub fn verification_tag(&self, key: &Key) -> Option<u32> {
+        self.state.divergence.verification_tag(key, self.state.now.instant)
     }
 
     /// Returns the partition and peers of each repair session, or `None` if no further repair can start at the moment.
@@ -539,7 +539,7 @@ fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &Pee
             return Some(Rejection::NoData);
         }
     }
-    state.fences.fencing_round(state.ring, sender, request).map(Rejection::StaleRound)
+    state.fences.rejecting_fence(state.ring, sender, request).map(Rejection::StaleRound)
 }
 
 /// Returns whether the sender still reads from the old replicas while this node reads from the new ones. A node that

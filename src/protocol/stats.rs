@@ -65,7 +65,7 @@ pub struct Stats {
     pub samples_at_quorum: ReadSamples,
     pub samples_below_quorum: ReadSamples,
     /// Hedges that were not sent because the budget was exhausted.
-    pub hedges_denied_empty: u64,
+    pub hedges_denied_budget: u64,
     /// Hedges that were not sent because this core or the receiving one was saturated.
     pub hedges_denied_saturated: u64,
     /// Reads that replied with fewer than R responses because the client accepts staleness.

@@ -34,7 +34,7 @@ pub struct DedupBlock {
 
 /// The deduplication entries that a node loads at startup.
 #[derive(Debug, Default)]
-pub struct LoadedOperations {
+pub struct LoadedDedupEntries {
     /// The entries for each shard, oldest first.
     pub by_core: Vec<Vec<ReplacedOperation>>,
     /// The blocks that contained them.
@@ -49,7 +49,7 @@ pub struct InheritedBlocks {
     obsolete: Vec<BlockId>,
 }
 
-impl LoadedOperations {
+impl LoadedDedupEntries {
     /// Distributes the newest entries among the shards, up to `capacity` each. `ids` lists all blocks in ascending
     /// order, and `read` returns the entries of one block.
     ///
@@ -60,7 +60,7 @@ impl LoadedOperations {
         cores: ShardMap,
         capacity: u32,
         mut read: impl FnMut(BlockId) -> Result<Vec<ReplacedOperation>, E>,
-    ) -> Result<LoadedOperations, E> {
+    ) -> Result<LoadedDedupEntries, E> {
         // Blocks have no timestamps, so assume that the WALs of one boot advanced at the same rate.
         let logs = ids.chunk_by(|a, b| a.log == b.log);
         let mut newest_first: Vec<(usize, &BlockId)> = logs.flat_map(|log| log.iter().rev().enumerate()).collect();
@@ -86,13 +86,13 @@ impl LoadedOperations {
         for entries in &mut by_core {
             entries.reverse();
         }
-        Ok(LoadedOperations { by_core, blocks })
+        Ok(LoadedDedupEntries { by_core, blocks })
     }
 }
 
 /// Tracks the dedup blocks that one shard must eventually delete.
 #[derive(Debug)]
-pub(crate) struct StoredBlocks {
+pub(crate) struct DedupBlockTracker {
     /// The blocks written by this shard, oldest first.
     own: VecDeque<OwnBlock>,
     /// The total number of entries in `own`.
@@ -110,12 +110,12 @@ struct OwnBlock {
     expires_at: Instant,
 }
 
-impl StoredBlocks {
+impl DedupBlockTracker {
     /// Creates an empty tracker for a shard whose deduplication table holds `capacity` entries.
-    pub(crate) fn new(capacity: u32) -> StoredBlocks {
+    pub(crate) fn new(capacity: u32) -> DedupBlockTracker {
         let own = VecDeque::new();
         let inherited = Vec::new();
-        StoredBlocks { own, operations: 0, capacity: capacity as usize, inherited, inherited_until: Instant(0) }
+        DedupBlockTracker { own, operations: 0, capacity: capacity as usize, inherited, inherited_until: Instant(0) }
     }
 
     /// Takes over the blocks from earlier boots, and returns those that can be deleted immediately.
@@ -160,13 +160,13 @@ mod tests {
 
     /// Loads the blocks of three WALs, two each, into one shard. Each block has one operation, whose hash is the
     /// block's LSN.
-    fn load(capacity: u32) -> LoadedOperations {
+    fn load(capacity: u32) -> LoadedDedupEntries {
         let ids = [id(1, 0, 1), id(1, 0, 2), id(2, 0, 3), id(2, 0, 5), id(2, 1, 4), id(2, 1, 6)];
         let read = |id: BlockId| {
             let replacement = Replacement { operation: OperationHash(id.lsn.0), logical_time: 1, by: Dot::NONE };
             Ok::<_, Infallible>(vec![ReplacedOperation { partition: Partition(0), key: KeyHash(0), replacement }])
         };
-        LoadedOperations::load(&ids, ShardMap { count: 1, salt: 0 }, capacity, read).unwrap()
+        LoadedDedupEntries::load(&ids, ShardMap { count: 1, salt: 0 }, capacity, read).unwrap()
     }
 
     #[test]
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn inherited_blocks_expire_by_age_only() {
-        let mut blocks = StoredBlocks::new(1);
+        let mut blocks = DedupBlockTracker::new(1);
         assert_eq!(blocks.inherit(Instant(0), load(5).blocks), [id(1, 0, 1)]);
         blocks.push(Instant(1), id(3, 0, 1), 100);
         assert_eq!(blocks.pop_obsolete(Instant(1)), None);

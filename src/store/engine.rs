@@ -26,7 +26,7 @@ use sloop_protocol::store::{AdmissionError, LocalStore};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, WallTime};
 
-use super::dedup::{BlockId, InheritedBlocks, StoredBlocks};
+use super::dedup::{BlockId, DedupBlockTracker, InheritedBlocks};
 use super::gc_queue::QueueRead;
 use super::memtable::{MAX_PREFETCH, Memtable};
 use super::wal::log::WalConfig;
@@ -124,7 +124,7 @@ pub struct Engine {
     config: EngineConfig,
     log: Wal,
     memtable: Memtable,
-    dedup_blocks: StoredBlocks,
+    dedup_blocks: DedupBlockTracker,
     /// The Merkle trees of the shard's durable data.
     merkle_trees: MerkleTrees,
     /// Partitions whose Merkle tree has been corrected, each with the XOR of the wrong root and the right one.
@@ -134,7 +134,7 @@ pub struct Engine {
     /// The time of the garbage collection clock, which every flush stores.
     clock: Option<WallTime>,
     /// Whether a flush is due in order to persist `clock`, even if there is nothing else to flush.
-    is_clock_due: bool,
+    needs_clock_flush: bool,
     /// Partitions that reject writes, because the salvage at the next startup will drop them.
     corrupt_partitions: BTreeSet<Partition>,
     /// This shard's share of the disk space that puts may still use, in bytes.
@@ -180,13 +180,13 @@ impl Engine {
         Engine {
             log: Wal::new(config.log, spares),
             memtable: Memtable::new(config.ring, config.cache_bytes, config.seed),
-            dedup_blocks: StoredBlocks::new(config.dedup_capacity),
+            dedup_blocks: DedupBlockTracker::new(config.dedup_capacity),
             merkle_trees,
             corrected_trees: BTreeMap::new(),
             corrupt_partitions: BTreeSet::new(),
             unflushed_trees: BTreeSet::new(),
             clock: None,
-            is_clock_due: false,
+            needs_clock_flush: false,
             headroom: u64::MAX,
             unflushed_since: None,
             is_flush_urgent: false,
@@ -416,7 +416,7 @@ impl Engine {
     /// immediately.
     pub fn save_clock(&mut self, time: WallTime, flush: bool) {
         self.clock = Some(time);
-        self.is_clock_due |= flush;
+        self.needs_clock_flush |= flush;
     }
 
     /// Returns the time last passed to [`Engine::save_clock`], which may not have been flushed yet.
@@ -517,7 +517,7 @@ impl Engine {
             || needs_segments
             || self.is_flush_urgent
             || !self.unflushed_trees.is_empty()
-            || self.is_clock_due
+            || self.needs_clock_flush
             || self.unflushed().bytes() >= self.config.flush_bytes
             || self.log_bytes >= self.max_log_bytes()
             || self.flushed_lsn < self.checkpoint_lsn
@@ -537,7 +537,7 @@ impl Engine {
         if let Some(time) = self.clock {
             flush.set_clock(time);
         }
-        self.is_clock_due = false;
+        self.needs_clock_flush = false;
         let flush = Arc::new(flush);
         self.unflushed_since = None;
         self.is_flush_urgent = false;

@@ -34,7 +34,7 @@ pub(super) enum Names {
 
 impl Verifier {
     /// Checks that a certificate is trusted, and valid at `now`.
-    fn check_signer(
+    fn check_trusted(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -115,7 +115,7 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.check_signer(certificate, intermediates, now)?;
+        self.check_trusted(certificate, intermediates, now)?;
         if let Names::HostOr(names) = &self.names
             && !names.iter().any(|name| self.check_name(certificate, name).is_ok())
         {
@@ -140,7 +140,7 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.check_signer(certificate, intermediates, now)?;
+        self.check_trusted(certificate, intermediates, now)?;
         Ok(ClientCertVerified::assertion())
     }
 

@@ -20,7 +20,7 @@ use super::dump_format::{self, Line, SavedValue};
 use super::retry::with_retries;
 use super::run::{CommandResult, input, run};
 use crate::command::{CliError, CommandOutput};
-use crate::format::required_prefix;
+use crate::format::parse_prefix_option;
 use crate::options::ClientArgs;
 
 /// Limits on the number of concurrent writes and on the total size of their values.
@@ -60,7 +60,7 @@ impl Load {
     }
 
     pub(super) async fn execute(&self, client: Client, input: impl Read) -> Result<CommandResult, CliError> {
-        let prefix = required_prefix(self.prefix.as_deref(), self.hex, "leave it out to load all keys")?;
+        let prefix = parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to load all keys")?;
         let mut loader = Loader::new(client, prefix, self.keep);
         let result = loader.load(input).await;
         let loaded = loader.stats;

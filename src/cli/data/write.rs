@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 use super::run::{CommandResult, input};
 use crate::command::{CliError, confirm};
-use crate::format::{BASE64, context, key, key_fields, merge_json, quorum_fields, required_prefix};
+use crate::format::{BASE64, context, key, key_fields, merge_json, parse_prefix_option, quorum_fields};
 use crate::options;
 use crate::terminal::escape;
 
@@ -196,7 +196,7 @@ impl Del {
                         "a context belongs to one key: it cannot be used with --prefix or --all",
                     ));
                 }
-                self.delete_all(&client, required_prefix(prefix, self.hex, "use --all to delete all keys")?).await
+                self.delete_all(&client, parse_prefix_option(prefix, self.hex, "use --all to delete all keys")?).await
             }
             _ => Err(CliError::usage("pass exactly one of a key, --prefix and --all")),
         }

@@ -36,7 +36,7 @@ const SKEW_FACTOR: f64 = 10.0;
 const MIN_SKEW_SHARE: f64 = 0.05;
 
 /// The search for a skewed partition's hash tag stops once it has seen this many keys with the same tag.
-const TAG_KEYS: u16 = 50;
+const MIN_COMMON_TAG_KEYS: u16 = 50;
 
 /// Timeout for the search for a skewed partition's hash tag.
 const TAG_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -126,7 +126,7 @@ fn largest(partitions: impl Iterator<Item = PartitionSize>) -> Option<PartitionS
     partitions.max_by(|a, b| a.is_skewed.cmp(&b.is_skewed).then(a.share.total_cmp(&b.share)))
 }
 
-/// Lists a partition's keys until one hash tag has occurred [`TAG_KEYS`] times, and returns that tag.
+/// Lists a partition's keys until one hash tag has occurred [`MIN_COMMON_TAG_KEYS`] times, and returns that tag.
 async fn common_tag(node: &NodeContext, requester: &Requester, partition: Partition) -> Option<String> {
     if !requester.may_see(b"") {
         return None;
@@ -134,7 +134,8 @@ async fn common_tag(node: &NodeContext, requester: &Requester, partition: Partit
     let workers = node.workers.for_tenant(requester.tenant());
     let deadline = Instant::now() + TAG_SEARCH_TIMEOUT;
     let options = RequestOptions { quorum: 1, ..RequestOptions::default() };
-    let mut listing = ListKeys { partition, prefix: Bytes::new(), after: None, limit: 2 * TAG_KEYS, options };
+    let mut listing =
+        ListKeys { partition, prefix: Bytes::new(), after: None, limit: 2 * MIN_COMMON_TAG_KEYS, options };
     let mut counts = BTreeMap::<Vec<u8>, u16>::new();
     loop {
         let reply = timeout_at(deadline, workers.request(Request::ListKeys(listing.clone()))).await;
@@ -142,7 +143,7 @@ async fn common_tag(node: &NodeContext, requester: &Requester, partition: Partit
         for tag in page.keys.iter().filter_map(|key| hash_tag(key.as_bytes())) {
             *counts.entry(tag.to_vec()).or_default() += 1;
         }
-        if let Some((tag, TAG_KEYS..)) = counts.iter().max_by_key(|(_, count)| **count) {
+        if let Some((tag, MIN_COMMON_TAG_KEYS..)) = counts.iter().max_by_key(|(_, count)| **count) {
             return Some(String::from_utf8_lossy(tag).into_owned());
         }
         listing.after = Some(page.next?);

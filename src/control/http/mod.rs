@@ -65,7 +65,7 @@ const MAX_RESPONSE_MEMORY: usize = 128 << 20;
 const MEMORY_DIVISOR: usize = 8;
 
 /// Maximum number of concurrent admin requests. Many of them fan out to all other nodes.
-const MAX_CLUSTER_REQUESTS: usize = 32;
+const MAX_ADMIN_REQUESTS: usize = 32;
 
 /// The paths of the health checks, which need no access token.
 const PUBLIC_PATHS: [&str; 3] = ["/admin/health", "/health/live", "/health/ready"];
@@ -135,7 +135,7 @@ pub fn unready(phase: Phase) -> Router {
 /// Returns the router for a node that is serving.
 pub fn router(node: NodeContext) -> Router {
     let max_bytes = usize::try_from(node.memory).unwrap_or(usize::MAX) / MEMORY_DIVISOR;
-    let cluster_requests = Limiter::new(MAX_CLUSTER_REQUESTS);
+    let cluster_requests = Limiter::new(MAX_ADMIN_REQUESTS);
     let state = Arc::new(AppState {
         node,
         request_memory: Limiter::new(MAX_REQUEST_MEMORY.min(max_bytes)),

@@ -110,7 +110,7 @@ impl JoiningNode<'_> {
     /// or is not mounted.
     async fn is_contacted_by_cluster(&mut self) -> bool {
         let contacted = timeout(LISTEN_BEFORE_BOOTSTRAP, self.contacted_by.wait_for(Option::is_some));
-        !self.config.has_new_port && matches!(contacted.await, Ok(Ok(_)))
+        !self.config.has_ephemeral_port && matches!(contacted.await, Ok(Ok(_)))
     }
 
     /// Returns the state of the existing cluster, or of a new one if this node is chosen to bootstrap it.
@@ -322,7 +322,7 @@ mod tests {
             join: vec![],
             found: false,
             address,
-            has_new_port: true,
+            has_ephemeral_port: true,
             http: address,
             cores: 1,
             zone: None,

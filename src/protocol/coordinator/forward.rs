@@ -184,7 +184,7 @@ impl Forward {
 
     /// Chooses the coordinator again after a layout change.
     pub(super) fn resume(&mut self, cx: &mut RequestContext) -> Progress {
-        if self.may_run_locally && cx.state.has_readable_copy(self.partition) {
+        if self.may_run_locally && cx.state.is_readable_replica(self.partition) {
             return Progress::NextPhase;
         }
         self.candidates = self.find_candidates(cx.state);
@@ -262,7 +262,7 @@ impl Forward {
     fn has_data(&self, state: &ShardState, node: NodeId) -> bool {
         let view = &*state.view;
         if node == view.me {
-            state.has_readable_copy(self.partition)
+            state.is_readable_replica(self.partition)
         } else {
             view.layout.is_replica(node, self.partition) && view.has_data(&view.layout, node)
         }

@@ -64,7 +64,7 @@ impl JointQuorum {
     pub(super) fn rebase(&mut self, view: &View, partition: Partition, requested: u8) {
         self.layouts.clear();
         for layout in view.write_layouts() {
-            let initial = Quorums::of(layout).write_at_most(requested);
+            let initial = Quorums::of(layout).write_capped(requested);
             self.layouts.push(LayoutQuorum { replicas: layout.replicas(partition).collect(), initial });
         }
         self.drop_former_replicas();
@@ -116,7 +116,7 @@ impl JointQuorum {
     }
 
     /// Returns the nodes whose write is pending with exactly one RPC in flight, that is, has not been hedged.
-    pub(super) fn awaiting_one_response(&self) -> Nodes {
+    pub(super) fn unhedged_in_flight(&self) -> Nodes {
         self.pending_where(|write| write.in_flight == 1)
     }
 

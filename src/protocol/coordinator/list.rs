@@ -41,7 +41,7 @@ struct ReplicaPage {
 
 impl Listing {
     pub(super) fn new(request: ListKeys, quorums: Quorums, attempt: u32) -> Listing {
-        let fanout = Fanout::new(request.partition, attempt, quorums.read_at_most(request.options.quorum));
+        let fanout = Fanout::new(request.partition, attempt, quorums.read_capped(request.options.quorum));
         Listing { request, fanout, pages: SmallVec::new(), last_error: None }
     }
 
@@ -57,7 +57,7 @@ impl Listing {
             cx.reply(Err(ServerError::overloaded()));
             return Progress::Done;
         }
-        let reads_locally = cx.state.has_readable_copy(self.fanout.partition);
+        let reads_locally = cx.state.is_readable_replica(self.fanout.partition);
         self.fanout.select_replicas(cx.state, reads_locally);
         if reads_locally {
             let purpose = ScanPurpose::List(cx.requester(), self.fanout.attempt);
@@ -108,7 +108,7 @@ impl Listing {
     pub(super) fn on_local_page(&mut self, cx: &mut RequestContext, page: ScanResult) -> Progress {
         match page {
             Ok(page) => {
-                let ScanPage { entries, next, .. } = cx.state.fences.visible_page(page);
+                let ScanPage { entries, next, .. } = cx.state.fences.without_hidden_keys(page);
                 self.add(ReplicaPage { entries, next });
             }
             Err(Unreadable { reason, .. }) => self.on_replica_failed(cx, Some(ServerError::Unreadable { reason })),

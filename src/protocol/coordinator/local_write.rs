@@ -74,7 +74,7 @@ impl LocalWrite {
         if let Mutation::Merge { replaced, .. } = &mut mutation
             && !replaced.is_empty()
         {
-            state.retain_new(key, replaced, before, &versions);
+            state.retain_unrecorded(key, replaced, before, &versions);
             state.record_replaced(key, replaced);
         }
         let lsn = state.append_versions(key.clone(), Some(Arc::clone(&versions)), mutation);

@@ -193,7 +193,7 @@ impl Coordinator {
             state.reply(reply_to.requester, Err(ServerError::Malformed { reason }));
         } else if let Request::Siblings(key) = request {
             self.start_read(state, reply_to, Read::new(key, partition, ReadPurpose::Siblings), cached);
-        } else if !state.has_readable_copy(partition) {
+        } else if !state.is_readable_replica(partition) {
             self.forward(state, reply_to, request, None);
         } else if state.wal_failed && request.is_write() {
             let error = ServerError::WalFailed { core: state.core };

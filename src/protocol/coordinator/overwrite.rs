@@ -110,7 +110,7 @@ impl Overwrite {
             overwrite.reported = Some(Arc::clone(&write.versions));
             overwrite.phase = Phase::Preliminary;
         }
-        if state.has_readable_copy(write.spec.partition) {
+        if state.is_readable_replica(write.spec.partition) {
             overwrite.reports.push((state.view.me, Report::Covered));
         }
         Some(overwrite)

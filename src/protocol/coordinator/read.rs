@@ -49,7 +49,7 @@ pub(super) struct Read {
     sync_proofs: SmallVec<[(NodeId, Now); 2]>,
     hedge_delay: Duration,
     /// Number of hedges sent in place of unresponsive replicas, which are exempt from the hedge budget.
-    free_hedges: usize,
+    unbudgeted_hedges: usize,
     /// The time halfway to the deadline, after which every replica that has not responded counts as unresponsive.
     halfway: Instant,
     /// Until this time, the read waits for R + 1 responses, because the local replica may be behind.
@@ -98,7 +98,7 @@ impl Read {
             local_error: None,
             sync_proofs: SmallVec::new(),
             hedge_delay: Duration::ZERO,
-            free_hedges: 0,
+            unbudgeted_hedges: 0,
             halfway: Instant::default(),
             extra_replica_until: None,
             waits_for_all: false,
@@ -140,11 +140,11 @@ impl Read {
         }
         self.halfway = cx.now() + cx.time_left() / 2;
         self.fanout.quorum = match &self.purpose {
-            ReadPurpose::Get => cx.state.quorums.read_at_most(self.options.quorum),
-            ReadPurpose::Siblings => cx.state.quorums.read_at_most(1),
+            ReadPurpose::Get => cx.state.quorums.read_capped(self.options.quorum),
+            ReadPurpose::Siblings => cx.state.quorums.read_capped(1),
             ReadPurpose::Write(write, pre_read) => write.read_quorum(cx.state.quorums, *pre_read),
         };
-        let reads_locally = self.is_local() || cx.state.has_readable_copy(self.fanout.partition);
+        let reads_locally = self.is_local() || cx.state.is_readable_replica(self.fanout.partition);
         let is_only_replica = self.is_local() || (reads_locally && cx.state.quorums.n == 1);
         let remote_needed = self.fanout.remote_needed(reads_locally);
         let asks_all = !is_only_replica && self.decide_to_ask_all(cx, reads_locally);
@@ -183,7 +183,7 @@ impl Read {
         }
         let Some(divergence) = cx.state.divergence_of(&self.key) else { return is_sampled };
         let now = cx.now();
-        if divergence.may_be_stale && self.is_below_quorum(cx.state) && self.options.max_staleness_ms.is_none() {
+        if divergence.may_be_stale && self.may_miss_writes(cx.state) && self.options.max_staleness_ms.is_none() {
             // This read could miss acknowledged writes, so it bypasses the throttle. It is not charged either, because
             // that would delay the repair that makes such reads unnecessary.
             self.extra_replica_until = Some(now + MAX_EXTRA_REPLICA_WAIT.min(cx.time_left() * 7 / 8));
@@ -274,11 +274,11 @@ impl Read {
                 cx.state.peers.on_late(peer);
             }
         }
-        let is_free = self.free_hedges < unresponsive;
+        let is_free = self.unbudgeted_hedges < unresponsive;
         if let Some(&next) = self.fanout.candidates.first()
             && (is_free || cx.state.may_hedge(partition, next))
         {
-            self.free_hedges += usize::from(is_free);
+            self.unbudgeted_hedges += usize::from(is_free);
             self.fanout.hedged_to = Some(next);
             cx.state.stats.hedges += 1;
             cx.state.stats.hedges_for_slow += u64::from(!is_free);
@@ -328,7 +328,7 @@ impl Read {
         self.fanout.quorum.on_replica();
         self.responses.push(replica, versions);
         // Sync proofs only matter for a reply that may miss acknowledged writes.
-        let may_reply_early = self.options.max_staleness_ms.is_some() || self.is_below_quorum(state);
+        let may_reply_early = self.options.max_staleness_ms.is_some() || self.may_miss_writes(state);
         if !may_reply_early || state.quorums.intersects_writes(self.responses.len()) {
             return;
         }
@@ -525,11 +525,11 @@ impl Read {
     /// Returns whether an RPC or the local read is still in flight.
     fn has_outstanding(&self, state: &ShardState) -> bool {
         let has_local_result = self.responses.contains(state.view.me) || self.local_error.is_some();
-        !self.fanout.in_flight.is_empty() || (!has_local_result && state.has_readable_copy(self.fanout.partition))
+        !self.fanout.in_flight.is_empty() || (!has_local_result && state.is_readable_replica(self.fanout.partition))
     }
 
     /// Returns whether R + W ≤ N, so that the read can miss acknowledged writes.
-    pub(super) fn is_below_quorum(&self, state: &ShardState) -> bool {
+    pub(super) fn may_miss_writes(&self, state: &ShardState) -> bool {
         !state.quorums.intersects_writes(self.fanout.quorum.needed().into())
     }
 
@@ -551,7 +551,7 @@ impl Read {
             let proof = self.sync_proofs.iter().find(|(node, _)| *node == replica);
             replicas.push(ReplicaFreshness {
                 has_responded: self.responses.contains(replica),
-                is_local: replica == state.view.me && state.has_readable_copy(self.fanout.partition),
+                is_local: replica == state.view.me && state.is_readable_replica(self.fanout.partition),
                 proof_age: proof.map(|(_, proven_at)| age(*proven_at, state.now)),
             });
         }

@@ -63,7 +63,7 @@ impl Read {
         if self.responses_in_reply == 0 {
             return;
         }
-        let samples = if self.is_below_quorum(state) {
+        let samples = if self.may_miss_writes(state) {
             &mut state.stats.samples_below_quorum
         } else {
             &mut state.stats.samples_at_quorum

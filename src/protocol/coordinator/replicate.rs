@@ -191,7 +191,7 @@ impl Replication {
             cx.set_timer(time_left);
             return Progress::Pending;
         }
-        for replica in self.quorum.awaiting_one_response() {
+        for replica in self.quorum.unhedged_in_flight() {
             if cx.state.is_unresponsive(self.write.spec.partition, replica) {
                 self.send_to_fallback(cx, replica);
             }

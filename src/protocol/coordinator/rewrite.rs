@@ -70,7 +70,7 @@ impl Replication {
 /// Appends the second version of a put, which replaces `first` and `missed`. Returns `None` if the key would exceed a
 /// limit.
 fn rewrite(state: &mut ShardState, write: LocalWrite, first: &Version, missed: &[&Version]) -> Option<LocalWrite> {
-    state.actor.renew_if_dropped(write.spec.partition);
+    state.actor.renew_if_keys_removed(write.spec.partition);
     let dot = state.actor.next_dot(Some(&write.versions));
     let created = write.versions.rewrite(dot, first, missed).ok()?;
     state.stats.rewrites += 1;

@@ -48,7 +48,7 @@ pub(super) fn bound(replicas: &[ReplicaFreshness], w: u8) -> Option<Duration> {
 /// Returns the staleness bound for a read of the local replica alone, or `None` if there is no proof or the local
 /// replica is not readable.
 pub(crate) fn local_bound(state: &ShardState, partition: Partition) -> Option<Duration> {
-    if !state.has_readable_copy(partition) {
+    if !state.is_readable_replica(partition) {
         return None;
     }
     let mut replicas = SmallVec::<[ReplicaFreshness; 3]>::new();

@@ -71,7 +71,7 @@ impl PendingWrite {
             return Err(ServerError::overloaded());
         }
         state.quorums.validate(options.quorum)?;
-        let needed = state.quorums.write_at_most(options.quorum).needed();
+        let needed = state.quorums.write_capped(options.quorum).needed();
         let expiry = if value.is_some() { options.expiry } else { None };
         let operation = Operation::from_request(operation_id, value.as_ref(), &mode, expiry);
         let precondition = match mode {
@@ -110,7 +110,7 @@ impl PendingWrite {
 
     /// Returns the read that has to precede this write, if any.
     pub(super) fn pre_read(&self, state: &ShardState, cached: &Cached) -> Option<PreRead> {
-        let has_local_copy = state.has_readable_copy(self.spec.partition);
+        let has_local_copy = state.is_readable_replica(self.spec.partition);
         if (has_local_copy && state.quorums.n == 1) || !self.is_on_replica(state) {
             return None;
         }
@@ -131,14 +131,14 @@ impl PendingWrite {
 
     /// Returns how many replicas have to respond to the read before this write.
     pub(super) fn read_quorum(&self, quorums: Quorums, pre_read: PreRead) -> Quorum {
-        let versions = if self.is_conditional() { quorums.precondition_read() } else { quorums.read_at_most(0) };
-        let earlier_attempt = quorums.write_at_most(self.spec.requested_quorum).min_intersecting();
+        let versions = if self.is_conditional() { quorums.precondition_read() } else { quorums.read_capped(0) };
+        let earlier_attempt = quorums.write_capped(self.spec.requested_quorum).min_intersecting();
         match pre_read {
             PreRead::Versions => versions,
             PreRead::EarlierAttempt if self.needs_quorum_read() => {
-                quorums.read_at_most(earlier_attempt.max(versions.needed()))
+                quorums.read_capped(earlier_attempt.max(versions.needed()))
             }
-            PreRead::EarlierAttempt => quorums.read_at_most(earlier_attempt),
+            PreRead::EarlierAttempt => quorums.read_capped(earlier_attempt),
         }
     }
 
@@ -164,7 +164,7 @@ impl PendingWrite {
         let PendingWrite { spec, value, supersedes, precondition, operation, is_retry, expiry, .. } = self;
         let has_read = matches!(&supersedes, Supersedes::Seen(context) if !context.history().ranges().is_empty());
         let before = newest.as_deref();
-        state.actor.renew_if_dropped(spec.partition);
+        state.actor.renew_if_keys_removed(spec.partition);
         let dot = state.actor.next_dot(before);
         let now = state.cluster_time();
         // Validated only here, because a retry of a successful write may arrive after its value has expired.

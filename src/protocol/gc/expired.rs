@@ -30,7 +30,7 @@ const GRACE_WHEN_FULL: Duration = Duration::from_secs(10);
 impl GarbageCollector {
     /// Returns the cutoff for dropping values without a round: those that expired at or before this time may be
     /// dropped.
-    pub(super) fn value_horizon(&self, state: &ShardState) -> Option<WallTime> {
+    pub(super) fn value_drop_horizon(&self, state: &ShardState) -> Option<WallTime> {
         if state.throttle.is_out_of_space && state.view.clock.is_reliable {
             let time = self.clock.time_ignoring_restart(state.now.instant)?;
             return Some(time.offset_by(-millis(self.grace.min(GRACE_WHEN_FULL))));
@@ -41,7 +41,12 @@ impl GarbageCollector {
     }
 
     /// Starts dropping the expired values of a page of keys. Keys that are being written are left to the next sweep.
-    pub(super) fn start_dropping(&mut self, state: &mut ShardState, partition: Partition, keys: Vec<(Key, u64)>) {
+    pub(super) fn start_dropping_values(
+        &mut self,
+        state: &mut ShardState,
+        partition: Partition,
+        keys: Vec<(Key, u64)>,
+    ) {
         let mut pending = 0;
         for (key, _) in keys {
             if !state.keys.is_busy(&key) {
@@ -59,7 +64,7 @@ impl GarbageCollector {
     pub(crate) fn drop_values(&mut self, state: &mut ShardState, key: &Key, mut newest: KeyVersions) -> KeyVersions {
         if let Some(versions) = newest.as_deref()
             && let Some(Deletion { queue: GcQueue::Expiring, time }) = Deletion::of(versions)
-            && self.value_horizon(state).is_some_and(|horizon| time <= horizon)
+            && self.value_drop_horizon(state).is_some_and(|horizon| time <= horizon)
             && !state.wal_failed
         {
             let stripped = Arc::new(versions.without_values());
@@ -77,8 +82,8 @@ impl GarbageCollector {
         newest
     }
 
-    /// Records that a key queued by [`GarbageCollector::start_dropping`] has been processed, whether or not its values
-    /// were dropped. The last key completes the page.
+    /// Records that a key queued by [`GarbageCollector::start_dropping_values`] has been processed, whether or not its
+    /// values were dropped. The last key completes the page.
     pub(crate) fn on_drop_finished(&mut self, state: &mut ShardState, key: &Key) {
         let partition = state.ring.partition(key);
         let Some(pending) = self.dropping.get_mut(&partition) else { return };

@@ -99,7 +99,7 @@ impl Fences {
     }
 
     /// Returns the partition's fenced round if the request is a write from an earlier round, and must be rejected.
-    pub(crate) fn fencing_round(&self, ring: Ring, sender: SenderState, request: &PeerRequest) -> Option<u32> {
+    pub(crate) fn rejecting_fence(&self, ring: Ring, sender: SenderState, request: &PeerRequest) -> Option<u32> {
         let PeerRequest::Merge(_) = request else { return None };
         if self.rounds.is_empty() {
             return None;
@@ -114,7 +114,7 @@ impl Fences {
     }
 
     /// Removes the hidden keys from a page.
-    pub(crate) fn visible_page(&self, mut page: ScanPage) -> ScanPage {
+    pub(crate) fn without_hidden_keys(&self, mut page: ScanPage) -> ScanPage {
         if !self.hidden.is_empty() {
             page.entries.retain(|(key, versions)| !self.is_hidden(key, key_digest(key, versions)));
         }

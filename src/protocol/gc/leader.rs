@@ -165,7 +165,7 @@ impl GarbageCollector {
             retry_at: state.now.instant,
             started_at: state.now.instant,
         };
-        round.enter(state, &mut self.own_steps, Stage::Agree);
+        round.enter(state, &mut self.local_requests, Stage::Agree);
         let previous = self.rounds.insert(partition, round);
         assert!(previous.is_none(), "partition {partition} is already in a garbage collection round");
     }
@@ -173,7 +173,7 @@ impl GarbageCollector {
     /// Runs the timers of all rounds that this shard leads.
     pub(super) fn advance_rounds(&mut self, state: &mut ShardState) {
         for (partition, mut round) in std::mem::take(&mut self.rounds) {
-            match round.on_tick(state, &mut self.own_steps) {
+            match round.on_tick(state, &mut self.local_requests) {
                 Ok(()) => _ = self.rounds.insert(partition, round),
                 Err(reason) => self.end_round(state, &round, Err(reason)),
             }
@@ -194,7 +194,7 @@ impl GarbageCollector {
         if round.number != number || !round.unconfirmed.contains(&from) {
             return;
         }
-        let result = round.on_response(state, &mut self.own_steps, from, response);
+        let result = round.on_response(state, &mut self.local_requests, from, response);
         if result.is_err() || round.stage == Stage::Complete {
             let round = entry.remove();
             self.end_round(state, &round, result);
@@ -215,7 +215,7 @@ impl GarbageCollector {
     fn end_round(&mut self, state: &mut ShardState, round: &Round, result: Result<(), FailureReason>) {
         let Round { partition, number, .. } = *round;
         let backlog = self.backlogs.entry(partition).or_default();
-        backlog.has_failed |= result.is_err() || round.agreed.contains(&false);
+        backlog.has_uncollected_keys |= result.is_err() || round.agreed.contains(&false);
         if let Err(reason) = result {
             backlog.cancel_sweeps();
             if let FailureReason::Rejected(_, Rejection::StaleRound(latest)) = reason {

@@ -65,7 +65,7 @@ use participant::Participant;
 pub(crate) use participant::StepInput;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, WallTime};
-use sweep::Backlog;
+use sweep::SweepState;
 
 use super::io::Effect;
 use super::limits::{MAX_ROUND_KEYS, MIN_CLOCK_FLUSH_INTERVAL};
@@ -87,7 +87,7 @@ pub(super) struct GarbageCollector {
     participants: BTreeMap<Partition, Participant>,
     /// Number of disk reads in flight, summed over `participants`.
     loads: usize,
-    backlogs: BTreeMap<Partition, Backlog>,
+    backlogs: BTreeMap<Partition, SweepState>,
     /// Partitions that have not been checked for collectable keys in the current period.
     unvisited: Vec<Partition>,
     next_visit: Instant,
@@ -107,7 +107,7 @@ pub(super) struct GarbageCollector {
     /// values may not be able to read a large round within the RPC timeout.
     round_size: usize,
     /// Requests from this shard to itself, in the rounds that it leads.
-    pub(super) own_steps: VecDeque<GcRequest>,
+    pub(super) local_requests: VecDeque<GcRequest>,
     next_housekeeping: Instant,
     /// When the GC clock must next be flushed, if there are uncollected tombstones. `None` until it is first saved.
     next_clock_flush: Option<Instant>,
@@ -139,7 +139,7 @@ impl GarbageCollector {
             self.next_housekeeping = state.now.instant + HOUSEKEEPING_PERIOD;
             state.fences.unhide_expired(state.now.instant);
             for participant in self.participants.values_mut() {
-                participant.expire_keys(state.now.instant);
+                participant.discard_abandoned_keys(state.now.instant);
             }
             self.earliest_deletion = self.find_earliest_deletion(state);
             self.save_clock(state);

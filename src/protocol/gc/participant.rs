@@ -65,7 +65,7 @@ pub(crate) enum StepInput<'a> {
 
 impl Participant {
     /// Discards the keys of a round that its leader has abandoned.
-    pub(super) fn expire_keys(&mut self, now: Instant) {
+    pub(super) fn discard_abandoned_keys(&mut self, now: Instant) {
         if now > self.expires_at && self.pending.is_none() {
             self.keys.clear();
         }

@@ -31,7 +31,7 @@ const MIN_PAGE_KEYS: usize = 64;
 
 /// The sweep state of one partition's queues.
 #[derive(Debug)]
-pub(super) struct Backlog {
+pub(super) struct SweepState {
     /// For each queue, a lower bound on the deletion times of the entries that `sweeps` do not cover. `None` if there
     /// are no such entries, and time 0 until the queue has been read.
     oldest: [Option<WallTime>; GcQueue::ALL.len()],
@@ -42,7 +42,7 @@ pub(super) struct Backlog {
     /// Number of keys on the page in progress, or the requested maximum while the page is being read.
     page_keys: usize,
     /// Whether the current sweeps have left a key uncollected.
-    pub(super) has_failed: bool,
+    pub(super) has_uncollected_keys: bool,
     /// The end of the backoff after a failed visit. No round starts before then.
     backoff_until: Instant,
     /// Number of consecutive visits that have left a key uncollected.
@@ -77,14 +77,14 @@ enum Action {
     Probe,
 }
 
-impl Default for Backlog {
-    fn default() -> Backlog {
-        Backlog {
+impl Default for SweepState {
+    fn default() -> SweepState {
+        SweepState {
             oldest: [Some(WallTime(0)); GcQueue::ALL.len()],
             sweeps: Vec::new(),
             is_sweeping: false,
             page_keys: 0,
-            has_failed: false,
+            has_uncollected_keys: false,
             backoff_until: Instant::default(),
             failures: 0,
             highest_round: 0,
@@ -94,7 +94,7 @@ impl Default for Backlog {
     }
 }
 
-impl Backlog {
+impl SweepState {
     /// Lowers a queue's bound, if necessary, to include an entry with this deletion time.
     fn record_entry(&mut self, queue: GcQueue, time: WallTime) {
         let oldest = &mut self.oldest[queue as usize];
@@ -116,7 +116,7 @@ impl Backlog {
 
     /// Plans a probe for the first entry of each queue that has never been read, so that the collection lag can be
     /// reported even while rounds cannot run.
-    fn plan_unread(&mut self) {
+    fn plan_initial_probes(&mut self) {
         for queue in GcQueue::ALL {
             if let Some(start) = self.oldest[queue as usize].take_if(|oldest| *oldest == WallTime(0)) {
                 let from = QueuePosition::first_at(start);
@@ -127,7 +127,7 @@ impl Backlog {
 
     /// Plans a sweep for tombstones with a timestamp in the future, which come from a faulty clock and might otherwise
     /// not become due for years. They are collected one grace period after a probe has found some.
-    fn plan_future(&mut self, state: &ShardState, grace: Duration) {
+    fn plan_future_tombstone_sweep(&mut self, state: &ShardState, grace: Duration) {
         if state.now.instant < self.probe_at || self.oldest[GcQueue::Tombstones as usize].is_none() {
             return;
         }
@@ -168,7 +168,7 @@ impl Backlog {
     /// grace period.
     fn finish(&mut self, now: Instant, grace: Duration) {
         self.is_sweeping = false;
-        if std::mem::take(&mut self.has_failed) {
+        if std::mem::take(&mut self.has_uncollected_keys) {
             self.failures = self.failures.saturating_add(1);
             self.backoff_until = now + ROUND_BACKOFF.delay(self.failures).min(grace / 2).max(ROUND_BACKOFF.min);
         } else {
@@ -219,7 +219,7 @@ impl GarbageCollector {
     /// Plans the sweeps that are due in a partition.
     fn visit(&mut self, state: &ShardState, partition: Partition, is_stable: bool) {
         let horizon = self.horizon(state);
-        let value_horizon = self.value_horizon(state);
+        let value_drop_horizon = self.value_drop_horizon(state);
         let backlog = self.backlogs.entry(partition).or_default();
         if backlog.is_sweeping {
             return;
@@ -228,7 +228,7 @@ impl GarbageCollector {
             Action::Collect.is_possible(state, partition, is_stable) && backlog.backoff_until <= state.now.instant;
         // Only the first action planned for a queue runs. If the disk is full, drop values rather than wait for a
         // round.
-        if let Some(horizon) = value_horizon
+        if let Some(horizon) = value_drop_horizon
             && Action::DropValues.is_possible(state, partition, is_stable)
             && (!may_collect || state.throttle.is_out_of_space)
         {
@@ -237,13 +237,13 @@ impl GarbageCollector {
         if let Some(horizon) = horizon
             && may_collect
         {
-            backlog.plan_future(state, self.grace);
+            backlog.plan_future_tombstone_sweep(state, self.grace);
             for queue in GcQueue::ALL {
                 backlog.plan(Action::Collect, queue, horizon);
             }
         }
         if leads(state, partition) {
-            backlog.plan_unread();
+            backlog.plan_initial_probes();
         }
         if !backlog.sweeps.is_empty() {
             backlog.is_sweeping = true;
@@ -258,12 +258,12 @@ impl GarbageCollector {
             && let Some(partition) = self.waiting.pop_front()
         {
             let horizon = self.horizon(state);
-            let value_horizon = self.value_horizon(state);
+            let value_drop_horizon = self.value_drop_horizon(state);
             let backlog = self.backlogs.entry(partition).or_default();
             let Some(sweep) = backlog.sweeps.last_mut() else { continue };
             let (horizon, max) = match sweep.action {
                 Action::Collect | Action::Probe => (horizon, self.round_size),
-                Action::DropValues => (value_horizon, MAX_VALUE_DROPS_IN_FLIGHT),
+                Action::DropValues => (value_drop_horizon, MAX_VALUE_DROPS_IN_FLIGHT),
             };
             let max = max.min(quota.max(MIN_PAGE_KEYS));
             // While the GC clock is unknown, nothing is due.
@@ -299,7 +299,7 @@ impl GarbageCollector {
         let keys: Vec<_> = page.entries.into_iter().map(|(position, digest)| (position.key, digest)).collect();
         match action {
             Action::Collect if !keys.is_empty() => self.start_round(state, partition, keys),
-            Action::DropValues => self.start_dropping(state, partition, keys),
+            Action::DropValues => self.start_dropping_values(state, partition, keys),
             Action::Collect | Action::Probe => self.on_page_done(state, partition),
         }
     }

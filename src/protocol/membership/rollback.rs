@@ -70,7 +70,7 @@ pub(super) fn detect(table: &mut LocalTable, theirs: &MemberTable, env: &mut Env
         // directory. It is evidence only if `local` was recovered from that boot, or if the record is this node's own.
         let is_evidence = local.watermark.recovered_from == remote.boot.id || local.node == table.me();
         let is_rolled_back =
-            remote.is_rolled_back || rolls_back(remote, local) || (is_evidence && rolls_back(local, remote));
+            remote.is_rolled_back || is_rollback_of(remote, local) || (is_evidence && is_rollback_of(local, remote));
         // Of two boots with the same count, the one that loses the merge stops without being flagged.
         let is_fork = local.boot.count == remote.boot.count && local.boot.id != remote.boot.id;
         if is_rolled_back || is_fork {
@@ -84,7 +84,7 @@ pub(super) fn detect(table: &mut LocalTable, theirs: &MemberTable, env: &mut Env
 
 /// Whether the boot in `record` is a rollback of the one in `other`: it wins the merge, but recovered a lower watermark
 /// than `other` had reached.
-fn rolls_back(record: &MemberRecord, other: &MemberRecord) -> bool {
+fn is_rollback_of(record: &MemberRecord, other: &MemberRecord) -> bool {
     (record.boot.count, record.boot.id) > (other.boot.count, other.boot.id)
         && record.watermark.recovered < other.watermark.current
 }

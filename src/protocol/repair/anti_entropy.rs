@@ -153,7 +153,7 @@ impl AntiEntropy {
         let Some(group) = self.groups.get_mut(&peer) else { return };
         let Some(comparison) = group.in_flight.take_if(|comparison| comparison.id == id) else { return };
         if comparison.level == TreeLevel::Root {
-            let delay = if response == Err(RpcError::NotConnected) || state.sync_proofs.are_in_demand(now) {
+            let delay = if response == Err(RpcError::NotConnected) || state.sync_proofs.has_recent_weak_read(now) {
                 FAST_COMPARE_INTERVAL
             } else if group.compared_at.is_none() {
                 // After startup, all peers are compared at once. Spread the later comparisons over the interval.

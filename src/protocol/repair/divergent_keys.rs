@@ -58,7 +58,7 @@ impl DivergentKeys {
             return None;
         }
         let divergent = self.partitions.get(&ring.partition(key))?;
-        if !divergent.leaves.contains(LeafIndex::of(ring, key)) || self.verification_of(key, now).is_some() {
+        if !divergent.leaves.contains(LeafIndex::of(ring, key)) || self.verification_tag(key, now).is_some() {
             return None;
         }
         Some(*divergent)
@@ -75,7 +75,7 @@ impl DivergentKeys {
     }
 
     /// Returns the tag of a key if it has been verified recently.
-    pub(crate) fn verification_of(&self, key: &Key, now: Instant) -> Option<u32> {
+    pub(crate) fn verification_tag(&self, key: &Key, now: Instant) -> Option<u32> {
         let (slot, tag) = slot_and_tag(key, now);
         self.verified_keys.get(slot).copied().filter(|found| *found == tag)
     }

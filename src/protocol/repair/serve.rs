@@ -45,7 +45,7 @@ pub(crate) fn on_pull(state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>
     if state.missing.contains(pull.partition) {
         return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
     }
-    if !state.admit_scan(reply_to, PendingResponse::Comparison) {
+    if !state.admit_scan(reply_to, PendingResponse::Scan) {
         return;
     }
     let mode = if pull.wants_data() {

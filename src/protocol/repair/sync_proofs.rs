@@ -56,7 +56,7 @@ impl SyncProofs {
     }
 
     /// Whether there has recently been a read with R + W ≤ N.
-    pub(crate) fn are_in_demand(&self, now: Instant) -> bool {
+    pub(crate) fn has_recent_weak_read(&self, now: Instant) -> bool {
         self.read_at.is_some_and(|read_at| now.since(read_at) < FAST_COMPARE_WINDOW)
     }
 }

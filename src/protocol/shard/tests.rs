@@ -501,7 +501,7 @@ fn dropping_keys_retires_the_actor() {
     let mut harness = Harness::new();
     let first = harness.write(put("a", "1")).dot;
     let partition = harness.shard.state.ring.partition(&key("a"));
-    harness.shard.state.actor.note_dropped(partition);
+    harness.shard.state.actor.record_key_removal(partition);
     assert_eq!(harness.shard.actor(), (ActorId(u64::MAX), 0), "a clean shutdown persists a fresh actor");
 
     let second = harness.write(put("a", "2")).dot;

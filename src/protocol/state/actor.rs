@@ -65,13 +65,13 @@ impl Actor {
     }
 
     /// Records that this shard has removed keys of the partition.
-    pub(crate) fn note_dropped(&mut self, partition: Partition) {
+    pub(crate) fn record_key_removal(&mut self, partition: Partition) {
         self.dropped.insert(partition);
     }
 
     /// Switches to a fresh actor if this shard has removed keys of the partition. Must be called before creating a dot
     /// in that partition.
-    pub(crate) fn renew_if_dropped(&mut self, partition: Partition) {
+    pub(crate) fn renew_if_keys_removed(&mut self, partition: Partition) {
         if self.dropped.contains(&partition) {
             self.renew();
             self.dropped.clear();

@@ -208,7 +208,7 @@ impl ShardState {
         let mut incoming = Arc::clone(incoming);
         let mut merged = Self::join(newest.as_deref(), &incoming);
         let mut replaced = merged.replacements(&incoming, newest.as_deref());
-        self.retain_new(key, &mut replaced, newest.as_deref(), &merged);
+        self.retain_unrecorded(key, &mut replaced, newest.as_deref(), &merged);
         let outdated = self.outdated_duplicates(key, &merged, &replaced);
         let remaining = if outdated.is_empty() { None } else { Some(incoming.without_replaced(&outdated)) };
         drop(outdated);
@@ -236,7 +236,7 @@ impl ShardState {
 
     /// Removes from `replaced` the operations that the deduplication table already has at the same or a later logical
     /// time. `before` and `after` are the key's versions before and after the change.
-    pub(crate) fn retain_new(
+    pub(crate) fn retain_unrecorded(
         &self,
         key: &Key,
         replaced: &mut SmallVec<[Replacement; 1]>,
@@ -340,7 +340,7 @@ impl ShardState {
     /// Appends the removal of a key. The key may have held dots of the current actor, so that actor creates no further
     /// dots in the partition.
     pub(crate) fn append_removal(&mut self, key: Key, newest: &VersionSet) -> Lsn {
-        self.actor.note_dropped(self.ring.partition(&key));
+        self.actor.record_key_removal(self.ring.partition(&key));
         let mutation = Mutation::Remove { leaf_delta: LeafDelta::between(&key, Some(newest), None) };
         self.append_versions(key, None, mutation)
     }

@@ -165,7 +165,7 @@ impl ShardState {
     }
 
     /// Returns whether this node is a replica of the partition and has its data, so that it may serve reads.
-    pub(crate) fn has_readable_copy(&self, partition: Partition) -> bool {
+    pub(crate) fn is_readable_replica(&self, partition: Partition) -> bool {
         self.is_replica(partition) && self.has_data && !self.is_missing(partition)
     }
 
@@ -220,7 +220,7 @@ impl ShardState {
         let is_busy = self.is_saturated || peer.is_some_and(|peer| self.peers.is_saturated(peer, self.now.instant));
         let is_allowed = !is_busy && self.hedge_budget.try_acquire();
         self.stats.hedges_denied_saturated += u64::from(is_busy);
-        self.stats.hedges_denied_empty += u64::from(!is_busy && !is_allowed);
+        self.stats.hedges_denied_budget += u64::from(!is_busy && !is_allowed);
         is_allowed
     }
 

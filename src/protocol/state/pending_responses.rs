@@ -18,7 +18,7 @@ pub(crate) enum PendingResponse {
     /// A WAL record has to be fsynced before this response is sent.
     Durable(PeerResponse),
     /// The store has to scan a page of keys that a peer's repair session is pulling.
-    Comparison,
+    Scan,
     /// The store has to scan this partition for a listing.
     Listing(Partition),
     /// Garbage collection has to check or remove keys.
@@ -50,7 +50,7 @@ impl PendingResponse {
         match self {
             PendingResponse::Load(request) => Some(ring.partition(request.key())),
             PendingResponse::Listing(partition) => Some(*partition),
-            PendingResponse::Durable(_) | PendingResponse::Comparison | PendingResponse::Gc => None,
+            PendingResponse::Durable(_) | PendingResponse::Scan | PendingResponse::Gc => None,
         }
     }
 }

@@ -114,8 +114,8 @@ impl Maintenance {
             health_sender,
             major_compaction_at: now + MAJOR_COMPACTION_INTERVAL,
             poll_at: now,
-            compact_at: now,
-            free_space_at: now,
+            compaction_backoff_until: now,
+            next_reclaim_at: now,
             may_have_garbage: true,
             is_full: false,
             corrupt_file: None,
@@ -147,9 +147,9 @@ struct MaintenanceThread {
     /// When this thread next checks the disk space and the need for compaction.
     poll_at: Instant,
     /// The end of the backoff after a failed compaction.
-    compact_at: Instant,
+    compaction_backoff_until: Instant,
     /// The earliest time for the next major compaction due to low disk space.
-    free_space_at: Instant,
+    next_reclaim_at: Instant,
     /// Whether anything has been flushed since the last major compaction for low disk space.
     may_have_garbage: bool,
     /// Whether the disk was full at the last check.
@@ -234,7 +234,7 @@ impl MaintenanceThread {
         let directory = self.config.data_dir.display();
         let is_full = self.config.lsm.space().headroom() == 0;
         if is_full && !self.is_full {
-            self.free_space_at = self.config.clock.instant();
+            self.next_reclaim_at = self.config.clock.instant();
             tracing::error!(%directory, "the disk is full except for the reserve: the node rejects puts until you \
                 delete keys or free some space");
         } else if !is_full && self.is_full {
@@ -247,7 +247,7 @@ impl MaintenanceThread {
     fn free_space(&mut self) {
         let MaintenanceConfig { lsm, clock, has_spare_capacity, .. } = &self.config;
         let started_at = clock.instant();
-        if !self.may_have_garbage || started_at < self.free_space_at || !lsm.is_short_of_space() {
+        if !self.may_have_garbage || started_at < self.next_reclaim_at || !lsm.is_short_of_space() {
             return;
         }
         // Garbage also increases the disk space reserve, so puts would soon be rejected if this kept waiting for spare
@@ -267,17 +267,17 @@ impl MaintenanceThread {
             Ok(()) => finished_at.since(started_at) * MAJOR_COMPACTION_PAUSE_FACTOR,
             Err(error) => self.on_compaction_failed(&error),
         };
-        self.free_space_at = finished_at + pause;
+        self.next_reclaim_at = finished_at + pause;
     }
 
     /// Runs one compaction step if one is due, and returns whether it did. Compaction continues in a corrupt tree,
     /// since only the steps that read a corrupt block fail.
     fn compact(&mut self) -> bool {
-        if self.config.clock.instant() < self.compact_at {
+        if self.config.clock.instant() < self.compaction_backoff_until {
             return false;
         }
         self.config.lsm.compact().unwrap_or_else(|error| {
-            self.compact_at = self.config.clock.instant() + self.on_compaction_failed(&error);
+            self.compaction_backoff_until = self.config.clock.instant() + self.on_compaction_failed(&error);
             false
         })
     }

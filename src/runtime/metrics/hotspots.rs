@@ -10,7 +10,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key};
 
 /// One request in this many is sampled, on average.
-const SAMPLING: u64 = 32;
+const SAMPLE_INTERVAL: u64 = 32;
 
 /// Number of counters in a sketch. A key with more than 1/64 of a worker's samples is guaranteed a counter.
 const COUNTERS: usize = 64;
@@ -77,7 +77,7 @@ impl HotKeys {
     pub fn report(&mut self, now: Instant) -> Hotspots {
         self.advance(now);
         let covered = now.since(Instant(0) + WINDOW * self.window.saturating_sub(1)).max(Duration::from_secs(1));
-        let rate = |samples: u32| f64::from(samples) * SAMPLING as f64 / covered.as_secs_f64();
+        let rate = |samples: u32| f64::from(samples) * SAMPLE_INTERVAL as f64 / covered.as_secs_f64();
         // A key that was sampled only once is noise.
         let counters = self.current.counters.iter().chain(&self.previous.counters);
         let hot = counters.filter(|counter| counter.count - counter.error > 1);
@@ -93,7 +93,7 @@ impl HotKeys {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;
-        self.countdown = 1 + self.random % (2 * SAMPLING - 1);
+        self.countdown = 1 + self.random % (2 * SAMPLE_INTERVAL - 1);
         self.advance(now);
         self.current.add(key);
     }

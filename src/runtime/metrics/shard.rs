@@ -54,7 +54,7 @@ const LABELLED_COUNTERS: [(Family, &str, Getter<Stats>); 35] = [
     (LEVELS, "write_fallback", |stats| stats.writes_with_fallbacks),
     (HEDGES, "unresponsive", |stats| stats.hedges - stats.hedges_for_slow),
     (HEDGES, "slow", |stats| stats.hedges_for_slow),
-    (DENIED, "budget", |stats| stats.hedges_denied_empty),
+    (DENIED, "budget", |stats| stats.hedges_denied_budget),
     (DENIED, "saturated", |stats| stats.hedges_denied_saturated),
     (SAMPLED, "quorum", |stats| stats.samples_at_quorum.reads),
     (SAMPLED, "below", |stats| stats.samples_below_quorum.reads),

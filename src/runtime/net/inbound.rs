@@ -227,7 +227,7 @@ impl Connection {
     }
 
     /// Re-authenticates the client after a configuration reload. Fails if its access token has been revoked.
-    pub fn renew_access(&self, authenticator: &Authenticator) -> Result<(), ServerError> {
+    pub fn reauthenticate(&self, authenticator: &Authenticator) -> Result<(), ServerError> {
         let Caller::Client(token) = &self.caller else { return Ok(()) };
         self.access.replace(None);
         let access = authenticator.authenticate(token)?;
@@ -249,7 +249,7 @@ impl Connection {
     }
 
     /// Records that the connection has left the ready queue, so that it can be scheduled again.
-    pub fn on_scheduled(&self) {
+    pub fn on_dequeued(&self) {
         self.is_scheduled.set(false);
         self.read_bytes.set(0);
     }
@@ -506,13 +506,13 @@ impl Connection {
     }
 
     /// Returns whether the unsent responses exceed the limit for one connection.
-    pub fn is_behind(&self) -> bool {
+    pub fn has_response_backlog(&self) -> bool {
         self.stream.unsent_bytes() > self.max_unsent_bytes
     }
 
     /// Returns whether the connection has reached its limit of requests in flight or of unsent responses.
     pub fn is_full(&self) -> bool {
-        self.in_flight.get() >= self.max_in_flight || self.is_behind()
+        self.in_flight.get() >= self.max_in_flight || self.has_response_backlog()
     }
 }
 

@@ -142,7 +142,7 @@ impl Link {
     }
 
     /// Records that the link has left the ready queue, so that it can be scheduled again.
-    pub fn on_scheduled(&self) {
+    pub fn on_dequeued(&self) {
         self.is_scheduled.set(false);
     }
 

@@ -26,7 +26,7 @@ const MAX_QUEUE_BYTES: u64 = 64 * MIB;
 /// WAL size at which a worker starts a flush. A longer WAL lets one flush absorb more overwrites of the same key.
 /// Recovery replays at most twice this much unless flushes have failed, which took up to 3.1 s on one busy core
 /// (docs/internals/performance-log.md, "Storage").
-const LOG_BYTES: u64 = 64 * MIB;
+const FLUSH_WAL_BYTES: u64 = 64 * MIB;
 
 /// Maximum size of a WAL segment. Larger ones gain nothing, because segments are rarely created and are zero-filled in
 /// advance.
@@ -58,7 +58,7 @@ pub struct MemoryBudget {
     /// Maximum size of the responses buffered for slow clients.
     pub max_response_bytes: u64,
     /// Maximum number of operation ids in the deduplication table.
-    pub max_operations: u32,
+    pub max_dedup_operations: u32,
     /// Maximum total size of the hints. They exist only while other nodes are down, and do not count towards `memory`.
     pub max_hint_bytes: usize,
 }
@@ -93,12 +93,12 @@ impl MemoryBudget {
             flush_bytes,
             max_memtable_bytes,
             max_queue_bytes: flush_bytes.min(MAX_QUEUE_BYTES),
-            max_log_bytes: LOG_BYTES,
+            max_log_bytes: FLUSH_WAL_BYTES,
             max_segment_bytes: (2 * flush_bytes / MIB * MIB).min(MAX_SEGMENT_BYTES),
             cache_bytes: per_core * 55 / 100,
             block_cache_bytes: bytes / 4,
             max_response_bytes: per_core / 10,
-            max_operations: (per_core / 20 / OPERATION_BYTES).min(MAX_DEDUP_OPERATIONS) as u32,
+            max_dedup_operations: (per_core / 20 / OPERATION_BYTES).min(MAX_DEDUP_OPERATIONS) as u32,
             max_hint_bytes: usize::try_from(per_core / 5).unwrap_or(usize::MAX).max(MIN_HINT_BYTES),
         })
     }
@@ -112,7 +112,7 @@ impl MemoryBudget {
             flush_bytes: self.flush_bytes,
             flush_age: MAX_FLUSH_AGE,
             max_log_bytes: self.max_log_bytes,
-            dedup_capacity: self.max_operations,
+            dedup_capacity: self.max_dedup_operations,
             retry_delay: Duration::from_secs(1),
             ring,
             seed: entropy::random_u64(),
@@ -135,7 +135,7 @@ mod tests {
     fn budgets_fit_within_total_memory() {
         for (bytes, cores) in [(192 * MIB, 2), (2 << 30, 2), (64 << 30, 32)] {
             let memory = MemoryBudget::divide(bytes, cores).unwrap();
-            let operations = u64::from(memory.max_operations) * OPERATION_BYTES;
+            let operations = u64::from(memory.max_dedup_operations) * OPERATION_BYTES;
             let per_core = memory.cache_bytes + memory.max_response_bytes + operations;
             assert!(per_core * u64::from(cores) + memory.block_cache_bytes < bytes);
             assert!(
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn default_dedup_window_covers_30_seconds() {
-        assert!(MemoryBudget::divide(2 << 30, 1).unwrap().max_operations >= 30 * 70_000);
+        assert!(MemoryBudget::divide(2 << 30, 1).unwrap().max_dedup_operations >= 30 * 70_000);
     }
 
     #[test]

@@ -165,7 +165,7 @@ impl Node {
                 spare_actor: ActorId::new(NodeId::from_name(&config.name), entropy::random_u64()),
                 view: Arc::new(View::standalone(&config.name, cores, ring.partitions())),
                 replaced: std::mem::take(&mut metadata.operations.by_core[id.index()]),
-                dedup_capacity: memory.max_operations,
+                dedup_capacity: memory.max_dedup_operations,
                 hints: metadata.hints.iter().filter(|(key, _)| is_local(ring.partition(key))).cloned().collect(),
                 missing: corruption.missing.iter().copied().filter(|partition| is_local(*partition)).collect(),
                 seed: entropy::random_u64(),

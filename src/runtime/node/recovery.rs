@@ -9,7 +9,7 @@ use sloop_protocol::causality::ContextKey;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Unreadable};
 use sloop_protocol::merkle::MerkleTrees;
-use sloop_store::dedup::LoadedOperations;
+use sloop_store::dedup::LoadedDedupEntries;
 use sloop_store::recovery::CorruptPartitions;
 use sloop_store::recovery::incremental::{ReplayBatch, ReplaySegment};
 use sloop_store::wal::segment::{BLOCK, HeaderError, SegmentHeader};
@@ -110,7 +110,7 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
 /// The entries of the LSM tree other than user data. The node cannot start without them.
 pub struct Metadata {
     pub merkle_trees: MerkleTrees,
-    pub operations: LoadedOperations,
+    pub operations: LoadedDedupEntries,
     pub hints: Vec<(Key, Hint)>,
     /// The time of the garbage collection clock, as saved by an earlier boot.
     pub clock: Option<WallTime>,
@@ -120,7 +120,7 @@ impl Metadata {
     fn read(lsm: &Lsm, cores: ShardMap, memory: &MemoryBudget) -> Result<Metadata, LsmError> {
         Ok(Metadata {
             merkle_trees: lsm.merkle_trees()?,
-            operations: lsm.load_dedup_blocks(cores, memory.max_operations)?,
+            operations: lsm.load_dedup_blocks(cores, memory.max_dedup_operations)?,
             hints: lsm.hints()?.into_iter().map(|(stored_key, hint)| (stored_key.key, hint)).collect(),
             clock: lsm.flushed_positions()?.clock,
         })

@@ -29,7 +29,7 @@ use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::io::{Hint, Scan, ScanPage};
 use sloop_protocol::merkle::{LeafIndex, MerkleTree, MerkleTrees};
 use sloop_protocol::scan::Scanner;
-use sloop_store::dedup::LoadedOperations;
+use sloop_store::dedup::LoadedDedupEntries;
 use sloop_store::keyspace::{FlushedPositions, KeyspaceError, PartitionKey};
 use sloop_store::memtable::flush::{Flush, UnflushedKey};
 use sloop_store::{QueueRead, keyspace};
@@ -264,13 +264,13 @@ impl Lsm {
     ///
     /// # Errors
     /// Fails on an I/O error or a corrupt entry.
-    pub fn load_dedup_blocks(&self, shards: ShardMap, capacity: u32) -> Result<LoadedOperations, LsmError> {
+    pub fn load_dedup_blocks(&self, shards: ShardMap, capacity: u32) -> Result<LoadedDedupEntries, LsmError> {
         let mut ids = Vec::new();
         for entry in self.data.prefix(keyspace::DEDUP_PREFIX) {
             let key = entry.key().map_err(|cause| self.read_error(cause))?;
             ids.push(keyspace::decode_block_id(&key).map_err(|cause| self.entry_error(cause))?);
         }
-        LoadedOperations::load(&ids, shards, capacity, |id| {
+        LoadedDedupEntries::load(&ids, shards, capacity, |id| {
             let key = keyspace::dedup_block_key(id);
             let value = self.data.get(&key).map_err(|cause| self.read_error(cause))?;
             let block = keyspace::decode_dedup_block(&key, value.as_deref().unwrap_or_default());

@@ -21,7 +21,7 @@ use crate::fair::{FairQueue, FairShare, Tenant};
 const REQUEST_OVERHEAD_BYTES: usize = 1_024;
 
 /// Maximum number of listing pages that a worker coordinates at once. Replicas also read pages for other coordinators.
-const MAX_PAGES: usize = 16;
+const MAX_LISTING_PAGES: usize = 16;
 
 /// Maximum number of concurrent listing pages under contention. The I/O thread works in FIFO order, so each page delays
 /// other tenants.
@@ -60,7 +60,7 @@ impl Admission {
         Admission {
             bytes: FairShare::new(capacity),
             max_charge: capacity / 2,
-            pages: FairShare::new(MAX_PAGES),
+            pages: FairShare::new(MAX_LISTING_PAGES),
             forwarded: FairQueue::default(),
             last_tenant: None,
             contended_until: Instant::default(),
@@ -146,7 +146,7 @@ impl Worker {
 
     /// Queues a charged request for a listing page, and starts it as soon as the tenant's share allows.
     pub(super) fn enqueue_page(&mut self, id: RequestId, tenant: Tenant, request: Request, deadline: Instant) {
-        let capacity = if self.is_contended() { MAX_PAGES_CONTENDED } else { MAX_PAGES };
+        let capacity = if self.is_contended() { MAX_PAGES_CONTENDED } else { MAX_LISTING_PAGES };
         self.admission.pages.set_capacity(capacity);
         self.admission.pages.enqueue(tenant, 1, WaitingPage { id, request, deadline });
         self.start_pages();

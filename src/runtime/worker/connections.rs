@@ -38,7 +38,7 @@ const LINK_BYTES_PER_ITERATION: usize = 4 * READ_BYTES;
 /// Maximum number of read passes over the links before timers fire, so that no peer can starve the timers. This is
 /// enough to drain everything that a socket buffers while the worker is paused: 6 MiB with the kernel's default
 /// settings.
-const MAX_LINK_ROUNDS: usize = 6 * 1024 * 1024 / LINK_BYTES_PER_ITERATION + 1;
+const MAX_LINK_READ_PASSES: usize = 6 * 1024 * 1024 / LINK_BYTES_PER_ITERATION + 1;
 
 /// The bit that marks an epoll token as a link's. The low half of a token is a table index, which never grows large
 /// enough to set this bit.
@@ -138,7 +138,7 @@ impl Connections {
         let authenticator = self.authenticator.borrow();
         let added = self.open.try_insert_with_key(|key| {
             let connection = Connection::new(key.data().as_ffi(), now, accepted, Rc::clone(ready_queue))?;
-            connection.renew_access(&authenticator).map_err(std::io::Error::other)?;
+            connection.reauthenticate(&authenticator).map_err(std::io::Error::other)?;
             self.poller.add(connection.socket(), connection.token)?;
             connection.schedule();
             Ok(connection)
@@ -177,7 +177,7 @@ impl Connections {
     pub fn run_iteration(&mut self, worker: &mut Worker) -> IterationStats {
         // An error means that the control thread has exited, so there will be no more reloads.
         if self.authenticator.has_changed().unwrap_or(false) {
-            self.renew_access(worker);
+            self.reauthenticate(worker);
         }
         self.poll(worker);
         let client_quota = if worker.is_contended() { CONTENDED_READ_QUOTA } else { READ_QUOTA };
@@ -191,10 +191,10 @@ impl Connections {
 
     /// Re-authenticates all clients after a configuration reload. A client whose access token was revoked gets an error
     /// and is disconnected.
-    fn renew_access(&mut self, worker: &mut Worker) {
+    fn reauthenticate(&mut self, worker: &mut Worker) {
         let authenticator = self.authenticator.borrow_and_update();
         for connection in self.open.values().filter(|connection| !connection.is_closed()) {
-            if let Err(revoked) = connection.renew_access(&authenticator) {
+            if let Err(revoked) = connection.reauthenticate(&authenticator) {
                 tracing::info!(peer = %connection.peer, "closed a connection: its token was revoked");
                 worker.send_fatal_error(connection, &revoked);
                 connection.drain();
@@ -217,7 +217,7 @@ impl Connections {
 
     fn read_links(&mut self, worker: &mut Worker) {
         worker.refresh_clock();
-        for _ in 0..MAX_LINK_ROUNDS {
+        for _ in 0..MAX_LINK_READ_PASSES {
             self.poll(worker);
             if self.serve_links(worker) == 0 {
                 break;
@@ -267,7 +267,7 @@ impl Connections {
         let ready_count = self.ready_links.len();
         for _ in 0..ready_count {
             let link = self.ready_links.pop().expect("only this loop pops the queue");
-            link.on_scheduled();
+            link.on_dequeued();
             if link.stream.is_closed() {
                 self.remove_link(worker, &link);
                 continue;
@@ -316,7 +316,7 @@ impl Connections {
                 return served;
             }
             let connection = ready_queue.pop().expect("only this loop pops the queue");
-            connection.on_scheduled();
+            connection.on_dequeued();
             if connection.is_closed() {
                 worker.send_responses(&connection);
                 self.open.remove(key(connection.token));

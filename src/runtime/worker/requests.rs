@@ -213,7 +213,7 @@ impl Worker {
     fn send(&mut self, connection: &Rc<Connection>, id: CorrelationId, response: &ClientResponse) {
         let account = connection.account;
         let must_shed = self.is_response_memory_full(account)
-            && (connection.is_behind() || value_bytes(response) > SMALL_RESPONSE_BYTES);
+            && (connection.has_response_backlog() || value_bytes(response) > SMALL_RESPONSE_BYTES);
         let bytes = if must_shed {
             connection.respond_to_client(id, &without_values(response))
         } else {

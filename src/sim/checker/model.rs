@@ -135,7 +135,7 @@ pub(crate) struct NodeModel {
     pub hints: BTreeMap<(Key, NodeId), Hint>,
     pub view: Option<Arc<View>>,
     /// When the node last switched to another layout, or to another step of a layout change.
-    pub viewed_at: Instant,
+    pub view_changed_at: Instant,
     /// When the node last resumed from a pause.
     pub resumed_at: Instant,
     /// The latest cluster time that one of the node's shards has used.
@@ -289,7 +289,7 @@ impl Model {
     pub(crate) fn view(&mut self, node: NodeIndex, now: Instant, view: &Arc<View>) {
         let node_model = &mut self.nodes[node];
         if node_model.view.as_ref().is_none_or(|before| layouts_of(before) != layouts_of(view)) {
-            node_model.viewed_at = now;
+            node_model.view_changed_at = now;
             self.changed_at = now;
         }
         node_model.view = Some(Arc::clone(view));
@@ -354,7 +354,7 @@ impl NodeModel {
             dropped: BTreeMap::new(),
             hints: BTreeMap::new(),
             view: None,
-            viewed_at: Instant(0),
+            view_changed_at: Instant(0),
             resumed_at: Instant(0),
             latest_time: WallTime(0),
             cores,

@@ -18,7 +18,7 @@ use sloop_protocol::repair::RepairOrder;
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_protocol::store::LocalStore;
-use sloop_store::dedup::LoadedOperations;
+use sloop_store::dedup::LoadedDedupEntries;
 use sloop_store::engine::Engine;
 use sloop_store::keyspace::KeyspaceError;
 use sloop_store::recovery::{CorruptPartitions, recover};
@@ -204,7 +204,7 @@ impl SimNode {
         let mut blocks: BTreeMap<_, _> = blocks.into_iter().map(|block| (block.id, block.operations)).collect();
         let ids: Vec<_> = blocks.keys().copied().collect();
         let mut operations =
-            LoadedOperations::load(&ids, self.cores, DEDUP_CAPACITY, |id| blocks.remove(&id).ok_or(id))
+            LoadedDedupEntries::load(&ids, self.cores, DEDUP_CAPACITY, |id| blocks.remove(&id).ok_or(id))
                 .expect("each block is read once");
         let mut workers = Vec::new();
         for (id, spares) in (0..).map(CoreId).zip(spares_by_core) {

@@ -117,7 +117,7 @@ impl Backup {
 
 impl Create {
     async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
-        let prefix = format::required_prefix(self.prefix.as_deref(), self.hex, "leave it out to back up all keys")?;
+        let prefix = format::parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to back up all keys")?;
         directory::create_empty(&self.dir)?;
         let manifest = self.write(&client, prefix).await.map_err(|error| {
             error.with_hint(format!("The backup is incomplete: empty {}, and run this again", self.dir.display()))
@@ -137,7 +137,8 @@ impl Create {
 
 impl Restore {
     async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
-        let requested = format::required_prefix(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
+        let requested =
+            format::parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
         let manifest = Manifest::verify(&self.dir)?;
         let prefix = manifest.intersect_prefix(requested)?;
         if !self.keep && !self.yes && client.list(prefix.clone()).next_page().await?.is_some() {

@@ -22,7 +22,7 @@ struct Dev {
 
 /// Returns a base port at which all ports of three nodes are free. It is below the ephemeral range, because otherwise a
 /// connection to a node that is not listening yet could be assigned that very port and connect to itself.
-fn free_base() -> u16 {
+fn free_base_port() -> u16 {
     static ATTEMPTS: AtomicU32 = AtomicU32::new(0);
     let is_free = |port: u16| probe(SocketAddr::from(([127, 0, 0, 1], port))).is_ok();
     loop {
@@ -121,7 +121,7 @@ impl KillOnDrop {
 fn dev_cluster_survives_node_failure_and_restart() {
     let dir = temp_dir();
     let dir = dir.path();
-    let base = free_base();
+    let base = free_base_port();
     let n1 = format!("127.0.0.1:{base}");
     let n3 = format!("127.0.0.1:{}", base + 20);
     let http = format!("127.0.0.1:{}", base + 1);
@@ -197,7 +197,7 @@ fn dev_cluster_survives_node_failure_and_restart() {
 fn errors_are_reported_before_any_node_starts() {
     let dir = temp_dir();
     let dir = dir.path();
-    let base = free_base();
+    let base = free_base_port();
     let listener = TcpListener::bind(("127.0.0.1", base + 11)).unwrap();
     let stderr = run(dir, &["dev", "--base-port", &base.to_string()]).expect_code(1).stderr;
     let port = listener.local_addr().unwrap().port();

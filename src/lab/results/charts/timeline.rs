@@ -37,8 +37,8 @@ fn first_run<'a>(selections: &[Selection<'a>]) -> Option<SampleSet<'a>> {
 
 fn measure_timeline(result: &ExperimentResult, plot: &Plot) -> Figure {
     let panel_data = group_into_panels(result, plot, None);
-    let is_single = panel_data.iter().all(|data| data.series.len() == 1) && plot.measure.is_none();
-    let wanted = if is_single { vec![Measure::P50, Measure::P99] } else { measures(plot, Measure::P99) };
+    let shows_two_percentiles = panel_data.iter().all(|data| data.series.len() == 1) && plot.measure.is_none();
+    let wanted = if shows_two_percentiles { vec![Measure::P50, Measure::P99] } else { measures(plot, Measure::P99) };
     let mut panels: Vec<(String, Vec<Line>, Vec<SampleSet<'_>>)> = vec![];
     for data in &panel_data {
         let mut lines = vec![];
@@ -60,7 +60,7 @@ fn measure_timeline(result: &ExperimentResult, plot: &Plot) -> Figure {
         entries.push(LegendEntry { label: "failed".to_owned(), series: None });
     }
     let scatter: Vec<Vec<(f64, f64)>> =
-        panels.iter().map(|(.., runs)| if is_single { scatter_points(&runs[0]) } else { vec![] }).collect();
+        panels.iter().map(|(.., runs)| if shows_two_percentiles { scatter_points(&runs[0]) } else { vec![] }).collect();
     let values = panels.iter().flat_map(|(_, lines, _)| lines).flat_map(|(_, points)| points);
     let y = axis_for_measure(wanted[0], values.chain(scatter.iter().flatten()).map(|(_, value)| *value));
     let drawn = panels.into_iter().zip(scatter).map(|((title, lines, runs), scatter)| {
@@ -94,7 +94,7 @@ fn metric_timeline(result: &ExperimentResult, plot: &Plot, metrics: &[String]) -
         panels.push((measure.label(), Some(measure), vec![(measure.name().to_owned(), points)]));
     }
     let entries = legend(panels.iter().flat_map(|(.., lines)| lines).map(|(name, _)| &**name));
-    let is_single = panels.len() == 1;
+    let shows_two_percentiles = panels.len() == 1;
     let mut drawn = vec![];
     for (title, measure, lines) in panels {
         let values = lines.iter().flat_map(|(_, points)| points).map(|(_, value)| *value);
@@ -104,9 +104,10 @@ fn metric_timeline(result: &ExperimentResult, plot: &Plot, metrics: &[String]) -
         };
         let mut shapes = runs.last().map_or_else(Vec::new, |run| fault_spans(&run.faults));
         shapes.extend(lines.into_iter().map(|(name, points)| line(&entries, &name, points)));
-        drawn.push(panel(result, if is_single { String::new() } else { title.to_owned() }, &y, shapes));
+        drawn.push(panel(result, if shows_two_percentiles { String::new() } else { title.to_owned() }, &y, shapes));
     }
-    let quantity = if is_single { format!("the metric {}", metrics[0]) } else { "metrics of the nodes".to_owned() };
+    let quantity =
+        if shows_two_percentiles { format!("the metric {}", metrics[0]) } else { "metrics of the nodes".to_owned() };
     new_figure(plot, subtitle(result, &quantity), entries, drawn)
 }
 

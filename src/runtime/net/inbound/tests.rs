@@ -114,7 +114,7 @@ fn partial_write_resumes_when_writable() {
     let mut sent = connection.send(START);
     let mut received = 0;
     let mut later_sends = 0;
-    assert!(sent > 0 && sent < total && connection.is_behind());
+    assert!(sent > 0 && sent < total && connection.has_response_backlog());
 
     let mut scratch = vec![0; 1024 * 1024];
     client.socket.set_nonblocking(true).unwrap();
@@ -142,7 +142,7 @@ fn paused_connection_is_not_read_until_resumed() {
     connection.resume();
     assert_eq!(ready.len(), 1, "the connection is scheduled once");
 
-    ready.pop().unwrap().on_scheduled();
+    ready.pop().unwrap().on_dequeued();
     connection.on_readable(false);
     assert_eq!(ready.len(), 1, "the connection is no longer paused");
 }

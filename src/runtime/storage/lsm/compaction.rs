@@ -52,7 +52,7 @@ impl Lsm {
             self.failures.compaction.store(false, Relaxed);
             return Ok(false);
         };
-        let compacted = self.compact_within(bytes, || self.run_compaction());
+        let compacted = self.compact_with_space_check(bytes, || self.run_compaction());
         self.failures.compaction.store(compacted.is_err(), Relaxed);
         compacted.map(|()| true)
     }
@@ -119,7 +119,7 @@ impl Lsm {
 
     fn rewrite_tables(&self) -> Result<(), LsmError> {
         let live = self.live_bytes()?;
-        self.compact_within(self.table_bytes().min(live + live / 8) + self.blob_gc_bytes(), || {
+        self.compact_with_space_check(self.table_bytes().min(live + live / 8) + self.blob_gc_bytes(), || {
             self.drop_old_versions()?;
             // Regular compaction cannot drain level 0 until the major compaction has finished.
             self.relax_flush_stall();

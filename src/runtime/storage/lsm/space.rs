@@ -28,7 +28,7 @@ const FLOOR_BYTES_PER_CORE: u64 = 8 * MIB;
 
 /// A full node accepts puts again once its headroom reaches this plus 1/32 of the tree's size. This hysteresis keeps
 /// readiness from flapping.
-const RESUME_BYTES: u64 = 8 * MIB;
+const RESUME_HEADROOM_BYTES: u64 = 8 * MIB;
 
 /// Upper bound on that threshold. It also applies after a restart, when it could otherwise block a large node that was
 /// never full.
@@ -194,7 +194,7 @@ impl Lsm {
         }
         let mut headroom = usage.headroom(ballast.floor);
         let was_full = self.space.headroom() == 0;
-        if was_full && headroom < (RESUME_BYTES + usage.tree / 32).min(MAX_RESUME_BYTES) {
+        if was_full && headroom < (RESUME_HEADROOM_BYTES + usage.tree / 32).min(MAX_RESUME_BYTES) {
             headroom = 0;
         }
         self.space.headroom.store(headroom, Relaxed);
@@ -257,7 +257,7 @@ impl Lsm {
     }
 
     /// Runs a compaction that writes at most `bytes`, and frees the space of its input.
-    pub(super) fn compact_within(
+    pub(super) fn compact_with_space_check(
         &self,
         bytes: u64,
         compact: impl FnOnce() -> Result<(), LsmError>,

@@ -259,7 +259,8 @@ impl Received {
 #[inline]
 fn is_overloaded(worker: &Worker, connection: &Connection) -> bool {
     connection.has_unsent_responses()
-        && (connection.is_behind() || (worker.is_response_memory_full(connection.account) && connection.is_client()))
+        && (connection.has_response_backlog()
+            || (worker.is_response_memory_full(connection.account) && connection.is_client()))
 }
 
 /// Releases reserved bytes, and schedules the connections whose requests fit now.

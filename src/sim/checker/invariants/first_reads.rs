@@ -33,7 +33,7 @@ impl Invariant for FirstReads {
         match observation {
             Observation::Tick { node, core, shard, .. } => {
                 self.check(model, now, (*node, *core), |key| shard.needs_extra_replica(key))?;
-                return self.check_marks(model, now, (*node, *core), |key| shard.verification_of(key));
+                return self.check_marks(model, now, (*node, *core), |key| shard.verification_tag(key));
             }
             Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => {
                 self.on_reply(model, now, call, result);

@@ -147,7 +147,7 @@ impl Invariant for SlowNodeIsolation {
             Observation::Replied { call, outcome: Ok(Reply::Read(_)) } => self.on_reply(model, now, call),
             Observation::Tick { node, core, shard, stats, .. } => {
                 check_hedge_delay(model, (*node, *core), shard)?;
-                return self.check(now, (*node, *core), stats.hedges_denied_empty);
+                return self.check(now, (*node, *core), stats.hedges_denied_budget);
             }
             _ => {}
         }

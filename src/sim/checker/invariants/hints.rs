@@ -93,7 +93,7 @@ fn delivered(
     // A shard that resumes from a pause first processes the cluster views that it missed, so its layout may be
     // outdated.
     let holder = &model.nodes[node];
-    if holder.is_paused || now.since(holder.viewed_at.max(holder.resumed_at)) < SETTLING_TIME {
+    if holder.is_paused || now.since(holder.view_changed_at.max(holder.resumed_at)) < SETTLING_TIME {
         return Ok(());
     }
     let Some(lacked) = model.index_of(target).and_then(lacks) else { return Ok(()) };

@@ -194,7 +194,8 @@ impl DivergenceAge {
         reported: &[OutOfSync],
         has_compared: impl Fn(Partition, NodeId) -> bool,
     ) -> CheckResult {
-        let before = self.0.remove(&shard_id).filter(|observation| model.nodes[shard_id.0].viewed_at < observation.at);
+        let before =
+            self.0.remove(&shard_id).filter(|observation| model.nodes[shard_id.0].view_changed_at < observation.at);
         let before = before.map_or_else(BTreeMap::new, |observation| observation.leaves);
         let reported: BTreeMap<_, _> =
             reported.iter().map(|divergence| ((divergence.partition, divergence.replica), divergence.age)).collect();

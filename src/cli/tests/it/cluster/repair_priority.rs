@@ -17,7 +17,7 @@ const MISSED_KEYS: usize = 3_000;
 const URGENT_KEYS: usize = 20;
 
 /// The test measures repair progress on a sample of one in this many missed keys.
-const SAMPLE_INTERVAL: usize = 30;
+const SAMPLE_STRIDE: usize = 30;
 
 #[test]
 #[ignore = "slow"]
@@ -67,13 +67,13 @@ fn repair_urgent_and_missed_writes(timing: Timing) {
 
     let has = |index: usize, key: &str| !cluster.node(index).local_versions(key).is_empty();
     let repaired_on =
-        |index: usize| missed[index - 1].iter().step_by(SAMPLE_INTERVAL).filter(|key| has(index, key)).count();
+        |index: usize| missed[index - 1].iter().step_by(SAMPLE_STRIDE).filter(|key| has(index, key)).count();
     let before = repaired_on(1) + repaired_on(2);
     eventually_within(2 * TIMEOUT, "each key is on two replicas", || {
         urgent.iter().all(|key| has(1, key) || has(2, key))
     });
     let after = repaired_on(1) + repaired_on(2);
-    let total = 2 * MISSED_KEYS / SAMPLE_INTERVAL;
+    let total = 2 * MISSED_KEYS / SAMPLE_STRIDE;
     println!("while the urgent keys were repaired, the other repairs went from {before} to {after} of {total}");
     // The repair of the missed keys continues while the test polls, so it gets further on a busy machine. Without
     // priorities, the urgent keys would be repaired last.

@@ -473,7 +473,7 @@ impl<'a> KeyChecker<'a> {
 
 /// Returns the time before which, according to its staleness bound, a read must see every write that W replicas stored.
 /// Returns `None` if the response has no bound, or if its quorum already guarantees more.
-fn fresh_until(read: &Read<'_>) -> Option<Timestamp> {
+fn staleness_cutoff(read: &Read<'_>) -> Option<Timestamp> {
     if is_majority(read.level) {
         return None;
     }

@@ -102,7 +102,7 @@ impl Command {
 
 /// Runs a command line that includes the program name, and returns the exit code.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    // Data directories, backups and dumps hold unencrypted values, so only their owner may access them. A umask also
+    // Data directories, backups and dumps hold unencrypted values, so only this user may access them. A umask also
     // covers the files that libraries create. The few public files get their permissions explicitly.
     umask(Mode::RWXG | Mode::RWXO);
     match arguments::parse::<Sloop>(arguments) {

@@ -56,7 +56,7 @@ pub(super) enum CoreEvent {
         is_durable: bool,
     },
     /// A preallocated WAL segment is ready.
-    Prepared(SpareSegment),
+    SegmentAllocated(SpareSegment),
     /// A memtable flush has completed, or has failed because the disk is full.
     Flushed,
     /// A read from the LSM tree has completed.
@@ -69,7 +69,7 @@ pub(super) enum CoreEvent {
     QueueRead(Box<QueueRead>),
     View(Arc<View>),
     /// A connection to a peer is ready.
-    Linked(NodeId),
+    PeerConnected(NodeId),
     ClientRequest {
         caller: CallId,
         frame: Bytes,
@@ -109,7 +109,7 @@ pub(super) enum MembersEvent {
     /// A shard has completed a step of a layout change.
     Reached(CoreId, LayoutId, ChangeStep),
     /// A shard has found that a peer uses a different layout.
-    Differs(LayoutId),
+    PeerLayoutDiffers(LayoutId),
     Order(CommandId, AdminCommand),
 }
 

@@ -15,7 +15,7 @@ use crate::run_config::{FaultMix, MAX_DRIFT_PPM};
 const MAX_DOWN: usize = 2;
 
 /// Maximum offset of a wall clock.
-const HOUR_MS: i64 = 3_600_000;
+const MAX_CLOCK_OFFSET_MS: i64 = 3_600_000;
 
 /// Chance per thousand that a node with an empty disk starts before its network is up.
 const OFFLINE_PER_MILLE: u64 = 250;
@@ -264,7 +264,7 @@ impl Faults<'_> {
         let Some(index) = self.random_node() else { return };
         let env = &mut self.cluster.env;
         let mut drawn = |max: i64| env.rng.below(2 * max.unsigned_abs()).cast_signed() - max;
-        let (off_ms, drift_ppm) = (drawn(HOUR_MS), drawn(MAX_DRIFT_PPM));
+        let (off_ms, drift_ppm) = (drawn(MAX_CLOCK_OFFSET_MS), drawn(MAX_DRIFT_PPM));
         if env.rng.per_mille(500) {
             env.endpoints[index].clock.jump(off_ms);
             self.cluster.start_fault(index, CoveragePoint::ClockJump);
@@ -391,7 +391,7 @@ impl Faults<'_> {
         if node.wal_failed() || !node.store.corrupt_keys.is_empty() {
             self.cluster.kill(index, false);
         }
-        if self.cluster.nodes[index].has_joined() && !self.operator.keeps_down(index) {
+        if self.cluster.nodes[index].has_joined() && !self.operator.must_stay_down(index) {
             self.start(index);
         }
     }

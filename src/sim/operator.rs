@@ -91,7 +91,7 @@ impl Operator {
     }
 
     /// Whether a node must stay down, because the operator is removing or replacing it.
-    pub(super) fn keeps_down(&self, index: NodeIndex) -> bool {
+    pub(super) fn must_stay_down(&self, index: NodeIndex) -> bool {
         self.goals.iter().any(|goal| [Goal::Remove(index), Goal::Replace(index), Goal::Rejoin(index)].contains(goal))
     }
 
@@ -133,7 +133,7 @@ impl Operator {
         self.check_outcome(cluster);
         // A layout change that started earlier can override a staged removal or replacement, which must then be
         // committed again.
-        self.must_commit |= !cluster.is_injecting_faults && (cluster.has_removed() || cluster.has_lost_data());
+        self.must_commit |= !cluster.is_injecting_faults && (cluster.has_pending_removal() || cluster.has_lost_data());
         if self.pending.is_none() {
             self.next_command(cluster);
         }
@@ -171,18 +171,18 @@ impl Operator {
                     | CommandError::NothingStaged
                     | CommandError::ChangeInProgress { .. },
                 ),
-            ) if !cluster.is_injecting_faults && cluster.has_removed() => {
+            ) if !cluster.is_injecting_faults && cluster.has_pending_removal() => {
                 self.goals.extend(cluster.removed().map(Goal::RemoveAgain));
             }
             // The node may not have heard of the staged change yet.
             (Goal::Commit, Err(CommandError::NothingStaged)) => {
                 self.attempts += 1;
-                let is_left = cluster.has_removed() || cluster.has_lost_data();
+                let is_left = cluster.has_pending_removal() || cluster.has_lost_data();
                 let is_sure = !cluster.is_injecting_faults && self.attempts > ATTEMPTS_BEFORE_GIVING_UP && !is_left;
                 self.must_commit = !is_sure;
             }
             // Another node must join before this one can be removed.
-            (Goal::Commit, Err(CommandError::TooFewNodes { .. })) if cluster.has_removed() => {
+            (Goal::Commit, Err(CommandError::TooFewNodes { .. })) if cluster.has_pending_removal() => {
                 let index = cluster.add_node();
                 self.goals.push_front(Goal::Join(index));
             }

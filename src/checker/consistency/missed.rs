@@ -11,7 +11,7 @@
 use std::collections::{BTreeSet, BinaryHeap};
 use std::mem;
 
-use super::{KeyChecker, Mode, ViolationKind, Write, fresh_until};
+use super::{KeyChecker, Mode, ViolationKind, Write, staleness_cutoff};
 use crate::history::{Read, Timestamp, VersionList};
 
 /// Maximum number of related operations in a violation.
@@ -260,7 +260,7 @@ impl KeyChecker<'_> {
     /// staleness bound.
     fn missed_by_bounded_reads(&self, graph: &ReplacementGraph, commit_order: &[usize]) -> Vec<(usize, usize)> {
         let mut bounded: Vec<(Timestamp, usize)> =
-            self.reads.iter().enumerate().filter_map(|(i, read)| Some((fresh_until(read)?, i))).collect();
+            self.reads.iter().enumerate().filter_map(|(i, read)| Some((staleness_cutoff(read)?, i))).collect();
         bounded.sort();
         let replication_factors: BTreeSet<u8> = bounded.iter().map(|(_, i)| self.reads[*i].level.n).collect();
         let mut missed = vec![];

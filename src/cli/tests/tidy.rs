@@ -337,7 +337,7 @@ fn words(line: &str) -> Vec<String> {
             words.push(String::new());
         }
         if c.is_alphabetic() {
-            words.last_mut().unwrap().push(c.to_ascii_lowercase());
+            words.last_mut().expect("the list starts with one word").push(c.to_ascii_lowercase());
         }
         previous = c;
     }

@@ -231,11 +231,11 @@ impl History {
 
     /// Whether one of the versions in `from` is `to` or a duplicate of `to`, or has one of these in its causal past.
     pub(super) fn descends_from(&self, from: impl IntoIterator<Item = Dot>, to: Dot) -> bool {
-        self.first_not_descended(from, [to]).is_none()
+        self.first_non_ancestor(from, [to]).is_none()
     }
 
     /// Returns the first version in `to` for which `descends_from` is false, using a single graph search.
-    pub(super) fn first_not_descended(
+    pub(super) fn first_non_ancestor(
         &self,
         from: impl IntoIterator<Item = Dot>,
         to: impl IntoIterator<Item = Dot>,

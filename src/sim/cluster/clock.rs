@@ -8,7 +8,7 @@ use sloop_wire::types::{Instant, Now, WallTime};
 use crate::run_config::MAX_DRIFT_PPM;
 
 /// The wall-clock time at the start of a run: 2026-01-01 00:00 UTC.
-const WALL_MS: u64 = 1_767_225_600_000;
+const START_WALL_TIME_MS: u64 = 1_767_225_600_000;
 
 const MILLION: u64 = 1_000_000;
 
@@ -45,7 +45,7 @@ impl Clock {
     /// Reads both clocks at the virtual time `now`.
     pub(crate) fn now(&self, now: Instant) -> Now {
         let instant = self.instant(now);
-        Now { instant, wall: WallTime((WALL_MS + instant.0 / 1_000).saturating_add_signed(self.offset_ms)) }
+        Now { instant, wall: WallTime((START_WALL_TIME_MS + instant.0 / 1_000).saturating_add_signed(self.offset_ms)) }
     }
 
     /// Returns the virtual time that passes while these clocks advance by `wait`.
@@ -72,13 +72,13 @@ mod tests {
     fn drifting_clock_is_monotonic() {
         let second = Instant(1_000_000);
         let mut clock = Clock::default();
-        assert_eq!((clock.instant(second), clock.now(second).wall), (second, WallTime(WALL_MS + 1_000)));
+        assert_eq!((clock.instant(second), clock.now(second).wall), (second, WallTime(START_WALL_TIME_MS + 1_000)));
         clock.drift(second, MAX_DRIFT_PPM);
         assert_eq!((clock.instant(second), clock.instant(Instant(2_000_000))), (second, Instant(2_010_000)));
         clock.drift(Instant(2_000_000), -MAX_DRIFT_PPM);
         assert_eq!(clock.instant(Instant(3_000_000)), Instant(3_000_000));
         clock.jump(-500);
-        assert_eq!(clock.now(Instant(3_000_000)).wall, WallTime(WALL_MS + 2_500));
+        assert_eq!(clock.now(Instant(3_000_000)).wall, WallTime(START_WALL_TIME_MS + 2_500));
     }
 
     proptest! {

@@ -113,7 +113,7 @@ impl SimControl {
                 Some(Input::Persisted(!is_full))
             }
             MembersEvent::Reached(core, layout_id, step) => Some(Input::StepCompleted { core, layout_id, step }),
-            MembersEvent::Differs(layout_id) => Some(Input::PeerLayout(layout_id)),
+            MembersEvent::PeerLayoutDiffers(layout_id) => Some(Input::PeerLayout(layout_id)),
             MembersEvent::Order(id, command) => Some(Input::Command { id, command }),
         };
         let must_stop = input.is_some_and(|input| self.handle(input, env));
@@ -205,7 +205,7 @@ impl SimControl {
         match (transport, env.endpoints[to].pid) {
             (Transport::Udp, _) => env.send_packet(self.node, to, bytes),
             (Transport::Tcp, Some(pid)) => {
-                if let Some(delay) = env.stream_delay(self.node, to) {
+                if let Some(delay) = env.tcp_latency(self.node, to) {
                     env.schedule(delay, Event::Members(to, pid, MembersEvent::Packet(self.node, transport, bytes)));
                 }
             }
@@ -216,7 +216,7 @@ impl SimControl {
     fn exchange(&self, id: ExchangeId, to: Option<NodeId>, target: SocketAddr, bytes: Bytes, env: &mut Env) {
         env.schedule(REQUEST_TIMEOUT, Event::Members(self.node, self.pid, MembersEvent::Response(id, None)));
         let Some(other) = (0..env.endpoints.len()).find(|i| address(*i) == target) else { return };
-        if let (Some(delay), Some(pid)) = (env.stream_delay(self.node, other), env.endpoints[other].pid) {
+        if let (Some(delay), Some(pid)) = (env.tcp_latency(self.node, other), env.endpoints[other].pid) {
             let from = (self.node, self.pid);
             env.schedule(delay, Event::Members(other, pid, MembersEvent::Request { from, exchange: id, to, bytes }));
         }
@@ -224,7 +224,7 @@ impl SimControl {
 
     fn respond(&mut self, id: MemberRequestId, bytes: Bytes, env: &mut Env) {
         let (from, pid, exchange) = self.requests.remove(&id).expect("a request gets one response");
-        if let Some(delay) = env.stream_delay(self.node, from) {
+        if let Some(delay) = env.tcp_latency(self.node, from) {
             env.schedule(delay, Event::Members(from, pid, MembersEvent::Response(exchange, Some(bytes))));
         }
     }

@@ -186,7 +186,7 @@ impl Cluster {
     }
 
     /// Returns whether a removed node is still in a layout or a member table.
-    pub(super) fn has_removed(&self) -> bool {
+    pub(super) fn has_pending_removal(&self) -> bool {
         self.removed().next().is_some()
     }
 

@@ -92,7 +92,7 @@ impl Env {
             }
             for core in (0..self.endpoints[from].cores.count).map(CoreId) {
                 let delay = self.rng.duration(Duration::from_millis(1), Duration::from_millis(60));
-                self.schedule(delay, Event::Core(CoreAddr { node: from, pid, core }, CoreEvent::Linked(id)));
+                self.schedule(delay, Event::Core(CoreAddr { node: from, pid, core }, CoreEvent::PeerConnected(id)));
             }
         }
     }
@@ -113,7 +113,7 @@ impl Env {
     }
 
     /// Draws the latency of a message on a separate TCP connection. Returns `None` if the message is lost.
-    pub(crate) fn stream_delay(&mut self, from: NodeIndex, to: NodeIndex) -> Option<Duration> {
+    pub(crate) fn tcp_latency(&mut self, from: NodeIndex, to: NodeIndex) -> Option<Duration> {
         self.endpoints[to].pid?;
         if self.is_lost(from, to) { None } else { Some(self.delay(from, to)) }
     }

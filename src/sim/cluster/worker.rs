@@ -109,7 +109,7 @@ impl SimWorker {
             }
             CoreEvent::Timers(_) => {}
             CoreEvent::Written { is_durable } => self.on_written(is_durable, store, env),
-            CoreEvent::Prepared(spare) => {
+            CoreEvent::SegmentAllocated(spare) => {
                 store.wal.sync_segment(spare.id);
                 self.is_allocating_segment = false;
                 self.driver.engine.on_segment_ready(spare);
@@ -131,7 +131,7 @@ impl SimWorker {
                     env.on_first_view(self.addr.node);
                 }
             }
-            CoreEvent::Linked(node) => self.feed(Input::Connected(node), env),
+            CoreEvent::PeerConnected(node) => self.feed(Input::Connected(node), env),
             CoreEvent::ClientRequest { caller, frame } => self.on_client_request(caller, &frame, env),
             CoreEvent::PeerRequest { reply_to, frame } => self.on_peer_request(reply_to, &frame, env),
             CoreEvent::PeerResponse { request, response } => self.on_peer_response(request, response, env),
@@ -364,7 +364,7 @@ impl SimWorker {
             Effect::PeerResponse { ticket, response } => self.respond(ticket, &response, env),
             Effect::SyncLayout(layout_id) => {
                 if self.driver.should_report_mismatch(self.instant(env), layout_id) {
-                    self.notify_members(MembersEvent::Differs(layout_id), env);
+                    self.notify_members(MembersEvent::PeerLayoutDiffers(layout_id), env);
                 }
             }
             Effect::Load { load, key } => {
@@ -499,7 +499,7 @@ impl SimWorker {
                 Some(spare) => {
                     self.is_allocating_segment = true;
                     let latency = store.fsync_latency(env);
-                    env.schedule(latency, Event::Core(self.addr, CoreEvent::Prepared(spare)));
+                    env.schedule(latency, Event::Core(self.addr, CoreEvent::SegmentAllocated(spare)));
                 }
                 None => self.driver.engine.on_segment_failed(self.instant(env), DiskError::Full),
             }

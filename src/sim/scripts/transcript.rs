@@ -128,7 +128,7 @@ impl Transcript {
             }
             "request" => {
                 self.requests.remove(&request(sender));
-                if !self.is_about(text) {
+                if !self.concerns_traced_key(text) {
                     return None;
                 }
                 self.requests.insert(request(sender));
@@ -139,7 +139,7 @@ impl Transcript {
                 let text = self.rename(rest);
                 return Some(Message::new(Kind::Sent, from, Some(name), text));
             }
-            "hint" | "removes" if self.is_about(rest) => {
+            "hint" | "removes" if self.concerns_traced_key(rest) => {
                 let text = self.rename(&format!("{verb} {rest}"));
                 return Some(Message::new(Kind::Local, name, None, text));
             }
@@ -169,7 +169,7 @@ impl Transcript {
     }
 
     /// Whether a message concerns the key. Comparisons of Merkle trees do not count.
-    fn is_about(&self, text: &str) -> bool {
+    fn concerns_traced_key(&self, text: &str) -> bool {
         self.topics.iter().any(|(topic, _)| text.contains(topic))
     }
 

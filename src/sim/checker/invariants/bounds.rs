@@ -11,7 +11,7 @@ use sloop_wire::message::Request;
 use super::{CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail, fail_on_key};
 
 /// Upper bound on a shard's in-flight entries (peer requests, writes and store reads) per client, key and partition.
-const MAX_IN_FLIGHT_EACH: usize = 64;
+const IN_FLIGHT_LIMIT_FACTOR: usize = 64;
 
 /// Upper bound on the bytes of one client's queued write.
 const WRITE_BYTES: usize = 4 * 1_024;
@@ -57,7 +57,7 @@ fn check(model: &Model, node: NodeIndex, shard: &Shard, engine: &Engine) -> Chec
     let (config, in_flight) = (&model.config, shard.table_entries());
     let keys = usize::try_from(config.keys).expect("a few keys");
     let each = config.clients + keys + usize::from(config.partitions);
-    if MAX_IN_FLIGHT_EACH * each + WRITE_BYTES * config.clients < in_flight {
+    if IN_FLIGHT_LIMIT_FACTOR * each + WRITE_BYTES * config.clients < in_flight {
         return fail(format!("n{node} has {in_flight} entries in flight"));
     }
     within(model, node, engine.stats())

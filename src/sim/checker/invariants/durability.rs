@@ -34,7 +34,7 @@ fn on_quiescent(model: &Model, quiescent: &QuiescentState) -> CheckResult {
         let is_end = |dot: &&Dot| key_model.history.get(**dot).is_some_and(|created| is_expired(&created.version));
         let purged = key_model.purged.iter().filter(is_end).copied();
         let ends = set.as_slice().iter().map(|version| version.dot).chain(purged);
-        if let Some(dot) = key_model.history.first_not_descended(ends, key_model.acknowledged.keys().copied()) {
+        if let Some(dot) = key_model.history.first_non_ancestor(ends, key_model.acknowledged.keys().copied()) {
             return fail_on_key(key, format!("{dot} was acknowledged, and no present version replaced it: {set:?}"));
         }
     }

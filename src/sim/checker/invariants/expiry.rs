@@ -64,7 +64,7 @@ impl Expiry {
             let is_held =
                 || model.nodes.iter().filter_map(|node| node.data.get(key)).all(|set| set.contains(version.dot));
             let (dot, expires_at) = (version.dot, version.expires_at());
-            if is_early(now, version)
+            if is_certainly_unexpired(now, version)
                 && !is_returned(dot)
                 && !key_model.history.duplicates(dot).any(is_returned)
                 && is_held()
@@ -77,7 +77,9 @@ impl Expiry {
 
     /// Checks that a replica only strips the value from a version once it has expired.
     fn is_expired(&self, now: WallTime, node: NodeIndex, key: &Key, incoming: &VersionSet) -> CheckResult {
-        match stripped(incoming).find(|version| is_early(now, version) && !self.unchecked.contains(&version.dot)) {
+        match stripped(incoming)
+            .find(|version| is_certainly_unexpired(now, version) && !self.unchecked.contains(&version.dot))
+        {
             Some(version) => {
                 let (dot, expires_at) = (version.dot, version.expires_at());
                 fail_on_key(
@@ -91,7 +93,7 @@ impl Expiry {
 }
 
 /// Whether a version has a TTL that has certainly not ended yet.
-fn is_early(now: WallTime, version: &Version) -> bool {
+fn is_certainly_unexpired(now: WallTime, version: &Version) -> bool {
     version.expires_at().is_some_and(|at| now < at.offset_by(-TOLERANCE_MS))
 }
 

@@ -33,7 +33,7 @@ impl Invariant for FirstReads {
         match observation {
             Observation::Tick { node, core, shard, .. } => {
                 self.check(model, now, (*node, *core), |key| shard.needs_extra_replica(key))?;
-                return self.check_marks(model, now, (*node, *core), |key| shard.verification_tag(key));
+                return self.check_verification_expiry(model, now, (*node, *core), |key| shard.verification_tag(key));
             }
             Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => {
                 self.on_reply(model, now, call, result);
@@ -74,7 +74,7 @@ impl FirstReads {
     }
 
     /// Checks that no key stays verified for longer than a few seconds, because the local copy may become stale again.
-    fn check_marks(
+    fn check_verification_expiry(
         &mut self,
         model: &Model,
         now: Instant,
@@ -151,7 +151,8 @@ mod tests {
         fixture.create(dot(1, 1), &[], Some("a"));
         let may_stay = |marks: [u32; 2]| {
             let mut reads = FirstReads::default();
-            let mut check = |at, mark| reads.check_marks(&fixture.model, at, (0, CoreId(0)), |_| Some(mark)).is_ok();
+            let mut check =
+                |at, mark| reads.check_verification_expiry(&fixture.model, at, (0, CoreId(0)), |_| Some(mark)).is_ok();
             check(STARTED_AT, marks[0]) && check(STARTED_AT + 2 * VERIFICATION_TTL, marks[1])
         };
         assert!(may_stay([1, 3]) && !may_stay([1, 1]));

@@ -89,7 +89,7 @@ struct Suspect {
 }
 
 /// Returns the maximum latency of a read from healthy replicas, including one hedge.
-fn longest_read(config: &RunConfig) -> Duration {
+fn max_read_latency(config: &RunConfig) -> Duration {
     // The client's round trip, a local read, a peer request, the hedge delay and a second peer request.
     let healthy = 10 * config.network_latency + 3 * config.read_latency;
     2 * DEFAULT_HEDGE_DELAY + 2 * healthy
@@ -104,7 +104,7 @@ impl SlowNodeIsolation {
         // A read from all replicas needs the slow one.
         let needs_all = usize::from(get.options.quorum.max(view.layout.replication().r)) == view.layout.replica_count();
         let took = now.since(call.started_at);
-        let is_fast = took <= longest_read(&model.config);
+        let is_fast = took <= max_read_latency(&model.config);
         if !is_replica || needs_all || get.after.is_some() || call.started_at < since + DETECTION_TIME || is_fast {
             return;
         }
@@ -195,7 +195,7 @@ mod tests {
     fn only_the_slow_node_has_slow_reads() {
         let mut fixture = Fixture::new(3);
         fixture.model.slow = Some((2, Instant(0)));
-        let most = longest_read(&fixture.model.config);
+        let most = max_read_latency(&fixture.model.config);
         let started_at = Instant(1_000_000);
         let takes = |node, time, denied| {
             let mut isolation = SlowNodeIsolation::default();

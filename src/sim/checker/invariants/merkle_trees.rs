@@ -13,7 +13,7 @@ use sloop_wire::types::{CoreId, Key};
 use super::{CheckResult, Instant, Invariant, Model, NodeIndex, NodeModel, Observation, RecoveredState, fail};
 
 /// Sampling interval: a Merkle tree is checked once every this many shard ticks.
-const ONE_IN: u64 = 16;
+const CHECK_INTERVAL_TICKS: u64 = 16;
 
 #[derive(Default)]
 pub(super) struct Trees {
@@ -33,11 +33,11 @@ impl Invariant for Trees {
 impl Trees {
     fn check(&mut self, model: &Model, node: NodeIndex, core: CoreId, engine: &Engine) -> CheckResult {
         self.observations += 1;
-        if !self.observations.is_multiple_of(ONE_IN) {
+        if !self.observations.is_multiple_of(CHECK_INTERVAL_TICKS) {
             return Ok(());
         }
         let (node_model, partitions) = (&model.nodes[node], u64::from(model.ring.partitions()));
-        let first = self.observations / ONE_IN % partitions;
+        let first = self.observations / CHECK_INTERVAL_TICKS % partitions;
         let all = (first..partitions).chain(0..first).map(|n| Partition(u16::try_from(n).expect("a partition")));
         let Some(partition) = all.into_iter().find(|partition| node_model.cores.core_of(*partition) == core) else {
             return Ok(());
@@ -113,7 +113,7 @@ mod tests {
         let engine = fixture.engine();
         let check = |fixture: &Fixture| {
             let mut trees = Trees::default();
-            (0..ONE_IN * 64).try_for_each(|_| trees.check(&fixture.model, 0, CoreId(0), &engine))
+            (0..CHECK_INTERVAL_TICKS * 64).try_for_each(|_| trees.check(&fixture.model, 0, CoreId(0), &engine))
         };
         assert_eq!(check(&fixture), Ok(()));
         let version = fixture.create(dot(1, 1), &[], Some("a"));

@@ -27,7 +27,7 @@ fn acknowledged(model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &Wr
         return Ok(());
     }
     let mut views = model.nodes.iter().filter_map(view_for_reads);
-    views.try_for_each(|view| are_visible(model, view, call.key(), [*dot], quorum.required))
+    views.try_for_each(|view| check_visible(model, view, call.key(), [*dot], quorum.required))
 }
 
 /// Checks that reads through a node still see all acknowledged writes after the node has switched to a new view.
@@ -38,7 +38,7 @@ fn viewed(model: &Model, node: &NodeModel, view: &View) -> CheckResult {
     }
     for (key, key_model) in &model.keys {
         for (w, known) in &key_model.acked_by_quorum {
-            are_visible(model, view, key, known.dots.keys().copied(), *w)?;
+            check_visible(model, view, key, known.dots.keys().copied(), *w)?;
         }
     }
     Ok(())
@@ -55,7 +55,7 @@ fn coordinates(view: &View) -> bool {
 }
 
 /// Checks that the smallest sufficient read quorum under `view` sees `dots`, which `w` replicas have acknowledged.
-fn are_visible(model: &Model, view: &View, key: &Key, dots: impl IntoIterator<Item = Dot>, w: u8) -> CheckResult {
+fn check_visible(model: &Model, view: &View, key: &Key, dots: impl IntoIterator<Item = Dot>, w: u8) -> CheckResult {
     let partition = model.ring.partition(key);
     let answers = |node: &NodeModel| {
         let own = if node.id == view.me { Some(view) } else { node.view.as_deref() };
@@ -159,7 +159,7 @@ mod tests {
         fixture.acknowledge(dot(1, 1), 2);
         fixture.hold(0, &version_set(&[(1, 1)], &[&version]));
         let check = |fixture: &Fixture| {
-            are_visible(&fixture.model, view_for_reads(&fixture.model.nodes[0]).unwrap(), &key(), [dot(1, 1)], 2)
+            check_visible(&fixture.model, view_for_reads(&fixture.model.nodes[0]).unwrap(), &key(), [dot(1, 1)], 2)
         };
         assert!(check(&fixture).is_err());
         fixture.model.nodes[2].is_alive = false;

@@ -27,9 +27,9 @@ impl Invariant for Retry {
             Observation::Replied { call, outcome: Ok(Reply::Write(written)) } => {
                 if let Some(requested) = client_operation(&call.request) {
                     check_operation_of_reply(model, call, &requested, written)?;
-                    is_deduplicated(model, now, call, &requested, written)?;
+                    check_deduplicated(model, now, call, &requested, written)?;
                 }
-                is_first_attempt_new(model, call, written)?;
+                check_first_attempt_is_new(model, call, written)?;
                 // Each version is acknowledged as new only once.
                 if written.deduplicated || written.incomplete || self.fresh.insert((call.key().clone(), written.dot)) {
                     return Ok(());
@@ -54,7 +54,7 @@ impl Invariant for Retry {
 }
 
 /// Checks that a put which was sent only once is not reported as a duplicate.
-fn is_first_attempt_new(model: &Model, call: &Call, written: &WriteResult) -> CheckResult {
+fn check_first_attempt_is_new(model: &Model, call: &Call, written: &WriteResult) -> CheckResult {
     match &call.request {
         Request::Put(put)
             if written.deduplicated && !model.key_of(call).1.history.is_retried(&put.value) && !put.options.retry =>
@@ -90,7 +90,7 @@ fn check_operation_of_reply(model: &Model, call: &Call, requested: &Operation, w
 
 /// Checks that a retry of an acknowledged write is deduplicated, provided that the replica set has not changed. If the
 /// key was deleted and garbage-collected, the reply contains no version.
-fn is_deduplicated(
+fn check_deduplicated(
     model: &Model,
     now: Instant,
     call: &Call,
@@ -105,7 +105,7 @@ fn is_deduplicated(
         && now.since(acknowledged.at) < MIN_DEDUP_WINDOW
         && !model.is_changing()
         && !is_purged(key_model, requested)
-        && !is_ambiguous(key_model, requested);
+        && !is_id_reused_for_key(key_model, requested);
     if !is_checked || (written.deduplicated && is_match) {
         return Ok(());
     }
@@ -121,11 +121,11 @@ fn is_purged(key_model: &KeyModel, requested: &Operation) -> bool {
 
 /// Whether the request's operation id was used for a different write to its key.
 pub(super) fn is_reused(model: &Model, call: &Call) -> bool {
-    client_operation(&call.request).is_some_and(|requested| is_ambiguous(model.key_of(call).1, &requested))
+    client_operation(&call.request).is_some_and(|requested| is_id_reused_for_key(model.key_of(call).1, &requested))
 }
 
 /// Whether the operation's id was used for a different write to this key.
-fn is_ambiguous(key_model: &KeyModel, requested: &Operation) -> bool {
+fn is_id_reused_for_key(key_model: &KeyModel, requested: &Operation) -> bool {
     let mut operations = key_model.history.versions().values().filter_map(|created| created.version.operation());
     operations.any(|operation| operation.id == requested.id && operation.digest != requested.digest)
 }

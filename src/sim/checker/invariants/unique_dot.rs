@@ -30,7 +30,7 @@ impl Invariant for UniqueDot {
                     if *is_new {
                         self.created(model, key, version)?;
                     } else {
-                        is_same(model, key, version)?;
+                        check_matches_original(model, key, version)?;
                     }
                 }
                 Ok(())
@@ -68,7 +68,7 @@ impl UniqueDot {
 }
 
 /// Checks that a version equals the original, except that an expired value may have been stripped.
-fn is_same(model: &Model, key: &Key, version: &Version) -> CheckResult {
+fn check_matches_original(model: &Model, key: &Key, version: &Version) -> CheckResult {
     match model.keys[key].history.get(version.dot).map(|created| &created.version) {
         Some(created) if created == version => Ok(()),
         Some(created) if version.expires_at().is_some() && Version { value: None, ..created.clone() } == *version => {

@@ -98,7 +98,7 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Starts membership. Must run on the control thread.
+    /// Starts the membership protocol. Must run on the control thread.
     pub fn start(context: GossipContext, config: MembershipConfig) -> io::Result<Gossip> {
         context.socket.set_nonblocking(true)?;
         let socket = tokio::net::UdpSocket::from_std(context.socket.try_clone()?)?;

@@ -48,7 +48,7 @@ pub fn key(name: &str) -> Key {
     Key::new(name).unwrap()
 }
 
-/// Returns the key's versions after the record.
+/// Returns the versions that the key has once `append` is applied.
 pub fn versions_of(append: &Append) -> Arc<VersionSet> {
     append.versions().unwrap().clone()
 }

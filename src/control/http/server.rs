@@ -126,7 +126,7 @@ async fn serve(listener: Listener, server: Arc<Server>) -> Infallible {
 }
 
 impl Server {
-    /// Opens a connection and serves it until it closes.
+    /// Serves an accepted connection until it closes, after a TLS handshake if the client starts one.
     async fn handle_connection(
         &self,
         socket: TcpStream,

@@ -1,4 +1,4 @@
-//! Skewed partitions and hot keys are reported, but only to access tokens that may read them.
+//! Tests the reporting of skewed partitions and hot keys. A key is shown only if the caller's token may read it.
 
 use sloop_client::ClientConfig;
 

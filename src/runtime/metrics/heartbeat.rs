@@ -78,8 +78,10 @@ impl Heartbeats {
         Heartbeats { started: Instant::now(), heartbeats: (0..cores).map(|_| Heartbeat::default()).collect() }
     }
 
+    /// Records a heartbeat, and counts a stall if the previous one was too long ago. The watchdog cannot count stalls,
+    /// because a pause of the whole process or virtual machine stops it too.
     pub fn beat(&self, core: CoreId) {
-        self.heartbeats[core.index()].last_beat_ms.store(self.uptime_ms(), Ordering::Relaxed);
+        self.beat_at(core, self.uptime_ms());
     }
 
     /// Registers a worker with the watchdog. The waker may belong to any task of its executor.
@@ -157,6 +159,16 @@ impl Heartbeats {
         self.heartbeats.iter().any(|heartbeat| heartbeat.disk_full.load(Ordering::Relaxed))
     }
 
+    fn beat_at(&self, core: CoreId, now_ms: u64) {
+        let heartbeat = &self.heartbeats[core.index()];
+        let previous_ms = heartbeat.last_beat_ms.swap(now_ms, Ordering::Relaxed);
+        if now_ms.saturating_sub(previous_ms) > STALL_THRESHOLD_MS
+            && let Some(watchdog) = heartbeat.watchdog.get()
+        {
+            watchdog.stalls.increment(1);
+        }
+    }
+
     fn check_liveness_at(&self, now_ms: u64) -> Result<(), Unresponsive> {
         let beats = self.by_core().map(|(core, heartbeat)| (heartbeat.last_beat_ms.load(Ordering::Relaxed), core));
         let Some((oldest_ms, core)) = beats.min() else { return Ok(()) };
@@ -177,7 +189,6 @@ impl Heartbeats {
             if stalled_ms <= STALL_THRESHOLD_MS || stalled_ms < 2 * stalled_ms_at_last_wake {
                 continue;
             }
-            watchdog.stalls.increment(u64::from(stalled_ms_at_last_wake == 0));
             watchdog.woken_at_ms.store(now_ms, Ordering::Relaxed);
             watchdog.waker.wake_by_ref();
         }
@@ -209,27 +220,28 @@ mod tests {
     fn stall_is_counted_once_and_woken_with_backoff() {
         let heartbeats = Heartbeats::new(2);
         let (waker, stalls) = (Arc::<CountingWaker>::default(), Arc::<AtomicU64>::default());
-        heartbeats.register_waker(CoreId(1), Arc::clone(&waker).into(), Counter::from_arc(Arc::clone(&stalls)));
-        let beat = |now_ms| heartbeats.heartbeats[1].last_beat_ms.store(now_ms, Ordering::Relaxed);
+        let beat = |now_ms| heartbeats.beat_at(CoreId(1), now_ms);
         let counts = || (stalls.load(Ordering::Relaxed), waker.0.load(Ordering::Relaxed));
 
         beat(1_000);
+        heartbeats.register_waker(CoreId(1), Arc::clone(&waker).into(), Counter::from_arc(Arc::clone(&stalls)));
         heartbeats.wake_stalled_at(1_200);
         assert_eq!(counts(), (0, 0));
         for now_ms in 1_201..2_000 {
             heartbeats.wake_stalled_at(now_ms);
         }
-        assert_eq!(counts(), (1, 3), "after 201, 402 and 804 ms");
+        assert_eq!(counts(), (0, 3), "after 201, 402 and 804 ms");
         let an_hour = 3_600_000;
         for now_ms in (2_000..an_hour).step_by(100) {
             heartbeats.wake_stalled_at(now_ms);
         }
-        assert!(counts().0 == 1 && counts().1 < 20, "{:?}", counts());
+        assert!(counts().1 < 20, "{:?}", counts());
 
         beat(an_hour);
-        heartbeats.wake_stalled_at(an_hour + 200);
-        heartbeats.wake_stalled_at(an_hour + 300);
-        assert_eq!(counts().0, 2);
+        beat(an_hour + 200);
+        assert_eq!(counts().0, 1);
+        beat(an_hour + 500);
+        assert_eq!(counts().0, 2, "the watchdog was paused too");
     }
 
     #[test]

@@ -35,10 +35,10 @@ pub(super) struct Clients {
     /// A client that only lists keys. Its client index comes after those of all other clients.
     lister: Option<Lister>,
     /// Number of requests that the clients may still start.
-    left: u64,
-    values: u64,
+    remaining_calls: u64,
+    last_value: u64,
     /// Number of finished requests.
-    pub ended: u64,
+    pub finished_calls: u64,
 }
 
 #[derive(Default)]
@@ -66,12 +66,18 @@ enum Planned {
 impl Clients {
     pub(super) fn new(clients: usize, rng: &SimRng) -> Clients {
         let lister = Lister::new(clients, rng);
-        Clients { clients: (0..clients).map(|_| Client::default()).collect(), lister, left: 0, values: 0, ended: 0 }
+        Clients {
+            clients: (0..clients).map(|_| Client::default()).collect(),
+            lister,
+            remaining_calls: 0,
+            last_value: 0,
+            finished_calls: 0,
+        }
     }
 
     /// Starts the clients with a budget of `calls` requests.
     pub(super) fn start(&mut self, calls: u64, env: &mut Env) {
-        self.left = calls;
+        self.remaining_calls = calls;
         let waiting = self.clients.iter().map(|client| client.pending.is_some());
         let waiting = waiting.chain(self.lister.iter().map(|lister| lister.pending.is_some()));
         for (client, _) in waiting.enumerate().filter(|(_, is_waiting)| !is_waiting) {
@@ -82,7 +88,7 @@ impl Clients {
     /// Whether all requests have been sent and have finished.
     pub(super) fn are_done(&self) -> bool {
         let is_waiting = self.clients.iter().any(|client| client.pending.is_some());
-        self.left == 0 && !is_waiting && self.lister.as_ref().is_none_or(|lister| lister.pending.is_none())
+        self.remaining_calls == 0 && !is_waiting && self.lister.as_ref().is_none_or(|lister| lister.pending.is_none())
     }
 
     #[cfg(test)]
@@ -92,7 +98,7 @@ impl Clients {
 
     /// Stops the clients from sending further requests.
     pub(super) fn stop(&mut self) {
-        self.left = 0;
+        self.remaining_calls = 0;
     }
 
     /// Returns a client's newest context for a key.
@@ -102,19 +108,21 @@ impl Clients {
 
     pub(super) fn on_event(&mut self, client: usize, event: ClientEvent, env: &mut Env) {
         let (number, outcome) = match event {
-            ClientEvent::Next if self.left == 0 => return,
-            ClientEvent::Next if client < self.clients.len() => return self.begin(client, env),
-            ClientEvent::Next => return self.lister.as_mut().expect("no other client has this index").begin(env),
-            ClientEvent::Reply(number, frame) => (number, read(frame)),
+            ClientEvent::Next if self.remaining_calls == 0 => return,
+            ClientEvent::Next if client < self.clients.len() => return self.start_request(client, env),
+            ClientEvent::Next => {
+                return self.lister.as_mut().expect("no other client has this index").start_request(env);
+            }
+            ClientEvent::Reply(number, frame) => (number, decode_reply(frame)),
             ClientEvent::Timeout(number) => (number, Err(CoveragePoint::TimedOut)),
         };
         match &mut self.lister {
-            Some(lister) if client == lister.client => lister.end(number, outcome, env),
-            _ => self.end(client, number, outcome, env),
+            Some(lister) if client == lister.client => lister.finish_request(number, outcome, env),
+            _ => self.finish_request(client, number, outcome, env),
         }
     }
 
-    fn begin(&mut self, client: usize, env: &mut Env) {
+    fn start_request(&mut self, client: usize, env: &mut Env) {
         if self.clients[client].pending.is_some() {
             return;
         }
@@ -122,12 +130,12 @@ impl Clients {
         if serving.is_empty() {
             return env.schedule(RECONNECT_DELAY, Event::Client(client, ClientEvent::Next));
         }
-        self.left -= 1;
+        self.remaining_calls -= 1;
         let planned = self.clients[client].planned.pop_front();
-        if let Some(Planned::Retry(_, last)) = &planned
+        if let Some(Planned::Retry(_, last_node)) = &planned
             && serving.len() > 1
         {
-            serving.retain(|node| node != last);
+            serving.retain(|node| node != last_node);
         }
         let mut node = serving[env.rng.index(serving.len())];
         // Half of the clients do not know when a node has been removed, and keep using it as long as it runs.
@@ -138,58 +146,65 @@ impl Clients {
             node = *removed;
         }
         let request = match planned {
-            Some(Planned::Retry(request, _)) => retry(request),
+            Some(Planned::Retry(request, _)) => as_retry(request),
             Some(Planned::Read(key)) => {
                 self.clients[client].planned.push_front(Planned::Replace(key.clone()));
-                Request::Get(Get { options: options(env, false), ..Get::new(key) })
+                Request::Get(Get { options: random_options(env, false), ..Get::new(key) })
             }
             Some(Planned::Replace(key)) => {
                 let newest = self.context(client, &key).cloned();
-                self.write(client, key, newest.map_or(WriteMode::Blind, WriteMode::Context), env)
+                self.write_request(client, key, newest.map_or(WriteMode::Blind, WriteMode::Context), env)
             }
-            None => self.request(client, env),
+            None => self.random_request(client, env),
         };
         self.send(client, node, request, env);
     }
 
     /// Schedules the follow-ups of a write. If its outcome is unknown, the client often retries at once, while another
     /// client does a read-modify-write of the key, concurrently or afterwards.
-    fn plan(&mut self, client: usize, node: NodeIndex, request: &Request, is_done: Option<bool>, env: &mut Env) {
+    fn plan_follow_ups(
+        &mut self,
+        client: usize,
+        node: NodeIndex,
+        request: &Request,
+        is_applied: Option<bool>,
+        env: &mut Env,
+    ) {
         if request.operation().is_none() {
             return;
         }
-        let retries = is_done.is_none() && env.rng.below(3) == 0;
+        let retries = is_applied.is_none() && env.rng.below(3) == 0;
         if retries {
             self.clients[client].planned.push_back(Planned::Retry(request.clone(), node));
         }
-        if (retries || is_done == Some(true) && request.options().retry) && env.rng.below(2) == 0 {
-            let other = (client + 1) % self.clients.len();
+        if (retries || is_applied == Some(true) && request.options().retry) && env.rng.below(2) == 0 {
+            let next_client = (client + 1) % self.clients.len();
             let key = request.key().expect("a write has a key").clone();
-            self.clients[other].planned.push_back(Planned::Read(key));
+            self.clients[next_client].planned.push_back(Planned::Read(key));
         }
     }
 
     pub(super) fn send(&mut self, client: usize, node: NodeIndex, mut request: Request, env: &mut Env) {
-        let sent = env.rng.per_mille(700).then(|| {
+        let send_time = env.rng.per_mille(700).then(|| {
             // A client that hedges a write limits how late the first node may start it.
             let max_delay_ms = env.rng.pick(&[0, 20, 50, 200]);
             SendTime { sent_at_ms: (env.now.0 / 1_000) as u32, max_delay_ms }
         });
         if let Some(options) = request.options_mut() {
-            options.send_time = sent;
+            options.send_time = send_time;
         }
         let state = &mut self.clients[client];
         state.calls += 1;
-        let hop = env.config.network_latency;
-        let delay = env.rng.duration(hop, 2 * hop);
+        let latency = env.config.network_latency;
+        let delay = env.rng.duration(latency, 2 * latency);
         send_to_node(env, CallId { client, number: state.calls }, node, &request, delay);
         state.pending = Some((state.calls, request, node));
     }
 
-    fn end(&mut self, client: usize, number: u64, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {
+    fn finish_request(&mut self, client: usize, number: u64, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {
         let state = &mut self.clients[client];
         let Some((_, request, node)) = state.pending.take_if(|(pending, ..)| *pending == number) else { return };
-        self.ended += 1;
+        self.finished_calls += 1;
         on_reply(env, CallId { client, number }, &outcome);
         if let Ok(Ok(Reply::Read(ReadResult { context, .. }) | Reply::Write(WriteResult { context, .. }))) = &outcome {
             let key = request.key().expect("only a listing has no key").clone();
@@ -197,47 +212,48 @@ impl Clients {
             contexts.push_front(context.clone());
             contexts.truncate(MAX_CONTEXTS);
         }
-        let is_done = match &outcome {
+        let is_applied = match &outcome {
             Ok(Ok(_)) => Some(true),
             Ok(Err(failure)) if !failure.may_have_written() => Some(false),
             Ok(Err(_)) | Err(_) => None,
         };
-        self.plan(client, node, &request, is_done, env);
-        let think = env.config.think_time;
-        let wait = env.rng.duration(Duration::from_micros(50), think);
+        self.plan_follow_ups(client, node, &request, is_applied, env);
+        let think_time = env.config.think_time;
+        let wait = env.rng.duration(Duration::from_micros(50), think_time);
         env.schedule(wait, Event::Client(client, ClientEvent::Next));
     }
 
-    fn request(&mut self, client: usize, env: &mut Env) -> Request {
+    fn random_request(&mut self, client: usize, env: &mut Env) -> Request {
         // One key gets most requests.
         let keys = env.config.keys;
-        let n = if env.rng.per_mille(300) { 0 } else { env.rng.below(keys) };
-        let key = Key::new(format!("k{n}")).expect("a short key");
+        let index = if env.rng.per_mille(300) { 0 } else { env.rng.below(keys) };
+        let key = Key::new(format!("k{index}")).expect("a short key");
         let retryable = &self.clients[client].retryable;
         match env.rng.below(100) {
             0..40 => {
                 // Some reads carry a context, so they must return what the client has already seen.
-                let after = self.context(client, &key).filter(|_| env.rng.per_mille(300)).cloned();
-                Request::Get(Get { key, options: options(env, false), after })
+                let context = self.context(client, &key);
+                let after = if context.is_some() && env.rng.per_mille(300) { context.cloned() } else { None };
+                Request::Get(Get { key, options: random_options(env, false), after })
             }
-            40..47 if !retryable.is_empty() => retry(retryable[env.rng.index(retryable.len())].clone()),
+            40..47 if !retryable.is_empty() => as_retry(retryable[env.rng.index(retryable.len())].clone()),
             _ => {
-                let mode = self.mode(client, &key, env);
-                self.write(client, key, mode, env)
+                let mode = self.random_mode(client, &key, env);
+                self.write_request(client, key, mode, env)
             }
         }
     }
 
-    fn write(&mut self, client: usize, key: Key, mode: WriteMode, env: &mut Env) -> Request {
-        self.values += 1;
+    fn write_request(&mut self, client: usize, key: Key, mode: WriteMode, env: &mut Env) -> Request {
+        self.last_value += 1;
         let retryable = &mut self.clients[client].retryable;
         let has_id = env.rng.per_mille(400);
-        let mut operation = has_id.then(|| OperationId::new(format!("o{}", self.values)).expect("a short id"));
+        let mut operation = has_id.then(|| OperationId::new(format!("o{}", self.last_value)).expect("a short id"));
         if env.rng.per_mille(10) {
             // Reuse an operation id for a different write or key.
             operation = retryable.iter().find_map(|retryable| retryable.operation().cloned()).or(operation);
         }
-        let options = options(env, true);
+        let options = random_options(env, true);
         let request = if env.rng.per_mille(env.config.deletes) {
             let mode = match mode {
                 // These write modes are valid only for a put.
@@ -247,7 +263,7 @@ impl Clients {
             Request::Delete(Delete { key, mode, operation, options })
         } else {
             let size = if env.rng.per_mille(20) { 3_000 } else { env.rng.below(60) };
-            let mut bytes = self.values.to_string().into_bytes();
+            let mut bytes = self.last_value.to_string().into_bytes();
             bytes.resize(bytes.len() + usize::try_from(size).expect("small"), b'.');
             let value = Value::new(bytes).expect("a small value");
             // Some values expire during the run, and some after its end.
@@ -262,14 +278,14 @@ impl Clients {
         request
     }
 
-    fn mode(&self, client: usize, key: &Key, env: &mut Env) -> WriteMode {
-        let all = &self.clients[client].contexts;
-        match (env.rng.below(100), all.get(key)) {
+    fn random_mode(&self, client: usize, key: &Key, env: &mut Env) -> WriteMode {
+        let contexts_by_key = &self.clients[client].contexts;
+        match (env.rng.below(100), contexts_by_key.get(key)) {
             (0..15, _) => WriteMode::Sibling,
             (15..50, Some(contexts)) => WriteMode::Context(contexts[0].clone()),
             (50..58, Some(contexts)) => WriteMode::Context(contexts[env.rng.index(contexts.len())].clone()),
             // Send a context that belongs to another key.
-            (58..60, _) => match all.iter().rfind(|(other, _)| *other != key) {
+            (58..60, _) => match contexts_by_key.iter().rfind(|(other, _)| *other != key) {
                 Some((_, contexts)) => WriteMode::Context(contexts[0].clone()),
                 None => WriteMode::Blind,
             },
@@ -299,7 +315,7 @@ impl Lister {
         rng.per_mille(500).then(|| Lister { client, rng, calls: 0, pending: None, next: None })
     }
 
-    fn begin(&mut self, env: &mut Env) {
+    fn start_request(&mut self, env: &mut Env) {
         if self.pending.is_some() {
             return;
         }
@@ -308,13 +324,13 @@ impl Lister {
             return env.schedule(RECONNECT_DELAY, Event::Client(self.client, ClientEvent::Next));
         }
         let node = serving[self.rng.index(serving.len())];
-        let keys = self.next.take().unwrap_or_else(|| self.first_page(env));
+        let list = self.next.take().unwrap_or_else(|| self.first_page(env));
         self.calls += 1;
-        self.pending = Some((self.calls, keys.clone()));
-        let hop = env.config.network_latency;
-        let delay = self.rng.duration(hop, 2 * hop);
+        self.pending = Some((self.calls, list.clone()));
+        let latency = env.config.network_latency;
+        let delay = self.rng.duration(latency, 2 * latency);
         let caller = CallId { client: self.client, number: self.calls };
-        send_to_node(env, caller, node, &Request::ListKeys(keys), delay);
+        send_to_node(env, caller, node, &Request::ListKeys(list), delay);
     }
 
     /// Returns a request for the first page of a non-empty partition.
@@ -331,14 +347,14 @@ impl Lister {
         }
     }
 
-    fn end(&mut self, number: u64, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {
-        let Some((_, keys)) = self.pending.take_if(|(pending, _)| *pending == number) else { return };
+    fn finish_request(&mut self, number: u64, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {
+        let Some((_, list)) = self.pending.take_if(|(pending, _)| *pending == number) else { return };
         on_reply(env, CallId { client: self.client, number }, &outcome);
         if let Ok(Ok(Reply::Keys(Page { next: after @ Some(_), .. }))) = outcome {
-            self.next = Some(ListKeys { after, ..keys });
+            self.next = Some(ListKeys { after, ..list });
         }
-        let think = env.config.think_time;
-        env.schedule(self.rng.duration(think, 4 * think), Event::Client(self.client, ClientEvent::Next));
+        let think_time = env.config.think_time;
+        env.schedule(self.rng.duration(think_time, 4 * think_time), Event::Client(self.client, ClientEvent::Next));
     }
 }
 
@@ -346,13 +362,13 @@ impl Lister {
 fn send_to_node(env: &mut Env, caller: CallId, node: NodeIndex, request: &Request, delay: Duration) {
     let CallId { client, number } = caller;
     env.log(|_| format!("c{client} request n{node}: {}", trace_format::request(request)));
-    env.checker.invoked(env.now, caller, node, request);
+    env.checker.on_invoked(env.now, caller, node, request);
     let mut frame = BytesMut::new();
     encode_request(&mut frame, CorrelationId(number), &ClientRequest::Single(request.clone()))
         .expect("small requests fit in a frame");
     let partition = request.partition(env.ring());
     let endpoint = &env.endpoints[node];
-    let pid = endpoint.pid.expect("only nodes that run are called");
+    let pid = endpoint.pid.expect("clients only call running nodes");
     let addr = CoreAddr { node, pid, core: endpoint.cores.core_of(partition) };
     let delay = delay + endpoint.extra_latency;
     env.schedule(delay, Event::Core(addr, CoreEvent::ClientRequest { caller, frame: frame.freeze() }));
@@ -360,35 +376,35 @@ fn send_to_node(env: &mut Env, caller: CallId, node: NodeIndex, request: &Reques
 }
 
 /// Decodes a reply. Fails if the connection was closed instead.
-fn read(frame: Option<Bytes>) -> Result<Outcome, CoveragePoint> {
+fn decode_reply(frame: Option<Bytes>) -> Result<Outcome, CoveragePoint> {
     match decode_response(Frame::owned(&frame.ok_or(CoveragePoint::ConnectionLost)?))
         .expect("nodes encode valid replies")
     {
         ClientResponse::Single(outcome) => Ok(outcome),
-        other => panic!("one call was answered by {other:?}"),
+        other => panic!("expected a single response, got {other:?}"),
     }
 }
 
 /// Records that a client has received a reply, or has given up on it.
 fn on_reply(env: &mut Env, caller: CallId, outcome: &Result<Outcome, CoveragePoint>) {
     match outcome {
-        Ok(outcome) => env.coverage.outcome(outcome),
+        Ok(outcome) => env.coverage.record_outcome(outcome),
         Err(point) => env.coverage.hit(*point),
     }
     env.log(|_| {
         let description = outcome.as_ref().map_or_else(|point| point.name().to_owned(), trace_format::outcome);
         format!("c{} reply: {description}", caller.client)
     });
-    env.checker.received(env.now, caller, outcome.as_ref().ok());
+    env.checker.on_received(env.now, caller, outcome.as_ref().ok());
 }
 
 /// Marks a write as a retry.
-fn retry(mut request: Request) -> Request {
-    request.options_mut().expect("a write has terms").retry = true;
+fn as_retry(mut request: Request) -> Request {
+    request.options_mut().expect("a write has request options").retry = true;
     request
 }
 
-fn options(env: &mut Env, is_write: bool) -> RequestOptions {
+fn random_options(env: &mut Env, is_write: bool) -> RequestOptions {
     let replication = env.config.replication;
     let min = if is_write { env.config.min_w.min(replication.n) } else { 1 };
     let quorum = match env.rng.below(100) {

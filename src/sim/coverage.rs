@@ -189,29 +189,29 @@ impl Coverage {
     }
 
     /// Iterates over the points of one kind with their counts.
-    pub fn of(&self, kind: CoverageKind) -> impl Iterator<Item = (CoveragePoint, u64)> {
-        let all = CoveragePoint::ALL.iter().filter(move |point| point.kind() == kind);
-        all.map(|point| (*point, self.hits(*point)))
+    pub fn by_kind(&self, kind: CoverageKind) -> impl Iterator<Item = (CoveragePoint, u64)> {
+        let points = CoveragePoint::ALL.iter().filter(move |point| point.kind() == kind);
+        points.map(|point| (*point, self.hits(*point)))
     }
 
     /// Returns the total number of injected faults.
     pub fn faults(&self) -> u64 {
-        self.of(CoverageKind::Fault).map(|(_, count)| count).sum()
+        self.by_kind(CoverageKind::Fault).map(|(_, count)| count).sum()
     }
 
     /// Adds the counts of other runs.
     pub fn add(&mut self, other: &Coverage) {
-        for (count, more) in self.counts.iter_mut().zip(other.counts) {
-            *count += more;
+        for (count, added) in self.counts.iter_mut().zip(other.counts) {
+            *count += added;
         }
     }
 
     /// Iterates over the points that were never reached.
-    pub fn never(&self) -> impl Iterator<Item = CoveragePoint> {
+    pub fn unreached(&self) -> impl Iterator<Item = CoveragePoint> {
         CoveragePoint::ALL.iter().copied().filter(|point| self.hits(*point) == 0)
     }
 
-    pub(super) fn peer_request(&mut self, request: &PeerRequest) {
+    pub(super) fn record_peer_request(&mut self, request: &PeerRequest) {
         self.hit(match request {
             PeerRequest::Merge(_) => CoveragePoint::RequestMerge,
             PeerRequest::Fetch { .. } => CoveragePoint::RequestFetch,
@@ -223,7 +223,7 @@ impl Coverage {
             },
             PeerRequest::Pull(_) => CoveragePoint::RequestPull,
             PeerRequest::List(_) => CoveragePoint::RequestList,
-            PeerRequest::Gc(collect) => match collect.step {
+            PeerRequest::Gc(gc) => match gc.step {
                 GcStep::Agree(_) => CoveragePoint::RoundAgree,
                 GcStep::Drain => CoveragePoint::RoundDrain,
                 GcStep::Fence => CoveragePoint::RoundFence,
@@ -233,7 +233,7 @@ impl Coverage {
         });
     }
 
-    pub(super) fn response(&mut self, response: &Result<PeerResponse, RpcError>) {
+    pub(super) fn record_peer_response(&mut self, response: &Result<PeerResponse, RpcError>) {
         let point = match response {
             Ok(PeerResponse::Rejected(rejection)) => match rejection {
                 Rejection::LayoutMismatch(_) => CoveragePoint::RejectedLayout,
@@ -255,7 +255,7 @@ impl Coverage {
         self.hit(point);
     }
 
-    pub(super) fn outcome(&mut self, outcome: &Outcome) {
+    pub(super) fn record_outcome(&mut self, outcome: &Outcome) {
         let point = match outcome {
             Ok(Reply::Read(found)) => match found.siblings.len() {
                 0 => CoveragePoint::Nothing,
@@ -283,7 +283,7 @@ impl Coverage {
         self.hit(point);
     }
 
-    pub(super) fn reached(&mut self, step: ChangeStep) {
+    pub(super) fn record_change_step(&mut self, step: ChangeStep) {
         self.hit(match step {
             ChangeStep::Write => CoveragePoint::StepWrite,
             ChangeStep::Transfer => CoveragePoint::StepTransfer,
@@ -291,7 +291,7 @@ impl Coverage {
         });
     }
 
-    pub(super) fn appended(&mut self, append: &Append) {
+    pub(super) fn record_append(&mut self, append: &Append) {
         let point = match &append.mutation {
             Mutation::Hint(hint) if hint.counted => CoveragePoint::CountedHint,
             Mutation::Hint(_) => CoveragePoint::HintKept,
@@ -303,17 +303,17 @@ impl Coverage {
         self.hit(point);
     }
 
-    pub(super) fn replayed(&mut self, replayed: &Replay) {
-        if !replayed.torn_tails.is_empty() {
+    pub(super) fn record_replay(&mut self, replay: &Replay) {
+        if !replay.torn_tails.is_empty() {
             self.hit(CoveragePoint::TornTail);
         }
-        if replayed.logs.values().any(|records| !records.is_empty()) {
+        if replay.logs.values().any(|records| !records.is_empty()) {
             self.hit(CoveragePoint::LogReplayed);
         }
     }
 
-    pub(super) fn on_membership_event(&mut self, note: &MembershipEvent) {
-        let point = match note {
+    pub(super) fn on_membership_event(&mut self, event: &MembershipEvent) {
+        let point = match event {
             MembershipEvent::Liveness { liveness: Liveness::Suspect, .. } => CoveragePoint::MemberSuspect,
             MembershipEvent::Liveness { liveness: Liveness::Down, .. } => CoveragePoint::MemberDown,
             MembershipEvent::ChangeCompleted { .. } => CoveragePoint::ChangeDone,

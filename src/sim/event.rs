@@ -90,7 +90,7 @@ pub(super) enum CoreEvent {
 pub(super) enum MembersEvent {
     Timer,
     /// The node tells the membership protocol whether it holds data.
-    Count,
+    ReportData,
     Packet(NodeIndex, Transport, Bytes),
     /// A request from another node.
     Request {
@@ -110,7 +110,7 @@ pub(super) enum MembersEvent {
     Reached(CoreId, LayoutId, ChangeStep),
     /// A shard has found that a peer uses a different layout.
     PeerLayoutDiffers(LayoutId),
-    Order(CommandId, AdminCommand),
+    Command(CommandId, AdminCommand),
 }
 
 #[derive(Debug)]

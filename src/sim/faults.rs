@@ -26,47 +26,47 @@ pub(super) struct Faults<'a> {
     pub operator: &'a mut Operator,
 }
 
-type BeginFault<'a> = fn(&mut Faults<'a>);
+type InjectFault<'a> = fn(&mut Faults<'a>);
 
 impl Faults<'_> {
     /// Starts the fault schedule, unless the run has no faults.
     pub(super) fn start_schedule(&mut self) {
-        let Cluster { env, is_injecting_faults: has_schedule, .. } = &mut *self.cluster;
-        if env.config.fault_interval != Duration::ZERO && !std::mem::replace(has_schedule, true) {
+        let Cluster { env, is_injecting_faults, .. } = &mut *self.cluster;
+        if env.config.fault_interval != Duration::ZERO && !std::mem::replace(is_injecting_faults, true) {
             env.schedule(Duration::from_millis(1), Event::World(WorldEvent::NextFault));
         }
     }
 
     /// Injects the next fault and schedules the one after it.
-    pub(super) fn next(&mut self) {
+    pub(super) fn inject_next(&mut self) {
         if !self.cluster.is_injecting_faults {
             return;
         }
         self.start_on_lost_disks();
-        self.begin_one();
+        self.inject_random_fault();
         let env = &mut self.cluster.env;
         let wait = env.rng.duration(Duration::from_millis(1), env.config.fault_interval);
         env.schedule(wait, Event::World(WorldEvent::NextFault));
     }
 
-    fn begin_one(&mut self) {
+    fn inject_random_fault(&mut self) {
         let FaultMix { processes, network, disks, losses, clocks, members } = self.cluster.env.config.fault_mix;
-        let kinds: [(u64, BeginFault); 6] = [
-            (processes, Self::begin_process_fault),
-            (network, Self::begin_network_fault),
-            (disks, Self::begin_disk_fault),
+        let kinds: [(u64, InjectFault); 6] = [
+            (processes, Self::inject_process_fault),
+            (network, Self::inject_network_fault),
+            (disks, Self::inject_disk_fault),
             (losses, Self::lose_data),
-            (clocks, Self::begin_clock_fault),
+            (clocks, Self::inject_clock_fault),
             (members, |faults| faults.operator.stage_random_change(faults.cluster)),
         ];
-        let all: u64 = kinds.iter().map(|(weight, _)| weight).sum();
-        if all == 0 || self.cluster.env.config.max_faults <= self.cluster.active_faults {
+        let total_weight: u64 = kinds.iter().map(|(weight, _)| weight).sum();
+        if total_weight == 0 || self.cluster.active_faults >= self.cluster.env.config.max_faults {
             return;
         }
-        let mut drawn = self.cluster.env.rng.below(all);
-        for (weight, begin) in kinds {
+        let mut drawn = self.cluster.env.rng.below(total_weight);
+        for (weight, inject) in kinds {
             if drawn < weight {
-                return begin(self);
+                return inject(self);
             }
             drawn -= weight;
         }
@@ -86,7 +86,7 @@ impl Faults<'_> {
         (!alive.is_empty()).then(|| alive[env.rng.index(alive.len())])
     }
 
-    fn begin_process_fault(&mut self) {
+    fn inject_process_fault(&mut self) {
         let Some(index) = self.random_node() else { return };
         let is_down = |node: &&SimNode| !node.is_removed && (!node.is_running() || node.paused.is_some());
         let down = self.cluster.nodes.iter().filter(is_down).count();
@@ -103,12 +103,12 @@ impl Faults<'_> {
                 self.cluster.kill(index, true);
             }
             12..18 => {
-                let part = match self.cluster.env.rng.below(4) {
+                let scope = match self.cluster.env.rng.below(4) {
                     0 => PauseScope::Control,
                     1 => PauseScope::Worker(self.random_core(index)),
                     _ => PauseScope::All,
                 };
-                self.cluster.pause(index, part);
+                self.cluster.pause(index, scope);
                 return self.cluster.end_fault_after(5, 4_000, FaultEnd::Resume(index));
             }
             18..20 => {
@@ -123,7 +123,7 @@ impl Faults<'_> {
     /// Continues a rolling restart by stopping the first running node from index `from` on.
     fn restart_next(&mut self, from: NodeIndex) {
         let Cluster { env, nodes, .. } = &*self.cluster;
-        let is_next = |index: &NodeIndex| from <= *index && nodes[*index].paused.is_none();
+        let is_next = |index: &NodeIndex| *index >= from && nodes[*index].paused.is_none();
         let Some(index) = env.running().into_iter().find(is_next) else { return };
         self.cluster.start_fault(index, CoveragePoint::Rolling);
         self.cluster.stop(index);
@@ -135,76 +135,76 @@ impl Faults<'_> {
         CoreId(u16::try_from(self.cluster.env.rng.below(count.into())).expect("a core of the node"))
     }
 
-    fn two_nodes(&mut self) -> Option<(NodeIndex, NodeIndex)> {
+    fn random_node_pair(&mut self) -> Option<(NodeIndex, NodeIndex)> {
         let Cluster { env, nodes, .. } = &mut *self.cluster;
-        let all: Vec<NodeIndex> = (0..nodes.len()).filter(|index| !nodes[*index].is_removed).collect();
-        if all.len() < 2 {
+        let candidates: Vec<NodeIndex> = (0..nodes.len()).filter(|index| !nodes[*index].is_removed).collect();
+        if candidates.len() < 2 {
             return None;
         }
-        let one = env.rng.index(all.len());
-        let other = (one + 1 + env.rng.index(all.len() - 1)) % all.len();
-        Some((all[one], all[other]))
+        let first = env.rng.index(candidates.len());
+        let second = (first + 1 + env.rng.index(candidates.len() - 1)) % candidates.len();
+        Some((candidates[first], candidates[second]))
     }
 
-    fn begin_network_fault(&mut self) {
-        let Some((one, other)) = self.two_nodes() else { return };
+    fn inject_network_fault(&mut self) {
+        let Some((node, peer)) = self.random_node_pair() else { return };
         match self.cluster.env.rng.below(10) {
-            0 | 1 => self.cut(vec![(one, other)], one, CoveragePoint::CutOneWay),
-            2 | 3 => self.cut(vec![(one, other), (other, one)], one, CoveragePoint::CutTwoWays),
+            0 | 1 => self.cut(vec![(node, peer)], node, CoveragePoint::CutOneWay),
+            2 | 3 => self.cut(vec![(node, peer), (peer, node)], node, CoveragePoint::CutTwoWays),
             4 => {
-                let others = (0..self.cluster.nodes.len()).filter(|index| *index != one);
-                let links = others.flat_map(|index| [(one, index), (index, one)]).collect();
-                self.cut(links, one, CoveragePoint::Isolated);
+                let others = (0..self.cluster.nodes.len()).filter(|index| *index != node);
+                let links = others.flat_map(|index| [(node, index), (index, node)]).collect();
+                self.cut(links, node, CoveragePoint::Isolated);
             }
             5 => {
-                self.cluster.start_fault(one, CoveragePoint::SlowLink);
-                self.cluster.record_fault(other);
+                self.cluster.start_fault(node, CoveragePoint::SlowLink);
+                self.cluster.record_fault(peer);
                 let env = &mut self.cluster.env;
-                let by = env.rng.duration(Duration::from_millis(1), Duration::from_millis(3_000));
-                env.network.slow.insert((one, other), by);
-                self.cluster.end_fault_after(10, 3_000, FaultEnd::Reconnect(vec![(one, other)]));
+                let delay = env.rng.duration(Duration::from_millis(1), Duration::from_millis(3_000));
+                env.network.slow.insert((node, peer), delay);
+                self.cluster.end_fault_after(10, 3_000, FaultEnd::Reconnect(vec![(node, peer)]));
             }
             6 => {
-                self.cluster.start_fault(one, CoveragePoint::FullLink);
-                self.cluster.record_fault(other);
-                self.cluster.env.network.congested.insert((one, other));
-                self.cluster.end_fault_after(10, 2_000, FaultEnd::Reconnect(vec![(one, other)]));
+                self.cluster.start_fault(node, CoveragePoint::FullLink);
+                self.cluster.record_fault(peer);
+                self.cluster.env.network.congested.insert((node, peer));
+                self.cluster.end_fault_after(10, 2_000, FaultEnd::Reconnect(vec![(node, peer)]));
             }
             7 => {
-                self.cluster.start_fault(one, CoveragePoint::Reset);
+                self.cluster.start_fault(node, CoveragePoint::Reset);
                 let env = &mut self.cluster.env;
-                env.break_connections(one);
-                for at in env.running() {
-                    env.connect(one, at);
+                env.break_connections(node);
+                for peer in env.running() {
+                    env.connect(node, peer);
                 }
             }
-            _ => self.begin_message_faults(),
+            _ => self.inject_message_faults(),
         }
     }
 
     fn cut(&mut self, links: Vec<(NodeIndex, NodeIndex)>, index: NodeIndex, fault: CoveragePoint) {
         self.cluster.start_fault(index, fault);
-        for (_, other) in &links {
-            self.cluster.record_fault(*other);
+        for (_, peer) in &links {
+            self.cluster.record_fault(*peer);
         }
         self.cluster.env.network.cut.extend(links.iter().copied());
         self.cluster.end_fault_after(20, 4_000, FaultEnd::Reconnect(links));
     }
 
     /// Drops, delays and duplicates a share of all messages for a while.
-    fn begin_message_faults(&mut self) {
+    fn inject_message_faults(&mut self) {
         let env = &mut self.cluster.env;
         env.coverage.hit(CoveragePoint::MessageFaults);
         env.checker.model.record_global_fault(env.now);
-        let (lost, late, doubled) = env.config.message_faults;
-        env.network.loss_per_mille = env.rng.below(lost + 1);
-        env.network.delay_per_mille = env.rng.below(late + 1);
-        env.network.duplicate_per_mille = env.rng.below(doubled + 1);
+        let (max_loss, max_delayed, max_duplicated) = env.config.message_faults;
+        env.network.loss_per_mille = env.rng.below(max_loss + 1);
+        env.network.delay_per_mille = env.rng.below(max_delayed + 1);
+        env.network.duplicate_per_mille = env.rng.below(max_duplicated + 1);
         env.network.max_delay = env.rng.duration(Duration::from_millis(1), Duration::from_millis(800));
         self.cluster.end_fault_after(50, 3_000, FaultEnd::HealNetwork);
     }
 
-    fn begin_disk_fault(&mut self) {
+    fn inject_disk_fault(&mut self) {
         let Some(index) = self.random_node() else { return };
         match self.cluster.env.rng.below(12) {
             0 | 1 => self.slow_disk(index, Duration::from_millis(400)),
@@ -252,21 +252,22 @@ impl Faults<'_> {
 
     /// Slows down all disks, as if they shared a storage system. The operator may change the layout meanwhile.
     fn slow_all_disks(&mut self) {
-        for at in self.cluster.env.running() {
-            self.slow_disk(at, Duration::from_secs(1));
+        for index in self.cluster.env.running() {
+            self.slow_disk(index, Duration::from_secs(1));
         }
         if self.cluster.env.config.fault_mix.members > 0 {
             self.operator.stage_random_change(self.cluster);
         }
     }
 
-    fn begin_clock_fault(&mut self) {
+    fn inject_clock_fault(&mut self) {
         let Some(index) = self.random_node() else { return };
         let env = &mut self.cluster.env;
-        let mut drawn = |max: i64| env.rng.below(2 * max.unsigned_abs()).cast_signed() - max;
-        let (off_ms, drift_ppm) = (drawn(MAX_CLOCK_OFFSET_MS), drawn(MAX_DRIFT_PPM));
+        let mut draw = |max: i64| env.rng.below(2 * max.unsigned_abs()).cast_signed() - max;
+        let offset_ms = draw(MAX_CLOCK_OFFSET_MS);
+        let drift_ppm = draw(MAX_DRIFT_PPM);
         if env.rng.per_mille(500) {
-            env.endpoints[index].clock.jump(off_ms);
+            env.endpoints[index].clock.jump(offset_ms);
             self.cluster.start_fault(index, CoveragePoint::ClockJump);
         } else {
             env.endpoints[index].clock.drift(env.now, drift_ppm);
@@ -334,16 +335,16 @@ impl Faults<'_> {
             }
             let has_network = !env.rng.per_mille(OFFLINE_PER_MILLE);
             let cut = &env.network.cut;
-            let is_cut = |other: NodeIndex| cut.contains(&(index, other)) || cut.contains(&(other, index));
-            let answers = |other: &NodeIndex| has_network && nodes[*other].is_healthy() && !is_cut(*other);
-            let others: Vec<NodeIndex> = (0..initial_nodes).filter(|other| *other != index).collect();
-            if others.iter().any(answers) {
+            let is_cut = |peer: NodeIndex| cut.contains(&(index, peer)) || cut.contains(&(peer, index));
+            let responds = |peer: &NodeIndex| has_network && nodes[*peer].is_healthy() && !is_cut(*peer);
+            let peers: Vec<NodeIndex> = (0..initial_nodes).filter(|peer| *peer != index).collect();
+            if peers.iter().any(responds) {
                 // The node finds its cluster, which rejects it until an operator replaces it.
                 continue;
             }
-            if node.candidate().decide(&vec![None; others.len()]) == Decision::Bootstrap {
-                let what = format!("n{index} bootstraps a second cluster on its empty disk");
-                env.checker.report(env.now, "one_cluster", what);
+            if node.candidate().decide(&vec![None; peers.len()]) == Decision::Bootstrap {
+                let message = format!("n{index} bootstraps a second cluster on its empty disk");
+                env.checker.report(env.now, "one_cluster", message);
             }
         }
     }
@@ -436,8 +437,10 @@ impl Faults<'_> {
             // A WAL write in flight may still fail.
             self.cluster.end_fault_after(1_000, 3_000, FaultEnd::Restart(index));
         }
-        for (one, other) in (0..nodes).flat_map(|one| (0..one).map(move |other| (one, other))) {
-            self.cluster.env.connect(one, other);
+        for node in 0..nodes {
+            for peer in 0..node {
+                self.cluster.env.connect(node, peer);
+            }
         }
     }
 }

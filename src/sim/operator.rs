@@ -31,7 +31,7 @@ pub(super) struct Operator {
     attempts: u32,
     commands: u64,
     /// Whether the next poll is scheduled.
-    is_busy: bool,
+    is_poll_scheduled: bool,
     /// Whether changes are staged but not committed.
     must_commit: bool,
 }
@@ -40,7 +40,7 @@ pub(super) struct Operator {
 struct PendingCommand {
     id: CommandId,
     goal: Goal,
-    checks: u32,
+    polls: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,9 +76,10 @@ impl Operator {
 
     /// Drops the goals that make no sense for a dead node.
     fn drop_goals_for(&mut self, index: NodeIndex) {
-        let is_of =
-            |goal: &Goal| matches!(goal, Goal::Leave(of) | Goal::Weight(of, _) | Goal::Zone(of, _) if *of == index);
-        self.goals.retain(|goal| !is_of(goal));
+        self.goals.retain(|goal| match goal {
+            Goal::Leave(node) | Goal::Weight(node, _) | Goal::Zone(node, _) => *node != index,
+            _ => true,
+        });
     }
 
     /// Whether a removal or a replacement is pending.
@@ -109,7 +110,7 @@ impl Operator {
         let max_nodes = cluster.env.config.nodes + cluster.env.config.spares;
         let (goal, fault) = match cluster.env.rng.below(10) {
             0..4 if cluster.nodes.len() < max_nodes => (Goal::Join(cluster.add_node()), CoveragePoint::Join),
-            4 | 5 if replication_factor < members.len() => (Goal::Leave(index), CoveragePoint::Leave),
+            4 | 5 if members.len() > replication_factor => (Goal::Leave(index), CoveragePoint::Leave),
             6 | 7 => (Goal::Weight(index, cluster.env.rng.between(1, 4) as u32), CoveragePoint::Weight),
             8 => (Goal::Zone(index, cluster.env.rng.below(3) as u32), CoveragePoint::Zone),
             _ => return,
@@ -122,14 +123,14 @@ impl Operator {
 
     /// Schedules the next poll, unless one is scheduled already.
     pub(super) fn wake(&mut self, env: &mut Env) {
-        if !std::mem::replace(&mut self.is_busy, true) {
+        if !std::mem::replace(&mut self.is_poll_scheduled, true) {
             env.schedule(Duration::from_millis(1), Event::World(WorldEvent::Operate));
         }
     }
 
     /// Checks the outcome of the last command and issues the next one.
-    pub(super) fn operate(&mut self, cluster: &mut Cluster) {
-        self.is_busy = false;
+    pub(super) fn poll(&mut self, cluster: &mut Cluster) {
+        self.is_poll_scheduled = false;
         self.check_outcome(cluster);
         // A layout change that started earlier can override a staged removal or replacement, which must then be
         // committed again.
@@ -138,22 +139,23 @@ impl Operator {
             self.next_command(cluster);
         }
         if !self.is_done() || self.pending.is_some() {
-            self.is_busy = true;
+            self.is_poll_scheduled = true;
             cluster.env.schedule(POLL_INTERVAL, Event::World(WorldEvent::Operate));
         }
     }
 
     fn check_outcome(&mut self, cluster: &mut Cluster) {
-        let Some(PendingCommand { id, goal, checks }) = &mut self.pending else { return };
-        let (outcome, goal) = (cluster.env.command_results.remove(id), *goal);
-        *checks += 1;
+        let Some(PendingCommand { id, goal, polls }) = &mut self.pending else { return };
+        let outcome = cluster.env.command_results.remove(id);
+        let goal = *goal;
+        *polls += 1;
         match outcome {
-            None if *checks < MAX_POLLS => {}
+            None if *polls < MAX_POLLS => {}
             None => self.pending = None,
             Some(outcome) => {
                 self.pending = None;
-                if let Err(why) = &outcome {
-                    cluster.env.log(|_| format!("-- operator command rejected: {why}"));
+                if let Err(error) = &outcome {
+                    cluster.env.log(|_| format!("-- operator command rejected: {error}"));
                 }
                 self.on_outcome(goal, outcome, cluster);
             }
@@ -177,9 +179,10 @@ impl Operator {
             // The node may not have heard of the staged change yet.
             (Goal::Commit, Err(CommandError::NothingStaged)) => {
                 self.attempts += 1;
-                let is_left = cluster.has_pending_removal() || cluster.has_lost_data();
-                let is_sure = !cluster.is_injecting_faults && self.attempts > ATTEMPTS_BEFORE_GIVING_UP && !is_left;
-                self.must_commit = !is_sure;
+                let has_work_left = cluster.has_pending_removal() || cluster.has_lost_data();
+                let gives_up =
+                    !cluster.is_injecting_faults && self.attempts > ATTEMPTS_BEFORE_GIVING_UP && !has_work_left;
+                self.must_commit = !gives_up;
             }
             // Another node must join before this one can be removed.
             (Goal::Commit, Err(CommandError::TooFewNodes { .. })) if cluster.has_pending_removal() => {
@@ -205,9 +208,9 @@ impl Operator {
                 Goal::Replace(index) | Goal::Remove(index),
                 Err(CommandError::NoSuchNode | CommandError::NotInLayout { .. }),
             ) if !cluster.is_in_layout(index) && self.attempts > ATTEMPTS_BEFORE_GIVING_UP => {
-                self.done(goal, cluster);
+                self.complete_goal(goal, cluster);
             }
-            (_, Ok(())) => self.done(goal, cluster),
+            (_, Ok(())) => self.complete_goal(goal, cluster),
             (_, Err(_)) => self.count_attempt(goal),
         }
     }
@@ -221,7 +224,7 @@ impl Operator {
         }
     }
 
-    fn done(&mut self, goal: Goal, cluster: &mut Cluster) {
+    fn complete_goal(&mut self, goal: Goal, cluster: &mut Cluster) {
         self.attempts = 0;
         // A commit is needed even after `Clear`, because nodes that rejoined with an empty disk stay staged.
         self.must_commit = true;
@@ -243,8 +246,8 @@ impl Operator {
             Goal::Replace(index) => self.goals.push_front(Goal::Rejoin(index)),
             Goal::Rejoin(_) => cluster.env.coverage.hit(CoveragePoint::Replace),
             Goal::Clear => {
-                for at in cluster.removed() {
-                    self.goals.push_front(Goal::RemoveAgain(at));
+                for index in cluster.removed() {
+                    self.goals.push_front(Goal::RemoveAgain(index));
                 }
             }
             _ => {}
@@ -254,7 +257,7 @@ impl Operator {
     fn next_command(&mut self, cluster: &mut Cluster) {
         let Some(goal) = self.goals.front().copied() else {
             if self.must_commit {
-                self.command(Goal::Commit, AdminCommand::Commit, cluster);
+                self.send_command(Goal::Commit, AdminCommand::Commit, cluster);
             }
             return;
         };
@@ -269,28 +272,29 @@ impl Operator {
             Goal::Commit => AdminCommand::Commit,
             Goal::Clear => AdminCommand::Clear,
         };
-        self.command(goal, command, cluster);
+        self.send_command(goal, command, cluster);
     }
 
     /// Sends a command to a random member.
-    fn command(&mut self, goal: Goal, command: AdminCommand, cluster: &mut Cluster) {
+    fn send_command(&mut self, goal: Goal, command: AdminCommand, cluster: &mut Cluster) {
         let Some(member) = random_member(cluster, None) else { return };
         self.commands += 1;
         let id = CommandId(self.commands);
-        let pid = cluster.env.endpoints[member].pid.expect("the member runs");
+        let pid = cluster.env.endpoints[member].pid.expect("the member is running");
         cluster.env.log(|_| format!("-- operator command at n{member}: {command:?}"));
-        cluster.env.schedule(Duration::from_millis(1), Event::Members(member, pid, MembersEvent::Order(id, command)));
-        self.pending = Some(PendingCommand { id, goal, checks: 0 });
+        cluster.env.schedule(Duration::from_millis(1), Event::Members(member, pid, MembersEvent::Command(id, command)));
+        self.pending = Some(PendingCommand { id, goal, polls: 0 });
     }
 
     /// Joins a node through a random member and starts it.
     fn join(&mut self, index: NodeIndex, goal: Goal, cluster: &mut Cluster) {
         let member = random_member(cluster, Some(index));
-        let known = member.and_then(|member| cluster.nodes[member].cluster_state());
-        let Some(known) = known.filter(|_| !cluster.nodes[index].is_running()) else {
+        let state = member.and_then(|member| cluster.nodes[member].cluster_state());
+        let Some(state) = state else { return self.count_attempt(goal) };
+        if cluster.nodes[index].is_running() {
             return self.count_attempt(goal);
-        };
-        if cluster.nodes[index].join(known).is_none() {
+        }
+        if cluster.nodes[index].join(state).is_none() {
             if goal == Goal::Rejoin(index) && cluster.is_in_layout(index) {
                 // The node was not in the layout when the members accepted its replacement, but has been added since.
                 self.goals.push_front(Goal::Replace(index));
@@ -301,7 +305,7 @@ impl Operator {
             }
             return self.count_attempt(goal);
         }
-        self.done(goal, cluster);
+        self.complete_goal(goal, cluster);
         if !cluster.start(index) {
             self.replace(index);
         }

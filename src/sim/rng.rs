@@ -28,8 +28,8 @@ impl SimRng {
 
     /// Creates a generator that takes its decisions from `bytes`, and then continues with their hash as its seed.
     pub fn scripted(bytes: &[u8]) -> SimRng {
-        let (script, rng) = (Vec::from(bytes), Rng::new(seahash::hash(bytes)));
-        SimRng { script: script.into_iter(), rng, has_min_delays: false }
+        let script = Vec::from(bytes).into_iter();
+        SimRng { script, rng: Rng::new(seahash::hash(bytes)), has_min_delays: false }
     }
 
     /// Returns 64 random bits.

@@ -45,7 +45,7 @@ const PAUSE: Duration = Duration::from_secs(4);
 const CALLS_PER_PHASE: u64 = 60;
 
 /// Range of the extra latency of a slow node.
-const LAG: (Duration, Duration) = (Duration::from_millis(300), Duration::from_millis(600));
+const EXTRA_LATENCY: (Duration, Duration) = (Duration::from_millis(300), Duration::from_millis(600));
 
 /// Maximum gap between the starts of two nodes of a new cluster.
 const START_GAP: Duration = Duration::from_millis(1_500);
@@ -91,9 +91,10 @@ pub struct Report {
 impl Report {
     /// Returns the report of a run that panicked in a build without unwinding, where only the panic message is
     /// available.
-    pub fn of_panic(message: String) -> Report {
+    pub fn from_panic(message: String) -> Report {
         let violation = Some(Violation { invariant: "panic", message, key: None, at: Instant(0) });
-        let (coverage, trace) = (Coverage::default(), Trace::off());
+        let coverage = Coverage::default();
+        let trace = Trace::off();
         Report { violation, coverage, calls: 0, time: Duration::ZERO, trace, names: vec![] }
     }
 }
@@ -107,18 +108,18 @@ pub fn run(options: Options) -> Report {
     let started_at = world.cluster.env.now;
     world.cluster.env.log(|env| format!("{:?}", env.config));
     let result = catch_unwind(AssertUnwindSafe(|| simulate(&mut world)));
-    if let Err((invariant, message)) = result.unwrap_or_else(|panic| Err(("panic", message_of(&*panic)))) {
+    if let Err((invariant, message)) = result.unwrap_or_else(|panic| Err(("panic", panic_message(&*panic)))) {
         let now = world.cluster.env.now;
         world.cluster.env.checker.report(now, invariant, message);
     }
     let violation = world.cluster.env.checker.violation.clone();
     let key = violation.as_ref().and_then(|violation| violation.key.as_ref());
-    let named = |key| vec![format!("{key}"), format!("{:?}", world.cluster.env.ring().partition(key))];
+    let trace_names = |key| vec![format!("{key}"), format!("{:?}", world.cluster.env.ring().partition(key))];
     Report {
-        names: key.map(named).unwrap_or_default(),
+        names: key.map(trace_names).unwrap_or_default(),
         violation,
         coverage: world.cluster.env.coverage.clone(),
-        calls: world.clients.ended,
+        calls: world.clients.finished_calls,
         time: world.cluster.env.now.since(started_at),
         trace: std::mem::take(&mut world.cluster.env.trace),
     }
@@ -133,7 +134,7 @@ pub struct Sweep {
 
 impl Sweep {
     /// Runs one seed.
-    pub fn one(self, seed: u64, traced: bool) -> Report {
+    pub fn run_seed(self, seed: u64, traced: bool) -> Report {
         run(Options { rng: SimRng::new(seed), scenario: self.scenario, traced })
     }
 
@@ -141,7 +142,7 @@ impl Sweep {
     pub fn run(self, seeds: impl IntoIterator<Item = u64>) -> Totals {
         let mut totals = Totals::default();
         for seed in seeds {
-            if !totals.add(seed, &self.one(seed, false)) {
+            if !totals.add(seed, &self.run_seed(seed, false)) {
                 break;
             }
         }
@@ -161,7 +162,7 @@ pub struct Totals {
     /// The faults and states that the runs have reached.
     pub coverage: Coverage,
     /// The first seed with a violation.
-    pub found: Option<(u64, Violation)>,
+    pub violation: Option<(u64, Violation)>,
 }
 
 impl Totals {
@@ -171,14 +172,14 @@ impl Totals {
         self.calls += report.calls;
         self.time += report.time;
         self.coverage.add(&report.coverage);
-        if self.found.is_none() {
-            self.found = report.violation.clone().map(|violation| (seed, violation));
+        if self.violation.is_none() {
+            self.violation = report.violation.clone().map(|violation| (seed, violation));
         }
-        self.found.is_none()
+        self.violation.is_none()
     }
 }
 
-fn message_of(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().cloned();
     text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default()
 }
@@ -197,14 +198,14 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
     }
     let has_process_faults = world.cluster.env.config.fault_mix.processes > 0;
     if has_process_faults && world.cluster.env.rng.per_mille(500) {
-        slow_down_one(world)?;
+        slow_down_one_node(world)?;
     }
     for _ in 0..world.cluster.env.config.rounds {
         let calls = world.cluster.env.config.calls;
         world.clients.start(calls, &mut world.cluster.env);
         world.faults().start_schedule();
         // Ignore a timeout: if no node replies, the clients take longer than this to finish.
-        let _all = world.wait(MAX_ROUND_TIME, |world| world.clients.are_done());
+        let _elapsed = world.wait(MAX_ROUND_TIME, |world| world.clients.are_done());
         if world.cluster.env.checker.violation.is_none() {
             world.clients.stop();
             world.faults().end_all();
@@ -217,22 +218,22 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
     if world.cluster.env.config.fault_mix.losses > 0 && world.cluster.env.rng.per_mille(500) {
         restart_from_image(world)?;
     }
-    if has_process_faults && world.run(QUIET_PERIOD) { pause_one(world) } else { Ok(()) }
+    if has_process_faults && world.run(QUIET_PERIOD) { pause_one_node(world) } else { Ok(()) }
 }
 
 /// Slows down one node in a healthy cluster; reads at the other nodes must stay fast. This phase runs before any other
 /// fault, because coordinators remember a replica's latency for several hundred reads.
-fn slow_down_one(world: &mut World) -> Result<(), LivenessFailure> {
+fn slow_down_one_node(world: &mut World) -> Result<(), LivenessFailure> {
     let index = random_member(world);
-    let lag = world.cluster.env.rng.duration(LAG.0, LAG.1);
-    world.cluster.slow_down(index, lag);
+    let latency = world.cluster.env.rng.duration(EXTRA_LATENCY.0, EXTRA_LATENCY.1);
+    world.cluster.slow_down(index, latency);
     run_clients(world);
     world.cluster.slow_down(index, Duration::ZERO);
     quiesce(world)
 }
 
 /// Pauses one node in a healthy cluster. Only requests that need this node may fail.
-fn pause_one(world: &mut World) -> Result<(), LivenessFailure> {
+fn pause_one_node(world: &mut World) -> Result<(), LivenessFailure> {
     let index = random_member(world);
     world.cluster.pause(index, PauseScope::All);
     run_clients(world);
@@ -245,9 +246,9 @@ fn pause_one(world: &mut World) -> Result<(), LivenessFailure> {
 fn restart_from_image(world: &mut World) -> Result<(), LivenessFailure> {
     let index = random_member(world);
     let image = world.cluster.nodes[index].take_image(&mut world.cluster.env);
-    let before = world.cluster.env.checker.model.nodes[index].data.clone();
+    let data_before = world.cluster.env.checker.model.nodes[index].data.clone();
     run_clients(world);
-    let has_written = world.cluster.env.checker.model.nodes[index].data != before;
+    let has_written = world.cluster.env.checker.model.nodes[index].data != data_before;
     let is_old = world.cluster.env.rng.per_mille(500);
     if is_old {
         world.run(IMAGE_AGE);
@@ -259,10 +260,10 @@ fn restart_from_image(world: &mut World) -> Result<(), LivenessFailure> {
         return quiesce(world);
     }
     let mut peers = world.cluster.nodes.iter().filter_map(|node| node.cluster_state());
-    if peers.any(|known| image.last_boot.check_restart(&known).is_err()) {
+    if peers.any(|state| image.last_boot.check_restart(&state).is_err()) {
         world.cluster.env.coverage.hit(CoveragePoint::ImageRejected);
     } else if is_old && has_written {
-        return Err(("rollback", format!("n{index} may start from an image that lacks writes of {IMAGE_AGE:?} ago")));
+        return Err(("rollback", format!("n{index} can start from an image that is at least {IMAGE_AGE:?} stale")));
     } else {
         world.cluster.env.coverage.hit(CoveragePoint::ImageStarted);
         world.cluster.nodes[index].restore(image, &mut world.cluster.env);
@@ -278,7 +279,7 @@ fn random_member(world: &mut World) -> NodeIndex {
 
 fn run_clients(world: &mut World) {
     world.clients.start(CALLS_PER_PHASE, &mut world.cluster.env);
-    let _all = world.wait(PAUSE, |world| world.clients.are_done());
+    let _elapsed = world.wait(PAUSE, |world| world.clients.are_done());
     world.clients.stop();
 }
 
@@ -291,8 +292,8 @@ fn bootstrap(world: &mut World) -> Result<(), LivenessFailure> {
         let index = world.cluster.add_node();
         candidates.push(world.cluster.nodes[index].candidate());
     }
-    let known = candidates[0].bootstrap(&candidates[1..], cluster, context_key, partitions, replication);
-    world.cluster.nodes[0].join(known).expect("the first layout has a place for it");
+    let state = candidates[0].bootstrap(&candidates[1..], cluster, context_key, partitions, replication);
+    world.cluster.nodes[0].join(state).expect("the bootstrap node is in the first layout");
     world.start(0);
     world.cluster.env.coverage.hit(CoveragePoint::Bootstrap);
     let has_restarts = world.cluster.env.config.fault_mix.processes > 0;
@@ -310,8 +311,8 @@ fn bootstrap(world: &mut World) -> Result<(), LivenessFailure> {
             // A bootstrap candidate persists no state, so a restart resets it.
             world.cluster.nodes[index].lose_disk(&mut world.cluster.env);
         }
-        let known = world.cluster.nodes[seed].cluster_state().expect("it runs");
-        world.cluster.nodes[index].join(known).ok_or(("liveness", format!("n{index} cannot take its place")))?;
+        let state = world.cluster.nodes[seed].cluster_state().expect("the seed node is running");
+        world.cluster.nodes[index].join(state).ok_or(("liveness", format!("n{index} failed to join")))?;
         world.start(index);
     }
     world.clients.stop();
@@ -329,8 +330,8 @@ pub(super) fn form_cluster(world: &mut World) -> Result<(), LivenessFailure> {
     formed.ok_or(("liveness", "no cluster was bootstrapped".to_owned()))?;
     for _ in 1..nodes {
         let index = world.cluster.add_node();
-        let known = world.cluster.nodes[first].cluster_state().expect("it runs");
-        world.cluster.nodes[index].join(known).expect("no other node has its name");
+        let state = world.cluster.nodes[first].cluster_state().expect("the first node is running");
+        world.cluster.nodes[index].join(state).expect("no other node has its name");
         world.start(index);
     }
     let agreed = world.wait(FORMATION_TIMEOUT, |world| has_one_layout(world) && world.cluster.members().len() == nodes);
@@ -339,10 +340,10 @@ pub(super) fn form_cluster(world: &mut World) -> Result<(), LivenessFailure> {
 
 fn require_finished(
     world: &World,
-    took: Option<Duration>,
+    elapsed: Option<Duration>,
     message: impl FnOnce() -> String,
 ) -> Result<(), LivenessFailure> {
-    match took {
+    match elapsed {
         Some(_) => Ok(()),
         None if world.cluster.env.checker.violation.is_some() => Ok(()),
         None => Err(("liveness", message())),
@@ -363,10 +364,10 @@ pub(super) fn has_one_layout(world: &World) -> bool {
 fn quiesce(world: &mut World) -> Result<(), LivenessFailure> {
     world.operator.wake(&mut world.cluster.env);
     let _reconnected = world.wait(RECONNECT_TIME, |_| false);
-    let done = world.wait(QUIESCENCE_TIMEOUT, |world| world.clients.are_done() && world.operator.is_done());
-    require_finished(world, done, || format!("requests or admin commands never end: {:?}", world.operator))?;
+    let finished = world.wait(QUIESCENCE_TIMEOUT, |world| world.clients.are_done() && world.operator.is_done());
+    require_finished(world, finished, || format!("requests or admin commands did not finish: {:?}", world.operator))?;
     let agreed = world.wait(QUIESCENCE_TIMEOUT, has_one_layout);
-    require_finished(world, agreed, || format!("layout changes never end: {}", steps(world)))?;
+    require_finished(world, agreed, || format!("a layout change did not finish: {}", describe_layouts(world)))?;
     wait_for_quiescence(world)?;
     read_all(world)?;
     wait_for_quiescence(world)?;
@@ -384,12 +385,12 @@ fn quiesce(world: &mut World) -> Result<(), LivenessFailure> {
 }
 
 fn wait_for_quiescence(world: &mut World) -> Result<(), LivenessFailure> {
-    let on_quiescent = world.wait(QUIESCENCE_TIMEOUT, |world| pending_work(world).is_none());
-    require_finished(world, on_quiescent, || format!("not quiescent: {}", pending_work(world).unwrap_or_default()))
+    let elapsed = world.wait(QUIESCENCE_TIMEOUT, |world| pending_work(world).is_none());
+    require_finished(world, elapsed, || format!("not quiescent: {}", pending_work(world).unwrap_or_default()))
 }
 
 /// Describes the layout and the change step of each node.
-fn steps(world: &World) -> String {
+fn describe_layouts(world: &World) -> String {
     let step = |index: NodeIndex| {
         let view = world.cluster.nodes[index].view()?;
         Some(format!(
@@ -408,12 +409,12 @@ fn read_all(world: &mut World) -> Result<(), LivenessFailure> {
         let node = random_member(world);
         let options = RequestOptions { strict: true, ..RequestOptions::default() };
         let request = Request::Get(Get { options, ..Get::new(key.clone()) });
-        let failed = world.cluster.env.coverage.hits(CoveragePoint::QuorumNotMet);
+        let failures_before = world.cluster.env.coverage.hits(CoveragePoint::QuorumNotMet);
         world.clients.send(0, node, request, &mut world.cluster.env);
         let replied = world.wait(Duration::from_secs(6), |world| world.clients.are_done());
-        require_finished(world, replied, || format!("a read of {key} at n{node} never ends"))?;
-        if failed < world.cluster.env.coverage.hits(CoveragePoint::QuorumNotMet) {
-            return Err(("liveness", format!("a read of {key} at n{node} fails without a fault")));
+        require_finished(world, replied, || format!("a read of {key} at n{node} did not finish"))?;
+        if world.cluster.env.coverage.hits(CoveragePoint::QuorumNotMet) > failures_before {
+            return Err(("liveness", format!("a read of {key} at n{node} failed in a healthy cluster")));
         }
     }
     Ok(())
@@ -425,15 +426,15 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
     for index in &members {
         let node = &world.cluster.nodes[*index];
         if !node.is_running() {
-            return Some(format!("n{index} does not run"));
+            return Some(format!("n{index} is not running"));
         }
-        let sees = |other: &NodeIndex| {
+        let sees_as_up = |peer: &NodeIndex| {
             let view = node.view();
-            let seen = view.and_then(|view| view.member(world.cluster.env.endpoints[*other].id));
+            let seen = view.and_then(|view| view.member(world.cluster.env.endpoints[*peer].id));
             seen.is_some_and(|member| member.liveness == Liveness::Up)
         };
-        if let Some(other) = members.iter().find(|other| !sees(other)) {
-            return Some(format!("n{index} does not see n{other} up"));
+        if let Some(peer) = members.iter().find(|peer| !sees_as_up(peer)) {
+            return Some(format!("n{index} does not consider n{peer} up"));
         }
         let unowned: u64 = node.stats().map(|stats| stats.unowned_partitions).sum();
         if unowned > 0 {
@@ -441,7 +442,7 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
         }
         let missing: u64 = node.stats().map(|stats| stats.partitions_missing).sum();
         if missing > 0 {
-            return Some(format!("n{index} has not copied {missing} partitions"));
+            return Some(format!("n{index} has not restored {missing} partitions"));
         }
     }
     // Check all nodes, because one that has left the cluster may still hold hints.
@@ -461,7 +462,7 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
         let replicas: Vec<NodeIndex> =
             view.layout.replicas(partition).filter_map(|replica| world.cluster.env.index_of(replica)).collect();
         if let Some(index) = replicas.iter().find(|index| !world.cluster.nodes[**index].is_running()) {
-            return Some(format!("n{index} owns {partition:?}, and does not run"));
+            return Some(format!("n{index} is a replica of {partition:?} but is not running"));
         }
         let summaries: Vec<_> = replicas.iter().map(|index| world.cluster.nodes[*index].summary(partition)).collect();
         if summaries.windows(2).any(|pair| pair[0].root != pair[1].root) {
@@ -469,21 +470,21 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
         }
         let mut others = members.iter().filter(|index| !replicas.contains(index));
         if let Some(index) = others.find(|index| world.cluster.nodes[**index].summary(partition).keys > 0) {
-            return Some(format!("n{index} holds keys of {partition:?}, which it does not own"));
+            return Some(format!("n{index} stores keys of {partition:?} but is not one of its replicas"));
         }
         is_disputed |= summaries.windows(2).any(|pair| pair[0].expiring != pair[1].expiring);
-        let is_collected = world.cluster.env.config.tombstone_grace <= Duration::from_secs(60);
-        if is_collected
-            && summaries.iter().any(|sum| sum.tombstones + sum.expiring > 0)
+        let has_short_grace = world.cluster.env.config.tombstone_grace <= Duration::from_secs(60);
+        if has_short_grace
+            && summaries.iter().any(|summary| summary.tombstones + summary.expiring > 0)
             && let Some(key) = key_to_collect(world, partition, &replicas)
         {
-            return Some(format!("{key} was deleted or has expired, and is not garbage-collected: {summaries:?}"));
+            return Some(format!("{key} is deleted or expired but was not garbage-collected: {summaries:?}"));
         }
     }
     // If a replica has dropped a value that others still store, garbage collection stays in flight until they drop it
     // too.
     let busy = members.iter().find(|index| !is_disputed && world.cluster.nodes[**index].in_flight() > 0);
-    busy.map(|index| format!("n{index} still has entries for requests that have ended"))
+    busy.map(|index| format!("n{index} still has in-flight entries for finished requests"))
 }
 
 /// Returns a deleted or expired key that one of the replicas still stores.
@@ -492,21 +493,23 @@ fn key_to_collect(world: &World, partition: Partition, replicas: &[NodeIndex]) -
     let now = world.cluster.env.cluster_time();
     // Deleted keys count as expired at time 0. If the cluster time is unknown, only deleted keys are due for
     // collection.
-    let is_expired = |versions: &VersionSet| versions.expires_at().is_some_and(|at| at <= now.unwrap_or(WallTime(0)));
+    let is_expired = |versions: &VersionSet| {
+        versions.expires_at().is_some_and(|expires_at| expires_at <= now.unwrap_or(WallTime(0)))
+    };
     // A replica whose clock was ahead may have dropped a value that the others still keep.
     let is_kept = |key: &Key| {
-        let mut sets = replicas.iter().filter_map(|index| model.nodes[*index].data.get(key));
-        now.is_some() && sets.any(|versions| !is_expired(versions))
+        let mut stored = replicas.iter().filter_map(|index| model.nodes[*index].data.get(key));
+        now.is_some() && stored.any(|versions| !is_expired(versions))
     };
-    let mut sets = replicas.iter().flat_map(|index| &model.nodes[*index].data);
+    let mut stored = replicas.iter().flat_map(|index| &model.nodes[*index].data);
     let found =
-        sets.find(|(key, versions)| model.ring.partition(key) == partition && is_expired(versions) && !is_kept(key));
+        stored.find(|(key, versions)| model.ring.partition(key) == partition && is_expired(versions) && !is_kept(key));
     found.map(|(key, _)| key.clone())
 }
 
 fn quiescent_state(world: &mut World) -> QuiescentState {
     let members = world.cluster.members();
-    let view = world.cluster.nodes[members[0]].view().expect("it is quiescent").clone();
+    let view = world.cluster.nodes[members[0]].view().expect("every member has a view").clone();
     let ring = world.cluster.env.ring();
     let replicas = |key| {
         view.layout.replicas(ring.partition(key)).filter_map(|replica| world.cluster.env.index_of(replica)).collect()

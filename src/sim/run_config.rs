@@ -83,7 +83,7 @@ pub(crate) const DEDUP_CAPACITY: u32 = 65_536;
 
 impl StoreSizes {
     pub(crate) fn engine_config(self, id: LogId, ring: Ring, seed: u64) -> EngineConfig {
-        let retry = Duration::from_millis(50);
+        let retry_delay = Duration::from_millis(50);
         EngineConfig {
             max_memtable_bytes: self.max_memtable_bytes,
             max_queue_bytes: self.max_queue_bytes,
@@ -92,7 +92,7 @@ impl StoreSizes {
             flush_age: self.flush_age,
             max_log_bytes: self.max_log_bytes,
             dedup_capacity: DEDUP_CAPACITY,
-            retry_delay: retry,
+            retry_delay,
             ring,
             seed,
             log: WalConfig {
@@ -100,7 +100,7 @@ impl StoreSizes {
                 max_write_bytes: self.max_write_bytes,
                 min_segment_bytes: self.segment_bytes_min,
                 max_segment_bytes: self.max_segment_bytes,
-                retry_delay: retry,
+                retry_delay,
             },
         }
     }
@@ -179,7 +179,7 @@ impl RunConfig {
     /// Draws the configuration of a run.
     pub(crate) fn draw(scenario: Scenario, rng: &mut SimRng) -> RunConfig {
         let ms = Duration::from_millis;
-        let replication = replication(rng);
+        let replication = draw_replication(rng);
         let kib = 1_024;
         let nodes = usize::from(replication.n) + rng.index(3);
         // Leave room for one memtable to fill while another is being flushed, as on a real node.
@@ -309,7 +309,7 @@ impl RunConfig {
 }
 
 /// Draws N, R and W, favouring (3, 2, 2).
-fn replication(rng: &mut SimRng) -> ReplicationConfig {
+fn draw_replication(rng: &mut SimRng) -> ReplicationConfig {
     let usual = (3, 2, 2);
     let (n, r, w) =
         rng.pick(&[usual, usual, usual, usual, (3, 1, 3), (3, 3, 1), (2, 1, 2), (2, 2, 1), (5, 3, 3), (1, 1, 1)]);

@@ -11,7 +11,7 @@ fn sweep(scenario: Scenario) -> Sweep {
 #[test]
 fn a_cluster_without_faults_has_no_violation() {
     let totals = sweep(Scenario::Calm).run(0..3);
-    assert_eq!((totals.seeds, totals.found), (3, None));
+    assert_eq!((totals.seeds, totals.violation), (3, None));
 }
 
 /// Runs only the first seed of each scenario. `.ci/run` runs many more, in a faster build.
@@ -19,18 +19,18 @@ fn a_cluster_without_faults_has_no_violation() {
 fn every_scenario_passes_its_first_seed() {
     for scenario in Scenario::ALL {
         let totals = sweep(*scenario).run(0..1);
-        assert_eq!((totals.seeds, totals.found), (1, None), "{}", scenario.name());
+        assert_eq!((totals.seeds, totals.violation), (1, None), "{}", scenario.name());
     }
 }
 
 #[test]
 fn a_seed_repeats_a_run_exactly() {
     for scenario in [Scenario::Default, Scenario::Changes] {
-        let [one, other] = [7, 7].map(|seed| sweep(scenario).one(seed, true));
-        assert!(one.trace.lines() == other.trace.lines(), "{}", scenario.name());
-        let [one, other] =
-            [one, other].map(|report| format!("{:?}", (report.trace.digest(), report.violation, report.coverage)));
-        assert_eq!(one, other, "{}", scenario.name());
+        let [first, second] = [7, 7].map(|seed| sweep(scenario).run_seed(seed, true));
+        assert!(first.trace.lines() == second.trace.lines(), "{}", scenario.name());
+        let [first, second] =
+            [first, second].map(|report| format!("{:?}", (report.trace.digest(), report.violation, report.coverage)));
+        assert_eq!(first, second, "{}", scenario.name());
     }
 }
 
@@ -39,7 +39,7 @@ fn docs_list_every_scenario_and_fault() {
     let text = include_str!("../../docs/internals/simulation.md");
     let scenarios = Scenario::ALL.iter().map(|scenario| format!("| `{}` |", scenario.name()));
     let faults = Coverage::default()
-        .of(CoverageKind::Fault)
+        .by_kind(CoverageKind::Fault)
         .map(|(fault, _)| format!("| {} |", fault.name()))
         .collect::<Vec<_>>();
     let missing: Vec<String> = scenarios.chain(faults).filter(|row| !text.contains(row)).collect();

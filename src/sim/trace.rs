@@ -52,21 +52,23 @@ impl Trace {
         let mut filter = Filter::new(names);
         let mut relevant: Vec<(Relevance, &str)> = Vec::new();
         for line in self.lines() {
-            if let Some(relevance) = filter.check(text(line)) {
+            if let Some(relevance) = filter.check(strip_timestamp(line)) {
                 relevant.push((relevance, line));
             }
         }
-        let last = |of: Relevance| relevant.iter().enumerate().rev().filter(move |(_, (is, _))| *is == of).take(max);
-        let first = last(Relevance::Key).last().map_or(0, |(n, _)| n);
-        let mut shown: Vec<usize> = last(Relevance::Key).chain(last(Relevance::Context)).map(|(n, _)| n).collect();
-        shown.retain(|n| first <= *n);
+        let last = |wanted: Relevance| {
+            relevant.iter().enumerate().rev().filter(move |(_, (relevance, _))| *relevance == wanted).take(max)
+        };
+        let first = last(Relevance::Key).last().map_or(0, |(i, _)| i);
+        let mut shown: Vec<usize> = last(Relevance::Key).chain(last(Relevance::Context)).map(|(i, _)| i).collect();
+        shown.retain(|i| *i >= first);
         shown.sort_unstable();
-        shown.into_iter().map(|n| relevant[n].1).collect()
+        shown.into_iter().map(|i| relevant[i].1).collect()
     }
 }
 
 /// Strips the timestamp from a line.
-fn text(line: &str) -> &str {
+fn strip_timestamp(line: &str) -> &str {
     line.trim_start().split_once(' ').map_or("", |(_, text)| text)
 }
 
@@ -87,31 +89,31 @@ struct Filter<'a> {
     requests: BTreeSet<(String, String)>,
     clients: BTreeSet<String>,
     /// Whether the previous line was about the key.
-    is_on: bool,
+    is_about_key: bool,
 }
 
 impl Filter<'_> {
     fn new(names: &[String]) -> Filter<'_> {
         let mut names = names.iter().map(String::as_str);
         let (key, partition) = (names.next(), names.next());
-        Filter { key, partition, requests: BTreeSet::new(), clients: BTreeSet::new(), is_on: false }
+        Filter { key, partition, requests: BTreeSet::new(), clients: BTreeSet::new(), is_about_key: false }
     }
 
     fn check(&mut self, text: &str) -> Option<Relevance> {
-        let is_named = self.key.is_some_and(|key| text.contains(key));
+        let names_key = self.key.is_some_and(|key| text.contains(key));
         let mut words = text.split(' ').map(|word| word.trim_end_matches(':'));
         let (sender, verb) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
         let (receiver, number) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
-        self.is_on = match verb {
+        self.is_about_key = match verb {
             "request" if number.starts_with('#') => {
-                insert_if(&mut self.requests, (sender.into(), number.into()), is_named)
+                insert_if(&mut self.requests, (sender.into(), number.into()), names_key)
             }
-            "request" => insert_if(&mut self.clients, sender.into(), is_named),
-            "response" => is_named || self.requests.remove(&(receiver.into(), number.into())),
-            "reply" => is_named || self.clients.remove(sender),
-            _ => is_named || (sender == ".." && self.is_on),
+            "request" => insert_if(&mut self.clients, sender.into(), names_key),
+            "response" => names_key || self.requests.remove(&(receiver.into(), number.into())),
+            "reply" => names_key || self.clients.remove(sender),
+            _ => names_key || (sender == ".." && self.is_about_key),
         };
-        if self.is_on {
+        if self.is_about_key {
             return Some(Relevance::Key);
         }
         let is_about_partition = ["request", "response"].contains(&verb)
@@ -155,7 +157,7 @@ mod tests {
         "n1 membership: n2 is down",
     ];
 
-    fn about(names: &[&str], max: usize) -> Vec<usize> {
+    fn shown_lines(names: &[&str], max: usize) -> Vec<usize> {
         let mut trace = Trace::on();
         for line in LINES {
             trace.push(Instant(1_500_000), line);
@@ -167,12 +169,12 @@ mod tests {
 
     #[test]
     fn key_filter_includes_responses_and_faults() {
-        assert_eq!(about(&["\"k1\"", "Partition(3)"], 40), [1, 3, 6, 7, 8, 11, 12]);
-        assert_eq!(about(&["\"k1\"", "Partition(4)"], 3), [7, 8, 12]);
+        assert_eq!(shown_lines(&["\"k1\"", "Partition(3)"], 40), [1, 3, 6, 7, 8, 11, 12]);
+        assert_eq!(shown_lines(&["\"k1\"", "Partition(4)"], 3), [7, 8, 12]);
     }
 
     #[test]
     fn without_a_key_only_faults_are_shown() {
-        assert_eq!(about(&[], 40), [0, 6]);
+        assert_eq!(shown_lines(&[], 40), [0, 6]);
     }
 }

@@ -46,8 +46,8 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
         }
         Ok(Reply::Write(written)) => {
             let quorum = written.quorum;
-            let dot = short(written.dot);
-            let superseded = joined(written.superseded.iter().map(|dot| short(*dot)));
+            let dot = short_dot(written.dot);
+            let superseded = joined(written.superseded.iter().map(|dot| short_dot(*dot)));
             let result = match written.deduplicated {
                 true if written.dot == Dot::NONE => "deduplicated and since superseded".to_owned(),
                 true => format!("deduplicated as {dot}"),
@@ -98,8 +98,8 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
     match response {
         PeerResponse::Stored | PeerResponse::Report(None) => "stored".to_owned(),
         PeerResponse::Report(Some(stored)) => format!("stored, and has {}", versions(stored)),
-        PeerResponse::Replaced { versions: set, .. } => {
-            format!("has {}, and knows that the operation was replaced", versions(set))
+        PeerResponse::Replaced { versions: stored, .. } => {
+            format!("has {}, and knows that the operation was replaced", versions(stored))
         }
         PeerResponse::DigestMatch => "digest matches".to_owned(),
         PeerResponse::Versions(None) => "nothing".to_owned(),
@@ -178,11 +178,11 @@ pub(super) fn membership_event(event: &MembershipEvent) -> String {
 /// Formats a version as its dot and value, with `!` for a tombstone.
 #[cfg(test)]
 pub(super) fn version(version: &Version) -> String {
-    format!("{} {}", short(version.dot), value(version.value.as_ref()))
+    format!("{} {}", short_dot(version.dot), value(version.value.as_ref()))
 }
 
 /// Formats a dot as the last 16 bits of its actor id, followed by its counter.
-pub(super) fn short(dot: Dot) -> String {
+pub(super) fn short_dot(dot: Dot) -> String {
     format!("{:04x}:{}", dot.actor.0 & 0xffff, dot.counter)
 }
 
@@ -226,7 +226,7 @@ fn options(options: RequestOptions) -> String {
 
 /// Formats versions as their dots.
 fn versions(versions: &VersionSet) -> String {
-    joined(versions.as_slice().iter().map(|version| short(version.dot)))
+    joined(versions.as_slice().iter().map(|version| short_dot(version.dot)))
 }
 
 pub(super) fn joined(parts: impl Iterator<Item = String>) -> String {

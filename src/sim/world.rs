@@ -54,7 +54,7 @@ impl World {
     pub(super) fn wait(&mut self, limit: Duration, is_met: impl Fn(&World) -> bool) -> Option<Duration> {
         let started_at = self.cluster.env.now;
         while !is_met(self) {
-            if limit < self.cluster.env.now.since(started_at) || !self.run(POLL_INTERVAL) {
+            if self.cluster.env.now.since(started_at) > limit || !self.run(POLL_INTERVAL) {
                 return None;
             }
         }
@@ -66,13 +66,13 @@ impl World {
             Event::Core(addr, _) => self.cluster.on_event(addr.node, event),
             Event::Members(index, ..) => self.cluster.on_event(index, event),
             Event::Client(client, event) => self.clients.on_event(client, event, &mut self.cluster.env),
-            Event::World(WorldEvent::NextFault) => self.faults().next(),
+            Event::World(WorldEvent::NextFault) => self.faults().inject_next(),
             Event::World(WorldEvent::EndFault(end)) => {
                 self.cluster.active_faults -= 1;
                 self.faults().end_fault(end);
             }
             Event::World(WorldEvent::Reconnect(from, to)) => self.cluster.env.connect(from, to),
-            Event::World(WorldEvent::Operate) => self.operator.operate(&mut self.cluster),
+            Event::World(WorldEvent::Operate) => self.operator.poll(&mut self.cluster),
         }
     }
 }

@@ -40,7 +40,8 @@ impl Sim {
             if totals.add(seed, &report) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         let elapsed = stopwatch.elapsed();
-        let found = totals.found.as_ref().map(|(seed, _)| output::ViolationReport::rerun(config, *seed)).transpose()?;
+        let found =
+            totals.violation.as_ref().map(|(seed, _)| output::ViolationReport::rerun(config, *seed)).transpose()?;
         let mut output = digests;
         if self.json {
             output.line(&output::json(config, &totals, elapsed, found.as_ref()).to_string());
@@ -58,7 +59,7 @@ impl Sim {
 
 /// Prints the trace of one seed, which is the same on every run.
 fn trace(config: &SweepConfig) -> Result<CommandOutput, CliError> {
-    let report = pool::one(config, config.from)?;
+    let report = pool::run_seed(config, config.from)?;
     let mut output = CommandOutput::default();
     for line in report.trace.lines() {
         output.line(line);

@@ -52,7 +52,7 @@ pub(super) fn progress(totals: &Totals, elapsed: Elapsed) -> String {
         headline(totals, elapsed),
         totals.calls,
         totals.coverage.faults(),
-        format_counts(totals.coverage.of(CoverageKind::Fault))
+        format_counts(totals.coverage.by_kind(CoverageKind::Fault))
     )
 }
 
@@ -66,8 +66,8 @@ pub(super) fn summary(config: &SweepConfig, totals: &Totals, elapsed: Elapsed) -
     rows(&mut text, outcomes(coverage));
     let faults = coverage.faults();
     let _ = writeln!(text, "faults {faults}, {:.0} per CPU second", rate(faults));
-    rows(&mut text, coverage.of(CoverageKind::Fault));
-    let never: Vec<String> = coverage.never().map(|point| format!("  {}\n", qualified_name(point))).collect();
+    rows(&mut text, coverage.by_kind(CoverageKind::Fault));
+    let never: Vec<String> = coverage.unreached().map(|point| format!("  {}\n", qualified_name(point))).collect();
     if !never.is_empty() {
         let _ = write!(text, "never reached\n{}", never.concat());
     }
@@ -93,7 +93,7 @@ pub(super) fn json(config: &SweepConfig, totals: &Totals, elapsed: Elapsed, foun
         "faults": coverage.faults(),
         "faultsPerCpuSecond": coverage.faults() as f64 / elapsed.cpu,
         "reached": reached,
-        "never": coverage.never().map(qualified_name).collect::<Vec<_>>(),
+        "never": coverage.unreached().map(qualified_name).collect::<Vec<_>>(),
         "violation": found.map(ViolationReport::json),
     })
 }
@@ -111,7 +111,7 @@ fn headline(totals: &Totals, elapsed: Elapsed) -> String {
 }
 
 fn outcomes(coverage: &Coverage) -> impl Iterator<Item = (CoveragePoint, u64)> {
-    coverage.of(CoverageKind::Reply).chain(coverage.of(CoverageKind::Failure))
+    coverage.by_kind(CoverageKind::Reply).chain(coverage.by_kind(CoverageKind::Failure))
 }
 
 fn format_counts(counts: impl Iterator<Item = (CoveragePoint, u64)>) -> String {
@@ -141,7 +141,7 @@ pub(super) struct ViolationReport {
 impl ViolationReport {
     /// Runs the seed again with tracing enabled.
     pub(super) fn rerun(config: &SweepConfig, seed: u64) -> Result<ViolationReport, CliError> {
-        let report = pool::one(config, seed)?;
+        let report = pool::run_seed(config, seed)?;
         ViolationReport::of(config, seed, &report)
             .ok_or_else(|| CliError::failure(format!("seed {seed} violated an invariant, but not in a second run")))
     }
@@ -206,7 +206,7 @@ mod tests {
     fn violation_includes_the_command_that_reproduces_it() {
         let sweep = Sweep { scenario: Scenario::Small };
         let config = SweepConfig { sweep, from: 1, limit: Limit::Seeds(9), threads: 1, is_traced: false };
-        let text = ViolationReport::of(&config, 7, &Report::of_panic("boom".to_owned())).unwrap().text();
+        let text = ViolationReport::of(&config, 7, &Report::from_panic("boom".to_owned())).unwrap().text();
         assert!(text.starts_with("\nseed 7 violates panic ") && text.contains("\n  boom\n"), "{text}");
         assert!(text.ends_with("all events: sloop sim --seed 7 --scenario small --trace\n"), "{text}");
     }

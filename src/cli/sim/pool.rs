@@ -63,7 +63,7 @@ pub(super) fn capture_panics() {
             return PANIC.set(Some(message));
         }
         // The process aborts if this hook returns, so the thread reports from here and never continues.
-        let _ = reports.send((index, Report::of_panic(format!("{message}; only a debug build has its trace"))));
+        let _ = reports.send((index, Report::from_panic(format!("{message}; only a debug build has its trace"))));
         loop {
             thread::park();
         }
@@ -71,7 +71,7 @@ pub(super) fn capture_panics() {
 }
 
 /// Runs one seed with tracing enabled.
-pub(super) fn one(config: &SweepConfig, seed: u64) -> io::Result<Report> {
+pub(super) fn run_seed(config: &SweepConfig, seed: u64) -> io::Result<Report> {
     let mut report = None;
     run(&SweepConfig { from: seed, limit: Limit::Seeds(1), threads: 1, is_traced: true, ..*config }, |result| {
         report = result.map(|(_, report)| report);
@@ -109,7 +109,7 @@ fn run_seeds(config: &SweepConfig, started_at: Instant, next: &AtomicU64, report
             return;
         }
         CURRENT.set(Some((index, reports.clone())));
-        let mut report = config.sweep.one(config.from.wrapping_add(index), config.is_traced);
+        let mut report = config.sweep.run_seed(config.from.wrapping_add(index), config.is_traced);
         CURRENT.set(None);
         if let (Some(violation), Some(message)) = (&mut report.violation, PANIC.take()) {
             violation.message = message;

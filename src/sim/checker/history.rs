@@ -23,7 +23,7 @@ pub(crate) struct History {
     /// The versions created by the attempts of each operation.
     operations: BTreeMap<Operation, Vec<Dot>>,
     /// The versions that each reply returned, by the reply's context token.
-    shown: BTreeMap<Bytes, Observed>,
+    observed: BTreeMap<Bytes, Observed>,
     /// The author of each write request.
     requests: BTreeMap<WriteId, Author>,
 }
@@ -41,7 +41,7 @@ struct Observed {
 #[derive(Clone, Debug)]
 pub(super) struct CreatedVersion {
     pub version: Version,
-    pub at: Instant,
+    pub created_at: Instant,
     pub author: Author,
 }
 
@@ -68,27 +68,27 @@ enum WriteId {
 
 impl History {
     /// Records that a client has sent a request.
-    pub(super) fn requested(&mut self, request: &Request) {
-        let (writes, mode) = match request {
+    pub(super) fn record_request(&mut self, request: &Request) {
+        let (write_id, mode) = match request {
             Request::Put(put) => (WriteId::Value(put.value.clone()), &put.mode),
             Request::Delete(delete) => (WriteId::Delete(delete.operation.clone()), &delete.mode),
             _ => return,
         };
         let Observed { versions: saw, is_approximate } = self.seen_with(mode);
-        match self.requests.entry(writes) {
+        match self.requests.entry(write_id) {
             Entry::Vacant(vacant) => {
                 vacant.insert(Author { saw, mode: mode.clone(), is_certain: !is_approximate, is_retried: false });
             }
-            Entry::Occupied(mut other) if other.get().mode != *mode => {
-                let other = other.get_mut();
-                other.is_retried = true;
-                other.saw.extend(saw);
+            Entry::Occupied(mut entry) if entry.get().mode != *mode => {
+                let author = entry.get_mut();
+                author.is_retried = true;
+                author.saw.extend(saw);
                 if mode.is_blind() {
-                    other.mode = WriteMode::Blind;
+                    author.mode = WriteMode::Blind;
                 }
-                other.is_certain = false;
+                author.is_certain = false;
             }
-            Entry::Occupied(mut other) => other.get_mut().is_retried = true,
+            Entry::Occupied(mut entry) => entry.get_mut().is_retried = true,
         }
     }
 
@@ -108,27 +108,27 @@ impl History {
 
     /// Records the versions that a reply returned. A later write with the reply's context counts as having seen them.
     pub(super) fn on_reply(&mut self, context_key: ContextKey, key: &Key, request: &Request, outcome: &Outcome) {
-        let (context, mut shown) = match outcome {
+        let (context, mut observed) = match outcome {
             Ok(Reply::Read(result)) => (
                 &result.context,
                 Observed { versions: self.observed_by(context_key, key, result), is_approximate: false },
             ),
             Ok(Reply::Write(written)) => {
                 let mode = mode(request).expect("only a write has this reply");
-                let mut shown = self.seen_with(mode);
+                let mut observed = self.seen_with(mode);
                 if written.dot == Dot::NONE {
-                    shown.versions.extend(self.attempts_of(request));
-                    shown.is_approximate |= mode.is_blind() || client_operation(request).is_none();
+                    observed.versions.extend(self.attempts_of(request));
+                    observed.is_approximate |= mode.is_blind() || client_operation(request).is_none();
                 } else {
-                    shown.versions.insert(written.dot);
+                    observed.versions.insert(written.dot);
                 }
-                (&written.context, shown)
+                (&written.context, observed)
             }
             _ => return,
         };
-        let known = self.shown.entry(context.clone()).or_default();
-        known.versions.append(&mut shown.versions);
-        known.is_approximate |= shown.is_approximate;
+        let recorded = self.observed.entry(context.clone()).or_default();
+        recorded.versions.append(&mut observed.versions);
+        recorded.is_approximate |= observed.is_approximate;
     }
 
     /// Returns the versions created by the attempts of a write. If the client sent no operation id, a node generated
@@ -138,21 +138,21 @@ impl History {
             return self.versions_of(&operation).to_vec();
         }
         let value = if let Request::Put(put) = request { Some(&put.value) } else { None };
-        let is_meant = |version: &Version| version.operation().is_some() && version.value.as_ref() == value;
-        let all = self.versions.iter().filter(|(_, created)| is_meant(&created.version));
-        all.map(|(dot, _)| *dot).collect()
+        let is_attempt = |version: &Version| version.operation().is_some() && version.value.as_ref() == value;
+        let attempts = self.versions.iter().filter(|(_, created)| is_attempt(&created.version));
+        attempts.map(|(dot, _)| *dot).collect()
     }
 
     /// Returns the versions that a client has seen, judging by the context token in `mode`.
     fn seen_with(&self, mode: &WriteMode) -> Observed {
-        mode.context().and_then(|token| self.shown.get(token)).cloned().unwrap_or_default()
+        mode.context().and_then(|token| self.observed.get(token)).cloned().unwrap_or_default()
     }
 
     /// Returns the versions that a read observed: its siblings, plus the tombstones, expired values and duplicates that
     /// its context covers.
     fn observed_by(&self, context_key: ContextKey, key: &Key, result: &ReadResult) -> BTreeSet<Dot> {
-        let mut shown: BTreeSet<Dot> = result.siblings.iter().map(|sibling| sibling.dot).collect();
-        let Ok(context) = Context::decode(&result.context, context_key, key) else { return shown };
+        let mut observed: BTreeSet<Dot> = result.siblings.iter().map(|sibling| sibling.dot).collect();
+        let Ok(context) = Context::decode(&result.context, context_key, key) else { return observed };
         let is_returned = |duplicate: &Dot| result.siblings.iter().any(|sibling| sibling.dot == *duplicate);
         let is_hidden = |CreatedVersion { version, .. }: &CreatedVersion| {
             let has_no_value = version.is_tombstone() || version.expires_at().is_some();
@@ -161,13 +161,13 @@ impl History {
         };
         let hidden =
             self.versions.iter().filter(|(dot, created)| context.history().covers(**dot) && is_hidden(created));
-        shown.extend(hidden.map(|(dot, _)| *dot));
-        shown
+        observed.extend(hidden.map(|(dot, _)| *dot));
+        observed
     }
 
     /// Records that a coordinator has appended a version as part of `delta`. Returns false if the version was already
     /// known.
-    pub(super) fn created(&mut self, at: Instant, version: &Version, delta: &VersionSet) -> bool {
+    pub(super) fn record_version(&mut self, created_at: Instant, version: &Version, delta: &VersionSet) -> bool {
         if self.versions.contains_key(&version.dot) {
             return false;
         }
@@ -180,7 +180,7 @@ impl History {
         if author.mode.is_blind() {
             author.saw.append(&mut self.covered_by(delta));
         }
-        self.insert(CreatedVersion { version: version.clone(), at, author });
+        self.insert(CreatedVersion { version: version.clone(), created_at, author });
         true
     }
 
@@ -194,7 +194,7 @@ impl History {
     #[cfg(test)]
     pub(super) fn add_version(&mut self, version: Version, saw: BTreeSet<Dot>, mode: WriteMode) {
         let author = Author { saw, mode, is_certain: true, is_retried: false };
-        self.insert(CreatedVersion { version, at: Instant(1), author });
+        self.insert(CreatedVersion { version, created_at: Instant(1), author });
     }
 
     /// Every version that was ever created.
@@ -206,9 +206,9 @@ impl History {
         self.versions.get(&dot)
     }
 
-    /// Returns the versions in the causal history of `set`, including those that were superseded.
-    pub(super) fn covered_by(&self, set: &VersionSet) -> BTreeSet<Dot> {
-        self.versions.keys().copied().filter(|dot| set.history().covers(*dot)).collect()
+    /// Returns the versions in the causal history of `versions`, including those that were superseded.
+    pub(super) fn covered_by(&self, versions: &VersionSet) -> BTreeSet<Dot> {
+        self.versions.keys().copied().filter(|dot| versions.history().covers(*dot)).collect()
     }
 
     /// Returns the versions that the author of `dot` has certainly seen.
@@ -240,23 +240,23 @@ impl History {
         from: impl IntoIterator<Item = Dot>,
         to: impl IntoIterator<Item = Dot>,
     ) -> Option<Dot> {
-        let mut next: Vec<Dot> = from.into_iter().collect();
-        let mut left: Vec<Vec<Dot>> =
+        let mut stack: Vec<Dot> = from.into_iter().collect();
+        let mut unreached: Vec<Vec<Dot>> =
             to.into_iter().map(|dot| [dot].into_iter().chain(self.duplicates(dot)).collect()).collect();
-        left.retain(|duplicates| !next.iter().any(|dot| duplicates.contains(dot)));
+        unreached.retain(|duplicates| !stack.iter().any(|dot| duplicates.contains(dot)));
         let mut visited = BTreeSet::new();
-        while !left.is_empty()
-            && let Some(dot) = next.pop()
+        while !unreached.is_empty()
+            && let Some(dot) = stack.pop()
         {
             if !visited.insert(dot) {
                 continue;
             }
-            next.extend(self.duplicates(dot));
+            stack.extend(self.duplicates(dot));
             let Some(CreatedVersion { author, .. }) = self.versions.get(&dot) else { continue };
-            left.retain(|duplicates| !duplicates.iter().any(|dot| author.saw.contains(dot)));
-            next.extend(author.saw.difference(&visited));
+            unreached.retain(|duplicates| !duplicates.iter().any(|dot| author.saw.contains(dot)));
+            stack.extend(author.saw.difference(&visited));
         }
-        left.first().map(|duplicates| duplicates[0])
+        unreached.first().map(|duplicates| duplicates[0])
     }
 }
 

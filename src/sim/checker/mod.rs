@@ -54,25 +54,25 @@ impl Checker {
         }
     }
 
-    pub(super) fn invoked(&mut self, now: Instant, caller: CallId, node: NodeIndex, request: &Request) {
-        let call = self.model.call(now, node, request);
+    pub(super) fn on_invoked(&mut self, now: Instant, caller: CallId, node: NodeIndex, request: &Request) {
+        let call = self.model.start_call(now, node, request);
         self.model.calls.insert(caller, call);
     }
 
-    /// Records that a node has received a request. `left` is the time until the request's deadline, or `None` if the
-    /// deadline has passed.
-    pub(super) fn arrived(
+    /// Records that a node has received a request. `time_left` is the time until the request's deadline, or `None` if
+    /// the deadline has passed.
+    pub(super) fn on_arrived(
         &mut self,
         now: Instant,
         caller: CallId,
         (node, core): (NodeIndex, CoreId),
-        left: Option<Duration>,
+        time_left: Option<Duration>,
     ) {
         let Some(call) = self.model.calls.get_mut(&caller) else { return };
         call.node = node;
-        call.deadline = Some(now + left.unwrap_or_default());
+        call.deadline = Some(now + time_left.unwrap_or_default());
         let call = call.clone();
-        self.observe(now, &Observation::Arrived { caller, core, call: &call, is_started: left.is_some() });
+        self.observe(now, &Observation::Arrived { caller, core, call: &call, is_started: time_left.is_some() });
     }
 
     pub(super) fn on_reply(&mut self, now: Instant, caller: CallId, outcome: &Outcome) {
@@ -85,7 +85,7 @@ impl Checker {
     }
 
     /// Records that a client has received a reply, or has given up on it.
-    pub(super) fn received(&mut self, now: Instant, caller: CallId, outcome: Option<&Outcome>) {
+    pub(super) fn on_received(&mut self, now: Instant, caller: CallId, outcome: Option<&Outcome>) {
         let Some(call) = self.model.calls.remove(&caller) else { return };
         if let (Some(outcome), Some(key)) = (outcome, call.request.key()) {
             let context_key = self.model.config.context_key;
@@ -93,17 +93,17 @@ impl Checker {
         }
         let outcome = outcome.filter(|outcome| !is_superseded(outcome) && self.model.is_guaranteed(&call, outcome));
         self.observe(now, &Observation::Received { call: &call, outcome });
-        self.model.received(now, &call, outcome);
+        self.model.on_received(now, &call, outcome);
     }
 
     /// Records that a shard with this view has appended to its log.
-    pub(super) fn appended(&mut self, now: Instant, node: NodeIndex, view: &View, append: &Append) {
+    pub(super) fn on_append(&mut self, now: Instant, node: NodeIndex, view: &View, append: &Append) {
         let mut is_new = false;
         match &append.mutation {
             Mutation::Merge { incoming, .. } => {
                 let history = &mut self.model.key(&append.key).history;
                 for version in incoming.as_slice() {
-                    is_new |= history.created(now, version, incoming);
+                    is_new |= history.record_version(now, version, incoming);
                 }
             }
             Mutation::Remove { .. } => self.model.on_purge(node, view, &append.key),
@@ -112,22 +112,22 @@ impl Checker {
         self.observe(now, &Observation::Appended { node, append, is_new });
     }
 
-    pub(super) fn durable(&mut self, now: Instant, node: NodeIndex, append: &Append) {
+    pub(super) fn on_durable(&mut self, now: Instant, node: NodeIndex, append: &Append) {
         self.observe(now, &Observation::Durable { node, append });
         self.model.on_durable(node, append);
     }
 
-    pub(super) fn viewed(&mut self, now: Instant, node: NodeIndex, view: &Arc<View>) {
+    pub(super) fn on_view_change(&mut self, now: Instant, node: NodeIndex, view: &Arc<View>) {
         self.observe(now, &Observation::ViewChanged { node, view });
-        self.model.view(node, now, view);
+        self.model.set_view(node, now, view);
     }
 
-    pub(super) fn restarted(&mut self, now: Instant, node: NodeIndex, found: &RecoveredState) {
-        self.observe(now, &Observation::Restarted { node, found });
-        self.model.restart(node, now, found);
+    pub(super) fn on_restart(&mut self, now: Instant, node: NodeIndex, recovered: &RecoveredState) {
+        self.observe(now, &Observation::Restarted { node, recovered });
+        self.model.restart(node, now, recovered);
     }
 
-    pub(super) fn ended(&mut self, now: Instant, node: NodeIndex) {
+    pub(super) fn on_exit(&mut self, now: Instant, node: NodeIndex) {
         self.model.record_fault(now, node);
         let node_model = &mut self.model.nodes[node];
         node_model.is_alive = false;

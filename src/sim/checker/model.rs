@@ -52,7 +52,7 @@ pub(crate) struct Call {
     /// Number of writes that had been acknowledged when the client sent it.
     pub acknowledged: u64,
     /// The version created by an earlier attempt with the same operation id, if W replicas had acknowledged it.
-    pub done: Option<Dot>,
+    pub acked_attempt: Option<Dot>,
 }
 
 impl Call {
@@ -76,7 +76,7 @@ pub(crate) struct KeyModel {
     /// The versions in `purged` that were still stored when they were collected: tombstones and expired values.
     pub collected: BTreeSet<Dot>,
     /// The version that W replicas acknowledged for each operation.
-    pub done: BTreeMap<OperationId, Dot>,
+    pub acked_operations: BTreeMap<OperationId, Dot>,
 }
 
 /// The writes to one key that were acknowledged with the same W.
@@ -103,7 +103,7 @@ impl AckedWrites {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Acknowledged {
     /// When the client got the reply.
-    pub at: Instant,
+    pub acked_at: Instant,
     /// Whether W replicas stored the write, not counting fallbacks.
     pub by_replicas: bool,
 }
@@ -147,9 +147,9 @@ pub(crate) struct NodeModel {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PartitionAccess {
     pub partition: Partition,
-    /// Whether the peer reads the node's copy.
+    /// Whether the peer reads the node's data.
     pub is_read: bool,
-    /// Whether the node knew that its copy was corrupt when the request arrived.
+    /// Whether the node knew that the partition was corrupt when the request arrived.
     pub is_corrupt: bool,
 }
 
@@ -203,7 +203,7 @@ impl Model {
     /// apply to replies that involve several nodes.
     pub(crate) fn is_guaranteed(&self, call: &Call, outcome: &Outcome) -> bool {
         let quorum = match outcome {
-            Ok(Reply::Read(found)) => Some(found.quorum),
+            Ok(Reply::Read(result)) => Some(result.quorum),
             Ok(Reply::Write(written)) => Some(written.quorum),
             Ok(Reply::Keys(page)) => Some(page.quorum),
             _ => None,
@@ -211,33 +211,33 @@ impl Model {
         !self.nodes[call.node].is_removed || quorum.is_some_and(|quorum| quorum.required.min(quorum.replicas) > 1)
     }
 
-    pub(crate) fn call(&mut self, now: Instant, node: NodeIndex, request: &Request) -> Call {
-        let mut done = None;
+    pub(crate) fn start_call(&mut self, now: Instant, node: NodeIndex, request: &Request) -> Call {
+        let mut acked_attempt = None;
         if let Some(key) = request.key() {
             let key_model = self.key(key);
-            key_model.history.requested(request);
-            done = request.operation().and_then(|id| key_model.done.get(id)).copied();
+            key_model.history.record_request(request);
+            acked_attempt = request.operation().and_then(|id| key_model.acked_operations.get(id)).copied();
         }
         let acknowledged = self.acknowledged;
-        Call { node, request: request.clone(), started_at: now, deadline: None, acknowledged, done }
+        Call { node, request: request.clone(), started_at: now, deadline: None, acknowledged, acked_attempt }
     }
 
     /// Records that a client has received a reply, or has given up on it.
-    pub(crate) fn received(&mut self, now: Instant, call: &Call, outcome: Option<&Outcome>) {
+    pub(crate) fn on_received(&mut self, now: Instant, call: &Call, outcome: Option<&Outcome>) {
         let Some(Ok(Reply::Write(WriteResult { dot, quorum, .. }))) = outcome else { return };
         self.acknowledged += 1;
         let number = self.acknowledged;
         let key_model = self.key(call.key());
-        let by_replicas = quorum.required <= quorum.replicas;
-        key_model.acknowledged.entry(*dot).or_insert(Acknowledged { at: now, by_replicas });
+        let by_replicas = quorum.replicas >= quorum.required;
+        key_model.acknowledged.entry(*dot).or_insert(Acknowledged { acked_at: now, by_replicas });
         if by_replicas {
-            let known = key_model.acked_by_quorum.entry(quorum.required).or_default();
-            known.dots.entry(*dot).or_insert((now, number));
+            let acked = key_model.acked_by_quorum.entry(quorum.required).or_default();
+            acked.dots.entry(*dot).or_insert((now, number));
             for replaced in key_model.history.replaced_by(*dot) {
-                known.replaced.entry(replaced).or_insert(number);
+                acked.replaced.entry(replaced).or_insert(number);
             }
             if let Some(id) = call.request.operation() {
-                key_model.done.entry(id.clone()).or_insert(*dot);
+                key_model.acked_operations.entry(id.clone()).or_insert(*dot);
             }
         }
     }
@@ -246,10 +246,10 @@ impl Model {
     pub(crate) fn on_durable(&mut self, node: NodeIndex, append: &Append) {
         let node_model = &mut self.nodes[node];
         match &append.mutation {
-            Mutation::Merge { merged: state, .. } => {
-                node_model.data.insert(append.key.clone(), Arc::clone(state));
+            Mutation::Merge { merged, .. } => {
+                node_model.data.insert(append.key.clone(), Arc::clone(merged));
             }
-            Mutation::Remove { .. } => node_model.lose(&append.key),
+            Mutation::Remove { .. } => node_model.drop_key(&append.key),
             Mutation::Replaced(_) => {}
             Mutation::Hint(hint) => {
                 node_model.hints.insert((append.key.clone(), hint.target), *hint);
@@ -264,29 +264,31 @@ impl Model {
     /// back.
     pub(crate) fn on_purge(&mut self, node: NodeIndex, view: &View, key: &Key) {
         let is_replica = view.is_write_replica(view.me, self.ring.partition(key));
-        let tombstones = self.nodes[node].data.get(key).filter(|set| is_replica && set.expires_at().is_some()).cloned();
-        if let Some(set) = tombstones {
+        let tombstones =
+            self.nodes[node].data.get(key).filter(|versions| is_replica && versions.expires_at().is_some()).cloned();
+        if let Some(versions) = tombstones {
             let key_model = self.key(key);
-            key_model.purged.extend(key_model.history.covered_by(&set));
-            key_model.collected.extend(set.as_slice().iter().map(|version| version.dot));
+            key_model.purged.extend(key_model.history.covered_by(&versions));
+            key_model.collected.extend(versions.as_slice().iter().map(|version| version.dot));
         }
     }
 
     /// Records that a node has restarted with its durable appends, and possibly some that were in flight.
-    pub(crate) fn restart(&mut self, node: NodeIndex, now: Instant, found: &RecoveredState) {
+    pub(crate) fn restart(&mut self, node: NodeIndex, now: Instant, recovered: &RecoveredState) {
         self.record_fault(now, node);
         let node_model = &mut self.nodes[node];
         node_model.is_alive = true;
         node_model.is_restored = false;
-        let dropped: Vec<Key> = node_model.data.keys().filter(|key| !found.data.contains_key(*key)).cloned().collect();
+        let dropped: Vec<Key> =
+            node_model.data.keys().filter(|key| !recovered.data.contains_key(*key)).cloned().collect();
         for key in &dropped {
-            node_model.lose(key);
+            node_model.drop_key(key);
         }
-        node_model.data.clone_from(&found.data);
-        node_model.hints = found.hints.iter().map(|(key, hint)| ((key.clone(), hint.target), *hint)).collect();
+        node_model.data.clone_from(&recovered.data);
+        node_model.hints = recovered.hints.iter().map(|(key, hint)| ((key.clone(), hint.target), *hint)).collect();
     }
 
-    pub(crate) fn view(&mut self, node: NodeIndex, now: Instant, view: &Arc<View>) {
+    pub(crate) fn set_view(&mut self, node: NodeIndex, now: Instant, view: &Arc<View>) {
         let node_model = &mut self.nodes[node];
         if node_model.view.as_ref().is_none_or(|before| layouts_of(before) != layouts_of(view)) {
             node_model.view_changed_at = now;
@@ -306,7 +308,7 @@ impl Model {
         let node_model = &mut self.nodes[node];
         let keys: Vec<Key> = node_model.data.keys().cloned().collect();
         for key in &keys {
-            node_model.lose(key);
+            node_model.drop_key(key);
         }
         node_model.hints.clear();
         node_model.missing.clear();
@@ -361,9 +363,9 @@ impl NodeModel {
         }
     }
 
-    fn lose(&mut self, key: &Key) {
-        if let Some(set) = self.data.remove(key) {
-            self.dropped.entry(key.clone()).or_default().join(set.history());
+    fn drop_key(&mut self, key: &Key) {
+        if let Some(versions) = self.data.remove(key) {
+            self.dropped.entry(key.clone()).or_default().join(versions.history());
         }
     }
 
@@ -374,8 +376,8 @@ impl NodeModel {
 
     /// Whether the node has ever stored a version or a successor of it.
     pub(crate) fn has_seen(&self, key: &Key, dot: Dot) -> bool {
-        self.data.get(key).is_some_and(|set| set.history().covers(dot))
-            || self.dropped.get(key).is_some_and(|gone| gone.covers(dot))
+        self.data.get(key).is_some_and(|versions| versions.history().covers(dot))
+            || self.dropped.get(key).is_some_and(|history| history.covers(dot))
     }
 }
 

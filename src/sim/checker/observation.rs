@@ -49,7 +49,7 @@ pub(crate) enum Observation<'a> {
     /// A node switches to a new view.
     ViewChanged { node: NodeIndex, view: &'a View },
     /// A node has restarted and recovered this state.
-    Restarted { node: NodeIndex, found: &'a RecoveredState },
+    Restarted { node: NodeIndex, recovered: &'a RecoveredState },
     /// A shard is about to resume from a pause.
     Resuming { node: NodeIndex, core: CoreId, shard: &'a Shard },
     /// A shard has finished a tick.
@@ -77,7 +77,10 @@ pub(crate) struct QuiescentState {
 
 impl QuiescentState {
     /// Iterates over the versions that each replica stores for each key.
-    pub(crate) fn held<'a>(&'a self, model: &'a Model) -> impl Iterator<Item = (&'a Key, NodeIndex, &'a VersionSet)> {
+    pub(crate) fn stored_versions<'a>(
+        &'a self,
+        model: &'a Model,
+    ) -> impl Iterator<Item = (&'a Key, NodeIndex, &'a VersionSet)> {
         self.replicas.iter().flat_map(move |(key, replicas)| {
             replicas.iter().filter_map(move |replica| Some((key, *replica, &**model.nodes[*replica].data.get(key)?)))
         })

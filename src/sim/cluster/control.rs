@@ -62,7 +62,7 @@ impl SimControl {
         let must_stop = control.perform(effects, env);
         assert!(!must_stop, "the node has received nothing yet");
         control.set_timer(env);
-        env.schedule(DATA_REPORT_INTERVAL / 2, Event::Members(node, pid, MembersEvent::Count));
+        env.schedule(DATA_REPORT_INTERVAL / 2, Event::Members(node, pid, MembersEvent::ReportData));
         control
     }
 
@@ -90,8 +90,8 @@ impl SimControl {
                 self.timer = None;
                 Some(Input::Tick)
             }
-            MembersEvent::Count => {
-                env.schedule(DATA_REPORT_INTERVAL, Event::Members(self.node, self.pid, MembersEvent::Count));
+            MembersEvent::ReportData => {
+                env.schedule(DATA_REPORT_INTERVAL, Event::Members(self.node, self.pid, MembersEvent::ReportData));
                 if self.membership.needs_data_report() { Some(Input::HasData(has_data())) } else { None }
             }
             MembersEvent::Packet(from, transport, bytes) => {
@@ -114,7 +114,7 @@ impl SimControl {
             }
             MembersEvent::Reached(core, layout_id, step) => Some(Input::StepCompleted { core, layout_id, step }),
             MembersEvent::PeerLayoutDiffers(layout_id) => Some(Input::PeerLayout(layout_id)),
-            MembersEvent::Order(id, command) => Some(Input::Command { id, command }),
+            MembersEvent::Command(id, command) => Some(Input::Command { id, command }),
         };
         let must_stop = input.is_some_and(|input| self.handle(input, env));
         self.set_timer(env);
@@ -230,7 +230,7 @@ impl SimControl {
     }
 
     fn publish_view(&mut self, view: Arc<View>, env: &mut Env) {
-        env.checker.viewed(env.now, self.node, &view);
+        env.checker.on_view_change(env.now, self.node, &view);
         for core in (0..env.endpoints[self.node].cores.count).map(CoreId) {
             let addr = CoreAddr { node: self.node, pid: self.pid, core };
             // Views must arrive in order, because a shard never goes back to an older one.

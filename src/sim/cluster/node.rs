@@ -169,7 +169,7 @@ impl SimNode {
         let start = self.boot_count + 1;
         let flush = recover(&replayed, ring, start, seed, &mut CorruptPartitions::default(), versions, tree)
             .map_err(|error| error.to_string())?;
-        env.coverage.replayed(&replayed);
+        env.coverage.record_replay(&replayed);
         self.store.lsm.start_flush(Arc::new(flush));
         self.store.lsm.finish_flushes();
         self.boot_count = start;
@@ -187,7 +187,7 @@ impl SimNode {
         endpoint.cores = self.cores;
         let mut recovered = self.read_state();
         env.checker.model.nodes[index].corrupt_tree = self.store.corrupt_tree;
-        env.checker.restarted(env.now, index, &recovered);
+        env.checker.on_restart(env.now, index, &recovered);
         if !self.store.corrupt_keys.is_empty() && self.has_other_replicas() {
             // A real node salvages its LSM tree in the same way.
             self.store.discard_corrupt_partitions(env.ring());
@@ -336,7 +336,7 @@ impl SimNode {
         for caller in callers {
             env.disconnect_client(caller);
         }
-        env.checker.ended(env.now, self.index);
+        env.checker.on_exit(env.now, self.index);
         env.break_connections(self.index);
     }
 
@@ -355,7 +355,7 @@ impl SimNode {
                 let has_data = |worker: &SimWorker| {
                     worker.driver.engine.summary().keys > 0 || worker.driver.shard.stats().hints_pending > 0
                 };
-                if matches!(event, MembersEvent::Count) && std::mem::take(&mut self.store.has_appended) {
+                if matches!(event, MembersEvent::ReportData) && std::mem::take(&mut self.store.has_appended) {
                     control.on_appended(env);
                 }
                 if control.on_event(

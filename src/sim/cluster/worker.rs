@@ -226,7 +226,7 @@ impl SimWorker {
         let delay = self.queueing_delay(RequestSource::Client(caller.client), &request, env);
         let deadline = request_deadline(now, &request, delay);
         let timeout = deadline.as_ref().ok().map(|deadline| deadline.since(now));
-        env.checker.arrived(env.now, caller, (self.addr.node, self.addr.core), timeout);
+        env.checker.on_arrived(env.now, caller, (self.addr.node, self.addr.core), timeout);
         match deadline {
             Ok(deadline) => self.feed(Input::Request { id, request, deadline }, env),
             Err(error) => self.reply(id, Err(error), env),
@@ -239,7 +239,7 @@ impl SimWorker {
             peer::decode_peer_request(Frame::owned(frame)).expect("nodes encode valid requests");
         let access = env.checker.model.access_of(self.addr.node, &request);
         self.peer_requests.insert(reply_to.ticket, (reply_to, access));
-        env.coverage.peer_request(&request);
+        env.coverage.record_peer_request(&request);
         let (now, ticket) = (self.instant(env), reply_to.ticket);
         let delay = |request: &Request| self.queueing_delay(RequestSource::Peer(reply_to.addr), request, env);
         match peer_request_deadline(now, &request, timeout_ms, delay) {
@@ -256,7 +256,7 @@ impl SimWorker {
             let response = peer::decode_peer_response(Frame::owned(&frame)).expect("nodes encode valid responses");
             response.map_err(|_| RpcError::NotAccepted)
         });
-        env.coverage.response(&response);
+        env.coverage.record_peer_response(&response);
         self.feed(Input::PeerResponse { request, response }, env);
     }
 
@@ -281,7 +281,7 @@ impl SimWorker {
 
     fn record_durable(&mut self, append: &Append, env: &mut Env) {
         env.log(|_| format!("{} {}", self.addr, trace_format::append(append)));
-        env.checker.durable(env.now, self.addr.node, append);
+        env.checker.on_durable(env.now, self.addr.node, append);
     }
 
     fn on_flushed(&mut self, store: &mut SimStorage, env: &mut Env) {
@@ -385,12 +385,12 @@ impl SimWorker {
             }
             Effect::SaveClock { time, flush } => self.driver.engine.save_clock(time, flush),
             Effect::StepCompleted { layout: layout_id, step } => {
-                env.coverage.reached(step);
+                env.coverage.record_change_step(step);
                 self.notify_members(MembersEvent::Reached(self.addr.core, layout_id, step), env);
             }
             Effect::Append(append) => {
-                env.checker.appended(env.now, self.addr.node, self.driver.shard.view(), &append);
-                env.coverage.appended(&append);
+                env.checker.on_append(env.now, self.addr.node, self.driver.shard.view(), &append);
+                env.coverage.record_append(&append);
                 self.unsynced.push_back(append.clone());
                 self.driver.engine.append(append);
             }
@@ -430,7 +430,7 @@ impl SimWorker {
         };
         if let Some(error) = error {
             env.log(|_| format!(".. {}", trace_format::rpc_error(error)));
-            env.coverage.response(&Err(error));
+            env.coverage.record_peer_response(&Err(error));
             self.driver.queue(Input::PeerResponse { request: id, response: Err(error) });
         }
     }

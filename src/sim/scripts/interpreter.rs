@@ -290,7 +290,7 @@ impl Script {
         let id = CommandId(self.admin_commands);
         let index = self.node(member);
         let pid = self.world.cluster.env.endpoints[index].pid.expect("the member runs");
-        self.world.cluster.env.schedule(Duration::ZERO, Event::Members(index, pid, MembersEvent::Order(id, command)));
+        self.world.cluster.env.schedule(Duration::ZERO, Event::Members(index, pid, MembersEvent::Command(id, command)));
         while !self.world.cluster.env.command_results.contains_key(&id) {
             assert!(self.world.run(POLL_INTERVAL), "a guarantee is violated");
         }

@@ -17,14 +17,14 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
     let Observation::Replied { call, outcome: Err(failure) } = observation else { return Ok(()) };
     match failure {
         ServerError::QuorumNotMet { needed, got } | ServerError::PreconditionUnchecked { needed, got } => {
-            failed(model, call, *needed, *got)
+            check_failure(model, call, *needed, *got)
         }
-        ServerError::TooStale { .. } => failed(model, call, 0, 0),
+        ServerError::TooStale { .. } => check_failure(model, call, 0, 0),
         _ => Ok(()),
     }
 }
 
-fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult {
+fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult {
     let (node, request) = (&model.nodes[call.node], &call.request);
     if matches!(request, Request::Get(get) if get.after.is_some()) {
         // The context may refer to garbage-collected versions, and the read needs all replicas to confirm that.
@@ -38,7 +38,10 @@ fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult {
     let is_read = matches!(request, Request::Get(_) | Request::ListKeys(_));
     let is_checked = request.timeout() >= MIN_TIMEOUT && (is_read || !request.options().strict);
     let is_settled = !model.is_changing() && model.changed_at + QUIET_PERIOD < call.started_at;
-    let Some(view) = node.view.as_ref().filter(|_| is_checked && is_settled) else { return Ok(()) };
+    if !is_checked || !is_settled {
+        return Ok(());
+    }
+    let Some(view) = &node.view else { return Ok(()) };
     if !node.is_healthy_since(call.started_at, QUIET_PERIOD) {
         return Ok(());
     }
@@ -48,24 +51,24 @@ fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult {
     let healthy: Vec<usize> = replicas.filter_map(|replica| model.index_of(replica)).filter(is_healthy).collect();
     // A write may need more than W replicas: if it was forwarded twice, it is a retry, which first asks N + 1 - W
     // replicas about the earlier attempt, and a delete starts with a read from R replicas.
-    let duplicates = u8::try_from(view.layout.replicas(partition).count()).unwrap_or(u8::MAX);
+    let replica_count = u8::try_from(view.layout.replicas(partition).count()).unwrap_or(u8::MAX);
     // A read with a staleness bound falls back to the cluster's R if fewer replicas cannot prove the bound.
     let is_bounded = request
         .options()
         .max_staleness_ms
         .is_some_and(|max_staleness_ms| max_staleness_ms != RequestOptions::ANY_STALENESS);
     let needed = if is_bounded { needed.max(view.layout.replication().r) } else { needed };
-    let enough = if is_read {
+    let min_healthy = if is_read {
         needed
     } else {
-        needed.max((duplicates + 1).saturating_sub(needed)).max(view.layout.replication().r)
+        needed.max((replica_count + 1).saturating_sub(needed)).max(view.layout.replication().r)
     };
-    if healthy.len() < usize::from(enough) {
+    if healthy.len() < usize::from(min_healthy) {
         return Ok(());
     }
     fail_on_key(
         request.key(),
-        format!("n{} got {got} of {needed}, and the replicas {healthy:?} are healthy", call.node),
+        format!("n{} got {got} of {needed} responses, although the replicas {healthy:?} are healthy", call.node),
     )
 }
 
@@ -76,7 +79,7 @@ pub(super) fn on_reply(_: &Model, _: Instant, observation: &Observation<'_>) -> 
     };
     match &call.request {
         // A read with a staleness bound may fail if R replicas cannot prove the bound.
-        Request::Get(get) if needed <= got && get.options.max_staleness_ms.is_none() => fail_on_key(
+        Request::Get(get) if got >= needed && get.options.max_staleness_ms.is_none() => fail_on_key(
             &get.key,
             format!("n{} fails a read with {got} responses, although it needs {needed}", call.node),
         ),
@@ -121,7 +124,7 @@ mod tests {
     fn write_with_reused_operation_id_may_fail() {
         let mut fixture = Fixture::new(3);
         let write = |value| put(value, WriteMode::Blind, Some("id"));
-        fixture.name(dot(1, 1), write("a"));
+        fixture.create_from_put(dot(1, 1), write("a"));
         assert!(!check_request(&fixture, write("a")));
         assert!(check_request(&fixture, write("b")));
     }
@@ -140,10 +143,10 @@ mod tests {
     fn read_fails_only_below_quorum() {
         let fixture = Fixture::new(3);
         let call = fixture.call(get());
-        let fails = |got| {
+        let check_responses = |got| {
             let outcome = Err(ServerError::QuorumNotMet { needed: 2, got });
             on_reply(&fixture.model, Instant(12), &Observation::Replied { call: &call, outcome: &outcome })
         };
-        assert!(fails(1).is_ok() && fails(2).is_err());
+        assert!(check_responses(1).is_ok() && check_responses(2).is_err());
     }
 }

@@ -34,9 +34,10 @@ impl Invariant for Bounds {
             Observation::Tick { node, shard, engine, .. } => check(model, *node, shard, engine),
             // A node forwards only requests that came directly from a client.
             Observation::PeerRequest { node, request: PeerRequest::Forward(request) } => {
-                let open = model.calls.values().map(|call| (call.node, &call.request));
+                let in_flight = model.calls.values().map(|call| (call.node, &call.request));
                 let timed_out = self.timed_out.iter().map(|(node, request)| (*node, request));
-                if open.chain(timed_out).any(|(sender, other)| sender == *node && is_same(request, other)) {
+                if in_flight.chain(timed_out).any(|(sender, other)| sender == *node && is_same_request(request, other))
+                {
                     return Ok(());
                 }
                 fail_on_key(request.key(), format!("n{node} forwards a request that no client has sent to it"))
@@ -52,34 +53,35 @@ impl Invariant for Bounds {
 
 fn check(model: &Model, node: NodeIndex, shard: &Shard, engine: &Engine) -> CheckResult {
     if shard.has_stragglers_older_than(STRAGGLER_TIMEOUT + MAX_LATENESS) {
-        return fail(format!("n{node} still waits for silent replicas of a write that it has answered"));
+        return fail(format!("n{node} is still waiting for unresponsive replicas of an acknowledged write"));
     }
     let (config, in_flight) = (&model.config, shard.table_entries());
     let keys = usize::try_from(config.keys).expect("a few keys");
-    let each = config.clients + keys + usize::from(config.partitions);
-    if IN_FLIGHT_LIMIT_FACTOR * each + WRITE_BYTES * config.clients < in_flight {
+    let sources = config.clients + keys + usize::from(config.partitions);
+    if in_flight > IN_FLIGHT_LIMIT_FACTOR * sources + WRITE_BYTES * config.clients {
         return fail(format!("n{node} has {in_flight} entries in flight"));
     }
-    within(model, node, engine.stats())
+    check_memory(model, node, engine.stats())
 }
 
-fn within(model: &Model, node: NodeIndex, stats: EngineStats) -> CheckResult {
-    let (EngineStats { queue_bytes, memtable_bytes, frozen_bytes, .. }, limits) = (stats, model.config.store);
-    let held = queue_bytes + memtable_bytes + frozen_bytes;
-    if limits.max_queue_bytes + TOLERANCE < queue_bytes || limits.max_memtable_bytes + TOLERANCE < held {
-        return fail(format!("n{node} holds {queue_bytes}, {memtable_bytes} and {frozen_bytes} bytes in memory"));
+fn check_memory(model: &Model, node: NodeIndex, stats: EngineStats) -> CheckResult {
+    let EngineStats { queue_bytes, memtable_bytes, frozen_bytes, .. } = stats;
+    let limits = model.config.store;
+    let total_bytes = queue_bytes + memtable_bytes + frozen_bytes;
+    if queue_bytes > limits.max_queue_bytes + TOLERANCE || total_bytes > limits.max_memtable_bytes + TOLERANCE {
+        return fail(format!("n{node} uses {total_bytes} bytes of memory, {queue_bytes} of them for its write queue"));
     }
     Ok(())
 }
 
 /// Whether two requests are equal, ignoring the operation id and the options that a forwarding node adds.
-fn is_same(one: &Request, other: &Request) -> bool {
-    match (one, other) {
-        (Request::Get(one), Request::Get(other)) => one.key == other.key,
-        (Request::Put(one), Request::Put(other)) => one.key == other.key && one.value == other.value,
-        (Request::Delete(one), Request::Delete(other)) => one.key == other.key,
-        (Request::ListKeys(one), Request::ListKeys(other)) => {
-            (one.partition, &one.after) == (other.partition, &other.after)
+fn is_same_request(left: &Request, right: &Request) -> bool {
+    match (left, right) {
+        (Request::Get(left), Request::Get(right)) => left.key == right.key,
+        (Request::Put(left), Request::Put(right)) => left.key == right.key && left.value == right.value,
+        (Request::Delete(left), Request::Delete(right)) => left.key == right.key,
+        (Request::ListKeys(left), Request::ListKeys(right)) => {
+            (left.partition, &left.after) == (right.partition, &right.after)
         }
         _ => false,
     }
@@ -99,25 +101,25 @@ mod tests {
         let mut bounds = Bounds::default();
         let call = fixture.call(put("a", WriteMode::Blind, None));
         fixture.model.calls.insert(CallId { client: 0, number: 1 }, call.clone());
-        let forwards = |fixture: &Fixture, bounds: &mut Bounds, node, value| {
+        let may_forward = |fixture: &Fixture, bounds: &mut Bounds, node, value| {
             let request = PeerRequest::Forward(Box::new(put(value, WriteMode::Blind, None)));
             bounds.observe(&fixture.model, Instant(1), &Observation::PeerRequest { node, request: &request }).is_ok()
         };
-        assert!(forwards(&fixture, &mut bounds, 0, "a"));
-        assert!(!forwards(&fixture, &mut bounds, 1, "a") && !forwards(&fixture, &mut bounds, 0, "b"));
+        assert!(may_forward(&fixture, &mut bounds, 0, "a"));
+        assert!(!may_forward(&fixture, &mut bounds, 1, "a") && !may_forward(&fixture, &mut bounds, 0, "b"));
         fixture.model.calls.clear();
-        assert!(!forwards(&fixture, &mut bounds, 0, "a"), "the request has ended");
+        assert!(!may_forward(&fixture, &mut bounds, 0, "a"), "the request has ended");
         bounds.observe(&fixture.model, Instant(1), &Observation::Received { call: &call, outcome: None }).unwrap();
-        assert!(forwards(&fixture, &mut bounds, 0, "a"), "the client gave up, which the node does not know");
+        assert!(may_forward(&fixture, &mut bounds, 0, "a"), "the client gave up, which the node does not know");
     }
 
     #[test]
     fn store_memory_is_bounded() {
         let fixture = Fixture::new(1);
         let sizes = fixture.model.config.store;
-        let most = sizes.max_queue_bytes + TOLERANCE;
+        let max_bytes = sizes.max_queue_bytes + TOLERANCE;
         let stats = |queue_bytes| EngineStats { queue_bytes, ..EngineStats::default() };
-        let holds = |queue_bytes| within(&fixture.model, 0, stats(queue_bytes)).is_ok();
-        assert!(holds(most.min(sizes.max_memtable_bytes)) && !holds(most + 1));
+        let is_within_limit = |queue_bytes| check_memory(&fixture.model, 0, stats(queue_bytes)).is_ok();
+        assert!(is_within_limit(max_bytes.min(sizes.max_memtable_bytes)) && !is_within_limit(max_bytes + 1));
     }
 }

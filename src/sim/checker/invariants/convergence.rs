@@ -9,11 +9,11 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
     for index in &quiescent.members {
         let is_replica = |key| quiescent.replicas.get(key).is_some_and(|replicas| replicas.contains(index));
         if let Some(key) = model.nodes[*index].data.keys().find(|key| !is_replica(*key)) {
-            return fail_on_key(key, format!("n{index} still holds it, and does not own it"));
+            return fail_on_key(key, format!("n{index} still stores the key but is not one of its replicas"));
         }
     }
-    let first = |index: &usize| Some((*index, model.nodes[*index].hints.keys().next()?));
-    match quiescent.members.iter().find_map(first) {
+    let first_hint = |index: &usize| Some((*index, model.nodes[*index].hints.keys().next()?));
+    match quiescent.members.iter().find_map(first_hint) {
         Some((index, (key, target))) => fail_on_key(key, format!("n{index} still has a hint for {target}")),
         None => Ok(()),
     }
@@ -21,12 +21,15 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
 
 fn check_replicas_agree(model: &Model, quiescent: &QuiescentState) -> CheckResult {
     for (key, replicas) in &quiescent.replicas {
-        let held = |index: usize| model.nodes[index].data.get(key);
+        let stored = |index: usize| model.nodes[index].data.get(key);
         // The digest ignores whether an expired value has already been dropped.
-        let digest = |index: usize| held(index).map(|set| set.digest());
+        let digest = |index: usize| stored(index).map(|versions| versions.digest());
         if let Some(pair) = replicas.windows(2).find(|pair| digest(pair[0]) != digest(pair[1])) {
-            let (one, other) = (held(pair[0]), held(pair[1]));
-            return fail_on_key(key, format!("n{} holds {one:?}, and n{} {other:?}", pair[0], pair[1]));
+            let (left, right) = (pair[0], pair[1]);
+            return fail_on_key(
+                key,
+                format!("n{left} stores {:?}, but n{right} stores {:?}", stored(left), stored(right)),
+            );
         }
     }
     Ok(())
@@ -48,17 +51,17 @@ mod tests {
     fn detects_divergence_unowned_keys_and_hints() {
         let mut fixture = Fixture::new(3);
         let version = fixture.create(dot(1, 1), &[], Some("a"));
-        let whole = version_set(&[(1, 1)], &[&version]);
+        let versions = version_set(&[(1, 1)], &[&version]);
         assert_eq!(check(&fixture), Ok(()));
-        fixture.hold(0, &whole);
+        fixture.store(0, &versions);
         assert!(check(&fixture).is_err(), "one replica lacks the version");
-        fixture.hold(1, &whole);
+        fixture.store(1, &versions);
         assert_eq!(check(&fixture), Ok(()));
         let hint = Hint { target: fixture.model.nodes[1].id, counted: false };
         fixture.model.on_durable(0, &append(Mutation::Hint(hint)));
         assert!(check(&fixture).is_err(), "a hint is left");
         fixture.model.on_durable(0, &append(Mutation::HintDelivered { target: hint.target }));
-        fixture.hold(2, &whole);
+        fixture.store(2, &versions);
         assert!(check(&fixture).is_err(), "a node that is not a replica holds the key");
     }
 }

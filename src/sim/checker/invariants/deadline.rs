@@ -17,18 +17,18 @@ const MAX_LATENESS: Duration = Duration::from_millis(2 * BUSY_TICK.as_millis() a
 const DRIFT_ONE_IN: u32 = 1_000_000 / MAX_DRIFT_PPM as u32;
 
 pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
-    let (call, how) = match observation {
-        Observation::Replied { call, .. } => (call, "answers"),
-        Observation::Received { call, outcome: None } => (call, "has not answered"),
+    let (call, verb) = match observation {
+        Observation::Replied { call, .. } => (call, "replied"),
+        Observation::Received { call, outcome: None } => (call, "had not replied"),
         _ => return Ok(()),
     };
-    let late = call.deadline.map_or(Duration::ZERO, |deadline| now.since(deadline));
+    let lateness = call.deadline.map_or(Duration::ZERO, |deadline| now.since(deadline));
     // A node that was paused may miss the deadline.
     let is_healthy = || model.nodes[call.node].is_healthy_since(call.started_at, Duration::ZERO);
-    if late <= MAX_LATENESS + now.since(call.started_at) / DRIFT_ONE_IN || !is_healthy() {
+    if lateness <= MAX_LATENESS + now.since(call.started_at) / DRIFT_ONE_IN || !is_healthy() {
         return Ok(());
     }
-    fail_on_key(call.request.key(), format!("n{} {how} {late:?} after the deadline", call.node))
+    fail_on_key(call.request.key(), format!("n{} {verb} {lateness:?} after the deadline", call.node))
 }
 
 /// Window in which a node compares a request's delay with those of earlier requests on its connection.
@@ -48,7 +48,7 @@ impl Invariant for ExpiredRequests {
     fn observe(&mut self, _: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
             Observation::Arrived { caller, core, call, is_started } => {
-                return self.arrives(now, (caller.client, *core), call, *is_started);
+                return self.check_arrival(now, (caller.client, *core), call, *is_started);
             }
             // A restart closes all connections to the node.
             Observation::Restarted { node, .. } => self.delays.retain(|(_, index, _), _| index != node),
@@ -59,25 +59,31 @@ impl Invariant for ExpiredRequests {
 }
 
 impl ExpiredRequests {
-    fn arrives(&mut self, now: Instant, (client, core): (usize, CoreId), call: &Call, is_started: bool) -> CheckResult {
-        let Some(sent) = call.request.options().send_time else { return Ok(()) };
+    fn check_arrival(
+        &mut self,
+        now: Instant,
+        (client, core): (usize, CoreId),
+        call: &Call,
+        is_started: bool,
+    ) -> CheckResult {
+        let Some(send_time) = call.request.options().send_time else { return Ok(()) };
         let delay = now.since(call.started_at);
         let delays = self.delays.entry((client, call.node, core)).or_default();
-        delays.retain(|(at, _)| now.since(*at) < DELAY_WINDOW);
+        delays.retain(|(arrived_at, _)| now.since(*arrived_at) < DELAY_WINDOW);
         // The client's and the node's clock may each drift by up to 1%, and the node allows for that drift.
-        let drift = |at: Instant| now.since(at) * (4 * MAX_DRIFT_PPM as u32) / 1_000_000;
-        let fastest = delays.iter().map(|(at, delay)| *delay + drift(*at)).min();
+        let drift = |arrived_at: Instant| now.since(arrived_at) * (4 * MAX_DRIFT_PPM as u32) / 1_000_000;
+        let fastest = delays.iter().map(|(arrived_at, delay)| *delay + drift(*arrived_at)).min();
         delays.push((now, delay));
-        let timeout = match sent.max_delay_ms {
+        let timeout = match send_time.max_delay_ms {
             0 => call.request.timeout(),
             max_delay_ms => call.request.timeout().min(Duration::from_millis(max_delay_ms.into())),
         };
         match fastest {
-            Some(fastest) if is_started && fastest + timeout + TOLERANCE < delay => {
+            Some(fastest) if is_started && delay > fastest + timeout + TOLERANCE => {
                 let node = call.node;
                 let message = format!("n{node} starts a request {delay:?} after it was sent");
-                let why = format!("the client waits for {timeout:?}, and the fastest request took {fastest:?}");
-                fail_on_key(call.request.key(), format!("{message}: {why}"))
+                let reason = format!("the client waits for {timeout:?}, and the fastest request took {fastest:?}");
+                fail_on_key(call.request.key(), format!("{message}: {reason}"))
             }
             _ => Ok(()),
         }
@@ -96,10 +102,10 @@ mod tests {
         let mut fixture = Fixture::new(1);
         let call = Call { started_at: Instant(1_000), deadline: Some(Instant(2_000)), ..fixture.call(get()) };
         let outcome = Err(ServerError::QuorumNotMet { needed: 2, got: 1 });
-        let passes = |fixture: &Fixture, at: Instant| {
+        let passes = |fixture: &Fixture, now: Instant| {
             let replied = Observation::Replied { call: &call, outcome: &outcome };
             let received = Observation::Received { call: &call, outcome: None };
-            [replied, received].map(|observation| observe(&fixture.model, at, &observation).is_ok())
+            [replied, received].map(|observation| observe(&fixture.model, now, &observation).is_ok())
         };
         let (in_time, late) = (Instant(2_000) + MAX_LATENESS, Instant(2_500) + MAX_LATENESS);
         assert_eq!((passes(&fixture, in_time), passes(&fixture, late)), ([true; 2], [false; 2]));
@@ -115,14 +121,14 @@ mod tests {
         let call = |started_at| Call { started_at, ..fixture.call(request.clone()) };
         let mut invariant = ExpiredRequests::default();
         let (first, second) = (Instant(1_000_000), Instant(2_000_000));
-        let here = (0, CoreId(0));
-        assert!(invariant.arrives(first, here, &call(first), true).is_ok());
+        let connection = (0, CoreId(0));
+        assert!(invariant.check_arrival(first, connection, &call(first), true).is_ok());
         let later = |ms| second + Duration::from_millis(ms);
-        assert!(invariant.arrives(later(100), here, &call(second), false).is_ok());
-        assert!(invariant.arrives(later(100), here, &call(second), true).is_err());
-        assert!(invariant.arrives(later(40), here, &call(second), true).is_ok());
+        assert!(invariant.check_arrival(later(100), connection, &call(second), false).is_ok());
+        assert!(invariant.check_arrival(later(100), connection, &call(second), true).is_err());
+        assert!(invariant.check_arrival(later(40), connection, &call(second), true).is_ok());
         for other in [(1, CoreId(0)), (0, CoreId(1))] {
-            let is_ok = invariant.arrives(later(100), other, &call(second), true).is_ok();
+            let is_ok = invariant.check_arrival(later(100), other, &call(second), true).is_ok();
             assert!(is_ok, "each connection has its own delays");
         }
     }

@@ -16,26 +16,27 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
 }
 
 fn on_reply(model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &WriteResult) -> CheckResult {
-    let duplicates = model.holders(call.key(), *dot);
-    if usize::from(quorum.required) <= duplicates {
+    let holders = model.holders(call.key(), *dot);
+    if holders >= usize::from(quorum.required) {
         return Ok(());
     }
-    fail_on_key(call.key(), format!("{dot} was acknowledged with {quorum:?}, and {duplicates} nodes hold it durably"))
+    fail_on_key(call.key(), format!("{dot} was acknowledged with {quorum:?}, but is durable on {holders} nodes"))
 }
 
 /// Checks that every acknowledged version is in the causal past of a stored version or a garbage-collected tombstone.
 fn on_quiescent(model: &Model, quiescent: &QuiescentState) -> CheckResult {
-    let nothing = VersionSet::default();
+    let empty = VersionSet::default();
     for (key, replicas) in &quiescent.replicas {
         let Some(key_model) = model.keys.get(key) else { continue };
         let Some(replica) = replicas.first() else { continue };
-        let set = model.nodes[*replica].data.get(key).map_or(&nothing, |set| set);
-        let is_expired = |version: &Version| version.is_tombstone() || version.expires_at().is_some();
-        let is_end = |dot: &&Dot| key_model.history.get(**dot).is_some_and(|created| is_expired(&created.version));
-        let purged = key_model.purged.iter().filter(is_end).copied();
-        let ends = set.as_slice().iter().map(|version| version.dot).chain(purged);
-        if let Some(dot) = key_model.history.first_non_ancestor(ends, key_model.acknowledged.keys().copied()) {
-            return fail_on_key(key, format!("{dot} was acknowledged, and no present version replaced it: {set:?}"));
+        let versions = model.nodes[*replica].data.get(key).map_or(&empty, |versions| versions);
+        let can_be_purged = |version: &Version| version.is_tombstone() || version.expires_at().is_some();
+        let is_purgeable =
+            |dot: &&Dot| key_model.history.get(**dot).is_some_and(|created| can_be_purged(&created.version));
+        let purged = key_model.purged.iter().filter(is_purgeable).copied();
+        let heads = versions.as_slice().iter().map(|version| version.dot).chain(purged);
+        if let Some(dot) = key_model.history.first_non_ancestor(heads, key_model.acknowledged.keys().copied()) {
+            return fail_on_key(key, format!("acknowledged write {dot} is neither in {versions:?} nor superseded"));
         }
     }
     Ok(())
@@ -53,7 +54,7 @@ mod tests {
     }
 
     /// Runs the invariant on a reply that reports the first version as stored on `quorum` replicas.
-    fn check_claim(fixture: &Fixture, quorum: u8) -> CheckResult {
+    fn check_reported_quorum(fixture: &Fixture, quorum: u8) -> CheckResult {
         let quorum = QuorumReport { n: 3, required: quorum, replicas: quorum, fallbacks: 0, ..QuorumReport::default() };
         let outcome = Ok(Reply::Write(WriteResult { quorum, ..written(dot(1, 1), &[], false) }));
         check(
@@ -68,15 +69,15 @@ mod tests {
     }
 
     #[test]
-    fn reply_must_not_overstate_durable_copies() {
+    fn reply_must_not_overstate_durable_replicas() {
         let mut fixture = Fixture::new(3);
         let version = fixture.create(dot(1, 1), &[], Some("a"));
-        assert!(check_claim(&fixture, 1).is_err());
-        fixture.hold(0, &version_set(&[(1, 1)], &[&version]));
-        assert_eq!(check_claim(&fixture, 1), Ok(()));
-        assert!(check_claim(&fixture, 2).is_err());
-        fixture.hold(2, &version_set(&[(1, 1)], &[&version]));
-        assert_eq!(check_claim(&fixture, 2), Ok(()));
+        assert!(check_reported_quorum(&fixture, 1).is_err());
+        fixture.store(0, &version_set(&[(1, 1)], &[&version]));
+        assert_eq!(check_reported_quorum(&fixture, 1), Ok(()));
+        assert!(check_reported_quorum(&fixture, 2).is_err());
+        fixture.store(2, &version_set(&[(1, 1)], &[&version]));
+        assert_eq!(check_reported_quorum(&fixture, 2), Ok(()));
     }
 
     #[test]
@@ -84,15 +85,15 @@ mod tests {
         let mut fixture = Fixture::new(1);
         let first = fixture.create(dot(1, 1), &[], Some("a"));
         let second = fixture.create(dot(1, 2), &[(1, 1)], Some("b"));
-        let beside = fixture.create(dot(2, 1), &[], Some("c"));
+        let concurrent = fixture.create(dot(2, 1), &[], Some("c"));
         assert_eq!(check_quiescent(&fixture), Ok(()), "no write was acknowledged");
         fixture.acknowledge(dot(1, 1), 1);
         assert!(check_quiescent(&fixture).is_err());
-        fixture.hold(0, &version_set(&[(1, 1)], &[&first]));
+        fixture.store(0, &version_set(&[(1, 1)], &[&first]));
         assert_eq!(check_quiescent(&fixture), Ok(()));
-        fixture.hold(0, &version_set(&[(1, 2)], &[&second]));
+        fixture.store(0, &version_set(&[(1, 2)], &[&second]));
         assert_eq!(check_quiescent(&fixture), Ok(()), "the second write replaced the first one");
-        fixture.hold(0, &version_set(&[(1, 2), (2, 1)], &[&beside]));
+        fixture.store(0, &version_set(&[(1, 2), (2, 1)], &[&concurrent]));
         assert!(check_quiescent(&fixture).is_err(), "the present version did not replace the first one");
     }
 

@@ -22,7 +22,7 @@ pub(super) struct FirstReads {
     /// For each shard, the keys whose next read needs an extra response, with the time when that was first observed.
     keys: BTreeMap<(NodeIndex, CoreId), BTreeMap<Key, Instant>>,
     /// For each shard, the verified keys, with the id of the verification and the time when it was first observed.
-    marks: BTreeMap<(NodeIndex, CoreId), BTreeMap<Key, (u32, Instant)>>,
+    verifications: BTreeMap<(NodeIndex, CoreId), BTreeMap<Key, (u32, Instant)>>,
     /// A read that had too few responses. It is a violation if its key still needs an extra response at the shard's
     /// next tick.
     suspect: Option<((NodeIndex, CoreId), Key, u8)>,
@@ -40,7 +40,7 @@ impl Invariant for FirstReads {
             }
             Observation::Restarted { node, .. } => {
                 self.keys.retain(|(index, _), _| index != node);
-                self.marks.retain(|(index, _), _| index != node);
+                self.verifications.retain(|(index, _), _| index != node);
             }
             _ => {}
         }
@@ -54,20 +54,20 @@ impl FirstReads {
         model: &Model,
         now: Instant,
         shard_id: (NodeIndex, CoreId),
-        needs_more: impl Fn(&Key) -> bool,
+        needs_extra_replica: impl Fn(&Key) -> bool,
     ) -> CheckResult {
         let cores = model.nodes[shard_id.0].cores;
-        let here = model.keys.keys().filter(|key| cores.core_of(model.ring.partition(key)) == shard_id.1);
+        let shard_keys = model.keys.keys().filter(|key| cores.core_of(model.ring.partition(key)) == shard_id.1);
         let before = self.keys.remove(&shard_id).unwrap_or_default();
         let since = |key: &Key| (key.clone(), before.get(key).copied().unwrap_or(now));
-        let keys: BTreeMap<Key, Instant> = here.filter(|key| needs_more(key)).map(since).collect();
-        let suspect = self.suspect.take_if(|(at, ..)| *at == shard_id);
+        let keys: BTreeMap<Key, Instant> = shard_keys.filter(|key| needs_extra_replica(key)).map(since).collect();
+        let suspect = self.suspect.take_if(|(id, ..)| *id == shard_id);
         let confirmed = suspect.filter(|(_, key, _)| keys.contains_key(key));
         self.keys.insert(shard_id, keys);
         match confirmed {
             Some(((node, _), key, replicas)) => fail_on_key(
                 &key,
-                format!("n{node} may lack writes of it, and only {replicas} replicas answer a first read"),
+                format!("n{node} may be missing writes, but a first read used only {replicas} replicas"),
             ),
             None => Ok(()),
         }
@@ -79,35 +79,35 @@ impl FirstReads {
         model: &Model,
         now: Instant,
         shard_id: (NodeIndex, CoreId),
-        mark_of: impl Fn(&Key) -> Option<u32>,
+        tag_of: impl Fn(&Key) -> Option<u32>,
     ) -> CheckResult {
-        let before = self.marks.remove(&shard_id).unwrap_or_default();
-        let mut marks = BTreeMap::new();
-        for (key, mark) in model.keys.keys().filter_map(|key| Some((key, mark_of(key)?))) {
-            let since = before.get(key).filter(|(old, _)| *old == mark).map_or(now, |(_, since)| *since);
+        let before = self.verifications.remove(&shard_id).unwrap_or_default();
+        let mut verifications = BTreeMap::new();
+        for (key, tag) in model.keys.keys().filter_map(|key| Some((key, tag_of(key)?))) {
+            let since = before.get(key).filter(|(old, _)| *old == tag).map_or(now, |(_, since)| *since);
             if now.since(since) > VERIFICATION_TTL + TOLERANCE {
-                return fail_on_key(key, format!("n{} has treated its copy as up to date for too long", shard_id.0));
+                return fail_on_key(key, format!("n{} has treated the key as verified for too long", shard_id.0));
             }
-            marks.insert(key.clone(), (mark, since));
+            verifications.insert(key.clone(), (tag, since));
         }
-        self.marks.insert(shard_id, marks);
+        self.verifications.insert(shard_id, verifications);
         Ok(())
     }
 
     /// Marks a read with too few responses as suspect, provided that all other replicas are healthy.
     fn on_reply(&mut self, model: &Model, now: Instant, call: &Call, result: &ReadResult) {
         let (key, quorum, replication) = (call.key(), result.quorum, model.config.replication);
-        let is_below = quorum.n == replication.n
+        let lacks_extra_response = quorum.n == replication.n
             && quorum.required + replication.w <= replication.n
             && quorum.replicas <= quorum.required;
-        let longest = MAX_EXTRA_REPLICA_WAIT.min(call.request.timeout());
-        let is_soon = now.since(call.started_at) < longest * 3 / 4;
+        let max_wait = MAX_EXTRA_REPLICA_WAIT.min(call.request.timeout());
+        let is_early = now.since(call.started_at) < max_wait * 3 / 4;
         let node = &model.nodes[call.node];
         let partition = model.ring.partition(key);
         let shard_id = (call.node, node.cores.core_of(partition));
         let is_due =
             self.keys.get(&shard_id).and_then(|keys| keys.get(key)).is_some_and(|since| *since <= call.started_at);
-        if !is_below || !is_soon || !is_due || call.request.options().max_staleness_ms.is_some() {
+        if !lacks_extra_response || !is_early || !is_due || call.request.options().max_staleness_ms.is_some() {
             return;
         }
         let Some(view) = &node.view else { return };
@@ -130,9 +130,9 @@ mod tests {
 
     const STARTED_AT: Instant = Instant(20_000_000);
 
-    /// Whether the invariant accepts a read with R = 1 that `replicas` nodes answered. `needs_more` says whether the
-    /// key needed an extra response before and after the read.
-    fn may_answer(replicas: u8, took: Duration, needs_more: [bool; 2]) -> bool {
+    /// Whether the invariant accepts a read with R = 1 and `replicas` responses. `needs_extra_replica` says whether
+    /// the key needed an extra response before and after the read.
+    fn may_reply(replicas: u8, latency: Duration, needs_extra_replica: [bool; 2]) -> bool {
         let mut fixture = Fixture::new(3);
         fixture.create(dot(1, 1), &[], Some("a"));
         let shard_id = (0, fixture.model.nodes[0].cores.core_of(fixture.model.ring.partition(&key())));
@@ -140,29 +140,29 @@ mod tests {
         reply.quorum = QuorumReport { n: 3, required: 1, replicas, ..reply.quorum };
         let call = Call { started_at: STARTED_AT, ..fixture.call(get()) };
         let mut reads = FirstReads::default();
-        reads.check(&fixture.model, STARTED_AT, shard_id, |_| needs_more[0]).unwrap();
-        reads.on_reply(&fixture.model, STARTED_AT + took, &call, &reply);
-        reads.check(&fixture.model, STARTED_AT + took, shard_id, |_| needs_more[1]).is_ok()
+        reads.check(&fixture.model, STARTED_AT, shard_id, |_| needs_extra_replica[0]).unwrap();
+        reads.on_reply(&fixture.model, STARTED_AT + latency, &call, &reply);
+        reads.check(&fixture.model, STARTED_AT + latency, shard_id, |_| needs_extra_replica[1]).is_ok()
     }
 
     #[test]
     fn key_stays_verified_only_briefly() {
         let mut fixture = Fixture::new(3);
         fixture.create(dot(1, 1), &[], Some("a"));
-        let may_stay = |marks: [u32; 2]| {
+        let may_stay = |verifications: [u32; 2]| {
             let mut reads = FirstReads::default();
             let mut check =
-                |at, mark| reads.check_verification_expiry(&fixture.model, at, (0, CoreId(0)), |_| Some(mark)).is_ok();
-            check(STARTED_AT, marks[0]) && check(STARTED_AT + 2 * VERIFICATION_TTL, marks[1])
+                |now, tag| reads.check_verification_expiry(&fixture.model, now, (0, CoreId(0)), |_| Some(tag)).is_ok();
+            check(STARTED_AT, verifications[0]) && check(STARTED_AT + 2 * VERIFICATION_TTL, verifications[1])
         };
         assert!(may_stay([1, 3]) && !may_stay([1, 1]));
     }
 
     #[test]
-    fn divergent_replica_answers_alone_only_after_waiting() {
+    fn divergent_replica_replies_alone_only_after_waiting() {
         let soon = Duration::from_millis(2);
-        assert!(!may_answer(1, soon, [true, true]));
-        assert!(may_answer(2, soon, [true, true]) && may_answer(1, MAX_EXTRA_REPLICA_WAIT, [true, true]));
-        assert!(may_answer(1, soon, [false, true]) && may_answer(1, soon, [true, false]));
+        assert!(!may_reply(1, soon, [true, true]));
+        assert!(may_reply(2, soon, [true, true]) && may_reply(1, MAX_EXTRA_REPLICA_WAIT, [true, true]));
+        assert!(may_reply(1, soon, [false, true]) && may_reply(1, soon, [true, false]));
     }
 }

@@ -38,11 +38,11 @@ impl Fixture {
         let mut model = Model::new(&config);
         let views: Vec<View> =
             (0..nodes).map(|n| View::standalone(&format!("n{n}"), CORES, config.partitions)).collect();
-        let row = |view: &View| LayoutNode { id: view.me, data_dir_id: 0, zone: "".into(), weight: 1 };
-        let mut rows: Vec<LayoutNode> = views.iter().map(row).collect();
-        rows.sort_by_key(|row| row.id);
-        let replicas = (0..config.partitions).flat_map(|_| 0..rows.len().min(3) as u16).collect();
-        let layout = Arc::new(layout(replication, rows, replicas));
+        let layout_node = |view: &View| LayoutNode { id: view.me, data_dir_id: 0, zone: "".into(), weight: 1 };
+        let mut layout_nodes: Vec<LayoutNode> = views.iter().map(layout_node).collect();
+        layout_nodes.sort_by_key(|layout_node| layout_node.id);
+        let replicas = (0..config.partitions).flat_map(|_| 0..layout_nodes.len().min(3) as u16).collect();
+        let layout = Arc::new(layout(replication, layout_nodes, replicas));
         for view in views {
             let mut node = NodeModel::new(view.me, CORES);
             node.view = Some(Arc::new(View { layout: Arc::clone(&layout), ..view }));
@@ -53,19 +53,19 @@ impl Fixture {
         Fixture { model, context_key: config.context_key }
     }
 
-    /// Creates a version whose author had seen the version vector `observation`.
-    pub(super) fn create(&mut self, dot: Dot, observation: &[(u64, u64)], value: Option<&'static str>) -> Version {
+    /// Creates a version whose author had seen the version vector `seen`.
+    pub(super) fn create(&mut self, dot: Dot, seen: &[(u64, u64)], value: Option<&'static str>) -> Version {
         let value = value.map(|value| Value::new(value).unwrap());
         let version = Version { dot, value, written_at: WallTime(0), logical_time: 2, extras: None };
-        let observation: CausalHistory = observation.iter().map(|(actor, counter)| up_to(*actor, *counter)).collect();
+        let seen: CausalHistory = seen.iter().map(|(actor, counter)| up_to(*actor, *counter)).collect();
         let history = &mut self.model.key(&key()).history;
-        let saw = history.versions().keys().copied().filter(|dot| observation.covers(*dot)).collect();
+        let saw = history.versions().keys().copied().filter(|dot| seen.covers(*dot)).collect();
         history.add_version(version.clone(), saw, WriteMode::Blind);
         version
     }
 
     /// Creates the version that a put with an operation id would write.
-    pub(super) fn name(&mut self, dot: Dot, request: Request) -> Version {
+    pub(super) fn create_from_put(&mut self, dot: Dot, request: Request) -> Version {
         let Request::Put(put) = request else { panic!("only puts are supported") };
         let operation = Operation::from_request(put.operation, Some(&put.value), &put.mode, None);
         let extras = VersionExtras { operation, ..VersionExtras::default() }.boxed();
@@ -79,18 +79,18 @@ impl Fixture {
         let quorum = QuorumReport { n: 3, required: replicas, replicas, fallbacks: 0, ..QuorumReport::default() };
         let reply = Reply::Write(WriteResult { quorum, ..written(dot, &[], false) });
         let call = self.call(put("", WriteMode::Blind, None));
-        self.model.received(Instant(10), &call, Some(&Ok(reply)));
+        self.model.on_received(Instant(10), &call, Some(&Ok(reply)));
     }
 
-    /// Records that a node has durably stored `set`.
-    pub(super) fn hold(&mut self, node: NodeIndex, set: &Arc<VersionSet>) {
-        self.model.nodes[node].data.insert(key(), Arc::clone(set));
+    /// Records that a node has durably stored `versions`.
+    pub(super) fn store(&mut self, node: NodeIndex, versions: &Arc<VersionSet>) {
+        self.model.nodes[node].data.insert(key(), Arc::clone(versions));
     }
 
     /// Returns a request to the first node that starts now.
     pub(super) fn call(&self, request: Request) -> Call {
         let acknowledged = self.model.acknowledged;
-        Call { node: 0, request, started_at: Instant(11), deadline: None, acknowledged, done: None }
+        Call { node: 0, request, started_at: Instant(11), deadline: None, acknowledged, acked_attempt: None }
     }
 
     /// Creates an empty storage engine.
@@ -102,10 +102,11 @@ impl Fixture {
 }
 
 /// Builds a layout without validating its placement.
-pub(super) fn layout(replication: ReplicationConfig, rows: Vec<LayoutNode>, replicas: Vec<u16>) -> Layout {
-    let fixture = |hash| Layout::from_parts(LayoutId { number: 2, hash }, replication, rows.clone(), replicas.clone());
-    match fixture(0) {
-        Err(InvalidLayout::Hash { found, .. }) => fixture(found).unwrap(),
+pub(super) fn layout(replication: ReplicationConfig, layout_nodes: Vec<LayoutNode>, replicas: Vec<u16>) -> Layout {
+    let with_hash =
+        |hash| Layout::from_parts(LayoutId { number: 2, hash }, replication, layout_nodes.clone(), replicas.clone());
+    match with_hash(0) {
+        Err(InvalidLayout::Hash { found, .. }) => with_hash(found).unwrap(),
         other => other.unwrap(),
     }
 }
@@ -129,40 +130,41 @@ pub(super) fn version_set(vector: &[(u64, u64)], versions: &[&Version]) -> Arc<V
     Arc::new(VersionSet::new(history, versions).unwrap())
 }
 
-pub(super) fn append(change: Mutation) -> Append {
-    Append { lsn: Lsn(1), key: key(), mutation: change }
+pub(super) fn append(mutation: Mutation) -> Append {
+    Append { lsn: Lsn(1), key: key(), mutation }
 }
 
 /// Returns an append that makes this version the only version of the key.
 pub(super) fn append_version(version: &Version) -> Append {
-    let state = version_set(&[(version.dot.actor.0, version.dot.counter)], &[version]);
-    append_set(&state, &state)
+    let merged = version_set(&[(version.dot.actor.0, version.dot.counter)], &[version]);
+    append_merge(&merged, &merged)
 }
 
-/// Returns an append of `incoming` that results in `state`.
-pub(super) fn append_set(state: &Arc<VersionSet>, incoming: &Arc<VersionSet>) -> Append {
-    append_of(key(), state, incoming)
+/// Returns an append of `incoming` that results in `merged`.
+pub(super) fn append_merge(merged: &Arc<VersionSet>, incoming: &Arc<VersionSet>) -> Append {
+    append_of(key(), merged, incoming)
 }
 
-pub(super) fn append_of(key: Key, state: &Arc<VersionSet>, incoming: &Arc<VersionSet>) -> Append {
-    let (state, incoming, shift) = (Arc::clone(state), Arc::clone(incoming), LeafDelta::default());
-    Append {
-        lsn: Lsn(1),
-        key,
-        mutation: Mutation::Merge { merged: state, incoming, replaced: SmallVec::new(), leaf_delta: shift },
-    }
+pub(super) fn append_of(key: Key, merged: &Arc<VersionSet>, incoming: &Arc<VersionSet>) -> Append {
+    let mutation = Mutation::Merge {
+        merged: Arc::clone(merged),
+        incoming: Arc::clone(incoming),
+        replaced: SmallVec::new(),
+        leaf_delta: LeafDelta::default(),
+    };
+    Append { lsn: Lsn(1), key, mutation }
 }
 
-pub(super) fn numbered(id: u64, append: Append) -> Append {
-    Append { lsn: Lsn(id), ..append }
+pub(super) fn with_lsn(lsn: u64, append: Append) -> Append {
+    Append { lsn: Lsn(lsn), ..append }
 }
 
 pub(super) fn get() -> Request {
     Request::Get(Get::new(key()))
 }
 
-pub(super) fn put(value: &'static str, mode: WriteMode, name: Option<&str>) -> Request {
-    let operation = name.map(|name| OperationId::new(name).unwrap());
+pub(super) fn put(value: &'static str, mode: WriteMode, id: Option<&str>) -> Request {
+    let operation = id.map(|id| OperationId::new(id).unwrap());
     Request::Put(Put {
         key: key(),
         value: Value::new(value).unwrap(),
@@ -176,16 +178,16 @@ pub(super) fn written(dot: Dot, superseded: &[Dot], deduplicated: bool) -> Write
     WriteResult { dot, superseded: superseded.iter().copied().collect(), deduplicated, ..WriteResult::default() }
 }
 
-/// Returns the reply to a read that found the versions in `shown` on `r` of three replicas.
-pub(super) fn found(context_key: ContextKey, shown: &[(Dot, &'static str)], r: u8) -> ReadResult {
+/// Returns the reply to a read that found `versions` on `r` of three replicas.
+pub(super) fn found(context_key: ContextKey, versions: &[(Dot, &'static str)], r: u8) -> ReadResult {
     let sibling = |(dot, value): &(Dot, &'static str)| Sibling {
         dot: *dot,
         value: Value::new(*value).unwrap(),
         written_at: WallTime(0),
         expires_at: None,
     };
-    let context =
-        Context::from_history(shown.iter().map(|(dot, _)| DotRange::up_to(*dot)).collect()).encode(context_key, &key());
+    let context = Context::from_history(versions.iter().map(|(dot, _)| DotRange::up_to(*dot)).collect())
+        .encode(context_key, &key());
     let quorum = QuorumReport { n: 3, required: r, replicas: r, fallbacks: 0, ..QuorumReport::default() };
-    ReadResult { siblings: shown.iter().map(sibling).collect(), context, quorum, replica_names: vec![] }
+    ReadResult { siblings: versions.iter().map(sibling).collect(), context, quorum, replica_names: vec![] }
 }

@@ -29,7 +29,7 @@ pub(super) struct Hedges {
 }
 
 impl Hedges {
-    fn resumes(&mut self, model: &Model, now: Instant, node: NodeIndex, core: CoreId, stats: Stats) {
+    fn on_resume(&mut self, model: &Model, now: Instant, node: NodeIndex, core: CoreId, stats: Stats) {
         let paused_at = model.nodes[node].last_fault_at;
         let mut others = model.nodes.iter().enumerate().filter(|(index, other)| *index != node && !other.is_removed);
         let is_quiet = others.all(|(_, other)| other.is_healthy_since(paused_at, QUIET_PERIOD));
@@ -39,15 +39,16 @@ impl Hedges {
     }
 
     fn check(&mut self, now: Instant, node: NodeIndex, core: CoreId, stats: &Stats) -> CheckResult {
-        let ended = stats.reads_by_replicas + stats.writes_by_replicas + stats.writes_with_fallbacks + stats.forwarded;
-        if ended * u64::from(DEFAULT_HEDGE_PERCENT) < stats.hedges_for_slow * 100 {
+        let finished =
+            stats.reads_by_replicas + stats.writes_by_replicas + stats.writes_with_fallbacks + stats.forwarded;
+        if stats.hedges_for_slow * 100 > finished * u64::from(DEFAULT_HEDGE_PERCENT) {
             let sent = stats.hedges_for_slow;
-            return fail(format!("n{node}/{core} has sent {sent} hedges to slow replicas for {ended} requests"));
+            return fail(format!("n{node}/{core} has sent {sent} hedges to slow replicas for {finished} requests"));
         }
-        let Some((at, hedges)) = self.resumed.get(&(node, core)) else { return Ok(()) };
-        if *at != now {
+        let Some((resumed_at, hedges)) = self.resumed.get(&(node, core)) else { return Ok(()) };
+        if *resumed_at != now {
             self.resumed.remove(&(node, core));
-        } else if *hedges < stats.hedges {
+        } else if stats.hedges > *hedges {
             let sent = stats.hedges - hedges;
             return fail(format!(
                 "n{node}/{core} sends {sent} hedges after a pause, although all peers have responded"
@@ -60,7 +61,7 @@ impl Hedges {
 impl Invariant for Hedges {
     fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
-            Observation::Resuming { node, core, shard } => self.resumes(model, now, *node, *core, shard.stats()),
+            Observation::Resuming { node, core, shard } => self.on_resume(model, now, *node, *core, shard.stats()),
             Observation::Tick { node, core, stats, .. } => return self.check(now, *node, *core, stats),
             _ => {}
         }
@@ -103,8 +104,8 @@ impl SlowNodeIsolation {
         let is_replica = view.layout.is_replica(view.me, partition);
         // A read from all replicas needs the slow one.
         let needs_all = usize::from(get.options.quorum.max(view.layout.replication().r)) == view.layout.replica_count();
-        let took = now.since(call.started_at);
-        let is_fast = took <= max_read_latency(&model.config);
+        let latency = now.since(call.started_at);
+        let is_fast = latency <= max_read_latency(&model.config);
         if !is_replica || needs_all || get.after.is_some() || call.started_at < since + DETECTION_TIME || is_fast {
             return;
         }
@@ -112,18 +113,19 @@ impl SlowNodeIsolation {
             shard_id: (call.node, model.nodes[call.node].cores.core_of(partition)),
             started_at: call.started_at,
             key: get.key.clone(),
-            message: format!("a read at n{} takes {took:?} while only n{slow} is slow", call.node),
+            message: format!("a read at n{} takes {latency:?} while only n{slow} is slow", call.node),
         });
     }
 
     /// Updates a shard's count of denied hedges, and confirms or clears the suspect read.
     fn check(&mut self, now: Instant, shard_id: (NodeIndex, CoreId), denied: u64) -> CheckResult {
-        let known = self.denied.entry(shard_id).or_insert((denied, now));
-        if known.0 != denied {
-            *known = (denied, now);
+        let (count, denied_at) = self.denied.entry(shard_id).or_insert((denied, now));
+        if *count != denied {
+            *count = denied;
+            *denied_at = now;
         }
         match self.suspect.take_if(|suspect| suspect.shard_id == shard_id) {
-            Some(suspect) if known.1 < suspect.started_at => fail_on_key(&suspect.key, suspect.message),
+            Some(suspect) if *denied_at < suspect.started_at => fail_on_key(&suspect.key, suspect.message),
             _ => Ok(()),
         }
     }
@@ -134,8 +136,8 @@ fn check_hedge_delay(model: &Model, (node, core): (NodeIndex, CoreId), shard: &S
     let mut partitions = (0..model.ring.partitions()).map(Partition);
     let partition = partitions.find(|partition| model.nodes[node].cores.core_of(*partition) == core);
     match partition.and_then(|partition| shard.read_hedge_delay(partition)) {
-        Some((late, fastest)) if fastest.max(MIN_HEDGE_DELAY) < late => {
-            fail(format!("n{node} waits for {late:?}, though a replica answers 99 of 100 reads in {fastest:?}"))
+        Some((delay, fastest)) if delay > fastest.max(MIN_HEDGE_DELAY) => {
+            fail(format!("n{node} has a hedge delay of {delay:?}, but the fastest replica's p99 is {fastest:?}"))
         }
         _ => Ok(()),
     }
@@ -164,48 +166,47 @@ mod tests {
 
     #[test]
     fn hedges_are_limited_to_five_percent() {
-        let of = |reads_by_replicas, hedges_of_slow| Stats {
-            reads_by_replicas,
-            hedges_for_slow: hedges_of_slow,
-            ..Stats::default()
-        };
+        let stats =
+            |reads_by_replicas, hedges_for_slow| Stats { reads_by_replicas, hedges_for_slow, ..Stats::default() };
         let mut hedges = Hedges::default();
-        assert!(hedges.check(Instant(1), 0, CORE, &of(100, 5)).is_ok());
-        assert!(hedges.check(Instant(1), 0, CORE, &of(100, 6)).is_err());
+        assert!(hedges.check(Instant(1), 0, CORE, &stats(100, 5)).is_ok());
+        assert!(hedges.check(Instant(1), 0, CORE, &stats(100, 6)).is_err());
     }
 
     #[test]
     fn resumed_shard_does_not_hedge_healthy_peers() {
-        let sends = |disturbed: bool| {
+        let may_hedge = |has_peer_fault: bool| {
             let mut fixture = Fixture::new(3);
             let (paused_at, now) = (Instant(60_000_000), Instant(61_000_000));
             fixture.model.record_fault(paused_at, 0);
-            if disturbed {
+            if has_peer_fault {
                 fixture.model.record_fault(paused_at, 1);
             }
             let mut hedges = Hedges::default();
-            hedges.resumes(&fixture.model, now, 0, CORE, Stats::default());
+            hedges.on_resume(&fixture.model, now, 0, CORE, Stats::default());
             assert!(hedges.check(now, 0, CORE, &Stats::default()).is_ok(), "the hedge may come with a later event");
             hedges.check(now, 0, CORE, &Stats { hedges: 1, ..Stats::default() }).is_ok()
         };
-        assert!(!sends(false) && sends(true));
+        assert!(!may_hedge(false) && may_hedge(true));
     }
 
     #[test]
     fn only_the_slow_node_has_slow_reads() {
         let mut fixture = Fixture::new(3);
         fixture.model.slow = Some((2, Instant(0)));
-        let most = max_read_latency(&fixture.model.config);
+        let max_latency = max_read_latency(&fixture.model.config);
         let started_at = Instant(1_000_000);
-        let takes = |node, time, denied| {
+        let is_allowed = |node, latency, denied| {
             let mut isolation = SlowNodeIsolation::default();
             let call = Call { node, started_at, ..fixture.call(get()) };
             let shard_id = (node, fixture.model.nodes[node].cores.core_of(fixture.model.ring.partition(&key())));
             assert_eq!(isolation.check(Instant(1), shard_id, 0), Ok(()));
-            isolation.on_reply(&fixture.model, started_at + time, &call);
-            isolation.check(started_at + time, shard_id, denied).is_ok()
+            isolation.on_reply(&fixture.model, started_at + latency, &call);
+            isolation.check(started_at + latency, shard_id, denied).is_ok()
         };
-        assert!(takes(0, most, 0) && !takes(0, most * 2, 0) && takes(2, most * 2, 0));
-        assert!(takes(0, most * 2, 1), "the budget has denied the hedge");
+        assert!(
+            is_allowed(0, max_latency, 0) && !is_allowed(0, max_latency * 2, 0) && is_allowed(2, max_latency * 2, 0)
+        );
+        assert!(is_allowed(0, max_latency * 2, 1), "the budget has denied the hedge");
     }
 }

@@ -27,23 +27,23 @@ pub(super) struct Hints {
 impl Invariant for Hints {
     fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
-            Observation::Durable { node, append: Append { key, mutation: change, .. } } => match change {
+            Observation::Durable { node, append: Append { key, mutation, .. } } => match mutation {
                 Mutation::Hint(hint) if hint.counted => self.store(*node, key, hint.target, &model.nodes[*node].data),
                 Mutation::HintDelivered { target } => {
                     if let Some(hinted) = self.hinted.remove(&(*node, key.clone(), *target)) {
-                        return delivered(model, now, (*node, key, *target), &hinted);
+                        return check_delivery(model, now, (*node, key, *target), &hinted);
                     }
                 }
                 _ => {}
             },
             Observation::Replied { call, outcome: Ok(Reply::Write(written)) } if written.quorum.fallbacks > 0 => {
-                return self.written(model, call, written);
+                return self.check_fallbacks(model, call, written);
             }
             // Counted hints that are recovered at startup must still be delivered.
-            Observation::Restarted { node, found } => {
+            Observation::Restarted { node, recovered } => {
                 self.hinted.retain(|(holder, ..), _| holder != node);
-                for (key, hint) in found.hints.iter().filter(|(_, hint)| hint.counted) {
-                    self.store(*node, key, hint.target, &found.data);
+                for (key, hint) in recovered.hints.iter().filter(|(_, hint)| hint.counted) {
+                    self.store(*node, key, hint.target, &recovered.data);
                 }
             }
             _ => {}
@@ -54,21 +54,26 @@ impl Invariant for Hints {
 
 impl Hints {
     fn store(&mut self, node: NodeIndex, key: &Key, target: NodeId, data: &BTreeMap<Key, Arc<VersionSet>>) {
-        let held = data.get(key).map(|set| set.history().clone());
-        self.hinted.insert((node, key.clone(), target), held.unwrap_or_default());
+        let history = data.get(key).map(|versions| versions.history().clone());
+        self.hinted.insert((node, key.clone(), target), history.unwrap_or_default());
         self.all_targets.entry((node, key.clone())).or_default().insert(target);
     }
 
     /// Checks that each fallback that the reply reports is backed by a node that holds or has delivered a hint.
-    fn written(&self, model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &WriteResult) -> CheckResult {
+    fn check_fallbacks(
+        &self,
+        model: &Model,
+        call: &Call,
+        WriteResult { dot, quorum, .. }: &WriteResult,
+    ) -> CheckResult {
         let (expected, key) = (usize::from(quorum.fallbacks), call.key());
-        let keeps =
+        let is_fallback =
             |index: &NodeIndex| model.nodes[*index].has_seen(key, *dot) && self.has_hint(model, *index, key, *dot);
-        let found = (0..model.nodes.len()).filter(keeps).count();
-        if expected <= found {
+        let found = (0..model.nodes.len()).filter(is_fallback).count();
+        if found >= expected {
             return Ok(());
         }
-        fail_on_key(key, format!("{dot} was acknowledged by {expected} fallbacks, and {found} have a hint"))
+        fail_on_key(key, format!("{dot} was acknowledged by {expected} fallbacks, but only {found} have a hint"))
     }
 
     fn has_hint(&self, model: &Model, index: NodeIndex, key: &Key, dot: Dot) -> bool {
@@ -81,14 +86,14 @@ impl Hints {
 
 /// Checks that a hint may be deleted: either its target has the data, or the target is no longer a replica and the
 /// current replicas have the data or hints for it.
-fn delivered(
+fn check_delivery(
     model: &Model,
     now: Instant,
     (node, key, target): (NodeIndex, &Key, NodeId),
     hinted: &CausalHistory,
 ) -> CheckResult {
     let Some(view) = &model.nodes[node].view else { return Ok(()) };
-    let lacks = |index: NodeIndex| hinted.dots().find(|dot| !model.nodes[index].has_seen(key, *dot));
+    let first_missing = |index: NodeIndex| hinted.dots().find(|dot| !model.nodes[index].has_seen(key, *dot));
     let partition = model.ring.partition(key);
     // A shard that resumes from a pause first processes the cluster views that it missed, so its layout may be
     // outdated.
@@ -96,16 +101,18 @@ fn delivered(
     if holder.is_paused || now.since(holder.view_changed_at.max(holder.resumed_at)) < SETTLING_TIME {
         return Ok(());
     }
-    let Some(lacked) = model.index_of(target).and_then(lacks) else { return Ok(()) };
+    let Some(missing) = model.index_of(target).and_then(first_missing) else { return Ok(()) };
     if view.is_write_replica(target, partition) {
-        return fail_on_key(key, format!("n{node} deletes its hint for {target}, which has not seen {lacked}"));
+        return fail_on_key(key, format!("n{node} deletes its hint for {target}, which has not seen {missing}"));
     }
     let others = view.layout.replicas(partition).filter(|replica| *replica != view.me);
     let is_hinted = |replica: NodeId| model.nodes[node].hints.contains_key(&(key.clone(), replica));
-    match others.into_iter().find(|replica| !is_hinted(*replica) && model.index_of(*replica).and_then(lacks).is_some())
+    match others
+        .into_iter()
+        .find(|replica| !is_hinted(*replica) && model.index_of(*replica).and_then(first_missing).is_some())
     {
         Some(replica) => {
-            fail_on_key(key, format!("n{node} deletes its hint for {target}, and stores none for {replica}"))
+            fail_on_key(key, format!("n{node} deletes its hint for {target} without storing one for {replica}"))
         }
         None => Ok(()),
     }
@@ -126,7 +133,7 @@ mod tests {
         let (mut fixture, mut hints) = (Fixture::new(3), Hints::default());
         let version = fixture.create(dot(1, 1), &[], Some("a"));
         fixture.acknowledge(dot(1, 1), 2);
-        fixture.hold(0, &version_set(&[(1, 1)], &[&version]));
+        fixture.store(0, &version_set(&[(1, 1)], &[&version]));
         let target = fixture.model.nodes[2].id;
         let hint = append(Mutation::Hint(Hint { target, counted: true }));
         assert_eq!(hints.observe(&fixture.model, LATER, &Observation::Durable { node: 0, append: &hint }), Ok(()));
@@ -139,10 +146,10 @@ mod tests {
         for has_arrived in [false, true] {
             let (mut fixture, mut hints, target) = with_hint();
             if has_arrived {
-                fixture.hold(2, &fixture.model.nodes[0].data[&key()].clone());
+                fixture.store(2, &fixture.model.nodes[0].data[&key()].clone());
             }
-            let gone = append(Mutation::HintDelivered { target });
-            let verdict = hints.observe(&fixture.model, LATER, &Observation::Durable { node: 0, append: &gone });
+            let deletion = append(Mutation::HintDelivered { target });
+            let verdict = hints.observe(&fixture.model, LATER, &Observation::Durable { node: 0, append: &deletion });
             assert_eq!(verdict.is_ok(), has_arrived);
         }
     }

@@ -14,8 +14,8 @@ use super::{AckedWrites, Call, CheckResult, Instant, KeyModel, Model, Observatio
 
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied { call, outcome: Ok(Reply::Keys(page)) } = observation else { return Ok(()) };
-    let Request::ListKeys(list) = &call.request else { return fail("only a listing is answered with a page") };
-    if !page.keys.is_sorted_by(|one, other| one < other) {
+    let Request::ListKeys(list) = &call.request else { return fail("a page was returned for another request type") };
+    if !page.keys.is_sorted_by(|left, right| left < right) {
         return fail(format!("a page is not in order: {page:?}"));
     }
     let belongs = |key: &Key| covers(model.ring, list, page, key) && model.keys.contains_key(key);
@@ -25,9 +25,12 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
     for (key, key_model) in model.keys.iter().filter(|(key, _)| covers(model.ring, list, page, key)) {
         let (n, r) = (page.quorum.n, page.quorum.required);
         let is_listed = page.keys.binary_search(key).is_ok();
-        for (w, known) in key_model.acked_by_quorum.iter().filter(|(w, _)| n < r + **w) {
-            if let Some(message) = find_error(key_model, call, known, is_listed) {
-                return fail_on_key(key, format!("a listing of R {r} {message}, which {w} replicas had acknowledged"));
+        for (w, acked) in key_model.acked_by_quorum.iter().filter(|(w, _)| r + **w > n) {
+            if let Some(message) = find_error(key_model, call, acked, is_listed) {
+                return fail_on_key(
+                    key,
+                    format!("a listing with R = {r} {message}, which {w} replicas had acknowledged"),
+                );
             }
         }
     }
@@ -42,15 +45,15 @@ fn covers(ring: Ring, list: &ListKeys, page: &Page, key: &Key) -> bool {
         && page.next.as_ref().is_none_or(|next| key <= next)
 }
 
-fn find_error(key_model: &KeyModel, call: &Call, known: &AckedWrites, is_listed: bool) -> Option<String> {
+fn find_error(key_model: &KeyModel, call: &Call, acked: &AckedWrites, is_listed: bool) -> Option<String> {
     if !is_listed {
-        let missed = known.dots_before(call).find(|dot| is_permanent(key_model, *dot));
+        let missed = acked.dots_before(call).find(|dot| is_permanent(key_model, *dot));
         return missed.map(|dot| format!("misses {dot}"));
     }
     let mut created = key_model.history.versions().values().map(|created| &created.version);
-    let is_gone = |version: &Version| version.is_tombstone() || known.had_replaced(call, version.dot);
-    let is_deleted = known.dots_before(call).next().is_some() && created.all(is_gone);
-    is_deleted.then(|| "shows the key in spite of a delete".to_owned())
+    let is_gone = |version: &Version| version.is_tombstone() || acked.had_replaced(call, version.dot);
+    let is_deleted = acked.dots_before(call).next().is_some() && created.all(is_gone);
+    is_deleted.then(|| "returns the key despite a delete".to_owned())
 }
 
 /// Whether a version has a value that cannot be gone: it has no TTL, and no write can have replaced it.

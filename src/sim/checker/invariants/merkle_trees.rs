@@ -23,7 +23,7 @@ pub(super) struct Trees {
 impl Invariant for Trees {
     fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
-            Observation::Restarted { node, found } => restarted(model, *node, found),
+            Observation::Restarted { node, recovered } => check_recovery(model, *node, recovered),
             Observation::Tick { node, core, engine, .. } => self.check(model, *node, *core, engine),
             _ => Ok(()),
         }
@@ -38,24 +38,25 @@ impl Trees {
         }
         let (node_model, partitions) = (&model.nodes[node], u64::from(model.ring.partitions()));
         let first = self.observations / CHECK_INTERVAL_TICKS % partitions;
-        let all = (first..partitions).chain(0..first).map(|n| Partition(u16::try_from(n).expect("a partition")));
-        let Some(partition) = all.into_iter().find(|partition| node_model.cores.core_of(*partition) == core) else {
+        let mut rotated =
+            (first..partitions).chain(0..first).map(|i| Partition(u16::try_from(i).expect("a partition")));
+        let Some(partition) = rotated.find(|partition| node_model.cores.core_of(*partition) == core) else {
             return Ok(());
         };
-        let summary = engine.merkle_trees().summary(partition);
-        let held = tree_of(model.ring, node_model, partition).summary(partition);
-        match summary == held || node_model.corrupt_tree == Some(partition) {
-            true => Ok(()),
-            false => fail(format!("n{node} has {summary:?} for {partition:?}, and holds {held:?}")),
+        let actual = engine.merkle_trees().summary(partition);
+        let expected = tree_of(model.ring, node_model, partition).summary(partition);
+        if actual == expected || node_model.corrupt_tree == Some(partition) {
+            return Ok(());
         }
+        fail(format!("n{node} has the Merkle tree {actual:?} for {partition:?}, expected {expected:?}"))
     }
 }
 
 /// Computes the Merkle trees of these keys.
 fn trees_of<'a>(ring: Ring, data: impl Iterator<Item = (&'a Key, &'a Arc<VersionSet>)>) -> MerkleTrees {
     let mut trees = MerkleTrees::default();
-    for (key, set) in data {
-        trees.apply_delta(ring, key, LeafDelta::between(key, None, Some(set)));
+    for (key, versions) in data {
+        trees.apply_delta(ring, key, LeafDelta::between(key, None, Some(versions)));
     }
     trees
 }
@@ -65,19 +66,21 @@ pub(super) fn tree_of(ring: Ring, node_model: &NodeModel, partition: Partition) 
     trees_of(ring, node_model.data.iter().filter(|(key, _)| ring.partition(key) == partition))
 }
 
-fn restarted(model: &Model, node: NodeIndex, found: &RecoveredState) -> CheckResult {
-    let (ring, wrong) = (model.ring, model.nodes[node].corrupt_tree);
-    let trees = trees_of(ring, found.data.iter());
-    for partition in (0..ring.partitions()).map(Partition).filter(|partition| Some(*partition) != wrong) {
-        let (kept, held) = (found.trees.tree(partition), trees.tree(partition));
+fn check_recovery(model: &Model, node: NodeIndex, recovered: &RecoveredState) -> CheckResult {
+    let (ring, corrupt) = (model.ring, model.nodes[node].corrupt_tree);
+    let trees = trees_of(ring, recovered.data.iter());
+    for partition in (0..ring.partitions()).map(Partition).filter(|partition| Some(*partition) != corrupt) {
+        let (actual, expected) = (recovered.trees.tree(partition), trees.tree(partition));
         let is_empty = |tree: Option<&_>| tree.is_none_or(MerkleTree::is_empty);
-        if kept != held && !(is_empty(kept) && is_empty(held)) {
-            let (kept, held) = (found.trees.summary(partition), trees.summary(partition));
-            return fail(format!("n{node} finds {kept:?} for {partition:?}, and holds {held:?}"));
+        if actual != expected && !(is_empty(actual) && is_empty(expected)) {
+            let (actual, expected) = (recovered.trees.summary(partition), trees.summary(partition));
+            return fail(format!(
+                "n{node} recovered the Merkle tree {actual:?} for {partition:?}, expected {expected:?}"
+            ));
         }
     }
-    if found.has_inconsistent_queues {
-        return fail(format!("n{node} finds garbage collection queues that do not match its data"));
+    if recovered.has_inconsistent_queues {
+        return fail(format!("n{node} recovered garbage collection queues that do not match its data"));
     }
     Ok(())
 }
@@ -91,20 +94,20 @@ mod tests {
     fn recovered_trees_match_the_data() {
         let mut fixture = Fixture::new(1);
         let version = fixture.create(dot(1, 1), &[], Some("a"));
-        let whole = version_set(&[(1, 1)], &[&version]);
+        let versions = version_set(&[(1, 1)], &[&version]);
         let ring = fixture.model.ring;
-        let mut found = RecoveredState { data: [(key(), whole.clone())].into(), ..RecoveredState::default() };
-        let check = |found: &RecoveredState| {
-            Trees::default().observe(&fixture.model, Instant(1), &Observation::Restarted { node: 0, found })
+        let mut recovered = RecoveredState { data: [(key(), versions.clone())].into(), ..RecoveredState::default() };
+        let check = |recovered: &RecoveredState| {
+            Trees::default().observe(&fixture.model, Instant(1), &Observation::Restarted { node: 0, recovered })
         };
-        assert!(check(&found).is_err());
-        found.trees.apply_delta(ring, &key(), LeafDelta::between(&key(), None, Some(&whole)));
-        assert_eq!(check(&found), Ok(()));
-        found.has_inconsistent_queues = true;
-        assert!(check(&found).is_err());
-        found.has_inconsistent_queues = false;
-        found.trees.apply_delta(ring, &key(), LeafDelta::between(&key(), None, Some(&whole)));
-        assert!(check(&found).is_err(), "the tree counts the key twice");
+        assert!(check(&recovered).is_err());
+        recovered.trees.apply_delta(ring, &key(), LeafDelta::between(&key(), None, Some(&versions)));
+        assert_eq!(check(&recovered), Ok(()));
+        recovered.has_inconsistent_queues = true;
+        assert!(check(&recovered).is_err());
+        recovered.has_inconsistent_queues = false;
+        recovered.trees.apply_delta(ring, &key(), LeafDelta::between(&key(), None, Some(&versions)));
+        assert!(check(&recovered).is_err(), "the tree counts the key twice");
     }
 
     #[test]
@@ -117,7 +120,7 @@ mod tests {
         };
         assert_eq!(check(&fixture), Ok(()));
         let version = fixture.create(dot(1, 1), &[], Some("a"));
-        fixture.hold(0, &version_set(&[(1, 1)], &[&version]));
+        fixture.store(0, &version_set(&[(1, 1)], &[&version]));
         assert!(check(&fixture).is_err());
     }
 }

@@ -103,10 +103,10 @@ mod tests {
     #[test]
     fn docs_list_every_invariant() {
         let guarantees = include_str!("../../../../docs/concepts/guarantees.md");
-        let unnamed = all().iter().map(|(name, _)| *name).find(|name| {
+        let undocumented = all().iter().map(|(name, _)| *name).find(|name| {
             let name = format!("`{name}`");
             !guarantees.contains(&name)
         });
-        assert_eq!(unnamed, None);
+        assert_eq!(undocumented, None);
     }
 }

@@ -15,7 +15,7 @@ pub(super) struct Overwritten {
     /// For each put without a context, identified by its value, the number of writes that had been acknowledged before
     /// its first attempt.
     started: BTreeMap<Value, u64>,
-    gone: BTreeMap<(Key, Dot), Overwrite>,
+    overwrites: BTreeMap<(Key, Dot), Overwrite>,
 }
 
 /// The acknowledged put that must have replaced a value.
@@ -38,30 +38,32 @@ impl Invariant for Overwritten {
                     let earliest = attempts.map(|other| other.acknowledged).fold(call.acknowledged, u64::min);
                     let started = *self.started.entry(put.value.clone()).or_insert(earliest);
                     if let Some(Ok(Reply::Write(written))) = outcome {
-                        self.acknowledged(model, call, started, written);
+                        self.on_acknowledged(model, call, started, written);
                     }
                 }
                 Ok(())
             }
-            Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => self.read(call, result),
-            Observation::Quiescent(quiescent) => quiescent.held(model).try_for_each(|(key, replica, set)| {
-                for (version, _) in set.with_values() {
-                    if let Some(by) = self.gone.get(&(key.clone(), version.dot)) {
-                        return fail_on_key(
-                            key,
-                            format!("n{replica} holds {}, which the put {} missed", version.dot, by.dot),
-                        );
+            Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => self.check_read(call, result),
+            Observation::Quiescent(quiescent) => {
+                quiescent.stored_versions(model).try_for_each(|(key, replica, versions)| {
+                    for (version, _) in versions.with_values() {
+                        if let Some(overwrite) = self.overwrites.get(&(key.clone(), version.dot)) {
+                            return fail_on_key(
+                                key,
+                                format!("n{replica} stores {}, which the put {} missed", version.dot, overwrite.dot),
+                            );
+                        }
                     }
-                }
-                Ok(())
-            }),
+                    Ok(())
+                })
+            }
             _ => Ok(()),
         }
     }
 }
 
 impl Overwritten {
-    fn acknowledged(&mut self, model: &Model, call: &Call, started: u64, written: &WriteResult) {
+    fn on_acknowledged(&mut self, model: &Model, call: &Call, started: u64, written: &WriteResult) {
         let (key, key_model) = model.key_of(call);
         let (history, quorum) = (&key_model.history, written.quorum);
         let duplicates: Vec<Dot> = history.duplicates(written.dot).chain([written.dot]).collect();
@@ -77,28 +79,28 @@ impl Overwritten {
         let is_retried = written.deduplicated
             || versions().any(Version::is_retry)
             || (written.incomplete && written.superseded.is_empty());
-        let cutoff = versions().map(|version| version.written_at).min().filter(|_| is_retried);
-        for (_, known) in key_model.acked_by_quorum.iter().filter(|(w, _)| **w + quorum.required > quorum.n) {
+        let cutoff = if is_retried { versions().map(|version| version.written_at).min() } else { None };
+        for (_, acked) in key_model.acked_by_quorum.iter().filter(|(w, _)| **w + quorum.required > quorum.n) {
             for (dot, _) in
-                known.dots.iter().filter(|(dot, (_, number))| *number <= started && !duplicates.contains(dot))
+                acked.dots.iter().filter(|(dot, (_, number))| *number <= started && !duplicates.contains(dot))
             {
                 if history.get(*dot).is_some_and(|old| cutoff.is_none_or(|cutoff| old.version.written_at < cutoff)) {
-                    let by = Overwrite { dot: written.dot, w: quorum.required, number: model.acknowledged + 1 };
-                    self.gone.entry((key.clone(), *dot)).or_insert(by);
+                    let overwrite = Overwrite { dot: written.dot, w: quorum.required, number: model.acknowledged + 1 };
+                    self.overwrites.entry((key.clone(), *dot)).or_insert(overwrite);
                 }
             }
         }
     }
 
-    fn read(&self, call: &Call, result: &ReadResult) -> CheckResult {
+    fn check_read(&self, call: &Call, result: &ReadResult) -> CheckResult {
         let r = result.quorum.required.min(result.quorum.replicas);
         for sibling in &result.siblings {
-            if let Some(by) = self.gone.get(&(call.key().clone(), sibling.dot))
-                && by.number <= call.acknowledged
-                && r + by.w > result.quorum.n
+            if let Some(overwrite) = self.overwrites.get(&(call.key().clone(), sibling.dot))
+                && overwrite.number <= call.acknowledged
+                && r + overwrite.w > result.quorum.n
             {
                 let message =
-                    format!("a read returns {}, which was acknowledged before the put {}", sibling.dot, by.dot);
+                    format!("a read returns {}, which was acknowledged before the put {}", sibling.dot, overwrite.dot);
                 return fail_on_key(call.key(), message);
             }
         }
@@ -121,7 +123,7 @@ mod tests {
     use super::*;
 
     /// Whether the invariant lets a read return an acknowledged value after `w` replicas have acknowledged a later put.
-    fn may_show_old_value(w: u8) -> bool {
+    fn may_return_old_value(w: u8) -> bool {
         let (mut fixture, mut invariant) = (Fixture::new(3), Overwritten::default());
         fixture.create(dot(1, 1), &[], Some("old"));
         fixture.acknowledge(dot(1, 1), 2);
@@ -140,7 +142,7 @@ mod tests {
 
     #[test]
     fn put_supersedes_acknowledged_values_if_quorums_overlap() {
-        assert!(!may_show_old_value(2));
-        assert!(may_show_old_value(1));
+        assert!(!may_return_old_value(2));
+        assert!(may_return_old_value(1));
     }
 }

@@ -20,10 +20,12 @@ impl Invariant for Placement {
     fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
         let Observation::ViewChanged { node, view } = observation else { return Ok(()) };
         let checked = &mut self.checked;
-        let all = view.change.iter().flat_map(|change| [&change.current, &change.pending]).chain([&view.layout]);
-        let mut new = all.filter(|layout| checked.insert(layout.id()));
-        new.try_for_each(|layout| check_layout(model, layout))
-            .map_err(|fail| Failure { message: format!("n{node} uses this layout: {}", fail.message), ..fail })
+        let layouts = view.change.iter().flat_map(|change| [&change.current, &change.pending]).chain([&view.layout]);
+        let mut unchecked = layouts.filter(|layout| checked.insert(layout.id()));
+        unchecked.try_for_each(|layout| check_layout(model, layout)).map_err(|failure| Failure {
+            message: format!("n{node} uses an invalid layout: {}", failure.message),
+            ..failure
+        })
     }
 }
 
@@ -33,12 +35,12 @@ fn check_layout(model: &Model, layout: &Layout) -> CheckResult {
     }
     let zones: BTreeSet<&str> = layout.nodes().iter().map(|node| &*node.zone).collect();
     let zone_of = |id: &NodeId| layout.nodes().iter().find(|node| node.id == *id).map(|node| &*node.zone);
-    let duplicates = layout.nodes().len().min(layout.replication().n.into());
+    let replica_count = layout.nodes().len().min(layout.replication().n.into());
     for partition in (0..layout.partitions()).map(Partition) {
         let replicas: BTreeSet<NodeId> = layout.replicas(partition).collect();
         let replica_zones: BTreeSet<&str> = replicas.iter().filter_map(zone_of).collect();
-        if replicas.len() != duplicates || replica_zones.len() < zones.len().min(duplicates) {
-            return fail(format!("{:?} gives {partition:?} to {replicas:?} in {replica_zones:?}", layout.id()));
+        if replicas.len() != replica_count || replica_zones.len() < zones.len().min(replica_count) {
+            return fail(format!("{:?} assigns {partition:?} to {replicas:?} in {replica_zones:?}", layout.id()));
         }
     }
     let nodes = layout.nodes();
@@ -48,7 +50,7 @@ fn check_layout(model: &Model, layout: &Layout) -> CheckResult {
     let load = |node: NodeId| (0..layout.partitions()).filter(|n| layout.is_replica(node, Partition(*n))).count();
     let loads: Vec<usize> = nodes.iter().map(|node| load(node.id)).collect();
     match (loads.iter().max(), loads.iter().min()) {
-        (Some(most), Some(least)) if least + 1 < *most => fail(format!("{:?} loads {loads:?}", layout.id())),
+        (Some(max), Some(min)) if *max > min + 1 => fail(format!("{:?} is unbalanced: {loads:?}", layout.id())),
         _ => Ok(()),
     }
 }

@@ -23,35 +23,35 @@ impl Invariant for Preconditions {
     fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
             Observation::Replied { call, outcome: Ok(Reply::Write(written)) } if !written.deduplicated => {
-                done(model, call, written)
+                check_success(model, call, written)
             }
             Observation::Replied { call, outcome: Err(ServerError::PreconditionFailed { is_retry: false, .. }) } => {
-                self.rejected(model, call)
+                self.check_rejection(model, call)
             }
-            Observation::Appended { append, is_new: true, .. } => self.created(append),
+            Observation::Appended { append, is_new: true, .. } => self.check_created(append),
             _ => Ok(()),
         }
     }
 }
 
-fn done(model: &Model, call: &Call, WriteResult { dot: by, quorum, .. }: &WriteResult) -> CheckResult {
+fn check_success(model: &Model, call: &Call, WriteResult { dot: write, quorum, .. }: &WriteResult) -> CheckResult {
     let precondition = match mode(&call.request) {
         Some(WriteMode::Absent) => Precondition::Absent,
         Some(WriteMode::Unchanged(_)) => Precondition::Unchanged,
         _ => return Ok(()),
     };
     let (key, key_model) = model.key_of(call);
-    let (n, r) = (quorum.n, reads_before_write(model, quorum.n));
+    let (n, r) = (quorum.n, read_quorum(model, quorum.n));
     // A removed node that was only paused may check the precondition against its own stale copy. With R = 2 it would
     // need another replica, and those reject its reads.
     if r == 1 && model.nodes[call.node].is_removed {
         return Ok(());
     }
-    for (w, known) in key_model.acked_by_quorum.iter().filter(|(w, _)| n < r + **w) {
-        if let Some(dot) = known.dots_before(call).find(|dot| !is_allowed(key_model, precondition, *dot, *by)) {
+    for (w, acked) in key_model.acked_by_quorum.iter().filter(|(w, _)| r + **w > n) {
+        if let Some(dot) = acked.dots_before(call).find(|dot| !is_allowed(key_model, precondition, *dot, *write)) {
             return fail_on_key(
                 key,
-                format!("{by} was written {precondition:?}, and {w} replicas had acknowledged {dot}"),
+                format!("{write} passed the precondition {precondition:?}, but {w} replicas had acknowledged {dot}"),
             );
         }
     }
@@ -62,7 +62,7 @@ fn done(model: &Model, call: &Call, WriteResult { dot: by, quorum, .. }: &WriteR
 pub(super) fn deleted(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied {
         call,
-        outcome: Ok(Reply::Write(WriteResult { dot: by, quorum, deduplicated: false, .. })),
+        outcome: Ok(Reply::Write(WriteResult { dot: write, quorum, deduplicated: false, .. })),
     } = observation
     else {
         return Ok(());
@@ -72,15 +72,16 @@ pub(super) fn deleted(model: &Model, _: Instant, observation: &Observation<'_>) 
     }
     let (key, key_model) = model.key_of(call);
     let history = &key_model.history;
-    let (r, is_purged) = (reads_before_write(model, quorum.n), |dot: &Dot| key_model.purged.contains(dot));
+    let r = read_quorum(model, quorum.n);
+    let is_purged = |dot: &Dot| key_model.purged.contains(dot);
     // As for conditional writes, a removed node may still read its own stale copy.
     if r == 1 && model.nodes[call.node].is_removed {
         return Ok(());
     }
-    for (w, known) in key_model.acked_by_quorum.iter().filter(|(w, _)| quorum.n < r + **w) {
-        let stays = |dot: &Dot| !is_purged(dot) && !history.descends_from([*by], *dot);
-        if let Some(dot) = known.dots_before(call).find(stays) {
-            return fail_on_key(key, format!("the delete {by} leaves {dot}, which {w} replicas had acknowledged"));
+    for (w, acked) in key_model.acked_by_quorum.iter().filter(|(w, _)| r + **w > quorum.n) {
+        let survives = |dot: &Dot| !is_purged(dot) && !history.descends_from([*write], *dot);
+        if let Some(dot) = acked.dots_before(call).find(survives) {
+            return fail_on_key(key, format!("the delete {write} missed {dot}, which {w} replicas had acknowledged"));
         }
     }
     Ok(())
@@ -88,13 +89,13 @@ pub(super) fn deleted(model: &Model, _: Instant, observation: &Observation<'_>) 
 
 /// Returns the quorum size of the read that precedes a conditional write or a delete without a context. A cluster with
 /// fewer than N nodes uses a majority.
-fn reads_before_write(model: &Model, n: u8) -> u8 {
+fn read_quorum(model: &Model, n: u8) -> u8 {
     if n < model.config.replication.n { n / 2 + 1 } else { model.config.replication.r }
 }
 
 impl Preconditions {
     /// Checks that no version of a rejected write exists, and remembers that none may appear later.
-    fn rejected(&mut self, model: &Model, call: &Call) -> CheckResult {
+    fn check_rejection(&mut self, model: &Model, call: &Call) -> CheckResult {
         let Request::Put(put) = &call.request else { return Ok(()) };
         // The client has sent the write before, so an earlier attempt may have written.
         if put.options.retry {
@@ -102,7 +103,7 @@ impl Preconditions {
         }
         let mut versions = model.keys[&put.key].history.versions().values().map(|created| &created.version);
         if let Some(Version { dot, .. }) = versions.find(|version| version.value.as_ref() == Some(&put.value)) {
-            return fail_on_key(&put.key, format!("{dot} was written, and the reply says that nothing was written"));
+            return fail_on_key(&put.key, format!("{dot} was written, but the reply says that nothing was written"));
         }
         self.rejected.insert((put.key.clone(), put.value.clone()));
         Ok(())
@@ -110,7 +111,7 @@ impl Preconditions {
 
     /// Checks that a rejected write does not create a version later. A retry of it may, because its precondition may
     /// hold by then.
-    fn created(&self, append: &Append) -> CheckResult {
+    fn check_created(&self, append: &Append) -> CheckResult {
         let Mutation::Merge { incoming, .. } = &append.mutation else { return Ok(()) };
         let is_first_attempt = |version: &&Version| !version.is_retry();
         for version in incoming.as_slice().iter().filter(is_first_attempt) {
@@ -123,27 +124,29 @@ impl Preconditions {
     }
 }
 
-/// Whether a precondition permits the write `by` although the version `dot` exists. `Unchanged` requires that the
+/// Whether a precondition permits `write` although the version `dot` exists. `Unchanged` requires that the
 /// writer had seen `dot` or a successor; `Absent` requires that `dot` was deleted or has expired.
-fn is_allowed(key_model: &KeyModel, precondition: Precondition, dot: Dot, by: Dot) -> bool {
+fn is_allowed(key_model: &KeyModel, precondition: Precondition, dot: Dot, write: Dot) -> bool {
     let history = &key_model.history;
-    let Some(created) = history.get(by).filter(|created| created.author.is_certain) else { return true };
+    let Some(created) = history.get(write).filter(|created| created.author.is_certain) else { return true };
     // A delete in sibling mode deletes nothing.
-    let is_nothing = |other: &CreatedVersion| other.version.is_tombstone() && other.author.mode == WriteMode::Sibling;
+    let is_noop_delete =
+        |other: &CreatedVersion| other.version.is_tombstone() && other.author.mode == WriteMode::Sibling;
     if key_model.purged.contains(&dot)
         || history.duplicates(dot).any(|duplicate| key_model.purged.contains(&duplicate))
-        || history.duplicates(by).any(|duplicate| duplicate == dot)
-        || history.get(dot).is_some_and(is_nothing)
+        || history.duplicates(write).any(|duplicate| duplicate == dot)
+        || history.get(dot).is_some_and(is_noop_delete)
     {
         return true;
     }
     match precondition {
         Precondition::Unchanged => history.descends_from(created.author.saw.iter().copied(), dot),
         Precondition::Absent => {
-            let is_end = |version: &Version| version.is_tombstone() || version.expires_at().is_some();
-            let ends = history.versions().values().map(|created| &created.version).filter(|version| is_end(version));
-            let ends = ends.map(|version| version.dot).filter(|end| *end != by);
-            history.descends_from(ends, dot)
+            let removes_value = |version: &Version| version.is_tombstone() || version.expires_at().is_some();
+            let removals =
+                history.versions().values().map(|created| &created.version).filter(|version| removes_value(version));
+            let removals = removals.map(|version| version.dot).filter(|removal| *removal != write);
+            history.descends_from(removals, dot)
         }
     }
 }
@@ -156,7 +159,7 @@ mod tests {
     use super::super::fixture::{Fixture, append_version, dot, put, written};
     use super::*;
 
-    fn answers(
+    fn check_reply(
         fixture: &Fixture,
         preconditions: &mut Preconditions,
         request: Request,
@@ -170,25 +173,25 @@ mod tests {
     }
 
     /// Checks a put-if-absent that created the dot 2:1.
-    fn absent(fixture: &Fixture) -> CheckResult {
+    fn check_put_if_absent(fixture: &Fixture) -> CheckResult {
         let quorum = QuorumReport { n: 3, required: 2, replicas: 2, ..QuorumReport::default() };
         let outcome = Ok(Reply::Write(WriteResult { quorum, ..written(dot(2, 1), &[], false) }));
-        answers(fixture, &mut Preconditions::default(), put("b", WriteMode::Absent, None), &outcome)
+        check_reply(fixture, &mut Preconditions::default(), put("b", WriteMode::Absent, None), &outcome)
     }
 
     #[test]
     fn put_if_absent_requires_a_prior_delete() {
         let mut fixture = Fixture::new(3);
-        fixture.name(dot(2, 1), put("b", WriteMode::Absent, None));
-        assert_eq!(absent(&fixture), Ok(()));
+        fixture.create_from_put(dot(2, 1), put("b", WriteMode::Absent, None));
+        assert_eq!(check_put_if_absent(&fixture), Ok(()));
         fixture.create(dot(1, 1), &[], Some("a"));
-        assert_eq!(absent(&fixture), Ok(()), "the value was not acknowledged");
+        assert_eq!(check_put_if_absent(&fixture), Ok(()), "the value was not acknowledged");
         fixture.acknowledge(dot(1, 1), 1);
-        assert_eq!(absent(&fixture), Ok(()), "the two replicas that were asked may lack it");
+        assert_eq!(check_put_if_absent(&fixture), Ok(()), "the two replicas that were asked may lack it");
         fixture.acknowledge(dot(1, 1), 2);
-        assert!(absent(&fixture).is_err());
+        assert!(check_put_if_absent(&fixture).is_err());
         fixture.create(dot(1, 2), &[(1, 1)], None);
-        assert_eq!(absent(&fixture), Ok(()));
+        assert_eq!(check_put_if_absent(&fixture), Ok(()));
     }
 
     #[test]
@@ -199,14 +202,14 @@ mod tests {
         let request = || put("a", WriteMode::Absent, None);
         let mut fixture = Fixture::new(3);
         let mut preconditions = Preconditions::default();
-        assert_eq!(answers(&fixture, &mut preconditions, request(), &rejected(false)), Ok(()));
+        assert_eq!(check_reply(&fixture, &mut preconditions, request(), &rejected(false)), Ok(()));
         let version = fixture.create(dot(1, 1), &[], Some("a"));
         let append = append_version(&version);
-        let comes = Observation::Appended { node: 0, append: &append, is_new: true };
-        assert!(preconditions.observe(&fixture.model, Instant(13), &comes).is_err());
-        assert!(answers(&fixture, &mut preconditions, request(), &rejected(false)).is_err());
+        let creation = Observation::Appended { node: 0, append: &append, is_new: true };
+        assert!(preconditions.observe(&fixture.model, Instant(13), &creation).is_err());
+        assert!(check_reply(&fixture, &mut preconditions, request(), &rejected(false)).is_err());
         assert_eq!(
-            answers(&fixture, &mut preconditions, request(), &rejected(true)),
+            check_reply(&fixture, &mut preconditions, request(), &rejected(true)),
             Ok(()),
             "an earlier attempt may have written"
         );

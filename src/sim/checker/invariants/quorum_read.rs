@@ -14,15 +14,15 @@ use crate::checker::model::layouts_of;
 
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     match observation {
-        Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => read(model, call, result),
-        Observation::Received { call, outcome: Some(Ok(Reply::Write(written))) } => acknowledged(model, call, written),
-        Observation::ViewChanged { node, view } => viewed(model, &model.nodes[*node], view),
+        Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => check_read(model, call, result),
+        Observation::Received { call, outcome: Some(Ok(Reply::Write(written))) } => check_write(model, call, written),
+        Observation::ViewChanged { node, view } => check_view(model, &model.nodes[*node], view),
         _ => Ok(()),
     }
 }
 
 /// Checks that every later read would see this write, whichever node coordinates it.
-fn acknowledged(model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &WriteResult) -> CheckResult {
+fn check_write(model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &WriteResult) -> CheckResult {
     if quorum.replicas < quorum.required {
         return Ok(());
     }
@@ -31,14 +31,14 @@ fn acknowledged(model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &Wr
 }
 
 /// Checks that reads through a node still see all acknowledged writes after the node has switched to a new view.
-fn viewed(model: &Model, node: &NodeModel, view: &View) -> CheckResult {
+fn check_view(model: &Model, node: &NodeModel, view: &View) -> CheckResult {
     let is_same = node.view.as_ref().is_some_and(|before| layouts_of(before) == layouts_of(view));
     if node.is_removed || is_same || !coordinates(view) {
         return Ok(());
     }
     for (key, key_model) in &model.keys {
-        for (w, known) in &key_model.acked_by_quorum {
-            check_visible(model, view, key, known.dots.keys().copied(), *w)?;
+        for (w, acked) in &key_model.acked_by_quorum {
+            check_visible(model, view, key, acked.dots.keys().copied(), *w)?;
         }
     }
     Ok(())
@@ -57,47 +57,49 @@ fn coordinates(view: &View) -> bool {
 /// Checks that the smallest sufficient read quorum under `view` sees `dots`, which `w` replicas have acknowledged.
 fn check_visible(model: &Model, view: &View, key: &Key, dots: impl IntoIterator<Item = Dot>, w: u8) -> CheckResult {
     let partition = model.ring.partition(key);
-    let answers = |node: &NodeModel| {
-        let own = if node.id == view.me { Some(view) } else { node.view.as_deref() };
+    let responds = |node: &NodeModel| {
+        let node_view = if node.id == view.me { Some(view) } else { node.view.as_deref() };
         // A replica with a newer layout rejects requests that use an older one.
-        let is_there = node.is_alive && !node.missing.contains(&partition);
-        is_there
-            && own.is_some_and(|own| {
-                !own.newest_layout_id().is_newer_than(view.newest_layout_id()) && own.serves_reads(partition)
+        let is_available = node.is_alive && !node.missing.contains(&partition);
+        is_available
+            && node_view.is_some_and(|node_view| {
+                !node_view.newest_layout_id().is_newer_than(view.newest_layout_id())
+                    && node_view.serves_reads(partition)
             })
     };
     let layout = &view.layout;
-    let is_asked = |replica: &NodeId| {
+    let is_readable = |replica: &NodeId| {
         view.has_data(layout, *replica) && view.member(*replica).is_none_or(|member| !member.is_removed)
     };
-    let replicas = layout.replicas(partition).filter(is_asked).filter_map(|replica| model.index_of(replica));
-    let replicas: Vec<usize> = replicas.filter(|index| answers(&model.nodes[*index])).collect();
+    let replicas = layout.replicas(partition).filter(is_readable).filter_map(|replica| model.index_of(replica));
+    let replicas: Vec<usize> = replicas.filter(|index| responds(&model.nodes[*index])).collect();
     let r = (layout.replica_count() + 1).saturating_sub(usize::from(w));
     for dot in dots {
-        let lacks = |index: &usize| model.nodes[*index].data.get(key).is_none_or(|set| !set.history().covers(dot));
+        let lacks =
+            |index: &usize| model.nodes[*index].data.get(key).is_none_or(|versions| !versions.history().covers(dot));
         let lacking: Vec<usize> = replicas.iter().copied().filter(lacks).collect();
-        if r > 0 && r <= lacking.len() && !model.keys[key].purged.contains(&dot) {
+        if r > 0 && lacking.len() >= r && !model.keys[key].purged.contains(&dot) {
             let reader = model.index_of(view.me).unwrap_or_default();
-            let message = format!("a read of R {r} by n{reader} may miss {dot}, which {w} replicas have acknowledged");
+            let message = format!("a read with R = {r} at n{reader} may miss {dot}, acknowledged by {w} replicas");
             return fail_on_key(key, format!("{message}: the nodes {lacking:?} lack it"));
         }
     }
     Ok(())
 }
 
-fn read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
+fn check_read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
     let (key, key_model) = model.key_of(call);
-    let observation = Context::decode(&result.context, model.config.context_key, key).map_err(|error| Failure {
+    let context = Context::decode(&result.context, model.config.context_key, key).map_err(|error| Failure {
         message: format!("the context of a read is invalid: {error}"),
         key: Some(key.clone()),
     })?;
     let (r, n) = (result.quorum.required.min(result.quorum.replicas), result.quorum.n);
-    for (w, known) in key_model.acked_by_quorum.iter().filter(|(w, _)| n < r + **w) {
+    for (w, acked) in key_model.acked_by_quorum.iter().filter(|(w, _)| r + **w > n) {
         // A read need not see garbage-collected versions.
-        let is_missed = |dot: &Dot| !key_model.purged.contains(dot) && !observation.history().covers(*dot);
+        let is_missed = |dot: &Dot| !key_model.purged.contains(dot) && !context.history().covers(*dot);
         let is_expired = |dot: &Dot| result.siblings.is_empty() && has_no_value(model, key, *dot);
-        if let Some(missed) = known.dots_before(call).find(|dot| is_missed(dot) && !is_expired(dot)) {
-            return fail_on_key(key, format!("a read of R {r} misses {missed}, which {w} replicas had acknowledged"));
+        if let Some(missed) = acked.dots_before(call).find(|dot| is_missed(dot) && !is_expired(dot)) {
+            return fail_on_key(key, format!("a read with R = {r} missed {missed}, acknowledged by {w} replicas"));
         }
     }
     Ok(())
@@ -107,7 +109,7 @@ fn read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
 /// versions during the last step of garbage collection.
 pub(super) fn has_no_value(model: &Model, key: &Key, dot: Dot) -> bool {
     let mut data = model.nodes.iter().filter_map(|node| node.data.get(key));
-    data.any(|set| set.history().covers(dot) && set.expires_at().is_some())
+    data.any(|versions| versions.history().covers(dot) && versions.expires_at().is_some())
 }
 
 /// Checks the session guarantee: a read with a context token returns everything that the token covers. If it cannot,
@@ -115,16 +117,22 @@ pub(super) fn has_no_value(model: &Model, key: &Key, dot: Dot) -> bool {
 pub(super) fn session(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied { call, outcome: Ok(Reply::Read(result)) } = observation else { return Ok(()) };
     let Request::Get(get) = &call.request else { return Ok(()) };
-    let open = |token: &Bytes| Context::decode(token, model.config.context_key, &get.key).ok();
-    let Some((after, shown)) = get.after.as_ref().and_then(open).zip(open(&result.context)) else { return Ok(()) };
-    let (quorum, is_behind) = (result.quorum, !shown.history().covers_all(after.history()));
+    let decode = |token: &Bytes| Context::decode(token, model.config.context_key, &get.key).ok();
+    let Some((after, returned)) = get.after.as_ref().and_then(decode).zip(decode(&result.context)) else {
+        return Ok(());
+    };
+    let quorum = result.quorum;
+    let is_behind = !returned.history().covers_all(after.history());
     if is_behind != quorum.behind_context {
-        return fail_on_key(&get.key, format!("a read says unseen: {}, and it is {is_behind}", quorum.behind_context));
+        return fail_on_key(
+            &get.key,
+            format!("a read reports behind_context = {}, expected {is_behind}", quorum.behind_context),
+        );
     }
     let accepts_any = get.options.max_staleness_ms == Some(RequestOptions::ANY_STALENESS);
     if is_behind && quorum.replicas < quorum.n && !accepts_any {
         let (replicas, n) = (quorum.replicas, quorum.n);
-        return fail_on_key(&get.key, format!("{replicas} of {n} replicas lack what the context of a read has seen"));
+        return fail_on_key(&get.key, format!("a read is behind its context after asking {replicas} of {n} replicas"));
     }
     Ok(())
 }
@@ -136,8 +144,8 @@ mod tests {
     use super::super::fixture::{Fixture, dot, found, get, key, version_set};
     use super::*;
 
-    fn reads(fixture: &Fixture, shown: &[(Dot, &'static str)], r: u8) -> CheckResult {
-        let outcome = Ok(Reply::Read(found(fixture.context_key, shown, r)));
+    fn check_reply(fixture: &Fixture, returned: &[(Dot, &'static str)], r: u8) -> CheckResult {
+        let outcome = Ok(Reply::Read(found(fixture.context_key, returned, r)));
         observe(&fixture.model, Instant(1), &Observation::Replied { call: &fixture.call(get()), outcome: &outcome })
     }
 
@@ -146,26 +154,26 @@ mod tests {
         let mut fixture = Fixture::new(3);
         fixture.create(dot(1, 1), &[], Some("a"));
         fixture.acknowledge(dot(1, 1), 2);
-        assert!(reads(&fixture, &[], 2).is_err());
-        assert_eq!(reads(&fixture, &[], 1), Ok(()), "the read may have asked the replica that lacks it");
-        assert_eq!(reads(&fixture, &[(dot(1, 1), "a")], 2), Ok(()));
-        assert_eq!(reads(&fixture, &[(dot(1, 2), "b")], 2), Ok(()), "the context covers the earlier version");
+        assert!(check_reply(&fixture, &[], 2).is_err());
+        assert_eq!(check_reply(&fixture, &[], 1), Ok(()), "the read may have asked the replica that lacks it");
+        assert_eq!(check_reply(&fixture, &[(dot(1, 1), "a")], 2), Ok(()));
+        assert_eq!(check_reply(&fixture, &[(dot(1, 2), "b")], 2), Ok(()), "the context covers the earlier version");
     }
 
     #[test]
-    fn every_read_quorum_holds_an_acknowledged_write() {
+    fn every_read_quorum_sees_an_acknowledged_write() {
         let mut fixture = Fixture::new(3);
         let version = fixture.create(dot(1, 1), &[], Some("a"));
         fixture.acknowledge(dot(1, 1), 2);
-        fixture.hold(0, &version_set(&[(1, 1)], &[&version]));
+        fixture.store(0, &version_set(&[(1, 1)], &[&version]));
         let check = |fixture: &Fixture| {
             check_visible(&fixture.model, view_for_reads(&fixture.model.nodes[0]).unwrap(), &key(), [dot(1, 1)], 2)
         };
         assert!(check(&fixture).is_err());
         fixture.model.nodes[2].is_alive = false;
-        assert_eq!(check(&fixture), Ok(()), "a dead replica answers no read");
+        assert_eq!(check(&fixture), Ok(()), "a dead replica serves no reads");
         fixture.model.nodes[2].is_alive = true;
-        fixture.hold(1, &version_set(&[(1, 1)], &[&version]));
+        fixture.store(1, &version_set(&[(1, 1)], &[&version]));
         assert_eq!(check(&fixture), Ok(()), "one of any two replicas has it");
     }
 
@@ -174,8 +182,8 @@ mod tests {
         let mut fixture = Fixture::new(3);
         fixture.create(dot(1, 1), &[], Some("a"));
         fixture.acknowledge(dot(1, 1), 1);
-        assert_eq!(reads(&fixture, &[], 2), Ok(()));
-        assert!(reads(&fixture, &[], 3).is_err());
+        assert_eq!(check_reply(&fixture, &[], 2), Ok(()));
+        assert!(check_reply(&fixture, &[], 3).is_err());
     }
 
     #[test]
@@ -184,10 +192,10 @@ mod tests {
         let version = fixture.create(dot(1, 1), &[], Some("a"));
         let tombstone = fixture.create(dot(1, 2), &[(1, 1)], None);
         fixture.acknowledge(dot(1, 1), 3);
-        fixture.hold(0, &version_set(&[(1, 1)], &[&version]));
-        assert!(reads(&fixture, &[], 3).is_err());
-        fixture.hold(0, &version_set(&[(1, 2)], &[&tombstone]));
-        assert_eq!(reads(&fixture, &[], 3), Ok(()));
+        fixture.store(0, &version_set(&[(1, 1)], &[&version]));
+        assert!(check_reply(&fixture, &[], 3).is_err());
+        fixture.store(0, &version_set(&[(1, 2)], &[&tombstone]));
+        assert_eq!(check_reply(&fixture, &[], 3), Ok(()));
     }
 
     #[test]
@@ -196,7 +204,7 @@ mod tests {
         fixture.create(dot(1, 1), &[], Some("a"));
         fixture.acknowledge(dot(1, 1), 3);
         fixture.model.key(&key()).purged.insert(dot(1, 1));
-        assert_eq!(reads(&fixture, &[], 3), Ok(()));
+        assert_eq!(check_reply(&fixture, &[], 3), Ok(()));
     }
 
     #[test]
@@ -212,10 +220,10 @@ mod tests {
     #[test]
     fn read_covers_its_context_or_reports_it() {
         let fixture = Fixture::new(3);
-        let observation = found(fixture.context_key, &[(dot(1, 1), "a")], 1).context;
-        let call = fixture.call(Request::Get(Get { after: Some(observation), ..Get::new(key()) }));
-        let check = |shown: &[_], is_behind, replicas| {
-            let mut reply = found(fixture.context_key, shown, replicas);
+        let context = found(fixture.context_key, &[(dot(1, 1), "a")], 1).context;
+        let call = fixture.call(Request::Get(Get { after: Some(context), ..Get::new(key()) }));
+        let check = |returned: &[_], is_behind, replicas| {
+            let mut reply = found(fixture.context_key, returned, replicas);
             reply.quorum.behind_context = is_behind;
             let outcome = Ok(Reply::Read(reply));
             session(&fixture.model, Instant(1), &Observation::Replied { call: &call, outcome: &outcome }).is_ok()

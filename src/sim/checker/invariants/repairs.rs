@@ -38,11 +38,11 @@ struct Waiting {
 impl Invariant for RepairFairness {
     fn observe(&mut self, _: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         let Observation::Tick { node, core, shard, divergences, .. } = observation else {
-            return forget(&mut self.0, observation);
+            return clear_on_restart(&mut self.0, observation);
         };
-        let passed = shard.max_repairs_skipped();
-        if passed >= OLDEST_ONE_IN {
-            return fail(format!("n{node} has passed over its oldest divergence in {passed} repairs in a row"));
+        let skipped = shard.max_repairs_skipped();
+        if skipped >= OLDEST_ONE_IN {
+            return fail(format!("n{node} skipped its oldest divergence in {skipped} consecutive repairs"));
         }
         let repairs = |partition, replica| shard.repairs_with(partition, replica);
         self.check((*node, *core), now, divergences, repairs)
@@ -62,28 +62,28 @@ impl RepairFairness {
         let mut before = self.0.remove(&shard_id).unwrap_or_default();
         let mut waiting = BTreeMap::new();
         for divergence in divergences.iter().filter(|divergence| divergence.state == RepairState::Waiting) {
-            let (pair, repairs) =
-                ((divergence.partition, divergence.replica), repairs(divergence.partition, divergence.replica));
-            let is_same = |kept: &Waiting| kept.repairs <= repairs;
-            let kept = before.remove(&pair).filter(is_same);
-            let mut kept = kept.unwrap_or(Waiting { since: now, repairs, older: BTreeSet::new() });
+            let pair = (divergence.partition, divergence.replica);
+            let repairs = repairs(divergence.partition, divergence.replica);
+            let is_same = |entry: &Waiting| entry.repairs <= repairs;
+            let entry = before.remove(&pair).filter(is_same);
+            let mut entry = entry.unwrap_or(Waiting { since: now, repairs, older: BTreeSet::new() });
             // Divergences of equal age may be repaired in any order.
             let is_older = |other: &&OutOfSync| {
                 (other.replica, other.core) == (divergence.replica, divergence.core)
                     && divergence.age <= other.age
                     && other.partition != divergence.partition
             };
-            kept.older.extend(divergences.iter().filter(is_older).map(|other| other.partition));
+            entry.older.extend(divergences.iter().filter(is_older).map(|other| other.partition));
             // An older divergence can come up for repair again after a second.
-            let older = kept.older.len() as u64 * (1 + now.since(kept.since).as_secs());
-            let passed = repairs - kept.repairs;
-            if OLDEST_ONE_IN * (older + 1) + SKIP_TOLERANCE < passed {
+            let older = entry.older.len() as u64 * (1 + now.since(entry.since).as_secs());
+            let skipped = repairs - entry.repairs;
+            if skipped > OLDEST_ONE_IN * (older + 1) + SKIP_TOLERANCE {
                 let (node, partition) = (shard_id.0, divergence.partition.0);
                 return fail(format!(
-                    "n{node} has made {passed} repairs while partition {partition} waited, and {older} were older"
+                    "n{node} ran {skipped} repairs while partition {partition} was waiting, but only {older} were older"
                 ));
             }
-            waiting.insert(pair, kept);
+            waiting.insert(pair, entry);
         }
         self.0.insert(shard_id, waiting);
         Ok(())
@@ -104,34 +104,34 @@ pub(super) struct RepairIsolation(BTreeMap<ShardId, BTreeMap<Peer, Instant>>);
 impl Invariant for RepairIsolation {
     fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         let Observation::Tick { node, core, shard, divergences, .. } = observation else {
-            return forget(&mut self.0, observation);
+            return clear_on_restart(&mut self.0, observation);
         };
         let peers = |(partition, peers): (Partition, &[NodeId])| {
             let cores = peers.iter().filter_map(|peer| Some((*peer, model.nodes[model.index_of(*peer)?].cores)));
             (partition, cores.map(|(peer, cores)| (peer, cores.core_of(partition))).collect())
         };
-        let syncs = shard.sessions().map(|syncs| syncs.into_iter().map(peers).collect::<Vec<_>>());
-        self.check((*node, *core), now, divergences, syncs.as_deref())
+        let sessions = shard.sessions().map(|sessions| sessions.into_iter().map(peers).collect::<Vec<_>>());
+        self.check((*node, *core), now, divergences, sessions.as_deref())
     }
 }
 
 impl RepairIsolation {
-    /// Checks that no repair with an idle peer waits too long. `syncs` are the repair sessions in flight with their
+    /// Checks that no repair with an idle peer waits too long. `sessions` are the repair sessions in flight with their
     /// peers, or `None` if the shard may not start another session.
     fn check(
         &mut self,
         shard_id: ShardId,
         now: Instant,
         divergences: &[OutOfSync],
-        syncs: Option<&[(Partition, Vec<Peer>)]>,
+        sessions: Option<&[(Partition, Vec<Peer>)]>,
     ) -> CheckResult {
         let before = self.0.remove(&shard_id).unwrap_or_default();
-        let Some(syncs) = syncs else { return Ok(()) };
-        let busy: BTreeSet<Peer> = syncs.iter().flat_map(|(_, peers)| peers.iter().copied()).collect();
+        let Some(sessions) = sessions else { return Ok(()) };
+        let busy: BTreeSet<Peer> = sessions.iter().flat_map(|(_, peers)| peers.iter().copied()).collect();
         let could_start = |divergence: &&OutOfSync| {
             divergence.state == RepairState::Waiting
                 && !busy.contains(&(divergence.replica, divergence.core))
-                && syncs.iter().all(|(partition, _)| *partition != divergence.partition)
+                && sessions.iter().all(|(partition, _)| *partition != divergence.partition)
         };
         let mut idle = BTreeMap::new();
         for divergence in divergences.iter().filter(could_start) {
@@ -139,7 +139,7 @@ impl RepairIsolation {
             let since = before.get(&peer).copied().unwrap_or(now);
             if now.since(since) > MAX_IDLE {
                 let (node, partition, replica) = (shard_id.0, divergence.partition.0, divergence.replica);
-                return fail(format!("n{node} repairs nothing with {replica}, although partition {partition} waits"));
+                return fail(format!("n{node} starts no repair of partition {partition} with idle peer {replica}"));
             }
             idle.insert(peer, since);
         }
@@ -165,7 +165,7 @@ pub(super) struct DivergenceAge(BTreeMap<ShardId, LastCheck>);
 /// The Merkle leaves in which a shard differed from other replicas at the last check, and when it detected each
 /// divergence.
 struct LastCheck {
-    at: Instant,
+    checked_at: Instant,
     leaves: BTreeMap<(Partition, NodeId), BTreeMap<Leaf, Instant>>,
 }
 
@@ -175,10 +175,10 @@ type Leaf = (usize, u64, u64);
 impl Invariant for DivergenceAge {
     fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         let Observation::Tick { node, core, shard, divergences, .. } = observation else {
-            return forget(&mut self.0, observation);
+            return clear_on_restart(&mut self.0, observation);
         };
         let shard_id = (*node, *core);
-        if self.0.get(&shard_id).is_some_and(|observation| now.since(observation.at) < INTERVAL) {
+        if self.0.get(&shard_id).is_some_and(|last| now.since(last.checked_at) < INTERVAL) {
             return Ok(());
         }
         self.check(model, shard_id, now, divergences, |partition, replica| shard.has_compared(partition, replica))
@@ -194,9 +194,8 @@ impl DivergenceAge {
         reported: &[OutOfSync],
         has_compared: impl Fn(Partition, NodeId) -> bool,
     ) -> CheckResult {
-        let before =
-            self.0.remove(&shard_id).filter(|observation| model.nodes[shard_id.0].view_changed_at < observation.at);
-        let before = before.map_or_else(BTreeMap::new, |observation| observation.leaves);
+        let before = self.0.remove(&shard_id).filter(|last| model.nodes[shard_id.0].view_changed_at < last.checked_at);
+        let before = before.map_or_else(BTreeMap::new, |last| last.leaves);
         let reported: BTreeMap<_, _> =
             reported.iter().map(|divergence| ((divergence.partition, divergence.replica), divergence.age)).collect();
         let pairs: BTreeSet<_> = reported.keys().chain(before.keys()).copied().collect();
@@ -209,38 +208,38 @@ impl DivergenceAge {
                 Some((leaf, since.or(is_known.then_some(now))?))
             };
             let differing: BTreeMap<Leaf, Instant> =
-                differing(model, shard_id.0, pair).into_iter().filter_map(since).collect();
+                differing_leaves(model, shard_id.0, pair).into_iter().filter_map(since).collect();
             let age = differing.values().min().map_or(Duration::ZERO, |since| now.since(*since));
             if let Some(reported) = reported.get(&pair)
                 && *reported + TOLERANCE + age / DRIFT_ONE_IN < age
             {
                 let ((partition, replica), node) = (pair, shard_id.0);
                 return fail(format!(
-                    "n{node} reports {reported:?} as the age of a divergence of {partition:?} to {replica}, not {age:?}"
+                    "n{node} reports that {partition:?} diverged from {replica} {reported:?} ago, expected {age:?}"
                 ));
             }
             if !differing.is_empty() {
                 leaves.insert(pair, differing);
             }
         }
-        self.0.insert(shard_id, LastCheck { at: now, leaves });
+        self.0.insert(shard_id, LastCheck { checked_at: now, leaves });
         Ok(())
     }
 }
 
 /// Returns the leaves in which the durable data of two replicas differs.
-fn differing(model: &Model, node: NodeIndex, (partition, replica): (Partition, NodeId)) -> Vec<Leaf> {
+fn differing_leaves(model: &Model, node: NodeIndex, (partition, replica): (Partition, NodeId)) -> Vec<Leaf> {
     let Some(replica) = model.index_of(replica) else { return Vec::new() };
     if [node, replica].iter().any(|index| model.nodes[*index].corrupt_tree == Some(partition)) {
         return Vec::new();
     }
     let leaves = |index: NodeIndex| tree_of(model.ring, &model.nodes[index], partition).leaves(&[partition]);
     let both = leaves(node).into_iter().zip(leaves(replica)).enumerate();
-    both.filter(|(_, (mine, theirs))| mine != theirs).map(|(leaf, (mine, theirs))| (leaf, mine, theirs)).collect()
+    both.filter(|(_, (local, remote))| local != remote).map(|(leaf, (local, remote))| (leaf, local, remote)).collect()
 }
 
 /// Clears the state of a restarted node's shards.
-fn forget<T>(cores: &mut BTreeMap<ShardId, T>, observation: &Observation<'_>) -> CheckResult {
+fn clear_on_restart<T>(cores: &mut BTreeMap<ShardId, T>, observation: &Observation<'_>) -> CheckResult {
     if let Observation::Restarted { node, .. } = observation {
         cores.retain(|(index, _), _| index != node);
     }
@@ -270,14 +269,14 @@ mod tests {
     const CORE: CoreId = CoreId(0);
 
     /// Returns a divergence that is waiting to be repaired.
-    fn waits(partition: Partition, replica: NodeId, age: Duration) -> OutOfSync {
+    fn waiting_divergence(partition: Partition, replica: NodeId, age: Duration) -> OutOfSync {
         let state = RepairState::Waiting;
         OutOfSync { partition, replica, core: CORE, age, leaves: 1, is_outlier: false, repairs: 0, state }
     }
 
     /// Whether the invariant lets `partitions` divergent partitions keep waiting while `repairs` other repairs run.
     fn may_wait(partitions: u16, repairs: u64) -> bool {
-        let divergence = |n| waits(Partition(n), NodeId(1), Duration::from_secs(60 - u64::from(n)));
+        let divergence = |n| waiting_divergence(Partition(n), NodeId(1), Duration::from_secs(60 - u64::from(n)));
         let divergences: Vec<OutOfSync> = (0..partitions).map(divergence).collect();
         let mut fairness = RepairFairness::default();
         let mut check = |repairs| fairness.check((0, CORE), Instant(0), &divergences[..], |_, _| repairs).is_ok();
@@ -292,33 +291,34 @@ mod tests {
 
     #[test]
     fn divergence_waits_only_for_its_peer() {
-        let may_wait = |syncs: Option<&[(Partition, Vec<Peer>)]>| {
+        let may_wait = |sessions: Option<&[(Partition, Vec<Peer>)]>| {
             let mut isolation = RepairIsolation::default();
-            let divergences = [waits(Partition(3), NodeId(1), Duration::ZERO)];
-            isolation.check((0, CORE), Instant(0), &divergences, syncs).unwrap();
-            isolation.check((0, CORE), Instant(0) + 2 * MAX_IDLE, &divergences, syncs).is_ok()
+            let divergences = [waiting_divergence(Partition(3), NodeId(1), Duration::ZERO)];
+            isolation.check((0, CORE), Instant(0), &divergences, sessions).unwrap();
+            isolation.check((0, CORE), Instant(0) + 2 * MAX_IDLE, &divergences, sessions).is_ok()
         };
-        let with = |partition, peer| vec![(Partition(partition), vec![(NodeId(peer), CORE)])];
-        assert!(may_wait(None) && may_wait(Some(&with(5, 1))) && may_wait(Some(&with(3, 2))));
-        assert!(!may_wait(Some(&with(5, 2))) && !may_wait(Some(&[])));
+        let session_with = |partition, peer| vec![(Partition(partition), vec![(NodeId(peer), CORE)])];
+        assert!(may_wait(None) && may_wait(Some(&session_with(5, 1))) && may_wait(Some(&session_with(3, 2))));
+        assert!(!may_wait(Some(&session_with(5, 2))) && !may_wait(Some(&[])));
     }
 
     #[test]
     fn divergence_age_never_decreases() {
         let mut fixture = Fixture::new(2);
         let version = fixture.create(dot(1, 1), &[], Some("a"));
-        fixture.hold(0, &version_set(&[(1, 1)], &[&version]));
+        fixture.store(0, &version_set(&[(1, 1)], &[&version]));
         let (partition, replica) = (fixture.model.ring.partition(&key()), fixture.model.nodes[1].id);
         let started_at = Instant(10_000_000);
         let check = |fixture: &Fixture, ages: [u64; 2]| {
             let mut age = DivergenceAge::default();
-            let [first, second] = ages.map(|seconds| [waits(partition, replica, Duration::from_secs(seconds))]);
+            let [first, second] =
+                ages.map(|seconds| [waiting_divergence(partition, replica, Duration::from_secs(seconds))]);
             age.check(&fixture.model, (0, CORE), started_at, &first, |_, _| true).unwrap();
             age.check(&fixture.model, (0, CORE), started_at + 5 * INTERVAL, &second, |_, _| true).is_ok()
         };
         assert!(check(&fixture, [0, 5]) && !check(&fixture, [0, 3]));
-        fixture.hold(1, &version_set(&[(1, 1)], &[&version]));
-        assert!(check(&fixture, [0, 3]), "the copies are equal");
+        fixture.store(1, &version_set(&[(1, 1)], &[&version]));
+        assert!(check(&fixture, [0, 3]), "the replicas are in sync");
     }
 
     #[test]

@@ -12,50 +12,51 @@ use crate::checker::model::Acknowledged;
 
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     match observation {
-        Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => read(model, call, result),
-        Observation::Quiescent(quiescent) => {
-            quiescent.held(model).try_for_each(|(key, replica, set)| is_expired(model, key, replica, set))
-        }
+        Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => check_read(model, call, result),
+        Observation::Quiescent(quiescent) => quiescent
+            .stored_versions(model)
+            .try_for_each(|(key, replica, versions)| check_stored(model, key, replica, versions)),
         _ => Ok(()),
     }
 }
 
-fn read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
+fn check_read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
     let (key, key_model) = model.key_of(call);
     let (r, n) = (result.quorum.required.min(result.quorum.replicas), result.quorum.n);
     for sibling in &result.siblings {
-        for (w, known) in key_model.acked_by_quorum.iter().filter(|(w, _)| n < r + **w) {
+        for (w, acked) in key_model.acked_by_quorum.iter().filter(|(w, _)| r + **w > n) {
             let duplicates =
                 key_model.history.duplicates(sibling.dot).filter(|duplicate| is_recorded(key_model, *duplicate));
             if let Some(superseded) =
-                duplicates.chain([sibling.dot]).find(|duplicate| known.had_replaced(call, *duplicate))
+                duplicates.chain([sibling.dot]).find(|duplicate| acked.had_replaced(call, *duplicate))
             {
-                let message =
-                    format!("a read of R {r} shows {}, a copy of {superseded}, which a write replaced", sibling.dot);
-                return fail_on_key(key, format!("{message} that W {w} acknowledged"));
+                let dot = sibling.dot;
+                let message = format!("a read with R = {r} returns {dot}, a duplicate of {superseded}");
+                return fail_on_key(key, format!("{message}, which a write with W = {w} had superseded"));
             }
         }
     }
     Ok(())
 }
 
-fn is_expired(model: &Model, key: &Key, replica: NodeIndex, set: &VersionSet) -> CheckResult {
+fn check_stored(model: &Model, key: &Key, replica: NodeIndex, versions: &VersionSet) -> CheckResult {
     let key_model = &model.keys[key];
     let history = &key_model.history;
-    for held in set.as_slice().iter().map(|version| version.dot) {
-        let duplicates: Vec<Dot> = history.duplicates(held).collect();
-        let others = key_model.acknowledged.iter().filter(|(by, _)| **by != held && !duplicates.contains(*by));
-        for (by, acknowledged) in others {
+    for stored in versions.as_slice().iter().map(|version| version.dot) {
+        let duplicates: Vec<Dot> = history.duplicates(stored).collect();
+        let others =
+            key_model.acknowledged.iter().filter(|(write, _)| **write != stored && !duplicates.contains(*write));
+        for (write, acknowledged) in others {
             let is_gone = |superseded: &Dot| {
                 let is_known = || {
                     is_recorded(key_model, *superseded)
-                        || is_deduplicated(model, key_model, *superseded, held, acknowledged)
+                        || is_deduplicated(model, key_model, *superseded, stored, acknowledged)
                 };
-                *superseded == held || (duplicates.contains(superseded) && is_known())
+                *superseded == stored || (duplicates.contains(superseded) && is_known())
             };
-            if let Some(superseded) = history.replaced_by(*by).find(is_gone) {
+            if let Some(superseded) = history.replaced_by(*write).find(is_gone) {
                 let message =
-                    format!("n{replica} holds {held}, a copy of {superseded}, which the author of {by} had replaced");
+                    format!("n{replica} stores {stored}, a duplicate of {superseded}, which {write} had superseded");
                 return fail_on_key(key, message);
             }
         }
@@ -74,15 +75,15 @@ fn is_recorded(key_model: &KeyModel, superseded: Dot) -> bool {
 /// Whether the replicas' deduplication tables record that the first attempt was superseded. This requires that the
 /// replica set is unchanged, and that the replicas acknowledged the superseding write. If only fallbacks acknowledged
 /// the first attempt, it is possible that no replica ever saw it.
-fn is_deduplicated(model: &Model, key_model: &KeyModel, superseded: Dot, duplicate: Dot, by: &Acknowledged) -> bool {
+fn is_deduplicated(model: &Model, key_model: &KeyModel, superseded: Dot, duplicate: Dot, write: &Acknowledged) -> bool {
     let written_at = [superseded, duplicate]
         .into_iter()
         .filter_map(|dot| key_model.history.get(dot))
-        .map(|created| created.at)
+        .map(|created| created.created_at)
         .min();
-    let is_settled = written_at.is_some_and(|at| model.changed_at < at && model.disk_lost_at < at);
+    let is_settled = written_at.is_some_and(|time| model.changed_at < time && model.disk_lost_at < time);
     let was_seen = key_model.acknowledged.get(&superseded).is_none_or(|first| first.by_replicas);
-    is_checked(key_model, superseded) && was_seen && by.by_replicas && is_settled
+    is_checked(key_model, superseded) && was_seen && write.by_replicas && is_settled
 }
 
 fn is_checked(key_model: &KeyModel, superseded: Dot) -> bool {
@@ -102,8 +103,8 @@ mod tests {
         observe(&fixture.model, Instant(1), observation)
     }
 
-    fn reads(fixture: &Fixture, shown: Dot, r: u8) -> CheckResult {
-        let outcome = Ok(Reply::Read(found(fixture.context_key, &[(shown, "a")], r)));
+    fn check_reply(fixture: &Fixture, returned: Dot, r: u8) -> CheckResult {
+        let outcome = Ok(Reply::Read(found(fixture.context_key, &[(returned, "a")], r)));
         check(fixture, &Observation::Replied { call: &fixture.call(get()), outcome: &outcome })
     }
 
@@ -117,11 +118,11 @@ mod tests {
         let mut fixture = Fixture::new(3);
         fixture.create(dot(1, 1), &[], Some("a"));
         fixture.create(dot(1, 2), &[(1, 1)], Some("b"));
-        assert_eq!(reads(&fixture, dot(1, 1), 2), Ok(()), "the second write was not acknowledged");
+        assert_eq!(check_reply(&fixture, dot(1, 1), 2), Ok(()), "the second write was not acknowledged");
         fixture.acknowledge(dot(1, 2), 2);
-        assert!(reads(&fixture, dot(1, 1), 2).is_err());
-        assert_eq!(reads(&fixture, dot(1, 1), 1), Ok(()), "the replica that was asked may lack the second write");
-        assert_eq!(reads(&fixture, dot(1, 2), 2), Ok(()));
+        assert!(check_reply(&fixture, dot(1, 1), 2).is_err());
+        assert_eq!(check_reply(&fixture, dot(1, 1), 1), Ok(()), "the replica that was asked may lack the second write");
+        assert_eq!(check_reply(&fixture, dot(1, 2), 2), Ok(()));
     }
 
     #[test]
@@ -130,9 +131,9 @@ mod tests {
         let first = fixture.create(dot(1, 1), &[], Some("a"));
         let second = fixture.create(dot(1, 2), &[(1, 1)], Some("b"));
         fixture.acknowledge(dot(1, 2), 1);
-        fixture.hold(0, &version_set(&[(1, 2)], &[&second]));
+        fixture.store(0, &version_set(&[(1, 2)], &[&second]));
         assert_eq!(check_quiescent(&fixture), Ok(()));
-        fixture.hold(0, &version_set(&[(1, 2)], &[&first, &second]));
+        fixture.store(0, &version_set(&[(1, 2)], &[&first, &second]));
         assert!(check_quiescent(&fixture).is_err());
     }
 
@@ -140,9 +141,9 @@ mod tests {
     fn quiescent_replicas_hold_no_superseded_duplicate() {
         let mut fixture = Fixture::new(1);
         let request = || put("a", WriteMode::Sibling, Some("id"));
-        let (_, late) = (fixture.name(dot(1, 1), request()), fixture.name(dot(2, 1), request()));
+        let (_, late) = (fixture.create_from_put(dot(1, 1), request()), fixture.create_from_put(dot(2, 1), request()));
         let second = fixture.create(dot(1, 2), &[(1, 1)], None);
-        fixture.hold(0, &version_set(&[(1, 2), (2, 1)], &[&second, &late]));
+        fixture.store(0, &version_set(&[(1, 2), (2, 1)], &[&second, &late]));
         assert_eq!(check_quiescent(&fixture), Ok(()), "the delete was not acknowledged");
         fixture.acknowledge(dot(1, 2), 1);
         assert!(check_quiescent(&fixture).is_err());

@@ -20,7 +20,7 @@ pub(super) fn readable(_: &Model, _: Instant, observation: &Observation<'_>) -> 
     // The decoder runs this same validation as its last step.
     match VersionSet::new(incoming.history().clone(), incoming.as_slice()) {
         Ok(_) => Ok(()),
-        Err(error) => fail_on_key(&append.key, format!("n{node} logs versions that it cannot read again: {error}")),
+        Err(error) => fail_on_key(&append.key, format!("n{node} logs versions that it cannot decode: {error}")),
     }
 }
 
@@ -36,11 +36,11 @@ pub(super) fn corruption(model: &Model, _: Instant, observation: &Observation<'_
     };
     match response {
         _ if is_stored && *is_corrupt => fail(format!(
-            "n{node} stores a copy in partition {partition}, which its next start leaves out because it is corrupt"
+            "n{node} accepts a write to corrupt partition {partition}, which it will discard at its next start"
         )),
         PeerResponse::Rejected(_) => Ok(()),
         _ if *is_read && model.nodes[*node].missing.contains(partition) => {
-            fail(format!("n{node} serves a read of partition {partition}, which it has not copied again yet"))
+            fail(format!("n{node} serves a read of partition {partition}, which it has not restored yet"))
         }
         _ => Ok(()),
     }
@@ -55,19 +55,19 @@ pub(super) struct Restart {
 /// A stored item that an append can change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Cell {
-    Set(Key),
+    Versions(Key),
     Hint(Key, NodeId),
 }
 
 /// The content of a [`Cell`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Value {
-    Set(Option<Arc<VersionSet>>),
+    Versions(Option<Arc<VersionSet>>),
     Hint(Option<Hint>),
 }
 
 struct Pending {
-    id: Lsn,
+    lsn: Lsn,
     /// What the append changes; `None` if it changes no cell.
     change: Option<(Cell, Value)>,
 }
@@ -79,7 +79,7 @@ struct Stored<'a>(&'a BTreeMap<Key, Arc<VersionSet>>, &'a BTreeMap<(Key, NodeId)
 impl Stored<'_> {
     fn value(self, cell: &Cell) -> Value {
         match cell {
-            Cell::Set(key) => Value::Set(self.0.get(key).cloned()),
+            Cell::Versions(key) => Value::Versions(self.0.get(key).cloned()),
             Cell::Hint(key, target) => Value::Hint(self.1.get(&(key.clone(), *target)).copied()),
         }
     }
@@ -94,7 +94,7 @@ impl Invariant for Restart {
             }
             Observation::Durable { node, append } => {
                 let first = self.pending_of(model, *node, &append.key).pop_front();
-                if first.is_none_or(|first| first.id != append.lsn) {
+                if first.is_none_or(|first| first.lsn != append.lsn) {
                     return fail_on_key(
                         &append.key,
                         format!("n{node} reports {:?} as durable out of order", append.lsn),
@@ -102,9 +102,10 @@ impl Invariant for Restart {
                 }
                 Ok(())
             }
-            Observation::Restarted { node, found } => {
-                let verdict = if model.nodes[*node].is_restored { Ok(()) } else { self.restarted(model, *node, found) };
-                self.pending.retain(|(of, _), _| of != node);
+            Observation::Restarted { node, recovered } => {
+                let verdict =
+                    if model.nodes[*node].is_restored { Ok(()) } else { self.check_recovery(model, *node, recovered) };
+                self.pending.retain(|(index, _), _| index != node);
                 verdict
             }
             _ => Ok(()),
@@ -115,13 +116,13 @@ impl Invariant for Restart {
 fn pending(append: &Append) -> Pending {
     let key = append.key.clone();
     let change = match &append.mutation {
-        Mutation::Merge { merged: state, .. } => Some((Cell::Set(key), Value::Set(Some(Arc::clone(state))))),
-        Mutation::Remove { .. } => Some((Cell::Set(key), Value::Set(None))),
+        Mutation::Merge { merged, .. } => Some((Cell::Versions(key), Value::Versions(Some(Arc::clone(merged))))),
+        Mutation::Remove { .. } => Some((Cell::Versions(key), Value::Versions(None))),
         Mutation::Replaced(_) => None,
         Mutation::Hint(hint) => Some((Cell::Hint(key, hint.target), Value::Hint(Some(*hint)))),
         Mutation::HintDelivered { target } => Some((Cell::Hint(key, *target), Value::Hint(None))),
     };
-    Pending { id: append.lsn, change }
+    Pending { lsn: append.lsn, change }
 }
 
 impl Restart {
@@ -130,24 +131,24 @@ impl Restart {
         self.pending.entry((node, core)).or_default()
     }
 
-    fn restarted(&self, model: &Model, node: NodeIndex, found: &RecoveredState) -> CheckResult {
+    fn check_recovery(&self, model: &Model, node: NodeIndex, recovered: &RecoveredState) -> CheckResult {
         let (data, hints) = (&model.nodes[node].data, &model.nodes[node].hints);
-        let found_hints = found.hints.iter().map(|(key, hint)| ((key.clone(), hint.target), *hint)).collect();
-        let (before, after) = (Stored(data, hints), Stored(&found.data, &found_hints));
-        let mut open = BTreeSet::new();
+        let recovered_hints = recovered.hints.iter().map(|(key, hint)| ((key.clone(), hint.target), *hint)).collect();
+        let (before, after) = (Stored(data, hints), Stored(&recovered.data, &recovered_hints));
+        let mut pending_cells = BTreeSet::new();
         for ((_, core), pending) in self.pending.range((node, CoreId(0))..=(node, CoreId(u16::MAX))) {
-            open.extend(pending.iter().filter_map(|pending| Some(&pending.change.as_ref()?.0)));
+            pending_cells.extend(pending.iter().filter_map(|pending| Some(&pending.change.as_ref()?.0)));
             if !is_prefix(pending, before, after) {
-                return fail(format!("n{node}/{core} does not find a prefix of its appends"));
+                return fail(format!("n{node}/{core} did not recover a prefix of its appends"));
             }
         }
-        let data = data.keys().chain(found.data.keys()).cloned().map(Cell::Set);
-        let hints = hints.keys().chain(found_hints.keys()).cloned().map(|(key, target)| Cell::Hint(key, target));
-        for cell in data.chain(hints).filter(|cell| !open.contains(cell)) {
+        let data = data.keys().chain(recovered.data.keys()).cloned().map(Cell::Versions);
+        let hints = hints.keys().chain(recovered_hints.keys()).cloned().map(|(key, target)| Cell::Hint(key, target));
+        for cell in data.chain(hints).filter(|cell| !pending_cells.contains(cell)) {
             let (before, after) = (before.value(&cell), after.value(&cell));
             if before != after {
-                let (Cell::Set(key) | Cell::Hint(key, _)) = &cell;
-                return fail_on_key(key, format!("n{node} held {before:?}, and finds {after:?}"));
+                let (Cell::Versions(key) | Cell::Hint(key, _)) = &cell;
+                return fail_on_key(key, format!("n{node} had stored {before:?}, but recovered {after:?}"));
             }
         }
         Ok(())
@@ -158,48 +159,49 @@ impl Restart {
 fn is_prefix(pending: &VecDeque<Pending>, before: Stored<'_>, after: Stored<'_>) -> bool {
     let cells: BTreeSet<&Cell> = pending.iter().filter_map(|pending| Some(&pending.change.as_ref()?.0)).collect();
     // For each prefix length, the number of cells whose recovered value matches the result of that prefix.
-    let mut fits = vec![0; pending.len() + 1];
+    let mut matches = vec![0; pending.len() + 1];
     for cell in &cells {
-        let (found, mut value) = (after.value(cell), before.value(cell));
-        for (length, fits) in fits.iter_mut().enumerate() {
+        let recovered = after.value(cell);
+        let mut value = before.value(cell);
+        for (length, matches) in matches.iter_mut().enumerate() {
             let last = length.checked_sub(1).and_then(|i| pending[i].change.as_ref());
             if let Some((_, new)) = last.filter(|(changed, _)| changed == *cell) {
                 value = new.clone();
             }
-            *fits += usize::from(value == found);
+            *matches += usize::from(value == recovered);
         }
     }
-    fits.contains(&cells.len())
+    matches.contains(&cells.len())
 }
 
 #[cfg(test)]
 mod tests {
     use sloop_protocol::peer::{PeerRequest, Rejection};
 
-    use super::super::fixture::{Fixture, append, append_of, append_set, dot, key, numbered, version_set};
+    use super::super::fixture::{Fixture, append, append_merge, append_of, dot, key, version_set, with_lsn};
     use super::*;
 
-    fn starts(
+    fn may_recover(
         fixture: &Fixture,
         restart: &mut Restart,
         data: &[(Key, Arc<VersionSet>)],
         hints: &[(Key, Hint)],
     ) -> bool {
-        let found =
+        let recovered =
             RecoveredState { data: data.iter().cloned().collect(), hints: hints.to_vec(), ..RecoveredState::default() };
-        restart.observe(&fixture.model, Instant(1), &Observation::Restarted { node: 0, found: &found }).is_ok()
+        restart.observe(&fixture.model, Instant(1), &Observation::Restarted { node: 0, recovered: &recovered }).is_ok()
     }
 
     #[test]
     fn recovery_restores_a_prefix_of_pending_appends() {
-        let (one, other) = (Key::new("a").unwrap(), Key::new("b").unwrap());
+        let (key_a, key_b) = (Key::new("a").unwrap(), Key::new("b").unwrap());
         let states: Vec<_> = (1..4).map(|n| version_set(&[(1, n)], &[])).collect();
-        let (a, b) = (|n: usize| (one.clone(), states[n].clone()), |n: usize| (other.clone(), states[n].clone()));
-        let finds = |data: &[(Key, Arc<VersionSet>)]| {
+        let (a, b) = (|n: usize| (key_a.clone(), states[n].clone()), |n: usize| (key_b.clone(), states[n].clone()));
+        let is_valid = |data: &[(Key, Arc<VersionSet>)]| {
             let (mut fixture, mut restart) = (Fixture::new(1), Restart::default());
-            fixture.model.nodes[0].data.insert(one.clone(), states[0].clone());
+            fixture.model.nodes[0].data.insert(key_a.clone(), states[0].clone());
             for (id, (key, state)) in (1..).zip([a(1), b(1), a(2)]) {
-                let append = numbered(id, append_of(key, &state, &state));
+                let append = with_lsn(id, append_of(key, &state, &state));
                 restart
                     .observe(
                         &fixture.model,
@@ -208,13 +210,13 @@ mod tests {
                     )
                     .unwrap();
             }
-            starts(&fixture, &mut restart, data, &[])
+            may_recover(&fixture, &mut restart, data, &[])
         };
         for good in [vec![a(0)], vec![a(1)], vec![a(1), b(1)], vec![a(2), b(1)]] {
-            assert!(finds(&good), "{good:?}");
+            assert!(is_valid(&good), "{good:?}");
         }
         for bad in [vec![], vec![a(2)], vec![a(0), b(1)], vec![a(0), b(2)]] {
-            assert!(!finds(&bad), "{bad:?}");
+            assert!(!is_valid(&bad), "{bad:?}");
         }
     }
 
@@ -223,9 +225,9 @@ mod tests {
         let mut fixture = Fixture::new(1);
         let hint = Hint { target: NodeId(7), counted: true };
         fixture.model.on_durable(0, &append(Mutation::Hint(hint)));
-        assert!(starts(&fixture, &mut Restart::default(), &[], &[(key(), hint)]));
-        assert!(!starts(&fixture, &mut Restart::default(), &[], &[(key(), Hint { counted: false, ..hint })]));
-        assert!(!starts(&fixture, &mut Restart::default(), &[], &[]));
+        assert!(may_recover(&fixture, &mut Restart::default(), &[], &[(key(), hint)]));
+        assert!(!may_recover(&fixture, &mut Restart::default(), &[], &[(key(), Hint { counted: false, ..hint })]));
+        assert!(!may_recover(&fixture, &mut Restart::default(), &[], &[]));
     }
 
     #[test]
@@ -235,7 +237,7 @@ mod tests {
         let good = version_set(&[(1, 1)], &[&version]);
         let bad = Arc::new(VersionSet::unchecked(Default::default(), [version]));
         let check = |incoming| {
-            let append = append_set(&good, incoming);
+            let append = append_merge(&good, incoming);
             readable(&fixture.model, Instant(1), &Observation::Durable { node: 0, append: &append })
         };
         assert!(check(&good).is_ok() && check(&bad).is_err());
@@ -251,15 +253,15 @@ mod tests {
             let observation = Observation::PeerResponse { node: 0, access, response };
             corruption(model, Instant(0), &observation).is_ok()
         };
-        let (set, stored) = (PeerResponse::Versions(None), PeerResponse::Stored);
-        assert!(is_allowed(&fixture.model, &set) && is_allowed(&fixture.model, &stored));
+        let (versions, stored) = (PeerResponse::Versions(None), PeerResponse::Stored);
+        assert!(is_allowed(&fixture.model, &versions) && is_allowed(&fixture.model, &stored));
 
         fixture.model.nodes[0].missing.insert(partition);
-        assert!(!is_allowed(&fixture.model, &set));
+        assert!(!is_allowed(&fixture.model, &versions));
         assert!(is_allowed(&fixture.model, &PeerResponse::Rejected(Rejection::NoData)));
 
         fixture.model.nodes[0].missing.clear();
         fixture.model.nodes[0].corrupt.insert(partition);
-        assert!(is_allowed(&fixture.model, &set) && !is_allowed(&fixture.model, &stored));
+        assert!(is_allowed(&fixture.model, &versions) && !is_allowed(&fixture.model, &stored));
     }
 }

@@ -8,20 +8,22 @@ use super::{Call, CheckResult, Instant, Model, NodeIndex, Observation, fail_on_k
 
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     match observation {
-        Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => read(model, call, result),
-        Observation::Durable { node, append } => durable(model, *node, append),
-        Observation::Quiescent(quiescent) => quiescent.held(model).try_for_each(|(key, replica, set)| {
-            let purged = &model.keys[key].purged;
-            match set.with_values().map(|(version, _)| version.dot).find(|dot| purged.contains(dot)) {
-                Some(dot) => fail_on_key(key, format!("n{replica} holds {dot}, which was garbage-collected")),
-                None => Ok(()),
-            }
-        }),
+        Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => check_read(model, call, result),
+        Observation::Durable { node, append } => check_append(model, *node, append),
+        Observation::Quiescent(quiescent) => {
+            quiescent.stored_versions(model).try_for_each(|(key, replica, versions)| {
+                let purged = &model.keys[key].purged;
+                match versions.with_values().map(|(version, _)| version.dot).find(|dot| purged.contains(dot)) {
+                    Some(dot) => fail_on_key(key, format!("n{replica} stores {dot}, which was garbage-collected")),
+                    None => Ok(()),
+                }
+            })
+        }
         _ => Ok(()),
     }
 }
 
-fn read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
+fn check_read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
     let (key, key_model) = model.key_of(call);
     match result.siblings.iter().find(|sibling| key_model.purged.contains(&sibling.dot)) {
         Some(sibling) => fail_on_key(key, format!("a read returns {}, which was garbage-collected", sibling.dot)),
@@ -32,11 +34,11 @@ fn read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
 /// Checks that a node stores no value that a garbage-collected version had superseded. The collected versions
 /// themselves may come back, with their expired values, from a replica that has not durably purged them yet. They must
 /// then stay invisible and be collected again.
-fn durable(model: &Model, node: NodeIndex, Append { key, mutation: change, .. }: &Append) -> CheckResult {
-    let Mutation::Merge { merged: state, .. } = change else { return Ok(()) };
+fn check_append(model: &Model, node: NodeIndex, Append { key, mutation, .. }: &Append) -> CheckResult {
+    let Mutation::Merge { merged, .. } = mutation else { return Ok(()) };
     let (purged, before) = (&model.keys[key].purged, model.nodes[node].data.get(key));
     let is_new = |dot| before.is_none_or(|before| !before.contains(dot));
-    let mut values = state.with_values().map(|(version, _)| version.dot);
+    let mut values = merged.with_values().map(|(version, _)| version.dot);
     match values.find(|dot| purged.contains(dot) && !model.keys[key].collected.contains(dot) && is_new(*dot)) {
         Some(dot) => fail_on_key(key, format!("n{node} stores {dot}, which was garbage-collected")),
         None => Ok(()),
@@ -47,15 +49,15 @@ fn durable(model: &Model, node: NodeIndex, Append { key, mutation: change, .. }:
 mod tests {
     use sloop_wire::types::Dot;
 
-    use super::super::fixture::{Fixture, append_set, dot, found, get, key, version_set};
+    use super::super::fixture::{Fixture, append_merge, dot, found, get, key, version_set};
     use super::*;
 
     fn check(fixture: &Fixture, observation: &Observation<'_>) -> CheckResult {
         observe(&fixture.model, Instant(1), observation)
     }
 
-    fn reads(fixture: &Fixture, shown: Dot, r: u8) -> CheckResult {
-        let outcome = Ok(Reply::Read(found(fixture.context_key, &[(shown, "a")], r)));
+    fn check_reply(fixture: &Fixture, returned: Dot, r: u8) -> CheckResult {
+        let outcome = Ok(Reply::Read(found(fixture.context_key, &[(returned, "a")], r)));
         check(fixture, &Observation::Replied { call: &fixture.call(get()), outcome: &outcome })
     }
 
@@ -63,14 +65,14 @@ mod tests {
     fn purged_data_is_neither_stored_nor_returned() {
         let mut fixture = Fixture::new(1);
         let first = fixture.create(dot(1, 1), &[], Some("a"));
-        let append = append_set(&version_set(&[(1, 1)], &[&first]), &version_set(&[(1, 1)], &[&first]));
+        let append = append_merge(&version_set(&[(1, 1)], &[&first]), &version_set(&[(1, 1)], &[&first]));
         assert_eq!(check(&fixture, &Observation::Durable { node: 0, append: &append }), Ok(()));
         fixture.model.key(&key()).purged.extend([dot(1, 1), dot(1, 2)]);
         assert!(check(&fixture, &Observation::Durable { node: 0, append: &append }).is_err());
-        assert!(reads(&fixture, dot(1, 1), 1).is_err());
+        assert!(check_reply(&fixture, dot(1, 1), 1).is_err());
 
         fixture.model.key(&key()).collected.insert(dot(1, 1));
         assert_eq!(check(&fixture, &Observation::Durable { node: 0, append: &append }), Ok(()));
-        assert!(reads(&fixture, dot(1, 1), 1).is_err());
+        assert!(check_reply(&fixture, dot(1, 1), 1).is_err());
     }
 }

@@ -42,12 +42,9 @@ impl Invariant for Retry {
                     return Ok(());
                 }
                 let requested = client_operation(&call.request);
-                fail_on_key(
-                    call.key(),
-                    format!("{requested:?} is rejected as reused, and was not used on this key before"),
-                )
+                fail_on_key(call.key(), format!("{requested:?} is rejected as reused, but was never used on this key"))
             }
-            Observation::Superseded { call } => is_superseded(model, call),
+            Observation::Superseded { call } => check_superseded(model, call),
             _ => Ok(()),
         }
     }
@@ -66,7 +63,7 @@ fn check_first_attempt_is_new(model: &Model, call: &Call, written: &WriteResult)
 }
 
 /// Checks that an operation really was applied and then superseded, if a reply says so.
-fn is_superseded(model: &Model, call: &Call) -> CheckResult {
+fn check_superseded(model: &Model, call: &Call) -> CheckResult {
     let (key, key_model) = model.key_of(call);
     let Some(requested) = client_operation(&call.request) else { return Ok(()) };
     let duplicates = key_model.history.versions_of(&requested);
@@ -74,7 +71,7 @@ fn is_superseded(model: &Model, call: &Call) -> CheckResult {
     if authors.any(|author| duplicates.iter().any(|duplicate| author.saw.contains(duplicate))) {
         return Ok(());
     }
-    fail_on_key(key, format!("the reply says that {requested:?} was replaced, and no write replaced it"))
+    fail_on_key(key, format!("the reply says that {requested:?} was superseded, but no write superseded it"))
 }
 
 /// Checks that the version in a reply belongs to the requested operation.
@@ -82,7 +79,7 @@ fn check_operation_of_reply(model: &Model, call: &Call, requested: &Operation, w
     let (key, key_model) = model.key_of(call);
     match key_model.history.get(written.dot).map(|created| created.version.operation()) {
         Some(other) if other != Some(requested) => {
-            fail_on_key(key, format!("{} is of {other:?}, and {requested:?} was asked for", written.dot))
+            fail_on_key(key, format!("{} belongs to {other:?}, but the request was {requested:?}", written.dot))
         }
         _ => Ok(()),
     }
@@ -97,19 +94,27 @@ fn check_deduplicated(
     requested: &Operation,
     written: &WriteResult,
 ) -> CheckResult {
-    let ((key, key_model), options) = (model.key_of(call), call.request.options());
-    let Some(done) = call.done.filter(|_| options.retry && options.strict) else { return Ok(()) };
-    let Some(acknowledged) = key_model.acknowledged.get(&done) else { return Ok(()) };
-    let is_match = written.dot == done || key_model.history.duplicates(done).any(|duplicate| duplicate == written.dot);
-    let is_checked = model.changed_at < acknowledged.at
-        && now.since(acknowledged.at) < MIN_DEDUP_WINDOW
+    let (key, key_model) = model.key_of(call);
+    let options = call.request.options();
+    if !options.retry || !options.strict {
+        return Ok(());
+    }
+    let Some(acked) = call.acked_attempt else { return Ok(()) };
+    let Some(acknowledged) = key_model.acknowledged.get(&acked) else { return Ok(()) };
+    let is_match =
+        written.dot == acked || key_model.history.duplicates(acked).any(|duplicate| duplicate == written.dot);
+    let is_checked = model.changed_at < acknowledged.acked_at
+        && now.since(acknowledged.acked_at) < MIN_DEDUP_WINDOW
         && !model.is_changing()
         && !is_purged(key_model, requested)
         && !is_id_reused_for_key(key_model, requested);
     if !is_checked || (written.deduplicated && is_match) {
         return Ok(());
     }
-    fail_on_key(key, format!("{} was written for {requested:?}, which was already acknowledged as {done}", written.dot))
+    fail_on_key(
+        key,
+        format!("{} was written for {requested:?}, which was already acknowledged as {acked}", written.dot),
+    )
 }
 
 /// Whether a version of the operation was deleted and garbage-collected.
@@ -157,20 +162,20 @@ mod tests {
 
     /// Whether the invariant accepts this reply to a retry of the put of "a" with the operation id "id", which was
     /// acknowledged with the dot 1:1.
-    fn check(fixture: &Fixture, name: &str, reply: WriteResult) -> bool {
-        let mut request = put("a", WriteMode::Blind, Some(name));
+    fn check(fixture: &Fixture, id: &str, reply: WriteResult) -> bool {
+        let mut request = put("a", WriteMode::Blind, Some(id));
         let options = request.options_mut().unwrap();
         options.retry = true;
         options.strict = true;
-        let call = Call { done: Some(dot(1, 1)), ..fixture.call(request) };
+        let call = Call { acked_attempt: Some(dot(1, 1)), ..fixture.call(request) };
         let outcome = Ok(Reply::Write(reply));
         let replied = Observation::Replied { call: &call, outcome: &outcome };
         Retry::default().observe(&fixture.model, Instant(20), &replied).is_ok()
     }
 
-    fn done() -> Fixture {
+    fn with_acked_write() -> Fixture {
         let mut fixture = Fixture::new(1);
-        fixture.name(dot(1, 1), put("a", WriteMode::Blind, Some("id")));
+        fixture.create_from_put(dot(1, 1), put("a", WriteMode::Blind, Some("id")));
         fixture.create(dot(1, 2), &[(1, 1)], Some("a"));
         fixture.acknowledge(dot(1, 1), 1);
         fixture
@@ -178,12 +183,12 @@ mod tests {
 
     #[test]
     fn retry_of_acknowledged_write_is_deduplicated() {
-        let mut fixture = done();
+        let mut fixture = with_acked_write();
         assert!(check(&fixture, "id", written(dot(1, 1), &[], true)));
         assert!(!check(&fixture, "id", written(dot(1, 1), &[], false)), "the retry did not write it");
         assert!(!check(&fixture, "id", written(dot(1, 2), &[], true)), "another operation wrote it");
         assert!(!check(&fixture, "other", written(dot(1, 1), &[], true)), "the operation has another id");
-        fixture.name(dot(2, 1), put("a", WriteMode::Blind, Some("id")));
+        fixture.create_from_put(dot(2, 1), put("a", WriteMode::Blind, Some("id")));
         assert!(!check(&fixture, "id", written(dot(2, 1), &[], false)), "the write was done a second time");
         fixture.model.changed_at = Instant(19);
         assert!(check(&fixture, "id", written(dot(2, 1), &[], false)), "replicas have changed since");
@@ -191,22 +196,22 @@ mod tests {
 
     #[test]
     fn version_is_acknowledged_as_new_only_once() {
-        let (fixture, mut retry) = (done(), Retry::default());
+        let (fixture, mut retry) = (with_acked_write(), Retry::default());
         let call = fixture.call(put("a", WriteMode::Blind, None));
         let outcome = Ok(Reply::Write(written(dot(1, 2), &[], false)));
-        let mut answer = || {
+        let mut is_accepted = || {
             retry.observe(&fixture.model, Instant(20), &Observation::Replied { call: &call, outcome: &outcome }).is_ok()
         };
-        assert!(answer() && !answer());
+        assert!(is_accepted() && !is_accepted());
     }
 
     #[test]
     fn duplicates_are_not_returned_as_siblings() {
         let mut fixture = Fixture::new(3);
         for (dot, id) in [(dot(1, 1), "id"), (dot(2, 1), "id"), (dot(3, 1), "other")] {
-            fixture.name(dot, put("a", WriteMode::Sibling, Some(id)));
+            fixture.create_from_put(dot, put("a", WriteMode::Sibling, Some(id)));
         }
-        let reads = |other| {
+        let check_read = |other| {
             let outcome = Ok(Reply::Read(found(fixture.context_key, &[(dot(1, 1), "a"), (other, "a")], 2)));
             one_version_per_operation(
                 &fixture.model,
@@ -214,7 +219,7 @@ mod tests {
                 &Observation::Replied { call: &fixture.call(get()), outcome: &outcome },
             )
         };
-        assert_eq!(reads(dot(3, 1)), Ok(()));
-        assert!(reads(dot(2, 1)).is_err());
+        assert_eq!(check_read(dot(3, 1)), Ok(()));
+        assert!(check_read(dot(2, 1)).is_err());
     }
 }

@@ -18,32 +18,36 @@ const TOLERANCE: Duration = Duration::from_millis(5);
 
 pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
     if let Observation::Tick { node, core, shard, .. } = observation {
-        return check_copies(model, now, (*node, *core), shard);
+        return check_local_staleness(model, now, (*node, *core), shard);
     }
     let Observation::Replied { call, outcome: Ok(Reply::Read(result)) } = observation else { return Ok(()) };
     let (key, key_model) = model.key_of(call);
-    let (quorum, accepted, replication) =
-        (result.quorum, call.request.options().max_staleness_ms, model.config.replication);
+    let quorum = result.quorum;
+    let accepted = call.request.options().max_staleness_ms;
+    let replication = model.config.replication;
     if quorum.degraded && accepted.is_none() {
         return fail_on_key(
             key,
-            format!("a read of R {} is answered by only {} replicas", quorum.required, quorum.replicas),
+            format!("a read with R = {} got responses from only {} replicas", quorum.required, quorum.replicas),
         );
     }
     if let Some(accepted) = accepted.filter(|accepted| *accepted != RequestOptions::ANY_STALENESS)
         && quorum.replicas < replication.r
-        && quorum.staleness_ms.is_none_or(|max_staleness_ms| accepted < max_staleness_ms)
+        && quorum.staleness_ms.is_none_or(|staleness_ms| staleness_ms > accepted)
     {
         return fail_on_key(
             key,
-            format!("a read is {:?} ms stale, and the client accepts {accepted} ms", quorum.staleness_ms),
+            format!("a read is {:?} ms stale, but the client accepts only {accepted} ms", quorum.staleness_ms),
         );
     }
     // A cluster with fewer than N nodes uses different quorums, so it is not checked.
-    let Some(max_staleness_ms) = quorum.staleness_ms.filter(|_| quorum.n == replication.n) else { return Ok(()) };
+    if quorum.n != replication.n {
+        return Ok(());
+    }
+    let Some(max_staleness_ms) = quorum.staleness_ms else { return Ok(()) };
     let Ok(context) = Context::decode(&result.context, model.config.context_key, key) else { return Ok(()) };
     let bound = Duration::from_millis(max_staleness_ms.into());
-    match missed(model, key_model, (call.started_at, bound), |dot| context.history().covers(dot)) {
+    match find_missed_write(model, key_model, (call.started_at, bound), |dot| context.history().covers(dot)) {
         Some(dot) if !(result.siblings.is_empty() && has_no_value(model, key, dot)) => {
             fail_on_key(key, format!("a read that is at most {bound:?} stale misses {dot}"))
         }
@@ -51,34 +55,34 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
     }
 }
 
-/// Returns a write that W replicas had acknowledged more than `bound` before `now`, but for which `has` is false.
-fn missed(
+/// Returns a write that W replicas had acknowledged more than `bound` before `now`, but for which `has_seen` is false.
+fn find_missed_write(
     model: &Model,
     key_model: &KeyModel,
     (now, bound): (Instant, Duration),
-    has: impl Fn(Dot) -> bool,
+    has_seen: impl Fn(Dot) -> bool,
 ) -> Option<Dot> {
     // Allow for clocks that run up to 10% fast or slow.
     let bound = bound + bound / 10 + TOLERANCE;
-    let until = now.0.saturating_sub(bound.as_micros() as u64);
-    let by_w = key_model
+    let cutoff = now.0.saturating_sub(bound.as_micros() as u64);
+    let acked_by_w = key_model
         .acked_by_quorum
         .iter()
         .filter(|(w, _)| model.config.replication.w <= **w)
-        .flat_map(|(_, known)| &known.dots);
-    let mut old = by_w.filter(|(_, (at, _))| at.0 < until).map(|(dot, _)| *dot);
-    old.find(|dot| !has(*dot) && !key_model.purged.contains(dot))
+        .flat_map(|(_, acked)| &acked.dots);
+    let mut old = acked_by_w.filter(|(_, (acked_at, _))| acked_at.0 < cutoff).map(|(dot, _)| *dot);
+    old.find(|dot| !has_seen(*dot) && !key_model.purged.contains(dot))
 }
 
 /// Checks a shard's local copy of each key as if a client had read it.
-fn check_copies(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), shard: &Shard) -> CheckResult {
-    let (node_model, stamp) = (&model.nodes[node], shard.view().newest_layout_id());
+fn check_local_staleness(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), shard: &Shard) -> CheckResult {
+    let (node_model, layout_id) = (&model.nodes[node], shard.view().newest_layout_id());
     // A removed node that was only paused may not know of newer writes (docs/concepts/guarantees.md).
     if node_model.is_removed {
         return Ok(());
     }
     let mut views = model.nodes.iter().filter(|other| other.is_alive).filter_map(|other| other.view.as_deref());
-    let is_settled = |view: &View| view.newest_layout_id() == stamp && view.change.is_none();
+    let is_settled = |view: &View| view.newest_layout_id() == layout_id && view.change.is_none();
     // Clients cannot read from a node that has not joined. During a layout change, only actual reads are checked.
     let has_joined =
         shard.view().epoch > 0 && shard.view().layout.replica_count() == usize::from(model.config.replication.n);
@@ -91,11 +95,12 @@ fn check_copies(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), 
             continue;
         }
         let Some(bound) = shard.local_staleness(partition) else { continue };
-        // `missed` calls `has_seen` for every acknowledged write, so both lookups are hoisted out of it.
-        let (held, gone) = (node_model.data.get(key).map(|set| set.history()), node_model.dropped.get(key));
-        let has_seen = |dot| held.into_iter().chain(gone).any(|history| history.covers(dot));
-        if let Some(dot) = missed(model, key_model, (now, bound), has_seen) {
-            return fail_on_key(key, format!("the copy of n{node} is at most {bound:?} stale, and lacks {dot}"));
+        // `find_missed_write` calls `has_seen` for every acknowledged write, so both lookups are hoisted out of it.
+        let stored = node_model.data.get(key).map(|versions| versions.history());
+        let dropped = node_model.dropped.get(key);
+        let has_seen = |dot| stored.into_iter().chain(dropped).any(|history| history.covers(dot));
+        if let Some(dot) = find_missed_write(model, key_model, (now, bound), has_seen) {
+            return fail_on_key(key, format!("n{node} reports a staleness bound of {bound:?}, but lacks {dot}"));
         }
     }
     Ok(())
@@ -109,9 +114,9 @@ mod tests {
     use super::*;
     use crate::checker::model::Call;
 
-    fn check(fixture: &Fixture, accepted: Option<u32>, quorum: impl FnOnce(&mut ReadResult)) -> CheckResult {
+    fn check(fixture: &Fixture, accepted: Option<u32>, edit_reply: impl FnOnce(&mut ReadResult)) -> CheckResult {
         let mut reply = found(fixture.context_key, &[], 1);
-        quorum(&mut reply);
+        edit_reply(&mut reply);
         let mut request = get();
         request.options_mut().unwrap().max_staleness_ms = accepted;
         let call = Call { started_at: Instant(1_000_000), ..fixture.call(request) };
@@ -132,7 +137,10 @@ mod tests {
     #[test]
     fn stale_reads_require_client_consent() {
         let fixture = Fixture::new(3);
-        let degraded = |reply: &mut ReadResult| (reply.quorum.degraded, reply.quorum.staleness_ms) = (true, Some(300));
+        let degraded = |reply: &mut ReadResult| {
+            reply.quorum.degraded = true;
+            reply.quorum.staleness_ms = Some(300);
+        };
         assert!(check(&fixture, None, degraded).is_err());
         assert!(check(&fixture, Some(100), degraded).is_err());
         assert_eq!(check(&fixture, Some(500), degraded), Ok(()));

@@ -12,7 +12,7 @@ use crate::checker::history::{CreatedVersion, mode};
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     match observation {
         Observation::Replied { call, outcome: Ok(Reply::Write(written)) } => on_reply(model, call, written),
-        Observation::Durable { node, append } => durable(model, *node, append),
+        Observation::Durable { node, append } => check_append(model, *node, append),
         _ => Ok(()),
     }
 }
@@ -27,55 +27,56 @@ fn on_reply(model: &Model, call: &Call, WriteResult { dot, superseded, .. }: &Wr
         return fail_on_key(key, format!("{dot} was written with an invalid context: {error}"));
     }
     let history = &key_model.history;
-    let observation = || history.get(*dot).into_iter().flat_map(|created| created.author.saw.iter().copied());
-    match superseded.iter().find(|other| !history.descends_from(observation(), **other)) {
+    let seen = || history.get(*dot).into_iter().flat_map(|created| created.author.saw.iter().copied());
+    match superseded.iter().find(|other| !history.descends_from(seen(), **other)) {
         Some(other) => fail_on_key(key, format!("{dot} replaced {other}, which its writer had not seen")),
         None => Ok(()),
     }
 }
 
 /// Checks that every version which the node held or received is either still there or superseded.
-fn durable(model: &Model, node: NodeIndex, Append { key, mutation: change, .. }: &Append) -> CheckResult {
-    let Mutation::Merge { merged: after, incoming, .. } = change else { return Ok(()) };
+fn check_append(model: &Model, node: NodeIndex, Append { key, mutation, .. }: &Append) -> CheckResult {
+    let Mutation::Merge { merged: after, incoming, .. } = mutation else { return Ok(()) };
     let before = model.nodes[node].data.get(key);
-    let all = before.into_iter().chain([incoming]).flat_map(|set| set.as_slice());
-    for gone in all.filter(|version| !after.contains(version.dot)) {
-        if !is_replaced(&model.keys[key], gone, after) {
-            let message = format!("n{node} held or received {}, and nothing in {after:?} replaces it", gone.dot);
+    let inputs = before.into_iter().chain([incoming]).flat_map(|versions| versions.as_slice());
+    for removed in inputs.filter(|version| !after.contains(version.dot)) {
+        if !is_replaced(&model.keys[key], removed, after) {
+            let message = format!("n{node} lost {}, which nothing in {after:?} supersedes", removed.dot);
             return fail_on_key(key, message);
         }
     }
     match before {
         Some(before) if !after.history().descends(before.history()) => {
-            fail_on_key(key, format!("n{node} had seen {:?}, and then {:?}", before.history(), after.history()))
+            fail_on_key(key, format!("n{node}'s history shrank from {:?} to {:?}", before.history(), after.history()))
         }
         _ => Ok(()),
     }
 }
 
-/// Whether a write in the history of `after` superseded the version `gone` or a duplicate of it. Tombstones and expired
-/// values that another replica has garbage-collected may disappear without such a write.
-fn is_replaced(key_model: &KeyModel, gone: &Version, after: &VersionSet) -> bool {
-    let is_collected = gone.is_tombstone() || gone.expires_at().is_some();
-    let is_purged = is_collected && key_model.purged.contains(&gone.dot);
+/// Whether a write in the history of `after` superseded the version `removed` or a duplicate of it. Tombstones and
+/// expired values that another replica has garbage-collected may disappear without such a write.
+fn is_replaced(key_model: &KeyModel, removed: &Version, after: &VersionSet) -> bool {
+    let is_collected = removed.is_tombstone() || removed.expires_at().is_some();
+    let is_purged = is_collected && key_model.purged.contains(&removed.dot);
     let history = &key_model.history;
     // The retry arrived after the write that superseded its first attempt had been garbage-collected.
-    let is_late_retry = history.duplicates(gone.dot).any(|duplicate| key_model.purged.contains(&duplicate));
-    let duplicates: Vec<Dot> = history.duplicates(gone.dot).chain([gone.dot]).collect();
-    let saw_it = |created: &CreatedVersion| duplicates.iter().any(|duplicate| created.author.saw.contains(duplicate));
-    let replaced_it = |dot: &Dot| after.history().covers(*dot) && history.get(*dot).is_some_and(saw_it);
+    let is_late_retry = history.duplicates(removed.dot).any(|duplicate| key_model.purged.contains(&duplicate));
+    let duplicates: Vec<Dot> = history.duplicates(removed.dot).chain([removed.dot]).collect();
+    let saw_version =
+        |created: &CreatedVersion| duplicates.iter().any(|duplicate| created.author.saw.contains(duplicate));
+    let supersedes_version = |dot: &Dot| after.history().covers(*dot) && history.get(*dot).is_some_and(saw_version);
     is_purged
         || is_late_retry
         // The superseding version is usually still there, so check the stored versions first.
-        || after.as_slice().iter().any(|version| replaced_it(&version.dot))
-        || history.versions().keys().any(replaced_it)
+        || after.as_slice().iter().any(|version| supersedes_version(&version.dot))
+        || history.versions().keys().any(supersedes_version)
 }
 
 #[cfg(test)]
 mod tests {
     use sloop_wire::types::Key;
 
-    use super::super::fixture::{Fixture, append_set, dot, key, put, version_set, written};
+    use super::super::fixture::{Fixture, append_merge, dot, key, put, version_set, written};
     use super::*;
 
     fn check(fixture: &Fixture, observation: &Observation<'_>) -> CheckResult {
@@ -85,27 +86,28 @@ mod tests {
     #[test]
     fn sibling_disappears_only_when_superseded() {
         let mut fixture = Fixture::new(1);
-        let (one, other) = (fixture.create(dot(1, 1), &[], Some("a")), fixture.create(dot(2, 1), &[], Some("b")));
-        fixture.hold(0, &version_set(&[(1, 1)], &[&one]));
-        let incoming = version_set(&[(2, 1)], &[&other]);
-        let whole = append_set(&version_set(&[(1, 1), (2, 1)], &[&one, &other]), &incoming);
-        assert_eq!(check(&fixture, &Observation::Durable { node: 0, append: &whole }), Ok(()));
-        let dropped = append_set(&version_set(&[(1, 1), (2, 1)], &[&other]), &incoming);
+        let (first, second) = (fixture.create(dot(1, 1), &[], Some("a")), fixture.create(dot(2, 1), &[], Some("b")));
+        fixture.store(0, &version_set(&[(1, 1)], &[&first]));
+        let incoming = version_set(&[(2, 1)], &[&second]);
+        let complete = append_merge(&version_set(&[(1, 1), (2, 1)], &[&first, &second]), &incoming);
+        assert_eq!(check(&fixture, &Observation::Durable { node: 0, append: &complete }), Ok(()));
+        let dropped = append_merge(&version_set(&[(1, 1), (2, 1)], &[&second]), &incoming);
         assert!(check(&fixture, &Observation::Durable { node: 0, append: &dropped }).is_err());
 
         let last = fixture.create(dot(2, 2), &[(1, 1), (2, 1)], Some("c"));
-        let replaced = append_set(&version_set(&[(1, 1), (2, 2)], &[&last]), &version_set(&[(1, 1), (2, 2)], &[&last]));
+        let replaced =
+            append_merge(&version_set(&[(1, 1), (2, 2)], &[&last]), &version_set(&[(1, 1), (2, 2)], &[&last]));
         assert_eq!(check(&fixture, &Observation::Durable { node: 0, append: &replaced }), Ok(()));
-        let forgetful = append_set(&version_set(&[(2, 2)], &[&last]), &version_set(&[(2, 2)], &[&last]));
-        assert!(check(&fixture, &Observation::Durable { node: 0, append: &forgetful }).is_err());
+        let truncated = append_merge(&version_set(&[(2, 2)], &[&last]), &version_set(&[(2, 2)], &[&last]));
+        assert!(check(&fixture, &Observation::Durable { node: 0, append: &truncated }).is_err());
     }
 
     #[test]
     fn a_tombstone_may_disappear_after_its_garbage_collection() {
         let mut fixture = Fixture::new(1);
         let (tombstone, other) = (fixture.create(dot(1, 1), &[], None), fixture.create(dot(1, 2), &[], Some("a")));
-        fixture.hold(0, &version_set(&[(1, 1)], &[&tombstone]));
-        let append = append_set(&version_set(&[(1, 2)], &[&other]), &version_set(&[(1, 2)], &[&other]));
+        fixture.store(0, &version_set(&[(1, 1)], &[&tombstone]));
+        let append = append_merge(&version_set(&[(1, 2)], &[&other]), &version_set(&[(1, 2)], &[&other]));
         assert!(check(&fixture, &Observation::Durable { node: 0, append: &append }).is_err());
         fixture.model.key(&key()).purged.insert(dot(1, 1));
         assert_eq!(check(&fixture, &Observation::Durable { node: 0, append: &append }), Ok(()));
@@ -120,13 +122,13 @@ mod tests {
         let token = Context::from_history([dot(1, 1)].into_iter().collect()).encode(fixture.context_key, &key());
         let foreign = Context::from_history([dot(1, 1)].into_iter().collect())
             .encode(fixture.context_key, &Key::new("other").unwrap());
-        let of = |mode, superseded: &[Dot]| {
+        let is_valid = |mode, superseded: &[Dot]| {
             let call = fixture.call(put("v", mode, None));
             let outcome = Ok(Reply::Write(written(dot(3, 1), superseded, false)));
             check(&fixture, &Observation::Replied { call: &call, outcome: &outcome }).is_ok()
         };
-        assert!(of(WriteMode::Context(token.clone()), &[dot(1, 1)]));
-        assert!(!of(WriteMode::Context(token), &[dot(2, 1)]));
-        assert!(!of(WriteMode::Context(foreign), &[]));
+        assert!(is_valid(WriteMode::Context(token.clone()), &[dot(1, 1)]));
+        assert!(!is_valid(WriteMode::Context(token), &[dot(2, 1)]));
+        assert!(!is_valid(WriteMode::Context(foreign), &[]));
     }
 }

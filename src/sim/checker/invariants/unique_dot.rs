@@ -28,7 +28,7 @@ impl Invariant for UniqueDot {
             } => {
                 for version in incoming.as_slice() {
                     if *is_new {
-                        self.created(model, key, version)?;
+                        self.check_created(model, key, version)?;
                     } else {
                         check_matches_original(model, key, version)?;
                     }
@@ -43,10 +43,10 @@ impl Invariant for UniqueDot {
 
 impl UniqueDot {
     /// Checks that a version is new and that a client requested it.
-    fn created(&mut self, model: &Model, key: &Key, version: &Version) -> CheckResult {
+    fn check_created(&mut self, model: &Model, key: &Key, version: &Version) -> CheckResult {
         let (history, dot) = (&model.keys[key].history, version.dot);
         if let Some(other) = self.keys.insert(dot, key.clone()) {
-            return fail_on_key(key, format!("{dot} names a version of {other} already"));
+            return fail_on_key(key, format!("{dot} already identifies a version of {other}"));
         }
         let Some(value) = &version.value else {
             let is_requested = history.was_requested(None);
@@ -57,7 +57,7 @@ impl UniqueDot {
             };
         };
         if !history.was_requested(Some(value)) {
-            return fail_on_key(key, format!("{dot} was created, and no client asked for it"));
+            return fail_on_key(key, format!("{dot} was created, but no client requested it"));
         }
         let first = *self.values.entry(value.clone()).or_insert(dot);
         if first == dot || history.duplicates(dot).any(|duplicate| duplicate == first) {
@@ -82,7 +82,7 @@ fn check_matches_original(model: &Model, key: &Key, version: &Version) -> CheckR
 fn on_reply(model: &Model, call: &Call, outcome: &Outcome) -> CheckResult {
     match outcome {
         Ok(Reply::Write(written)) if model.key_of(call).1.history.get(written.dot).is_none() => {
-            fail_on_key(call.key(), format!("{} was acknowledged, and was never created for this key", written.dot))
+            fail_on_key(call.key(), format!("{} was acknowledged, but never created for this key", written.dot))
         }
         Ok(Reply::Read(result)) => {
             let (key, key_model) = model.key_of(call);
@@ -100,25 +100,27 @@ fn on_reply(model: &Model, call: &Call, outcome: &Outcome) -> CheckResult {
 mod tests {
     use sloop_wire::message::{Delete, Request, RequestOptions, WriteMode};
 
-    use super::super::fixture::{Fixture, append_set, append_version, dot, found, get, key, put, version_set, written};
+    use super::super::fixture::{
+        Fixture, append_merge, append_version, dot, found, get, key, put, version_set, written,
+    };
     use super::*;
 
     /// Records client requests to write these values.
-    fn requested(fixture: &mut Fixture, values: &[&'static str]) {
+    fn record_puts(fixture: &mut Fixture, values: &[&'static str]) {
         let history = &mut fixture.model.key(&key()).history;
         for &value in values {
-            history.requested(&put(value, WriteMode::Blind, None));
+            history.record_request(&put(value, WriteMode::Blind, None));
         }
     }
 
-    fn creates(fixture: &Fixture, check: &mut UniqueDot, version: &Version) -> CheckResult {
+    fn check_creation(fixture: &Fixture, invariant: &mut UniqueDot, version: &Version) -> CheckResult {
         let append = append_version(version);
-        check.observe(&fixture.model, Instant(1), &Observation::Appended { node: 0, append: &append, is_new: true })
+        invariant.observe(&fixture.model, Instant(1), &Observation::Appended { node: 0, append: &append, is_new: true })
     }
 
-    fn arrives(fixture: &Fixture, version: &Version) -> CheckResult {
+    fn check_replication(fixture: &Fixture, version: &Version) -> CheckResult {
         let incoming = version_set(&[(version.dot.actor.0, version.dot.counter)], &[version]);
-        let append = append_set(&incoming, &incoming);
+        let append = append_merge(&incoming, &incoming);
         UniqueDot::default().observe(
             &fixture.model,
             Instant(1),
@@ -128,55 +130,58 @@ mod tests {
 
     #[test]
     fn a_request_creates_one_version() {
-        let (mut fixture, mut check) = (Fixture::new(1), UniqueDot::default());
-        requested(&mut fixture, &["a"]);
+        let (mut fixture, mut invariant) = (Fixture::new(1), UniqueDot::default());
+        record_puts(&mut fixture, &["a"]);
         let first = fixture.create(dot(1, 1), &[], Some("a"));
-        assert_eq!(creates(&fixture, &mut check, &first), Ok(()));
+        assert_eq!(check_creation(&fixture, &mut invariant, &first), Ok(()));
         let again = fixture.create(dot(1, 2), &[], Some("a"));
-        assert!(creates(&fixture, &mut check, &again).is_err(), "the request has created two versions");
+        assert!(check_creation(&fixture, &mut invariant, &again).is_err(), "the request has created two versions");
         let other = fixture.create(dot(1, 3), &[], Some("b"));
-        assert!(creates(&fixture, &mut check, &other).is_err(), "no client asked for the value");
+        assert!(check_creation(&fixture, &mut invariant, &other).is_err(), "no client asked for the value");
         let delete = fixture.create(dot(1, 4), &[], None);
-        assert!(creates(&fixture, &mut check, &delete).is_err(), "no client asked for a delete");
+        assert!(check_creation(&fixture, &mut invariant, &delete).is_err(), "no client asked for a delete");
         let (key, mode) = (key(), WriteMode::Blind);
         let request = Delete { key: key.clone(), mode, operation: None, options: RequestOptions::default() };
-        fixture.model.key(&key).history.requested(&Request::Delete(request));
-        assert_eq!(creates(&fixture, &mut UniqueDot::default(), &delete), Ok(()));
+        fixture.model.key(&key).history.record_request(&Request::Delete(request));
+        assert_eq!(check_creation(&fixture, &mut UniqueDot::default(), &delete), Ok(()));
     }
 
     #[test]
     fn a_dot_is_created_once() {
-        let (mut fixture, mut check) = (Fixture::new(1), UniqueDot::default());
-        requested(&mut fixture, &["a", "b"]);
+        let (mut fixture, mut invariant) = (Fixture::new(1), UniqueDot::default());
+        record_puts(&mut fixture, &["a", "b"]);
         let version = fixture.create(dot(1, 1), &[], Some("a"));
-        assert_eq!(creates(&fixture, &mut check, &version), Ok(()));
+        assert_eq!(check_creation(&fixture, &mut invariant, &version), Ok(()));
         let other = fixture.create(dot(1, 1), &[], Some("b"));
-        assert!(creates(&fixture, &mut check, &other).is_err());
+        assert!(check_creation(&fixture, &mut invariant, &other).is_err());
     }
 
     #[test]
     fn replicated_version_equals_the_original() {
         let mut fixture = Fixture::new(2);
         let version = fixture.create(dot(1, 1), &[], Some("a"));
-        assert_eq!(arrives(&fixture, &version), Ok(()));
-        assert!(arrives(&fixture, &Version { value: None, ..version.clone() }).is_err());
-        assert!(arrives(&fixture, &Version { dot: dot(2, 1), ..version }).is_err(), "the version was never created");
+        assert_eq!(check_replication(&fixture, &version), Ok(()));
+        assert!(check_replication(&fixture, &Version { value: None, ..version.clone() }).is_err());
+        assert!(
+            check_replication(&fixture, &Version { dot: dot(2, 1), ..version }).is_err(),
+            "the version was never created"
+        );
     }
 
     #[test]
     fn a_reply_names_only_created_versions() {
         let mut fixture = Fixture::new(1);
         fixture.create(dot(1, 1), &[], Some("a"));
-        let answers = |reply| {
+        let check_reply = |reply| {
             let outcome = Ok(reply);
             let observation = Observation::Replied { call: &fixture.call(get()), outcome: &outcome };
             UniqueDot::default().observe(&fixture.model, Instant(1), &observation)
         };
-        let shows = |dot, value| Reply::Read(found(fixture.context_key, &[(dot, value)], 1));
-        assert_eq!(answers(shows(dot(1, 1), "a")), Ok(()));
-        assert!(answers(shows(dot(1, 1), "b")).is_err());
-        assert!(answers(shows(dot(1, 2), "a")).is_err());
-        assert_eq!(answers(Reply::Write(written(dot(1, 1), &[], false))), Ok(()));
-        assert!(answers(Reply::Write(written(dot(1, 2), &[], false))).is_err());
+        let read_reply = |dot, value| Reply::Read(found(fixture.context_key, &[(dot, value)], 1));
+        assert_eq!(check_reply(read_reply(dot(1, 1), "a")), Ok(()));
+        assert!(check_reply(read_reply(dot(1, 1), "b")).is_err());
+        assert!(check_reply(read_reply(dot(1, 2), "a")).is_err());
+        assert_eq!(check_reply(Reply::Write(written(dot(1, 1), &[], false))), Ok(()));
+        assert!(check_reply(Reply::Write(written(dot(1, 2), &[], false))).is_err());
     }
 }

@@ -16,7 +16,7 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
     if holders >= usize::from(w) {
         return Ok(());
     }
-    fail_on_key(call.key(), format!("{} was acknowledged while {holders} nodes held it, but W is {w}", written.dot))
+    fail_on_key(call.key(), format!("{} was acknowledged while durable on {holders} nodes, but W is {w}", written.dot))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use super::check;
 
 #[test]
 fn layout_change_waits_for_a_down_member() {
-    for end in ["start replica3", "admin remove replica3 at replica1\n> admin commit at replica1"] {
+    for recovery in ["start replica3", "admin remove replica3 at replica1\n> admin commit at replica1"] {
         check(&format!(
             "cluster nodes=5
              > put k 1 at replica1
@@ -15,7 +15,7 @@ fn layout_change_waits_for_a_down_member() {
              > step at replica1 -> write
              > put k 2 at replica1 -> written
              > get k at replica2 -> found 2
-             > {end}
+             > {recovery}
              > wait 5s
              > step at replica1 -> no change
              > get k at spare1 -> found 2"

@@ -81,7 +81,7 @@ fn expired_values_are_dropped_while_rounds_fail() {
     script.world.cluster.nodes[2].store.is_hung = true;
     script.perform(&["wait", "100s"]);
     for node in &script.world.cluster.env.checker.model.nodes[..2] {
-        assert!(node.data.values().map(|set| set.with_values().count()).eq([0]));
+        assert!(node.data.values().map(|versions| versions.with_values().count()).eq([0]));
     }
 }
 

@@ -131,7 +131,7 @@ fn later_of_two_pipelined_puts_wins() {
 #[test]
 fn hedged_forward_is_not_a_duplicate() {
     let slow = |replica| format!("> slow {replica} to spare1 by 1s");
-    for [one, other] in [["replica1", "replica2"], ["replica1", "replica3"], ["replica2", "replica3"]] {
+    for [first, second] in [["replica1", "replica2"], ["replica1", "replica3"], ["replica2", "replica3"]] {
         check(&format!(
             "cluster nodes=5
              > put k 1 at replica1
@@ -139,8 +139,8 @@ fn hedged_forward_is_not_a_duplicate() {
              {}
              > put k 2 op x at spare1 -> written as
              > get k at replica1 -> found 2",
-            slow(one),
-            slow(other)
+            slow(first),
+            slow(second)
         ));
     }
 }

@@ -40,13 +40,13 @@ fn key(n: usize) -> Key {
 /// Writes keys with W = 1 through a node.
 fn write(script: &mut Script, node: NodeIndex, keys: impl Iterator<Item = usize>, bytes: usize) {
     let keys: Vec<usize> = keys.collect();
-    for some in keys.chunks(CLIENTS) {
-        for (client, n) in some.iter().enumerate() {
+    for batch in keys.chunks(CLIENTS) {
+        for (client, n) in batch.iter().enumerate() {
             // Clients write each value once.
             let mut value = format!("{n} at {}", script.world.cluster.env.now.0).into_bytes();
             value.resize(value.len().max(bytes), b'.');
-            let (value, options) =
-                (Value::new(value).unwrap(), RequestOptions { quorum: 1, ..RequestOptions::default() });
+            let value = Value::new(value).unwrap();
+            let options = RequestOptions { quorum: 1, ..RequestOptions::default() };
             let put = Put { key: key(*n), value, mode: WriteMode::Blind, operation: None, options };
             script.world.clients.send(client, node, Request::Put(put), &mut script.world.cluster.env);
         }
@@ -54,18 +54,18 @@ fn write(script: &mut Script, node: NodeIndex, keys: impl Iterator<Item = usize>
     }
 }
 
-fn holds_key(script: &Script, node: NodeIndex, n: usize) -> bool {
+fn stores_key(script: &Script, node: NodeIndex, n: usize) -> bool {
     script.world.cluster.env.checker.model.nodes[node].data.contains_key(&key(n))
 }
 
 fn stats(script: &Script, node: NodeIndex) -> Stats {
-    script.world.cluster.nodes[node].stats().next().expect("it runs, on one core")
+    script.world.cluster.nodes[node].stats().next().expect("the node is running on one core")
 }
 
 /// Whether a node is a replica of a key in its current layout.
-fn owns(script: &Script, node: NodeIndex, n: usize) -> bool {
+fn is_replica(script: &Script, node: NodeIndex, n: usize) -> bool {
     let partition = script.world.cluster.env.ring().partition(&key(n));
-    let view = script.world.cluster.nodes[node].view().expect("it runs");
+    let view = script.world.cluster.nodes[node].view().expect("the node is running");
     view.layout.is_replica(view.me, partition)
 }
 
@@ -92,7 +92,7 @@ fn dropped_hint_triggers_an_immediate_repair() {
     script.world.start(2);
     // Regular anti-entropy would take longer than this, because it needs two comparisons to confirm a divergence.
     script.world.run(RECOMPARE_DELAY);
-    assert!((0..100).all(|n| holds_key(&script, 2, n)));
+    assert!((0..100).all(|n| stores_key(&script, 2, n)));
     assert_eq!(stats(&script, 0).partitions_with_lost_hints, 0);
 }
 
@@ -115,12 +115,12 @@ fn hung_store_does_not_delay_other_repairs() {
             script.world.cluster.nodes[*node].store.is_hung = false;
         }
         script.world.run(10 * SECOND);
-        let lack = (0..keys).filter(|n| n % 3 != hung && !others.iter().all(|node| holds_key(&script, *node, *n)));
-        assert_eq!(lack.count(), 0, "n{hung} delays the others");
+        let missing = (0..keys).filter(|n| n % 3 != hung && !others.iter().all(|node| stores_key(&script, *node, *n)));
+        assert_eq!(missing.count(), 0, "n{hung} delays the others");
 
         script.world.cluster.nodes[hung].store.is_hung = false;
         perform(&mut script, "wait until quiescent");
-        assert!((0..keys).all(|n| (0..3).all(|node| holds_key(&script, node, n))));
+        assert!((0..keys).all(|n| (0..3).all(|node| stores_key(&script, node, n))));
     }
 }
 
@@ -132,8 +132,8 @@ fn hung_store_does_not_delay_other_transfers() {
     perform(&mut script, "join new1 by replica1 / wait 1s");
     script.world.cluster.nodes[0].store.is_hung = true;
     perform(&mut script, "admin commit at replica1 / wait 10s");
-    let gained: Vec<usize> = (0..keys).filter(|n| owns(&script, 2, *n)).collect();
-    assert!(keys / 2 < gained.len() && gained.iter().all(|n| holds_key(&script, 2, *n)));
+    let gained: Vec<usize> = (0..keys).filter(|n| is_replica(&script, 2, *n)).collect();
+    assert!(gained.len() > keys / 2 && gained.iter().all(|n| stores_key(&script, 2, *n)));
 }
 
 #[test]
@@ -144,15 +144,16 @@ fn hung_store_does_not_delay_other_cleanups() {
     // Other nodes hold hints for the dead node, and deliver them when it is back.
     script.world.cluster.kill(2, false);
     write(&mut script, 0, 0..keys, 10);
-    let left_over = |script: &Script| {
-        let of = |node: NodeIndex| (0..keys).filter(move |n| !owns(script, node, *n) && holds_key(script, node, *n));
-        let needs_hung = |n: &usize| owns(script, 3, *n);
-        [0, 1].map(|node| of(node).filter(|n| !needs_hung(n)).count())
+    let leftovers = |script: &Script| {
+        let unowned_keys =
+            |node: NodeIndex| (0..keys).filter(move |n| !is_replica(script, node, *n) && stores_key(script, node, *n));
+        let needs_hung = |n: &usize| is_replica(script, 3, *n);
+        [0, 1].map(|node| unowned_keys(node).filter(|n| !needs_hung(n)).count())
     };
-    assert_ne!(left_over(&script), [0, 0]);
+    assert_ne!(leftovers(&script), [0, 0]);
     script.world.start(2);
     script.world.run(20 * SECOND);
-    assert_eq!(left_over(&script), [0, 0]);
+    assert_eq!(leftovers(&script), [0, 0]);
 }
 
 #[test]
@@ -164,9 +165,9 @@ fn transfer_respects_its_rate_limit() {
     for second in 1..4 {
         script.world.run(SECOND);
         // The transfer may exceed the rate limit by one page for each partition in flight.
-        let most = rate * second + rate / 8 + MAX_CONCURRENT_SESSIONS as u64 * PAGE_BYTES as u64;
+        let max_bytes = rate * second + rate / 8 + MAX_CONCURRENT_SESSIONS as u64 * PAGE_BYTES as u64;
         let received = stats(&script, 2).transferred_bytes;
-        assert!(rate * second / 2 <= received && received <= most, "{received} bytes in {second} s");
+        assert!(rate * second / 2 <= received && received <= max_bytes, "{received} bytes in {second} s");
     }
     assert!(!has_one_layout(&script.world), "the transfer has not ended");
 }
@@ -174,20 +175,20 @@ fn transfer_respects_its_rate_limit() {
 #[test]
 fn interrupted_transfer_resumes() {
     let keys = 2_000;
-    for dies in [0, 2] {
+    for victim in [0, 2] {
         let mut script = cluster("nodes=2 n=2 rate=65536");
         write(&mut script, 0, 0..keys, 1_000);
         perform(&mut script, "join new1 by replica1 / wait 1s / admin commit at replica1 / wait 3s");
         let received = stats(&script, 2).transferred_keys;
-        script.world.cluster.kill(dies, false);
+        script.world.cluster.kill(victim, false);
         script.world.run(SECOND);
-        script.world.start(dies);
+        script.world.start(victim);
         script.wait(has_one_layout);
-        let gained = (0..keys).filter(|n| owns(&script, 2, *n)).count() as u64;
+        let gained = (0..keys).filter(|n| is_replica(&script, 2, *n)).count() as u64;
         // The counters of a restarted process start at 0.
-        let all = stats(&script, 2).transferred_keys + if dies == 2 { received } else { 0 };
-        assert!(received > 0 && received < gained, "{received} of {gained} sets had arrived when a node was killed");
-        assert!(gained <= all && all <= gained * 11 / 10, "{all} sets were sent for {gained}");
+        let total = stats(&script, 2).transferred_keys + if victim == 2 { received } else { 0 };
+        assert!(received > 0 && received < gained, "{received} of {gained} keys had arrived when a node was killed");
+        assert!(gained <= total && total <= gained * 11 / 10, "{total} keys were sent, expected {gained}");
     }
 }
 
@@ -218,13 +219,13 @@ fn hot_key_raises_no_divergence_alert() {
     let mut script = cluster("nodes=2 n=2 r=1 w=1 anti-entropy=300ms");
     // Each write reaches replica2 only after the next write has started.
     perform(&mut script, "slow replica1 to replica2 by 1500ms");
-    let mut differed = 0;
+    let mut mismatches = 0;
     for _ in 0..160 {
         write(&mut script, 0, 7..8, 10);
         script.world.run(pause);
         // The comparison requests of replica1 are delayed as much as its writes, so only replica2 sees the divergence.
         let (stats, now) = (stats(&script, 1), script.world.cluster.env.clocks(1).instant);
-        differed += stats.partitions_differing;
+        mismatches += stats.partitions_differing;
         assert!(
             stats.differing_since.is_none_or(|since| now.since(since) < alert_threshold),
             "{:?}",
@@ -232,7 +233,7 @@ fn hot_key_raises_no_divergence_alert() {
         );
         assert!(now.since(stats.in_sync_at.unwrap_or_default()) < alert_threshold, "{:?}", stats.in_sync_at);
     }
-    assert!(differed > 0, "every comparison found the copies equal");
+    assert!(mismatches > 0, "every comparison found the replicas in sync");
 }
 
 /// Creates a cluster of two nodes in which a write takes 300 ms to reach the other node.
@@ -289,7 +290,7 @@ fn lost_write_in_a_hot_leaf_is_repaired() {
 }
 
 /// Returns the number of keys that each of two nodes has sent or fetched in repairs. Both repair concurrently.
-fn moved(script: &Script) -> [u64; 2] {
+fn repaired_keys(script: &Script) -> [u64; 2] {
     [0, 1].map(|node| stats(script, node)).map(|stats| stats.repair_keys_pulled + stats.repair_keys_pushed)
 }
 
@@ -302,15 +303,15 @@ fn a_repair_copies_only_the_keys_that_differ() {
         write(&mut script, node, (node..keys).step_by(2), 10);
     }
     perform(&mut script, "heal / wait until quiescent");
-    assert!((0..keys).all(|n| (0..2).all(|node| holds_key(&script, node, n))));
-    let all = moved(&script);
-    assert!(all.iter().all(|all| *all < keys as u64 * 11 / 10), "{all:?} sets for {keys}");
+    assert!((0..keys).all(|n| (0..2).all(|node| stores_key(&script, node, n))));
+    let initial = repaired_keys(&script);
+    assert!(initial.iter().all(|count| *count < keys as u64 * 11 / 10), "repaired {initial:?} keys, expected {keys}");
 
     perform(&mut script, "cut replica1 from replica2");
     write(&mut script, 0, 0..20, 10);
     perform(&mut script, "heal / wait until quiescent");
-    let few = [0, 1].map(|node| moved(&script)[node] - all[node]);
-    assert!(few.iter().all(|few| *few <= 30), "{few:?} sets for 20");
+    let added = [0, 1].map(|node| repaired_keys(&script)[node] - initial[node]);
+    assert!(added.iter().all(|count| *count <= 30), "repaired {added:?} keys, expected 20");
 }
 
 #[test]
@@ -320,9 +321,9 @@ fn comparing_equal_replicas_takes_one_small_request() {
     perform(&mut script, "wait until quiescent / wait 2s");
     let (lines, before) = (script.world.cluster.env.trace.lines().len(), stats(&script, 0).comparisons_equal);
     script.world.run(5 * SECOND);
-    assert!(before + 4 <= stats(&script, 0).comparisons_equal);
-    let asked = script.world.cluster.env.trace.lines()[lines..].iter().filter(|line| line.contains(" asks "));
-    for line in asked {
+    assert!(stats(&script, 0).comparisons_equal >= before + 4);
+    let requests = script.world.cluster.env.trace.lines()[lines..].iter().filter(|line| line.contains(" asks "));
+    for line in requests {
         assert!(line.ends_with(": compare 1024 partitions"), "{line}");
     }
 

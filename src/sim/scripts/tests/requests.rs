@@ -161,7 +161,7 @@ fn full_node_forwards_writes_and_rejects_hints() {
 
 #[test]
 fn blind_delete_supersedes_a_read_quorum() {
-    for how in ["", "named x retry"] {
+    for options in ["", "named x retry"] {
         check(&format!(
             "cluster nodes=3 hints=off
              > cut replica3 from replica1 replica2
@@ -169,7 +169,7 @@ fn blind_delete_supersedes_a_read_quorum() {
              > heal
              > wait 100ms
              > stored k at replica3 -> nothing
-             > delete k {how} at replica3 -> written
+             > delete k {options} at replica3 -> written
              > get k at replica1 -> found nothing
              > get k at replica2 -> found nothing"
         ));

@@ -95,9 +95,9 @@ mod tests {
         let text = render(&serde_json::from_value(response).unwrap()).0;
         assert_eq!(
             String::from_utf8(text).unwrap(),
-            "NODE  STORE    LAST SCRUB            READ     CORRUPT FILES\n\
-             n1    healthy  25 % after 1.5 min    3.0 MiB  0\n\
-             n2    corrupt  ended 30.0 s ago      3.0 MiB  1\n\
+            "NODE  STORE    LAST SCRUB          READ     CORRUPT FILES\n\
+             n1    healthy  25 % after 1.5 min  3.0 MiB  0\n\
+             n2    corrupt  ended 30.0 s ago    3.0 MiB  1\n\
              n3    healthy  none since startup  -        -\n\
              n2 has corrupt data: restart it to restore that data from the other replicas. Until then, some keys of 2 \
              partitions are read from other replicas.\n\

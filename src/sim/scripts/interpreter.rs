@@ -182,6 +182,7 @@ impl Script {
     }
 
     fn send(&mut self, words: &[&str]) -> usize {
+        assert_known_options(&words[if words[0] == "put" { 3 } else { 2 }..]);
         let after = |word: &str| words.iter().position(|other| *other == word).map(|index| words[index + 1]);
         let node = self.node(after("at").expect("a request names its node"));
         let client = after("by").map_or(0, client);
@@ -368,6 +369,19 @@ fn key(name: &str) -> Key {
 
 fn client(name: &str) -> usize {
     CLIENT_NAMES.iter().position(|known| *known == name).unwrap_or_else(|| panic!("no client is called {name}"))
+}
+
+/// Panics on a misspelled option of a request, which would otherwise make a script test less than it claims.
+fn assert_known_options(mut words: &[&str]) {
+    loop {
+        words = match words {
+            [] => return,
+            ["at" | "by" | "op", _, rest @ ..] | ["in", "context", rest @ ..] => rest,
+            ["if-unchanged" | "if-absent" | "as-sibling" | "strict" | "retry", rest @ ..] => rest,
+            [word, rest @ ..] if ["q=", "ms=", "ttl="].iter().any(|name| word.starts_with(name)) => rest,
+            [word, ..] => panic!("unknown option: {word}"),
+        };
+    }
 }
 
 fn options(words: &[&str]) -> RequestOptions {

@@ -78,8 +78,9 @@ fn sigint_shuts_down_cleanly() {
 
 #[test]
 fn core_count_can_change_between_starts() {
+    let builder = NodeBuilder::new();
     for (round, cores) in ["1", "3", "2", "1"].into_iter().enumerate() {
-        let node = NodeBuilder::new().start_with(&["--cores", cores]);
+        let node = builder.start_with(&["--cores", cores]);
         for written in 0..round * 20 {
             assert_eq!(node.values(&format!("k{written}")), [format!("v{written}")], "on {cores} cores");
         }

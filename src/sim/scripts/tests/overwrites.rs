@@ -11,7 +11,7 @@ const REPLICA3_IS_BEHIND: &str = "> cut replica3 from replica1 replica2
 
 #[test]
 fn put_replaces_a_value_that_its_coordinator_missed() {
-    for options in ["", "named x", "q=3", "strict"] {
+    for options in ["", "op x", "q=3", "strict"] {
         check(&format!(
             "cluster nodes=3 hints=off
              {REPLICA3_IS_BEHIND}

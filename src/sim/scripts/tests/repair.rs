@@ -322,7 +322,9 @@ fn comparing_equal_replicas_takes_one_small_request() {
     let (lines, before) = (script.world.cluster.env.trace.lines().len(), stats(&script, 0).comparisons_equal);
     script.world.run(5 * SECOND);
     assert!(stats(&script, 0).comparisons_equal >= before + 4);
-    let requests = script.world.cluster.env.trace.lines()[lines..].iter().filter(|line| line.contains(" asks "));
+    let trace = &script.world.cluster.env.trace.lines()[lines..];
+    let requests: Vec<_> = trace.iter().filter(|line| line.contains(" request ")).collect();
+    assert!(requests.len() >= 4, "{requests:?}");
     for line in requests {
         assert!(line.ends_with(": compare 1024 partitions"), "{line}");
     }

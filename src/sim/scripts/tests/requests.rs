@@ -161,7 +161,7 @@ fn full_node_forwards_writes_and_rejects_hints() {
 
 #[test]
 fn blind_delete_supersedes_a_read_quorum() {
-    for options in ["", "named x retry"] {
+    for options in ["", "op x retry"] {
         check(&format!(
             "cluster nodes=3 hints=off
              > cut replica3 from replica1 replica2

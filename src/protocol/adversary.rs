@@ -70,7 +70,7 @@ impl Cluster {
         match action % 8 {
             0 => self.write(index, is_put, Supersedes::All),
             1 | 2 => {
-                let token = invent(shape, size).encode(self.context_key, &self.key);
+                let token = forge_history(shape, size).encode(self.context_key, &self.key);
                 self.write(index, is_put, self.decode(&token));
             }
             3 => {
@@ -138,7 +138,7 @@ impl Cluster {
 
 /// Forges a history of 1 to 16,384 ranges. Depending on `shape`, either each range has its own actor, or the ranges
 /// leave gaps that a history of another shape fills.
-fn invent(shape: u8, size: u8) -> Context {
+fn forge_history(shape: u8, size: u8) -> Context {
     let base = INVENTED_ACTORS * (1 + u64::from(shape / 4));
     let range = |i: u64| match shape % 4 {
         0 | 1 => DotRange { actor: ActorId(base + i), after: 0, through: 1 },

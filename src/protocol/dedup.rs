@@ -71,7 +71,7 @@ impl ReplacedOperation {
 pub(crate) struct DedupTable {
     /// Independent hash functions for fingerprints and buckets. A false match would drop a write, but requires both
     /// hashes to collide, which happens about once in a million years at 100,000 writes per second.
-    hashes: [SeededHasher; 2],
+    hashers: [SeededHasher; 2],
     capacity: u64,
     /// The entries, oldest first. All chunks but the last are full.
     chunks: VecDeque<Vec<Entry>>,
@@ -83,11 +83,11 @@ pub(crate) struct DedupTable {
     /// For each bucket, the low 32 bits of the number of its newest entry.
     buckets: Vec<u32>,
     /// The fingerprints and buckets of the newest entries, which are not in a chain yet.
-    unindexed: Vec<(u64, usize)>,
+    unindexed_entries: Vec<(u64, usize)>,
     /// The ages of the entries, oldest first.
     batches: VecDeque<Batch>,
     /// The LSNs of unsynced WAL records, each with the number of an entry that the record added.
-    unsynced: VecDeque<(Lsn, u64)>,
+    unsynced_records: VecDeque<(Lsn, u64)>,
     /// The insertion time of the newest entry that was evicted before it expired.
     evicted_at: Option<Instant>,
 }
@@ -117,16 +117,16 @@ impl DedupTable {
     /// `now`. `seed` must be secret.
     pub(crate) fn new(now: Instant, capacity: u32, seed: u64, stored: &[ReplacedOperation]) -> DedupTable {
         let mut table = DedupTable {
-            hashes: [seed, !seed].map(SeededHasher::new),
+            hashers: [seed, !seed].map(SeededHasher::new),
             capacity: capacity.max(1).into(),
             chunks: VecDeque::new(),
             base: 1,
             oldest: 1,
             next: 1,
             buckets: vec![0; (capacity as usize / 8 * 7).max(1)],
-            unindexed: Vec::with_capacity(MAX_UNINDEXED),
+            unindexed_entries: Vec::with_capacity(MAX_UNINDEXED),
             batches: VecDeque::new(),
-            unsynced: VecDeque::new(),
+            unsynced_records: VecDeque::new(),
             evicted_at: None,
         };
         for operation in stored {
@@ -146,25 +146,25 @@ impl DedupTable {
         if self.len() == 0 {
             return None;
         }
-        let (fingerprint, bucket) = self.locate(KeyHash::of(key), operation);
+        let (fingerprint, bucket) = self.fingerprint_and_bucket(KeyHash::of(key), operation);
         let mut found: Option<Replacement> = None;
         let mut consider = |Entry { logical_time, by, .. }| {
             if versions.history().covers(by) && logical_time > found.map_or(0, |found| found.logical_time) {
                 found = Some(Replacement { operation, logical_time, by });
             }
         };
-        for (number, location) in (self.first_unindexed()..).zip(&self.unindexed) {
+        for (number, location) in (self.first_unindexed()..).zip(&self.unindexed_entries) {
             if *location == (fingerprint, bucket) && number >= self.oldest {
                 consider(self.entry(number));
             }
         }
-        let mut link = self.follow(self.buckets[bucket], self.next);
+        let mut link = self.follow_link(self.buckets[bucket], self.next);
         while let Some(number) = link {
             let entry = self.entry(number);
             if { entry.fingerprint } == fingerprint {
                 consider(entry);
             }
-            link = self.follow(entry.previous, number);
+            link = self.follow_link(entry.previous, number);
         }
         found
     }
@@ -176,7 +176,7 @@ impl DedupTable {
 
     /// Records that an operation was replaced, in the WAL record `lsn`.
     pub(crate) fn insert(&mut self, now: Instant, key: &Key, replacement: Replacement, lsn: Lsn) {
-        self.unsynced.push_back((lsn, self.next));
+        self.unsynced_records.push_back((lsn, self.next));
         self.push(now, KeyHash::of(key), replacement);
     }
 
@@ -189,13 +189,13 @@ impl DedupTable {
 
     /// Marks all WAL records up to `through` as durable.
     pub(crate) fn on_durable(&mut self, through: Lsn) {
-        while self.unsynced.pop_front_if(|(lsn, _)| *lsn <= through).is_some() {}
+        while self.unsynced_records.pop_front_if(|(lsn, _)| *lsn <= through).is_some() {}
     }
 
     /// Invalidates the entries whose WAL record is not durable, after a WAL failure.
     pub(crate) fn on_wal_failed(&mut self) {
-        let Some(&(_, first)) = self.unsynced.front() else { return };
-        self.unsynced.clear();
+        let Some(&(_, first)) = self.unsynced_records.front() else { return };
+        self.unsynced_records.clear();
         // No write has logical time 0, so these entries no longer match anything.
         for number in first.max(self.oldest)..self.next {
             self.entry_mut(number).logical_time = 0;
@@ -217,11 +217,11 @@ impl DedupTable {
             self.evict_before(self.oldest + 1);
             self.batches.pop_front_if(|batch| batch.end == self.oldest);
         }
-        let (fingerprint, bucket) = self.locate(key, operation);
-        if self.unindexed.len() == MAX_UNINDEXED {
+        let (fingerprint, bucket) = self.fingerprint_and_bucket(key, operation);
+        if self.unindexed_entries.len() == MAX_UNINDEXED {
             self.index();
         }
-        self.unindexed.push((fingerprint, bucket));
+        self.unindexed_entries.push((fingerprint, bucket));
         if self.chunks.back().is_none_or(|chunk| chunk.len() == CHUNK_ENTRIES) {
             self.chunks.push_back(Vec::with_capacity(CHUNK_ENTRIES));
         }
@@ -238,14 +238,14 @@ impl DedupTable {
     }
 
     fn first_unindexed(&self) -> u64 {
-        self.next - self.unindexed.len() as u64
+        self.next - self.unindexed_entries.len() as u64
     }
 
     /// Links the newest entries into their chains.
     fn index(&mut self) {
         let first = self.first_unindexed();
         let mut previous = [0; MAX_UNINDEXED];
-        for ((number, (_, bucket)), previous) in (first..).zip(self.unindexed.drain(..)).zip(&mut previous) {
+        for ((number, (_, bucket)), previous) in (first..).zip(self.unindexed_entries.drain(..)).zip(&mut previous) {
             *previous = std::mem::replace(&mut self.buckets[bucket], number as u32);
         }
         for number in first.max(self.oldest)..self.next {
@@ -263,7 +263,7 @@ impl DedupTable {
 
     /// Resolves a link to an entry older than entry `from`, or returns `None` if that entry has been evicted. A link
     /// that has not changed for 2^32 entries may lead into another chain, which only costs a few comparisons.
-    fn follow(&self, link: u32, from: u64) -> Option<u64> {
+    fn follow_link(&self, link: u32, from: u64) -> Option<u64> {
         let distance = u64::from((from as u32).wrapping_sub(link));
         (distance > 0 && distance <= from - self.oldest).then(|| from - distance)
     }
@@ -284,8 +284,8 @@ impl DedupTable {
     }
 
     /// Returns the fingerprint and the bucket of an operation.
-    fn locate(&self, key: KeyHash, operation: OperationHash) -> (u64, usize) {
-        let [fingerprint, hash] = self.hashes.each_ref().map(|hashes| hashes.hash(&(key, operation)));
+    fn fingerprint_and_bucket(&self, key: KeyHash, operation: OperationHash) -> (u64, usize) {
+        let [fingerprint, hash] = self.hashers.each_ref().map(|hasher| hasher.hash(&(key, operation)));
         (fingerprint, (((hash >> 32) * self.buckets.len() as u64) >> 32) as usize)
     }
 }

@@ -119,7 +119,7 @@ impl Quorum {
 
     /// Returns whether the quorum is reached, pending or impossible.
     pub fn status(self) -> QuorumStatus {
-        if self.got() >= self.needed {
+        if self.response_count() >= self.needed {
             QuorumStatus::Reached
         } else if self.n.saturating_sub(self.failed) < self.needed {
             QuorumStatus::Impossible
@@ -135,11 +135,11 @@ impl Quorum {
     }
 
     /// Returns the error for a request that did not reach this quorum.
-    pub fn not_met(self) -> ServerError {
-        ServerError::QuorumNotMet { needed: self.needed, got: self.got() }
+    pub fn unmet_error(self) -> ServerError {
+        ServerError::QuorumNotMet { needed: self.needed, got: self.response_count() }
     }
 
-    fn got(self) -> u8 {
+    fn response_count(self) -> u8 {
         self.replicas + self.fallbacks
     }
 }

@@ -439,7 +439,7 @@ impl Shard {
         let Shard { state, coordinator, repair, gc: _, progress: _ } = self;
         let mut requests = coordinator.requests_of(partition);
         requests.extend(state.pending_responses.matching(|pending| pending.partition(state.ring) == Some(partition)));
-        let rpcs = state.rpcs.carrying(partition).into_iter().map(InFlight::PeerRequest);
+        let rpcs = state.rpcs.carrying_versions_of(partition).into_iter().map(InFlight::PeerRequest);
         let loads = state.store_reads.loads_of(partition).into_iter().map(InFlight::Load);
         let sessions = repair.sessions.iter().filter(|(_, session)| session.partition == partition);
         let sessions = sessions.map(|(id, _)| InFlight::Session(*id));

@@ -61,7 +61,7 @@ const MAX_AGING_BONUS: Duration = Duration::from_secs(1);
 impl BackgroundWork {
     /// Returns how far this kind of work may overdraw the bucket. An idle shard ticks every 100 ms, so a limit below
     /// that would leave part of the rate unused.
-    fn overdraft(self) -> Duration {
+    fn overdraft_limit(self) -> Duration {
         Duration::from_millis(match self {
             BackgroundWork::Hints | BackgroundWork::Restore => 520,
             BackgroundWork::Repair => 320,
@@ -82,7 +82,7 @@ pub(crate) struct Throttle {
     paid_until: Instant,
     last_charged: [Instant; BackgroundWork::ALL.len()],
     /// Total cost of each kind of work, in bytes.
-    spent: [u64; BackgroundWork::ALL.len()],
+    spent_bytes: [u64; BackgroundWork::ALL.len()],
     /// Number of keys that may be collected without being charged.
     gc_credit: u32,
     /// Requests since the last adjustment of the rate.
@@ -103,7 +103,7 @@ impl Throttle {
             rate: max_rate,
             paid_until: now,
             last_charged: [now; BackgroundWork::ALL.len()],
-            spent: [0; BackgroundWork::ALL.len()],
+            spent_bytes: [0; BackgroundWork::ALL.len()],
             gc_credit: 0,
             sample: LoadSample::default(),
             is_store_full: false,
@@ -152,13 +152,13 @@ impl Throttle {
     pub(crate) fn delay(&self, now: Instant, work: BackgroundWork) -> Duration {
         let waited = now.since(self.last_charged[work as usize]);
         let growth = (waited / AGING_DIVISOR).min(MAX_AGING_BONUS);
-        self.paid_until.since(now + work.overdraft() + growth)
+        self.paid_until.since(now + work.overdraft_limit() + growth)
     }
 
     /// Returns how long a peer should pause before it pulls the next page. Local work of the same kind has priority,
     /// because this node may be the only one to know that it has the last copy of some data.
     pub(crate) fn peer_pause(&self, now: Instant, work: BackgroundWork) -> Duration {
-        self.paid_until.since(now + work.overdraft().saturating_sub(PEER_OVERDRAFT_PENALTY))
+        self.paid_until.since(now + work.overdraft_limit().saturating_sub(PEER_OVERDRAFT_PENALTY))
     }
 
     /// Charges `cost` bytes to the bucket.
@@ -172,7 +172,7 @@ impl Throttle {
         let paid_until = self.paid_until.max(now) + Duration::from_micros(cost.saturating_mul(1_000_000) / rate);
         self.paid_until = paid_until.min(now + MAX_DEBT);
         self.last_charged[work as usize] = now;
-        self.spent[work as usize] += cost;
+        self.spent_bytes[work as usize] += cost;
     }
 
     /// Accumulates the requests since the last call, and adjusts the rate once there are enough of them.
@@ -200,7 +200,7 @@ impl Throttle {
 
     /// Adds the current rate and the cost of each kind of work to `stats`.
     pub(crate) fn add_stats(&self, stats: Stats) -> Stats {
-        Stats { background_rate: self.rate, background_bytes: self.spent, ..stats }
+        Stats { background_rate: self.rate, background_bytes: self.spent_bytes, ..stats }
     }
 }
 
@@ -229,7 +229,7 @@ mod tests {
                 }
             }
         }
-        works.iter().map(|work| throttle.spent[*work as usize]).collect()
+        works.iter().map(|work| throttle.spent_bytes[*work as usize]).collect()
     }
 
     #[test]

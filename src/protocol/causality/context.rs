@@ -129,7 +129,7 @@ impl Context {
     /// Returns the context for the response to a deduplicated retry. `duplicates` are the dots of the versions that
     /// earlier attempts created, and `logical_time` is the highest logical time among those versions. `duplicates` is
     /// empty if another write has replaced them.
-    pub fn after_retry(
+    pub fn for_deduplicated_retry(
         self,
         operation: OperationHash,
         logical_time: u64,

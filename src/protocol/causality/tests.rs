@@ -126,7 +126,7 @@ proptest! {
         for &(hash, logical_time) in &operations {
             history.mark_replaced([ReplacedRetry { operation: OperationHash(hash), logical_time }]);
         }
-        let context = Context::from_history(history).after_retry(OperationHash(7), 9, None);
+        let context = Context::from_history(history).for_deduplicated_retry(OperationHash(7), 9, None);
         let token = context.encode(context_key(), &key("k"));
         prop_assert_eq!(Context::decode(&token, context_key(), &key("k")), Ok(context));
 
@@ -435,7 +435,8 @@ fn truncated_context_still_covers_the_versions() {
     let history: CausalHistory = (0..30_000).map(|actor| dot(actor, 1)).collect();
     let last = dot(u64::MAX, 1);
     let versions = VersionSet::new(history, vec![]).unwrap().create(last, put("v", Supersedes::All)).unwrap().versions;
-    let retried = versions.context().after_retry(OperationHash(1), 1, [last]).encode(context_key(), &key("k"));
+    let retried =
+        versions.context().for_deduplicated_retry(OperationHash(1), 1, [last]).encode(context_key(), &key("k"));
     for token in [versions.context_token(context_key(), &key("k")), retried] {
         assert!(token.len() <= MAX_CONTEXT_BYTES, "{} bytes", token.len());
         assert!(Context::decode(&token, context_key(), &key("k")).unwrap().history().covers(last));
@@ -509,7 +510,7 @@ fn context_encoding_is_stable() {
     let mut history = vector(&[(1, 2), (0xfedc_ba98_7654_3210, 300)]);
     history.insert(DotRange::single(dot(5, 6)));
     history.mark_replaced([ReplacedRetry { operation: OperationHash(8), logical_time: 9 }]);
-    let context = Context::from_history(history).after_retry(OperationHash(10), 11, None);
+    let context = Context::from_history(history).for_deduplicated_retry(OperationHash(10), 11, None);
     let token = context.encode(context_key(), &key("cart:17"));
     let golden = Bytes::from(hex::decode(GOLDEN.split_whitespace().collect::<String>()).unwrap());
     assert_eq!(hex::encode(&token), hex::encode(&golden));

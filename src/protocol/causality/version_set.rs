@@ -191,7 +191,7 @@ impl VersionSet {
     pub fn join(&self, other: &VersionSet) -> VersionSet {
         let mut history = self.history.clone();
         history.join(&other.history);
-        let mut versions = self.surviving(other);
+        let mut versions = self.surviving_versions(other);
         if !history.replaced().is_empty() {
             versions.retain(|version| !is_replaced(&history, version));
         }
@@ -264,7 +264,7 @@ impl VersionSet {
     }
 
     /// Returns the versions of both sides, sorted by dot, except those that the other side has replaced.
-    fn surviving(&self, other: &VersionSet) -> SmallVec<[Version; 1]> {
+    fn surviving_versions(&self, other: &VersionSet) -> SmallVec<[Version; 1]> {
         let mut ours = self.versions.iter().peekable();
         let mut theirs = other.versions.iter().peekable();
         let mut survivors = SmallVec::new();

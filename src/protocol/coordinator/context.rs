@@ -85,7 +85,7 @@ impl RequestContext<'_> {
 
     /// Suspends the request until this node learns `peer_layout`, which a peer has named in a rejection. Returns false
     /// if the layout is already known, in which case the request can retry immediately.
-    pub(super) fn await_layout(&mut self, peer_layout: LayoutId) -> bool {
+    pub(super) fn wait_for_layout(&mut self, peer_layout: LayoutId) -> bool {
         let local_layout = self.state.view.newest_layout_id();
         let is_unknown = peer_layout.number >= local_layout.number && peer_layout != local_layout;
         if is_unknown {

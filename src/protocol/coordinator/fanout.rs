@@ -73,7 +73,7 @@ pub(super) fn on_layout_mismatch(cx: &mut RequestContext, peer_layout: LayoutId)
     if peer_layout == cx.state.view.newest_layout_id() && !cx.state.view.reads_use_newest() {
         // The peer is one step ahead in the layout change. This node will catch up soon, and then restarts the read.
         None
-    } else if cx.await_layout(peer_layout) {
+    } else if cx.wait_for_layout(peer_layout) {
         Some(Progress::Pending)
     } else {
         Some(Progress::Restart)

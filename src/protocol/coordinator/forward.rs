@@ -27,7 +27,7 @@ pub(super) struct Forward {
     /// Possible coordinators that have not been tried yet, best first.
     candidates: VecDeque<NodeId>,
     /// The nodes that have been tried, in order.
-    tried: SmallVec<[NodeId; 2]>,
+    tried_nodes: SmallVec<[NodeId; 2]>,
     /// Number of RPCs without a response.
     in_flight: usize,
     hedged: bool,
@@ -64,7 +64,7 @@ impl Forward {
             partition: request.partition(state.ring),
             request,
             candidates: VecDeque::new(),
-            tried: SmallVec::new(),
+            tried_nodes: SmallVec::new(),
             in_flight: 0,
             hedged: false,
             started_at: state.now.instant,
@@ -102,7 +102,7 @@ impl Forward {
             options.timeout_ms = u32::try_from(cx.time_left().as_millis()).unwrap_or(u32::MAX).max(1);
             options.send_time = Some(SendTime { sent_at_ms: (cx.now().0 / 1_000) as u32, max_delay_ms });
         }
-        self.tried.push(to);
+        self.tried_nodes.push(to);
         self.in_flight += 1;
         cx.set_timer(self.hedge_delay());
         cx.send(to, self.partition, PeerRequest::Forward(request), RequestRpc::Forward { id: self.id });
@@ -120,7 +120,7 @@ impl Forward {
                 outcome => return self.relay(cx, outcome),
             },
             Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(layout))) => {
-                return if cx.await_layout(layout) { Progress::Pending } else { self.resume(cx) };
+                return if cx.wait_for_layout(layout) { Progress::Pending } else { self.resume(cx) };
             }
             Ok(PeerResponse::Rejected(Rejection::Overloaded)) => (Some(ServerError::overloaded()), false),
             Ok(PeerResponse::Rejected(Rejection::DiskFull)) => (Some(ServerError::DiskFull), false),
@@ -128,7 +128,7 @@ impl Forward {
             _ => (None, false),
         };
         if may_have_written && self.request.is_write() {
-            self.note_maybe_written(cx);
+            self.record_maybe_written(cx);
         }
         if error.is_some() {
             self.last_error = error;
@@ -145,11 +145,11 @@ impl Forward {
                 }
             }
             // Another coordinator may have applied the write, and thereby made the precondition false.
-            Err(ServerError::PreconditionFailed { is_retry, .. }) => *is_retry |= self.tried.len() > 1,
+            Err(ServerError::PreconditionFailed { is_retry, .. }) => *is_retry |= self.tried_nodes.len() > 1,
             Err(_) => {}
         }
         if self.has_write_in_flight() {
-            self.note_maybe_written(cx);
+            self.record_maybe_written(cx);
         }
         cx.reply(outcome);
         Progress::Done
@@ -166,7 +166,7 @@ impl Forward {
         }
         let elapsed = cx.now().since(self.started_at);
         let is_unresponsive = elapsed > FORWARD_RETRY_DELAY
-            || self.tried.last().is_none_or(|node| cx.state.is_unresponsive(self.partition, *node));
+            || self.tried_nodes.last().is_none_or(|node| cx.state.is_unresponsive(self.partition, *node));
         let may_hedge = match self.candidates.front() {
             None => false,
             Some(&next) if elapsed < FALLBACK_DELAY && !cx.state.view.layout.is_replica(next, self.partition) => false,
@@ -194,7 +194,7 @@ impl Forward {
     /// Returns the request for this node to coordinate.
     pub(super) fn local_request(&self, cx: &mut RequestContext) -> Request {
         if self.has_write_in_flight() {
-            self.note_maybe_written(cx);
+            self.record_maybe_written(cx);
         }
         self.next_request()
     }
@@ -205,7 +205,7 @@ impl Forward {
         match &self.last_error {
             Some(error @ ServerError::QuorumNotMet { .. }) => error.clone(),
             Some(error) if !self.has_write_in_flight() => error.clone(),
-            None if self.request.is_conditional() && self.tried.is_empty() => {
+            None if self.request.is_conditional() && self.tried_nodes.is_empty() => {
                 ServerError::PreconditionUnchecked { needed, got: 0 }
             }
             _ => ServerError::QuorumNotMet { needed, got: 0 },
@@ -216,7 +216,7 @@ impl Forward {
     /// applied it.
     fn next_request(&self) -> Request {
         let mut request = self.request.clone();
-        let is_retry = !self.tried.is_empty() && request.is_write();
+        let is_retry = !self.tried_nodes.is_empty() && request.is_write();
         if let Some(options) = request.options_mut() {
             options.retry |= is_retry;
         }
@@ -231,9 +231,9 @@ impl Forward {
         self.request.is_write() && self.in_flight > 0
     }
 
-    fn note_maybe_written(&self, cx: &mut RequestContext) {
+    fn record_maybe_written(&self, cx: &mut RequestContext) {
         let write = MaybeWritten { needed: self.needed, is_retry: self.request.options().retry };
-        cx.state.note_maybe_written(cx.reply_to.requester, write);
+        cx.state.record_maybe_written(cx.reply_to.requester, write);
     }
 
     /// Returns the possible coordinators, best first, starting with the reachable replicas that have their data. For a

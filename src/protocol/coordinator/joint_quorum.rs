@@ -111,7 +111,7 @@ impl JointQuorum {
     }
 
     /// Returns the replicas for which the write is neither stored, hinted nor in flight.
-    pub(super) fn unsent(&self) -> Nodes {
+    pub(super) fn unsent_replicas(&self) -> Nodes {
         self.pending_where(|write| write.in_flight == 0 && self.is_replica(write.replica))
     }
 
@@ -121,7 +121,7 @@ impl JointQuorum {
     }
 
     /// Returns the replicas for which the write is neither stored nor hinted.
-    pub(super) fn unacknowledged(&self) -> Nodes {
+    pub(super) fn unacknowledged_replicas(&self) -> Nodes {
         self.pending_where(|write| self.is_replica(write.replica))
     }
 
@@ -162,16 +162,16 @@ impl JointQuorum {
 
     /// Returns the acknowledgement counts for the reply, from the layout that is furthest from a strict quorum.
     pub(super) fn report(&self) -> QuorumReport {
-        self.weakest().report()
+        self.weakest_quorum().report()
     }
 
     /// Returns the error for a write that has timed out or cannot reach its quorum.
-    pub(super) fn not_met(&self) -> ServerError {
+    pub(super) fn unmet_error(&self) -> ServerError {
         let unmet = self.counts().filter(|quorum| quorum.status() != QuorumStatus::Reached);
-        unmet.min_by_key(|quorum| quorum.report().replicas).unwrap_or_else(|| self.weakest()).not_met()
+        unmet.min_by_key(|quorum| quorum.report().replicas).unwrap_or_else(|| self.weakest_quorum()).unmet_error()
     }
 
-    fn weakest(&self) -> Quorum {
+    fn weakest_quorum(&self) -> Quorum {
         let weakest =
             self.counts().min_by_key(|quorum| i16::from(quorum.report().replicas) - i16::from(quorum.needed()));
         weakest.expect("a view always has a layout")
@@ -207,8 +207,8 @@ impl JointQuorum {
     }
 
     /// Marks all unsent replicas as hinted, and returns them. The caller stores the hints.
-    pub(super) fn give_up(&mut self) -> Nodes {
-        let unsent = self.unsent();
+    pub(super) fn mark_unsent_as_hinted(&mut self) -> Nodes {
+        let unsent = self.unsent_replicas();
         for &replica in &unsent {
             self.write_for(replica).status = WriteStatus::Hinted;
         }
@@ -263,11 +263,11 @@ mod tests {
     #[test]
     fn write_needs_a_quorum_in_each_layout() {
         let mut quorum = quorum(&view(&[1, 2, 3], Some(&[3, 4, 5])));
-        assert_eq!(quorum.unsent().as_slice(), [2, 3, 4, 5].map(NodeId));
+        assert_eq!(quorum.unsent_replicas().as_slice(), [2, 3, 4, 5].map(NodeId));
         quorum.is_locally_durable = true;
         store(&mut quorum, 2, 2);
         assert_eq!(quorum.status(), QuorumStatus::Pending);
-        assert_eq!(quorum.not_met(), ServerError::QuorumNotMet { needed: 2, got: 0 });
+        assert_eq!(quorum.unmet_error(), ServerError::QuorumNotMet { needed: 2, got: 0 });
         store(&mut quorum, 3, 3);
         assert_eq!(quorum.status(), QuorumStatus::Pending);
         store(&mut quorum, 5, 5);
@@ -284,9 +284,9 @@ mod tests {
         assert_eq!((quorum.status(), report.replicas, report.fallbacks), (QuorumStatus::Reached, 1, 1));
 
         quorum.rebase(&view(&[1, 2, 3], Some(&[3, 4, 5])), PARTITION, 0);
-        assert_eq!(quorum.unsent().as_slice(), [3, 5].map(NodeId));
+        assert_eq!(quorum.unsent_replicas().as_slice(), [3, 5].map(NodeId));
         assert_eq!(
-            (quorum.status(), quorum.not_met()),
+            (quorum.status(), quorum.unmet_error()),
             (QuorumStatus::Pending, ServerError::QuorumNotMet { needed: 2, got: 1 })
         );
         store(&mut quorum, 3, 3);
@@ -294,7 +294,7 @@ mod tests {
 
         // The write is not sent to former replicas, and does not wait for them.
         quorum.rebase(&view(&[3, 4, 5], None), PARTITION, 0);
-        assert_eq!((quorum.unsent().as_slice(), quorum.report().replicas), ([NodeId(5)].as_slice(), 2));
+        assert_eq!((quorum.unsent_replicas().as_slice(), quorum.report().replicas), ([NodeId(5)].as_slice(), 2));
         store(&mut quorum, 5, 5);
         assert!(quorum.is_complete());
     }
@@ -305,7 +305,7 @@ mod tests {
         // This node is not a replica, so it acts as a fallback for one replica of each layout.
         assert_eq!(quorum.act_as_fallback().as_slice(), [2, 4].map(NodeId));
         quorum.is_locally_durable = true;
-        assert_eq!(quorum.not_met(), ServerError::QuorumNotMet { needed: 2, got: 1 });
+        assert_eq!(quorum.unmet_error(), ServerError::QuorumNotMet { needed: 2, got: 1 });
         store(&mut quorum, 3, 7);
         store(&mut quorum, 5, 7);
         let report = quorum.report();

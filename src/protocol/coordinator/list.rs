@@ -171,7 +171,7 @@ impl Listing {
 
     /// Returns the error for a listing that has not reached its quorum.
     pub(super) fn error(&self) -> ServerError {
-        self.last_error.clone().unwrap_or_else(|| self.fanout.quorum.not_met())
+        self.last_error.clone().unwrap_or_else(|| self.fanout.quorum.unmet_error())
     }
 }
 

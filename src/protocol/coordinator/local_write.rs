@@ -54,7 +54,7 @@ impl LocalWrite {
         dot: Dot,
         created: CreatedVersion,
     ) -> LocalWrite {
-        state.actor.use_dot(dot);
+        state.actor.mark_dot_used(dot);
         let key = &spec.key;
         let context = created.delta().context_token(state.context_key, key);
         let CreatedVersion { versions, delta, superseded } = created;

@@ -61,7 +61,7 @@ pub(super) struct Coordinator {
     read_repairs: Table<Requester, Box<Read>>,
     shared: Shared,
     /// Number of requests forwarded since startup.
-    forwards: u64,
+    forwarded_count: u64,
     /// The prefix of the operation ids that this shard assigns to forwarded writes.
     operation_id_prefix: ActorId,
 }
@@ -176,7 +176,7 @@ impl Coordinator {
             requests: RequestTable::new(seed),
             read_repairs: Table::new(seed),
             shared: Shared::default(),
-            forwards: 0,
+            forwarded_count: 0,
             operation_id_prefix,
         }
     }
@@ -227,9 +227,10 @@ impl Coordinator {
         if !state.has_capacity() {
             return state.reply(reply_to.requester, Err(ServerError::overloaded()));
         }
-        self.forwards += 1;
+        self.forwarded_count += 1;
         state.stats.forwarded += 1;
-        let mut forward = Box::new(Forward::new(state, self.operation_id_prefix, self.forwards, request, local_error));
+        let mut forward =
+            Box::new(Forward::new(state, self.operation_id_prefix, self.forwarded_count, request, local_error));
         let progress = forward.send_to_next(&mut self.context(state, reply_to));
         self.advance(state, reply_to, ActiveRequest::Forward(forward), progress);
     }
@@ -265,7 +266,7 @@ impl Coordinator {
             Request::Siblings(_) => unreachable!("a request for the local versions is never forwarded"),
         };
         match write {
-            Ok(write) => match write.pre_read(state, &cached) {
+            Ok(write) => match write.preceding_read(state, &cached) {
                 Some(pre_read) => self.start_read(state, reply_to, Read::before_write(write, pre_read), cached),
                 None => self.start_write(state, reply_to, write, cached),
             },

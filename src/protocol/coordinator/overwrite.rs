@@ -106,7 +106,7 @@ impl Overwrite {
             report_deadline: now + deadline.since(now) / 2,
         };
         // The first attempt may have failed before it could rewrite its value.
-        if deduplicated && !overwrite.missed(&write.versions, &write.versions).is_empty() {
+        if deduplicated && !overwrite.missed_versions(&write.versions, &write.versions).is_empty() {
             overwrite.reported = Some(Arc::clone(&write.versions));
             overwrite.phase = Phase::Preliminary;
         }
@@ -127,7 +127,7 @@ impl Overwrite {
     }
 
     /// Defers the rewrite by one round, which gives a later put time to replace the missed values.
-    pub(super) fn deferred(self) -> Overwrite {
+    pub(super) fn defer_rewrite(self) -> Overwrite {
         Overwrite { phase: Phase::Deferred, ..self }
     }
 
@@ -211,7 +211,7 @@ impl Overwrite {
     }
 
     /// Returns the versions in `newest` that a replica has reported and that the put still has to replace.
-    pub(super) fn missed<'a>(&self, reported: &VersionSet, newest: &'a VersionSet) -> Vec<&'a Version> {
+    pub(super) fn missed_versions<'a>(&self, reported: &VersionSet, newest: &'a VersionSet) -> Vec<&'a Version> {
         let first = self.first_version();
         // If a replica already knew that some attempt of this put was replaced, its values are newer than the put. A
         // rewrite lists its own operation as replaced, which is ignored here but may mask an earlier replacement.

@@ -51,7 +51,7 @@ pub(super) struct Read {
     /// Number of hedges sent in place of unresponsive replicas, which are exempt from the hedge budget.
     unbudgeted_hedges: usize,
     /// The time halfway to the deadline, after which every replica that has not responded counts as unresponsive.
-    halfway: Instant,
+    halfway_to_deadline: Instant,
     /// Until this time, the read waits for R + 1 responses, because the local replica may be behind.
     extra_replica_until: Option<Instant>,
     /// Whether the read waits for all replicas, because one with undecodable data was counted as empty.
@@ -99,7 +99,7 @@ impl Read {
             sync_proofs: SmallVec::new(),
             hedge_delay: Duration::ZERO,
             unbudgeted_hedges: 0,
-            halfway: Instant::default(),
+            halfway_to_deadline: Instant::default(),
             extra_replica_until: None,
             waits_for_all: false,
             is_operation_replaced: false,
@@ -138,7 +138,7 @@ impl Read {
             cx.reply(Err(ServerError::overloaded()));
             return Progress::Done;
         }
-        self.halfway = cx.now() + cx.time_left() / 2;
+        self.halfway_to_deadline = cx.now() + cx.time_left() / 2;
         self.fanout.quorum = match &self.purpose {
             ReadPurpose::Get => cx.state.quorums.read_capped(self.options.quorum),
             ReadPurpose::Siblings => cx.state.quorums.read_capped(1),
@@ -254,7 +254,9 @@ impl Read {
                 return progress;
             }
         }
-        if self.options.degrade_at.take_if(|degrade_at| now >= *degrade_at).is_some() && self.may_degrade(cx.state) {
+        if self.options.degrade_at.take_if(|degrade_at| now >= *degrade_at).is_some()
+            && self.may_reply_without_quorum(cx.state)
+        {
             return self.complete_degraded(cx);
         }
         self.hedge(cx);
@@ -266,7 +268,7 @@ impl Read {
     /// allows it.
     fn hedge(&mut self, cx: &mut RequestContext) {
         let partition = self.fanout.partition;
-        let is_overdue = cx.now() >= self.halfway && !cx.state.is_saturated;
+        let is_overdue = cx.now() >= self.halfway_to_deadline && !cx.state.is_saturated;
         let mut unresponsive = 0;
         for &replica in &self.fanout.in_flight {
             unresponsive += usize::from(is_overdue || cx.state.is_unresponsive(partition, replica));
@@ -352,7 +354,7 @@ impl Read {
                 None => self.complete(cx),
                 Some(error) => self.on_not_fresh(cx, error),
             },
-            QuorumStatus::Impossible if self.may_degrade(cx.state) => self.complete_degraded(cx),
+            QuorumStatus::Impossible if self.may_reply_without_quorum(cx.state) => self.complete_degraded(cx),
             QuorumStatus::Impossible => self.on_quorum_impossible(cx),
         }
     }
@@ -364,7 +366,7 @@ impl Read {
         } else if !self.fanout.candidates.is_empty() {
             self.send_to_next(cx);
             Progress::Pending
-        } else if self.may_degrade(cx.state) {
+        } else if self.may_reply_without_quorum(cx.state) {
             self.complete_degraded(cx)
         } else {
             cx.fail_quorum(error);
@@ -455,7 +457,7 @@ impl Read {
     fn record_stats(&self, state: &mut ShardState, result: &ReadResult) {
         state.hedge_budget.on_success();
         state.stats.reads_by_replicas += 1;
-        state.stats.stale_reads += u64::from(self.responses.differ());
+        state.stats.stale_reads += u64::from(self.responses.replicas_differ());
         state.stats.sibling_reads += u64::from(result.siblings.len() > 1);
         state.stats.hedges_won += u64::from(self.fanout.hedged_to.is_some_and(|node| self.responses.contains(node)));
         if result.quorum.staleness_ms != Some(0) {
@@ -475,7 +477,7 @@ impl Read {
     /// Returns the error for a read that has not reached its quorum. For a conditional write, the error states that
     /// nothing was written.
     fn quorum_error(&self) -> ServerError {
-        match self.fanout.quorum.not_met() {
+        match self.fanout.quorum.unmet_error() {
             ServerError::QuorumNotMet { needed, got }
                 if self.pending_write().is_some_and(PendingWrite::is_conditional) =>
             {
@@ -586,7 +588,7 @@ impl Read {
 
     /// Returns whether the read may reply without its quorum. A client that accepts any staleness even gets data that
     /// is behind its context, and the reply says so.
-    fn may_degrade(&self, state: &ShardState) -> bool {
+    fn may_reply_without_quorum(&self, state: &ShardState) -> bool {
         self.accepts_any_response()
             || (self.options.max_staleness_ms.is_some() && self.freshness_error(state).is_none())
     }

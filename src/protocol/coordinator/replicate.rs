@@ -78,7 +78,7 @@ impl Replication {
 
     /// Sends `versions` to each replica for which the write is neither stored nor in flight.
     fn send_to_replicas(&mut self, cx: &mut RequestContext, versions: &Arc<VersionSet>) {
-        let replicas = self.quorum.unsent();
+        let replicas = self.quorum.unsent_replicas();
         for &replica in &replicas {
             if cx.state.can_reach(self.write.spec.partition, replica) {
                 self.send(cx, replica, replica, Arc::clone(versions));
@@ -160,7 +160,7 @@ impl Replication {
                 self.send(cx, replica, from, Arc::clone(&self.write.versions));
             }
             Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(layout))) => {
-                let is_suspended = cx.await_layout(layout);
+                let is_suspended = cx.wait_for_layout(layout);
                 if !is_suspended {
                     self.resume(cx);
                 }
@@ -185,7 +185,7 @@ impl Replication {
         if let Some(replied_at) = self.replied_at {
             let time_left = (replied_at + STRAGGLER_TIMEOUT).since(cx.now());
             if time_left.is_zero() {
-                self.store_hints(cx.state, self.quorum.unacknowledged());
+                self.store_hints(cx.state, self.quorum.unacknowledged_replicas());
                 return Progress::Done;
             }
             cx.set_timer(time_left);
@@ -212,10 +212,10 @@ impl Replication {
     /// flight may still succeed, so the write keeps waiting for them.
     pub(super) fn on_deadline(&mut self, cx: &mut RequestContext) -> Progress {
         if self.replied_at.is_none() {
-            cx.fail_quorum(self.quorum.not_met());
+            cx.fail_quorum(self.quorum.unmet_error());
             self.mark_replied(cx.now());
         }
-        let replicas = self.quorum.give_up();
+        let replicas = self.quorum.mark_unsent_as_hinted();
         self.store_hints(cx.state, replicas);
         if self.quorum.is_in_flight() { Progress::Pending } else { Progress::Done }
     }
@@ -235,7 +235,7 @@ impl Replication {
                         return Progress::NextPhase;
                     }
                 },
-                QuorumStatus::Impossible => cx.fail_quorum(self.quorum.not_met()),
+                QuorumStatus::Impossible => cx.fail_quorum(self.quorum.unmet_error()),
             }
             self.mark_replied(cx.now());
         }

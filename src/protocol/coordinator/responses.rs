@@ -39,7 +39,7 @@ impl Responses {
     }
 
     /// Returns whether any two replicas hold different versions.
-    pub(super) fn differ(&self) -> bool {
+    pub(super) fn replicas_differ(&self) -> bool {
         self.0.windows(2).any(|pair| !are_in_sync(&pair[0].1, &pair[1].1))
     }
 

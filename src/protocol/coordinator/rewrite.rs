@@ -38,7 +38,7 @@ impl Replication {
         write.versions = Arc::clone(&merged);
         write.lsn = lsn;
 
-        let missed = overwrite.missed(&reported, &merged);
+        let missed = overwrite.missed_versions(&reported, &merged);
         // A later put has replaced this one, has missed the same values, and is about to do its own rewrite. Give it
         // one round trip, because rewriting this put would resurrect a value that was already replaced.
         let defers = !missed.is_empty() && !merged.contains(overwrite.dot) && round == 0;
@@ -49,7 +49,7 @@ impl Replication {
         write.delta = Arc::clone(&write.versions);
 
         let overwrite = if defers {
-            Some(overwrite.deferred())
+            Some(overwrite.defer_rewrite())
         } else if round == 0 && !overwrite.has_quorum_of_reports(state, partition, quorum.needed()) {
             // The next round may reach replicas that have not reported yet. They would count towards W, so ask them for
             // reports too.

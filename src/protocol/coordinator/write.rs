@@ -109,7 +109,7 @@ impl PendingWrite {
     }
 
     /// Returns the read that has to precede this write, if any.
-    pub(super) fn pre_read(&self, state: &ShardState, cached: &Cached) -> Option<PreRead> {
+    pub(super) fn preceding_read(&self, state: &ShardState, cached: &Cached) -> Option<PreRead> {
         let has_local_copy = state.is_readable_replica(self.spec.partition);
         if (has_local_copy && state.quorums.n == 1) || !self.is_on_replica(state) {
             return None;
@@ -210,7 +210,7 @@ impl PendingWrite {
             Supersedes::All | Supersedes::Nothing => Context::default(),
             Supersedes::Seen(context) => context.clone(),
         };
-        let context = context.after_retry(hash, logical_time, duplicates.map(|duplicate| duplicate.dot));
+        let context = context.for_deduplicated_retry(hash, logical_time, duplicates.map(|duplicate| duplicate.dot));
         let result = WriteResult {
             dot: version.map_or(Dot::NONE, |version| version.dot),
             context: context.encode(state.context_key, key),

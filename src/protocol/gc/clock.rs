@@ -18,13 +18,13 @@ use sloop_wire::types::{Instant, WallTime};
 pub(super) struct GcClock {
     grace: Duration,
     /// The clock's last saved time before this node started.
-    saved: Option<WallTime>,
+    saved_time: Option<WallTime>,
     /// The latest accepted sample, from which the current time is extrapolated.
     base: Option<Sample>,
     /// A pending forward jump: the lowest sample since cluster time moved ahead of `base`, and when to accept it.
-    jump: Option<(Sample, Instant)>,
-    /// Set while the first sample after startup is not trusted. Holds a substitute sample based on `saved`, if there is
-    /// one, and the end of that period.
+    pending_jump: Option<(Sample, Instant)>,
+    /// Set while the first sample after startup is not trusted. Holds a substitute sample based on `saved_time`, if
+    /// there is one, and the end of that period.
     startup: Option<(Option<Sample>, Instant)>,
 }
 
@@ -46,30 +46,31 @@ impl Sample {
 }
 
 impl GcClock {
-    /// Creates the clock. `saved` is its last time before the restart, if the store has one.
-    pub(super) fn new(grace: Duration, saved: Option<WallTime>) -> GcClock {
-        GcClock { grace, saved, ..GcClock::default() }
+    /// Creates the clock. `saved_time` is its last time before the restart, if the store has one.
+    pub(super) fn new(grace: Duration, saved_time: Option<WallTime>) -> GcClock {
+        GcClock { grace, saved_time, ..GcClock::default() }
     }
 
     /// Takes a sample of cluster time.
     pub(super) fn observe(&mut self, now: Instant, cluster_time: WallTime) {
-        let is_plausible = self.saved.is_some_and(|saved| cluster_time <= saved.offset_by(millis(self.grace / 2)));
+        let is_plausible =
+            self.saved_time.is_some_and(|saved_time| cluster_time <= saved_time.offset_by(millis(self.grace / 2)));
         if self.base.is_none() && !is_plausible {
-            self.startup = Some((self.saved.map(|saved| Sample::new(now, saved)), now + self.grace));
+            self.startup = Some((self.saved_time.map(|saved_time| Sample::new(now, saved_time)), now + self.grace));
         }
         self.startup.take_if(|(_, until)| now >= *until);
 
         let sample = Sample::new(now, cluster_time);
         if self.base.is_none_or(|base| sample <= base) {
             self.base = Some(sample);
-            self.jump = None;
+            self.pending_jump = None;
             return;
         }
-        let (lowest, trusted_at) = self.jump.get_or_insert((sample, now + self.grace));
+        let (lowest, trusted_at) = self.pending_jump.get_or_insert((sample, now + self.grace));
         *lowest = sample.min(*lowest);
         if now >= *trusted_at {
             self.base = Some(*lowest);
-            self.jump = None;
+            self.pending_jump = None;
         }
     }
 

@@ -57,7 +57,7 @@ impl GarbageCollector {
         if pending == 0 {
             return self.on_page_done(state, partition);
         }
-        self.dropping.insert(partition, pending);
+        self.value_drops_in_flight.insert(partition, pending);
     }
 
     /// Drops the values of a key if they are still expired, and returns the resulting versions.
@@ -86,10 +86,10 @@ impl GarbageCollector {
     /// values were dropped. The last key completes the page.
     pub(crate) fn on_drop_finished(&mut self, state: &mut ShardState, key: &Key) {
         let partition = state.ring.partition(key);
-        let Some(pending) = self.dropping.get_mut(&partition) else { return };
+        let Some(pending) = self.value_drops_in_flight.get_mut(&partition) else { return };
         *pending -= 1;
         if *pending == 0 {
-            self.dropping.remove(&partition);
+            self.value_drops_in_flight.remove(&partition);
             self.on_page_done(state, partition);
         }
     }

@@ -19,9 +19,9 @@ use crate::peer::PeerRequest;
 pub(crate) struct Fences {
     rounds: BTreeMap<Partition, RoundNumbers>,
     /// Keys that are about to be purged or were just purged, each with the digest on which all replicas agreed.
-    hidden: BTreeMap<Key, HiddenKey>,
+    hidden_keys: BTreeMap<Key, HiddenKey>,
     /// Partitions that this node does not replicate, and that have had no WAL append since this shard began to drain.
-    quiet: BTreeSet<Partition>,
+    unwritten_partitions: BTreeSet<Partition>,
 }
 
 /// The GC round numbers of one partition; 0 means none.
@@ -60,42 +60,42 @@ impl Fences {
 
     /// Starts watching for WAL appends to the partition.
     pub(crate) fn watch(&mut self, partition: Partition) {
-        self.quiet.insert(partition);
+        self.unwritten_partitions.insert(partition);
     }
 
     /// Whether the partition is watched and has had no append since the watch started.
     pub(crate) fn is_quiet(&self, partition: Partition) -> bool {
-        self.quiet.contains(&partition)
+        self.unwritten_partitions.contains(&partition)
     }
 
     /// Stops watching the partition, and returns whether it was watched and had no append.
     pub(crate) fn end_watch(&mut self, partition: Partition) -> bool {
-        self.quiet.remove(&partition)
+        self.unwritten_partitions.remove(&partition)
     }
 
     /// Records a WAL append. `partition` is evaluated only while some partition is watched.
     pub(crate) fn on_append(&mut self, partition: impl FnOnce() -> Partition) {
-        if !self.quiet.is_empty() {
-            self.quiet.remove(&partition());
+        if !self.unwritten_partitions.is_empty() {
+            self.unwritten_partitions.remove(&partition());
         }
     }
 
     /// Hides a key for as long as its versions have this digest.
     pub(crate) fn hide(&mut self, key: Key, digest: u64, until: Instant) {
-        self.hidden.insert(key, HiddenKey { digest, until });
+        self.hidden_keys.insert(key, HiddenKey { digest, until });
     }
 
     pub(crate) fn unhide(&mut self, key: &Key) {
-        self.hidden.remove(key);
+        self.hidden_keys.remove(key);
     }
 
     /// Unhides the keys whose timeout has passed.
     pub(crate) fn unhide_expired(&mut self, now: Instant) {
-        self.hidden.retain(|_, hidden| now < hidden.until);
+        self.hidden_keys.retain(|_, hidden| now < hidden.until);
     }
 
     pub(crate) fn hidden_count(&self) -> usize {
-        self.hidden.len()
+        self.hidden_keys.len()
     }
 
     /// Returns the partition's fenced round if the request is a write from an earlier round, and must be rejected.
@@ -110,12 +110,12 @@ impl Fences {
 
     /// Whether the key, with this digest, is hidden from reads and repair because it is being purged.
     pub(crate) fn is_hidden(&self, key: &Key, digest: u64) -> bool {
-        self.hidden.get(key).is_some_and(|hidden| hidden.digest == digest)
+        self.hidden_keys.get(key).is_some_and(|hidden| hidden.digest == digest)
     }
 
     /// Removes the hidden keys from a page.
     pub(crate) fn without_hidden_keys(&self, mut page: ScanPage) -> ScanPage {
-        if !self.hidden.is_empty() {
+        if !self.hidden_keys.is_empty() {
             page.entries.retain(|(key, versions)| !self.is_hidden(key, key_digest(key, versions)));
         }
         page
@@ -123,6 +123,6 @@ impl Fences {
 
     /// Returns the versions of a key as reads and peers see them: `None` if the key is hidden.
     pub(crate) fn visible(&self, key: &Key, versions: Option<Arc<VersionSet>>) -> Option<Arc<VersionSet>> {
-        versions.filter(|versions| self.hidden.is_empty() || !self.is_hidden(key, key_digest(key, versions)))
+        versions.filter(|versions| self.hidden_keys.is_empty() || !self.is_hidden(key, key_digest(key, versions)))
     }
 }

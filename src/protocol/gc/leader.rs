@@ -29,7 +29,7 @@ pub(super) struct Round {
     /// Members that have not confirmed the current step.
     unconfirmed: BTreeSet<NodeId>,
     /// Members that have not drained yet, and are asked again at `retry_at`.
-    retry: Vec<NodeId>,
+    members_to_retry: Vec<NodeId>,
     retry_at: Instant,
     started_at: Instant,
 }
@@ -49,7 +49,7 @@ enum Stage {
 impl Round {
     /// Enters a stage and sends its requests. Requests to this shard are queued in `local`, and run at the end of the
     /// current input.
-    fn enter(&mut self, state: &mut ShardState, local: &mut VecDeque<GcRequest>, stage: Stage) {
+    fn enter_stage(&mut self, state: &mut ShardState, local: &mut VecDeque<GcRequest>, stage: Stage) {
         let view = Arc::clone(&state.view);
         assert!(view.change.is_none(), "a garbage collection round is running during a layout change");
         let members = view.members.iter().filter(|member| !member.is_removed).map(|member| member.node);
@@ -62,7 +62,7 @@ impl Round {
             Stage::Complete => Vec::new(),
         };
         if nodes.is_empty() && stage == Stage::Purge {
-            return self.enter(state, local, Stage::PurgeLocally);
+            return self.enter_stage(state, local, Stage::PurgeLocally);
         }
         self.stage = stage;
         self.unconfirmed = nodes.iter().copied().collect();
@@ -96,7 +96,7 @@ impl Round {
             return Err(FailureReason::Timeout(*slowest));
         }
         if state.now.instant >= self.retry_at {
-            let nodes = std::mem::take(&mut self.retry);
+            let nodes = std::mem::take(&mut self.members_to_retry);
             self.send_step(state, local, nodes);
         }
         Ok(())
@@ -122,7 +122,7 @@ impl Round {
             (Stage::Drain, [false]) => {
                 // Most members are only waiting for one WAL write, so poll quickly at first and then back off.
                 let now = state.now.instant;
-                self.retry.push(from);
+                self.members_to_retry.push(from);
                 self.retry_at = now + (now.since(self.started_at) / 2).min(MAX_DRAIN_RETRY_DELAY);
                 return Ok(());
             }
@@ -140,7 +140,7 @@ impl Round {
                 Stage::Purge => Stage::PurgeLocally,
                 Stage::Agree | Stage::PurgeLocally | Stage::Complete => Stage::Complete,
             };
-            self.enter(state, local, next);
+            self.enter_stage(state, local, next);
         }
         Ok(())
     }
@@ -161,11 +161,11 @@ impl GarbageCollector {
             agreed: vec![true; keys.len()],
             keys,
             unconfirmed: BTreeSet::new(),
-            retry: Vec::new(),
+            members_to_retry: Vec::new(),
             retry_at: state.now.instant,
             started_at: state.now.instant,
         };
-        round.enter(state, &mut self.local_requests, Stage::Agree);
+        round.enter_stage(state, &mut self.local_requests, Stage::Agree);
         let previous = self.rounds.insert(partition, round);
         assert!(previous.is_none(), "partition {partition} is already in a garbage collection round");
     }

@@ -89,20 +89,21 @@ pub(super) struct GarbageCollector {
     loads: usize,
     backlogs: BTreeMap<Partition, SweepState>,
     /// Partitions that have not been checked for collectable keys in the current period.
-    unvisited: Vec<Partition>,
+    unvisited_partitions: Vec<Partition>,
     next_visit: Instant,
     visit_interval: Duration,
     /// The earliest deletion time in the partitions that this shard leads, as of the last housekeeping.
     earliest_deletion: Option<WallTime>,
     /// Partitions that are waiting to read the next page of a GC queue, in round-robin order.
-    waiting: VecDeque<Partition>,
-    /// Number of queue pages in progress: being read, being collected (`rounds`) or having values dropped (`dropping`).
-    pages: usize,
+    waiting_partitions: VecDeque<Partition>,
+    /// Number of queue pages in progress: being read, being collected (`rounds`) or having values dropped
+    /// (`value_drops_in_flight`).
+    pages_in_progress: usize,
     /// Total number of keys on the pages in progress.
     page_keys: usize,
     rounds: BTreeMap<Partition, Round>,
     /// For each partition, the number of keys whose expired values are being dropped.
-    dropping: BTreeMap<Partition, usize>,
+    value_drops_in_flight: BTreeMap<Partition, usize>,
     /// Maximum number of keys in the next round. It shrinks when rounds fail, since a replica with a slow disk or large
     /// values may not be able to read a large round within the RPC timeout.
     round_size: usize,
@@ -148,7 +149,7 @@ impl GarbageCollector {
 
     /// Returns the number of queue pages and participant keys in progress, which is 0 for an idle collector.
     pub(super) fn in_flight(&self) -> usize {
-        self.pages + self.participants.values().map(|participant| participant.keys.len()).sum::<usize>()
+        self.pages_in_progress + self.participants.values().map(|participant| participant.keys.len()).sum::<usize>()
     }
 
     /// Returns how long the oldest tombstone in the partitions that this shard leads has been collectable.

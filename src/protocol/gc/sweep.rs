@@ -34,7 +34,7 @@ const MIN_PAGE_KEYS: usize = 64;
 pub(super) struct SweepState {
     /// For each queue, a lower bound on the deletion times of the entries that `sweeps` do not cover. `None` if there
     /// are no such entries, and time 0 until the queue has been read.
-    oldest: [Option<WallTime>; GcQueue::ALL.len()],
+    oldest_deletions: [Option<WallTime>; GcQueue::ALL.len()],
     /// Sweeps that have pages left to read. The last one runs first.
     sweeps: Vec<Sweep>,
     /// Whether the partition is waiting to read a page, or has one in progress.
@@ -46,7 +46,7 @@ pub(super) struct SweepState {
     /// The end of the backoff after a failed visit. No round starts before then.
     backoff_until: Instant,
     /// Number of consecutive visits that have left a key uncollected.
-    failures: u32,
+    failed_visits: u32,
     /// The highest round number that a member has reported in a rejection.
     pub(super) highest_round: u32,
     /// When to next look for tombstones whose timestamp is in the future.
@@ -80,13 +80,13 @@ enum Action {
 impl Default for SweepState {
     fn default() -> SweepState {
         SweepState {
-            oldest: [Some(WallTime(0)); GcQueue::ALL.len()],
+            oldest_deletions: [Some(WallTime(0)); GcQueue::ALL.len()],
             sweeps: Vec::new(),
             is_sweeping: false,
             page_keys: 0,
             has_uncollected_keys: false,
             backoff_until: Instant::default(),
-            failures: 0,
+            failed_visits: 0,
             highest_round: 0,
             probe_at: Instant::default(),
             has_future_tombstones: false,
@@ -97,19 +97,19 @@ impl Default for SweepState {
 impl SweepState {
     /// Lowers a queue's bound, if necessary, to include an entry with this deletion time.
     fn record_entry(&mut self, queue: GcQueue, time: WallTime) {
-        let oldest = &mut self.oldest[queue as usize];
+        let oldest = &mut self.oldest_deletions[queue as usize];
         *oldest = Some(oldest.map_or(time, |oldest| oldest.min(time)));
     }
 
     /// Returns the earliest deletion time that the queues are known to hold.
     fn earliest_deletion(&self) -> Option<WallTime> {
         let unread = self.sweeps.iter().map(|sweep| sweep.from.time);
-        self.oldest.into_iter().flatten().chain(unread).filter(|time| *time != WallTime(0)).min()
+        self.oldest_deletions.into_iter().flatten().chain(unread).filter(|time| *time != WallTime(0)).min()
     }
 
     /// Plans a sweep if the queue may have entries up to `horizon`.
     fn plan(&mut self, action: Action, queue: GcQueue, horizon: WallTime) {
-        if let Some(oldest) = self.oldest[queue as usize].take_if(|oldest| *oldest <= horizon) {
+        if let Some(oldest) = self.oldest_deletions[queue as usize].take_if(|oldest| *oldest <= horizon) {
             self.sweeps.push(Sweep { action, queue, from: QueuePosition::first_at(oldest), until: None });
         }
     }
@@ -118,7 +118,7 @@ impl SweepState {
     /// reported even while rounds cannot run.
     fn plan_initial_probes(&mut self) {
         for queue in GcQueue::ALL {
-            if let Some(start) = self.oldest[queue as usize].take_if(|oldest| *oldest == WallTime(0)) {
+            if let Some(start) = self.oldest_deletions[queue as usize].take_if(|oldest| *oldest == WallTime(0)) {
                 let from = QueuePosition::first_at(start);
                 self.sweeps.push(Sweep { action: Action::Probe, queue, from, until: Some(start) });
             }
@@ -128,7 +128,7 @@ impl SweepState {
     /// Plans a sweep for tombstones with a timestamp in the future, which come from a faulty clock and might otherwise
     /// not become due for years. They are collected one grace period after a probe has found some.
     fn plan_future_tombstone_sweep(&mut self, state: &ShardState, grace: Duration) {
-        if state.now.instant < self.probe_at || self.oldest[GcQueue::Tombstones as usize].is_none() {
+        if state.now.instant < self.probe_at || self.oldest_deletions[GcQueue::Tombstones as usize].is_none() {
             return;
         }
         self.probe_at = state.now.instant + grace;
@@ -169,10 +169,10 @@ impl SweepState {
     fn finish(&mut self, now: Instant, grace: Duration) {
         self.is_sweeping = false;
         if std::mem::take(&mut self.has_uncollected_keys) {
-            self.failures = self.failures.saturating_add(1);
-            self.backoff_until = now + ROUND_BACKOFF.delay(self.failures).min(grace / 2).max(ROUND_BACKOFF.min);
+            self.failed_visits = self.failed_visits.saturating_add(1);
+            self.backoff_until = now + ROUND_BACKOFF.delay(self.failed_visits).min(grace / 2).max(ROUND_BACKOFF.min);
         } else {
-            self.failures = 0;
+            self.failed_visits = 0;
         }
     }
 }
@@ -187,7 +187,7 @@ impl GarbageCollector {
 
     /// Returns the earliest known deletion time in the partitions that this shard leads.
     pub(super) fn find_earliest_deletion(&self, state: &ShardState) -> Option<WallTime> {
-        let led = self.backlogs.iter().filter(|(partition, _)| leads(state, **partition));
+        let led = self.backlogs.iter().filter(|(partition, _)| is_round_leader(state, **partition));
         led.filter_map(|(_, backlog)| backlog.earliest_deletion()).min()
     }
 
@@ -197,11 +197,11 @@ impl GarbageCollector {
         if now < self.next_visit {
             return;
         }
-        if self.unvisited.is_empty() {
+        if self.unvisited_partitions.is_empty() {
             // The first periods are short, so that a node that restarts often still reaches all of its partitions.
             let period = MAX_SWEEP_INTERVAL.min(self.grace / 4).min(now.since(self.started_at) / 2);
-            self.unvisited = state.partitions().collect();
-            self.visit_interval = period / u32::try_from(self.unvisited.len().max(1)).unwrap_or(u32::MAX);
+            self.unvisited_partitions = state.partitions().collect();
+            self.visit_interval = period / u32::try_from(self.unvisited_partitions.len().max(1)).unwrap_or(u32::MAX);
             // After a pause, do not catch up on the missed visits.
             if now.since(self.next_visit) > period {
                 self.next_visit = now;
@@ -209,7 +209,7 @@ impl GarbageCollector {
         }
         let is_stable = self.is_cluster_stable(state);
         while now >= self.next_visit
-            && let Some(partition) = self.unvisited.pop()
+            && let Some(partition) = self.unvisited_partitions.pop()
         {
             self.next_visit = self.next_visit + self.visit_interval;
             self.visit(state, partition, is_stable);
@@ -242,20 +242,20 @@ impl GarbageCollector {
                 backlog.plan(Action::Collect, queue, horizon);
             }
         }
-        if leads(state, partition) {
+        if is_round_leader(state, partition) {
             backlog.plan_initial_probes();
         }
         if !backlog.sweeps.is_empty() {
             backlog.is_sweeping = true;
-            self.waiting.push_back(partition);
+            self.waiting_partitions.push_back(partition);
         }
     }
 
     /// Reads the next page of the waiting partitions, as far as the limits allow.
     pub(super) fn read_pages(&mut self, state: &mut ShardState) {
-        while self.pages < MAX_CONCURRENT_SWEEPS
+        while self.pages_in_progress < MAX_CONCURRENT_SWEEPS
             && let quota @ 1.. = state.throttle.gc_quota(state.now.instant, self.page_keys)
-            && let Some(partition) = self.waiting.pop_front()
+            && let Some(partition) = self.waiting_partitions.pop_front()
         {
             let horizon = self.horizon(state);
             let value_drop_horizon = self.value_drop_horizon(state);
@@ -270,7 +270,7 @@ impl GarbageCollector {
             let until = *sweep.until.get_or_insert(horizon.unwrap_or_default());
             let range = QueueRange { partition, queue: sweep.queue, from: sweep.from.clone(), until, max };
             state.effects.push(Effect::ReadQueue(range));
-            self.pages += 1;
+            self.pages_in_progress += 1;
             self.page_keys += max;
             assert_eq!(backlog.page_keys, 0, "partition {partition} already has a page in progress");
             backlog.page_keys = max;
@@ -306,13 +306,13 @@ impl GarbageCollector {
 
     /// Finishes a page, and continues with the next waiting partition.
     pub(super) fn on_page_done(&mut self, state: &mut ShardState, partition: Partition) {
-        self.pages -= 1;
+        self.pages_in_progress -= 1;
         let backlog = self.backlogs.entry(partition).or_default();
         self.page_keys -= std::mem::take(&mut backlog.page_keys);
         if backlog.sweeps.is_empty() {
             backlog.finish(state.now.instant, self.grace);
         } else {
-            self.waiting.push_back(partition);
+            self.waiting_partitions.push_back(partition);
         }
         self.read_pages(state);
     }
@@ -322,14 +322,14 @@ impl Action {
     /// Whether this shard can currently perform the action on a partition.
     fn is_possible(self, state: &ShardState, partition: Partition, is_stable: bool) -> bool {
         match self {
-            Action::Collect => is_stable && leads(state, partition),
-            Action::Probe => leads(state, partition),
+            Action::Collect => is_stable && is_round_leader(state, partition),
+            Action::Probe => is_round_leader(state, partition),
             Action::DropValues => state.is_replica(partition) && !state.wal_failed,
         }
     }
 }
 
 /// Whether this node leads the rounds of a partition: it is the primary replica, and has the data.
-fn leads(state: &ShardState, partition: Partition) -> bool {
+fn is_round_leader(state: &ShardState, partition: Partition) -> bool {
     state.view.layout.replicas(partition).next() == Some(state.view.me) && !state.missing.contains(partition)
 }

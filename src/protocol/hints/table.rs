@@ -33,14 +33,14 @@ pub(crate) struct HintTable {
     targets: BTreeMap<NodeId, TargetHints>,
     /// For each key, the operations that were replaced while a target lacked the key, oldest first. They are sent with
     /// the hint, because the key's latest versions may no longer list them all.
-    replaced: BTreeMap<Key, VecDeque<Replacement>>,
+    replaced_operations: BTreeMap<Key, VecDeque<Replacement>>,
     bytes: usize,
     max_bytes: usize,
     count: usize,
     /// The time of the last tick, which is the timestamp of new hints.
     now: Instant,
     /// Number of hints per timestamp.
-    ages: BTreeMap<Instant, usize>,
+    counts_by_timestamp: BTreeMap<Instant, usize>,
 }
 
 /// The hints for one target.
@@ -119,7 +119,7 @@ impl HintTable {
             }
             None => {
                 target_hints.keys.insert(key, StoredHint { counted, lsn, in_flight: false, since: self.now });
-                *self.ages.entry(self.now).or_default() += 1;
+                *self.counts_by_timestamp.entry(self.now).or_default() += 1;
                 self.bytes += bytes;
                 self.count += 1;
             }
@@ -141,7 +141,7 @@ impl HintTable {
         if replaced.is_empty() || self.count == 0 || self.bytes >= self.max_bytes / 2 || !self.has_hint(key) {
             return;
         }
-        let operations = self.replaced.entry(key.clone()).or_default();
+        let operations = self.replaced_operations.entry(key.clone()).or_default();
         let before = operations.len();
         operations.extend(replaced);
         operations.drain(..operations.len().saturating_sub(MAX_HINT_OPERATIONS));
@@ -150,7 +150,7 @@ impl HintTable {
 
     /// Returns the operations on a key that were replaced while a target lacked it.
     pub(crate) fn replaced(&self, key: &Key) -> Box<[Replacement]> {
-        self.replaced.get(key).into_iter().flatten().copied().collect()
+        self.replaced_operations.get(key).into_iter().flatten().copied().collect()
     }
 
     /// Returns all nodes for which there are hints.
@@ -225,13 +225,13 @@ impl HintTable {
 
     /// Returns the timestamp of the oldest hint. Hints that were recovered from disk have the time of startup.
     pub(crate) fn oldest(&self) -> Option<Instant> {
-        self.ages.first_key_value().map(|(since, _)| *since)
+        self.counts_by_timestamp.first_key_value().map(|(since, _)| *since)
     }
 
     fn remove(&mut self, target: NodeId, key: &Key) {
         let target_hints = self.targets.get_mut(&target).expect("the caller has just found the target");
         if let Some(StoredHint { since, .. }) = target_hints.keys.remove(key)
-            && let Entry::Occupied(mut count) = self.ages.entry(since)
+            && let Entry::Occupied(mut count) = self.counts_by_timestamp.entry(since)
         {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
@@ -244,7 +244,8 @@ impl HintTable {
             self.targets.remove(&target);
         }
         if !self.has_hint(key) {
-            self.bytes -= self.replaced.remove(key).map_or(0, |operations| operations.len() * REPLACEMENT_BYTES);
+            self.bytes -=
+                self.replaced_operations.remove(key).map_or(0, |operations| operations.len() * REPLACEMENT_BYTES);
         }
     }
 }

@@ -11,7 +11,7 @@ use sloop_wire::types::NodeId;
 use super::command::{AdminCommand, CommandError, CommandId};
 use super::io::{Effect, MembershipEvent};
 use super::member_table::{Intent, MemberRecord, MemberState};
-use super::plan::{Planner, removals};
+use super::plan::{Planner, staged_removals};
 use super::state::MembershipState;
 use super::timers::{Env, Timer};
 
@@ -106,7 +106,7 @@ fn commit(state: &mut MembershipState) -> Result<(), CommandError> {
     }
     let nodes = planner.next_nodes();
     planner.check_commit(&staged, &nodes)?;
-    state.table.set_state(&Vec::from_iter(removals(&staged)), MemberState::Removed);
+    state.table.set_state(&Vec::from_iter(staged_removals(&staged)), MemberState::Removed);
     state.layouts.start_change(nodes);
     Ok(())
 }
@@ -133,7 +133,7 @@ fn stage(
     modify: impl FnOnce(&mut MemberRecord, NodeId),
 ) -> Result<(), CommandError> {
     find(state, node)?;
-    let me = state.table.me();
+    let me = state.table.local_id();
     state.table.update(node, |record| modify(record, me));
     Ok(())
 }
@@ -163,12 +163,12 @@ pub(super) struct AutoCommit {
     auto_join: bool,
     is_scheduled: bool,
     /// The layout under which this node last reported that joins are waiting for an operator.
-    reported_for: Option<LayoutId>,
+    waiting_joins_reported_for: Option<LayoutId>,
 }
 
 impl AutoCommit {
     pub(super) fn new(auto_join: bool) -> AutoCommit {
-        AutoCommit { auto_join, is_scheduled: false, reported_for: None }
+        AutoCommit { auto_join, is_scheduled: false, waiting_joins_reported_for: None }
     }
 
     /// Starts batching joins if this node is responsible for committing them.
@@ -181,8 +181,8 @@ impl AutoCommit {
             self.is_scheduled = true;
             let nodes = u32::try_from(layout.nodes().len()).unwrap_or(u32::MAX);
             env.set_timer(BATCH_DELAY_PER_NODE.saturating_mul(nodes).min(MAX_BATCH_DELAY), Timer::AutoCommit);
-        } else if self.reported_for != Some(layout.id()) {
-            self.reported_for = Some(layout.id());
+        } else if self.waiting_joins_reported_for != Some(layout.id()) {
+            self.waiting_joins_reported_for = Some(layout.id());
             env.report(MembershipEvent::JoinNeedsCommit);
         }
     }
@@ -210,5 +210,5 @@ fn has_joins_to_commit(state: &MembershipState) -> bool {
         return false;
     }
     let participants = state.layouts.participants(&state.table);
-    participants.first() == Some(&state.table.me()) && participants.iter().all(|&node| state.detector.is_up(node))
+    participants.first() == Some(&state.table.local_id()) && participants.iter().all(|&node| state.detector.is_up(node))
 }

@@ -35,7 +35,7 @@ impl LastBoot {
     pub fn check_restart(&self, state: &ClusterState) -> Result<(), NodeRejection> {
         let Some(record) = state.members.get(self.node) else { return Ok(()) };
         check_boot(record, self.data_dir_id, (self.boot_count, self.boot_id))?;
-        if runs_elsewhere(state, record, self.address) {
+        if is_running_elsewhere(state, record, self.address) {
             return Err(NodeRejection::AlreadyRunning { name: record.name.to_string(), address: record.boot.address });
         }
         if self.watermark < record.watermark.current {
@@ -47,7 +47,7 @@ impl LastBoot {
 
 /// Whether `state` lists the node as up at an address other than `taken`. The node cannot still be running at an
 /// address that the caller has taken over, even if some members have not noticed yet.
-fn runs_elsewhere(state: &ClusterState, record: &MemberRecord, taken: SocketAddr) -> bool {
+fn is_running_elsewhere(state: &ClusterState, record: &MemberRecord, taken: SocketAddr) -> bool {
     state.up.contains(&record.node) && record.boot.address != taken
 }
 
@@ -101,7 +101,7 @@ pub fn admit(
     let me = NodeId::from_name(name);
     let layouts = [&state.layout, &state.pending];
     let is_in_layout = layouts.into_iter().flatten().any(|layout| layout.contains(me));
-    let is_up = state.members.get(me).is_some_and(|record| runs_elsewhere(&state, record, boot.address));
+    let is_up = state.members.get(me).is_some_and(|record| is_running_elsewhere(&state, record, boot.address));
     let (generation, data_dir_id, zone, weight) = match state.members.get(me) {
         None if state.members.len() >= MAX_NODES => {
             let free = state.members.iter().find(|record| record.is_removed()).map(|record| record.name.to_string());

@@ -29,13 +29,13 @@ const MIN_CORRECTION_MS: u64 = 100;
 #[derive(Debug)]
 pub struct Clocks {
     /// The timing of the last packet from each node.
-    received: BTreeMap<NodeId, Received>,
+    last_received: BTreeMap<NodeId, Received>,
     /// The bases of the clocks of the other members that are up.
     up: BTreeMap<NodeId, i64>,
     /// The last known bases of members that are down.
     down: BTreeMap<NodeId, i64>,
     /// The base of this node's clock.
-    own: i64,
+    own_base: i64,
     /// The base of the cluster time.
     cluster: i64,
 }
@@ -49,14 +49,20 @@ struct Received {
 
 impl Clocks {
     pub(super) fn new(now: Now) -> Clocks {
-        let own = base(now);
-        Clocks { received: BTreeMap::new(), up: BTreeMap::new(), down: BTreeMap::new(), own, cluster: own }
+        let own_base = base(now);
+        Clocks {
+            last_received: BTreeMap::new(),
+            up: BTreeMap::new(),
+            down: BTreeMap::new(),
+            own_base,
+            cluster: own_base,
+        }
     }
 
     /// Returns the timestamps for a packet that is sent now.
     pub(super) fn timestamps(&self, now: Now, to: NodeId) -> Timestamps {
         let sent_at = now.wall;
-        let Some(Received { sent_at: echo, received_at }) = self.received.get(&to).copied() else {
+        let Some(Received { sent_at: echo, received_at }) = self.last_received.get(&to).copied() else {
             return Timestamps { sent_at, echo: WallTime(0), echo_received_at: WallTime(0) };
         };
         // Derive the arrival time from the monotonic clock, so that both timestamps agree even if the wall clock was
@@ -67,8 +73,8 @@ impl Clocks {
 
     /// Records the timestamps of a packet that has just arrived.
     pub(super) fn receive(&mut self, now: Now, from: NodeId, timestamps: Timestamps) {
-        self.received.insert(from, Received { sent_at: timestamps.sent_at, received_at: now.instant });
-        if let Some(offset) = measure(now.wall, timestamps) {
+        self.last_received.insert(from, Received { sent_at: timestamps.sent_at, received_at: now.instant });
+        if let Some(offset) = measure_offset(now.wall, timestamps) {
             self.up.insert(from, base(now).saturating_add(offset));
             self.down.remove(&from);
         }
@@ -76,21 +82,21 @@ impl Clocks {
 
     /// Recomputes the cluster time, taking into account that this node's wall clock may have been stepped.
     pub(super) fn update(&mut self, now: Now) {
-        self.own = base(now);
+        self.own_base = base(now);
         self.update_median();
     }
 
     /// Records which members are up, and forgets nodes that are not members, for which `liveness` returns `None`.
     pub(super) fn update_members(&mut self, liveness: impl Fn(NodeId) -> Option<Liveness>) {
         let is_up = |node: &NodeId| liveness(*node).is_some_and(|liveness| liveness != Liveness::Down);
-        self.received.retain(|node, _| is_up(node));
+        self.last_received.retain(|node, _| is_up(node));
         self.down.extend(self.up.extract_if(.., |node, _| !is_up(node)));
         self.down.retain(|node, _| liveness(*node).is_some());
     }
 
     /// Returns how many milliseconds a member's clock is ahead of this node's, if that has been measured.
     pub fn offset(&self, node: NodeId) -> Option<i64> {
-        self.up.get(&node).map(|base| base.saturating_sub(self.own))
+        self.up.get(&node).map(|base| base.saturating_sub(self.own_base))
     }
 
     /// Returns the cluster time. It is reliable if the clocks of a majority of the `members` are known.
@@ -105,15 +111,15 @@ impl Clocks {
     /// would determine the cluster time as soon as another node went down. However, if more peers are down than up, the
     /// down ones are excluded, because their clocks may have been corrected since.
     fn update_median(&mut self) {
-        let mut all: Vec<i64> = self.up.values().copied().chain([self.own]).collect();
+        let mut all: Vec<i64> = self.up.values().copied().chain([self.own_base]).collect();
         if self.down.len() <= self.up.len() {
             all.extend(self.down.values());
         }
         all.sort_unstable();
         let median = all[(all.len() - 1) / 2];
         // Measurements jitter, and every change publishes a new view, so small changes are ignored.
-        let (base, min_change) = if median.abs_diff(self.own) < MIN_OFFSET_MS {
-            (self.own, MIN_CORRECTION_MS)
+        let (base, min_change) = if median.abs_diff(self.own_base) < MIN_OFFSET_MS {
+            (self.own_base, MIN_CORRECTION_MS)
         } else {
             (median, MIN_OFFSET_MS)
         };
@@ -130,7 +136,7 @@ fn base(now: Now) -> i64 {
 
 /// Returns how many milliseconds the sender's clock is ahead (negative if behind). Returns `None` unless the packet is
 /// a prompt reply to one from this node.
-fn measure(now: WallTime, timestamps: Timestamps) -> Option<i64> {
+fn measure_offset(now: WallTime, timestamps: Timestamps) -> Option<i64> {
     let rtt = now.0.checked_sub(timestamps.echo.0)?;
     if u128::from(rtt) > MAX_RTT.as_millis() {
         return None;
@@ -188,9 +194,9 @@ mod tests {
 
     /// Returns how far the cluster time is ahead of the local clock, given the offsets of the other members.
     fn cluster_offset(clocks: &mut Clocks, offsets: &[i64]) -> i64 {
-        clocks.up = offsets.iter().zip(1..).map(|(offset, node)| (NodeId(node), clocks.own + offset)).collect();
+        clocks.up = offsets.iter().zip(1..).map(|(offset, node)| (NodeId(node), clocks.own_base + offset)).collect();
         clocks.update_median();
-        clocks.cluster - clocks.own
+        clocks.cluster - clocks.own_base
     }
 
     #[test]
@@ -209,7 +215,7 @@ mod tests {
         let mut offset_with = |liveness: [Option<Liveness>; 2]| {
             clocks.update_members(|node| liveness[node.0 as usize - 1]);
             clocks.update_median();
-            (clocks.cluster - clocks.own, clocks.cluster_clock(3).is_reliable)
+            (clocks.cluster - clocks.own_base, clocks.cluster_clock(3).is_reliable)
         };
         let up = Some(Liveness::Up);
         let down = Some(Liveness::Down);

@@ -136,7 +136,7 @@ impl LayoutTracker {
             ChangeStep::Transfer => CompletedStep::Transfer,
             ChangeStep::Read => CompletedStep::Read,
         };
-        let cores = table.own().boot.shard_map.count;
+        let cores = table.local_record().boot.shard_map.count;
         if completed > self.completed && (0..cores).all(|core| self.cores_done.contains(&CoreId(core))) {
             self.completed = completed;
             self.is_dirty = true;
@@ -201,7 +201,7 @@ impl LayoutTracker {
     fn can_switch_to(&self, rival: LayoutId, table: &LocalTable) -> bool {
         let has_switched = |node| table.get(node).is_some_and(|record| record.progress.layout_id == rival);
         self.completed < CompletedStep::Transfer
-            || self.participants(table).into_iter().any(|node| node != table.me() && has_switched(node))
+            || self.participants(table).into_iter().any(|node| node != table.local_id() && has_switched(node))
     }
 
     /// Returns whether a layout from another member is valid, and reports it if not.

@@ -24,7 +24,7 @@ impl LocalTable {
         LocalTable { me, digest: members.digest(), members, is_dirty: true }
     }
 
-    pub(super) fn me(&self) -> NodeId {
+    pub(super) fn local_id(&self) -> NodeId {
         self.me
     }
 
@@ -50,7 +50,7 @@ impl LocalTable {
     }
 
     /// Returns this node's own record.
-    pub(super) fn own(&self) -> &MemberRecord {
+    pub(super) fn local_record(&self) -> &MemberRecord {
         self.members.get(self.me).expect("a node is in its own member table")
     }
 

@@ -177,7 +177,7 @@ impl Membership {
 
     /// Whether the caller should send [`Input::HasData`] periodically.
     pub fn needs_data_report(&self) -> bool {
-        let own = self.state.table.own();
+        let own = self.state.table.local_record();
         self.state.persister.has_persisted() && (!own.has_data || own.state == MemberState::Leaving)
     }
 
@@ -191,7 +191,7 @@ impl Membership {
         let env = &mut Env { now, effects, timers: &mut self.timers };
         match input {
             // A seed address can be this node's own.
-            Input::Packet { packet, .. } if packet.sender == state.table.me() => {}
+            Input::Packet { packet, .. } if packet.sender == state.table.local_id() => {}
             Input::Packet { from, transport, packet } => {
                 state.on_packet(&packet, transport, env);
                 self.push_pull.on_packet(state, from, &packet, env);

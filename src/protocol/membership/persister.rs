@@ -91,12 +91,12 @@ impl Persister {
         self.needs_write = false;
 
         // The new progress and watermark go into the copy only, so that no other member sees them before the fsync.
-        let me = table.me();
+        let me = table.local_id();
         let mut members = table.take_snapshot();
         let (layouts, progress) = layouts.take_snapshot();
         let own = members.get_mut(me).expect("a node is in its own member table");
         own.progress.merge(progress);
-        if self.watermark.take_increment(env.now.instant) {
+        if self.watermark.take_watermark_increment(env.now.instant) {
             own.watermark.current = own.watermark.current.saturating_add(1);
         }
         self.in_flight = Some(StateWrite {

@@ -33,7 +33,7 @@ impl<'a> Planner<'a> {
         let mut staged = Vec::new();
         for record in self.table.iter() {
             let kinds = match self.layouts.newest().node(record.node) {
-                Some(node) => differences(record, node),
+                Some(node) => staged_changes_of(record, node),
                 None if self.is_joining(record) => vec![ChangeKind::Join],
                 None => Vec::new(),
             };
@@ -54,7 +54,7 @@ impl<'a> Planner<'a> {
         let mut nodes = Vec::new();
         for node in self.layouts.newest().nodes() {
             match self.table.get(node.id) {
-                Some(record) if departure(record, node).is_some() => {}
+                Some(record) if staged_departure(record, node).is_some() => {}
                 Some(record) => nodes.push(record.to_layout_node()),
                 None => nodes.push(node.clone()),
             }
@@ -135,11 +135,11 @@ impl<'a> Planner<'a> {
         if nodes.len() < base.replica_count() {
             return Err(CommandError::TooFewNodes { left: nodes.len(), n: base.replication().n });
         }
-        let removed = removals(staged);
+        let removed = staged_removals(staged);
         let participants: BTreeSet<NodeId> = base.nodes().iter().chain(nodes).map(|node| node.id).collect();
         let names: Vec<String> = participants
             .into_iter()
-            .filter(|&node| self.remains(node, &removed) && !self.detector.is_up(node))
+            .filter(|&node| self.remains_in_layout(node, &removed) && !self.detector.is_up(node))
             .map(|node| self.table.get(node).map_or_else(|| node.to_string(), |record| record.name.to_string()))
             .collect();
         if !names.is_empty() {
@@ -150,7 +150,7 @@ impl<'a> Planner<'a> {
 
     /// Returns the nodes that are down and staged for removal, but that the change in progress still waits for.
     pub(super) fn blocking_removals(&self, staged: &[StagedChange]) -> BTreeSet<NodeId> {
-        let mut nodes = removals(staged);
+        let mut nodes = staged_removals(staged);
         // The change also waits for nodes that are not in the pending layout, and therefore have no staged changes.
         nodes
             .extend(self.table.iter().filter(|record| record.intent.value == Intent::Remove).map(|record| record.node));
@@ -163,7 +163,7 @@ impl<'a> Planner<'a> {
         let current = &self.layouts.current;
         let is_source = |node: &LayoutNode| {
             let has_data = self.table.get(node.id).is_some_and(|record| record.data_dir_id == node.data_dir_id);
-            has_data && self.remains(node.id, removed)
+            has_data && self.remains_in_layout(node.id, removed)
         };
         let sources: Vec<bool> = current.nodes().iter().map(is_source).collect();
         let partitions = count_partitions(current, |partition| {
@@ -185,27 +185,29 @@ impl<'a> Planner<'a> {
     /// intersect every write quorum, or if no remaining node gives up the partition.
     fn keeps_all_writes(&self, pending: &Layout, partition: Partition, removed: &BTreeSet<NodeId>) -> bool {
         let current = &self.layouts.current;
-        let replicas: Vec<NodeId> = pending.replicas(partition).filter(|&node| self.remains(node, removed)).collect();
+        let replicas: Vec<NodeId> =
+            pending.replicas(partition).filter(|&node| self.remains_in_layout(node, removed)).collect();
         let has_new_replica = replicas.iter().any(|&node| !current.is_replica(node, partition));
         let n = current.replica_count();
         let w = usize::from(current.replication().w).min(n);
-        let is_given_up =
-            current.replicas(partition).any(|node| self.remains(node, removed) && !pending.is_replica(node, partition));
+        let is_given_up = current
+            .replicas(partition)
+            .any(|node| self.remains_in_layout(node, removed) && !pending.is_replica(node, partition));
         has_new_replica || replicas.len() + w > n || !is_given_up
     }
 
-    fn remains(&self, node: NodeId, removed: &BTreeSet<NodeId>) -> bool {
+    fn remains_in_layout(&self, node: NodeId, removed: &BTreeSet<NodeId>) -> bool {
         !removed.contains(&node) && !self.table.is_removed(node)
     }
 }
 
 /// Returns the nodes that are staged to leave without handing off their data.
-pub(super) fn removals(staged: &[StagedChange]) -> BTreeSet<NodeId> {
+pub(super) fn staged_removals(staged: &[StagedChange]) -> BTreeSet<NodeId> {
     staged.iter().filter(|change| change.kind == ChangeKind::Remove).map(|change| change.node).collect()
 }
 
 /// Returns how a node of the newest layout is staged to leave it, if at all.
-fn departure(record: &MemberRecord, node: &LayoutNode) -> Option<ChangeKind> {
+fn staged_departure(record: &MemberRecord, node: &LayoutNode) -> Option<ChangeKind> {
     match record.intent.value {
         _ if record.is_removed() => Some(ChangeKind::Remove),
         Intent::Leave if record.data_dir_id == node.data_dir_id => Some(ChangeKind::Leave),
@@ -216,8 +218,8 @@ fn departure(record: &MemberRecord, node: &LayoutNode) -> Option<ChangeKind> {
 }
 
 /// Returns the staged changes of a node that is in the newest layout.
-fn differences(record: &MemberRecord, node: &LayoutNode) -> Vec<ChangeKind> {
-    if let Some(kind) = departure(record, node) {
+fn staged_changes_of(record: &MemberRecord, node: &LayoutNode) -> Vec<ChangeKind> {
+    if let Some(kind) = staged_departure(record, node) {
         return vec![kind];
     }
     let mut kinds = Vec::new();

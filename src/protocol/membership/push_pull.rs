@@ -75,9 +75,9 @@ impl PushPull {
         let Some(exchange) = self.in_flight.remove(&id) else { return Ok(()) };
         match result {
             Ok(theirs) => {
-                let is_removed = theirs.members.get(state.table.me()).is_some_and(MemberRecord::is_removed);
+                let is_removed = theirs.members.get(state.table.local_id()).is_some_and(MemberRecord::is_removed);
                 if exchange.announces_departure && is_removed {
-                    return Err(NodeRejection::Left { name: state.table.own().name.to_string() });
+                    return Err(NodeRejection::Left { name: state.table.local_record().name.to_string() });
                 }
                 state.merge(&theirs, env)?;
             }
@@ -100,7 +100,7 @@ impl PushPull {
 
     /// If this node has left, announces that to the remaining members. This is repeated until one of them confirms it.
     pub(super) fn announce_departure(&mut self, state: &MembershipState, env: &mut Env) {
-        if !state.table.own().is_removed() {
+        if !state.table.local_record().is_removed() {
             return;
         }
         for peer in live_peers(state).filter(|peer| state.layouts.active().contains(peer.node)).take(FANOUT) {
@@ -133,7 +133,7 @@ impl PushPull {
         env.effects.push(Effect::Exchange { id, to, address, request });
         // A member that is leaving too may stop before it has passed on the departure.
         let is_remaining = to.is_some_and(|node| state.layouts.active().contains(node));
-        let announces_departure = is_remaining && state.table.own().is_removed() && state.is_durable();
+        let announces_departure = is_remaining && state.table.local_record().is_removed() && state.is_durable();
         self.in_flight.insert(id, Exchange { to, address, announces_departure });
     }
 }
@@ -159,6 +159,6 @@ pub(super) fn on_request(
 
 /// Returns the other members that are up, sorted by id.
 fn live_peers(state: &MembershipState) -> impl Iterator<Item = &MemberRecord> {
-    let peers = state.table.iter().filter(|record| record.node != state.table.me() && !record.is_removed());
+    let peers = state.table.iter().filter(|record| record.node != state.table.local_id() && !record.is_removed());
     peers.filter(|record| state.detector.is_up(record.node))
 }

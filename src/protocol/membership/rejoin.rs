@@ -47,7 +47,7 @@ impl Rejoin {
     /// is reachable, it also starts an exchange with the first of those members.
     pub(super) fn on_timer(&mut self, state: &mut MembershipState, push_pull: &mut PushPull, env: &mut Env) {
         let now = env.now.instant;
-        let me = state.table.me();
+        let me = state.table.local_id();
         let is_isolated = !state.table.iter().any(|record| record.node != me && state.detector.is_up(record.node));
         let targets = self.next_targets(state);
         state.detector.swim.expire_orphaned_suspects(now);
@@ -77,7 +77,7 @@ impl Rejoin {
         let mut targets: Vec<(NodeId, SocketAddr)> = state
             .table
             .iter()
-            .filter(|record| record.node != state.table.me() && !record.is_removed() && is_target(record.node))
+            .filter(|record| record.node != state.table.local_id() && !record.is_removed() && is_target(record.node))
             .map(|record| (record.node, record.boot.address))
             .collect();
         let start = targets.partition_point(|&(node, _)| node <= self.last_target);

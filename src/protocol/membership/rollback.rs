@@ -49,7 +49,7 @@ impl WatermarkSchedule {
     /// Returns whether the next write to disk should increment the watermark. Booting alone does not increment it, so
     /// that starting a copy of the data directory, which is rejected before it stores anything, does not stop the
     /// original node.
-    pub(super) fn take_increment(&mut self, now: Instant) -> bool {
+    pub(super) fn take_watermark_increment(&mut self, now: Instant) -> bool {
         let increments = self.has_appended || self.is_due(now);
         if increments {
             *self = WatermarkSchedule::new(now);
@@ -68,7 +68,7 @@ pub(super) fn detect(table: &mut LocalTable, theirs: &MemberTable, env: &mut Env
         }
         // `remote` may come from an image that ran in isolation, whose watermark says nothing about the real data
         // directory. It is evidence only if `local` was recovered from that boot, or if the record is this node's own.
-        let is_evidence = local.watermark.recovered_from == remote.boot.id || local.node == table.me();
+        let is_evidence = local.watermark.recovered_from == remote.boot.id || local.node == table.local_id();
         let is_rolled_back =
             remote.is_rolled_back || is_rollback_of(remote, local) || (is_evidence && is_rollback_of(local, remote));
         // Of two boots with the same count, the one that loses the merge stops without being flagged.

@@ -49,12 +49,12 @@ impl MembershipState {
         if theirs.cluster != Some(self.cluster.id) || theirs.partitions != self.cluster.partitions {
             return Ok(());
         }
-        if let Some(remote) = theirs.members.get(self.table.me()) {
-            admission::check_running(self.table.own(), remote)?;
+        if let Some(remote) = theirs.members.get(self.table.local_id()) {
+            admission::check_running(self.table.local_record(), remote)?;
         }
         rollback::detect(&mut self.table, &theirs.members, env);
-        if self.table.own().is_rolled_back {
-            return Err(NodeRejection::RolledBack { name: self.table.own().name.to_string() });
+        if self.table.local_record().is_rolled_back {
+            return Err(NodeRejection::RolledBack { name: self.table.local_record().name.to_string() });
         }
         self.table.merge(&theirs.members, env);
         if let Some(layout) = &theirs.layout {
@@ -78,7 +78,7 @@ impl MembershipState {
 
     /// Advertises a new address for this node. The HTTP address follows if it had the same host.
     pub(super) fn change_address(&mut self, address: SocketAddr, env: &mut Env) {
-        self.table.update(self.table.me(), |record| {
+        self.table.update(self.table.local_id(), |record| {
             let boot = &mut record.boot;
             if boot.http.ip() == boot.address.ip() {
                 boot.http.set_ip(address.ip());
@@ -95,10 +95,10 @@ impl MembershipState {
     pub(super) fn run_swim_actions(&mut self, reply_to: Option<(NodeId, Transport)>, env: &mut Env) {
         let now = env.now;
         let wrap = |to, payload| Packet {
-            sender: self.table.me(),
+            sender: self.table.local_id(),
             layout: self.layouts.active().newest().id(),
             table_digest: self.table.digest(),
-            watermark: self.table.own().watermark.current,
+            watermark: self.table.local_record().watermark.current,
             payload,
             timestamps: self.clocks.timestamps(now, to),
         };

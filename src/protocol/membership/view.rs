@@ -43,7 +43,7 @@ impl ViewPublisher {
             Some(pending) if state.layouts.step() == ChangeStep::Read => pending,
             _ => &active.current,
         };
-        let is_same_step = previous.is_some_and(|view| shows_step(view, &state.layouts));
+        let is_same_step = previous.is_some_and(|view| reflects_active_step(view, &state.layouts));
         if let Some(view) = previous {
             if has_same_members && is_same_step && view.layout.id() == read_layout.id() && view.clock == clock {
                 return;
@@ -58,14 +58,14 @@ impl ViewPublisher {
         };
         let epoch = previous.map_or(1, |view| view.epoch + 1);
         let layout = Arc::clone(read_layout);
-        let view = Arc::new(View { me: state.table.me(), epoch, layout, change, members, clock });
+        let view = Arc::new(View { me: state.table.local_id(), epoch, layout, change, members, clock });
         self.published = Some(Arc::clone(&view));
         env.effects.push(Effect::View(view));
     }
 }
 
 /// Whether the view already reflects the active pending layout and step.
-fn shows_step(view: &View, layouts: &LayoutTracker) -> bool {
+fn reflects_active_step(view: &View, layouts: &LayoutTracker) -> bool {
     let published = view.change.as_ref().map(|change| (change.pending.id(), change.step));
     published == layouts.active().pending_id().map(|id| (id, layouts.step()))
 }

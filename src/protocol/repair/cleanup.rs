@@ -16,7 +16,7 @@ use crate::state::ShardState;
 #[derive(Debug, Default)]
 pub(super) struct Cleanup {
     /// The partitions of this shard that this node does not replicate.
-    unowned: Vec<Partition>,
+    unreplicated_partitions: Vec<Partition>,
     next_check: Instant,
     /// Number of unowned partitions that held keys at the last check.
     pub(super) partitions_with_data: u64,
@@ -26,15 +26,16 @@ pub(super) struct Cleanup {
 
 impl Cleanup {
     pub(super) fn on_view(&mut self, state: &ShardState) {
-        let unowned: Vec<Partition> = state.partitions().filter(|partition| is_unowned(state, *partition)).collect();
-        if state.view.epoch == 0 || unowned != self.unowned {
+        let unreplicated_partitions: Vec<Partition> =
+            state.partitions().filter(|partition| is_unowned(state, *partition)).collect();
+        if state.view.epoch == 0 || unreplicated_partitions != self.unreplicated_partitions {
             self.pending.clear();
             self.next_check = state.now.instant;
         }
-        if unowned.is_empty() {
+        if unreplicated_partitions.is_empty() {
             self.partitions_with_data = 0;
         }
-        self.unowned = unowned;
+        self.unreplicated_partitions = unreplicated_partitions;
     }
 
     /// Checks every [`CLEANUP_INTERVAL`] which unowned partitions hold keys.
@@ -45,11 +46,16 @@ impl Cleanup {
         in_session: impl Iterator<Item = Partition>,
     ) {
         let is_stable = state.view.epoch > 0 && state.view.change.is_none();
-        if !is_stable || state.now.instant < self.next_check || self.unowned.is_empty() {
+        if !is_stable || state.now.instant < self.next_check || self.unreplicated_partitions.is_empty() {
             return;
         }
         self.next_check = state.now.instant + CLEANUP_INTERVAL;
-        self.pending = self.unowned.iter().copied().filter(|partition| trees.summary(*partition).keys > 0).collect();
+        self.pending = self
+            .unreplicated_partitions
+            .iter()
+            .copied()
+            .filter(|partition| trees.summary(*partition).keys > 0)
+            .collect();
         self.partitions_with_data = self.pending.len() as u64;
         for busy in in_session {
             self.pending.retain(|partition| *partition != busy);

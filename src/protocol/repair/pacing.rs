@@ -14,7 +14,7 @@ use crate::limits::{MAX_PEER_PAUSE, SESSION_BACKOFF};
 pub(super) struct PeerPacing {
     /// Peer cores that failed to serve a session and have not sent a page since. The I/O thread of such a core may be
     /// busy for minutes while the core still answers all other requests.
-    overloaded: BTreeMap<PeerCore, Overloaded>,
+    overloaded_peers: BTreeMap<PeerCore, Overloaded>,
     /// The end of the pause that a peer requested with its last page. Most sessions need only one page, so the pause
     /// applies to all sessions of that kind of work.
     paused_until: BTreeMap<(PeerCore, BackgroundWork), Instant>,
@@ -29,23 +29,23 @@ struct Overloaded {
 impl PeerPacing {
     /// Backs off from a peer core that timed out or rejected a request as overloaded.
     pub(super) fn on_overloaded(&mut self, peer: PeerCore, now: Instant) {
-        let overloaded = self.overloaded.entry(peer).or_default();
+        let overload = self.overloaded_peers.entry(peer).or_default();
         // Sessions that started together fail together, so they count as one failure.
-        if now >= overloaded.backoff_until {
-            overloaded.failures += 1;
-            overloaded.backoff_until = now + SESSION_BACKOFF.delay(overloaded.failures);
+        if now >= overload.backoff_until {
+            overload.failures += 1;
+            overload.backoff_until = now + SESSION_BACKOFF.delay(overload.failures);
         }
     }
 
     /// Resets the backoff of a peer core that has sent a page, and starts the pause that it requested.
     pub(super) fn on_page(&mut self, peer: PeerCore, work: BackgroundWork, pause: Duration, now: Instant) {
-        self.overloaded.remove(&peer);
+        self.overloaded_peers.remove(&peer);
         self.paused_until.insert((peer, work), now + pause.min(MAX_PEER_PAUSE));
     }
 
     /// Returns when one session may probe an overloaded peer core, or `None` if it is not known to be overloaded.
     pub(super) fn backoff_until(&self, peer: PeerCore) -> Option<Instant> {
-        self.overloaded.get(&peer).map(|overloaded| overloaded.backoff_until)
+        self.overloaded_peers.get(&peer).map(|overload| overload.backoff_until)
     }
 
     pub(super) fn is_paused(&self, peer: PeerCore, work: BackgroundWork, now: Instant) -> bool {

@@ -17,9 +17,9 @@ pub(crate) struct MissingPartitions(BTreeMap<Partition, Sources>);
 #[derive(Debug, Default)]
 struct Sources {
     /// Replicas that have been copied completely.
-    copied: BTreeSet<NodeId>,
+    copied_replicas: BTreeSet<NodeId>,
     /// Replicas that are corrupt too, and are themselves being restored.
-    corrupt: BTreeSet<NodeId>,
+    corrupt_replicas: BTreeSet<NodeId>,
 }
 
 impl MissingPartitions {
@@ -37,21 +37,21 @@ impl MissingPartitions {
 
     /// Whether the partition still has to be copied from this replica.
     pub(crate) fn needs_copy_from(&self, partition: Partition, node: NodeId) -> bool {
-        !self.0.is_empty() && self.0.get(&partition).is_some_and(|sources| !sources.copied.contains(&node))
+        !self.0.is_empty() && self.0.get(&partition).is_some_and(|sources| !sources.copied_replicas.contains(&node))
     }
 
     /// Records that all data of the replica on `node` has been copied and is durable locally.
     pub(crate) fn on_copied(&mut self, partition: Partition, node: NodeId) {
         if let Some(sources) = self.0.get_mut(&partition) {
-            sources.corrupt.remove(&node);
-            sources.copied.insert(node);
+            sources.corrupt_replicas.remove(&node);
+            sources.copied_replicas.insert(node);
         }
     }
 
     /// Records that the replica on `node` is itself being restored.
     pub(crate) fn on_source_corrupt(&mut self, partition: Partition, node: NodeId) {
         if let Some(sources) = self.0.get_mut(&partition) {
-            sources.corrupt.insert(node);
+            sources.corrupt_replicas.insert(node);
         }
     }
 
@@ -66,8 +66,8 @@ impl MissingPartitions {
                 || view.layout.replicas(partition).all(|node| {
                     node == view.me
                         || view.member(node).is_none_or(|member| member.is_removed)
-                        || sources.copied.contains(&node)
-                        || sources.corrupt.contains(&node)
+                        || sources.copied_replicas.contains(&node)
+                        || sources.corrupt_replicas.contains(&node)
                 })
         });
         for (partition, _) in restored {

@@ -88,7 +88,7 @@ impl Repair {
             return false;
         }
         let Some(peer) = state.peer_core((partition, node)) else { return false };
-        let mut with_peer = self.sessions.values().filter(|session| involves(state, session, peer));
+        let mut with_peer = self.sessions.values().filter(|session| involves_peer(state, session, peer));
         match self.pacing.backoff_until(peer) {
             Some(until) => state.now.instant >= until && with_peer.next().is_none(),
             None => kind != SessionKind::Repair || with_peer.all(|session| session.kind != SessionKind::Repair),
@@ -96,6 +96,6 @@ impl Repair {
     }
 }
 
-fn involves(state: &ShardState, session: &Session, peer: PeerCore) -> bool {
+fn involves_peer(state: &ShardState, session: &Session, peer: PeerCore) -> bool {
     session.peers.contains(&peer.0) && state.peer_core((session.partition, peer.0)) == Some(peer)
 }

@@ -80,7 +80,7 @@ struct Window {
     /// The local keys in the window, in ascending order.
     keys: VecDeque<KeyDigest>,
     /// Keys that a replica may still lack, because they changed during the exchange or are being garbage-collected.
-    skipped: BTreeSet<Key>,
+    skipped_keys: BTreeSet<Key>,
 }
 
 /// The progress of exchanging a window with one peer.
@@ -310,8 +310,8 @@ impl Session {
             self.pull(state, pacing);
             Ok(())
         } else if self.kind == SessionKind::Cleanup {
-            self.has_kept_keys |= !self.window.skipped.is_empty();
-            self.window.keys.retain(|entry| !self.window.skipped.contains(&entry.key));
+            self.has_kept_keys |= !self.window.skipped_keys.is_empty();
+            self.window.keys.retain(|entry| !self.window.skipped_keys.contains(&entry.key));
             self.stage = Stage::Delete;
             self.continue_deletes(state)
         } else {
@@ -421,7 +421,7 @@ impl Session {
             );
         } else {
             self.exchange.in_flight -= 1;
-            self.window.skipped.insert(key);
+            self.window.skipped_keys.insert(key);
         }
     }
 

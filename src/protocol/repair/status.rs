@@ -27,7 +27,7 @@ pub struct OutOfSync {
     /// Whether the local replica differs from all others while those agree.
     pub is_outlier: bool,
     /// Number of repairs that have not resolved the divergence.
-    pub repairs: u32,
+    pub unsuccessful_repairs: u32,
     /// The state of the repair.
     pub state: RepairState,
 }
@@ -69,7 +69,7 @@ impl Repair {
                     age: state.now.instant.since(divergence.since()),
                     leaves: divergence.leaf_count(),
                     is_outlier: self.anti_entropy.is_outlier(state, partition),
-                    repairs: divergence.sessions,
+                    unsuccessful_repairs: divergence.sessions,
                     state: self.repair_state(state, (partition, node), divergence),
                 })
             })

@@ -30,11 +30,11 @@ pub(crate) struct Transfers {
     /// The sources that have not been copied yet, and the earliest time of the next attempt.
     pub(super) remaining: BTreeMap<PeerReplica, Instant>,
     /// Sources that cannot read their replica.
-    corrupt: BTreeSet<PeerReplica>,
+    corrupt_sources: BTreeSet<PeerReplica>,
     /// For each peer core, the partitions to copy whose Merkle roots have not been compared yet.
-    unchecked: BTreeMap<PeerCore, Vec<Partition>>,
+    awaiting_root_check: BTreeMap<PeerCore, Vec<Partition>>,
     /// Root comparisons in flight, keyed by their first partition and the source node.
-    checks: BTreeMap<PeerReplica, TransferCheck>,
+    root_checks: BTreeMap<PeerReplica, TransferCheck>,
 }
 
 /// A comparison of all partitions that are to be copied from one peer core.
@@ -63,7 +63,7 @@ impl Transfers {
             // The session waits until the root comparison has completed or timed out.
             self.remaining.insert(source, state.now.instant + PEER_REQUEST_TIMEOUT);
             if let Some(peer) = state.peer_core(source) {
-                self.unchecked.entry(peer).or_default().push(source.0);
+                self.awaiting_root_check.entry(peer).or_default().push(source.0);
             }
         }
     }
@@ -72,12 +72,12 @@ impl Transfers {
     /// restart, then need no session.
     pub(super) fn on_tick(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
         let Some(layout) = self.layout else { return };
-        for ((node, _), partitions) in std::mem::take(&mut self.unchecked) {
+        for ((node, _), partitions) in std::mem::take(&mut self.awaiting_root_check) {
             let partitions: Arc<[Partition]> = partitions.into();
             let local_roots = local_digests(trees, &partitions, TreeLevel::Root);
             let request = compare_request(&partitions, TreeLevel::Root, &local_roots);
             state.send(node, partitions[0], request, RpcPurpose::TransferCheck(layout));
-            self.checks.insert((partitions[0], node), TransferCheck { partitions, local_roots });
+            self.root_checks.insert((partitions[0], node), TransferCheck { partitions, local_roots });
         }
     }
 
@@ -87,7 +87,7 @@ impl Transfers {
         if self.layout != Some(layout) {
             return;
         }
-        let Some(check) = self.checks.remove(&first) else { return };
+        let Some(check) = self.root_checks.remove(&first) else { return };
         let (_, node) = first;
         let remote_roots = peer_digests(node, response, &check.local_roots).unwrap_or_default();
         for (i, partition) in check.partitions.iter().enumerate() {
@@ -105,7 +105,7 @@ impl Transfers {
 
     pub(super) fn complete(&mut self, source: PeerReplica) {
         self.remaining.remove(&source);
-        self.corrupt.remove(&source);
+        self.corrupt_sources.remove(&source);
     }
 
     pub(super) fn retry_at(&mut self, source: PeerReplica, time: Instant) {
@@ -114,7 +114,7 @@ impl Transfers {
 
     pub(super) fn mark_corrupt(&mut self, source: PeerReplica) {
         if self.remaining.contains_key(&source) {
-            self.corrupt.insert(source);
+            self.corrupt_sources.insert(source);
         }
     }
 
@@ -128,8 +128,8 @@ impl Transfers {
             return change.step == ChangeStep::Read;
         }
         self.remaining.keys().all(|&(partition, node)| {
-            let corrupt = self.corrupt.range((partition, NodeId(0))..=(partition, NodeId(u64::MAX)));
-            self.corrupt.contains(&(partition, node)) && corrupt.count() < usize::from(state.quorums.w)
+            let corrupt_sources = self.corrupt_sources.range((partition, NodeId(0))..=(partition, NodeId(u64::MAX)));
+            self.corrupt_sources.contains(&(partition, node)) && corrupt_sources.count() < usize::from(state.quorums.w)
         })
     }
 }

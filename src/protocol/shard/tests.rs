@@ -69,7 +69,7 @@ fn config(actor: u64, replaced: Vec<(Key, Replacement)>) -> ShardConfig {
     let view = View::standalone("node-a", ShardMap { count: 1, salt: 0 }, 16);
     let stored = |(key, replacement)| ReplacedOperation::new(Ring::new(16), &key, replacement);
     let replaced = replaced.into_iter().map(stored).collect();
-    ShardConfig { replaced, ..ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(actor), view) }
+    ShardConfig { dedup_entries: replaced, ..ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(actor), view) }
 }
 
 impl Harness {

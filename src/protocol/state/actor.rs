@@ -20,17 +20,17 @@ pub(crate) struct Actor {
     /// Whether the actor was loaded from disk at startup.
     is_from_disk: bool,
     /// The id to switch to when the current actor is retired.
-    spare: ActorId,
+    next_actor_id: ActorId,
     /// Partitions from which this shard has removed keys, which may have held dots of this actor.
-    dropped: BTreeSet<Partition>,
+    partitions_with_removals: BTreeSet<Partition>,
 }
 
 impl Actor {
-    pub(crate) fn new(node: NodeId, id: ActorId, counter: u64, spare: ActorId) -> Actor {
-        Actor { node, id, counter, is_from_disk: true, spare, dropped: BTreeSet::new() }
+    pub(crate) fn new(node: NodeId, id: ActorId, counter: u64, next_actor_id: ActorId) -> Actor {
+        Actor { node, id, counter, is_from_disk: true, next_actor_id, partitions_with_removals: BTreeSet::new() }
     }
 
-    /// Returns the dot for the next version of a key. The dot stays free until [`Actor::use_dot`] is called.
+    /// Returns the dot for the next version of a key. The dot stays free until [`Actor::mark_dot_used`] is called.
     ///
     /// If the key's history contains dots that this actor has not created yet, the disk was rolled back. The new
     /// version then gets a derived actor id, for this key only.
@@ -43,7 +43,7 @@ impl Actor {
     }
 
     /// Records that a version was created with `dot`. The counter is never reused, even under a derived actor id.
-    pub(crate) fn use_dot(&mut self, dot: Dot) {
+    pub(crate) fn mark_dot_used(&mut self, dot: Dot) {
         assert_eq!(dot.counter, self.counter + 1, "an actor uses its dots in order, and each of them once");
         self.counter = dot.counter;
     }
@@ -66,15 +66,15 @@ impl Actor {
 
     /// Records that this shard has removed keys of the partition.
     pub(crate) fn record_key_removal(&mut self, partition: Partition) {
-        self.dropped.insert(partition);
+        self.partitions_with_removals.insert(partition);
     }
 
     /// Switches to a fresh actor if this shard has removed keys of the partition. Must be called before creating a dot
     /// in that partition.
     pub(crate) fn renew_if_keys_removed(&mut self, partition: Partition) {
-        if self.dropped.contains(&partition) {
+        if self.partitions_with_removals.contains(&partition) {
             self.renew();
-            self.dropped.clear();
+            self.partitions_with_removals.clear();
         }
     }
 
@@ -87,12 +87,12 @@ impl Actor {
 
     /// Returns the actor and counter to persist at a clean shutdown.
     pub(crate) fn after_shutdown(&self) -> (ActorId, u64) {
-        if self.dropped.is_empty() { (self.id, self.counter) } else { (self.spare, 0) }
+        if self.partitions_with_removals.is_empty() { (self.id, self.counter) } else { (self.next_actor_id, 0) }
     }
 
     fn renew(&mut self) {
-        self.replace(self.spare);
-        self.spare = ActorId::new(self.node, seahash::hash(&self.spare.0.to_le_bytes()));
+        self.replace(self.next_actor_id);
+        self.next_actor_id = ActorId::new(self.node, seahash::hash(&self.next_actor_id.0.to_le_bytes()));
     }
 }
 
@@ -128,7 +128,7 @@ mod tests {
         for _ in 0..3 {
             let dot = actor.next_dot(Some(&versions));
             versions = versions.create(dot, write()).unwrap().versions;
-            actor.use_dot(dot);
+            actor.mark_dot_used(dot);
             assert!(versions.as_slice().iter().all(|version| versions.history().covers(version.dot)));
         }
         assert_eq!(versions.as_slice().len(), 3);

@@ -40,7 +40,7 @@ pub struct ShardConfig {
     /// The node's view of the cluster at startup.
     pub view: Arc<View>,
     /// The stored entries of the deduplication table, oldest first.
-    pub replaced: Vec<ReplacedOperation>,
+    pub dedup_entries: Vec<ReplacedOperation>,
     /// Maximum number of entries in the deduplication table, at [`OPERATION_BYTES`](crate::OPERATION_BYTES) each.
     pub dedup_capacity: u32,
     /// The stored hints.
@@ -79,7 +79,7 @@ impl ShardConfig {
             counter: 0,
             spare_actor: ActorId(u64::MAX),
             view: Arc::new(view),
-            replaced: vec![],
+            dedup_entries: vec![],
             dedup_capacity: 65_536,
             hints: vec![],
             missing: BTreeSet::new(),

@@ -36,13 +36,13 @@ pub(crate) fn are_in_sync(a: &KeyVersions, b: &KeyVersions) -> bool {
 #[derive(Debug)]
 pub(crate) struct KeyQueues {
     /// Keys that are being loaded, or whose newest versions are not durable yet.
-    busy: Table<Key, BusyKey>,
-    /// The keys of unsynced records, by LSN. A key may leave `busy` once its record is durable.
-    unsynced: VecDeque<(Lsn, Key)>,
+    busy_keys: Table<Key, BusyKey>,
+    /// The keys of unsynced records, by LSN. A key may leave `busy_keys` once its record is durable.
+    unsynced_keys: VecDeque<(Lsn, Key)>,
     /// Requests that are waiting for an fsync, by LSN.
-    awaiting: VecDeque<(Lsn, Requester)>,
+    fsync_waiters: VecDeque<(Lsn, Requester)>,
     /// Entries that unsynced records add to the garbage collection queues, by LSN.
-    deletions: VecDeque<(Lsn, Partition, Deletion)>,
+    unsynced_deletions: VecDeque<(Lsn, Partition, Deletion)>,
     last_lsn: Lsn,
     durable_lsn: Lsn,
     pub(crate) dedup: DedupTable,
@@ -59,10 +59,10 @@ enum BusyKey {
 impl KeyQueues {
     pub(crate) fn new(seed: u64, dedup: DedupTable) -> KeyQueues {
         KeyQueues {
-            busy: Table::new(seed),
-            unsynced: VecDeque::new(),
-            awaiting: VecDeque::new(),
-            deletions: VecDeque::new(),
+            busy_keys: Table::new(seed),
+            unsynced_keys: VecDeque::new(),
+            fsync_waiters: VecDeque::new(),
+            unsynced_deletions: VecDeque::new(),
             last_lsn: Lsn::default(),
             durable_lsn: Lsn::default(),
             dedup,
@@ -80,12 +80,12 @@ impl KeyQueues {
     }
 
     pub(crate) fn is_busy(&self, key: &Key) -> bool {
-        self.busy.contains(key)
+        self.busy_keys.contains(key)
     }
 
     /// Removes and returns the tasks of a key that the store has just loaded.
     pub(crate) fn take_tasks(&mut self, key: &Key) -> VecDeque<KeyTask> {
-        match self.busy.remove(key) {
+        match self.busy_keys.remove(key) {
             Some(BusyKey::Loading(tasks)) => tasks,
             _ => unreachable!("a key stays in the table until its load completes"),
         }
@@ -94,16 +94,16 @@ impl KeyQueues {
     /// Makes a request wait for the fsync of a record. The queue is sorted by LSN, and only a retry is ever inserted
     /// before its end.
     pub(crate) fn await_durable(&mut self, lsn: Lsn, requester: Requester) {
-        let index = match self.awaiting.back() {
-            Some((last, _)) if lsn < *last => self.awaiting.partition_point(|(other, _)| *other <= lsn),
-            _ => self.awaiting.len(),
+        let index = match self.fsync_waiters.back() {
+            Some((last, _)) if lsn < *last => self.fsync_waiters.partition_point(|(other, _)| *other <= lsn),
+            _ => self.fsync_waiters.len(),
         };
-        self.awaiting.insert(index, (lsn, requester));
+        self.fsync_waiters.insert(index, (lsn, requester));
     }
 
     /// Cancels a request's wait for an fsync.
     pub(crate) fn stop_awaiting(&mut self, requester: Requester) {
-        self.awaiting.retain(|(_, other)| *other != requester);
+        self.fsync_waiters.retain(|(_, other)| *other != requester);
     }
 
     /// Marks all records up to `through` as durable, and releases the keys that have no later record.
@@ -111,35 +111,35 @@ impl KeyQueues {
         assert!(through <= self.last_lsn, "only appended records can be fsynced");
         self.durable_lsn = through;
         self.dedup.on_durable(through);
-        while let Some((lsn, key)) = self.unsynced.pop_front_if(|(lsn, _)| *lsn <= through) {
-            self.busy.remove_if(&key, |busy| matches!(busy, BusyKey::Appended(_, newest) if *newest == lsn));
+        while let Some((lsn, key)) = self.unsynced_keys.pop_front_if(|(lsn, _)| *lsn <= through) {
+            self.busy_keys.remove_if(&key, |busy| matches!(busy, BusyKey::Appended(_, newest) if *newest == lsn));
         }
     }
 
     /// Removes and returns the next request whose record is durable.
     pub(crate) fn pop_durable_waiter(&mut self) -> Option<Requester> {
         let durable = self.durable_lsn;
-        self.awaiting.pop_front_if(|(lsn, _)| *lsn <= durable).map(|(_, requester)| requester)
+        self.fsync_waiters.pop_front_if(|(lsn, _)| *lsn <= durable).map(|(_, requester)| requester)
     }
 
     /// Removes and returns the next entry that a durable record has added to a garbage collection queue.
     pub(crate) fn next_durable_deletion(&mut self) -> Option<(Partition, Deletion)> {
-        let (_, partition, deletion) = self.deletions.pop_front_if(|(lsn, ..)| *lsn <= self.durable_lsn)?;
+        let (_, partition, deletion) = self.unsynced_deletions.pop_front_if(|(lsn, ..)| *lsn <= self.durable_lsn)?;
         Some((partition, deletion))
     }
 
     /// Discards all unsynced versions after a WAL failure. Returns the requests that were waiting for an fsync.
     pub(crate) fn on_wal_failed(&mut self) -> Vec<Requester> {
         self.dedup.on_wal_failed();
-        self.unsynced.clear();
-        self.busy.retain(|busy| matches!(busy, BusyKey::Loading(_)));
-        std::mem::take(&mut self.awaiting).into_iter().map(|(_, requester)| requester).collect()
+        self.unsynced_keys.clear();
+        self.busy_keys.retain(|busy| matches!(busy, BusyKey::Loading(_)));
+        std::mem::take(&mut self.fsync_waiters).into_iter().map(|(_, requester)| requester).collect()
     }
 
     /// Drops the requests that have timed out, since a hung disk may never complete their I/O.
     pub(crate) fn retain_requests(&mut self, is_waiting: impl Fn(&Requester) -> bool) {
-        self.awaiting.retain(|(_, requester)| is_waiting(requester));
-        self.busy.retain(|busy| {
+        self.fsync_waiters.retain(|(_, requester)| is_waiting(requester));
+        self.busy_keys.retain(|busy| {
             if let BusyKey::Loading(tasks) = busy {
                 tasks.retain(|task| task.requester().is_none_or(|requester| is_waiting(&requester)));
             }
@@ -150,7 +150,7 @@ impl KeyQueues {
     /// Returns the number of tasks that are waiting for a key to be loaded.
     #[cfg(test)]
     pub(crate) fn tasks(&self, key: &Key) -> usize {
-        match self.busy.get(key) {
+        match self.busy_keys.get(key) {
             Some(BusyKey::Loading(tasks)) => tasks.len(),
             other => panic!("{key:?} is not being loaded: {other:?}"),
         }
@@ -158,20 +158,20 @@ impl KeyQueues {
 
     /// Returns the number of requests that are waiting for an fsync.
     #[cfg(test)]
-    pub(crate) fn awaiting(&self) -> usize {
-        self.awaiting.len()
+    pub(crate) fn fsync_waiter_count(&self) -> usize {
+        self.fsync_waiters.len()
     }
 
     /// Returns the number of entries in all tables.
     pub(crate) fn len(&self) -> usize {
-        self.busy.len() + self.unsynced.len() + self.awaiting.len()
+        self.busy_keys.len() + self.unsynced_keys.len() + self.fsync_waiters.len()
     }
 }
 
 impl ShardState {
     /// Returns the newest versions of a key if they are in memory. `cached` is the store's result for the durable ones.
     pub(crate) fn newest(&self, key: &Key, cached: Cached) -> Cached {
-        match (self.keys.busy.get(key), cached) {
+        match (self.keys.busy_keys.get(key), cached) {
             (Some(BusyKey::Appended(newest, _)), _) => Cached::Hit(newest.clone()),
             (Some(BusyKey::Loading(_)), _) => Cached::Miss,
             (None, cached) => cached,
@@ -180,10 +180,10 @@ impl ShardState {
 
     /// Queues a task until its key is loaded, and starts the load if necessary.
     pub(crate) fn enqueue(&mut self, key: &Key, task: KeyTask) {
-        if let Some(BusyKey::Loading(queue)) = self.keys.busy.get_mut(key) {
+        if let Some(BusyKey::Loading(queue)) = self.keys.busy_keys.get_mut(key) {
             return queue.push_back(task);
         }
-        let previous = self.keys.busy.insert(key.clone(), BusyKey::Loading([task].into()));
+        let previous = self.keys.busy_keys.insert(key.clone(), BusyKey::Loading([task].into()));
         assert!(previous.is_none(), "a key with unsynced versions must not be loaded from disk");
         self.load(LoadPurpose::KeyTasks(key.clone()), key.clone());
     }
@@ -311,7 +311,7 @@ impl ShardState {
 
     /// Returns the LSN that makes the key's newest versions durable.
     pub(crate) fn lsn_of(&self, key: &Key) -> Lsn {
-        match self.keys.busy.get(key) {
+        match self.keys.busy_keys.get(key) {
             Some(BusyKey::Appended(_, lsn)) => *lsn,
             _ => Lsn::default(),
         }
@@ -324,15 +324,15 @@ impl ShardState {
             && leaf_delta.after.queue().is_some()
             && let Some(deletion) = Deletion::of(merged)
         {
-            self.keys.deletions.push_back((lsn, self.ring.partition(&key), deletion));
+            self.keys.unsynced_deletions.push_back((lsn, self.ring.partition(&key), deletion));
             // Dropping expired values leaves the digest unchanged, and must not earn GC credit.
             if leaf_delta.digest != 0 {
                 self.throttle.credit_gc();
             }
         }
-        let previous = self.keys.busy.insert(key.clone(), BusyKey::Appended(versions, lsn));
+        let previous = self.keys.busy_keys.insert(key.clone(), BusyKey::Appended(versions, lsn));
         assert!(!matches!(previous, Some(BusyKey::Loading(_))), "a key must not change while it is being loaded");
-        self.keys.unsynced.push_back((lsn, key.clone()));
+        self.keys.unsynced_keys.push_back((lsn, key.clone()));
         self.effects.push(Effect::Append(Append { lsn, key, mutation }));
         lsn
     }

@@ -100,9 +100,9 @@ pub(crate) struct MaybeWritten {
 
 impl ShardState {
     pub(crate) fn new(now: Now, config: ShardConfig) -> ShardState {
-        let ShardConfig { view, replaced, missing, seed, .. } = config;
+        let ShardConfig { view, dedup_entries, missing, seed, .. } = config;
         let hints =
-            HintTable::new(config.hinted_handoff, config.max_hint_bytes, config.hints, &replaced, missing.clone());
+            HintTable::new(config.hinted_handoff, config.max_hint_bytes, config.hints, &dedup_entries, missing.clone());
         ShardState {
             now,
             effects: Effects::new(),
@@ -115,7 +115,7 @@ impl ShardState {
             view,
             wal_failed: false,
             is_saturated: false,
-            keys: KeyQueues::new(seed, DedupTable::new(now.instant, config.dedup_capacity, seed, &replaced)),
+            keys: KeyQueues::new(seed, DedupTable::new(now.instant, config.dedup_capacity, seed, &dedup_entries)),
             hints,
             peers: PeerTracker::default(),
             sync_proofs: SyncProofs::default(),
@@ -270,7 +270,7 @@ impl ShardState {
     }
 
     /// Records that another coordinator may have applied this write, so that the reply can account for it.
-    pub(crate) fn note_maybe_written(&mut self, requester: Requester, write: MaybeWritten) {
+    pub(crate) fn record_maybe_written(&mut self, requester: Requester, write: MaybeWritten) {
         self.maybe_written.insert(requester, write);
     }
 

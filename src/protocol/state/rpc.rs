@@ -35,7 +35,7 @@ pub(crate) struct PendingRpc {
 
 impl PendingRpc {
     /// Returns whether the RPC sends or fetches versions of this partition.
-    fn carries(&self, partition: Partition) -> bool {
+    fn carries_versions_of(&self, partition: Partition) -> bool {
         self.partition == partition
             && !matches!(
                 self.purpose,
@@ -53,8 +53,8 @@ impl Rpcs {
     }
 
     /// Returns the RPCs that send or fetch versions of the partition.
-    pub(crate) fn carrying(&self, partition: Partition) -> Vec<PeerRequestId> {
-        self.pending.keys_where(|request| request.carries(partition))
+    pub(crate) fn carrying_versions_of(&self, partition: Partition) -> Vec<PeerRequestId> {
+        self.pending.keys_where(|request| request.carries_versions_of(partition))
     }
 
     /// Drops the forwarding RPCs of requests that have already been answered.

@@ -243,7 +243,7 @@ impl SimNode {
             counter,
             spare_actor: ActorId(env.rng.next_u64()),
             view: Arc::new(View::standalone(&self.name, self.cores, env.config.partitions)),
-            replaced,
+            dedup_entries: replaced,
             dedup_capacity: DEDUP_CAPACITY,
             hints,
             missing: self.store.missing.iter().copied().filter(|missing| self.cores.core_of(*missing) == id).collect(),

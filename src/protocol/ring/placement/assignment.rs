@@ -74,7 +74,7 @@ struct Assignment<'a> {
     /// The nodes of each zone.
     zones: Vec<std::ops::Range<usize>>,
     /// Number of nodes that may round their share up.
-    bonus: usize,
+    round_up_slots: usize,
 
     replicas: Vec<Vec<u16>>,
     /// [`ASSIGNED`] and [`PREVIOUSLY_ASSIGNED`], indexed by partition and node.
@@ -113,7 +113,7 @@ impl<'a> Assignment<'a> {
             shares: constraints.shares,
             zone_of: constraints.zones,
             zones: ends.collect(),
-            bonus: partitions * constraints.replica_count - floors,
+            round_up_slots: partitions * constraints.replica_count - floors,
             replicas: vec![Vec::with_capacity(constraints.replica_count); partitions],
             flags,
             in_zone: vec![0; partitions * zones.len()],
@@ -130,7 +130,10 @@ impl<'a> Assignment<'a> {
                 let zone = self.zone(node);
                 let fits = self.replicas[partition].len() < self.replica_count
                     && (self.in_zone(partition, zone) == 0 || self.spares_used[partition] < self.spare);
-                if fits && (self.is_below_floor(node) || (self.may_get_bonus(node) && self.above_floor < self.bonus)) {
+                if fits
+                    && (self.is_below_floor(node)
+                        || (self.may_round_up(node) && self.above_floor < self.round_up_slots))
+                {
                     self.assign(partition, node);
                 }
             }
@@ -163,7 +166,7 @@ impl<'a> Assignment<'a> {
     }
 
     /// Returns whether the node has exactly its rounded-down share, and may take one more replica.
-    fn may_get_bonus(&self, node: usize) -> bool {
+    fn may_round_up(&self, node: usize) -> bool {
         self.loads[node] == self.shares[node].floor && self.shares[node].floor < self.shares[node].ceil
     }
 
@@ -330,7 +333,7 @@ impl Phase {
             Vertex::Node(node) => {
                 if assignment.is_below_floor(node) {
                     self.relax(Vertex::Sink, next);
-                } else if assignment.may_get_bonus(node) {
+                } else if assignment.may_round_up(node) {
                     self.relax(Vertex::Bonus, next);
                 }
                 for i in 0..self.held[node].len() {
@@ -339,7 +342,7 @@ impl Phase {
                 }
             }
             Vertex::Bonus => {
-                if assignment.above_floor < assignment.bonus {
+                if assignment.above_floor < assignment.round_up_slots {
                     self.relax(Vertex::Sink, next);
                 }
                 for node in (0..self.nodes).filter(|&node| assignment.is_above_floor(node)) {
@@ -398,14 +401,14 @@ impl Phase {
         let here = self.distance[self.index(vertex)];
         let (next, is_open, cost) = match vertex {
             Vertex::Partition(partition) if number < self.zones => {
-                let zone = scattered(partition, number, self.zones);
+                let zone = permuted_index(partition, number, self.zones);
                 (Vertex::Zone(partition, zone), assignment.in_zone(partition, zone) == 0, 0)
             }
             Vertex::Partition(partition) if number == self.zones => {
                 (Vertex::Spare(partition), assignment.spares_used[partition] < assignment.spare, 0)
             }
             Vertex::Spare(partition) if number < self.zones => {
-                (Vertex::Zone(partition, scattered(partition, number, self.zones)), true, 0)
+                (Vertex::Zone(partition, permuted_index(partition, number, self.zones)), true, 0)
             }
             Vertex::Spare(partition) if number == self.zones => {
                 (Vertex::Partition(partition), assignment.spares_used[partition] > 0, 0)
@@ -415,7 +418,7 @@ impl Phase {
                 let replicas = assignment.in_zone(partition, zone);
                 match number.checked_sub(nodes.len()) {
                     None => {
-                        let node = nodes.start + scattered(partition, number, nodes.len());
+                        let node = nodes.start + permuted_index(partition, number, nodes.len());
                         (Vertex::Node(node), !assignment.holds(partition, node), assignment.cost(partition, node))
                     }
                     Some(0) => (Vertex::Partition(partition), replicas > 0, 0),
@@ -425,7 +428,7 @@ impl Phase {
             }
             Vertex::Node(node) => match number.checked_sub(2) {
                 None if number == 0 => (Vertex::Sink, assignment.is_below_floor(node), 0),
-                None => (Vertex::Bonus, assignment.may_get_bonus(node), 0),
+                None => (Vertex::Bonus, assignment.may_round_up(node), 0),
                 Some(i) => {
                     let Some(&partition) = self.held[node].get(i) else { return Edge::Exhausted };
                     let partition = usize::from(partition);
@@ -433,7 +436,7 @@ impl Phase {
                     (zone, assignment.holds(partition, node), -assignment.cost(partition, node))
                 }
             },
-            Vertex::Bonus if number == 0 => (Vertex::Sink, assignment.above_floor < assignment.bonus, 0),
+            Vertex::Bonus if number == 0 => (Vertex::Sink, assignment.above_floor < assignment.round_up_slots, 0),
             Vertex::Bonus if number <= self.nodes => {
                 (Vertex::Node(number - 1), assignment.is_above_floor(number - 1), 0)
             }
@@ -452,7 +455,7 @@ enum Edge {
 
 /// Returns element `number` of a permutation of `0..count` that depends on the partition. This gives a node many
 /// different co-replicas, so that its load spreads widely when it fails.
-fn scattered(partition: usize, number: usize, count: usize) -> usize {
+fn permuted_index(partition: usize, number: usize, count: usize) -> usize {
     if count == 1 {
         return 0;
     }

@@ -52,12 +52,12 @@ impl Primaries {
     fn balance(&mut self) {
         for node in 0..self.replica_of.len() {
             while self.count(node) > self.max_count(node) {
-                self.shed_one(node);
+                self.shed_one_primary(node);
             }
         }
         for node in 0..self.replica_of.len() {
             while self.count(node) < self.min_count(node) {
-                self.acquire_one(node);
+                self.acquire_one_primary(node);
             }
         }
     }
@@ -79,7 +79,7 @@ impl Primaries {
     }
 
     /// Moves one primary role from `node` to a node below its maximum, along a shortest chain of moves.
-    fn shed_one(&mut self, node: usize) {
+    fn shed_one_primary(&mut self, node: usize) {
         let mut reached: Vec<Option<PrimaryMove>> = vec![None; self.replica_of.len()];
         let mut queue = VecDeque::from([node]);
         while let Some(from) = queue.pop_front() {
@@ -100,7 +100,7 @@ impl Primaries {
     }
 
     /// Moves one primary role to `node` from a node above its minimum, along a shortest chain of moves.
-    fn acquire_one(&mut self, node: usize) {
+    fn acquire_one_primary(&mut self, node: usize) {
         let mut reached: Vec<Option<PrimaryMove>> = vec![None; self.replica_of.len()];
         let mut queue = VecDeque::from([node]);
         while let Some(to) = queue.pop_front() {

@@ -40,9 +40,9 @@ fn timed_out_writes_leave_the_queues() {
     harness.finish_loads();
     harness.request(retried.clone());
     harness.request(retried);
-    assert_eq!(harness.shard.state.keys.awaiting(), 2);
+    assert_eq!(harness.shard.state.keys.fsync_waiter_count(), 2);
     harness.advance(DEFAULT_TIMEOUT);
-    assert_eq!(harness.shard.state.keys.awaiting(), 0);
+    assert_eq!(harness.shard.state.keys.fsync_waiter_count(), 0);
     harness.sync();
     assert_eq!(harness.values("b"), ["1"]);
 }

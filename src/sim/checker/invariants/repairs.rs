@@ -271,7 +271,7 @@ mod tests {
     /// Returns a divergence that is waiting to be repaired.
     fn waiting_divergence(partition: Partition, replica: NodeId, age: Duration) -> OutOfSync {
         let state = RepairState::Waiting;
-        OutOfSync { partition, replica, core: CORE, age, leaves: 1, is_outlier: false, repairs: 0, state }
+        OutOfSync { partition, replica, core: CORE, age, leaves: 1, is_outlier: false, unsuccessful_repairs: 0, state }
     }
 
     /// Whether the invariant lets `partitions` divergent partitions keep waiting while `repairs` other repairs run.

@@ -94,12 +94,12 @@ impl LoadedDedupEntries {
 #[derive(Debug)]
 pub(crate) struct DedupBlockTracker {
     /// The blocks written by this shard, oldest first.
-    own: VecDeque<OwnBlock>,
-    /// The total number of entries in `own`.
+    own_blocks: VecDeque<OwnBlock>,
+    /// The total number of entries in `own_blocks`.
     operations: usize,
     capacity: usize,
     /// Blocks from earlier boots, which hold entries of all shards. They expire together at `inherited_until`.
-    inherited: Vec<BlockId>,
+    inherited_blocks: Vec<BlockId>,
     inherited_until: Instant,
 }
 
@@ -113,30 +113,36 @@ struct OwnBlock {
 impl DedupBlockTracker {
     /// Creates an empty tracker for a shard whose deduplication table holds `capacity` entries.
     pub(crate) fn new(capacity: u32) -> DedupBlockTracker {
-        let own = VecDeque::new();
-        let inherited = Vec::new();
-        DedupBlockTracker { own, operations: 0, capacity: capacity as usize, inherited, inherited_until: Instant(0) }
+        let own_blocks = VecDeque::new();
+        let inherited_blocks = Vec::new();
+        DedupBlockTracker {
+            own_blocks,
+            operations: 0,
+            capacity: capacity as usize,
+            inherited_blocks,
+            inherited_until: Instant(0),
+        }
     }
 
     /// Takes over the blocks from earlier boots, and returns those that can be deleted immediately.
     pub(crate) fn inherit(&mut self, now: Instant, blocks: InheritedBlocks) -> Vec<BlockId> {
-        self.inherited = blocks.needed;
+        self.inherited_blocks = blocks.needed;
         self.inherited_until = now + DEDUP_WINDOW;
         blocks.obsolete
     }
 
     pub(crate) fn push(&mut self, now: Instant, id: BlockId, operations: usize) {
-        self.own.push_back(OwnBlock { id, operations, expires_at: now + DEDUP_WINDOW });
+        self.own_blocks.push_back(OwnBlock { id, operations, expires_at: now + DEDUP_WINDOW });
         self.operations += operations;
     }
 
     /// Removes and returns a block that has expired, or whose operations have been evicted by newer ones.
     pub(crate) fn pop_obsolete(&mut self, now: Instant) -> Option<BlockId> {
-        if let Some(id) = self.inherited.pop_if(|_| self.inherited_until <= now) {
+        if let Some(id) = self.inherited_blocks.pop_if(|_| self.inherited_until <= now) {
             return Some(id);
         }
         let block = self
-            .own
+            .own_blocks
             .pop_front_if(|block| block.expires_at <= now || self.operations - block.operations >= self.capacity)?;
         self.operations -= block.operations;
         Some(block.id)

@@ -452,7 +452,7 @@ impl Engine {
 
     /// Returns the current values of the engine's metrics.
     pub fn stats(&self) -> EngineStats {
-        let clean = self.memtable.clean();
+        let clean = self.memtable.clean_usage();
         let (segments_used, segments_spare) = self.log.segments();
         EngineStats {
             queue_records: self.log.queued(),
@@ -489,7 +489,7 @@ impl Engine {
 
     /// Makes a durable record visible to readers.
     fn apply(&mut self, Append { lsn, key, mutation }: &Append) {
-        self.memtable.add_operations(BlockId { log: self.config.log.id, lsn: *lsn }, key, mutation.replaced());
+        self.memtable.add_dedup_entries(BlockId { log: self.config.log.id, lsn: *lsn }, key, mutation.replaced());
         match mutation {
             Mutation::Merge { merged, leaf_delta, .. } => self.apply_versions(key, Some(merged), *leaf_delta),
             Mutation::Remove { leaf_delta } => self.apply_versions(key, None, *leaf_delta),
@@ -504,7 +504,7 @@ impl Engine {
         if let Some(is_stale) = self.fetches.get_mut(key) {
             *is_stale = true;
         }
-        self.memtable.requeue(key, leaf_delta, versions.map(Arc::as_ref));
+        self.memtable.update_gc_queue_entry(key, leaf_delta, versions.map(Arc::as_ref));
         self.memtable.put(key, versions);
     }
 

@@ -31,7 +31,7 @@ struct QueueChange {
     /// The digest of the key's versions, or `None` to delete the entry.
     digest: Option<u64>,
     /// Whether the entry existed before this flush. If not, removing it needs no deletion in the LSM tree.
-    existed: bool,
+    existed_before_flush: bool,
 }
 
 impl QueueChanges {
@@ -40,7 +40,7 @@ impl QueueChanges {
         match self.entry(partition, key, deletion) {
             Entry::Occupied(mut change) => change.get_mut().digest = Some(digest),
             Entry::Vacant(change) => {
-                change.insert(QueueChange { digest: Some(digest), existed: false });
+                change.insert(QueueChange { digest: Some(digest), existed_before_flush: false });
                 self.bytes += change_bytes(key);
             }
         }
@@ -49,13 +49,13 @@ impl QueueChanges {
     /// Deletes a key's entry.
     pub(crate) fn remove(&mut self, partition: Partition, key: &Key, deletion: Deletion) {
         match self.entry(partition, key, deletion) {
-            Entry::Occupied(mut change) if change.get().existed => change.get_mut().digest = None,
+            Entry::Occupied(mut change) if change.get().existed_before_flush => change.get_mut().digest = None,
             Entry::Occupied(change) => {
                 change.remove();
                 self.bytes -= change_bytes(key);
             }
             Entry::Vacant(change) => {
-                change.insert(QueueChange { digest: None, existed: true });
+                change.insert(QueueChange { digest: None, existed_before_flush: true });
                 self.bytes += change_bytes(key);
             }
         }
@@ -207,7 +207,7 @@ mod tests {
                 let key = key(&name);
                 let versions = versions(kind, time, counter);
                 let leaf_delta = LeafDelta::between(&key, model.remove(&key).as_deref(), versions.as_deref());
-                table.requeue(&key, leaf_delta, versions.as_deref());
+                table.update_gc_queue_entry(&key, leaf_delta, versions.as_deref());
                 table.put(&key, versions.as_ref());
                 model.extend(versions.map(|versions| (key, versions)));
                 if !advances_flush {

@@ -100,7 +100,7 @@ pub struct Memtable {
     /// The last generation that was flushed to the LSM tree.
     flushed: u32,
     /// Retired slots with their generation, oldest first.
-    retired: VecDeque<(u32, Slot)>,
+    retired_slots: VecDeque<(u32, Slot)>,
     /// Memory usage of the frozen flush in bytes, including its retired slots.
     frozen_bytes: u64,
     dirty: Usage,
@@ -139,7 +139,7 @@ impl Memtable {
             frozen_order: KeyOrder::default(),
             generation: 1,
             flushed: 0,
-            retired: VecDeque::new(),
+            retired_slots: VecDeque::new(),
             frozen_bytes: 0,
             dirty: Usage::default(),
             frozen: Usage::default(),
@@ -162,7 +162,7 @@ impl Memtable {
         let mut slots = [None; MAX_PREFETCH];
         let mut entries = [None; MAX_PREFETCH];
         for (slot, hash) in slots.iter_mut().zip(&hashes[..count]) {
-            *slot = self.index[self.table(*hash)].iter_hash(*hash).next().copied();
+            *slot = self.index[self.table_index(*hash)].iter_hash(*hash).next().copied();
         }
         for (entry, slot) in entries.iter_mut().zip(&slots[..count]) {
             *entry = slot.map(|slot| self.entry(slot));
@@ -208,7 +208,7 @@ impl Memtable {
     /// Makes the next flush update a key's entry in the garbage collection queues. `leaf_delta` describes the change
     /// that produced `versions`.
     #[inline]
-    pub fn requeue(&mut self, key: &Key, leaf_delta: LeafDelta, versions: Option<&VersionSet>) {
+    pub fn update_gc_queue_entry(&mut self, key: &Key, leaf_delta: LeafDelta, versions: Option<&VersionSet>) {
         if let Some(queue) = leaf_delta.before.queue() {
             self.unflushed.queues.remove(self.ring.partition(key), key, Deletion { queue, time: leaf_delta.queued_at });
         }
@@ -234,9 +234,9 @@ impl Memtable {
 
     /// Makes the next flush persist the operations on `key` that a WAL record has replaced, for deduplication.
     #[inline]
-    pub fn add_operations(&mut self, record: BlockId, key: &Key, replaced: &[Replacement]) {
+    pub fn add_dedup_entries(&mut self, record: BlockId, key: &Key, replaced: &[Replacement]) {
         let operations = replaced.iter().map(|replacement| ReplacedOperation::new(self.ring, key, *replacement));
-        self.unflushed.add_operations(record, operations);
+        self.unflushed.add_dedup_entries(record, operations);
     }
 
     /// Makes the next flush delete a dedup block.
@@ -303,8 +303,8 @@ impl Memtable {
         let pages = self.slab.pages();
         let frozen = frozen.map_or(&[][..], |flush| flush.slots_of(scan.partition));
         let unflushed = self.unflushed.slots_of(scan.partition);
-        let mut newer = covered(ring, scan, self.unflushed_order.range(scan, pages, unflushed)).peekable();
-        let mut older = covered(ring, scan, self.frozen_order.range(scan, pages, frozen)).peekable();
+        let mut newer = entries_in_scan(ring, scan, self.unflushed_order.range(scan, pages, unflushed)).peekable();
+        let mut older = entries_in_scan(ring, scan, self.frozen_order.range(scan, pages, frozen)).peekable();
         std::iter::from_fn(move || match (newer.peek(), older.peek()) {
             (Some(a), Some(b)) if b.key < a.key => older.next(),
             _ => newer.next().or_else(|| older.next()),
@@ -327,7 +327,7 @@ impl Memtable {
     }
 
     /// Returns the number and size of the clean entries, which can be evicted.
-    pub fn clean(&self) -> Usage {
+    pub fn clean_usage(&self) -> Usage {
         self.clean
     }
 
@@ -336,7 +336,8 @@ impl Memtable {
     pub fn evict(&mut self, bytes: u64) {
         let steps =
             EVICTION_STEPS + usize::try_from(bytes / BYTES_PER_EVICTION_STEP).expect("an entry is smaller than 4 GiB");
-        let flushed = std::iter::from_fn(|| self.retired.pop_front_if(|(generation, _)| *generation <= self.flushed));
+        let flushed =
+            std::iter::from_fn(|| self.retired_slots.pop_front_if(|(generation, _)| *generation <= self.flushed));
         for (_, slot) in flushed.take(steps) {
             self.slab.free(slot);
         }
@@ -371,7 +372,7 @@ impl Memtable {
     /// Allocates and indexes a slot for a new key.
     fn insert(&mut self, hash: u64, encoded: &Encoded) -> Slot {
         let slot = self.slab.allocate(encoded.class());
-        let table = self.table(hash);
+        let table = self.table_index(hash);
         let pages = self.slab.pages();
         let hashes = &self.hashes;
         self.index[table].insert_unique(hash, slot, |&other| pages.entry(other).with_key(|key| hashes.hash(key)));
@@ -392,7 +393,7 @@ impl Memtable {
             *self.index_entry(hash, old).get_mut() = slot;
             if is_frozen {
                 self.entry(old).set_age(RETIRED);
-                self.retired.push_back((generation, old));
+                self.retired_slots.push_back((generation, old));
             } else {
                 self.slab.free(old);
             }
@@ -403,7 +404,7 @@ impl Memtable {
         if slot != old {
             self.unflushed.move_key(partition, position, self.slab.pages(), slot);
         }
-        self.unflushed.resize_key(old_bytes, encoded.bytes());
+        self.unflushed.account_for_overwrite(old_bytes, encoded.bytes());
         (slot, position)
     }
 
@@ -422,16 +423,16 @@ impl Memtable {
     }
 
     fn find(&self, hash: u64, key: &Key) -> Option<Slot> {
-        self.index[self.table(hash)].find(hash, |&slot| self.entry(slot).has_key(key.as_bytes())).copied()
+        self.index[self.table_index(hash)].find(hash, |&slot| self.entry(slot).has_key(key.as_bytes())).copied()
     }
 
     fn index_entry(&mut self, hash: u64, slot: Slot) -> OccupiedEntry<'_, Slot> {
-        let table = self.table(hash);
+        let table = self.table_index(hash);
         self.index[table].find_entry(hash, |&other| other == slot).expect("every entry is in the index")
     }
 
     /// Selects the hash table for a hash, using the middle bits because the tables use the highest and lowest ones.
-    fn table(&self, hash: u64) -> usize {
+    fn table_index(&self, hash: u64) -> usize {
         (hash >> 40) as usize & (self.index.len() - 1)
     }
 
@@ -442,7 +443,7 @@ impl Memtable {
 }
 
 /// Decodes the entries that match a scan, skipping retired ones.
-fn covered<'a>(
+fn entries_in_scan<'a>(
     ring: Ring,
     scan: &Scan,
     entries: impl Iterator<Item = Entry<'a>>,

@@ -111,17 +111,17 @@ where
                 } else {
                     self.merge(log, &key, &incoming, leaf_delta)?
                 };
-                self.memtable.add_operations(BlockId { log, lsn }, &key, &replaced);
-                self.memtable.requeue(&key, leaf_delta, Some(&versions));
+                self.memtable.add_dedup_entries(BlockId { log, lsn }, &key, &replaced);
+                self.memtable.update_gc_queue_entry(&key, leaf_delta, Some(&versions));
                 self.memtable.put(&key, Some(&Arc::new(versions)));
             }
             Record::Drop { key, leaf_delta } => {
                 self.apply_delta(&key, leaf_delta)?;
-                self.memtable.requeue(&key, leaf_delta, None);
+                self.memtable.update_gc_queue_entry(&key, leaf_delta, None);
                 self.memtable.put(&key, None);
             }
             Record::Replaced { key, replaced } => {
-                self.memtable.add_operations(BlockId { log, lsn }, &key, &replaced);
+                self.memtable.add_dedup_entries(BlockId { log, lsn }, &key, &replaced);
             }
             Record::Hint { key, hint } => self.memtable.add_hint(&key, hint),
             Record::Delivered { key, target } => self.memtable.delete_hint(&key, target),

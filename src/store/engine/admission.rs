@@ -52,7 +52,7 @@ impl Engine {
         if self.log.segment_failure() == Some(DiskError::Full) || (is_full && !is_delete()) {
             return Err(AdmissionError::DiskFull);
         }
-        match self.backlogs().into_iter().find(|(held, max)| held >= max) {
+        match self.backlog_levels().into_iter().find(|(held, max)| held >= max) {
             Some(_) if self.flush_hit_full_disk() => Err(AdmissionError::DiskFull),
             Some((held, max)) => Err(AdmissionError::Overloaded { pending_bytes: held, max }),
             None => Ok(()),
@@ -68,14 +68,14 @@ impl Engine {
     /// limit and then grows quadratically to 20 ms, so clients that outpace the disk see higher latency before they see
     /// [`AdmissionError::Overloaded`]. The delay also frees CPU time for the I/O thread.
     pub fn write_delay(&self) -> Duration {
-        let fullest = self.backlogs().into_iter().map(|(held, max)| 100 * held / max.max(1)).max();
+        let fullest = self.backlog_levels().into_iter().map(|(held, max)| 100 * held / max.max(1)).max();
         let beyond_half = fullest.map_or(0, |percent| percent.clamp(50, 100) - 50);
         MAX_WRITE_DELAY * u32::try_from(beyond_half * beyond_half).unwrap_or(u32::MAX) / (50 * 50)
     }
 
     /// Returns the size and the limit, in bytes, of the three backlogs: the WAL queue, all unflushed data in memory,
     /// and the WAL that crash recovery would replay.
-    fn backlogs(&self) -> [(u64, u64); 3] {
+    fn backlog_levels(&self) -> [(u64, u64); 3] {
         let queued = self.log.queue_bytes();
         let in_memory = queued + self.unflushed().bytes() + self.memtable.frozen_bytes();
         [

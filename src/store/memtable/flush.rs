@@ -87,7 +87,7 @@ impl Flush {
     }
 
     /// Accounts for an overwrite that changed an entry's size from `old_bytes` to `bytes`.
-    pub(crate) fn resize_key(&mut self, old_bytes: u64, bytes: u64) {
+    pub(crate) fn account_for_overwrite(&mut self, old_bytes: u64, bytes: u64) {
         self.bytes = self.bytes + bytes - old_bytes;
     }
 
@@ -102,7 +102,7 @@ impl Flush {
     }
 
     /// Adds the operations that a WAL record replaced to the current dedup block. Records must be added in order.
-    pub fn add_operations(&mut self, record: BlockId, operations: impl ExactSizeIterator<Item = ReplacedOperation>) {
+    pub fn add_dedup_entries(&mut self, record: BlockId, operations: impl ExactSizeIterator<Item = ReplacedOperation>) {
         if operations.len() == 0 {
             return;
         }
@@ -288,7 +288,7 @@ mod tests {
         let by = Dot { actor: ActorId(1), counter: 3 };
         let replacement = Replacement { operation: OperationHash(7), logical_time: 5, by };
         let operation = ReplacedOperation { partition: Partition(3), key: KeyHash(6), replacement };
-        flush.add_operations(BlockId { log: log_id(2), lsn: Lsn(3) }, [operation].into_iter());
+        flush.add_dedup_entries(BlockId { log: log_id(2), lsn: Lsn(3) }, [operation].into_iter());
         flush.delete_dedup_block(BlockId { log: log_id(1), lsn: Lsn(8) });
 
         let entries = entries(&flush);

@@ -56,13 +56,13 @@ struct Page {
 pub(crate) struct Slab {
     pages: Pages,
     /// For each page, a bitmap of the slots in use.
-    used: Vec<u128>,
+    used_slots: Vec<u128>,
     /// Pages with a free slot. The lowest page number is filled first, so that other pages can become empty.
     open: BTreeSet<(SizeClass, usize)>,
     /// Page numbers that can be reused, because their memory was freed.
-    released: Vec<usize>,
+    free_page_numbers: Vec<usize>,
     /// The CLOCK hand: the slot at which [`Slab::next_in_use`] continues.
-    hand: usize,
+    clock_hand: usize,
 }
 
 impl Slot {
@@ -90,14 +90,14 @@ impl SizeClass {
 
     /// Returns the number of slots per page, chosen to nearly fill a power of two, since allocators use such block
     /// sizes.
-    fn slots(self) -> usize {
+    fn slots_per_page(self) -> usize {
         let words = usize::from(self.words);
         ((words * MAX_SLOTS / 2 + 1).next_power_of_two() - ARC_WORDS) / words
     }
 
     /// Returns the bitmap of a full page.
-    fn full(self) -> u128 {
-        u128::MAX >> (MAX_SLOTS - self.slots())
+    fn full_bitmap(self) -> u128 {
+        u128::MAX >> (MAX_SLOTS - self.slots_per_page())
     }
 }
 
@@ -157,7 +157,7 @@ impl Page {
     fn new(class: SizeClass) -> Page {
         Page {
             class,
-            words: (0..class.slots() * usize::from(class.words)).map(|_| AtomicU64::new(0)).collect(),
+            words: (0..class.slots_per_page() * usize::from(class.words)).map(|_| AtomicU64::new(0)).collect(),
             out_of_line: class.is_out_of_line.then(|| Arc::new([const { RwLock::new(None) }; MAX_SLOTS])),
         }
     }
@@ -173,9 +173,9 @@ impl Slab {
     pub(crate) fn allocate(&mut self, class: SizeClass) -> Slot {
         let open = self.open_pages(class).next();
         let page = open.unwrap_or_else(|| self.add_page(class));
-        let index = self.used[page].trailing_ones() as usize;
-        self.used[page] |= 1 << index;
-        if self.used[page] == class.full() {
+        let index = self.used_slots[page].trailing_ones() as usize;
+        self.used_slots[page] |= 1 << index;
+        if self.used_slots[page] == class.full_bitmap() {
             self.open.remove(&(class, page));
         }
         Slot::new(page, index)
@@ -189,38 +189,41 @@ impl Slab {
         let page = slot.page();
         let bit = 1 << slot.index();
         let class = self.pages.class(slot);
-        assert!(self.used[page] & bit != 0, "a slot is freed once");
+        assert!(self.used_slots[page] & bit != 0, "a slot is freed once");
         self.pages.entry(slot).drop_out_of_line();
-        if self.used[page] == class.full() {
+        if self.used_slots[page] == class.full_bitmap() {
             self.open.insert((class, page));
         }
-        self.used[page] &= !bit;
-        if self.used[page] == 0 && self.open_pages(class).any(|other| other != page) {
+        self.used_slots[page] &= !bit;
+        if self.used_slots[page] == 0 && self.open_pages(class).any(|other| other != page) {
             self.open.remove(&(class, page));
             *self.pages.page_mut(page) = None;
-            self.released.push(page);
+            self.free_page_numbers.push(page);
         }
     }
 
     /// Advances the hand to the next slot in use. Returns `None` at the end of each page, and wraps around after the
     /// last.
     pub(crate) fn next_in_use(&mut self) -> Option<Slot> {
-        let page = self.hand / MAX_SLOTS % self.used.len().max(1);
-        let index = self.hand % MAX_SLOTS;
-        let ahead = self.used.get(page)? >> index;
+        let page = self.clock_hand / MAX_SLOTS % self.used_slots.len().max(1);
+        let index = self.clock_hand % MAX_SLOTS;
+        let ahead = self.used_slots.get(page)? >> index;
         if ahead == 0 {
-            self.hand = (page + 1) * MAX_SLOTS;
+            self.clock_hand = (page + 1) * MAX_SLOTS;
             return None;
         }
         let slot = Slot::new(page, index + ahead.trailing_zeros() as usize);
-        self.hand = slot.0 as usize + 1;
+        self.clock_hand = slot.0 as usize + 1;
         Some(slot)
     }
 
     /// Returns the number of slots in use and the number of pages.
     #[cfg(test)]
     pub(crate) fn count(&self) -> (usize, usize) {
-        (self.used.iter().map(|used| used.count_ones() as usize).sum(), self.used.len() - self.released.len())
+        (
+            self.used_slots.iter().map(|used| used.count_ones() as usize).sum(),
+            self.used_slots.len() - self.free_page_numbers.len(),
+        )
     }
 
     fn open_pages(&self, class: SizeClass) -> impl Iterator<Item = usize> {
@@ -228,9 +231,9 @@ impl Slab {
     }
 
     fn add_page(&mut self, class: SizeClass) -> usize {
-        let number = self.released.pop().unwrap_or_else(|| {
-            self.used.push(0);
-            self.used.len() - 1
+        let number = self.free_page_numbers.pop().unwrap_or_else(|| {
+            self.used_slots.push(0);
+            self.used_slots.len() - 1
         });
         *self.pages.page_mut(number) = Some(Page::new(class));
         self.open.insert((class, number));
@@ -248,8 +251,8 @@ mod tests {
             let class = SizeClass::new(bytes, false);
             let slot_bytes = 8 * usize::from(class.words);
             assert!(bytes <= slot_bytes && slot_bytes - bytes <= (bytes / 16).max(7), "{bytes}: {class:?}");
-            assert!((MAX_SLOTS / 2..=MAX_SLOTS).contains(&class.slots()), "{class:?}");
-            let page_bytes = 8 * ARC_WORDS + class.slots() * slot_bytes;
+            assert!((MAX_SLOTS / 2..=MAX_SLOTS).contains(&class.slots_per_page()), "{class:?}");
+            let page_bytes = 8 * ARC_WORDS + class.slots_per_page() * slot_bytes;
             assert!(page_bytes.next_power_of_two() - page_bytes < slot_bytes, "{class:?}");
         }
     }
@@ -259,7 +262,7 @@ mod tests {
         let mut slab = Slab::default();
         let small = SizeClass::new(152, false);
         let large = SizeClass::new(800, false);
-        let slots: Vec<Slot> = (0..10 * small.slots()).map(|_| slab.allocate(small)).collect();
+        let slots: Vec<Slot> = (0..10 * small.slots_per_page()).map(|_| slab.allocate(small)).collect();
         slab.free(slots[200]);
         assert_eq!((slab.allocate(small), slab.count()), (slots[200], (slots.len(), 10)));
 
@@ -267,10 +270,10 @@ mod tests {
             slab.free(*slot);
         }
         assert_eq!(slab.count(), (0, 1), "one page stays for the next slot");
-        for _ in 0..9 * large.slots() {
+        for _ in 0..9 * large.slots_per_page() {
             slab.allocate(large);
         }
-        assert_eq!(slab.used.len(), 10, "the other class gets the numbers of the released pages");
+        assert_eq!(slab.used_slots.len(), 10, "the other class gets the numbers of the released pages");
     }
 
     #[test]
@@ -278,10 +281,10 @@ mod tests {
         let mut slab = Slab::default();
         let class = SizeClass::new(152, false);
         let mut shared = Pages::default();
-        let slots: Vec<Slot> = (0..10 * class.slots()).map(|_| slab.allocate(class)).collect();
+        let slots: Vec<Slot> = (0..10 * class.slots_per_page()).map(|_| slab.allocate(class)).collect();
         shared.share(slab.pages(), slots[500]);
         let holders = |slot: &Slot| Arc::strong_count(&slab.pages.page(slot.page()).words);
-        assert_eq!(slots.iter().filter(|slot| holders(slot) == 2).count(), class.slots());
+        assert_eq!(slots.iter().filter(|slot| holders(slot) == 2).count(), class.slots_per_page());
 
         for slot in &slots {
             slab.free(*slot);

@@ -110,7 +110,7 @@ fn entry_written_during_flush_stays_dirty() {
     table.evict(0);
 
     assert_eq!(cached(&mut table, 1), Some(Some(versions(2))));
-    assert_eq!(table.clean(), Usage::default());
+    assert_eq!(table.clean_usage(), Usage::default());
     flush_all(&mut table);
     table.evict(0);
     table.evict(0);
@@ -206,7 +206,7 @@ proptest! {
                     frozen = None;
                 }
             }
-            prop_assert_eq!(table.slab.count().0, table.keys() + table.retired.len());
+            prop_assert_eq!(table.slab.count().0, table.keys() + table.retired_slots.len());
         }
         table.max_bytes = 0;
         for _ in 0..100 {

@@ -60,7 +60,7 @@ impl SimDisk {
     /// truncated or missing.
     pub fn crash(&mut self, rng: &mut Rng) {
         for pending in std::mem::take(&mut self.pending) {
-            self.tear(&pending, rng);
+            self.apply_torn_write(&pending, rng);
         }
     }
 
@@ -68,7 +68,7 @@ impl SimDisk {
     pub fn fail(&mut self, segment: SegmentId, rng: &mut Rng) {
         let failed: Vec<_> = self.pending.extract_if(.., |pending| pending.segment == segment).collect();
         for pending in &failed {
-            self.tear(pending, rng);
+            self.apply_torn_write(pending, rng);
         }
     }
 
@@ -84,7 +84,7 @@ impl SimDisk {
         self.durable.iter().map(file).collect()
     }
 
-    fn tear(&mut self, pending: &PendingWrite, rng: &mut Rng) {
+    fn apply_torn_write(&mut self, pending: &PendingWrite, rng: &mut Rng) {
         let percent_kept = [0, 100, 50, 90, 10][rng.below(5)];
         match self.durable.get_mut(&pending.segment) {
             Some(file) => {

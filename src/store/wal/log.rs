@@ -74,7 +74,7 @@ pub struct Wal {
     durable_lsn: Lsn,
     active: Option<ActiveSegment>,
     /// Full segments with the LSN of their last record, oldest first.
-    sealed: VecDeque<(SpareSegment, Lsn)>,
+    sealed_segments: VecDeque<(SpareSegment, Lsn)>,
     spares: VecDeque<SpareSegment>,
     segments_used: u64,
     next_segment_bytes: u64,
@@ -82,7 +82,7 @@ pub struct Wal {
     segment_bytes_limit: u64,
     creation: SegmentCreation,
     /// The segment size needed for the next record, if no spare segment is large enough.
-    needed: Option<u64>,
+    needed_segment_bytes: Option<u64>,
     failed: bool,
     /// The buffer of the last write, retained for reuse.
     buffer: Vec<u8>,
@@ -123,13 +123,13 @@ impl Wal {
             appended_lsn: Lsn(0),
             durable_lsn: Lsn(0),
             active: None,
-            sealed: VecDeque::new(),
+            sealed_segments: VecDeque::new(),
             spares: spares.into(),
             segments_used: 0,
             next_segment_bytes: next.clamp(config.min_segment_bytes, config.max_segment_bytes),
             segment_bytes_limit: u64::MAX,
             creation: SegmentCreation::Idle,
-            needed: None,
+            needed_segment_bytes: None,
             failed: false,
             buffer: Vec::new(),
         }
@@ -155,7 +155,7 @@ impl Wal {
         if self.failed || self.in_flight.is_some() || self.queue.is_empty() {
             return None;
         }
-        match self.needed {
+        match self.needed_segment_bytes {
             None => self.write_into_active().or_else(|| self.write_into_spare(salt)),
             Some(_) => self.write_into_spare(salt),
         }
@@ -182,7 +182,7 @@ impl Wal {
         self.in_flight = None;
         self.queue.clear();
         self.queue_bytes = 0;
-        self.needed = None;
+        self.needed_segment_bytes = None;
     }
 
     /// Returns whether a segment should be created now. The WAL keeps one spare that is large enough for the next
@@ -202,7 +202,7 @@ impl Wal {
             return None;
         }
         self.creation = SegmentCreation::InFlight;
-        let bytes = self.next_segment_bytes.min(self.segment_bytes_limit).max(self.needed.unwrap_or(0));
+        let bytes = self.next_segment_bytes.min(self.segment_bytes_limit).max(self.needed_segment_bytes.unwrap_or(0));
         Some(SegmentRequest { bytes })
     }
 
@@ -232,7 +232,7 @@ impl Wal {
 
     /// Recycles the segments that have no records after `position`, the last LSN flushed to the LSM tree.
     pub fn recycle(&mut self, position: Lsn) {
-        while let Some((file, _)) = self.sealed.pop_front_if(|(_, last)| *last <= position) {
+        while let Some((file, _)) = self.sealed_segments.pop_front_if(|(_, last)| *last <= position) {
             self.spares.push_back(file);
         }
     }
@@ -267,12 +267,12 @@ impl Wal {
 
     /// Returns the number of segments that hold records, and the number of spare segments.
     pub fn segments(&self) -> (usize, usize) {
-        (self.sealed.len() + usize::from(self.active.is_some()), self.spares.len())
+        (self.sealed_segments.len() + usize::from(self.active.is_some()), self.spares.len())
     }
 
     /// Returns whether a spare segment is large enough for the next record.
     fn has_spare(&self) -> bool {
-        let needed = self.needed.unwrap_or(0);
+        let needed = self.needed_segment_bytes.unwrap_or(0);
         self.spares.iter().any(|spare| spare.bytes >= needed)
     }
 
@@ -288,15 +288,15 @@ impl Wal {
 
     /// Starts writing to the first spare segment that is large enough for the next record.
     fn write_into_spare(&mut self, salt: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
-        let needed = self.needed.unwrap_or_else(|| self.bytes_for_next_record());
+        let needed = self.needed_segment_bytes.unwrap_or_else(|| self.bytes_for_next_record());
         let Some(index) = self.spares.iter().position(|spare| spare.bytes >= needed) else {
-            self.needed = Some(needed);
+            self.needed_segment_bytes = Some(needed);
             return None;
         };
-        self.needed = None;
+        self.needed_segment_bytes = None;
         let file = self.spares.remove(index).expect("the spare segment was just found");
         if let Some(full) = self.active.take() {
-            self.sealed.push_back((full.file, self.durable_lsn));
+            self.sealed_segments.push_back((full.file, self.durable_lsn));
         }
         let active = ActiveSegment { file, salt: salt(), offset: 0 };
         let header = SegmentHeader {

@@ -207,7 +207,7 @@ struct BatchEnd {
     file: SegmentId,
     offset: usize,
     /// Whether there is garbage at `offset`, rather than zero padding.
-    torn: bool,
+    is_torn: bool,
 }
 
 impl WalScan {
@@ -221,7 +221,7 @@ impl WalScan {
 
     fn read_segment(&mut self, file: &SegmentFile, header: SegmentHeader) {
         self.advance_durable_lsn(header.durable_lsn);
-        self.batch_ends.push(BatchEnd { next: header.first_lsn, file: file.id, offset: BLOCK, torn: false });
+        self.batch_ends.push(BatchEnd { next: header.first_lsn, file: file.id, offset: BLOCK, is_torn: false });
         let mut offset = BLOCK;
         while offset < file.bytes.len() {
             offset = match BatchHeader::read(&file.bytes[offset..], header.salt) {
@@ -241,7 +241,7 @@ impl WalScan {
             next = next.next();
         }
         let padding = &file.bytes[offset..align(offset).min(file.bytes.len())];
-        self.batch_ends.push(BatchEnd { next, file: file.id, offset, torn: padding.iter().any(|&byte| byte != 0) });
+        self.batch_ends.push(BatchEnd { next, file: file.id, offset, is_torn: padding.iter().any(|&byte| byte != 0) });
         align(offset)
     }
 
@@ -277,7 +277,7 @@ impl WalScan {
         let (file, offset) = self.location_of(from)?;
         let after = self.found.iter().rev().take_while(|found| from <= found.raw.lsn);
         let dropped: usize = after.map(|found| found.raw.bytes()).sum();
-        let torn_ends = self.batch_ends.iter().filter(|end| end.next == from && end.torn);
+        let torn_ends = self.batch_ends.iter().filter(|end| end.next == from && end.is_torn);
         let bytes = dropped + torn_ends.map(|end| align(end.offset) - end.offset).sum::<usize>();
         if bytes == 0 { None } else { Some(TornTail { log, from, file, offset, bytes }) }
     }

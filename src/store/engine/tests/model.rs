@@ -267,7 +267,7 @@ impl World {
             memtable.evict(0);
         }
         let bytes = memtable.bytes();
-        let clean = memtable.clean();
+        let clean = memtable.clean_usage();
         assert!(bytes <= self.engine.config.cache_bytes || clean.keys == 0, "{bytes} bytes, {clean:?} could go");
         let keys: BTreeSet<&Key> =
             self.unflushed.keys().chain(self.frozen.iter().flat_map(|frozen| frozen.keys())).collect();

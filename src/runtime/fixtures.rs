@@ -86,7 +86,7 @@ impl TestWorker {
         };
         let view = View::standalone("node-a", CORES, 16);
         let shard = Shard::new(clock.instant(), ShardConfig::new(ContextKey::new(7), id, ActorId(1), view));
-        let memory = MemoryBudget::divide(MIN_BYTES_PER_CORE, 1).unwrap();
+        let memory = MemoryBudget::divide_among_workers(MIN_BYTES_PER_CORE, 1).unwrap();
         let engine =
             Engine::new(memory.engine_config(ring(), LogId { start: 1, core: id }), vec![], MerkleTrees::default());
         let parts = WorkerParts {

@@ -119,14 +119,14 @@ impl IoThread {
             Ok(None) => {
                 Err(Unreadable { reason: "the worker has exited".to_owned(), is_corrupt: false, is_undecodable: false })
             }
-            Err(error) => Err(self.unreadable(partition, &error)),
+            Err(error) => Err(self.report_read_error(partition, &error)),
         };
         (self.on_completion)(IoCompletion::Scanned { id, page });
     }
 
     fn read_queue(&self, read: QueueRead) {
         let partition = read.partition();
-        let page = self.lsm.read_queue(read).map_err(|error| self.unreadable(partition, &error));
+        let page = self.lsm.read_queue(read).map_err(|error| self.report_read_error(partition, &error));
         (self.on_completion)(IoCompletion::QueueRead { partition, page });
     }
 
@@ -137,7 +137,7 @@ impl IoThread {
         let mut keys = keys.into_iter();
         while let Some(key) = keys.next() {
             let stored_key = PartitionKey { partition: self.ring.partition(&key), key };
-            let found = self.lsm.get(&stored_key).map_err(|error| self.unreadable(stored_key.partition, &error));
+            let found = self.lsm.get(&stored_key).map_err(|error| self.report_read_error(stored_key.partition, &error));
             if let Ok(Some(versions)) = &found {
                 bytes += versions.bytes();
             }
@@ -151,7 +151,7 @@ impl IoThread {
     }
 
     /// Reports a failed read, and converts its error. Corruption is logged only once, by the maintenance thread.
-    fn unreadable(&self, partition: Partition, error: &LsmError) -> Unreadable {
+    fn report_read_error(&self, partition: Partition, error: &LsmError) -> Unreadable {
         let is_corrupt = error.is_corruption();
         if is_corrupt {
             self.report(MaintenanceCommand::Unreadable(partition));

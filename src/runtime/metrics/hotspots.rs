@@ -34,10 +34,10 @@ pub struct Hotspots {
 #[derive(Debug)]
 pub struct HotKeys {
     /// Requests until the next sample.
-    countdown: u64,
+    requests_until_sample: u64,
     /// State of the xorshift generator that randomizes the gaps between samples, so that a periodic workload cannot
     /// hide a key.
-    random: u64,
+    rng_state: u64,
     /// Index of the time window that `current` covers, counted from startup.
     window: u32,
     current: Sketch,
@@ -61,14 +61,20 @@ struct Counter {
 impl HotKeys {
     /// Creates an empty sampler. `seed` is any random number.
     pub fn new(seed: u64) -> HotKeys {
-        HotKeys { countdown: 1, random: seed | 1, window: 0, current: Sketch::default(), previous: Sketch::default() }
+        HotKeys {
+            requests_until_sample: 1,
+            rng_state: seed | 1,
+            window: 0,
+            current: Sketch::default(),
+            previous: Sketch::default(),
+        }
     }
 
     /// Counts a request for this key.
     #[inline]
     pub fn record(&mut self, now: Instant, key: &Key) {
-        self.countdown -= 1;
-        if self.countdown == 0 {
+        self.requests_until_sample -= 1;
+        if self.requests_until_sample == 0 {
             self.sample(now, key);
         }
     }
@@ -90,10 +96,10 @@ impl HotKeys {
 
     #[cold]
     fn sample(&mut self, now: Instant, key: &Key) {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        self.countdown = 1 + self.random % (2 * SAMPLE_INTERVAL - 1);
+        self.rng_state ^= self.rng_state << 13;
+        self.rng_state ^= self.rng_state >> 7;
+        self.rng_state ^= self.rng_state << 17;
+        self.requests_until_sample = 1 + self.rng_state % (2 * SAMPLE_INTERVAL - 1);
         self.advance(now);
         self.current.add(key);
     }

@@ -75,13 +75,13 @@ const LABELLED_COUNTERS: [(Family, &str, Getter<Stats>); 35] = [
     (REPAIRED, "hint", |stats| stats.hints_delivered),
     (REPAIRED, "transfer", |stats| stats.transferred_keys),
     (REPAIRED, "anti_entropy", |stats| stats.repair_keys_pulled + stats.repair_keys_pushed),
-    (SPENT, "hints", |stats| spent(stats, BackgroundWork::Hints)),
-    (SPENT, "restore", |stats| spent(stats, BackgroundWork::Restore)),
-    (SPENT, "read_repair", |stats| spent(stats, BackgroundWork::ReadRepair)),
-    (SPENT, "repair", |stats| spent(stats, BackgroundWork::Repair)),
-    (SPENT, "transfer", |stats| spent(stats, BackgroundWork::Transfer)),
-    (SPENT, "cleanup", |stats| spent(stats, BackgroundWork::Cleanup)),
-    (SPENT, "gc", |stats| spent(stats, BackgroundWork::Gc)),
+    (SPENT, "hints", |stats| background_bytes_spent(stats, BackgroundWork::Hints)),
+    (SPENT, "restore", |stats| background_bytes_spent(stats, BackgroundWork::Restore)),
+    (SPENT, "read_repair", |stats| background_bytes_spent(stats, BackgroundWork::ReadRepair)),
+    (SPENT, "repair", |stats| background_bytes_spent(stats, BackgroundWork::Repair)),
+    (SPENT, "transfer", |stats| background_bytes_spent(stats, BackgroundWork::Transfer)),
+    (SPENT, "cleanup", |stats| background_bytes_spent(stats, BackgroundWork::Cleanup)),
+    (SPENT, "gc", |stats| background_bytes_spent(stats, BackgroundWork::Gc)),
     (ROUNDS, "started", |stats| stats.rounds),
     (ROUNDS, "abandoned", |stats| stats.rounds_failed),
 ];
@@ -196,6 +196,6 @@ impl ShardMetrics {
     }
 }
 
-fn spent(stats: &Stats, work: BackgroundWork) -> u64 {
+fn background_bytes_spent(stats: &Stats, work: BackgroundWork) -> u64 {
     stats.background_bytes[work as usize]
 }

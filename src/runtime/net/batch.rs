@@ -13,14 +13,14 @@ pub struct Batch {
     connection: Rc<Connection>,
     id: CorrelationId,
     outcomes: Vec<Option<Outcome>>,
-    missing: usize,
+    missing_results: usize,
     /// Bytes of the values in `outcomes`.
     total_value_bytes: usize,
 }
 
 impl Batch {
     pub fn new(connection: Rc<Connection>, id: CorrelationId, count: usize) -> Batch {
-        Batch { connection, id, outcomes: vec![None; count], missing: count, total_value_bytes: 0 }
+        Batch { connection, id, outcomes: vec![None; count], missing_results: count, total_value_bytes: 0 }
     }
 
     /// Stores the outcome of one item, and returns true if the batch is now complete.
@@ -29,8 +29,8 @@ impl Batch {
         let previous = self.outcomes[index].replace(outcome);
         assert!(previous.is_none(), "item {index} completed twice");
         self.enforce_size_limit();
-        self.missing -= 1;
-        self.missing == 0
+        self.missing_results -= 1;
+        self.missing_results == 0
     }
 
     /// Replaces values with errors, starting at the last item, until the response fits into a frame.

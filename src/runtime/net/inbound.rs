@@ -103,7 +103,7 @@ pub struct Connection {
     /// Bytes charged for input that has no memory reservation: buffered bytes and deferred requests.
     input_charge: Cell<usize>,
     /// Requests that have been read, but are waiting until there is memory for their responses.
-    deferred: RefCell<VecDeque<QueuedRequest>>,
+    deferred_requests: RefCell<VecDeque<QueuedRequest>>,
     in_flight: Cell<usize>,
     max_in_flight: usize,
     max_unsent_bytes: usize,
@@ -196,7 +196,7 @@ impl Connection {
             awaits_reservation: Cell::new(false),
             read_bytes: Cell::new(0),
             input_charge: Cell::new(0),
-            deferred: RefCell::default(),
+            deferred_requests: RefCell::default(),
             in_flight: Cell::new(0),
             max_in_flight,
             max_unsent_bytes,
@@ -304,12 +304,12 @@ impl Connection {
     }
 
     /// Returns whether the connection is waiting for a memory reservation.
-    pub fn awaits_reservation(&self) -> bool {
+    pub fn is_awaiting_reservation(&self) -> bool {
         self.awaits_reservation.get()
     }
 
     /// Sets whether the connection is waiting for a memory reservation.
-    pub fn set_awaits_reservation(&self, awaits_reservation: bool) {
+    pub fn set_awaiting_reservation(&self, awaits_reservation: bool) {
         self.awaits_reservation.set(awaits_reservation);
     }
 
@@ -324,17 +324,17 @@ impl Connection {
 
     /// Queues a request until there is memory for its response, and pauses the connection.
     pub fn defer(&self, request: QueuedRequest) {
-        self.deferred.borrow_mut().push_back(request);
+        self.deferred_requests.borrow_mut().push_back(request);
         self.pause();
     }
 
     /// Returns whether any request is deferred. If so, later requests must queue behind it.
     pub fn has_deferred(&self) -> bool {
-        !self.deferred.borrow().is_empty()
+        !self.deferred_requests.borrow().is_empty()
     }
 
     pub fn take_deferred(&self) -> VecDeque<QueuedRequest> {
-        self.deferred.take()
+        self.deferred_requests.take()
     }
 
     /// Decodes the next complete request, and returns it with its correlation id. Fails if framing is lost.

@@ -31,7 +31,7 @@ pub struct Stream {
     /// Encoded bytes that have not been sent.
     outgoing: RefCell<BytesMut>,
     /// Bytes at the start of the allocation behind `outgoing` that have already been sent.
-    consumed: Cell<usize>,
+    sent_prefix_bytes: Cell<usize>,
     tls: Option<RefCell<Tls>>,
     /// Whether the socket may have more bytes to read.
     readable: Cell<bool>,
@@ -87,7 +87,7 @@ impl Stream {
             idle_capacity,
             incoming: RefCell::new(incoming),
             outgoing: RefCell::default(),
-            consumed: Cell::new(0),
+            sent_prefix_bytes: Cell::new(0),
             tls: tls.map(RefCell::new),
             readable: Cell::new(true),
             hung_up: Cell::new(false),
@@ -247,13 +247,13 @@ impl Stream {
     /// unsent bytes. `before` is the buffer's length before the last send. In total, this copies no more bytes than
     /// were sent.
     fn shrink(&self, outgoing: &mut BytesMut, before: usize) {
-        let consumed = self.consumed.take() + before - outgoing.len();
+        let sent_prefix_bytes = self.sent_prefix_bytes.take() + before - outgoing.len();
         if outgoing.is_empty() {
             self.shrink_empty(outgoing);
-        } else if consumed > outgoing.len().max(self.idle_capacity) {
+        } else if sent_prefix_bytes > outgoing.len().max(self.idle_capacity) {
             *outgoing = BytesMut::from(&outgoing[..]);
         } else {
-            self.consumed.set(consumed);
+            self.sent_prefix_bytes.set(sent_prefix_bytes);
         }
     }
 

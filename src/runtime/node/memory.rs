@@ -81,7 +81,7 @@ impl MemoryBudget {
     ///
     /// # Errors
     /// If there is less than [`MIN_BYTES_PER_CORE`] for each worker.
-    pub fn divide(bytes: u64, cores: u16) -> Result<MemoryBudget, InsufficientMemory> {
+    pub fn divide_among_workers(bytes: u64, cores: u16) -> Result<MemoryBudget, InsufficientMemory> {
         let needed = MIN_BYTES_PER_CORE * u64::from(cores);
         if bytes < needed {
             return Err(InsufficientMemory { given: bytes, needed, cores });
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn budgets_fit_within_total_memory() {
         for (bytes, cores) in [(192 * MIB, 2), (2 << 30, 2), (64 << 30, 32)] {
-            let memory = MemoryBudget::divide(bytes, cores).unwrap();
+            let memory = MemoryBudget::divide_among_workers(bytes, cores).unwrap();
             let operations = u64::from(memory.max_dedup_operations) * OPERATION_BYTES;
             let per_core = memory.cache_bytes + memory.max_response_bytes + operations;
             assert!(per_core * u64::from(cores) + memory.block_cache_bytes < bytes);
@@ -150,12 +150,12 @@ mod tests {
 
     #[test]
     fn default_dedup_window_covers_30_seconds() {
-        assert!(MemoryBudget::divide(2 << 30, 1).unwrap().max_dedup_operations >= 30 * 70_000);
+        assert!(MemoryBudget::divide_among_workers(2 << 30, 1).unwrap().max_dedup_operations >= 30 * 70_000);
     }
 
     #[test]
     fn insufficient_memory_error_gives_numbers() {
-        let error = MemoryBudget::divide(64 * MIB, 2).unwrap_err();
+        let error = MemoryBudget::divide_among_workers(64 * MIB, 2).unwrap_err();
         assert_eq!(
             error.to_string(),
             "memory = 64 MiB is not enough for 2 cores: set at least 192 MiB, or fewer cores (--cores)"

@@ -75,7 +75,7 @@ impl Node {
     /// If the memory is insufficient, the data directory is unusable, or a thread or an executor cannot be started.
     pub fn start(config: &NodeConfig, metrics: impl Fn(CoreId) -> WorkerMetrics) -> Result<Node, StartError> {
         let clock = Clock::start();
-        let memory = MemoryBudget::divide(config.memory, config.cores)?;
+        let memory = MemoryBudget::divide_among_workers(config.memory, config.cores)?;
         let Recovered { data_dir, lsm, corruption, mut metadata, ring, actors, spares, last_segment } =
             open(config, &memory)?;
         let identity = &data_dir.identity;
@@ -164,7 +164,7 @@ impl Node {
                 counter,
                 spare_actor: ActorId::new(NodeId::from_name(&config.name), entropy::random_u64()),
                 view: Arc::new(View::standalone(&config.name, cores, ring.partitions())),
-                replaced: std::mem::take(&mut metadata.operations.by_core[id.index()]),
+                dedup_entries: std::mem::take(&mut metadata.operations.by_core[id.index()]),
                 dedup_capacity: memory.max_dedup_operations,
                 hints: metadata.hints.iter().filter(|(key, _)| is_local(ring.partition(key))).cloned().collect(),
                 missing: corruption.missing.iter().copied().filter(|partition| is_local(*partition)).collect(),

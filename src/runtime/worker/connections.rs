@@ -70,7 +70,7 @@ pub struct IterationStats {
     /// Number of requests that were read.
     requests: usize,
     /// Number of connections that were sent responses.
-    responded: usize,
+    connections_flushed: usize,
     /// Whether the iteration has woken the WAL writer.
     pub woke_wal_writer: bool,
 }
@@ -82,7 +82,7 @@ impl IterationStats {
         // through the executor. After responding to several connections, however, the first clients have already sent
         // new requests, so a sleep would return immediately and the busy worker would count as idle.
         let is_single_write = self.woke_wal_writer && self.served == 1 && self.requests == 1;
-        (self.served == 0 || is_single_write) && self.responded <= 1
+        (self.served == 0 || is_single_write) && self.connections_flushed <= 1
     }
 }
 
@@ -186,7 +186,12 @@ impl Connections {
         served += self.serve_ready(worker, &Rc::clone(&self.ready_clients), client_quota);
         let requests = self.intake.dispatch(worker);
         self.signal.lower();
-        IterationStats { served, requests, responded: worker.dirty.len(), woke_wal_writer: worker.flush() }
+        IterationStats {
+            served,
+            requests,
+            connections_flushed: worker.dirty_connections.len(),
+            woke_wal_writer: worker.flush(),
+        }
     }
 
     /// Re-authenticates all clients after a configuration reload. A client whose access token was revoked gets an error
@@ -212,7 +217,7 @@ impl Connections {
     /// Fires the shard's hedge and fallback timers after reading everything that the peers have sent.
     pub fn check_timers(&mut self, worker: &mut Worker) {
         self.read_links(worker);
-        worker.feed(Input::Timers);
+        worker.feed_shard(Input::Timers);
     }
 
     fn read_links(&mut self, worker: &mut Worker) {
@@ -226,7 +231,7 @@ impl Connections {
     }
 
     /// Closes connections that have hit the idle timeout, or the timeout for slow reads or writes.
-    pub fn sweep(&mut self, worker: &mut Worker, now: Instant, idle_timeout: Duration) {
+    pub fn close_timed_out(&mut self, worker: &mut Worker, now: Instant, idle_timeout: Duration) {
         for connection in self.open.values() {
             if !connection.has_timed_out(now, idle_timeout, worker.is_response_memory_full(connection.account)) {
                 continue;

@@ -72,8 +72,8 @@ impl Worker {
                     self.drain_inputs();
                 }
             }
-            IoCompletion::Scanned { id, page } => self.feed(Input::Scanned { scan: id, page }),
-            IoCompletion::QueueRead { partition, page } => self.feed(Input::QueueRead { partition, page }),
+            IoCompletion::Scanned { id, page } => self.feed_shard(Input::Scanned { scan: id, page }),
+            IoCompletion::QueueRead { partition, page } => self.feed_shard(Input::QueueRead { partition, page }),
             IoCompletion::Flushed { outcome, elapsed } => self.on_flushed(outcome, elapsed),
         }
     }

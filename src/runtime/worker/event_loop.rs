@@ -281,7 +281,7 @@ impl<B: Backend> EventLoop<B> {
             }
             if worker.instant().since(*swept_at) >= SWEEP_INTERVAL {
                 *swept_at = worker.instant();
-                connections.sweep(worker, *swept_at, *idle_timeout);
+                connections.close_timed_out(worker, *swept_at, *idle_timeout);
             }
             schedule.on_tick(worker.instant(), worker.is_busy());
             next_timer = worker.next_timer();

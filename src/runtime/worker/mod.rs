@@ -104,7 +104,7 @@ pub struct Worker {
     /// Pending checkpoints, each waiting for a flush to reach its log sequence number.
     checkpoints: Vec<(Lsn, oneshot::Sender<Result<(), ServerError>>)>,
     /// Connections with responses to send at the end of this iteration.
-    dirty: Vec<Rc<Connection>>,
+    dirty_connections: Vec<Rc<Connection>>,
     /// Bytes of responses that have not been sent yet.
     response_memory: FairShare,
     hot_keys: HotKeys,
@@ -116,7 +116,7 @@ pub struct Worker {
     idle_at: Instant,
     /// If set, collects the peer-related inputs instead of passing them to the shard.
     #[cfg(test)]
-    pub(crate) intercepted: Option<Vec<Input>>,
+    pub(crate) intercepted_inputs: Option<Vec<Input>>,
 }
 
 impl Worker {
@@ -137,14 +137,14 @@ impl Worker {
             batches: SlotMap::new(),
             fetches: Vec::new(),
             checkpoints: Vec::new(),
-            dirty: Vec::new(),
+            dirty_connections: Vec::new(),
             hot_keys: HotKeys::new(entropy::random_u64()),
             event_log: EventLog::default(),
             has_appended: false,
             phase: Phase::Serving,
             idle_at: Instant::default(),
             #[cfg(test)]
-            intercepted: None,
+            intercepted_inputs: None,
         };
         worker.update_headroom();
         worker
@@ -277,7 +277,7 @@ impl Worker {
             self.submit_io(IoJob::Fetch(keys));
         }
         let woke_wal_writer = std::mem::take(&mut self.has_appended) && self.wal_signal.raise();
-        for connection in self.dirty.drain(..) {
+        for connection in self.dirty_connections.drain(..) {
             self.response_memory.release(connection.account, connection.send(self.now.instant));
         }
         self.links.flush();
@@ -286,7 +286,7 @@ impl Worker {
 
     /// Returns whether responses or peer requests are waiting for [`Worker::flush`].
     pub fn has_pending_output(&self) -> bool {
-        !self.dirty.is_empty() || self.links.has_requests()
+        !self.dirty_connections.is_empty() || self.links.has_requests()
     }
 
     /// Writes the buffered responses of a connection until its socket is full.
@@ -309,7 +309,7 @@ impl Worker {
     }
 
     /// Passes an input to the shard and performs its effects, including those of any inputs that follow from it.
-    fn feed(&mut self, input: Input) {
+    fn feed_shard(&mut self, input: Input) {
         self.handle(input);
         self.drain_inputs();
     }
@@ -328,12 +328,12 @@ impl Worker {
         let mut effects = std::mem::take(&mut self.effects);
         self.parts.driver.handle(self.now, input, &mut effects);
         for effect in effects.drain(..) {
-            self.perform(effect);
+            self.perform_effect(effect);
         }
         self.effects = effects;
     }
 
-    fn perform(&mut self, effect: Effect) {
+    fn perform_effect(&mut self, effect: Effect) {
         match effect {
             Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline } => {
                 let outbound = OutboundRequest { id, sender, deadline, request: &request, traffic };

@@ -42,7 +42,7 @@ impl Worker {
         }
         let now = self.now.instant;
         match peer_request_deadline(now, &request, timeout_ms, |request| connection.queueing_delay(now, request)) {
-            Ok(deadline) => self.feed(Input::PeerRequest { ticket, sender, request, deadline }),
+            Ok(deadline) => self.feed_shard(Input::PeerRequest { ticket, sender, request, deadline }),
             Err(rejection) => self.respond(ticket, &PeerResponse::Rejected(rejection)),
         }
     }
@@ -80,7 +80,7 @@ impl Worker {
 
     pub(super) fn on_view(&mut self, view: Arc<View>) {
         let lost = self.links.on_view(self.now.instant, &view, &self.parts.metrics);
-        self.feed(Input::View(view));
+        self.feed_shard(Input::View(view));
         self.fail_lost_requests(lost);
     }
 
@@ -92,16 +92,16 @@ impl Worker {
 
     pub(super) fn on_link_up(&mut self, link: &Rc<Link>) {
         self.links.on_up(link);
-        self.feed(Input::Connected(link.to.0));
+        self.feed_shard(Input::Connected(link.to.0));
     }
 
     pub fn on_peer_response(&mut self, link: &Link, received: Received) {
         let Received::Response(received) = received else { return self.links.on_probe(self.now.instant, link) };
         self.links.on_response(link, &received);
         if received.is_saturated {
-            self.feed(Input::PeerSaturated(received.request));
+            self.feed_shard(Input::PeerSaturated(received.request));
         }
-        self.feed(Input::PeerResponse { request: received.request, response: received.response });
+        self.feed_shard(Input::PeerResponse { request: received.request, response: received.response });
     }
 
     pub fn on_link_lost(&mut self, link: &Rc<Link>) {
@@ -111,7 +111,7 @@ impl Worker {
 
     fn fail_lost_requests(&mut self, requests: Vec<PeerRequestId>) {
         for request in requests {
-            self.feed(Input::PeerResponse { request, response: Err(RpcError::Lost) });
+            self.feed_shard(Input::PeerResponse { request, response: Err(RpcError::Lost) });
         }
     }
 }
@@ -137,9 +137,9 @@ impl Worker {
             input,
             Input::PeerRequest { .. } | Input::PeerResponse { .. } | Input::View(_) | Input::Connected(_)
         );
-        match &mut self.intercepted {
-            Some(intercepted) if is_peer_input => {
-                intercepted.push(input);
+        match &mut self.intercepted_inputs {
+            Some(intercepted_inputs) if is_peer_input => {
+                intercepted_inputs.push(input);
                 None
             }
             _ => Some(input),
@@ -149,9 +149,9 @@ impl Worker {
     /// Performs effects as if the shard had returned them, and flushes the results.
     pub(crate) fn perform_all(&mut self, effects: impl IntoIterator<Item = sloop_protocol::io::Effect>) {
         for effect in effects {
-            self.perform(effect);
+            self.perform_effect(effect);
         }
-        self.feed(Input::Tick);
+        self.feed_shard(Input::Tick);
         self.flush();
     }
 }

@@ -163,7 +163,7 @@ impl Worker {
         if matches!(request, Request::ListKeys(_)) {
             return self.enqueue_page(id, tenant, request, deadline);
         }
-        self.feed(Input::Request { id, request, deadline });
+        self.feed_shard(Input::Request { id, request, deadline });
     }
 
     #[inline(always)]
@@ -225,7 +225,7 @@ impl Worker {
 
     pub(super) fn mark_dirty(&mut self, connection: &Rc<Connection>) {
         if connection.mark_dirty() {
-            self.dirty.push(Rc::clone(connection));
+            self.dirty_connections.push(Rc::clone(connection));
         }
     }
 }

@@ -55,7 +55,7 @@ fn found(bytes: usize) -> PeerResponse {
 impl TestWorker {
     /// Diverts the peer-related inputs from the shard to the test, and enables ticks.
     fn intercepting(mut self) -> TestWorker {
-        self.worker.intercepted = Some(vec![]);
+        self.worker.intercepted_inputs = Some(vec![]);
         self.is_ticking = true;
         self
     }
@@ -124,7 +124,7 @@ impl TestWorker {
     }
 
     fn take_inputs(&mut self) -> Vec<Input> {
-        std::mem::take(self.worker.intercepted.as_mut().unwrap())
+        std::mem::take(self.worker.intercepted_inputs.as_mut().unwrap())
     }
 
     /// Returns the requests that have completed since the last call.

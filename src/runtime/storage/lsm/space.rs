@@ -43,7 +43,7 @@ pub struct Ballast {
     path: PathBuf,
     wal: PathBuf,
     /// Free space that neither puts nor the ballast may use, in bytes.
-    floor: u64,
+    reserved_bytes: u64,
     /// Maximum size of the ballast. On a small disk, the shards never have more than this to flush.
     max_bytes: u64,
 }
@@ -52,20 +52,20 @@ impl Ballast {
     /// Creates a handle to the ballast file at `path`, for a node with `cores` shards whose WAL segments are in `wal`.
     pub fn new(path: PathBuf, wal: PathBuf, cores: u16) -> Ballast {
         let disk = disk_bytes(&wal, |disk| disk.f_blocks);
-        let floor = (FLOOR_BYTES_PER_CORE * (u64::from(cores) + 1)).min(disk / 4);
-        Ballast { path, wal, floor, max_bytes: disk / 8 }
+        let reserved_bytes = (FLOOR_BYTES_PER_CORE * (u64::from(cores) + 1)).min(disk / 4);
+        Ballast { path, wal, reserved_bytes, max_bytes: disk / 8 }
     }
 
     /// Frees the whole ballast if the disk may be too full for crash recovery.
     pub fn release_for_recovery(&self) {
-        if free_bytes(&self.wal) < self.target_bytes() + self.floor {
+        if free_bytes(&self.wal) < self.target_bytes() + self.reserved_bytes {
             self.truncate(0);
         }
     }
 
     /// Returns the size below which a running node never shrinks the ballast, so that it can always restart.
     fn min_bytes(&self) -> u64 {
-        self.floor / 4
+        self.reserved_bytes / 4
     }
 
     /// Returns the size that leaves recovery enough space to flush every WAL segment.
@@ -103,7 +103,7 @@ impl Ballast {
         }
         let available = bytes.saturating_add(free_bytes(&self.wal));
         let min = self.min_bytes().min(available.saturating_sub(METADATA_BYTES));
-        let wanted = available.saturating_sub(self.floor).clamp(min, target);
+        let wanted = available.saturating_sub(self.reserved_bytes).clamp(min, target);
         if wanted > bytes {
             let file = fs::File::options().write(true).create(true).truncate(false).open(&self.path)?;
             fallocate(&file, FallocateFlags::empty(), 0, wanted)?;
@@ -133,7 +133,7 @@ struct Ledger {
     /// and must not be counted twice.
     before_compaction: Option<Usage>,
     /// Files that compaction has replaced, but that stay on disk while readers still use them.
-    obsolete: Vec<PathBuf>,
+    obsolete_files: Vec<PathBuf>,
 }
 
 /// Disk usage, in bytes.
@@ -149,9 +149,9 @@ struct Usage {
 impl Usage {
     /// Returns the bytes that puts may still add. The rest is reserved for rewriting the tables and one batch of blob
     /// files.
-    fn headroom(self, floor: u64) -> u64 {
+    fn headroom(self, reserved_bytes: u64) -> u64 {
         let rewrite = self.tables.min(MAX_MAJOR_COMPACTION_BYTES) + self.tree / u64::from(BLOB_GC_DIVISOR);
-        self.free.saturating_sub(floor + rewrite.saturating_sub(self.spare_ballast))
+        self.free.saturating_sub(reserved_bytes + rewrite.saturating_sub(self.spare_ballast))
     }
 }
 
@@ -192,7 +192,7 @@ impl Lsm {
             usage.free = before.free.saturating_sub(usage.tree.saturating_sub(before.tree));
             usage.spare_ballast = before.spare_ballast;
         }
-        let mut headroom = usage.headroom(ballast.floor);
+        let mut headroom = usage.headroom(ballast.reserved_bytes);
         let was_full = self.space.headroom() == 0;
         if was_full && headroom < (RESUME_HEADROOM_BYTES + usage.tree / 32).min(MAX_RESUME_BYTES) {
             headroom = 0;
@@ -209,9 +209,9 @@ impl Lsm {
     /// with a compaction.
     pub fn clean_up(&self) {
         let has_obsolete = {
-            let obsolete = &mut self.space.ledger().obsolete;
-            obsolete.retain(|path| path.exists());
-            !obsolete.is_empty()
+            let obsolete_files = &mut self.space.ledger().obsolete_files;
+            obsolete_files.retain(|path| path.exists());
+            !obsolete_files.is_empty()
         };
         if has_obsolete && let Err(error) = self.drop_old_versions() {
             tracing::debug!(%error, "cannot remove obsolete files of the store");
@@ -272,7 +272,7 @@ impl Lsm {
         {
             let mut ledger = self.space.ledger();
             ledger.before_compaction = None;
-            ledger.obsolete.extend(before.difference(&self.file_paths()).cloned());
+            ledger.obsolete_files.extend(before.difference(&self.file_paths()).cloned());
         }
         result.inspect_err(|error| self.space.record_failure(error))?;
         self.drop_old_versions()?;
@@ -281,9 +281,10 @@ impl Lsm {
     }
 
     fn usage(&self, ledger: &Ledger) -> Usage {
-        let obsolete: u64 = ledger.obsolete.iter().filter_map(|path| Some(fs::metadata(path).ok()?.len())).sum();
+        let obsolete_bytes: u64 =
+            ledger.obsolete_files.iter().filter_map(|path| Some(fs::metadata(path).ok()?.len())).sum();
         Usage {
-            free: free_bytes(&self.path).saturating_add(obsolete),
+            free: free_bytes(&self.path).saturating_add(obsolete_bytes),
             spare_ballast: self.space.ballast.as_ref().map_or(0, Ballast::spare_bytes),
             tree: self.size().bytes_on_disk,
             tables: self.table_bytes(),
@@ -303,7 +304,7 @@ impl Lsm {
             return Ok(());
         }
         let mut live = self.file_paths();
-        live.extend(self.space.ledger().obsolete.iter().cloned());
+        live.extend(self.space.ledger().obsolete_files.iter().cloned());
         for dir in self.file_dirs() {
             for entry in fs::read_dir(dir)? {
                 let path = entry?.path();

@@ -199,7 +199,7 @@ impl Intake {
         if connection.has_reservation() {
             return true;
         }
-        if connection.awaits_reservation() {
+        if connection.is_awaiting_reservation() {
             return false;
         }
         if bytes <= max_unreserved {
@@ -210,7 +210,7 @@ impl Intake {
             connection.set_reservation(bytes);
         } else {
             reservations.enqueue(connection.account, bytes, Rc::clone(connection));
-            connection.set_awaits_reservation(true);
+            connection.set_awaiting_reservation(true);
         }
         connection.has_reservation()
     }
@@ -218,8 +218,8 @@ impl Intake {
     /// Releases a connection's reservation, or removes it from the queue, once its request is complete or abandoned.
     fn release_reservation(&mut self, connection: &Rc<Connection>) {
         let reservations = self.reservations_for(connection);
-        if connection.awaits_reservation() {
-            connection.set_awaits_reservation(false);
+        if connection.is_awaiting_reservation() {
+            connection.set_awaiting_reservation(false);
             reservations.retain_waiters(|waiter| !Rc::ptr_eq(waiter, connection));
         }
         release(reservations, connection.account, connection.set_reservation(0));
@@ -267,7 +267,7 @@ fn is_overloaded(worker: &Worker, connection: &Connection) -> bool {
 fn release(reservations: &mut FairShare<Rc<Connection>>, account: Tenant, bytes: usize) {
     reservations.release(account, bytes);
     while let Some((_, bytes, next)) = reservations.admit_next() {
-        next.set_awaits_reservation(false);
+        next.set_awaiting_reservation(false);
         next.set_reservation(bytes);
         next.resume();
     }

@@ -203,11 +203,11 @@ fn failed_or_stopping_worker_rejects_peer_requests() {
     let get = || Request::Get(Get::new(key_of(CoreId(0))));
     let mut node = TestWorker::new().intercepting();
     let mut peer = node.peer();
-    let intercepted = node.worker.intercepted.take();
+    let intercepted_inputs = node.worker.intercepted_inputs.take();
     node.worker.on_write_failed(5);
     peer.request(1, &merge(10));
     assert_eq!(peer.response(&mut node), (1, Ok(PeerResponse::Rejected(Rejection::WalFailed))));
-    node.worker.intercepted = intercepted;
+    node.worker.intercepted_inputs = intercepted_inputs;
     peer.request(2, &fetch_of(CoreId(0)));
     peer.request(3, &forward(get()));
     let tickets = node.receive_requests(2);

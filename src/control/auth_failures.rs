@@ -21,26 +21,26 @@ static LOG_LIMIT: std::sync::Mutex<LogLimit> = std::sync::Mutex::new(LogLimit::n
 
 struct LogLimit {
     period_start: Option<Instant>,
-    logged: Vec<IpAddr>,
+    logged_addresses: Vec<IpAddr>,
     suppressed: u64,
 }
 
 impl LogLimit {
     const fn new() -> LogLimit {
-        LogLimit { period_start: None, logged: Vec::new(), suppressed: 0 }
+        LogLimit { period_start: None, logged_addresses: Vec::new(), suppressed: 0 }
     }
 
     /// Records a failure. If it should be logged, returns the number of failures suppressed since the last log line.
     fn record(&mut self, now: Instant, address: IpAddr) -> Option<u64> {
         if self.period_start.is_none_or(|start| now >= start + LOG_PERIOD) {
             self.period_start = Some(now);
-            self.logged.clear();
+            self.logged_addresses.clear();
         }
-        if self.logged.len() == MAX_ADDRESSES || self.logged.contains(&address) {
+        if self.logged_addresses.len() == MAX_ADDRESSES || self.logged_addresses.contains(&address) {
             self.suppressed += 1;
             return None;
         }
-        self.logged.push(address);
+        self.logged_addresses.push(address);
         Some(std::mem::take(&mut self.suppressed))
     }
 }

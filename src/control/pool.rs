@@ -92,7 +92,7 @@ struct PoolState {
 struct Entry {
     class: Class,
     /// When the entry last changed.
-    since: Instant,
+    changed_at: Instant,
     requests: usize,
     task: Option<AbortHandle>,
 }
@@ -146,7 +146,7 @@ impl Pool {
             state.next_id += 1;
             let id = state.next_id;
             let class = Class::Unauthenticated(Stage::Waiting);
-            state.insert(id, Entry { class, since: Instant::now(), requests: 0, task: None });
+            state.insert(id, Entry { class, changed_at: Instant::now(), requests: 0, task: None });
             id
         };
         let ticket = Arc::new(Ticket { pool: self.clone(), id });
@@ -167,7 +167,7 @@ impl PoolState {
             self.authenticated.charge(tenant, 1);
         }
         if entry.requests == 0 || matches!(entry.class, Class::Unauthenticated(_)) {
-            self.evictable.entry(entry.class).or_default().insert((entry.since, id));
+            self.evictable.entry(entry.class).or_default().insert((entry.changed_at, id));
         }
         self.entries.insert(id, entry);
     }
@@ -178,7 +178,7 @@ impl PoolState {
             self.authenticated.release(tenant, 1);
         }
         if let Some(evictable) = self.evictable.get_mut(&entry.class) {
-            evictable.remove(&(entry.since, id));
+            evictable.remove(&(entry.changed_at, id));
         }
         Some(entry)
     }
@@ -187,7 +187,7 @@ impl PoolState {
     fn update(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
         if let Some(mut entry) = self.remove(id) {
             change(&mut entry);
-            entry.since = Instant::now();
+            entry.changed_at = Instant::now();
             self.insert(id, entry);
         }
     }
@@ -199,8 +199,8 @@ impl PoolState {
     /// Evicts the oldest evictable connection of a class, unless it is younger than `min_age`. Returns whether one was
     /// evicted.
     fn evict(&mut self, class: Class, min_age: Duration) -> bool {
-        let Some(&(since, id)) = self.evictable.get(&class).and_then(BTreeSet::first) else { return false };
-        if since.elapsed() < min_age {
+        let Some(&(changed_at, id)) = self.evictable.get(&class).and_then(BTreeSet::first) else { return false };
+        if changed_at.elapsed() < min_age {
             return false;
         }
         tracing::debug!(?class, "closed the oldest idle connection to make room for a new one");
@@ -236,7 +236,7 @@ impl PoolState {
 
     /// Makes room for `tenant` by evicting an idle connection of the tenant with the most connections, provided that it
     /// has at least as many as `tenant`.
-    fn evict_for(&mut self, tenant: Tenant) -> bool {
+    fn evict_for_tenant(&mut self, tenant: Tenant) -> bool {
         let candidates = self.evictable.iter().filter_map(|(class, idle)| match class {
             Class::Authenticated(other) if !idle.is_empty() => Some((self.authenticated.usage(*other), *class)),
             _ => None,
@@ -311,7 +311,7 @@ impl Ticket {
         if state.tenant(self.id) == tenant {
             return Ok(());
         }
-        if !state.authenticated.admits(tenant, 1) && !state.evict_for(tenant) {
+        if !state.authenticated.admits(tenant, 1) && !state.evict_for_tenant(tenant) {
             let open = u32::try_from(state.authenticated.usage(tenant)).unwrap_or(u32::MAX);
             return Err(ServerError::TooManyConnections { open, max: open });
         }

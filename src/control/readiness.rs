@@ -117,7 +117,7 @@ pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
         problems.push(Problem::Removed);
     }
     if let Some(view) = &snapshot.view {
-        problems.extend(no_quorum(node, view));
+        problems.extend(quorum_problem(node, view));
         problems.extend(peers(view).filter(|peer| view.is_up(peer.node)).filter_map(|peer| link_problem(node, peer)));
     }
     problems
@@ -141,7 +141,7 @@ fn peers(view: &View) -> impl Iterator<Item = &Member> {
 }
 
 /// Reports a problem if too few members are reachable for reads or writes. Any member can act as a fallback.
-fn no_quorum(node: &NodeContext, view: &View) -> Option<Problem> {
+fn quorum_problem(node: &NodeContext, view: &View) -> Option<Problem> {
     let is_linked = |peer: &NodeId| *peer == view.me || node.heartbeats.link_state(*peer) == LinkState::Working;
     view.write_layouts().find_map(|layout| {
         let Quorums { r: read, w: write, .. } = Quorums::of(layout);
@@ -167,5 +167,5 @@ fn link_problem(node: &NodeContext, peer: &Member) -> Option<Problem> {
 /// partitioned.
 pub(crate) fn is_unreachable(node: &NodeContext, view: &View, peer: NodeId) -> bool {
     let is_broken = matches!(node.heartbeats.link_state(peer), LinkState::Disconnected | LinkState::Stalled);
-    is_broken && view.is_up(peer) && no_quorum(node, view).is_none()
+    is_broken && view.is_up(peer) && quorum_problem(node, view).is_none()
 }

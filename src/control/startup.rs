@@ -51,7 +51,7 @@ pub struct StartupConfig {
     /// Seed nodes, as `HOST:PORT`.
     pub join: Vec<String>,
     /// Whether the node may bootstrap a cluster alone even though it is reachable from other machines.
-    pub found: bool,
+    pub bootstrap_alone: bool,
     /// The advertised address.
     pub address: SocketAddr,
     /// Whether the node listens on an ephemeral port, in which case no other node can know its address.
@@ -213,7 +213,7 @@ fn check_data_dir(
         });
     }
     let nodes = state.members.iter().filter(|member| !member.is_removed()).count();
-    if config.found && nodes > 1 {
+    if config.bootstrap_alone && nodes > 1 {
         return Err(StartupError::NotStandalone { nodes });
     }
     let is_mismatched = |identity: &NodeIdentity| {
@@ -225,14 +225,14 @@ fn check_data_dir(
 
 /// Builds the identity that the node presents in handshakes.
 pub fn local_identity(config: &StartupConfig, cluster: Option<ClusterId>) -> LocalIdentity {
-    let StartupConfig { name, secret, tls, versions, found, .. } = config;
+    let StartupConfig { name, secret, tls, versions, bootstrap_alone, .. } = config;
     LocalIdentity {
         node: NodeId::from_name(name),
         cluster,
         secret: secret.clone(),
         tls: tls.clone(),
         versions: *versions,
-        is_standalone: *found,
+        is_standalone: *bootstrap_alone,
     }
 }
 

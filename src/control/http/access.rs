@@ -158,7 +158,7 @@ impl AppState {
             return Ok(None);
         }
         let authenticator = self.node.authenticator.borrow();
-        let access = authenticator.authenticate_http(bearer(request.headers()).unwrap_or_default(), path)?;
+        let access = authenticator.authenticate_http(bearer_token(request.headers()).unwrap_or_default(), path)?;
         if authenticator.is_open() {
             // If access tokens are required, DNS rebinding is harmless, because the attacker's page has no token.
             let names = self.node.hosts.iter().map(String::as_str);
@@ -185,7 +185,7 @@ impl AppState {
 }
 
 /// Returns the bearer token of a request.
-pub(super) fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
+pub(super) fn bearer_token(headers: &HeaderMap) -> Option<&[u8]> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.as_bytes().split_at_checked(b"Bearer ".len())?;
     scheme.eq_ignore_ascii_case(b"Bearer ").then_some(token)
 }

@@ -29,7 +29,7 @@ pub(super) struct PartitionMap {
 }
 
 pub(super) async fn cluster(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     let snapshot = state.node.snapshot.borrow().clone();
     let view = snapshot.view.clone().ok_or(Phase::Connecting)?;
     let stats = collect_stats(&state.node, &view, |_| None).await;
@@ -37,7 +37,7 @@ pub(super) async fn cluster(AuthorizedRequest { state, uri, .. }: AuthorizedRequ
 }
 
 pub(super) async fn layout(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     let view = state.view()?;
     let layout = &view.layout;
     let index = |id| layout.nodes().binary_search_by_key(&id, |node| node.id).expect("a replica is in the layout");

@@ -61,8 +61,8 @@ impl Preconditions {
     pub(super) fn of(request: &Request) -> Preconditions {
         Preconditions {
             is_read: request.method() == Method::GET || request.method() == Method::HEAD,
-            if_match: tags(request.headers(), IF_MATCH),
-            if_none_match: tags(request.headers(), IF_NONE_MATCH),
+            if_match: entity_tags(request.headers(), IF_MATCH),
+            if_none_match: entity_tags(request.headers(), IF_NONE_MATCH),
         }
     }
 
@@ -113,7 +113,7 @@ pub(super) fn check_supported(method: &Method, uri: &Uri, headers: &HeaderMap) -
 
 /// Returns the precondition of a write to a key, if it has one.
 pub(super) fn precondition(headers: &HeaderMap) -> Result<Option<WriteMode>> {
-    match (tags(headers, IF_MATCH).as_deref(), tags(headers, IF_NONE_MATCH).as_deref()) {
+    match (entity_tags(headers, IF_MATCH).as_deref(), entity_tags(headers, IF_NONE_MATCH).as_deref()) {
         (None, None) => Ok(None),
         (None, Some([tag])) if tag == "*" => Ok(Some(WriteMode::Absent)),
         (Some([tag]), None) if tag != "*" => {
@@ -128,7 +128,7 @@ pub(super) fn precondition(headers: &HeaderMap) -> Result<Option<WriteMode>> {
 }
 
 /// Returns the entity tags in all headers of this name, or `None` if there is no such header.
-fn tags(headers: &HeaderMap, name: HeaderName) -> Option<Vec<String>> {
+fn entity_tags(headers: &HeaderMap, name: HeaderName) -> Option<Vec<String>> {
     let mut tags = Vec::new();
     for header in headers.get_all(name) {
         tags.extend(String::from_utf8_lossy(header.as_bytes()).split(',').map(|tag| tag.trim().to_owned()));

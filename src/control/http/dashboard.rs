@@ -5,7 +5,7 @@ use axum::Router;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::routing::get;
 
-use super::other_method;
+use super::handle_other_method;
 
 /// The Content Security Policy: the page loads nothing from other origins, runs only its own scripts, and cannot be
 /// framed. The hash allows the inline script in `index.html`.
@@ -56,7 +56,7 @@ pub(super) fn files() -> Router {
         ];
         router = router.route(path, get((headers, text)));
     }
-    router.method_not_allowed_fallback(other_method)
+    router.method_not_allowed_fallback(handle_other_method)
 }
 
 #[cfg(test)]

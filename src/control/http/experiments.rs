@@ -17,7 +17,7 @@ use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use super::access::{AuthorizedRequest, Requester, bearer};
+use super::access::{AuthorizedRequest, Requester, bearer_token};
 use super::{ApiError, AppState, Result, request, response};
 use crate::node::{BenchRequest, Experiment, ExperimentLauncher, MAX_RATE, MAX_SECONDS};
 
@@ -153,7 +153,7 @@ impl Experiments {
 }
 
 pub(super) async fn list(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     launcher(&state)?;
     Ok(state.experiments.json())
 }
@@ -162,7 +162,7 @@ pub(super) async fn start(
     AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest,
     body: Body,
 ) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     launcher(&state)?;
     let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
     let load: BenchRequest = request::arguments(&body, r#"{"workload": "a", "rate": 500, "seconds": 60}"#)?;
@@ -176,7 +176,7 @@ pub(super) async fn start_job(
     AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest,
     Path(job): Path<String>,
 ) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     let is_plain = |job: &str| job.starts_with(|c: char| c.is_ascii_lowercase()) && !job.contains(['/', '.']);
     if !is_plain(&job) {
         return Err(ApiError::malformed(format!("{job:?} is not a valid experiment name, such as ycsb")));
@@ -191,7 +191,7 @@ fn launch(state: &AppState, requester: &Requester, headers: &HeaderMap, experime
     let started = experiments.try_start(experiment);
     requester.audit("start an experiment", &started);
     started?;
-    let command = launcher(experiment, &addresses(&view), bearer(headers));
+    let command = launcher(experiment, &addresses(&view), bearer_token(headers));
     let task = tokio::spawn(async move { experiments.finish(run(command).await) });
     state.experiments.runs.send_modify(|runs| runs.task = Some(task.abort_handle()));
     Ok(state.experiments.json())
@@ -199,7 +199,7 @@ fn launch(state: &AppState, requester: &Requester, headers: &HeaderMap, experime
 
 /// Stops the running experiment, if there is one.
 pub(super) async fn stop(AuthorizedRequest { state, requester, uri, .. }: AuthorizedRequest) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     let enabled = launcher(&state);
     requester.audit("stop the experiment", &enabled);
     enabled?;

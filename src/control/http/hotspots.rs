@@ -43,22 +43,22 @@ const TAG_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports the hotspots of this node.
 pub(super) async fn local(AuthorizedRequest { state, requester, uri, .. }: AuthorizedRequest) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     let view = state.view()?;
     Ok(response::json(&local_hotspots(&state.node, &view, |key| requester.may_see(key)).await?))
 }
 
 /// Reports the hotspots of the cluster.
 pub(super) async fn cluster(AuthorizedRequest { state, requester, uri, .. }: AuthorizedRequest) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     let view = state.view()?;
     let mut responses = fan_out(&state.node, &view, None, |_| "/admin/node/hotspots".to_owned()).await;
     responses.insert(view.me, local_hotspots(&state.node, &view, |_| true).await?);
     let (nodes, unresponsive) = sort_by_name(&view, responses, |node| &node.name);
     let rates = nodes.iter().flat_map(|node| &node.hot_keys);
     let rates = rates.filter_map(|hot| Some((BASE64.decode(hot.key_base64.as_ref()?).ok()?, hot.requests_per_second)));
-    let hot_keys = hottest(rates, MAX_KEYS, |key| requester.may_see(key));
-    let largest_partition = largest(nodes.iter().filter_map(|node| node.largest_partition));
+    let hot_keys = hottest_keys(rates, MAX_KEYS, |key| requester.may_see(key));
+    let largest_partition = largest_partition_of(nodes.iter().filter_map(|node| node.largest_partition));
     let tag = match largest_partition {
         Some(largest) if largest.is_skewed => common_tag(&state.node, &requester, Partition(largest.partition)).await,
         _ => None,
@@ -77,13 +77,17 @@ async fn local_hotspots(node: &NodeContext, view: &View, may_see: impl Fn(&[u8])
         name: node.name.to_string(),
         cluster: node.cluster.to_string(),
         requests_per_second: round(hotspots.rate),
-        hot_keys: hottest(rates, MAX_NODE_KEYS, may_see),
-        largest_partition: largest(sizes(&hotspots.partitions, replicated)),
+        hot_keys: hottest_keys(rates, MAX_NODE_KEYS, may_see),
+        largest_partition: largest_partition_of(partition_shares(&hotspots.partitions, replicated)),
     })
 }
 
 /// Sums the request rates per key, and returns the `count` hottest keys. Keys that fail `may_see` are redacted.
-fn hottest(rates: impl Iterator<Item = (Vec<u8>, f64)>, count: usize, may_see: impl Fn(&[u8]) -> bool) -> Vec<HotKey> {
+fn hottest_keys(
+    rates: impl Iterator<Item = (Vec<u8>, f64)>,
+    count: usize,
+    may_see: impl Fn(&[u8]) -> bool,
+) -> Vec<HotKey> {
     let mut sums = BTreeMap::<Vec<u8>, f64>::new();
     for (key, rate) in rates {
         *sums.entry(key).or_default() += rate;
@@ -103,7 +107,10 @@ fn hottest(rates: impl Iterator<Item = (Vec<u8>, f64)>, count: usize, may_see: i
 
 /// Computes each partition's share of a node's data. `replicated` is the number of partitions that the node replicates.
 #[expect(clippy::cast_precision_loss, reason = "shares need few digits")]
-fn sizes(partitions: &[(Partition, PartitionSummary)], replicated: usize) -> impl Iterator<Item = PartitionSize> {
+fn partition_shares(
+    partitions: &[(Partition, PartitionSummary)],
+    replicated: usize,
+) -> impl Iterator<Item = PartitionSize> {
     let live = |summary: &PartitionSummary| summary.keys.saturating_sub(summary.tombstones);
     let total_keys: u64 = partitions.iter().map(|(_, summary)| live(summary)).sum();
     let total_bytes: u64 = partitions.iter().map(|(_, summary)| summary.bytes).sum();
@@ -122,7 +129,7 @@ fn sizes(partitions: &[(Partition, PartitionSummary)], replicated: usize) -> imp
     )
 }
 
-fn largest(partitions: impl Iterator<Item = PartitionSize>) -> Option<PartitionSize> {
+fn largest_partition_of(partitions: impl Iterator<Item = PartitionSize>) -> Option<PartitionSize> {
     partitions.max_by(|a, b| a.is_skewed.cmp(&b.is_skewed).then(a.share.total_cmp(&b.share)))
 }
 

@@ -56,7 +56,7 @@ pub(super) async fn get(AuthorizedRequest { state, requester, uri, headers }: Au
     let representation = negotiate(&headers);
     let replica_names = representation == Representation::Json;
     let options = RequestOptions { replica_names, ..request::options(&uri, &headers, "r")? };
-    let get = Get { key, options, after: request::after(&headers)? };
+    let get = Get { key, options, after: request::causal_context(&headers)? };
     let size = |result: &ReadResult| response::get_size(result, representation);
     let (result, permit) =
         requester.budget(&state.response_memory).read(|| read(&state, &requester, get.clone()), size).await?;
@@ -80,7 +80,8 @@ pub(super) async fn put(AuthorizedRequest { state, requester, uri, headers }: Au
     requester.check_write(&key)?;
     let options = request::options(&uri, &headers, "w")?;
     let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
-    let (parts, headers) = response::offload(body.len(), move || (request::put(&headers, body), headers)).await;
+    let (parts, headers) =
+        response::offload_if_large(body.len(), move || (request::put(&headers, body), headers)).await;
     let (value, WriteOptions { mode, operation }) = parts?;
     write(&state, &requester, &headers, Request::Put(Put { key, value, mode, operation, options })).await
 }
@@ -116,7 +117,7 @@ pub(super) async fn local_versions(state: &AppState, requester: &Requester, key:
 async fn write(state: &AppState, requester: &Requester, headers: &HeaderMap, request: Request) -> Result {
     let tombstone = matches!(request, Request::Delete(_));
     match state.request(requester, request).await {
-        Ok(Reply::Write(written)) => response::written(&state.node, tombstone, &written, negotiate(headers)),
+        Ok(Reply::Write(written)) => response::write_response(&state.node, tombstone, &written, negotiate(headers)),
         Ok(other) => unreachable!("unexpected reply to a write: {other:?}"),
         Err(ServerError::Context(_)) if headers.contains_key(IF_MATCH) => Err(ApiError::TagMismatch),
         Err(error) => Err(error.into()),
@@ -163,7 +164,7 @@ pub(super) async fn list(AuthorizedRequest { state, requester, uri, headers }: A
         let keys = keys.iter().map(|listed: &Key| key(listed.as_bytes())).collect();
         response::encode_json(&ListResponse { keys, next: next.as_ref().map(Cursor::to_string) })
     };
-    Ok(response::large(bytes, permit, encode).await)
+    Ok(response::large_json(bytes, permit, encode).await)
 }
 
 fn listing_bytes(keys: &[Key]) -> usize {
@@ -188,7 +189,7 @@ fn parse_list_request(uri: &Uri, headers: &HeaderMap) -> Result<(ListKeys, Optio
             "cursor" => cursor = Some(value.parse().map_err(invalid_cursor)?),
             "r" => listing.options.quorum = request::parse_quorum(name, value)?,
             "deadline_ms" => listing.options.timeout_ms = request::number(name, value, u32::MAX)?,
-            _ => return Err(request::unknown(name, "prefix, limit, cursor, r and deadline_ms")),
+            _ => return Err(request::unknown_parameter(name, "prefix, limit, cursor, r and deadline_ms")),
         }
     }
     Ok((listing, cursor))

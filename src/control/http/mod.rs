@@ -120,7 +120,7 @@ impl AppState {
 }
 
 /// Returns the router for a node that is starting or stopping. It serves only health checks and the dashboard's files.
-pub fn unready(phase: Phase) -> Router {
+pub fn unready_router(phase: Phase) -> Router {
     let ready = get(move || async move { admin::health(&[Problem::Phase(phase)]) });
     Router::new()
         .route("/health/live", get(async || admin::health(&[])))
@@ -128,7 +128,7 @@ pub fn unready(phase: Phase) -> Router {
         .route("/admin/health", ready)
         .merge(dashboard::files())
         .fallback(move || async move { ApiError::NotReady(phase) })
-        .method_not_allowed_fallback(other_method)
+        .method_not_allowed_fallback(handle_other_method)
         .layer(from_fn(conditional::revalidate))
 }
 
@@ -156,7 +156,7 @@ pub fn router(node: NodeContext) -> Router {
     }
     router
         .fallback(async || ApiError::NotFound)
-        .method_not_allowed_fallback(other_method)
+        .method_not_allowed_fallback(handle_other_method)
         .layer(from_fn_with_state(Arc::clone(&state), authenticate_and_revalidate))
         .with_state(state)
         .merge(dashboard::files().layer(from_fn(conditional::revalidate)))
@@ -170,7 +170,7 @@ async fn authenticate_and_revalidate(State(state): State<Arc<AppState>>, request
 }
 
 /// Adds `Connection: close` to every response, so that clients and proxies move to other nodes.
-pub fn draining(router: Router) -> Router {
+pub fn add_connection_close(router: Router) -> Router {
     router.layer(from_fn(|request: Request, next: Next| async move {
         let mut response = next.run(request).await;
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -179,7 +179,7 @@ pub fn draining(router: Router) -> Router {
 }
 
 /// Handles `OPTIONS` and unsupported methods. axum adds the `Allow` header.
-async fn other_method(method: Method) -> Result<StatusCode> {
+async fn handle_other_method(method: Method) -> Result<StatusCode> {
     if method == Method::OPTIONS { Ok(StatusCode::NO_CONTENT) } else { Err(ApiError::MethodNotAllowed) }
 }
 

@@ -17,14 +17,14 @@ const MAX_PARTITIONS: usize = 100;
 
 /// Reports the repairs of this node.
 pub(super) async fn local(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     let view = state.view()?;
     Ok(response::json(&local_repairs(&state.node, &view).await?))
 }
 
 /// Reports the repairs of all nodes.
 pub(super) async fn cluster(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     let view = state.view()?;
     let mut responses = fan_out(&state.node, &view, None, |_| "/admin/node/repairs".to_owned()).await;
     responses.insert(view.me, local_repairs(&state.node, &view).await?);
@@ -57,7 +57,7 @@ async fn local_repairs(node: &NodeContext, view: &View) -> Result<NodeRepairs> {
         age_ms: millis(divergence.age),
         leaves: divergence.leaves,
         is_outlier: divergence.is_outlier,
-        repairs: divergence.repairs,
+        repairs: divergence.unsuccessful_repairs,
         state: divergence.state.into(),
     });
     let partitions = partitions.collect();

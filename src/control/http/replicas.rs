@@ -84,7 +84,7 @@ struct ReplicaResponse {
 }
 
 pub(super) async fn replicas(AuthorizedRequest { state, requester, uri, .. }: AuthorizedRequest) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     let key = request::key(&uri, "/admin/copies/")?;
     // Authorize here: the other replicas see this node's credentials, not the requester's.
     requester.check(&Request::Siblings(key.clone()))?;

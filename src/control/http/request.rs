@@ -98,7 +98,7 @@ pub(super) fn key(uri: &Uri, prefix: &str) -> Result<Key> {
 
 /// Parses the key from the path after `prefix`, or from the `hex` parameter.
 pub(super) fn key_or_hex(uri: &Uri, prefix: &str) -> Result<Key> {
-    match only_parameter(uri, "hex", Ok)? {
+    match parse_only_parameter(uri, "hex", Ok)? {
         None => key(uri, prefix),
         Some(_) if uri.path() != prefix => {
             Err(ApiError::malformed("the key is given both in the path and in hex: use only one"))
@@ -118,14 +118,14 @@ pub(super) fn options(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<Re
     for (name, value) in parameters(uri) {
         match name {
             "deadline_ms" => options.timeout_ms = number(name, value, u32::MAX)?,
-            "consistency" => options.strict = choice(name, value, ["sloppy", "strict"])?,
-            "retry" => options.retry = choice(name, value, ["false", "true"])?,
+            "consistency" => options.strict = either_of(name, value, ["sloppy", "strict"])?,
+            "retry" => options.retry = either_of(name, value, ["false", "true"])?,
             "stale_ms" if value == "any" => options.max_staleness_ms = Some(RequestOptions::ANY_STALENESS),
             "stale_ms" => options.max_staleness_ms = Some(number(name, value, u32::MAX - 1)?),
             _ if name == quorum => options.quorum = parse_quorum(name, value)?,
             _ => {
                 let others = "deadline_ms, stale_ms, consistency and retry";
-                return Err(unknown(name, &format!("{quorum}, {others}")));
+                return Err(unknown_parameter(name, &format!("{quorum}, {others}")));
             }
         }
     }
@@ -183,7 +183,7 @@ pub(super) fn token_range(uri: &Uri) -> Result<TokenRange> {
             "startToken" => start = token(name, value)?,
             "endToken" => end = token(name, value)?,
             "leafCount" => leaves = number(name, value, u32::MAX)? as usize,
-            _ => return Err(unknown(name, "startToken, endToken and leafCount")),
+            _ => return Err(unknown_parameter(name, "startToken, endToken and leafCount")),
         }
     }
     TokenRange::new(start, end, leaves).map_err(|error| ApiError::malformed(error.to_string()))
@@ -200,26 +200,26 @@ pub(super) fn parameters(uri: &Uri) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// Returns the error for an unknown parameter. `known` lists the valid ones.
-pub(super) fn unknown(name: &str, known: &str) -> ApiError {
+pub(super) fn unknown_parameter(name: &str, known: &str) -> ApiError {
     ApiError::malformed(format!("unknown parameter \"{name}\": this path accepts {known}"))
 }
 
 /// Parses the optional limit on the bytes returned per value.
 pub(super) fn value_bytes(uri: &Uri) -> Result<Option<usize>> {
-    only_parameter(uri, VALUE_BYTES, |value| Ok(number(VALUE_BYTES, value, u32::MAX)? as usize))
+    parse_only_parameter(uri, VALUE_BYTES, |value| Ok(number(VALUE_BYTES, value, u32::MAX)? as usize))
 }
 
 /// Parses the optional `since` parameter, in milliseconds since the Unix epoch.
 pub(super) fn since(uri: &Uri) -> Result<Option<u64>> {
-    only_parameter(uri, "since", |value| timestamp("since", value))
+    parse_only_parameter(uri, "since", |value| timestamp("since", value))
 }
 
 /// Parses the only parameter that a path accepts, and rejects all others.
-fn only_parameter<'a, T>(uri: &'a Uri, known: &str, parse: impl Fn(&'a str) -> Result<T>) -> Result<Option<T>> {
+fn parse_only_parameter<'a, T>(uri: &'a Uri, known: &str, parse: impl Fn(&'a str) -> Result<T>) -> Result<Option<T>> {
     let mut parsed = None;
     for (name, value) in parameters(uri) {
         if name != known {
-            return Err(unknown(name, known));
+            return Err(unknown_parameter(name, known));
         }
         parsed = Some(parse(value)?);
     }
@@ -227,7 +227,7 @@ fn only_parameter<'a, T>(uri: &'a Uri, known: &str, parse: impl Fn(&'a str) -> R
 }
 
 /// Checks that the query is empty, for paths without parameters.
-pub(super) fn no_query(uri: &Uri) -> Result<()> {
+pub(super) fn require_empty_query(uri: &Uri) -> Result<()> {
     match uri.query() {
         None | Some("") => Ok(()),
         Some(query) => Err(ApiError::malformed(format!("\"{query}\": this path has no parameters"))),
@@ -242,7 +242,7 @@ pub(super) fn number(name: &str, text: &str, max: u32) -> Result<u32> {
 }
 
 /// Parses a parameter that must be either `first` or `second`. Returns true for `second`.
-fn choice(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
+fn either_of(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
     match text {
         _ if text == first => Ok(false),
         _ if text == second => Ok(true),
@@ -320,7 +320,7 @@ pub(super) fn put(headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteOptio
         let value = Value::new(body).map_err(ServerError::from)?;
         return Ok((value, write_options(headers, &WriteRequest::default())?));
     }
-    let json: WriteRequest<'_> = object(&body, PUT_FORM)?;
+    let json: WriteRequest<'_> = parse_json_object(&body, PUT_FORM)?;
     let Some(base64) = json.value_base64.as_deref() else {
         return Err(ApiError::malformed(format!("valueBase64 is missing: the body has the form {PUT_FORM}")));
     };
@@ -330,7 +330,7 @@ pub(super) fn put(headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteOptio
 
 /// Parses the body of a DELETE: empty, or JSON without a value.
 pub(super) fn delete(headers: &HeaderMap, body: &Bytes) -> Result<WriteOptions> {
-    let json = if body.is_empty() { WriteRequest::default() } else { object(body, DELETE_FORM)? };
+    let json = if body.is_empty() { WriteRequest::default() } else { parse_json_object(body, DELETE_FORM)? };
     match json.value_base64 {
         Some(_) => Err(ApiError::malformed("a DELETE cannot have valueBase64")),
         None => write_options(headers, &json),
@@ -360,7 +360,7 @@ fn body_or_header<'a>(
 }
 
 /// Parses the context of a GET, if it has one. The response must include all writes that this context covers.
-pub(super) fn after(headers: &HeaderMap) -> Result<Option<Bytes>> {
+pub(super) fn causal_context(headers: &HeaderMap) -> Result<Option<Bytes>> {
     let Some(text) = header(headers, &CONTEXT)? else { return Ok(None) };
     Ok(Some(decode_base64(CONTEXT.as_str(), text)?.into()))
 }
@@ -377,7 +377,7 @@ fn write_mode(headers: &HeaderMap, context: Option<&str>) -> Result<WriteMode> {
 
 /// Deserializes a JSON object. Arrays are rejected first, because serde would accept one as the struct's fields in
 /// order.
-fn object<'a, T: Deserialize<'a>>(body: &'a [u8], form: &str) -> Result<T> {
+fn parse_json_object<'a, T: Deserialize<'a>>(body: &'a [u8], form: &str) -> Result<T> {
     if body.trim_ascii_start().first() != Some(&b'{') {
         return Err(invalid_body(form, "not a JSON object"));
     }
@@ -386,7 +386,7 @@ fn object<'a, T: Deserialize<'a>>(body: &'a [u8], form: &str) -> Result<T> {
 
 /// Parses the JSON object of an administrative request. As in JSON Schema, `2.0` counts as an integer.
 pub(super) fn arguments<T: DeserializeOwned>(body: &[u8], form: &str) -> Result<T> {
-    let mut fields: serde_json::Map<_, _> = object(body, form)?;
+    let mut fields: serde_json::Map<_, _> = parse_json_object(body, form)?;
     for field in fields.values_mut() {
         if let Some(integer) = field.as_f64().and_then(|number| number.to_string().parse::<u32>().ok()) {
             *field = integer.into();

@@ -222,7 +222,7 @@ pub(super) async fn get_json(node: &NodeContext, result: ReadResult, permit: Opt
             answered_by: &result.replica_names,
         })
     };
-    let mut response = large(bytes, permit, encode).await;
+    let mut response = large_json(bytes, permit, encode).await;
     insert_headers(response.headers_mut(), &context, quorum);
     response.headers_mut().extend(tag.map(|tag| (ETAG, tag)));
     Ok(response)
@@ -244,7 +244,12 @@ pub(super) fn get_raw(result: &ReadResult, permit: Option<Permit>) -> Result {
 }
 
 /// Builds the response to a PUT or DELETE. The entity tag of a PUT is for the representation that the client accepts.
-pub(super) fn written(node: &NodeContext, tombstone: bool, written: &WriteResult, accepted: Representation) -> Result {
+pub(super) fn write_response(
+    node: &NodeContext,
+    tombstone: bool,
+    written: &WriteResult,
+    accepted: Representation,
+) -> Result {
     let body = WriteResponse {
         ok: true,
         tombstone,
@@ -274,7 +279,8 @@ pub(super) async fn siblings(
     now: WallTime,
     permit: Option<Permit>,
 ) -> Result {
-    Ok(large(siblings_size(&versions), permit, move || self::encode_siblings(&key, &versions, value_bytes, now)).await)
+    Ok(large_json(siblings_size(&versions), permit, move || self::encode_siblings(&key, &versions, value_bytes, now))
+        .await)
 }
 
 /// Returns the approximate size of the response to a siblings request, in bytes.
@@ -293,12 +299,12 @@ pub(super) fn encode_siblings(key: &Key, versions: &VersionList, value_bytes: Op
 }
 
 /// Builds a JSON response of about `bytes` bytes, which holds `permit` until it has been sent.
-pub(super) async fn large(
+pub(super) async fn large_json(
     bytes: usize,
     permit: Option<Permit>,
     encode: impl FnOnce() -> Vec<u8> + Send + 'static,
 ) -> Response {
-    typed_response(Body::new(PermitBody::new(offload(bytes, encode).await, permit)), JSON)
+    typed_response(Body::new(PermitBody::new(offload_if_large(bytes, encode).await, permit)), JSON)
 }
 
 /// Builds a small JSON response.
@@ -308,7 +314,7 @@ pub(super) fn json(body: &impl Serialize) -> Response {
 
 /// Runs `work`, on a blocking thread if its input is large, because the control thread also serves health checks and
 /// gossip.
-pub(super) async fn offload<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(super) async fn offload_if_large<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
     if bytes < MAX_INLINE_BYTES {
         return work();
     }

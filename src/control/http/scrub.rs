@@ -23,13 +23,13 @@ const START_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Reports this node's scrub progress and any corruption in its store.
 pub(super) async fn local(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     Ok(response::json(&local_scrub(&state)))
 }
 
 /// Reports the scrub progress and any corruption of every node.
 pub(super) async fn cluster(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     let view = state.view()?;
     let others = fan_out(&state.node, &view, None, |_| NODE_PATH.to_owned()).await;
     Ok(response::json(&cluster_scrubs(&state, &view, others)))

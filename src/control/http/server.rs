@@ -150,7 +150,8 @@ impl Server {
         connection: Arc<Connection>,
     ) -> hyper::Result<()> {
         let large_heads = self.large_heads.clone();
-        let socket = LimitedSocket { socket, connection: Arc::clone(&connection), large_heads, stalled: None };
+        let socket =
+            LimitedSocket { socket, connection: Arc::clone(&connection), large_heads, write_stall_timer: None };
         let routers = self.routers.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             let router = routers.borrow().clone();
@@ -282,17 +283,17 @@ struct LimitedSocket {
     connection: Arc<Connection>,
     large_heads: Limiter,
     /// The timer for a write that is blocked on the client.
-    stalled: Option<Pin<Box<Sleep>>>,
+    write_stall_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl LimitedSocket {
     /// Returns the outcome of a write, or an error once the write has been pending for [`WRITE_TIMEOUT`].
     fn limit<T>(&mut self, cx: &mut Context<'_>, outcome: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if outcome.is_ready() {
-            self.stalled = None;
+            self.write_stall_timer = None;
             return outcome;
         }
-        ready!(self.stalled.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT))).as_mut().poll(cx));
+        ready!(self.write_stall_timer.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT))).as_mut().poll(cx));
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client has stopped reading")))
     }
 }

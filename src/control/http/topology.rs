@@ -63,7 +63,7 @@ pub(super) struct ZoneRequest {
 pub(super) struct EmptyRequest {}
 
 pub(super) async fn plan(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     let view = state.view()?;
     submit(&state, &view, AdminCommand::Plan).await
 }
@@ -107,7 +107,7 @@ pub(super) async fn clear(request: AuthorizedRequest, body: Body) -> Result {
 impl AuthorizedRequest {
     /// Parses the JSON object in the body of an admin request. An empty body counts as `{}`.
     pub(super) async fn parse_body<T: DeserializeOwned>(&self, body: Body, form: &str) -> Result<T> {
-        request::no_query(&self.uri)?;
+        request::require_empty_query(&self.uri)?;
         let (body, _permit) =
             request::body(&self.headers, body, &self.requester.budget(&self.state.request_memory)).await?;
         request::arguments(if body.is_empty() { b"{}" } else { &body }, form)
@@ -168,8 +168,8 @@ fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
         before: load.before,
         after: load.after,
         gains: load.gains,
-        estimated_bytes: mean.bytes_of(load.gains.into()),
-        estimated_ms: mean.cost_of(load.gains.into()).map(|cost| transfer_millis(cost, rate)),
+        estimated_bytes: mean.estimate_bytes(load.gains.into()),
+        estimated_ms: mean.estimate_throttle_cost(load.gains.into()).map(|cost| transfer_millis(cost, rate)),
     });
     let mut nodes: Vec<NodePlan> = nodes.collect();
     nodes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
@@ -216,12 +216,12 @@ impl MeanPartitionSize {
     }
 
     /// Estimates the size of this many partitions. Returns `None` if no node reported its size.
-    pub(super) fn bytes_of(self, partitions: u64) -> Option<u64> {
+    pub(super) fn estimate_bytes(self, partitions: u64) -> Option<u64> {
         self.scale(self.bytes, partitions)
     }
 
     /// Estimates the bytes that the throttle charges for transferring this many partitions.
-    fn cost_of(self, partitions: u64) -> Option<u64> {
+    fn estimate_throttle_cost(self, partitions: u64) -> Option<u64> {
         self.scale(self.bytes + KEY_COST * self.keys, partitions)
     }
 

@@ -14,7 +14,7 @@ use super::{Phase, Result, request, response};
 use crate::cluster_snapshot::ClusterSnapshot;
 
 pub(super) async fn transfers(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
-    request::no_query(&uri)?;
+    request::require_empty_query(&uri)?;
     let snapshot = state.node.snapshot.borrow().clone();
     let view = snapshot.view.clone().ok_or(Phase::Connecting)?;
     let Some(change) = view.change.as_deref() else {
@@ -36,7 +36,7 @@ fn change_status(
     for (record, completed) in snapshot.change_progress() {
         let stats = stats.get(&record.node).map(|node| node.stats).unwrap_or_default();
         // Only one old replica sends a partition's data. Transfers from the others merely compare it.
-        let left_bytes = stats.transfers_left.and_then(|left| mean.bytes_of(left.div_ceil(sources)));
+        let left_bytes = stats.transfers_left.and_then(|left| mean.estimate_bytes(left.div_ceil(sources)));
         let left_ms = match (left_bytes, stats.transfers_rate) {
             (Some(0), _) => Some(0),
             (Some(bytes), Some(rate @ 1..)) => Some(transfer_millis(bytes, rate)),

@@ -38,10 +38,10 @@ pub(super) async fn first_start(
     resolver: &mut Resolver,
     sockets: (&TcpListener, &UdpSocket),
 ) -> Result<StartupPlan, StartupError> {
-    if config.join.is_empty() && !config.found && !config.address.ip().is_loopback() {
+    if config.join.is_empty() && !config.bootstrap_alone && !config.address.ip().is_loopback() {
         return Err(StartupError::NoSeeds { path: config.data_dir.clone() });
     }
-    let (publish, cluster_state) = watch::channel(ClusterState::default());
+    let (state_sender, cluster_state) = watch::channel(ClusterState::default());
     let (contact_sender, contacted_by) = watch::channel(None);
     let server =
         BootstrapServer::new(sockets, (&config.name, local_identity(config, None)), cluster_state, contact_sender)?;
@@ -62,7 +62,7 @@ pub(super) async fn first_start(
         record.weight.set(record.node, weight);
     }
     let node =
-        JoiningNode { config, new_ids, candidate: Candidate::new(record), publish, contacted_by, last_log: None };
+        JoiningNode { config, new_ids, candidate: Candidate::new(record), state_sender, contacted_by, last_log: None };
     tokio::select! {
         result = node.run(resolver) => result,
         never = server.serve() => match never {},
@@ -76,7 +76,7 @@ struct JoiningNode<'a> {
     new_ids: NewIdentity,
     candidate: Candidate,
     /// Publishes the state that is sent to other nodes.
-    publish: watch::Sender<ClusterState>,
+    state_sender: watch::Sender<ClusterState>,
     /// The address of a member that has contacted this node as a fellow member of its cluster.
     contacted_by: watch::Receiver<Option<SocketAddr>>,
     /// The last log message, and its time.
@@ -117,7 +117,7 @@ impl JoiningNode<'_> {
     async fn find_cluster(&mut self, resolver: &Resolver) -> Result<ClusterState, StartupError> {
         let mut retries = 0;
         loop {
-            self.publish.send_replace(self.candidate.cluster_state());
+            self.state_sender.send_replace(self.candidate.cluster_state());
             let contacted_by = self.contacted_by.borrow().map(Lookup::from);
             let seeds: Vec<Lookup> = resolver.results().chain(contacted_by).collect();
             let candidates = match self.discover(&seeds).await? {
@@ -320,7 +320,7 @@ mod tests {
             name: name.to_owned(),
             data_dir: dir.join(name),
             join: vec![],
-            found: false,
+            bootstrap_alone: false,
             address,
             has_ephemeral_port: true,
             http: address,
@@ -377,7 +377,7 @@ mod tests {
         assert!(matches!(error, StartupError::NoSeeds { .. }), "{error}");
         assert!(!node.config.data_dir.exists(), "nothing was changed");
 
-        node.config.found = true;
+        node.config.bootstrap_alone = true;
         assert!(node.plan().await.unwrap().state.is_none());
     }
 
@@ -400,7 +400,7 @@ mod tests {
         cluster_file::write(&node.config.data_dir, &admit("n1", 1, boot, state).unwrap()).unwrap();
         assert!(node.plan().await.unwrap().state.is_some());
 
-        node.config.found = true;
+        node.config.bootstrap_alone = true;
         let error = node.plan().await.unwrap_err().to_string();
         assert!(error.contains("has 2 nodes: replace found by join"), "{error}");
     }

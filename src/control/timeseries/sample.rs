@@ -76,7 +76,10 @@ impl Sampler {
             times: times(&before, after),
         };
         let levels = after.gauges.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
-        Some((sample, CurrentStats { cpu: busy, memory: memory(), levels, flows: flows(&before, after, span) }))
+        Some((
+            sample,
+            CurrentStats { cpu: busy, memory: resident_memory(), levels, flows: traffic_rates(&before, after, span) },
+        ))
     }
 }
 
@@ -94,7 +97,7 @@ fn times(before: &Reading, after: &Reading) -> BTreeMap<String, LatencyHistogram
 }
 
 /// Returns the traffic rates of all peers that are not idle.
-fn flows(before: &Reading, after: &Reading, span: Duration) -> Vec<PeerTraffic> {
+fn traffic_rates(before: &Reading, after: &Reading, span: Duration) -> Vec<PeerTraffic> {
     let flow = |(peer_and_kind, counts): (&(String, String), &[u64; 3])| {
         let before = before.traffic.get(peer_and_kind).copied().unwrap_or_default();
         let rate = |i: usize| counts[i].saturating_sub(before[i]) as f64 / span.as_secs_f64().max(f64::MIN_POSITIVE);
@@ -111,7 +114,7 @@ fn cpu_time() -> Duration {
 }
 
 /// Returns the resident memory of this process, in bytes.
-fn memory() -> Option<u64> {
+fn resident_memory() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kibibytes: u64 = resident.trim().strip_suffix(" kB")?.parse().ok()?;

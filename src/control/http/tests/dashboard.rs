@@ -54,7 +54,7 @@ async fn page_is_public_and_has_a_csp() {
 
 #[tokio::test]
 async fn starting_node_serves_the_page() {
-    let server = TestServer::with_router(unready(Phase::Recovering), testing::node(None).0, None);
+    let server = TestServer::with_router(unready_router(Phase::Recovering), testing::node(None).0, None);
     assert_eq!(server.get("/").await.status, StatusCode::OK);
     let response = server.get("/admin/live").await;
     response.assert_error(StatusCode::SERVICE_UNAVAILABLE, "starting");

@@ -110,35 +110,38 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         5 => ServerError::ReservedKey,
         6 => ServerError::AlreadyExpired { expires_at: WallTime(first), now: WallTime(second) },
         10 => ContextError::Corrupt { bytes: size(first) }.into(),
-        11 => ContextError::Format { format: narrow(first)? }.into(),
+        11 => ContextError::Format { format: checked_narrow(first)? }.into(),
         12 => ContextError::WrongCluster.into(),
         13 => ContextError::WrongKey.into(),
         20 => VersionLimit::Siblings { siblings: size(first), max: size(second) }.into(),
         21 => VersionLimit::Bytes { bytes: size(first), max: size(second) }.into(),
         22 => VersionLimit::Clock { entries: size(first), max: size(second) }.into(),
         30 => ServerError::OperationReused,
-        31 => ServerError::QuorumImpossible { requested: narrow(first)?, replication_factor: narrow(second)? },
+        31 => ServerError::QuorumImpossible {
+            requested: checked_narrow(first)?,
+            replication_factor: checked_narrow(second)?,
+        },
         32 | 204 => ServerError::PreconditionFailed {
             precondition: if first == 0 { Precondition::Unchanged } else { Precondition::Absent },
             is_retry: code == 204,
             context: from.context()?,
         },
         40 => ServerError::Unauthorized,
-        41 => ServerError::UnsupportedVersion { min: narrow(first)?, max: narrow(second)? },
+        41 => ServerError::UnsupportedVersion { min: checked_narrow(first)?, max: checked_narrow(second)? },
         42 => ServerError::Forbidden { reason: text },
-        100 => ServerError::Overloaded { retry_after_ms: narrow(first)? },
+        100 => ServerError::Overloaded { retry_after_ms: checked_narrow(first)? },
         101 => ServerError::DiskFull,
         102 => ServerError::ShuttingDown,
-        103 => ServerError::TooManyConnections { open: narrow(first)?, max: narrow(second)? },
-        104 => ServerError::PreconditionUnchecked { needed: narrow(first)?, got: narrow(second)? },
-        105 => ServerError::TooLate { waited_ms: narrow(first)? },
+        103 => ServerError::TooManyConnections { open: checked_narrow(first)?, max: checked_narrow(second)? },
+        104 => ServerError::PreconditionUnchecked { needed: checked_narrow(first)?, got: checked_narrow(second)? },
+        105 => ServerError::TooLate { waited_ms: checked_narrow(first)? },
         106 => ServerError::TooStale {
-            max_staleness_ms: narrow(first)?,
-            staleness_ms: Some(narrow(second)?).filter(|staleness_ms| *staleness_ms != UNKNOWN_STALENESS),
+            max_staleness_ms: checked_narrow(first)?,
+            staleness_ms: Some(checked_narrow(second)?).filter(|staleness_ms| *staleness_ms != UNKNOWN_STALENESS),
         },
-        107 => ServerError::BehindContext { responded: narrow(first)?, replicas: narrow(second)? },
-        200 => ServerError::QuorumNotMet { needed: narrow(first)?, got: narrow(second)? },
-        201 => ServerError::WalFailed { core: CoreId(narrow(first)?) },
+        107 => ServerError::BehindContext { responded: checked_narrow(first)?, replicas: checked_narrow(second)? },
+        200 => ServerError::QuorumNotMet { needed: checked_narrow(first)?, got: checked_narrow(second)? },
+        201 => ServerError::WalFailed { core: CoreId(checked_narrow(first)?) },
         202 => ServerError::Unreadable { reason: text },
         203 => ServerError::ReplyTooLarge { bytes: first, max: second },
         code => ServerError::Other { code, first, second, text },
@@ -150,6 +153,6 @@ fn size(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
-fn narrow<T: TryFrom<u64>>(number: u64) -> Result<T> {
+fn checked_narrow<T: TryFrom<u64>>(number: u64) -> Result<T> {
     T::try_from(number).map_err(|_| unknown_tag("error argument", number))
 }

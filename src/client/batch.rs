@@ -93,7 +93,7 @@ impl Client {
             match self.request_batch(batch.clone()).await {
                 Ok(outcomes) => {
                     for (request, outcome) in batch.into_iter().zip(outcomes) {
-                        replies.push(self.retry_alone(request, outcome).await);
+                        replies.push(self.retry_individually(request, outcome).await);
                     }
                 }
                 Err(error) => replies.extend(batch.iter().map(|_| Err(error.clone()))),
@@ -112,7 +112,7 @@ impl Client {
     }
 
     /// Retries a request individually if it failed only because it was part of a batch.
-    async fn retry_alone(&self, request: Request, outcome: Outcome) -> Result<Reply> {
+    async fn retry_individually(&self, request: Request, outcome: Outcome) -> Result<Reply> {
         match outcome {
             Err(ServerError::Overloaded { .. } | ServerError::ShuttingDown | ServerError::TooLate { .. }) => {
                 self.request(request).await

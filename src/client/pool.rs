@@ -51,7 +51,7 @@ pub(super) struct Pool {
     /// Targets for which the node assigned a different core, and when they may be requested again.
     misassigned_cores: BTreeMap<Target, Instant>,
     /// Requests that are waiting for any connection to open.
-    waiting: Vec<QueuedRequest>,
+    waiting_requests: Vec<QueuedRequest>,
     is_discovering: bool,
     /// Index of the seed node at which the next discovery starts.
     next_seed: usize,
@@ -61,7 +61,7 @@ pub(super) struct Pool {
     /// The node that was last asked for the ring.
     ring_source: Option<Target>,
     /// Notifies idle connections that another connection has become suspect.
-    suspicion: Arc<Notify>,
+    suspect_notifier: Arc<Notify>,
     tasks: JoinSet<TaskResult>,
 }
 
@@ -81,14 +81,14 @@ impl Pool {
             failures: BTreeMap::new(),
             connecting: BTreeSet::new(),
             misassigned_cores: BTreeMap::new(),
-            waiting: Vec::new(),
+            waiting_requests: Vec::new(),
             is_discovering: false,
             next_seed: 0,
             next_refresh: now,
             last_refresh: now,
             is_refreshing: false,
             ring_source: None,
-            suspicion: Arc::default(),
+            suspect_notifier: Arc::default(),
             tasks: JoinSet::new(),
         };
         pool.add_connection(first);
@@ -100,7 +100,7 @@ impl Pool {
         loop {
             let next = self.table.backoff_until.values().copied().fold(self.next_refresh, Instant::min);
             tokio::select! {
-                command = self.commands.recv(), if self.waiting.len() < MAX_QUEUED_REQUESTS => match command {
+                command = self.commands.recv(), if self.waiting_requests.len() < MAX_QUEUED_REQUESTS => match command {
                     Some(command) => self.on_command(command),
                     None => return,
                 },
@@ -118,9 +118,9 @@ impl Pool {
             PoolCommand::RefreshRing => self.schedule_refresh(),
             PoolCommand::FailOver(node) => self.fail_over(node),
             PoolCommand::Send(queued) => {
-                self.waiting.push(queued);
+                self.waiting_requests.push(queued);
                 self.dispatch_waiting();
-                if !self.waiting.is_empty() && !self.is_discovering {
+                if !self.waiting_requests.is_empty() && !self.is_discovering {
                     self.discover();
                 }
             }
@@ -130,7 +130,7 @@ impl Pool {
     /// Connects to the next seed node if the client is connected only to `node`. The existing connection stays open,
     /// because the next node may be no better.
     fn fail_over(&mut self, node: NodeId) {
-        let has_other = self.usable().any(|(target, _)| target.node != node);
+        let has_other = self.usable_connections().any(|(target, _)| target.node != node);
         if has_other || self.is_discovering || self.config.nodes.len() < 2 {
             return;
         }
@@ -161,7 +161,7 @@ impl Pool {
                     Ok(connection) => self.add_connection(connection),
                     // Each caller retries until its own deadline.
                     Err(error) => {
-                        for queued in self.waiting.drain(..) {
+                        for queued in self.waiting_requests.drain(..) {
                             let _ = queued.responder.send(Err(error.clone()));
                         }
                     }
@@ -187,7 +187,7 @@ impl Pool {
 
     /// Opens a connection in the background, unless it already exists, the node is in backoff or the pool is full.
     fn open(&mut self, to: Target) {
-        if self.usable().any(|(target, _)| *target == to)
+        if self.usable_connections().any(|(target, _)| *target == to)
             || self.misassigned_cores.contains_key(&to)
             || self.table.backoff_until.contains_key(&to.node)
             || self.table.connections.len() + self.connecting.len() >= MAX_CONNECTIONS
@@ -223,8 +223,10 @@ impl Pool {
 
     /// Hands the waiting requests to an open connection.
     fn dispatch_waiting(&mut self) {
-        let Some(requests) = self.usable().next().map(|(_, handle)| handle.requests.clone()) else { return };
-        for queued in self.waiting.drain(..) {
+        let Some(requests) = self.usable_connections().next().map(|(_, handle)| handle.requests.clone()) else {
+            return;
+        };
+        for queued in self.waiting_requests.drain(..) {
             if let Err(rejected) = requests.try_send(queued) {
                 let _ = rejected.into_inner().responder.send(Err(Error::disconnected(false)));
             }
@@ -232,7 +234,7 @@ impl Pool {
     }
 
     /// Returns the connections that still accept requests.
-    fn usable(&self) -> impl Iterator<Item = (&Target, &ConnectionHandle)> {
+    fn usable_connections(&self) -> impl Iterator<Item = (&Target, &ConnectionHandle)> {
         self.table.connections.iter().filter(|(_, handle)| !handle.requests.is_closed())
     }
 
@@ -240,12 +242,12 @@ impl Pool {
         let target = connection.target();
         self.table.backoff_until.remove(&target.node);
         self.failures.remove(&target.node);
-        if self.usable().all(|(open, _)| *open != target) {
+        if self.usable_connections().all(|(open, _)| *open != target) {
             let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
             let remote = Arc::clone(&connection.remote);
             self.table.connections.insert(target, ConnectionHandle { requests, remote: Arc::clone(&remote) });
             self.table.default_target.get_or_insert(target);
-            let task = connection.run(receiver, Arc::clone(&self.suspicion));
+            let task = connection.run(receiver, Arc::clone(&self.suspect_notifier));
             self.tasks.spawn(async move { TaskResult::Closed { target, remote, is_lost: task.await } });
             self.schedule_refresh();
             self.dispatch_waiting();
@@ -292,7 +294,7 @@ impl Pool {
         if self.is_refreshing || !self.config.routing || self.config.core.is_some() {
             return;
         }
-        let healthy = || self.usable().filter(|(_, handle)| !handle.is_suspect());
+        let healthy = || self.usable_connections().filter(|(_, handle)| !handle.is_suspect());
         let next = healthy().find(|(target, _)| self.ring_source.as_ref() < Some(*target)).or_else(|| healthy().next());
         let Some((from, handle)) = next else { return };
         let requests = handle.requests.clone();

@@ -35,7 +35,7 @@ struct RetryState {
     /// Whether attempts include their send time, which lets a node drop requests that were delayed for too long.
     has_send_time: bool,
     /// Nodes that failed to respond or to execute the request.
-    tried: Vec<NodeId>,
+    tried_nodes: Vec<NodeId>,
 }
 
 impl Client {
@@ -43,7 +43,7 @@ impl Client {
     pub(super) async fn execute(&self, request: ClientRequest) -> Result<ClientResponse> {
         let timeout = self.timeout_for(&request);
         let deadline = Instant::now() + timeout;
-        let mut state = RetryState { timeout, deadline, is_retry: false, has_send_time: true, tried: Vec::new() };
+        let mut state = RetryState { timeout, deadline, is_retry: false, has_send_time: true, tried_nodes: Vec::new() };
         let mut backoff = MIN_RETRY_DELAY;
         // The error of an earlier attempt that may have been applied.
         let mut ambiguous_error = None;
@@ -59,10 +59,10 @@ impl Client {
             let is_quorum_failure = matches!(&error, Error::Server(error) if is_quorum_error(error));
             let mut delay = retry_delay(&error, &request, backoff);
             if is_quorum_failure {
-                if self.needs_failover(&state.tried) && delay.is_some() {
+                if self.needs_failover(&state.tried_nodes) && delay.is_some() {
                     delay = Some(backoff);
                 }
-                if state.tried.len() > MAX_QUORUM_RETRIES {
+                if state.tried_nodes.len() > MAX_QUORUM_RETRIES {
                     delay = None;
                 }
             }
@@ -88,22 +88,22 @@ impl Client {
 
     /// Returns whether all connected nodes have been tried. If so, asks the pool to connect to another node, which the
     /// next attempt has to wait for.
-    fn needs_failover(&self, tried: &[NodeId]) -> bool {
-        let has_other = self.shared.table.borrow().has_other_than(tried);
-        if !has_other && let Some(node) = tried.last() {
-            self.command(PoolCommand::FailOver(*node));
+    fn needs_failover(&self, tried_nodes: &[NodeId]) -> bool {
+        let has_other = self.shared.table.borrow().has_other_than(tried_nodes);
+        if !has_other && let Some(node) = tried_nodes.last() {
+            self.send_pool_command(PoolCommand::FailOver(*node));
         }
         !has_other
     }
 
     /// Sends a command to the pool. If the queue is full the command is dropped, and a later request repeats it.
-    fn command(&self, command: PoolCommand) {
+    fn send_pool_command(&self, command: PoolCommand) {
         let _ = self.shared.commands.try_send(command);
     }
 
     /// Makes one attempt: sends the request to the best node, and hedges it if that node is slow.
     async fn attempt(&self, request: &ClientRequest, state: &mut RetryState) -> Result<ClientResponse> {
-        let RetryState { timeout, deadline, is_retry, has_send_time, ref tried } = *state;
+        let RetryState { timeout, deadline, is_retry, has_send_time, ref tried_nodes } = *state;
         let timed_out = Err(Error::Deadline { waited: timeout });
         let table = Arc::clone(&self.shared.table.borrow());
         let hedger = &self.shared.hedger;
@@ -117,19 +117,20 @@ impl Client {
             let send_time = has_send_time.then(|| SendTime { sent_at_ms: hedger.clock_ms(), max_delay_ms });
             prepare_attempt(request.clone(), deadline - Instant::now(), is_retry, send_time)
         };
-        let (node, first) = self.send(&table, prepare(is_retry, max_delay), deadline, &[&tried[..], &avoided].concat());
+        let (node, first) =
+            self.send(&table, prepare(is_retry, max_delay), deadline, &[&tried_nodes[..], &avoided].concat());
         let Some(node) = node else {
             return timeout_at(deadline, first).await.unwrap_or(timed_out);
         };
         let second = || {
-            let mut excluded = [&tried[..], &avoided, &[node]].concat();
+            let mut excluded = [&tried_nodes[..], &avoided, &[node]].concat();
             if !table.has_other_than(&excluded) {
                 // Even a node that is known to be slow is better than the one that has not responded.
-                excluded = [&tried[..], &[node]].concat();
+                excluded = [&tried_nodes[..], &[node]].concat();
             }
             if !table.has_other_than(&excluded) {
                 // This request cannot be hedged, but later ones can once another connection is open.
-                self.command(PoolCommand::FailOver(node));
+                self.send_pool_command(PoolCommand::FailOver(node));
                 return None;
             }
             let (node, response) = self.send(&table, prepare(true, None), deadline, &excluded);
@@ -143,7 +144,7 @@ impl Client {
             _ => false,
         };
         if is_node_failure {
-            state.tried.push(node);
+            state.tried_nodes.push(node);
         }
         state.is_retry |= is_hedged;
         response
@@ -181,7 +182,7 @@ impl Client {
     ) -> (Option<NodeId>, impl Future<Output = Result<ClientResponse>> + use<>) {
         let (handle, command) = table.route(&request, avoided);
         if let Some(command) = command {
-            self.command(command);
+            self.send_pool_command(command);
         }
         let node = handle.map(|(node, _)| node);
         let requests = handle.map(|(_, handle)| handle.requests.clone());

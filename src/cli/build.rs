@@ -5,19 +5,19 @@ use std::process::Command;
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    let commit = packaged().or_else(checked_out).unwrap_or_else(|| "unknown".to_owned());
+    let commit = packaged_commit().or_else(checked_out_commit).unwrap_or_else(|| "unknown".to_owned());
     println!("cargo::rustc-env=BUILD_COMMIT={}", &commit[..commit.len().min(12)]);
 }
 
 /// Returns the commit that `cargo package` has recorded in a crate archive.
-fn packaged() -> Option<String> {
+fn packaged_commit() -> Option<String> {
     let vcs_info = std::fs::read_to_string(".cargo_vcs_info.json").ok()?;
     vcs_info.split('"').skip_while(|word| *word != "sha1").nth(2).map(str::to_owned)
 }
 
 /// Returns the current commit if this directory is the root of a git checkout. It must be the root, because an archive
 /// may have been unpacked inside an unrelated repository. Only release builds are rebuilt for every commit.
-fn checked_out() -> Option<String> {
+fn checked_out_commit() -> Option<String> {
     if std::env::var("PROFILE").as_deref() != Ok("release") || !Path::new("../../.git").exists() {
         return None;
     }

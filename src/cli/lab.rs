@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
-use sloop_lab::experiment::{BUILTIN, Builtin, Experiment, Parsed, nearest};
+use sloop_lab::experiment::{BUILTIN, Builtin, Experiment, Parsed, closest_name};
 use sloop_lab::results::{AssertionResult, REPORT, check_assertions, date};
 use sloop_lab::runner::RunOptions;
 use sloop_lab::{results, runner};
@@ -117,7 +117,7 @@ fn list() -> Result<CommandOutput, CliError> {
 
 fn builtin(name: &str) -> Result<Builtin, CliError> {
     Builtin::named(name).ok_or_else(|| {
-        let suggestion = nearest(name, BUILTIN.iter().map(|builtin| builtin.name)).unwrap_or_default();
+        let suggestion = closest_name(name, BUILTIN.iter().map(|builtin| builtin.name)).unwrap_or_default();
         let hint = format!("did you mean {suggestion:?}? `sloop lab list` lists all");
         CliError::usage(format!("there is no experiment {name:?}: {hint}"))
     })

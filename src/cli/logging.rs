@@ -55,7 +55,7 @@ enum Line {
 struct DroppedLines {
     all: Counter,
     /// Number of dropped lines that have not been reported in the log yet.
-    unreported: Arc<AtomicU64>,
+    unreported_count: Arc<AtomicU64>,
 }
 
 impl Logger {
@@ -66,7 +66,7 @@ impl Logger {
         // `io::stderr()` holds a lock while it writes, so any other thread that used it would block on a slow reader
         // too.
         let log = File::from(io::stderr().as_fd().try_clone_to_owned()?);
-        let lost = DroppedLines { all: lost, unreported: Arc::default() };
+        let lost = DroppedLines { all: lost, unreported_count: Arc::default() };
         let lines = LogQueue { queue, lost: lost.clone(), is_journald: is_journal(&log) };
         std::thread::Builder::new().name("log".to_owned()).spawn(move || write(&queued, log, &lost))?;
         let (filter, level) = reload::Layer::new(filter(&config.log_level));
@@ -117,11 +117,11 @@ fn write(lines: &flume::Receiver<Line>, mut log: File, lost: &DroppedLines) {
 impl DroppedLines {
     fn count(&self) {
         self.all.increment(1);
-        self.unreported.fetch_add(1, Ordering::Relaxed);
+        self.unreported_count.fetch_add(1, Ordering::Relaxed);
     }
 
     fn report(&self) {
-        let lines = self.unreported.swap(0, Ordering::Relaxed);
+        let lines = self.unreported_count.swap(0, Ordering::Relaxed);
         if lines != 0 {
             tracing::warn!(lines, "log lines before this one were lost: standard error was full or too slow");
         }

@@ -47,11 +47,11 @@ pub(super) struct Reloader {
     /// The configuration of the last successful reload, or else the original one.
     current: Config,
     /// When the last warning about the certificate was logged, and whether the certificate was already unusable.
-    warned: Option<(Instant, bool)>,
+    last_expiry_warning: Option<(Instant, bool)>,
     logs: Logger,
     metrics: Arc<Metrics>,
     /// Publishes the authenticator for the current access tokens.
-    pub(super) guard: watch::Sender<Authenticator>,
+    pub(super) authenticator_sender: watch::Sender<Authenticator>,
     pub(super) cluster_secret: watch::Sender<Secret>,
     pub(super) tls: watch::Sender<TlsConfig>,
 }
@@ -67,7 +67,7 @@ enum Trigger {
 /// Decides from successive snapshots when to reload.
 struct Watcher {
     /// The state of the files at the last attempt to load them.
-    attempted: FileSnapshot,
+    last_attempt: FileSnapshot,
     /// Whether that attempt was automatic, and failed.
     should_retry: bool,
     latest: FileSnapshot,
@@ -76,17 +76,17 @@ struct Watcher {
 }
 
 impl Watcher {
-    fn new(attempted: FileSnapshot, should_retry: bool) -> Watcher {
-        Watcher { latest: attempted.clone(), attempted, should_retry, stable_polls: 0 }
+    fn new(last_attempt: FileSnapshot, should_retry: bool) -> Watcher {
+        Watcher { latest: last_attempt.clone(), last_attempt, should_retry, stable_polls: 0 }
     }
 
     fn observe(&mut self, now: FileSnapshot) -> Option<Trigger> {
         self.stable_polls = if now == self.latest { self.stable_polls.saturating_add(1) } else { 0 };
         self.latest = now;
-        if self.latest == self.attempted {
+        if self.latest == self.last_attempt {
             return (self.should_retry && self.stable_polls >= RETRY_POLLS).then_some(Trigger::Retry);
         }
-        let needed = if self.latest.may_be_partial(&self.attempted) { PARTIAL_FILE_POLLS } else { 1 };
+        let needed = if self.latest.may_be_partial(&self.last_attempt) { PARTIAL_FILE_POLLS } else { 1 };
         (self.stable_polls >= needed).then_some(Trigger::Change)
     }
 
@@ -100,7 +100,7 @@ impl Watcher {
 impl Reloader {
     /// Publishes the secrets of the initial configuration. Each reload replaces them.
     pub(super) fn new(flags: Serve, started: Config, logs: Logger, metrics: Arc<Metrics>) -> Reloader {
-        let guard = watch::Sender::new(guard(&started, &metrics));
+        let authenticator_sender = watch::Sender::new(build_authenticator(&started, &metrics));
         let cluster_secret = watch::Sender::new(cluster_secret(&started));
         let tls = watch::Sender::new(started.tls.clone());
         publish_certificate_expiry(&metrics, &started.tls);
@@ -108,10 +108,10 @@ impl Reloader {
             flags,
             current: started.clone(),
             initial: started,
-            warned: None,
+            last_expiry_warning: None,
             logs,
             metrics,
-            guard,
+            authenticator_sender,
             cluster_secret,
             tls,
         }
@@ -149,7 +149,7 @@ impl Reloader {
                     watcher = Watcher::new(config.watched_files.clone(), false);
                     self.apply(&config);
                     self.current = config;
-                    self.warned = None;
+                    self.last_expiry_warning = None;
                 }
                 Err(CliError { message: error, .. }) => {
                     watcher = Watcher::new(files, !is_signal);
@@ -181,10 +181,13 @@ impl Reloader {
         let Some(identity) = &self.current.tls.server else { return };
         let Some(warning) = identity.warning() else { return };
         let (now, is_unusable) = (Instant::now(), identity.problem().is_some());
-        if self.warned.is_some_and(|(at, was_unusable)| was_unusable == is_unusable && now - at < WARNING_INTERVAL) {
+        if self
+            .last_expiry_warning
+            .is_some_and(|(at, was_unusable)| was_unusable == is_unusable && now - at < WARNING_INTERVAL)
+        {
             return;
         }
-        self.warned = Some((now, is_unusable));
+        self.last_expiry_warning = Some((now, is_unusable));
         if is_unusable {
             tracing::error!("{warning}. Until then, clients and other nodes reject TLS connections to this node");
         } else {
@@ -194,7 +197,7 @@ impl Reloader {
 
     fn apply(&self, config: &Config) {
         self.logs.set_level(&config.log_level);
-        self.guard.send_replace(guard(config, &self.metrics));
+        self.authenticator_sender.send_replace(build_authenticator(config, &self.metrics));
         self.cluster_secret.send_replace(cluster_secret(config));
         self.tls.send_replace(config.tls.clone());
         publish_certificate_expiry(&self.metrics, &config.tls);
@@ -254,7 +257,7 @@ fn publish_certificate_expiry(metrics: &Metrics, tls: &TlsConfig) {
 }
 
 /// Builds the authenticator. The `token` setting is shorthand for an ACL entry with all permissions.
-fn guard(config: &Config, metrics: &Metrics) -> Authenticator {
+fn build_authenticator(config: &Config, metrics: &Metrics) -> Authenticator {
     let default = config.token.as_ref().map(|token| Grant {
         name: acl::DEFAULT_TOKEN_NAME.to_owned(),
         token: TokenHash::of(token.reveal().as_bytes()),

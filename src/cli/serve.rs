@@ -120,7 +120,7 @@ async fn run_control_thread(
     };
     tokio::spawn(wake_stalled_workers(Arc::clone(&node.heartbeats)));
     let data_dir = absolute(&config.data_dir)?;
-    let ready = ready(&config, addresses, &data_dir);
+    let ready = ready_line(&config, addresses, &data_dir);
     let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(config.cores, limits.clients));
     let (dialer, dial_requests) = (Dialer::new(&context), node.dial_requests.clone());
     let notify = Notifier::from_env();
@@ -183,13 +183,13 @@ struct HttpGate {
 impl HttpGate {
     fn new() -> HttpGate {
         let phase = Phase::Joining;
-        HttpGate { routers: watch::Sender::new(http::unready(phase)), phase: watch::Sender::new(Some(phase)) }
+        HttpGate { routers: watch::Sender::new(http::unready_router(phase)), phase: watch::Sender::new(Some(phase)) }
     }
 
     /// Serves only health checks, which report this phase.
     fn close(&self, phase: Phase) {
         self.phase.send_replace(Some(phase));
-        drop(self.routers.send_replace(http::unready(phase)));
+        drop(self.routers.send_replace(http::unready_router(phase)));
     }
 
     /// Starts serving clients.
@@ -206,7 +206,7 @@ impl HttpGate {
         }
         tracing::info!(?period, "draining: the node is not ready, but still serves; a second signal ends the drain");
         self.phase.send_replace(Some(Phase::Draining));
-        self.routers.send_modify(|router| *router = http::draining(router.clone()));
+        self.routers.send_modify(|router| *router = http::add_connection_close(router.clone()));
         signals.sleep(period).await;
         tokio::select! {
             () = requests.closed() => {}
@@ -244,7 +244,7 @@ async fn start(
     })?;
     gate.close(Phase::Recovering);
     let (node_config, node_metrics) =
-        (node_config(config, plan.data_dir_ids, reload.guard.subscribe()), Arc::clone(metrics));
+        (node_config(config, plan.data_dir_ids, reload.authenticator_sender.subscribe()), Arc::clone(metrics));
     let node =
         on_thread("start", move || Node::start(&node_config, |core| node_metrics.worker(core)).map_err(CliError::from))
             .await??;
@@ -272,7 +272,7 @@ async fn start(
         heartbeats: Arc::clone(&node.heartbeats),
         phase: gate.phase.subscribe(),
         metrics: Arc::clone(metrics),
-        authenticator: reload.guard.subscribe(),
+        authenticator: reload.authenticator_sender.subscribe(),
         identity: identity.clone(),
         messages,
         admin_commands: orders,
@@ -340,7 +340,11 @@ fn bench(command: &mut Command, load: &BenchRequest) {
 }
 
 /// Formats the line that announces that the node is ready.
-fn ready(Config { name, cores, .. }: &Config, (listen, http): (SocketAddr, SocketAddr), data_dir: &Path) -> String {
+fn ready_line(
+    Config { name, cores, .. }: &Config,
+    (listen, http): (SocketAddr, SocketAddr),
+    data_dir: &Path,
+) -> String {
     format!(
         "sloop {} \"{name}\" is ready: clients on {listen}, http on http://{http}, {cores} {}, data in {}",
         env!("CARGO_PKG_VERSION"),
@@ -357,7 +361,7 @@ async fn stop(node: Node, mut signals: StopSignals) -> Result<(), CliError> {
     std::mem::forget(node.lsm.clone());
     tokio::select! {
         stopped = on_thread("stop", move || node.stop().map_err(CliError::from)) => stopped?,
-        () = signals.second() => Err(CliError::failure("stopped immediately by a second signal")),
+        () = signals.wait_for_second_signal() => Err(CliError::failure("stopped immediately by a second signal")),
     }
 }
 
@@ -422,7 +426,7 @@ fn startup_config(config: &Config, address: SocketAddr, bound: SocketAddr, reloa
         name: config.name.clone(),
         data_dir: config.data_dir.clone(),
         join: config.join.clone(),
-        found: config.found,
+        bootstrap_alone: config.bootstrap_alone,
         address,
         has_ephemeral_port: config.listen.port() == 0,
         http,

@@ -42,7 +42,7 @@ impl StopSignals {
     }
 
     /// Sleeps until the time has passed or a signal arrives. A signal that ends the sleep does not count towards
-    /// [`StopSignals::second`].
+    /// [`StopSignals::wait_for_second_signal`].
     pub(super) async fn sleep(&mut self, time: Duration) {
         if timeout(time, self.next()).await.is_ok() {
             self.received -= 1;
@@ -50,7 +50,7 @@ impl StopSignals {
     }
 
     /// Waits until two signals have been received in total.
-    pub(super) async fn second(&mut self) {
+    pub(super) async fn wait_for_second_signal(&mut self) {
         while self.received < 2 {
             self.next().await;
         }
@@ -100,7 +100,7 @@ mod tests {
     async fn has_second(stop: &mut StopSignals) -> bool {
         tokio::select! {
             biased;
-            () = stop.second() => true,
+            () = stop.wait_for_second_signal() => true,
             () = std::future::ready(()) => false,
         }
     }

@@ -56,7 +56,7 @@ impl Command {
             )));
         }
         fs::create_dir_all(&dir).map_err(CliError::for_path(&dir))?;
-        let (authority, is_new) = authority(&dir)?;
+        let (authority, is_new) = load_or_create_ca(&dir)?;
         let has_ca_certificate = path(&dir, CA, "").exists();
         let issue = |names: &Vec<&str>| authority.issue(names, valid).map_err(CliError::usage);
         let issued = nodes.iter().map(issue).collect::<Result<Vec<IssuedCertificate>, CliError>>()?;
@@ -72,7 +72,7 @@ impl Command {
 }
 
 /// Loads the CA in the directory, or creates one. Returns whether it is new.
-fn authority(dir: &Path) -> Result<(CertificateAuthority, bool), CliError> {
+fn load_or_create_ca(dir: &Path) -> Result<(CertificateAuthority, bool), CliError> {
     let (certificate, key) = (path(dir, CA, ""), path(dir, CA, "-key"));
     match fs::read_to_string(&key) {
         Ok(pem) => Ok((CertificateAuthority::with_key(&pem).map_err(CliError::for_path(&key))?, false)),

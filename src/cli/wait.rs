@@ -43,8 +43,8 @@ type Condition = fn(&ClusterStatus, Duration) -> Option<String>;
 
 /// The values of `--for`.
 const GOALS: [(&str, Condition); 3] = [
-    ("ready", |cluster, _waited| not_ready(cluster)),
-    ("converged", not_converged),
+    ("ready", |cluster, _waited| not_ready_reason(cluster)),
+    ("converged", not_converged_reason),
     ("no-transfers", |cluster, _waited| pending_transfers(cluster)),
 ];
 
@@ -113,7 +113,7 @@ pub(super) async fn poll_cluster(
 
 /// Returns why the cluster is not ready: the queried node is not a member, or some member is not up or reports a
 /// problem. Stopping the next node of a rolling restart in that state would fail requests.
-pub(super) fn not_ready(cluster: &ClusterStatus) -> Option<String> {
+pub(super) fn not_ready_reason(cluster: &ClusterStatus) -> Option<String> {
     let name = &cluster.local_node;
     match cluster.node(name).map(|node| node.state) {
         Some(MemberState::Member) => {}
@@ -138,7 +138,7 @@ fn pending_transfers(cluster: &ClusterStatus) -> Option<String> {
 }
 
 /// Returns why replicas may still differ. Only anti-entropy comparisons made during the wait count as evidence.
-fn not_converged(cluster: &ClusterStatus, waited: Duration) -> Option<String> {
+fn not_converged_reason(cluster: &ClusterStatus, waited: Duration) -> Option<String> {
     pending_transfers(cluster).or_else(|| {
         let mut nodes =
             cluster.nodes.iter().filter(|node| node.state == MemberState::Leaving || node.liveness != Liveness::Down);
@@ -183,17 +183,17 @@ mod tests {
     #[test]
     fn ready_requires_all_members_up() {
         let healthy = [("n1", "member", "up"), ("n2", "member", "up"), ("n3", "staged", "down")];
-        assert_eq!(not_ready(&cluster(&healthy)), None, "a staged node is not a member");
+        assert_eq!(not_ready_reason(&cluster(&healthy)), None, "a staged node is not a member");
         let staged = [("n1", "staged", "up"), ("n2", "member", "up")];
-        assert!(not_ready(&cluster(&staged)).unwrap().starts_with("n1 has joined, and gets its data"));
-        assert_eq!(not_ready(&cluster(&[("n2", "member", "up")])).unwrap(), "n1 is not a member");
+        assert!(not_ready_reason(&cluster(&staged)).unwrap().starts_with("n1 has joined, and gets its data"));
+        assert_eq!(not_ready_reason(&cluster(&[("n2", "member", "up")])).unwrap(), "n1 is not a member");
         let degraded = [("n1", "member", "up"), ("n2", "member", "down"), ("n3", "member", "suspect")];
-        assert_eq!(not_ready(&cluster(&degraded)).unwrap(), "n1 does not see n2, n3 up");
+        assert_eq!(not_ready_reason(&cluster(&degraded)).unwrap(), "n1 does not see n2, n3 up");
         for (blocking, expected) in [(false, "n2 reports: no link. Wait."), (true, "n2 is not ready: no link. Wait.")] {
             let mut cluster = cluster(&healthy);
             let problems = json!([{"name": "any", "message": "no link", "advice": "Wait.", "blocking": blocking}]);
             cluster.nodes[1].problems = serde_json::from_value(problems).unwrap();
-            assert_eq!(not_ready(&cluster).unwrap(), expected);
+            assert_eq!(not_ready_reason(&cluster).unwrap(), expected);
         }
     }
 
@@ -212,13 +212,13 @@ mod tests {
     #[test]
     fn converged_requires_fresh_sync_and_no_hints() {
         let waited = Duration::from_secs(4);
-        assert_eq!(not_converged(&converged(), waited), None, "nodes that are down are ignored");
-        let too_early = not_converged(&converged(), Duration::from_secs(3)).unwrap();
+        assert_eq!(not_converged_reason(&converged(), waited), None, "nodes that are down are ignored");
+        let too_early = not_converged_reason(&converged(), Duration::from_secs(3)).unwrap();
         assert_eq!(too_early, "n1 has not been seen in sync since the wait started");
         let unmet = |change: fn(&mut ClusterStatus)| {
             let mut cluster = converged();
             change(&mut cluster);
-            not_converged(&cluster, waited).unwrap()
+            not_converged_reason(&cluster, waited).unwrap()
         };
         assert_eq!(unmet(|cluster| cluster.nodes[1].stats.hints = Some(5)), "n2 has 5 hints to deliver");
         let unowned = unmet(|cluster| cluster.nodes[1].stats.unowned_partitions = Some(2));
@@ -238,7 +238,7 @@ mod tests {
         for node in &mut unreplicated.nodes {
             node.stats.in_sync_age_ms = None;
         }
-        assert_eq!(not_converged(&unreplicated, waited), None, "a single replica has nothing to compare with");
+        assert_eq!(not_converged_reason(&unreplicated, waited), None, "a single replica has nothing to compare with");
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
         assert_eq!(pending_transfers(&cluster).unwrap(), "n1 has not copied all its data");
         cluster.change = fixtures::change();
         assert_eq!(pending_transfers(&cluster).unwrap(), "a change to layout 4 is in progress (transfer)");
-        assert_eq!(not_converged(&cluster, Duration::from_secs(9)), pending_transfers(&cluster));
+        assert_eq!(not_converged_reason(&cluster, Duration::from_secs(9)), pending_transfers(&cluster));
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub(crate) struct Config {
     pub(crate) hosts: Vec<String>,
     pub(crate) advertise: Option<String>,
     pub(crate) join: Vec<String>,
-    pub(crate) found: bool,
+    pub(crate) bootstrap_alone: bool,
     pub(crate) zone: Option<String>,
     pub(crate) weight: Option<u32>,
     /// The replication factor and quorums, if this node bootstraps the cluster.

@@ -169,5 +169,5 @@ fn toml_to_text(value: &DeValue<'_>, is_list: bool) -> Result<String, String> {
 
 /// Returns the setting with the most similar name.
 pub(super) fn closest_setting(name: &str) -> &'static str {
-    experiment::nearest(name, SETTINGS.iter().map(|setting| setting.name)).expect("there are settings")
+    experiment::closest_name(name, SETTINGS.iter().map(|setting| setting.name)).expect("there are settings")
 }

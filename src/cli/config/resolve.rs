@@ -68,7 +68,7 @@ impl Config {
             hosts: hosts(layers, host),
             advertise: layers.parse("advertise", host_and_port)?,
             join: layers.parse("join", addresses)?.unwrap_or_default(),
-            found: layers.parse("found", boolean)?.unwrap_or(false),
+            bootstrap_alone: layers.parse("found", boolean)?.unwrap_or(false),
             zone: layers.parse("zone", zone)?,
             weight: layers.parse("weight", |text| integer(text, 1..=MAX_WEIGHT))?,
             replication: replication(layers)?,
@@ -110,7 +110,7 @@ impl Config {
             origins: layers.settings.iter().map(|(setting, given)| (*setting, given.origin.clone())).collect(),
             warnings: layers.warnings.clone(),
         };
-        config.check_join_or_found(layers)?;
+        config.check_join_or_bootstrap(layers)?;
         config.check_memory(layers, host)?;
         config.check_ports(layers)?;
         config.check_authentication(config.listen, config.http)?;
@@ -128,13 +128,13 @@ impl Config {
     /// Rejects an empty `--join`, which usually comes from an unset shell variable and would bootstrap a second
     /// cluster. An empty value in a file is allowed, because `config show` prints one. Also rejects `join` together
     /// with `found`.
-    fn check_join_or_found(&self, layers: &Layers) -> Result<(), CliError> {
+    fn check_join_or_bootstrap(&self, layers: &Layers) -> Result<(), CliError> {
         match self.origins.get("join") {
             Some(Origin::Flag { .. }) if self.join.is_empty() => {
                 let reason = "it is empty: give the addresses of other nodes, or omit it to bootstrap a cluster";
                 Err(layers.invalid("join", reason))
             }
-            _ if self.found && !self.join.is_empty() => {
+            _ if self.bootstrap_alone && !self.join.is_empty() => {
                 let reason = "join is also set: a node either joins a cluster or bootstraps one alone";
                 Err(layers.invalid("found", reason))
             }

@@ -62,7 +62,7 @@ impl Keys {
                 Ok(None) => return self.finish(&listed, out),
                 Err(error) => {
                     out.flush()?;
-                    return Err(self.interrupted(error, &listed, listing.cursor()));
+                    return Err(self.interrupted_error(error, &listed, listing.cursor()));
                 }
             }
         }
@@ -107,7 +107,7 @@ impl Keys {
     }
 
     /// Builds an error whose hint is the command that resumes the listing.
-    fn interrupted(&self, error: Error, listed: &KeyCounts, cursor: Option<&Cursor>) -> CliError {
+    fn interrupted_error(&self, error: Error, listed: &KeyCounts, cursor: Option<&Cursor>) -> CliError {
         let Some(cursor) = cursor else { return error.into() };
         let verb = if self.count { "counted" } else { "listed" };
         let command = resume_command(env::args(), cursor);

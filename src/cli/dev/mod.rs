@@ -25,7 +25,7 @@ use super::command::{CliError, CommandOutput, block_on, print_stdout};
 use super::format::shell_quote;
 use super::http::{AdminClient, GET_TIMEOUT};
 use super::signals::StopSignals;
-use super::wait::{not_ready, poll_cluster};
+use super::wait::{not_ready_reason, poll_cluster};
 
 /// How often the nodes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,10 +37,10 @@ impl Dev {
     pub(crate) fn run(self) -> Result<CommandOutput, CliError> {
         let plan = Plan::new(self)?;
         plan.check_ports()?;
-        let Plan { cluster, lost, token } = plan;
+        let Plan { cluster, lost_members, token } = plan;
         std::fs::create_dir_all(&cluster.config.dir).map_err(CliError::for_path(&cluster.config.dir))?;
         let next_progress = Instant::now() + PROGRESS_INTERVAL;
-        block_on(DevCluster { cluster, token, log_forwarders: JoinSet::new(), next_progress }.run(&lost))
+        block_on(DevCluster { cluster, token, log_forwarders: JoinSet::new(), next_progress }.run(&lost_members))
     }
 }
 
@@ -58,11 +58,11 @@ struct DevCluster {
 }
 
 impl DevCluster {
-    /// Runs the nodes until all of them have exited or a signal arrives. `lost` is [`Plan::lost`].
-    async fn run(mut self, lost: &[usize]) -> Result<CommandOutput, CliError> {
+    /// Runs the nodes until all of them have exited or a signal arrives. `lost_members` is [`Plan::lost_members`].
+    async fn run(mut self, lost_members: &[usize]) -> Result<CommandOutput, CliError> {
         let mut signals = StopSignals::listen()?;
         let started = tokio::select! {
-            started = self.start(lost) => started,
+            started = self.start(lost_members) => started,
             () = signals.next() => return self.shut_down(signals).await,
         };
         match started {
@@ -87,18 +87,18 @@ impl DevCluster {
 
     /// Starts all nodes, and waits until they have formed a cluster.
     ///
-    /// Members that have `lost` their data directories are replaced, so that they copy their data from the others.
-    async fn start(&mut self, lost: &[usize]) -> Result<ClusterStatus, CliError> {
-        let intact: Vec<usize> = (0..self.cluster.nodes.len()).filter(|index| !lost.contains(index)).collect();
+    /// Members that have lost their data directories are replaced, so that they copy their data from the others.
+    async fn start(&mut self, lost_members: &[usize]) -> Result<ClusterStatus, CliError> {
+        let intact: Vec<usize> = (0..self.cluster.nodes.len()).filter(|index| !lost_members.contains(index)).collect();
         self.start_nodes(&intact)?;
-        if !lost.is_empty() {
+        if !lost_members.is_empty() {
             let via = *intact.first().expect("a lost node is known from the data of another one");
-            for &index in lost {
+            for &index in lost_members {
                 let name = self.cluster.nodes[index].name.clone();
                 print(&format!("the data directory of {name} is gone: the other nodes restore its data\n"));
                 self.cluster_command(via, "replace", &json!({"node": name})).await?;
             }
-            self.start_nodes(lost)?;
+            self.start_nodes(lost_members)?;
             self.cluster_command(via, "commit", &json!({})).await?;
         }
         loop {
@@ -163,7 +163,7 @@ impl DevCluster {
                     return Ok(Err(format!("{} does not see {} as a member yet", node.name, other.name)));
                 }
             }
-            if let Some(reason) = not_ready(&status) {
+            if let Some(reason) = not_ready_reason(&status) {
                 return Ok(Err(reason));
             }
             statuses.push(status);

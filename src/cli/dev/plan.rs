@@ -65,7 +65,7 @@ pub(super) struct Plan {
     /// All nodes, none of which has been started.
     pub(super) cluster: LocalCluster,
     /// The indexes of the members that have lost their data directories.
-    pub(super) lost: Vec<usize>,
+    pub(super) lost_members: Vec<usize>,
     /// The nodes' access token, from the environment.
     pub(super) token: Option<String>,
 }
@@ -103,7 +103,7 @@ impl Plan {
             cluster.nodes[index].log_path = None;
         }
         let token = resolve_config(&cluster.nodes[0], &settings)?.token.map(|token| token.reveal().to_owned());
-        Ok(Plan { cluster, lost: existing.lost, token })
+        Ok(Plan { cluster, lost_members: existing.lost_members, token })
     }
 
     /// Fails if a port of any node is unavailable.
@@ -143,7 +143,7 @@ struct ExistingData {
     /// The highest number of a node that has data or is a member.
     nodes: u16,
     /// The indexes of the members without a data directory.
-    lost: Vec<usize>,
+    lost_members: Vec<usize>,
 }
 
 impl ExistingData {
@@ -161,11 +161,11 @@ impl ExistingData {
         let newest = states.iter().max_by_key(|state| state.layout.as_ref().map(|layout| layout.id().number));
         let layouts = newest.iter().flat_map(|state| [&state.layout, &state.pending]).flatten();
         let members: BTreeSet<NodeId> = layouts.flat_map(|layout| layout.nodes()).map(|node| node.id).collect();
-        let lost: BTreeSet<u16> = (0..MAX_NODES)
+        let lost_members: BTreeSet<u16> = (0..MAX_NODES)
             .filter(|index| !with_data.contains(index) && members.contains(&NodeId::from_name(&node_name(*index))))
             .collect();
-        let nodes = with_data.union(&lost).last().map_or(0, |last| last + 1);
-        Ok(ExistingData { nodes, lost: lost.into_iter().map(usize::from).collect() })
+        let nodes = with_data.union(&lost_members).last().map_or(0, |last| last + 1);
+        Ok(ExistingData { nodes, lost_members: lost_members.into_iter().map(usize::from).collect() })
     }
 }
 

@@ -59,7 +59,7 @@ impl Sim {
 
 /// Prints the trace of one seed, which is the same on every run.
 fn trace(config: &SweepConfig) -> Result<CommandOutput, CliError> {
-    let report = pool::run_seed(config, config.from)?;
+    let report = pool::run_traced_seed(config, config.from)?;
     let mut output = CommandOutput::default();
     for line in report.trace.lines() {
         output.line(line);

@@ -141,7 +141,7 @@ pub(super) struct ViolationReport {
 impl ViolationReport {
     /// Runs the seed again with tracing enabled.
     pub(super) fn rerun(config: &SweepConfig, seed: u64) -> Result<ViolationReport, CliError> {
-        let report = pool::run_seed(config, seed)?;
+        let report = pool::run_traced_seed(config, seed)?;
         ViolationReport::of(config, seed, &report)
             .ok_or_else(|| CliError::failure(format!("seed {seed} violated an invariant, but not in a second run")))
     }

@@ -71,7 +71,7 @@ pub(super) fn capture_panics() {
 }
 
 /// Runs one seed with tracing enabled.
-pub(super) fn run_seed(config: &SweepConfig, seed: u64) -> io::Result<Report> {
+pub(super) fn run_traced_seed(config: &SweepConfig, seed: u64) -> io::Result<Report> {
     let mut report = None;
     run(&SweepConfig { from: seed, limit: Limit::Seeds(1), threads: 1, is_traced: true, ..*config }, |result| {
         report = result.map(|(_, report)| report);

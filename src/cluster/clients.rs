@@ -159,7 +159,7 @@ impl Preload {
 pub struct ClientGroup {
     state: watch::Sender<GroupState>,
     /// Number of clients that are paused or have stopped.
-    idle: watch::Receiver<usize>,
+    idle_clients: watch::Receiver<usize>,
     size: usize,
     thread: JoinHandle<()>,
 }
@@ -382,7 +382,7 @@ impl ClientGroup {
     ) -> io::Result<ClientGroup> {
         let initial = GroupState { phase: Phase::Run, nodes: nodes.to_vec(), generation: 0, are_links_unstable: false };
         let (state, mut receiver) = watch::channel(initial);
-        let (idle_sender, idle) = watch::channel(0);
+        let (idle_sender, idle_clients) = watch::channel(0);
         let ticks = schedule.map(RateSchedule::spawn).transpose()?;
         let size = clients.len();
         let nodes = nodes.to_vec();
@@ -401,7 +401,7 @@ impl ClientGroup {
         };
         let runtime = crate::runtime()?;
         let thread = thread::Builder::new().name("clients".to_owned()).spawn(move || runtime.block_on(run))?;
-        Ok(ClientGroup { state, idle, size, thread })
+        Ok(ClientGroup { state, idle_clients, size, thread })
     }
 
     /// Makes the clients use these nodes from their next step on.
@@ -424,10 +424,10 @@ impl ClientGroup {
     /// Pauses all clients. The returned future completes when no request is in flight.
     pub(crate) fn pause(&self) -> impl Future<Output = ()> + use<> {
         self.set_phase(Phase::Pause);
-        let (mut idle, size) = (self.idle.clone(), self.size);
+        let (mut idle_clients, size) = (self.idle_clients.clone(), self.size);
         async move {
             // An error means that all clients have stopped.
-            let _ = idle.wait_for(|idle| *idle == size).await;
+            let _ = idle_clients.wait_for(|idle| *idle == size).await;
         }
     }
 

@@ -48,7 +48,7 @@ impl TestRun<'_> {
                     Fault::Pause => random_millis(rng, 1_500, 6_000),
                     _ => random_millis(rng, 0, 3_000),
                 };
-                self.disrupt(index, fault, duration).await
+                self.disrupt_node(index, fault, duration).await
             }
             Fault::CutOneWay | Fault::CutBothWays | Fault::Isolate => {
                 let mut others = self.names();
@@ -69,7 +69,7 @@ impl TestRun<'_> {
     }
 
     /// Kills, stops or pauses a node, and brings it back after `duration`.
-    pub async fn disrupt(&self, index: usize, fault: Fault, duration: Duration) -> Result<()> {
+    pub async fn disrupt_node(&self, index: usize, fault: Fault, duration: Duration) -> Result<()> {
         self.lock(index).await;
         let result = self.disrupt_locked(index, fault, duration).await;
         self.unlock(index);

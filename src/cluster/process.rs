@@ -67,7 +67,7 @@ pub struct NodeProcess {
     status: Option<ExitStatus>,
     /// A non-blocking pipe. Nodes print a single line, so it never fills up.
     stdout: ChildStdout,
-    printed: Vec<u8>,
+    stdout_buffer: Vec<u8>,
     /// The log file, and the offset at which this process started to append to it.
     log: Option<(File, u64)>,
 }
@@ -91,7 +91,7 @@ impl NodeProcess {
         }
         let mut child = command.spawn()?;
         let stdout = child.stdout.take().expect("standard output is piped");
-        let process = NodeProcess { child, status: None, stdout, printed: vec![], log };
+        let process = NodeProcess { child, status: None, stdout, stdout_buffer: vec![], log };
         ioctl_fionbio(&process.stdout, true)?;
         Ok(process)
     }
@@ -113,12 +113,12 @@ impl NodeProcess {
     /// Returns the addresses that the node prints when it starts serving clients, or `None` if it has not printed them
     /// yet. Does not block.
     pub fn poll_ready(&mut self) -> io::Result<Option<NodeAddrs>> {
-        if let Err(error) = self.stdout.read_to_end(&mut self.printed)
+        if let Err(error) = self.stdout.read_to_end(&mut self.stdout_buffer)
             && error.kind() != ErrorKind::WouldBlock
         {
             return Err(error);
         }
-        Ok(parse_ready_line(&String::from_utf8_lossy(&self.printed)))
+        Ok(parse_ready_line(&String::from_utf8_lossy(&self.stdout_buffer)))
     }
 
     /// Returns the last `max_bytes` of what this process has written to its log file.

@@ -262,7 +262,8 @@ impl Worker {
         let client = self.connect().await?;
         let op = self.begin(key, "get", Action::Read, 0);
         let list = client.local_versions(key).await.inspect_err(|error| self.fail(&op, error))?;
-        let versions = list.versions.iter().map(|version| self.observed(version.dot, version.value.as_ref())).collect();
+        let versions =
+            list.versions.iter().map(|version| self.observed_version(version.dot, version.value.as_ref())).collect();
         self.end(&op, Outcome::Read { versions, tombstones: true, level: AchievedLevel::default() });
         self.report_sample(&op, OpResult::Found, false, None);
         Ok(op.context(WriteMode::Context(list.context)))
@@ -352,12 +353,13 @@ impl Worker {
         let newest = siblings.iter().filter_map(|sibling| sequence_number(sibling.value.as_bytes())).max();
         let is_stale = newest < op.measurement.latest;
         self.report_sample(op, if entry.is_absent() { OpResult::Absent } else { OpResult::Found }, is_stale, None);
-        let versions = siblings.iter().map(|sibling| self.observed(sibling.dot, Some(&sibling.value))).collect();
+        let versions =
+            siblings.iter().map(|sibling| self.observed_version(sibling.dot, Some(&sibling.value))).collect();
         self.end(op, Outcome::Read { versions, tombstones: false, level: entry.quorum_report().into() });
         Ok(entry)
     }
 
-    fn observed(&self, dot: Dot, value: Option<&Value>) -> ObservedVersion {
+    fn observed_version(&self, dot: Dot, value: Option<&Value>) -> ObservedVersion {
         ObservedVersion { dot, value: value.map(self.fingerprint) }
     }
 

@@ -28,7 +28,7 @@ fn with_suggestion(message: &str) -> String {
     match (&names[..], message.starts_with("unknown")) {
         ([unknown, valid @ ..], true) if !valid.is_empty() => {
             let kind = if message.starts_with("unknown field") { "field" } else { "value" };
-            let nearest = nearest(unknown, valid.iter().copied()).unwrap_or(unknown);
+            let nearest = closest_name(unknown, valid.iter().copied()).unwrap_or(unknown);
             format!("unknown {kind} `{unknown}`: did you mean `{nearest}`? Expected one of {}", valid.join(", "))
         }
         _ => message.to_owned(),
@@ -36,7 +36,7 @@ fn with_suggestion(message: &str) -> String {
 }
 
 /// Returns the name that is most similar to `name`, by edit distance.
-pub fn nearest<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub fn closest_name<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     names.into_iter().min_by_key(|valid| strsim::levenshtein(name, valid))
 }
 

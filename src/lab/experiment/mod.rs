@@ -13,7 +13,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 pub(crate) use self::case::{CASE_DIMENSIONS, Case, ClusterCase, Setting, is_one_of};
-pub use self::error::{ExperimentError, nearest};
+pub use self::error::{ExperimentError, closest_name};
 pub use self::format::Experiment;
 pub(crate) use self::format::{
     Assertion, ClientSpec, ClusterSpec, Dimension, FaultSpec, Filter, Measure, Plot, PlotKind, QuickOverrides,

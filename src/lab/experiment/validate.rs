@@ -7,7 +7,7 @@ use sloop_wire::limits::{MAX_REPLICATION_FACTOR, MAX_TTL, MIN_TTL};
 use toml::Spanned;
 
 use super::case::{ClusterCase, workload};
-use super::error::nearest;
+use super::error::closest_name;
 use super::format::{Assertion, ClientSpec, Dimension, Experiment, FaultSpec, Filter, Plot, PlotKind};
 use super::values::{NodeSelector, Rate, Text, Time};
 use super::workloads::parse_script;
@@ -167,6 +167,6 @@ fn check_plot(plot: &Plot, clients: &[&str]) -> Result<(), String> {
 fn check_filter(filter: &Filter, clients: &[&str]) -> Result<(), String> {
     let wanted = filter.get(&Dimension::Clients).map_or(&[][..], |names| &names.0[..]);
     let Some(Text(name)) = wanted.iter().find(|Text(name)| !clients.contains(&&**name)) else { return Ok(()) };
-    let suggestion = nearest(name, clients.iter().copied()).unwrap_or_default();
+    let suggestion = closest_name(name, clients.iter().copied()).unwrap_or_default();
     Err(format!("clients = {name:?}: did you mean {suggestion:?}?"))
 }

@@ -31,7 +31,7 @@ impl Axis {
     }
 
     /// Creates a linear axis with exactly these ends.
-    pub(crate) fn exactly(from: f64, to: f64) -> Axis {
+    pub(crate) fn with_exact_bounds(from: f64, to: f64) -> Axis {
         let mut axis = Axis::between(from, to);
         axis.ticks.retain(|(tick, _)| (from..=to).contains(tick));
         Axis { from, to, ..axis }
@@ -154,7 +154,7 @@ mod tests {
         assert_eq!(labels(&Axis::linear([20_000.0].into_iter())), ["0", "5,000", "10k", "15k", "20k"]);
         assert_eq!(labels(&Axis::log([0.3, 9.0].into_iter())), ["0.2", "0.5", "1", "2", "5", "10"]);
         assert_eq!(labels(&Axis::log([0.3, 900.0].into_iter())), ["0.1", "1", "10", "100", "1,000"]);
-        assert_eq!(labels(&Axis::exactly(0.0, 24.0)), ["0", "5", "10", "15", "20"]);
+        assert_eq!(labels(&Axis::with_exact_bounds(0.0, 24.0)), ["0", "5", "10", "15", "20"]);
     }
 
     #[test]

@@ -119,7 +119,7 @@ impl<'a> SampleSet<'a> {
     }
 
     /// Returns the time series of a measure over a run of `duration`, as pairs of seconds and values.
-    pub(crate) fn over_time(&self, measure: Measure, duration: Duration) -> Vec<(f64, f64)> {
+    pub(crate) fn time_series(&self, measure: Measure, duration: Duration) -> Vec<(f64, f64)> {
         let step = duration.as_secs_f64() / TIME_BUCKETS;
         let mut steps: BTreeMap<i64, Vec<&Sample>> = BTreeMap::new();
         for sample in &self.samples {

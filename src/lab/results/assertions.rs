@@ -37,8 +37,9 @@ fn check(result: &ExperimentResult, assertion: &Assertion) -> AssertionResult {
         (None, None) => unreachable!("the experiment was validated"),
     };
     let description = assertion.description.clone();
-    let worst =
-        values.into_iter().min_by(|left, right| excess(assertion, right.1).total_cmp(&excess(assertion, left.1)));
+    let worst = values.into_iter().min_by(|left, right| {
+        distance_outside_bounds(assertion, right.1).total_cmp(&distance_outside_bounds(assertion, left.1))
+    });
     let Some((label, value)) = worst else {
         return AssertionResult { description, passed: false, detail: "nothing was measured".to_owned() };
     };
@@ -52,7 +53,7 @@ fn check(result: &ExperimentResult, assertion: &Assertion) -> AssertionResult {
 }
 
 /// Returns how far a value lies outside the bounds of an assertion. It is negative for a value within them.
-fn excess(assertion: &Assertion, value: f64) -> f64 {
+fn distance_outside_bounds(assertion: &Assertion, value: f64) -> f64 {
     let above = assertion.at_most.map_or(f64::MIN, |max| value - max);
     let below = assertion.at_least.map_or(f64::MIN, |min| min - value);
     above.max(below)
@@ -89,7 +90,7 @@ fn measure_growths(result: &ExperimentResult, filter: &Filter, measure: Measure)
     let mut growths = vec![];
     for selection in result.select(filter, &CASE_DIMENSIONS) {
         for samples in &selection.sample_sets {
-            let growth = growth(&samples.over_time(measure, duration), duration.as_secs_f64(), Statistic::Median);
+            let growth = growth(&samples.time_series(measure, duration), duration.as_secs_f64(), Statistic::Median);
             growths.push((label(result, &selection), growth.unwrap_or(f64::INFINITY)));
         }
     }

@@ -18,7 +18,7 @@ pub(super) struct ExperimentCluster<'a> {
     pub(super) test_run: TestRun<'a>,
     case: ClusterCase,
     /// The addresses of an existing cluster. Empty for a local cluster.
-    existing: Vec<SocketAddr>,
+    existing_addresses: Vec<SocketAddr>,
     /// The data sets that raw client groups (`raw = true`) have preloaded, as the number of keys and the value size in
     /// bytes.
     pub(super) preloaded: Vec<(u64, usize)>,
@@ -56,33 +56,38 @@ impl<'a> ExperimentCluster<'a> {
         };
         let log = EventLog::create(&path, std::iter::empty(), progress)?;
         let test_run = TestRun::new(config, HistoryRecorder::new(experiment.run.seed), log);
-        let existing = options.addresses.clone();
+        let existing_addresses = options.addresses.clone();
         let directory = NodesDirectory { path, keep_logs: false };
-        let cluster =
-            ExperimentCluster { test_run, case: case.cluster.clone(), existing, preloaded: vec![], directory };
-        if cluster.existing.is_empty() {
+        let cluster = ExperimentCluster {
+            test_run,
+            case: case.cluster.clone(),
+            existing_addresses,
+            preloaded: vec![],
+            directory,
+        };
+        if cluster.existing_addresses.is_empty() {
             cluster.test_run.add_nodes(case.cluster.nodes.into()).await?;
         }
         Ok(cluster)
     }
 
     pub(super) fn can_reuse_for(&self, case: &Case) -> bool {
-        !self.existing.is_empty() || self.case.can_reuse_for(&case.cluster)
+        !self.existing_addresses.is_empty() || self.case.can_reuse_for(&case.cluster)
     }
 
     /// Returns whether requests use the default quorums of an existing cluster, which they do unless quorums are swept.
     pub(super) fn uses_default_quorums(&self, experiment: &Experiment) -> bool {
-        !self.existing.is_empty() && experiment.cluster.quorum.0.len() == 1
+        !self.existing_addresses.is_empty() && experiment.cluster.quorum.0.len() == 1
     }
 
     pub(super) fn can_inject_faults(&self) -> bool {
-        self.existing.is_empty()
+        self.existing_addresses.is_empty()
     }
 
     /// Returns the client addresses of the named nodes, or of all nodes if `names` is empty.
     pub(super) fn addresses(&self, names: &[String]) -> Result<Vec<SocketAddr>> {
-        if !self.existing.is_empty() {
-            return Ok(self.existing.clone());
+        if !self.existing_addresses.is_empty() {
+            return Ok(self.existing_addresses.clone());
         }
         if names.is_empty() {
             return Ok(self.test_run.addresses());

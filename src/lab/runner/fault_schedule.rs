@@ -125,7 +125,7 @@ impl CaseRun<'_, '_> {
                 test_run.slow_link(node, delays(delay, fault.share.unwrap_or(100.0)), time).await?
             }
             Action::Fault(Kind::SlowDisk) => test_run.slow_disk(node, delay.max.0, time).await?,
-            Action::Fault(kind) => test_run.disrupt(node, kind, time).await?,
+            Action::Fault(kind) => test_run.disrupt_node(node, kind, time).await?,
             Action::Change(change) => test_run.change(change, node, 1).await?,
         }
         self.record_span(start, format!("{} {label}", test_run.name(node)));

@@ -84,7 +84,7 @@ pub(super) fn cdf(result: &ExperimentResult, plot: &Plot) -> Figure {
         let latencies = quantiles_ms(samples, &quantiles).unwrap_or_default().into_iter();
         latencies.zip(&quantiles).map(|(latency, quantile)| (latency.max(0.001), 100.0 * quantile)).collect()
     };
-    let y = Axis::exactly(0.0, 100.0);
+    let y = Axis::with_exact_bounds(0.0, 100.0);
     curves(result, plot, "Percent of all operations with at most this latency", &curve, |points| {
         // A few slow operations would otherwise take up most of the axis.
         let shown = points.iter().filter(|(_, percent)| *percent <= 99.5).map(|(latency, _)| *latency);
@@ -100,7 +100,7 @@ pub(super) fn percentiles(result: &ExperimentResult, plot: &Plot) -> Figure {
     };
     let ticks: Vec<(f64, String)> =
         PERCENTILES.iter().map(|(quantile, name)| (position(*quantile), (*name).to_owned())).collect();
-    let x = Axis::exactly(0.05, position(0.999) + 0.05).with_ticks(ticks);
+    let x = Axis::with_exact_bounds(0.05, position(0.999) + 0.05).with_ticks(ticks);
     curves(result, plot, "Latency, ms. The percentile axis is logarithmic towards the tail", &curve, |points| {
         (x.clone(), "percentile", Axis::log(points.iter().map(|(_, latency)| *latency)))
     })

@@ -38,9 +38,9 @@ pub(super) fn figure(result: &ExperimentResult, plot: &Plot) -> Figure {
     let mut drawn = vec![];
     for (title, lines) in panels.iter().filter(|(_, lines)| lines.iter().any(|line| !line.points.is_empty())) {
         drawn.push(if is_rotated {
-            vertical(title.to_string(), lines, &values, &y, &entries)
+            vertical_panel(title.to_string(), lines, &values, &y, &entries)
         } else {
-            horizontal(title.to_string(), lines, &values, &y, x, &entries)
+            horizontal_panel(title.to_string(), lines, &values, &y, x, &entries)
         });
     }
     let quantity = if measures.len() > 1 { "Latency, ms" } else { measures[0].label() };
@@ -62,7 +62,7 @@ fn lines(panel: &PanelData<'_>, measures: &[Measure]) -> Vec<Line> {
 }
 
 /// Creates a panel with the dimension's values on the horizontal axis.
-fn horizontal(
+fn horizontal_panel(
     title: String,
     lines: &[Line],
     values: &[String],
@@ -89,7 +89,7 @@ fn horizontal(
 }
 
 /// Creates a panel with the dimension's values on the vertical axis, which leaves room for long labels.
-fn vertical(title: String, lines: &[Line], values: &[String], measure: &Axis, legend: &[LegendEntry]) -> Panel {
+fn vertical_panel(title: String, lines: &[Line], values: &[String], measure: &Axis, legend: &[LegendEntry]) -> Panel {
     let position = |value: &String| values.iter().rev().position(|known| known == value).unwrap_or(0) as f64;
     let shape = |line: &Line| {
         let points = line.points.iter().map(|(value, estimate)| (estimate.value, position(value))).collect();
@@ -108,8 +108,11 @@ fn axis_for(values: &[String]) -> (Axis, Vec<f64>) {
     let low = numbers.iter().copied().fold(f64::MAX, f64::min);
     let high = numbers.iter().copied().fold(0.0, f64::max);
     let ticks = numbers.iter().copied().zip(values.iter().cloned()).collect();
-    let axis =
-        if high >= low * 16.0 { Axis::log(numbers.iter().copied()) } else { Axis::exactly(0.9 * low, 1.03 * high) };
+    let axis = if high >= low * 16.0 {
+        Axis::log(numbers.iter().copied())
+    } else {
+        Axis::with_exact_bounds(0.9 * low, 1.03 * high)
+    };
     (axis.with_ticks(ticks), numbers)
 }
 

@@ -45,7 +45,7 @@ fn measure_timeline(result: &ExperimentResult, plot: &Plot) -> Figure {
         let mut runs = vec![];
         for (series, run) in data.series.iter().filter_map(|(name, selections)| Some((name, first_run(selections)?))) {
             for measure in &wanted {
-                let points = run.over_time(*measure, result.experiment.run.duration.0);
+                let points = run.time_series(*measure, result.experiment.run.duration.0);
                 if !points.is_empty() {
                     lines.push((line_name(series, *measure, wanted.len()), points));
                 }
@@ -90,7 +90,7 @@ fn metric_timeline(result: &ExperimentResult, plot: &Plot, metrics: &[String]) -
     }
     for &measure in plot.measure.iter().flat_map(|measures| &measures.0) {
         let Some(run) = first_run(&result.select(&plot.filter, &[])) else { break };
-        let points = run.over_time(measure, result.experiment.run.duration.0);
+        let points = run.time_series(measure, result.experiment.run.duration.0);
         panels.push((measure.label(), Some(measure), vec![(measure.name().to_owned(), points)]));
     }
     let entries = legend(panels.iter().flat_map(|(.., lines)| lines).map(|(name, _)| &**name));
@@ -130,7 +130,7 @@ fn metric_lines(run: &RunResult, metric: &str, by_node: bool, name: &str) -> Vec
 }
 
 fn panel(result: &ExperimentResult, title: String, y: &Axis, shapes: Vec<Shape>) -> Panel {
-    let x = Axis::exactly(0.0, result.experiment.run.duration.0.as_secs_f64());
+    let x = Axis::with_exact_bounds(0.0, result.experiment.run.duration.0.as_secs_f64());
     let row = |shape: &Shape| if let Shape::Span { row, .. } = shape { Some(row + 1) } else { None };
     let rows = shapes.iter().filter_map(row).max().unwrap_or(0);
     let y = y.clone().with_headroom(FAILURE_HEADROOM + LABEL_HEADROOM * rows as f64);

@@ -73,14 +73,14 @@ struct Downsampler {
     capacity: usize,
     stride: u64,
     /// Number of samples offered so far.
-    seen: u64,
+    offered_count: u64,
     samples: Vec<Sample>,
 }
 
 impl Samples {
     /// Creates a collection that retains at most `capacity` common and `capacity` rare samples.
     pub fn with_capacity(capacity: usize) -> Samples {
-        let empty = Downsampler { capacity, stride: 1, seen: 0, samples: vec![] };
+        let empty = Downsampler { capacity, stride: 1, offered_count: 0, samples: vec![] };
         Samples { common: empty.clone(), rare: empty }
     }
 
@@ -111,15 +111,15 @@ impl Downsampler {
         if self.capacity == 0 {
             return;
         }
-        if self.seen.is_multiple_of(self.stride) {
+        if self.offered_count.is_multiple_of(self.stride) {
             if self.samples.len() == self.capacity {
                 self.halve();
             }
-            if self.seen.is_multiple_of(self.stride) {
+            if self.offered_count.is_multiple_of(self.stride) {
                 self.samples.push(sample);
             }
         }
-        self.seen += 1;
+        self.offered_count += 1;
     }
 
     /// Drops every second sample.
@@ -136,7 +136,7 @@ impl Downsampler {
         while other.stride < self.stride {
             other.halve();
         }
-        self.seen += other.seen;
+        self.offered_count += other.offered_count;
         self.capacity += other.capacity;
         self.samples.append(&mut other.samples);
     }

@@ -54,7 +54,7 @@ struct SlotState {
     /// Whether a read-modify-write has moved on from its read to its write.
     is_writing: bool,
     /// The in-flight request, if a history is being recorded.
-    recorded: Option<PendingOp>,
+    recorded_op: Option<PendingOp>,
 }
 
 impl<C: Codec> Connection<C> {
@@ -66,7 +66,7 @@ impl<C: Codec> Connection<C> {
         now: Instant,
         recorder: Option<ClientRecorder>,
     ) -> Connection<C> {
-        let state = SlotState { operation: None, start: now, context: None, is_writing: false, recorded: None };
+        let state = SlotState { operation: None, start: now, context: None, is_writing: false, recorded_op: None };
         Connection {
             address: config.addresses[index % config.addresses.len()],
             tls: config.tls.clone(),
@@ -109,7 +109,7 @@ impl<C: Codec> Connection<C> {
             let error = connection_lost(format!("{} did not respond for {RESPONSE_TIMEOUT:?}", self.address));
             self.disconnect(&error, now, scheduler);
         } else if !scheduler.is_open_loop() {
-            self.start_due(now, scheduler);
+            self.start_due_operations(now, scheduler);
             self.flush(now, scheduler);
         }
     }
@@ -131,7 +131,7 @@ impl<C: Codec> Connection<C> {
             Err(error) => return self.disconnect(&error, now(), scheduler),
         };
         if !scheduler.is_open_loop() {
-            self.start_due(read_at, scheduler);
+            self.start_due_operations(read_at, scheduler);
         }
         self.flush(read_at, scheduler);
     }
@@ -177,7 +177,7 @@ impl<C: Codec> Connection<C> {
                     let state = self.slots.get_mut(usize::from(slot.0)).filter(|state| state.operation.is_some());
                     let state =
                         state.ok_or_else(|| connection_lost(format!("response to no request, id {}", slot.0)))?;
-                    let read = state.recorded.take();
+                    let read = state.recorded_op.take();
                     if let (Some(recorder), Some(pending)) = (&self.recorder, read) {
                         recorder.end(pending, now, self.codec.recorded_outcome(&self.input.unread()[..decoded.bytes]));
                     }
@@ -189,7 +189,7 @@ impl<C: Codec> Connection<C> {
                         let context = state.context.as_deref();
                         let put = KeyRequest::Put { key: &key, value: scheduler.generator.value(), context };
                         let context_source = if context.is_some() { read } else { None };
-                        state.recorded =
+                        state.recorded_op =
                             self.recorder.as_mut().map(|recorder| recorder.begin(put, context_source, now));
                         self.codec.encode(slot, put, now, &mut self.output.bytes);
                     }
@@ -202,12 +202,12 @@ impl<C: Codec> Connection<C> {
     }
 
     /// Starts operations that are due until all slots are in use.
-    fn start_due(&mut self, now: Instant, scheduler: &mut Scheduler) {
-        while self.start_one(now, scheduler) {}
+    fn start_due_operations(&mut self, now: Instant, scheduler: &mut Scheduler) {
+        while self.start_one_operation(now, scheduler) {}
     }
 
     /// Starts one operation if one is due and a slot is free, and returns whether it did.
-    pub(super) fn start_one(&mut self, now: Instant, scheduler: &mut Scheduler) -> bool {
+    pub(super) fn start_one_operation(&mut self, now: Instant, scheduler: &mut Scheduler) -> bool {
         if !self.is_ready || self.output.unsent() >= MAX_UNSENT_BYTES {
             return false;
         }
@@ -230,7 +230,7 @@ impl<C: Codec> Connection<C> {
             }
             OpKind::Delete => KeyRequest::Delete { key: &key },
         };
-        state.recorded = self.recorder.as_mut().map(|recorder| recorder.begin(request, None, now));
+        state.recorded_op = self.recorder.as_mut().map(|recorder| recorder.begin(request, None, now));
         self.codec.encode(slot, request, now, &mut self.output.bytes);
         true
     }
@@ -264,7 +264,7 @@ impl<C: Codec> Connection<C> {
             if let Some(operation) = state.operation.take() {
                 scheduler.on_failure(operation, state.start, now, &error);
                 self.free.push(Slot(slot as u16));
-                if let (Some(recorder), Some(pending)) = (&self.recorder, state.recorded.take()) {
+                if let (Some(recorder), Some(pending)) = (&self.recorder, state.recorded_op.take()) {
                     recorder.end(pending, now, sloop_checker::Outcome::Unknown);
                 }
             }

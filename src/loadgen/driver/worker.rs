@@ -120,7 +120,7 @@ impl<C: Codec> Worker<C> {
         let Some(due) = self.scheduler.due() else { return };
         let mut full = 0;
         while full < self.connections.len() && self.scheduler.due().is_some_and(|due| due <= now) {
-            let started = self.connections[self.next_connection].start_one(now, &mut self.scheduler);
+            let started = self.connections[self.next_connection].start_one_operation(now, &mut self.scheduler);
             full = if started { 0 } else { full + 1 };
             self.next_connection = (self.next_connection + 1) % self.connections.len();
         }

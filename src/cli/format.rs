@@ -29,12 +29,12 @@ pub(super) fn age(millis: u64) -> String {
 }
 
 /// Formats a number, or "?" if the node did not report it.
-pub(super) fn or_unknown(number: Option<u64>, shown: impl FnOnce(u64) -> String) -> String {
+pub(super) fn format_or_unknown(number: Option<u64>, shown: impl FnOnce(u64) -> String) -> String {
     number.map_or_else(|| "?".to_owned(), shown)
 }
 
 pub(super) fn number(number: Option<u64>) -> String {
-    or_unknown(number, |number| number.to_string())
+    format_or_unknown(number, |number| number.to_string())
 }
 
 /// Adds a table with two spaces between columns. The header row is optional.

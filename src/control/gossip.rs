@@ -370,7 +370,7 @@ impl Gossip {
 
     /// Does the periodic work of each event loop iteration, such as publishing the latest view to the workers.
     fn run_housekeeping(&mut self) {
-        if self.context.heartbeats.take_appended() {
+        if self.context.heartbeats.take_wal_activity() {
             self.handle(Input::Appended);
         }
         self.start_data_check();

@@ -104,7 +104,7 @@ impl Problem {
 pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
     let mut problems = Vec::from_iter(node.phase.borrow().map(Problem::Phase));
     problems.extend(node.heartbeats.check_liveness().err().map(Problem::WorkerStalled));
-    problems.extend(node.heartbeats.failed_wal().map(Problem::LogFailed));
+    problems.extend(node.heartbeats.first_failed_wal().map(Problem::LogFailed));
     if node.heartbeats.is_disk_full() {
         problems.push(Problem::DiskFull);
     }

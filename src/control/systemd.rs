@@ -106,7 +106,7 @@ mod tests {
         let name = format!("sloop-test-{}", std::process::id());
         let manager = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
         let heartbeats = Arc::new(Heartbeats::new(1));
-        heartbeats.beat(CoreId(0));
+        heartbeats.record_heartbeat(CoreId(0));
 
         let notifier = Notifier::new(Some(&format!("@{name}")), Some(Duration::from_millis(30)));
         let watching = tokio::time::timeout(Duration::from_millis(100), notifier.run_watchdog(heartbeats)).await;

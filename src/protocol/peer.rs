@@ -222,7 +222,7 @@ impl TreeLevel {
 
 impl Pull {
     /// Returns whether the sender wants versions. If not, the response only says which `known` digests match.
-    pub fn wants_data(&self) -> bool {
+    pub fn wants_versions(&self) -> bool {
         self.work != BackgroundWork::Cleanup
     }
 }

@@ -30,8 +30,8 @@ pub struct QueueingDelay {
 }
 
 impl QueueingDelay {
-    /// Returns how much longer this request took to arrive than the fastest recent one. `sent_at_ms` is its send time on
-    /// the sender's clock.
+    /// Returns how much longer this request took to arrive than the fastest recent one. `sent_at_ms` is its send time
+    /// on the sender's clock.
     pub fn measure(&mut self, now: Instant, sent_ms: u32) -> Duration {
         let offset = ((now.0 / 1_000) as u32).wrapping_sub(sent_ms);
         let gap = now.since(self.last_read_at);

@@ -93,7 +93,7 @@ pub(super) fn on_key_loaded(state: &mut ShardState, requester: Requester, newest
 fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, newest: KeyVersions) -> KeyVersions {
     match request {
         ReplicaRequest::Merge(Merge { key, versions, hint_for, replaced, wants_report }) => {
-            state.learn_replaced(&key, &versions, &replaced);
+            state.record_peer_replacements(&key, &versions, &replaced);
             let (newest, lsn) = state.merge(&key, &versions, newest);
             let response =
                 if wants_report { report_response(state, &key, &versions, &newest) } else { PeerResponse::Stored };

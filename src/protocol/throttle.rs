@@ -157,7 +157,7 @@ impl Throttle {
 
     /// Returns how long a peer should pause before it pulls the next page. Local work of the same kind has priority,
     /// because this node may be the only one to know that it has the last copy of some data.
-    pub(crate) fn peer_pause(&self, now: Instant, work: BackgroundWork) -> Duration {
+    pub(crate) fn peer_pull_delay(&self, now: Instant, work: BackgroundWork) -> Duration {
         self.paid_until.since(now + work.overdraft_limit().saturating_sub(PEER_OVERDRAFT_PENALTY))
     }
 

@@ -294,7 +294,7 @@ impl Engine {
 
     /// Returns whether any records are queued or being written.
     pub fn is_writing(&self) -> bool {
-        self.log.queued() > 0
+        self.log.queued_records() > 0
     }
 
     /// Returns whether [`Engine::next_segment`] would return a request.
@@ -455,7 +455,7 @@ impl Engine {
         let clean = self.memtable.clean_usage();
         let (segments_used, segments_spare) = self.log.segments();
         EngineStats {
-            queue_records: self.log.queued(),
+            queue_records: self.log.queued_records(),
             queue_bytes: self.log.queue_bytes(),
             memtable_keys: self.unflushed().len(),
             memtable_bytes: self.unflushed().bytes(),

@@ -124,7 +124,7 @@ impl QueueRead {
     pub fn stored_keys(&self) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
         let QueueRange { partition, queue, from, .. } = &self.range;
         let first = keyspace::queue_key(*partition, *queue, from);
-        (Bound::Included(first), Bound::Excluded(keyspace::queue_end(*partition, *queue)))
+        (Bound::Included(first), Bound::Excluded(keyspace::queue_end_key(*partition, *queue)))
     }
 
     /// Completes the page with the decoded entries from the LSM tree, which must be in order. Reads at most one entry

@@ -149,7 +149,7 @@ pub fn hint_key(partition_key: &PartitionKey, target: NodeId) -> Vec<u8> {
 /// Fails if the entry is not a valid hint.
 pub fn decode_hint(key: &[u8], value: &[u8]) -> Result<(PartitionKey, Hint), KeyspaceError> {
     let (partition_key, target) = parse_hint_key(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
-    let counted = decode_value(key, value, get_counted)?;
+    let counted = decode_value(key, value, get_counted_flag)?;
     Ok((partition_key, Hint { target, counted }))
 }
 
@@ -165,7 +165,7 @@ fn decode_value<T>(
 }
 
 /// Decodes whether a hint counted towards W.
-pub(super) fn get_counted(from: &mut Reader) -> Result<bool, DecodeError> {
+pub(super) fn get_counted_flag(from: &mut Reader) -> Result<bool, DecodeError> {
     match from.u8("counted")? {
         0 => Ok(false),
         1 => Ok(true),
@@ -273,7 +273,7 @@ pub fn queue_key(partition: Partition, queue: GcQueue, position: &QueuePosition)
 }
 
 /// Returns the exclusive upper bound of a garbage collection queue's LSM keys.
-pub fn queue_end(partition: Partition, queue: GcQueue) -> Vec<u8> {
+pub fn queue_end_key(partition: Partition, queue: GcQueue) -> Vec<u8> {
     let [high, low] = partition.0.to_be_bytes();
     vec![QUEUE, high, low, queue as u8 + 1]
 }

@@ -6,7 +6,7 @@ use sloop_admin::cluster::{ClusterStatus, MemberStatus};
 use sloop_admin::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange};
 
 use crate::command::{CliError, CommandOutput, confirm};
-use crate::format::{age, bytes, or_unknown, table};
+use crate::format::{age, bytes, format_or_unknown, table};
 use crate::http::AdminClient;
 
 /// Stage the decommissioning of a node, which hands off its data and leaves. Takes effect on `commit`.
@@ -230,8 +230,8 @@ fn add_costs(output: &mut CommandOutput, plan: &ChangePlan) {
     table(output, &["NODE", "PARTITIONS", "AFTER", "GAINS", "BYTES", "TIME"], plan.nodes.iter().map(row));
     output.line(&format!(
         "~{} to copy, in ~{} or more at {} per second per node. Every key will have {} {}.",
-        or_unknown(plan.estimated_bytes, bytes),
-        or_unknown(plan.estimated_ms, age),
+        format_or_unknown(plan.estimated_bytes, bytes),
+        format_or_unknown(plan.estimated_ms, age),
         bytes(plan.rate),
         plan.copies,
         if plan.copies == 1 { "replica" } else { "replicas" }
@@ -264,8 +264,8 @@ fn row(node: &NodePlan) -> [String; 6] {
         node.before.to_string(),
         node.after.to_string(),
         node.gains.to_string(),
-        estimate(or_unknown(node.estimated_bytes, bytes)),
-        estimate(or_unknown(node.estimated_ms, age)),
+        estimate(format_or_unknown(node.estimated_bytes, bytes)),
+        estimate(format_or_unknown(node.estimated_ms, age)),
     ]
 }
 

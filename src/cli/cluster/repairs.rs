@@ -5,7 +5,7 @@ use sloop_admin::repairs::{ClusterRepairs, NodeRepairs, RepairState};
 
 use super::list_unresponsive;
 use crate::command::CommandOutput;
-use crate::format::{age, bytes, or_unknown, table};
+use crate::format::{age, bytes, format_or_unknown, table};
 
 /// Show which replicas have diverged, for how long and by how much, and the state of their repair.
 #[derive(FromArgs, Debug)]
@@ -53,7 +53,7 @@ fn replica_rows(node: &NodeRepairs) -> impl Iterator<Item = [String; 8]> {
             replica.leaves.to_string(),
             replica.outliers.to_string(),
             age(replica.age_ms),
-            or_unknown(left_ms, |millis| format!("~{}", age(millis))),
+            format_or_unknown(left_ms, |millis| format!("~{}", age(millis))),
             describe(replica.state, &replica.name),
         ]
     })

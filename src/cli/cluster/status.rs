@@ -5,7 +5,7 @@ use sloop_admin::cluster::{ClusterStatus, LayoutSummary, Liveness, MemberState, 
 
 use super::hotspots::{self, skew_warning};
 use crate::command::{CliError, CommandOutput};
-use crate::format::{age, bytes, number, or_unknown, table};
+use crate::format::{age, bytes, format_or_unknown, number, table};
 use crate::http::AdminClient;
 
 /// Minimum clock offset that is reported. NTP keeps clocks within a few milliseconds.
@@ -80,7 +80,7 @@ fn row(node: &MemberStatus, has_certificates: bool) -> Vec<String> {
         format!("{:.1} %", 100.0 * node.share),
         number(stats.keys),
         number(stats.tombstones),
-        or_unknown(stats.bytes, bytes),
+        format_or_unknown(stats.bytes, bytes),
         number(stats.hints),
         ago(stats.in_sync_age_ms, "not yet"),
         ago(stats.out_of_sync_ms, "-"),

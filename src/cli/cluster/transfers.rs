@@ -5,7 +5,7 @@ use sloop_admin::cluster::{ChangeStep, LayoutChange};
 use sloop_admin::topology::{ChangeStatus, TransferProgress, TransferStatus};
 
 use crate::command::CommandOutput;
-use crate::format::{age, bytes, number, or_unknown, table};
+use crate::format::{age, bytes, format_or_unknown, number, table};
 
 /// Show the progress of the current layout change.
 #[derive(FromArgs, Debug)]
@@ -46,7 +46,7 @@ fn summary(status: &ChangeStatus) -> String {
 fn row(node: &TransferProgress) -> [String; 8] {
     let time_left = match node.left {
         Some(0) => "-".to_owned(),
-        _ => or_unknown(node.estimated_left_ms, |millis| format!("~{}", age(millis))),
+        _ => format_or_unknown(node.estimated_left_ms, |millis| format!("~{}", age(millis))),
     };
     [
         node.name.clone(),
@@ -54,8 +54,8 @@ fn row(node: &TransferProgress) -> [String; 8] {
         node.progress.to_string(),
         number(node.left),
         number(node.transfers),
-        or_unknown(node.bytes, bytes),
-        or_unknown(node.rate, bytes),
+        format_or_unknown(node.bytes, bytes),
+        format_or_unknown(node.rate, bytes),
         time_left,
     ]
 }

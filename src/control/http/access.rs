@@ -86,7 +86,7 @@ impl Requester {
     }
 
     /// Returns whether the requester may see all keys with this prefix in reports, such as the list of hot keys.
-    pub(super) fn may_see(&self, prefix: &[u8]) -> bool {
+    pub(super) fn may_see_prefix(&self, prefix: &[u8]) -> bool {
         self.access.may_reveal(prefix)
     }
 

@@ -95,14 +95,14 @@ pub(super) struct Experiments {
 #[derive(Default)]
 struct Runs {
     /// The retained runs, newest first.
-    all: Vec<ExperimentRun>,
+    retained_runs: Vec<ExperimentRun>,
     /// The task that waits for the latest experiment's process to exit.
     task: Option<AbortHandle>,
 }
 
 impl Runs {
     fn running(&mut self) -> Option<&mut ExperimentRun> {
-        self.all.first_mut().filter(|run| run.ended_at.is_none())
+        self.retained_runs.first_mut().filter(|run| run.ended_at.is_none())
     }
 }
 
@@ -112,7 +112,7 @@ impl Experiments {
     }
 
     fn json(&self) -> Response {
-        response::json(&self.runs.borrow().all)
+        response::json(&self.runs.borrow().retained_runs)
     }
 
     /// Records the start of an experiment. Fails if another one is running.
@@ -125,9 +125,9 @@ impl Experiments {
         let is_started = self.runs.send_if_modified(|runs| {
             let is_idle = runs.running().is_none();
             if is_idle {
-                let id = runs.all.first().map_or(1, |last| last.id + 1);
-                runs.all.insert(0, ExperimentRun { id, ..run });
-                runs.all.truncate(MAX_RUNS);
+                let id = runs.retained_runs.first().map_or(1, |last| last.id + 1);
+                runs.retained_runs.insert(0, ExperimentRun { id, ..run });
+                runs.retained_runs.truncate(MAX_RUNS);
             }
             is_idle
         });

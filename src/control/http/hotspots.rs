@@ -45,7 +45,7 @@ const TAG_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn local(AuthorizedRequest { state, requester, uri, .. }: AuthorizedRequest) -> Result {
     request::require_empty_query(&uri)?;
     let view = state.view()?;
-    Ok(response::json(&local_hotspots(&state.node, &view, |key| requester.may_see(key)).await?))
+    Ok(response::json(&local_hotspots(&state.node, &view, |key| requester.may_see_prefix(key)).await?))
 }
 
 /// Reports the hotspots of the cluster.
@@ -57,10 +57,12 @@ pub(super) async fn cluster(AuthorizedRequest { state, requester, uri, .. }: Aut
     let (nodes, unresponsive) = sort_by_name(&view, responses, |node| &node.name);
     let rates = nodes.iter().flat_map(|node| &node.hot_keys);
     let rates = rates.filter_map(|hot| Some((BASE64.decode(hot.key_base64.as_ref()?).ok()?, hot.requests_per_second)));
-    let hot_keys = hottest_keys(rates, MAX_KEYS, |key| requester.may_see(key));
+    let hot_keys = hottest_keys(rates, MAX_KEYS, |key| requester.may_see_prefix(key));
     let largest_partition = largest_partition_of(nodes.iter().filter_map(|node| node.largest_partition));
     let tag = match largest_partition {
-        Some(largest) if largest.is_skewed => common_tag(&state.node, &requester, Partition(largest.partition)).await,
+        Some(largest) if largest.is_skewed => {
+            find_common_hash_tag(&state.node, &requester, Partition(largest.partition)).await
+        }
         _ => None,
     };
     let requests_per_second = round(nodes.iter().map(|node| node.requests_per_second).sum());
@@ -134,8 +136,8 @@ fn largest_partition_of(partitions: impl Iterator<Item = PartitionSize>) -> Opti
 }
 
 /// Lists a partition's keys until one hash tag has occurred [`MIN_COMMON_TAG_KEYS`] times, and returns that tag.
-async fn common_tag(node: &NodeContext, requester: &Requester, partition: Partition) -> Option<String> {
-    if !requester.may_see(b"") {
+async fn find_common_hash_tag(node: &NodeContext, requester: &Requester, partition: Partition) -> Option<String> {
+    if !requester.may_see_prefix(b"") {
         return None;
     }
     let workers = node.workers.for_tenant(requester.tenant());

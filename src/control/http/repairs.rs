@@ -65,7 +65,7 @@ async fn local_repairs(node: &NodeContext, view: &View) -> Result<NodeRepairs> {
     Ok(NodeRepairs {
         name: node.name.to_string(),
         cluster: node.cluster.to_string(),
-        estimated_left_ms: status.repair_left().map(millis),
+        estimated_left_ms: status.repair_time_left().map(millis),
         background_rate: status.background_rate,
         background_rate_max: node.background_rate,
         replicas: replicas.into_values().collect(),

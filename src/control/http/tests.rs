@@ -110,7 +110,7 @@ impl TestServer {
     async fn send(&self, method: Method, path: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> HttpResponse {
         // The fake workers send no heartbeats, so the node would become unhealthy during a slow test.
         for core in 0..self.node.cores.count {
-            self.node.heartbeats.beat(CoreId(core));
+            self.node.heartbeats.record_heartbeat(CoreId(core));
         }
         let mut request = client::Request::builder().method(method).uri(path);
         for (name, value) in headers {

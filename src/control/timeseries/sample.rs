@@ -73,7 +73,7 @@ impl Sampler {
             t,
             span: u64::try_from(span.as_millis()).unwrap_or(u64::MAX),
             counts: counts(&before, after),
-            times: times(&before, after),
+            times: latency_histograms(&before, after),
         };
         let levels = after.gauges.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
         Some((
@@ -88,7 +88,7 @@ fn counts(before: &Reading, after: &Reading) -> BTreeMap<String, u64> {
     after.counters.iter().map(|(name, count)| ((*name).to_owned(), delta(name, *count))).collect()
 }
 
-fn times(before: &Reading, after: &Reading) -> BTreeMap<String, LatencyHistogram> {
+fn latency_histograms(before: &Reading, after: &Reading) -> BTreeMap<String, LatencyHistogram> {
     let delta = |name: &str, counts: &[u64]| match before.histograms.get(name) {
         Some(before) => LatencyHistogram::between(before, counts),
         None => LatencyHistogram::between(&[0; BUCKETS], counts),

@@ -23,7 +23,7 @@ impl Axis {
 
     /// Creates a linear axis between two values, with both ends extended to the next tick.
     pub(crate) fn between(from: f64, to: f64) -> Axis {
-        let step = round_step((to - from) / 5.0);
+        let step = round_up_step((to - from) / 5.0);
         let first = (from / step).floor() as i64;
         let last = (to / step - 1e-9).ceil() as i64;
         let ticks = (first..=last).map(|i| i as f64 * step).map(|tick| (tick, format_tick(tick))).collect();
@@ -94,7 +94,7 @@ fn bounds(values: impl Iterator<Item = f64>) -> (f64, f64) {
 }
 
 /// Rounds up to 1, 2 or 5 times a power of ten.
-fn round_step(min: f64) -> f64 {
+fn round_up_step(min: f64) -> f64 {
     let power = 10f64.powf(min.log10().floor());
     [1.0, 2.0, 5.0].into_iter().map(|step| step * power).find(|step| *step >= min).unwrap_or(10.0 * power)
 }

@@ -12,7 +12,7 @@ pub(super) struct InputBuffer {
     /// Offset of the first unread byte.
     read: usize,
     /// Offset of the end of the received bytes.
-    filled: usize,
+    filled_bytes: usize,
 }
 
 /// The state of a socket after a read.
@@ -30,19 +30,19 @@ pub(super) enum ReadStatus {
 
 impl InputBuffer {
     pub(super) fn new() -> InputBuffer {
-        InputBuffer { bytes: vec![0; INPUT_BYTES], read: 0, filled: 0 }
+        InputBuffer { bytes: vec![0; INPUT_BYTES], read: 0, filled_bytes: 0 }
     }
 
     /// Reads from the socket once, making space first if the buffer is full.
     pub(super) fn receive(&mut self, from: &mut impl Read) -> io::Result<ReadStatus> {
-        if self.filled == self.bytes.len() {
+        if self.filled_bytes == self.bytes.len() {
             self.compact_or_grow();
         }
-        match from.read(&mut self.bytes[self.filled..]) {
+        match from.read(&mut self.bytes[self.filled_bytes..]) {
             Ok(0) => Ok(ReadStatus::Closed),
             Ok(count) => {
-                self.filled += count;
-                Ok(if self.filled == self.bytes.len() { ReadStatus::More } else { ReadStatus::Drained })
+                self.filled_bytes += count;
+                Ok(if self.filled_bytes == self.bytes.len() { ReadStatus::More } else { ReadStatus::Drained })
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(ReadStatus::WouldBlock),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(ReadStatus::More),
@@ -54,26 +54,26 @@ impl InputBuffer {
         if self.read == 0 {
             self.bytes.resize(2 * self.bytes.len(), 0);
         } else {
-            self.bytes.copy_within(self.read..self.filled, 0);
-            self.filled -= self.read;
+            self.bytes.copy_within(self.read..self.filled_bytes, 0);
+            self.filled_bytes -= self.read;
             self.read = 0;
         }
     }
 
     pub(super) fn unread(&self) -> &[u8] {
-        &self.bytes[self.read..self.filled]
+        &self.bytes[self.read..self.filled_bytes]
     }
 
     pub(super) fn consume(&mut self, count: usize) {
         self.read += count;
-        if self.read == self.filled {
+        if self.read == self.filled_bytes {
             self.clear();
         }
     }
 
     pub(super) fn clear(&mut self) {
         self.read = 0;
-        self.filled = 0;
+        self.filled_bytes = 0;
     }
 }
 

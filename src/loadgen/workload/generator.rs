@@ -60,7 +60,7 @@ impl Workload {
     /// Creates a generator for each thread, which together write every key once.
     pub fn preload(&self, seed: u64, threads: u64) -> Vec<OpGenerator> {
         let bound = |thread: u64| (u128::from(self.keys) * u128::from(thread) / u128::from(threads)) as u64;
-        let load = |thread| Preload { next: bound(thread), end: bound(thread + 1), failed: vec![] };
+        let load = |thread| Preload { next: bound(thread), end: bound(thread + 1), keys_to_retry: vec![] };
         (0..threads)
             .map(|thread| OpGenerator::new(Sequence::Preload(load(thread)), self.value_bytes, seed, thread))
             .collect()
@@ -107,7 +107,7 @@ impl OpGenerator {
     pub fn complete(&mut self, operation: Operation, completion: Completion) {
         match &mut self.sequence {
             Sequence::Mixed(mixed) => mixed.complete(operation),
-            Sequence::Preload(load) if completion == Completion::Retry => load.failed.push(operation.key),
+            Sequence::Preload(load) if completion == Completion::Retry => load.keys_to_retry.push(operation.key),
             Sequence::Preload(_) => {}
         }
     }
@@ -121,7 +121,7 @@ impl OpGenerator {
     pub fn is_done(&self) -> bool {
         match &self.sequence {
             Sequence::Mixed(_) => false,
-            Sequence::Preload(load) => load.failed.is_empty() && load.next == load.end,
+            Sequence::Preload(load) => load.keys_to_retry.is_empty() && load.next == load.end,
         }
     }
 
@@ -200,12 +200,12 @@ impl MixedOps {
 struct Preload {
     next: u64,
     end: u64,
-    failed: Vec<u64>,
+    keys_to_retry: Vec<u64>,
 }
 
 impl Preload {
     fn next_operation(&mut self) -> Option<Operation> {
-        let key = match self.failed.pop() {
+        let key = match self.keys_to_retry.pop() {
             Some(key) => key,
             None if self.next < self.end => {
                 self.next += 1;

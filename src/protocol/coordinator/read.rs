@@ -17,7 +17,7 @@ use super::context::{Progress, RequestContext};
 use super::fanout::{Fanout, on_layout_mismatch};
 use super::responses::Responses;
 use super::staleness::{self, ReplicaFreshness};
-use super::write::{PendingWrite, PreRead, knows_operation};
+use super::write::{PendingWrite, PreRead, has_seen_operation};
 use crate::background_work::BackgroundWork;
 use crate::causality::{CausalHistory, Context, Operation, VersionSet};
 use crate::io::{Cached, LoadResult, Unreadable};
@@ -306,7 +306,7 @@ impl Read {
             Ok(PeerResponse::Versions(versions)) => versions,
             Ok(PeerResponse::DigestMatch) => self.local.clone(),
             Ok(PeerResponse::Replaced { versions, replaced }) => {
-                state.learn_replaced(&self.key, &versions, &replaced);
+                state.record_peer_replacements(&self.key, &versions, &replaced);
                 self.is_operation_replaced = true;
                 Some(versions)
             }
@@ -509,7 +509,7 @@ impl Read {
     fn has_found_earlier_attempt(&self) -> bool {
         self.retried_operation().is_some_and(|operation| {
             let mut replicas = self.responses.iter().filter_map(|(_, versions)| versions.as_ref());
-            self.is_operation_replaced || replicas.any(|versions| knows_operation(versions, operation))
+            self.is_operation_replaced || replicas.any(|versions| has_seen_operation(versions, operation))
         })
     }
 

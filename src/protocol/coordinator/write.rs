@@ -321,11 +321,11 @@ fn decode_context(
 /// Returns whether this node can tell from memory that an earlier attempt of an operation succeeded.
 fn is_known_locally(state: &ShardState, key: &Key, operation: &Operation, cached: &Cached) -> bool {
     let Cached::Hit(Some(versions)) = state.newest(key, cached.clone()) else { return false };
-    knows_operation(&versions, operation) || state.keys.dedup.replaced_at(key, operation.hash(), &versions) > 0
+    has_seen_operation(&versions, operation) || state.keys.dedup.replaced_at(key, operation.hash(), &versions) > 0
 }
 
 /// Returns whether `versions` contains an operation's version, or records that it was replaced.
-pub(super) fn knows_operation(versions: &VersionSet, operation: &Operation) -> bool {
+pub(super) fn has_seen_operation(versions: &VersionSet, operation: &Operation) -> bool {
     versions.version_of(operation).is_some_and(|version| version.operation() == Some(operation))
         || versions.history().replaced_at(operation.hash()) > 0
 }

@@ -69,7 +69,7 @@ impl Fences {
     }
 
     /// Stops watching the partition, and returns whether it was watched and had no append.
-    pub(crate) fn end_watch(&mut self, partition: Partition) -> bool {
+    pub(crate) fn stop_watching(&mut self, partition: Partition) -> bool {
         self.unwritten_partitions.remove(&partition)
     }
 

@@ -86,7 +86,7 @@ pub(super) struct GarbageCollector {
     /// This shard's participant state for the latest round of each partition.
     participants: BTreeMap<Partition, Participant>,
     /// Number of disk reads in flight, summed over `participants`.
-    loads: usize,
+    disk_reads_in_flight: usize,
     backlogs: BTreeMap<Partition, SweepState>,
     /// Partitions that have not been checked for collectable keys in the current period.
     unvisited_partitions: Vec<Partition>,

@@ -73,7 +73,7 @@ impl Participant {
 
     /// Undoes everything that the round has set up, except its fence.
     pub(super) fn release(&mut self, state: &mut ShardState, partition: Partition) {
-        state.fences.end_watch(partition);
+        state.fences.stop_watching(partition);
         for (key, _) in self.keys.drain(..) {
             state.fences.unhide(&key);
         }
@@ -119,7 +119,7 @@ impl Participant {
                 if has_drained {
                     state.fences.fence(partition, round);
                 }
-                let was_quiet = state.fences.end_watch(partition);
+                let was_quiet = state.fences.stop_watching(partition);
                 has_drained && (was_quiet || state.is_replica(partition))
             }
             GcStep::Hide(agreed) if is_current && agreed.len() == self.keys.len() => {
@@ -270,7 +270,7 @@ impl GarbageCollector {
         let participant = self.participants.entry(partition).or_default();
         let mut response = participant.on_request(state, reply_to, request, latest, in_flight, trees);
         if response.is_none() && participant.round == round {
-            response = participant.advance(state, partition, &mut self.loads);
+            response = participant.advance(state, partition, &mut self.disk_reads_in_flight);
         }
         match (response, reply_to) {
             (Some(response), Some(reply_to)) => state.respond(reply_to.requester, response),
@@ -281,11 +281,11 @@ impl GarbageCollector {
 
     /// Passes the result of a load to its step, unless a later round has started.
     pub(crate) fn on_step_input(&mut self, state: &mut ShardState, partition: Partition, round: u32, input: StepInput) {
-        self.loads -= 1;
+        self.disk_reads_in_flight -= 1;
         let participant = self.participants.get_mut(&partition);
         let Some(participant) = participant.filter(|participant| participant.round == round) else { return };
         participant.on_input(state, input, self.grace);
-        if let Some(response) = participant.advance(state, partition, &mut self.loads) {
+        if let Some(response) = participant.advance(state, partition, &mut self.disk_reads_in_flight) {
             self.on_round_response(state, partition, round, state.view.me, Ok(response));
         }
     }

@@ -62,7 +62,7 @@ impl TokenRange {
     }
 
     /// Returns the first token of a leaf.
-    fn first_of(self, leaf: usize) -> i64 {
+    fn first_token_of(self, leaf: usize) -> i64 {
         let from_start = (leaf as u128 * self.width()).div_ceil(self.leaves as u128);
         let first = i128::from(self.start) + i128::try_from(from_start).expect("at most 2^64");
         i64::try_from(first).unwrap_or(self.end)
@@ -136,7 +136,7 @@ impl MerkleSnapshot {
     /// Returns the non-empty leaves in token order.
     pub fn leaves(&self) -> impl Iterator<Item = SnapshotLeaf> {
         let non_empty = self.leaves.iter().enumerate().filter(|(_, digest)| **digest != Digest::default());
-        non_empty.map(|(i, digest)| SnapshotLeaf { token: self.range.first_of(i), digest: *digest })
+        non_empty.map(|(i, digest)| SnapshotLeaf { token: self.range.first_token_of(i), digest: *digest })
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
             assert!(range.leaf_of(end).unwrap() < leaves);
             for token in (start..=end).take(16) {
                 let leaf = range.leaf_of(token).unwrap();
-                assert!(range.first_of(leaf) <= token, "{start} {end} {leaves}: token {token} in leaf {leaf}");
+                assert!(range.first_token_of(leaf) <= token, "{start} {end} {leaves}: token {token} in leaf {leaf}");
             }
             assert!(start == i64::MIN || range.leaf_of(start - 1).is_none());
             assert!(end == i64::MAX || range.leaf_of(end + 1).is_none());

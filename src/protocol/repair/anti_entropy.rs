@@ -174,7 +174,7 @@ impl AntiEntropy {
         let mut divergent = group.partitions.iter().filter_map(|partition| self.divergences.get(&(*partition, node)));
         let in_sync_at = divergent.clone().map(|divergence| divergence.in_sync_at).fold(group.compared_at, Ord::min);
         group.in_sync_at = group.in_sync_at.max(in_sync_at);
-        if divergent.any(Divergence::needs_leaves) {
+        if divergent.any(Divergence::needs_leaf_comparison) {
             group.schedule_recheck(now);
         }
         if !is_match || !state.divergence.is_empty() {
@@ -305,9 +305,9 @@ impl PartitionGroup {
         let mut partitions = Arc::clone(&self.partitions);
         if self.recheck_at.take_if(|time| *time <= self.compare_at).is_some() {
             let mut due: Vec<Partition> = self.partitions.to_vec();
-            due.retain(|partition| divergences.get(&(*partition, node)).is_some_and(Divergence::needs_leaves));
+            due.retain(|partition| divergences.get(&(*partition, node)).is_some_and(Divergence::needs_leaf_comparison));
             // Under load, more partitions may be unconfirmed than fit in one request, so the longest waiting go first.
-            due.sort_by_key(|partition| divergences[&(*partition, node)].last_examined());
+            due.sort_by_key(|partition| divergences[&(*partition, node)].last_examined_at());
             due.truncate(MAX_PARTITIONS_PER_COMPARISON);
             due.sort_unstable();
             level = TreeLevel::Leaves;

@@ -85,13 +85,13 @@ impl Divergence {
     }
 
     /// Returns when the leaves were last compared, or else when the divergence was found.
-    pub(super) fn last_examined(&self) -> Instant {
+    pub(super) fn last_examined_at(&self) -> Instant {
         self.leaves_compared_at.unwrap_or(self.found_at)
     }
 
     /// Whether the leaves have to be compared, to confirm the divergence or to locate it.
-    pub(super) fn needs_leaves(&self) -> bool {
-        self.certainty == Certainty::Seen || (self.certainty == Certainty::Confirmed && !self.knows_leaves())
+    pub(super) fn needs_leaf_comparison(&self) -> bool {
+        self.certainty == Certainty::Seen || (self.certainty == Certainty::Confirmed && !self.has_current_leaves())
     }
 
     /// Returns the number of differing leaves, or 1 if it is not known yet.
@@ -100,13 +100,13 @@ impl Divergence {
     }
 
     /// Whether the last comparison of leaves still explains the difference between the roots.
-    fn knows_leaves(&self) -> bool {
+    fn has_current_leaves(&self) -> bool {
         !self.leaves.is_empty() && self.leaves.values().fold(0, |xor, leaf| xor ^ leaf.xor) == self.xor
     }
 
     /// Returns the differing leaves, or all leaves if they are not known.
     pub(super) fn leaf_set(&self) -> LeafSet {
-        if self.knows_leaves() { self.leaves.keys().copied().collect() } else { LeafSet::ALL }
+        if self.has_current_leaves() { self.leaves.keys().copied().collect() } else { LeafSet::ALL }
     }
 
     /// Whether the difference may be more than just writes in flight: the divergence is suspected or confirmed, or the

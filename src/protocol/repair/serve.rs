@@ -48,7 +48,7 @@ pub(crate) fn on_pull(state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>
     if !state.admit_scan(reply_to, PendingResponse::Scan) {
         return;
     }
-    let mode = if pull.wants_data() {
+    let mode = if pull.wants_versions() {
         ScanMode::Versions { known: pull.known.clone(), max_bytes: PAGE_BYTES }
     } else {
         ScanMode::Digests { max: DIGESTS_SERVED_PER_PAGE }
@@ -71,7 +71,7 @@ pub(crate) fn on_scanned(state: &mut ShardState, requester: Requester, pull: &Pu
 /// Trims a scanned page to the pulled range, and charges it to the throttle.
 fn build_page(state: &mut ShardState, pull: &Pull, scanned: ScanPage) -> Page {
     let ScanPage { digests, mut entries, mut matched, next, skipped } = scanned;
-    if !pull.wants_data() {
+    if !pull.wants_versions() {
         let mut local: Vec<u64> = digests.iter().map(|entry| entry.digest).collect();
         local.sort_unstable();
         matched = pull.known.iter().map(|digest| local.binary_search(digest).is_ok()).collect();
@@ -83,7 +83,7 @@ fn build_page(state: &mut ShardState, pull: &Pull, scanned: ScanPage) -> Page {
     let next = next.filter(|next| pull.through.as_ref().is_none_or(|through| next < through));
     let now = state.now.instant;
     state.throttle.charge(now, pull.work, scan_cost(matched.len(), skipped) + page_cost(&entries));
-    let pause_ms = u16::try_from(state.throttle.peer_pause(now, pull.work).as_millis()).unwrap_or(u16::MAX);
+    let pause_ms = u16::try_from(state.throttle.peer_pull_delay(now, pull.work).as_millis()).unwrap_or(u16::MAX);
     Page { entries, matched, next, pause_ms }
 }
 

@@ -209,7 +209,7 @@ impl ShardState {
         let mut merged = Self::join(newest.as_deref(), &incoming);
         let mut replaced = merged.replacements(&incoming, newest.as_deref());
         self.retain_unrecorded(key, &mut replaced, newest.as_deref(), &merged);
-        let outdated = self.outdated_duplicates(key, &merged, &replaced);
+        let outdated = self.duplicates_of_replaced(key, &merged, &replaced);
         let remaining = if outdated.is_empty() { None } else { Some(incoming.without_replaced(&outdated)) };
         drop(outdated);
         if let Some(remaining) = remaining {
@@ -266,7 +266,7 @@ impl ShardState {
 
     /// Records operations that, according to a peer, were replaced while this shard lacked the key. `versions` are the
     /// versions that the peer sent with them.
-    pub(crate) fn learn_replaced(&mut self, key: &Key, versions: &VersionSet, replaced: &[Replacement]) {
+    pub(crate) fn record_peer_replacements(&mut self, key: &Key, versions: &VersionSet, replaced: &[Replacement]) {
         let mut new = replaced.to_vec();
         new.retain(|replacement| {
             replacement.logical_time > self.keys.dedup.replaced_at(key, replacement.operation, versions)
@@ -280,7 +280,7 @@ impl ShardState {
     /// Returns the versions that are duplicates of an already replaced operation, according to the deduplication table
     /// or `replaced`. Each comes with the logical time of the replacing write. Returns nothing if that would leave the
     /// key without any version.
-    fn outdated_duplicates<'a>(
+    fn duplicates_of_replaced<'a>(
         &self,
         key: &Key,
         versions: &'a VersionSet,

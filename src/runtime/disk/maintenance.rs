@@ -94,13 +94,13 @@ pub enum PartitionFault {
 pub struct Maintenance {
     pub commands: flume::Sender<MaintenanceCommand>,
     pub health: watch::Receiver<StoreHealth>,
-    exited: flume::Receiver<std::convert::Infallible>,
+    exit_signal: flume::Receiver<std::convert::Infallible>,
 }
 
 impl Maintenance {
     pub fn start(config: MaintenanceConfig) -> std::io::Result<Maintenance> {
         let (commands, receiver) = flume::unbounded();
-        let (exit_guard, exited) = flume::bounded(1);
+        let (exit_guard, exit_signal) = flume::bounded(1);
         let (health_sender, health) = watch::channel(StoreHealth {
             is_corrupt: config.corruption.needs_salvage,
             missing: config.corruption.missing.clone(),
@@ -125,14 +125,14 @@ impl Maintenance {
             thread.run(&receiver);
             drop(exit_guard);
         })?;
-        Ok(Maintenance { commands, health, exited })
+        Ok(Maintenance { commands, health, exit_signal })
     }
 
     /// Stops the thread, and waits up to 5 s for its current job.
     pub fn stop(self) {
         // The thread may have exited already.
         let _ = self.commands.send(MaintenanceCommand::Stop);
-        if self.exited.recv_timeout(STOP_TIMEOUT) == Err(flume::RecvTimeoutError::Timeout) {
+        if self.exit_signal.recv_timeout(STOP_TIMEOUT) == Err(flume::RecvTimeoutError::Timeout) {
             tracing::warn!("a scrub or compaction is still running: exiting without waiting for it");
         }
     }
@@ -205,7 +205,7 @@ impl MaintenanceThread {
         if self.poll_at <= self.config.clock.instant() {
             self.config.lsm.clean_up();
             self.log_disk_full();
-            self.free_space();
+            self.reclaim_space();
             let pause = if self.compact() { Duration::ZERO } else { POLL_INTERVAL };
             self.poll_at = self.config.clock.instant() + pause;
         }
@@ -244,7 +244,7 @@ impl MaintenanceThread {
     }
 
     /// Runs a major compaction if disk space is low. On an almost full disk, this takes priority over request latency.
-    fn free_space(&mut self) {
+    fn reclaim_space(&mut self) {
         let MaintenanceConfig { lsm, clock, has_spare_capacity, .. } = &self.config;
         let started_at = clock.instant();
         if !self.may_have_garbage || started_at < self.next_reclaim_at || !lsm.is_short_of_space() {

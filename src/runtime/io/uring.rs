@@ -283,10 +283,10 @@ mod tests {
         let work = move || async move {
             sched_setaffinity(None, &cpu).unwrap();
             let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-            worker_heartbeats.beat(CORE);
+            worker_heartbeats.record_heartbeat(CORE);
             worker_heartbeats.register_waker(CORE, waker, Counter::from_arc(Arc::clone(&worker_stalls)));
             while worker_stalls.load(Ordering::Relaxed) == 0 {
-                worker_heartbeats.beat(CORE);
+                worker_heartbeats.record_heartbeat(CORE);
                 Uring::yield_to_io().await;
             }
             exited.send(()).unwrap();

@@ -34,7 +34,7 @@ struct Heartbeat {
     last_beat_ms: AtomicU64,
     wal_failed: AtomicBool,
     disk_full: AtomicBool,
-    /// Whether the worker has written to its WAL since [`Heartbeats::take_appended`].
+    /// Whether the worker has written to its WAL since [`Heartbeats::take_wal_activity`].
     has_appended: AtomicBool,
     /// The state of the links to each peer, sorted by node.
     links: watch::Sender<Vec<(NodeId, LinkState)>>,
@@ -80,7 +80,7 @@ impl Heartbeats {
 
     /// Records a heartbeat, and counts a stall if the previous one was too long ago. The watchdog cannot count stalls,
     /// because a pause of the whole process or virtual machine stops it too.
-    pub fn beat(&self, core: CoreId) {
+    pub fn record_heartbeat(&self, core: CoreId) {
         self.beat_at(core, self.uptime_ms());
     }
 
@@ -130,7 +130,7 @@ impl Heartbeats {
     }
 
     /// Returns whether any worker has written to its WAL since the last call.
-    pub fn take_appended(&self) -> bool {
+    pub fn take_wal_activity(&self) -> bool {
         let mut has_appended = false;
         for heartbeat in &self.heartbeats {
             has_appended |= heartbeat.has_appended.swap(false, Ordering::Relaxed);
@@ -150,7 +150,7 @@ impl Heartbeats {
     }
 
     /// Returns the first worker whose WAL has failed.
-    pub fn failed_wal(&self) -> Option<CoreId> {
+    pub fn first_failed_wal(&self) -> Option<CoreId> {
         self.by_core().find(|(_, heartbeat)| heartbeat.wal_failed.load(Ordering::Relaxed)).map(|(core, _)| core)
     }
 
@@ -220,10 +220,10 @@ mod tests {
     fn stall_is_counted_once_and_woken_with_backoff() {
         let heartbeats = Heartbeats::new(2);
         let (waker, stalls) = (Arc::<CountingWaker>::default(), Arc::<AtomicU64>::default());
-        let beat = |now_ms| heartbeats.beat_at(CoreId(1), now_ms);
+        let record_heartbeat = |now_ms| heartbeats.beat_at(CoreId(1), now_ms);
         let counts = || (stalls.load(Ordering::Relaxed), waker.0.load(Ordering::Relaxed));
 
-        beat(1_000);
+        record_heartbeat(1_000);
         heartbeats.register_waker(CoreId(1), Arc::clone(&waker).into(), Counter::from_arc(Arc::clone(&stalls)));
         heartbeats.wake_stalled_at(1_200);
         assert_eq!(counts(), (0, 0));
@@ -237,10 +237,10 @@ mod tests {
         }
         assert!(counts().1 < 20, "{:?}", counts());
 
-        beat(an_hour);
-        beat(an_hour + 200);
+        record_heartbeat(an_hour);
+        record_heartbeat(an_hour + 200);
         assert_eq!(counts().0, 1);
-        beat(an_hour + 500);
+        record_heartbeat(an_hour + 500);
         assert_eq!(counts().0, 2, "the watchdog was paused too");
     }
 

@@ -85,7 +85,7 @@ impl NodeStatus {
     }
 
     /// Estimates the time until all replicas are in sync. Returns `None` if they are, or if there is no rate yet.
-    pub fn repair_left(&self) -> Option<Duration> {
+    pub fn repair_time_left(&self) -> Option<Duration> {
         if self.leaves == 0 {
             return None;
         }
@@ -260,7 +260,7 @@ mod tests {
         let mut publish = |second: u64, core: usize, leaves, leaves_synced| {
             let status = NodeStatus { leaves, leaves_synced, ..NodeStatus::default() };
             workers[core].publish(Instant(second * SECOND), status);
-            board.sum().repair_left()
+            board.sum().repair_time_left()
         };
         assert_eq!((publish(1, 0, 0, 0), publish(1, 1, 0, 0)), (None, None), "nothing is out of sync");
         assert_eq!(publish(11, 0, 100, 0), None, "nothing was repaired");

@@ -42,7 +42,7 @@ pub(super) struct Admission {
     max_charge: usize,
     pages: FairShare<WaitingPage>,
     /// Requests from other workers, queued by tenant. The forwarding worker has already charged them.
-    forwarded: FairQueue<WorkerMessage>,
+    forwarded_requests: FairQueue<WorkerMessage>,
     last_tenant: Option<Tenant>,
     contended_until: Instant,
 }
@@ -61,7 +61,7 @@ impl Admission {
             bytes: FairShare::new(capacity),
             max_charge: capacity / 2,
             pages: FairShare::new(MAX_LISTING_PAGES),
-            forwarded: FairQueue::default(),
+            forwarded_requests: FairQueue::default(),
             last_tenant: None,
             contended_until: Instant::default(),
         }
@@ -89,7 +89,7 @@ impl Worker {
             return;
         }
         let max_started = if self.is_contended() { MAX_FORWARDED_CONTENDED } else { MAX_FORWARDED };
-        let queue = &mut self.admission.forwarded;
+        let queue = &mut self.admission.forwarded_requests;
         for message in mem::replace(messages, Vec::with_capacity(messages.len())) {
             match message {
                 WorkerMessage::Forward { tenant, .. } if tenant != Tenant::SOLE => queue.push(tenant, message),
@@ -110,7 +110,7 @@ impl Worker {
 
     /// Returns whether forwarded requests are waiting for the next call of [`Worker::on_messages`].
     pub(super) fn has_queued_forwards(&self) -> bool {
-        !self.admission.forwarded.is_empty()
+        !self.admission.forwarded_requests.is_empty()
     }
 
     /// Charges a request to its tenant until it completes. Returns false if the tenant has used up its share.

@@ -133,7 +133,7 @@ pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poll
         segment_signal,
         stop: Rc::default(),
     };
-    this.heartbeats.beat(this.id);
+    this.heartbeats.record_heartbeat(this.id);
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     this.heartbeats.register_waker(this.id, waker, this.worker.borrow().metrics().stalls.clone());
     let timers = Timers { schedule: TickSchedule::default(), swept_at: Instant(0), idle_timeout: setup.idle_timeout };
@@ -271,7 +271,7 @@ impl<B: Backend> EventLoop<B> {
         }
         let Timers { schedule, swept_at, idle_timeout } = timers;
         if schedule.is_tick_due(worker.instant(), worker.is_busy()) {
-            self.heartbeats.beat(self.id);
+            self.heartbeats.record_heartbeat(self.id);
             connections.tick(worker);
             worker.flush();
             self.heartbeats.set_disk_full(self.id, worker.is_disk_full());

@@ -53,7 +53,7 @@ pub struct Charge {
 pub struct InFlightRequests {
     all: SlotMap<DefaultKey, InFlight>,
     /// Forwarded requests, ordered by deadline.
-    forwarded: BTreeSet<(Instant, RequestId)>,
+    forwarded_by_deadline: BTreeSet<(Instant, RequestId)>,
 }
 
 impl InFlightRequests {
@@ -62,7 +62,7 @@ impl InFlightRequests {
         let forward_deadline = request.forward_deadline;
         let id = RequestId(self.all.insert(request).data().as_ffi());
         if let Some(deadline) = forward_deadline {
-            self.forwarded.insert((deadline, id));
+            self.forwarded_by_deadline.insert((deadline, id));
         }
         id
     }
@@ -71,7 +71,7 @@ impl InFlightRequests {
     pub fn remove(&mut self, id: RequestId) -> InFlight {
         let request = self.all.remove(KeyData::from_ffi(id.0).into()).expect("a request completes once");
         if let Some(deadline) = request.forward_deadline {
-            self.forwarded.remove(&(deadline, id));
+            self.forwarded_by_deadline.remove(&(deadline, id));
         }
         request
     }
@@ -87,7 +87,7 @@ impl InFlightRequests {
 
     /// Returns the oldest forwarded request that has timed out.
     pub fn next_expired(&self, now: Instant) -> Option<RequestId> {
-        self.forwarded.first().filter(|(deadline, _)| *deadline <= now).map(|(_, id)| *id)
+        self.forwarded_by_deadline.first().filter(|(deadline, _)| *deadline <= now).map(|(_, id)| *id)
     }
 
     pub fn len(&self) -> usize {

@@ -380,7 +380,7 @@ impl Worker {
         let summary = self.parts.driver.engine.summary();
         let status = NodeStatus { wal_bytes: engine.log_bytes, ..NodeStatus::of(now, summary, &shard) };
         let status = self.parts.status.publish(now, status);
-        metrics.shard.publish(now, &summary, &shard, status.repair_left());
+        metrics.shard.publish(now, &summary, &shard, status.repair_time_left());
     }
 }
 

@@ -13,7 +13,7 @@ const TIMER_RESOLUTION: Duration = Duration::from_millis(2);
 pub(super) struct TickSchedule {
     next_tick: Instant,
     /// When the armed timer expires.
-    timer: Instant,
+    timer_expires_at: Instant,
 }
 
 impl TickSchedule {
@@ -35,10 +35,10 @@ impl TickSchedule {
     /// the shard's next timer is due.
     pub(super) fn next_timer(&mut self, now: Instant, shard_timer: Option<Instant>) -> Option<Duration> {
         let next = shard_timer.map_or(self.next_tick, |due| self.next_tick.min(due.max(now + TIMER_RESOLUTION)));
-        if now < self.timer && self.timer <= next {
+        if now < self.timer_expires_at && self.timer_expires_at <= next {
             return None;
         }
-        self.timer = next;
+        self.timer_expires_at = next;
         Some(next.since(now))
     }
 }

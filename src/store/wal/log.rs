@@ -256,7 +256,7 @@ impl Wal {
     }
 
     /// Returns the number of records that are queued or being written.
-    pub fn queued(&self) -> usize {
+    pub fn queued_records(&self) -> usize {
         self.queue.len() + self.in_flight.as_ref().map_or(0, |in_flight| in_flight.appends.len())
     }
 
@@ -421,12 +421,12 @@ mod tests {
             append(&mut log, &mut shard, 10);
         }
         assert!(log.next_write(|| SegmentSalt(8)).is_none(), "one write at a time");
-        assert_eq!((log.queued(), log.durable_lsn()), (6, Lsn(0)));
+        assert_eq!((log.queued_records(), log.durable_lsn()), (6, Lsn(0)));
 
         let (durable, through) = log.on_written(first);
         assert_eq!((durable.len(), through), (1, Lsn(1)));
         assert_eq!(next(&mut log), Some((0, 2 * BLOCK as u64, 1, 5)));
-        assert_eq!((log.queued(), log.queue_bytes(), log.durable_lsn()), (0, 0, Lsn(6)));
+        assert_eq!((log.queued_records(), log.queue_bytes(), log.durable_lsn()), (0, 0, Lsn(6)));
         assert_eq!(next(&mut log), None);
     }
 
@@ -518,7 +518,7 @@ mod tests {
         log.on_write_failed();
         append(&mut log, &mut shard, 10);
         assert!(log.next_write(|| SegmentSalt(8)).is_none() && log.has_failed());
-        assert_eq!((log.queued(), log.queue_bytes()), (0, 0));
+        assert_eq!((log.queued_records(), log.queue_bytes()), (0, 0));
         assert_eq!(log.next_segment(NOW), None);
     }
 }

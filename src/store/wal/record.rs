@@ -184,7 +184,7 @@ impl RawRecord {
             FULL_STATE | DELTA => get_versions_record(&mut reader, key, self.kind == FULL_STATE)?,
             HINT => {
                 let target = NodeId(reader.u64("target")?);
-                Record::Hint { key, hint: Hint { target, counted: keyspace::get_counted(&mut reader)? } }
+                Record::Hint { key, hint: Hint { target, counted: keyspace::get_counted_flag(&mut reader)? } }
             }
             DELIVERED => Record::Delivered { key, target: NodeId(reader.u64("target")?) },
             DROP => Record::Drop { key, leaf_delta: get_leaf_delta(&mut reader)? },

@@ -160,7 +160,7 @@ async fn broken_links_affect_readiness_only_without_quorum() {
         let mut links = [(members[1].node, states[0]), (members[2].node, states[1])];
         links.sort_unstable();
         for core in [CoreId(0), CoreId(1)] {
-            server.node.heartbeats.beat(core);
+            server.node.heartbeats.record_heartbeat(core);
             server.node.heartbeats.set_links(core, links.into_iter());
         }
         let is_ready = server.get("/health/ready").await.status == StatusCode::OK;

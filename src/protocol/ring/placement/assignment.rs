@@ -34,7 +34,7 @@ pub(super) struct Constraints<'a> {
 /// Returns the replicas of each partition. Previous replicas come first, in their previous order.
 pub(super) fn assign(constraints: &Constraints<'_>) -> Vec<Vec<u16>> {
     let mut assignment = Assignment::new(constraints);
-    assignment.keep_in_place(constraints.previous);
+    assignment.keep_previous_replicas(constraints.previous);
     while assignment.replicas.iter().any(|replicas| replicas.len() < constraints.replica_count) {
         Phase::new(&assignment).augment_all(&mut assignment);
     }
@@ -68,7 +68,7 @@ const UNREACHABLE: Distance = Distance::MAX;
 struct Assignment<'a> {
     replica_count: usize,
     /// Number of replicas per partition that must share a zone with another replica.
-    spare: usize,
+    zone_duplicates: usize,
     shares: &'a [Share],
     zone_of: &'a [u16],
     /// The nodes of each zone.
@@ -109,7 +109,7 @@ impl<'a> Assignment<'a> {
         }
         Assignment {
             replica_count: constraints.replica_count,
-            spare: constraints.replica_count - constraints.replica_count.min(zones.len()),
+            zone_duplicates: constraints.replica_count - constraints.replica_count.min(zones.len()),
             shares: constraints.shares,
             zone_of: constraints.zones,
             zones: ends.collect(),
@@ -124,12 +124,12 @@ impl<'a> Assignment<'a> {
     }
 
     /// Keeps replicas on their previous nodes as far as the capacities allow.
-    fn keep_in_place(&mut self, previous: &[Vec<u16>]) {
+    fn keep_previous_replicas(&mut self, previous: &[Vec<u16>]) {
         for (partition, nodes) in previous.iter().enumerate() {
             for node in nodes.iter().map(|node| usize::from(*node)) {
                 let zone = self.zone(node);
                 let fits = self.replicas[partition].len() < self.replica_count
-                    && (self.in_zone(partition, zone) == 0 || self.spares_used[partition] < self.spare);
+                    && (self.in_zone(partition, zone) == 0 || self.spares_used[partition] < self.zone_duplicates);
                 if fits
                     && (self.is_below_floor(node)
                         || (self.may_round_up(node) && self.above_floor < self.round_up_slots))
@@ -309,7 +309,7 @@ impl Phase {
                 for zone in (0..self.zones).filter(|&zone| assignment.in_zone(partition, zone) == 0) {
                     self.relax_zone(assignment, partition, zone, next);
                 }
-                if assignment.spares_used[partition] < assignment.spare {
+                if assignment.spares_used[partition] < assignment.zone_duplicates {
                     self.relax(Vertex::Spare(partition), next);
                 }
             }
@@ -405,7 +405,7 @@ impl Phase {
                 (Vertex::Zone(partition, zone), assignment.in_zone(partition, zone) == 0, 0)
             }
             Vertex::Partition(partition) if number == self.zones => {
-                (Vertex::Spare(partition), assignment.spares_used[partition] < assignment.spare, 0)
+                (Vertex::Spare(partition), assignment.spares_used[partition] < assignment.zone_duplicates, 0)
             }
             Vertex::Spare(partition) if number < self.zones => {
                 (Vertex::Zone(partition, permuted_index(partition, number, self.zones)), true, 0)

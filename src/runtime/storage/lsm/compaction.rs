@@ -94,7 +94,7 @@ impl Lsm {
     /// Fails on an I/O error or a corrupt entry.
     pub fn needs_major_compaction(&self) -> Result<bool, LsmError> {
         let TreeSize { approximate_keys, bytes_on_disk } = self.size();
-        Ok(is_half_garbage(self.deletions(), approximate_keys, self.live_bytes()?, bytes_on_disk))
+        Ok(is_half_garbage(self.lsm_tombstone_count(), approximate_keys, self.live_bytes()?, bytes_on_disk))
     }
 
     /// Rewrites the whole tree without deleted and overwritten data. Reads and flushes continue, but regular compaction

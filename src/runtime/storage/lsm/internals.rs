@@ -53,7 +53,7 @@ impl Lsm {
     }
 
     /// Returns the number of LSM tombstones in all tables.
-    pub(super) fn deletions(&self) -> u64 {
+    pub(super) fn lsm_tombstone_count(&self) -> u64 {
         self.data.tree.tombstone_count()
     }
 

@@ -15,7 +15,7 @@ use sloop_wire::codec::Result;
 use sloop_wire::frame::{Frame, MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::decode_handshake_reply;
 use sloop_wire::{
-    Handshake, decode_request, decode_response, encode_request, encode_response, frame_bytes, next_frame, peek,
+    Handshake, decode_request, decode_response, encode_request, encode_response, frame_len, next_frame, peek,
 };
 
 fuzz_target!(|bytes: &[u8]| {
@@ -69,7 +69,7 @@ fn assert_decodes<T: PartialEq + Debug>(
     message: &T,
 ) {
     let encoded = encoded.freeze();
-    assert_eq!(frame_bytes(&encoded, max), Ok(Some(encoded.len())));
+    assert_eq!(frame_len(&encoded, max), Ok(Some(encoded.len())));
     assert_eq!(decode(Frame::borrowed(&encoded)).as_ref(), Ok(message));
     assert_eq!(decode(Frame::owned(&encoded)).as_ref(), Ok(message));
 }

@@ -62,7 +62,7 @@ pub(super) struct QueuedRequest {
 
 /// The part of a connection's state that is shared with the routing table.
 #[derive(Debug, Default)]
-pub(super) struct Remote {
+pub(super) struct SharedConnectionState {
     /// The node's index in [`ClientConfig::nodes`], if it is a seed node.
     pub seed_index: Option<usize>,
     /// The address at which the client reached the node.
@@ -74,7 +74,7 @@ pub(super) struct Remote {
 /// An open connection and its in-flight requests.
 #[derive(Debug)]
 pub(super) struct Connection {
-    pub remote: Arc<Remote>,
+    pub remote: Arc<SharedConnectionState>,
     received_at: Instant,
     welcome: Welcome,
     reader: Reader,
@@ -155,7 +155,7 @@ pub(super) async fn connect_to(
     let (stream, welcome, read_buffer) = outcome??;
     let (reader, writer) = stream.into_split();
     Ok(Connection {
-        remote: Arc::new(Remote { seed_index, address, is_suspect: AtomicBool::new(false) }),
+        remote: Arc::new(SharedConnectionState { seed_index, address, is_suspect: AtomicBool::new(false) }),
         received_at: Instant::now(),
         welcome,
         reader,

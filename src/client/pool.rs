@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::config::ClientConfig;
-use super::connection::{Connection, MAX_QUEUED_REQUESTS, QueuedRequest, Remote, connect, connect_to};
+use super::connection::{Connection, MAX_QUEUED_REQUESTS, QueuedRequest, SharedConnectionState, connect, connect_to};
 use super::error::{Error, Result};
 use super::ring::{Target, Topology, is_unroutable};
 use super::routing::{ConnectionHandle, PoolCommand, RoutingTable};
@@ -34,7 +34,7 @@ const MISASSIGNED_CORE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The result of one of the pool's background tasks.
 enum TaskResult {
-    Closed { target: Target, remote: Arc<Remote>, is_lost: bool },
+    Closed { target: Target, remote: Arc<SharedConnectionState>, is_lost: bool },
     Connected { to: Target, connection: Result<Connection> },
     Discovered(Result<Connection>),
     Ring(Option<RingMap>),
@@ -256,7 +256,7 @@ impl Pool {
     }
 
     /// Removes a closed connection, unless a newer connection to the same target has already replaced it.
-    fn on_closed(&mut self, target: Target, remote: &Arc<Remote>, is_lost: bool) {
+    fn on_closed(&mut self, target: Target, remote: &Arc<SharedConnectionState>, is_lost: bool) {
         if self.table.connections.get(&target).is_none_or(|handle| !Arc::ptr_eq(&handle.remote, remote)) {
             return;
         }

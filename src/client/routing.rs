@@ -11,14 +11,14 @@ use sloop_wire::types::{CoreId, Key, NodeId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::connection::{QueuedRequest, Remote};
+use super::connection::{QueuedRequest, SharedConnectionState};
 use super::ring::{Target, Topology};
 
 /// A handle to the task that runs an open connection.
 #[derive(Clone, Debug)]
 pub(super) struct ConnectionHandle {
     pub requests: mpsc::Sender<QueuedRequest>,
-    pub remote: Arc<Remote>,
+    pub remote: Arc<SharedConnectionState>,
 }
 
 /// A snapshot of the open connections and the ring. The pool publishes a new one on every change.

@@ -47,9 +47,9 @@ impl Notifier {
         let Some(watchdog_timeout) = self.watchdog_timeout.filter(|timeout| !timeout.is_zero()) else {
             return std::future::pending().await;
         };
-        let mut period = tokio::time::interval(watchdog_timeout / 3);
+        let mut ticker = tokio::time::interval(watchdog_timeout / 3);
         loop {
-            period.tick().await;
+            ticker.tick().await;
             match heartbeats.check_liveness() {
                 Ok(()) => self.send("WATCHDOG=1"),
                 Err(error) => tracing::error!(%error, "skipping the watchdog keep-alive"),

@@ -63,8 +63,8 @@ const TYPICAL_ENTRY_BYTES: u64 = 176;
 /// Base number of CLOCK hand steps per call to [`Memtable::evict`]. The call takes one more step for every
 /// [`BYTES_PER_EVICTION_STEP`] inserted.
 ///
-/// Each operation marks at most one entry as read, which costs the hand one step later, and fewer than half of the
-/// entries are dirty. So this many steps free enough memory, except while the hand passes a run of dirty entries.
+/// Each operation marks at most one entry as read, which later costs the hand one extra step, and fewer than half of
+/// the entries are dirty. So this many steps free enough memory, except while the hand passes a run of dirty entries.
 const EVICTION_STEPS: usize = 32;
 const BYTES_PER_EVICTION_STEP: u64 = 16;
 

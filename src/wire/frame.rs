@@ -52,7 +52,7 @@ impl<'a> Frame<'a> {
     /// Parses a frame from borrowed memory. Decoded fields are copied out of it.
     ///
     /// # Panics
-    /// If `bytes` are not exactly one frame, as measured by [`frame_bytes`].
+    /// If `bytes` are not exactly one frame, as measured by [`frame_len`].
     #[inline]
     pub fn borrowed(bytes: &'a [u8]) -> Frame<'a> {
         Frame::read(bytes.len(), Reader::new(bytes))
@@ -62,7 +62,7 @@ impl<'a> Frame<'a> {
     /// copied.
     ///
     /// # Panics
-    /// If `bytes` are not exactly one frame, as measured by [`frame_bytes`].
+    /// If `bytes` are not exactly one frame, as measured by [`frame_len`].
     pub fn owned(bytes: &'a Bytes) -> Frame<'a> {
         Frame::read(bytes.len(), Reader::shared(bytes))
     }
@@ -94,7 +94,7 @@ impl<'a> Frame<'a> {
 /// [`DecodeError::TooLong`] if the frame is larger than `max`, and [`DecodeError::Truncated`] if it is shorter than its
 /// header. Either way the framing is lost, and the connection must be closed.
 #[inline]
-pub fn frame_bytes(buffer: &[u8], max: usize) -> Result<Option<usize>> {
+pub fn frame_len(buffer: &[u8], max: usize) -> Result<Option<usize>> {
     let Some(length) = buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
     let length = u32::from_le_bytes(*length) as usize;
     match length {
@@ -110,9 +110,9 @@ pub fn frame_bytes(buffer: &[u8], max: usize) -> Result<Option<usize>> {
 /// not complete yet.
 ///
 /// # Errors
-/// Those of [`frame_bytes`].
+/// Those of [`frame_len`].
 pub fn next_frame<T>(buffer: &mut BytesMut, max: usize, read: impl FnOnce(Frame<'_>) -> T) -> Result<Option<T>> {
-    let Some(total) = frame_bytes(buffer, max)?.filter(|total| *total <= buffer.len()) else {
+    let Some(total) = frame_len(buffer, max)?.filter(|total| *total <= buffer.len()) else {
         return Ok(None);
     };
     if total <= MAX_COPIED_BYTES {
@@ -136,9 +136,9 @@ pub fn next_frame<T>(buffer: &mut BytesMut, max: usize, read: impl FnOnce(Frame<
 /// the whole frame, so a server must charge it to a memory limit first.
 ///
 /// # Errors
-/// Those of [`frame_bytes`].
+/// Those of [`frame_len`].
 pub fn reserve_frame(buffer: &mut BytesMut, max: usize) -> Result<()> {
-    let total = frame_bytes(buffer, max)?.unwrap_or(0);
+    let total = frame_len(buffer, max)?.unwrap_or(0);
     buffer.reserve(total.saturating_sub(buffer.len()));
     Ok(())
 }

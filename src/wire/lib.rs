@@ -22,7 +22,7 @@ pub mod error;
 pub mod ring_map;
 
 pub use codec::{DecodeError, Reader};
-pub use frame::{CorrelationId, Frame, frame_bytes, next_frame, reserve_frame};
+pub use frame::{CorrelationId, Frame, frame_len, next_frame, reserve_frame};
 pub use handshake::{Handshake, HandshakeReply, Welcome};
 pub use request::{decode_request, encode_request};
 pub use response::{Peek, decode_response, encode_response, peek};

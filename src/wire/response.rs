@@ -33,7 +33,7 @@ use super::codec::{
     put_option, put_text, put_u64s, unknown_tag,
 };
 use super::error::{MAX_ERROR_BYTES, get_error, put_error};
-use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, frame_bytes, put_frame};
+use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, frame_len, put_frame};
 use crate::codec::{DOT_BYTES, get_dot, put_dot};
 use crate::limits::{MAX_BATCH_KEYS, MAX_CONTEXT_BYTES, MAX_NODE_NAME_BYTES, MAX_PAGE_KEYS};
 use crate::message::{
@@ -388,7 +388,7 @@ pub enum Peek<'a> {
 /// [`DecodeError`](super::DecodeError) if the length of the frame or one of the fields is invalid. Later fields are not
 /// checked.
 pub fn peek(from: &[u8]) -> Result<Option<(CorrelationId, Peek<'_>, usize)>> {
-    let bytes = frame_bytes(from, MAX_RESPONSE_FRAME_BYTES)?;
+    let bytes = frame_len(from, MAX_RESPONSE_FRAME_BYTES)?;
     let Some(mut frame) = bytes.and_then(|bytes| from.get(..bytes)).map(Frame::borrowed) else {
         return Ok(None);
     };

@@ -27,7 +27,7 @@ use sloop_wire::message::{
     ClientRequest, ClientResponse, QuorumReport, ReadResult, Reply, Request, Sibling, WriteResult,
 };
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, Value};
-use sloop_wire::{CorrelationId, Frame, Handshake, Welcome, decode_request, encode_response, frame_bytes};
+use sloop_wire::{CorrelationId, Frame, Handshake, Welcome, decode_request, encode_response, frame_len};
 
 use crate::log::Log;
 
@@ -113,7 +113,7 @@ impl Connection {
             self.is_ready = true;
             rest = &rest[bytes..];
         }
-        while let Some(bytes) = frame_bytes(rest, MAX_REQUEST_FRAME_BYTES).map_err(io::Error::other)?
+        while let Some(bytes) = frame_len(rest, MAX_REQUEST_FRAME_BYTES).map_err(io::Error::other)?
             && bytes <= rest.len()
         {
             store.respond(&rest[..bytes], &mut self.output)?;

@@ -83,8 +83,8 @@ pub(super) struct LoadStats {
     written: u64,
     /// Number of values that were skipped because they had expired.
     expired: u64,
-    /// Keys with more siblings than writes may create. A dump can contain them, because concurrent writes on different
-    /// nodes can exceed that limit.
+    /// Keys that exceed the sibling limit. A dump can contain them, because concurrent writes on different nodes can
+    /// push a key over the limit.
     oversized_keys: Vec<String>,
 }
 

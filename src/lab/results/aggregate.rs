@@ -172,8 +172,8 @@ impl<'a> SampleSet<'a> {
             Measure::Absent => is_successful_read(sample) && sample.result == OpResult::Absent,
             _ => is_successful_read(sample) && sample.is_stale,
         });
-        let of_all_operations = matches!(measure, Measure::Failed | Measure::InTime);
-        (matching, self.count(|sample| of_all_operations || is_successful_read(sample)))
+        let counts_all_operations = matches!(measure, Measure::Failed | Measure::InTime);
+        (matching, self.count(|sample| counts_all_operations || is_successful_read(sample)))
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) fn are_in_sync(a: &KeyVersions, b: &KeyVersions) -> bool {
     }
 }
 
-/// The keys in use, and the shard's WAL records that are not yet durable.
+/// Tracks the keys that have a pending load or a write that is not yet fsynced, and the tasks queued behind them.
 #[derive(Debug)]
 pub(crate) struct KeyQueues {
     /// Keys that are being loaded, or whose newest versions are not durable yet.

@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use rustix::net::sockopt;
 use sloop_tls::Session;
 use sloop_wire::codec::DecodeError;
-use sloop_wire::frame::{Frame, frame_bytes, next_frame, reserve_frame, xor_kind};
+use sloop_wire::frame::{Frame, frame_len, next_frame, reserve_frame, xor_kind};
 use sloop_wire::handshake::kind_mask;
 use sloop_wire::types::Instant;
 
@@ -184,7 +184,7 @@ impl Stream {
 
     /// Returns the full size of a partial frame, once its length prefix has arrived.
     pub fn partial_frame_bytes(&self) -> Option<usize> {
-        frame_bytes(&self.incoming.borrow(), self.max_frame_bytes).ok()?
+        frame_len(&self.incoming.borrow(), self.max_frame_bytes).ok()?
     }
 
     /// Returns the number of bytes that have been received but not decoded.

@@ -212,7 +212,7 @@ impl History {
     }
 
     /// Returns the versions that the author of `dot` has certainly seen.
-    pub(super) fn replaced_by(&self, dot: Dot) -> impl Iterator<Item = Dot> {
+    pub(super) fn versions_replaced_by(&self, dot: Dot) -> impl Iterator<Item = Dot> {
         let author = self.versions.get(&dot).map(|created| &created.author);
         author.filter(|author| author.is_certain).into_iter().flat_map(|author| &author.saw).copied()
     }

@@ -233,7 +233,7 @@ impl Model {
         if by_replicas {
             let acked = key_model.acked_by_quorum.entry(quorum.required).or_default();
             acked.dots.entry(*dot).or_insert((now, number));
-            for replaced in key_model.history.replaced_by(*dot) {
+            for replaced in key_model.history.versions_replaced_by(*dot) {
                 acked.replaced.entry(replaced).or_insert(number);
             }
             if let Some(id) = call.request.operation() {

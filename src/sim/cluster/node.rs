@@ -332,8 +332,8 @@ impl SimNode {
         }
         self.paused = None;
         env.endpoints[self.index].pid = None;
-        let callers = process.workers.iter().flat_map(SimWorker::callers).collect::<Vec<_>>();
-        for caller in callers {
+        let in_flight_calls = process.workers.iter().flat_map(SimWorker::in_flight_calls).collect::<Vec<_>>();
+        for caller in in_flight_calls {
             env.disconnect_client(caller);
         }
         env.checker.on_exit(env.now, self.index);

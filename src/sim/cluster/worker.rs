@@ -167,7 +167,7 @@ impl SimWorker {
     }
 
     /// Returns the client requests in flight on this worker.
-    pub(super) fn callers(&self) -> impl Iterator<Item = CallId> {
+    pub(super) fn in_flight_calls(&self) -> impl Iterator<Item = CallId> {
         self.client_requests.values().map(|request| request.caller)
     }
 

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use sloop_wire::codec::{DecodeError, Reader, Result};
 use sloop_wire::frame::{
-    CorrelationId, Frame, MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES, frame_bytes, next_frame, put_frame,
+    CorrelationId, Frame, MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES, frame_len, next_frame, put_frame,
     reserve_frame,
 };
 use sloop_wire::handshake::{
@@ -450,9 +450,9 @@ fn value_pins_at_most_twice_its_size() {
 #[test]
 fn frame_size_follows_from_length_prefix() {
     let frame = request_frame(&ClientRequest::Single(get("key")));
-    assert_eq!(frame_bytes(&frame[..3], MAX_REQUEST_FRAME_BYTES), Ok(None));
-    assert_eq!(frame_bytes(&frame[..4], MAX_REQUEST_FRAME_BYTES), Ok(Some(frame.len())));
-    assert!(frame_bytes(&frame, frame.len() - 5).is_err(), "the limit excludes only the four-byte prefix");
+    assert_eq!(frame_len(&frame[..3], MAX_REQUEST_FRAME_BYTES), Ok(None));
+    assert_eq!(frame_len(&frame[..4], MAX_REQUEST_FRAME_BYTES), Ok(Some(frame.len())));
+    assert!(frame_len(&frame, frame.len() - 5).is_err(), "the limit excludes only the four-byte prefix");
 }
 
 #[test]

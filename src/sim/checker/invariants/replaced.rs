@@ -54,7 +54,7 @@ fn check_stored(model: &Model, key: &Key, replica: NodeIndex, versions: &Version
                 };
                 *superseded == stored || (duplicates.contains(superseded) && is_known())
             };
-            if let Some(superseded) = history.replaced_by(*write).find(is_gone) {
+            if let Some(superseded) = history.versions_replaced_by(*write).find(is_gone) {
                 let message =
                     format!("n{replica} stores {stored}, a duplicate of {superseded}, which {write} had superseded");
                 return fail_on_key(key, message);

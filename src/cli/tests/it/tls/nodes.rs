@@ -58,8 +58,9 @@ fn tls_required_cluster_rejects_plaintext() {
     let join = first.addr.to_string();
     let second = NodeBuilder::new().start_with(&flags("n2", &join, &required("n2")));
     let status = |node: &TestNode| certificates.run_http(node, &["cluster", "status"]).stdout;
-    let is_complete =
-        |output: &str| output.contains("n2") && output.matches(" up ").count() == 2 && !output.contains("numbers");
+    let is_complete = |output: &str| {
+        output.contains("n2") && output.matches(" up ").count() == 2 && !output.contains("did not report")
+    };
     eventually("both nodes see each other and each other's statistics", || {
         [&first, &second].iter().all(|node| is_complete(&status(node)))
     });

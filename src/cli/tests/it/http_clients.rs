@@ -408,7 +408,7 @@ fn recovering_node_is_live_but_not_ready() {
     eventually("it is ready", || {
         assert_eq!(request(http, "GET", "/health/live", &[], b"").status, 200);
         let ready = request(http, "GET", "/health/ready", &[], b"");
-        recovering += u32::from(ready.json()["status"].as_str().unwrap().contains("recovers"));
+        recovering += u32::from(ready.json()["status"].as_str().unwrap().contains("recovering"));
         ready.status == 200
     });
     println!("{recovering} readiness checks during the recovery");

@@ -1,6 +1,6 @@
 //! Local clusters of real sloop processes, with recorded clients and fault injection in the style of Jepsen.
 //!
-//! A [`LocalCluster`](local::LocalCluster) supervises the processes, which can reach each other through
+//! A [`LocalCluster`] supervises the processes, which can reach each other through
 //! [proxies](proxy) that cut and delay links. [Clients](clients) record a history of their operations, which is checked
 //! at the end. A [`TestRun`] combines the two with faults, which are either random or scheduled by an experiment.
 

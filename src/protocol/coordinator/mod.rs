@@ -3,7 +3,7 @@
 //! Any node accepts any request. A replica of the key coordinates the request itself, and any other node forwards it,
 //! at most once. If no replica is reachable, the first fallback node coordinates writes (sloppy quorum).
 //!
-//! Each request is a state machine that handles its own responses and timers. [`Coordinator`] keeps the table of
+//! Each request is a state machine that handles its own responses and timers. `Coordinator` keeps the table of
 //! requests, routes inputs to them, and moves them from one phase to the next:
 //!
 //! ```text

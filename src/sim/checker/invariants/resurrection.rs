@@ -3,6 +3,7 @@
 
 use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::message::{ReadResult, Reply};
+use sloop_wire::types::{Dot, Key};
 
 use super::{Call, CheckResult, Instant, Model, NodeIndex, Observation, fail_on_key};
 
@@ -11,16 +12,27 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
         Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => check_read(model, call, result),
         Observation::Durable { node, append } => check_append(model, *node, append),
         Observation::Quiescent(quiescent) => {
-            quiescent.stored_versions(model).try_for_each(|(key, replica, versions)| {
-                let purged = &model.keys[key].purged;
-                match versions.with_values().map(|(version, _)| version.dot).find(|dot| purged.contains(dot)) {
-                    Some(dot) => fail_on_key(key, format!("n{replica} stores {dot}, which was garbage-collected")),
-                    None => Ok(()),
-                }
-            })
+            for (key, replica, versions) in quiescent.stored_versions(model) {
+                let dots: Vec<Dot> = versions.with_values().map(|(version, _)| version.dot).collect();
+                check_quiescent(model, key, replica, &dots)?;
+            }
+            Ok(())
         }
         _ => Ok(()),
     }
+}
+
+/// Checks the values that a replica stores in a quiescent cluster. An expired value that has come back (see
+/// [`check_append`]) cannot be collected again while the key has a newer value, and remains as its invisible sibling.
+fn check_quiescent(model: &Model, key: &Key, replica: NodeIndex, values: &[Dot]) -> CheckResult {
+    let key_model = &model.keys[key];
+    let has_newer_value = values.iter().any(|dot| !key_model.purged.contains(dot));
+    for dot in values {
+        if key_model.purged.contains(dot) && !(has_newer_value && key_model.collected.contains(dot)) {
+            return fail_on_key(key, format!("n{replica} stores {dot}, which was garbage-collected"));
+        }
+    }
+    Ok(())
 }
 
 fn check_read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
@@ -47,8 +59,6 @@ fn check_append(model: &Model, node: NodeIndex, Append { key, mutation, .. }: &A
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::types::Dot;
-
     use super::super::fixture::{Fixture, append_merge, dot, found, get, key, version_set};
     use super::*;
 
@@ -74,5 +84,17 @@ mod tests {
         fixture.model.key(&key()).collected.insert(dot(1, 1));
         assert_eq!(check(&fixture, &Observation::Durable { node: 0, append: &append }), Ok(()));
         assert!(check_reply(&fixture, dot(1, 1), 1).is_err());
+    }
+
+    #[test]
+    fn expired_value_stays_only_as_a_sibling() {
+        let mut fixture = Fixture::new(1);
+        let (superseded, expired, newer) = (dot(1, 1), dot(1, 2), dot(2, 1));
+        fixture.model.key(&key()).purged.extend([superseded, expired]);
+        fixture.model.key(&key()).collected.insert(expired);
+        let is_allowed = |values: &[Dot]| check_quiescent(&fixture.model, &key(), 0, values).is_ok();
+        assert!(is_allowed(&[expired, newer]));
+        assert!(!is_allowed(&[expired]));
+        assert!(!is_allowed(&[superseded, newer]));
     }
 }

@@ -48,6 +48,7 @@
 
 mod disk_baseline;
 mod case;
+mod config;
 mod runner;
 mod etcd;
 mod baseline_server;
@@ -75,9 +76,10 @@ use sloop_loadgen::sloop_codec::RequestConfig;
 use sloop_loadgen::workload::Distribution;
 
 use crate::case::Case;
+use crate::config::RunConfig;
 use crate::etcd::MAX_VALUE_BYTES;
 use crate::log::Log;
-use crate::runner::{Backend, RunConfig, Target};
+use crate::runner::{Backend, Target};
 use crate::servers::{Server, SloopConfig};
 use crate::summary::{CaseResult, MemoryUsage, TargetResult, table};
 

@@ -1,18 +1,16 @@
 //! Starts, preloads and measures the targets of a comparison.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
-use rustix::thread::CpuSet;
 use sloop_loadgen::driver::Limit;
 use sloop_loadgen::stats::RunStats;
 use sloop_loadgen::workload::{Distribution, Workload};
 use tempfile::TempDir;
 
 use crate::case::Case;
+use crate::config::RunConfig;
 use crate::disk_baseline::measure_group_commit;
 use crate::log::Log;
 use crate::process::{on_cpus, own_cpu};
@@ -20,27 +18,6 @@ use crate::servers::Server;
 
 /// Number of connections and pipeline depth during the preload.
 const PRELOAD_CONCURRENCY: (usize, u16) = (16, 64);
-
-/// Settings that apply to all targets.
-#[derive(Clone, Debug)]
-pub(crate) struct RunConfig {
-    /// Number of keys to preload and use.
-    pub keys: u64,
-    pub value_bytes: usize,
-    /// Duration of each measurement.
-    pub duration: Duration,
-    /// Duration of the warm-up before each measurement.
-    pub warmup: Duration,
-    pub server_cpus: CpuSet,
-    /// Set by Ctrl-C.
-    pub stop: Arc<AtomicBool>,
-}
-
-impl RunConfig {
-    pub(crate) fn check_interrupted(&self) -> io::Result<()> {
-        if self.stop.load(Ordering::Relaxed) { Err(io::Error::other("stopped")) } else { Ok(()) }
-    }
-}
 
 /// The result of one measurement.
 #[derive(Clone, Debug)]

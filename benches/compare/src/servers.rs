@@ -16,11 +16,11 @@ use sloop_loadgen::stats::RunStats;
 use sloop_loadgen::workload::OpGenerator;
 use sloop_wire::handshake::Token;
 
+use crate::config::RunConfig;
 use crate::etcd::EtcdCodec;
 use crate::http;
 use crate::process::{Process, ResourceUsage, on_cpus, usage};
 use crate::resp::RespCodec;
-use crate::runner::RunConfig;
 
 /// Maximum time for a server to start accepting requests.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);

@@ -493,18 +493,27 @@ fn key_to_collect(world: &World, partition: Partition, replicas: &[NodeIndex]) -
     let now = world.cluster.env.cluster_time();
     // Deleted keys count as expired at time 0. If the cluster time is unknown, only deleted keys are due for
     // collection.
-    let is_expired = |versions: &VersionSet| {
+    let is_expired = |versions: &VersionSet, now: Option<WallTime>| {
         versions.expires_at().is_some_and(|expires_at| expires_at <= now.unwrap_or(WallTime(0)))
     };
-    // A replica whose clock was ahead may have dropped a value that the others still keep.
+    // A replica whose clock was ahead may have dropped a value that another one still keeps. If the nodes may disagree
+    // on the cluster time, that replica's own opinion decides whether the value has expired.
     let is_kept = |key: &Key| {
-        let mut stored = replicas.iter().filter_map(|index| model.nodes[*index].data.get(key));
-        now.is_some() && stored.any(|versions| !is_expired(versions))
+        replicas.iter().any(|index| {
+            let now = now.or_else(|| cluster_time_at(world, *index));
+            model.nodes[*index].data.get(key).is_some_and(|versions| !is_expired(versions, now))
+        })
     };
     let mut stored = replicas.iter().flat_map(|index| &model.nodes[*index].data);
-    let found =
-        stored.find(|(key, versions)| model.ring.partition(key) == partition && is_expired(versions) && !is_kept(key));
+    let found = stored
+        .find(|(key, versions)| model.ring.partition(key) == partition && is_expired(versions, now) && !is_kept(key));
     found.map(|(key, _)| key.clone())
+}
+
+/// Returns the cluster time according to one node.
+fn cluster_time_at(world: &World, index: NodeIndex) -> Option<WallTime> {
+    let offset_ms = world.cluster.nodes[index].view()?.clock.offset_ms?;
+    Some(WallTime(world.cluster.env.clocks(index).instant.0 / 1_000).offset_by(offset_ms))
 }
 
 fn quiescent_state(world: &mut World) -> QuiescentState {

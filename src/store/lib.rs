@@ -7,6 +7,7 @@
 //! state machines: the runtime drives them with real files, and tests drive them with [`sim_disk`].
 
 mod error;
+mod tree_map;
 pub mod dedup;
 pub mod keyspace;
 pub mod wal;
@@ -26,3 +27,4 @@ pub use gc_queue::QueueRead;
 pub use keyspace::{FlushedPositions, PartitionKey};
 pub use memtable::MAX_PREFETCH;
 pub use memtable::flush::{Flush, UnflushedKey};
+pub use tree_map::{TreeId, TreeMap};

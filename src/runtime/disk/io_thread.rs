@@ -107,14 +107,14 @@ impl IoThread {
         }
     }
 
-    /// Reads one page of a scan. The page size limit ([`Lsm::scan`]) bounds how long a flush can wait behind a scan.
+    /// Reads one page of a scan. The page size limit bounds how long a flush can wait behind a scan.
     fn scan(&self, id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey>, deferred: &mut VecDeque<IoJob>) {
         let should_continue = || {
             self.serve_reads(deferred);
             !deferred.iter().any(|job| matches!(job, IoJob::Exit))
         };
         let partition = scan.partition;
-        let page = match self.lsm.scan(self.ring, scan, unflushed, should_continue) {
+        let page = match self.lsm.tree_of(partition).scan(self.ring, scan, unflushed, should_continue) {
             Ok(Some(page)) => Ok(page),
             Ok(None) => {
                 Err(Unreadable { reason: "the worker has exited".to_owned(), is_corrupt: false, is_undecodable: false })
@@ -126,7 +126,8 @@ impl IoThread {
 
     fn read_queue(&self, read: QueueRead) {
         let partition = read.partition();
-        let page = self.lsm.read_queue(read).map_err(|error| self.report_read_error(partition, &error));
+        let page =
+            self.lsm.tree_of(partition).read_queue(read).map_err(|error| self.report_read_error(partition, &error));
         (self.on_completion)(IoCompletion::QueueRead { partition, page });
     }
 
@@ -217,7 +218,7 @@ mod tests {
     use super::*;
 
     fn io_thread(dir: &std::path::Path) -> (IoThread, flume::Sender<IoJob>, flume::Receiver<IoCompletion>) {
-        let lsm = Lsm::open(dir, 1024 * 1024).unwrap();
+        let lsm = Lsm::open(dir, sloop_store::TreeMap::SINGLE, 1024 * 1024).unwrap();
         let (sender, jobs) = flume::unbounded();
         let (done, completions) = flume::unbounded();
         let on_completion = Box::new(move |completion| drop(done.send(completion)));

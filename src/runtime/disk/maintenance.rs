@@ -276,7 +276,7 @@ impl MaintenanceThread {
         if self.config.clock.instant() < self.compaction_backoff_until {
             return false;
         }
-        self.config.lsm.compact().unwrap_or_else(|error| {
+        self.config.lsm.trees().try_fold(false, |any, tree| Ok(tree.compact()? || any)).unwrap_or_else(|error| {
             self.compaction_backoff_until = self.config.clock.instant() + self.on_compaction_failed(&error);
             false
         })
@@ -302,7 +302,7 @@ impl MaintenanceThread {
         // Stalled flushes are waiting for regular compaction, which a major compaction would block.
         if lsm.should_stall_flushes()
             || lsm.size().bytes_on_disk > MAX_MAJOR_COMPACTION_BYTES
-            || !lsm.needs_major_compaction()?
+            || !lsm.trees().try_fold(false, |any, tree| Ok::<_, LsmError>(any || tree.needs_major_compaction()?))?
         {
             return Ok(());
         }
@@ -312,7 +312,7 @@ impl MaintenanceThread {
     fn major_compact(&self) -> Result<(), LsmError> {
         let lsm = &self.config.lsm;
         let before = lsm.size().bytes_on_disk;
-        lsm.major_compact()?;
+        lsm.trees().try_for_each(|tree| tree.major_compact())?;
         let after = lsm.size().bytes_on_disk;
         if after < before - before / 100 {
             tracing::info!(before, after, "freed the disk space of deleted keys");
@@ -357,7 +357,7 @@ impl MaintenanceThread {
         if lsm.size().bytes_on_disk > MAX_MAJOR_COMPACTION_BYTES {
             return self.on_corruption();
         }
-        match lsm.major_compact() {
+        match lsm.trees().try_for_each(|tree| tree.major_compact()) {
             Ok(()) if !path.exists() => tracing::info!("rewrote the store without the corrupt file: no data was lost"),
             Ok(()) => self.on_corruption(),
             Err(error) if error.is_disk_full() => {
@@ -422,7 +422,7 @@ mod tests {
     #[test]
     fn deep_level_0_triggers_compaction() {
         let dir = tempfile::tempdir().unwrap();
-        let lsm = Lsm::open(dir.path(), 1024 * 1024).unwrap();
+        let lsm = Lsm::open(dir.path(), sloop_store::TreeMap::SINGLE, 1024 * 1024).unwrap();
         while !lsm.should_stall_flushes() {
             let mut flush = Flush::default();
             flush.close_logs_before(1);

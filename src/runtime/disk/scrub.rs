@@ -167,7 +167,7 @@ fn check_partition(lsm: &Lsm, ring: Ring, partition: Partition) -> ScrubResult {
             is_failing = lsm.compact_level_0().is_err();
         }
     };
-    match lsm.verify_partition(ring, partition, compact) {
+    match lsm.tree_of(partition).verify_partition(ring, partition, compact) {
         Ok(trees) if trees.stored == trees.computed => ScrubResult::Healthy(0),
         Ok(trees) => ScrubResult::MerkleMismatch(partition, Box::new(trees)),
         Err(error) if error.is_corruption() => ScrubResult::Unreadable(partition),
@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn periodic_scrub_is_paced_and_manual_is_not() {
         let dir = tempfile::tempdir().unwrap();
-        let lsm = Lsm::open(dir.path(), 1024 * 1024).unwrap();
+        let lsm = Lsm::open(dir.path(), sloop_store::TreeMap::SINGLE, 1024 * 1024).unwrap();
         let mut scrub = Scrub::new(Instant(0), Some(WEEK), 7);
         let times = steps(&mut scrub, &lsm, true);
         let last = times.last().unwrap().since(Instant(0));

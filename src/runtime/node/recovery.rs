@@ -14,7 +14,7 @@ use sloop_store::recovery::CorruptPartitions;
 use sloop_store::recovery::incremental::{ReplayBatch, ReplaySegment};
 use sloop_store::wal::segment::{BLOCK, HeaderError, SegmentHeader};
 use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment};
-use sloop_store::{Flush, FlushedPositions, PartitionKey};
+use sloop_store::{Flush, FlushedPositions, PartitionKey, TreeMap};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId, WallTime};
@@ -54,7 +54,7 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     data_dir.mark_first_boot()?;
     let ballast = Ballast::new(data_dir.ballast_path(), data_dir.wal_dir(), config.cores);
     ballast.release_for_recovery();
-    let mut lsm = Lsm::open(&data_dir.lsm_dir(), memory.block_cache_bytes)?;
+    let mut lsm = Lsm::open(&data_dir.lsm_dir(), TreeMap::SINGLE, memory.block_cache_bytes)?;
     let ring = Ring::new(data_dir.identity.partitions);
     let flushed = lsm.flushed_positions()?;
     let mut scan = find_segments(&data_dir.wal_dir(), &flushed)?;
@@ -168,7 +168,7 @@ impl WalReplayer<'_> {
                 };
                 let before = corrupt.clone();
                 let base = |key: &Key| Ok(lsm.get(&PartitionKey::of(ring, key)).map_err(unreadable)?.map(Arc::new));
-                let tree = |partition| lsm.merkle_tree(partition).map_err(unreadable);
+                let tree = |partition| lsm.tree_of(partition).merkle_tree(partition).map_err(unreadable);
                 let failed = |cause| StartError::Recovery { dir: data_dir.path().to_owned(), cause };
                 let flush = batch.recover(ring, entropy::random_u64(), corrupt, base, tree).map_err(failed)?;
                 if *corrupt != before {

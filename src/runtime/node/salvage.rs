@@ -46,6 +46,7 @@ pub(super) fn salvage(
     };
     // If the node crashes before the swap is complete, the next startup repeats the salvage and discards the same data.
     Corruption { needs_salvage: true, missing: missing.clone() }.write(dir)?;
+    let map = lsm.tree_map();
     lsm.close()?;
     finish_salvage(dir)?;
     let corruption = Corruption { needs_salvage: false, missing };
@@ -55,7 +56,7 @@ pub(super) fn salvage(
     if partitions == 0 {
         remove_corrupt_tree(dir)?;
     }
-    Ok((Lsm::open(&data_dir.lsm_dir(), block_cache_bytes)?, corruption))
+    Ok((Lsm::open(&data_dir.lsm_dir(), map, block_cache_bytes)?, corruption))
 }
 
 fn copy(
@@ -65,8 +66,9 @@ fn copy(
     lost: BTreeSet<Partition>,
 ) -> Result<Result<BTreeSet<Partition>, LsmError>, StartError> {
     let path = start_salvage(data_dir.path())?;
-    let copied = Lsm::open(&path, SALVAGE_CACHE_BYTES).and_then(|target| {
-        let missing = lsm.salvage_into(&target, ring, lost)?;
+    let copied = Lsm::open(&path, lsm.tree_map(), SALVAGE_CACHE_BYTES).and_then(|target| {
+        let missing =
+            lsm.trees().try_fold(lost, |lost, tree| tree.salvage_into(&target.tree(tree.id()), ring, lost))?;
         target.close()?;
         Ok(missing)
     });

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use sloop_store::keyspace;
 
-use super::{L0_COMPACTION_TRIGGER, Lsm, LsmError, TreeSize};
+use super::{L0_COMPACTION_TRIGGER, Lsm, LsmError, Tree, TreeSize};
 
 /// Flushes stall while level 0 has more tables than this, because every read has to check the Bloom filter of each
 /// table.
@@ -36,10 +36,25 @@ const MIN_DELETIONS: u64 = 10_000;
 const MIN_GARBAGE_BYTES: u64 = 64 * 1024 * 1024;
 
 impl Lsm {
+    /// Returns whether flushes must wait for the compaction of any tree.
+    pub fn should_stall_flushes(&self) -> bool {
+        self.trees().any(|tree| tree.should_stall_flushes())
+    }
+
+    /// Compacts until level 0 of each tree is small enough for the next flush.
+    ///
+    /// # Errors
+    /// Returns the error of the first compaction that fails.
+    pub fn compact_level_0(&self) -> Result<(), LsmError> {
+        self.trees().try_for_each(|tree| tree.compact_level_0())
+    }
+}
+
+impl Tree {
     /// Returns whether flushes must wait for compaction to drain level 0 (a write stall).
     pub fn should_stall_flushes(&self) -> bool {
         let tables = self.level_0_tables();
-        tables > L0_STALL_TRIGGER && (tables > L0_HARD_STALL_TRIGGER || !self.failures.compaction.load(Relaxed))
+        tables > L0_STALL_TRIGGER && (tables > L0_HARD_STALL_TRIGGER || !self.state.is_compaction_failing.load(Relaxed))
     }
 
     /// Runs one compaction, on the level that needs it most. Returns false if none is needed. Must only be called from
@@ -49,17 +64,17 @@ impl Lsm {
     /// Fails on an I/O error or a corrupt block, or if the output may not fit on the disk. The data is unchanged.
     pub fn compact(&self) -> Result<bool, LsmError> {
         let Some(bytes) = self.next_compaction_bytes() else {
-            self.failures.compaction.store(false, Relaxed);
+            self.state.is_compaction_failing.store(false, Relaxed);
             return Ok(false);
         };
         let compacted = self.compact_with_space_check(bytes, || self.run_compaction());
-        self.failures.compaction.store(compacted.is_err(), Relaxed);
+        self.state.is_compaction_failing.store(compacted.is_err(), Relaxed);
         compacted.map(|()| true)
     }
 
-    /// Lets flushes continue up to the hard limit on level 0, until the next successful [`Lsm::compact`].
+    /// Lets flushes continue up to the hard limit on level 0, until the next successful [`Tree::compact`].
     pub fn relax_flush_stall(&self) {
-        self.failures.compaction.store(true, Relaxed);
+        self.state.is_compaction_failing.store(true, Relaxed);
     }
 
     /// Compacts until level 0 is small enough for the next flush.
@@ -125,7 +140,7 @@ impl Lsm {
             self.relax_flush_stall();
             self.run_major_compaction()
         })?;
-        self.failures.compaction.store(false, Relaxed);
+        self.state.is_compaction_failing.store(false, Relaxed);
         Ok(())
     }
 }

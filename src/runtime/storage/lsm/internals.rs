@@ -12,7 +12,7 @@ use fjall::{AbstractTree, Database, DatabaseBuilder};
 use lsm_tree::compaction::Choice;
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
 
-use super::{Lsm, LsmError, TreeFile};
+use super::{LsmError, Tree, TreeFile};
 
 /// Returns a builder for a database without background threads. fjall's own worker would compact whether or not the
 /// output fits on the disk, and exit at its first error.
@@ -20,7 +20,7 @@ pub(super) fn database_builder(path: &Path) -> DatabaseBuilder<Database> {
     Database::builder(path).worker_threads_unchecked(0)
 }
 
-impl Lsm {
+impl Tree {
     /// Returns all table and blob files of the current version of the tree.
     pub fn files(&self) -> Vec<TreeFile> {
         let version = self.data.tree.current_version();
@@ -90,6 +90,6 @@ impl Lsm {
 
     /// Returns the sequence number below which no reader needs overwritten entries.
     fn watermark(&self) -> u64 {
-        self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
+        self.lsm.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
     }
 }

@@ -9,9 +9,11 @@ use sloop_store::keyspace;
 use sloop_store::keyspace::PartitionKey;
 use sloop_wire::ring::{Partition, Ring};
 
-use super::{Decode, Lsm, LsmError, Put};
+use super::flush::Put;
+use super::tree::Decode;
+use super::{LsmError, Tree};
 
-impl Lsm {
+impl Tree {
     /// Copies this tree into the empty tree `target`, and returns the partitions that were dropped: those in `lost`,
     /// and those with a corrupt block. Readable keys of dropped partitions are still copied if they have a hint,
     /// because another replica is known to lack them.
@@ -22,12 +24,12 @@ impl Lsm {
     /// Fails on any error other than corruption of this tree. `target` must then be discarded; this tree is unchanged.
     pub fn salvage_into(
         &self,
-        target: &Lsm,
+        target: &Tree,
         ring: Ring,
         mut lost: BTreeSet<Partition>,
     ) -> Result<BTreeSet<Partition>, LsmError> {
         let mut trees = MerkleTrees::default();
-        for partition in (0..ring.partitions()).map(Partition) {
+        for partition in self.lsm.map.partitions_of(self.id, ring) {
             if lost.contains(&partition) {
                 continue;
             }
@@ -52,7 +54,7 @@ impl Lsm {
             for (key, Hint { target, counted }) in &hints {
                 put(&keyspace::hint_key(key, *target), Some(&[u8::from(*counted)]))?;
             }
-            for partition in (0..ring.partitions()).map(Partition) {
+            for partition in self.lsm.map.partitions_of(self.id, ring) {
                 if !lost.contains(&partition) {
                     self.copy_partition(partition, put)?;
                     continue;
@@ -142,7 +144,7 @@ mod tests {
 
     use super::*;
     use crate::storage::lsm::FileStatus;
-    use crate::storage::lsm::tests::{new_lsm, open};
+    use crate::storage::lsm::tests::{new_lsm, only_tree, open};
 
     /// Returns enough keys to fill several blocks.
     fn entries() -> Vec<(PartitionKey, VersionSet)> {
@@ -165,11 +167,12 @@ mod tests {
         let (_dir, tree) = new_lsm();
         let (_new_dir, salvaged) = new_lsm();
         tree.write_flush(&fixtures::flush(ring(), entries.clone()), || {}).unwrap();
-        let lost = tree.salvage_into(&salvaged, ring(), [Partition(1)].into()).unwrap();
+        let lost = only_tree(&tree).salvage_into(&only_tree(&salvaged), ring(), [Partition(1)].into()).unwrap();
 
         let deleted = entries.iter().step_by(2).filter(|(key, _)| !lost.contains(&key.partition));
         let expected: Vec<_> = deleted.map(|(key, _)| key.key.clone()).collect();
-        let queued = salvaged.collect_entries(keyspace::QUEUE_PREFIX, keyspace::decode_queue_entry).unwrap();
+        let queued =
+            only_tree(&salvaged).collect_entries(keyspace::QUEUE_PREFIX, keyspace::decode_queue_entry).unwrap();
         assert_eq!(queued.into_iter().map(|(position, _)| position.key).collect::<Vec<_>>(), expected);
     }
 
@@ -191,14 +194,14 @@ mod tests {
 
         let tree = open(&dir).unwrap();
         let (_new_dir, salvaged) = new_lsm();
-        let lost = tree.salvage_into(&salvaged, ring(), BTreeSet::new()).unwrap();
+        let lost = only_tree(&tree).salvage_into(&only_tree(&salvaged), ring(), BTreeSet::new()).unwrap();
         assert!((1..4).contains(&lost.len()), "a block spans few partitions: {lost:?}");
         for (key, versions) in &entries {
             let expected = (!lost.contains(&key.partition)).then(|| versions.clone());
             assert_eq!(salvaged.get(key).unwrap(), expected, "{key:?}");
         }
         for partition in (0..ring().partitions()).map(Partition) {
-            let verified = salvaged.verify_partition(ring(), partition, || {}).unwrap();
+            let verified = only_tree(&salvaged).verify_partition(ring(), partition, || {}).unwrap();
             assert_eq!(verified.stored, verified.computed);
         }
         assert!(salvaged.files().iter().all(|file| matches!(file.verify(), Ok(FileStatus::Intact(_)))));

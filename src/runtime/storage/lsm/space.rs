@@ -5,8 +5,6 @@
 //! free. Other processes do not respect the reserve, so part of it is held in a ballast file, which shrinks when the
 //! node needs the space.
 
-#![expect(clippy::disallowed_types, reason = "only threads that block on the disk anyway take these locks")]
-
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -18,7 +16,7 @@ use std::{fs, io};
 use rustix::fs::{FallocateFlags, StatVfs, fallocate, statvfs};
 
 use super::compaction::{BLOB_GC_DIVISOR, MAX_MAJOR_COMPACTION_BYTES};
-use super::{Lsm, LsmError};
+use super::{Lsm, LsmError, Tree};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -112,7 +110,7 @@ impl Ballast {
     }
 }
 
-/// Disk space accounting, shared by all handles to a tree.
+/// Disk space accounting, shared by all trees.
 #[derive(Debug, Default)]
 pub struct DiskSpace {
     ballast: Option<Ballast>,
@@ -213,13 +211,13 @@ impl Lsm {
             obsolete_files.retain(|path| path.exists());
             !obsolete_files.is_empty()
         };
-        if has_obsolete && let Err(error) = self.drop_old_versions() {
+        if has_obsolete && let Err(error) = self.trees().try_for_each(|tree| tree.drop_old_versions()) {
             tracing::debug!(%error, "cannot remove obsolete files of the store");
         }
         // Skip this during a flush, which may be using space from the ballast, and whose files look like orphans.
         if let Ok(_no_flushes) = self.space.flushes.try_write() {
             if self.space.has_orphans.swap(false, Relaxed)
-                && let Err(error) = self.remove_orphans()
+                && let Err(error) = self.trees().try_for_each(|tree| tree.remove_orphans())
             {
                 tracing::warn!(%error, "cannot remove the files of a failed flush or compaction");
             }
@@ -243,7 +241,7 @@ impl Lsm {
                 ballast.truncate(ballast.bytes().saturating_sub(needed - free));
                 Ok(())
             }
-            _ => Err(LsmError::NoSpace { path: self.path.clone(), needed, free }),
+            _ => Err(LsmError::NoSpace { path: self.path.to_path_buf(), needed, free }),
         }
     }
 
@@ -256,30 +254,6 @@ impl Lsm {
         }
     }
 
-    /// Runs a compaction that writes at most `bytes`, and frees the space of its input.
-    pub(super) fn compact_with_space_check(
-        &self,
-        bytes: u64,
-        compact: impl FnOnce() -> Result<(), LsmError>,
-    ) -> Result<(), LsmError> {
-        self.ensure_space(bytes)?;
-        let before = self.file_paths();
-        {
-            let mut ledger = self.space.ledger();
-            ledger.before_compaction = Some(self.usage(&ledger));
-        }
-        let result = compact();
-        {
-            let mut ledger = self.space.ledger();
-            ledger.before_compaction = None;
-            ledger.obsolete_files.extend(before.difference(&self.file_paths()).cloned());
-        }
-        result.inspect_err(|error| self.space.record_failure(error))?;
-        self.drop_old_versions()?;
-        self.measure_space();
-        Ok(())
-    }
-
     fn usage(&self, ledger: &Ledger) -> Usage {
         let obsolete_bytes: u64 =
             ledger.obsolete_files.iter().filter_map(|path| Some(fs::metadata(path).ok()?.len())).sum();
@@ -287,8 +261,44 @@ impl Lsm {
             free: free_bytes(&self.path).saturating_add(obsolete_bytes),
             spare_ballast: self.space.ballast.as_ref().map_or(0, Ballast::spare_bytes),
             tree: self.size().bytes_on_disk,
-            tables: self.table_bytes(),
+            tables: self.trees().map(|tree| tree.table_bytes()).sum(),
         }
+    }
+
+    fn adjust_ballast(&self) {
+        let Some(ballast) = &self.space.ballast else { return };
+        let result = ballast.adjust();
+        let was_failing = self.space.is_ballast_failing.swap(result.is_err(), Relaxed);
+        if !was_failing && let Err(error) = result {
+            tracing::warn!(path = %ballast.path.display(), %error, "cannot allocate the ballast file: if another \
+                                                                     process fills the disk, the node may not restart");
+        }
+    }
+}
+
+impl Tree {
+    /// Runs a compaction that writes at most `bytes`, and frees the space of its input.
+    pub(super) fn compact_with_space_check(
+        &self,
+        bytes: u64,
+        compact: impl FnOnce() -> Result<(), LsmError>,
+    ) -> Result<(), LsmError> {
+        self.lsm.ensure_space(bytes)?;
+        let before = self.file_paths();
+        {
+            let mut ledger = self.lsm.space.ledger();
+            ledger.before_compaction = Some(self.lsm.usage(&ledger));
+        }
+        let result = compact();
+        {
+            let mut ledger = self.lsm.space.ledger();
+            ledger.before_compaction = None;
+            ledger.obsolete_files.extend(before.difference(&self.file_paths()).cloned());
+        }
+        result.inspect_err(|error| self.lsm.space.record_failure(error))?;
+        self.drop_old_versions()?;
+        self.lsm.measure_space();
+        Ok(())
     }
 
     fn file_paths(&self) -> BTreeSet<PathBuf> {
@@ -300,11 +310,11 @@ impl Lsm {
         // If only the final fsync failed, the manifest on disk still lists the output files, which must stay until it
         // is replaced.
         if !self.is_manifest_current()? {
-            self.space.has_orphans.store(true, Relaxed);
+            self.lsm.space.has_orphans.store(true, Relaxed);
             return Ok(());
         }
         let mut live = self.file_paths();
-        live.extend(self.space.ledger().obsolete_files.iter().cloned());
+        live.extend(self.lsm.space.ledger().obsolete_files.iter().cloned());
         for dir in self.file_dirs() {
             for entry in fs::read_dir(dir)? {
                 let path = entry?.path();
@@ -314,16 +324,6 @@ impl Lsm {
             }
         }
         Ok(())
-    }
-
-    fn adjust_ballast(&self) {
-        let Some(ballast) = &self.space.ballast else { return };
-        let result = ballast.adjust();
-        let was_failing = self.space.is_ballast_failing.swap(result.is_err(), Relaxed);
-        if !was_failing && let Err(error) = result {
-            tracing::warn!(path = %ballast.path.display(), %error, "cannot allocate the ballast file: if another \
-                                                                     process fills the disk, the node may not restart");
-        }
     }
 }
 

@@ -1,21 +1,23 @@
+use std::ops::Bound;
 use std::{fs, io};
 
 use bytes::Bytes;
 use rustix::io::Errno;
 use sloop_protocol::ids::Lsn;
-use sloop_protocol::io::{KeyDigest, ScanMode};
-use sloop_protocol::merkle::{LeafSet, MerkleTree, key_digest};
-use sloop_store::fixtures;
+use sloop_protocol::io::{KeyDigest, Scan, ScanMode};
+use sloop_protocol::merkle::{LeafIndex, LeafSet, MerkleTree, key_digest};
 use sloop_store::fixtures::{TestShard, flush_of, key, log_id, ring, versions_of, with_value};
 use sloop_store::memtable::flush::StoredVersions;
+use sloop_store::{Flush, UnflushedKey, fixtures};
 use sloop_wire::types::{ActorId, Dot, Key, NodeId, WallTime};
 use tempfile::TempDir;
 
 use super::compaction::{L0_HARD_STALL_TRIGGER, L0_STALL_TRIGGER, is_half_garbage};
+use super::scan::page_range;
 use super::*;
 
 pub(super) fn open(dir: &TempDir) -> Result<Lsm, LsmError> {
-    Lsm::open(dir.path(), 1024 * 1024)
+    Lsm::open(dir.path(), TreeMap::SINGLE, 1024 * 1024)
 }
 
 /// Creates an empty tree, and returns it with its directory.
@@ -23,6 +25,10 @@ pub(super) fn new_lsm() -> (TempDir, Lsm) {
     let dir = tempfile::tempdir().unwrap();
     let lsm = open(&dir).unwrap();
     (dir, lsm)
+}
+
+pub(super) fn only_tree(lsm: &Lsm) -> Tree {
+    lsm.tree(TreeId(0))
 }
 
 /// Builds a flush from keys with explicit partitions.
@@ -60,9 +66,9 @@ fn failing_compaction_relaxes_the_flush_stall() {
         lsm.write_flush(&flush_at([(nth_key(0), None)]), || {}).unwrap();
         assert_eq!(lsm.should_stall_flushes(), n == L0_STALL_TRIGGER);
     }
-    lsm.relax_flush_stall();
+    only_tree(&lsm).relax_flush_stall();
     assert!(!lsm.should_stall_flushes(), "flushes do not wait for a compaction that cannot run");
-    for n in 0..=L0_HARD_STALL_TRIGGER - lsm.level_0_tables() {
+    for n in 0..=L0_HARD_STALL_TRIGGER - only_tree(&lsm).level_0_tables() {
         write_key(&lsm, &n.to_string());
     }
     assert!(lsm.should_stall_flushes());
@@ -156,7 +162,7 @@ fn major_compaction_frees_space_of_deleted_keys() {
     };
     lsm.write_flush(&fixtures::flush(ring(), (0..50_000).map(|n| (nth_key(n), versions(n)))), || {}).unwrap();
     let full = lsm.size();
-    assert!(full.bytes_on_disk > 8_000_000 && !lsm.needs_major_compaction().unwrap(), "{full:?}");
+    assert!(full.bytes_on_disk > 8_000_000 && !only_tree(&lsm).needs_major_compaction().unwrap(), "{full:?}");
 
     let mut flush = flush_at((0..50_000).map(|n| (nth_key(n), None)));
     flush.set_position(log_id(1), Lsn(1));
@@ -164,14 +170,14 @@ fn major_compaction_frees_space_of_deleted_keys() {
         flush.put_merkle_tree(nth_key(n).partition, &MerkleTree::default());
     }
     lsm.write_flush(&flush, || {}).unwrap();
-    assert!(lsm.snapshot().count() == 0 && lsm.needs_major_compaction().unwrap(), "{:?}", lsm.size());
+    assert!(lsm.snapshot().count() == 0 && only_tree(&lsm).needs_major_compaction().unwrap(), "{:?}", lsm.size());
     assert!(lsm.merkle_trees().unwrap().iter().next().is_none());
 
-    lsm.major_compact().unwrap();
+    only_tree(&lsm).major_compact().unwrap();
     let left = lsm.size();
     assert!(left.bytes_on_disk < 100_000 && left.approximate_keys < 100, "{full:?} became {left:?}");
-    assert!(!lsm.needs_major_compaction().unwrap());
-    let files = dir_size(lsm.data.path());
+    assert!(!only_tree(&lsm).needs_major_compaction().unwrap());
+    let files = dir_size(only_tree(&lsm).data.path());
     assert!(files < 200_000, "{files} bytes of files are left");
 }
 
@@ -183,11 +189,11 @@ fn reads_continue_during_major_compaction() {
     let mut reader = lsm.snapshot();
     assert!(reader.next().is_some());
     lsm.write_flush(&flush_at((0..1_000).map(|n| (nth_key(n), None))), || {}).unwrap();
-    lsm.major_compact().unwrap();
+    only_tree(&lsm).major_compact().unwrap();
     assert_eq!(reader.map(Result::unwrap).count(), 999);
 
-    lsm.major_compact().unwrap();
-    let files = dir_size(lsm.data.path());
+    only_tree(&lsm).major_compact().unwrap();
+    let files = dir_size(only_tree(&lsm).data.path());
     assert!(files < 100_000, "{files} bytes of files are left");
 }
 
@@ -257,7 +263,8 @@ fn scan_merges_tree_with_memtable() {
         let mode = ScanMode::Versions { known: known.clone(), max_bytes: 1_000 };
         let wanted = |key: &Key| after.as_ref().is_none_or(|after| after < key);
         let newer = newer.iter().filter(|unflushed| wanted(&unflushed.key)).cloned().collect();
-        let page = lsm.scan(ring(), scan(LeafSet::ALL, after.clone(), mode), newer, || true).unwrap().unwrap();
+        let page =
+            only_tree(&lsm).scan(ring(), scan(LeafSet::ALL, after.clone(), mode), newer, || true).unwrap().unwrap();
         assert!(page.entries.len() < 10, "the page is bounded");
         for (matched, on_page) in matched.iter_mut().zip(&page.matched) {
             *matched |= on_page;
@@ -282,7 +289,7 @@ fn digest_scan_returns_only_requested_leaves() {
     entries[9].1 = Arc::new(entries[9].1.create(Dot { actor: ActorId(9), counter: 9 }, write).unwrap().versions);
     write_keys(&lsm, &entries);
     let digests = |leaves, after, max| {
-        lsm.scan(ring(), scan(leaves, after, ScanMode::Digests { max }), vec![], || true).unwrap().unwrap()
+        only_tree(&lsm).scan(ring(), scan(leaves, after, ScanMode::Digests { max }), vec![], || true).unwrap().unwrap()
     };
     let leaf = |key: &Key| LeafIndex::of(ring(), key);
     let leaves: LeafSet = [leaf(&entries[9].0), leaf(&entries[30].0)].into_iter().collect();
@@ -308,12 +315,12 @@ fn scan_skips_values_of_other_leaves() {
     write_keys(&lsm, &entries);
 
     // Truncate the blob file of the first value, so that every read of it fails.
-    for file in fs::read_dir(lsm.data.path().join("blobs")).unwrap() {
+    for file in fs::read_dir(only_tree(&lsm).data.path().join("blobs")).unwrap() {
         fs::OpenOptions::new().write(true).open(file.unwrap().path()).unwrap().set_len(0).unwrap();
     }
     let digests = |n: usize| {
         let leaves = [leaf(&entries[n].0)].into_iter().collect();
-        lsm.scan(ring(), scan(leaves, None, ScanMode::Digests { max: 10 }), vec![], || true)
+        only_tree(&lsm).scan(ring(), scan(leaves, None, ScanMode::Digests { max: 10 }), vec![], || true)
     };
     assert!(digests(0).is_err());
     let page = digests(1).unwrap().unwrap();
@@ -325,15 +332,15 @@ fn scan_can_be_cancelled() {
     let (_dir, lsm) = new_lsm();
     write_keys(&lsm, &sorted_keys(YIELD_ENTRIES));
     let all = || scan(LeafSet::ALL, None, ScanMode::Digests { max: usize::MAX });
-    assert_eq!(lsm.scan(ring(), all(), vec![], || false).unwrap(), None);
-    assert_eq!(lsm.scan(ring(), all(), vec![], || true).unwrap().unwrap().digests.len(), YIELD_ENTRIES);
+    assert_eq!(only_tree(&lsm).scan(ring(), all(), vec![], || false).unwrap(), None);
+    assert_eq!(only_tree(&lsm).scan(ring(), all(), vec![], || true).unwrap().unwrap().digests.len(), YIELD_ENTRIES);
 }
 
 /// Every flipped bit in a manifest or in `current` is detected. fjall would open some of them as a different tree.
 #[test]
 fn corrupt_manifest_is_rejected_with_its_path() {
     let (dir, lsm) = new_lsm();
-    let tree_dir = lsm.data.path().to_owned();
+    let tree_dir = only_tree(&lsm).data.path().to_owned();
     write_key(&lsm, "a");
     write_key(&lsm, "b");
     lsm.close().unwrap();
@@ -369,30 +376,30 @@ fn undecodable_key_does_not_fail_its_partition() {
     let entries = sorted_keys(3);
     write_keys(&lsm, &entries);
     let broken = PartitionKey { partition: Partition(0), key: entries[1].0.clone() };
-    lsm.write_entries(|put| put(&broken.data_key(), Some(b"\xff"))).unwrap();
+    only_tree(&lsm).write_entries(|put| put(&broken.data_key(), Some(b"\xff"))).unwrap();
 
     let error = lsm.get(&broken).unwrap_err();
     assert!(error.is_undecodable() && error.to_string().contains("Delete the key"), "{error}");
     let all = scan(LeafSet::ALL, None, ScanMode::Digests { max: 10 });
-    let page = lsm.scan(ring(), all, vec![], || true).unwrap().unwrap();
+    let page = only_tree(&lsm).scan(ring(), all, vec![], || true).unwrap().unwrap();
     assert_eq!(page.digests.iter().map(|name| &name.key).collect::<Vec<_>>(), [&entries[0].0, &entries[2].0]);
     assert_eq!(lsm.snapshot().map(Result::unwrap).count(), 2);
-    lsm.verify_partition(ring(), Partition(0), || {}).unwrap();
+    only_tree(&lsm).verify_partition(ring(), Partition(0), || {}).unwrap();
 }
 
 #[test]
 fn failed_flush_leaves_no_orphan_files() {
     let (dir, lsm) = new_lsm();
     write_key(&lsm, "a");
-    let before = dir_size(lsm.data.path());
-    let failed = lsm.write_entries(|put| {
+    let before = dir_size(only_tree(&lsm).data.path());
+    let failed = only_tree(&lsm).write_entries(|put| {
         put(b"x", Some(&random_bytes(0, 1_000_000)))?;
-        Err(lsm.error("cannot write to", io::Error::from(Errno::NOSPC).into()))
+        Err(only_tree(&lsm).error("cannot write to", io::Error::from(Errno::NOSPC).into()))
     });
-    assert!(failed.is_err() && dir_size(lsm.data.path()) > before);
+    assert!(failed.is_err() && dir_size(only_tree(&lsm).data.path()) > before);
 
     lsm.clean_up();
-    assert_eq!(dir_size(lsm.data.path()), before);
+    assert_eq!(dir_size(only_tree(&lsm).data.path()), before);
     lsm.close().unwrap();
     assert!(open(&dir).unwrap().get(&PartitionKey::of(ring(), &key("a"))).unwrap().is_some());
 }

@@ -11,7 +11,7 @@ use sloop_store::keyspace;
 use sloop_wire::ring::{Partition, Ring};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Lsm, LsmError, YIELD_ENTRIES};
+use super::{LsmError, Tree, YIELD_ENTRIES};
 
 /// Size of the read buffer, in bytes.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -72,7 +72,7 @@ impl TreeFile {
     }
 }
 
-impl Lsm {
+impl Tree {
     /// Recomputes a partition's Merkle tree from its data. Calls `on_yield` every 512 entries, so that the thread can
     /// do other work.
     ///
@@ -84,7 +84,7 @@ impl Lsm {
         partition: Partition,
         mut on_yield: impl FnMut(),
     ) -> Result<VerifiedPartition, LsmError> {
-        let snapshot = self.database.snapshot();
+        let snapshot = self.lsm.database.snapshot();
         let key = keyspace::merkle_key(partition);
         let stored = snapshot.get(&self.data, &key).map_err(|cause| self.read_error(cause))?;
         let stored = stored.map(|value| keyspace::decode_merkle_tree(&key, &value)).transpose();

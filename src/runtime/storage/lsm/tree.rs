@@ -1,0 +1,184 @@
+//! One LSM tree of the store, and its point reads.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use fjall::{Guard, Keyspace, KvPair, Readable};
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::codec::versions;
+use sloop_protocol::gc_queue::QueuePage;
+use sloop_protocol::io::Hint;
+use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
+use sloop_store::keyspace::{self, KeyspaceError};
+use sloop_store::{FlushedPositions, PartitionKey, QueueRead, TreeId};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::Key;
+
+use super::error::error;
+use super::{Lsm, LsmError};
+
+/// The size of an LSM tree or of the whole store, according to its table metadata.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct TreeSize {
+    /// Number of entries in all tables, which is an upper bound on the number of keys. It includes hints, dedup blocks,
+    /// deletions, and overwritten entries that have not been compacted yet.
+    pub approximate_keys: u64,
+    /// Total size of the tables and blob files, in bytes.
+    pub bytes_on_disk: u64,
+}
+
+/// A handle to one LSM tree, which holds everything about its partitions. It is cheap to clone.
+///
+/// The store may replace a tree's keyspace, so get a new handle from [`Lsm::tree`] for each job.
+#[derive(Clone)]
+pub struct Tree {
+    pub(super) lsm: Lsm,
+    pub(super) id: TreeId,
+    pub(super) data: Keyspace,
+    pub(super) state: Arc<TreeState>,
+}
+
+/// The state that all handles to a tree share.
+#[derive(Debug, Default)]
+pub(super) struct TreeState {
+    /// Whether compaction is failing or unable to run.
+    pub(super) is_compaction_failing: AtomicBool,
+}
+
+impl Tree {
+    /// Returns the id of the tree.
+    pub fn id(&self) -> TreeId {
+        self.id
+    }
+
+    /// Reads a key's versions.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or a corrupt block, or with [`LsmError::Undecodable`] if only this entry is invalid.
+    pub fn get(&self, key: &PartitionKey) -> Result<Option<VersionSet>, LsmError> {
+        match self.data.get(key.data_key()).map_err(|cause| self.read_error(cause))? {
+            None => Ok(None),
+            Some(value) => self.decode(&key.key, &value).map(Some),
+        }
+    }
+
+    /// Reads how far each WAL has been flushed.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or a corrupt entry.
+    pub fn flushed_positions(&self) -> Result<FlushedPositions, LsmError> {
+        let mut positions = FlushedPositions::default();
+        for entry in self.data.prefix(keyspace::META_PREFIX) {
+            let (key, value) = self.read_entry(entry)?;
+            positions.decode_entry(&key, &value).map_err(|cause| self.entry_error(cause))?;
+        }
+        Ok(positions)
+    }
+
+    /// Reads the Merkle tree of a partition. Returns `None` if the partition is empty.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or a corrupt entry.
+    pub fn merkle_tree(&self, partition: Partition) -> Result<Option<MerkleTree>, LsmError> {
+        let key = keyspace::merkle_key(partition);
+        let Some(value) = self.data.get(&key).map_err(|cause| self.read_error(cause))? else {
+            return Ok(None);
+        };
+        keyspace::decode_merkle_tree(&key, &value).map(|(_, tree)| Some(tree)).map_err(|cause| self.entry_error(cause))
+    }
+
+    /// Reads the Merkle trees of all partitions in this tree.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or a corrupt entry.
+    pub fn merkle_trees(&self) -> Result<MerkleTrees, LsmError> {
+        let mut merkle_trees = MerkleTrees::default();
+        for (partition, tree) in self.collect_entries(keyspace::MERKLE_PREFIX, keyspace::decode_merkle_tree)? {
+            merkle_trees.insert(partition, tree);
+        }
+        Ok(merkle_trees)
+    }
+
+    /// Reads all hints with their keys, ordered by target node, partition and key.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or a corrupt entry.
+    pub fn hints(&self) -> Result<Vec<(PartitionKey, Hint)>, LsmError> {
+        self.collect_entries(keyspace::HINT_PREFIX, keyspace::decode_hint)
+    }
+
+    /// Returns the size of the tree without reading data.
+    pub fn size(&self) -> TreeSize {
+        TreeSize { approximate_keys: self.data.approximate_len() as u64, bytes_on_disk: self.data.disk_space() }
+    }
+
+    /// Completes a read of a garbage collection queue.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or a corrupt entry.
+    pub fn read_queue(&self, read: QueueRead) -> Result<QueuePage, LsmError> {
+        let entries = self.data.range(read.stored_keys());
+        let stored = entries.map(|entry| self.decode_entry(entry, keyspace::decode_queue_entry));
+        read.finish(stored)
+    }
+
+    /// Iterates over a snapshot of all keys and their versions, ordered by partition and key.
+    pub fn snapshot(&self) -> impl Iterator<Item = Result<(PartitionKey, VersionSet), LsmError>> + use<> {
+        let tree = self.clone();
+        let entries = self.lsm.database.snapshot().prefix(&self.data, keyspace::DATA_PREFIX);
+        entries.filter_map(move |entry| tree.read_versions(entry).transpose())
+    }
+
+    pub(super) fn collect_entries<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> Result<Vec<T>, LsmError> {
+        self.entries(prefix, decode).collect()
+    }
+
+    pub(super) fn entries<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> impl Iterator<Item = Result<T, LsmError>> {
+        self.data.prefix(prefix).map(move |entry| self.decode_entry(entry, decode))
+    }
+
+    pub(super) fn read_entry(&self, entry: Guard) -> Result<KvPair, LsmError> {
+        entry.into_inner().map_err(|cause| self.read_error(cause))
+    }
+
+    pub(super) fn decode_entry<T>(&self, entry: Guard, decode: Decode<T>) -> Result<T, LsmError> {
+        let (key, value) = self.read_entry(entry)?;
+        decode(&key, &value).map_err(|cause| self.entry_error(cause))
+    }
+
+    /// Reads a user key and its versions. Returns `None` if the versions cannot be decoded.
+    pub(super) fn read_versions(&self, entry: Guard) -> Result<Option<(PartitionKey, VersionSet)>, LsmError> {
+        let (key, value) = self.read_entry(entry)?;
+        let key = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
+        Ok(self.decode_or_skip(&key.key, &value).map(|versions| (key, versions)))
+    }
+
+    pub(super) fn decode(&self, key: &Key, value: &[u8]) -> Result<VersionSet, LsmError> {
+        versions::decode_versions(value).map_err(|cause| LsmError::Undecodable {
+            path: self.lsm.path.to_path_buf(),
+            key: Box::new(key.clone()),
+            cause,
+        })
+    }
+
+    /// Decodes a key's versions during a scan. An undecodable entry is logged and skipped, so that it does not fail the
+    /// listings, backups and transfers of its whole partition.
+    pub(super) fn decode_or_skip(&self, key: &Key, value: &[u8]) -> Option<VersionSet> {
+        self.decode(key, value).inspect_err(|error| tracing::error!(%error, "skipping a key")).ok()
+    }
+
+    pub(super) fn error(&self, operation: &'static str, cause: fjall::Error) -> LsmError {
+        error(operation, &self.lsm.path, cause)
+    }
+
+    pub(super) fn read_error(&self, cause: fjall::Error) -> LsmError {
+        self.error("cannot read", cause)
+    }
+
+    pub(super) fn entry_error(&self, cause: KeyspaceError) -> LsmError {
+        LsmError::Entry { path: self.lsm.path.to_path_buf(), cause }
+    }
+}
+
+/// Decodes an entry from its key and value.
+pub(super) type Decode<T> = fn(&[u8], &[u8]) -> Result<T, KeyspaceError>;

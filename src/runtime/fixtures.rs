@@ -46,7 +46,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) const CORES: ShardMap = ShardMap { count: 2, salt: 1 };
 
-/// Worker 0 of two, with 64 KiB of response memory. The other worker and the I/O thread never run.
+/// Worker 0 of two, with 64 KiB of response memory. The other worker and the I/O threads never run.
 pub(super) struct TestWorker {
     pub(super) worker: Worker,
     pub(super) connections: Connections,
@@ -97,7 +97,7 @@ impl TestWorker {
             cores: CORES,
             info,
             inboxes: vec![own_inbox.into(), other_inbox.into()],
-            io_jobs,
+            submit_io: Box::new(move |job| io_jobs.send(job).unwrap()),
             space: Arc::default(),
             maintenance: flume::unbounded().0,
             metrics: WorkerMetrics::new(Arc::new(NoopRecorder), id),

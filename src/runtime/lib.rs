@@ -1,4 +1,4 @@
-//! The thread-per-core runtime of a node: one worker and one I/O thread for each CPU core.
+//! The thread-per-core runtime of a node: one worker for each CPU core, with its I/O threads.
 //!
 //! A worker contains no protocol logic. It passes inputs to its shard of the [`protocol`](sloop_protocol) and performs
 //! the resulting effects. Workers share no mutable state and communicate by messages, so no request waits for a lock.

@@ -1,11 +1,10 @@
-//! The I/O thread of a worker. Calls into the LSM tree block, so this thread serves the worker's cache misses and
-//! scans, and flushes its memtables.
-//!
-//! Point reads do not wait for a flush to finish: the thread serves them after every 512 flushed entries.
+//! The I/O threads of a worker. Calls into the LSM tree block, so other threads make them: a pool of readers serves
+//! cache misses, one thread scans, and one flushes memtables. No kind of job waits for another.
 
-use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
@@ -19,10 +18,22 @@ use sloop_wire::types::{CoreId, Key};
 
 use super::maintenance::MaintenanceCommand;
 use super::priority::{IO_THREAD_NICE, lower_priority};
+use super::readers::{Reader, ReaderPool};
 use crate::clock::Clock;
 use crate::storage::lsm::{Lsm, LsmError};
 
-/// A job that a worker submits to its I/O thread.
+/// Number of reader threads that the workers of a node divide among them. An NVMe drive gains little from more reads
+/// in flight.
+const NODE_READERS: usize = 256;
+
+/// Bounds on the size of one worker's reader pool.
+const MIN_READERS: usize = 4;
+const MAX_READERS: usize = 16;
+
+/// Interval at which [`wait_while`] checks its condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A job that a worker submits to its I/O threads.
 #[derive(Debug)]
 pub enum IoJob {
     /// Read keys that missed the cache.
@@ -33,17 +44,15 @@ pub enum IoJob {
     ReadQueue(QueueRead),
     /// Write a frozen memtable to the LSM tree.
     Flush(Arc<Flush>),
-    /// The worker has exited.
-    Exit,
 }
 
 /// A key and its versions in the LSM tree.
 pub type Fetched = (Key, Result<Option<Arc<VersionSet>>, Unreadable>);
 
-/// The result of an [`IoJob`].
+/// The result of an [`IoJob`]. Jobs may complete in any order.
 #[derive(Debug)]
 pub enum IoCompletion {
-    /// The results for some or all keys of a fetch, in the order requested.
+    /// The results for some keys of one or more fetches.
     Fetched { fetched: Vec<Fetched>, elapsed: Duration },
     /// A page of keys.
     Scanned { id: ScanId, page: Result<ScanPage, Unreadable> },
@@ -53,74 +62,146 @@ pub enum IoCompletion {
     Flushed { outcome: Result<(), DiskError>, elapsed: Duration },
 }
 
-/// The I/O thread of one worker.
-pub struct IoThread {
+/// What the I/O threads of one worker need to perform its jobs.
+pub struct IoContext {
     pub core: CoreId,
     pub clock: Clock,
     pub ring: Ring,
     pub lsm: Lsm,
-    /// The job queue. The thread exits when the sender is dropped.
-    pub jobs: flume::Receiver<IoJob>,
     pub maintenance: flume::Sender<MaintenanceCommand>,
-    pub on_completion: Box<dyn Fn(IoCompletion) + Send>,
+    pub on_completion: Box<dyn Fn(IoCompletion) + Send + Sync>,
 }
 
-/// Size in bytes at which a fetch passes its results so far to the worker, since all of them may not fit in memory.
-const FETCH_BATCH_BYTES: usize = 4 * 1024 * 1024;
+/// The I/O threads of one worker. Dropping this makes them exit without waiting for them.
+pub struct IoThreads {
+    queues: Arc<Queues>,
+    threads: Vec<JoinHandle<()>>,
+}
 
-/// Interval at which [`IoThread::wait_while`] checks its condition. Reads interrupt the wait.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+struct Queues {
+    reads: ReaderPool<IoContext>,
+    scans: flume::Sender<Option<Task>>,
+    writes: flume::Sender<Option<Task>>,
+    is_closed: AtomicBool,
+}
 
-impl IoThread {
-    pub fn start(self) -> io::Result<JoinHandle<()>> {
-        let thread = Builder::new().name(format!("store-{}", self.core));
-        thread.spawn(move || {
-            lower_priority(IO_THREAD_NICE);
-            self.run();
-        })
+/// A job of the scan thread or the flush thread. The flag is set once the worker has exited.
+type Task = Box<dyn FnOnce(&IoContext, &AtomicBool) + Send>;
+
+/// A job of the reader pool.
+pub(super) enum Read {
+    Key(Key),
+    Queue(Box<QueueRead>),
+}
+
+impl IoThreads {
+    /// Starts the threads for one of the node's `cores` workers.
+    ///
+    /// # Errors
+    /// If a thread cannot be started.
+    pub fn start(context: IoContext, cores: u16) -> io::Result<IoThreads> {
+        let core = context.core;
+        let context = Arc::new(context);
+        let max_readers = (NODE_READERS / usize::from(cores)).clamp(MIN_READERS, MAX_READERS);
+        let reader_name = format!("read-{core}");
+        let reads = ReaderPool::new(reader_name.clone(), max_readers, context.clock);
+        let (scans, scan_tasks) = flume::unbounded();
+        let (writes, write_tasks) = flume::unbounded();
+        let queues = Arc::new(Queues { reads, scans, writes, is_closed: AtomicBool::new(false) });
+        let mut io = IoThreads { queues, threads: Vec::new() };
+        for (name, tasks) in [(format!("scan-{core}"), scan_tasks), (format!("store-{core}"), write_tasks)] {
+            let (context, queues) = (Arc::clone(&context), Arc::clone(&io.queues));
+            io.threads.push(Builder::new().name(name).spawn(move || context.run_tasks(&tasks, &queues.is_closed))?);
+        }
+        let queues = Arc::clone(&io.queues);
+        io.threads.push(Builder::new().name(reader_name).spawn(move || queues.reads.run(&context))?);
+        Ok(io)
     }
 
-    /// Runs jobs until the worker has exited.
-    fn run(self) {
-        let mut deferred = VecDeque::new();
-        while let Some(job) = deferred.pop_front().or_else(|| self.jobs.recv().ok()) {
-            match job {
-                IoJob::Fetch(keys) => self.fetch(keys),
-                IoJob::Scan { id, scan, unflushed } => self.scan(id, scan, unflushed, &mut deferred),
-                IoJob::ReadQueue(read) => self.read_queue(read),
-                IoJob::Flush(flush) => self.write_flush(flush, &mut deferred),
-                IoJob::Exit => return,
-            }
+    /// Returns a function that submits a job without blocking.
+    pub fn submitter(&self) -> Box<dyn Fn(IoJob) + Send> {
+        let queues = Arc::clone(&self.queues);
+        Box::new(move |job| queues.submit(job))
+    }
+
+    /// Discards the queued jobs, and waits for the threads to exit. Call this after the worker has exited. Its flushes
+    /// can then be abandoned, because all of their data is still in the WAL.
+    pub fn stop(mut self) {
+        let threads = std::mem::take(&mut self.threads);
+        drop(self);
+        for thread in threads {
+            // A panic would already have aborted the process.
+            let _ = thread.join();
         }
     }
+}
 
-    /// Runs between the steps of a long job. Serves pending point reads, defers other jobs, and yields the CPU in case
-    /// a worker needs it.
-    fn serve_reads(&self, deferred: &mut VecDeque<IoJob>) {
-        std::thread::yield_now();
-        for job in self.jobs.try_iter() {
-            match job {
-                IoJob::Fetch(keys) => self.fetch(keys),
-                IoJob::ReadQueue(read) => self.read_queue(read),
-                other => deferred.push_back(other),
-            }
+impl Drop for IoThreads {
+    fn drop(&mut self) {
+        self.queues.is_closed.store(true, Relaxed);
+        self.queues.reads.close();
+        for tasks in [&self.queues.scans, &self.queues.writes] {
+            // The send fails only if the thread has already exited.
+            let _ = tasks.send(None);
         }
     }
+}
 
-    /// Reads one page of a scan. The page size limit bounds how long a flush can wait behind a scan.
-    fn scan(&self, id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey>, deferred: &mut VecDeque<IoJob>) {
-        let should_continue = || {
-            self.serve_reads(deferred);
-            !deferred.iter().any(|job| matches!(job, IoJob::Exit))
+impl Queues {
+    fn submit(&self, job: IoJob) {
+        let (tasks, task): (_, Task) = match job {
+            IoJob::Fetch(keys) => return self.reads.submit(keys.into_iter().map(Read::Key)),
+            IoJob::ReadQueue(read) => return self.reads.submit([Read::Queue(Box::new(read))]),
+            IoJob::Scan { id, scan, unflushed } => (&self.scans, Box::new(move |io, _| io.scan(id, scan, unflushed))),
+            IoJob::Flush(flush) => (&self.writes, Box::new(move |io, is_closed| io.write_flush(&flush, is_closed))),
         };
+        // The send fails only if the node is stopping.
+        let _ = tasks.send(Some(task));
+    }
+}
+
+impl Reader for IoContext {
+    type Request = Read;
+    type Output = Fetched;
+
+    fn read(&self, request: Read, batch: &mut Vec<Fetched>) -> usize {
+        match request {
+            Read::Key(key) => {
+                let fetched = self.fetch(key);
+                let bytes = if let (_, Ok(Some(versions))) = &fetched { versions.bytes() } else { 0 };
+                batch.push(fetched);
+                bytes
+            }
+            Read::Queue(read) => {
+                self.read_queue(*read);
+                0
+            }
+        }
+    }
+
+    fn deliver(&self, fetched: Vec<Fetched>, elapsed: Duration) {
+        (self.on_completion)(IoCompletion::Fetched { fetched, elapsed });
+    }
+}
+
+impl IoContext {
+    /// Runs background tasks in order until the worker has exited.
+    fn run_tasks(&self, tasks: &flume::Receiver<Option<Task>>, is_closed: &AtomicBool) {
+        lower_priority(IO_THREAD_NICE);
+        while let Ok(Some(task)) = tasks.recv()
+            && !is_closed.load(Relaxed)
+        {
+            task(self, is_closed);
+        }
+    }
+
+    fn scan(&self, id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey>) {
         let partition = scan.partition;
-        let page = match self.lsm.tree_of(partition).scan(self.ring, scan, unflushed, should_continue) {
-            Ok(Some(page)) => Ok(page),
-            Ok(None) => {
-                Err(Unreadable { reason: "the worker has exited".to_owned(), is_corrupt: false, is_undecodable: false })
-            }
-            Err(error) => Err(self.report_read_error(partition, &error)),
-        };
+        let page = self
+            .lsm
+            .tree_of(partition)
+            .scan(self.ring, scan, unflushed)
+            .map_err(|error| self.report_read_error(partition, &error));
         (self.on_completion)(IoCompletion::Scanned { id, page });
     }
 
@@ -131,24 +212,10 @@ impl IoThread {
         (self.on_completion)(IoCompletion::QueueRead { partition, page });
     }
 
-    fn fetch(&self, keys: Vec<Key>) {
-        let started_at = self.clock.instant();
-        let mut fetched = Vec::new();
-        let mut bytes = 0;
-        let mut keys = keys.into_iter();
-        while let Some(key) = keys.next() {
-            let stored_key = PartitionKey { partition: self.ring.partition(&key), key };
-            let found = self.lsm.get(&stored_key).map_err(|error| self.report_read_error(stored_key.partition, &error));
-            if let Ok(Some(versions)) = &found {
-                bytes += versions.bytes();
-            }
-            fetched.push((stored_key.key, found.map(|versions| versions.map(Arc::new))));
-            if keys.len() == 0 || bytes >= FETCH_BATCH_BYTES {
-                let elapsed = self.clock.instant().since(started_at);
-                (self.on_completion)(IoCompletion::Fetched { fetched: std::mem::take(&mut fetched), elapsed });
-                bytes = 0;
-            }
-        }
+    fn fetch(&self, key: Key) -> Fetched {
+        let stored_key = PartitionKey { partition: self.ring.partition(&key), key };
+        let found = self.lsm.get(&stored_key).map_err(|error| self.report_read_error(stored_key.partition, &error));
+        (stored_key.key, found.map(|versions| versions.map(Arc::new)))
     }
 
     /// Reports a failed read, and converts its error. Corruption is logged only once, by the maintenance thread.
@@ -167,13 +234,12 @@ impl IoThread {
         let _ = self.maintenance.send(command);
     }
 
-    fn write_flush(&self, flush: Arc<Flush>, deferred: &mut VecDeque<IoJob>) {
+    fn write_flush(&self, flush: &Arc<Flush>, is_closed: &AtomicBool) {
         let started_at = self.clock.instant();
-        // The flush can be abandoned if the worker has exited, because all of its data is still in the WAL.
-        if !self.wait_while(|| self.lsm.should_stall_flushes(), deferred) {
+        if !wait_while(|| self.lsm.should_stall_flushes(), is_closed) {
             return;
         }
-        let outcome = self.lsm.write_flush(&flush, || self.serve_reads(deferred));
+        let outcome = self.lsm.write_flush(flush);
         if let Err(error) = &outcome {
             tracing::error!(core = %self.core, %error, "a flush failed: retrying");
         }
@@ -183,30 +249,21 @@ impl IoThread {
             self.report(MaintenanceCommand::Flushed);
             // Wait for the worker to release the flush, so that it is freed on this thread. Its hints are many small
             // allocations, and freeing them on the worker would delay requests.
-            self.wait_while(|| Arc::strong_count(&flush) > 1, deferred);
+            wait_while(|| Arc::strong_count(flush) > 1, is_closed);
         }
     }
+}
 
-    /// Serves point reads and defers other jobs while `condition` holds. Returns false if the worker has exited, in
-    /// which case the condition may hold forever. The `Exit` job may already be in `deferred`.
-    fn wait_while(&self, mut condition: impl FnMut() -> bool, deferred: &mut VecDeque<IoJob>) -> bool {
-        while condition() {
-            if deferred.iter().any(|job| matches!(job, IoJob::Exit)) {
-                return false;
-            }
-            match self.jobs.recv_timeout(POLL_INTERVAL) {
-                Ok(IoJob::Fetch(keys)) => self.fetch(keys),
-                Ok(IoJob::ReadQueue(read)) => self.read_queue(read),
-                Ok(IoJob::Exit) | Err(flume::RecvTimeoutError::Disconnected) => {
-                    deferred.push_front(IoJob::Exit);
-                    return false;
-                }
-                Ok(other) => deferred.push_back(other),
-                Err(flume::RecvTimeoutError::Timeout) => {}
-            }
+/// Sleeps while `condition` holds. Returns false if the worker has exited, in which case it may hold forever.
+fn wait_while(mut condition: impl FnMut() -> bool, is_closed: &AtomicBool) -> bool {
+    while condition() {
+        if is_closed.load(Relaxed) {
+            return false;
         }
-        true
+        #[expect(clippy::disallowed_methods, reason = "this thread has nothing else to do")]
+        std::thread::sleep(POLL_INTERVAL);
     }
+    true
 }
 
 #[cfg(test)]
@@ -216,63 +273,60 @@ mod tests {
     use sloop_protocol::merkle::LeafSet;
 
     use super::*;
+    use crate::fixtures::TIMEOUT;
 
-    fn io_thread(dir: &std::path::Path) -> (IoThread, flume::Sender<IoJob>, flume::Receiver<IoCompletion>) {
+    fn start(dir: &std::path::Path) -> (IoThreads, flume::Receiver<IoCompletion>) {
         let lsm = Lsm::open(dir, sloop_store::TreeMap::SINGLE, 1024 * 1024).unwrap();
-        let (sender, jobs) = flume::unbounded();
         let (done, completions) = flume::unbounded();
         let on_completion = Box::new(move |completion| drop(done.send(completion)));
         let (maintenance, _) = flume::unbounded();
         let (clock, ring) = (Clock::start(), Ring::new(16));
-        (IoThread { core: CoreId(0), clock, ring, lsm, jobs, maintenance, on_completion }, sender, completions)
+        let context = IoContext { core: CoreId(0), clock, ring, lsm, maintenance, on_completion };
+        (IoThreads::start(context, 1).unwrap(), completions)
+    }
+
+    fn flush() -> Arc<Flush> {
+        let mut flush = Flush::default();
+        flush.set_position(LogId { start: 1, core: CoreId(0) }, Lsn(1));
+        Arc::new(flush)
     }
 
     #[test]
-    fn scans_complete_in_order_with_unflushed_keys() {
+    fn blocked_flush_delays_neither_reads_nor_exit() {
         let dir = tempfile::tempdir().unwrap();
-        let (thread, sender, completions) = io_thread(dir.path());
-        let (one, other) = (Key::new("a").unwrap(), Key::new("b").unwrap());
-        let scan = || Scan {
+        let (threads, completions) = start(dir.path());
+        let submit = threads.submitter();
+        let next = || completions.recv_timeout(TIMEOUT).unwrap();
+        // The flush thread waits for this reference to be dropped.
+        let unreleased = flush();
+        submit(IoJob::Flush(Arc::clone(&unreleased)));
+        assert!(matches!(next(), IoCompletion::Flushed { outcome: Ok(()), .. }));
+
+        let key = Key::new("a").unwrap();
+        submit(IoJob::Fetch(vec![key.clone()]));
+        assert!(matches!(next(), IoCompletion::Fetched { fetched, .. } if matches!(fetched[..], [(_, Ok(None))])));
+
+        let scan = Scan {
             partition: Partition(3),
             prefix: bytes::Bytes::new(),
             leaves: LeafSet::ALL,
             after: None,
             mode: ScanMode::Digests { max: 10 },
         };
-        let unflushed = vec![
-            UnflushedKey { key: one.clone(), versions: Some(Arc::default()) },
-            UnflushedKey { key: other, versions: None },
-        ];
-        for id in [1, 2].map(ScanId) {
-            sender.send(IoJob::Scan { id, scan: scan(), unflushed: unflushed.clone() }).unwrap();
-        }
-        sender.send(IoJob::Exit).unwrap();
-        thread.run();
-        for id in [1, 2].map(ScanId) {
-            match completions.recv().unwrap() {
-                IoCompletion::Scanned { id: found, page: Ok(page) } => {
-                    assert_eq!((found, page.digests.len(), &page.digests[0].key), (id, 1, &one));
-                }
-                other => panic!("{other:?}"),
-            }
-        }
+        let unflushed = vec![UnflushedKey { key, versions: Some(Arc::default()) }];
+        submit(IoJob::Scan { id: ScanId(1), scan, unflushed });
+        assert!(matches!(next(), IoCompletion::Scanned { page: Ok(page), .. } if page.digests.len() == 1));
+        threads.stop();
     }
 
     #[test]
-    fn thread_exits_despite_unreleased_flush() {
+    fn blocked_scan_does_not_delay_flushes() {
         let dir = tempfile::tempdir().unwrap();
-        let (thread, sender, _finished) = io_thread(dir.path());
-        let mut flush = Flush::default();
-        flush.set_position(LogId { start: 1, core: CoreId(0) }, Lsn(1));
-        let flush = Arc::new(flush);
-
-        // The worker exits during the flush, and never releases it.
-        let mut deferred = VecDeque::from([IoJob::Exit]);
-        thread.write_flush(Arc::clone(&flush), &mut deferred);
-        assert!(deferred.iter().any(|job| matches!(job, IoJob::Exit)));
-
-        sender.send(IoJob::Flush(Arc::clone(&flush))).unwrap();
-        sender.send(IoJob::Exit).unwrap();
-        thread.run();
+        let (threads, completions) = start(dir.path());
+        let blocked_scan: Task = Box::new(|_, is_closed| assert!(!wait_while(|| true, is_closed)));
+        threads.queues.scans.send(Some(blocked_scan)).unwrap();
+        threads.submitter()(IoJob::Flush(flush()));
+        assert!(matches!(completions.recv_timeout(TIMEOUT).unwrap(), IoCompletion::Flushed { outcome: Ok(()), .. }));
+        threads.stop();
     }
 }

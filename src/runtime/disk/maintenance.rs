@@ -426,7 +426,7 @@ mod tests {
         while !lsm.should_stall_flushes() {
             let mut flush = Flush::default();
             flush.close_logs_before(1);
-            lsm.write_flush(&flush, || {}).unwrap();
+            lsm.write_flush(&flush).unwrap();
         }
         let clock = Clock::start();
         let config = MaintenanceConfig {

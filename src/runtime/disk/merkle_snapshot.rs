@@ -58,7 +58,7 @@ mod tests {
         let lsm = Lsm::open(dir.path(), sloop_store::TreeMap::SINGLE, 1024 * 1024).unwrap();
         let entries =
             (1..300).map(|i| (PartitionKey::of(ring, &Key::new(format!("key {i}")).unwrap()), versions(i, 1)));
-        lsm.write_flush(&fixtures::flush(ring, entries), || {}).unwrap();
+        lsm.write_flush(&fixtures::flush(ring, entries)).unwrap();
 
         for leaves in [1, 1_024, 4_096, 32_768] {
             let range = TokenRange::new(i64::MIN, i64::MAX, leaves).unwrap();

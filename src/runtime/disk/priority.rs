@@ -7,8 +7,8 @@
 
 use rustix::process::nice;
 
-/// The nice value of an I/O thread, which also serves cache misses. It still gets a tenth of the CPU when competing
-/// with a busy worker.
+/// The nice value of the threads that flush and scan. Each still gets a tenth of the CPU when competing with a busy
+/// worker. Reader threads keep the normal priority, because requests wait for them.
 pub const IO_THREAD_NICE: i32 = 10;
 
 /// The nice value of the thread that compacts and scrubs.

@@ -29,7 +29,7 @@ use self::launch::{WorkerThread, start_executors};
 use self::memory::MemoryBudget;
 use self::recovery::{Recovered, open};
 use crate::clock::Clock;
-use crate::disk::io_thread::{IoJob, IoThread};
+use crate::disk::io_thread::{IoContext, IoJob, IoThreads};
 use crate::disk::maintenance::{Maintenance, MaintenanceConfig};
 use crate::entropy;
 use crate::io::IoBackend;
@@ -61,8 +61,7 @@ pub struct Node {
     workers: Vec<WorkerThread>,
     pub io_backend: IoBackend,
     drain_results: flume::Receiver<DrainResult>,
-    jobs: Vec<flume::Sender<IoJob>>,
-    io_threads: Vec<std::thread::JoinHandle<()>>,
+    io_threads: Vec<IoThreads>,
     pub maintenance: Maintenance,
     pub dial_requests: flume::Receiver<DialRequest>,
     pub notices: flume::Receiver<Notice>,
@@ -145,7 +144,6 @@ impl Node {
             workers: Vec::new(),
             io_backend,
             drain_results,
-            jobs: Vec::new(),
             io_threads: Vec::new(),
             maintenance,
             dial_requests,
@@ -182,7 +180,7 @@ impl Node {
                 Engine::new(memory.engine_config(ring, LogId { start: boot_count, core: id }), spares, trees);
             // The first worker is responsible for deleting all dedup blocks of earlier boots.
             engine.inherit_dedup_blocks(clock.instant(), std::mem::take(&mut metadata.operations.blocks));
-            let jobs = node.start_io_thread(id, clock)?;
+            let submit_io = node.start_io_threads(id, clock)?;
             let parts = WorkerParts {
                 id,
                 clock,
@@ -191,7 +189,7 @@ impl Node {
                 cores,
                 info: NodeInfo { core: id, ..node.info.clone() },
                 inboxes: node.inboxes.clone(),
-                io_jobs: jobs,
+                submit_io,
                 space: node.lsm.space(),
                 maintenance: node.maintenance.commands.clone(),
                 metrics: metrics(id),
@@ -268,18 +266,14 @@ impl Node {
             let state = thread.join().map_err(|_| failed("it has panicked".to_owned()))?;
             shutdown_states.push(state.expect("every worker has received its setup"));
         }
-        for jobs in &self.jobs {
-            let _ = jobs.send(IoJob::Exit);
-        }
-        for thread in self.io_threads.drain(..) {
-            // A panic would already have aborted the process.
-            let _ = thread.join();
+        for threads in self.io_threads.drain(..) {
+            threads.stop();
         }
         self.maintenance.stop();
         if let Some(time) = drain_results.values().filter_map(|result| result.gc_clock).min() {
             let mut flush = Flush::default();
             flush.set_clock(time);
-            if let Err(error) = self.lsm.write_flush(&flush, || {}) {
+            if let Err(error) = self.lsm.write_flush(&flush) {
                 tracing::warn!(%error, "cannot save the clock: garbage collection may resume late after the restart");
             }
         }
@@ -307,17 +301,17 @@ impl Node {
         drain_results
     }
 
-    fn start_io_thread(&mut self, core: CoreId, clock: Clock) -> Result<flume::Sender<IoJob>, StartError> {
-        let (sender, jobs) = flume::unbounded();
+    fn start_io_threads(&mut self, core: CoreId, clock: Clock) -> Result<Box<dyn Fn(IoJob) + Send>, StartError> {
         let (ring, lsm) = (self.ring, self.lsm.clone());
         let inbox = self.inboxes[core.index()].clone();
         // If the worker has exited, nobody needs the result.
         let on_completion = Box::new(move |completion| drop(inbox.send(WorkerMessage::IoCompleted(completion))));
         let maintenance = self.maintenance.commands.clone();
-        let thread = IoThread { core, clock, ring, lsm, jobs, maintenance, on_completion };
-        self.io_threads.push(thread.start().map_err(StartError::Thread)?);
-        self.jobs.push(sender.clone());
-        Ok(sender)
+        let context = IoContext { core, clock, ring, lsm, maintenance, on_completion };
+        let threads = IoThreads::start(context, self.cores.count).map_err(StartError::Thread)?;
+        let submit_io = threads.submitter();
+        self.io_threads.push(threads);
+        Ok(submit_io)
     }
 }
 

@@ -94,7 +94,7 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     let actors = data_dir.record_boot(Boot { boot_id: entropy::random_u64(), new_actors })?;
     let mut closing = Flush::default();
     closing.close_logs_before(data_dir.identity.boot_count);
-    lsm.write_flush(&closing, || {})?;
+    lsm.write_flush(&closing)?;
     if needs_salvage {
         (lsm, corruption) =
             salvage(&data_dir, lsm, ring, &corruption.missing, corrupt.partitions, memory.block_cache_bytes)?;
@@ -183,7 +183,7 @@ impl WalReplayer<'_> {
                     tracing::warn!(%error, "compaction failed, so reads will slow down");
                     can_compact = false;
                 }
-                lsm.write_flush(&flush, || {})?;
+                lsm.write_flush(&flush)?;
                 keys += flush.keys();
                 bytes += flush.bytes();
             }

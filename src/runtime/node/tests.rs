@@ -129,11 +129,8 @@ fn crash(node: Node) {
     for thread in node.workers {
         thread.join().unwrap().unwrap();
     }
-    for jobs in &node.jobs {
-        jobs.send(IoJob::Exit).unwrap();
-    }
-    for thread in node.io_threads {
-        thread.join().unwrap();
+    for threads in node.io_threads {
+        threads.stop();
     }
     node.maintenance.stop();
 }

@@ -56,7 +56,7 @@ const MAX_BLOB_FILE_BYTES: u64 = 64 * 1024 * 1024;
 /// 1,000,000 keys, at 100 bytes each.)
 const L0_COMPACTION_TRIGGER: u8 = 12;
 
-/// Number of entries after which a flush or scan yields to other work on the I/O thread.
+/// Number of entries after which a flush or scan yields the CPU, in case a worker is waiting for it.
 const YIELD_ENTRIES: usize = 512;
 
 /// Upper bound on fjall's cache of open table files. A larger cache does not help.

@@ -23,8 +23,8 @@ const REQUEST_OVERHEAD_BYTES: usize = 1_024;
 /// Maximum number of listing pages that a worker coordinates at once. Replicas also read pages for other coordinators.
 const MAX_LISTING_PAGES: usize = 16;
 
-/// Maximum number of concurrent listing pages under contention. The I/O thread works in FIFO order, so each page delays
-/// other tenants.
+/// Maximum number of concurrent listing pages under contention. The scan thread works in FIFO order, so each page
+/// delays other tenants.
 const MAX_PAGES_CONTENDED: usize = 2;
 
 /// Maximum number of queued forwarded requests to start per iteration, with and without contention.

@@ -119,6 +119,6 @@ impl Worker {
     }
 
     pub(super) fn submit_io(&mut self, job: IoJob) {
-        self.parts.io_jobs.send(job).expect("the I/O thread outlives its worker");
+        (self.parts.submit_io)(job);
     }
 }

@@ -78,7 +78,7 @@ pub struct WorkerSetup {
 pub struct Inbox {
     /// Messages from the control thread.
     pub control: flume::Receiver<ControlMessage>,
-    /// Messages from other workers, the I/O thread and the maintenance thread.
+    /// Messages from other workers, the I/O threads and the maintenance thread.
     pub messages: flume::Receiver<WorkerMessage>,
     /// Wakes the worker for either channel.
     pub notifier: Arc<Notifier>,

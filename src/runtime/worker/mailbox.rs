@@ -112,7 +112,7 @@ pub enum WorkerMessage {
     Forward { from: CoreId, id: RequestId, tenant: Tenant, request: Request, deadline: Instant },
     /// The outcome of a request that this worker has forwarded.
     Response { id: RequestId, outcome: Outcome },
-    /// The I/O thread has completed a job.
+    /// An I/O thread has completed a job.
     IoCompleted(IoCompletion),
     /// The maintenance thread has found corruption in a partition.
     PartitionFault(Partition, PartitionFault),

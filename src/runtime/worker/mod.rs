@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! connection, HTTP, other worker ──request──▶ shard ──effects──▶ engine ──▶ WAL writer (group commit)
-//!               ▲                               ▲                  └──────▶ I/O thread (cache miss, flush, scan)
+//!               ▲                               ▲                  └──────▶ I/O threads (cache miss, flush, scan)
 //!               └────────── responses ──────────┴── completions ◀──────────┘
 //! ```
 
@@ -67,7 +67,8 @@ pub struct WorkerParts {
     pub info: NodeInfo,
     /// The inboxes of all workers, by core id.
     pub inboxes: Vec<Mailbox<WorkerMessage>>,
-    pub io_jobs: flume::Sender<IoJob>,
+    /// Passes a job to the worker's I/O threads.
+    pub submit_io: Box<dyn Fn(IoJob) + Send>,
     /// Tracks free disk space.
     pub space: Arc<DiskSpace>,
     pub maintenance: flume::Sender<MaintenanceCommand>,
@@ -99,7 +100,7 @@ pub struct Worker {
     peer_requests: SlotMap<DefaultKey, (Rc<Connection>, CorrelationId)>,
     pub(crate) links: LinkPool,
     batches: SlotMap<DefaultKey, Batch>,
-    /// Cache misses of this iteration, which go to the I/O thread as one job.
+    /// Cache misses of this iteration, which go to the reader pool as one job.
     fetches: Vec<Key>,
     /// Pending checkpoints, each waiting for a flush to reach its log sequence number.
     checkpoints: Vec<(Lsn, oneshot::Sender<Result<(), ServerError>>)>,
@@ -269,7 +270,7 @@ impl Worker {
         ShutdownState { actor, counter, last_lsn: self.parts.driver.engine.durable_lsn() }
     }
 
-    /// Ends an iteration: submits its cache misses to the I/O thread, wakes the WAL writer for its appends, and sends
+    /// Ends an iteration: submits its cache misses to the readers, wakes the WAL writer for its appends, and sends
     /// its responses and peer requests. Returns true if it woke the WAL writer.
     pub fn flush(&mut self) -> bool {
         if !self.fetches.is_empty() {

@@ -14,12 +14,11 @@ const L0_FAIL_TRIGGER: usize = 250;
 pub(super) type Put<'a> = &'a mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<(), LsmError>;
 
 impl Lsm {
-    /// Writes a flush atomically and fsyncs it. Calls `on_yield` every 512 entries, so that the thread can do other
-    /// work.
+    /// Writes a flush atomically and fsyncs it.
     ///
     /// # Errors
     /// Fails on an I/O error, if the disk is full, or if level 0 has too many tables. Nothing is written in that case.
-    pub fn write_flush(&self, flush: &Flush, mut on_yield: impl FnMut()) -> Result<(), LsmError> {
+    pub fn write_flush(&self, flush: &Flush) -> Result<(), LsmError> {
         let tree = self.tree(TreeId(0));
         if tree.level_0_tables() >= L0_FAIL_TRIGGER {
             return Err(LsmError::CompactionStalled { path: self.path.to_path_buf() });
@@ -37,7 +36,7 @@ impl Lsm {
             flush.encode(|key, value| {
                 entries = (entries + 1) % YIELD_ENTRIES;
                 if entries == 0 {
-                    on_yield();
+                    std::thread::yield_now();
                 }
                 put(key, value)
             })

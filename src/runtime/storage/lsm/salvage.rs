@@ -166,7 +166,7 @@ mod tests {
         }
         let (_dir, tree) = new_lsm();
         let (_new_dir, salvaged) = new_lsm();
-        tree.write_flush(&fixtures::flush(ring(), entries.clone()), || {}).unwrap();
+        tree.write_flush(&fixtures::flush(ring(), entries.clone())).unwrap();
         let lost = only_tree(&tree).salvage_into(&only_tree(&salvaged), ring(), [Partition(1)].into()).unwrap();
 
         let deleted = entries.iter().step_by(2).filter(|(key, _)| !lost.contains(&key.partition));
@@ -180,7 +180,7 @@ mod tests {
     fn salvage_drops_only_corrupt_partitions() {
         let entries = entries();
         let (dir, tree) = new_lsm();
-        tree.write_flush(&fixtures::flush(ring(), entries.clone()), || {}).unwrap();
+        tree.write_flush(&fixtures::flush(ring(), entries.clone())).unwrap();
         let file = tree.files().remove(0);
         let bytes = fs::read(&file.path).unwrap();
         assert_eq!(file.verify().unwrap(), FileStatus::Intact(bytes.len() as u64));

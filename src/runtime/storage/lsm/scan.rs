@@ -15,7 +15,7 @@ use super::{LsmError, Tree, YIELD_ENTRIES};
 /// Number of value bytes after which a scan yields.
 const YIELD_BYTES: usize = 4 * 1024 * 1024;
 
-/// Maximum number of keys read per scan page. This takes tens of milliseconds, during which a flush may have to wait.
+/// Maximum number of keys read per scan page. This takes tens of milliseconds, during which other scans wait.
 const MAX_SCAN_KEYS: usize = 32_768;
 
 /// Maximum number of value bytes read per scan page.
@@ -25,17 +25,9 @@ impl Tree {
     /// Returns one page of a partition scan, merged with `newer`: the unflushed keys from the memtable, sorted by key.
     /// A page reads at most 32,768 keys or 64 MiB of values.
     ///
-    /// Calls `should_continue` every 512 keys or 4 MiB, and returns `None` if it returns false.
-    ///
     /// # Errors
     /// Fails on an I/O error or a corrupt block.
-    pub fn scan(
-        &self,
-        ring: Ring,
-        scan: Scan,
-        newer: Vec<UnflushedKey>,
-        mut should_continue: impl FnMut() -> bool,
-    ) -> Result<Option<ScanPage>, LsmError> {
+    pub fn scan(&self, ring: Ring, scan: Scan, newer: Vec<UnflushedKey>) -> Result<ScanPage, LsmError> {
         let mut scanner = Scanner::new(scan.mode);
         let mut newer = newer.into_iter().peekable();
         let after = scan.after.map(|key| PartitionKey { partition: scan.partition, key });
@@ -49,9 +41,7 @@ impl Tree {
         for (index, entry) in range.into_iter().flat_map(|range| self.data.range(range)).enumerate() {
             if index % YIELD_ENTRIES == YIELD_ENTRIES - 1 || bytes_since_yield >= YIELD_BYTES {
                 bytes_since_yield = 0;
-                if !should_continue() {
-                    return Ok(None);
-                }
+                std::thread::yield_now();
             }
             let (raw_key, value) = entry.into_inner_if(is_wanted).map_err(|cause| self.read_error(cause))?;
             let bytes = value.as_ref().map_or(0, |value| value.len());
@@ -60,7 +50,7 @@ impl Tree {
             let key = PartitionKey::from_data_key(&raw_key).map_err(|cause| self.entry_error(cause))?.key;
             while let Some(before) = newer.next_if(|before| before.key < key) {
                 if scanner.push(before.key, before.versions).is_break() {
-                    return Ok(Some(scanner.finish()));
+                    return Ok(scanner.finish());
                 }
             }
             let versions = match (newer.next_if(|newer| newer.key == key), value) {
@@ -69,10 +59,10 @@ impl Tree {
                 (None, None) => None,
             };
             if scanner.push(key.clone(), versions).is_break() {
-                return Ok(Some(scanner.finish()));
+                return Ok(scanner.finish());
             }
             if index == MAX_SCAN_KEYS || read_bytes >= MAX_SCAN_BYTES {
-                return Ok(Some(scanner.finish_after(key)));
+                return Ok(scanner.finish_after(key));
             }
         }
         for unflushed in newer {
@@ -80,7 +70,7 @@ impl Tree {
                 break;
             }
         }
-        Ok(Some(scanner.finish()))
+        Ok(scanner.finish())
     }
 }
 

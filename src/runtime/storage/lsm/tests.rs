@@ -39,12 +39,12 @@ fn flush_at(entries: impl IntoIterator<Item = (PartitionKey, StoredVersions)>) -
 /// Flushes keys into partition 0.
 fn write_keys<'a>(lsm: &Lsm, entries: impl IntoIterator<Item = &'a (Key, Arc<VersionSet>)>) {
     let entries = entries.into_iter().map(|(key, versions)| (Partition(0), key.clone(), Some(Arc::clone(versions))));
-    lsm.write_flush(&flush_of(entries), || {}).unwrap();
+    lsm.write_flush(&flush_of(entries)).unwrap();
 }
 
 fn write_key(lsm: &Lsm, name: &str) {
     let versions = with_value(b"x");
-    lsm.write_flush(&flush_at([(PartitionKey::of(ring(), &key(name)), Some(versions))]), || {}).unwrap();
+    lsm.write_flush(&flush_at([(PartitionKey::of(ring(), &key(name)), Some(versions))])).unwrap();
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn descriptor_exhaustion_is_not_reported_as_corruption() {
 fn failing_compaction_relaxes_the_flush_stall() {
     let (_dir, lsm) = new_lsm();
     for n in 0..=L0_STALL_TRIGGER {
-        lsm.write_flush(&flush_at([(nth_key(0), None)]), || {}).unwrap();
+        lsm.write_flush(&flush_at([(nth_key(0), None)])).unwrap();
         assert_eq!(lsm.should_stall_flushes(), n == L0_STALL_TRIGGER);
     }
     only_tree(&lsm).relax_flush_stall();
@@ -90,7 +90,7 @@ fn hints_are_listed_by_node_until_delivered() {
     {
         flush.add_hint(&partition_key, hint);
     }
-    lsm.write_flush(&flush, || {}).unwrap();
+    lsm.write_flush(&flush).unwrap();
     let all = [hinted("a", 1, true), hinted("b", 1, false), hinted("b", 2, true), hinted("a", 0x1_0000, false)];
     assert_eq!(lsm.hints().unwrap(), all);
 
@@ -98,7 +98,7 @@ fn hints_are_listed_by_node_until_delivered() {
     flush.delete_hint(&all[0].0, NodeId(1));
     let again = hinted("b", 2, false);
     flush.add_hint(&again.0, again.1);
-    lsm.write_flush(&flush, || {}).unwrap();
+    lsm.write_flush(&flush).unwrap();
     lsm.close().unwrap();
     let lsm = open(&dir).unwrap();
     assert_eq!(lsm.hints().unwrap(), [all[1].clone(), again, all[3].clone()]);
@@ -113,7 +113,7 @@ fn metadata_is_not_user_data() {
     let mut flush = Flush::default();
     flush.close_logs_before(2);
     flush.delete_hint(&partition_key, NodeId(1));
-    lsm.write_flush(&flush, || {}).unwrap();
+    lsm.write_flush(&flush).unwrap();
     assert_eq!(lsm.snapshot().count(), 0);
 
     write_key(&lsm, "a");
@@ -160,7 +160,7 @@ fn major_compaction_frees_space_of_deleted_keys() {
         let bytes = if n.is_multiple_of(1_000) { 2 * MIN_BLOB_BYTES as usize } else { 100 };
         VersionSet::clone(&with_value(&random_bytes(n, bytes)))
     };
-    lsm.write_flush(&fixtures::flush(ring(), (0..50_000).map(|n| (nth_key(n), versions(n)))), || {}).unwrap();
+    lsm.write_flush(&fixtures::flush(ring(), (0..50_000).map(|n| (nth_key(n), versions(n))))).unwrap();
     let full = lsm.size();
     assert!(full.bytes_on_disk > 8_000_000 && !only_tree(&lsm).needs_major_compaction().unwrap(), "{full:?}");
 
@@ -169,7 +169,7 @@ fn major_compaction_frees_space_of_deleted_keys() {
     for n in 0..50_000 {
         flush.put_merkle_tree(nth_key(n).partition, &MerkleTree::default());
     }
-    lsm.write_flush(&flush, || {}).unwrap();
+    lsm.write_flush(&flush).unwrap();
     assert!(lsm.snapshot().count() == 0 && only_tree(&lsm).needs_major_compaction().unwrap(), "{:?}", lsm.size());
     assert!(lsm.merkle_trees().unwrap().iter().next().is_none());
 
@@ -185,10 +185,10 @@ fn major_compaction_frees_space_of_deleted_keys() {
 fn reads_continue_during_major_compaction() {
     let (_dir, lsm) = new_lsm();
     let versions = |n| Some(with_value(&random_bytes(n, 1_000)));
-    lsm.write_flush(&flush_at((0..1_000).map(|n| (nth_key(n), versions(n)))), || {}).unwrap();
+    lsm.write_flush(&flush_at((0..1_000).map(|n| (nth_key(n), versions(n))))).unwrap();
     let mut reader = lsm.snapshot();
     assert!(reader.next().is_some());
-    lsm.write_flush(&flush_at((0..1_000).map(|n| (nth_key(n), None))), || {}).unwrap();
+    lsm.write_flush(&flush_at((0..1_000).map(|n| (nth_key(n), None)))).unwrap();
     only_tree(&lsm).major_compact().unwrap();
     assert_eq!(reader.map(Result::unwrap).count(), 999);
 
@@ -263,8 +263,7 @@ fn scan_merges_tree_with_memtable() {
         let mode = ScanMode::Versions { known: known.clone(), max_bytes: 1_000 };
         let wanted = |key: &Key| after.as_ref().is_none_or(|after| after < key);
         let newer = newer.iter().filter(|unflushed| wanted(&unflushed.key)).cloned().collect();
-        let page =
-            only_tree(&lsm).scan(ring(), scan(LeafSet::ALL, after.clone(), mode), newer, || true).unwrap().unwrap();
+        let page = only_tree(&lsm).scan(ring(), scan(LeafSet::ALL, after.clone(), mode), newer).unwrap();
         assert!(page.entries.len() < 10, "the page is bounded");
         for (matched, on_page) in matched.iter_mut().zip(&page.matched) {
             *matched |= on_page;
@@ -289,7 +288,7 @@ fn digest_scan_returns_only_requested_leaves() {
     entries[9].1 = Arc::new(entries[9].1.create(Dot { actor: ActorId(9), counter: 9 }, write).unwrap().versions);
     write_keys(&lsm, &entries);
     let digests = |leaves, after, max| {
-        only_tree(&lsm).scan(ring(), scan(leaves, after, ScanMode::Digests { max }), vec![], || true).unwrap().unwrap()
+        only_tree(&lsm).scan(ring(), scan(leaves, after, ScanMode::Digests { max }), vec![]).unwrap()
     };
     let leaf = |key: &Key| LeafIndex::of(ring(), key);
     let leaves: LeafSet = [leaf(&entries[9].0), leaf(&entries[30].0)].into_iter().collect();
@@ -320,20 +319,11 @@ fn scan_skips_values_of_other_leaves() {
     }
     let digests = |n: usize| {
         let leaves = [leaf(&entries[n].0)].into_iter().collect();
-        only_tree(&lsm).scan(ring(), scan(leaves, None, ScanMode::Digests { max: 10 }), vec![], || true)
+        only_tree(&lsm).scan(ring(), scan(leaves, None, ScanMode::Digests { max: 10 }), vec![])
     };
     assert!(digests(0).is_err());
-    let page = digests(1).unwrap().unwrap();
+    let page = digests(1).unwrap();
     assert_eq!(page.digests.into_iter().map(|name| name.key).collect::<Vec<_>>(), [entries[1].0.clone()]);
-}
-
-#[test]
-fn scan_can_be_cancelled() {
-    let (_dir, lsm) = new_lsm();
-    write_keys(&lsm, &sorted_keys(YIELD_ENTRIES));
-    let all = || scan(LeafSet::ALL, None, ScanMode::Digests { max: usize::MAX });
-    assert_eq!(only_tree(&lsm).scan(ring(), all(), vec![], || false).unwrap(), None);
-    assert_eq!(only_tree(&lsm).scan(ring(), all(), vec![], || true).unwrap().unwrap().digests.len(), YIELD_ENTRIES);
 }
 
 /// Every flipped bit in a manifest or in `current` is detected. fjall would open some of them as a different tree.
@@ -381,7 +371,7 @@ fn undecodable_key_does_not_fail_its_partition() {
     let error = lsm.get(&broken).unwrap_err();
     assert!(error.is_undecodable() && error.to_string().contains("Delete the key"), "{error}");
     let all = scan(LeafSet::ALL, None, ScanMode::Digests { max: 10 });
-    let page = only_tree(&lsm).scan(ring(), all, vec![], || true).unwrap().unwrap();
+    let page = only_tree(&lsm).scan(ring(), all, vec![]).unwrap();
     assert_eq!(page.digests.iter().map(|name| &name.key).collect::<Vec<_>>(), [&entries[0].0, &entries[2].0]);
     assert_eq!(lsm.snapshot().map(Result::unwrap).count(), 2);
     only_tree(&lsm).verify_partition(ring(), Partition(0), || {}).unwrap();

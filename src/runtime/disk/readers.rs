@@ -1,0 +1,318 @@
+//! A pool of threads for blocking point reads, which uses as many threads as the reads need.
+//!
+//! Most reads take a microsecond or two: every write of a new key reads the LSM tree, and stops at its Bloom filters.
+//! Waking a thread costs more than that, so one thread serves all reads and returns their results in batches. Only
+//! while reads are slow does each thread wake another before it blocks, until the disk has as many reads in flight as
+//! the pool has threads. Threads start on demand and exit when idle.
+
+#![expect(clippy::disallowed_types, reason = "a worker takes the lock once per batch of misses, and no I/O holds it")]
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread::{self, Builder, Scope, Thread};
+use std::time::Duration;
+
+use sloop_wire::types::Instant;
+
+use crate::clock::Clock;
+
+/// Read latency above which reads run in parallel. A read from the page cache takes about 10 µs, and one from an NVMe
+/// drive about 100 µs.
+const SLOW_READ: Duration = Duration::from_micros(40);
+
+/// Number of reads over which the latency is averaged.
+const LATENCY_WINDOW: u32 = 16;
+
+/// Time for which a thread may collect the results of fast reads before it delivers them.
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(1);
+
+/// Size in bytes at which a batch is delivered, and to which concurrent reads should add up. Large values need no
+/// concurrency to keep a disk busy, and each one in flight takes several times its size in memory.
+const TARGET_BYTES: usize = 4 * 1024 * 1024;
+
+/// Time after which an idle thread exits, which also releases the memory that the allocator has cached for it.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Number of idle threads that never exit: one for the next read, and a spare in case that read blocks.
+const MIN_IDLE_THREADS: usize = 2;
+
+/// Performs the reads of a [`ReaderPool`].
+pub(super) trait Reader: Sync {
+    type Request: Send;
+    type Output;
+
+    /// Performs a read, and adds its result to `batch`. Returns the size of the result in bytes.
+    fn read(&self, request: Self::Request, batch: &mut Vec<Self::Output>) -> usize;
+
+    /// Delivers a batch. `elapsed` is the time since its first request was submitted.
+    fn deliver(&self, batch: Vec<Self::Output>, elapsed: Duration);
+}
+
+/// A queue of reads and the threads that serve it. Reads start in order, but may complete in any order.
+pub(super) struct ReaderPool<R: Reader> {
+    thread_name: String,
+    max_threads: usize,
+    clock: Clock,
+    state: Mutex<State<R::Request>>,
+}
+
+struct State<T> {
+    /// Requests with their submission times. Admission control bounds their number.
+    queue: VecDeque<(T, Instant)>,
+    /// Number of threads, including those that are idle or starting.
+    threads: usize,
+    /// The idle threads. The last is woken first, so that its CPU caches are warm and the others can time out.
+    idle: Vec<Thread>,
+    load: Load,
+    is_closed: bool,
+}
+
+/// Decides from recent reads how many threads should be reading.
+#[derive(Clone, Copy, Debug)]
+struct Load {
+    /// Exponential moving average of the read latency.
+    latency: Duration,
+    /// When the most recent read started.
+    last_start: Instant,
+    /// Maximum number of concurrent reads. The size of a value is unknown until it has been read, so this limit drops
+    /// after a large value, and rises by one after each small one.
+    max_depth: usize,
+}
+
+impl Load {
+    fn new(now: Instant) -> Load {
+        Load { latency: Duration::ZERO, last_start: now, max_depth: 1 }
+    }
+
+    fn record(&mut self, latency: Duration, bytes: usize) {
+        self.latency = (self.latency * (LATENCY_WINDOW - 1) + latency) / LATENCY_WINDOW;
+        self.max_depth = (TARGET_BYTES / bytes.max(1)).clamp(1, self.max_depth + 1);
+    }
+
+    fn is_slow(&self) -> bool {
+        self.latency >= SLOW_READ
+    }
+
+    /// Returns whether queued reads need a thread in addition to the `active` ones.
+    fn needs_thread(&self, active: usize, now: Instant) -> bool {
+        let is_blocked = now.since(self.last_start) >= SLOW_READ;
+        active == 0 || (active < self.max_depth && (self.is_slow() || is_blocked))
+    }
+}
+
+impl<R: Reader> ReaderPool<R> {
+    /// Creates a pool of up to `max_threads` threads. It serves no reads until a thread calls [`ReaderPool::run`].
+    pub(super) fn new(thread_name: String, max_threads: usize, clock: Clock) -> ReaderPool<R> {
+        let load = Load::new(clock.instant());
+        let state = State { queue: VecDeque::new(), threads: 1, idle: Vec::new(), load, is_closed: false };
+        ReaderPool { thread_name, max_threads, clock, state: Mutex::new(state) }
+    }
+
+    /// Queues reads, and wakes at most one thread.
+    pub(super) fn submit(&self, requests: impl IntoIterator<Item = R::Request>) {
+        let now = self.clock.instant();
+        let mut state = self.lock();
+        state.queue.extend(requests.into_iter().map(|request| (request, now)));
+        Self::unlock_and_wake(state, now);
+    }
+
+    /// Makes the calling thread the pool's first reader. Returns once the pool is closed and all threads have exited.
+    pub(super) fn run(&self, reader: &R) {
+        thread::scope(|scope| self.serve(reader, scope, true));
+    }
+
+    /// Discards the queued reads, and makes the threads exit.
+    pub(super) fn close(&self) {
+        let mut state = self.lock();
+        state.is_closed = true;
+        state.queue.clear();
+        for thread in state.idle.drain(..) {
+            thread.unpark();
+        }
+    }
+
+    fn serve<'scope>(&'scope self, reader: &'scope R, scope: &'scope Scope<'scope, '_>, is_first: bool) {
+        while self.wait_for_reads(is_first) {
+            self.start_spare(reader, scope);
+            self.read_batch(reader);
+        }
+    }
+
+    /// Starts a thread if none is idle. Readers do this in advance, because a thread that a worker started would delay
+    /// its requests and inherit its CPU affinity.
+    fn start_spare<'scope>(&'scope self, reader: &'scope R, scope: &'scope Scope<'scope, '_>) {
+        let mut state = self.lock();
+        if !state.idle.is_empty() || state.threads >= self.max_threads {
+            return;
+        }
+        state.threads += 1;
+        drop(state);
+        let builder = Builder::new().name(self.thread_name.clone());
+        if let Err(error) = builder.spawn_scoped(scope, move || self.serve(reader, scope, false)) {
+            // The node may have reached its limit on tasks. The existing threads continue to serve all reads.
+            tracing::debug!(%error, "cannot start another reader thread");
+            self.lock().threads -= 1;
+        }
+    }
+
+    /// Blocks until this thread is needed. Returns false if it should exit instead.
+    fn wait_for_reads(&self, is_first: bool) -> bool {
+        let mut state = self.lock();
+        if state.is_closed {
+            return false;
+        }
+        let now = self.clock.instant();
+        let others = state.threads - state.idle.len() - 1;
+        if !state.queue.is_empty() && state.load.needs_thread(others, now) {
+            return true;
+        }
+        let me = thread::current();
+        state.idle.push(me.clone());
+        loop {
+            drop(state);
+            thread::park_timeout(IDLE_TIMEOUT);
+            state = self.lock();
+            let Some(index) = state.idle.iter().position(|thread| thread.id() == me.id()) else {
+                return !state.is_closed;
+            };
+            if !is_first && state.idle.len() > MIN_IDLE_THREADS && self.clock.instant().since(now) >= IDLE_TIMEOUT {
+                state.idle.remove(index);
+                state.threads -= 1;
+                return false;
+            }
+        }
+    }
+
+    /// Performs queued reads until their results are due, and delivers them.
+    fn read_batch(&self, reader: &R) {
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
+        let mut oldest = None;
+        let mut state = self.lock();
+        let batch_start = self.clock.instant();
+        let mut now = batch_start;
+        while let Some((request, submitted_at)) = state.queue.pop_front() {
+            oldest.get_or_insert(submitted_at);
+            state.load.last_start = now;
+            Self::unlock_and_wake(state, now);
+            let bytes = reader.read(request, &mut batch);
+            let started_at = std::mem::replace(&mut now, self.clock.instant());
+            batch_bytes += bytes;
+            state = self.lock();
+            state.load.record(now.since(started_at), bytes);
+            if state.load.is_slow() || batch_bytes >= TARGET_BYTES || now.since(batch_start) >= MAX_BATCH_DELAY {
+                break;
+            }
+        }
+        drop(state);
+        if let Some(submitted_at) = oldest
+            && !batch.is_empty()
+        {
+            reader.deliver(batch, now.since(submitted_at));
+        }
+    }
+
+    /// Releases the lock, and then wakes an idle thread if the queued reads need one.
+    fn unlock_and_wake(mut state: MutexGuard<'_, State<R::Request>>, now: Instant) {
+        if !state.queue.is_empty()
+            && state.load.needs_thread(state.threads - state.idle.len(), now)
+            && let Some(thread) = state.idle.pop()
+        {
+            drop(state);
+            thread.unpark();
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State<R::Request>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::TIMEOUT;
+
+    const FAST: Duration = Duration::from_micros(2);
+    const COLD: Duration = Duration::from_micros(100);
+
+    fn load_after(reads: impl IntoIterator<Item = (Duration, usize)>) -> Load {
+        let mut load = Load::new(Instant(0));
+        for (latency, bytes) in reads {
+            load.record(latency, bytes);
+        }
+        load
+    }
+
+    fn depth(load: Load) -> usize {
+        (0..).find(|active| !load.needs_thread(*active, load.last_start)).unwrap()
+    }
+
+    #[test]
+    fn only_slow_reads_use_several_threads() {
+        assert_eq!(depth(load_after([(FAST, 100); 100])), 1);
+        assert_eq!(depth(load_after([(FAST, 100); 100].into_iter().chain([(COLD, 100)]))), 1);
+        assert!(depth(load_after([(COLD, 100); 16])) >= 16);
+        assert_eq!(depth(load_after([(COLD, 100); 100].into_iter().chain([(FAST, 100); 16]))), 1);
+    }
+
+    #[test]
+    fn large_values_limit_concurrency() {
+        let after_value_of = |bytes| depth(load_after([(COLD, 100); 100].into_iter().chain([(COLD, bytes)])));
+        assert_eq!([1 << 20, 10 << 20].map(after_value_of), [4, 1]);
+    }
+
+    #[test]
+    fn blocked_reader_gets_help() {
+        let load = load_after([(FAST, 100); 100]);
+        assert!(load.needs_thread(1, load.last_start + SLOW_READ));
+    }
+
+    /// A read reports that it has started, and then blocks until the test drops the sender of its gate.
+    struct GatedReader {
+        started: flume::Sender<usize>,
+        delivered: flume::Sender<usize>,
+    }
+
+    impl Reader for GatedReader {
+        type Request = (usize, flume::Receiver<()>);
+        type Output = usize;
+
+        fn read(&self, (id, gate): Self::Request, batch: &mut Vec<usize>) -> usize {
+            self.started.send(id).unwrap();
+            gate.recv_timeout(TIMEOUT).unwrap_err();
+            batch.push(id);
+            0
+        }
+
+        fn deliver(&self, batch: Vec<usize>, _: Duration) {
+            for id in batch {
+                self.delivered.send(id).unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn slow_reads_overlap_up_to_the_limit() {
+        let (started, starts) = flume::unbounded();
+        let (delivered, deliveries) = flume::unbounded();
+        let pool: &ReaderPool<GatedReader> = Box::leak(Box::new(ReaderPool::new("read".to_owned(), 4, Clock::start())));
+        pool.lock().load = load_after([(Duration::from_secs(1), 0); 16]);
+        let first = Builder::new().spawn(move || pool.run(&GatedReader { started, delivered })).unwrap();
+        let (mut gates, requests): (Vec<_>, Vec<_>) = (0..6).map(|_| flume::unbounded()).unzip();
+        pool.submit(requests.into_iter().enumerate());
+
+        let mut in_flight = [(); 4].map(|()| starts.recv_timeout(TIMEOUT).unwrap());
+        in_flight.sort_unstable();
+        assert_eq!(in_flight, [0, 1, 2, 3]);
+        assert_eq!(pool.lock().threads, 4);
+
+        // One thread completes the last three reads while the first three are still blocked.
+        gates.truncate(3);
+        assert_eq!([(); 3].map(|()| deliveries.recv_timeout(TIMEOUT).unwrap()), [3, 4, 5]);
+        drop(gates);
+        pool.close();
+        first.join().unwrap();
+        assert_eq!(deliveries.len(), 3);
+    }
+}

@@ -95,7 +95,7 @@ pub enum Effect {
     /// Append a record to the WAL, in order. Completed by [`Input::Synced`] or [`Input::WalFailed`]. Loads see the
     /// change as soon as the record is durable.
     Append(Append),
-    /// Scan the durable versions of a partition in key order. Completed by [`Input::Scanned`].
+    /// Scan the durable versions of a partition. Completed by [`Input::Scanned`].
     Scan { id: ScanId, scan: Scan },
     /// Read a page of durable entries from a garbage collection queue. A partition has at most one such read in flight.
     /// Completed by [`Input::QueueRead`].
@@ -185,7 +185,7 @@ pub struct SenderState {
     pub gc_round: u32,
 }
 
-/// A range scan of one partition.
+/// A range scan of one partition. A listing is in key order, and any other scan in storage order ([`Scan::position`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scan {
     /// The partition.
@@ -194,7 +194,7 @@ pub struct Scan {
     pub prefix: Bytes,
     /// Read only keys under these leaves of the partition's tree.
     pub leaves: LeafSet,
-    /// Read only keys after this one.
+    /// Read only keys after this one, in the order of the scan.
     pub after: Option<Key>,
     /// What the page contains.
     pub mode: ScanMode,
@@ -214,7 +214,7 @@ pub enum ScanMode {
     WithoutValues { max_live: usize, max_bytes: usize },
 }
 
-/// One page of a scan, in key order.
+/// One page of a scan, in the order of the scan.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ScanPage {
     /// For [`ScanMode::Digests`]: keys and digests.
@@ -225,8 +225,8 @@ pub struct ScanPage {
     pub matched: Vec<bool>,
     /// The last key scanned, if there may be more keys after it.
     pub next: Option<Key>,
-    /// Number of keys that were skipped because they are deleted or under other leaves.
-    pub skipped: u64,
+    /// Size of the keys and values that were read from the LSM tree for this page, in bytes.
+    pub read_bytes: u64,
 }
 
 /// A key and the digest of its versions.

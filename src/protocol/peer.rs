@@ -76,7 +76,7 @@ pub enum TreeLevel {
     Leaves,
 }
 
-/// A request for one page of the versions that the sender lacks.
+/// A request for one page of the versions that the sender lacks, in [storage order](super::scan::storage_position).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pull {
     /// The partition.
@@ -109,7 +109,7 @@ pub struct List {
 /// The response to [`PeerRequest::Pull`] and [`PeerRequest::List`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// In key order: the versions that the sender of a pull lacks, or all versions for a listing.
+    /// The versions that the sender of a pull lacks, in storage order, or all versions for a listing, in key order.
     pub entries: Vec<(Key, Arc<VersionSet>)>,
     /// For each `known` digest, whether the responder has it within this page.
     pub matched: Vec<bool>,

@@ -16,28 +16,44 @@ use super::peer::List;
 /// The size of a value that is read but not sent is divided by this before it counts towards the page size.
 const READ_COST_DIVISOR: usize = 16;
 
+/// The position of a key in the order of a scan.
+pub type Position<'a> = (LeafIndex, &'a Key);
+
+/// Returns the position of a key in the *storage order* of its partition: by Merkle leaf, then by key. Repairs and
+/// transfers use this order, so that they read only the leaves that differ.
+pub fn storage_position(ring: Ring, key: &Key) -> Position<'_> {
+    (LeafIndex::of(ring, key), key)
+}
+
 impl Scan {
-    /// Whether the scan covers a key of its partition.
-    pub fn covers(&self, ring: Ring, key: &Key) -> bool {
-        self.is_in_range(key) && (self.leaves == LeafSet::ALL || self.leaves.contains(LeafIndex::of(ring, key)))
+    /// Whether the scan is in key order, as listings are. All other scans are in [storage order](storage_position).
+    pub fn is_in_key_order(&self) -> bool {
+        matches!(self.mode, ScanMode::WithoutValues { .. })
     }
 
-    /// Whether a key is in the range of the scan, regardless of its leaf.
-    pub fn is_in_range(&self, key: &Key) -> bool {
-        self.after.as_ref().is_none_or(|after| after < key) && key.as_bytes().starts_with(&self.prefix)
+    /// Returns the position of a key in the order of this scan.
+    pub fn position<'a>(&self, ring: Ring, key: &'a Key) -> Position<'a> {
+        if self.is_in_key_order() { (LeafIndex(0), key) } else { storage_position(ring, key) }
+    }
+
+    /// Whether the scan covers a key of its partition.
+    pub fn covers(&self, ring: Ring, key: &Key) -> bool {
+        self.after.as_ref().is_none_or(|after| self.position(ring, after) < self.position(ring, key))
+            && key.as_bytes().starts_with(&self.prefix)
+            && self.leaves.contains(LeafIndex::of(ring, key))
     }
 }
 
 impl List {
     /// Converts a listing request into a scan. All replicas use the same limits, so equal data gives equal pages.
-    pub(super) fn scan(self) -> Scan {
+    pub fn scan(self, ring: Ring) -> Scan {
         let List { partition, prefix, after, limit } = self;
         let mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes: PAGE_BYTES };
-        Scan { partition, prefix, leaves: LeafSet::ALL, after, mode }
+        Scan { partition, leaves: LeafSet::of_prefix(ring, &prefix), prefix, after, mode }
     }
 }
 
-/// Builds one page from keys in ascending order.
+/// Builds one page from keys in the order of the scan.
 #[derive(Debug)]
 pub struct Scanner {
     mode: ScanMode,
@@ -66,6 +82,8 @@ impl Scanner {
     pub fn read(ring: Ring, scan: &Scan, data: &BTreeMap<Key, Arc<VersionSet>>) -> ScanPage {
         let mut scanner = Scanner::new(scan.mode.clone());
         let covered = data.iter().filter(|(key, _)| ring.partition(key) == scan.partition && scan.covers(ring, key));
+        let mut covered: Vec<_> = covered.collect();
+        covered.sort_by_key(|(key, _)| scan.position(ring, key));
         for (key, versions) in covered {
             if scanner.push(key.clone(), Some(Arc::clone(versions))).is_break() {
                 break;
@@ -76,10 +94,7 @@ impl Scanner {
 
     /// Adds the next key, and returns `Break` if the page is full. `versions` is `None` for a key that the scan skips.
     pub fn push(&mut self, key: Key, versions: Option<Arc<VersionSet>>) -> ControlFlow<()> {
-        let Some(versions) = versions else {
-            self.page.skipped += 1;
-            return ControlFlow::Continue(());
-        };
+        let Some(versions) = versions else { return ControlFlow::Continue(()) };
         match self.mode {
             ScanMode::Digests { max } => self.push_digest(max, key, &versions),
             ScanMode::Versions { max_bytes, .. } => self.push_versions(max_bytes, key, versions),

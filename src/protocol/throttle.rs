@@ -25,11 +25,6 @@ pub const KEY_COST: u64 = 1_024;
 /// Cost of a point lookup, in bytes.
 pub(super) const LOOKUP_COST: u64 = 512;
 
-/// Returns the cost of a scan that returned this many keys or digests and skipped this many others.
-pub(super) fn scan_cost(returned: usize, skipped: u64) -> u64 {
-    64 * returned as u64 + 8 * skipped
-}
-
 /// The minimum rate is the maximum divided by this.
 const MIN_RATE_DIVISOR: u64 = 16;
 

@@ -381,7 +381,7 @@ impl Engine {
         frozen.state = FlushState::Failed { error, until };
     }
 
-    /// Returns up to one page of the unflushed keys in a scan's range, sorted by key. A key without versions is a
+    /// Returns up to one page of the unflushed keys in a scan's range, in its order. A key without versions is a
     /// deletion.
     ///
     /// Call this *before* reading the LSM tree, so that a key that is flushed in between is seen twice rather than

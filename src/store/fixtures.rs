@@ -10,7 +10,7 @@ use std::time::Duration;
 use sloop_protocol::causality::{Operation, Supersedes, VersionSet, Write};
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::{Append, Mutation};
-use sloop_protocol::merkle::MerkleTrees;
+use sloop_protocol::merkle::{LeafIndex, MerkleTrees};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{ActorId, CoreId, Dot, Key, OperationId, Value, WallTime};
 
@@ -68,15 +68,22 @@ pub fn unflushed_key(append: &Append) -> UnflushedKey {
     UnflushedKey { key: append.key.clone(), versions: append.versions().cloned() }
 }
 
-/// Builds a flush from distinct keys, each with an explicit partition.
+/// Builds a flush from distinct keys, each with an explicit partition and the leaf that it has in [`ring`].
 pub fn flush_of(entries: impl IntoIterator<Item = (Partition, Key, StoredVersions)>) -> Flush {
+    flush_at(entries.into_iter().map(|(partition, key, versions)| {
+        (PartitionKey { partition, leaf: LeafIndex::of(ring(), &key), key }, versions)
+    }))
+}
+
+/// Builds a flush from distinct keys.
+pub fn flush_at(entries: impl IntoIterator<Item = (PartitionKey, StoredVersions)>) -> Flush {
     let mut flush = Flush::default();
     let mut slab = Slab::default();
     let mut buffer = Vec::new();
-    for (partition, key, versions) in entries {
+    for (PartitionKey { partition, leaf, key }, versions) in entries {
         let encoded = slab::Encoded::new(&key, versions.as_ref(), &mut buffer);
         let slot = slab.allocate(encoded.class());
-        let position = flush.add_key(partition, slab.pages(), slot, encoded.bytes());
+        let position = flush.add_key(partition, slab.pages(), (leaf, slot), encoded.bytes());
         slab.pages().entry(slot).write(&encoded, Age { generation: 1, is_referenced: false }, position);
     }
     flush
@@ -85,9 +92,9 @@ pub fn flush_of(entries: impl IntoIterator<Item = (Partition, Key, StoredVersion
 /// Builds a flush for an empty LSM tree, with the keys and their Merkle trees.
 pub fn flush(ring: Ring, entries: impl IntoIterator<Item = (PartitionKey, VersionSet)>) -> Flush {
     let mut trees = MerkleTrees::default();
-    let mut flush = flush_of(entries.into_iter().map(|(PartitionKey { partition, key }, versions)| {
-        trees.add_key(ring, &key, &versions);
-        (partition, key, Some(Arc::new(versions)))
+    let mut flush = flush_at(entries.into_iter().map(|(key, versions)| {
+        trees.add_key(ring, &key.key, &versions);
+        (key, Some(Arc::new(versions)))
     }));
     for (partition, tree) in trees.iter() {
         flush.put_merkle_tree(partition, tree);

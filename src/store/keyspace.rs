@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! key                                                                    value
-//! 'h', node u64, partition u16, key                                      counted u8, 0 or 1
-//! 'k', partition u16, key                                                versions (codec::versions)
+//! 'h', node u64, partition u16, leaf u8, key                             counted u8, 0 or 1
+//! 'k', partition u16, leaf u8, key                                       versions (codec::versions)
 //! 'm', name                                                              by name:
 //!      "clock"                                                           time of garbage collection u64
 //!      "closed-below"                                                    boot u64
@@ -22,7 +22,7 @@ use sloop_protocol::causality::{OperationHash, Replacement, VersionSet};
 use sloop_protocol::gc_queue::{Deletion, GcQueue, QueuePosition};
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::Hint;
-use sloop_protocol::merkle::{LEAVES_PER_TREE, MerkleTree, PartitionSummary, key_digest};
+use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafIndex, MerkleTree, PartitionSummary, key_digest};
 use sloop_protocol::{KeyHash, ReplacedOperation};
 use sloop_wire::codec::get_dot;
 use sloop_wire::ring::{Partition, Ring};
@@ -55,11 +55,13 @@ const CLOCK: &[u8] = b"clock";
 const CLOSED_BELOW: &[u8] = b"closed-below";
 const POSITION: &[u8] = b"position";
 
-/// A key together with its partition. Sorts like the LSM tree: by partition, then by key.
+/// A key together with its place in the ring. Sorts like the LSM tree: by partition, then by Merkle leaf, then by key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PartitionKey {
     /// The key's partition.
     pub partition: Partition,
+    /// The key's leaf in the partition's Merkle tree.
+    pub leaf: LeafIndex,
     /// The key.
     pub key: Key,
 }
@@ -92,14 +94,14 @@ pub enum KeyspaceError {
 }
 
 impl PartitionKey {
-    /// Pairs a key with its partition in `ring`.
+    /// Pairs a key with its partition and leaf in `ring`.
     pub fn of(ring: Ring, key: &Key) -> PartitionKey {
-        PartitionKey { partition: ring.partition(key), key: key.clone() }
+        PartitionKey { partition: ring.partition(key), leaf: LeafIndex::of(ring, key), key: key.clone() }
     }
 
     /// Returns the LSM key under which the key's versions are stored.
     pub fn data_key(&self) -> Vec<u8> {
-        data_key(self.partition, self.key.as_bytes())
+        data_key(self.partition, self.leaf, self.key.as_bytes())
     }
 
     /// Decodes the result of [`PartitionKey::data_key`].
@@ -107,39 +109,50 @@ impl PartitionKey {
     /// # Errors
     /// Returns [`KeyspaceError::Key`] for any other LSM key.
     pub fn from_data_key(key: &[u8]) -> Result<PartitionKey, KeyspaceError> {
-        let invalid = || KeyspaceError::Key(key.to_vec());
-        match key {
-            [DATA, high, low, name @ ..] => Ok(PartitionKey {
-                partition: Partition(u16::from_be_bytes([*high, *low])),
-                key: Key::new(name).map_err(|_| invalid())?,
-            }),
-            _ => Err(invalid()),
-        }
+        key.strip_prefix(&[DATA]).and_then(PartitionKey::parse).ok_or_else(|| KeyspaceError::Key(key.to_vec()))
+    }
+
+    /// Decodes the result of [`put_partition_key`].
+    fn parse(bytes: &[u8]) -> Option<PartitionKey> {
+        let [high, low, leaf, name @ ..] = bytes else { return None };
+        let partition = Partition(u16::from_be_bytes([*high, *low]));
+        let key = Key::new(name).ok()?;
+        (usize::from(*leaf) < LEAVES_PER_TREE).then_some(PartitionKey { partition, leaf: LeafIndex(*leaf), key })
     }
 }
 
-/// Returns the LSM key for a user key, or the start of the range of user keys with a prefix.
-pub fn data_key(partition: Partition, prefix: &[u8]) -> Vec<u8> {
-    let mut key = Vec::with_capacity(3 + prefix.len());
-    put_data_key(&mut key, partition, prefix);
+/// Returns the prefix of the user data of a partition.
+pub fn data_prefix(partition: Partition) -> [u8; 3] {
+    let [high, low] = partition.0.to_be_bytes();
+    [DATA, high, low]
+}
+
+/// Returns the LSM key for a user key, or the start of the range of a leaf's user keys with a prefix.
+pub fn data_key(partition: Partition, leaf: LeafIndex, prefix: &[u8]) -> Vec<u8> {
+    let mut key = Vec::with_capacity(4 + prefix.len());
+    put_data_key(&mut key, partition, leaf, prefix);
     key
 }
 
 /// Appends the LSM key for a user key to `out`.
-pub fn put_data_key(out: &mut Vec<u8>, partition: Partition, name: &[u8]) {
+pub fn put_data_key(out: &mut Vec<u8>, partition: Partition, leaf: LeafIndex, name: &[u8]) {
     out.push(DATA);
+    put_partition_key(out, partition, leaf, name);
+}
+
+fn put_partition_key(out: &mut Vec<u8>, partition: Partition, leaf: LeafIndex, name: &[u8]) {
     out.extend_from_slice(&partition.0.to_be_bytes());
+    out.push(leaf.0);
     out.extend_from_slice(name);
 }
 
 /// Returns the LSM key of a hint. Hints sort by target node, so that those for one node are adjacent.
 pub fn hint_key(partition_key: &PartitionKey, target: NodeId) -> Vec<u8> {
     let name = partition_key.key.as_bytes();
-    let mut key = Vec::with_capacity(11 + name.len());
+    let mut key = Vec::with_capacity(12 + name.len());
     key.push(HINT);
     key.extend_from_slice(&target.0.to_be_bytes());
-    key.extend_from_slice(&partition_key.partition.0.to_be_bytes());
-    key.extend_from_slice(name);
+    put_partition_key(&mut key, partition_key.partition, partition_key.leaf, name);
     key
 }
 
@@ -175,10 +188,7 @@ pub(super) fn get_counted_flag(from: &mut Reader) -> Result<bool, DecodeError> {
 
 fn parse_hint_key(key: &[u8]) -> Option<(PartitionKey, NodeId)> {
     let (target, rest) = key.strip_prefix(&[HINT])?.split_first_chunk()?;
-    let (partition, name) = rest.split_first_chunk()?;
-    let partition_key =
-        PartitionKey { partition: Partition(u16::from_be_bytes(*partition)), key: Key::new(name).ok()? };
-    Some((partition_key, NodeId(u64::from_be_bytes(*target))))
+    Some((PartitionKey::parse(rest)?, NodeId(u64::from_be_bytes(*target))))
 }
 
 /// Encoded size of one operation in a dedup block, in bytes.
@@ -365,23 +375,24 @@ mod tests {
     const BLOCK: BlockId = BlockId { log: LogId { start: 4, core: CoreId(258) }, lsn: Lsn(5) };
 
     fn key_in(partition: u16, key: &'static str) -> PartitionKey {
-        PartitionKey { partition: Partition(partition), key: Key::new(key).unwrap() }
+        PartitionKey { partition: Partition(partition), leaf: LeafIndex(5), key: Key::new(key).unwrap() }
     }
 
     #[test]
     fn data_keys_sort_like_partition_keys() {
-        let keys = [key_in(0, "b"), key_in(1, "a"), key_in(1, "aa"), key_in(1, "b"), key_in(256, "a")];
+        let next_leaf = PartitionKey { leaf: LeafIndex(6), ..key_in(1, "a") };
+        let keys = [key_in(0, "b"), key_in(1, "a"), key_in(1, "aa"), key_in(1, "b"), next_leaf, key_in(256, "a")];
         assert!(keys.is_sorted());
         assert!(keys.iter().map(PartitionKey::data_key).is_sorted());
     }
 
     #[test]
     fn keys_and_metadata_match_golden_bytes() {
-        assert_eq!(key_in(258, "cart").data_key(), b"k\x01\x02cart");
+        assert_eq!(key_in(258, "cart").data_key(), b"k\x01\x02\x05cart");
         assert_eq!(dedup_block_key(BLOCK), b"o\0\0\0\0\0\0\0\x04\x01\x02\0\0\0\0\0\0\0\x05");
         assert_eq!(KeyHash::of(&key_in(258, "cart").key), KeyHash(895_353_130_889_249_712));
         assert_eq!(closed_below_entry(3), (b"mclosed-below".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
-        assert_eq!(hint_key(&key_in(258, "cart"), NodeId(7)), b"h\0\0\0\0\0\0\0\x07\x01\x02cart");
+        assert_eq!(hint_key(&key_in(258, "cart"), NodeId(7)), b"h\0\0\0\0\0\0\0\x07\x01\x02\x05cart");
         let position = QueuePosition { time: WallTime(0x0304), key: Key::new("cart").unwrap() };
         assert_eq!(queue_key(Partition(258), GcQueue::Tombstones, &position), b"x\x01\x02\x01\0\0\0\0\0\0\x03\x04cart");
         assert_eq!(clock_entry(WallTime(3)), (b"mclock".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
@@ -394,7 +405,7 @@ mod tests {
     #[test]
     fn data_key_round_trips_and_rejects_invalid() {
         assert_eq!(PartitionKey::from_data_key(&key_in(258, "cart").data_key()), Ok(key_in(258, "cart")));
-        for invalid in [&b""[..], b"k\x01", b"k\x01\x02", b"x\x01\x02a"] {
+        for invalid in [&b""[..], b"k\x01", b"k\x01\x02\x05", b"k\x01\x02\x40a", b"x\x01\x02\x05a"] {
             assert_eq!(PartitionKey::from_data_key(invalid), Err(KeyspaceError::Key(invalid.to_vec())));
         }
     }
@@ -425,7 +436,7 @@ mod tests {
         for invalid in [&b""[..], &[2], &[1, 0]] {
             assert!(matches!(decode_hint(&key, invalid), Err(KeyspaceError::Value { .. })), "{invalid:?}");
         }
-        for invalid in [&key[..11], &key[1..], b"h", b"h\0\0\0\0\0\0\0\x07\x01"] {
+        for invalid in [&key[..12], &key[1..], b"h", b"h\0\0\0\0\0\0\0\x07\x01"] {
             assert_eq!(decode_hint(invalid, &[1]), Err(KeyspaceError::Key(invalid.to_vec())));
         }
     }

@@ -13,6 +13,7 @@ pub mod keyspace;
 pub mod wal;
 mod gc_queue;
 pub mod memtable;
+pub mod scan;
 pub mod engine;
 pub mod driver;
 pub mod recovery;

@@ -33,7 +33,7 @@ use sloop_protocol::causality::{Replacement, VersionSet};
 use sloop_protocol::gc_queue::Deletion;
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::{Cached, Hint, Scan};
-use sloop_protocol::merkle::{LeafDelta, key_digest};
+use sloop_protocol::merkle::{LeafDelta, LeafIndex, key_digest};
 use sloop_protocol::table::SeededHasher;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
@@ -190,13 +190,14 @@ impl Memtable {
         let encoded = Encoded::new(key, versions, &mut buffer);
         let hash = self.hash(key.as_bytes());
         let partition = self.ring.partition(key);
+        let leaf = LeafIndex::of(self.ring, key);
         let bytes = encoded.bytes();
         let found = self.find(hash, key);
         let (slot, position) = match found {
-            Some(old) => self.replace(hash, old, partition, &encoded),
+            Some(old) => self.replace(hash, old, partition, leaf, &encoded),
             None => {
                 let slot = self.insert(hash, &encoded);
-                (slot, self.unflushed.add_key(partition, self.slab.pages(), slot, bytes))
+                (slot, self.unflushed.add_key(partition, self.slab.pages(), (leaf, slot), bytes))
             }
         };
         self.entry(slot).write(&encoded, Age { generation: self.generation, is_referenced: found.is_some() }, position);
@@ -290,8 +291,8 @@ impl Memtable {
         self.frozen_order = KeyOrder::default();
     }
 
-    /// Returns the dirty keys in a scan's range with their latest versions, sorted by key. `frozen` is the frozen
-    /// flush, if any.
+    /// Returns the dirty keys in a scan's range with their latest versions, in the order of the scan. `frozen` is the
+    /// frozen flush, if any.
     ///
     /// Only keys added since the last call need sorting, so the cost of a page is proportional to its size.
     pub fn scan_dirty<'a>(
@@ -303,10 +304,11 @@ impl Memtable {
         let pages = self.slab.pages();
         let frozen = frozen.map_or(&[][..], |flush| flush.slots_of(scan.partition));
         let unflushed = self.unflushed.slots_of(scan.partition);
-        let mut newer = entries_in_scan(ring, scan, self.unflushed_order.range(scan, pages, unflushed)).peekable();
-        let mut older = entries_in_scan(ring, scan, self.frozen_order.range(scan, pages, frozen)).peekable();
+        let mut newer =
+            entries_in_scan(ring, scan, self.unflushed_order.range(ring, scan, pages, unflushed)).peekable();
+        let mut older = entries_in_scan(ring, scan, self.frozen_order.range(ring, scan, pages, frozen)).peekable();
         std::iter::from_fn(move || match (newer.peek(), older.peek()) {
-            (Some(a), Some(b)) if b.key < a.key => older.next(),
+            (Some(a), Some(b)) if scan.position(ring, &b.key) < scan.position(ring, &a.key) => older.next(),
             _ => newer.next().or_else(|| older.next()),
         })
     }
@@ -380,7 +382,14 @@ impl Memtable {
     }
 
     /// Replaces a key's `old` entry. Returns the slot for the new entry, and its position in the next flush.
-    fn replace(&mut self, hash: u64, old: Slot, partition: Partition, encoded: &Encoded) -> (Slot, u32) {
+    fn replace(
+        &mut self,
+        hash: u64,
+        old: Slot,
+        partition: Partition,
+        leaf: LeafIndex,
+        encoded: &Encoded,
+    ) -> (Slot, u32) {
         let entry = self.entry(old);
         let generation = entry.age().generation;
         let position = entry.position();
@@ -399,7 +408,7 @@ impl Memtable {
             }
         }
         if generation != self.generation {
-            return (slot, self.unflushed.add_key(partition, self.slab.pages(), slot, encoded.bytes()));
+            return (slot, self.unflushed.add_key(partition, self.slab.pages(), (leaf, slot), encoded.bytes()));
         }
         if slot != old {
             self.unflushed.move_key(partition, position, self.slab.pages(), slot);

@@ -78,7 +78,7 @@ const MAX_INLINE_KEY_BYTES: usize = 30;
 const _: () = assert!(size_of::<Key>() == 40);
 
 /// The bits of a key's hash that come from its hash tag. They determine the partition in a ring of any size.
-const TAG_BITS: u64 = 0xffff << 48;
+pub const TAG_BITS: u64 = 0xffff << 48;
 
 const _: () = assert!(MAX_PARTITIONS.trailing_zeros() <= TAG_BITS.count_ones());
 

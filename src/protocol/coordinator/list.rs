@@ -61,7 +61,7 @@ impl Listing {
         self.fanout.select_replicas(cx.state, reads_locally);
         if reads_locally {
             let purpose = ScanPurpose::List(cx.requester(), self.fanout.attempt);
-            cx.state.scan(purpose, self.key_range().scan());
+            cx.state.scan(purpose, self.key_range().scan(cx.state.ring));
         }
         for _ in 0..self.fanout.remote_needed(reads_locally) {
             self.send_to_next(cx);
@@ -273,7 +273,7 @@ mod tests {
                 let mut pages = Vec::new();
                 for (replica, max_bytes) in replicas.iter().zip(page_bytes) {
                     let list = List { partition: Partition(0), prefix: Bytes::new(), after: after.clone(), limit };
-                    let mut scan = list.scan();
+                    let mut scan = list.scan(Ring::new(1));
                     scan.mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes };
                     let ScanPage { entries, next, .. } = Scanner::read(Ring::new(1), &scan, replica);
                     pages.push(ReplicaPage { entries, next });

@@ -8,7 +8,7 @@
 //! needs no disk reads, and deltas can be applied in any order.
 
 use sloop_wire::ring::{Partition, Ring};
-use sloop_wire::types::{Key, WallTime};
+use sloop_wire::types::{Key, TAG_BITS, WallTime, hash_tag};
 
 use crate::causality::VersionSet;
 use crate::digest::Digest;
@@ -133,6 +133,20 @@ impl LeafIndex {
 impl LeafSet {
     /// All leaves.
     pub const ALL: LeafSet = LeafSet(u64::MAX);
+
+    /// Returns the leaves that can hold keys with this prefix. A hash tag narrows them down to one, or to a few in a
+    /// ring of more than 1,024 partitions.
+    pub fn of_prefix(ring: Ring, prefix: &[u8]) -> LeafSet {
+        let Some(tagged) = hash_tag(prefix).and_then(|_| Key::new(prefix).ok()) else { return LeafSet::ALL };
+        let first = LeafIndex::from_hash(ring, tagged.ring_hash() & TAG_BITS);
+        let last = LeafIndex::from_hash(ring, tagged.ring_hash() | !TAG_BITS);
+        (first.0..=last.0).map(LeafIndex).collect()
+    }
+
+    /// Iterates over the leaves in ascending order.
+    pub fn iter(self) -> impl Iterator<Item = LeafIndex> {
+        (0..LEAVES_PER_TREE as u8).map(LeafIndex).filter(move |leaf| self.contains(*leaf))
+    }
 
     /// Whether the set contains the leaf.
     pub fn contains(&self, leaf: LeafIndex) -> bool {

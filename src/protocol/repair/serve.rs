@@ -11,10 +11,11 @@ use crate::io::{Scan, ScanMode, ScanPage, ScanResult};
 use crate::limits::{DIGESTS_SERVED_PER_PAGE, PAGE_BYTES};
 use crate::merkle::{MerkleTrees, combine_digests, key_digest};
 use crate::peer::{Compare, Page, PeerResponse, Pull, Rejection, TreeLevel};
+use crate::scan::storage_position;
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester, ScanPurpose};
 use crate::state::pending_responses::PendingResponse;
-use crate::throttle::{copy_cost, scan_cost};
+use crate::throttle::copy_cost;
 
 /// Compares the peer's digest with the local Merkle trees, and returns the local digests if they differ.
 ///
@@ -70,19 +71,21 @@ pub(crate) fn on_scanned(state: &mut ShardState, requester: Requester, pull: &Pu
 
 /// Trims a scanned page to the pulled range, and charges it to the throttle.
 fn build_page(state: &mut ShardState, pull: &Pull, scanned: ScanPage) -> Page {
-    let ScanPage { digests, mut entries, mut matched, next, skipped } = scanned;
+    let ScanPage { digests, mut entries, mut matched, next, read_bytes } = scanned;
     if !pull.wants_versions() {
         let mut local: Vec<u64> = digests.iter().map(|entry| entry.digest).collect();
         local.sort_unstable();
         matched = pull.known.iter().map(|digest| local.binary_search(digest).is_ok()).collect();
     }
+    let through = pull.through.as_ref().map(|through| storage_position(state.ring, through));
     entries.retain(|(key, versions)| {
-        pull.through.as_ref().is_none_or(|through| key <= through)
+        through.is_none_or(|through| storage_position(state.ring, key) <= through)
             && !state.fences.is_hidden(key, key_digest(key, versions))
     });
-    let next = next.filter(|next| pull.through.as_ref().is_none_or(|through| next < through));
+    let next = next.filter(|next| through.is_none_or(|through| storage_position(state.ring, next) < through));
     let now = state.now.instant;
-    state.throttle.charge(now, pull.work, scan_cost(matched.len(), skipped) + page_cost(&entries));
+    // The bytes that are sent have usually been read too, and must not be charged twice.
+    state.throttle.charge(now, pull.work, read_bytes.max(page_cost(&entries)));
     let pause_ms = u16::try_from(state.throttle.peer_pull_delay(now, pull.work).as_millis()).unwrap_or(u16::MAX);
     Page { entries, matched, next, pause_ms }
 }

@@ -1,5 +1,5 @@
 //! A repair session synchronizes one partition with a peer (Dynamo, §4.7). The Merkle trees show which leaves differ,
-//! and the keys under those leaves are exchanged one *window* (a contiguous range of keys) at a time.
+//! and the keys under those leaves are exchanged one *window* (a range of keys in storage order) at a time.
 //!
 //! For each window, the session sends the digests of its own keys. The peer responds with pages of the keys whose
 //! versions differ, and says which digests it matched. The session merges the pages and pushes the unmatched keys.
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sloop_wire::ring::Partition;
+use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
 
 use super::PeerReplica;
@@ -28,10 +28,11 @@ use crate::io::{Cached, KeyDigest, Scan, ScanMode, ScanPage, ScanResult, Unreada
 use crate::limits::{DIGESTS_PER_PAGE, MAX_SESSION_KEYS_IN_FLIGHT};
 use crate::merkle::{LeafIndex, LeafSet, MerkleTrees, key_digest};
 use crate::peer::{Page, PeerRequest, PeerResponse, PeerResult, Pull, Traffic, TreeLevel};
+use crate::scan::storage_position;
 use crate::state::ShardState;
 use crate::state::continuations::{KeyTask, LoadPurpose, RpcPurpose, ScanPurpose, SessionId};
 use crate::state::key_queues::KeyVersions;
-use crate::throttle::{KEY_COST, copy_cost, scan_cost};
+use crate::throttle::{KEY_COST, copy_cost};
 
 /// A repair session that this shard has started.
 #[derive(Debug)]
@@ -77,7 +78,7 @@ struct Window {
     after: Option<Key>,
     /// Inclusive upper bound, or `None` for the end of the partition.
     through: Option<Key>,
-    /// The local keys in the window, in ascending order.
+    /// The local keys in the window, in storage order.
     keys: VecDeque<KeyDigest>,
     /// Keys that a replica may still lack, because they changed during the exchange or are being garbage-collected.
     skipped_keys: BTreeSet<Key>,
@@ -254,9 +255,9 @@ impl Session {
     }
 
     fn on_scanned(&mut self, state: &mut ShardState, page: ScanPage) -> Result<(), FailureReason> {
-        let ScanPage { digests: mut keys, next, skipped, .. } = page;
+        let ScanPage { digests: mut keys, next, read_bytes, .. } = page;
         let scanned = keys.len();
-        state.throttle.charge(state.now.instant, self.work(state), scan_cost(scanned, skipped));
+        state.throttle.charge(state.now.instant, self.work(state), read_bytes);
         let is_cleanup = self.kind == SessionKind::Cleanup;
         keys.retain(|entry| {
             !(state.fences.is_hidden(&entry.key, entry.digest) || (is_cleanup && state.hints.has_hint(&entry.key)))
@@ -339,7 +340,11 @@ impl Session {
             leaves,
             after: self.exchange.cursor.clone(),
             through: self.window.through.clone(),
-            known: self.window.keys_after(self.exchange.cursor.as_ref()).map(|entry| entry.digest).collect(),
+            known: self
+                .window
+                .keys_after(state.ring, self.exchange.cursor.as_ref())
+                .map(|entry| entry.digest)
+                .collect(),
             work,
         };
         self.send(state, PeerRequest::Pull(Box::new(pull)));
@@ -347,9 +352,12 @@ impl Session {
 
     fn on_page(&mut self, state: &mut ShardState, pacing: &mut PeerPacing, page: Page) -> Result<(), FailureReason> {
         let Page { entries, matched, next, pause_ms } = page;
-        let offered = self.window.keys_after(self.exchange.cursor.as_ref());
+        let ring = state.ring;
+        let offered = self.window.keys_after(ring, self.exchange.cursor.as_ref());
+        let cursor = self.exchange.cursor.as_ref().map(|cursor| storage_position(ring, cursor));
+        let last = next.as_ref().map(|next| storage_position(ring, next));
         let is_valid = matched.len() == offered.len()
-            && (next.is_none() || next > self.exchange.cursor)
+            && (last.is_none() || last > cursor)
             && entries.iter().all(|(key, _)| state.ring.partition(key) == self.partition);
         if !is_valid {
             return Err(FailureReason::InvalidResponse(self.peer()));
@@ -361,9 +369,12 @@ impl Session {
         } else {
             state.stats.repair_keys_pulled += entries.len() as u64;
             for (KeyDigest { key, .. }, is_matched) in offered.zip(matched) {
-                let is_covered = next.as_ref().is_none_or(|last| key <= last);
+                let position = storage_position(ring, key);
+                let is_covered = last.is_none_or(|last| position <= last);
+                let is_on_page =
+                    || entries.binary_search_by_key(&position, |(key, _)| storage_position(ring, key)).is_ok();
                 // Keys on the page are not pushed here, because merging them will show whether the peer lacks anything.
-                if is_covered && !is_matched && entries.binary_search_by(|(other, _)| other.cmp(key)).is_err() {
+                if is_covered && !is_matched && !is_on_page() {
                     self.exchange.to_push.push_back(key.clone());
                 }
             }
@@ -404,7 +415,7 @@ impl Session {
     fn push(&mut self, state: &mut ShardState, key: Key, versions: KeyVersions) {
         if let Some(versions) = versions
             && let digest = key_digest(&key, &versions)
-            && (self.kind != SessionKind::Cleanup || self.window.digest_of(&key) == Some(digest))
+            && (self.kind != SessionKind::Cleanup || self.window.digest_of(state.ring, &key) == Some(digest))
             && !state.fences.is_hidden(&key, digest)
         {
             self.has_copied = true;
@@ -452,12 +463,14 @@ impl Session {
 }
 
 impl Window {
-    fn keys_after(&self, cursor: Option<&Key>) -> vec_deque::Iter<'_, KeyDigest> {
-        self.keys.range(self.keys.partition_point(|entry| Some(&entry.key) <= cursor)..)
+    fn keys_after(&self, ring: Ring, cursor: Option<&Key>) -> vec_deque::Iter<'_, KeyDigest> {
+        let cursor = cursor.map(|cursor| storage_position(ring, cursor));
+        self.keys.range(self.keys.partition_point(|entry| Some(storage_position(ring, &entry.key)) <= cursor)..)
     }
 
-    fn digest_of(&self, key: &Key) -> Option<u64> {
-        let index = self.keys.binary_search_by(|entry| entry.key.cmp(key)).ok()?;
+    fn digest_of(&self, ring: Ring, key: &Key) -> Option<u64> {
+        let position = storage_position(ring, key);
+        let index = self.keys.binary_search_by_key(&position, |entry| storage_position(ring, &entry.key)).ok()?;
         Some(self.keys[index].digest)
     }
 }

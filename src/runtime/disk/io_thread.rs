@@ -213,7 +213,7 @@ impl IoContext {
     }
 
     fn fetch(&self, key: Key) -> Fetched {
-        let stored_key = PartitionKey { partition: self.ring.partition(&key), key };
+        let stored_key = PartitionKey::of(self.ring, &key);
         let found = self.lsm.get(&stored_key).map_err(|error| self.report_read_error(stored_key.partition, &error));
         (stored_key.key, found.map(|versions| versions.map(Arc::new)))
     }

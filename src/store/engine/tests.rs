@@ -304,11 +304,10 @@ fn unflushed_scan_is_sorted_and_current() {
         let partitions = (0..ring().partitions()).map(Partition);
         partitions.flat_map(|partition| engine.scan_unflushed(&scan(partition, prefix))).collect()
     };
-    let mut keys: Vec<(Partition, Key)> =
-        ["a", "b", "c", "d", "e"].map(|name| (ring().partition(&key(name)), key(name))).into();
+    let mut keys = ["a", "b", "c", "d", "e"].map(|name| crate::PartitionKey::of(ring(), &key(name)));
     keys.sort();
     let all = newer("");
-    assert!(all.iter().map(|unflushed| unflushed.key.clone()).eq(keys.into_iter().map(|(_, key)| key)));
+    assert!(all.iter().map(|unflushed| unflushed.key.clone()).eq(keys.into_iter().map(|stored| stored.key)));
     assert_eq!(newer("b"), [unflushed_key(&new)]);
 }
 

@@ -12,7 +12,7 @@ use std::ops::Range;
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::Hint;
-use sloop_protocol::merkle::MerkleTree;
+use sloop_protocol::merkle::{LeafIndex, MerkleTree};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId, WallTime};
 
@@ -41,11 +41,14 @@ pub struct UnflushedKey {
     pub versions: StoredVersions,
 }
 
+/// The memtable slot of a key in a flush, and the key's Merkle leaf, by which the flush is sorted.
+pub(crate) type LeafSlot = (LeafIndex, Slot);
+
 /// A batch of entries for the LSM tree.
 #[derive(Debug, Default)]
 pub struct Flush {
     /// One slot per key, grouped by partition. A slot without versions deletes its key.
-    slots: Vec<Vec<Slot>>,
+    slots: Vec<Vec<LeafSlot>>,
     /// The slab pages that contain these slots.
     pages: Pages,
     keys: usize,
@@ -67,7 +70,7 @@ pub struct Flush {
 impl Flush {
     /// Adds a key that is not in the flush yet, whose entry of `bytes` is in `slot`. Returns the key's position within
     /// its partition.
-    pub(crate) fn add_key(&mut self, partition: Partition, pages: &Pages, slot: Slot, bytes: u64) -> u32 {
+    pub(crate) fn add_key(&mut self, partition: Partition, pages: &Pages, (leaf, slot): LeafSlot, bytes: u64) -> u32 {
         let partition = usize::from(partition.0);
         if self.slots.len() <= partition {
             self.slots.resize_with(partition + 1, Vec::new);
@@ -76,14 +79,14 @@ impl Flush {
         self.bytes += KEY_OVERHEAD_BYTES + bytes;
         self.keys += 1;
         let slots = &mut self.slots[partition];
-        slots.push(slot);
+        slots.push((leaf, slot));
         u32::try_from(slots.len() - 1).expect("a partition has fewer than 2^32 dirty keys")
     }
 
     /// Updates the slot of the key at `position` within `partition`.
     pub(crate) fn move_key(&mut self, partition: Partition, position: u32, pages: &Pages, slot: Slot) {
         self.pages.share(pages, slot);
-        self.slots[usize::from(partition.0)][position as usize] = slot;
+        self.slots[usize::from(partition.0)][position as usize].1 = slot;
     }
 
     /// Accounts for an overwrite that changed an entry's size from `old_bytes` to `bytes`.
@@ -155,14 +158,14 @@ impl Flush {
     }
 
     /// Returns the slots of a partition's keys, unsorted.
-    pub(crate) fn slots_of(&self, partition: Partition) -> &[Slot] {
+    pub(crate) fn slots_of(&self, partition: Partition) -> &[LeafSlot] {
         self.slots.get(usize::from(partition.0)).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the keys of a partition with their versions, unsorted.
     #[cfg(test)]
     pub(crate) fn versions_of(&self, partition: Partition) -> Vec<UnflushedKey> {
-        let entries = self.slots_of(partition).iter().map(|slot| self.pages.entry(*slot));
+        let entries = self.slots_of(partition).iter().map(|(_, slot)| self.pages.entry(*slot));
         entries.map(|entry| UnflushedKey { key: entry.key(), versions: entry.versions() }).collect()
     }
 
@@ -220,29 +223,30 @@ impl Flush {
         self.queues.encode(put)
     }
 
-    /// Encodes the keys of one partition in ascending order.
+    /// Encodes the keys of one partition in storage order.
     fn encode_partition<E>(
         &self,
         partition: Partition,
         mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let entries: Vec<Entry> = self.slots_of(partition).iter().map(|slot| self.pages.entry(*slot)).collect();
-        for entry in &entries {
+        let slots = self.slots_of(partition).iter();
+        let entries: Vec<(LeafIndex, Entry)> = slots.map(|(leaf, slot)| (*leaf, self.pages.entry(*slot))).collect();
+        for (_, entry) in &entries {
             entry.prefetch();
         }
         let mut key_bytes = Vec::new();
-        let keyed = entries.iter().map(|entry| {
+        let keyed = entries.iter().map(|leaf_entry @ (leaf, entry)| {
             let start = key_bytes.len();
             entry.with_key(|key| key_bytes.extend_from_slice(key));
-            (sort_prefix(&key_bytes[start..]), start..key_bytes.len(), entry)
+            (sort_prefix(*leaf, &key_bytes[start..]), start..key_bytes.len(), leaf_entry)
         });
         let mut sorted: Vec<_> = keyed.collect();
         let key_at = |range: &Range<usize>| &key_bytes[range.clone()];
         sorted.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| key_at(&a.1).cmp(key_at(&b.1))));
         let mut key = Vec::new();
-        for (_, range, entry) in &sorted {
+        for (_, range, (leaf, entry)) in &sorted {
             key.clear();
-            keyspace::put_data_key(&mut key, partition, key_at(range));
+            keyspace::put_data_key(&mut key, partition, *leaf, key_at(range));
             entry.with_encoded_versions(|versions| put(&key, versions))?;
         }
         Ok(())
@@ -256,11 +260,12 @@ impl Flush {
     }
 }
 
-/// Returns the first 16 bytes of a key as an integer with the same sort order, which is faster to compare.
-fn sort_prefix(key: &[u8]) -> u128 {
+/// Returns a key's leaf and first 15 bytes as an integer with the same sort order, which is faster to compare.
+fn sort_prefix(leaf: LeafIndex, key: &[u8]) -> u128 {
     let mut prefix = [0; 16];
-    let length = key.len().min(16);
-    prefix[..length].copy_from_slice(&key[..length]);
+    let length = key.len().min(15);
+    prefix[0] = leaf.0;
+    prefix[1..=length].copy_from_slice(&key[..length]);
     u128::from_be_bytes(prefix)
 }
 
@@ -301,8 +306,8 @@ mod tests {
         let versions = |counter: u8| format!("02 0100000000000000 {counter:02x} 01 09 02 01 76");
         let zeros = r"\x00\x00\x00\x00\x00\x00\x00";
         let expected = [
-            format!(r"k\x00\x01a = {}", versions(2)),
-            format!(r"k\x00\x03b = {}", versions(3)),
+            format!(r"k \x00\x01 \x13 a = {}", versions(2)),
+            format!(r"k \x00\x03 7 b = {}", versions(3)),
             "mclosed-below = 0200000000000000".to_owned(),
             r"mposition\x00\x00 = 02000000000000000300000000000000".to_owned(),
             format!(r"o {zeros}\x01 \x00\x00 {zeros}\x08 gone"),
@@ -319,7 +324,7 @@ mod tests {
     #[test]
     fn keys_with_common_prefix_are_sorted() {
         let names = ["0123456789abcdefb", "a\0", "0123456789abcdef", "a", "0123456789abcdefa", "a\0\0", "1"];
-        let flush = flush_of(names.map(|name| (Partition(0), key(name), None)));
+        let flush = flush_of(names.map(|name| (Partition(0), key(&format!("{{t}}{name}")), None)));
         assert!(entries(&flush).is_sorted_by(|a, b| a.0 < b.0));
     }
 

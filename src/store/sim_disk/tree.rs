@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,15 +11,16 @@ use sloop_protocol::codec::versions;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
 use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
-use sloop_protocol::scan::Scanner;
+use sloop_wire::DecodeError;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
 use super::Rng;
 use crate::gc_queue::QueueRead;
 use crate::keyspace;
-use crate::keyspace::{FlushedPositions, PartitionKey};
+use crate::keyspace::{FlushedPositions, KeyspaceError, PartitionKey};
 use crate::memtable::flush::{Flush, UnflushedKey};
+use crate::scan::{ReadTree, read_page};
 
 /// The LSM tree of one node, shared by its shards.
 #[derive(Clone, Debug, Default)]
@@ -76,28 +78,12 @@ impl SimLsm {
         self.entries.get(&key.data_key()).map(decode).transpose()
     }
 
-    /// Returns one page of a scan, merged with `newer`: the partition's unflushed keys, sorted by key.
+    /// Returns one page of a scan, merged with `newer`: the partition's unflushed keys, in its order.
     ///
     /// # Errors
     /// Fails if an entry cannot be decoded.
     pub fn scan(&self, ring: Ring, scan: Scan, newer: Vec<UnflushedKey>) -> Result<ScanPage, Unreadable> {
-        let mut merged = BTreeMap::new();
-        let prefix = keyspace::data_key(scan.partition, b"");
-        for (key, value) in self.entries.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix)) {
-            let key = PartitionKey::from_data_key(key).expect("a flush encoded it").key;
-            if scan.is_in_range(&key) {
-                let versions = if scan.covers(ring, &key) { Some(decode(value)?) } else { None };
-                merged.insert(key, versions);
-            }
-        }
-        merged.extend(newer.into_iter().map(|unflushed| (unflushed.key, unflushed.versions)));
-        let mut scanner = Scanner::new(scan.mode);
-        for (key, versions) in merged {
-            if scanner.push(key, versions).is_break() {
-                break;
-            }
-        }
-        Ok(scanner.finish())
+        read_page(self, ring, &scan, newer)
     }
 
     /// Completes a read of a garbage collection queue.
@@ -202,6 +188,23 @@ impl SimLsm {
     pub fn keys(&self) -> Vec<PartitionKey> {
         let entries = self.entries(keyspace::DATA_PREFIX);
         entries.map(|(key, _)| PartitionKey::from_data_key(key).expect("a flush encoded it")).collect()
+    }
+}
+
+impl ReadTree for SimLsm {
+    type Bytes = Bytes;
+    type Error = Unreadable;
+
+    fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<(Bytes, Bytes), Unreadable>> {
+        self.entries.range(range).map(|(key, value)| Ok((Bytes::copy_from_slice(key), value.clone())))
+    }
+
+    fn invalid_entry(&self, cause: KeyspaceError) -> Unreadable {
+        Unreadable { reason: cause.to_string(), is_corrupt: true, is_undecodable: false }
+    }
+
+    fn on_skipped(&self, key: &Key, cause: DecodeError) {
+        panic!("a flush encoded the versions of {key} wrongly: {cause}");
     }
 }
 

@@ -95,7 +95,7 @@ impl Tree {
                     continue;
                 }
                 let mut queued = Vec::new();
-                for entry in self.data.prefix(keyspace::data_key(partition, b"")) {
+                for entry in self.data.prefix(keyspace::data_prefix(partition)) {
                     if let Some((key, versions)) = self.read_versions(entry)? {
                         queued.extend(keyspace::queue_entry(&key, &versions));
                     }
@@ -110,7 +110,7 @@ impl Tree {
     }
 
     fn copy_partition(&self, partition: Partition, put: Put) -> Result<(), LsmError> {
-        for entry in self.data.prefix(keyspace::data_key(partition, b"")) {
+        for entry in self.data.prefix(keyspace::data_prefix(partition)) {
             let (key, value) = self.read_entry(entry)?;
             put(&key, Some(&value))?;
         }
@@ -170,7 +170,9 @@ mod tests {
         let lost = only_tree(&tree).salvage_into(&only_tree(&salvaged), ring(), [Partition(1)].into()).unwrap();
 
         let deleted = entries.iter().step_by(2).filter(|(key, _)| !lost.contains(&key.partition));
-        let expected: Vec<_> = deleted.map(|(key, _)| key.key.clone()).collect();
+        let mut expected: Vec<_> = deleted.map(|(key, _)| (key.partition, key.key.clone())).collect();
+        expected.sort();
+        let expected: Vec<_> = expected.into_iter().map(|(_, key)| key).collect();
         let queued =
             only_tree(&salvaged).collect_entries(keyspace::QUEUE_PREFIX, keyspace::decode_queue_entry).unwrap();
         assert_eq!(queued.into_iter().map(|(position, _)| position.key).collect::<Vec<_>>(), expected);

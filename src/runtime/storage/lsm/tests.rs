@@ -1,4 +1,3 @@
-use std::ops::Bound;
 use std::{fs, io};
 
 use bytes::Bytes;
@@ -6,14 +5,12 @@ use rustix::io::Errno;
 use sloop_protocol::ids::Lsn;
 use sloop_protocol::io::{KeyDigest, Scan, ScanMode};
 use sloop_protocol::merkle::{LeafIndex, LeafSet, MerkleTree, key_digest};
-use sloop_store::fixtures::{TestShard, flush_of, key, log_id, ring, versions_of, with_value};
-use sloop_store::memtable::flush::StoredVersions;
+use sloop_store::fixtures::{TestShard, flush_at, flush_of, key, log_id, ring, versions_of, with_value};
 use sloop_store::{Flush, UnflushedKey, fixtures};
 use sloop_wire::types::{ActorId, Dot, Key, NodeId, WallTime};
 use tempfile::TempDir;
 
 use super::compaction::{L0_HARD_STALL_TRIGGER, L0_STALL_TRIGGER, is_half_garbage};
-use super::scan::page_range;
 use super::*;
 
 pub(super) fn open(dir: &TempDir) -> Result<Lsm, LsmError> {
@@ -29,11 +26,6 @@ pub(super) fn new_lsm() -> (TempDir, Lsm) {
 
 pub(super) fn only_tree(lsm: &Lsm) -> Tree {
     lsm.tree(TreeId(0))
-}
-
-/// Builds a flush from keys with explicit partitions.
-fn flush_at(entries: impl IntoIterator<Item = (PartitionKey, StoredVersions)>) -> Flush {
-    flush_of(entries.into_iter().map(|(PartitionKey { partition, key }, versions)| (partition, key, versions)))
 }
 
 /// Flushes keys into partition 0.
@@ -123,25 +115,6 @@ fn metadata_is_not_user_data() {
     assert!(empty.bytes_on_disk < size.bytes_on_disk, "{empty:?} {size:?}");
 }
 
-#[test]
-fn page_starts_after_previous_page() {
-    let partition = Partition(0xffff);
-    let partition_key =
-        |partition, name: &'static [u8]| PartitionKey { partition: Partition(partition), key: Key::new(name).unwrap() };
-    let range = |prefix: &[u8], after: Option<PartitionKey>| page_range(partition, prefix, after.as_ref());
-    let all = Bound::Excluded(b"l".to_vec());
-    let some = Bound::Excluded(b"k\xff\xffb".to_vec());
-
-    assert_eq!(range(b"", None), Some((Bound::Included(b"k\xff\xff".to_vec()), all.clone())));
-    assert_eq!(range(b"a", None), Some((Bound::Included(b"k\xff\xffa".to_vec()), some.clone())));
-    let inside = partition_key(0xffff, b"a\xff");
-    assert_eq!(range(b"a", Some(inside)), Some((Bound::Excluded(b"k\xff\xffa\xff".to_vec()), some.clone())));
-    let before = partition_key(0xfffe, b"b");
-    assert_eq!(range(b"a", Some(before)), Some((Bound::Included(b"k\xff\xffa".to_vec()), some)));
-    assert_eq!(range(b"a", Some(partition_key(0xffff, b"b"))), None, "nothing is left of the prefix");
-    assert_eq!(range(b"\xff", None), Some((Bound::Included(b"k\xff\xff\xff".to_vec()), all)));
-}
-
 fn nth_key(n: usize) -> PartitionKey {
     PartitionKey::of(ring(), &key(&format!("key {n:05}")))
 }
@@ -220,7 +193,7 @@ fn scan(leaves: LeafSet, after: Option<Key>, mode: ScanMode) -> Scan {
     Scan { partition: Partition(0), prefix: Bytes::new(), leaves, after, mode }
 }
 
-/// Returns `keys` keys of partition 0 with their versions, sorted by key.
+/// Returns `keys` keys of partition 0 with their versions, in storage order.
 fn sorted_keys(keys: usize) -> Vec<(Key, Arc<VersionSet>)> {
     let mut shard = TestShard::new();
     let mut found: Vec<_> = (0..)
@@ -229,7 +202,7 @@ fn sorted_keys(keys: usize) -> Vec<(Key, Arc<VersionSet>)> {
         .take(keys)
         .map(|partition_key| (partition_key.key, versions_of(&shard.insert("k", &[7; 100]))))
         .collect();
-    found.sort_by(|a, b| a.0.cmp(&b.0));
+    found.sort_by_key(|(key, _)| PartitionKey::of(ring(), key));
     found
 }
 
@@ -261,7 +234,7 @@ fn scan_merges_tree_with_memtable() {
     let mut after = None;
     loop {
         let mode = ScanMode::Versions { known: known.clone(), max_bytes: 1_000 };
-        let wanted = |key: &Key| after.as_ref().is_none_or(|after| after < key);
+        let wanted = |key: &Key| scan(LeafSet::ALL, after.clone(), mode.clone()).covers(ring(), key);
         let newer = newer.iter().filter(|unflushed| wanted(&unflushed.key)).cloned().collect();
         let page = only_tree(&lsm).scan(ring(), scan(LeafSet::ALL, after.clone(), mode), newer).unwrap();
         assert!(page.entries.len() < 10, "the page is bounded");
@@ -365,7 +338,7 @@ fn undecodable_key_does_not_fail_its_partition() {
     let (_dir, lsm) = new_lsm();
     let entries = sorted_keys(3);
     write_keys(&lsm, &entries);
-    let broken = PartitionKey { partition: Partition(0), key: entries[1].0.clone() };
+    let broken = PartitionKey::of(ring(), &entries[1].0);
     only_tree(&lsm).write_entries(|put| put(&broken.data_key(), Some(b"\xff"))).unwrap();
 
     let error = lsm.get(&broken).unwrap_err();

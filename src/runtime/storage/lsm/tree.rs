@@ -10,7 +10,9 @@ use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
 use sloop_store::keyspace::{self, KeyspaceError};
+use sloop_store::scan::ReadTree;
 use sloop_store::{FlushedPositions, PartitionKey, QueueRead, TreeId};
+use sloop_wire::DecodeError;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
@@ -58,7 +60,9 @@ impl Tree {
     pub fn get(&self, key: &PartitionKey) -> Result<Option<VersionSet>, LsmError> {
         match self.data.get(key.data_key()).map_err(|cause| self.read_error(cause))? {
             None => Ok(None),
-            Some(value) => self.decode(&key.key, &value).map(Some),
+            Some(value) => {
+                versions::decode_versions(&value).map(Some).map_err(|cause| self.undecodable(&key.key, cause))
+            }
         }
     }
 
@@ -99,7 +103,7 @@ impl Tree {
         Ok(merkle_trees)
     }
 
-    /// Reads all hints with their keys, ordered by target node, partition and key.
+    /// Reads all hints with their keys, ordered by target node, partition, leaf and key.
     ///
     /// # Errors
     /// Fails on an I/O error or a corrupt entry.
@@ -122,7 +126,7 @@ impl Tree {
         read.finish(stored)
     }
 
-    /// Iterates over a snapshot of all keys and their versions, ordered by partition and key.
+    /// Iterates over a snapshot of all keys and their versions, in storage order.
     pub fn snapshot(&self) -> impl Iterator<Item = Result<(PartitionKey, VersionSet), LsmError>> + use<> {
         let tree = self.clone();
         let entries = self.lsm.database.snapshot().prefix(&self.data, keyspace::DATA_PREFIX);
@@ -150,21 +154,12 @@ impl Tree {
     pub(super) fn read_versions(&self, entry: Guard) -> Result<Option<(PartitionKey, VersionSet)>, LsmError> {
         let (key, value) = self.read_entry(entry)?;
         let key = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
-        Ok(self.decode_or_skip(&key.key, &value).map(|versions| (key, versions)))
+        let versions = versions::decode_versions(&value).map_err(|cause| self.on_skipped(&key.key, cause));
+        Ok(versions.ok().map(|versions| (key, versions)))
     }
 
-    pub(super) fn decode(&self, key: &Key, value: &[u8]) -> Result<VersionSet, LsmError> {
-        versions::decode_versions(value).map_err(|cause| LsmError::Undecodable {
-            path: self.lsm.path.to_path_buf(),
-            key: Box::new(key.clone()),
-            cause,
-        })
-    }
-
-    /// Decodes a key's versions during a scan. An undecodable entry is logged and skipped, so that it does not fail the
-    /// listings, backups and transfers of its whole partition.
-    pub(super) fn decode_or_skip(&self, key: &Key, value: &[u8]) -> Option<VersionSet> {
-        self.decode(key, value).inspect_err(|error| tracing::error!(%error, "skipping a key")).ok()
+    pub(super) fn undecodable(&self, key: &Key, cause: DecodeError) -> LsmError {
+        LsmError::Undecodable { path: self.lsm.path.to_path_buf(), key: Box::new(key.clone()), cause }
     }
 
     pub(super) fn error(&self, operation: &'static str, cause: fjall::Error) -> LsmError {

@@ -90,7 +90,7 @@ impl Tree {
         let stored = stored.map(|value| keyspace::decode_merkle_tree(&key, &value)).transpose();
         let stored = stored.map_err(|cause| self.entry_error(cause))?.map(|(_, tree)| tree);
         let mut computed = MerkleTrees::default();
-        for (index, entry) in snapshot.prefix(&self.data, keyspace::data_key(partition, b"")).enumerate() {
+        for (index, entry) in snapshot.prefix(&self.data, keyspace::data_prefix(partition)).enumerate() {
             if index % YIELD_ENTRIES == YIELD_ENTRIES - 1 {
                 on_yield();
             }

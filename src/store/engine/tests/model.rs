@@ -234,7 +234,7 @@ impl World {
         let partitions = (0..ring().partitions()).map(Partition);
         let listed: Vec<UnflushedKey> =
             partitions.flat_map(|partition| self.engine.scan_unflushed(&super::scan(partition, ""))).collect();
-        let position = |entry: &UnflushedKey| (ring().partition(&entry.key), entry.key.clone());
+        let position = |entry: &UnflushedKey| PartitionKey::of(ring(), &entry.key);
         assert!(listed.is_sorted_by(|a, b| position(a) < position(b)), "in order, and none twice");
         let mut expected = self.frozen.clone().unwrap_or_default();
         expected.extend(self.unflushed.clone());

@@ -1,0 +1,161 @@
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::codec::versions::encode_versions;
+use sloop_protocol::merkle::LeafSet;
+use sloop_protocol::peer::List;
+use sloop_wire::ring::Partition;
+
+use super::*;
+use crate::fixtures::{key, with_value};
+
+const RING: Ring = Ring::new(1);
+
+type Data = BTreeMap<Key, Arc<VersionSet>>;
+
+/// A tree that counts its seeks.
+struct CountingTree {
+    entries: BTreeMap<Vec<u8>, Bytes>,
+    seeks: Cell<usize>,
+}
+
+impl CountingTree {
+    fn new(ring: Ring, data: &Data) -> CountingTree {
+        let encode = |(key, versions): (&Key, &Arc<VersionSet>)| {
+            (PartitionKey::of(ring, key).data_key(), encode_versions(versions))
+        };
+        CountingTree { entries: data.iter().map(encode).collect(), seeks: Cell::new(0) }
+    }
+
+    /// Reads a page, and returns it with the number of seeks.
+    fn page(&self, ring: Ring, scan: &Scan) -> (ScanPage, usize) {
+        let Ok(page) = read_page(self, ring, scan, Vec::new());
+        (page, self.seeks.take())
+    }
+}
+
+impl ReadTree for CountingTree {
+    type Bytes = Bytes;
+    type Error = Infallible;
+
+    fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<(Bytes, Bytes), Infallible>> {
+        self.seeks.set(self.seeks.get() + 1);
+        self.entries.range(range).map(|(key, value)| Ok((Bytes::copy_from_slice(key), value.clone())))
+    }
+
+    fn invalid_entry(&self, cause: KeyspaceError) -> Infallible {
+        panic!("{cause}")
+    }
+
+    fn on_skipped(&self, key: &Key, cause: DecodeError) {
+        panic!("{key}: {cause}")
+    }
+}
+
+fn numbered(prefix: &str, count: usize, value_bytes: usize) -> Data {
+    let versions = with_value(&vec![7; value_bytes]);
+    (0..count).map(|n| (key(&format!("{prefix}{n:05}")), Arc::clone(&versions))).collect()
+}
+
+fn listing(ring: Ring, partition: Partition, prefix: &'static str, limit: u16) -> Scan {
+    List { partition, prefix: prefix.into(), after: None, limit }.scan(ring)
+}
+
+fn digests(leaves: LeafSet) -> Scan {
+    let mode = ScanMode::Digests { max: usize::MAX };
+    Scan { partition: Partition(0), prefix: Bytes::new(), leaves, after: None, mode }
+}
+
+#[test]
+fn repair_reads_only_the_requested_leaf() {
+    let tree = CountingTree::new(RING, &numbered("key", 6_400, 100));
+    let (all, seeks) = tree.page(RING, &digests(LeafSet::ALL));
+    assert_eq!((all.digests.len(), seeks), (6_400, 1));
+    let stored: usize = tree.entries.iter().map(|(key, value)| key.len() + value.len()).sum();
+    assert_eq!(all.read_bytes, stored as u64);
+
+    let (leaf, seeks) = tree.page(RING, &digests([LeafIndex(9)].into_iter().collect()));
+    assert!((50..150).contains(&leaf.digests.len()) && seeks == 1);
+    assert_eq!(leaf.read_bytes, all.read_bytes / 6_400 * leaf.digests.len() as u64);
+}
+
+#[test]
+fn listing_of_small_partition_seeks_once() {
+    let tree = CountingTree::new(RING, &numbered("key", 200, 100));
+    for (prefix, keys) in [("", 200), ("key0001", 10), ("other", 0)] {
+        let (page, seeks) = tree.page(RING, &listing(RING, Partition(0), prefix, 1_000));
+        assert_eq!((page.entries.len(), seeks), (keys, 1), "{prefix}");
+    }
+}
+
+#[test]
+fn listing_reads_little_beyond_its_page() {
+    let tree = CountingTree::new(RING, &numbered("key", 20_000, 100));
+    let entry_bytes = tree.page(RING, &digests(LeafSet::ALL)).0.read_bytes / 20_000;
+    let (page, seeks) = tree.page(RING, &listing(RING, Partition(0), "", 1_000));
+    assert_eq!(page.entries.len(), 1_000);
+    assert!(page.read_bytes < 2_000 * entry_bytes && seeks < 72, "{} bytes, {seeks} seeks", page.read_bytes);
+
+    let (page, seeks) = tree.page(RING, &listing(RING, Partition(0), "rare", 1_000));
+    assert!(page.read_bytes < 200 * entry_bytes && seeks <= 64, "{} bytes, {seeks} seeks", page.read_bytes);
+}
+
+#[test]
+fn listing_within_hash_tag_reads_one_range() {
+    let data = numbered("{tag}", 500, 1);
+    for partitions in [1, 1_024, 32_768] {
+        let ring = Ring::new(partitions);
+        let scan = listing(ring, ring.partition(&key("{tag}")), "{tag}", 1_000);
+        // The tag determines 16 bits of the hash, which covers the whole leaf index up to 1,024 partitions.
+        assert_eq!(scan.leaves.iter().count(), usize::from(partitions / 1_024).max(1));
+        let (page, _) = CountingTree::new(ring, &data).page(ring, &scan);
+        assert!(page.entries.iter().map(|(key, _)| key).eq(data.keys()), "{partitions} partitions");
+    }
+}
+
+fn mode() -> impl Strategy<Value = ScanMode> {
+    prop_oneof![
+        (1..40_usize).prop_map(|max| ScanMode::Digests { max }),
+        (1..40_000_usize).prop_map(|max_bytes| ScanMode::Versions { known: [].into(), max_bytes }),
+        (1..40_usize).prop_map(|max_live| ScanMode::WithoutValues { max_live, max_bytes: 10_000 }),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn pages_match_an_in_memory_scan(
+        stored in prop::collection::btree_map("(\\{t\\})?[a-c]{1,5}", prop_oneof![0..9_usize, 9_000..9_009_usize], 0..150),
+        unflushed in prop::collection::btree_map("[a-c]{1,5}", any::<bool>(), 0..30),
+        prefix in "(\\{t\\})?[a-c]?",
+        leaves in prop_oneof![Just(u64::MAX), any::<u64>()],
+        mode in mode(),
+    ) {
+        let mut data: Data = stored.iter().map(|(name, bytes)| (key(name), with_value(&vec![1; *bytes]))).collect();
+        let tree = CountingTree::new(RING, &data);
+        let mut newer = Vec::new();
+        for (name, exists) in unflushed {
+            let versions = exists.then(|| with_value(b"newer"));
+            data.remove(&key(&name));
+            data.extend(versions.clone().map(|versions| (key(&name), versions)));
+            newer.push(UnflushedKey { key: key(&name), versions });
+        }
+        let mut scan = Scan { prefix: prefix.into(), mode, ..digests(LeafSet(leaves)) };
+        newer.sort_by(|a, b| scan.position(RING, &a.key).cmp(&scan.position(RING, &b.key)));
+        loop {
+            newer.retain(|unflushed| scan.covers(RING, &unflushed.key));
+            let Ok(page) = read_page(&tree, RING, &scan, newer.clone());
+            let expected = Scanner::read(RING, &scan, &data);
+            prop_assert_eq!((&page.digests, &page.entries), (&expected.digests, &expected.entries));
+            prop_assert_eq!(&page.next, &expected.next);
+            scan.after = page.next;
+            if scan.after.is_none() {
+                break;
+            }
+        }
+    }
+}

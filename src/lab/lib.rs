@@ -3,9 +3,9 @@
 //! An [`experiment`] is a TOML file. The [`runner`] executes it on a local cluster ([`sloop_cluster`]), and [`results`]
 //! checks its assertions and writes tables, plots and a report.
 
-#![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
+#![expect(missing_docs, reason = "this crate is internal, and most of its fields are self-explanatory")]
 
 pub mod experiment;
 pub mod runner;
-mod plot;
+pub mod plot;
 pub mod results;

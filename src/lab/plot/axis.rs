@@ -5,7 +5,7 @@ use std::ops::Range;
 use plotters::coord::ranged1d::{KeyPointHint, NoDefaultFormatting, Ranged, ValueFormatter};
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Axis {
+pub struct Axis {
     /// Whether the scale is logarithmic.
     is_log: bool,
     pub(super) from: f64,
@@ -16,7 +16,7 @@ pub(crate) struct Axis {
 
 impl Axis {
     /// Creates a linear axis that starts at 0, or at the lowest value if that is negative.
-    pub(crate) fn linear(values: impl Iterator<Item = f64>) -> Axis {
+    pub fn linear(values: impl Iterator<Item = f64>) -> Axis {
         let (low, high) = bounds(values.chain([0.0]));
         Axis::between(low, if low < high { high } else { low + 1.0 })
     }

@@ -30,7 +30,11 @@ const MARGIN: i32 = 24;
 pub struct DrawError(String, String);
 
 impl Figure {
-    pub(crate) fn svg(&self) -> Result<String, DrawError> {
+    /// Renders the figure as an SVG document.
+    ///
+    /// # Errors
+    /// If the text cannot be laid out.
+    pub fn svg(&self) -> Result<String, DrawError> {
         let mut text = String::new();
         let [width, height] = [WIDTH, HEIGHT].map(|units| units * SUPERSAMPLING);
         let area = SVGBackend::with_string(&mut text, (width, height)).into_drawing_area();

@@ -6,7 +6,7 @@ use super::axis::Axis;
 
 /// One or more panels, with a title and a legend.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Figure {
+pub struct Figure {
     pub title: String,
     /// Explains the vertical axis and the shapes.
     pub subtitle: String,
@@ -18,7 +18,7 @@ pub(crate) struct Figure {
 
 /// An entry of the legend.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct LegendEntry {
+pub struct LegendEntry {
     pub label: String,
     /// The index of the series, or `None` for the entry that explains failure markers.
     pub series: Option<usize>,
@@ -26,7 +26,7 @@ pub(crate) struct LegendEntry {
 
 /// A pair of axes and the shapes drawn on them.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Panel {
+pub struct Panel {
     /// Empty if there is only one panel.
     pub title: String,
     pub x: Axis,
@@ -38,7 +38,7 @@ pub(crate) struct Panel {
 
 /// A shape in a panel. Its series determines its colour and symbol.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Shape {
+pub enum Shape {
     /// A line with symbols at its points, or at some of them if there are many.
     Line { points: Vec<(f64, f64)>, series: usize },
     /// Symbols without a line.

@@ -6,6 +6,8 @@ mod draw;
 mod canvas;
 mod figure;
 
-pub(super) use self::axis::Axis;
-pub(super) use self::draw::{DrawError, REGULAR, SEMI_BOLD};
-pub(super) use self::figure::{Colour, Figure, LegendEntry, Panel, Shape};
+pub use self::axis::Axis;
+pub use self::draw::DrawError;
+pub(super) use self::draw::{REGULAR, SEMI_BOLD};
+pub(super) use self::figure::Colour;
+pub use self::figure::{Figure, LegendEntry, Panel, Shape};

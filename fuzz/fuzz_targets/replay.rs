@@ -23,7 +23,7 @@ use sloop_store::wal::log::{Wal, WalConfig};
 use sloop_store::wal::record::{BatchHeader, Record};
 use sloop_store::wal::segment::{BLOCK, SegmentHeader, SegmentId, SegmentSalt, SpareSegment};
 use sloop_store::wal::{SegmentFile, replay};
-use sloop_store::{Flush, FlushedPositions, PartitionKey};
+use sloop_store::{Flush, FlushedPositions, PartitionKey, TreeMap};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId, Value, WallTime};
 
@@ -105,7 +105,7 @@ fn hints(flush: &Flush) -> Hints {
         }
         Ok::<_, Infallible>(())
     };
-    let Ok(()) = flush.encode(put);
+    let Ok(()) = flush.encode(&flush.parts(TreeMap::SINGLE, &FlushedPositions::default())[0], put);
     hints
 }
 

@@ -5,6 +5,7 @@ use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::membership::MembershipEvent;
 use sloop_protocol::peer::{GcStep, PeerRequest, PeerResponse, Rejection, RpcError, TreeLevel};
 use sloop_protocol::ring::{ChangeStep, Liveness};
+use sloop_store::FlushedPositions;
 use sloop_store::wal::Replay;
 use sloop_wire::message::{Outcome, Reply, ServerError};
 
@@ -153,6 +154,9 @@ points! {
         KeyPurged "key purged",
         TornTail "torn WAL tail truncated",
         LogReplayed "WAL replayed",
+        IncompleteFlush "flush found in only some trees",
+        RecoveryInterrupted "recovery interrupted",
+        CoresChanged "restart with another number of cores",
         Corruption "corruption found at startup",
         Bootstrap "requests during the bootstrap",
         ImageRejected "old image rejected",
@@ -303,7 +307,10 @@ impl Coverage {
         self.hit(point);
     }
 
-    pub(super) fn record_replay(&mut self, replay: &Replay) {
+    pub(super) fn record_replay(&mut self, replay: &Replay, flushed: &FlushedPositions) {
+        if replay.logs.keys().any(|log| !flushed.trees_ahead(*log).is_empty()) {
+            self.hit(CoveragePoint::IncompleteFlush);
+        }
         if !replay.torn_tails.is_empty() {
             self.hit(CoveragePoint::TornTail);
         }

@@ -393,7 +393,21 @@ impl Faults<'_> {
             self.cluster.kill(index, false);
         }
         if self.cluster.nodes[index].has_joined() && !self.operator.must_stay_down(index) {
+            self.maybe_change_cores(index);
             self.start(index);
+        }
+    }
+
+    /// Sometimes moves a stopped node to a machine with another number of cores. Its trees stay as they are.
+    fn maybe_change_cores(&mut self, index: NodeIndex) {
+        let Cluster { env, nodes, .. } = &mut *self.cluster;
+        let node = &mut nodes[index];
+        if !node.is_running() && env.rng.per_mille(200) {
+            let count = node.cores.count % 3 + 1;
+            node.set_cores(count);
+            env.checker.model.nodes[index].cores = node.cores;
+            env.log(|_| format!("n{index} now has {count} cores"));
+            env.coverage.hit(CoveragePoint::CoresChanged);
         }
     }
 

@@ -4,6 +4,8 @@
 //! The table's entries can be derived from the WAL, so they need no WAL records of their own. Each flush appends its
 //! entries to the LSM tree in a few large *dedup blocks*, and deletes the blocks whose entries have expired. The blocks
 //! are read only at startup.
+//!
+//! Each LSM tree stores the operations of its own partitions, so a block can have one piece in each of several trees.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -13,6 +15,8 @@ use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::limits::DEDUP_WINDOW;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::Instant;
+
+use crate::tree_map::PartitionSet;
 
 /// Identifies a dedup block by the WAL record that produced its first entry. Ids increase over time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +36,14 @@ pub struct DedupBlock {
     pub operations: Vec<ReplacedOperation>,
 }
 
+/// Where a dedup block is stored.
+#[derive(Clone, Debug)]
+pub(crate) struct StoredBlock {
+    pub(crate) id: BlockId,
+    /// The partitions of its operations. Each of their trees has a piece of the block.
+    pub(crate) partitions: PartitionSet,
+}
+
 /// The deduplication entries that a node loads at startup.
 #[derive(Debug, Default)]
 pub struct LoadedDedupEntries {
@@ -45,13 +57,13 @@ pub struct LoadedDedupEntries {
 #[derive(Debug, Default)]
 pub struct InheritedBlocks {
     /// Blocks with at least one entry that was loaded.
-    needed: Vec<BlockId>,
-    obsolete: Vec<BlockId>,
+    needed: Vec<StoredBlock>,
+    obsolete: Vec<StoredBlock>,
 }
 
 impl LoadedDedupEntries {
     /// Distributes the newest entries among the shards, up to `capacity` each. `ids` lists all blocks in ascending
-    /// order, and `read` returns the entries of one block.
+    /// order, and `read` returns the entries of one block from all trees.
     ///
     /// # Errors
     /// Returns the first error from `read`.
@@ -70,7 +82,9 @@ impl LoadedDedupEntries {
         let mut blocks = InheritedBlocks::default();
         for (_, &id) in newest_first {
             let mut is_needed = false;
+            let mut partitions = PartitionSet::default();
             for operation in read(id)?.into_iter().rev() {
+                partitions.insert(operation.partition);
                 let entries = &mut by_core[cores.core_of(operation.partition).index()];
                 if entries.len() < capacity as usize {
                     entries.push(operation);
@@ -78,9 +92,9 @@ impl LoadedDedupEntries {
                 }
             }
             if is_needed {
-                blocks.needed.push(id);
+                blocks.needed.push(StoredBlock { id, partitions });
             } else {
-                blocks.obsolete.push(id);
+                blocks.obsolete.push(StoredBlock { id, partitions });
             }
         }
         for entries in &mut by_core {
@@ -99,13 +113,13 @@ pub(crate) struct DedupBlockTracker {
     operations: usize,
     capacity: usize,
     /// Blocks from earlier boots, which hold entries of all shards. They expire together at `inherited_until`.
-    inherited_blocks: Vec<BlockId>,
+    inherited_blocks: Vec<StoredBlock>,
     inherited_until: Instant,
 }
 
 #[derive(Debug)]
 struct OwnBlock {
-    id: BlockId,
+    stored: StoredBlock,
     operations: usize,
     expires_at: Instant,
 }
@@ -125,27 +139,27 @@ impl DedupBlockTracker {
     }
 
     /// Takes over the blocks from earlier boots, and returns those that can be deleted immediately.
-    pub(crate) fn inherit(&mut self, now: Instant, blocks: InheritedBlocks) -> Vec<BlockId> {
+    pub(crate) fn inherit(&mut self, now: Instant, blocks: InheritedBlocks) -> Vec<StoredBlock> {
         self.inherited_blocks = blocks.needed;
         self.inherited_until = now + DEDUP_WINDOW;
         blocks.obsolete
     }
 
-    pub(crate) fn push(&mut self, now: Instant, id: BlockId, operations: usize) {
-        self.own_blocks.push_back(OwnBlock { id, operations, expires_at: now + DEDUP_WINDOW });
+    pub(crate) fn push(&mut self, now: Instant, stored: StoredBlock, operations: usize) {
+        self.own_blocks.push_back(OwnBlock { stored, operations, expires_at: now + DEDUP_WINDOW });
         self.operations += operations;
     }
 
     /// Removes and returns a block that has expired, or whose operations have been evicted by newer ones.
-    pub(crate) fn pop_obsolete(&mut self, now: Instant) -> Option<BlockId> {
-        if let Some(id) = self.inherited_blocks.pop_if(|_| self.inherited_until <= now) {
-            return Some(id);
+    pub(crate) fn pop_obsolete(&mut self, now: Instant) -> Option<StoredBlock> {
+        if let Some(stored) = self.inherited_blocks.pop_if(|_| self.inherited_until <= now) {
+            return Some(stored);
         }
         let block = self
             .own_blocks
             .pop_front_if(|block| block.expires_at <= now || self.operations - block.operations >= self.capacity)?;
         self.operations -= block.operations;
-        Some(block.id)
+        Some(block.stored)
     }
 }
 
@@ -188,9 +202,9 @@ mod tests {
     #[test]
     fn inherited_blocks_expire_by_age_only() {
         let mut blocks = DedupBlockTracker::new(1);
-        assert_eq!(blocks.inherit(Instant(0), load(5).blocks), [id(1, 0, 1)]);
-        blocks.push(Instant(1), id(3, 0, 1), 100);
-        assert_eq!(blocks.pop_obsolete(Instant(1)), None);
+        assert!(blocks.inherit(Instant(0), load(5).blocks).iter().map(|block| block.id).eq([id(1, 0, 1)]));
+        blocks.push(Instant(1), StoredBlock { id: id(3, 0, 1), partitions: PartitionSet::default() }, 100);
+        assert!(blocks.pop_obsolete(Instant(1)).is_none());
         assert_eq!(std::iter::from_fn(|| blocks.pop_obsolete(Instant(0) + DEDUP_WINDOW)).count(), 5);
     }
 }

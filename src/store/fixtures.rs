@@ -18,7 +18,7 @@ use crate::memtable::flush::StoredVersions;
 use crate::memtable::slab::{self, Age, Slab};
 use crate::wal::log::WalConfig;
 use crate::wal::segment::BLOCK;
-use crate::{Flush, PartitionKey, UnflushedKey};
+use crate::{Flush, FlushedPositions, PartitionKey, TreeMap, UnflushedKey};
 
 pub fn ring() -> Ring {
     Ring::new(8)
@@ -105,14 +105,14 @@ pub fn flush(ring: Ring, entries: impl IntoIterator<Item = (PartitionKey, Versio
 /// The key and value of an encoded entry.
 pub type Encoded = (Vec<u8>, Option<Vec<u8>>);
 
-/// Encodes all entries of a flush.
+/// Encodes all entries of a flush, for a store with one tree.
 pub fn entries(flush: &Flush) -> Vec<Encoded> {
     let mut entries = Vec::new();
     let put = |key: &[u8], value: Option<&[u8]>| {
         entries.push((key.to_vec(), value.map(<[u8]>::to_vec)));
         Ok::<_, Infallible>(())
     };
-    let Ok(()) = flush.encode(put);
+    let Ok(()) = flush.encode(&flush.parts(TreeMap::SINGLE, &FlushedPositions::default())[0], put);
     entries
 }
 

@@ -14,6 +14,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
 use super::keyspace;
+use crate::tree_map::PartitionSet;
 
 /// Memory overhead per change beyond its key, in bytes, assuming half-full B-tree nodes.
 const CHANGE_OVERHEAD_BYTES: usize = 128;
@@ -66,9 +67,20 @@ impl QueueChanges {
         self.bytes
     }
 
-    /// Encodes the changes in ascending order, as [`Flush::encode`](super::Flush::encode) does.
-    pub(crate) fn encode<E>(&self, mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>) -> Result<(), E> {
-        for (partition, queues) in (0..).map(Partition).zip(&self.partitions) {
+    /// Returns the partitions whose queues change.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = Partition> {
+        let all = (0..).map(Partition).zip(&self.partitions);
+        all.filter(|(_, queues)| queues.iter().any(|changes| !changes.is_empty())).map(|(partition, _)| partition)
+    }
+
+    /// Encodes the changes to `partitions` in ascending order, as [`Flush::encode`](super::Flush::encode) does.
+    pub(crate) fn encode<E>(
+        &self,
+        partitions: &PartitionSet,
+        mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        for partition in partitions.iter() {
+            let Some(queues) = self.partitions.get(usize::from(partition.0)) else { break };
             for (queue, changes) in GcQueue::ALL.into_iter().zip(queues) {
                 for (position, change) in changes {
                     let value = change.digest.map(keyspace::queue_value);

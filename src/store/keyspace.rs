@@ -1,12 +1,13 @@
-//! The encoding of keys and values in the LSM tree. Everything shares one keyspace, so that a flush is atomic.
+//! The encoding of keys and values in an LSM tree. All kinds share one keyspace, so that they change atomically.
 //!
 //! ```text
 //! key                                                                    value
 //! 'h', node u64, partition u16, leaf u8, key                             counted u8, 0 or 1
 //! 'k', partition u16, leaf u8, key                                       versions (codec::versions)
 //! 'm', name                                                              by name:
-//!      "clock"                                                           time of garbage collection u64
+//!      "clock"                                                           sequence u64, time of garbage collection u64
 //!      "closed-below"                                                    boot u64
+//!      "flushed", shard u16                                              boot u64, LSN u64
 //!      "position", shard u16                                             boot u64, LSN u64
 //! 'o', boot u64, shard u16, LSN u64                                      dedup block, per operation: partition u16,
 //!                                                                        key hash u64, id u64, logical time u64, dot
@@ -15,8 +16,6 @@
 //! 'x', partition u16, queue u8, deletion time u64, key                   digest of the key's versions u64
 //! ```
 //! Integers in keys are big-endian, so that the tree sorts them correctly. Integers in values are little-endian.
-
-use std::collections::BTreeMap;
 
 use sloop_protocol::causality::{OperationHash, Replacement, VersionSet};
 use sloop_protocol::gc_queue::{Deletion, GcQueue, QueuePosition};
@@ -42,7 +41,7 @@ const QUEUE: u8 = b'x';
 pub const HINT_PREFIX: [u8; 1] = [HINT];
 /// The prefix of all user data.
 pub const DATA_PREFIX: [u8; 1] = [DATA];
-/// The prefix of the metadata entries, which [`FlushedPositions::decode_entry`] reads.
+/// The prefix of the metadata entries, which [`FlushedPositions`](crate::FlushedPositions) reads.
 pub const META_PREFIX: [u8; 1] = [META];
 /// The prefix of all dedup blocks.
 pub const DEDUP_PREFIX: [u8; 1] = [DEDUP];
@@ -50,10 +49,6 @@ pub const DEDUP_PREFIX: [u8; 1] = [DEDUP];
 pub const MERKLE_PREFIX: [u8; 1] = [MERKLE];
 /// The prefix of all garbage collection queues.
 pub const QUEUE_PREFIX: [u8; 1] = [QUEUE];
-
-const CLOCK: &[u8] = b"clock";
-const CLOSED_BELOW: &[u8] = b"closed-below";
-const POSITION: &[u8] = b"position";
 
 /// A key together with its place in the ring. Sorts like the LSM tree: by partition, then by Merkle leaf, then by key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,17 +59,6 @@ pub struct PartitionKey {
     pub leaf: LeafIndex,
     /// The key.
     pub key: Key,
-}
-
-/// How far each WAL has been flushed to the LSM tree. Recovery skips the records up to these positions.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct FlushedPositions {
-    /// The WALs of all boots before this one are completely flushed.
-    pub closed_below: u64,
-    /// For each shard, the boot number of its newest flushed WAL and the LSN of the last flushed record.
-    pub by_shard: BTreeMap<CoreId, (u64, Lsn)>,
-    /// The last saved time of the garbage collection clock.
-    pub clock: Option<WallTime>,
 }
 
 /// An LSM entry that cannot be decoded, because it is corrupt or was written by another program.
@@ -167,7 +151,7 @@ pub fn decode_hint(key: &[u8], value: &[u8]) -> Result<(PartitionKey, Hint), Key
 }
 
 /// Decodes the whole value of the entry `key` with `get`.
-fn decode_value<T>(
+pub(crate) fn decode_value<T>(
     key: &[u8],
     value: &[u8],
     get: impl FnOnce(&mut Reader) -> Result<T, DecodeError>,
@@ -191,6 +175,11 @@ fn parse_hint_key(key: &[u8]) -> Option<(PartitionKey, NodeId)> {
     Some((PartitionKey::parse(rest)?, NodeId(u64::from_be_bytes(*target))))
 }
 
+/// Returns the partition in the result of [`hint_key`].
+pub(crate) fn hint_partition(key: &[u8]) -> Partition {
+    Partition(u16::from_be_bytes([key[9], key[10]]))
+}
+
 /// Encoded size of one operation in a dedup block, in bytes.
 pub(crate) const OPERATION_ENTRY_BYTES: usize = 42;
 
@@ -205,6 +194,11 @@ pub fn put_operation(out: &mut Vec<u8>, ReplacedOperation { partition, key, repl
     out.extend_from_slice(&partition.0.to_le_bytes());
     let fields = [key.0, operation.0, *logical_time, by.actor.0, by.counter];
     out.extend_from_slice(fields.map(u64::to_le_bytes).as_flattened());
+}
+
+/// Returns the partition of an operation that [`put_operation`] has encoded.
+pub(crate) fn operation_partition(operation: &[u8; OPERATION_ENTRY_BYTES]) -> Partition {
+    Partition(u16::from_le_bytes([operation[0], operation[1]]))
 }
 
 /// Decodes a dedup block.
@@ -317,55 +311,6 @@ fn parse_queue_key(key: &[u8]) -> Option<QueuePosition> {
     Some(QueuePosition { time: WallTime(u64::from_be_bytes(*time)), key: Key::new(name).ok()? })
 }
 
-/// Encodes the entry for the time of the garbage collection clock.
-pub fn clock_entry(time: WallTime) -> (Vec<u8>, Vec<u8>) {
-    ([&[META], CLOCK].concat(), time.0.to_le_bytes().to_vec())
-}
-
-/// Encodes the entry that marks the WALs of all boots before `start` as closed, meaning completely flushed.
-pub fn closed_below_entry(start: u64) -> (Vec<u8>, Vec<u8>) {
-    ([&[META], CLOSED_BELOW].concat(), start.to_le_bytes().to_vec())
-}
-
-/// Encodes the entry that marks `log` as flushed up to and including `position`.
-pub fn position_entry(log: LogId, position: Lsn) -> (Vec<u8>, Vec<u8>) {
-    let key = [&[META], POSITION, &log.core.0.to_be_bytes()].concat();
-    let value = [log.start.to_le_bytes(), position.0.to_le_bytes()].concat();
-    (key, value)
-}
-
-impl FlushedPositions {
-    /// Updates the positions from an entry under [`META_PREFIX`]. Entries with unknown names are ignored.
-    ///
-    /// # Errors
-    /// Returns [`KeyspaceError::Value`] if the value cannot be decoded.
-    pub fn decode_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), KeyspaceError> {
-        let Some(name) = key.strip_prefix(&[META]) else { return Ok(()) };
-        if name == CLOCK {
-            self.clock = Some(WallTime(decode_value(key, value, |from| from.u64("clock"))?));
-        } else if name == CLOSED_BELOW {
-            self.closed_below = decode_value(key, value, |from| from.u64("closed below"))?;
-        } else if let Some(&[high, low]) = name.strip_prefix(POSITION) {
-            let position = decode_value(key, value, |from| Ok((from.u64("boot")?, Lsn(from.u64("position")?))))?;
-            self.by_shard.insert(CoreId(u16::from_be_bytes([high, low])), position);
-        }
-        Ok(())
-    }
-
-    /// Returns whether `log` is completely flushed.
-    pub fn is_closed(&self, log: LogId) -> bool {
-        log.start < self.closed_below
-    }
-
-    /// Returns the LSN of the last flushed record of `log`, or 0 if none was flushed.
-    pub fn position(&self, log: LogId) -> Lsn {
-        match self.by_shard.get(&log.core) {
-            Some((start, position)) if *start == log.start => *position,
-            _ => Lsn(0),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use sloop_wire::types::{ActorId, Dot};
@@ -387,19 +332,13 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_metadata_match_golden_bytes() {
+    fn keys_match_golden_bytes() {
         assert_eq!(key_in(258, "cart").data_key(), b"k\x01\x02\x05cart");
         assert_eq!(dedup_block_key(BLOCK), b"o\0\0\0\0\0\0\0\x04\x01\x02\0\0\0\0\0\0\0\x05");
         assert_eq!(KeyHash::of(&key_in(258, "cart").key), KeyHash(895_353_130_889_249_712));
-        assert_eq!(closed_below_entry(3), (b"mclosed-below".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
         assert_eq!(hint_key(&key_in(258, "cart"), NodeId(7)), b"h\0\0\0\0\0\0\0\x07\x01\x02\x05cart");
         let position = QueuePosition { time: WallTime(0x0304), key: Key::new("cart").unwrap() };
         assert_eq!(queue_key(Partition(258), GcQueue::Tombstones, &position), b"x\x01\x02\x01\0\0\0\0\0\0\x03\x04cart");
-        assert_eq!(clock_entry(WallTime(3)), (b"mclock".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
-        let log = LogId { start: 4, core: CoreId(258) };
-        let (key, value) = position_entry(log, Lsn(5));
-        assert_eq!(key, b"mposition\x01\x02");
-        assert_eq!(value, [4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0]);
     }
 
     #[test]
@@ -456,22 +395,5 @@ mod tests {
         assert_eq!(decode_merkle_tree(&key, &value), Ok((Partition(258), tree)));
         assert!(matches!(decode_merkle_tree(&key, &value[1..]), Err(KeyspaceError::Value { .. })));
         assert!(matches!(decode_merkle_tree(&key[1..], &value), Err(KeyspaceError::Key(_))));
-    }
-
-    #[test]
-    fn flushed_positions_round_trip() {
-        let log = |start, core| LogId { start, core: CoreId(core) };
-        let mut positions = FlushedPositions::default();
-        let entries =
-            [closed_below_entry(4), position_entry(log(4, 1), Lsn(9)), (b"mother-name".to_vec(), vec![1, 2, 3])];
-        for (key, value) in entries {
-            positions.decode_entry(&key, &value).unwrap();
-        }
-
-        assert!(positions.is_closed(log(3, 1)) && !positions.is_closed(log(4, 1)));
-        assert_eq!(positions.position(log(4, 1)), Lsn(9));
-        assert_eq!(positions.position(log(5, 1)), Lsn(0), "a position applies only to its own boot");
-        assert_eq!(positions.position(log(4, 0)), Lsn(0));
-        assert!(positions.decode_entry(b"mclosed-below", &[1]).is_err());
     }
 }

@@ -41,7 +41,7 @@ use sloop_wire::types::{Key, NodeId};
 use self::flush::{Flush, UnflushedKey};
 use self::order::KeyOrder;
 use self::slab::{Age, Encoded, Entry, Slab, Slot};
-use super::dedup::BlockId;
+use super::dedup::{BlockId, StoredBlock};
 use super::keyspace::PartitionKey;
 
 /// Memory overhead per entry beyond its slot, in bytes: its share of the index and of the free slots.
@@ -241,7 +241,7 @@ impl Memtable {
     }
 
     /// Makes the next flush delete a dedup block.
-    pub fn delete_dedup_block(&mut self, block: BlockId) {
+    pub(crate) fn delete_dedup_block(&mut self, block: StoredBlock) {
         self.unflushed.delete_dedup_block(block);
     }
 

@@ -13,8 +13,8 @@ use sloop_store::dedup::LoadedDedupEntries;
 use sloop_store::recovery::CorruptPartitions;
 use sloop_store::recovery::incremental::{ReplayBatch, ReplaySegment};
 use sloop_store::wal::segment::{BLOCK, HeaderError, SegmentHeader};
-use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment};
-use sloop_store::{Flush, FlushedPositions, PartitionKey, TreeMap};
+use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment, check_log_ends};
+use sloop_store::{Flush, FlushedPositions, PartitionKey};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId, WallTime};
@@ -51,12 +51,12 @@ pub struct Recovered {
 /// If the directory is locked or unreadable, its files are inconsistent, or it is corrupt beyond repair.
 pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, StartError> {
     let mut data_dir = DataDir::open(&config.data_dir, config.bootstrap)?;
-    data_dir.mark_first_boot()?;
+    data_dir.mark_first_boot(config.cores)?;
     let ballast = Ballast::new(data_dir.ballast_path(), data_dir.wal_dir(), config.cores);
     ballast.release_for_recovery();
-    let mut lsm = Lsm::open(&data_dir.lsm_dir(), TreeMap::SINGLE, memory.block_cache_bytes)?;
+    let mut lsm = Lsm::open(&data_dir.lsm_dir(), data_dir.tree_map(), memory.block_cache_bytes)?;
     let ring = Ring::new(data_dir.identity.partitions);
-    let flushed = lsm.flushed_positions()?;
+    let flushed = lsm.flushed_positions();
     let mut scan = find_segments(&data_dir.wal_dir(), &flushed)?;
     if let Some(cause) = scan.mismatch {
         return Err(StartError::Inconsistent { dir: config.data_dir.clone(), cause });
@@ -122,7 +122,7 @@ impl Metadata {
             merkle_trees: lsm.merkle_trees()?,
             operations: lsm.load_dedup_blocks(cores, memory.max_dedup_operations)?,
             hints: lsm.hints()?.into_iter().map(|(stored_key, hint)| (stored_key.key, hint)).collect(),
-            clock: lsm.flushed_positions()?.clock,
+            clock: lsm.flushed_positions().clock(),
         })
     }
 }
@@ -145,6 +145,7 @@ impl WalReplayer<'_> {
                 tracing::warn!(%tail, "discarded a torn write: the last shutdown was not clean");
             }
         }
+        check_log_ends(&flushed).map_err(|cause| StartError::Replay { dir: self.data_dir.wal_dir(), cause })?;
         Ok(flushed)
     }
 
@@ -160,7 +161,8 @@ impl WalReplayer<'_> {
         let mut bytes = 0;
         let mut can_compact = true;
         for segment in self.segments {
-            for batch in ReplayBatch::split(self.replay(segment, &mut flushed)?, batch_bytes) {
+            let replayed = self.replay(segment, &mut flushed)?;
+            for batch in ReplayBatch::split(replayed, &lsm.flushed_positions(), ring, lsm.tree_map(), batch_bytes) {
                 let unreadable = |error: LsmError| Unreadable {
                     reason: error.to_string(),
                     is_corrupt: can_salvage && error.is_corruption(),

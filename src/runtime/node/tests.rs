@@ -165,6 +165,39 @@ fn acknowledged_writes_survive_restarts_and_core_changes() {
 }
 
 #[test]
+fn crash_between_two_trees_applies_records_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), 1);
+    let with_id = |n: u32| {
+        let operation = Some(OperationId::new(format!("op-{n}")).unwrap());
+        Request::Put(Put { operation, ..fixtures::put(key(&format!("key {n}")), "first") })
+    };
+    for n in 0..80 {
+        outcome(&node, with_id(n)).unwrap();
+        put(&node, &format!("key {n}"), "second");
+    }
+    // Without its directory, the fifth tree fails the flush that earlier trees have stored.
+    let (tables, hidden) = (dir.path().join("lsm/keyspaces/5/tables"), dir.path().join("lsm/hidden"));
+    std::fs::rename(&tables, &hidden).unwrap();
+    assert!(block_on(node.handle().checkpoint()).is_err());
+    assert!(!node.lsm.flushed_positions().by_tree.is_empty());
+    crash(node);
+    std::fs::rename(&hidden, &tables).unwrap();
+
+    let node = start(dir.path(), 3);
+    assert_eq!((node.lsm.tree_map().count, node.lsm.merkle_trees().unwrap().total().keys), (8, 80));
+    for n in 0..80 {
+        let name = format!("key {n}");
+        let partition = node.ring.partition(&key(&name));
+        let verified = node.lsm.tree_of(partition).verify_partition(node.ring, partition, || {}).unwrap();
+        assert_eq!(verified.stored, verified.computed);
+        assert!(matches!(outcome(&node, with_id(n)), Ok(Reply::Write(retry)) if retry.deduplicated));
+        assert_eq!(values(&node, &name), ["second"]);
+    }
+    node.stop().unwrap();
+}
+
+#[test]
 fn operation_ids_survive_repeated_crashes() {
     let dir = tempfile::tempdir().unwrap();
     let operation = Some(OperationId::new("op-1").unwrap());

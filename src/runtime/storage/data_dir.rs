@@ -4,7 +4,7 @@
 //! lock      held while the node runs; taken at startup before anything else is read
 //! node      the node's identity (`node_file.rs`); replaced atomically, by rename
 //! wal/      the segments of the write-ahead logs
-//! lsm/      the LSM tree (fjall)
+//! lsm/      the LSM trees (fjall)
 //! cluster   the member table and the layouts (`cluster_file.rs`); replaced like `node`
 //! ballast   disk space reserved for recovery (`lsm/space.rs`)
 //! damage    known corruption of the LSM tree (`corruption.rs`); replaced like `node`
@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, FlockOperation, access};
 use sloop_protocol::causality::ContextKey;
+use sloop_store::TreeMap;
 use sloop_wire::types::{ActorId, ClusterId};
 
 pub use self::node_file::{FORMAT, NodeIdentity, ShutdownState};
@@ -228,16 +229,23 @@ impl DataDir {
         Ok(DataDir { path: path.to_owned(), identity, _lock: lock })
     }
 
-    /// Marks the first boot as in progress. If it is interrupted before [`DataDir::record_boot`], the next boot deletes
-    /// the data and starts over. Does nothing if the `node` file exists.
+    /// Marks the first boot as in progress, and chooses the number of LSM trees for `cores`. If the boot is interrupted
+    /// before [`DataDir::record_boot`], the next one deletes the data and starts over. Does nothing if the `node` file
+    /// exists.
     ///
     /// # Errors
     /// Returns [`DataDirError::Io`] if the marker cannot be written.
-    pub fn mark_first_boot(&self) -> Result<(), DataDirError> {
+    pub fn mark_first_boot(&mut self, cores: u16) -> Result<(), DataDirError> {
         if self.path.join("node").exists() {
             return Ok(());
         }
+        self.identity.trees = TreeMap::count_for(cores);
         write_atomically(&self.path.join(FIRST_BOOT_MARKER), b"")
+    }
+
+    /// Returns the assignment of partitions to LSM trees.
+    pub fn tree_map(&self) -> TreeMap {
+        TreeMap { count: self.identity.trees, salt: self.identity.salt }
     }
 
     /// Reads a directory's identity without locking it. Returns `None` if there is no `node` file.
@@ -405,17 +413,17 @@ mod tests {
     #[test]
     fn interrupted_first_boot_starts_over() {
         let dir = tempfile::tempdir().unwrap();
-        let data_dir = open(dir.path()).unwrap();
-        data_dir.mark_first_boot().unwrap();
+        let mut data_dir = open(dir.path()).unwrap();
+        data_dir.mark_first_boot(1).unwrap();
         fs::create_dir(data_dir.lsm_dir().join("keyspaces")).unwrap();
         fs::write(data_dir.wal_dir().join("1.seg"), [0; 9]).unwrap();
         drop(data_dir);
 
-        let (data_dir, actors) = boot(dir.path(), &[3]);
+        let (mut data_dir, actors) = boot(dir.path(), &[3]);
         assert_eq!((actors, data_dir.identity.boot_count), (vec![(ActorId(3), 0)], 1));
         assert!(has_no_data(dir.path()).unwrap() && !dir.path().join(FIRST_BOOT_MARKER).exists());
         fs::write(data_dir.lsm_dir().join("data"), "of a node").unwrap();
-        data_dir.mark_first_boot().unwrap();
+        data_dir.mark_first_boot(1).unwrap();
         drop(data_dir);
         drop(boot(dir.path(), &[4]));
         assert!(dir.path().join("lsm/data").exists(), "a node's data is never deleted");

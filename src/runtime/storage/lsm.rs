@@ -15,9 +15,10 @@ mod space;
 mod tree;
 mod verify;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use fjall::compaction::Leveled;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, PersistMode};
@@ -25,7 +26,7 @@ use rustix::process::{Resource, getrlimit};
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::MerkleTrees;
-use sloop_store::dedup::LoadedDedupEntries;
+use sloop_store::dedup::{BlockId, LoadedDedupEntries};
 use sloop_store::{FlushedPositions, PartitionKey, TreeId, TreeMap, keyspace};
 use sloop_wire::ring::{Partition, ShardMap};
 
@@ -92,6 +93,8 @@ pub struct Lsm {
     map: TreeMap,
     /// Indexed by [`TreeId`].
     slots: Arc<[TreeSlot]>,
+    /// The positions that the trees store.
+    positions: Arc<Mutex<FlushedPositions>>,
     /// The size in bytes of the last flush that failed because the disk was full, or 0.
     failed_flush_bytes: Arc<AtomicU64>,
     space: Arc<DiskSpace>,
@@ -107,7 +110,7 @@ impl Lsm {
     /// Opens or creates a store with the trees of `map`, which share a block cache of `cache_bytes`.
     ///
     /// # Errors
-    /// Fails if a file is corrupt or unreadable, or if another process has the store open.
+    /// Fails if a file is corrupt or unreadable, if a tree is missing, or if another process has the store open.
     pub fn open(path: &Path, map: TreeMap, cache_bytes: u64) -> Result<Lsm, LsmError> {
         match manifest::find_corrupt_manifest(path) {
             Ok(None) => {}
@@ -117,12 +120,29 @@ impl Lsm {
         let failed = |cause| error("cannot open", path, cause);
         let builder = internals::database_builder(path).cache_size(cache_bytes);
         let database = builder.max_cached_files(Some(max_open_tables())).open().map_err(failed)?;
+        let is_new = database.keyspace_count() == 0;
         let open_tree = |id: TreeId| {
-            let data = database.keyspace(&format!("tree-{id}"), || tree_options(path)).map_err(failed)?;
+            let name = format!("tree-{id}");
+            if !is_new && !database.keyspace_exists(&name) {
+                return Err(LsmError::MissingTree { path: path.to_owned(), tree: id });
+            }
+            let data = database.keyspace(&name, || tree_options(path)).map_err(failed)?;
             Ok(TreeSlot { data: RwLock::new(data), state: Arc::default() })
         };
         let slots = map.ids().map(open_tree).collect::<Result<_, LsmError>>()?;
-        Ok(Lsm { path: path.into(), database, map, slots, failed_flush_bytes: Arc::default(), space: Arc::default() })
+        let lsm = Lsm {
+            path: path.into(),
+            database,
+            map,
+            slots,
+            positions: Arc::default(),
+            failed_flush_bytes: Arc::default(),
+            space: Arc::default(),
+        };
+        for tree in lsm.trees() {
+            tree.read_positions(&mut lsm.positions())?;
+        }
+        Ok(lsm)
     }
 
     /// Returns the assignment of partitions to trees.
@@ -170,12 +190,13 @@ impl Lsm {
         self.tree_of(key.partition).get(key)
     }
 
-    /// Reads how far each WAL has been flushed.
-    ///
-    /// # Errors
-    /// Fails on an I/O error or a corrupt entry.
-    pub fn flushed_positions(&self) -> Result<FlushedPositions, LsmError> {
-        self.tree(TreeId(0)).flushed_positions()
+    /// Returns how far each WAL has been flushed.
+    pub fn flushed_positions(&self) -> FlushedPositions {
+        self.positions().clone()
+    }
+
+    fn positions(&self) -> MutexGuard<'_, FlushedPositions> {
+        self.positions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads the Merkle trees of all partitions.
@@ -199,17 +220,19 @@ impl Lsm {
     /// # Errors
     /// Fails on an I/O error or a corrupt entry.
     pub fn load_dedup_blocks(&self, shards: ShardMap, capacity: u32) -> Result<LoadedDedupEntries, LsmError> {
-        let tree = self.tree(TreeId(0));
-        let mut ids = Vec::new();
-        for entry in tree.data.prefix(keyspace::DEDUP_PREFIX) {
-            let key = entry.key().map_err(|cause| tree.read_error(cause))?;
-            ids.push(keyspace::decode_block_id(&key).map_err(|cause| tree.entry_error(cause))?);
+        let mut pieces: BTreeMap<BlockId, Vec<TreeId>> = BTreeMap::new();
+        for tree in self.trees() {
+            for id in tree.dedup_block_ids()? {
+                pieces.entry(id).or_default().push(tree.id);
+            }
         }
+        let ids: Vec<BlockId> = pieces.keys().copied().collect();
         LoadedDedupEntries::load(&ids, shards, capacity, |id| {
-            let key = keyspace::dedup_block_key(id);
-            let value = tree.data.get(&key).map_err(|cause| tree.read_error(cause))?;
-            let block = keyspace::decode_dedup_block(&key, value.as_deref().unwrap_or_default());
-            Ok(block.map_err(|cause| tree.entry_error(cause))?.operations)
+            let mut operations = Vec::new();
+            for tree in &pieces[&id] {
+                operations.append(&mut self.tree(*tree).dedup_block(id)?.operations);
+            }
+            Ok(operations)
         })
     }
 

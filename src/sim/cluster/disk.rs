@@ -6,13 +6,22 @@ use std::time::Duration;
 
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
-use sloop_store::sim_disk::{SimDisk, SimLsm};
-use sloop_store::wal::{SegmentId, SpareSegment};
-use sloop_store::{PartitionKey, UnflushedKey};
+use sloop_store::recovery::CorruptPartitions;
+use sloop_store::recovery::incremental::ReplayBatch;
+use sloop_store::sim_disk::{Rng, SimDisk, SimLsm};
+use sloop_store::wal::{SegmentId, SpareSegment, check_log_ends, replay};
+use sloop_store::{Flush, PartitionKey, TreeMap, UnflushedKey};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
 use super::env::Env;
+use crate::coverage::CoveragePoint;
+
+/// Size of a recovery batch, in bytes: enough for about 100 records.
+const REPLAY_BATCH_BYTES: u64 = 50_000;
+
+/// Probability in percent that the power fails again while recovery flushes a batch.
+const RECOVERY_CRASH_PERCENT: usize = 10;
 
 /// The WAL segments and the LSM tree of one node, and the disk faults that are injected into them.
 #[derive(Clone, Debug, Default)]
@@ -38,6 +47,50 @@ pub(crate) struct SimStorage {
 }
 
 impl SimStorage {
+    /// Creates an empty disk for a node with these trees.
+    pub(crate) fn new(map: TreeMap) -> SimStorage {
+        SimStorage { lsm: SimLsm::new(map), ..SimStorage::default() }
+    }
+
+    /// Flushes and closes the WALs of the boots before `start`, starting over whenever the power fails meanwhile.
+    ///
+    /// # Errors
+    /// If the disk is corrupt.
+    pub(crate) fn recover(&mut self, start: u64, env: &mut Env) -> Result<(), String> {
+        let mut rng = Rng::new(env.rng.next_u64());
+        while !self.flush_logs(&mut rng, env)? {
+            env.coverage.hit(CoveragePoint::RecoveryInterrupted);
+        }
+        let mut closing = Flush::default();
+        closing.close_logs_before(start);
+        self.lsm.start_flush(Arc::new(closing));
+        self.lsm.finish_flushes();
+        Ok(())
+    }
+
+    /// Flushes the records of all open WALs. Returns false if the power has failed.
+    fn flush_logs(&mut self, rng: &mut Rng, env: &mut Env) -> Result<bool, String> {
+        let (ring, flushed) = (env.ring(), self.lsm.flushed_positions());
+        let replayed = replay(&self.wal.files(), &flushed).map_err(|error| error.to_string())?;
+        let mut ends = flushed.clone();
+        replayed.advance(&mut ends);
+        check_log_ends(&ends).map_err(|error| error.to_string())?;
+        env.coverage.record_replay(&replayed, &flushed);
+        for batch in ReplayBatch::split(replayed, &flushed, ring, self.lsm.tree_map(), REPLAY_BATCH_BYTES) {
+            let trees = self.lsm.merkle_trees();
+            let versions = |key: &Key| self.lsm.get(&PartitionKey::of(ring, key));
+            let tree = |partition| Ok(trees.tree(partition).cloned());
+            let flush = batch.recover(ring, rng.bits(), &mut CorruptPartitions::default(), versions, tree);
+            self.lsm.start_flush(Arc::new(flush.map_err(|error| error.to_string())?));
+            if rng.percent(RECOVERY_CRASH_PERCENT) {
+                self.lsm.crash(rng);
+                return Ok(false);
+            }
+            self.lsm.finish_flushes();
+        }
+        Ok(true)
+    }
+
     /// Starts allocating a segment. Returns `None` if the disk is full.
     pub(crate) fn allocate_segment(&mut self, bytes: u64) -> Option<SpareSegment> {
         if self.is_full {

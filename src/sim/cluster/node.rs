@@ -1,7 +1,6 @@
 //! A simulated node: a disk, and a process while the node is running.
 
 use core::net::SocketAddr;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,9 +20,8 @@ use sloop_protocol::store::LocalStore;
 use sloop_store::dedup::LoadedDedupEntries;
 use sloop_store::engine::Engine;
 use sloop_store::keyspace::KeyspaceError;
-use sloop_store::recovery::{CorruptPartitions, recover};
-use sloop_store::wal::{SpareSegment, replay};
-use sloop_store::{PartitionKey, keyspace};
+use sloop_store::wal::SpareSegment;
+use sloop_store::{PartitionKey, TreeMap, keyspace};
 use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
 
@@ -81,7 +79,7 @@ impl SimNode {
             data_dir_id: u128::from(env.rng.next_u64()),
             boot_count: 0,
             boot_id: 0,
-            store: SimStorage::default(),
+            store: SimStorage::new(TreeMap { count: TreeMap::count_for(cores.count), salt: cores.salt }),
             persisted: None,
             process: None,
             pid: 0,
@@ -149,6 +147,12 @@ impl SimNode {
         *self = SimNode { pid: self.pid, is_removed: self.is_removed, ..empty };
     }
 
+    /// Sets the number of cores for the next process, which then cannot reuse the actors of the last one.
+    pub(crate) fn set_cores(&mut self, count: u16) {
+        self.cores.count = count;
+        self.saved_actors.clear();
+    }
+
     fn boot_info(&self, count: u64) -> BootInfo {
         let address = address(self.index);
         let http = SocketAddr::new(address.ip(), address.port() + 1);
@@ -158,23 +162,13 @@ impl SimNode {
     /// Runs crash recovery and starts the process.
     ///
     /// # Errors
-    /// If the disk is corrupt, in which case nothing has been changed.
+    /// If the disk is corrupt.
     pub(crate) fn start(&mut self, env: &mut Env) -> Result<(), String> {
-        let (files, flushed) = (self.store.wal.files(), self.store.lsm.flushed_positions());
-        let replayed = replay(&files, &flushed).map_err(|error| error.to_string())?;
-        let (ring, seed) = (env.ring(), env.rng.next_u64());
-        let trees = self.store.lsm.merkle_trees();
-        let versions = |key: &Key| self.store.lsm.get(&PartitionKey::of(ring, key));
-        let tree = |partition| Ok(trees.tree(partition).cloned());
-        let start = self.boot_count + 1;
-        let flush = recover(&replayed, ring, start, seed, &mut CorruptPartitions::default(), versions, tree)
-            .map_err(|error| error.to_string())?;
-        env.coverage.record_replay(&replayed);
-        self.store.lsm.start_flush(Arc::new(flush));
-        self.store.lsm.finish_flushes();
-        self.boot_count = start;
+        self.store.recover(self.boot_count + 1, env)?;
+        self.boot_count += 1;
         self.boot_id = env.rng.next_u64();
         self.pid += 1;
+        let files = self.store.wal.files();
         self.spawn(files.into_iter().filter_map(|file| SpareSegment::new(file.id, file.bytes.len() as u64)), env);
         Ok(())
     }
@@ -200,8 +194,7 @@ impl SimNode {
         for (n, spare) in spares.enumerate() {
             spares_by_core[n % usize::from(self.cores.count)].push(spare);
         }
-        let blocks = self.decode_entries(keyspace::DEDUP_PREFIX, keyspace::decode_dedup_block);
-        let mut blocks: BTreeMap<_, _> = blocks.into_iter().map(|block| (block.id, block.operations)).collect();
+        let mut blocks = self.store.lsm.dedup_blocks();
         let ids: Vec<_> = blocks.keys().copied().collect();
         let mut operations =
             LoadedDedupEntries::load(&ids, self.cores, DEDUP_CAPACITY, |id| blocks.remove(&id).ok_or(id))
@@ -255,7 +248,7 @@ impl SimNode {
             max_hint_bytes: env.config.max_hints_bytes,
             hedge_percent: DEFAULT_HEDGE_PERCENT,
             tombstone_grace: env.config.tombstone_grace,
-            saved_clock: self.store.lsm.flushed_positions().clock,
+            saved_clock: self.store.lsm.flushed_positions().clock(),
         };
         Shard::new(env.clocks(self.index).instant, shard_config)
     }

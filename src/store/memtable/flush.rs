@@ -1,4 +1,4 @@
-//! A flush: a batch of entries that is written to the LSM tree atomically.
+//! A flush: a batch of entries for the LSM trees. It is split into one part per tree, and each part is atomic.
 //!
 //! The memtable collects durable writes in the next flush, keeping only the latest versions of each key. Once the flush
 //! is frozen, the I/O thread writes it to the LSM tree.
@@ -18,9 +18,11 @@ use sloop_wire::types::{Key, NodeId, WallTime};
 
 pub use super::slab::StoredVersions;
 use super::slab::{Entry, Pages, Slot};
-use crate::dedup::BlockId;
+use crate::dedup::{BlockId, StoredBlock};
 use crate::gc_queue::QueueChanges;
 use crate::keyspace::{self, OPERATION_ENTRY_BYTES, PartitionKey};
+use crate::tree_map::PartitionSet;
+use crate::{FlushedPositions, TreeId, TreeMap};
 
 /// Memory overhead per key beyond its slot, in bytes: its entry in a growing `Vec`, its share of the memtable's index,
 /// and its share of fjall's buffers during the flush.
@@ -54,8 +56,7 @@ pub struct Flush {
     keys: usize,
     /// The Merkle trees of the modified partitions, as of the end of this flush.
     merkle_trees: BTreeMap<Partition, Box<MerkleTree>>,
-    /// Encoded dedup blocks. `None` deletes the block.
-    operations: BTreeMap<BlockId, Option<Vec<u8>>>,
+    operations: BTreeMap<BlockId, BlockChange>,
     /// Hints by LSM key, each with whether it counted towards W. `None` deletes the hint.
     hints: BTreeMap<Vec<u8>, Option<bool>>,
     /// The corresponding changes to the garbage collection queues.
@@ -65,6 +66,26 @@ pub struct Flush {
     closed_below: Option<u64>,
     position: Option<(LogId, Lsn)>,
     bytes: u64,
+}
+
+/// A dedup block that a flush writes or deletes.
+#[derive(Debug)]
+struct BlockChange {
+    /// The partitions of the block's operations.
+    partitions: PartitionSet,
+    /// The encoded operations. `None` deletes the block.
+    encoded: Option<Vec<u8>>,
+}
+
+/// The entries of a flush that belong to one tree.
+#[derive(Clone, Debug)]
+pub struct FlushPart {
+    /// The tree.
+    pub tree: TreeId,
+    /// The positions that the part stores. They take effect once it is durable.
+    pub positions: FlushedPositions,
+    /// The partitions of the tree that the flush changes.
+    partitions: PartitionSet,
 }
 
 impl Flush {
@@ -109,27 +130,34 @@ impl Flush {
         if operations.len() == 0 {
             return;
         }
-        let last = self.operations.last_key_value().and_then(|(id, block)| Some((id.log, block.as_ref()?.len())));
+        let last =
+            self.operations.last_key_value().and_then(|(id, block)| Some((id.log, block.encoded.as_ref()?.len())));
         if last.is_none_or(|(log, bytes)| log != record.log || bytes >= DEDUP_BLOCK_BYTES) {
-            self.operations.insert(record, Some(Vec::new()));
+            self.operations
+                .insert(record, BlockChange { partitions: PartitionSet::default(), encoded: Some(Vec::new()) });
             self.bytes += ENTRY_OVERHEAD_BYTES as u64;
         }
-        let block = self.operations.values_mut().next_back().and_then(Option::as_mut).expect("the last block is open");
+        let block = self.operations.values_mut().next_back().expect("a block was inserted");
+        let encoded = block.encoded.as_mut().expect("the last block is open");
         for operation in operations {
-            keyspace::put_operation(block, &operation);
+            block.partitions.insert(operation.partition);
+            keyspace::put_operation(encoded, &operation);
             self.bytes += OPERATION_ENTRY_BYTES as u64;
         }
     }
 
     /// Deletes a dedup block that an earlier flush wrote.
-    pub fn delete_dedup_block(&mut self, block: BlockId) {
-        self.operations.insert(block, None);
+    pub(crate) fn delete_dedup_block(&mut self, StoredBlock { id, partitions }: StoredBlock) {
+        self.operations.insert(id, BlockChange { partitions, encoded: None });
         self.bytes += ENTRY_OVERHEAD_BYTES as u64;
     }
 
     /// Returns the dedup blocks that this flush writes, each with its number of operations.
-    pub fn dedup_blocks(&self) -> impl Iterator<Item = (BlockId, usize)> {
-        self.operations.iter().filter_map(|(id, block)| Some((*id, block.as_ref()?.len() / OPERATION_ENTRY_BYTES)))
+    pub(crate) fn dedup_blocks(&self) -> impl Iterator<Item = (StoredBlock, usize)> {
+        self.operations.iter().filter_map(|(id, block)| {
+            let operations = block.encoded.as_ref()?.len() / OPERATION_ENTRY_BYTES;
+            Some((StoredBlock { id: *id, partitions: block.partitions.clone() }, operations))
+        })
     }
 
     /// Adds a hint.
@@ -194,33 +222,79 @@ impl Flush {
         self.bytes + self.queues.bytes()
     }
 
-    /// Calls `put` with the key and value of each entry, in strictly ascending key order. A value of `None` is a
-    /// deletion.
+    /// Splits the flush into one part for each tree that it changes. The parts must be written in this order, because
+    /// the last one records that the flush is complete.
+    ///
+    /// `flushed` holds the current positions of the store. The parts that an earlier attempt has written are left out.
+    pub fn parts(&self, map: TreeMap, flushed: &FlushedPositions) -> Vec<FlushPart> {
+        let mut changed: BTreeMap<TreeId, PartitionSet> = BTreeMap::new();
+        for partition in self.changed_partitions().iter() {
+            changed.entry(map.tree_of(partition)).or_default().insert(partition);
+        }
+        let (last_tree, last_partitions) = changed.pop_last().unwrap_or((TreeId(0), PartitionSet::default()));
+        if let Some((log, position)) = self.position {
+            let ahead = flushed.trees_ahead(log);
+            changed.retain(|tree, _| ahead.get(tree) != Some(&position));
+        }
+        let earlier = changed.into_iter().map(|(tree, partitions)| {
+            let by_tree = self.position.map(|(log, lsn)| ((log.core, tree), (log.start, lsn))).into_iter().collect();
+            FlushPart { tree, partitions, positions: FlushedPositions { by_tree, ..FlushedPositions::default() } }
+        });
+        let complete = FlushedPositions {
+            closed_below: self.closed_below.unwrap_or(0),
+            by_shard: self.position.map(|(log, lsn)| (log.core, (log.start, lsn))).into_iter().collect(),
+            by_tree: BTreeMap::new(),
+            clock: self.clock.map(|time| (flushed.clock.map_or(0, |(sequence, _)| sequence.saturating_add(1)), time)),
+        };
+        earlier.chain([FlushPart { tree: last_tree, partitions: last_partitions, positions: complete }]).collect()
+    }
+
+    /// Estimates the share of [`Flush::bytes`] that is in `parts`, from their number of keys.
+    pub fn bytes_in(&self, parts: &[FlushPart]) -> u64 {
+        let partitions = parts.iter().flat_map(|part| part.partitions.iter());
+        let keys: usize = partitions.map(|partition| self.slots_of(partition).len()).sum();
+        let omitted = (self.keys - keys) as u64;
+        self.bytes() - self.bytes() / (self.keys as u64).max(1) * omitted
+    }
+
+    /// Returns the partitions for which the flush has any kind of entry.
+    fn changed_partitions(&self) -> PartitionSet {
+        let hinted = self.hints.keys().map(|key| keyspace::hint_partition(key));
+        let deduplicated = self.operations.values().flat_map(|block| block.partitions.iter());
+        let indexed = self.merkle_trees.keys().copied().chain(self.queues.partitions());
+        self.partitions().chain(hinted).chain(deduplicated).chain(indexed).collect()
+    }
+
+    /// Calls `put` with the key and value of each entry of `part`, in strictly ascending key order. A value of `None`
+    /// is a deletion.
     ///
     /// # Errors
     /// Stops at the first error from `put`, and returns it.
-    pub fn encode<E>(&self, mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>) -> Result<(), E> {
-        for (key, counted) in &self.hints {
+    pub fn encode<E>(
+        &self,
+        part: &FlushPart,
+        mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let partitions = &part.partitions;
+        for (key, counted) in self.hints.iter().filter(|(key, _)| partitions.contains(keyspace::hint_partition(key))) {
             let value = counted.map(|counted| [u8::from(counted)]);
             put(key, value.as_ref().map(|value| &value[..]))?;
         }
-        for partition in self.partitions() {
+        for partition in partitions.iter() {
             self.encode_partition(partition, &mut put)?;
         }
-        let closed_below = self.closed_below.map(keyspace::closed_below_entry);
-        let position = self.position.map(|(log, position)| keyspace::position_entry(log, position));
-        let clock = self.clock.map(keyspace::clock_entry);
-        for (key, value) in [clock, closed_below, position].into_iter().flatten() {
+        for (key, value) in part.positions.entries(part.tree) {
             put(&key, Some(&value))?;
         }
-        for (id, block) in &self.operations {
-            put(&keyspace::dedup_block_key(*id), block.as_deref())?;
+        for (id, block) in self.operations.iter().filter(|(_, block)| block.partitions.intersects(partitions)) {
+            let piece = block.encoded.as_deref().map(|encoded| operations_in(encoded, partitions));
+            put(&keyspace::dedup_block_key(*id), piece.as_deref())?;
         }
-        for (partition, tree) in &self.merkle_trees {
+        for (partition, tree) in self.merkle_trees.iter().filter(|(partition, _)| partitions.contains(**partition)) {
             let (key, value) = keyspace::merkle_entry(*partition, tree);
             put(&key, if tree.is_empty() { None } else { Some(&value) })?;
         }
-        self.queues.encode(put)
+        self.queues.encode(partitions, put)
     }
 
     /// Encodes the keys of one partition in storage order.
@@ -269,6 +343,13 @@ fn sort_prefix(leaf: LeafIndex, key: &[u8]) -> u128 {
     u128::from_be_bytes(prefix)
 }
 
+/// Returns the piece of an encoded dedup block that concerns `partitions`.
+fn operations_in(block: &[u8], partitions: &PartitionSet) -> Vec<u8> {
+    let operations = block.as_chunks().0.iter().copied();
+    let piece: Vec<_> = operations.filter(|entry| partitions.contains(keyspace::operation_partition(entry))).collect();
+    piece.into_flattened()
+}
+
 #[cfg(test)]
 mod tests {
     use sloop_protocol::KeyHash;
@@ -294,7 +375,8 @@ mod tests {
         let replacement = Replacement { operation: OperationHash(7), logical_time: 5, by };
         let operation = ReplacedOperation { partition: Partition(3), key: KeyHash(6), replacement };
         flush.add_dedup_entries(BlockId { log: log_id(2), lsn: Lsn(3) }, [operation].into_iter());
-        flush.delete_dedup_block(BlockId { log: log_id(1), lsn: Lsn(8) });
+        let partitions = [Partition(0)].into_iter().collect();
+        flush.delete_dedup_block(StoredBlock { id: BlockId { log: log_id(1), lsn: Lsn(8) }, partitions });
 
         let entries = entries(&flush);
         assert!(entries.is_sorted_by(|a, b| a.0 < b.0));
@@ -309,7 +391,7 @@ mod tests {
             format!(r"k \x00\x01 \x13 a = {}", versions(2)),
             format!(r"k \x00\x03 7 b = {}", versions(3)),
             "mclosed-below = 0200000000000000".to_owned(),
-            r"mposition\x00\x00 = 02000000000000000300000000000000".to_owned(),
+            r"mflushed\x00\x00 = 02000000000000000300000000000000".to_owned(),
             format!(r"o {zeros}\x01 \x00\x00 {zeros}\x08 gone"),
             format!(
                 r"o {zeros}\x02 \x00\x00 {zeros}\x03 = 0300 0600000000000000 0700000000000000 0500000000000000 {}",

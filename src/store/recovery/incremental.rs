@@ -5,7 +5,11 @@
 //!
 //! A segment's records are flushed in batches. Each batch also stores the new WAL position, so recovery resumes from
 //! there after another crash.
+//!
+//! A crash can leave a flush in only some of its trees. Leaf deltas must be applied exactly once, so a batch omits the
+//! records that their tree already has.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,10 +21,9 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
 use super::{CorruptPartitions, RecoveryError, recover};
-use crate::Flush;
-use crate::keyspace::FlushedPositions;
 use crate::wal::segment::SegmentHeader;
-use crate::wal::{Replay, ReplayError, SegmentFile, SegmentId, replay};
+use crate::wal::{LoggedRecord, Replay, ReplayError, SegmentFile, SegmentId, replay};
+use crate::{Flush, FlushedPositions, TreeId, TreeMap};
 
 /// Memory overhead per record during recovery, in bytes, summed over the replay, the memtable and the flush.
 const RECORD_OVERHEAD_BYTES: usize = 400;
@@ -75,29 +78,44 @@ impl ReplaySegment {
         let mut files = vec![SegmentFile { id: self.segment, bytes }];
         files.extend(self.heads.iter().cloned());
         let replayed = replay(&files, positions)?;
-        for (log, records) in &replayed.logs {
-            if let Some(last) = records.last() {
-                positions.by_shard.insert(log.core, (log.start, last.raw.lsn));
-            }
-        }
+        replayed.advance(positions);
         Ok(replayed)
     }
 }
 
 impl ReplayBatch {
-    /// Splits replayed records into batches that each need about `max_bytes` of memory to recover.
-    pub fn split(replayed: Replay, max_bytes: u64) -> impl Iterator<Item = ReplayBatch> {
-        replayed.logs.into_iter().flat_map(move |(log, mut records)| {
+    /// Splits replayed records into batches that each need about `max_bytes` of memory to recover. Omits the records
+    /// that their tree already has, according to `flushed`: the store's positions, not those that
+    /// [`ReplaySegment::replay`] has advanced.
+    pub fn split(
+        replayed: Replay,
+        flushed: &FlushedPositions,
+        ring: Ring,
+        map: TreeMap,
+        max_bytes: u64,
+    ) -> impl Iterator<Item = ReplayBatch> {
+        replayed.logs.into_iter().flat_map(move |(log, records)| {
+            let ahead = flushed.trees_ahead(log);
+            let mut records = records.into_iter();
             std::iter::from_fn(move || {
+                let mut batch = Vec::new();
                 let mut bytes = 0;
-                let mut count = 0;
-                while count < records.len() && bytes < max_bytes {
-                    bytes += (RECORD_OVERHEAD_BYTES + records[count].raw.bytes()) as u64;
-                    count += 1;
+                let mut last = None;
+                for record in records.by_ref() {
+                    let lsn = record.raw.lsn;
+                    last = Some(lsn);
+                    if !is_in_its_tree(&record, &ahead, |key| map.tree_of(ring.partition(key))) {
+                        bytes += (RECORD_OVERHEAD_BYTES + record.raw.bytes()) as u64;
+                        batch.push(record);
+                    }
+                    // A dedup block is named after its first record. If a batch spanned a tree's position, it could
+                    // replace a block that this tree already has.
+                    if bytes >= max_bytes || ahead.values().any(|position| *position == lsn) {
+                        break;
+                    }
                 }
-                let batch: Vec<_> = records.drain(..count).collect();
-                let last = batch.last()?.raw.lsn;
-                Some(ReplayBatch { log, last, records: Replay { logs: [(log, batch)].into(), torn_tails: Vec::new() } })
+                let records = Replay { logs: [(log, batch)].into(), torn_tails: Vec::new() };
+                Some(ReplayBatch { log, last: last?, records })
             })
         })
     }
@@ -119,4 +137,12 @@ impl ReplayBatch {
         flush.set_position(self.log, self.last);
         Ok(flush)
     }
+}
+
+/// Returns whether an incomplete flush has written a record to its tree. `ahead` holds the positions of such trees. An
+/// undecodable record counts as unflushed, so that [`recover`] reports it.
+fn is_in_its_tree(record: &LoggedRecord, ahead: &BTreeMap<TreeId, Lsn>, tree_of: impl Fn(&Key) -> TreeId) -> bool {
+    let covers = |position: &Lsn| record.raw.lsn <= *position;
+    ahead.values().any(covers)
+        && record.raw.decode().is_ok_and(|decoded| ahead.get(&tree_of(decoded.key())).is_some_and(covers))
 }

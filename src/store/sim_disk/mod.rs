@@ -1,5 +1,5 @@
 //! A simulated disk and LSM tree for tests and the simulator. [`SimDisk`] loses, tears and reorders writes that were
-//! not fsynced, and flips bits. After a crash, [`SimLsm`] contains each flush either completely or not at all.
+//! not fsynced, and flips bits. After a crash, [`SimLsm`] may have a flush in only some of its trees.
 
 mod disk;
 mod rng;

@@ -1,7 +1,7 @@
 //! Randomized crash recovery tests, each reproducible from its seed. A node with one to three shards runs on a
 //! simulated disk and LSM tree, and is compared with a model that stores every appended record.
 //!
-//! After every crash, including one during recovery:
+//! After every crash, including one during recovery or between the trees of a flush:
 //! - Every record that was reported durable survives. The data and hints match some prefix of each WAL.
 //! - Nothing appears that was never appended.
 //! - The Merkle trees match the data, both in the LSM tree and in every engine.
@@ -30,6 +30,8 @@ fn key(n: usize) -> Key {
 struct Coverage {
     crashes: usize,
     crashes_in_recovery: usize,
+    /// Recoveries that found a flush in only some of its trees.
+    incomplete_flushes: usize,
     tails: usize,
     replayed: usize,
     merges_replayed: usize,
@@ -68,7 +70,7 @@ fn crash_preserves_exactly_the_durable_data() {
     assert!(coverage.drops_replayed > 750, "{coverage:?}");
     assert!(coverage.tails > 60 && coverage.replayed > 12_000 && coverage.flushed > 1_250, "{coverage:?}");
     assert!(coverage.segments_reused > 60 && coverage.fetches_overtaken > 3, "{coverage:?}");
-    assert!(coverage.failed > 20, "{coverage:?}");
+    assert!(coverage.failed > 20 && coverage.incomplete_flushes > 100, "{coverage:?}");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! A simulated LSM tree with the guarantees that the engine relies on: flushes are atomic and complete in order.
+//! A simulated store with the guarantee that the engine relies on: a flush reaches its trees in order, and is atomic
+//! within each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -6,9 +7,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sloop_protocol::ReplacedOperation;
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::codec::versions;
 use sloop_protocol::gc_queue::QueuePage;
+use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
 use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
 use sloop_wire::DecodeError;
@@ -16,20 +19,42 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
 use super::Rng;
+use crate::dedup::{BlockId, DedupBlock};
 use crate::gc_queue::QueueRead;
 use crate::keyspace;
-use crate::keyspace::{FlushedPositions, KeyspaceError, PartitionKey};
-use crate::memtable::flush::{Flush, UnflushedKey};
+use crate::keyspace::{KeyspaceError, PartitionKey};
+use crate::memtable::flush::{Flush, FlushPart, UnflushedKey};
 use crate::scan::{ReadTree, read_page};
+use crate::{FlushedPositions, TreeId, TreeMap};
 
-/// The LSM tree of one node, shared by its shards.
-#[derive(Clone, Debug, Default)]
+/// The LSM trees of one node, shared by its shards.
+#[derive(Clone, Debug)]
 pub struct SimLsm {
+    map: TreeMap,
+    /// The entries whose keys name a partition, and are therefore distinct across trees.
     entries: BTreeMap<Vec<u8>, Bytes>,
+    /// The positions and dedup blocks of each tree.
+    by_tree: BTreeMap<(TreeId, Vec<u8>), Bytes>,
     in_flight: Vec<Arc<Flush>>,
 }
 
+impl Default for SimLsm {
+    fn default() -> SimLsm {
+        SimLsm::new(TreeMap::SINGLE)
+    }
+}
+
 impl SimLsm {
+    /// Creates an empty store with these trees.
+    pub fn new(map: TreeMap) -> SimLsm {
+        SimLsm { map, entries: BTreeMap::new(), by_tree: BTreeMap::new(), in_flight: Vec::new() }
+    }
+
+    /// Returns the assignment of partitions to trees.
+    pub fn tree_map(&self) -> TreeMap {
+        self.map
+    }
+
     /// Starts a flush.
     pub fn start_flush(&mut self, flush: Arc<Flush>) {
         self.in_flight.push(flush);
@@ -41,33 +66,74 @@ impl SimLsm {
     /// Panics if the keys of a flush are not ascending, which the real tree also rejects.
     pub fn finish_flushes(&mut self) {
         for flush in std::mem::take(&mut self.in_flight) {
-            let mut last = Vec::new();
-            let put = |key: &[u8], value: Option<&[u8]>| {
-                assert!(*last < *key, "keys are strictly ascending");
-                last = key.to_vec();
-                match value {
-                    Some(value) => self.entries.insert(key.to_vec(), Bytes::copy_from_slice(value)),
-                    None => self.entries.remove(key),
-                };
-                Ok::<_, Infallible>(())
-            };
-            let Ok(()) = flush.encode(put);
+            self.write_parts(&flush, |parts| parts);
         }
     }
 
-    /// Simulates a power failure, which preserves a random prefix of the flushes in flight.
+    /// Simulates a power failure, which preserves a random prefix of the parts of each flush in flight.
     pub fn crash(&mut self, rng: &mut Rng) {
-        self.in_flight.truncate(rng.below(self.in_flight.len() + 1));
-        self.finish_flushes();
+        let mut rng = Rng::new(rng.bits());
+        for flush in std::mem::take(&mut self.in_flight) {
+            self.write_parts(&flush, |parts| rng.below(parts + 1));
+        }
+    }
+
+    /// Fails the flush in flight that covers `log`, after a random number of its parts.
+    pub fn fail_flush(&mut self, log: LogId, rng: &mut Rng) {
+        let covers_log = |flush: &mut Arc<Flush>| flush.position().is_some_and(|(other, _)| other == log);
+        for flush in self.in_flight.extract_if(.., covers_log).collect::<Vec<_>>() {
+            self.write_parts(&flush, |parts| rng.below(parts));
+        }
+    }
+
+    /// Writes the first parts of a flush. `count` chooses how many, given the number that remain to be written.
+    fn write_parts(&mut self, flush: &Flush, count: impl FnOnce(usize) -> usize) {
+        let parts = flush.parts(self.map, &self.flushed_positions());
+        for part in &parts[..count(parts.len())] {
+            self.write_part(flush, part);
+        }
+    }
+
+    fn write_part(&mut self, flush: &Flush, part: &FlushPart) {
+        let mut last = Vec::new();
+        let put = |key: &[u8], value: Option<&[u8]>| {
+            assert!(*last < *key, "keys are strictly ascending");
+            last = key.to_vec();
+            if key.starts_with(&keyspace::META_PREFIX) || key.starts_with(&keyspace::DEDUP_PREFIX) {
+                set(&mut self.by_tree, (part.tree, key.to_vec()), value);
+            } else {
+                set(&mut self.entries, key.to_vec(), value);
+            }
+            Ok::<_, Infallible>(())
+        };
+        let Ok(()) = flush.encode(part, put);
     }
 
     /// Returns how far each WAL has been flushed.
+    ///
+    /// # Panics
+    /// Panics if an entry cannot be decoded.
     pub fn flushed_positions(&self) -> FlushedPositions {
         let mut positions = FlushedPositions::default();
-        for (key, value) in &self.entries {
-            positions.decode_entry(key, value).expect("the tree has only entries of flushes");
+        for ((tree, key), value) in &self.by_tree {
+            positions.decode_entry(*tree, key, value).expect("a flush encoded it");
         }
         positions
+    }
+
+    /// Returns the operations of each dedup block, from all trees.
+    ///
+    /// # Panics
+    /// Panics if an entry cannot be decoded, or is in the wrong tree.
+    pub fn dedup_blocks(&self) -> BTreeMap<BlockId, Vec<ReplacedOperation>> {
+        let mut blocks: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for ((tree, key), value) in self.by_tree.iter().filter(|((_, key), _)| key.starts_with(&keyspace::DEDUP_PREFIX))
+        {
+            let DedupBlock { id, operations } = keyspace::decode_dedup_block(key, value).expect("a flush encoded it");
+            assert!(operations.iter().all(|operation| self.map.tree_of(operation.partition) == *tree));
+            blocks.entry(id).or_default().extend(operations);
+        }
+        blocks
     }
 
     /// Reads a key's versions.
@@ -179,7 +245,7 @@ impl SimLsm {
         merkle_trees
     }
 
-    /// Returns all entries whose keys start with `prefix`.
+    /// Returns all entries whose keys start with `prefix`, which must not be that of positions or dedup blocks.
     pub fn entries(&self, prefix: [u8; 1]) -> impl Iterator<Item = (&Vec<u8>, &Bytes)> {
         self.entries.iter().filter(move |(key, _)| key.starts_with(&prefix))
     }
@@ -206,6 +272,13 @@ impl ReadTree for SimLsm {
     fn on_skipped(&self, key: &Key, cause: DecodeError) {
         panic!("a flush encoded the versions of {key} wrongly: {cause}");
     }
+}
+
+fn set<K: Ord>(entries: &mut BTreeMap<K, Bytes>, key: K, value: Option<&[u8]>) {
+    match value {
+        Some(value) => entries.insert(key, Bytes::copy_from_slice(value)),
+        None => entries.remove(&key),
+    };
 }
 
 fn decode(value: &Bytes) -> Result<Arc<VersionSet>, Unreadable> {

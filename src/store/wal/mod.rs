@@ -13,5 +13,5 @@ pub mod record;
 pub mod replay;
 
 pub use log::{SegmentRequest, Wal, WalWrite};
-pub use replay::{LoggedRecord, Replay, ReplayError, SegmentFile, TornTail, WalCorruption, replay};
+pub use replay::{LoggedRecord, Replay, ReplayError, SegmentFile, TornTail, WalCorruption, check_log_ends, replay};
 pub use segment::{SegmentId, SegmentSalt, SpareSegment};

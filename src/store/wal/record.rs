@@ -100,6 +100,19 @@ pub enum Record {
     },
 }
 
+impl Record {
+    /// Returns the key that the record concerns.
+    pub fn key(&self) -> &Key {
+        match self {
+            Record::Versions { key, .. }
+            | Record::Drop { key, .. }
+            | Record::Replaced { key, .. }
+            | Record::Hint { key, .. }
+            | Record::Delivered { key, .. } => key,
+        }
+    }
+}
+
 /// A record whose checksum is valid but whose payload has not been decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawRecord {

@@ -1,6 +1,6 @@
 //! Replays WALs after a crash, distinguishing a torn tail from corruption.
 //!
-//! The decision depends only on LSNs. The *flushed LSN* is that of the last record in the LSM tree. The *durable LSN*
+//! The decision depends only on LSNs. The *flushed LSN* is that of the last completed flush. The *durable LSN*
 //! is the highest one that any segment header or batch header of the WAL marks as durable.
 //!
 //! - Every record after the flushed LSN and up to the durable LSN must exist. A missing one is *corruption*, which is
@@ -24,7 +24,7 @@ use sloop_wire::DecodeError;
 
 use super::record::{BATCH_HEADER_BYTES, BatchHeader, RawRecord, Record};
 use super::segment::{BLOCK, FORMAT, HeaderError, SegmentHeader, SegmentId, SegmentSalt, align};
-use crate::keyspace::FlushedPositions;
+use crate::FlushedPositions;
 
 /// A segment file that was read into memory.
 #[derive(Clone, Debug)]
@@ -96,6 +96,16 @@ pub enum ReplayError {
     /// Durable records are missing.
     #[error(transparent)]
     Corrupt(#[from] WalCorruption),
+    /// A WAL lacks records that only some of their trees have.
+    #[error("log of {log} ends at record {}, but records up to {} were being flushed", .found.0, .flushing.0)]
+    Truncated {
+        /// The affected WAL.
+        log: LogId,
+        /// The LSN of its last valid record.
+        found: Lsn,
+        /// The position of the incomplete flush.
+        flushing: Lsn,
+    },
     /// A segment was written by an incompatible version of sloop.
     #[error(
         "{file} has log format {found}, but this version of sloop reads format {FORMAT}: use the version that \
@@ -138,6 +148,17 @@ impl std::fmt::Display for WalCorruption {
             write!(f, "; the header of {file} is unreadable")?;
         }
         Ok(())
+    }
+}
+
+impl Replay {
+    /// Advances `positions` past the replayed records.
+    pub fn advance(&self, positions: &mut FlushedPositions) {
+        for (log, records) in &self.logs {
+            if let Some(last) = records.last() {
+                positions.by_shard.insert(log.core, (log.start, last.raw.lsn));
+            }
+        }
     }
 }
 
@@ -186,6 +207,20 @@ pub fn replay(files: &[SegmentFile], positions: &FlushedPositions) -> Result<Rep
         replay.logs.insert(log, scan.check(log, &unreadable)?);
     }
     Ok(replay)
+}
+
+/// Checks that each WAL reaches the position of every tree, given the positions after the whole replay.
+///
+/// # Errors
+/// Returns [`ReplayError::Truncated`] otherwise. Only durable records are flushed, so that is not a torn tail.
+pub fn check_log_ends(ends: &FlushedPositions) -> Result<(), ReplayError> {
+    for (&(core, _), &(start, flushing)) in &ends.by_tree {
+        let log = LogId { start, core };
+        if !ends.is_closed(log) && ends.position(log) < flushing {
+            return Err(ReplayError::Truncated { log, found: ends.position(log), flushing });
+        }
+    }
+    Ok(())
 }
 
 fn batch_headers_with_any_salt(bytes: &Bytes) -> impl Iterator<Item = BatchHeader> {

@@ -1,7 +1,8 @@
 //! The `node` file of a data directory, which holds the node's identity and the clean shutdown marker.
 //!
 //! ```text
-//! cluster u128  context_key u128  data_dir_id u128  partitions u16  salt u64  boot_count u64  boot_id u64  inode u64
+//! cluster u128  context_key u128  data_dir_id u128  partitions u16  salt u64  trees u16
+//! boot_count u64  boot_id u64  inode u64
 //! is_clean u8  [count u32, then per shard: actor u64, counter u64, last_lsn u64]
 //! count u32, actors u64..., oldest first
 //! ```
@@ -11,6 +12,7 @@ use std::path::Path;
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_protocol::causality::ContextKey;
 use sloop_protocol::ids::Lsn;
+use sloop_store::TreeMap;
 use sloop_wire::codec::put_count;
 use sloop_wire::types::{ActorId, ClusterId};
 use sloop_wire::{DecodeError, Reader};
@@ -19,7 +21,7 @@ use super::envelope::Envelope;
 use super::{DataDirError, NewIdentity};
 
 /// The format version of the data directory. A directory with any other version is rejected.
-pub const FORMAT: u32 = 7;
+pub const FORMAT: u32 = 8;
 
 const ENVELOPE: Envelope = Envelope { magic: b"SLOOPNOD", format: FORMAT };
 
@@ -38,8 +40,10 @@ pub struct NodeIdentity {
     pub data_dir_id: u128,
     /// The number of partitions in the ring.
     pub partitions: u16,
-    /// Random salt for the assignment of partitions to shards.
+    /// Random salt for the assignment of partitions to shards and to LSM trees.
     pub salt: u64,
+    /// The number of LSM trees, which the first boot chooses.
+    pub(super) trees: u16,
     /// The number of times that the node has started.
     pub boot_count: u64,
     /// The random id of the latest boot.
@@ -71,6 +75,7 @@ pub(super) fn new_identity(new: NewIdentity) -> NodeIdentity {
         data_dir_id,
         partitions,
         salt,
+        trees: TreeMap::count_for(1),
         boot_count: 0,
         boot_id: 0,
         inode: 0,
@@ -89,6 +94,7 @@ fn put_identity(out: &mut BytesMut, identity: &NodeIdentity) {
     out.put_u128_le(identity.data_dir_id);
     out.put_u16_le(identity.partitions);
     out.put_u64_le(identity.salt);
+    out.put_u16_le(identity.trees);
     out.put_u64_le(identity.boot_count);
     out.put_u64_le(identity.boot_id);
     out.put_u64_le(identity.inode);
@@ -117,6 +123,9 @@ pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<NodeIdentity, DataDirE
         let reason = format!("it has {} partitions, which is not a power of two", identity.partitions);
         return Err(DataDirError::Corrupt { path: path.to_owned(), reason });
     }
+    if identity.trees == 0 {
+        return Err(DataDirError::Corrupt { path: path.to_owned(), reason: "it has no LSM trees".to_owned() });
+    }
     Ok(identity)
 }
 
@@ -127,6 +136,7 @@ fn get_identity(from: &mut Reader) -> Result<NodeIdentity, DecodeError> {
         data_dir_id: from.u128("data directory id")?,
         partitions: from.u16("partitions")?,
         salt: from.u64("salt")?,
+        trees: from.u16("trees")?,
         boot_count: from.u64("boot count")?,
         boot_id: from.u64("boot id")?,
         inode: from.u64("inode")?,
@@ -164,9 +174,9 @@ mod tests {
         identity.boot_count = 2;
         identity.clean_shutdown = Some(vec![ShutdownState { actor: ActorId(3), counter: 4, last_lsn: Lsn(5) }]);
         identity.actors = vec![ActorId(3)];
-        let golden = "534c4f4f504e4f440700000007000000000000000000000000000000\
+        let golden = "534c4f4f504e4f440800000007000000000000000000000000000000\
                       06000000000000000000000000000000080000000000000000000000\
-                      00000000000409000000000000000200000000000000000000000000000000000000000000000101\
+                      000000000004090000000000000008000200000000000000000000000000000000000000000000000101\
                       000000030000000000000004000000000000000500000000000000010000000300000000000000";
         let bytes = encode(&identity);
         assert_eq!(hex::encode(&bytes[..bytes.len() - 4]), golden);

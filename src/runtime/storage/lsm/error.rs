@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
-use sloop_store::DiskError;
 use sloop_store::keyspace::KeyspaceError;
+use sloop_store::{DiskError, TreeId};
 use sloop_wire::DecodeError;
 use sloop_wire::types::Key;
 
@@ -48,6 +48,14 @@ pub enum LsmError {
         /// The file.
         path: PathBuf,
     },
+    /// The store lacks one of its trees.
+    #[error("{path}: tree {tree} is missing. Treat the disk as lost (docs/operating/recover.md)")]
+    MissingTree {
+        /// The directory of the store.
+        path: PathBuf,
+        /// The tree.
+        tree: TreeId,
+    },
     /// A file cannot be read.
     #[error("cannot read {path}: {cause}")]
     Io {
@@ -84,9 +92,11 @@ impl LsmError {
         match self {
             LsmError::Fjall { cause, .. } => is_disk_full(cause),
             LsmError::NoSpace { .. } | LsmError::CompactionStalled { .. } => true,
-            LsmError::Corrupt { .. } | LsmError::Io { .. } | LsmError::Undecodable { .. } | LsmError::Entry { .. } => {
-                false
-            }
+            LsmError::Corrupt { .. }
+            | LsmError::MissingTree { .. }
+            | LsmError::Io { .. }
+            | LsmError::Undecodable { .. }
+            | LsmError::Entry { .. } => false,
         }
     }
 
@@ -112,6 +122,7 @@ impl LsmError {
             LsmError::NoSpace { .. }
             | LsmError::CompactionStalled { .. }
             | LsmError::Corrupt { .. }
+            | LsmError::MissingTree { .. }
             | LsmError::Io { .. }
             | LsmError::Undecodable { .. }
             | LsmError::Entry { .. } => false,

@@ -9,10 +9,14 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use fjall::{AbstractTree, Database, DatabaseBuilder};
+use lsm_tree::AnyIngestion;
 use lsm_tree::compaction::Choice;
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
 
 use super::{LsmError, Tree, TreeFile};
+
+/// fjall recomputes its watermark whenever this many snapshots have been closed.
+const SNAPSHOTS_PER_WATERMARK: usize = 10_000;
 
 /// Returns a builder for a database without background threads. fjall's own worker would compact whether or not the
 /// output fits on the disk, and exit at its first error.
@@ -27,6 +31,15 @@ impl Tree {
         let tables = version.iter_tables().map(|table| (table.path.to_path_buf(), table.checksum().into_u128()));
         let blobs = version.blob_files.iter().map(|file| (file.path().to_owned(), file.checksum().into_u128()));
         tables.chain(blobs).map(|(path, checksum)| TreeFile { path, checksum }).collect()
+    }
+
+    /// Starts an ingestion that runs in parallel with those into other trees.
+    ///
+    /// fjall's own ingestion holds the lock of the database's journal during all of its fsyncs, to order itself with
+    /// journaled writes, of which we have none. The trees share one counter of sequence numbers, but each tree takes a
+    /// number and publishes its new version under its own lock, so a snapshot never misses a lower number.
+    pub(super) fn start_ingestion(&self) -> lsm_tree::Result<AnyIngestion<'_>> {
+        self.data.tree.ingestion()
     }
 
     /// Returns the directories of the table and blob files.
@@ -82,7 +95,7 @@ impl Tree {
 
     /// Deletes the files that only old versions of the tree refer to, unless a reader still uses them.
     pub(super) fn drop_old_versions(&self) -> Result<(), LsmError> {
-        // Write an empty flush, because fjall advances its watermark only after a flush.
+        // Write an empty flush, because the watermark stays below the newest version.
         self.write_entries(|_| Ok(()))?;
         let result = self.data.tree.get_version_history_lock().maintenance(self.data.path(), self.watermark());
         result.map_err(|cause| self.error("cannot compact", cause.into()))
@@ -90,6 +103,15 @@ impl Tree {
 
     /// Returns the sequence number below which no reader needs overwritten entries.
     fn watermark(&self) -> u64 {
-        self.lsm.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
+        let snapshots = &self.lsm.database.supervisor.snapshot_tracker;
+        // Our ingestions do not make fjall recompute it, and this is the only other way that writes nothing.
+        let stale = snapshots.get_seqno_safe_to_gc();
+        for _ in 0..SNAPSHOTS_PER_WATERMARK {
+            if snapshots.get_seqno_safe_to_gc() != stale || stale + 1 >= snapshots.get() {
+                break;
+            }
+            drop(self.lsm.database.snapshot());
+        }
+        snapshots.get_seqno_safe_to_gc()
     }
 }

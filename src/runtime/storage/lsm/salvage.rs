@@ -48,8 +48,6 @@ impl Tree {
         let hinted: BTreeSet<_> =
             hints.iter().map(|(key, _)| key).filter(|key| lost.contains(&key.partition)).collect();
         let dedup_blocks = self.readable_entries(keyspace::DEDUP_PREFIX, keyspace::decode_dedup_block)?;
-        let positions = self.flushed_positions()?;
-        let (closed, closed_below) = keyspace::closed_below_entry(positions.closed_below);
         target.write_entries(|put| {
             for (key, Hint { target, counted }) in &hints {
                 put(&keyspace::hint_key(key, *target), Some(&[u8::from(*counted)]))?;
@@ -65,10 +63,9 @@ impl Tree {
                     put(&key.data_key(), Some(&versions::encode_versions(&versions)))?;
                 }
             }
-            if let Some((key, value)) = positions.clock.map(keyspace::clock_entry) {
+            for (key, value) in self.lsm.flushed_positions().entries(self.id) {
                 put(&key, Some(&value))?;
             }
-            put(&closed, Some(&closed_below))?;
             for block in &dedup_blocks {
                 let mut value = Vec::new();
                 for operation in &block.operations {

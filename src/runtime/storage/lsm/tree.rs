@@ -9,6 +9,7 @@ use sloop_protocol::codec::versions;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
+use sloop_store::dedup::{BlockId, DedupBlock};
 use sloop_store::keyspace::{self, KeyspaceError};
 use sloop_store::scan::ReadTree;
 use sloop_store::{FlushedPositions, PartitionKey, QueueRead, TreeId};
@@ -66,17 +67,30 @@ impl Tree {
         }
     }
 
-    /// Reads how far each WAL has been flushed.
-    ///
-    /// # Errors
-    /// Fails on an I/O error or a corrupt entry.
-    pub fn flushed_positions(&self) -> Result<FlushedPositions, LsmError> {
-        let mut positions = FlushedPositions::default();
+    /// Adds the WAL positions that this tree stores to `positions`.
+    pub(super) fn read_positions(&self, positions: &mut FlushedPositions) -> Result<(), LsmError> {
         for entry in self.data.prefix(keyspace::META_PREFIX) {
             let (key, value) = self.read_entry(entry)?;
-            positions.decode_entry(&key, &value).map_err(|cause| self.entry_error(cause))?;
+            positions.decode_entry(self.id, &key, &value).map_err(|cause| self.entry_error(cause))?;
         }
-        Ok(positions)
+        Ok(())
+    }
+
+    /// Lists the dedup blocks of which this tree has a piece.
+    pub(super) fn dedup_block_ids(&self) -> Result<Vec<BlockId>, LsmError> {
+        let decode = |entry: Guard| {
+            let key = entry.key().map_err(|cause| self.read_error(cause))?;
+            keyspace::decode_block_id(&key).map_err(|cause| self.entry_error(cause))
+        };
+        self.data.prefix(keyspace::DEDUP_PREFIX).map(decode).collect()
+    }
+
+    /// Reads this tree's piece of a dedup block.
+    pub(super) fn dedup_block(&self, id: BlockId) -> Result<DedupBlock, LsmError> {
+        let key = keyspace::dedup_block_key(id);
+        let value = self.data.get(&key).map_err(|cause| self.read_error(cause))?;
+        keyspace::decode_dedup_block(&key, value.as_deref().unwrap_or_default())
+            .map_err(|cause| self.entry_error(cause))
     }
 
     /// Reads the Merkle tree of a partition. Returns `None` if the partition is empty.

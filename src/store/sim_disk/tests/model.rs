@@ -1,6 +1,6 @@
 //! The reference model: stores every appended record, and finds the prefix of each WAL that an LSM tree contains.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sloop_protocol::KeyHash;
@@ -13,11 +13,19 @@ use super::KEYS;
 use crate::keyspace;
 use crate::sim_disk::SimLsm;
 
+type Operations = BTreeMap<(KeyHash, OperationHash), usize>;
+
+fn count(mut counts: Operations, operation: (KeyHash, OperationHash)) -> Operations {
+    *counts.entry(operation).or_default() += 1;
+    counts
+}
+
 /// The decoded contents of an LSM tree.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Contents {
     pub(super) data: BTreeMap<Key, Arc<VersionSet>>,
-    pub(super) operations: BTreeSet<(KeyHash, OperationHash)>,
+    /// How often each operation is stored.
+    pub(super) operations: Operations,
     /// Whether each hint counted towards W, by key and target node.
     pub(super) hints: BTreeMap<(Key, NodeId), bool>,
 }
@@ -38,14 +46,14 @@ pub(super) struct Model {
 impl Contents {
     pub(super) fn read(tree: &SimLsm) -> Contents {
         let read_versions = |key: keyspace::PartitionKey| Some((key.key.clone(), tree.get(&key).unwrap()?));
-        let operations = tree.entries(keyspace::DEDUP_PREFIX);
-        let operations =
-            operations.flat_map(|(key, value)| keyspace::decode_dedup_block(key, value).unwrap().operations);
+        let operations = tree.dedup_blocks().into_values().flatten();
         let hints = tree.entries(keyspace::HINT_PREFIX);
         let hints = hints.map(|(key, value)| keyspace::decode_hint(key, value).unwrap());
         Contents {
             data: tree.keys().into_iter().filter_map(read_versions).collect(),
-            operations: operations.map(|replaced| (replaced.key, replaced.replacement.operation)).collect(),
+            operations: operations
+                .map(|replaced| (replaced.key, replaced.replacement.operation))
+                .fold(Operations::new(), count),
             hints: hints.map(|(key, Hint { target, counted })| ((key.key, target), counted)).collect(),
         }
     }
@@ -122,14 +130,15 @@ impl Model {
     }
 
     /// Checks the dedup entries: those of durable records are required, and those of other appended records are
-    /// optional.
+    /// optional. No record is applied twice.
     pub(super) fn check_dedup_entries(&self, contents: &Contents, durable: impl Fn(CoreId) -> Lsn) {
-        let appended: BTreeSet<_> = self.appended.iter().flat_map(Appended::operations).collect();
+        let base = || self.base.operations.clone();
         let durable_records = self.appended.iter().filter(|appended| appended.append.lsn <= durable(appended.core));
-        for expected in durable_records.flat_map(Appended::operations).chain(self.base.operations.iter().copied()) {
-            assert!(contents.operations.contains(&expected), "{expected:?} was forgotten");
+        for (operation, required) in durable_records.flat_map(Appended::operations).fold(base(), count) {
+            assert!(contents.operations.get(&operation) >= Some(&required), "{operation:?} was forgotten");
         }
-        let unexpected = contents.operations.difference(&self.base.operations).find(|kept| !appended.contains(kept));
+        let appended = self.appended.iter().flat_map(Appended::operations).fold(base(), count);
+        let unexpected = contents.operations.iter().find(|(operation, found)| appended.get(operation) < Some(found));
         assert_eq!(unexpected, None, "a dedup entry without a record");
     }
 }

@@ -1,4 +1,4 @@
-//! A node with one to three shards on a simulated disk and LSM tree, driven by a seeded random number generator.
+//! A node with one to three shards and up to eight LSM trees on a simulated disk, driven by a seed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,9 +17,8 @@ use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId,
 
 use super::model::{Appended, Contents, Model};
 use super::{Coverage, KEYS, NODES, ring};
-use crate::DiskError;
 use crate::engine::{Engine, EngineConfig, Lookup};
-use crate::keyspace::{FlushedPositions, PartitionKey};
+use crate::keyspace::PartitionKey;
 use crate::memtable::flush::Flush;
 use crate::recovery::CorruptPartitions;
 use crate::recovery::incremental::{ReplayBatch, ReplaySegment};
@@ -27,7 +26,10 @@ use crate::sim_disk::{Rng, SimDisk, SimLsm};
 use crate::wal::log::WalConfig;
 use crate::wal::record::{DELIVERED, DELTA, DROP, HINT};
 use crate::wal::segment::{BLOCK, HeaderError, SegmentHeader};
-use crate::wal::{Replay, ReplayError, SegmentFile, SegmentId, SegmentSalt, SpareSegment, WalWrite, replay};
+use crate::wal::{
+    Replay, ReplayError, SegmentFile, SegmentId, SegmentSalt, SpareSegment, WalWrite, check_log_ends, replay,
+};
+use crate::{DiskError, FlushedPositions, TreeMap};
 
 /// A node, and the model that checks it.
 pub(super) struct World {
@@ -134,7 +136,7 @@ impl World {
             rng: Rng::new(seed),
             disk: SimDisk::default(),
             disk_ignores_fsync: false,
-            tree: SimLsm::default(),
+            tree: SimLsm::new(TreeMap { count: [1, 3, 8, 8][(seed % 4) as usize], salt: seed }),
             now: Instant(0),
             start: 0,
             shards: Vec::new(),
@@ -159,7 +161,11 @@ impl World {
             let incremental = replay_incrementally(&replay_segments, &files, positions.clone());
             // Replaying segment by segment must give the same result as replaying everything, even after a bit flip.
             let replayed = replay(&files, &positions).inspect_err(|_| assert!(incremental.is_err()))?;
-            assert_eq!(incremental.unwrap(), positions_after(&replayed, positions.clone()));
+            let ends = incremental.unwrap();
+            assert_eq!(ends, positions_after(&replayed, positions.clone()));
+            check_log_ends(&ends)?;
+            let mut ahead = replayed.logs.keys().map(|log| positions.trees_ahead(*log));
+            self.coverage.incomplete_flushes += usize::from(ahead.any(|trees| !trees.is_empty()));
             self.coverage.tails += replayed.torn_tails.len();
             for logged in replayed.logs.values().flatten() {
                 self.coverage.replayed += 1;
@@ -187,7 +193,9 @@ impl World {
     ) -> bool {
         for segment in replay_segments {
             let replayed = segment.replay(bytes(files, segment), &mut positions).unwrap();
-            for batch in ReplayBatch::split(replayed, BATCH_BYTES) {
+            for batch in
+                ReplayBatch::split(replayed, &self.tree.flushed_positions(), ring(), self.tree.tree_map(), BATCH_BYTES)
+            {
                 let merkle_trees = self.tree.merkle_trees();
                 let read_versions = |key: &Key| self.tree.get(&PartitionKey::of(ring(), key));
                 let read_merkle_tree = |partition| Ok(merkle_trees.tree(partition).cloned());
@@ -467,7 +475,8 @@ impl World {
     fn step_flush(&mut self, index: usize) {
         let shard = &mut self.shards[index];
         if shard.flushing && self.rng.percent(20) {
-            // A failed flush writes nothing to the real tree. Here it stays in flight, which has the same effect.
+            let core = CoreId(u16::try_from(index).unwrap());
+            self.tree.fail_flush(LogId { start: self.start, core }, &mut self.rng);
             shard.engine.on_flush_failed(self.now, random_error(&mut self.rng));
             shard.flushing = false;
         } else if shard.flushing {

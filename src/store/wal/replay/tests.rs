@@ -2,7 +2,6 @@ use sloop_wire::types::CoreId;
 
 use super::*;
 use crate::fixtures::{TestShard, log_id, wal_config};
-use crate::keyspace;
 use crate::sim_disk::Rng;
 use crate::wal::log::{Wal, WalConfig};
 use crate::wal::segment::SpareSegment;
@@ -68,12 +67,10 @@ fn segments_are_replayed_in_any_order() {
 fn flushed_records_are_skipped() {
     let files = write_wal(log_id(4), 0, &[2, 2, 2, 2]);
     let mut positions = FlushedPositions::default();
-    let (key, value) = keyspace::position_entry(log_id(4), Lsn(5));
-    positions.decode_entry(&key, &value).unwrap();
+    positions.by_shard.insert(log_id(4).core, (4, Lsn(5)));
     assert_eq!(records(&files, &positions), 3);
 
-    let (key, value) = keyspace::closed_below_entry(5);
-    positions.decode_entry(&key, &value).unwrap();
+    positions.closed_below = 5;
     assert_eq!(replay(&files, &positions), Ok(Replay::default()));
 }
 
@@ -137,8 +134,7 @@ fn unreadable_segment_header_is_reported() {
     assert!(corruption.to_string().ends_with("; the header of 00000000.seg is unreadable"));
 
     let mut positions = FlushedPositions::default();
-    let (key, value) = keyspace::position_entry(log_id(1), Lsn(3));
-    positions.decode_entry(&key, &value).unwrap();
+    positions.by_shard.insert(log_id(1).core, (1, Lsn(3)));
     assert_eq!(records(&files, &positions), 0, "nothing that is missing was needed");
 }
 

@@ -16,9 +16,10 @@ use libfuzzer_sys::fuzz_target;
 use sloop_protocol::causality::{CreatedVersion, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write};
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::{Append, Hint, Mutation};
+use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
 use sloop_protocol::merkle::LeafDelta;
 use sloop_store::keyspace::{HINT_PREFIX, hint_key};
-use sloop_store::recovery::{CorruptPartitions, recover};
+use sloop_store::recovery::{CorruptPartitions, RecoveryConfig, recover};
 use sloop_store::wal::log::{Wal, WalConfig};
 use sloop_store::wal::record::{BatchHeader, Record};
 use sloop_store::wal::segment::{BLOCK, SegmentHeader, SegmentId, SegmentSalt, SpareSegment};
@@ -35,6 +36,10 @@ const MAX_FLIPS: usize = 3;
 
 fn ring() -> Ring {
     Ring::new(16)
+}
+
+fn recovery_config() -> RecoveryConfig {
+    RecoveryConfig { ring: ring(), seed: 7, min_large_set_bytes: MIN_LARGE_SET_BYTES }
 }
 
 fuzz_target!(|bytes: &[u8]| {
@@ -65,7 +70,7 @@ fn replay_corrupted(appends: u8, edits: &[u8]) {
             if files == intact {
                 assert_eq!(records.len(), appended.len(), "the log is intact");
             }
-            let flush = recover(&replayed, ring(), 2, 7, &mut CorruptPartitions::default(), |_| Ok(None), |_| Ok(None))
+            let flush = recover(&replayed, recovery_config(), 2, &mut CorruptPartitions::default(), |_| Ok(None), |_| Ok(None))
                 .expect("the first record of each key has its full state");
             assert_eq!(hints(&flush), hints_of(&appended[..records.len()]), "the last record of each hint wins");
         }
@@ -266,7 +271,7 @@ fn replay_forged(mut bytes: &[u8]) {
     segment.resize(segment.len().next_multiple_of(BLOCK).max(16 * BLOCK), 0);
     let file = SegmentFile { id: SegmentId(0), bytes: segment.into() };
     if let Ok(replayed) = replay(&[file], &FlushedPositions::default()) {
-        let _ = recover(&replayed, ring(), 2, 7, &mut CorruptPartitions::default(), |_| Ok(None), |_| Ok(None));
+        let _ = recover(&replayed, recovery_config(), 2, &mut CorruptPartitions::default(), |_| Ok(None), |_| Ok(None));
     }
 }
 

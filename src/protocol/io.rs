@@ -86,12 +86,21 @@ pub enum Cached {
     Hit(Option<Arc<VersionSet>>),
 }
 
+/// How much of a key's versions a load needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LoadMode {
+    /// The [head](VersionSet::head) is enough. The store still returns the values if they are small or in memory.
+    Head,
+    /// The versions with all their values.
+    Complete,
+}
+
 /// An action that a shard asks its runtime to perform.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum Effect {
     /// Read the newest durable versions of a key. Completed by [`Input::Loaded`].
-    Load { load: LoadId, key: Key },
+    Load { load: LoadId, key: Key, mode: LoadMode },
     /// Append a record to the WAL, in order. Completed by [`Input::Synced`] or [`Input::WalFailed`]. Loads see the
     /// change as soon as the record is durable.
     Append(Append),
@@ -210,7 +219,8 @@ pub enum ScanMode {
     /// known digests were found. The page ends with the key that brings it to `max_bytes`.
     Versions { known: Arc<[u64]>, max_bytes: usize },
     /// All versions, with empty values ([`VersionSet::with_empty_values`]). The page ends after `max_live` keys with a
-    /// value, or at `max_bytes`. The omitted values count towards `max_bytes` at 1/16 of their size.
+    /// value, or at `max_bytes`. Values that have to be read, which large ones do not, count towards `max_bytes` at
+    /// 1/16 of their size.
     WithoutValues { max_live: usize, max_bytes: usize },
 }
 

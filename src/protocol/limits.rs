@@ -96,6 +96,10 @@ pub const MAX_PARTITIONS_PER_COMPARISON: usize = 512;
 /// overloaded. A page holds up to [`PAGE_BYTES`] from each replica.
 pub const MAX_SCANS_IN_FLIGHT: usize = 64;
 
+/// Size in bytes from which the LSM tree stores a key's values apart from its versions, so that digests, listings and
+/// overwrites need not read them. A read of the values then takes a second lookup.
+pub const MIN_LARGE_SET_BYTES: usize = 32 * 1024;
+
 /// Size in bytes at which a page ends. Sending it takes a few milliseconds on a slow network.
 pub const PAGE_BYTES: usize = 256 * 1024;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sloop_wire::types::Key;
 
 use super::causality::{Operation, OperationHash, Replacement, VersionSet};
-use super::io::{Cached, LoadResult, ScanPage, ScanResult};
+use super::io::{Cached, LoadMode, LoadResult, ScanPage, ScanResult};
 use super::limits::MAX_HINT_OPERATIONS;
 use super::peer::{List, Merge, Page, PeerResponse, Rejection};
 use super::state::ShardState;
@@ -20,23 +20,30 @@ pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, know
         Cached::Hit(versions) => {
             state.respond(reply_to.requester, fetch_response(state.fences.visible(&key, versions), known))
         }
-        Cached::Miss => {
-            let request = Box::new(ReplicaRequest::Fetch(key.clone(), known));
-            state.pending_responses.insert(reply_to, PendingResponse::Load(request));
-            state.load(LoadPurpose::Read(reply_to.requester, 0), key);
-        }
+        // The digest usually matches, and the values are then not needed.
+        Cached::Miss if known.is_some() => load_for_fetch(state, reply_to, key, known, LoadMode::Head),
+        Cached::Miss => load_for_fetch(state, reply_to, key, known, LoadMode::Complete),
     }
+}
+
+fn load_for_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, known: Option<u64>, mode: LoadMode) {
+    let request = Box::new(ReplicaRequest::Fetch(key.clone(), known));
+    state.pending_responses.insert(reply_to, PendingResponse::Load(request));
+    state.load(LoadPurpose::Read(reply_to.requester, 0), key, mode);
 }
 
 /// Completes a read after the store has loaded its key.
 pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, result: LoadResult) {
-    let Some((_, PendingResponse::Load(request))) = state.pending_responses.remove(requester) else { return };
+    let Some((reply_to, PendingResponse::Load(request))) = state.pending_responses.remove(requester) else { return };
     let ReplicaRequest::Fetch(key, known) = *request else { unreachable!("only a fetch loads the durable versions") };
     let response = match result {
         Ok(versions) => fetch_response(state.fences.visible(&key, versions), known),
         Err(unreadable) if unreadable.is_undecodable => PeerResponse::Rejected(Rejection::Undecodable),
         Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
+    if matches!(&response, PeerResponse::Versions(Some(versions)) if versions.is_head()) {
+        return load_for_fetch(state, reply_to, key, known, LoadMode::Complete);
+    }
     state.respond(requester, response);
 }
 
@@ -79,6 +86,12 @@ pub(super) fn serve_when_loaded(state: &mut ShardState, reply_to: ReplyTo, reque
             state.enqueue(&key, KeyTask::Serve(reply_to.requester));
         }
     }
+}
+
+/// Returns whether a request that is waiting for its key needs the values that `head` omits.
+pub(super) fn needs_values(state: &ShardState, requester: Requester, head: &VersionSet) -> bool {
+    let Some(PendingResponse::Load(request)) = state.pending_responses.get(requester) else { return false };
+    !matches!(&**request, ReplicaRequest::Merge(merge) if merge.versions.replaces_values_of(head))
 }
 
 /// Serves a request whose key the store has loaded, and returns the key's versions afterwards.

@@ -9,7 +9,7 @@ use sloop_wire::types::Key;
 
 use super::causality::VersionSet;
 use super::io::{KeyDigest, Scan, ScanMode, ScanPage};
-use super::limits::PAGE_BYTES;
+use super::limits::{MIN_LARGE_SET_BYTES, PAGE_BYTES};
 use super::merkle::{LeafIndex, LeafSet, key_digest};
 use super::peer::List;
 
@@ -92,6 +92,11 @@ impl Scanner {
         scanner.finish()
     }
 
+    /// Returns whether the page will include a key's values, so that its head is not enough.
+    pub fn needs_values(&self, key: &Key, head: &VersionSet) -> bool {
+        matches!(self.mode, ScanMode::Versions { .. }) && self.find_known(key, head).is_none()
+    }
+
     /// Adds the next key, and returns `Break` if the page is full. `versions` is `None` for a key that the scan skips.
     pub fn push(&mut self, key: Key, versions: Option<Arc<VersionSet>>) -> ControlFlow<()> {
         let Some(versions) = versions else { return ControlFlow::Continue(()) };
@@ -125,11 +130,16 @@ impl Scanner {
         ControlFlow::Continue(())
     }
 
+    /// Returns the position of a key's digest among those that the requester already has.
+    fn find_known(&self, key: &Key, versions: &VersionSet) -> Option<usize> {
+        let digest = key_digest(key, versions);
+        let (known, position) = self.known.get(self.known.partition_point(|(known, _)| *known < digest))?;
+        (*known == digest).then_some(*position)
+    }
+
     fn push_versions(&mut self, max_bytes: usize, key: Key, versions: Arc<VersionSet>) -> ControlFlow<()> {
-        let digest = key_digest(&key, &versions);
-        let index = self.known.partition_point(|(known, _)| *known < digest);
-        if let Some((_, position)) = self.known.get(index).filter(|(known, _)| *known == digest) {
-            self.page.matched[*position] = true;
+        if let Some(position) = self.find_known(&key, &versions) {
+            self.page.matched[position] = true;
             return ControlFlow::Continue(());
         }
         self.bytes += versions.bytes();
@@ -150,8 +160,10 @@ impl Scanner {
         }
         self.live += usize::from(is_live);
         let stripped = versions.with_empty_values();
-        self.bytes +=
-            key.as_bytes().len() + stripped.bytes() + (versions.bytes() - stripped.bytes()) / READ_COST_DIVISOR;
+        self.bytes += key.as_bytes().len() + stripped.bytes();
+        if versions.bytes() < MIN_LARGE_SET_BYTES {
+            self.bytes += (versions.bytes() - stripped.bytes()) / READ_COST_DIVISOR;
+        }
         self.append(max_bytes, key, Arc::new(stripped))
     }
 

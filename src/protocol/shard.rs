@@ -26,6 +26,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
 use super::background_work::BackgroundWork;
+use super::causality::VersionSet;
 use super::coordinator::staleness::local_bound;
 use super::coordinator::{Coordinator, fanout};
 use super::event::SessionKind;
@@ -269,7 +270,7 @@ impl Shard {
                 replica::on_fetch_loaded(state, requester, result)
             }
             LoadPurpose::Read(requester, attempt) => coordinator.on_local_read(state, requester, attempt, result),
-            LoadPurpose::KeyTasks(key) => self.on_key_loaded(&key, result),
+            LoadPurpose::KeyTasks(key) => self.on_key_loaded(load, &key, result),
             LoadPurpose::Hint(hint) => delivery::on_loaded(state, hint, result),
             LoadPurpose::Push(id, key) => repair.on_session_input(state, id, SessionInput::Loaded(key, result)),
             LoadPurpose::Agree(partition, round, index) => {
@@ -279,8 +280,11 @@ impl Shard {
     }
 
     /// Runs the queued tasks of a key that has been loaded. Each task builds on the result of the previous one.
-    fn on_key_loaded(&mut self, key: &Key, result: LoadResult) {
-        let tasks = self.state.keys.take_tasks(key);
+    ///
+    /// The first load of a large key returns only its head, which is enough for a write that replaces all values. The
+    /// values are loaded once a task needs them.
+    fn on_key_loaded(&mut self, load: LoadId, key: &Key, result: LoadResult) {
+        let mut tasks = self.state.keys.take_tasks(key);
         let mut newest = match result {
             Ok(newest) => newest,
             // The stored versions are lost, so the key starts out empty. They may have had dots of the current actor.
@@ -295,8 +299,22 @@ impl Shard {
                 return;
             }
         };
-        for task in tasks {
+        while let Some(task) = tasks.pop_front() {
+            if newest.as_deref().is_some_and(|newest| newest.is_head() && self.needs_values(&task, newest)) {
+                tasks.push_front(task);
+                return self.state.load_values(load, key.clone(), tasks);
+            }
             newest = self.run_task(key, task, newest);
+        }
+    }
+
+    /// Returns whether a task may store or send any of the values that `head` omits.
+    fn needs_values(&self, task: &KeyTask, head: &VersionSet) -> bool {
+        match task {
+            KeyTask::Write(requester) => self.coordinator.needs_values(&self.state, *requester, head),
+            KeyTask::Serve(requester) => replica::needs_values(&self.state, *requester, head),
+            KeyTask::Merge(versions) | KeyTask::Pulled(_, versions) => !versions.replaces_values_of(head),
+            KeyTask::Cleanup(..) | KeyTask::Purge(..) | KeyTask::DropValues => false,
         }
     }
 

@@ -152,6 +152,7 @@ points! {
         HintDelivered "hint delivered",
         OperationsLearned "operations learned from a hint",
         KeyPurged "key purged",
+        HeadRead "large key read without its values",
         TornTail "torn WAL tail truncated",
         LogReplayed "WAL replayed",
         IncompleteFlush "flush found in only some trees",

@@ -10,9 +10,9 @@ use sloop_protocol::membership::{AdminCommand, CommandId, ExchangeId, Transport}
 use sloop_protocol::peer::RpcError;
 use sloop_protocol::ring::{ChangeStep, View};
 use sloop_store::wal::SpareSegment;
-use sloop_store::{QueueRead, UnflushedKey};
+use sloop_store::{Fetch, QueueRead, UnflushedKey};
 use sloop_wire::ring::{LayoutId, Partition};
-use sloop_wire::types::{CoreId, Instant, Key, NodeId};
+use sloop_wire::types::{CoreId, Instant, NodeId};
 
 /// The index of a node.
 pub(super) type NodeIndex = usize;
@@ -60,7 +60,7 @@ pub(super) enum CoreEvent {
     /// A memtable flush has completed, or has failed because the disk is full.
     Flushed,
     /// A read from the LSM tree has completed.
-    Fetched(Key),
+    Fetched(Fetch),
     /// The scrubber checks the Merkle tree of a partition against its data.
     Scrubbed(Partition),
     /// A scan of the LSM tree runs. It includes the unflushed entries that were in memory when the shard requested it.

@@ -81,6 +81,9 @@ pub(crate) struct StoreSizes {
 /// Capacity of a shard's deduplication table. The invariants expect no evictions, so it exceeds what any run needs.
 pub(crate) const DEDUP_CAPACITY: u32 = 65_536;
 
+/// Size from which the store keeps a key's values apart from its head. About half of the keys in a run reach it.
+pub(crate) const MIN_LARGE_SET_BYTES: usize = 112;
+
 impl StoreSizes {
     pub(crate) fn engine_config(self, id: LogId, ring: Ring, seed: u64) -> EngineConfig {
         let retry_delay = Duration::from_millis(50);
@@ -91,6 +94,7 @@ impl StoreSizes {
             flush_bytes: self.flush_bytes,
             flush_age: self.flush_age,
             max_log_bytes: self.max_log_bytes,
+            min_large_set_bytes: MIN_LARGE_SET_BYTES,
             dedup_capacity: DEDUP_CAPACITY,
             retry_delay,
             ring,

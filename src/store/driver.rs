@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::ids::{LoadId, ScanId};
-use sloop_protocol::io::{Effects, Input, LoadSample, Scan, ScanPage, Unreadable};
+use sloop_protocol::io::{Effects, Input, LoadMode, LoadSample, Scan, ScanPage, Unreadable};
 use sloop_protocol::peer::{PeerRequest, Rejection};
 use sloop_protocol::shard::Shard;
 use sloop_wire::limits::MAX_TIMEOUT;
@@ -73,6 +73,15 @@ pub fn is_load_sampled(request: &Request) -> bool {
     matches!(request, Request::Get(_) | Request::Put(_) | Request::Delete(_))
 }
 
+/// A read from the LSM tree after a cache miss.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fetch {
+    /// The key to read.
+    pub key: Key,
+    /// Whether the head of a large key is enough.
+    pub mode: LoadMode,
+}
+
 /// A shard together with its storage engine.
 pub struct ShardDriver {
     /// The protocol state machine.
@@ -81,7 +90,7 @@ pub struct ShardDriver {
     pub engine: Engine,
     inputs: VecDeque<Input>,
     /// Cache misses in flight: for each key that is being read from the LSM tree, the loads that are waiting for it.
-    pending_loads: BTreeMap<Key, Vec<LoadId>>,
+    pending_loads: BTreeMap<Key, Vec<(LoadId, LoadMode)>>,
     /// Requests that have completed since the last tick.
     sample: LoadSample,
     /// Latency threshold of the throttle: if over 1% of requests exceed it, the background rate is halved.
@@ -167,41 +176,50 @@ impl ShardDriver {
         is_due
     }
 
-    /// Starts loading a key's versions. On a cache miss, returns the key, which the caller must read from the LSM tree
-    /// and pass to [`ShardDriver::on_fetched`]. Concurrent loads of a key share one read.
+    /// Starts loading a key's versions. On a cache miss, returns a read that the caller must perform, and
+    /// complete with [`ShardDriver::on_fetched`]. Concurrent loads of a key share one read.
     #[must_use]
-    pub fn load(&mut self, load: LoadId, key: Key) -> Option<Key> {
+    pub fn load(&mut self, load: LoadId, key: Key, mode: LoadMode) -> Option<Fetch> {
         match self.engine.lookup(&key) {
             Lookup::Found(versions) => self.queue(Input::Loaded { load, result: Ok(Some(versions)) }),
             Lookup::Absent => self.queue(Input::Loaded { load, result: Ok(None) }),
-            Lookup::Fetching => self.pending_loads.entry(key).or_default().push(load),
+            Lookup::Fetching => self.pending_loads.entry(key).or_default().push((load, mode)),
             Lookup::Fetch => {
-                self.pending_loads.entry(key.clone()).or_default().push(load);
-                return Some(key);
+                self.pending_loads.entry(key.clone()).or_default().push((load, mode));
+                return Some(Fetch { key, mode });
             }
         }
         None
     }
 
-    /// Completes the loads that are waiting for a read from the LSM tree. Returns the key if the caller must read it
-    /// again, because a concurrent write made the result stale and has since been evicted from memory.
+    /// Completes the loads that are waiting for a read from the LSM tree. Returns another read if a load needs
+    /// more than the head, or if a concurrent write made the result stale and has since been evicted from memory.
     #[must_use]
-    pub fn on_fetched(&mut self, key: Key, found: Result<Option<Arc<VersionSet>>, Unreadable>) -> Option<Key> {
+    pub fn on_fetched(&mut self, key: Key, found: Result<Option<Arc<VersionSet>>, Unreadable>) -> Option<Fetch> {
         let found = match found {
             Ok(found) => match self.engine.on_fetched(key.clone(), found) {
                 Lookup::Found(versions) => Ok(Some(versions)),
                 Lookup::Absent => Ok(None),
-                Lookup::Fetch | Lookup::Fetching => return Some(key),
+                Lookup::Fetch | Lookup::Fetching => {
+                    let modes = self.pending_loads.get(&key).into_iter().flatten().map(|(_, mode)| *mode);
+                    return Some(Fetch { mode: modes.max().unwrap_or(LoadMode::Head), key });
+                }
             },
             Err(error) => {
                 self.engine.on_fetch_failed(&key);
                 Err(error)
             }
         };
-        for load in self.pending_loads.remove(&key).unwrap_or_default() {
-            self.queue(Input::Loaded { load, result: found.clone() });
+        let is_head = matches!(&found, Ok(Some(versions)) if versions.is_head());
+        let mut next = None;
+        for (load, mode) in self.pending_loads.remove(&key).unwrap_or_default() {
+            if is_head && mode == LoadMode::Complete {
+                next = self.load(load, key.clone(), mode).or(next);
+            } else {
+                self.queue(Input::Loaded { load, result: found.clone() });
+            }
         }
-        None
+        next
     }
 
     /// Starts a scan. Returns the unflushed entries that the caller must merge with those of the LSM tree, or `None`

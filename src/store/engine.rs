@@ -56,6 +56,9 @@ pub struct EngineConfig {
     /// A flush starts after this many bytes of WAL, even if they overwrite only a few keys. Crash recovery replays at
     /// most four times as much.
     pub max_log_bytes: u64,
+    /// Size in bytes from which a key's values are stored apart from its head. Tests use less than
+    /// [`MIN_LARGE_SET_BYTES`](sloop_protocol::limits::MIN_LARGE_SET_BYTES).
+    pub min_large_set_bytes: usize,
     /// Capacity of the shard's deduplication table. The LSM tree retains at least this many operations.
     pub dedup_capacity: u32,
     /// Delay before a failed flush is retried.
@@ -240,7 +243,10 @@ impl Engine {
     pub fn on_fetched(&mut self, key: Key, found: Option<Arc<VersionSet>>) -> Lookup {
         let is_stale = self.fetches.remove(&key).expect("the fetch is in flight");
         if !is_stale {
-            self.memtable.cache(&key, found.as_ref());
+            // The memtable holds only complete versions, so that a cache hit can serve any request.
+            if !found.as_deref().is_some_and(VersionSet::is_head) {
+                self.memtable.cache(&key, found.as_ref());
+            }
             return lookup_result(found);
         }
         self.lookup(&key)
@@ -505,6 +511,7 @@ impl Engine {
             *is_stale = true;
         }
         self.memtable.update_gc_queue_entry(key, leaf_delta, versions.map(Arc::as_ref));
+        self.memtable.update_values_entry(key, leaf_delta, versions.map(Arc::as_ref), self.config.min_large_set_bytes);
         self.memtable.put(key, versions);
     }
 

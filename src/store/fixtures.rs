@@ -16,12 +16,20 @@ use sloop_wire::types::{ActorId, CoreId, Dot, Key, OperationId, Value, WallTime}
 
 use crate::memtable::flush::StoredVersions;
 use crate::memtable::slab::{self, Age, Slab};
+use crate::recovery::RecoveryConfig;
 use crate::wal::log::WalConfig;
 use crate::wal::segment::BLOCK;
 use crate::{Flush, FlushedPositions, PartitionKey, TreeMap, UnflushedKey};
 
 pub fn ring() -> Ring {
     Ring::new(8)
+}
+
+/// The size from which tests store values apart.
+pub const MIN_LARGE_SET_BYTES: usize = 200;
+
+pub fn recovery_config() -> RecoveryConfig {
+    RecoveryConfig { ring: ring(), seed: 7, min_large_set_bytes: MIN_LARGE_SET_BYTES }
 }
 
 pub fn log_id(start: u64) -> LogId {

@@ -3,7 +3,7 @@
 //! ```text
 //! key                                                                    value
 //! 'h', node u64, partition u16, leaf u8, key                             counted u8, 0 or 1
-//! 'k', partition u16, leaf u8, key                                       versions (codec::versions)
+//! 'k', partition u16, leaf u8, key                                       versions, or their head (codec::versions)
 //! 'm', name                                                              by name:
 //!      "clock"                                                           sequence u64, time of garbage collection u64
 //!      "closed-below"                                                    boot u64
@@ -13,6 +13,7 @@
 //!                                                                        key hash u64, id u64, logical time u64, dot
 //! 't', partition u16                                                     keys u64, tombstones u64, expiring u64,
 //!                                                                        bytes u64, 64 x u64
+//! 'v', partition u16, leaf u8, key                                       versions, if the 'k' entry is a head
 //! 'x', partition u16, queue u8, deletion time u64, key                   digest of the key's versions u64
 //! ```
 //! Integers in keys are big-endian, so that the tree sorts them correctly. Integers in values are little-endian.
@@ -35,6 +36,7 @@ const DATA: u8 = b'k';
 const META: u8 = b'm';
 const DEDUP: u8 = b'o';
 const MERKLE: u8 = b't';
+const VALUES: u8 = b'v';
 const QUEUE: u8 = b'x';
 
 /// The prefix of all hints.
@@ -47,6 +49,8 @@ pub const META_PREFIX: [u8; 1] = [META];
 pub const DEDUP_PREFIX: [u8; 1] = [DEDUP];
 /// The prefix of all Merkle trees.
 pub const MERKLE_PREFIX: [u8; 1] = [MERKLE];
+/// The prefix of the complete versions of all large keys, whose entries under [`DATA_PREFIX`] are only heads.
+pub const VALUES_PREFIX: [u8; 1] = [VALUES];
 /// The prefix of all garbage collection queues.
 pub const QUEUE_PREFIX: [u8; 1] = [QUEUE];
 
@@ -115,6 +119,13 @@ pub fn data_prefix(partition: Partition) -> [u8; 3] {
 pub fn data_key(partition: Partition, leaf: LeafIndex, prefix: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(4 + prefix.len());
     put_data_key(&mut key, partition, leaf, prefix);
+    key
+}
+
+/// Returns the LSM key of a large key's complete versions, given that of its head. This also converts prefixes.
+pub fn values_key(data_key: &[u8]) -> Vec<u8> {
+    let mut key = data_key.to_vec();
+    key[0] = VALUES;
     key
 }
 

@@ -14,6 +14,7 @@ mod positions;
 pub mod wal;
 mod gc_queue;
 pub mod memtable;
+pub mod read;
 pub mod scan;
 pub mod engine;
 pub mod driver;
@@ -22,7 +23,7 @@ pub mod sim_disk;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fixtures;
 
-pub use driver::ShardDriver;
+pub use driver::{Fetch, ShardDriver};
 pub use engine::{Engine, EngineConfig, EngineStats, Lookup};
 pub use error::DiskError;
 pub use gc_queue::QueueRead;

@@ -221,6 +221,24 @@ impl Memtable {
         }
     }
 
+    /// Makes the next flush store a key's values apart if `versions` has at least `min_large_bytes`, or delete the
+    /// values that were stored apart if the key has shrunk. `leaf_delta` describes the change that produced `versions`.
+    #[inline]
+    pub fn update_values_entry(
+        &mut self,
+        key: &Key,
+        leaf_delta: LeafDelta,
+        versions: Option<&VersionSet>,
+        min_large_bytes: usize,
+    ) {
+        let bytes = versions.map_or(0, VersionSet::bytes);
+        let is_large = bytes >= min_large_bytes && versions.is_some_and(VersionSet::has_value_bytes);
+        let was_large = (bytes as i64).saturating_sub(leaf_delta.bytes) >= min_large_bytes as i64;
+        if is_large || was_large {
+            self.unflushed.set_large(&PartitionKey::of(self.ring, key), is_large);
+        }
+    }
+
     /// Caches the result of a read from the LSM tree as a clean entry. The key must not be in the table.
     pub fn cache(&mut self, key: &Key, versions: Option<&Arc<VersionSet>>) {
         let mut buffer = std::mem::take(&mut self.buffer);

@@ -53,27 +53,44 @@ pub struct CorruptPartitions {
     pub partitions: BTreeSet<Partition>,
 }
 
+/// The settings of a recovery, which mean the same as in [`EngineConfig`](crate::EngineConfig).
+#[derive(Clone, Copy, Debug)]
+pub struct RecoveryConfig {
+    /// The ring, which maps keys to partitions.
+    pub ring: Ring,
+    /// Secret seed of the memtable's hash function.
+    pub seed: u64,
+    /// Size in bytes from which a key's values are stored apart from its head.
+    pub min_large_set_bytes: usize,
+}
+
 /// Merges replayed records into one flush, which also closes the WALs of all boots before `start`.
 ///
 /// `read_versions` reads a key from the LSM tree, and is only called if the key's first record is a delta.
-/// `read_merkle_tree` reads the tree to which a partition's leaf deltas are applied. `seed` is passed to
-/// [`Memtable::new`]. Partitions with corrupt keys are added to `corrupt`; their Merkle trees are not reliable.
+/// `read_merkle_tree` reads the tree to which a partition's leaf deltas are applied. Partitions with corrupt keys are
+/// added to `corrupt`; their Merkle trees are not reliable.
 ///
 /// # Errors
 /// Fails if the LSM tree is unreadable or has lost durable data, or if a record cannot be decoded.
 pub fn recover(
     replay: &Replay,
-    ring: Ring,
+    RecoveryConfig { ring, seed, min_large_set_bytes }: RecoveryConfig,
     start: u64,
-    seed: u64,
     corrupt: &mut CorruptPartitions,
     read_versions: impl FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
     read_merkle_tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
 ) -> Result<Flush, RecoveryError> {
     let bytes: usize = replay.logs.values().flatten().map(|logged| logged.raw.bytes()).sum();
     let memtable = Memtable::new(ring, bytes as u64, seed);
-    let mut recovery =
-        Recovery { read_versions, read_merkle_tree, ring, memtable, merkle_trees: MerkleTrees::default(), corrupt };
+    let mut recovery = Recovery {
+        read_versions,
+        read_merkle_tree,
+        ring,
+        min_large_set_bytes,
+        memtable,
+        merkle_trees: MerkleTrees::default(),
+        corrupt,
+    };
     for (log, records) in &replay.logs {
         for record in records {
             recovery.apply(*log, record.raw.lsn, record.decode(*log)?)?;
@@ -91,6 +108,7 @@ struct Recovery<'a, B, T> {
     read_versions: B,
     read_merkle_tree: T,
     ring: Ring,
+    min_large_set_bytes: usize,
     /// All entries are dirty, so none is evicted.
     memtable: Memtable,
     merkle_trees: MerkleTrees,
@@ -113,11 +131,13 @@ where
                 };
                 self.memtable.add_dedup_entries(BlockId { log, lsn }, &key, &replaced);
                 self.memtable.update_gc_queue_entry(&key, leaf_delta, Some(&versions));
+                self.memtable.update_values_entry(&key, leaf_delta, Some(&versions), self.min_large_set_bytes);
                 self.memtable.put(&key, Some(&Arc::new(versions)));
             }
             Record::Drop { key, leaf_delta } => {
                 self.apply_delta(&key, leaf_delta)?;
                 self.memtable.update_gc_queue_entry(&key, leaf_delta, None);
+                self.memtable.update_values_entry(&key, leaf_delta, None, self.min_large_set_bytes);
                 self.memtable.put(&key, None);
             }
             Record::Replaced { key, replaced } => {
@@ -187,7 +207,7 @@ mod tests {
     use sloop_wire::types::NodeId;
 
     use super::*;
-    use crate::fixtures::{TestShard, entries, entries_under, key, log_id, merge, ring, versions_of};
+    use crate::fixtures::{TestShard, entries, entries_under, key, log_id, merge, recovery_config, ring, versions_of};
     use crate::keyspace::PartitionKey;
     use crate::memtable::flush::StoredVersions;
     use crate::wal::record::{RawRecord, put_append};
@@ -212,7 +232,14 @@ mod tests {
         read_versions: impl FnMut(&Key) -> Result<StoredVersions, Unreadable>,
         read_merkle_tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
     ) -> Result<Flush, RecoveryError> {
-        recover(&replay_of(appends), ring(), 2, 7, &mut CorruptPartitions::default(), read_versions, read_merkle_tree)
+        recover(
+            &replay_of(appends),
+            recovery_config(),
+            2,
+            &mut CorruptPartitions::default(),
+            read_versions,
+            read_merkle_tree,
+        )
     }
 
     /// Recovers the key "a" on top of `stored`. Returns its versions, and the number of reads from the LSM tree.
@@ -312,7 +339,8 @@ mod tests {
         let corrupt = Unreadable { reason: "a checksum differs".to_owned(), is_corrupt: true, is_undecodable: false };
         let replay = replay_of(&[&sibling]);
         let mut partitions = CorruptPartitions::default();
-        let flush = recover(&replay, ring(), 2, 7, &mut partitions, |_| Err(corrupt.clone()), |_| Ok(None)).unwrap();
+        let flush =
+            recover(&replay, recovery_config(), 2, &mut partitions, |_| Err(corrupt.clone()), |_| Ok(None)).unwrap();
         let partition = ring().partition(&key("a"));
         assert_eq!(partitions, CorruptPartitions { corruption_detected: true, partitions: [partition].into() });
         let Mutation::Merge { incoming, .. } = sibling.mutation else { panic!("a put is a merge") };

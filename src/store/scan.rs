@@ -11,16 +11,17 @@ use std::iter::Peekable;
 use std::ops::Range;
 use std::sync::Arc;
 
-use sloop_protocol::codec::versions::decode_versions;
-use sloop_protocol::io::{Scan, ScanMode, ScanPage};
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::codec::versions::decode_versions_or_head;
+use sloop_protocol::io::{LoadMode, Scan, ScanMode, ScanPage};
 use sloop_protocol::merkle::LeafIndex;
 use sloop_protocol::scan::Scanner;
-use sloop_wire::DecodeError;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
 
 use crate::UnflushedKey;
-use crate::keyspace::{self, KeyspaceError, PartitionKey};
+use crate::keyspace::{self, PartitionKey};
+use crate::read::{ReadTree, read_versions};
 
 /// Maximum number of entries read per page. This takes tens of milliseconds, during which other scans wait.
 const MAX_PAGE_READS: usize = 32_768;
@@ -33,24 +34,6 @@ const LEAF_BUFFER_BYTES: usize = 96 * 1024;
 
 /// The cost of a seek, which reads a block of every overlapping table, in bytes of a sequential read.
 const SEEK_COST_BYTES: usize = 16 * 1024;
-
-/// Read access to the encoded entries of an LSM tree. Successive calls may see successive flushes.
-pub trait ReadTree {
-    /// A key or a value.
-    type Bytes: AsRef<[u8]>;
-    /// A failed read.
-    type Error;
-
-    /// Iterates over the keys and values in a range that is not empty, in ascending order.
-    fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<(Self::Bytes, Self::Bytes), Self::Error>>;
-
-    /// Returns the error for an entry whose key is invalid.
-    fn invalid_entry(&self, cause: KeyspaceError) -> Self::Error;
-
-    /// Reports that a scan skips a key because its versions cannot be decoded. Failing instead would block the
-    /// listings, backups and transfers of the whole partition.
-    fn on_skipped(&self, key: &Key, cause: DecodeError);
-}
 
 /// Reads one page of a scan, merged with `newer`: the unflushed keys from the memtable, in the order of the scan. A
 /// page ends early once it has read 32,768 entries or 64 MiB.
@@ -140,6 +123,19 @@ impl<T: ReadTree> PageReader<'_, T> {
         Ok((key.key, value))
     }
 
+    /// Decodes a key's versions, and reads its large values if the page needs them. Returns `None` to skip the key.
+    fn decode_versions(&self, scanner: &Scanner, key: &Key, value: &[u8]) -> Result<Option<VersionSet>, T::Error> {
+        let mut versions = decode_versions_or_head(value).map(Some);
+        if matches!(&versions, Ok(Some(head)) if head.is_head() && scanner.needs_values(key, head)) {
+            versions = read_versions(self.tree, &PartitionKey::of(self.ring, key), LoadMode::Complete)?;
+            self.bytes.set(self.bytes.get() + versions.iter().flatten().map(VersionSet::bytes).sum::<usize>());
+        }
+        Ok(versions.unwrap_or_else(|cause| {
+            self.tree.on_skipped(key, cause);
+            None
+        }))
+    }
+
     /// Merges the stored keys with the unflushed ones until the page is full. Both are in the order of the scan.
     fn build_page(
         &self,
@@ -158,13 +154,7 @@ impl<T: ReadTree> PageReader<'_, T> {
             }
             let versions = match newer.next_if(|newer| newer.key == key) {
                 Some(newer) => newer.versions,
-                None => match decode_versions(value.as_ref()) {
-                    Ok(versions) => Some(Arc::new(versions)),
-                    Err(cause) => {
-                        self.tree.on_skipped(&key, cause);
-                        None
-                    }
-                },
+                None => self.decode_versions(&scanner, &key, value.as_ref())?.map(Arc::new),
             };
             if scanner.push(key.clone(), versions).is_break() {
                 return Ok(scanner.finish());

@@ -48,7 +48,7 @@ impl InMemoryShard {
                     | Effect::StepCompleted { .. } => {
                         unreachable!("a standalone node has no peers")
                     }
-                    Effect::Load { load, key } => {
+                    Effect::Load { load, key, .. } => {
                         let found = self.data.get(&key).cloned();
                         inputs.push_back(Input::Loaded { load, result: Ok(found) });
                     }

@@ -52,6 +52,9 @@ pub enum InvalidVersionSet {
     /// A version is present although the causal history records its operation as replaced.
     #[error("version {0} belongs to an operation that was replaced, according to the key's causal history")]
     Replaced(Dot),
+    /// The store has the versions of a large key, but not their values.
+    #[error("their values are missing")]
+    MissingValues,
 }
 
 /// Result of a decoder.

@@ -16,10 +16,14 @@ use crate::digest::Digest;
 ///
 /// Versions are sorted by dot, without duplicates. The history covers every version's dot, and does not list its
 /// operation as replaced. [`VersionSet::new`] checks these invariants.
+///
+/// The store can load just the [head](VersionSet::head) of a large set. A head is never stored or sent to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct VersionSet {
     pub(super) history: CausalHistory,
     pub(super) versions: SmallVec<[Version; 1]>,
+    /// For a head, the total size of the values that it omits. Otherwise 0.
+    pub(super) omitted_bytes: usize,
 }
 
 /// Records that a write has replaced an operation, so that a replica can reject late duplicates of it.
@@ -52,14 +56,14 @@ impl VersionSet {
         }
         match versions.iter().find(|version| is_replaced(&history, version)) {
             Some(version) => Err(InvalidVersionSet::Replaced(version.dot)),
-            None => Ok(VersionSet { history, versions }),
+            None => Ok(VersionSet { history, versions, omitted_bytes: 0 }),
         }
     }
 
     /// Builds a version set without checking its invariants, to test the code that detects violations.
     #[cfg(feature = "test-util")]
     pub fn unchecked(history: CausalHistory, versions: impl IntoIterator<Item = Version>) -> VersionSet {
-        VersionSet { history, versions: versions.into_iter().collect() }
+        VersionSet { history, versions: versions.into_iter().collect(), omitted_bytes: 0 }
     }
 
     /// Returns the causal history.
@@ -139,6 +143,7 @@ impl VersionSet {
     /// Returns the size in bytes that counts towards the per-key size limit: versions plus history.
     pub fn bytes(&self) -> usize {
         self.versions.iter().map(Version::bytes).sum::<usize>()
+            + self.omitted_bytes
             + 16 * (self.history.ranges().len() + self.history.replaced().len())
     }
 
@@ -195,13 +200,53 @@ impl VersionSet {
         if !history.replaced().is_empty() {
             versions.retain(|version| !is_replaced(&history, version));
         }
-        VersionSet { history, versions }
+        let mut merged = VersionSet { history, versions, omitted_bytes: 0 };
+        // The result is a head too if it lacks a value, so that nothing can mistake it for a complete set.
+        for side in [self, other] {
+            if side.is_head() && side.with_values().any(|(version, _)| merged.contains(version.dot)) {
+                merged.omitted_bytes += side.omitted_bytes;
+            }
+        }
+        merged
+    }
+
+    /// Returns the *head* of the set: a copy with empty values that remembers their size. It has the same digest, size
+    /// and expiry, which is all that a comparison, a listing or a write that replaces the values needs.
+    #[must_use]
+    pub fn head(&self) -> VersionSet {
+        let head = self.with_empty_values();
+        VersionSet { omitted_bytes: self.bytes() - head.bytes(), ..head }
+    }
+
+    /// Returns whether any value is not empty, so that the [head](VersionSet::head) differs from the set.
+    pub fn has_value_bytes(&self) -> bool {
+        self.with_values().any(|(_, value)| !value.is_empty())
+    }
+
+    /// Returns whether this is a [head](VersionSet::head) that omits values.
+    pub fn is_head(&self) -> bool {
+        self.omitted_bytes > 0
+    }
+
+    /// Returns the size of the values that a head omits, in bytes.
+    pub(crate) fn omitted_bytes(&self) -> usize {
+        self.omitted_bytes
+    }
+
+    /// Turns a decoded set with empty values back into a head.
+    pub(crate) fn into_head(self, omitted_bytes: usize) -> VersionSet {
+        VersionSet { omitted_bytes, ..self }
+    }
+
+    /// Returns whether merging `self` into `stored` leaves none of the values of `stored`.
+    pub fn replaces_values_of(&self, stored: &VersionSet) -> bool {
+        stored.with_values().all(|(version, _)| self.history.covers(version.dot) && !self.contains(version.dot))
     }
 
     /// Returns a copy without values. Each version keeps its dot and expiry time.
     #[must_use]
     pub fn without_values(&self) -> VersionSet {
-        let mut result = self.clone();
+        let mut result = VersionSet { omitted_bytes: 0, ..self.clone() };
         for version in &mut result.versions {
             version.value = None;
         }
@@ -212,7 +257,7 @@ impl VersionSet {
     /// same time.
     #[must_use]
     pub fn with_empty_values(&self) -> VersionSet {
-        let mut result = self.clone();
+        let mut result = VersionSet { omitted_bytes: 0, ..self.clone() };
         for value in result.versions.iter_mut().filter_map(|version| version.value.as_mut()) {
             *value = Value::default();
         }
@@ -223,14 +268,14 @@ impl VersionSet {
     /// include versions that are not in this set, which are then dropped in a later merge.
     #[must_use]
     pub fn without_replaced(&self, replaced: &[(&Version, u64)]) -> VersionSet {
-        let VersionSet { mut history, mut versions } = self.clone();
+        let VersionSet { mut history, mut versions, omitted_bytes } = self.clone();
         for (version, logical_time) in replaced {
             history.mark_version_replaced(version, *logical_time);
         }
         let is_listed = |version: &Version| replaced.iter().any(|(other, _)| other.dot == version.dot);
         // Also remove duplicates of the listed versions.
         versions.retain(|version| !is_listed(version) && !is_replaced(&history, version));
-        VersionSet { history, versions }
+        VersionSet { history, versions, omitted_bytes }
     }
 
     /// Returns the operations that were replaced by merging `incoming` into `before`, which resulted in `self`.

@@ -86,7 +86,7 @@ impl VersionSet {
         let history = versions.iter().map(|version| DotRange::single(version.dot)).collect();
         let write = Write {
             value: first.value.clone(),
-            supersedes: Supersedes::Seen(VersionSet { history, versions }.context()),
+            supersedes: Supersedes::Seen(VersionSet { history, versions, omitted_bytes: 0 }.context()),
             operation: Some(first.operation().cloned().unwrap_or_else(|| Operation::implicit(first.dot))),
             is_retry: first.is_retry(),
             written_at: first.written_at,
@@ -116,8 +116,8 @@ impl VersionSet {
         let is_retry = is_retry && operation.is_some();
         let extras = VersionExtras { expires_at, operation, is_retry, replaced }.boxed();
         let is_put = value.is_some();
-        let mut delta =
-            VersionSet { history, versions: smallvec![Version { dot, value, written_at, logical_time, extras }] };
+        let versions = smallvec![Version { dot, value, written_at, logical_time, extras }];
+        let mut delta = VersionSet { history, versions, omitted_bytes: 0 };
         // Fast path: most writes have seen all stored versions, so their delta is the new state.
         let replaces_all =
             delta.supersedes(self) && !delta.versions.iter().any(|version| is_replaced(&delta.history, version));

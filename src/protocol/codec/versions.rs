@@ -11,6 +11,7 @@
 //!            flags: 1 value, 2 expiry, 4 operation, 8 written by a retry, 16 replaced operations
 //! versions = varint (twice the number of versions, plus 1 if a history follows), [history], versions in dot order
 //!            An omitted history consists of exactly these versions and all lower dots of their actors.
+//! head     = versions with empty values, total length of the omitted values varint; only in the LSM tree
 //!
 //! replacements = count u32, entries (operation u64, logical time u64, actor u64, counter u64)
 //! ```
@@ -57,8 +58,36 @@ pub fn decode_versions(bytes: &[u8]) -> Result<VersionSet> {
     Ok(versions)
 }
 
+/// Encodes the [head](VersionSet::head) of a key's versions.
+pub fn encode_head(versions: &VersionSet) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_versions(&mut out, &versions.with_empty_values());
+    put_varint(&mut out, versions.head().omitted_bytes() as u64);
+    out
+}
+
+/// Decodes the result of either [`encode_versions`] or [`encode_head`].
+///
+/// # Errors
+/// As [`decode_versions`].
+#[inline]
+pub fn decode_versions_or_head(bytes: &[u8]) -> Result<VersionSet> {
+    let mut reader = Reader::new(bytes);
+    let versions = get_versions(&mut reader)?;
+    if reader.remaining() == 0 {
+        return Ok(versions);
+    }
+    let omitted_bytes = reader.varint("omitted bytes")?;
+    reader.finish()?;
+    Ok(versions.into_head(omitted_bytes.min(u32::MAX.into()) as usize))
+}
+
 /// Appends the versions of a key to `out`.
+///
+/// # Panics
+/// If `versions` is a head, whose values would be decoded as empty.
 pub fn put_versions(out: &mut impl BufMut, versions: &VersionSet) {
+    assert!(!versions.is_head(), "a head is never stored or sent in place of its values");
     let history = versions.history();
     let versions = versions.as_slice();
     let is_implied = history.replaced().is_empty() && history.ranges().iter().copied().eq(implied_ranges(versions));

@@ -42,6 +42,7 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant, NodeId};
 use write::PendingWrite;
 
+use crate::causality::VersionSet;
 use crate::io::{Cached, LoadResult, ScanResult, Unreadable};
 use crate::limits::MAX_PENDING_READ_REPAIRS;
 use crate::peer::{PeerResponse, PeerResult, Rejection};
@@ -440,6 +441,14 @@ impl Coordinator {
             ActiveRequest::List(listing) if listing.fanout.attempt == attempt => listing.on_local_page(cx, page),
             _ => Progress::Pending,
         });
+    }
+
+    /// Returns whether a write that is waiting for its key needs the values that `head` omits.
+    pub(super) fn needs_values(&self, state: &ShardState, requester: Requester, head: &VersionSet) -> bool {
+        match self.requests.get(requester) {
+            Some(ActiveRequest::PendingWrite(write)) => write.needs_values(state, head),
+            request => request.is_some(),
+        }
     }
 
     /// Continues a write whose key the store has loaded, and returns the key's versions after that write.

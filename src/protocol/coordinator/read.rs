@@ -20,7 +20,7 @@ use super::staleness::{self, ReplicaFreshness};
 use super::write::{PendingWrite, PreRead, has_seen_operation};
 use crate::background_work::BackgroundWork;
 use crate::causality::{CausalHistory, Context, Operation, VersionSet};
-use crate::io::{Cached, LoadResult, Unreadable};
+use crate::io::{Cached, LoadMode, LoadResult, Unreadable};
 use crate::limits::{MAX_EXTRA_REPLICA_WAIT, READ_ALL_ONE_IN};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::{Quorum, QuorumStatus};
@@ -44,6 +44,8 @@ pub(super) struct Read {
     /// The local replica's versions. Peers whose digest matches do not send theirs.
     local: KeyVersions,
     local_error: Option<Unreadable>,
+    /// Number of replicas to ask once the local versions have been loaded.
+    deferred_requests: Option<usize>,
     /// For each replica, when it was last proven in sync with the local one. Each proof is captured when the response
     /// arrives, because a later proof says nothing about data that was read earlier.
     sync_proofs: SmallVec<[(NodeId, Now); 2]>,
@@ -96,6 +98,7 @@ impl Read {
             responses_in_reply: 0,
             local: None,
             local_error: None,
+            deferred_requests: None,
             sync_proofs: SmallVec::new(),
             hedge_delay: Duration::ZERO,
             unbudgeted_hedges: 0,
@@ -148,6 +151,7 @@ impl Read {
         let is_only_replica = self.is_local() || (reads_locally && cx.state.quorums.n == 1);
         let remote_needed = self.fanout.remote_needed(reads_locally);
         let asks_all = !is_only_replica && self.decide_to_ask_all(cx, reads_locally);
+        let count = if asks_all { usize::MAX } else { remote_needed };
         if reads_locally {
             match cached {
                 Cached::Hit(versions) => {
@@ -158,19 +162,30 @@ impl Read {
                 }
                 Cached::Miss => {
                     let purpose = LoadPurpose::Read(cx.requester(), self.fanout.attempt);
-                    cx.state.load(purpose, self.key.clone());
+                    let mode = if self.pending_write().is_some() { LoadMode::Head } else { LoadMode::Complete };
+                    cx.state.load(purpose, self.key.clone(), mode);
+                    // Without the local digest, the replicas would read and send values that are about to be replaced.
+                    // The write cannot proceed without the local versions anyway.
+                    if matches!(self.purpose, ReadPurpose::Write(_, PreRead::Versions)) && !is_only_replica {
+                        self.deferred_requests = Some(count);
+                        return Progress::Pending;
+                    }
                 }
             }
         }
         if !is_only_replica {
-            self.hedge_delay = self.fanout.select_replicas(cx.state, reads_locally);
-            self.set_timer(cx);
-            let count = if asks_all { self.fanout.candidates.len() } else { remote_needed };
-            for _ in 0..count {
-                self.send_to_next(cx);
-            }
+            self.ask_replicas(cx, reads_locally, count);
         }
         self.check_quorum(cx)
+    }
+
+    /// Selects the other replicas, and asks up to `count` of them.
+    fn ask_replicas(&mut self, cx: &mut RequestContext, reads_locally: bool, count: usize) {
+        self.hedge_delay = self.fanout.select_replicas(cx.state, reads_locally);
+        self.set_timer(cx);
+        for _ in 0..count.min(self.fanout.candidates.len()) {
+            self.send_to_next(cx);
+        }
     }
 
     /// Decides whether to read from all replicas in order to trigger read repair. This is done for a sample of all
@@ -231,8 +246,12 @@ impl Read {
     }
 
     pub(super) fn on_local_read(&mut self, cx: &mut RequestContext, result: LoadResult) -> Progress {
+        let result = result.map(|versions| self.add_local(cx.state, versions));
+        if let Some(count) = self.deferred_requests.take() {
+            self.ask_replicas(cx, true, count);
+        }
         match result {
-            Ok(versions) => self.add_local(cx.state, versions),
+            Ok(()) => {}
             Err(error) if error.is_undecodable && self.ignores_undecodable() => {
                 self.add_undecodable(cx, cx.state.view.me);
             }
@@ -380,7 +399,7 @@ impl Read {
         {
             // Proceed so that the key stays writable. If an earlier attempt also succeeded, readers see only one
             // duplicate.
-            write.read_versions = self.responses.merge();
+            write.read_versions = self.responses.merge_complete();
             return Progress::NextPhase;
         }
         let error = match self.local_error.take() {
@@ -423,7 +442,7 @@ impl Read {
             }
             ReadPurpose::Write(write, pre_read) => {
                 if *pre_read == PreRead::Versions || write.needs_quorum_read() || has_found_earlier_attempt {
-                    write.read_versions = merged;
+                    write.read_versions = self.responses.merge_complete();
                 }
                 Progress::NextPhase
             }

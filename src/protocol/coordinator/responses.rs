@@ -48,6 +48,12 @@ impl Responses {
         self.merge_first(self.len())
     }
 
+    /// Merges the responses that a write may have to store. A head is left out, because it always stands for versions
+    /// of the local replica.
+    pub(super) fn merge_complete(&self) -> KeyVersions {
+        merge_all(self.iter().filter_map(|(_, versions)| versions.as_ref()).filter(|versions| !versions.is_head()))
+    }
+
     /// Merges the first `count` responses.
     pub(super) fn merge_first(&self, count: usize) -> KeyVersions {
         merge_all(self.0[..count].iter().filter_map(|(_, versions)| versions.as_ref()))

@@ -142,6 +142,22 @@ impl PendingWrite {
         }
     }
 
+    /// Returns whether the write may keep or replicate any of the stored values, which `head` omits.
+    pub(super) fn needs_values(&self, state: &ShardState, head: &VersionSet) -> bool {
+        let replaces_values = match &self.supersedes {
+            Supersedes::All => true,
+            Supersedes::Nothing => false,
+            Supersedes::Seen(context) => head.with_values().all(|(version, _)| context.history().covers(version.dot)),
+        };
+        // A deduplicated retry replicates the stored versions.
+        let may_be_deduplicated = self.operation.as_ref().is_some_and(|operation| {
+            has_seen_operation(head, operation)
+                || state.keys.dedup.replacement(&self.spec.key, operation.hash(), head).is_some()
+        });
+        let merge_keeps_values = self.read_versions.as_ref().is_some_and(|read| !read.replaces_values_of(head));
+        !replaces_values || may_be_deduplicated || merge_keeps_values
+    }
+
     /// Creates the write's version on top of `newest` and appends it to the WAL. `newest` is kept up to date even if
     /// the write fails.
     pub(super) fn apply(mut self, state: &mut ShardState, newest: &mut KeyVersions) -> Result<LocalWrite, ServerError> {

@@ -10,7 +10,7 @@ use super::GarbageCollector;
 use super::clock::millis;
 use crate::causality::VersionSet;
 use crate::ids::Lsn;
-use crate::io::{Cached, Mutation, Unreadable};
+use crate::io::{Cached, LoadMode, Mutation, Unreadable};
 use crate::limits::{HIDE_TIMEOUT, MAX_CLOCK_SKEW, MAX_ROUND_LOADS, MIN_ROUND_LOADS, PURGED_HIDE_TIME};
 use crate::merkle::{LeafDelta, MerkleTrees, key_digest};
 use crate::peer::{GcRequest, GcStep, PeerResponse, Rejection};
@@ -195,7 +195,7 @@ impl Participant {
             let (key, digest) = &self.keys[index];
             step.next_index += 1;
             if !step.is_purge {
-                state.load(LoadPurpose::Agree(partition, self.round, index), key.clone());
+                state.load(LoadPurpose::Agree(partition, self.round, index), key.clone(), LoadMode::Head);
             } else if !step.flags[index] {
                 continue;
             } else if let Cached::Hit(mut current) = state.newest(key, Cached::Miss) {

@@ -8,7 +8,7 @@ use sloop_wire::types::NodeId;
 use crate::background_work::BackgroundWork;
 
 use crate::hints::table::HintDelivery;
-use crate::io::{LoadResult, Mutation};
+use crate::io::{LoadMode, LoadResult, Mutation};
 use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult};
 use crate::state::ShardState;
 use crate::state::continuations::{LoadPurpose, RpcPurpose};
@@ -32,7 +32,7 @@ fn deliver_to(state: &mut ShardState, target: NodeId) {
     }
     for hint in state.hints.next_batch(target, state.now.instant, state.keys.durable_lsn()) {
         let key = hint.key.clone();
-        state.load(LoadPurpose::Hint(hint), key);
+        state.load(LoadPurpose::Hint(hint), key, LoadMode::Complete);
     }
 }
 

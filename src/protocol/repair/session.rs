@@ -24,7 +24,7 @@ use crate::background_work::BackgroundWork;
 use crate::causality::VersionSet;
 use crate::event::{FailureReason, SessionKind};
 use crate::ids::Lsn;
-use crate::io::{Cached, KeyDigest, Scan, ScanMode, ScanPage, ScanResult, Unreadable};
+use crate::io::{Cached, KeyDigest, LoadMode, Scan, ScanMode, ScanPage, ScanResult, Unreadable};
 use crate::limits::{DIGESTS_PER_PAGE, MAX_SESSION_KEYS_IN_FLIGHT};
 use crate::merkle::{LeafIndex, LeafSet, MerkleTrees, key_digest};
 use crate::peer::{Page, PeerRequest, PeerResponse, PeerResult, Pull, Traffic, TreeLevel};
@@ -299,7 +299,7 @@ impl Session {
             }
             let Some(key) = self.exchange.to_push.pop_front() else { break };
             self.exchange.in_flight += 1;
-            state.load(LoadPurpose::Push(self.id, key.clone()), key);
+            state.load(LoadPurpose::Push(self.id, key.clone()), key, LoadMode::Complete);
         }
         if self.exchange.in_flight > 0 {
             Ok(())

@@ -2,6 +2,7 @@
 
 mod cache;
 mod hung;
+mod large;
 mod listing;
 mod peers;
 
@@ -105,7 +106,7 @@ impl Harness {
                 | Effect::StepCompleted { .. } => {
                     unreachable!("a single node has no peers")
                 }
-                Effect::Load { load, key } => match &mut self.stalled_loads {
+                Effect::Load { load, key, .. } => match &mut self.stalled_loads {
                     Some(stalled) => stalled.push((load, key)),
                     None => self.feed(Input::Loaded { load, result: Ok(self.durable.get(&key).cloned()) }),
                 },

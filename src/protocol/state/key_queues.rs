@@ -16,8 +16,8 @@ use super::continuations::{KeyTask, LoadPurpose, Requester};
 use crate::causality::{Operation, Replacement, Version, VersionSet};
 use crate::dedup::DedupTable;
 use crate::gc_queue::Deletion;
-use crate::ids::Lsn;
-use crate::io::{Append, Cached, Effect, Mutation};
+use crate::ids::{LoadId, Lsn};
+use crate::io::{Append, Cached, Effect, LoadMode, Mutation};
 use crate::merkle::LeafDelta;
 use crate::table::Table;
 
@@ -185,7 +185,16 @@ impl ShardState {
         }
         let previous = self.keys.busy_keys.insert(key.clone(), BusyKey::Loading([task].into()));
         assert!(previous.is_none(), "a key with unsynced versions must not be loaded from disk");
-        self.load(LoadPurpose::KeyTasks(key.clone()), key.clone());
+        self.load(LoadPurpose::KeyTasks(key.clone()), key.clone(), LoadMode::Head);
+    }
+
+    /// Queues `tasks` again until the values of their key are loaded, after `load` has returned only its head.
+    ///
+    /// The second load has the same id, because garbage collection waits for it as long as the tasks hold versions.
+    pub(crate) fn load_values(&mut self, load: LoadId, key: Key, tasks: VecDeque<KeyTask>) {
+        let previous = self.keys.busy_keys.insert(key.clone(), BusyKey::Loading(tasks));
+        assert!(previous.is_none(), "a key whose newest versions are a head has not been written");
+        self.load_as(load, LoadPurpose::KeyTasks(key.clone()), key, LoadMode::Complete);
     }
 
     /// Merges versions for which no request is waiting. If the disk is full, values are left to anti-entropy.
@@ -319,6 +328,7 @@ impl ShardState {
 
     /// Appends a mutation that changes the key's versions to `versions`, which is `None` for a removal.
     pub(crate) fn append_versions(&mut self, key: Key, versions: KeyVersions, mutation: Mutation) -> Lsn {
+        assert!(!versions.as_deref().is_some_and(VersionSet::is_head), "a write must not keep values that it lacks");
         let lsn = self.next_lsn(&key);
         if let Mutation::Merge { merged, leaf_delta, .. } = &mutation
             && leaf_delta.after.queue().is_some()

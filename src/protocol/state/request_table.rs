@@ -26,6 +26,10 @@ impl<T> RequestTable<T> {
         self.requests.contains(requester)
     }
 
+    pub(crate) fn get(&self, requester: Requester) -> Option<&T> {
+        self.requests.get(&requester).map(|(_, request)| request)
+    }
+
     pub(crate) fn get_mut(&mut self, requester: Requester) -> Option<(ReplyTo, &mut T)> {
         self.requests
             .get_mut(&requester)

@@ -8,7 +8,7 @@ use sloop_wire::types::Key;
 use super::ShardState;
 use super::continuations::{LoadPurpose, ScanPurpose};
 use crate::ids::{LoadId, ScanId};
-use crate::io::{Effect, Scan};
+use crate::io::{Effect, LoadMode, Scan};
 use crate::table::Table;
 
 /// The loads and scans in flight.
@@ -53,10 +53,15 @@ impl StoreReads {
 
 impl ShardState {
     /// Starts loading the newest durable versions of a key.
-    pub(crate) fn load(&mut self, purpose: LoadPurpose, key: Key) {
+    pub(crate) fn load(&mut self, purpose: LoadPurpose, key: Key, mode: LoadMode) {
         let id = LoadId(self.store_reads.next_id());
+        self.load_as(id, purpose, key, mode);
+    }
+
+    /// Starts a load with the id of one that has just completed, or with a new id.
+    pub(super) fn load_as(&mut self, id: LoadId, purpose: LoadPurpose, key: Key, mode: LoadMode) {
         self.store_reads.loads.insert(id, (self.ring.partition(&key), purpose));
-        self.effects.push(Effect::Load { load: id, key });
+        self.effects.push(Effect::Load { load: id, key, mode });
     }
 
     /// Starts scanning one page of a partition.

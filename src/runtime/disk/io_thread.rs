@@ -12,7 +12,7 @@ use sloop_protocol::causality::VersionSet;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::ids::ScanId;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
-use sloop_store::{DiskError, Flush, PartitionKey, QueueRead, UnflushedKey};
+use sloop_store::{DiskError, Fetch, Flush, PartitionKey, QueueRead, UnflushedKey};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};
 
@@ -37,8 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub enum IoJob {
     /// Read keys that missed the cache.
-    Fetch(Vec<Key>),
-    /// Read a page of keys. `unflushed` holds the unflushed entries to merge with the LSM tree, sorted by key.
+    Fetch(Vec<Fetch>),
+    /// Read a page of keys. `unflushed` holds the unflushed entries to merge with the LSM tree, in its order.
     Scan { id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey> },
     /// Read a page of a garbage collection queue.
     ReadQueue(QueueRead),
@@ -90,7 +90,7 @@ type Task = Box<dyn FnOnce(&IoContext, &AtomicBool) + Send>;
 
 /// A job of the reader pool.
 pub(super) enum Read {
-    Key(Key),
+    Key(Fetch),
     Queue(Box<QueueRead>),
 }
 
@@ -166,8 +166,8 @@ impl Reader for IoContext {
 
     fn read(&self, request: Read, batch: &mut Vec<Fetched>) -> usize {
         match request {
-            Read::Key(key) => {
-                let fetched = self.fetch(key);
+            Read::Key(fetch) => {
+                let fetched = self.fetch(fetch);
                 let bytes = if let (_, Ok(Some(versions))) = &fetched { versions.bytes() } else { 0 };
                 batch.push(fetched);
                 bytes
@@ -212,9 +212,10 @@ impl IoContext {
         (self.on_completion)(IoCompletion::QueueRead { partition, page });
     }
 
-    fn fetch(&self, key: Key) -> Fetched {
+    fn fetch(&self, Fetch { key, mode }: Fetch) -> Fetched {
         let stored_key = PartitionKey::of(self.ring, &key);
-        let found = self.lsm.get(&stored_key).map_err(|error| self.report_read_error(stored_key.partition, &error));
+        let found = self.lsm.tree_of(stored_key.partition).get(&stored_key, mode);
+        let found = found.map_err(|error| self.report_read_error(stored_key.partition, &error));
         (stored_key.key, found.map(|versions| versions.map(Arc::new)))
     }
 
@@ -269,7 +270,7 @@ fn wait_while(mut condition: impl FnMut() -> bool, is_closed: &AtomicBool) -> bo
 #[cfg(test)]
 mod tests {
     use sloop_protocol::ids::{LogId, Lsn};
-    use sloop_protocol::io::ScanMode;
+    use sloop_protocol::io::{LoadMode, ScanMode};
     use sloop_protocol::merkle::LeafSet;
 
     use super::*;
@@ -303,7 +304,7 @@ mod tests {
         assert!(matches!(next(), IoCompletion::Flushed { outcome: Ok(()), .. }));
 
         let key = Key::new("a").unwrap();
-        submit(IoJob::Fetch(vec![key.clone()]));
+        submit(IoJob::Fetch(vec![Fetch { key: key.clone(), mode: LoadMode::Complete }]));
         assert!(matches!(next(), IoCompletion::Fetched { fetched, .. } if matches!(fetched[..], [(_, Ok(None))])));
 
         let scan = Scan {

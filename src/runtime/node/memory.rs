@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sloop_protocol::OPERATION_BYTES;
 use sloop_protocol::ids::LogId;
-use sloop_protocol::limits::MIN_HINT_BYTES;
+use sloop_protocol::limits::{MIN_HINT_BYTES, MIN_LARGE_SET_BYTES};
 use sloop_store::EngineConfig;
 use sloop_store::wal::log::WalConfig;
 use sloop_wire::ring::Ring;
@@ -112,6 +112,7 @@ impl MemoryBudget {
             flush_bytes: self.flush_bytes,
             flush_age: MAX_FLUSH_AGE,
             max_log_bytes: self.max_log_bytes,
+            min_large_set_bytes: MIN_LARGE_SET_BYTES,
             dedup_capacity: self.max_dedup_operations,
             retry_delay: Duration::from_secs(1),
             ring,

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use sloop_protocol::causality::ContextKey;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Unreadable};
+use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_store::dedup::LoadedDedupEntries;
-use sloop_store::recovery::CorruptPartitions;
 use sloop_store::recovery::incremental::{ReplayBatch, ReplaySegment};
+use sloop_store::recovery::{CorruptPartitions, RecoveryConfig};
 use sloop_store::wal::segment::{BLOCK, HeaderError, SegmentHeader};
 use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment, check_log_ends};
 use sloop_store::{Flush, FlushedPositions, PartitionKey};
@@ -172,7 +173,9 @@ impl WalReplayer<'_> {
                 let base = |key: &Key| Ok(lsm.get(&PartitionKey::of(ring, key)).map_err(unreadable)?.map(Arc::new));
                 let tree = |partition| lsm.tree_of(partition).merkle_tree(partition).map_err(unreadable);
                 let failed = |cause| StartError::Recovery { dir: data_dir.path().to_owned(), cause };
-                let flush = batch.recover(ring, entropy::random_u64(), corrupt, base, tree).map_err(failed)?;
+                let config =
+                    RecoveryConfig { ring, seed: entropy::random_u64(), min_large_set_bytes: MIN_LARGE_SET_BYTES };
+                let flush = batch.recover(config, corrupt, base, tree).map_err(failed)?;
                 if *corrupt != before {
                     // Persist the corruption state first, so that a restart after a crash does not trust the incomplete
                     // partitions.

@@ -24,7 +24,7 @@ use fjall::compaction::Leveled;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, PersistMode};
 use rustix::process::{Resource, getrlimit};
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::io::Hint;
+use sloop_protocol::io::{Hint, LoadMode};
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_store::dedup::{BlockId, LoadedDedupEntries};
 use sloop_store::{FlushedPositions, PartitionKey, TreeId, TreeMap, keyspace};
@@ -182,12 +182,12 @@ impl Lsm {
         Arc::clone(&self.space)
     }
 
-    /// Reads a key's versions.
+    /// Reads a key's versions with all their values.
     ///
     /// # Errors
     /// Fails on an I/O error or a corrupt block, or with [`LsmError::Undecodable`] if only this entry is invalid.
     pub fn get(&self, key: &PartitionKey) -> Result<Option<VersionSet>, LsmError> {
-        self.tree_of(key.partition).get(key)
+        self.tree_of(key.partition).get(key, LoadMode::Complete)
     }
 
     /// Returns how far each WAL has been flushed.

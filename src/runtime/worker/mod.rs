@@ -16,7 +16,7 @@ use std::time::Duration;
 use sloop_protocol::ids::Lsn;
 use sloop_protocol::io::{Effect, Effects, Input};
 use sloop_protocol::limits::SATURATION_THRESHOLD;
-use sloop_store::{Engine, MAX_PREFETCH, ShardDriver};
+use sloop_store::{Engine, Fetch, MAX_PREFETCH, ShardDriver};
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{NodeInfo, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};
@@ -101,7 +101,7 @@ pub struct Worker {
     pub(crate) links: LinkPool,
     batches: SlotMap<DefaultKey, Batch>,
     /// Cache misses of this iteration, which go to the reader pool as one job.
-    fetches: Vec<Key>,
+    fetches: Vec<Fetch>,
     /// Pending checkpoints, each waiting for a flush to reach its log sequence number.
     checkpoints: Vec<(Lsn, oneshot::Sender<Result<(), ServerError>>)>,
     /// Connections with responses to send at the end of this iteration.
@@ -342,7 +342,7 @@ impl Worker {
             }
             Effect::PeerResponse { ticket, response } => self.respond(ticket, &response),
             Effect::SyncLayout(layout_id) => self.report_layout_mismatch(layout_id),
-            Effect::Load { load, key } => self.fetches.extend(self.parts.driver.load(load, key)),
+            Effect::Load { load, key, mode } => self.fetches.extend(self.parts.driver.load(load, key, mode)),
             Effect::Scan { id, scan } => {
                 if let Some(unflushed) = self.parts.driver.scan(id, &scan) {
                     self.submit_io(IoJob::Scan { id, scan, unflushed });

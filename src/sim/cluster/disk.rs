@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::io::{Scan, ScanPage, Unreadable};
-use sloop_store::recovery::CorruptPartitions;
+use sloop_protocol::io::{LoadMode, Scan, ScanPage, Unreadable};
 use sloop_store::recovery::incremental::ReplayBatch;
+use sloop_store::recovery::{CorruptPartitions, RecoveryConfig};
 use sloop_store::sim_disk::{Rng, SimDisk, SimLsm};
 use sloop_store::wal::{SegmentId, SpareSegment, check_log_ends, replay};
 use sloop_store::{Flush, PartitionKey, TreeMap, UnflushedKey};
@@ -16,6 +16,7 @@ use sloop_wire::types::Key;
 
 use super::env::Env;
 use crate::coverage::CoveragePoint;
+use crate::run_config::MIN_LARGE_SET_BYTES;
 
 /// Size of a recovery batch, in bytes: enough for about 100 records.
 const REPLAY_BATCH_BYTES: u64 = 50_000;
@@ -80,7 +81,8 @@ impl SimStorage {
             let trees = self.lsm.merkle_trees();
             let versions = |key: &Key| self.lsm.get(&PartitionKey::of(ring, key));
             let tree = |partition| Ok(trees.tree(partition).cloned());
-            let flush = batch.recover(ring, rng.bits(), &mut CorruptPartitions::default(), versions, tree);
+            let config = RecoveryConfig { ring, seed: rng.bits(), min_large_set_bytes: MIN_LARGE_SET_BYTES };
+            let flush = batch.recover(config, &mut CorruptPartitions::default(), versions, tree);
             self.lsm.start_flush(Arc::new(flush.map_err(|error| error.to_string())?));
             if rng.percent(RECOVERY_CRASH_PERCENT) {
                 self.lsm.crash(rng);
@@ -102,11 +104,11 @@ impl SimStorage {
         Some(spare)
     }
 
-    pub(crate) fn get(&self, stored_key: &PartitionKey) -> Result<Option<Arc<VersionSet>>, Unreadable> {
+    pub(crate) fn get(&self, stored_key: &PartitionKey, mode: LoadMode) -> Result<Option<Arc<VersionSet>>, Unreadable> {
         if self.corrupt_keys.contains(&stored_key.key) {
             return Err(corruption_error());
         }
-        self.lsm.get(stored_key)
+        self.lsm.load(stored_key, mode)
     }
 
     pub(crate) fn scan(&self, ring: Ring, scan: Scan, unflushed: Vec<UnflushedKey>) -> Result<ScanPage, Unreadable> {

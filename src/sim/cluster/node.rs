@@ -261,6 +261,7 @@ impl SimNode {
     /// Reads everything in the LSM tree except the deduplication table.
     fn read_state(&self) -> RecoveredState {
         let tree = &self.store.lsm;
+        assert!(tree.values_match_heads(), "flushes write and delete the values of a large key with its head");
         let read = |stored_key: PartitionKey| {
             let versions = tree.get(&stored_key).expect("flushed keys are readable");
             (stored_key.key, versions.expect("the tree has listed this key"))

@@ -17,16 +17,17 @@ use sloop_store::driver::{
     BUSY_TICK, IDLE_TICK, is_load_sampled, peer_request_deadline, peer_timeout_ms, request_deadline,
 };
 use sloop_store::wal::{SegmentId, SegmentSalt, WalWrite};
-use sloop_store::{DiskError, Engine, PartitionKey, QueueRead, ShardDriver, UnflushedKey};
+use sloop_store::{DiskError, Engine, Fetch, PartitionKey, QueueRead, ShardDriver, UnflushedKey};
 use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Request};
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{ActorId, Instant, Key, NodeId};
+use sloop_wire::types::{ActorId, Instant, NodeId};
 use sloop_wire::{decode_request, encode_response};
 
 use super::disk::SimStorage;
 use super::env::Env;
 use crate::checker::{Observation, PartitionAccess};
+use crate::coverage::CoveragePoint;
 use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, MembersEvent, ReplyTo};
 use crate::trace_format;
 
@@ -120,7 +121,7 @@ impl SimWorker {
                 env.schedule(IDLE_TICK, Event::Core(self.addr, event));
             }
             CoreEvent::Flushed => self.on_flushed(store, env),
-            CoreEvent::Fetched(key) => self.on_fetched(key, store, env),
+            CoreEvent::Fetched(fetch) => self.on_fetched(fetch, store, env),
             CoreEvent::Scrubbed(partition) => self.on_scrubbed(partition, store, env),
             CoreEvent::Scanned(id, scan, unflushed) => self.on_scanned(id, *scan, unflushed, store, env),
             CoreEvent::QueueRead(read) => self.on_queue_read(*read, store, env),
@@ -307,13 +308,16 @@ impl SimWorker {
         env.schedule(SCRUB_DELAY, Event::Core(self.addr, CoreEvent::Scrubbed(partition)));
     }
 
-    fn on_fetched(&mut self, key: Key, store: &SimStorage, env: &mut Env) {
-        let stored = store.get(&PartitionKey::of(env.ring(), &key));
+    fn on_fetched(&mut self, Fetch { key, mode }: Fetch, store: &SimStorage, env: &mut Env) {
+        let stored = store.get(&PartitionKey::of(env.ring(), &key), mode);
+        if matches!(&stored, Ok(Some(versions)) if versions.is_head()) {
+            env.coverage.hit(CoveragePoint::HeadRead);
+        }
         if stored.is_err() {
             self.on_corruption(env.ring().partition(&key), env);
         }
-        if let Some(key) = self.driver.on_fetched(key, stored) {
-            self.fetch(key, env);
+        if let Some(fetch) = self.driver.on_fetched(key, stored) {
+            self.fetch(fetch, env);
         }
         self.drain_inputs(env);
     }
@@ -367,9 +371,9 @@ impl SimWorker {
                     self.notify_members(MembersEvent::PeerLayoutDiffers(layout_id), env);
                 }
             }
-            Effect::Load { load, key } => {
-                if let Some(key) = self.driver.load(load, key) {
-                    self.fetch(key, env);
+            Effect::Load { load, key, mode } => {
+                if let Some(fetch) = self.driver.load(load, key, mode) {
+                    self.fetch(fetch, env);
                 }
             }
             Effect::Scan { id, scan } => {
@@ -463,9 +467,9 @@ impl SimWorker {
         env.schedule(latency, Event::Members(self.addr.node, self.addr.pid, event));
     }
 
-    fn fetch(&self, key: Key, env: &mut Env) {
+    fn fetch(&self, fetch: Fetch, env: &mut Env) {
         let latency = env.config.read_time(&mut env.rng);
-        env.schedule(latency, Event::Core(self.addr, CoreEvent::Fetched(key)));
+        env.schedule(latency, Event::Core(self.addr, CoreEvent::Fetched(fetch)));
     }
 
     /// Starts the next group commit, flush and segment allocation, if they are due.

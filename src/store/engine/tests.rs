@@ -6,7 +6,8 @@ use sloop_wire::types::NodeId;
 use super::admission::MAX_WRITE_DELAY;
 use super::*;
 use crate::fixtures::{
-    TestShard, entries, entries_under, key, log_id, merge, ring, unflushed_key, versions_of, wal_config, with_value,
+    MIN_LARGE_SET_BYTES, TestShard, entries, entries_under, key, log_id, merge, ring, unflushed_key, versions_of,
+    wal_config, with_value,
 };
 use crate::keyspace::{DEDUP_PREFIX, HINT_PREFIX};
 use crate::wal::SegmentId;
@@ -33,6 +34,7 @@ fn engine_with_cache(cache_bytes: u64) -> Engine {
         flush_bytes: 2 * 1024,
         flush_age: 10 * SECOND,
         max_log_bytes: 32 * 1024,
+        min_large_set_bytes: MIN_LARGE_SET_BYTES,
         dedup_capacity: 4,
         retry_delay: SECOND,
         ring: ring(),

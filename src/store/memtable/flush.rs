@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use sloop_protocol::ReplacedOperation;
+use sloop_protocol::codec::versions::{encode_head, encode_versions};
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::{LeafIndex, MerkleTree};
@@ -28,7 +29,7 @@ use crate::{FlushedPositions, TreeId, TreeMap};
 /// and its share of fjall's buffers during the flush.
 const KEY_OVERHEAD_BYTES: u64 = 48;
 
-/// Memory overhead per hint or dedup block, in bytes.
+/// Memory overhead per hint, dedup block or large key, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 192;
 
 /// Size in bytes at which a dedup block is closed and a new one is started.
@@ -54,6 +55,9 @@ pub struct Flush {
     /// The slab pages that contain these slots.
     pages: Pages,
     keys: usize,
+    /// The keys that are or were large, by LSM key, each with whether it is large now. The flush writes or deletes the
+    /// entries that hold their values.
+    large_keys: BTreeMap<Vec<u8>, bool>,
     /// The Merkle trees of the modified partitions, as of the end of this flush.
     merkle_trees: BTreeMap<Partition, Box<MerkleTree>>,
     operations: BTreeMap<BlockId, BlockChange>,
@@ -113,6 +117,14 @@ impl Flush {
     /// Accounts for an overwrite that changed an entry's size from `old_bytes` to `bytes`.
     pub(crate) fn account_for_overwrite(&mut self, old_bytes: u64, bytes: u64) {
         self.bytes = self.bytes + bytes - old_bytes;
+    }
+
+    /// Records whether a key of this flush is large, so that its values are stored apart from its head. If it is not,
+    /// the flush deletes the values that were stored apart.
+    pub fn set_large(&mut self, key: &PartitionKey, is_large: bool) {
+        if self.large_keys.insert(key.data_key(), is_large).is_none() {
+            self.bytes += (ENTRY_OVERHEAD_BYTES + key.key.as_bytes().len()) as u64;
+        }
     }
 
     /// Adds the Merkle tree of a partition, as of the end of this flush.
@@ -280,8 +292,9 @@ impl Flush {
             let value = counted.map(|counted| [u8::from(counted)]);
             put(key, value.as_ref().map(|value| &value[..]))?;
         }
+        let mut values = Vec::new();
         for partition in partitions.iter() {
-            self.encode_partition(partition, &mut put)?;
+            self.encode_partition(partition, &mut values, &mut put)?;
         }
         for (key, value) in part.positions.entries(part.tree) {
             put(&key, Some(&value))?;
@@ -294,13 +307,18 @@ impl Flush {
             let (key, value) = keyspace::merkle_entry(*partition, tree);
             put(&key, if tree.is_empty() { None } else { Some(&value) })?;
         }
+        for (key, versions) in values {
+            put(&key, versions.as_deref().map(encode_versions).as_deref())?;
+        }
         self.queues.encode(partitions, put)
     }
 
-    /// Encodes the keys of one partition in storage order.
+    /// Encodes the keys of one partition in storage order. The value entries of large keys sort later, and are added to
+    /// `values`.
     fn encode_partition<E>(
         &self,
         partition: Partition,
+        values: &mut Vec<(Vec<u8>, StoredVersions)>,
         mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>,
     ) -> Result<(), E> {
         let slots = self.slots_of(partition).iter();
@@ -321,7 +339,15 @@ impl Flush {
         for (_, range, (leaf, entry)) in &sorted {
             key.clear();
             keyspace::put_data_key(&mut key, partition, *leaf, key_at(range));
-            entry.with_encoded_versions(|versions| put(&key, versions))?;
+            let is_large = self.large_keys.get(&key).copied();
+            let large = if is_large == Some(true) { entry.versions() } else { None };
+            match &large {
+                Some(versions) => put(&key, Some(&encode_head(versions)))?,
+                None => entry.with_encoded_versions(|versions| put(&key, versions))?,
+            }
+            if is_large.is_some() {
+                values.push((keyspace::values_key(&key), large));
+            }
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ use sloop_protocol::merkle::MerkleTree;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
-use super::{CorruptPartitions, RecoveryError, recover};
+use super::{CorruptPartitions, RecoveryConfig, RecoveryError, recover};
 use crate::wal::segment::SegmentHeader;
 use crate::wal::{LoggedRecord, Replay, ReplayError, SegmentFile, SegmentId, replay};
 use crate::{Flush, FlushedPositions, TreeId, TreeMap};
@@ -126,14 +126,13 @@ impl ReplayBatch {
     /// Fails under the same conditions as [`recover`].
     pub fn recover(
         &self,
-        ring: Ring,
-        seed: u64,
+        config: RecoveryConfig,
         corrupt: &mut CorruptPartitions,
         read_versions: impl FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
         read_merkle_tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
     ) -> Result<Flush, RecoveryError> {
         // The boot that wrote this WAL had already closed all earlier ones, so this flush closes nothing new.
-        let mut flush = recover(&self.records, ring, self.log.start, seed, corrupt, read_versions, read_merkle_tree)?;
+        let mut flush = recover(&self.records, config, self.log.start, corrupt, read_versions, read_merkle_tree)?;
         flush.set_position(self.log, self.last);
         Ok(flush)
     }

@@ -7,10 +7,12 @@ use sloop_protocol::causality::VersionSet;
 use sloop_protocol::codec::versions::encode_versions;
 use sloop_protocol::merkle::LeafSet;
 use sloop_protocol::peer::List;
+use sloop_wire::DecodeError;
 use sloop_wire::ring::Partition;
 
 use super::*;
 use crate::fixtures::{key, with_value};
+use crate::keyspace::KeyspaceError;
 
 const RING: Ring = Ring::new(1);
 
@@ -40,6 +42,10 @@ impl CountingTree {
 impl ReadTree for CountingTree {
     type Bytes = Bytes;
     type Error = Infallible;
+
+    fn value(&self, key: &[u8]) -> Result<Option<Bytes>, Infallible> {
+        Ok(self.entries.get(key).cloned())
+    }
 
     fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<(Bytes, Bytes), Infallible>> {
         self.seeks.set(self.seeks.get() + 1);

@@ -9,10 +9,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::codec::versions;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::ids::LogId;
-use sloop_protocol::io::{Scan, ScanPage, Unreadable};
+use sloop_protocol::io::{LoadMode, Scan, ScanPage, Unreadable};
 use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
 use sloop_wire::DecodeError;
 use sloop_wire::ring::{Partition, Ring};
@@ -24,7 +23,8 @@ use crate::gc_queue::QueueRead;
 use crate::keyspace;
 use crate::keyspace::{KeyspaceError, PartitionKey};
 use crate::memtable::flush::{Flush, FlushPart, UnflushedKey};
-use crate::scan::{ReadTree, read_page};
+use crate::read::{ReadTree, read_versions};
+use crate::scan::read_page;
 use crate::{FlushedPositions, TreeId, TreeMap};
 
 /// The LSM trees of one node, shared by its shards.
@@ -136,12 +136,30 @@ impl SimLsm {
         blocks
     }
 
-    /// Reads a key's versions.
+    /// Reads a key's versions with all their values.
     ///
     /// # Errors
     /// Fails if the entry cannot be decoded.
     pub fn get(&self, key: &PartitionKey) -> Result<Option<Arc<VersionSet>>, Unreadable> {
-        self.entries.get(&key.data_key()).map(decode).transpose()
+        self.load(key, LoadMode::Complete)
+    }
+
+    /// Reads a key's versions, or only the head of a large key if `mode` allows it.
+    ///
+    /// # Errors
+    /// Fails if the entry cannot be decoded.
+    pub fn load(&self, key: &PartitionKey, mode: LoadMode) -> Result<Option<Arc<VersionSet>>, Unreadable> {
+        match read_versions(self, key, mode)? {
+            Ok(versions) => Ok(versions.map(Arc::new)),
+            Err(cause) => Err(Unreadable { reason: cause.to_string(), is_corrupt: false, is_undecodable: true }),
+        }
+    }
+
+    /// Returns whether exactly the keys that are stored as heads have an entry with their values.
+    pub fn values_match_heads(&self) -> bool {
+        let is_head = |key: &PartitionKey| matches!(self.load(key, LoadMode::Head), Ok(Some(head)) if head.is_head());
+        let expected = self.keys().into_iter().filter(is_head).map(|key| keyspace::values_key(&key.data_key()));
+        self.entries(keyspace::VALUES_PREFIX).map(|(key, _)| key.clone()).eq(expected)
     }
 
     /// Returns one page of a scan, merged with `newer`: the partition's unflushed keys, in its order.
@@ -198,7 +216,10 @@ impl SimLsm {
         for key in self.keys().into_iter().filter(|key| partitions.contains(&key.partition)) {
             match self.get(&key).expect("a flush encoded it") {
                 Some(versions) if hinted.contains(&key) => trees.add_key(ring, &key.key, &versions),
-                _ => drop(self.entries.remove(&key.data_key())),
+                _ => {
+                    self.entries.remove(&key.data_key());
+                    self.entries.remove(&keyspace::values_key(&key.data_key()));
+                }
             }
         }
         for partition in partitions {
@@ -261,6 +282,10 @@ impl ReadTree for SimLsm {
     type Bytes = Bytes;
     type Error = Unreadable;
 
+    fn value(&self, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
+        Ok(self.entries.get(key).cloned())
+    }
+
     fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<(Bytes, Bytes), Unreadable>> {
         self.entries.range(range).map(|(key, value)| Ok((Bytes::copy_from_slice(key), value.clone())))
     }
@@ -279,11 +304,4 @@ fn set<K: Ord>(entries: &mut BTreeMap<K, Bytes>, key: K, value: Option<&[u8]>) {
         Some(value) => entries.insert(key, Bytes::copy_from_slice(value)),
         None => entries.remove(&key),
     };
-}
-
-fn decode(value: &Bytes) -> Result<Arc<VersionSet>, Unreadable> {
-    match versions::decode_versions(value) {
-        Ok(versions) => Ok(Arc::new(versions)),
-        Err(cause) => Err(Unreadable { reason: cause.to_string(), is_corrupt: false, is_undecodable: true }),
-    }
 }

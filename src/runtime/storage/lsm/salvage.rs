@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use sloop_protocol::codec::versions;
-use sloop_protocol::io::Hint;
+use sloop_protocol::io::{Hint, LoadMode};
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_store::keyspace;
 use sloop_store::keyspace::PartitionKey;
@@ -33,7 +33,8 @@ impl Tree {
             if lost.contains(&partition) {
                 continue;
             }
-            match self.verify_partition(ring, partition, || {}) {
+            let readable = self.copy_prefix(&values_prefix(partition), &mut |_, _| Ok(()));
+            match readable.and_then(|()| self.verify_partition(ring, partition, || {})) {
                 Ok(verified) if verified.computed.is_empty() => {}
                 Ok(verified) => trees.insert(partition, verified.computed),
                 Err(error) if error.is_corruption() => {
@@ -42,7 +43,7 @@ impl Tree {
                 Err(error) => return Err(error),
             }
         }
-        let read = |key: &PartitionKey| self.get(key).ok().flatten();
+        let read = |key: &PartitionKey| self.get(key, LoadMode::Complete).ok().flatten();
         let mut hints = self.readable_entries(keyspace::HINT_PREFIX, keyspace::decode_hint)?;
         hints.retain(|(key, _)| !lost.contains(&key.partition) || read(key).is_some());
         let hinted: BTreeSet<_> =
@@ -54,7 +55,7 @@ impl Tree {
             }
             for partition in self.lsm.map.partitions_of(self.id, ring) {
                 if !lost.contains(&partition) {
-                    self.copy_partition(partition, put)?;
+                    self.copy_prefix(&keyspace::data_prefix(partition), put)?;
                     continue;
                 }
                 for key in hinted.iter().filter(|key| key.partition == partition) {
@@ -76,6 +77,9 @@ impl Tree {
             for (partition, tree) in trees.iter() {
                 let (key, value) = keyspace::merkle_entry(partition, tree);
                 put(&key, Some(&value))?;
+            }
+            for partition in self.lsm.map.partitions_of(self.id, ring).filter(|partition| !lost.contains(partition)) {
+                self.copy_prefix(&values_prefix(partition), put)?;
             }
             Ok(())
         })?;
@@ -106,8 +110,8 @@ impl Tree {
         })
     }
 
-    fn copy_partition(&self, partition: Partition, put: Put) -> Result<(), LsmError> {
-        for entry in self.data.prefix(keyspace::data_prefix(partition)) {
+    fn copy_prefix(&self, prefix: &[u8], put: Put) -> Result<(), LsmError> {
+        for entry in self.data.prefix(prefix) {
             let (key, value) = self.read_entry(entry)?;
             put(&key, Some(&value))?;
         }
@@ -130,6 +134,10 @@ impl Tree {
         }
         Ok(found)
     }
+}
+
+fn values_prefix(partition: Partition) -> Vec<u8> {
+    keyspace::values_key(&keyspace::data_prefix(partition))
 }
 
 #[cfg(test)]

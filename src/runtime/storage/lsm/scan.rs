@@ -6,7 +6,8 @@ use fjall::{KvPair, Slice};
 use sloop_protocol::io::{Scan, ScanPage};
 use sloop_store::UnflushedKey;
 use sloop_store::keyspace::KeyspaceError;
-use sloop_store::scan::{ReadTree, read_page};
+use sloop_store::read::ReadTree;
+use sloop_store::scan::read_page;
 use sloop_wire::DecodeError;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
@@ -26,6 +27,10 @@ impl Tree {
 impl ReadTree for Tree {
     type Bytes = Slice;
     type Error = LsmError;
+
+    fn value(&self, key: &[u8]) -> Result<Option<Slice>, LsmError> {
+        self.data.get(key).map_err(|cause| self.read_error(cause))
+    }
 
     fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<KvPair, LsmError>> {
         self.data.range(range).enumerate().map(|(index, entry)| {

@@ -7,11 +7,11 @@ use fjall::{Guard, Keyspace, KvPair, Readable};
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::codec::versions;
 use sloop_protocol::gc_queue::QueuePage;
-use sloop_protocol::io::Hint;
+use sloop_protocol::io::{Hint, LoadMode};
 use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
 use sloop_store::dedup::{BlockId, DedupBlock};
 use sloop_store::keyspace::{self, KeyspaceError};
-use sloop_store::scan::ReadTree;
+use sloop_store::read::{ReadTree, read_versions};
 use sloop_store::{FlushedPositions, PartitionKey, QueueRead, TreeId};
 use sloop_wire::DecodeError;
 use sloop_wire::ring::Partition;
@@ -54,17 +54,12 @@ impl Tree {
         self.id
     }
 
-    /// Reads a key's versions.
+    /// Reads a key's versions, or only the head of a large key if `mode` allows it.
     ///
     /// # Errors
     /// Fails on an I/O error or a corrupt block, or with [`LsmError::Undecodable`] if only this entry is invalid.
-    pub fn get(&self, key: &PartitionKey) -> Result<Option<VersionSet>, LsmError> {
-        match self.data.get(key.data_key()).map_err(|cause| self.read_error(cause))? {
-            None => Ok(None),
-            Some(value) => {
-                versions::decode_versions(&value).map(Some).map_err(|cause| self.undecodable(&key.key, cause))
-            }
-        }
+    pub fn get(&self, key: &PartitionKey, mode: LoadMode) -> Result<Option<VersionSet>, LsmError> {
+        read_versions(self, key, mode)?.map_err(|cause| self.undecodable(&key.key, cause))
     }
 
     /// Adds the WAL positions that this tree stores to `positions`.
@@ -140,7 +135,7 @@ impl Tree {
         read.finish(stored)
     }
 
-    /// Iterates over a snapshot of all keys and their versions, in storage order.
+    /// Iterates over a snapshot of all keys and their versions or heads, in storage order.
     pub fn snapshot(&self) -> impl Iterator<Item = Result<(PartitionKey, VersionSet), LsmError>> + use<> {
         let tree = self.clone();
         let entries = self.lsm.database.snapshot().prefix(&self.data, keyspace::DATA_PREFIX);
@@ -164,11 +159,11 @@ impl Tree {
         decode(&key, &value).map_err(|cause| self.entry_error(cause))
     }
 
-    /// Reads a user key and its versions. Returns `None` if the versions cannot be decoded.
+    /// Reads a user key and its versions, or their head if the key is large. Returns `None` if they cannot be decoded.
     pub(super) fn read_versions(&self, entry: Guard) -> Result<Option<(PartitionKey, VersionSet)>, LsmError> {
         let (key, value) = self.read_entry(entry)?;
         let key = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
-        let versions = versions::decode_versions(&value).map_err(|cause| self.on_skipped(&key.key, cause));
+        let versions = versions::decode_versions_or_head(&value).map_err(|cause| self.on_skipped(&key.key, cause));
         Ok(versions.ok().map(|versions| (key, versions)))
     }
 

@@ -47,7 +47,7 @@ impl TestWorker {
     fn complete_fetches(&mut self) {
         for job in self.jobs.try_iter() {
             let IoJob::Fetch(keys) = job else { panic!("unexpected job: {job:?}") };
-            let fetched = keys.into_iter().map(|key| (key, Ok(Some(Arc::new(versions(1, LARGE)))))).collect();
+            let fetched = keys.into_iter().map(|fetch| (fetch.key, Ok(Some(Arc::new(versions(1, LARGE)))))).collect();
             let completion = IoCompletion::Fetched { fetched, elapsed: Duration::ZERO };
             self.worker.on_message(WorkerMessage::IoCompleted(completion));
         }

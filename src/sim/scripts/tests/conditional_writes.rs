@@ -27,7 +27,7 @@ fn precondition_without_quorum_writes_nothing() {
     check(
         "cluster nodes=5
          > kill replica2 replica3
-         > put k 1 if-absent at replica1 -> the precondition must be checked on 2 replicas, and 0 responded
+         > put k 1 if-absent at replica1 -> the precondition must be checked on 2 replicas, and 1 responded
          > put k 1 if-absent at spare1 -> the precondition must be checked on 2 replicas
          > start replica2 replica3
          > wait until quiescent

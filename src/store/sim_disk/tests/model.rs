@@ -45,6 +45,7 @@ pub(super) struct Model {
 
 impl Contents {
     pub(super) fn read(tree: &SimLsm) -> Contents {
+        assert!(tree.values_match_heads(), "values are missing or have leaked");
         let read_versions = |key: keyspace::PartitionKey| Some((key.key.clone(), tree.get(&key).unwrap()?));
         let operations = tree.dedup_blocks().into_values().flatten();
         let hints = tree.entries(keyspace::HINT_PREFIX);

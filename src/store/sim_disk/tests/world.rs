@@ -18,6 +18,7 @@ use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId,
 use super::model::{Appended, Contents, Model};
 use super::{Coverage, KEYS, NODES, ring};
 use crate::engine::{Engine, EngineConfig, Lookup};
+use crate::fixtures::{MIN_LARGE_SET_BYTES, recovery_config};
 use crate::keyspace::PartitionKey;
 use crate::memtable::flush::Flush;
 use crate::recovery::CorruptPartitions;
@@ -200,7 +201,7 @@ impl World {
                 let read_versions = |key: &Key| self.tree.get(&PartitionKey::of(ring(), key));
                 let read_merkle_tree = |partition| Ok(merkle_trees.tree(partition).cloned());
                 let mut corrupt = CorruptPartitions::default();
-                let flush = batch.recover(ring(), 7, &mut corrupt, read_versions, read_merkle_tree).unwrap();
+                let flush = batch.recover(recovery_config(), &mut corrupt, read_versions, read_merkle_tree).unwrap();
                 self.tree.start_flush(Arc::new(flush));
                 if self.rng.percent(10) {
                     return false;
@@ -232,6 +233,7 @@ impl World {
             flush_bytes: 6 * 1024,
             flush_age: Duration::from_millis(40),
             max_log_bytes: 48 * 1024,
+            min_large_set_bytes: MIN_LARGE_SET_BYTES,
             dedup_capacity: u32::MAX,
             retry_delay: Duration::from_millis(5),
             ring: ring(),

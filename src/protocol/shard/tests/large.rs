@@ -1,0 +1,155 @@
+//! Which requests read large values, on three replicas that have nothing in memory.
+
+use std::collections::VecDeque;
+
+use super::*;
+use crate::ids::{PeerRequestId, TicketId};
+use crate::io::LoadMode;
+use crate::ring::{LayoutNode, ReplicationConfig};
+
+/// Three shards whose stores treat every key as large.
+struct Cluster {
+    shards: Vec<Shard>,
+    stored: [KeyVersions; 3],
+    /// Bytes of values that the stores have returned.
+    value_bytes_read: usize,
+    /// The index of a replica that receives no requests.
+    unreachable: Option<usize>,
+    /// The senders of the RPCs so far, by ticket.
+    senders: Vec<(usize, PeerRequestId)>,
+    requests: u64,
+}
+
+impl Cluster {
+    fn new() -> Cluster {
+        let views = ["a", "b", "c"].map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
+        let mut nodes: Vec<LayoutNode> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
+        nodes.sort_by_key(|node| node.id);
+        let mut members: Vec<_> = views.iter().map(|view| view.members[0].clone()).collect();
+        members.sort_by_key(|member| member.node);
+        let layout = Arc::new(views[0].layout.next(nodes, ReplicationConfig { n: 3, r: 3, w: 2 }));
+        let shard = |(view, actor)| {
+            let view = View { layout: Arc::clone(&layout), members: members.clone(), epoch: 1, ..view };
+            Shard::new(Instant(0), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(actor), view))
+        };
+        let shards = views.into_iter().zip(1..).map(shard).collect();
+        let stored = Default::default();
+        Cluster { shards, stored, value_bytes_read: 0, unreachable: None, senders: Vec::new(), requests: 0 }
+    }
+
+    /// Sends a request to the first node, and runs the cluster until it is idle.
+    fn call(&mut self, request: Request) -> Outcome {
+        self.requests += 1;
+        let deadline = Instant(0) + DEFAULT_TIMEOUT;
+        let mut inputs = VecDeque::from([(0, Input::Request { id: RequestId(self.requests), request, deadline })]);
+        let mut reply = None;
+        while let Some((node, input)) = inputs.pop_front() {
+            let mut effects = Effects::new();
+            self.shards[node].handle(Now::default(), input, &mut Uncached::default(), &mut effects);
+            for effect in effects {
+                match effect {
+                    Effect::Reply { outcome, .. } => reply = Some(outcome),
+                    effect => inputs.extend(self.perform(node, effect)),
+                }
+            }
+        }
+        reply.expect("the request has a reply")
+    }
+
+    fn perform(&mut self, node: usize, effect: Effect) -> Option<(usize, Input)> {
+        match effect {
+            Effect::Load { load, mode, .. } => {
+                let mut versions = self.stored[node].clone();
+                if mode == LoadMode::Head {
+                    versions = versions.map(|versions| Arc::new(versions.head()));
+                }
+                let values = versions.iter().flat_map(|versions| versions.with_values());
+                self.value_bytes_read += values.map(|(_, value)| value.len()).sum::<usize>();
+                Some((node, Input::Loaded { load, result: Ok(versions) }))
+            }
+            Effect::Append(append) => {
+                if let Some(versions) = append.versions() {
+                    self.stored[node] = Some(Arc::clone(versions));
+                }
+                Some((node, Input::Synced { through: append.lsn }))
+            }
+            Effect::PeerRequest { to, id, sender, request, deadline, .. } => {
+                let to = self.shards.iter().position(|shard| shard.view().me == to).unwrap();
+                if self.unreachable == Some(to) {
+                    return Some((node, Input::PeerResponse { request: id, response: Err(RpcError::NotAccepted) }));
+                }
+                let ticket = TicketId(self.senders.len() as u64);
+                self.senders.push((node, id));
+                Some((to, Input::PeerRequest { ticket, sender, request, deadline }))
+            }
+            Effect::PeerResponse { ticket, response } => {
+                let (sender, request) = self.senders[ticket.0 as usize];
+                Some((sender, Input::PeerResponse { request, response: Ok(response) }))
+            }
+            _ => None,
+        }
+    }
+
+    /// Runs a write, and returns its context.
+    fn write(&mut self, request: Request) -> Bytes {
+        match self.call(request) {
+            Ok(Reply::Write(result)) => result.context,
+            other => panic!("not written: {other:?}"),
+        }
+    }
+
+    #[track_caller]
+    fn assert_all_store(&self, expected: &[&str]) {
+        for versions in self.stored.iter().map(|versions| versions.as_ref().unwrap()) {
+            let values = versions.with_values().map(|(_, value)| str::from_utf8(value.as_bytes()).unwrap());
+            assert_eq!(values.collect::<Vec<_>>(), expected);
+        }
+    }
+}
+
+#[test]
+fn overwrites_and_deletes_read_no_values() {
+    let mut cluster = Cluster::new();
+    cluster.write(put("k", "first"));
+    let context = cluster.write(put_as("k", "blind", WriteMode::Blind, Some("id")));
+    let context = cluster.write(put_as("k", "with context", WriteMode::Context(context), None));
+    cluster.write(put_as("k", "conditional", WriteMode::Unchanged(context), None));
+    assert!(cluster.call(put_as("k", "rejected", WriteMode::Absent, None)).is_err());
+    cluster.assert_all_store(&["conditional"]);
+    cluster.write(delete("k"));
+    cluster.assert_all_store(&[]);
+    assert_eq!(cluster.value_bytes_read, 0);
+}
+
+#[test]
+fn surviving_siblings_keep_their_values() {
+    let mut cluster = Cluster::new();
+    let context = cluster.write(put("k", "one"));
+    cluster.write(put_as("k", "two", WriteMode::Sibling, None));
+    cluster.assert_all_store(&["one", "two"]);
+    cluster.write(put_as("k", "three", WriteMode::Context(context), None));
+    cluster.assert_all_store(&["two", "three"]);
+}
+
+#[test]
+fn deduplicated_retry_replicates_the_stored_value() {
+    let mut cluster = Cluster::new();
+    let request = put_as("k", "value", WriteMode::Blind, Some("id"));
+    cluster.unreachable = Some(2);
+    cluster.write(request.clone());
+    cluster.unreachable = None;
+    cluster.write(request);
+    cluster.assert_all_store(&["value"]);
+}
+
+#[test]
+fn read_fetches_values_when_digests_differ() {
+    let mut cluster = Cluster::new();
+    cluster.write(put("k", "old"));
+    let old = cluster.stored[0].clone();
+    let context = cluster.write(put("k", "new"));
+    cluster.stored[0] = old;
+    cluster.write(put_as("k", "newest", WriteMode::Unchanged(context), None));
+    cluster.assert_all_store(&["newest"]);
+    assert!(cluster.value_bytes_read > 0, "the coordinator merges the version that it has missed");
+}

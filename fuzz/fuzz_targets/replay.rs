@@ -70,7 +70,8 @@ fn replay_corrupted(appends: u8, edits: &[u8]) {
             if files == intact {
                 assert_eq!(records.len(), appended.len(), "the log is intact");
             }
-            let flush = recover(&replayed, recovery_config(), 2, &mut CorruptPartitions::default(), |_| Ok(None), |_| Ok(None))
+            let mut corrupt = CorruptPartitions::default();
+            let flush = recover(&replayed, recovery_config(), 2, &mut corrupt, |_| Ok(None), |_| Ok(None))
                 .expect("the first record of each key has its full state");
             assert_eq!(hints(&flush), hints_of(&appended[..records.len()]), "the last record of each hint wins");
         }

@@ -1,6 +1,6 @@
 //! Short simulation runs of whole clusters under random faults.
 
-use super::coverage::{Coverage, CoverageKind};
+use super::coverage::{Coverage, CoverageKind, CoveragePoint};
 use super::run::Sweep;
 use super::run_config::Scenario;
 
@@ -17,10 +17,13 @@ fn a_cluster_without_faults_has_no_violation() {
 /// Runs only the first seed of each scenario. `.ci/run` runs many more, in a faster build.
 #[test]
 fn every_scenario_passes_its_first_seed() {
+    let mut heads_read = 0;
     for scenario in Scenario::ALL {
         let totals = sweep(*scenario).run(0..1);
         assert_eq!((totals.seeds, totals.violation), (1, None), "{}", scenario.name());
+        heads_read += totals.coverage.hits(CoveragePoint::HeadRead);
     }
+    assert!(heads_read > 0, "no run read a large key from disk");
 }
 
 #[test]

@@ -122,6 +122,11 @@ fn listing_within_hash_tag_reads_one_range() {
     }
 }
 
+/// Returns sizes that are either tiny, or large enough that skipping two values costs more than a seek.
+fn value_bytes() -> impl Strategy<Value = usize> {
+    prop_oneof![0..9_usize, 9_000..9_009_usize]
+}
+
 fn mode() -> impl Strategy<Value = ScanMode> {
     prop_oneof![
         (1..40_usize).prop_map(|max| ScanMode::Digests { max }),
@@ -135,7 +140,7 @@ proptest! {
 
     #[test]
     fn pages_match_an_in_memory_scan(
-        stored in prop::collection::btree_map("(\\{t\\})?[a-c]{1,5}", prop_oneof![0..9_usize, 9_000..9_009_usize], 0..150),
+        stored in prop::collection::btree_map("(\\{t\\})?[a-c]{1,5}", value_bytes(), 0..150),
         unflushed in prop::collection::btree_map("[a-c]{1,5}", any::<bool>(), 0..30),
         prefix in "(\\{t\\})?[a-c]?",
         leaves in prop_oneof![Just(u64::MAX), any::<u64>()],

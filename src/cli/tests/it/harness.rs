@@ -295,6 +295,11 @@ impl TestNode {
         self.procfs().status().unwrap().vmhwm.expect("the node is running") * 1_024
     }
 
+    /// Returns the number of bytes that the node has read from files, including those in the page cache.
+    pub(crate) fn bytes_read(&self) -> u64 {
+        self.procfs().io().unwrap().rchar
+    }
+
     /// Returns the number of open sockets.
     pub(crate) fn sockets(&self) -> usize {
         self.descriptors().filter(|target| matches!(target, FDTarget::Socket(_))).count()

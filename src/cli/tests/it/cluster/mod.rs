@@ -18,6 +18,7 @@ mod hotspots;
 mod idle;
 mod join;
 mod large_cluster;
+mod large_values;
 mod late_retries;
 mod listing;
 mod logs;

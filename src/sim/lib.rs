@@ -19,7 +19,7 @@
 //!   scripts        short scripted tests
 //! ```
 //! The protocol, the wire format, the WAL, crash recovery and the memtable are the production code. The LSM tree is a
-//! model in which each flush is atomic. The simulator reads no clock and has no source of randomness other than the
+//! model in which a flush is atomic per tree. The simulator reads no clock and has no source of randomness but the
 //! seed.
 
 mod event;

@@ -137,10 +137,11 @@ impl SimStorage {
         self.lsm.crash(env.rng.inner());
     }
 
-    /// Simulates a process exit while the machine keeps running: all writes in flight complete.
-    pub(crate) fn complete_writes(&mut self) {
+    /// Simulates a process exit while the machine keeps running: the WAL writes in flight complete, but a flush stops
+    /// at any of its trees.
+    pub(crate) fn complete_writes(&mut self, env: &mut Env) {
         self.wal.sync();
-        self.lsm.finish_flushes();
+        self.lsm.crash(env.rng.inner());
     }
 }
 

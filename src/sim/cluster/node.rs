@@ -316,7 +316,7 @@ impl SimNode {
         if loses_power {
             self.store.crash(env);
         } else {
-            self.store.complete_writes();
+            self.store.complete_writes(env);
         }
         let is_persisted = !loses_power || env.rng.per_mille(500);
         if let Some(written) = process.control.into_pending_write()

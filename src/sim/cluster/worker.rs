@@ -288,6 +288,7 @@ impl SimWorker {
     fn on_flushed(&mut self, store: &mut SimStorage, env: &mut Env) {
         self.is_flushing = false;
         if store.is_full {
+            store.lsm.fail_flush(self.addr.core, env.rng.inner());
             self.driver.engine.on_flush_failed(self.instant(env), DiskError::Full);
         } else {
             store.lsm.finish_flushes();

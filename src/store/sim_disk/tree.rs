@@ -10,12 +10,11 @@ use bytes::Bytes;
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::gc_queue::QueuePage;
-use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{LoadMode, Scan, ScanPage, Unreadable};
 use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
 use sloop_wire::DecodeError;
 use sloop_wire::ring::{Partition, Ring};
-use sloop_wire::types::Key;
+use sloop_wire::types::{CoreId, Key};
 
 use super::Rng;
 use crate::dedup::{BlockId, DedupBlock};
@@ -78,10 +77,10 @@ impl SimLsm {
         }
     }
 
-    /// Fails the flush in flight that covers `log`, after a random number of its parts.
-    pub fn fail_flush(&mut self, log: LogId, rng: &mut Rng) {
-        let covers_log = |flush: &mut Arc<Flush>| flush.position().is_some_and(|(other, _)| other == log);
-        for flush in self.in_flight.extract_if(.., covers_log).collect::<Vec<_>>() {
+    /// Fails the flush that a shard has in flight, after a random number of its parts.
+    pub fn fail_flush(&mut self, shard: CoreId, rng: &mut Rng) {
+        let is_of_shard = |flush: &mut Arc<Flush>| flush.position().is_some_and(|(log, _)| log.core == shard);
+        for flush in self.in_flight.extract_if(.., is_of_shard).collect::<Vec<_>>() {
             self.write_parts(&flush, |parts| rng.below(parts));
         }
     }

@@ -477,8 +477,7 @@ impl World {
     fn step_flush(&mut self, index: usize) {
         let shard = &mut self.shards[index];
         if shard.flushing && self.rng.percent(20) {
-            let core = CoreId(u16::try_from(index).unwrap());
-            self.tree.fail_flush(LogId { start: self.start, core }, &mut self.rng);
+            self.tree.fail_flush(CoreId(u16::try_from(index).unwrap()), &mut self.rng);
             shard.engine.on_flush_failed(self.now, random_error(&mut self.rng));
             shard.flushing = false;
         } else if shard.flushing {

@@ -12,8 +12,10 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
 use super::causality::{Replacement, VersionSet};
+use super::codec::entries::EncodedEntries;
 use super::event::{Event, FailureReason};
 use super::gc_queue::{QueuePage, QueueRange};
+use super::ingest::Ingest;
 use super::merkle::{LeafDelta, LeafSet};
 use super::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
 use super::ring::{ChangeStep, View};
@@ -150,13 +152,13 @@ pub enum Effect {
 pub struct Append {
     /// The record's log sequence number.
     pub lsn: Lsn,
-    /// The key that the record changes.
+    /// The key that the record changes, or the first of the keys that it ingests.
     pub key: Key,
     /// The change.
     pub mutation: Mutation,
 }
 
-/// A change to a shard's data for one key.
+/// A change to a shard's data.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum Mutation {
@@ -172,6 +174,8 @@ pub enum Mutation {
         replaced: SmallVec<[Replacement; 1]>,
         leaf_delta: LeafDelta,
     },
+    /// Keys that the shard does not have are added in bulk.
+    Ingest(Arc<Ingest>),
     /// The key is removed, by cleanup or by garbage collection.
     Remove { leaf_delta: LeafDelta },
     /// A hint is stored for a node that lacks the key's newest versions.
@@ -229,8 +233,10 @@ pub enum ScanMode {
 pub struct ScanPage {
     /// For [`ScanMode::Digests`]: keys and digests.
     pub digests: Vec<KeyDigest>,
-    /// For [`ScanMode::Versions`]: the keys that the peer lacks. For [`ScanMode::WithoutValues`]: all keys.
+    /// For [`ScanMode::WithoutValues`]: all keys.
     pub entries: Vec<(Key, Arc<VersionSet>)>,
+    /// For [`ScanMode::Versions`]: the keys that the peer lacks.
+    pub encoded: EncodedEntries,
     /// For [`ScanMode::Versions`]: whether each known digest was found on this page, in the order of `known`.
     pub matched: Vec<bool>,
     /// The last key scanned, if there may be more keys after it.
@@ -271,21 +277,21 @@ impl Mutation {
         Mutation::Merge { leaf_delta: LeafDelta::between(key, before, Some(&merged)), merged, incoming, replaced }
     }
 
-    /// Returns the operations that this mutation replaced.
+    /// Returns the operations that a mutation of a single key replaced.
     #[inline]
     pub fn replaced(&self) -> &[Replacement] {
         match self {
             Mutation::Merge { replaced, .. } => replaced,
             Mutation::Replaced(replaced) => replaced,
-            Mutation::Remove { .. } | Mutation::Hint(_) | Mutation::HintDelivered { .. } => &[],
+            Mutation::Ingest(_) | Mutation::Remove { .. } | Mutation::Hint(_) | Mutation::HintDelivered { .. } => &[],
         }
     }
 
-    /// Returns the change to the partition's Merkle tree, or `None` if the key's versions stay the same.
+    /// Returns the change to the partition's Merkle tree, or `None` unless a single key's versions change.
     pub fn leaf_delta(&self) -> Option<LeafDelta> {
         match self {
             Mutation::Merge { leaf_delta, .. } | Mutation::Remove { leaf_delta } => Some(*leaf_delta),
-            Mutation::Replaced(_) | Mutation::Hint(_) | Mutation::HintDelivered { .. } => None,
+            Mutation::Ingest(_) | Mutation::Replaced(_) | Mutation::Hint(_) | Mutation::HintDelivered { .. } => None,
         }
     }
 }
@@ -297,8 +303,7 @@ impl Append {
         matches!(&self.mutation, Mutation::Merge { merged, incoming, .. } if !Arc::ptr_eq(merged, incoming))
     }
 
-    /// Returns the versions that readers see once this record is durable, or `None` if it removes the key or leaves its
-    /// versions unchanged.
+    /// Returns the versions that readers see once this record is durable, or `None` if it is not a merge.
     pub fn versions(&self) -> Option<&Arc<VersionSet>> {
         match &self.mutation {
             Mutation::Merge { merged, .. } => Some(merged),

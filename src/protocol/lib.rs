@@ -29,6 +29,7 @@ pub mod event;
 pub mod io;
 pub mod store;
 pub mod scan;
+pub mod ingest;
 pub mod gc_queue;
 pub mod shard;
 pub mod coordinator;

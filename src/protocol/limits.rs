@@ -115,6 +115,10 @@ pub const DIGESTS_SERVED_PER_PAGE: usize = 16_384;
 /// Maximum number of keys that a repair session merges, sends or removes concurrently.
 pub const MAX_SESSION_KEYS_IN_FLIGHT: usize = 32;
 
+/// Maximum number of changed keys that a shard tracks for one repair session. At the limit, the session scans its keys
+/// again.
+pub const MAX_WATCHED_KEYS: usize = 16_384;
+
 /// Maximum number of concurrent repair sessions on a shard, applied separately to repairs and to transfers. Each
 /// session holds one page in memory. A layout change streams a thousand partitions from several replicas each, in one
 /// to three round trips per session. At 50 ms per round trip, that takes half a minute, compared with minutes if done
@@ -134,8 +138,13 @@ pub const SESSION_BACKOFF: Backoff = Backoff { min: Duration::from_secs(1), max:
 /// difference but nothing to copy.
 pub const MAX_EMPTY_SESSIONS: u32 = 3;
 
-/// Default rate limit for a node's background work, in bytes per second. It leaves half of a gigabit link to clients.
+/// Default rate limit for the background work of a small node, in bytes per second. It leaves half of a gigabit link to
+/// clients.
 pub const BACKGROUND_BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
+
+/// Default rate limit per core, if that adds up to more than [`BACKGROUND_BYTES_PER_SECOND`]. A node with 16 cores then
+/// copies a terabyte in about an hour, and uses a fifth of a 10 gigabit link.
+pub const BACKGROUND_BYTES_PER_CORE_SECOND: u64 = 16 * 1024 * 1024;
 
 /// Default interval between scrubs of a node's store. Disks develop latent sector errors, which must be found while the
 /// other replicas are intact.

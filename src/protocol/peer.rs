@@ -12,6 +12,7 @@ use sloop_wire::types::{Key, NodeId};
 
 use super::background_work::BackgroundWork;
 use super::causality::{OperationHash, Replacement, VersionSet};
+use super::codec::entries::EncodedEntries;
 use super::merkle::{LEAVES_PER_TREE, LeafSet};
 
 /// A request to a peer.
@@ -33,7 +34,7 @@ pub enum PeerRequest {
     /// [`PeerResponse::DigestMatch`], or by [`PeerResponse::Digests`] with the root or all leaves of each tree.
     Compare(Compare),
     /// Return the keys under the given Merkle tree leaves whose versions the sender lacks. Answered by
-    /// [`PeerResponse::Page`].
+    /// [`PeerResponse::Pulled`].
     Pull(Box<Pull>),
     /// Return the versions of a key range, with empty values. Answered by [`PeerResponse::Page`].
     List(Box<List>),
@@ -106,11 +107,20 @@ pub struct List {
     pub limit: u16,
 }
 
-/// The response to [`PeerRequest::Pull`] and [`PeerRequest::List`].
+/// The response to [`PeerRequest::List`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// The versions that the sender of a pull lacks, in storage order, or all versions for a listing, in key order.
+    /// The keys in ascending order, with their versions.
     pub entries: Vec<(Key, Arc<VersionSet>)>,
+    /// The last key of the page, or `None` if this is the last page.
+    pub next: Option<Key>,
+}
+
+/// The response to [`PeerRequest::Pull`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PulledPage {
+    /// The versions that the sender of the pull lacks, in storage order.
+    pub entries: EncodedEntries,
     /// For each `known` digest, whether the responder has it within this page.
     pub matched: Vec<bool>,
     /// The last key of the page, or `None` if this is the last page.
@@ -201,8 +211,10 @@ pub enum PeerResponse {
     Outcome(Box<Outcome>),
     /// Digests of Merkle trees, in the order of the request.
     Digests(Vec<u64>),
-    /// One page of keys and versions.
+    /// One page of a listing.
     Page(Box<Page>),
+    /// One page of the versions that the sender of a pull lacks.
+    Pulled(Box<PulledPage>),
     /// For [`GcStep::Agree`], whether the receiver holds each key with the given digest. For every other step, one flag
     /// that says whether the step is complete.
     Gc(Vec<bool>),

@@ -57,9 +57,7 @@ pub(super) fn on_list(state: &mut ShardState, reply_to: ReplyTo, list: List) {
 /// Responds with the page that the store has scanned.
 pub(super) fn on_list_scanned(state: &mut ShardState, requester: Requester, page: ScanResult) {
     let response = match page.map(|page| state.fences.without_hidden_keys(page)) {
-        Ok(ScanPage { entries, next, .. }) => {
-            PeerResponse::Page(Box::new(Page { entries, matched: vec![], next, pause_ms: 0 }))
-        }
+        Ok(ScanPage { entries, next, .. }) => PeerResponse::Page(Box::new(Page { entries, next })),
         Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
     state.respond_if_pending(requester, response);

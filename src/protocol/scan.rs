@@ -8,6 +8,7 @@ use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
 
 use super::causality::VersionSet;
+use super::codec::entries::EncodedEntry;
 use super::io::{KeyDigest, Scan, ScanMode, ScanPage};
 use super::limits::{MIN_LARGE_SET_BYTES, PAGE_BYTES};
 use super::merkle::{LeafIndex, LeafSet, key_digest};
@@ -102,10 +103,18 @@ impl Scanner {
         let Some(versions) = versions else { return ControlFlow::Continue(()) };
         match self.mode {
             ScanMode::Digests { max } => self.push_digest(max, key, &versions),
-            ScanMode::Versions { max_bytes, .. } => self.push_versions(max_bytes, key, versions),
+            ScanMode::Versions { max_bytes, .. } => self.push_versions(max_bytes, key, &versions, None),
             ScanMode::WithoutValues { max_live, max_bytes } => {
                 self.push_without_values(max_live, max_bytes, key, &versions)
             }
+        }
+    }
+
+    /// Like [`Scanner::push`], for `versions` that were decoded from `encoded` and so need not be encoded again.
+    pub fn push_decoded(&mut self, key: Key, versions: VersionSet, encoded: &[u8]) -> ControlFlow<()> {
+        match self.mode {
+            ScanMode::Versions { max_bytes, .. } => self.push_versions(max_bytes, key, &versions, Some(encoded)),
+            _ => self.push(key, Some(Arc::new(versions))),
         }
     }
 
@@ -132,18 +141,31 @@ impl Scanner {
 
     /// Returns the position of a key's digest among those that the requester already has.
     fn find_known(&self, key: &Key, versions: &VersionSet) -> Option<usize> {
+        if self.known.is_empty() {
+            return None;
+        }
         let digest = key_digest(key, versions);
         let (known, position) = self.known.get(self.known.partition_point(|(known, _)| *known < digest))?;
         (*known == digest).then_some(*position)
     }
 
-    fn push_versions(&mut self, max_bytes: usize, key: Key, versions: Arc<VersionSet>) -> ControlFlow<()> {
-        if let Some(position) = self.find_known(&key, &versions) {
+    fn push_versions(
+        &mut self,
+        max_bytes: usize,
+        key: Key,
+        versions: &VersionSet,
+        encoded: Option<&[u8]>,
+    ) -> ControlFlow<()> {
+        if let Some(position) = self.find_known(&key, versions) {
             self.page.matched[position] = true;
             return ControlFlow::Continue(());
         }
-        self.bytes += versions.bytes();
-        self.append(max_bytes, key, versions)
+        match encoded {
+            Some(versions) => self.page.encoded.push(EncodedEntry { key: key.as_bytes(), versions }),
+            None => self.page.encoded.push_versions(&key, versions),
+        }
+        self.bytes = self.page.encoded.bytes();
+        self.end_if_full(max_bytes, key)
     }
 
     fn push_without_values(
@@ -164,12 +186,12 @@ impl Scanner {
         if versions.bytes() < MIN_LARGE_SET_BYTES {
             self.bytes += (versions.bytes() - stripped.bytes()) / READ_COST_DIVISOR;
         }
-        self.append(max_bytes, key, Arc::new(stripped))
+        self.page.entries.push((key.clone(), Arc::new(stripped)));
+        self.end_if_full(max_bytes, key)
     }
 
-    /// Adds an entry, and ends the page if it has reached `max_bytes`.
-    fn append(&mut self, max_bytes: usize, key: Key, versions: Arc<VersionSet>) -> ControlFlow<()> {
-        self.page.entries.push((key.clone(), versions));
+    /// Ends the page with `key` if it has reached `max_bytes`.
+    fn end_if_full(&mut self, max_bytes: usize, key: Key) -> ControlFlow<()> {
         if self.bytes < max_bytes {
             return ControlFlow::Continue(());
         }

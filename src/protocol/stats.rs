@@ -96,6 +96,8 @@ pub struct Stats {
     /// Keys that were streamed to this shard in layout changes, and their size in bytes.
     pub transferred_keys: u64,
     pub transferred_bytes: u64,
+    /// Pulled keys that were stored in bulk rather than merged one by one.
+    pub ingested_keys: u64,
     /// Total and remaining transfers of the current layout change. A transfer streams one partition from one replica.
     pub transfers: u64,
     pub transfers_left: u64,

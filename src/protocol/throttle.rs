@@ -22,6 +22,9 @@ use super::stats::Stats;
 /// Fixed cost of copying a key, in bytes. Merging takes about 10 µs even for a tiny value.
 pub const KEY_COST: u64 = 1_024;
 
+/// Fixed cost of a key that is [ingested in bulk](crate::ingest), in bytes.
+const INGESTED_KEY_COST: u64 = 32;
+
 /// Cost of a point lookup, in bytes.
 pub(super) const LOOKUP_COST: u64 = 512;
 
@@ -202,6 +205,11 @@ impl Throttle {
 /// Returns the cost of copying a key.
 pub(super) fn copy_cost(key_bytes: usize, versions_bytes: usize) -> u64 {
     KEY_COST + (key_bytes + versions_bytes) as u64
+}
+
+/// Returns the cost of ingesting keys whose names and versions have a total size of `bytes`.
+pub fn ingest_cost(keys: u64, bytes: u64) -> u64 {
+    keys.saturating_mul(INGESTED_KEY_COST).saturating_add(bytes)
 }
 
 #[cfg(test)]

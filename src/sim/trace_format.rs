@@ -111,6 +111,7 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
         PeerResponse::Rejected(reason) => format!("rejected: {reason:?}"),
         PeerResponse::Digests(digests) => format!("{} digests", digests.len()),
         PeerResponse::Page(page) => format!("{} keys", page.entries.len()),
+        PeerResponse::Pulled(page) => format!("{} keys", page.entries.len()),
         PeerResponse::Gc(votes) => {
             format!("yes to {} of {}", votes.iter().filter(|&&vote| vote).count(), votes.len())
         }
@@ -121,6 +122,7 @@ pub(super) fn append(append: &Append) -> String {
     let key = &append.key;
     match &append.mutation {
         Mutation::Merge { merged, .. } => format!("stores {key} {}", versions(merged)),
+        Mutation::Ingest(ingest) => format!("ingests {} keys", ingest.run.entries().len()),
         Mutation::Remove { .. } => format!("removes {key}"),
         Mutation::Replaced(replaced) => format!("records that {} operations on {key} were replaced", replaced.len()),
         Mutation::Hint(hint) => format!("hint stored: {key} for {}", hint.target),

@@ -226,7 +226,7 @@ impl ShardDriver {
     /// if the scan needs no disk read.
     #[must_use]
     pub fn scan(&mut self, id: ScanId, scan: &Scan) -> Option<Vec<UnflushedKey>> {
-        if self.engine.is_empty_listing(scan) {
+        if self.engine.is_empty_scan(scan) {
             self.queue(Input::Scanned { scan: id, page: Ok(ScanPage::default()) });
             return None;
         }

@@ -19,6 +19,7 @@ use std::time::Duration;
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::gc_queue::QueueRange;
 use sloop_protocol::ids::Lsn;
+use sloop_protocol::ingest::Ingest;
 use sloop_protocol::io::{Append, Cached, Mutation, Scan, ScanMode};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees, PartitionSummary};
 use sloop_protocol::scan::Scanner;
@@ -406,9 +407,9 @@ impl Engine {
         newer
     }
 
-    /// Returns whether a scan is a listing of an empty partition, which needs no disk read.
-    pub fn is_empty_listing(&self, scan: &Scan) -> bool {
-        matches!(scan.mode, ScanMode::WithoutValues { .. })
+    /// Returns whether a scan is of an empty partition, and its page is the default one. It needs no disk read.
+    pub fn is_empty_scan(&self, scan: &Scan) -> bool {
+        matches!(scan.mode, ScanMode::WithoutValues { .. } | ScanMode::Digests { .. })
             && self.merkle_trees.tree(scan.partition).is_none_or(MerkleTree::is_empty)
     }
 
@@ -495,9 +496,11 @@ impl Engine {
 
     /// Makes a durable record visible to readers.
     fn apply(&mut self, Append { lsn, key, mutation }: &Append) {
-        self.memtable.add_dedup_entries(BlockId { log: self.config.log.id, lsn: *lsn }, key, mutation.replaced());
+        let record = BlockId { log: self.config.log.id, lsn: *lsn };
+        self.memtable.add_dedup_entries(record, key, mutation.replaced());
         match mutation {
             Mutation::Merge { merged, leaf_delta, .. } => self.apply_versions(key, Some(merged), *leaf_delta),
+            Mutation::Ingest(ingest) => self.apply_ingest(record, ingest),
             Mutation::Remove { leaf_delta } => self.apply_versions(key, None, *leaf_delta),
             Mutation::Replaced(_) => {}
             Mutation::Hint(hint) => self.memtable.add_hint(key, *hint),
@@ -513,6 +516,15 @@ impl Engine {
         self.memtable.update_gc_queue_entry(key, leaf_delta, versions.map(Arc::as_ref));
         self.memtable.update_values_entry(key, leaf_delta, versions.map(Arc::as_ref), self.config.min_large_set_bytes);
         self.memtable.put(key, versions);
+    }
+
+    /// Makes ingested keys visible to readers, and invalidates any fetches of them.
+    fn apply_ingest(&mut self, record: BlockId, ingest: &Ingest) {
+        for (key, is_stale) in &mut self.fetches {
+            *is_stale |= ingest.run.find(self.config.ring, key).is_some();
+        }
+        self.merkle_trees.add_tree(ingest.run.partition(), &ingest.tree);
+        self.memtable.ingest(record, ingest, self.config.min_large_set_bytes);
     }
 
     fn is_flush_due(&self, now: Instant) -> bool {

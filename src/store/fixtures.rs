@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_protocol::causality::{Operation, Supersedes, VersionSet, Write};
+use sloop_protocol::codec::entries::EncodedEntries;
 use sloop_protocol::ids::{LogId, Lsn};
+use sloop_protocol::ingest::IngestBuilder;
 use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::merkle::{LeafIndex, MerkleTrees};
 use sloop_wire::ring::{Partition, Ring};
@@ -147,6 +149,20 @@ impl TestShard {
     /// Writes a key as if it did not exist yet.
     pub fn insert(&mut self, name: &str, value: &[u8]) -> Append {
         self.write(name, value, &VersionSet::default(), Supersedes::All, None)
+    }
+
+    /// Ingests keys of one partition, all with the same versions.
+    pub fn ingest(&mut self, keys: &[Key], versions: &VersionSet) -> Append {
+        let mut keys: Vec<PartitionKey> = keys.iter().map(|key| PartitionKey::of(ring(), key)).collect();
+        keys.sort();
+        let page: EncodedEntries = keys.iter().map(|stored| (&stored.key, versions)).collect();
+        let mut builder = IngestBuilder::new(ring(), keys[0].partition, &page);
+        for (entry, stored) in page.iter().zip(&keys) {
+            builder.push(entry, &stored.key, versions, &[]);
+        }
+        self.appended += 1;
+        let mutation = Mutation::Ingest(Arc::new(builder.finish().unwrap()));
+        Append { lsn: Lsn(self.appended), key: keys[0].key.clone(), mutation }
     }
 
     /// Overwrites the versions in `before`.

@@ -13,6 +13,8 @@
 //! the key's slot in place, unless that slot is frozen. In that case the key gets a new slot, and the old one is
 //! *retired*: it retains its contents until the flush completes.
 //!
+//! Keys that are ingested in bulk get no entries. They stay in sorted runs (`runs.rs`) until they are flushed.
+//!
 //! Dirty entries are never evicted, and no operation visits all entries. The index is split into many small hash
 //! tables, so that a resize moves few entries. All randomness comes from the seed.
 //!
@@ -21,6 +23,7 @@
 
 pub mod flush;
 mod order;
+mod runs;
 pub(crate) mod slab;
 
 use std::collections::VecDeque;
@@ -30,8 +33,10 @@ use hashbrown::HashTable;
 use hashbrown::hash_table::OccupiedEntry;
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::causality::{Replacement, VersionSet};
+use sloop_protocol::codec::entries::EncodedEntry;
 use sloop_protocol::gc_queue::Deletion;
 use sloop_protocol::ids::{LogId, Lsn};
+use sloop_protocol::ingest::{Ingest, Run};
 use sloop_protocol::io::{Cached, Hint, Scan};
 use sloop_protocol::merkle::{LeafDelta, LeafIndex, key_digest};
 use sloop_protocol::table::SeededHasher;
@@ -40,6 +45,7 @@ use sloop_wire::types::{Key, NodeId};
 
 use self::flush::{Flush, UnflushedKey};
 use self::order::KeyOrder;
+use self::runs::Runs;
 use self::slab::{Age, Encoded, Entry, Slab, Slot};
 use super::dedup::{BlockId, StoredBlock};
 use super::keyspace::PartitionKey;
@@ -95,6 +101,8 @@ pub struct Memtable {
     /// The sort order of the keys in the unflushed and the frozen flush, computed lazily for scans.
     unflushed_order: KeyOrder,
     frozen_order: KeyOrder,
+    /// The runs of the frozen flush.
+    frozen_runs: Runs,
     /// The current generation, starting at 1. The previous one may be frozen.
     generation: u32,
     /// The last generation that was flushed to the LSM tree.
@@ -137,6 +145,7 @@ impl Memtable {
             unflushed: Flush::default(),
             unflushed_order: KeyOrder::default(),
             frozen_order: KeyOrder::default(),
+            frozen_runs: Runs::default(),
             generation: 1,
             flushed: 0,
             retired_slots: VecDeque::new(),
@@ -174,7 +183,7 @@ impl Memtable {
 
     /// Looks up a key, and marks its entry as recently used.
     pub fn get(&mut self, key: &Key) -> Cached {
-        let Some(slot) = self.find(self.hash(key.as_bytes()), key) else { return Cached::Miss };
+        let Some(slot) = self.find(self.hash(key.as_bytes()), key.as_bytes()) else { return self.get_from_runs(key) };
         let entry = self.entry(slot);
         let age = entry.age();
         // An unconditional store would dirty the cache line.
@@ -182,6 +191,35 @@ impl Memtable {
             entry.set_age(Age { is_referenced: true, ..age });
         }
         Cached::Hit(entry.versions())
+    }
+
+    fn get_from_runs(&self, key: &Key) -> Cached {
+        let entry = self.unflushed.runs.find(self.ring, key).or_else(|| self.frozen_runs.find(self.ring, key));
+        entry.map_or(Cached::Miss, |entry| Cached::Hit(Some(Run::decode(entry).1)))
+    }
+
+    /// Adds keys that were absent, from the WAL record `record`.
+    ///
+    /// A key gets an entry only if it already has one, which says that it is absent and would hide the run. All keys
+    /// get entries if the run overlaps an earlier one, or has values that must be stored apart (`min_large_bytes`).
+    pub fn ingest(&mut self, record: BlockId, ingest: &Ingest, min_large_bytes: usize) {
+        let Ingest { run, max_set_bytes, queued, replaced, .. } = ingest;
+        let is_added = *max_set_bytes < min_large_bytes && self.unflushed.try_add_run(run);
+        for entry in run.entries().iter() {
+            if !is_added || self.find(self.hash(entry.key), entry.key).is_some() {
+                let (key, versions) = Run::decode(entry);
+                let leaf_delta = LeafDelta::between(&key, None, Some(&versions));
+                self.update_values_entry(&key, leaf_delta, Some(&versions), min_large_bytes);
+                self.put(&key, Some(&versions));
+            }
+        }
+        for (key, deletion, digest) in queued {
+            self.unflushed.queues.insert(run.partition(), key, *deletion, *digest);
+        }
+        for (key, replacement) in replaced {
+            self.add_dedup_entries(record, key, &[*replacement]);
+        }
+        self.evict(run.bytes() as u64);
     }
 
     /// Stores a key's latest durable versions as a dirty entry. `None` deletes the key from the LSM tree.
@@ -192,7 +230,7 @@ impl Memtable {
         let partition = self.ring.partition(key);
         let leaf = LeafIndex::of(self.ring, key);
         let bytes = encoded.bytes();
-        let found = self.find(hash, key);
+        let found = self.find(hash, key.as_bytes());
         let (slot, position) = match found {
             Some(old) => self.replace(hash, old, partition, leaf, &encoded),
             None => {
@@ -293,6 +331,7 @@ impl Memtable {
         let mut flush = std::mem::take(&mut self.unflushed);
         flush.set_position(log, position);
         self.frozen_order = std::mem::take(&mut self.unflushed_order);
+        self.frozen_runs = flush.runs.clone();
         self.generation += 1;
         self.frozen = std::mem::take(&mut self.dirty);
         self.frozen_bytes = flush.bytes();
@@ -307,6 +346,7 @@ impl Memtable {
         self.clean.bytes += bytes;
         self.frozen_bytes = 0;
         self.frozen_order = KeyOrder::default();
+        self.frozen_runs = Runs::default();
     }
 
     /// Returns the dirty keys in a scan's range with their latest versions, in the order of the scan. `frozen` is the
@@ -322,13 +362,12 @@ impl Memtable {
         let pages = self.slab.pages();
         let frozen = frozen.map_or(&[][..], |flush| flush.slots_of(scan.partition));
         let unflushed = self.unflushed.slots_of(scan.partition);
-        let mut newer =
-            entries_in_scan(ring, scan, self.unflushed_order.range(ring, scan, pages, unflushed)).peekable();
-        let mut older = entries_in_scan(ring, scan, self.frozen_order.range(ring, scan, pages, frozen)).peekable();
-        std::iter::from_fn(move || match (newer.peek(), older.peek()) {
-            (Some(a), Some(b)) if scan.position(ring, &b.key) < scan.position(ring, &a.key) => older.next(),
-            _ => newer.next().or_else(|| older.next()),
-        })
+        let newer = entries_in_scan(ring, scan, self.unflushed_order.range(ring, scan, pages, unflushed));
+        let older = entries_in_scan(ring, scan, self.frozen_order.range(ring, scan, pages, frozen));
+        let newer_runs = self.unflushed.runs.scan(ring, scan).map(decode_run_entry);
+        let older_runs = self.frozen_runs.scan(ring, scan).map(decode_run_entry);
+        let runs = merge_in_order(ring, scan, newer_runs, older_runs);
+        merge_in_order(ring, scan, merge_in_order(ring, scan, newer, older), runs)
     }
 
     /// Returns the number of keys in the table.
@@ -449,8 +488,8 @@ impl Memtable {
         self.slab.pages().entry(slot)
     }
 
-    fn find(&self, hash: u64, key: &Key) -> Option<Slot> {
-        self.index[self.table_index(hash)].find(hash, |&slot| self.entry(slot).has_key(key.as_bytes())).copied()
+    fn find(&self, hash: u64, key: &[u8]) -> Option<Slot> {
+        self.index[self.table_index(hash)].find(hash, |&slot| self.entry(slot).has_key(key)).copied()
     }
 
     fn index_entry(&mut self, hash: u64, slot: Slot) -> OccupiedEntry<'_, Slot> {
@@ -467,6 +506,27 @@ impl Memtable {
     fn hash(&self, key: &[u8]) -> u64 {
         self.hashes.hash(key)
     }
+}
+
+/// Merges two sequences in the order of a scan. If both have a key, only the one from `newer` is returned.
+fn merge_in_order(
+    ring: Ring,
+    scan: &Scan,
+    newer: impl Iterator<Item = UnflushedKey>,
+    older: impl Iterator<Item = UnflushedKey>,
+) -> impl Iterator<Item = UnflushedKey> {
+    let mut newer = newer.peekable();
+    let mut older = older.peekable();
+    std::iter::from_fn(move || {
+        let Some(next) = newer.peek() else { return older.next() };
+        older.next_if(|old| old.key == next.key);
+        older.next_if(|old| scan.position(ring, &old.key) < scan.position(ring, &next.key)).or_else(|| newer.next())
+    })
+}
+
+fn decode_run_entry(entry: EncodedEntry<'_>) -> UnflushedKey {
+    let (key, versions) = Run::decode(entry);
+    UnflushedKey { key, versions: Some(versions) }
 }
 
 /// Decodes the entries that match a scan, skipping retired ones.

@@ -134,6 +134,12 @@ where
                 self.memtable.update_values_entry(&key, leaf_delta, Some(&versions), self.min_large_set_bytes);
                 self.memtable.put(&key, Some(&Arc::new(versions)));
             }
+            Record::Ingest { entries, .. } => {
+                for (key, versions) in entries {
+                    let leaf_delta = LeafDelta::between(&key, None, Some(&versions));
+                    self.apply(log, lsn, Record::Versions { key, versions, is_full_state: true, leaf_delta })?;
+                }
+            }
             Record::Drop { key, leaf_delta } => {
                 self.apply_delta(&key, leaf_delta)?;
                 self.memtable.update_gc_queue_entry(&key, leaf_delta, None);

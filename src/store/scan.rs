@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::iter::Peekable;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use sloop_protocol::causality::VersionSet;
@@ -123,17 +123,22 @@ impl<T: ReadTree> PageReader<'_, T> {
         Ok((key.key, value))
     }
 
-    /// Decodes a key's versions, and reads its large values if the page needs them. Returns `None` to skip the key.
-    fn decode_versions(&self, scanner: &Scanner, key: &Key, value: &[u8]) -> Result<Option<VersionSet>, T::Error> {
-        let mut versions = decode_versions_or_head(value).map(Some);
-        if matches!(&versions, Ok(Some(head)) if head.is_head() && scanner.needs_values(key, head)) {
-            versions = read_versions(self.tree, &PartitionKey::of(self.ring, key), LoadMode::Complete)?;
-            self.bytes.set(self.bytes.get() + versions.iter().flatten().map(VersionSet::bytes).sum::<usize>());
-        }
-        Ok(versions.unwrap_or_else(|cause| {
+    /// Adds a stored entry to the page. Reads the values of a large key only if the page includes them.
+    fn push_stored(&self, scanner: &mut Scanner, key: &Key, value: &[u8]) -> Result<ControlFlow<()>, T::Error> {
+        let versions = match decode_versions_or_head(value) {
+            Ok(versions) if !versions.is_head() => return Ok(scanner.push_decoded(key.clone(), versions, value)),
+            Ok(head) if scanner.needs_values(key, &head) => {
+                let versions = read_versions(self.tree, &PartitionKey::of(self.ring, key), LoadMode::Complete)?;
+                self.bytes.set(self.bytes.get() + versions.iter().flatten().map(VersionSet::bytes).sum::<usize>());
+                versions
+            }
+            head => head.map(Some),
+        };
+        let versions = versions.unwrap_or_else(|cause| {
             self.tree.on_skipped(key, cause);
             None
-        }))
+        });
+        Ok(scanner.push(key.clone(), versions.map(Arc::new)))
     }
 
     /// Merges the stored keys with the unflushed ones until the page is full. Both are in the order of the scan.
@@ -152,11 +157,11 @@ impl<T: ReadTree> PageReader<'_, T> {
                     return Ok(scanner.finish());
                 }
             }
-            let versions = match newer.next_if(|newer| newer.key == key) {
-                Some(newer) => newer.versions,
-                None => self.decode_versions(&scanner, &key, value.as_ref())?.map(Arc::new),
+            let flow = match newer.next_if(|newer| newer.key == key) {
+                Some(newer) => scanner.push(newer.key, newer.versions),
+                None => self.push_stored(&mut scanner, &key, value.as_ref())?,
             };
-            if scanner.push(key.clone(), versions).is_break() {
+            if flow.is_break() {
                 return Ok(scanner.finish());
             }
             if self.entries.get() > MAX_PAGE_READS || self.bytes.get() >= MAX_PAGE_READ_BYTES {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_protocol::limits::{
-    ANTI_ENTROPY_INTERVAL, BACKGROUND_BYTES_PER_SECOND, DEFAULT_HEDGE_PERCENT, DEFAULT_REPLICATION_FACTOR,
-    LATENCY_OBJECTIVE, SCRUB_INTERVAL, TOMBSTONE_GRACE,
+    ANTI_ENTROPY_INTERVAL, BACKGROUND_BYTES_PER_CORE_SECOND, BACKGROUND_BYTES_PER_SECOND, DEFAULT_HEDGE_PERCENT,
+    DEFAULT_REPLICATION_FACTOR, LATENCY_OBJECTIVE, SCRUB_INTERVAL, TOMBSTONE_GRACE,
 };
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::net::auth::TokenHash;
@@ -56,6 +56,7 @@ impl Config {
         let cores = cores.unwrap_or_else(|| u16::try_from(affordable_cores).unwrap_or(u16::MAX).clamp(1, host.cores));
         let min_memory = MIN_BYTES_PER_CORE * u64::from(cores);
         let memory = memory.unwrap_or((host.memory / 2).min(MAX_DEFAULT_MEMORY.max(2 * min_memory)).max(min_memory));
+        let default_rate = BACKGROUND_BYTES_PER_SECOND.max(BACKGROUND_BYTES_PER_CORE_SECOND * u64::from(cores));
         let files = FileSnapshot::capture(
             WATCHED_SETTINGS.iter().filter_map(|name| Some(PathBuf::from(&layers.get(name)?.text))),
         );
@@ -75,7 +76,7 @@ impl Config {
             cluster_secret: resolve_secret(layers, "cluster_secret", "cluster_secret_file")?,
             accepted_secret: resolve_secret(layers, "accepted_secret", "accepted_secret_file")?,
             auto_join: layers.parse("auto_join", boolean)?.unwrap_or(false),
-            background_rate: layers.parse("background_rate", rate)?.unwrap_or(BACKGROUND_BYTES_PER_SECOND),
+            background_rate: layers.parse("background_rate", rate)?.unwrap_or(default_rate),
             latency_objective: layers.parse("latency_objective", duration)?.unwrap_or(LATENCY_OBJECTIVE),
             scrub_interval: layers.parse("scrub_interval", duration_or_never)?.unwrap_or(Some(SCRUB_INTERVAL)),
             anti_entropy_interval: layers.parse("anti_entropy_interval", duration)?.unwrap_or(ANTI_ENTROPY_INTERVAL),

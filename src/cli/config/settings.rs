@@ -59,7 +59,7 @@ pub(crate) const SETTINGS: [Setting; 42] = [
     setting("auto_join", Flag(|config| config.auto_join))
         .help("rebalance onto new nodes without `sloop cluster commit`"),
     setting("background_rate", Text(|config| text(format_bytes(config.background_rate))))
-        .help("rate limit for repairs, transfers and other background work, in bytes per second (default: 64MiB)"),
+        .help("bytes per second for transfers and other background work (default: 16MiB per core, at least 64MiB)"),
     setting("latency_objective", Text(|config| duration(config.latency_objective)))
         .help("target request latency; background work is throttled as latency approaches it (default: 20ms)"),
     setting("scrub_interval", Text(|config| config.scrub_interval.map_or(text(NEVER), duration)))

@@ -148,7 +148,9 @@ fn units_are_parsed_and_formatted() {
 #[test]
 fn parses_background_intervals_and_rates() {
     let defaults = from_file("").unwrap();
-    assert_eq!((defaults.auto_join, defaults.background_rate), (false, 64 << 20));
+    assert!(!defaults.auto_join);
+    let default_rate = |cores: u16| from_file(&format!("cores = {cores}")).unwrap().background_rate;
+    assert_eq!([1, 4, 16].map(default_rate), [64 << 20, 64 << 20, 256 << 20]);
     assert_eq!(defaults.anti_entropy_interval, Duration::from_secs(5));
     assert_eq!(defaults.latency_objective, Duration::from_millis(20));
     assert_eq!(defaults.scrub_interval, Some(Duration::from_secs(604_800)));

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use sloop_admin::topology::{ChangePlan, NodePlan, StagedChange};
 use sloop_protocol::membership::{AdminCommand, Plan};
 use sloop_protocol::ring::View;
-use sloop_protocol::throttle::KEY_COST;
+use sloop_protocol::throttle::ingest_cost;
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 
@@ -158,18 +158,34 @@ async fn submit(state: &AppState, view: &View, command: AdminCommand) -> Result 
     node.admin_commands.send((command, responder)).await.map_err(|_stopping| Phase::Stopping)?;
     let plan = result.await.map_err(|_stopping| Phase::Stopping)??;
     let stats = collect_stats(node, view, |_| None).await;
-    Ok(response::json(&estimate(&plan, MeanPartitionSize::new(view, &stats), node.background_rate)))
+    let cores = view.member(view.me).map_or(1, |member| member.cores.count);
+    let rate = node.background_rate.min(MAX_TRANSFER_BYTES_PER_CORE_SECOND * u64::from(cores));
+    Ok(response::json(&estimate(&plan, MeanPartitionSize::new(view, &stats), rate)))
 }
+
+/// Roughly how fast one core can receive, flush and compact a transfer, however high the rate limit is.
+const MAX_TRANSFER_BYTES_PER_CORE_SECOND: u64 = 128 * 1024 * 1024;
+
+/// The part of a transfer's duration that does not depend on its size: the gossip between the steps of the layout
+/// change, and a round trip for each partition.
+const TRANSFER_OVERHEAD_MS: u64 = 500;
 
 /// Adds the estimated size and duration of the transfers to a plan. `rate` is in bytes per second per node.
 fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
+    // The old nodes share the sending, and each is subject to the same rate limit.
+    let senders = plan.loads.iter().filter(|load| load.before > 0).count().max(1) as u64;
+    let sent_per_node = plan.loads.iter().map(|load| u64::from(load.gains)).sum::<u64>().div_ceil(senders);
+    let duration_ms = |gains: u64| {
+        let cost = mean.estimate_throttle_cost(gains.max(sent_per_node))?;
+        Some(if gains == 0 { 0 } else { transfer_millis(cost, rate).saturating_add(TRANSFER_OVERHEAD_MS) })
+    };
     let nodes = plan.loads.iter().map(|load| NodePlan {
         name: load.name.to_string(),
         before: load.before,
         after: load.after,
         gains: load.gains,
         estimated_bytes: mean.estimate_bytes(load.gains.into()),
-        estimated_ms: mean.estimate_throttle_cost(load.gains.into()).map(|cost| transfer_millis(cost, rate)),
+        estimated_ms: duration_ms(load.gains.into()),
     });
     let mut nodes: Vec<NodePlan> = nodes.collect();
     nodes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
@@ -222,7 +238,7 @@ impl MeanPartitionSize {
 
     /// Estimates the bytes that the throttle charges for transferring this many partitions.
     fn estimate_throttle_cost(self, partitions: u64) -> Option<u64> {
-        self.scale(self.bytes + KEY_COST * self.keys, partitions)
+        self.scale(ingest_cost(self.keys, self.bytes), partitions)
     }
 
     fn scale(self, total: u64, partitions: u64) -> Option<u64> {

@@ -6,6 +6,7 @@ pub mod versions;
 pub mod layout;
 pub mod auth;
 pub mod peer_handshake;
+pub mod entries;
 pub mod gossip;
 pub mod members;
 pub mod peer;

@@ -22,19 +22,20 @@
 //! 0xa3  outcome   kind u8 (0x81 to 0x85, or 0xff), body of that client response
 //! 0xa4  rejected  reason u8, number u64, hash u64 (reason 0: the responder's layout, 8: its GC round; else zeros)
 //! 0xa5  digests   count u32, digests (u64 each)
-//! 0xa6  page      pause_ms u16, flags u8 (1 next), [key], bitmap (matched), count u32, entries (key, versions)
+//! 0xa6  page      flags u8 (1 next), [key], count u32, pairs (key, versions)
 //! 0xa7  gc        bitmap
 //! 0xa8  report    as versions
 //! 0xa9  replaced  replacements, versions
+//! 0xaa  pulled    pause_ms u16, flags u8 (1 next), [key], bitmap (matched), entries
 //! 0xff  error     the request was not understood, and had no effect
 //!
 //! kind  both      body
 //! 0x2a  probe     padding only. The receiver responds with a probe that has the same id
 //! ```
 //! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf. A bitmap is a u32 count of bits, followed by the bits, least
-//! significant first. [`versions`](super::versions) defines versions and replacements, and the other fields are those
-//! of the client protocol. Both sides are authenticated cluster members, so a frame in either direction may be as large
-//! as the largest client response.
+//! significant first. [`versions`](super::versions) defines versions and replacements, [`entries`](super::entries)
+//! defines entries, and the other fields are those of the client protocol. Both sides are authenticated cluster
+//! members, so a frame in either direction may be as large as the largest client response.
 
 use std::sync::Arc;
 
@@ -52,6 +53,7 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::ring_map::{get_layout_id, put_layout_id};
 use sloop_wire::types::NodeId;
 
+use super::entries::{get_entries, put_entries};
 use super::versions::{get_replacements, get_versions, put_replacements, put_versions};
 use crate::background_work::BackgroundWork;
 use crate::causality::{OperationHash, VersionSet};
@@ -59,7 +61,7 @@ use crate::io::SenderState;
 use crate::limits::MAX_PAGE_ENTRIES;
 use crate::merkle::LeafSet;
 use crate::peer::{
-    Compare, GcRequest, GcStep, List, Merge, Page, PeerRequest, PeerResponse, Pull, Rejection, TreeLevel,
+    Compare, GcRequest, GcStep, List, Merge, Page, PeerRequest, PeerResponse, Pull, PulledPage, Rejection, TreeLevel,
 };
 
 const MERGE: u8 = 0x21;
@@ -83,6 +85,7 @@ const PAGE: u8 = 0xa6;
 const GC_RESPONSE: u8 = 0xa7;
 const REPORT: u8 = 0xa8;
 const REPLACED: u8 = 0xa9;
+const PULLED: u8 = 0xaa;
 
 const IS_HINT: u8 = 1;
 const HAS_REPLACED: u8 = 2;
@@ -344,6 +347,10 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
             out.put_u8(PAGE);
             put_page(out, page);
         }
+        PeerResponse::Pulled(page) => {
+            out.put_u8(PULLED);
+            put_pulled_page(out, page);
+        }
         PeerResponse::Gc(bits) => {
             out.put_u8(GC_RESPONSE);
             put_bitmap(out, bits);
@@ -374,6 +381,7 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
         REJECTED => Ok(PeerResponse::Rejected(get_rejection(body)?)),
         DIGESTS => Ok(PeerResponse::Digests(get_digests(body)?)),
         PAGE => Ok(PeerResponse::Page(Box::new(get_page(body)?))),
+        PULLED => Ok(PeerResponse::Pulled(Box::new(get_pulled_page(body)?))),
         GC_RESPONSE => Ok(PeerResponse::Gc(get_bitmap(body)?)),
         ERROR_KIND => Err(get_error(body)?),
         tag => return Err(unknown_tag("response kind", tag)),
@@ -474,10 +482,24 @@ fn get_pull(from: &mut Reader) -> Result<Pull> {
     Ok(Pull { partition, leaves, after, through, known: get_digests(from)?.into(), work })
 }
 
-fn put_page(out: &mut BytesMut, page: &Page) {
+fn put_pulled_page(out: &mut BytesMut, page: &PulledPage) {
     out.put_u16_le(page.pause_ms);
     put_option(out, page.next.as_ref(), put_key);
     put_bitmap(out, &page.matched);
+    put_entries(out, &page.entries);
+}
+
+fn get_pulled_page(from: &mut Reader) -> Result<PulledPage> {
+    Ok(PulledPage {
+        pause_ms: from.u16("pause")?,
+        next: from.option("flags", Reader::key)?,
+        matched: get_bitmap(from)?,
+        entries: get_entries(from)?,
+    })
+}
+
+fn put_page(out: &mut BytesMut, page: &Page) {
+    put_option(out, page.next.as_ref(), put_key);
     put_list(out, page.entries.iter(), |out, (key, versions)| {
         put_key(out, key);
         put_versions(out, versions);
@@ -486,9 +508,7 @@ fn put_page(out: &mut BytesMut, page: &Page) {
 
 fn get_page(from: &mut Reader) -> Result<Page> {
     Ok(Page {
-        pause_ms: from.u16("pause")?,
         next: from.option("flags", Reader::key)?,
-        matched: get_bitmap(from)?,
         entries: from
             .list("entries", MAX_PAGE_ENTRIES, 2 + 1 + 1, |from| Ok((from.key()?, Arc::new(get_versions(from)?))))?,
     })

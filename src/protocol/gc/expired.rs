@@ -49,7 +49,7 @@ impl GarbageCollector {
     ) {
         let mut pending = 0;
         for (key, _) in keys {
-            if !state.keys.is_busy(&key) {
+            if !state.keys.is_busy(state.ring, &key) {
                 state.enqueue(&key, KeyTask::DropValues);
                 pending += 1;
             }

@@ -295,7 +295,7 @@ impl GarbageCollector {
 fn is_collectable(state: &ShardState, key: &Key, versions: &VersionSet) -> bool {
     versions.expires_at().is_some_and(|expires_at| expires_at <= state.cluster_time())
         && state.is_replica(state.ring.partition(key))
-        && !state.keys.is_busy(key)
+        && !state.keys.is_busy(state.ring, key)
         && !state.hints.has_hint(key)
 }
 

@@ -302,6 +302,11 @@ impl MerkleTrees {
         self.total.apply(delta);
     }
 
+    /// Adds keys that the tree of their partition does not cover yet. `added` is the tree of these keys alone.
+    pub fn add_tree(&mut self, partition: Partition, added: &MerkleTree) {
+        self.correct(partition, &MerkleTree::default(), added);
+    }
+
     /// Sets the tree of a partition.
     pub fn insert(&mut self, partition: Partition, tree: MerkleTree) {
         self.total = self.total.replace(self.summary(partition), tree.summary());

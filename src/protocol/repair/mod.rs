@@ -24,6 +24,7 @@ mod session;
 mod status;
 pub(crate) mod sync_proofs;
 mod transfer;
+mod window;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -131,11 +132,15 @@ impl Repair {
         self.anti_entropy.on_tick(state, trees);
         self.cleanup.on_tick(state, trees, self.sessions.values().map(|session| session.partition));
         self.transfers.on_tick(state, trees);
+        self.resume_sessions(state);
+        self.start_sessions(state, trees);
+    }
+
+    fn resume_sessions(&mut self, state: &mut ShardState) {
         let paused = self.sessions.iter().filter(|(_, session)| session.is_paused());
         for id in paused.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.on_session_input(state, id, SessionInput::Tick);
+            self.on_session_input(state, id, SessionInput::Resume);
         }
-        self.start_sessions(state, trees);
     }
 
     /// Passes an input to its repair session, unless the session has already ended.
@@ -148,7 +153,7 @@ impl Repair {
         }
     }
 
-    /// Ends the sessions that were waiting for the WAL records that are now durable.
+    /// Ends or resumes the sessions that were waiting for the WAL records that are now durable.
     pub(crate) fn on_durable(&mut self, state: &mut ShardState) {
         if self.sessions.is_empty() {
             return;
@@ -157,6 +162,7 @@ impl Repair {
         for (_, session) in complete {
             self.end_session(state, &session, Ok(()));
         }
+        self.resume_sessions(state);
     }
 
     /// Records the result of a session. The shard runs the scheduler after the current input.
@@ -173,7 +179,7 @@ impl Repair {
             state.missing.on_copied(partition, peer);
         }
         match session.kind {
-            SessionKind::Transfer if succeeded => self.transfers.complete((partition, peer)),
+            SessionKind::Transfer if succeeded => self.transfers.on_copied((partition, peer)),
             SessionKind::Transfer => {
                 self.transfers.retry_at((partition, peer), state.now.instant + SESSION_BACKOFF.min)
             }

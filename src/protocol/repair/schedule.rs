@@ -13,6 +13,8 @@ use crate::state::continuations::SessionId;
 impl Repair {
     /// Starts the sessions that are due, as far as the limits allow.
     pub(crate) fn start_sessions(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
+        state.watches.retain(|partition| self.sessions.values().any(|session| session.partition == partition));
+        self.transfers.complete_matching(trees);
         while !state.wal_failed && state.has_capacity() {
             let id = SessionId(self.sessions_started + 1);
             let Some(mut session) = self
@@ -34,13 +36,17 @@ impl Repair {
         self.has_free_slot = false;
     }
 
+    /// Picks the next partition to transfer. The first source of a partition sends its data, so the partitions take
+    /// turns over the sources.
     fn next_transfer(&self, state: &ShardState, id: SessionId) -> Option<Session> {
         let kind = SessionKind::Transfer;
         if !self.has_slot(state, kind) {
             return None;
         }
-        let (partition, source) =
-            self.transfers.due(state.now.instant).find(|source| self.can_start(state, kind, *source))?;
+        let ready = || self.transfers.due(state.now.instant).filter(|source| self.can_start(state, kind, *source));
+        let (partition, _) = ready().next()?;
+        let sources: Vec<_> = ready().take_while(|(other, _)| *other == partition).collect();
+        let (_, source) = sources[usize::from(partition.0) % sources.len()];
         Some(Session::new(id, kind, partition, vec![source]))
     }
 

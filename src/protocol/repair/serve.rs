@@ -1,21 +1,17 @@
 //! Serves the Merkle tree comparisons and pull requests of peers.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use sloop_wire::types::Key;
 
 use super::anti_entropy::local_digests;
-use crate::causality::VersionSet;
+use crate::codec::entries::EncodedEntry;
 use crate::io::{Scan, ScanMode, ScanPage, ScanResult};
 use crate::limits::{DIGESTS_SERVED_PER_PAGE, PAGE_BYTES};
 use crate::merkle::{MerkleTrees, combine_digests, key_digest};
-use crate::peer::{Compare, Page, PeerResponse, Pull, Rejection, TreeLevel};
+use crate::peer::{Compare, PeerResponse, Pull, PulledPage, Rejection, TreeLevel};
 use crate::scan::storage_position;
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester, ScanPurpose};
 use crate::state::pending_responses::PendingResponse;
-use crate::throttle::copy_cost;
 
 /// Compares the peer's digest with the local Merkle trees, and returns the local digests if they differ.
 ///
@@ -62,7 +58,7 @@ pub(crate) fn on_pull(state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>
 /// Responds to a pull with the result of its scan.
 pub(crate) fn on_scanned(state: &mut ShardState, requester: Requester, pull: &Pull, result: ScanResult) {
     let response = match result {
-        Ok(scanned) => PeerResponse::Page(Box::new(build_page(state, pull, scanned))),
+        Ok(scanned) => PeerResponse::Pulled(Box::new(build_page(state, pull, scanned))),
         Err(error) if error.is_corrupt => PeerResponse::Rejected(Rejection::NoData),
         Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
@@ -70,27 +66,27 @@ pub(crate) fn on_scanned(state: &mut ShardState, requester: Requester, pull: &Pu
 }
 
 /// Trims a scanned page to the pulled range, and charges it to the throttle.
-fn build_page(state: &mut ShardState, pull: &Pull, scanned: ScanPage) -> Page {
-    let ScanPage { digests, mut entries, mut matched, next, read_bytes } = scanned;
+fn build_page(state: &mut ShardState, pull: &Pull, scanned: ScanPage) -> PulledPage {
+    let ScanPage { digests, encoded: mut entries, mut matched, next, read_bytes, .. } = scanned;
     if !pull.wants_versions() {
         let mut local: Vec<u64> = digests.iter().map(|entry| entry.digest).collect();
         local.sort_unstable();
         matched = pull.known.iter().map(|digest| local.binary_search(digest).is_ok()).collect();
     }
     let through = pull.through.as_ref().map(|through| storage_position(state.ring, through));
-    entries.retain(|(key, versions)| {
-        through.is_none_or(|through| storage_position(state.ring, key) <= through)
-            && !state.fences.is_hidden(key, key_digest(key, versions))
-    });
+    if through.is_some() || state.fences.hidden_count() > 0 {
+        let is_wanted = |entry: &EncodedEntry| {
+            entry.decode().is_ok_and(|(key, versions)| {
+                through.is_none_or(|through| storage_position(state.ring, &key) <= through)
+                    && !state.fences.is_hidden(&key, key_digest(&key, &versions))
+            })
+        };
+        entries = entries.iter().filter(is_wanted).collect();
+    }
     let next = next.filter(|next| through.is_none_or(|through| storage_position(state.ring, next) < through));
     let now = state.now.instant;
     // The bytes that are sent have usually been read too, and must not be charged twice.
-    state.throttle.charge(now, pull.work, read_bytes.max(page_cost(&entries)));
+    state.throttle.charge(now, pull.work, read_bytes.max(entries.bytes() as u64));
     let pause_ms = u16::try_from(state.throttle.peer_pull_delay(now, pull.work).as_millis()).unwrap_or(u16::MAX);
-    Page { entries, matched, next, pause_ms }
-}
-
-/// Returns the throttle cost of copying these entries.
-pub(super) fn page_cost(entries: &[(Key, Arc<VersionSet>)]) -> u64 {
-    entries.iter().map(|(key, versions)| copy_cost(key.as_bytes().len(), versions.bytes())).sum()
+    PulledPage { entries, matched, next, pause_ms }
 }

@@ -4,10 +4,13 @@
 //! For each window, the session sends the digests of its own keys. The peer responds with pages of the keys whose
 //! versions differ, and says which digests it matched. The session merges the pages and pushes the unmatched keys.
 //!
+//! While the local replica is being filled, the keys that it lacks are [ingested in bulk](crate::ingest). A key is
+//! known to be absent if the scan of the window did not find it and it has not been written since.
+//!
 //! A transfer only pulls, and a repair both pulls and pushes. A cleanup pushes each window to every replica in turn,
 //! and then deletes it locally. A session succeeds only once all of its writes are durable.
 
-use std::collections::{BTreeSet, VecDeque, vec_deque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +22,7 @@ use super::PeerReplica;
 use super::anti_entropy::{compare_request, differing_leaves, peer_digests};
 use super::cleanup::may_delete;
 use super::pacing::PeerPacing;
-use super::serve::page_cost;
+use super::window::{SplitPage, Window};
 use crate::background_work::BackgroundWork;
 use crate::causality::VersionSet;
 use crate::event::{FailureReason, SessionKind};
@@ -27,7 +30,7 @@ use crate::ids::Lsn;
 use crate::io::{Cached, KeyDigest, LoadMode, Scan, ScanMode, ScanPage, ScanResult, Unreadable};
 use crate::limits::{DIGESTS_PER_PAGE, MAX_SESSION_KEYS_IN_FLIGHT};
 use crate::merkle::{LeafIndex, LeafSet, MerkleTrees, key_digest};
-use crate::peer::{Page, PeerRequest, PeerResponse, PeerResult, Pull, Traffic, TreeLevel};
+use crate::peer::{PeerRequest, PeerResponse, PeerResult, Pull, PulledPage, Traffic, TreeLevel};
 use crate::scan::storage_position;
 use crate::state::ShardState;
 use crate::state::continuations::{KeyTask, LoadPurpose, RpcPurpose, ScanPurpose, SessionId};
@@ -55,6 +58,8 @@ pub(crate) struct Session {
     exchange: Exchange,
     /// The session's last WAL record.
     last_lsn: Lsn,
+    /// The record of the last ingested page. The next pull waits for it, which bounds the WAL queue.
+    last_ingest: Lsn,
 }
 
 #[derive(Debug)]
@@ -71,26 +76,13 @@ enum Stage {
     AwaitDurable,
 }
 
-/// A range of keys that are exchanged together.
-#[derive(Debug, Default)]
-struct Window {
-    /// Exclusive lower bound.
-    after: Option<Key>,
-    /// Inclusive upper bound, or `None` for the end of the partition.
-    through: Option<Key>,
-    /// The local keys in the window, in storage order.
-    keys: VecDeque<KeyDigest>,
-    /// Keys that a replica may still lack, because they changed during the exchange or are being garbage-collected.
-    skipped_keys: BTreeSet<Key>,
-}
-
 /// The progress of exchanging a window with one peer.
 #[derive(Debug, Default)]
 struct Exchange {
     /// The last key of the previous page.
     cursor: Option<Key>,
     has_last_page: bool,
-    /// Whether the local throttle or the peer's is delaying the next step.
+    /// Whether the next step is waiting for the WAL, the local throttle or the peer's throttle.
     is_paused: bool,
     to_merge: VecDeque<(Key, Arc<VersionSet>)>,
     to_push: VecDeque<Key>,
@@ -115,8 +107,8 @@ pub(crate) enum SessionInput<'a> {
     Delete { key: &'a Key, digest: u64, current: &'a mut KeyVersions },
     /// The store could not read a key to merge or delete.
     ReadFailed(Unreadable),
-    /// Time has passed, so a paused session may be able to continue.
-    Tick,
+    /// Time has passed or records have become durable, so a paused session may be able to continue.
+    Resume,
 }
 
 impl Session {
@@ -134,6 +126,7 @@ impl Session {
             window: Window::default(),
             exchange: Exchange::default(),
             last_lsn: Lsn::default(),
+            last_ingest: Lsn::default(),
         }
     }
 
@@ -169,7 +162,7 @@ impl Session {
             SessionInput::Merged { key, pulled, merged, lsn } => self.on_merged(key, pulled, merged, lsn),
             SessionInput::Delete { key, digest, current } => self.delete_if_unchanged(state, key, digest, current),
             SessionInput::ReadFailed(error) => return Err(error.into()),
-            SessionInput::Tick => {}
+            SessionInput::Resume => {}
         }
         match self.stage {
             Stage::Exchange(index) => self.continue_exchange(state, pacing, index),
@@ -204,6 +197,11 @@ impl Session {
         if self.is_under_replicated { BackgroundWork::Restore } else { self.kind.work(state) }
     }
 
+    /// Whether the session fills a replica that does not serve reads yet, and so probably lacks most keys.
+    fn is_filling(&self, state: &ShardState) -> bool {
+        self.kind != SessionKind::Cleanup && !state.is_readable_replica(self.partition)
+    }
+
     fn send(&self, state: &mut ShardState, request: PeerRequest) {
         let traffic = if self.kind == SessionKind::Transfer { Traffic::Transfer } else { Traffic::Repair };
         state.send(self.peer(), self.partition, request, RpcPurpose::Session(self.id, traffic));
@@ -226,7 +224,7 @@ impl Session {
                 }
                 self.next_window(state, None)
             }
-            (Stage::Exchange(_), Ok(PeerResponse::Page(page))) => self.on_page(state, pacing, *page),
+            (Stage::Exchange(_), Ok(PeerResponse::Pulled(page))) => self.on_page(state, pacing, *page),
             (_, response) => Err(FailureReason::unexpected(self.peer(), &response)),
         }
     }
@@ -246,8 +244,13 @@ impl Session {
             return Err(FailureReason::WalFailed);
         }
         self.stage = Stage::Scan;
-        self.window = Window { after: after.clone(), ..Window::default() };
         let leaves = self.leaves.unwrap_or(LeafSet::ALL);
+        self.window = Window { after: after.clone(), leaves, ..Window::default() };
+        if self.is_filling(state) {
+            state.watch(self.partition);
+        } else {
+            state.watches.retain(|partition| partition != self.partition);
+        }
         let mode = ScanMode::Digests { max: DIGESTS_PER_PAGE };
         let scan = Scan { partition: self.partition, prefix: Bytes::new(), leaves, after, mode };
         state.scan(ScanPurpose::Session(self.id), scan);
@@ -260,7 +263,13 @@ impl Session {
         state.throttle.charge(state.now.instant, self.work(state), read_bytes);
         let is_cleanup = self.kind == SessionKind::Cleanup;
         keys.retain(|entry| {
-            !(state.fences.is_hidden(&entry.key, entry.digest) || (is_cleanup && state.hints.has_hint(&entry.key)))
+            let is_left_out =
+                state.fences.is_hidden(&entry.key, entry.digest) || (is_cleanup && state.hints.has_hint(&entry.key));
+            if is_left_out {
+                // The key must not be mistaken for an absent one.
+                state.watches.on_changed(state.ring, &entry.key);
+            }
+            !is_left_out
         });
         self.has_kept_keys |= keys.len() < scanned;
         self.window.through = next;
@@ -304,6 +313,11 @@ impl Session {
         if self.exchange.in_flight > 0 {
             Ok(())
         } else if !self.exchange.has_last_page {
+            let has_advanced = self.exchange.cursor != self.window.after;
+            if has_advanced && self.is_filling(state) && !state.watches.is_watching(self.partition) {
+                // So many keys were written that the window no longer shows which ones are absent.
+                return self.next_window(state, self.exchange.cursor.clone());
+            }
             self.pull(state, pacing);
             Ok(())
         } else if index + 1 < self.peers.len() {
@@ -320,12 +334,13 @@ impl Session {
         }
     }
 
-    /// Requests the next page from the peer, unless either side is throttled.
+    /// Requests the next page from the peer, unless either side is throttled or the last page is not durable yet.
     fn pull(&mut self, state: &mut ShardState, pacing: &PeerPacing) {
         let now = state.now.instant;
         let work = self.work(state);
         let is_peer_paused = state.peer_core(self.peer_replica()).is_some_and(|peer| pacing.is_paused(peer, work, now));
-        self.exchange.is_paused = is_peer_paused || !state.throttle.allows_more_data(now, work);
+        self.exchange.is_paused =
+            is_peer_paused || !state.is_durable(self.last_ingest) || !state.throttle.allows_more_data(now, work);
         if self.exchange.is_paused {
             return;
         }
@@ -333,7 +348,7 @@ impl Session {
             SessionKind::Cleanup => {
                 self.window.keys.iter().map(|entry| LeafIndex::of(state.ring, &entry.key)).collect()
             }
-            SessionKind::Transfer | SessionKind::Repair => self.leaves.unwrap_or(LeafSet::ALL),
+            SessionKind::Transfer | SessionKind::Repair => self.window.leaves,
         };
         let pull = Pull {
             partition: self.partition,
@@ -350,45 +365,51 @@ impl Session {
         self.send(state, PeerRequest::Pull(Box::new(pull)));
     }
 
-    fn on_page(&mut self, state: &mut ShardState, pacing: &mut PeerPacing, page: Page) -> Result<(), FailureReason> {
-        let Page { entries, matched, next, pause_ms } = page;
-        let ring = state.ring;
-        let offered = self.window.keys_after(ring, self.exchange.cursor.as_ref());
-        let cursor = self.exchange.cursor.as_ref().map(|cursor| storage_position(ring, cursor));
-        let last = next.as_ref().map(|next| storage_position(ring, next));
-        let is_valid = matched.len() == offered.len()
-            && (last.is_none() || last > cursor)
-            && entries.iter().all(|(key, _)| state.ring.partition(key) == self.partition);
-        if !is_valid {
-            return Err(FailureReason::InvalidResponse(self.peer()));
-        }
+    fn on_page(
+        &mut self,
+        state: &mut ShardState,
+        pacing: &mut PeerPacing,
+        page: PulledPage,
+    ) -> Result<(), FailureReason> {
+        let split = self.window.split_page(state, self.partition, self.exchange.cursor.as_ref(), &page);
+        let SplitPage { ingest, to_merge, bytes, cost } = split.ok_or(FailureReason::InvalidResponse(self.peer()))?;
         if self.kind == SessionKind::Transfer {
-            let bytes: usize = entries.iter().map(|(key, versions)| key.as_bytes().len() + versions.bytes()).sum();
-            state.stats.transferred_keys += entries.len() as u64;
-            state.stats.transferred_bytes += bytes as u64;
+            state.stats.transferred_keys += page.entries.len() as u64;
+            state.stats.transferred_bytes += bytes;
         } else {
-            state.stats.repair_keys_pulled += entries.len() as u64;
-            for (KeyDigest { key, .. }, is_matched) in offered.zip(matched) {
-                let position = storage_position(ring, key);
-                let is_covered = last.is_none_or(|last| position <= last);
-                let is_on_page =
-                    || entries.binary_search_by_key(&position, |(key, _)| storage_position(ring, key)).is_ok();
-                // Keys on the page are not pushed here, because merging them will show whether the peer lacks anything.
-                if is_covered && !is_matched && !is_on_page() {
-                    self.exchange.to_push.push_back(key.clone());
-                }
-            }
+            state.stats.repair_keys_pulled += page.entries.len() as u64;
+            self.queue_unmatched_keys(state.ring, &page, &to_merge);
         }
         let work = self.work(state);
-        state.throttle.charge(state.now.instant, work, page_cost(&entries));
+        state.throttle.charge(state.now.instant, work, cost);
         if let Some(peer) = state.peer_core(self.peer_replica()) {
-            pacing.on_page(peer, work, Duration::from_millis(pause_ms.into()), state.now.instant);
+            pacing.on_page(peer, work, Duration::from_millis(page.pause_ms.into()), state.now.instant);
         }
-        self.has_copied |= !entries.is_empty();
-        self.exchange.to_merge.extend(entries);
-        self.exchange.has_last_page = next.is_none();
-        self.exchange.cursor = next;
+        if let Some(ingest) = ingest {
+            self.last_lsn = state.append_ingest(ingest);
+            self.last_ingest = self.last_lsn;
+        }
+        self.has_copied |= !page.entries.is_empty();
+        self.exchange.to_merge.extend(to_merge);
+        self.exchange.has_last_page = page.next.is_none();
+        self.exchange.cursor = page.next;
         Ok(())
+    }
+
+    /// Queues a push for each local key in the range of a page that the peer did not match. The keys in `to_merge` are
+    /// left out, because merging them will show whether the peer lacks anything.
+    fn queue_unmatched_keys(&mut self, ring: Ring, page: &PulledPage, to_merge: &[(Key, Arc<VersionSet>)]) {
+        let offered = self.window.keys_after(ring, self.exchange.cursor.as_ref());
+        for (KeyDigest { key, .. }, is_matched) in offered.zip(&page.matched) {
+            let position = storage_position(ring, key);
+            let is_covered = page.next.as_ref().is_none_or(|last| position <= storage_position(ring, last));
+            if is_covered
+                && !is_matched
+                && to_merge.binary_search_by_key(&position, |(other, _)| storage_position(ring, other)).is_err()
+            {
+                self.exchange.to_push.push_back(key.clone());
+            }
+        }
     }
 
     fn merge(&mut self, state: &mut ShardState, key: &Key, pulled: Arc<VersionSet>) {
@@ -459,18 +480,5 @@ impl Session {
             state.stats.unowned_keys_removed += 1;
             self.last_lsn = state.append_removal(key.clone(), &versions);
         }
-    }
-}
-
-impl Window {
-    fn keys_after(&self, ring: Ring, cursor: Option<&Key>) -> vec_deque::Iter<'_, KeyDigest> {
-        let cursor = cursor.map(|cursor| storage_position(ring, cursor));
-        self.keys.range(self.keys.partition_point(|entry| Some(storage_position(ring, &entry.key)) <= cursor)..)
-    }
-
-    fn digest_of(&self, ring: Ring, key: &Key) -> Option<u64> {
-        let position = storage_position(ring, key);
-        let index = self.keys.binary_search_by_key(&position, |entry| storage_position(ring, &entry.key)).ok()?;
-        Some(self.keys[index].digest)
     }
 }

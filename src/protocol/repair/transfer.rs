@@ -2,9 +2,11 @@
 //! each partition that its node gains from every old replica that has not been removed from the cluster.
 //!
 //! There is one repair session per partition and source, which starts once all members are known to write to both
-//! layouts. Progress is not persisted: after a restart, the key digests show what has already arrived.
+//! layouts. The first one copies the data, which is [ingested in bulk](crate::ingest), and the others copy what the
+//! first source lacked. Progress is not persisted: after a restart, the Merkle trees show what has already arrived.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use sloop_hedging::peers::PeerCore;
@@ -33,6 +35,10 @@ pub(crate) struct Transfers {
     corrupt_sources: BTreeSet<PeerReplica>,
     /// For each peer core, the partitions to copy whose Merkle roots have not been compared yet.
     awaiting_root_check: BTreeMap<PeerCore, Vec<Partition>>,
+    /// The roots that the sources had during this step. A source is complete once the local root equals its root.
+    source_roots: BTreeMap<PeerReplica, u64>,
+    /// Partitions that have been copied from a source since their roots were last compared with `source_roots`.
+    copied: Vec<Partition>,
     /// Root comparisons in flight, keyed by their first partition and the source node.
     root_checks: BTreeMap<PeerReplica, TransferCheck>,
 }
@@ -94,7 +100,25 @@ impl Transfers {
             if remote_roots.get(i) == Some(&check.local_roots[i]) {
                 self.complete((*partition, node));
             } else {
+                self.source_roots.extend(remote_roots.get(i).map(|root| ((*partition, node), *root)));
                 self.retry_at((*partition, node), now);
+            }
+        }
+    }
+
+    /// Records that a session has copied a partition from one source, and that the data is durable.
+    pub(super) fn on_copied(&mut self, source: PeerReplica) {
+        self.complete(source);
+        self.copied.push(source.0);
+    }
+
+    /// Completes the other sources of the copied partitions if they held exactly what this shard has now.
+    pub(super) fn complete_matching(&mut self, trees: &MerkleTrees) {
+        while let Some(partition) = self.copied.pop() {
+            let local_root = trees.summary(partition).root;
+            let matching = self.source_roots.extract_if(sources_of(partition), |_, root| *root == local_root);
+            for (source, _) in matching.collect::<Vec<_>>() {
+                self.complete(source);
             }
         }
     }
@@ -103,7 +127,7 @@ impl Transfers {
         self.remaining.iter().filter(move |(_, not_before)| now >= **not_before).map(|(source, _)| *source)
     }
 
-    pub(super) fn complete(&mut self, source: PeerReplica) {
+    fn complete(&mut self, source: PeerReplica) {
         self.remaining.remove(&source);
         self.corrupt_sources.remove(&source);
     }
@@ -128,10 +152,15 @@ impl Transfers {
             return change.step == ChangeStep::Read;
         }
         self.remaining.keys().all(|&(partition, node)| {
-            let corrupt_sources = self.corrupt_sources.range((partition, NodeId(0))..=(partition, NodeId(u64::MAX)));
+            let corrupt_sources = self.corrupt_sources.range(sources_of(partition));
             self.corrupt_sources.contains(&(partition, node)) && corrupt_sources.count() < usize::from(state.quorums.w)
         })
     }
+}
+
+/// Returns the range of all possible sources of a partition.
+fn sources_of(partition: Partition) -> RangeInclusive<PeerReplica> {
+    (partition, NodeId(0))..=(partition, NodeId(u64::MAX))
 }
 
 /// Returns the replicas that this node must copy a partition from.

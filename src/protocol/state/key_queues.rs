@@ -7,16 +7,18 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use sloop_wire::ring::Partition;
+use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 use smallvec::SmallVec;
 
 use super::ShardState;
 use super::continuations::{KeyTask, LoadPurpose, Requester};
 use crate::causality::{Operation, Replacement, Version, VersionSet};
+use crate::codec::entries::EncodedEntry;
 use crate::dedup::DedupTable;
 use crate::gc_queue::Deletion;
 use crate::ids::{LoadId, Lsn};
+use crate::ingest::{Ingest, Run};
 use crate::io::{Append, Cached, Effect, LoadMode, Mutation};
 use crate::merkle::LeafDelta;
 use crate::table::Table;
@@ -39,6 +41,8 @@ pub(crate) struct KeyQueues {
     busy_keys: Table<Key, BusyKey>,
     /// The keys of unsynced records, by LSN. A key may leave `busy_keys` once its record is durable.
     unsynced_keys: VecDeque<(Lsn, Key)>,
+    /// The runs of unsynced ingestions, by LSN. Their keys are busy too, but have no entries in `busy_keys`.
+    unsynced_runs: VecDeque<(Lsn, Arc<Run>)>,
     /// Requests that are waiting for an fsync, by LSN.
     fsync_waiters: VecDeque<(Lsn, Requester)>,
     /// Entries that unsynced records add to the garbage collection queues, by LSN.
@@ -61,6 +65,7 @@ impl KeyQueues {
         KeyQueues {
             busy_keys: Table::new(seed),
             unsynced_keys: VecDeque::new(),
+            unsynced_runs: VecDeque::new(),
             fsync_waiters: VecDeque::new(),
             unsynced_deletions: VecDeque::new(),
             last_lsn: Lsn::default(),
@@ -79,8 +84,15 @@ impl KeyQueues {
         self.durable_lsn
     }
 
-    pub(crate) fn is_busy(&self, key: &Key) -> bool {
-        self.busy_keys.contains(key)
+    /// Whether a key is being loaded, or has versions that are not durable yet.
+    pub(crate) fn is_busy(&self, ring: Ring, key: &Key) -> bool {
+        self.busy_keys.contains(key) || self.find_in_runs(ring, key).is_some()
+    }
+
+    /// Looks up a key in the unsynced ingestions.
+    #[inline]
+    fn find_in_runs(&self, ring: Ring, key: &Key) -> Option<(Lsn, EncodedEntry<'_>)> {
+        self.unsynced_runs.iter().rev().find_map(|(lsn, run)| Some((*lsn, run.find(ring, key)?)))
     }
 
     /// Removes and returns the tasks of a key that the store has just loaded.
@@ -111,6 +123,7 @@ impl KeyQueues {
         assert!(through <= self.last_lsn, "only appended records can be fsynced");
         self.durable_lsn = through;
         self.dedup.on_durable(through);
+        self.unsynced_runs.retain(|(lsn, _)| *lsn > through);
         while let Some((lsn, key)) = self.unsynced_keys.pop_front_if(|(lsn, _)| *lsn <= through) {
             self.busy_keys.remove_if(&key, |busy| matches!(busy, BusyKey::Appended(_, newest) if *newest == lsn));
         }
@@ -132,6 +145,7 @@ impl KeyQueues {
     pub(crate) fn on_wal_failed(&mut self) -> Vec<Requester> {
         self.dedup.on_wal_failed();
         self.unsynced_keys.clear();
+        self.unsynced_runs.clear();
         self.busy_keys.retain(|busy| matches!(busy, BusyKey::Loading(_)));
         std::mem::take(&mut self.fsync_waiters).into_iter().map(|(_, requester)| requester).collect()
     }
@@ -164,7 +178,7 @@ impl KeyQueues {
 
     /// Returns the number of entries in all tables.
     pub(crate) fn len(&self) -> usize {
-        self.busy_keys.len() + self.unsynced_keys.len() + self.fsync_waiters.len()
+        self.busy_keys.len() + self.unsynced_keys.len() + self.unsynced_runs.len() + self.fsync_waiters.len()
     }
 }
 
@@ -174,7 +188,10 @@ impl ShardState {
         match (self.keys.busy_keys.get(key), cached) {
             (Some(BusyKey::Appended(newest, _)), _) => Cached::Hit(newest.clone()),
             (Some(BusyKey::Loading(_)), _) => Cached::Miss,
-            (None, cached) => cached,
+            (None, cached) => match self.keys.find_in_runs(self.ring, key) {
+                Some((_, entry)) => Cached::Hit(Some(Run::decode(entry).1)),
+                None => cached,
+            },
         }
     }
 
@@ -184,7 +201,8 @@ impl ShardState {
             return queue.push_back(task);
         }
         let previous = self.keys.busy_keys.insert(key.clone(), BusyKey::Loading([task].into()));
-        assert!(previous.is_none(), "a key with unsynced versions must not be loaded from disk");
+        let is_synced = previous.is_none() && self.keys.find_in_runs(self.ring, key).is_none();
+        assert!(is_synced, "a key with unsynced versions must not be loaded from disk");
         self.load(LoadPurpose::KeyTasks(key.clone()), key.clone(), LoadMode::Head);
     }
 
@@ -322,7 +340,7 @@ impl ShardState {
     pub(crate) fn lsn_of(&self, key: &Key) -> Lsn {
         match self.keys.busy_keys.get(key) {
             Some(BusyKey::Appended(_, lsn)) => *lsn,
-            _ => Lsn::default(),
+            _ => self.keys.find_in_runs(self.ring, key).map_or(Lsn::default(), |(lsn, _)| lsn),
         }
     }
 
@@ -340,10 +358,51 @@ impl ShardState {
                 self.throttle.credit_gc();
             }
         }
+        self.watches.on_changed(self.ring, &key);
         let previous = self.keys.busy_keys.insert(key.clone(), BusyKey::Appended(versions, lsn));
         assert!(!matches!(previous, Some(BusyKey::Loading(_))), "a key must not change while it is being loaded");
         self.keys.unsynced_keys.push_back((lsn, key.clone()));
         self.effects.push(Effect::Append(Append { lsn, key, mutation }));
+        lsn
+    }
+
+    /// Starts to track which keys of a partition differ from what a scan that starts now will find.
+    pub(crate) fn watch(&mut self, partition: Partition) {
+        let KeyQueues { unsynced_keys, unsynced_runs, .. } = &self.keys;
+        let keys = unsynced_keys.iter().map(|(_, key)| key).filter(|key| self.ring.partition(key) == partition);
+        let runs = unsynced_runs.iter().filter(|(_, run)| run.partition() == partition);
+        let ingested = runs.flat_map(|(_, run)| run.entries().iter()).map(|entry| Run::decode(entry).0);
+        self.watches.start(partition, keys.cloned().chain(ingested));
+    }
+
+    /// Whether a key is idle, and has not changed since [`ShardState::watch`] was called for its partition.
+    pub(crate) fn is_unchanged(&self, key: &Key) -> bool {
+        self.watches.is_unchanged(self.ring, key) && !self.keys.busy_keys.contains(key)
+    }
+
+    /// Does the checks of [`ShardState::merge`] for a key that this shard does not have. Returns the operations that
+    /// `versions` replaced, or `None` if the versions cannot be stored as they are and have to be merged.
+    pub(crate) fn prepare_ingest(&mut self, key: &Key, versions: &VersionSet) -> Option<SmallVec<[Replacement; 1]>> {
+        self.detect_rollback(versions);
+        let mut replaced = versions.replacements(versions, None);
+        self.retain_unrecorded(key, &mut replaced, None, versions);
+        (!self.wal_failed && self.duplicates_of_replaced(key, versions, &replaced).is_empty()).then_some(replaced)
+    }
+
+    /// Appends keys that this shard does not have and that are not busy, in one record.
+    pub(crate) fn append_ingest(&mut self, ingest: Ingest) -> Lsn {
+        for (key, replacement) in &ingest.replaced {
+            self.record_replaced(key, &[*replacement]);
+        }
+        let key = Key::new(ingest.run.first().1).expect("the keys of a run are valid");
+        let lsn = self.next_lsn(&key);
+        for (_, deletion, _) in &ingest.queued {
+            self.keys.unsynced_deletions.push_back((lsn, ingest.run.partition(), *deletion));
+            self.throttle.credit_gc();
+        }
+        self.stats.ingested_keys += ingest.run.entries().len() as u64;
+        self.keys.unsynced_runs.push_back((lsn, Arc::clone(&ingest.run)));
+        self.effects.push(Effect::Append(Append { lsn, key, mutation: Mutation::Ingest(Arc::new(ingest)) }));
         lsn
     }
 

@@ -10,6 +10,7 @@ pub(crate) mod key_queues;
 pub(crate) mod pending_responses;
 pub(crate) mod config;
 mod store_reads;
+mod watches;
 pub(crate) mod continuations;
 pub(crate) mod request_table;
 
@@ -35,6 +36,7 @@ use sloop_wire::message::{Outcome, Reply, ServerError};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, Now, WallTime};
 use store_reads::StoreReads;
+use watches::Watches;
 
 use super::causality::{ContextKey, VersionSet};
 use super::event::Event;
@@ -69,6 +71,7 @@ pub(crate) struct ShardState {
     /// saturated.
     pub(crate) is_saturated: bool,
     pub(crate) keys: KeyQueues,
+    pub(crate) watches: Watches,
     pub(crate) hints: HintTable,
     pub(crate) peers: PeerTracker,
     pub(crate) sync_proofs: SyncProofs,
@@ -116,6 +119,7 @@ impl ShardState {
             wal_failed: false,
             is_saturated: false,
             keys: KeyQueues::new(seed, DedupTable::new(now.instant, config.dedup_capacity, seed, &dedup_entries)),
+            watches: Watches::default(),
             hints,
             peers: PeerTracker::default(),
             sync_proofs: SyncProofs::default(),

@@ -19,7 +19,7 @@ pub(super) type Metric<T> = (&'static str, &'static str, Getter<T>);
 /// The name, help text and label name of a metric that has one label besides `core`.
 type Family = (&'static str, &'static str, &'static str);
 
-const COUNTERS: [Metric<Stats>; 18] = [
+const COUNTERS: [Metric<Stats>; 19] = [
     ("sloop_quorum_failures_total", "Requests that failed to reach their quorum.", |stats| stats.quorum_failures),
     ("sloop_requests_forwarded_total", "Requests forwarded to a replica of the key.", |stats| stats.forwarded),
     ("sloop_stale_reads_total", "Reads that found a stale replica.", |stats| stats.stale_reads),
@@ -42,6 +42,7 @@ const COUNTERS: [Metric<Stats>; 18] = [
     ("sloop_rollbacks_detected_total", "Rollbacks of the local disk detected.", |stats| stats.rollbacks),
     ("sloop_leaves_repaired_total", "Divergent Merkle leaves that are in sync again.", |stats| stats.leaves_synced),
     ("sloop_transfer_bytes_total", "Bytes received for layout changes.", |stats| stats.transferred_bytes),
+    ("sloop_ingested_keys_total", "Keys from other replicas that were stored in bulk.", |stats| stats.ingested_keys),
     ("sloop_cleanup_keys_deleted_total", "Keys deleted from partitions that have moved away.", |stats| {
         stats.unowned_keys_removed
     }),

@@ -121,6 +121,7 @@ fn value_bytes(response: &PeerResponse) -> usize {
         PeerResponse::Stored | PeerResponse::DigestMatch | PeerResponse::Rejected(_) => 0,
         PeerResponse::Digests(_) | PeerResponse::Gc(_) => 0,
         PeerResponse::Page(page) => page.entries.iter().map(|(_, versions)| versions.bytes()).sum(),
+        PeerResponse::Pulled(page) => page.entries.bytes(),
         PeerResponse::Versions(versions) | PeerResponse::Report(versions) => {
             versions.as_ref().map_or(0, |versions| versions.bytes())
         }

@@ -250,6 +250,7 @@ impl Model {
                 node_model.data.insert(append.key.clone(), Arc::clone(merged));
             }
             Mutation::Remove { .. } => node_model.drop_key(&append.key),
+            Mutation::Ingest(_) => unreachable!("the worker splits an ingestion by key"),
             Mutation::Replaced(_) => {}
             Mutation::Hint(hint) => {
                 node_model.hints.insert((append.key.clone(), hint.target), *hint);

@@ -11,6 +11,7 @@ use sloop_protocol::ring::View;
 use sloop_protocol::shard::Shard;
 use sloop_store::Engine;
 use sloop_wire::message::Outcome;
+use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{CoreId, Instant, Key};
 
 use super::model::{Call, Model, PartitionAccess, RecoveredState};
@@ -48,6 +49,8 @@ pub(crate) enum Observation<'a> {
     PeerResponse { node: NodeIndex, access: PartitionAccess, response: &'a PeerResponse },
     /// A node switches to a new view.
     ViewChanged { node: NodeIndex, view: &'a View },
+    /// A shard reports that it has completed the transfer step of the change to this layout.
+    Transferred { node: NodeIndex, core: CoreId, layout: LayoutId },
     /// A node has restarted and recovered this state.
     Restarted { node: NodeIndex, recovered: &'a RecoveredState },
     /// A shard is about to resume from a pause.

@@ -3,15 +3,18 @@
 //! sampling.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer;
 use sloop_protocol::ids::{PeerRequestId, RequestId, ScanId, TicketId};
-use sloop_protocol::io::{Append, Effect, Effects, Input, Scan, SenderState};
+use sloop_protocol::ingest::Run;
+use sloop_protocol::io::{Append, Effect, Effects, Input, Mutation, Scan, SenderState};
 use sloop_protocol::limits::LATENCY_OBJECTIVE;
 use sloop_protocol::peer::{PeerRequest, PeerResponse, RpcError};
 use sloop_protocol::queueing_delay::QueueingDelay;
+use sloop_protocol::ring::ChangeStep;
 use sloop_protocol::shard::Shard;
 use sloop_store::driver::{
     BUSY_TICK, IDLE_TICK, is_load_sampled, peer_request_deadline, peer_timeout_ms, request_deadline,
@@ -391,12 +394,18 @@ impl SimWorker {
             Effect::SaveClock { time, flush } => self.driver.engine.save_clock(time, flush),
             Effect::StepCompleted { layout: layout_id, step } => {
                 env.coverage.record_change_step(step);
+                if step == ChangeStep::Transfer {
+                    let CoreAddr { node, core, .. } = self.addr;
+                    env.checker.observe(env.now, &Observation::Transferred { node, core, layout: layout_id });
+                }
                 self.notify_members(MembersEvent::Reached(self.addr.core, layout_id, step), env);
             }
             Effect::Append(append) => {
-                env.checker.on_append(env.now, self.addr.node, self.driver.shard.view(), &append);
+                for append in split_by_key(&append) {
+                    env.checker.on_append(env.now, self.addr.node, self.driver.shard.view(), &append);
+                    self.unsynced.push_back(append);
+                }
                 env.coverage.record_append(&append);
-                self.unsynced.push_back(append.clone());
                 self.driver.engine.append(append);
             }
             Effect::Restored { partition } => self.restored.push(partition),
@@ -510,4 +519,15 @@ impl SimWorker {
             }
         }
     }
+}
+
+/// Returns one append for each key that `append` changes. The checker sees an ingestion as a merge of each of its keys
+/// into nothing, and so detects the loss of any versions that the node did have.
+fn split_by_key(append: &Append) -> Vec<Append> {
+    let Mutation::Ingest(ingest) = &append.mutation else { return vec![append.clone()] };
+    let merges = ingest.run.entries().iter().map(Run::decode).map(|(key, versions)| {
+        let mutation = Mutation::merge(&key, None, Arc::clone(&versions), versions);
+        Append { lsn: append.lsn, key, mutation }
+    });
+    merges.collect()
 }

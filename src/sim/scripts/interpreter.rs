@@ -146,6 +146,9 @@ impl Script {
             ["fill", "the", "disk", "of", nodes @ ..] => {
                 self.each(nodes, |world, index| world.cluster.nodes[index].store.is_full = true)
             }
+            ["delay", "the", "fsyncs", "of", node, "by", time] => {
+                self.each(&[node], |world, index| world.cluster.nodes[index].store.fsync_delay = duration(time))
+            }
             ["corrupt", key, "at", node] => self.corrupt(key, node),
             ["clock", "of", node, "is", time, "ahead"] => {
                 let ahead = i64::try_from(duration(time).as_millis()).expect("a short time");

@@ -76,6 +76,31 @@ fn write_is_readable_only_once_durable() {
 }
 
 #[test]
+fn scans_find_ingested_keys_without_entries() {
+    let (mut engine, mut shard) = setup();
+    let keys = (0..400).map(|n| key(&format!("{}{n}", ["a", "b"][n % 2])));
+    let mut keys: Vec<Key> = keys.filter(|key| ring().partition(key) == Partition(0)).collect();
+    keys.sort_by_key(|key| crate::PartitionKey::of(ring(), key));
+    for page in keys.chunks(10) {
+        write(&mut engine, shard.ingest(page, &with_value(b"1")));
+    }
+    assert_eq!((engine.memtable.keys(), engine.summary().keys), (0, keys.len() as u64));
+
+    let modes = [ScanMode::Digests { max: 100 }, ScanMode::WithoutValues { max_live: 100, max_bytes: 100_000 }];
+    for mode in modes {
+        for after in keys.iter().cloned().map(Some).chain([None]) {
+            for (prefix, leaves) in [("", LeafSet::ALL), ("b", LeafSet::ALL), ("", LeafSet(0x0f0f_0f0f_0f0f_0f0f))] {
+                let (prefix, after, mode) = (prefix.into(), after.clone(), mode.clone());
+                let scan = Scan { partition: Partition(0), prefix, leaves, after, mode };
+                let mut expected: Vec<&Key> = keys.iter().filter(|key| scan.covers(ring(), key)).collect();
+                expected.sort_by_key(|key| scan.position(ring(), key));
+                assert!(engine.scan_unflushed(&scan).iter().map(|found| &found.key).eq(expected), "{scan:?}");
+            }
+        }
+    }
+}
+
+#[test]
 fn key_stays_readable_during_flush() {
     let (mut engine, mut shard) = setup();
     let append = shard.insert("a", b"1");
@@ -277,7 +302,7 @@ fn scan_takes_one_page_of_unflushed_keys() {
     let name = |n: u32| format!("{{tag}}{n:02}");
     let mode = ScanMode::WithoutValues { max_live: 3, max_bytes: usize::MAX };
     let page = Scan { after: Some(key(&name(10))), mode, ..scan(ring().partition(&key("{tag}")), "{tag}") };
-    assert!(engine.is_empty_listing(&page));
+    assert!(engine.is_empty_scan(&page));
     for (first, expected) in [(0, [12, 15, 18, 21]), (1, [12, 13, 15, 16]), (2, [11, 12, 13, 14])] {
         for n in (first..24).step_by(3).rev() {
             write(&mut engine, shard.insert(&name(n), b"v"));
@@ -287,7 +312,7 @@ fn scan_takes_one_page_of_unflushed_keys() {
         engine.checkpoint();
         engine.next_flush(NOW);
     }
-    assert!(!engine.is_empty_listing(&page));
+    assert!(!engine.is_empty_scan(&page));
 }
 
 #[test]

@@ -8,15 +8,19 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use sloop_protocol::ReplacedOperation;
+use sloop_protocol::codec::entries::EncodedEntry;
 use sloop_protocol::codec::versions::{encode_head, encode_versions};
 use sloop_protocol::ids::{LogId, Lsn};
+use sloop_protocol::ingest::Run;
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::{LeafIndex, MerkleTree};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId, WallTime};
 
+use super::runs::Runs;
 pub use super::slab::StoredVersions;
 use super::slab::{Entry, Pages, Slot};
 use crate::dedup::{BlockId, StoredBlock};
@@ -28,6 +32,9 @@ use crate::{FlushedPositions, TreeId, TreeMap};
 /// Memory overhead per key beyond its slot, in bytes: its entry in a growing `Vec`, its share of the memtable's index,
 /// and its share of fjall's buffers during the flush.
 const KEY_OVERHEAD_BYTES: u64 = 48;
+
+/// Memory overhead per key of a run, in bytes: its share of fjall's buffers during the flush.
+const RUN_KEY_OVERHEAD_BYTES: usize = 16;
 
 /// Memory overhead per hint, dedup block or large key, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 192;
@@ -54,6 +61,8 @@ pub struct Flush {
     slots: Vec<Vec<LeafSlot>>,
     /// The slab pages that contain these slots.
     pages: Pages,
+    /// The keys that were ingested in bulk. A slot replaces the entry of its key in a run.
+    pub(super) runs: Runs,
     keys: usize,
     /// The keys that are or were large, by LSM key, each with whether it is large now. The flush writes or deletes the
     /// entries that hold their values.
@@ -96,16 +105,32 @@ impl Flush {
     /// Adds a key that is not in the flush yet, whose entry of `bytes` is in `slot`. Returns the key's position within
     /// its partition.
     pub(crate) fn add_key(&mut self, partition: Partition, pages: &Pages, (leaf, slot): LeafSlot, bytes: u64) -> u32 {
-        let partition = usize::from(partition.0);
-        if self.slots.len() <= partition {
-            self.slots.resize_with(partition + 1, Vec::new);
-        }
         self.pages.share(pages, slot);
         self.bytes += KEY_OVERHEAD_BYTES + bytes;
         self.keys += 1;
-        let slots = &mut self.slots[partition];
+        let slots = self.slots_mut(partition);
         slots.push((leaf, slot));
         u32::try_from(slots.len() - 1).expect("a partition has fewer than 2^32 dirty keys")
+    }
+
+    /// Adds a run and returns true, unless it does not follow the earlier runs of its partition.
+    pub(super) fn try_add_run(&mut self, run: &Arc<Run>) -> bool {
+        let is_added = self.runs.try_push(run);
+        if is_added {
+            self.keys += run.entries().len();
+            self.bytes += (run.bytes() + RUN_KEY_OVERHEAD_BYTES * run.entries().len()) as u64;
+            // `partitions` visits only the partitions that have a list of slots.
+            self.slots_mut(run.partition());
+        }
+        is_added
+    }
+
+    fn slots_mut(&mut self, partition: Partition) -> &mut Vec<LeafSlot> {
+        let index = usize::from(partition.0);
+        if self.slots.len() <= index {
+            self.slots.resize_with(index + 1, Vec::new);
+        }
+        &mut self.slots[index]
     }
 
     /// Updates the slot of the key at `position` within `partition`.
@@ -134,7 +159,8 @@ impl Flush {
 
     /// Returns the partitions that have keys in this flush.
     pub fn partitions(&self) -> impl Iterator<Item = Partition> {
-        (0..).map(Partition).zip(&self.slots).filter(|(_, slots)| !slots.is_empty()).map(|(partition, _)| partition)
+        let all = (0..).map(Partition).take(self.slots.len());
+        all.filter(|partition| !self.slots_of(*partition).is_empty() || self.runs.contains(*partition))
     }
 
     /// Adds the operations that a WAL record replaced to the current dedup block. Records must be added in order.
@@ -336,7 +362,12 @@ impl Flush {
         let key_at = |range: &Range<usize>| &key_bytes[range.clone()];
         sorted.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| key_at(&a.1).cmp(key_at(&b.1))));
         let mut key = Vec::new();
+        let mut ingested = self.runs.iter_from(partition, (LeafIndex(0), &[])).peekable();
         for (_, range, (leaf, entry)) in &sorted {
+            let position = (*leaf, key_at(range));
+            let before = std::iter::from_fn(|| ingested.next_if(|(leaf, other)| (*leaf, other.key) < position));
+            encode_ingested(partition, before, &mut key, &mut put)?;
+            ingested.next_if(|(_, replaced)| replaced.key == position.1);
             key.clear();
             keyspace::put_data_key(&mut key, partition, *leaf, key_at(range));
             let is_large = self.large_keys.get(&key).copied();
@@ -349,7 +380,7 @@ impl Flush {
                 values.push((keyspace::values_key(&key), large));
             }
         }
-        Ok(())
+        encode_ingested(partition, ingested, &mut key, put)
     }
 
     fn put_hint(&mut self, key: Vec<u8>, counted: Option<bool>) {
@@ -358,6 +389,21 @@ impl Flush {
             self.bytes += bytes;
         }
     }
+}
+
+/// Encodes entries of a partition's runs. `key` is scratch space.
+fn encode_ingested<'a, E>(
+    partition: Partition,
+    entries: impl Iterator<Item = (LeafIndex, EncodedEntry<'a>)>,
+    key: &mut Vec<u8>,
+    mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>,
+) -> Result<(), E> {
+    for (leaf, entry) in entries {
+        key.clear();
+        keyspace::put_data_key(key, partition, leaf, entry.key);
+        put(key, Some(entry.versions))?;
+    }
+    Ok(())
 }
 
 /// Returns a key's leaf and first 15 bytes as an integer with the same sort order, which is faster to compare.

@@ -162,6 +162,7 @@ proptest! {
             let Ok(page) = read_page(&tree, RING, &scan, newer.clone());
             let expected = Scanner::read(RING, &scan, &data);
             prop_assert_eq!((&page.digests, &page.entries), (&expected.digests, &expected.entries));
+            prop_assert_eq!(&page.encoded, &expected.encoded);
             prop_assert_eq!(&page.next, &expected.next);
             scan.after = page.next;
             if scan.after.is_none() {

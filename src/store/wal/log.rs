@@ -382,6 +382,7 @@ fn memory_usage(append: &Append) -> u64 {
             let versions = VERSION * (incoming.as_slice().len() + merged.as_slice().len());
             incoming.bytes() + RANGE * merged.history().ranges().len() + versions + REPLACED * replaced.len()
         }
+        Mutation::Ingest(ingest) => ingest.bytes(),
         Mutation::Replaced(replaced) => REPLACED * replaced.len(),
         Mutation::Remove { .. } | Mutation::Hint(_) | Mutation::HintDelivered { .. } => 0,
     };

@@ -1,4 +1,4 @@
-//! The format of a WAL record, which holds one mutation of a key.
+//! The format of a WAL record, which holds one mutation.
 //!
 //! ```text
 //!  0        4        8          16     17
@@ -13,12 +13,13 @@
 //! kind 5, delivered:    key length u16, key, node u64                    the hint for that node was delivered
 //! kind 6, drop:         key length u16, key, leaf delta                  the key is removed, without a tombstone
 //! kind 7, replaced:     key length u16, key, replacements                these operations on the key were replaced
+//! kind 8, ingest:       key length u16, first key, entries               adds keys of one partition that were absent
 //!
 //! leaf delta:           digest u64, contents u4, length u4, bytes,       the change to the partition's Merkle tree
 //!                       [queued at varint]                               and to its garbage collection queues
 //! ```
-//! Integers are little-endian. Versions and replacements use the same encoding as on the network. `counted` is 1 if the
-//! hint counted towards W.
+//! Integers are little-endian. Versions, entries and replacements use the same encoding as on the network. `counted` is
+//! 1 if the hint counted towards W.
 //!
 //! In a leaf delta, `contents` describes the key before (2 bits) and after (the next 2 bits): 0 absent, 1 a value that
 //! never expires, 2 only expiring values, 3 only tombstones. The upper half of that byte is the length of `bytes`, the
@@ -30,6 +31,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use sloop_protocol::causality::{Replacement, VersionSet};
+use sloop_protocol::codec::entries::{EncodedEntry, get_entries, put_entries};
 use sloop_protocol::codec::versions;
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::{Append, Hint, Mutation};
@@ -55,6 +57,7 @@ pub(crate) const HINT: u8 = 4;
 pub(crate) const DELIVERED: u8 = 5;
 pub(crate) const DROP: u8 = 6;
 const REPLACED: u8 = 7;
+const INGEST: u8 = 8;
 
 /// A decoded WAL record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +72,13 @@ pub enum Record {
         is_full_state: bool,
         /// The change to the partition's Merkle tree.
         leaf_delta: LeafDelta,
+    },
+    /// Keys of one partition that were absent, and were added in bulk.
+    Ingest {
+        /// The first key.
+        key: Key,
+        /// All keys, with their full state.
+        entries: Vec<(Key, VersionSet)>,
     },
     /// The key was removed from this node, without leaving a tombstone.
     Drop {
@@ -101,10 +111,11 @@ pub enum Record {
 }
 
 impl Record {
-    /// Returns the key that the record concerns.
+    /// Returns the key that the record concerns, or the first of several in one partition.
     pub fn key(&self) -> &Key {
         match self {
             Record::Versions { key, .. }
+            | Record::Ingest { key, .. }
             | Record::Drop { key, .. }
             | Record::Replaced { key, .. }
             | Record::Hint { key, .. }
@@ -202,6 +213,10 @@ impl RawRecord {
             DELIVERED => Record::Delivered { key, target: NodeId(reader.u64("target")?) },
             DROP => Record::Drop { key, leaf_delta: get_leaf_delta(&mut reader)? },
             REPLACED => Record::Replaced { key, replaced: versions::get_replacements(&mut reader)? },
+            INGEST => {
+                let entries = get_entries(&mut reader)?.iter().map(EncodedEntry::decode).collect::<Result<_, _>>()?;
+                Record::Ingest { key, entries }
+            }
             kind => {
                 return Err(DecodeError::UnknownTag { what: "record kind", tag: kind.into() });
             }
@@ -267,6 +282,7 @@ pub fn put_append(out: &mut Vec<u8>, salt: SegmentSalt, append: &Append) {
                 put_leaf_delta(out, *leaf_delta);
                 versions::put_versions(out, incoming);
             }
+            Mutation::Ingest(ingest) => put_entries(out, ingest.run.entries()),
             Mutation::Remove { leaf_delta } => put_leaf_delta(out, *leaf_delta),
             Mutation::Replaced(replaced) => versions::put_replacements(out, replaced),
             Mutation::Hint(Hint { target, counted }) => {
@@ -282,6 +298,7 @@ fn kind(append: &Append) -> u8 {
     match append.mutation {
         Mutation::Merge { .. } if append.needs_earlier_records() => DELTA,
         Mutation::Merge { .. } => FULL_STATE,
+        Mutation::Ingest(_) => INGEST,
         Mutation::Remove { .. } => DROP,
         Mutation::Replaced(_) => REPLACED,
         Mutation::Hint(_) => HINT,

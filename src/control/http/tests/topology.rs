@@ -46,8 +46,9 @@ async fn plan_reports_changes_costs_and_rejection() {
     assert_eq!((&response["staged"][0]["node"], &response["staged"][1]), (&json!("node-a"), &join), "by name");
     assert_eq!((&response["staged"][0]["from"], &response["staged"][0]["to"]), (&json!("1"), &json!("2")));
     assert_eq!(response["staged"][2]["hasJoined"], json!(false));
-    // The node has 5 keys with 600 bytes in 16 partitions, and copies 1 MiB per second. Each key costs 1 KiB extra.
-    let gain = json!({"name": "node-b", "before": 0, "after": 8, "gains": 8, "estimatedBytes": 300, "estimatedMs": 2});
+    // The node has 5 keys with 600 bytes in 16 partitions, so the time is all fixed overhead.
+    let gain =
+        json!({"name": "node-b", "before": 0, "after": 8, "gains": 8, "estimatedBytes": 300, "estimatedMs": 500});
     assert_eq!((&response["nodes"][0]["name"], &response["nodes"][1]), (&json!("node-a"), &gain), "by name");
     assert_eq!((&response["rate"], &response["estimatedBytes"]), (&json!(1 << 20), &json!(300)));
     assert!(response["rejection"].as_str().unwrap().contains("--name node-c and --join"), "{response}");

@@ -442,11 +442,15 @@ fn repair_request() -> BoxedStrategy<PeerRequest> {
 
 fn repair_response() -> BoxedStrategy<PeerResponse> {
     let entry = (key(), versions().prop_map(Arc::new));
-    let page = (vec(entry, 0..4), bits(), option::of(key()), any::<u16>())
-        .prop_map(|(entries, matched, next, pause_ms)| crate::peer::Page { entries, matched, next, pause_ms });
+    let page = (vec(entry, 0..4), option::of(key())).prop_map(|(entries, next)| crate::peer::Page { entries, next });
+    let entries = vec((key(), versions()), 0..4)
+        .prop_map(|entries| entries.iter().map(|(key, versions)| (key, versions)).collect());
+    let pulled = (entries, bits(), option::of(key()), any::<u16>())
+        .prop_map(|(entries, matched, next, pause_ms)| crate::peer::PulledPage { entries, matched, next, pause_ms });
     prop_oneof![
         digests().prop_map(PeerResponse::Digests),
         page.prop_map(|page| PeerResponse::Page(Box::new(page))),
+        pulled.prop_map(|page| PeerResponse::Pulled(Box::new(page))),
         bits().prop_map(PeerResponse::Gc),
     ]
     .boxed()

@@ -457,9 +457,10 @@ fn peer_requests() -> Vec<Sample> {
 fn peer_responses() -> Vec<Sample> {
     let versions = Arc::new(two_versions());
     let rejected = |rejection| Ok(PeerResponse::Rejected(rejection));
-    let page = |entries, matched, next, pause_ms| {
-        Ok(PeerResponse::Page(Box::new(PeerPage { entries, matched, next, pause_ms })))
-    };
+    let page = |entries, next| Ok(PeerResponse::Page(Box::new(PeerPage { entries, next })));
+    let entries = [(&key("cart:17"), &*versions)].into_iter().collect();
+    let pulled =
+        crate::peer::PulledPage { entries, matched: vec![true, false], next: Some(key("cart:17")), pause_ms: 250 };
     let all = [
         ("stored", Ok(PeerResponse::Stored)),
         ("digest-match", Ok(PeerResponse::DigestMatch)),
@@ -479,8 +480,9 @@ fn peer_responses() -> Vec<Sample> {
         ("rejected-timeout", rejected(Rejection::Timeout)),
         ("malformed", Err(ServerError::Malformed { reason: "kind of ask: unknown tag 47".to_owned() })),
         ("digests", Ok(PeerResponse::Digests(vec![1, 0x1234]))),
-        ("page-empty", page(vec![], vec![], None, 0)),
-        ("page", page(vec![(key("cart:17"), versions)], vec![true, false], Some(key("cart:17")), 250)),
+        ("page-empty", page(vec![], None)),
+        ("page", page(vec![(key("cart:17"), versions)], Some(key("cart:17")))),
+        ("pulled", Ok(PeerResponse::Pulled(Box::new(pulled)))),
         ("gc", Ok(PeerResponse::Gc(vec![true]))),
         ("rejected-round", rejected(Rejection::StaleRound(7))),
         ("rejected-no-data", rejected(Rejection::NoData)),

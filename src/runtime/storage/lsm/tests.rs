@@ -237,11 +237,11 @@ fn scan_merges_tree_with_memtable() {
         let wanted = |key: &Key| scan(LeafSet::ALL, after.clone(), mode.clone()).covers(ring(), key);
         let newer = newer.iter().filter(|unflushed| wanted(&unflushed.key)).cloned().collect();
         let page = only_tree(&lsm).scan(ring(), scan(LeafSet::ALL, after.clone(), mode), newer).unwrap();
-        assert!(page.entries.len() < 10, "the page is bounded");
+        assert!(page.encoded.bytes() < 1_200, "the page is bounded");
         for (matched, on_page) in matched.iter_mut().zip(&page.matched) {
             *matched |= on_page;
         }
-        merged.extend(page.entries);
+        merged.extend(page.encoded.iter().map(sloop_protocol::ingest::Run::decode));
         match page.next {
             Some(next) => after = Some(next),
             None => break,

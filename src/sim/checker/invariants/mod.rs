@@ -25,6 +25,7 @@ mod deadline;
 mod hedges;
 mod availability;
 mod placement;
+mod transfer;
 mod bounds;
 #[cfg(test)]
 mod fixture;
@@ -92,6 +93,7 @@ pub(super) fn all() -> Invariants {
         ("slow_node_isolation", Box::new(hedges::SlowNodeIsolation::default())),
         ("availability", Box::new(availability::observe)),
         ("placement", Box::new(placement::Placement::default())),
+        ("transfer", Box::new(transfer::Transfers::default())),
         ("bounds", Box::new(bounds::Bounds::default())),
     ]
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sloop_protocol::Stats;
 use sloop_protocol::repair::{OLDEST_ONE_IN, OutOfSync, RepairState};
-use sloop_protocol::throttle::KEY_COST;
+use sloop_protocol::throttle::{KEY_COST, ingest_cost};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, NodeId};
 
@@ -255,8 +255,9 @@ pub(super) fn throttle(_: &Model, _: Instant, observation: &Observation<'_>) -> 
 fn check_charged(node: NodeIndex, stats: &Stats) -> CheckResult {
     let keys = stats.transferred_keys + stats.repair_keys_pulled + stats.repair_keys_pushed;
     let charged: u64 = stats.background_bytes.iter().sum();
-    if charged < keys * KEY_COST {
-        return fail(format!("n{node} has copied {keys} keys, but was charged for only {}", charged / KEY_COST));
+    let cost = (keys - stats.ingested_keys) * KEY_COST + ingest_cost(stats.ingested_keys, stats.transferred_bytes);
+    if charged < cost {
+        return fail(format!("n{node} has copied {keys} keys that cost {cost} bytes, but was charged only {charged}"));
     }
     Ok(())
 }

@@ -118,6 +118,7 @@ fn pending(append: &Append) -> Pending {
     let change = match &append.mutation {
         Mutation::Merge { merged, .. } => Some((Cell::Versions(key), Value::Versions(Some(Arc::clone(merged))))),
         Mutation::Remove { .. } => Some((Cell::Versions(key), Value::Versions(None))),
+        Mutation::Ingest(_) => unreachable!("the worker splits an ingestion by key"),
         Mutation::Replaced(_) => None,
         Mutation::Hint(hint) => Some((Cell::Hint(key, hint.target), Value::Hint(Some(*hint)))),
         Mutation::HintDelivered { target } => Some((Cell::Hint(key, *target), Value::Hint(None))),

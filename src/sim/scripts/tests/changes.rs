@@ -89,3 +89,41 @@ fn transfer_includes_a_replica_that_lost_data() {
          > stored k at new1 -> 1",
     );
 }
+
+/// Starts a transfer of `k` to new1, and stops while new1 is still writing the ingested page to its WAL.
+const UNSYNCED_TRANSFER: &str = "cluster nodes=3
+     > put k 1 at replica1
+     > join new1 by replica1
+     > wait 1s
+     > admin weight new1 8 at replica1
+     > delay the fsyncs of new1 by 1s
+     > admin commit at replica1 at once
+     > wait until new1 is at transfer
+     > wait 300ms
+     > stored k at new1 -> nothing
+     > step at new1 -> transfer";
+
+#[test]
+fn transfer_survives_a_crash_during_ingestion() {
+    check(&format!(
+        "{UNSYNCED_TRANSFER}
+         > kill new1
+         > delay the fsyncs of new1 by 0ms
+         > start new1
+         > wait until quiescent
+         > stored k at new1 -> 1"
+    ));
+}
+
+#[test]
+fn write_builds_on_an_unsynced_ingestion() {
+    check(&format!(
+        "{UNSYNCED_TRANSFER}
+         > put k 2 as-sibling at replica1 -> written
+         > delay the fsyncs of new1 by 0ms
+         > wait until quiescent
+         > kill new1
+         > start new1
+         > stored k at new1 -> 1|2"
+    ));
+}

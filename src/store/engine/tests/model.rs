@@ -1,11 +1,12 @@
-//! Compares the engine with a model of three maps. Random steps write, flush, evict and fetch keys in any order, and
-//! make flushes and fetches fail.
+//! Compares the engine with a model of three maps. Random steps write, ingest, flush, evict and fetch keys in any
+//! order, and make flushes and fetches fail.
 
 use proptest::prelude::{Just, Strategy, any, prop_oneof, proptest};
+use sloop_protocol::codec::versions::decode_versions;
 use sloop_protocol::merkle::LeafDelta;
 
 use super::*;
-use crate::keyspace::{MERKLE_PREFIX, PartitionKey, decode_merkle_tree, hint_key};
+use crate::keyspace::{DATA_PREFIX, MERKLE_PREFIX, PartitionKey, decode_merkle_tree, hint_key};
 
 /// There are few keys, so that steps often affect the same one. Some keys share a partition.
 const KEYS: u8 = 40;
@@ -13,6 +14,7 @@ const KEYS: u8 = 40;
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Write { key: u8, bytes: u16, is_full_state: bool },
+    Ingest { key: u8, selection: u64 },
     Drop { key: u8 },
     Hint { key: u8, target: u8, counted: Option<bool> },
     Read { key: u8 },
@@ -29,6 +31,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => (key(), 0..600_u16, any::<bool>())
     .prop_map(|(key, bytes, is_full_state)| Step::Write { key, bytes, is_full_state }),
+        3 => (key(), any::<u64>()).prop_map(|(key, selection)| Step::Ingest { key, selection }),
         2 => key().prop_map(|key| Step::Drop { key }),
         1 => (key(), 0..3_u8, any::<Option<bool>>())
             .prop_map(|(key, target, counted)| Step::Hint { key, target, counted }),
@@ -50,6 +53,8 @@ struct World {
     engine: Engine,
     shard: TestShard,
     segments: u32,
+    /// Whether a run may be waiting for a flush.
+    has_ingested: bool,
     now: Instant,
     unflushed: Data,
     frozen: Option<Data>,
@@ -69,6 +74,7 @@ impl World {
             engine: engine_with_cache(cache_bytes),
             shard: TestShard::new(),
             segments: 1,
+            has_ingested: false,
             now: NOW,
             unflushed: Data::new(),
             frozen: None,
@@ -84,6 +90,7 @@ impl World {
     fn apply(&mut self, step: Step) {
         match step {
             Step::Write { key, bytes, is_full_state } => self.write(&name(key), bytes.into(), is_full_state),
+            Step::Ingest { key, selection } => self.ingest(ring().partition(&super::key(&name(key))), selection),
             Step::Drop { key } => self.drop_key(&name(key)),
             Step::Hint { key, target, counted } => self.hint(&name(key), NodeId(target.into()), counted),
             Step::Read { key } => self.read(&super::key(&name(key))),
@@ -109,6 +116,21 @@ impl World {
         let incoming = if is_full_state { Arc::clone(&merged) } else { Arc::new(VersionSet::clone(&merged)) };
         append.mutation = merge(name, self.newest(&append.key).map(Arc::as_ref), incoming, Arc::clone(&merged));
         self.unflushed.insert(append.key.clone(), Some(merged));
+        self.commit(append);
+    }
+
+    /// Ingests the absent keys of a partition whose bits are set in `selection`.
+    fn ingest(&mut self, partition: Partition, selection: u64) {
+        let selected = (0..KEYS).filter(|n| selection >> n & 1 == 1).map(|n| key(&name(n)));
+        let keys: Vec<Key> =
+            selected.filter(|key| ring().partition(key) == partition && self.newest(key).is_none()).collect();
+        if keys.is_empty() || self.engine.admit().is_err() {
+            return;
+        }
+        let versions = with_value(&selection.to_le_bytes());
+        self.has_ingested = true;
+        let append = self.shard.ingest(&keys, &versions);
+        self.unflushed.extend(keys.into_iter().map(|key| (key, Some(Arc::clone(&versions)))));
         self.commit(append);
     }
 
@@ -206,12 +228,13 @@ impl World {
             return;
         };
         let frozen = self.frozen.take().unwrap();
-        let data = (0..ring().partitions()).flat_map(|partition| flush.versions_of(Partition(partition)));
-        assert_eq!(
-            data.map(|key| (key.key, key.versions)).collect::<Data>(),
-            frozen,
-            "later writes belong to the next flush"
-        );
+        let encoded = entries_under(&flush, DATA_PREFIX);
+        assert!(encoded.is_sorted_by(|a, b| a.0 < b.0), "in order, and none twice");
+        let data = encoded.into_iter().map(|(key, value)| {
+            let versions = value.map(|value| Arc::new(decode_versions(&value).unwrap()));
+            (PartitionKey::from_data_key(&key).unwrap().key, versions)
+        });
+        assert_eq!(data.collect::<Data>(), frozen, "later writes belong to the next flush");
         let entries = entries_under(&flush, HINT_PREFIX).into_iter();
         let hints: Hints = entries.map(|(key, value)| (key, value.map(|value| value == [1]))).collect();
         assert_eq!(hints, std::mem::take(&mut self.frozen_hints), "the newest of each");
@@ -228,6 +251,7 @@ impl World {
         }
         self.assert_merkle_trees(&self.trees, self.tree.iter());
         self.engine.on_flushed();
+        self.has_ingested &= !self.unflushed.is_empty();
     }
 
     fn assert_listed(&mut self) {
@@ -271,8 +295,13 @@ impl World {
         assert!(bytes <= self.engine.config.cache_bytes || clean.keys == 0, "{bytes} bytes, {clean:?} could go");
         let keys: BTreeSet<&Key> =
             self.unflushed.keys().chain(self.frozen.iter().flat_map(|frozen| frozen.keys())).collect();
-        assert_eq!(memtable.keys() - clean.keys, keys.len());
-        assert_eq!(self.engine.stats().memtable_keys, self.unflushed.len() + self.hints.len());
+        let (entries, unflushed) = (memtable.keys() - clean.keys, self.engine.stats().memtable_keys);
+        if self.has_ingested {
+            // A key in a run needs no entry, and counts twice if it has one.
+            assert!(entries <= keys.len() && unflushed >= self.unflushed.len() + self.hints.len());
+        } else {
+            assert_eq!((entries, unflushed), (keys.len(), self.unflushed.len() + self.hints.len()));
+        }
     }
 }
 

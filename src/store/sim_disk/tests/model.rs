@@ -100,7 +100,7 @@ impl Model {
                 Mutation::HintDelivered { target } => {
                     hints.remove(&(key.clone(), *target));
                 }
-                Mutation::Merge { .. } | Mutation::Remove { .. } | Mutation::Replaced(_) => {}
+                Mutation::Merge { .. } | Mutation::Ingest(_) | Mutation::Remove { .. } | Mutation::Replaced(_) => {}
             }
         }
         hints

@@ -149,6 +149,34 @@ impl Scenario {
 }
 
 #[test]
+fn bulk_transfer_resumes_after_a_kill() {
+    const KEYS: u64 = 4_000;
+    // A partition takes two pages, and the rate stretches the transfer to several seconds.
+    let flags = ["--partitions", "8", "--cores", "1", "--background-rate", "1MiB", "--latency-objective", "10s"];
+    let mut cluster = TestCluster::new(1, &flags);
+    let mut recorder = Recorder::new();
+    recorder.preload(&cluster.addresses(), KEYS, VALUE_BYTES);
+    let new = cluster.add();
+    cluster.admin(0, &["commit", "--yes"]);
+    let mut stored = 0.0;
+    eventually("some keys have arrived", || {
+        stored = cluster.node(new).metric("sloop_keys");
+        stored > 0.0
+    });
+    cluster.kill(new);
+    cluster.start(new);
+    cluster.wait_for_layout();
+
+    let metric = |name| cluster.node(new).metric(name);
+    eventually("all keys have arrived", || metric("sloop_keys") == KEYS as f64);
+    let copied_again = metric("sloop_ingested_keys_total");
+    assert!(copied_again > 0.0 && copied_again <= KEYS as f64 - stored, "{stored} keys, then {copied_again}");
+    cluster.wait_for_convergence(new);
+    assert_eq!(cluster.sum("sloop_leaves_repaired_total"), 0.0, "the Merkle trees are exact");
+    recorder.verify(&[cluster.node(new).addr]);
+}
+
+#[test]
 #[ignore = "slow"]
 fn reads_see_writes_despite_delayed_messages() {
     let mut cluster = TestCluster::with_proxies(3, &[]);

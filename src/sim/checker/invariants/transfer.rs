@@ -1,0 +1,82 @@
+//! Transfers are complete: when a shard reports that it has copied the partitions that it gains, it durably stores
+//! every value that any old replica held when the step started.
+
+use std::collections::BTreeMap;
+
+use sloop_protocol::causality::Version;
+use sloop_protocol::ring::{ChangeStep, LayoutChange};
+use sloop_wire::ring::LayoutId;
+use sloop_wire::types::{CoreId, Dot, Key};
+
+use super::{CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail_on_key};
+
+/// For each node, the layout of its latest transfer step and the values that it has to copy.
+#[derive(Default)]
+pub(super) struct Transfers(BTreeMap<NodeIndex, (LayoutId, Vec<SourceValue>)>);
+
+/// A value that an old replica stored.
+struct SourceValue {
+    source: NodeIndex,
+    key: Key,
+    dot: Dot,
+}
+
+impl Invariant for Transfers {
+    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+        match observation {
+            Observation::ViewChanged { node, view } => {
+                if let Some(change) = view.change.as_ref().filter(|change| change.step == ChangeStep::Transfer)
+                    && self.0.get(node).is_none_or(|(layout, _)| *layout != change.pending.id())
+                {
+                    self.0.insert(*node, (change.pending.id(), values_to_copy(model, *node, change)));
+                }
+                Ok(())
+            }
+            Observation::Transferred { node, core, layout } => match self.0.get(node) {
+                Some((pending, values)) if pending == layout => check_copied(model, *node, *core, values),
+                _ => Ok(()),
+            },
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns the values of the partitions that a node gains. Values that expire are left out, because garbage collection
+/// may be hiding them.
+fn values_to_copy(model: &Model, node: NodeIndex, change: &LayoutChange) -> Vec<SourceValue> {
+    let id = model.nodes[node].id;
+    let mut values = Vec::new();
+    for (source, source_model) in model.nodes.iter().enumerate() {
+        for (key, versions) in &source_model.data {
+            let partition = model.ring.partition(key);
+            let is_gained = change.pending.is_replica(id, partition) && !change.current.is_replica(id, partition);
+            if is_gained && change.current.is_replica(source_model.id, partition) {
+                let permanent = versions.as_slice().iter().filter(|version| is_permanent(version));
+                values.extend(permanent.map(|version| SourceValue { source, key: key.clone(), dot: version.dot }));
+            }
+        }
+    }
+    values
+}
+
+fn is_permanent(version: &Version) -> bool {
+    !version.is_tombstone() && version.expires_at().is_none()
+}
+
+/// Checks the values of one shard. Sources that were removed or have lost data are excused.
+fn check_copied(model: &Model, node: NodeIndex, core: CoreId, values: &[SourceValue]) -> CheckResult {
+    let receiver = &model.nodes[node];
+    for SourceValue { source, key, dot } in values {
+        let partition = model.ring.partition(key);
+        let replica = &model.nodes[*source];
+        let is_intact = model.losses == 0
+            && !replica.is_removed
+            && !replica.corrupt.contains(&partition)
+            && !replica.missing.contains(&partition)
+            && replica.data.get(key).is_some_and(|versions| versions.contains(*dot));
+        if is_intact && receiver.cores.core_of(partition) == core && !receiver.has_seen(key, *dot) {
+            return fail_on_key(key, format!("n{node} completes its transfers, but lacks {dot} of n{source}"));
+        }
+    }
+    Ok(())
+}

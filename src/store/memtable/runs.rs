@@ -1,0 +1,89 @@
+//! The runs of a flush: keys that were [ingested in bulk](sloop_protocol::ingest), and have no memtable entries.
+//!
+//! The runs of a partition are disjoint and ascending, so together they form one sorted sequence. A memtable entry is
+//! always newer than a run that has the same key.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::sync::Arc;
+
+use sloop_protocol::codec::entries::EncodedEntry;
+use sloop_protocol::ingest::{Run, RunPosition};
+use sloop_protocol::io::Scan;
+use sloop_protocol::merkle::LeafIndex;
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::Key;
+
+/// The runs of each partition.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Runs(BTreeMap<Partition, Vec<Arc<Run>>>);
+
+impl Runs {
+    /// Adds a run and returns true, unless it does not follow the last run of its partition.
+    pub(crate) fn try_push(&mut self, run: &Arc<Run>) -> bool {
+        let runs = self.0.entry(run.partition()).or_default();
+        let follows = runs.last().is_none_or(|last| last.last() < run.first());
+        if follows {
+            runs.push(Arc::clone(run));
+        }
+        follows
+    }
+
+    pub(crate) fn contains(&self, partition: Partition) -> bool {
+        self.0.contains_key(&partition)
+    }
+
+    /// Returns the entry of a key, if a run has it.
+    #[inline]
+    pub(crate) fn find(&self, ring: Ring, key: &Key) -> Option<EncodedEntry<'_>> {
+        self.runs_from(ring.partition(key), (LeafIndex::of(ring, key), key.as_bytes())).first()?.find(ring, key)
+    }
+
+    /// Iterates over the entries of a partition at or after `start`, in storage order.
+    pub(crate) fn iter_from<'a>(
+        &'a self,
+        partition: Partition,
+        start: RunPosition<'a>,
+    ) -> impl Iterator<Item = (LeafIndex, EncodedEntry<'a>)> {
+        self.runs_from(partition, start).iter().flat_map(move |run| run.iter_from(start))
+    }
+
+    /// Iterates over the entries that a scan covers, in its order. This is a k-way merge of the scan's leaves.
+    pub(crate) fn scan<'a>(&'a self, ring: Ring, scan: &'a Scan) -> impl Iterator<Item = EncodedEntry<'a>> {
+        let mut leaves = Vec::new();
+        let mut fronts = BinaryHeap::new();
+        if self.contains(scan.partition) {
+            for leaf in scan.leaves.iter() {
+                let mut entries = self.scan_leaf(ring, scan, leaf).peekable();
+                let rank = if scan.is_in_key_order() { LeafIndex(0) } else { leaf };
+                fronts.extend(entries.peek().map(|entry| Reverse((rank, entry.key, leaves.len()))));
+                leaves.push(entries);
+            }
+        }
+        std::iter::from_fn(move || {
+            let Reverse((rank, _, index)) = fronts.pop()?;
+            let entry = leaves[index].next();
+            fronts.extend(leaves[index].peek().map(|next| Reverse((rank, next.key, index))));
+            entry
+        })
+    }
+
+    /// Iterates over the entries of one leaf that a scan covers.
+    fn scan_leaf<'a>(&'a self, ring: Ring, scan: &'a Scan, leaf: LeafIndex) -> impl Iterator<Item = EncodedEntry<'a>> {
+        let after = scan
+            .after
+            .as_ref()
+            .map(|after| (if scan.is_in_key_order() { leaf } else { LeafIndex::of(ring, after) }, after.as_bytes()));
+        let first = (leaf, &scan.prefix[..]);
+        self.iter_from(scan.partition, after.map_or(first, |after| after.max(first)))
+            .skip_while(move |(other, entry)| Some((*other, entry.key)) == after)
+            .take_while(move |(other, entry)| *other == leaf && entry.key.starts_with(&scan.prefix))
+            .map(|(_, entry)| entry)
+    }
+
+    /// Returns the runs of a partition that have keys at or after `start`.
+    fn runs_from(&self, partition: Partition, start: RunPosition<'_>) -> &[Arc<Run>] {
+        let runs = self.0.get(&partition).map_or(&[][..], Vec::as_slice);
+        &runs[runs.partition_point(|run| run.last() < start)..]
+    }
+}

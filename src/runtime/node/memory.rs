@@ -28,9 +28,11 @@ const MAX_QUEUE_BYTES: u64 = 64 * MIB;
 /// (docs/internals/performance-log.md, "Storage").
 const FLUSH_WAL_BYTES: u64 = 64 * MIB;
 
-/// Maximum size of a WAL segment. Larger ones gain nothing, because segments are rarely created and are zero-filled in
-/// advance.
-const MAX_SEGMENT_BYTES: u64 = 64 * MIB;
+/// Maximum size of a WAL segment. The WAL has up to two more segments than it needs, so larger ones waste disk space.
+const MAX_SEGMENT_BYTES: u64 = 16 * MIB;
+
+/// Memory that a node needs whatever its settings: code, thread stacks, Merkle trees and compaction buffers.
+const FIXED_BYTES: u64 = 16 * MIB;
 
 /// Maximum size of a worker's deduplication table: 640 MB, or four minutes at 70,000 overwrites per second.
 const MAX_DEDUP_OPERATIONS: u64 = 16_000_000;
@@ -75,9 +77,9 @@ pub struct InsufficientMemory {
 }
 
 impl MemoryBudget {
-    /// Divides `bytes` among `cores` workers: 55% for memtables and cached keys (including up to 40% for unflushed
-    /// data), 25% for fjall's block cache, 10% for responses and 5% for deduplication. The rest is left for
-    /// connections, request tables and the allocator.
+    /// Divides `bytes`, less a fixed 16 MiB, among `cores` workers: 55% for memtables and cached keys (including up to
+    /// 40% for unflushed data), 25% for fjall's block cache, 10% for responses and 5% for deduplication. The rest is
+    /// left for connections, request tables and the allocator.
     ///
     /// # Errors
     /// If there is less than [`MIN_BYTES_PER_CORE`] for each worker.
@@ -86,6 +88,7 @@ impl MemoryBudget {
         if bytes < needed {
             return Err(InsufficientMemory { given: bytes, needed, cores });
         }
+        let bytes = bytes - FIXED_BYTES;
         let per_core = bytes / u64::from(cores);
         let max_memtable_bytes = per_core * 2 / 5;
         let flush_bytes = (max_memtable_bytes * 3 / 8).clamp(MIN_FLUSH_BYTES, MAX_FLUSH_BYTES);
@@ -94,7 +97,7 @@ impl MemoryBudget {
             max_memtable_bytes,
             max_queue_bytes: flush_bytes.min(MAX_QUEUE_BYTES),
             max_log_bytes: FLUSH_WAL_BYTES,
-            max_segment_bytes: (2 * flush_bytes / MIB * MIB).min(MAX_SEGMENT_BYTES),
+            max_segment_bytes: MAX_SEGMENT_BYTES,
             cache_bytes: per_core * 55 / 100,
             block_cache_bytes: bytes / 4,
             max_response_bytes: per_core / 10,

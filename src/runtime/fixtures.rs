@@ -99,6 +99,7 @@ impl TestWorker {
             inboxes: vec![own_inbox.into(), other_inbox.into()],
             submit_io: Box::new(move |job| io_jobs.send(job).unwrap()),
             space: Arc::default(),
+            activity: Arc::default(),
             maintenance: flume::unbounded().0,
             metrics: WorkerMetrics::new(Arc::new(NoopRecorder), id),
             status: StatusPublisher::new(Arc::new(StatusBoard::new(CORES.count)), id),

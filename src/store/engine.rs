@@ -41,6 +41,13 @@ mod admission;
 /// space of deleted keys until the deletes are flushed.
 const FLUSH_AGE_WHEN_FULL: Duration = Duration::from_secs(2);
 
+/// Age at which the memtable is flushed if it removes much data, whose space is reclaimed only after the flush.
+const FLUSH_AGE_WHEN_SHRINKING: Duration = Duration::from_secs(10);
+
+/// A memtable removes much data if the shard's data has shrunk by this fraction, and by at least this many bytes.
+const SHRINK_DIVISOR: u64 = 64;
+const MIN_SHRINK_BYTES: u64 = 1024 * 1024;
+
 /// The limits of a shard's engine. The `memory` setting is divided among the first three (docs/internals/storage.md).
 #[derive(Clone, Copy, Debug)]
 pub struct EngineConfig {
@@ -143,6 +150,10 @@ pub struct Engine {
     corrupt_partitions: BTreeSet<Partition>,
     /// This shard's share of the disk space that puts may still use, in bytes.
     headroom: u64,
+    /// How far compaction is behind, from 0 to 100.
+    compaction_pressure: u8,
+    /// The size of the shard's keys and versions when the last flush started, in bytes.
+    flushed_data_bytes: u64,
     /// When the engine first saw unflushed entries in the memtable.
     unflushed_since: Option<Instant>,
     /// Whether the next flush should start as soon as possible, regardless of its size.
@@ -185,6 +196,7 @@ impl Engine {
             log: Wal::new(config.log, spares),
             memtable: Memtable::new(config.ring, config.cache_bytes, config.seed),
             dedup_blocks: DedupBlockTracker::new(config.dedup_capacity),
+            flushed_data_bytes: merkle_trees.total().bytes,
             merkle_trees,
             corrected_trees: BTreeMap::new(),
             corrupt_partitions: BTreeSet::new(),
@@ -192,6 +204,7 @@ impl Engine {
             clock: None,
             needs_clock_flush: false,
             headroom: u64::MAX,
+            compaction_pressure: 0,
             unflushed_since: None,
             is_flush_urgent: false,
             frozen: None,
@@ -527,9 +540,19 @@ impl Engine {
         self.memtable.ingest(record, ingest, self.config.min_large_set_bytes);
     }
 
+    fn flush_age(&self) -> Duration {
+        let removed_bytes = self.flushed_data_bytes.saturating_sub(self.merkle_trees.total().bytes);
+        if self.is_out_of_space() {
+            FLUSH_AGE_WHEN_FULL
+        } else if removed_bytes >= MIN_SHRINK_BYTES.max(self.flushed_data_bytes / SHRINK_DIVISOR) {
+            FLUSH_AGE_WHEN_SHRINKING.min(self.config.flush_age)
+        } else {
+            self.config.flush_age
+        }
+    }
+
     fn is_flush_due(&self, now: Instant) -> bool {
-        let max_age = if self.is_out_of_space() { FLUSH_AGE_WHEN_FULL } else { self.config.flush_age };
-        let is_old = self.unflushed_since.is_some_and(|since| now.since(since) >= max_age);
+        let is_old = self.unflushed_since.is_some_and(|since| now.since(since) >= self.flush_age());
         // If no segment can be created, a flush helps by recycling the segments that it covers.
         let needs_segments = self.log.segment_failure() == Some(DiskError::Full) && !self.unflushed().is_empty();
         is_old
@@ -559,13 +582,15 @@ impl Engine {
         self.needs_clock_flush = false;
         let flush = Arc::new(flush);
         self.unflushed_since = None;
+        self.flushed_data_bytes = self.merkle_trees.total().bytes;
         self.is_flush_urgent = false;
         self.log_bytes_frozen = std::mem::take(&mut self.log_bytes);
         self.frozen = Some(FrozenFlush { flush: flush.clone(), state: FlushState::InFlight });
         flush
     }
 
-    fn unflushed_log_bytes(&self) -> u64 {
+    /// Returns the size of the WAL that crash recovery would replay, in bytes.
+    pub fn unflushed_log_bytes(&self) -> u64 {
         self.log_bytes + self.log_bytes_frozen
     }
 

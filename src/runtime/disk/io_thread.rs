@@ -247,7 +247,6 @@ impl IoContext {
         let outcome = outcome.map_err(|error| error.kind());
         (self.on_completion)(IoCompletion::Flushed { outcome, elapsed: self.clock.instant().since(started_at) });
         if outcome.is_ok() {
-            self.report(MaintenanceCommand::Flushed);
             // Wait for the worker to release the flush, so that it is freed on this thread. Its hints are many small
             // allocations, and freeing them on the worker would delay requests.
             wait_while(|| Arc::strong_count(flush) > 1, is_closed);

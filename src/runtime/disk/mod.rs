@@ -4,6 +4,7 @@ pub mod priority;
 mod readers;
 pub mod io_thread;
 pub mod maintenance;
+pub mod compaction;
 mod scrub;
 pub use scrub::ScrubProgress;
 pub mod merkle_snapshot;

@@ -11,7 +11,10 @@ use rustix::process::nice;
 /// worker. Reader threads keep the normal priority, because requests wait for them.
 pub const IO_THREAD_NICE: i32 = 10;
 
-/// The nice value of the thread that compacts and scrubs.
+/// The nice value of the compaction threads, other than those for urgent merges.
+pub const COMPACTION_NICE: i32 = 10;
+
+/// The nice value of the thread that scrubs.
 pub const MAINTENANCE_NICE: i32 = 19;
 
 /// Raises the nice value of this thread, and of threads that it starts later.

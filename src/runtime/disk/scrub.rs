@@ -159,15 +159,7 @@ fn check_file(file: TreeFile) -> ScrubResult {
 }
 
 fn check_partition(lsm: &Lsm, ring: Ring, partition: Partition) -> ScrubResult {
-    // Only this thread compacts, so it must relieve a flush stall even while it verifies a partition. If that fails,
-    // the next regular compaction step reports the error.
-    let mut is_failing = false;
-    let compact = || {
-        if !is_failing && lsm.should_stall_flushes() {
-            is_failing = lsm.compact_level_0().is_err();
-        }
-    };
-    match lsm.tree_of(partition).verify_partition(ring, partition, compact) {
+    match lsm.tree_of(partition).verify_partition(ring, partition, || {}) {
         Ok(trees) if trees.stored == trees.computed => ScrubResult::Healthy(0),
         Ok(trees) => ScrubResult::MerkleMismatch(partition, Box::new(trees)),
         Err(error) if error.is_corruption() => ScrubResult::Unreadable(partition),

@@ -29,6 +29,7 @@ use self::launch::{WorkerThread, start_executors};
 use self::memory::MemoryBudget;
 use self::recovery::{Recovered, open};
 use crate::clock::Clock;
+use crate::disk::compaction::{Compactor, CompactorConfig};
 use crate::disk::io_thread::{IoContext, IoJob, IoThreads};
 use crate::disk::maintenance::{Maintenance, MaintenanceConfig};
 use crate::entropy;
@@ -63,6 +64,7 @@ pub struct Node {
     drain_results: flume::Receiver<DrainResult>,
     io_threads: Vec<IoThreads>,
     pub maintenance: Maintenance,
+    compactor: Compactor,
     pub dial_requests: flume::Receiver<DialRequest>,
     pub notices: flume::Receiver<Notice>,
 }
@@ -131,6 +133,16 @@ impl Node {
             }),
         };
         let maintenance = Maintenance::start(maintenance).map_err(StartError::Thread)?;
+        let board = Arc::clone(&status);
+        let compactor = CompactorConfig {
+            lsm: lsm.clone(),
+            clock,
+            data_dir: data_dir.path().to_owned(),
+            cores: config.cores,
+            has_spare_capacity: Box::new(move || board.sum().background_rate >= full_rate / 10 * 9),
+            maintenance: maintenance.commands.clone(),
+        };
+        let compactor = Compactor::start(compactor).map_err(StartError::Thread)?;
         let mut node = Node {
             clock,
             lsm,
@@ -146,6 +158,7 @@ impl Node {
             drain_results,
             io_threads: Vec::new(),
             maintenance,
+            compactor,
             dial_requests,
             notices,
             data_dir,
@@ -191,6 +204,7 @@ impl Node {
                 inboxes: node.inboxes.clone(),
                 submit_io,
                 space: node.lsm.space(),
+                activity: Arc::clone(node.lsm.activity()),
                 maintenance: node.maintenance.commands.clone(),
                 metrics: metrics(id),
                 status: StatusPublisher::new(Arc::clone(&node.status), id),
@@ -269,6 +283,7 @@ impl Node {
         for threads in self.io_threads.drain(..) {
             threads.stop();
         }
+        self.compactor.stop();
         self.maintenance.stop();
         if let Some(time) = drain_results.values().filter_map(|result| result.gc_clock).min() {
             let mut flush = Flush::default();

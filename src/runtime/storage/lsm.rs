@@ -7,21 +7,25 @@
 mod compaction;
 mod error;
 mod flush;
+mod garbage;
 mod internals;
+mod levels;
 mod manifest;
+mod options;
 mod salvage;
 mod scan;
 mod space;
+mod stats;
 mod tree;
 mod verify;
+mod writeback;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
-use fjall::compaction::Leveled;
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, PersistMode};
+use fjall::{Database, Keyspace, PersistMode};
 use rustix::process::{Resource, getrlimit};
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::io::{Hint, LoadMode};
@@ -30,32 +34,16 @@ use sloop_store::dedup::{BlockId, LoadedDedupEntries};
 use sloop_store::{FlushedPositions, PartitionKey, TreeId, TreeMap, keyspace};
 use sloop_wire::ring::{Partition, ShardMap};
 
-pub use self::compaction::MAX_MAJOR_COMPACTION_BYTES;
-use self::compaction::{BLOB_GC_DIVISOR, BLOB_GC_STALE_DIVISOR};
+pub use self::compaction::{Compaction, Rewrite};
 pub use self::error::LsmError;
 use self::error::error;
-use self::space::free_bytes;
+pub use self::garbage::Footprint;
+pub use self::levels::{DueMerge, Levels, Merge};
+use self::options::tree_options;
 pub use self::space::{Ballast, DiskSpace};
-use self::tree::TreeState;
+pub use self::stats::{Activity, LsmStats};
 pub use self::tree::{Tree, TreeSize};
 pub use self::verify::{FileStatus, TreeFile, VerifiedPartition};
-
-/// Threshold for key-value separation: larger values go to blob files, so that compaction does not copy them.
-const MIN_BLOB_BYTES: u32 = 32 * 1024;
-
-/// Minimum number of blob files that should fit on the disk, since garbage collection rewrites whole files.
-const MIN_BLOB_FILES: u64 = 128;
-
-/// Bounds on the size of a blob file.
-const MIN_BLOB_FILE_BYTES: u64 = 1024 * 1024;
-const MAX_BLOB_FILE_BYTES: u64 = 64 * 1024 * 1024;
-
-/// Number of level 0 tables that triggers a compaction into level 1. A flush writes one table per 64 MiB.
-///
-/// With 12 tables, compaction costs 260 ns of CPU per key, against 610 ns with fjall's default of 4. In exchange, the
-/// tree needs 350 MB more disk space and a cold read a sixth more CPU. (Measured with flushes of 250,000 out of
-/// 1,000,000 keys, at 100 bytes each.)
-const L0_COMPACTION_TRIGGER: u8 = 12;
 
 /// Number of entries after which a flush or scan yields the CPU, in case a worker is waiting for it.
 const YIELD_ENTRIES: usize = 512;
@@ -74,17 +62,6 @@ pub fn max_open_files() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Returns the options for a new tree of the store in `path`. fjall stores them with the tree.
-fn tree_options(path: &Path) -> KeyspaceCreateOptions {
-    let blob_options = KvSeparationOptions::default()
-        .separation_threshold(MIN_BLOB_BYTES)
-        .file_target_size((free_bytes(path) / MIN_BLOB_FILES).clamp(MIN_BLOB_FILE_BYTES, MAX_BLOB_FILE_BYTES))
-        .staleness_threshold(1.0 / f32::from(BLOB_GC_STALE_DIVISOR))
-        .age_cutoff(1.0 / f32::from(BLOB_GC_DIVISOR));
-    let levels = Leveled::default().with_l0_threshold(L0_COMPACTION_TRIGGER);
-    KeyspaceCreateOptions::default().with_kv_separation(Some(blob_options)).compaction_strategy(Arc::new(levels))
-}
-
 /// A handle to the node's store, which consists of several LSM trees. It is cheap to clone.
 #[derive(Clone)]
 pub struct Lsm {
@@ -98,12 +75,12 @@ pub struct Lsm {
     /// The size in bytes of the last flush that failed because the disk was full, or 0.
     failed_flush_bytes: Arc<AtomicU64>,
     space: Arc<DiskSpace>,
+    activity: Arc<Activity>,
 }
 
-/// The current keyspace of a tree, and the state that outlives it.
+/// The current keyspace of a tree.
 struct TreeSlot {
     data: RwLock<Keyspace>,
-    state: Arc<TreeState>,
 }
 
 impl Lsm {
@@ -127,7 +104,7 @@ impl Lsm {
                 return Err(LsmError::MissingTree { path: path.to_owned(), tree: id });
             }
             let data = database.keyspace(&name, || tree_options(path)).map_err(failed)?;
-            Ok(TreeSlot { data: RwLock::new(data), state: Arc::default() })
+            Ok(TreeSlot { data: RwLock::new(data) })
         };
         let slots = map.ids().map(open_tree).collect::<Result<_, LsmError>>()?;
         let lsm = Lsm {
@@ -138,6 +115,7 @@ impl Lsm {
             positions: Arc::default(),
             failed_flush_bytes: Arc::default(),
             space: Arc::default(),
+            activity: Arc::default(),
         };
         for tree in lsm.trees() {
             tree.read_positions(&mut lsm.positions())?;
@@ -157,7 +135,7 @@ impl Lsm {
     pub fn tree(&self, id: TreeId) -> Tree {
         let slot = &self.slots[id.index()];
         let data = slot.data.read().unwrap_or_else(PoisonError::into_inner).clone();
-        Tree { lsm: self.clone(), id, data, state: Arc::clone(&slot.state) }
+        Tree { lsm: self.clone(), id, data }
     }
 
     /// Returns the tree that stores a partition.

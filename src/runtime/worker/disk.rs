@@ -9,7 +9,7 @@ use sloop_store::wal::{SpareSegment, WalWrite};
 use sloop_wire::message::ServerError;
 use sloop_wire::types::ActorId;
 
-use super::Worker;
+use super::{Worker, WorkerParts};
 use crate::disk::io_thread::{IoCompletion, IoJob};
 
 impl Worker {
@@ -52,9 +52,12 @@ impl Worker {
         self.wal_signal.raise();
     }
 
-    /// Tells the engine its share of the free disk space.
-    pub(super) fn update_headroom(&mut self) {
-        self.parts.driver.engine.set_headroom(self.parts.space.headroom().div_ceil(self.parts.cores.count.into()));
+    /// Tells the engine its share of the free disk space and how far compaction is behind, and reports its WAL size.
+    pub(super) fn update_disk_state(&mut self) {
+        let WorkerParts { driver, space, activity, cores, .. } = &mut self.parts;
+        driver.engine.set_headroom(space.headroom().div_ceil(cores.count.into()));
+        driver.engine.set_compaction_pressure(activity.write_pressure());
+        space.record_unflushed_wal(driver.engine.unflushed_log_bytes());
     }
 
     /// Returns whether puts are rejected because the disk is full.
@@ -91,7 +94,7 @@ impl Worker {
     }
 
     fn on_flushed(&mut self, outcome: Result<(), DiskError>, elapsed: Duration) {
-        self.update_headroom();
+        self.update_disk_state();
         match outcome {
             Ok(()) => {
                 self.parts.metrics.flushes.increment(1);

@@ -43,7 +43,7 @@ use crate::net::link::OutboundRequest;
 use crate::net::outbound::LinkPool;
 use crate::signal::Signal;
 use crate::storage::data_dir::ShutdownState;
-use crate::storage::lsm::DiskSpace;
+use crate::storage::lsm::{Activity, DiskSpace};
 
 /// The phases of a graceful shutdown. All workers exit together, so that one that has finished draining is still there
 /// to reject the requests that others forward to it.
@@ -71,6 +71,8 @@ pub struct WorkerParts {
     pub submit_io: Box<dyn Fn(IoJob) + Send>,
     /// Tracks free disk space.
     pub space: Arc<DiskSpace>,
+    /// Tells how far compaction is behind.
+    pub activity: Arc<Activity>,
     pub maintenance: flume::Sender<MaintenanceCommand>,
     pub metrics: WorkerMetrics,
     /// Where the worker publishes its key counts and repair progress.
@@ -147,7 +149,7 @@ impl Worker {
             #[cfg(test)]
             intercepted_inputs: None,
         };
-        worker.update_headroom();
+        worker.update_disk_state();
         worker
     }
 
@@ -237,7 +239,7 @@ impl Worker {
 
     /// Does the periodic work: request timeouts, reconnects, flushes of old memtables, and metrics.
     pub fn on_tick(&mut self) {
-        self.update_headroom();
+        self.update_disk_state();
         self.parts.driver.on_tick();
         self.drain_inputs();
         self.expire_forwarded();

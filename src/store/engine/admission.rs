@@ -19,8 +19,14 @@ const HEADROOM_DIVISOR: u64 = 32;
 /// Lower bound on the WAL size that triggers a flush. The disk space reserve is large enough for this much.
 const MIN_LOG_BYTES: u64 = 2 * 1024 * 1024;
 
-/// Maximum delay of a group commit, which is reached just before writes are rejected.
+/// Maximum delay after a small group commit, which is reached just before writes are rejected.
 pub(super) const MAX_WRITE_DELAY: Duration = Duration::from_millis(20);
+
+/// Maximum additional delay per MiB of the previous commit. Without it, clients with large batches would barely slow
+/// down. It limits a shard to about 5 MB/s, and is far below the default timeout of a request.
+pub(super) const MAX_DELAY_PER_MIB: Duration = Duration::from_millis(180);
+
+const MIB: usize = 1024 * 1024;
 
 impl Engine {
     /// Sets the headroom: this shard's share of the disk space that puts may still use, in bytes. With less headroom,
@@ -28,6 +34,11 @@ impl Engine {
     pub fn set_headroom(&mut self, bytes: u64) {
         self.headroom = bytes;
         self.log.limit_segments(self.log_bytes_affordable());
+    }
+
+    /// Sets how much writes must slow down for compaction to keep up, from 0 (not at all) to 100.
+    pub fn set_compaction_pressure(&mut self, percent: u8) {
+        self.compaction_pressure = percent.min(100);
     }
 
     /// Returns whether the disk is full except for the reserve.
@@ -64,13 +75,20 @@ impl Engine {
         self.corrupt_partitions.insert(partition);
     }
 
-    /// Returns the delay before the next group commit (backpressure). It is zero until a backlog reaches half of its
-    /// limit and then grows quadratically to 20 ms, so clients that outpace the disk see higher latency before they see
-    /// [`AdmissionError::Overloaded`]. The delay also frees CPU time for the I/O thread.
+    /// Returns the delay before the next group commit (backpressure), so that clients that outpace the disk see higher
+    /// latency rather than [`AdmissionError::Overloaded`]. The delay also frees CPU time for flushes and compaction.
+    ///
+    /// It is zero until compaction falls behind or a backlog reaches half of its limit. It then grows slowly at first,
+    /// up to 20 ms after a small commit and 200 ms after one of 1 MiB.
     pub fn write_delay(&self) -> Duration {
         let fullest = self.backlog_levels().into_iter().map(|(held, max)| 100 * held / max.max(1)).max();
-        let beyond_half = fullest.map_or(0, |percent| percent.clamp(50, 100) - 50);
-        MAX_WRITE_DELAY * u32::try_from(beyond_half * beyond_half).unwrap_or(u32::MAX) / (50 * 50)
+        let backlog = fullest.map_or(0, |percent| 2 * (percent.clamp(50, 100) - 50));
+        let pressure = (backlog as u32).max(self.compaction_pressure.into());
+        if pressure == 0 {
+            return Duration::ZERO;
+        }
+        let by_size = MAX_DELAY_PER_MIB * self.batch_bytes.min(MIB) as u32 / MIB as u32;
+        MAX_WRITE_DELAY * pressure.pow(2) / 100_u32.pow(2) + by_size * pressure.pow(4) / 100_u32.pow(4)
     }
 
     /// Returns the size and the limit, in bytes, of the three backlogs: the WAL queue, all unflushed data in memory,

@@ -3,7 +3,7 @@ use sloop_protocol::limits::DEDUP_WINDOW;
 use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, LeafSet, PartitionSummary, key_digest};
 use sloop_wire::types::NodeId;
 
-use super::admission::MAX_WRITE_DELAY;
+use super::admission::{MAX_DELAY_PER_MIB, MAX_WRITE_DELAY};
 use super::*;
 use crate::fixtures::{
     MIN_LARGE_SET_BYTES, TestShard, entries, entries_under, key, log_id, merge, ring, unflushed_key, versions_of,
@@ -461,10 +461,37 @@ fn write_delay_grows_before_rejection() {
     }
     assert_eq!(delays[0], Duration::ZERO);
     assert!(delays.is_sorted() && delays[delays.len() / 2] < MAX_WRITE_DELAY / 50, "{delays:?}");
-    assert!(delays.last().is_some_and(|delay| *delay > MAX_WRITE_DELAY / 2 && *delay <= MAX_WRITE_DELAY), "{delays:?}");
+    let max = MAX_WRITE_DELAY + MAX_DELAY_PER_MIB / 256;
+    assert!(delays.last().is_some_and(|delay| *delay > MAX_WRITE_DELAY / 2 && *delay <= max), "{delays:?}");
 
     flush_all(&mut engine);
     assert_eq!((engine.write_delay(), engine.admit()), (Duration::ZERO, Ok(())));
+}
+
+#[test]
+fn compaction_pressure_delays_writes_without_rejecting_them() {
+    let (mut engine, mut shard) = setup();
+    engine.set_compaction_pressure(100);
+    assert_eq!(engine.write_delay(), MAX_WRITE_DELAY);
+    write(&mut engine, shard.insert("a", &[0; 1_000]));
+    let delays = [0, 25, 50, 100].map(|percent| {
+        engine.set_compaction_pressure(percent);
+        engine.write_delay()
+    });
+    assert!(delays[0].is_zero() && delays.is_sorted() && delays[1] < MAX_WRITE_DELAY / 10, "{delays:?}");
+    assert!(delays[3] >= MAX_WRITE_DELAY + MAX_DELAY_PER_MIB / 300, "the size of the commit counts: {delays:?}");
+    assert_eq!(engine.admit(), Ok(()));
+}
+
+#[test]
+fn removing_much_data_hastens_the_flush() {
+    let (mut engine, mut shard) = setup();
+    engine.config.flush_age = 300 * SECOND;
+    engine.flushed_data_bytes = 2 * MIN_SHRINK_BYTES;
+    write(&mut engine, shard.insert("a", b"1"));
+    assert!(engine.next_flush(NOW).is_none());
+    assert!(engine.next_flush(NOW + FLUSH_AGE_WHEN_SHRINKING).is_some());
+    assert_eq!(engine.flush_age(), 300 * SECOND);
 }
 
 #[test]

@@ -1,152 +1,174 @@
-//! Compaction: leveled compaction in the background, and a major compaction when half of the tree is garbage.
+//! Runs the merges that the compaction policy (`levels.rs`) chooses, and rewrites trees to drop their garbage.
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use sloop_store::keyspace;
+use super::levels::{L0_COMPACTION_TRIGGER, LAST_LEVEL, Levels, Merge};
+use super::options::{BLOB_GC_DIVISOR, BLOB_GC_STALE_DIVISOR};
+use super::space::Claim;
+use super::{Lsm, LsmError, Tree};
 
-use super::{L0_COMPACTION_TRIGGER, Lsm, LsmError, Tree, TreeSize};
-
-/// Flushes stall while level 0 has more tables than this, because every read has to check the Bloom filter of each
-/// table.
-pub(super) const L0_STALL_TRIGGER: usize = 2 * L0_COMPACTION_TRIGGER as usize;
-
-/// Replaces [`L0_STALL_TRIGGER`] while compaction is failing or unable to run.
+/// Flushes stall while level 0 has more tables than this. Writes are throttled long before, so it is reached only if
+/// compaction keeps failing.
 ///
 /// It leaves a margin because fjall cannot open a tree with 256 tables in level 0, and the next startup flushes a few
-/// more tables before it can salvage a corrupt tree.
-pub(super) const L0_HARD_STALL_TRIGGER: usize = 100;
+/// more tables.
+pub(super) const L0_STALL_TRIGGER: usize = 100;
 
-/// Maximum tree size for a major compaction, unless the disk is full. A major compaction blocks regular compaction,
-/// which eventually stalls writes, and at 300 MB/s a tree of this size takes two minutes. Larger trees rely on regular
-/// compaction to reclaim the space of deleted keys.
-pub const MAX_MAJOR_COMPACTION_BYTES: u64 = 32 * 1024 * 1024 * 1024;
+/// Number of level 0 tables above which crash recovery stops to compact.
+const L0_RECOVERY_TRIGGER: usize = 4 * L0_COMPACTION_TRIGGER;
 
-/// A blob file is worth rewriting once a fifth of it is garbage.
-pub(super) const BLOB_GC_STALE_DIVISOR: u8 = 5;
+/// Maximum number of merges into the last level in one rewrite. Together they rewrite 99% of the eligible blob files.
+const MAX_REWRITE_PASSES: u32 = 12;
 
-/// One compaction rewrites only the oldest eighth of the eligible blob files, which bounds the disk space that it
-/// needs.
-pub(super) const BLOB_GC_DIVISOR: u8 = 8;
+/// A merge for which disk space has been set aside.
+pub struct Compaction {
+    tree: Tree,
+    merge: Merge,
+    claim: Claim,
+}
 
-/// Minimum number of deletions that can trigger a major compaction. With fewer, there is little to gain.
-const MIN_DELETIONS: u64 = 10_000;
-
-/// Bytes by which a tree may exceed twice its live data before it needs a major compaction. This allows for the journal
-/// and for tables that await compaction.
-const MIN_GARBAGE_BYTES: u64 = 64 * 1024 * 1024;
-
-impl Lsm {
-    /// Returns whether flushes must wait for the compaction of any tree.
-    pub fn should_stall_flushes(&self) -> bool {
-        self.trees().any(|tree| tree.should_stall_flushes())
+impl Compaction {
+    /// Returns the levels that the compaction occupies.
+    pub fn merge(&self) -> Merge {
+        self.merge
     }
 
-    /// Compacts until level 0 of each tree is small enough for the next flush.
+    /// Merges the levels, deletes the input files, and returns the bytes freed. Reads, flushes and merges of other
+    /// levels continue meanwhile.
     ///
     /// # Errors
-    /// Returns the error of the first compaction that fails.
-    pub fn compact_level_0(&self) -> Result<(), LsmError> {
-        self.trees().try_for_each(|tree| tree.compact_level_0())
+    /// Fails on an I/O error or a corrupt block. The data is unchanged.
+    pub fn run(self) -> Result<u64, LsmError> {
+        let Compaction { tree, merge, claim } = self;
+        let merged = tree.with_writeback(|| tree.merge_levels(merge));
+        if let Err(error) = &merged {
+            tree.lsm.space.record_failure(error);
+        }
+        drop(claim);
+        tree.lsm.measure_space();
+        let merged = merged?;
+        tree.lsm.activity.compacted_bytes.fetch_add(merged.output_bytes, Relaxed);
+        Ok(merged.input_bytes.saturating_sub(merged.output_bytes))
     }
 }
 
-impl Tree {
-    /// Returns whether flushes must wait for compaction to drain level 0 (a write stall).
+/// The progress of a rewrite, which drops all garbage of a tree. It is a series of ordinary merges, so level 0 keeps
+/// draining while it runs.
+///
+/// It empties level 0, and then merges all other levels into the last. That only identifies the garbage in blob files,
+/// so further passes over the last level rewrite those files, one batch at a time.
+#[derive(Debug, Default)]
+pub struct Rewrite {
+    has_drained_level_0: bool,
+    /// Number of completed merges into the last level.
+    passes: u32,
+}
+
+impl Rewrite {
+    /// Returns the next merge, or `None` if it has to wait for one of `running`.
+    pub fn next_merge(&self, levels: &Levels, running: &[Merge]) -> Option<Merge> {
+        if !self.has_drained_level_0 && levels.level_0_tables > 0 {
+            return levels.level_0_merge(running);
+        }
+        let source = if self.passes == 0 { levels.first_used_level() } else { LAST_LEVEL };
+        let merge = Merge { source, dest: LAST_LEVEL };
+        merge.can_run_beside(running).then_some(merge)
+    }
+
+    /// Records that a merge has freed `freed_bytes`, and returns whether the rewrite is complete.
+    pub fn on_merged(&mut self, tree: &Tree, merge: Merge, freed_bytes: u64) -> bool {
+        self.has_drained_level_0 = true;
+        if !merge.reaches_last_level() {
+            return false;
+        }
+        self.passes += 1;
+        let footprint = tree.footprint();
+        // Each pass also copies the tables.
+        let gain = if self.passes == 1 { footprint.stale_blob_bytes } else { freed_bytes };
+        footprint.stale_blob_bytes == 0 || gain <= footprint.table_bytes / 8 || self.passes == MAX_REWRITE_PASSES
+    }
+}
+
+impl Lsm {
+    /// Returns whether flushes must wait for compaction to drain level 0 of some tree (a write stall).
     pub fn should_stall_flushes(&self) -> bool {
-        let tables = self.level_0_tables();
-        tables > L0_STALL_TRIGGER && (tables > L0_HARD_STALL_TRIGGER || !self.state.is_compaction_failing.load(Relaxed))
+        self.trees().any(|tree| tree.level_0_tables() > L0_STALL_TRIGGER)
     }
 
-    /// Runs one compaction, on the level that needs it most. Returns false if none is needed. Must only be called from
-    /// one thread.
-    ///
-    /// # Errors
-    /// Fails on an I/O error or a corrupt block, or if the output may not fit on the disk. The data is unchanged.
-    pub fn compact(&self) -> Result<bool, LsmError> {
-        let Some(bytes) = self.next_compaction_bytes() else {
-            self.state.is_compaction_failing.store(false, Relaxed);
-            return Ok(false);
-        };
-        let compacted = self.compact_with_space_check(bytes, || self.run_compaction());
-        self.state.is_compaction_failing.store(compacted.is_err(), Relaxed);
-        compacted.map(|()| true)
-    }
-
-    /// Lets flushes continue up to the hard limit on level 0, until the next successful [`Tree::compact`].
-    pub fn relax_flush_stall(&self) {
-        self.state.is_compaction_failing.store(true, Relaxed);
-    }
-
-    /// Compacts until level 0 is small enough for the next flush.
+    /// Compacts the trees whose level 0 is very deep. It is for startup, before the compaction threads run.
     ///
     /// # Errors
     /// Returns the error of the first compaction that fails.
     pub fn compact_level_0(&self) -> Result<(), LsmError> {
-        while self.level_0_tables() > L0_STALL_TRIGGER && self.compact()? {}
-        Ok(())
-    }
-
-    /// Estimates how many bytes of live values one compaction moves out of blob files.
-    pub(super) fn blob_gc_bytes(&self) -> u64 {
-        let garbage = self.data.fragmented_blob_bytes();
-        let stale_files = self.blob_bytes().min(garbage * u64::from(BLOB_GC_STALE_DIVISOR));
-        stale_files.saturating_sub(garbage) / u64::from(BLOB_GC_DIVISOR)
-    }
-
-    /// Returns the uncompressed size of all keys, their versions and the dedup blocks, in bytes.
-    fn live_bytes(&self) -> Result<u64, LsmError> {
-        let mut bytes = self.merkle_trees()?.total().bytes;
-        for block in self.data.prefix(keyspace::DEDUP_PREFIX) {
-            bytes += u64::from(block.size().map_err(|cause| self.read_error(cause))?);
-        }
-        Ok(bytes)
-    }
-
-    /// Returns whether about half of the tree, by entries or by bytes, is deleted or overwritten data. A deletion and
-    /// the entry that it shadows both use space until compaction merges them.
-    ///
-    /// # Errors
-    /// Fails on an I/O error or a corrupt entry.
-    pub fn needs_major_compaction(&self) -> Result<bool, LsmError> {
-        let TreeSize { approximate_keys, bytes_on_disk } = self.size();
-        Ok(is_half_garbage(self.lsm_tombstone_count(), approximate_keys, self.live_bytes()?, bytes_on_disk))
-    }
-
-    /// Rewrites the whole tree without deleted and overwritten data. Reads and flushes continue, but regular compaction
-    /// waits.
-    ///
-    /// # Errors
-    /// Fails on an I/O error or a corrupt block, or if the output may not fit on the disk. The data is unchanged.
-    pub fn major_compact(&self) -> Result<(), LsmError> {
-        // The first pass only identifies the garbage in blob files. Each further pass rewrites one batch of those
-        // files.
-        self.rewrite_tables()?;
-        while self.data.fragmented_blob_bytes() > 0 {
-            let before = self.blob_bytes();
-            self.rewrite_tables()?;
-            let is_worth_another = before.saturating_sub(self.blob_bytes()) > self.table_bytes() / 8;
-            if !is_worth_another {
-                break;
+        for tree in self.trees() {
+            if tree.level_0_tables() > L0_RECOVERY_TRIGGER {
+                tree.run_merge(tree.levels().level_0_merge(&[]))?;
             }
         }
         Ok(())
     }
+}
 
-    fn rewrite_tables(&self) -> Result<(), LsmError> {
-        let live = self.live_bytes()?;
-        self.compact_with_space_check(self.table_bytes().min(live + live / 8) + self.blob_gc_bytes(), || {
-            self.drop_old_versions()?;
-            // Regular compaction cannot drain level 0 until the major compaction has finished.
-            self.relax_flush_stall();
-            self.run_major_compaction()
-        })?;
-        self.state.is_compaction_failing.store(false, Relaxed);
-        Ok(())
+impl Tree {
+    /// Prepares a merge whose levels no running merge occupies. Returns `None` if the disk has no room for its output
+    /// until other compactions have finished.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or a corrupt block, or if the output may not fit on the disk.
+    pub fn start_compaction(&self, merge: Merge) -> Result<Option<Compaction>, LsmError> {
+        let bytes = self.max_output_bytes(merge)?;
+        if !self.lsm.can_claim(bytes) {
+            return Ok(None);
+        }
+        self.prepare(merge, bytes).map(Some)
+    }
+
+    /// Runs the most urgent merge, and returns false if none is due. No other thread may compact this keyspace.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or a corrupt block, or if the output may not fit on the disk. The data is unchanged.
+    pub fn compact(&self) -> Result<bool, LsmError> {
+        let due = self.levels().due_merges(&[]).into_iter().max_by_key(|due| due.percent_full);
+        Ok(self.run_merge(due.map(|due| due.merge))?.is_some())
+    }
+
+    /// Runs a merge on this thread, and returns the bytes freed.
+    fn run_merge(&self, merge: Option<Merge>) -> Result<Option<u64>, LsmError> {
+        merge.map(|merge| self.prepare(merge, self.max_output_bytes(merge)?)?.run()).transpose()
+    }
+
+    fn prepare(&self, merge: Merge, max_output_bytes: u64) -> Result<Compaction, LsmError> {
+        let claim = self.claim_space(max_output_bytes)?;
+        Ok(Compaction { tree: self.clone(), merge: self.gather(merge)?, claim })
+    }
+
+    /// Moves the upper inputs of a merge into one level, without copying them, and returns the merge that remains.
+    /// fjall merges only two levels, but each may have several runs. This also makes room for merges of level 0.
+    fn gather(&self, merge: Merge) -> Result<Merge, LsmError> {
+        let levels = self.levels();
+        let mut inputs = (merge.source..merge.dest).rev().filter(|level| levels.size(*level) > 0);
+        let Some(source) = inputs.next().filter(|_| !merge.drains_level_0()) else { return Ok(merge) };
+        // The level has several runs if this merge failed before. Adding more each time would overflow the manifest.
+        if self.run_count(source) == 1 {
+            for level in inputs {
+                self.move_level(level, source)?;
+            }
+        }
+        Ok(Merge { source, dest: merge.dest })
+    }
+
+    fn max_output_bytes(&self, merge: Merge) -> Result<u64, LsmError> {
+        let mut table_bytes = self.input_bytes(merge);
+        if merge.reaches_last_level() && self.lsm.is_short_of_space() {
+            let live = self.live_data()?.bytes;
+            table_bytes = table_bytes.min(live + live / 8);
+        }
+        let footprint = self.footprint();
+        let stale_files = footprint.blob_bytes.min(footprint.stale_blob_bytes * u64::from(BLOB_GC_STALE_DIVISOR));
+        let moved_values = stale_files.saturating_sub(footprint.stale_blob_bytes) / u64::from(BLOB_GC_DIVISOR);
+        Ok(table_bytes + moved_values)
     }
 }
 
-pub(super) fn is_half_garbage(deletions: u64, entries: u64, live_bytes: u64, bytes_on_disk: u64) -> bool {
-    let by_entries = deletions >= MIN_DELETIONS && entries <= 4 * deletions;
-    let by_bytes = bytes_on_disk >= 2 * live_bytes + MIN_GARBAGE_BYTES;
-    by_entries || by_bytes
-}
+#[cfg(test)]
+mod tests;

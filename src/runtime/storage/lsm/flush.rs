@@ -47,15 +47,21 @@ impl Lsm {
             return Err(LsmError::CompactionStalled { path: self.path.to_path_buf() });
         }
         let mut entries = 0;
-        tree.write_entries(|put| {
-            flush.encode(part, |key, value| {
-                entries = (entries + 1) % YIELD_ENTRIES;
-                if entries == 0 {
-                    std::thread::yield_now();
-                }
-                put(key, value)
+        let mut bytes = 0;
+        let write = || {
+            tree.write_entries(|put| {
+                flush.encode(part, |key, value| {
+                    entries = (entries + 1) % YIELD_ENTRIES;
+                    if entries == 0 {
+                        std::thread::yield_now();
+                    }
+                    bytes += key.len() + value.map_or(0, <[u8]>::len);
+                    put(key, value)
+                })
             })
-        })?;
+        };
+        tree.with_writeback(write)?;
+        self.activity.flushed_bytes.fetch_add(bytes as u64, Relaxed);
         self.positions().merge(&part.positions);
         Ok(())
     }

@@ -1,22 +1,38 @@
 //! Every use of fjall's `#[doc(hidden)]` items, and of the `lsm-tree` crate behind them.
 //!
-//! The public API can neither run compactions on our own thread, nor predict their size, nor list the files of a tree.
+//! The public API can neither run the merges of our choice on our own threads, nor list the levels and files of a tree.
 //! The hidden items may change in any release, so `Cargo.toml` pins both crates exactly. Review this file, and the
 //! on-disk format in `manifest.rs`, when upgrading them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fs, io};
 
 use fjall::{AbstractTree, Database, DatabaseBuilder};
-use lsm_tree::AnyIngestion;
-use lsm_tree::compaction::Choice;
+use lsm_tree::compaction::{MoveDown, PullDown};
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
+use lsm_tree::{AnyIngestion, BlobFile, Table};
 
+use super::garbage::Footprint;
+use super::levels::{EMPTY_LEVEL, Levels, Merge};
 use super::{LsmError, Tree, TreeFile};
+
+/// fjall ends a data block once its keys and values reach this size.
+const BLOCK_BYTES: u64 = 4096;
+
+/// How often, and at which interval, a merge checks whether readers have finished with its input files.
+const READER_POLLS: u32 = 20;
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// fjall recomputes its watermark whenever this many snapshots have been closed.
 const SNAPSHOTS_PER_WATERMARK: usize = 10_000;
+
+/// The sizes of the files that a merge has replaced and written.
+pub(super) struct Merged {
+    pub(super) input_bytes: u64,
+    pub(super) output_bytes: u64,
+}
 
 /// Returns a builder for a database without background threads. fjall's own worker would compact whether or not the
 /// output fits on the disk, and exit at its first error.
@@ -57,51 +73,116 @@ impl Tree {
         self.data.l0_table_count()
     }
 
-    pub(super) fn table_bytes(&self) -> u64 {
-        self.data.tree.current_version().iter_levels().map(|level| level.size()).sum()
-    }
-
-    pub(super) fn blob_bytes(&self) -> u64 {
-        self.data.tree.current_version().blob_files.on_disk_size()
-    }
-
-    /// Returns the number of LSM tombstones in all tables.
-    pub(super) fn lsm_tombstone_count(&self) -> u64 {
-        self.data.tree.tombstone_count()
-    }
-
-    /// Returns an upper bound on the bytes that the next compaction writes, or `None` if none is due.
-    #[expect(clippy::default_trait_access, reason = "lsm-tree does not export the type")]
-    pub(super) fn next_compaction_bytes(&self) -> Option<u64> {
+    /// Returns the sizes of the levels.
+    pub fn levels(&self) -> Levels {
         let version = self.data.tree.current_version();
-        match self.data.config.compaction_strategy.choose(&version, self.data.tree.tree_config(), &Default::default()) {
-            Choice::DoNothing => None,
-            Choice::Move(_) | Choice::Drop(_) => Some(0),
-            Choice::Merge(input) => {
-                let tables = version.iter_tables().filter(|table| input.table_ids.contains(&table.id()));
-                Some(tables.map(|table| table.metadata.file_size).sum::<u64>() + self.blob_gc_bytes())
-            }
+        let mut levels = Levels { level_0_tables: version.l0().table_count(), ..Levels::default() };
+        for (bytes, level) in levels.bytes.iter_mut().zip(version.iter_levels()) {
+            *bytes = level.iter().flat_map(|run| run.iter()).map(uncompressed_bytes).sum();
+        }
+        levels
+    }
+
+    /// Returns what the tree stores, without reading data.
+    pub fn footprint(&self) -> Footprint {
+        let version = self.data.tree.current_version();
+        let entries: u64 = version.iter_tables().map(|table| table.metadata.item_count).sum();
+        Footprint {
+            table_bytes: version.iter_tables().map(|table| table.metadata.file_size).sum(),
+            blob_bytes: version.blob_files.on_disk_size(),
+            stale_blob_bytes: version.gc_stats().stale_bytes(),
+            deletions: version.iter_tables().map(Table::tombstone_count).sum(),
+            inline_entries: entries.saturating_sub(version.blob_files.iter().map(BlobFile::len).sum()),
+            uncompressed_table_bytes: version.iter_tables().map(uncompressed_bytes).sum(),
         }
     }
 
-    pub(super) fn run_compaction(&self) -> Result<(), LsmError> {
-        let strategy = Arc::clone(&self.data.config.compaction_strategy);
-        self.data.tree.compact(strategy, self.watermark()).map_err(|cause| self.error("cannot compact", cause.into()))
+    /// Returns the id that the next new table gets.
+    pub(super) fn next_table_id(&self) -> u64 {
+        self.data.tree.next_table_id()
     }
 
-    pub(super) fn run_major_compaction(&self) -> Result<(), LsmError> {
-        self.data.major_compact().map_err(|cause| self.error("cannot compact", cause))
+    pub(super) fn table_path(&self, id: u64) -> PathBuf {
+        self.data.path().join(TABLES_FOLDER).join(id.to_string())
     }
 
-    /// Deletes the files that only old versions of the tree refer to, unless a reader still uses them.
+    /// Returns the number of sorted runs in a level.
+    pub(super) fn run_count(&self, level: u8) -> usize {
+        self.data.tree.current_version().level(level.into()).map_or(0, |level| level.run_count())
+    }
+
+    /// Returns the size on disk of the tables that a merge reads.
+    pub(super) fn input_bytes(&self, merge: Merge) -> u64 {
+        let version = self.data.tree.current_version();
+        (merge.source..=merge.dest).filter_map(|level| Some(version.level(level.into())?.size())).sum()
+    }
+
+    /// Moves the runs of `source` in front of those of `dest`. The levels in between must be empty, and `dest` must not
+    /// be, because fjall would then treat all the moved tables as one run.
+    pub(super) fn move_level(&self, source: u8, dest: u8) -> Result<(), LsmError> {
+        self.data.tree.compact(Arc::new(MoveDown(source, dest)), 0).map_err(|cause| self.compaction_error(cause))
+    }
+
+    /// Merges two levels, between which all levels are empty, and deletes the input files.
+    pub(super) fn merge_levels(&self, merge: Merge) -> Result<Merged, LsmError> {
+        // This version keeps the inputs alive, so that they are deleted on this thread and not under the tree's lock.
+        let before = self.data.tree.current_version();
+        let mut input_bytes = self.input_bytes(merge);
+        self.track_obsolete_files(|| {
+            self.pull_down(merge.source, merge.dest)?;
+            // fjall deletes a blob file only in the merge after the one that has dropped its last value.
+            if self.data.tree.stale_blob_bytes() > 0 { self.pull_down(EMPTY_LEVEL, EMPTY_LEVEL) } else { Ok(()) }
+        })?;
+        let after = self.data.tree.current_version();
+        for file in before.blob_files.iter().filter(|file| !after.blob_files.contains_key(file.id())) {
+            input_bytes += fs::metadata(file.path()).map_or(0, |file| file.len());
+        }
+        let mut output_bytes = 0;
+        for table in after.level(merge.dest.into()).iter().flat_map(|level| level.iter()).flat_map(|run| run.iter()) {
+            let links = table.list_blob_file_references().map_err(|cause| self.compaction_error(cause))?;
+            let moved = links.into_iter().flatten().filter(|link| !before.blob_files.contains_key(link.blob_file_id));
+            output_bytes += table.metadata.file_size + moved.map(|link| link.on_disk_bytes).sum::<u64>();
+        }
+        self.wait_for_readers();
+        self.drop_old_versions()?;
+        Ok(Merged { input_bytes, output_bytes })
+    }
+
+    /// Releases the old versions of the tree that no snapshot needs, and with them their files.
     pub(super) fn drop_old_versions(&self) -> Result<(), LsmError> {
-        // Write an empty flush, because the watermark stays below the newest version.
-        self.write_entries(|_| Ok(()))?;
-        let result = self.data.tree.get_version_history_lock().maintenance(self.data.path(), self.watermark());
-        result.map_err(|cause| self.error("cannot compact", cause.into()))
+        let oldest_snapshot = self.oldest_snapshot();
+        let result = self.data.tree.get_version_history_lock().maintenance(self.data.path(), oldest_snapshot);
+        result.map_err(|cause| self.compaction_error(cause))
     }
 
-    /// Returns the sequence number below which no reader needs overwritten entries.
+    /// Runs a merge. fjall compresses its output, and splits it into tables of 64 MB.
+    fn pull_down(&self, source: u8, dest: u8) -> Result<(), LsmError> {
+        let strategy = Arc::new(PullDown(source, dest));
+        self.data.tree.compact(strategy, self.oldest_snapshot()).map_err(|cause| self.compaction_error(cause))
+    }
+
+    /// Waits briefly for the snapshots that are open now to be closed.
+    fn wait_for_readers(&self) {
+        let now = self.lsm.database.supervisor.snapshot_tracker.get();
+        for _ in 0..READER_POLLS {
+            if self.oldest_snapshot() >= now {
+                return;
+            }
+            #[expect(clippy::disallowed_methods, reason = "fjall does not report when a snapshot is closed")]
+            std::thread::sleep(READER_POLL_INTERVAL);
+        }
+    }
+
+    fn compaction_error(&self, cause: lsm_tree::Error) -> LsmError {
+        self.error("cannot compact", cause.into())
+    }
+
+    /// Returns a lower bound on the sequence number of every snapshot that is open or will be.
+    fn oldest_snapshot(&self) -> u64 {
+        self.watermark() + 1
+    }
+
+    /// Returns fjall's watermark, which is one less than the sequence number of the oldest snapshot.
     fn watermark(&self) -> u64 {
         let snapshots = &self.lsm.database.supervisor.snapshot_tracker;
         // Our ingestions do not make fjall recompute it, and this is the only other way that writes nothing.
@@ -114,4 +195,9 @@ impl Tree {
         }
         snapshots.get_seqno_safe_to_gc()
     }
+}
+
+/// Returns a lower bound on the size of a table before compression.
+fn uncompressed_bytes(table: &Table) -> u64 {
+    table.metadata.file_size.max(table.metadata.data_block_count.saturating_sub(1) * BLOCK_BYTES)
 }

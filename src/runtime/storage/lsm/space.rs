@@ -10,12 +10,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::{fs, io};
 
 use rustix::fs::{FallocateFlags, StatVfs, fallocate, statvfs};
 
-use super::compaction::{BLOB_GC_DIVISOR, MAX_MAJOR_COMPACTION_BYTES};
 use super::{Lsm, LsmError, Tree};
 
 const MIB: u64 = 1024 * 1024;
@@ -35,11 +34,19 @@ const MAX_RESUME_BYTES: u64 = 256 * MIB;
 /// Allowance for small files such as manifests, which every operation writes.
 const METADATA_BYTES: u64 = MIB;
 
+/// The reserve includes this fraction of the store's size for the tombstones of deletes.
+const TOMBSTONE_DIVISOR: u64 = 16;
+
+/// With at least this much free space, the ballast covers only the unflushed part of the WAL. Otherwise it covers all
+/// segments, which a burst of writes could fill before the ballast has grown.
+const AMPLE_FREE_BYTES: u64 = 4096 * MIB;
+
 /// The ballast file of a data directory.
 #[derive(Debug)]
 pub struct Ballast {
     path: PathBuf,
     wal: PathBuf,
+    cores: u16,
     /// Free space that neither puts nor the ballast may use, in bytes.
     reserved_bytes: u64,
     /// Maximum size of the ballast. On a small disk, the shards never have more than this to flush.
@@ -51,12 +58,12 @@ impl Ballast {
     pub fn new(path: PathBuf, wal: PathBuf, cores: u16) -> Ballast {
         let disk = disk_bytes(&wal, |disk| disk.f_blocks);
         let reserved_bytes = (FLOOR_BYTES_PER_CORE * (u64::from(cores) + 1)).min(disk / 4);
-        Ballast { path, wal, reserved_bytes, max_bytes: disk / 8 }
+        Ballast { path, wal, cores, reserved_bytes, max_bytes: disk / 8 }
     }
 
     /// Frees the whole ballast if the disk may be too full for crash recovery.
     pub fn release_for_recovery(&self) {
-        if free_bytes(&self.wal) < self.target_bytes() + self.reserved_bytes {
+        if free_bytes(&self.wal) < self.target_bytes(u64::MAX) + self.reserved_bytes {
             self.truncate(0);
         }
     }
@@ -66,11 +73,11 @@ impl Ballast {
         self.reserved_bytes / 4
     }
 
-    /// Returns the size that leaves recovery enough space to flush every WAL segment.
-    fn target_bytes(&self) -> u64 {
+    /// Returns the size that leaves recovery enough space to flush the WAL, or at most `max_wal_bytes` of it.
+    fn target_bytes(&self, max_wal_bytes: u64) -> u64 {
         let segments = fs::read_dir(&self.wal).into_iter().flatten().flatten();
         let logs: u64 = segments.filter_map(|segment| Some(segment.metadata().ok()?.len())).sum();
-        (self.min_bytes() + logs).min(self.max_bytes)
+        (self.min_bytes() + logs.min(max_wal_bytes)).min(self.max_bytes)
     }
 
     /// Returns the allocated size, which is less than the length if the file is a sparse copy.
@@ -92,9 +99,9 @@ impl Ballast {
     }
 
     /// Resizes the ballast towards its target size, as far as the free space allows.
-    fn adjust(&self) -> io::Result<()> {
+    fn adjust(&self, max_wal_bytes: u64) -> io::Result<()> {
         let bytes = self.bytes();
-        let target = self.target_bytes();
+        let target = self.target_bytes(max_wal_bytes);
         if bytes > target {
             self.truncate(target);
             return Ok(());
@@ -117,6 +124,8 @@ pub struct DiskSpace {
     /// The bytes that puts may still add, as last measured. It starts at 0, so a node that was full stays full after a
     /// restart.
     headroom: AtomicU64,
+    /// The largest unflushed WAL that a shard has had recently, in bytes.
+    peak_wal_bytes: AtomicU64,
     ledger: Mutex<Ledger>,
     /// Read-locked while a flush is writing files that the manifest does not list yet.
     flushes: RwLock<()>,
@@ -127,29 +136,38 @@ pub struct DiskSpace {
 
 #[derive(Debug, Default)]
 struct Ledger {
-    /// The disk usage when the running compaction started. The compaction's output is already covered by the reserve,
-    /// and must not be counted twice.
-    before_compaction: Option<Usage>,
+    /// For each running compaction, the directory of its tree and the bytes that it may write.
+    claims: Vec<(PathBuf, u64)>,
     /// Files that compaction has replaced, but that stay on disk while readers still use them.
-    obsolete_files: Vec<PathBuf>,
+    obsolete_files: BTreeSet<PathBuf>,
 }
 
-/// Disk usage, in bytes.
-#[derive(Clone, Copy, Debug)]
-struct Usage {
-    free: u64,
-    spare_ballast: u64,
-    /// Tables and blob files.
-    tree: u64,
-    tables: u64,
+impl Ledger {
+    fn claimed_bytes(&self) -> u64 {
+        self.claims.iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    fn is_compacting(&self, tree: &Tree) -> bool {
+        self.claims.iter().any(|(dir, _)| dir == tree.data.path())
+    }
+
+    fn has_obsolete_files(&self, tree: &Tree) -> bool {
+        self.obsolete_files.iter().any(|path| path.starts_with(tree.data.path()))
+    }
 }
 
-impl Usage {
-    /// Returns the bytes that puts may still add. The rest is reserved for rewriting the tables and one batch of blob
-    /// files.
-    fn headroom(self, reserved_bytes: u64) -> u64 {
-        let rewrite = self.tables.min(MAX_MAJOR_COMPACTION_BYTES) + self.tree / u64::from(BLOB_GC_DIVISOR);
-        self.free.saturating_sub(reserved_bytes + rewrite.saturating_sub(self.spare_ballast))
+/// The disk space that a running compaction may use. Dropping it releases the space.
+pub(super) struct Claim {
+    space: Arc<DiskSpace>,
+    entry: (PathBuf, u64),
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        let claims = &mut self.space.ledger().claims;
+        if let Some(index) = claims.iter().position(|entry| *entry == self.entry) {
+            claims.swap_remove(index);
+        }
     }
 }
 
@@ -162,6 +180,13 @@ impl DiskSpace {
     /// Returns the bytes that puts may still add, as last measured; 0 if the disk is full. Never blocks.
     pub fn headroom(&self) -> u64 {
         if self.ballast.is_some() { self.headroom.load(Relaxed) } else { u64::MAX }
+    }
+
+    /// Reports the size of a shard's unflushed WAL, which the ballast must cover. Never blocks.
+    pub fn record_unflushed_wal(&self, bytes: u64) {
+        if bytes > self.peak_wal_bytes.load(Relaxed) {
+            self.peak_wal_bytes.fetch_max(bytes, Relaxed);
+        }
     }
 
     pub(super) fn start_flush(&self) -> RwLockReadGuard<'_, ()> {
@@ -185,14 +210,25 @@ impl Lsm {
     pub fn measure_space(&self) {
         let Some(ballast) = &self.space.ballast else { return };
         let ledger = self.space.ledger();
-        let mut usage = self.usage(&ledger);
-        if let Some(before) = ledger.before_compaction {
-            usage.free = before.free.saturating_sub(usage.tree.saturating_sub(before.tree));
-            usage.spare_ballast = before.spare_ballast;
+        let mut store_bytes = 0;
+        let mut rewrite_bytes = 0;
+        // The reserve already covers the output of running compactions, and their input is about to be deleted.
+        let mut transient_bytes = 0;
+        for tree in self.trees() {
+            let footprint = tree.footprint();
+            store_bytes += footprint.bytes();
+            rewrite_bytes = rewrite_bytes.max(footprint.max_merge_bytes());
+            if ledger.is_compacting(&tree) || ledger.has_obsolete_files(&tree) {
+                let files = tree.unlisted_files().unwrap_or_default();
+                transient_bytes += files.iter().filter_map(|path| Some(fs::metadata(path).ok()?.len())).sum::<u64>();
+            }
         }
-        let mut headroom = usage.headroom(ballast.reserved_bytes);
+        // One tree at a time can always be rewritten. Further compactions run only if there is room for them.
+        let reserve = (rewrite_bytes + store_bytes / TOMBSTONE_DIVISOR).saturating_sub(ballast.spare_bytes());
+        let free = free_bytes(&self.path).saturating_add(transient_bytes);
+        let mut headroom = free.saturating_sub(ballast.reserved_bytes + reserve);
         let was_full = self.space.headroom() == 0;
-        if was_full && headroom < (RESUME_HEADROOM_BYTES + usage.tree / 32).min(MAX_RESUME_BYTES) {
+        if was_full && headroom < (RESUME_HEADROOM_BYTES + store_bytes / 32).min(MAX_RESUME_BYTES) {
             headroom = 0;
         }
         self.space.headroom.store(headroom, Relaxed);
@@ -203,27 +239,29 @@ impl Lsm {
         self.space.headroom() <= self.size().bytes_on_disk / 8
     }
 
-    /// Removes files that are no longer needed, refills the ballast, and measures the disk. Must not run concurrently
-    /// with a compaction.
+    /// Removes files that are no longer needed, resizes the ballast, and measures the disk. It should run every second.
     pub fn clean_up(&self) {
-        let has_obsolete = {
-            let obsolete_files = &mut self.space.ledger().obsolete_files;
-            obsolete_files.retain(|path| path.exists());
-            !obsolete_files.is_empty()
-        };
-        if has_obsolete && let Err(error) = self.trees().try_for_each(|tree| tree.drop_old_versions()) {
-            tracing::debug!(%error, "cannot remove obsolete files of the store");
-        }
-        // Skip this during a flush, which may be using space from the ballast, and whose files look like orphans.
-        if let Ok(_no_flushes) = self.space.flushes.try_write() {
-            if self.space.has_orphans.swap(false, Relaxed)
-                && let Err(error) = self.trees().try_for_each(|tree| tree.remove_orphans())
-            {
-                tracing::warn!(%error, "cannot remove the files of a failed flush or compaction");
+        self.space.ledger().obsolete_files.retain(|path| path.exists());
+        for tree in self.trees() {
+            // A running compaction deletes its own input.
+            let is_pending = {
+                let ledger = self.space.ledger();
+                ledger.has_obsolete_files(&tree) && !ledger.is_compacting(&tree)
+            };
+            if is_pending && let Err(error) = tree.drop_old_versions() {
+                tracing::debug!(%error, "cannot remove obsolete files of the store");
             }
-            self.adjust_ballast();
         }
+        self.remove_orphans();
+        self.adjust_ballast();
         self.measure_space();
+    }
+
+    /// Returns whether a compaction that writes at most `bytes` may run beside the others. It leaves half of the free
+    /// space to flushes.
+    pub(super) fn can_claim(&self, bytes: u64) -> bool {
+        let ledger = self.space.ledger();
+        ledger.claims.is_empty() || ledger.claimed_bytes() + bytes <= free_bytes(&self.path) / 2
     }
 
     /// Ensures that `bytes` can be written, shrinking the ballast if necessary.
@@ -254,20 +292,39 @@ impl Lsm {
         }
     }
 
-    fn usage(&self, ledger: &Ledger) -> Usage {
-        let obsolete_bytes: u64 =
-            ledger.obsolete_files.iter().filter_map(|path| Some(fs::metadata(path).ok()?.len())).sum();
-        Usage {
-            free: free_bytes(&self.path).saturating_add(obsolete_bytes),
-            spare_ballast: self.space.ballast.as_ref().map_or(0, Ballast::spare_bytes),
-            tree: self.size().bytes_on_disk,
-            tables: self.trees().map(|tree| tree.table_bytes()).sum(),
+    /// Removes the output of failed operations, which fjall would keep until the next start.
+    fn remove_orphans(&self) {
+        if !self.space.has_orphans.load(Relaxed) {
+            return;
+        }
+        // The files of a running flush or compaction look like orphans.
+        let Ok(_no_flushes) = self.space.flushes.try_write() else { return };
+        let ledger = self.space.ledger();
+        self.space.has_orphans.store(false, Relaxed);
+        for tree in self.trees() {
+            match tree.remove_orphans(&ledger) {
+                Ok(true) => {}
+                Ok(false) => self.space.has_orphans.store(true, Relaxed),
+                Err(error) => tracing::warn!(%error, "cannot remove the files of a failed flush or compaction"),
+            }
         }
     }
 
     fn adjust_ballast(&self) {
         let Some(ballast) = &self.space.ballast else { return };
-        let result = ballast.adjust();
+        // Let the peak decay slowly, so that the ballast does not shrink after every flush.
+        let peak = self.space.peak_wal_bytes.load(Relaxed);
+        self.space.peak_wal_bytes.fetch_sub(peak / 8, Relaxed);
+        let result = if free_bytes(&self.path) >= AMPLE_FREE_BYTES {
+            ballast.adjust(u64::from(ballast.cores) * (2 * peak).max(FLOOR_BYTES_PER_CORE).next_power_of_two())
+        } else if let Ok(_no_flushes) = self.space.flushes.try_write()
+            && self.space.ledger().claims.is_empty()
+        {
+            ballast.adjust(u64::MAX)
+        } else {
+            // A flush or compaction may be using space that it has taken from the ballast.
+            return;
+        };
         let was_failing = self.space.is_ballast_failing.swap(result.is_err(), Relaxed);
         if !was_failing && let Err(error) = result {
             tracing::warn!(path = %ballast.path.display(), %error, "cannot allocate the ballast file: if another \
@@ -277,53 +334,56 @@ impl Lsm {
 }
 
 impl Tree {
-    /// Runs a compaction that writes at most `bytes`, and frees the space of its input.
-    pub(super) fn compact_with_space_check(
-        &self,
-        bytes: u64,
-        compact: impl FnOnce() -> Result<(), LsmError>,
-    ) -> Result<(), LsmError> {
+    /// Sets aside space for a compaction that writes at most `bytes`.
+    pub(super) fn claim_space(&self, bytes: u64) -> Result<Claim, LsmError> {
+        let entry = (self.data.path().to_owned(), bytes);
+        self.lsm.space.ledger().claims.push(entry.clone());
+        let claim = Claim { space: self.lsm.space(), entry };
         self.lsm.ensure_space(bytes)?;
+        Ok(claim)
+    }
+
+    /// Runs `compact`, and records which files it has replaced, so that they are not mistaken for orphans.
+    pub(super) fn track_obsolete_files<T>(&self, compact: impl FnOnce() -> T) -> T {
         let before = self.file_paths();
-        {
-            let mut ledger = self.lsm.space.ledger();
-            ledger.before_compaction = Some(self.lsm.usage(&ledger));
-        }
         let result = compact();
-        {
-            let mut ledger = self.lsm.space.ledger();
-            ledger.before_compaction = None;
-            ledger.obsolete_files.extend(before.difference(&self.file_paths()).cloned());
-        }
-        result.inspect_err(|error| self.lsm.space.record_failure(error))?;
-        self.drop_old_versions()?;
-        self.lsm.measure_space();
-        Ok(())
+        let after = self.file_paths();
+        self.lsm.space.ledger().obsolete_files.extend(before.difference(&after).cloned());
+        result
     }
 
     fn file_paths(&self) -> BTreeSet<PathBuf> {
         self.files().into_iter().map(|file| file.path).collect()
     }
 
-    /// Removes the output of failed operations, which fjall would keep until the next start.
-    fn remove_orphans(&self) -> io::Result<()> {
-        // If only the final fsync failed, the manifest on disk still lists the output files, which must stay until it
-        // is replaced.
-        if !self.is_manifest_current()? {
-            self.lsm.space.has_orphans.store(true, Relaxed);
-            return Ok(());
-        }
-        let mut live = self.file_paths();
-        live.extend(self.lsm.space.ledger().obsolete_files.iter().cloned());
+    /// Returns the table and blob files on disk that are not part of the current version.
+    fn unlisted_files(&self) -> io::Result<Vec<PathBuf>> {
+        let listed = self.file_paths();
+        let mut unlisted = Vec::new();
         for dir in self.file_dirs() {
             for entry in fs::read_dir(dir)? {
                 let path = entry?.path();
-                if !live.contains(&path) {
-                    fs::remove_file(path)?;
+                if !listed.contains(&path) {
+                    unlisted.push(path);
                 }
             }
         }
-        Ok(())
+        Ok(unlisted)
+    }
+
+    /// Removes the tree's orphans. Returns false if that has to wait.
+    fn remove_orphans(&self, ledger: &Ledger) -> io::Result<bool> {
+        // If only the final fsync failed, the manifest on disk still lists the output files, which must stay until it
+        // is replaced.
+        if ledger.is_compacting(self) || !self.is_manifest_current()? {
+            return Ok(false);
+        }
+        for path in self.unlisted_files()? {
+            if !ledger.obsolete_files.contains(&path) {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(true)
     }
 }
 

@@ -2,15 +2,14 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use rustix::io::Errno;
-use sloop_protocol::ids::Lsn;
 use sloop_protocol::io::{KeyDigest, Scan, ScanMode};
-use sloop_protocol::merkle::{LeafIndex, LeafSet, MerkleTree, key_digest};
-use sloop_store::fixtures::{TestShard, flush_at, flush_of, key, log_id, ring, versions_of, with_value};
+use sloop_protocol::merkle::{LeafIndex, LeafSet, key_digest};
+use sloop_store::fixtures::{TestShard, flush_at, flush_of, key, ring, versions_of, with_value};
 use sloop_store::{Flush, UnflushedKey, fixtures};
 use sloop_wire::types::{ActorId, Dot, Key, NodeId, WallTime};
 use tempfile::TempDir;
 
-use super::compaction::{L0_HARD_STALL_TRIGGER, L0_STALL_TRIGGER, is_half_garbage};
+use super::options::MIN_BLOB_BYTES;
 use super::*;
 
 pub(super) fn open(dir: &TempDir) -> Result<Lsm, LsmError> {
@@ -49,26 +48,6 @@ fn descriptor_exhaustion_is_not_reported_as_corruption() {
     let missing = message(Errno::NOENT);
     assert!(exhausted.contains("no file descriptors left") && !exhausted.contains("corrupt"), "{exhausted}");
     assert!(missing.contains("corrupt"), "{missing}");
-}
-
-#[test]
-fn failing_compaction_relaxes_the_flush_stall() {
-    let (_dir, lsm) = new_lsm();
-    for n in 0..=L0_STALL_TRIGGER {
-        lsm.write_flush(&flush_at([(nth_key(0), None)])).unwrap();
-        assert_eq!(lsm.should_stall_flushes(), n == L0_STALL_TRIGGER);
-    }
-    only_tree(&lsm).relax_flush_stall();
-    assert!(!lsm.should_stall_flushes(), "flushes do not wait for a compaction that cannot run");
-    for n in 0..=L0_HARD_STALL_TRIGGER - only_tree(&lsm).level_0_tables() {
-        write_key(&lsm, &n.to_string());
-    }
-    assert!(lsm.should_stall_flushes());
-    lsm.compact_level_0().unwrap();
-    assert!(!lsm.should_stall_flushes());
-    let partition_key = PartitionKey::of(ring(), &key("0"));
-    assert!(lsm.get(&partition_key).unwrap().is_some());
-    lsm.close().unwrap();
 }
 
 #[test]
@@ -115,78 +94,24 @@ fn metadata_is_not_user_data() {
     assert!(empty.bytes_on_disk < size.bytes_on_disk, "{empty:?} {size:?}");
 }
 
-fn nth_key(n: usize) -> PartitionKey {
+pub(super) fn nth_key(n: usize) -> PartitionKey {
     PartitionKey::of(ring(), &key(&format!("key {n:05}")))
 }
 
 /// Returns incompressible pseudo-random bytes.
-fn random_bytes(n: usize, bytes: usize) -> Vec<u8> {
+pub(super) fn random_bytes(n: usize, bytes: usize) -> Vec<u8> {
     (0..bytes.div_ceil(8) as u64)
         .flat_map(|index| seahash::hash(&[n as u64, index].map(u64::to_le_bytes).concat()).to_le_bytes())
         .collect()
 }
 
-#[test]
-fn major_compaction_frees_space_of_deleted_keys() {
-    let (_dir, lsm) = new_lsm();
-    let versions = |n: usize| {
-        let bytes = if n.is_multiple_of(1_000) { 2 * MIN_BLOB_BYTES as usize } else { 100 };
-        VersionSet::clone(&with_value(&random_bytes(n, bytes)))
-    };
-    lsm.write_flush(&fixtures::flush(ring(), (0..50_000).map(|n| (nth_key(n), versions(n))))).unwrap();
-    let full = lsm.size();
-    assert!(full.bytes_on_disk > 8_000_000 && !only_tree(&lsm).needs_major_compaction().unwrap(), "{full:?}");
-
-    let mut flush = flush_at((0..50_000).map(|n| (nth_key(n), None)));
-    flush.set_position(log_id(1), Lsn(1));
-    for n in 0..50_000 {
-        flush.put_merkle_tree(nth_key(n).partition, &MerkleTree::default());
-    }
-    lsm.write_flush(&flush).unwrap();
-    assert!(lsm.snapshot().count() == 0 && only_tree(&lsm).needs_major_compaction().unwrap(), "{:?}", lsm.size());
-    assert!(lsm.merkle_trees().unwrap().iter().next().is_none());
-
-    only_tree(&lsm).major_compact().unwrap();
-    let left = lsm.size();
-    assert!(left.bytes_on_disk < 100_000 && left.approximate_keys < 100, "{full:?} became {left:?}");
-    assert!(!only_tree(&lsm).needs_major_compaction().unwrap());
-    let files = dir_size(only_tree(&lsm).data.path());
-    assert!(files < 200_000, "{files} bytes of files are left");
-}
-
-#[test]
-fn reads_continue_during_major_compaction() {
-    let (_dir, lsm) = new_lsm();
-    let versions = |n| Some(with_value(&random_bytes(n, 1_000)));
-    lsm.write_flush(&flush_at((0..1_000).map(|n| (nth_key(n), versions(n))))).unwrap();
-    let mut reader = lsm.snapshot();
-    assert!(reader.next().is_some());
-    lsm.write_flush(&flush_at((0..1_000).map(|n| (nth_key(n), None)))).unwrap();
-    only_tree(&lsm).major_compact().unwrap();
-    assert_eq!(reader.map(Result::unwrap).count(), 999);
-
-    only_tree(&lsm).major_compact().unwrap();
-    let files = dir_size(only_tree(&lsm).data.path());
-    assert!(files < 100_000, "{files} bytes of files are left");
-}
-
-fn dir_size(dir: &Path) -> u64 {
+pub(super) fn dir_size(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
     let bytes = |entry: fs::DirEntry| match entry.metadata().unwrap() {
         metadata if metadata.is_dir() => dir_size(&entry.path()),
         metadata => metadata.len(),
     };
     entries.map(bytes).sum()
-}
-
-#[test]
-fn major_compaction_triggers_at_half_garbage() {
-    let million = 1_000_000;
-    let gib = 1024 * 1024 * 1024;
-    assert!(!is_half_garbage(0, million, gib, gib));
-    assert!(!is_half_garbage(million / 5, million, gib, gib) && is_half_garbage(million / 4, million, gib, gib));
-    assert!(!is_half_garbage(9_999, 9_999, 0, 0), "too few deletions");
-    assert!(is_half_garbage(0, million, gib, 3 * gib) && !is_half_garbage(0, million, gib, 2 * gib));
 }
 
 fn scan(leaves: LeafSet, after: Option<Key>, mode: ScanMode) -> Scan {

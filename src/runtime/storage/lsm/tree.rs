@@ -1,8 +1,5 @@
 //! One LSM tree of the store, and its point reads.
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-
 use fjall::{Guard, Keyspace, KvPair, Readable};
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::codec::versions;
@@ -38,20 +35,17 @@ pub struct Tree {
     pub(super) lsm: Lsm,
     pub(super) id: TreeId,
     pub(super) data: Keyspace,
-    pub(super) state: Arc<TreeState>,
-}
-
-/// The state that all handles to a tree share.
-#[derive(Debug, Default)]
-pub(super) struct TreeState {
-    /// Whether compaction is failing or unable to run.
-    pub(super) is_compaction_failing: AtomicBool,
 }
 
 impl Tree {
     /// Returns the id of the tree.
     pub fn id(&self) -> TreeId {
         self.id
+    }
+
+    /// Returns whether the store has replaced this handle's keyspace.
+    pub fn is_replaced(&self) -> bool {
+        self.lsm.tree(self.id).data.path() != self.data.path()
     }
 
     /// Reads a key's versions, or only the head of a large key if `mode` allows it.

@@ -10,7 +10,7 @@ use sloop_wire::types::Instant;
 
 use crate::storage::lsm::{Footprint, Levels, Lsm, LsmError, Merge, Rewrite, Tree};
 
-/// The store is *quiet* once nothing has been flushed for this long.
+/// The store is *quiet* if nothing has been flushed for this long, or since the node started.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 
 /// Interval between two looks at a tree while the store is not quiet. Constant overwrites refill a small tree with
@@ -97,7 +97,7 @@ pub(super) struct Reclaimer {
     /// The end of the pause after a rewrite.
     resume_at: Instant,
     flushed_bytes: u64,
-    flushed_at: Instant,
+    quiet_at: Instant,
 }
 
 impl Reclaimer {
@@ -109,7 +109,7 @@ impl Reclaimer {
             cursor: TreeId(0),
             resume_at: now,
             flushed_bytes: lsm.activity().flushed_bytes(),
-            flushed_at: now,
+            quiet_at: now,
             lsm,
         }
     }
@@ -122,12 +122,12 @@ impl Reclaimer {
         let flushed_bytes = self.lsm.activity().flushed_bytes();
         if flushed_bytes != self.flushed_bytes {
             self.flushed_bytes = flushed_bytes;
-            self.flushed_at = now;
+            self.quiet_at = now + QUIET_TIME;
         }
         if self.active.is_some() || now < self.resume_at {
             return Ok(());
         }
-        let is_quiet = now.since(self.flushed_at) >= QUIET_TIME;
+        let is_quiet = self.is_quiet(now);
         for _ in 0..self.trees.len() {
             self.cursor = TreeId((self.cursor.0 + 1) % self.lsm.tree_map().count);
             let tree = self.lsm.tree(self.cursor);
@@ -140,6 +140,11 @@ impl Reclaimer {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the store is quiet, as of the last poll.
+    pub(super) fn is_quiet(&self, now: Instant) -> bool {
+        self.quiet_at <= now
     }
 
     /// Returns the next merge of the rewrite, if `tree` is being rewritten and the merge can start.

@@ -17,6 +17,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which the scheduler measures the disk space.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a shutdown keeps starting merges of level 0, so that the next boot does not begin with that debt.
+const DRAIN_TIME: Duration = Duration::from_secs(2);
+
 /// Delays before retrying a merge that failed because the disk was full, or for another reason.
 const DISK_FULL_BACKOFF: Duration = Duration::from_secs(10);
 const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
@@ -122,9 +125,26 @@ impl Scheduler {
             self.poll(self.config.clock.instant());
             match events.recv_timeout(POLL_INTERVAL) {
                 Ok(Event::Finished { task, result, elapsed }) => self.on_finished(&task, result, elapsed),
-                Ok(Event::Stop) | Err(flume::RecvTimeoutError::Disconnected) => return,
+                Ok(Event::Stop) | Err(flume::RecvTimeoutError::Disconnected) => return self.drain(events),
                 Err(flume::RecvTimeoutError::Timeout) => {}
             }
+        }
+    }
+
+    /// Continues with the merges of level 0 until none is left or the time is up.
+    fn drain(mut self, events: &flume::Receiver<Event>) {
+        let deadline = self.config.clock.instant() + DRAIN_TIME;
+        while self.trees.iter().flat_map(|tree| &tree.running).any(|merge| merge.drains_level_0()) {
+            let timeout = deadline.since(self.config.clock.instant());
+            let Ok(Event::Finished { task, result, elapsed }) = events.recv_timeout(timeout) else { return };
+            self.on_finished(&task, result, elapsed);
+            let now = self.config.clock.instant();
+            if deadline <= now {
+                return;
+            }
+            let mut tasks = self.survey(now);
+            tasks.retain(|task| task.merge.drains_level_0() && !task.is_rewrite);
+            self.dispatch(tasks, now);
         }
     }
 
@@ -137,7 +157,11 @@ impl Scheduler {
             let (tree, error) = *failure;
             self.on_failed(&tree, &error);
         }
-        let mut tasks = self.survey(now);
+        self.dispatch(self.survey(now), now);
+    }
+
+    /// Starts as many tasks as possible, the fullest level first.
+    fn dispatch(&mut self, mut tasks: Vec<Task>, now: Instant) {
         tasks.sort_by_key(|task| task.percent_full);
         let mut started: Vec<TreeId> = Vec::new();
         while let Some(task) = tasks.pop() {
@@ -159,7 +183,11 @@ impl Scheduler {
             if schedule.level_0_retry_at <= now {
                 pressure = pressure.max(levels.write_pressure());
             }
-            for DueMerge { merge, percent_full } in levels.due_merges(&schedule.running) {
+            let mut due = levels.due_merges(&schedule.running);
+            if self.reclaimer.is_quiet(now) {
+                due.extend(levels.idle_merge(&schedule.running));
+            }
+            for DueMerge { merge, percent_full } in due {
                 let urgent_at = if merge.drains_level_0() { URGENT_LEVEL_0_PERCENT } else { URGENT_LEVEL_PERCENT };
                 let is_urgent = percent_full >= urgent_at;
                 tasks.push(Task { tree: tree.clone(), merge, percent_full, is_rewrite: false, is_urgent });

@@ -46,10 +46,10 @@ fn reclaim(lsm: &Lsm, reclaimer: &mut Reclaimer, now: Instant) -> usize {
     merges
 }
 
-#[test]
-fn threads_drain_level_0_of_every_tree() {
+/// Runs the compaction threads after this many flushes, until level 0 of every tree is empty.
+fn drain_level_0(flushes: usize) {
     let (dir, lsm) = new_lsm();
-    for _ in 0..20 {
+    for _ in 0..flushes {
         put(&lsm, 20, 8);
     }
     let clock = Clock::start();
@@ -68,6 +68,16 @@ fn threads_drain_level_0_of_every_tree() {
     }
     compactor.stop();
     assert_eq!(lsm.snapshot().count(), 20);
+}
+
+#[test]
+fn threads_drain_level_0_of_every_tree() {
+    drain_level_0(20);
+}
+
+#[test]
+fn quiet_store_merges_level_0_early() {
+    drain_level_0(6);
 }
 
 #[test]

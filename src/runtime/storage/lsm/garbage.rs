@@ -28,6 +28,8 @@ pub struct Footprint {
     pub deletions: u64,
     /// Number of entries in the tables, other than those that point into blob files.
     pub(super) inline_entries: u64,
+    /// Number of sorted runs in all levels.
+    pub(super) runs: u64,
     /// Approximate size of the tables before compression, in bytes.
     pub(super) uncompressed_table_bytes: u64,
 }
@@ -35,6 +37,8 @@ pub struct Footprint {
 /// The live data of a tree. Hints are not included, since counting them would mean reading them.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LiveData {
+    partitions: u64,
+    /// Number of entries, other than the Merkle trees.
     entries: u64,
     /// Uncompressed size.
     pub(super) bytes: u64,
@@ -52,7 +56,9 @@ impl Footprint {
     }
 
     fn garbage_bytes(&self, live: LiveData) -> u64 {
-        let by_entries = dead_share(self.table_bytes, self.inline_entries, live.entries) + self.stale_blob_bytes;
+        // Nearly every run has its own copy of the Merkle trees, which must not pass for dead values of average size.
+        let entries = live.entries + live.partitions * self.runs;
+        let by_entries = dead_share(self.table_bytes, self.inline_entries, entries) + self.stale_blob_bytes;
         let by_bytes = dead_share(self.bytes(), self.uncompressed_table_bytes + self.blob_bytes, live.bytes);
         by_entries.max(by_bytes)
     }
@@ -81,7 +87,8 @@ impl Tree {
         for entry in self.entries(keyspace::MERKLE_PREFIX, keyspace::decode_merkle_tree) {
             let partition = entry?.1.summary();
             let queued = partition.tombstones + partition.expiring;
-            live.entries += 1 + partition.keys + queued;
+            live.partitions += 1;
+            live.entries += partition.keys + queued;
             live.bytes += MERKLE_ENTRY_BYTES + partition.bytes + queued * QUEUE_ENTRY_BYTES;
         }
         for block in self.data.prefix(keyspace::DEDUP_PREFIX) {
@@ -100,7 +107,7 @@ mod tests {
     fn compression_does_not_hide_garbage() {
         let stored =
             Footprint { table_bytes: 100, uncompressed_table_bytes: 1_000, inline_entries: 10, ..Footprint::default() };
-        let garbage = |entries, bytes| stored.garbage_bytes(LiveData { entries, bytes });
+        let garbage = |entries, bytes| stored.garbage_bytes(LiveData { partitions: 0, entries, bytes });
         assert_eq!(garbage(10, 1_200), 0);
         assert_eq!(garbage(7, 1_000), 30, "small entries were overwritten");
         assert_eq!(garbage(10, 500), 50, "a large value was overwritten");

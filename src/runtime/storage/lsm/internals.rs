@@ -93,6 +93,7 @@ impl Tree {
             stale_blob_bytes: version.gc_stats().stale_bytes(),
             deletions: version.iter_tables().map(Table::tombstone_count).sum(),
             inline_entries: entries.saturating_sub(version.blob_files.iter().map(BlobFile::len).sum()),
+            runs: version.iter_levels().map(|level| level.run_count() as u64).sum(),
             uncompressed_table_bytes: version.iter_tables().map(uncompressed_bytes).sum(),
         }
     }

@@ -9,6 +9,9 @@
 /// table costs a cold read one more look at a Bloom filter.
 pub(super) const L0_COMPACTION_TRIGGER: usize = 12;
 
+/// Number of level 0 tables that are worth merging when there are no flushes, since a scan reads from each of them.
+const L0_IDLE_TRIGGER: usize = 6;
+
 /// Numbers of level 0 tables at which writes start to slow down, and at which they are slowest.
 const L0_SLOWDOWN_TRIGGER: usize = 16;
 const L0_SLOWEST_TRIGGER: usize = 36;
@@ -52,7 +55,7 @@ impl Merge {
 pub struct DueMerge {
     /// The levels to merge.
     pub merge: Merge,
-    /// The size of the source level as a percentage of its target, from 100.
+    /// The size of the source level as a percentage of its target.
     pub percent_full: u64,
 }
 
@@ -74,6 +77,14 @@ impl Levels {
             due.extend(merge.map(|merge| DueMerge { merge, percent_full: self.percent_full(source) }));
         }
         due
+    }
+
+    /// Returns a merge of level 0 that is not due yet, but speeds up reads if the store has nothing else to do.
+    pub fn idle_merge(&self, running: &[Merge]) -> Option<DueMerge> {
+        if !(L0_IDLE_TRIGGER..L0_COMPACTION_TRIGGER).contains(&self.level_0_tables) {
+            return None;
+        }
+        Some(DueMerge { merge: self.level_0_merge(running)?, percent_full: self.percent_full(0) })
     }
 
     /// Returns how much writes must slow down for compaction to keep up, from 0 (not at all) to 100.

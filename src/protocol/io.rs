@@ -245,13 +245,25 @@ pub struct ScanPage {
     pub read_bytes: u64,
 }
 
-/// A key and the digest of its versions.
+/// A key and a summary of its versions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyDigest {
     /// The key.
     pub key: Key,
-    /// The [`key_digest`](super::merkle::key_digest) of the key and its versions.
-    pub digest: u64,
+    /// The change that removing the key would make to its Merkle tree.
+    pub removal: LeafDelta,
+}
+
+impl KeyDigest {
+    /// Summarizes the versions of a key.
+    pub fn of(key: Key, versions: &VersionSet) -> KeyDigest {
+        KeyDigest { removal: LeafDelta::between(&key, Some(versions), None), key }
+    }
+
+    /// Returns the [`key_digest`](super::merkle::key_digest) of the key and its versions.
+    pub fn digest(&self) -> u64 {
+        self.removal.digest
+    }
 }
 
 /// A record that a node lacks a key's newest versions. A key has at most one hint per node, and a new hint replaces the

@@ -112,7 +112,7 @@ pub const DIGESTS_PER_PAGE: usize = 4_096;
 /// Number of keys that a shard scans for one page if the peer asks only for digest matches.
 pub const DIGESTS_SERVED_PER_PAGE: usize = 16_384;
 
-/// Maximum number of keys that a repair session merges, sends or removes concurrently.
+/// Maximum number of keys that a repair session merges or sends concurrently.
 pub const MAX_SESSION_KEYS_IN_FLIGHT: usize = 32;
 
 /// Maximum number of changed keys that a shard tracks for one repair session. At the limit, the session scans its keys

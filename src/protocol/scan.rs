@@ -134,8 +134,7 @@ impl Scanner {
             self.page.next = self.page.digests.last().map(|entry| entry.key.clone());
             return ControlFlow::Break(());
         }
-        let digest = key_digest(&key, versions);
-        self.page.digests.push(KeyDigest { key, digest });
+        self.page.digests.push(KeyDigest::of(key, versions));
         ControlFlow::Continue(())
     }
 

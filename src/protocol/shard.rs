@@ -314,7 +314,7 @@ impl Shard {
             KeyTask::Write(requester) => self.coordinator.needs_values(&self.state, *requester, head),
             KeyTask::Serve(requester) => replica::needs_values(&self.state, *requester, head),
             KeyTask::Merge(versions) | KeyTask::Pulled(_, versions) => !versions.replaces_values_of(head),
-            KeyTask::Cleanup(..) | KeyTask::Purge(..) | KeyTask::DropValues => false,
+            KeyTask::Purge(..) | KeyTask::DropValues => false,
         }
     }
 
@@ -328,10 +328,6 @@ impl Shard {
                 let (merged, lsn) = state.merge(key, &pulled, newest);
                 repair.on_session_input(state, id, SessionInput::Merged { key, pulled: &pulled, merged: &merged, lsn });
                 merged
-            }
-            KeyTask::Cleanup(id, digest) => {
-                repair.on_session_input(state, id, SessionInput::Delete { key, digest, current: &mut newest });
-                newest
             }
             KeyTask::Purge(round, digest) => {
                 let input = StepInput::Purge { key, digest, current: &mut newest };
@@ -351,7 +347,7 @@ impl Shard {
             }
             KeyTask::Merge(_) => {}
             KeyTask::DropValues => gc.on_drop_finished(state, key),
-            KeyTask::Pulled(id, _) | KeyTask::Cleanup(id, _) => {
+            KeyTask::Pulled(id, _) => {
                 repair.on_session_input(state, *id, SessionInput::ReadFailed(unreadable.clone()))
             }
             KeyTask::Purge(round, _) => {

@@ -25,6 +25,9 @@ pub const KEY_COST: u64 = 1_024;
 /// Fixed cost of a key that is [ingested in bulk](crate::ingest), in bytes.
 const INGESTED_KEY_COST: u64 = 32;
 
+/// Cost of removing a key without reading it, in bytes.
+pub(super) const REMOVAL_COST: u64 = 256;
+
 /// Cost of a point lookup, in bytes.
 pub(super) const LOOKUP_COST: u64 = 512;
 

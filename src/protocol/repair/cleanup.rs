@@ -3,7 +3,7 @@
 //!
 //! A cleanup session pushes each key to all replicas and deletes it once they all have it. It runs only when no layout
 //! change is in progress and all replicas are reachable and have their data. A key with an undelivered hint is kept,
-//! and so is a key that is written during the session, because its digest changes.
+//! and so is a key that is written during the session.
 
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::anti_entropy::local_digests;
 use crate::codec::entries::EncodedEntry;
-use crate::io::{Scan, ScanMode, ScanPage, ScanResult};
+use crate::io::{KeyDigest, Scan, ScanMode, ScanPage, ScanResult};
 use crate::limits::{DIGESTS_SERVED_PER_PAGE, PAGE_BYTES};
 use crate::merkle::{MerkleTrees, combine_digests, key_digest};
 use crate::peer::{Compare, PeerResponse, Pull, PulledPage, Rejection, TreeLevel};
@@ -69,7 +69,7 @@ pub(crate) fn on_scanned(state: &mut ShardState, requester: Requester, pull: &Pu
 fn build_page(state: &mut ShardState, pull: &Pull, scanned: ScanPage) -> PulledPage {
     let ScanPage { digests, encoded: mut entries, mut matched, next, read_bytes, .. } = scanned;
     if !pull.wants_versions() {
-        let mut local: Vec<u64> = digests.iter().map(|entry| entry.digest).collect();
+        let mut local: Vec<u64> = digests.iter().map(KeyDigest::digest).collect();
         local.sort_unstable();
         matched = pull.known.iter().map(|digest| local.binary_search(digest).is_ok()).collect();
     }

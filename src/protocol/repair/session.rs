@@ -35,7 +35,7 @@ use crate::scan::storage_position;
 use crate::state::ShardState;
 use crate::state::continuations::{KeyTask, LoadPurpose, RpcPurpose, ScanPurpose, SessionId};
 use crate::state::key_queues::KeyVersions;
-use crate::throttle::{KEY_COST, copy_cost};
+use crate::throttle::{REMOVAL_COST, copy_cost};
 
 /// A repair session that this shard has started.
 #[derive(Debug)]
@@ -58,8 +58,8 @@ pub(crate) struct Session {
     exchange: Exchange,
     /// The session's last WAL record.
     last_lsn: Lsn,
-    /// The record of the last ingested page. The next pull waits for it, which bounds the WAL queue.
-    last_ingest: Lsn,
+    /// The last record of an ingested page or a deleted window. The next pull waits for it, which bounds the WAL queue.
+    last_batch: Lsn,
 }
 
 #[derive(Debug)]
@@ -70,8 +70,6 @@ enum Stage {
     Scan,
     /// The window is being exchanged with the peer at this index.
     Exchange(usize),
-    /// A cleanup is deleting the keys of the window.
-    Delete,
     /// Everything has been exchanged, and the session is waiting for the WAL.
     AwaitDurable,
 }
@@ -86,7 +84,7 @@ struct Exchange {
     is_paused: bool,
     to_merge: VecDeque<(Key, Arc<VersionSet>)>,
     to_push: VecDeque<Key>,
-    /// Number of keys that are being merged, pushed or deleted.
+    /// Number of keys that are being merged or pushed.
     in_flight: usize,
 }
 
@@ -103,9 +101,7 @@ pub(crate) enum SessionInput<'a> {
     Loaded(Key, Result<KeyVersions, Unreadable>),
     /// The versions pulled for `key` have been merged into `merged`, which is durable at `lsn`.
     Merged { key: &'a Key, pulled: &'a VersionSet, merged: &'a KeyVersions, lsn: Lsn },
-    /// The current versions of a key that a cleanup wants to delete. Deleting sets them to `None`.
-    Delete { key: &'a Key, digest: u64, current: &'a mut KeyVersions },
-    /// The store could not read a key to merge or delete.
+    /// The store could not read a key to merge.
     ReadFailed(Unreadable),
     /// Time has passed or records have become durable, so a paused session may be able to continue.
     Resume,
@@ -126,7 +122,7 @@ impl Session {
             window: Window::default(),
             exchange: Exchange::default(),
             last_lsn: Lsn::default(),
-            last_ingest: Lsn::default(),
+            last_batch: Lsn::default(),
         }
     }
 
@@ -160,13 +156,11 @@ impl Session {
             SessionInput::Scanned(page) => self.on_scanned(state, page?)?,
             SessionInput::Loaded(key, versions) => self.push(state, key, versions?),
             SessionInput::Merged { key, pulled, merged, lsn } => self.on_merged(key, pulled, merged, lsn),
-            SessionInput::Delete { key, digest, current } => self.delete_if_unchanged(state, key, digest, current),
             SessionInput::ReadFailed(error) => return Err(error.into()),
             SessionInput::Resume => {}
         }
         match self.stage {
             Stage::Exchange(index) => self.continue_exchange(state, pacing, index),
-            Stage::Delete => self.continue_deletes(state),
             Stage::CompareLeaves(_) | Stage::Scan | Stage::AwaitDurable => Ok(()),
         }
     }
@@ -246,7 +240,7 @@ impl Session {
         self.stage = Stage::Scan;
         let leaves = self.leaves.unwrap_or(LeafSet::ALL);
         self.window = Window { after: after.clone(), leaves, ..Window::default() };
-        if self.is_filling(state) {
+        if self.kind == SessionKind::Cleanup || self.is_filling(state) {
             state.watch(self.partition);
         } else {
             state.watches.retain(|partition| partition != self.partition);
@@ -264,7 +258,7 @@ impl Session {
         let is_cleanup = self.kind == SessionKind::Cleanup;
         keys.retain(|entry| {
             let is_left_out =
-                state.fences.is_hidden(&entry.key, entry.digest) || (is_cleanup && state.hints.has_hint(&entry.key));
+                state.fences.is_hidden(&entry.key, entry.digest()) || (is_cleanup && state.hints.has_hint(&entry.key));
             if is_left_out {
                 // The key must not be mistaken for an absent one.
                 state.watches.on_changed(state.ring, &entry.key);
@@ -324,23 +318,21 @@ impl Session {
             self.start_exchange(index + 1);
             self.pull(state, pacing);
             Ok(())
-        } else if self.kind == SessionKind::Cleanup {
-            self.has_kept_keys |= !self.window.skipped_keys.is_empty();
-            self.window.keys.retain(|entry| !self.window.skipped_keys.contains(&entry.key));
-            self.stage = Stage::Delete;
-            self.continue_deletes(state)
         } else {
+            if self.kind == SessionKind::Cleanup {
+                self.delete_window(state);
+            }
             self.finish_window(state)
         }
     }
 
-    /// Requests the next page from the peer, unless either side is throttled or the last page is not durable yet.
+    /// Requests the next page from the peer, unless either side is throttled or the last batch is not durable yet.
     fn pull(&mut self, state: &mut ShardState, pacing: &PeerPacing) {
         let now = state.now.instant;
         let work = self.work(state);
         let is_peer_paused = state.peer_core(self.peer_replica()).is_some_and(|peer| pacing.is_paused(peer, work, now));
         self.exchange.is_paused =
-            is_peer_paused || !state.is_durable(self.last_ingest) || !state.throttle.allows_more_data(now, work);
+            is_peer_paused || !state.is_durable(self.last_batch) || !state.throttle.allows_more_data(now, work);
         if self.exchange.is_paused {
             return;
         }
@@ -358,7 +350,7 @@ impl Session {
             known: self
                 .window
                 .keys_after(state.ring, self.exchange.cursor.as_ref())
-                .map(|entry| entry.digest)
+                .map(KeyDigest::digest)
                 .collect(),
             work,
         };
@@ -387,7 +379,7 @@ impl Session {
         }
         if let Some(ingest) = ingest {
             self.last_lsn = state.append_ingest(ingest);
-            self.last_ingest = self.last_lsn;
+            self.last_batch = self.last_lsn;
         }
         self.has_copied |= !page.entries.is_empty();
         self.exchange.to_merge.extend(to_merge);
@@ -457,28 +449,18 @@ impl Session {
         }
     }
 
-    /// Deletes the keys that all replicas have acknowledged, up to the concurrency limit.
-    fn continue_deletes(&mut self, state: &mut ShardState) -> Result<(), FailureReason> {
-        while self.exchange.in_flight < MAX_SESSION_KEYS_IN_FLIGHT
-            && let Some(KeyDigest { key, digest }) = self.window.keys.pop_front()
-        {
-            self.exchange.in_flight += 1;
-            match state.newest(&key, Cached::Miss) {
-                Cached::Hit(mut current) => self.delete_if_unchanged(state, &key, digest, &mut current),
-                Cached::Miss => state.enqueue(&key, KeyTask::Cleanup(self.id, digest)),
+    /// Deletes the keys that all replicas have acknowledged. A key that has changed since the scan is left for the next
+    /// session, so no key has to be read.
+    fn delete_window(&mut self, state: &mut ShardState) {
+        for KeyDigest { key, removal } in std::mem::take(&mut self.window.keys) {
+            if self.window.skipped_keys.contains(&key) || !state.is_unchanged(&key) || !may_delete(state, &key) {
+                self.has_kept_keys = true;
+                continue;
             }
-        }
-        if self.exchange.in_flight == 0 { self.finish_window(state) } else { Ok(()) }
-    }
-
-    fn delete_if_unchanged(&mut self, state: &mut ShardState, key: &Key, digest: u64, current: &mut KeyVersions) {
-        self.exchange.in_flight -= 1;
-        if may_delete(state, key)
-            && let Some(versions) = current.take_if(|versions| key_digest(key, versions) == digest)
-        {
-            state.throttle.charge(state.now.instant, BackgroundWork::Cleanup, KEY_COST);
+            state.throttle.charge(state.now.instant, BackgroundWork::Cleanup, REMOVAL_COST);
             state.stats.unowned_keys_removed += 1;
-            self.last_lsn = state.append_removal(key.clone(), &versions);
+            self.last_lsn = state.append_removal(key, removal);
         }
+        self.last_batch = self.last_lsn;
     }
 }

@@ -52,7 +52,7 @@ impl Window {
     pub(super) fn digest_of(&self, ring: Ring, key: &Key) -> Option<u64> {
         let position = storage_position(ring, key);
         let index = self.keys.binary_search_by_key(&position, |entry| storage_position(ring, &entry.key)).ok()?;
-        Some(self.keys[index].digest)
+        Some(self.keys[index].digest())
     }
 
     /// Validates the page that follows `cursor`, and splits it. Returns `None` if the page is invalid.
@@ -146,7 +146,7 @@ mod tests {
         let lsn = write(&mut state, &written);
         state.keys.on_durable(lsn);
         state.enqueue(&loading, KeyTask::DropValues);
-        let keys = [KeyDigest { key: stored.clone(), digest: 1 }].into();
+        let keys = [KeyDigest::of(stored.clone(), &VersionSet::default())].into();
         let window = Window { leaves: LeafSet::ALL, keys, ..Window::default() };
         let page = PulledPage { matched: vec![false], ..page(&[&absent, &stored, &unsynced, &written, &loading]) };
 

@@ -103,8 +103,6 @@ pub(crate) enum KeyTask {
     Merge(Arc<VersionSet>),
     /// Merge versions that a repair session has pulled.
     Pulled(SessionId, Arc<VersionSet>),
-    /// Remove the key if it still has this digest, because cleanup has copied it to all replicas.
-    Cleanup(SessionId, u64),
     /// Remove the key in the given garbage collection round, if it still has the given digest.
     Purge(u32, u64),
     /// Drop the key's values if they have expired and their grace period is over.
@@ -118,7 +116,6 @@ impl KeyTask {
             KeyTask::Write(requester) | KeyTask::Serve(requester) => Some(*requester),
             KeyTask::Merge(_)
             | KeyTask::Pulled(..)
-            | KeyTask::Cleanup(..)
             | KeyTask::Purge(..)
             | KeyTask::DropValues => None,
         }

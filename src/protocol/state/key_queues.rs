@@ -408,10 +408,9 @@ impl ShardState {
 
     /// Appends the removal of a key. The key may have held dots of the current actor, so that actor creates no further
     /// dots in the partition.
-    pub(crate) fn append_removal(&mut self, key: Key, newest: &VersionSet) -> Lsn {
+    pub(crate) fn append_removal(&mut self, key: Key, leaf_delta: LeafDelta) -> Lsn {
         self.actor.record_key_removal(self.ring.partition(&key));
-        let mutation = Mutation::Remove { leaf_delta: LeafDelta::between(&key, Some(newest), None) };
-        self.append_versions(key, None, mutation)
+        self.append_versions(key, None, Mutation::Remove { leaf_delta })
     }
 
     /// Appends a mutation that leaves the key's versions unchanged, such as a hint.

@@ -150,12 +150,14 @@ impl Scenario {
 
 #[test]
 fn bulk_transfer_resumes_after_a_kill() {
-    const KEYS: u64 = 4_000;
-    // A partition takes two pages, and the rate stretches the transfer to several seconds.
-    let flags = ["--partitions", "8", "--cores", "1", "--background-rate", "1MiB", "--latency-objective", "10s"];
-    let mut cluster = TestCluster::new(1, &flags);
-    let mut recorder = Recorder::new();
-    recorder.preload(&cluster.addresses(), KEYS, VALUE_BYTES);
+    const KEYS: u64 = 200;
+    // The hash tags make two partitions of several pages each, and the rate stretches their transfer to three seconds.
+    let mut cluster = TestCluster::new(1, &["--background-rate", "1MiB", "--latency-objective", "10s"]);
+    let key = |i: u64| format!("%7B{}%7D{i}", i % 2);
+    let value = |i: u64| format!("{i:016}").repeat(1_000);
+    for i in 0..KEYS {
+        cluster.node(0).put(&key(i), &value(i));
+    }
     let new = cluster.add();
     cluster.admin(0, &["commit", "--yes"]);
     let mut stored = 0.0;
@@ -171,9 +173,11 @@ fn bulk_transfer_resumes_after_a_kill() {
     eventually("all keys have arrived", || metric("sloop_keys") == KEYS as f64);
     let copied_again = metric("sloop_ingested_keys_total");
     assert!(copied_again > 0.0 && copied_again <= KEYS as f64 - stored, "{stored} keys, then {copied_again}");
-    cluster.wait_for_convergence(new);
-    assert_eq!(cluster.sum("sloop_leaves_repaired_total"), 0.0, "the Merkle trees are exact");
-    recorder.verify(&[cluster.node(new).addr]);
+    assert_eq!(metric("sloop_bytes"), cluster.node(0).metric("sloop_bytes"));
+    cluster.stop(0);
+    for i in 0..KEYS {
+        assert!(cluster.node(new).values(&format!("{}?r=1", key(i))) == [value(i)], "key {i} differs");
+    }
 }
 
 #[test]

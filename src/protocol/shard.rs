@@ -347,9 +347,7 @@ impl Shard {
             }
             KeyTask::Merge(_) => {}
             KeyTask::DropValues => gc.on_drop_finished(state, key),
-            KeyTask::Pulled(id, _) => {
-                repair.on_session_input(state, *id, SessionInput::ReadFailed(unreadable.clone()))
-            }
+            KeyTask::Pulled(id, _) => repair.on_session_input(state, *id, SessionInput::ReadFailed(unreadable.clone())),
             KeyTask::Purge(round, _) => {
                 gc.on_step_input(state, state.ring.partition(key), *round, StepInput::ReadFailed)
             }

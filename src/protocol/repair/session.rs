@@ -347,11 +347,7 @@ impl Session {
             leaves,
             after: self.exchange.cursor.clone(),
             through: self.window.through.clone(),
-            known: self
-                .window
-                .keys_after(state.ring, self.exchange.cursor.as_ref())
-                .map(KeyDigest::digest)
-                .collect(),
+            known: self.window.keys_after(state.ring, self.exchange.cursor.as_ref()).map(KeyDigest::digest).collect(),
             work,
         };
         self.send(state, PeerRequest::Pull(Box::new(pull)));

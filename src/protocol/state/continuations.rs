@@ -114,10 +114,7 @@ impl KeyTask {
     pub(crate) fn requester(&self) -> Option<Requester> {
         match self {
             KeyTask::Write(requester) | KeyTask::Serve(requester) => Some(*requester),
-            KeyTask::Merge(_)
-            | KeyTask::Pulled(..)
-            | KeyTask::Purge(..)
-            | KeyTask::DropValues => None,
+            KeyTask::Merge(_) | KeyTask::Pulled(..) | KeyTask::Purge(..) | KeyTask::DropValues => None,
         }
     }
 }

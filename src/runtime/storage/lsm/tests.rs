@@ -190,8 +190,7 @@ fn digest_scan_returns_only_requested_leaves() {
     };
     let leaf = |key: &Key| LeafIndex::of(ring(), key);
     let leaves: LeafSet = [leaf(&entries[9].0), leaf(&entries[30].0)].into_iter().collect();
-    let digest =
-        |(key, versions): &(Key, Arc<VersionSet>)| KeyDigest::of(key.clone(), versions);
+    let digest = |(key, versions): &(Key, Arc<VersionSet>)| KeyDigest::of(key.clone(), versions);
     let expected: Vec<KeyDigest> = entries.iter().filter(|(key, _)| leaves.contains(leaf(key))).map(digest).collect();
     let page = digests(leaves, None, 100);
     assert_eq!((page.digests, page.next), (expected, None));

@@ -23,6 +23,13 @@ tests:
       - {series: 'sloop_wal_failures_total{job="sloop"}', values: "0x4500"}
       - {series: 'sloop_flush_failures_total{job="sloop"}', values: "3x4500"}
       - {series: 'sloop_store_corrupt{job="sloop"}', values: "0x4500"}
+      - {series: 'sloop_compaction_backpressure{job="sloop"}', values: "0.9x10 0.1x4489"}
+      - {series: 'sloop_compaction_debt_bytes{job="sloop"}', values: "9000x4500"}
+      - {series: 'sloop_flush_stall_seconds_total{job="sloop"}', values: "30x4500"}
+      - {series: 'sloop_flush_written_bytes_total{job="sloop"}', values: "0+600000000x4500"}
+      - {series: 'sloop_compaction_written_bytes_total{job="sloop"}', values: "0+6000000000x4500"}
+      - {series: 'sloop_lsm_disk_bytes{job="sloop"}', values: "60x60 44x4439"}
+      - {series: 'sloop_bytes{job="sloop", core="0"}', values: "20x4500"}
       - {series: 'sloop_data_disk_writable_bytes{job="sloop"}', values: "21x4500"}
       - {series: 'sloop_data_disk_size_bytes{job="sloop"}', values: "100x4500"}
       - {series: 'sloop_layout_number{job="sloop", instance="n1"}', values: "2x4500"}
@@ -252,3 +259,42 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 3m
         exp_samples: [{labels: '{alertname="SloopLogLinesLost"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'sloop_compaction_backpressure{job="sloop"}', values: "0.4x30"}
+      - {series: 'sloop_compaction_debt_bytes{job="sloop"}', values: "9000x30"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="SloopCompactionBehind", job="sloop"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'sloop_flush_stall_seconds_total{job="sloop"}', values: "0+10x10"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="SloopFlushesStall", job="sloop"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'sloop_flush_written_bytes_total{job="sloop"}', values: "0+30000000x480"}
+      - {series: 'sloop_compaction_written_bytes_total{job="sloop"}', values: "0+1200000000x480"}
+      - {series: 'sloop_flush_written_bytes_total{job="calm"}', values: "0+300x480"}
+      - {series: 'sloop_compaction_written_bytes_total{job="calm"}', values: "0+12000x480"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 7h
+        exp_samples: [{labels: '{alertname="SloopWriteAmplification", job="sloop"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'sloop_lsm_disk_bytes{job="sloop"}', values: "50x200"}
+      - {series: 'sloop_bytes{job="sloop", core="0"}', values: "10x200"}
+      - {series: 'sloop_bytes{job="sloop", core="1"}', values: "10x200"}
+      - {series: 'sloop_data_disk_size_bytes{job="sloop"}', values: "100x200"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 3h
+        exp_samples: [{labels: '{alertname="SloopSpaceAmplification", job="sloop"}', value: 1}]

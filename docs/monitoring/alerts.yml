@@ -75,6 +75,34 @@ groups:
         labels: {severity: ticket}
         annotations: {summary: "The store on {{ $labels.instance }} is corrupt. Restart the node to repair it."}
 
+      - alert: SloopCompactionBehind
+        expr: avg_over_time(sloop_compaction_backpressure[5m]) > 0.25 and sloop_compaction_debt_bytes > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations: {summary: "Compaction debt is slowing down writes on {{ $labels.instance }}."}
+
+      - alert: SloopFlushesStall
+        expr: increase(sloop_flush_stall_seconds_total[5m]) > 5
+        labels: {severity: page}
+        annotations: {summary: "Flushes on {{ $labels.instance }} are waiting for compaction, so writes may stop."}
+
+      # A mostly idle node can have a high ratio without any harm, so compaction must also write at least 10 MB/s.
+      - alert: SloopWriteAmplification
+        expr: >-
+          rate(sloop_compaction_written_bytes_total[1h]) > 30 * rate(sloop_flush_written_bytes_total[1h])
+          and rate(sloop_compaction_written_bytes_total[1h]) > 10e6
+        for: 6h
+        labels: {severity: ticket}
+        annotations: {summary: "Compaction on {{ $labels.instance }} writes over 30 times as much as flushes do."}
+
+      - alert: SloopSpaceAmplification
+        expr: >-
+          sum by (job, instance) (sloop_lsm_disk_bytes) - 2 * sum by (job, instance) (sloop_bytes)
+          > 0.05 * sum by (job, instance) (sloop_data_disk_size_bytes)
+        for: 2h
+        labels: {severity: ticket}
+        annotations: {summary: "The store on {{ $labels.instance }} takes more than twice the space of its live data."}
+
       - alert: SloopDiskNearlyFull
         expr: sloop_data_disk_writable_bytes / sloop_data_disk_size_bytes < 0.2
         for: 5m

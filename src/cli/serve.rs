@@ -145,6 +145,7 @@ async fn run_control_thread(
             acceptor.serve(binary),
             opening,
             metrics.watch_disk(data_dir, node.lsm.space()),
+            metrics.watch_lsm(node.lsm_stats_reader()),
             metrics.watch_store(context.store_health.clone()),
             timeseries::record(context.snapshot.clone(), Arc::clone(context.metrics.recorder()), time_series),
             notify.run_watchdog(Arc::clone(&context.heartbeats)),

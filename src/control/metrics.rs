@@ -11,17 +11,21 @@ use sloop_protocol::codec::gossip::DropReason;
 use sloop_protocol::ring::{ChangeStep, Liveness, View};
 use sloop_runtime::disk::maintenance::StoreHealth;
 use sloop_runtime::io::IoBackend;
+use sloop_runtime::metrics::lsm::LsmMetrics;
 use sloop_runtime::metrics::worker::WorkerMetrics;
-use sloop_runtime::storage::lsm::DiskSpace;
+use sloop_runtime::storage::lsm::{DiskSpace, LsmStats};
 use sloop_wire::types::CoreId;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::interval;
+use tokio::time::{MissedTickBehavior, interval};
 
 use super::recorder::Recorder;
 
 /// How often the free space of the data disk is measured.
 const DISK_POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often the LSM statistics are read. The dashboard derives rates from them every two seconds.
+const LSM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const ACCESS_DENIED: &str = "sloop_access_denied_total";
 const CERTIFICATE_EXPIRY: &str = "sloop_certificate_expiry_timestamp_seconds";
@@ -65,6 +69,7 @@ pub struct Metrics {
     disk_size: Gauge,
     disk_free: Gauge,
     disk_writable: Gauge,
+    lsm: LsmMetrics,
     store_corrupt: Gauge,
     scrubbed_bytes: Counter,
     uptime_seconds: Gauge,
@@ -113,6 +118,7 @@ impl Metrics {
                 disk_size: gauge!("sloop_data_disk_size_bytes"),
                 disk_free: gauge!("sloop_data_disk_free_bytes"),
                 disk_writable: gauge!("sloop_data_disk_writable_bytes"),
+                lsm: LsmMetrics::register(),
                 store_corrupt: gauge!("sloop_store_corrupt"),
                 scrubbed_bytes: counter!("sloop_scrubbed_bytes_total"),
                 uptime_seconds: gauge!("sloop_uptime_seconds"),
@@ -212,6 +218,17 @@ impl Metrics {
         }
     }
 
+    /// Keeps the metrics of the LSM trees up to date. Never returns. `read_stats` runs on a blocking thread, because it
+    /// may wait for the disk.
+    pub async fn watch_lsm(&self, read_stats: impl Fn() -> LsmStats + Clone + Send + 'static) {
+        let mut period = interval(LSM_POLL_INTERVAL);
+        period.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            period.tick().await;
+            self.lsm.record(&spawn_blocking(read_stats.clone()).await.expect("a panic aborts the process"));
+        }
+    }
+
     /// Registers the metrics of one worker.
     pub fn worker(&self, core: CoreId) -> WorkerMetrics {
         WorkerMetrics::new(Arc::clone(&self.recorder) as _, core)
@@ -306,6 +323,40 @@ mod tests {
             measured = tokio::time::timeout(Duration::from_secs(10), measured) => measured.unwrap(),
         }
         assert!((0.0..value("sloop_data_disk_size_bytes")).contains(&value("sloop_data_disk_free_bytes")));
+    }
+
+    #[tokio::test]
+    async fn lsm_statistics_are_exported() {
+        let metrics = Metrics::new("test");
+        let stats = LsmStats {
+            level_0_tables: 1,
+            debt_bytes: 2,
+            bytes_on_disk: 3,
+            flushed_bytes: 4,
+            compacted_bytes: 5,
+            stall_time: Duration::from_secs(6),
+            write_pressure: 70,
+        };
+        let value = |name: &str| sloop_admin::metrics::Metrics::new(metrics.render(0)).get(name).unwrap();
+        let exported = async {
+            while value("sloop_lsm_disk_bytes") == 0.0 {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::select! {
+            () = metrics.watch_lsm(move || stats) => unreachable!("it never returns"),
+            exported = tokio::time::timeout(Duration::from_secs(10), exported) => exported.unwrap(),
+        }
+        let names = [
+            "sloop_lsm_level0_tables",
+            "sloop_compaction_debt_bytes",
+            "sloop_lsm_disk_bytes",
+            "sloop_flush_written_bytes_total",
+            "sloop_compaction_written_bytes_total",
+            "sloop_flush_stall_seconds_total",
+            "sloop_compaction_backpressure",
+        ];
+        assert_eq!(names.map(value), [1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 0.7]);
     }
 
     /// Returns the metric names that occur in a text.

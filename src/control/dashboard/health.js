@@ -7,6 +7,7 @@ const MINUTE_MS = 60000
 const SLOW_MS = 500
 const MAX_CLOCK_SKEW_MS = 1000
 const MIN_DISK_FREE = 0.2
+const MAX_BACKPRESSURE = 0.5
 // Under load, replicas always differ briefly, and a few hints are always pending.
 const OUT_OF_SYNC_MS = 5000
 const NORMAL_HINTS = 100
@@ -140,6 +141,13 @@ function overloaded({ lastMinute }) {
   return finding('warn', 'Nodes are overloaded', text, step('Reduce the load or add nodes.'))
 }
 
+function compactionBehind({ live }) {
+  const [name, node] = Object.entries(live.nodes).find(([, node]) => node.backpressure >= MAX_BACKPRESSURE) ?? []
+  if (!name) return null
+  const text = `${bytes(node.compactionDebt)} is due for compaction, so the node is slowing down writes.`
+  return finding('warn', `Compaction on ${name} is behind`, text, step('Reduce the write load or add nodes.'))
+}
+
 function nearlyFull({ live }) {
   const isFull = ([, node]) => node.diskSize && node.diskFree < MIN_DISK_FREE * node.diskSize
   const [name, node] = Object.entries(live.nodes).find(isFull) ?? []
@@ -252,8 +260,8 @@ function healthy({ cluster, members }) {
 
 /** Among findings of equal severity, the first one in this order becomes the headline. */
 const RULES = [
-  ...[unavailable, down, suspect, unready, failing, overloaded, nearlyFull, corrupt, slow, disagreeing, clocks],
-  ...[brokenLink, expiring, unverified, changing, behind, staged],
+  ...[unavailable, down, suspect, unready, failing, overloaded, nearlyFull, corrupt, compactionBehind, slow],
+  ...[disagreeing, clocks, brokenLink, expiring, unverified, changing, behind, staged],
 ]
 
 /** Returns the worst finding, with the others in `also`. `layoutsDifferSince` is when nodes began to disagree. */

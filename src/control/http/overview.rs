@@ -67,6 +67,10 @@ struct NodeActivity {
     disk_size: Option<f64>,
     /// Whether corruption has been detected in the node's store.
     is_corrupt: bool,
+    /// Estimated size of the data that is due for compaction, in bytes.
+    compaction_debt: f64,
+    /// How much compaction debt slows writes, from 0 to 1.
+    backpressure: f64,
     /// Version of the node's active layout.
     layout: u64,
 }
@@ -165,6 +169,8 @@ impl OverviewCache {
             disk_free: gauge("diskFree"),
             disk_size: gauge("diskSize"),
             is_corrupt: gauge("corrupt").is_some(),
+            compaction_debt: gauge("compactionDebt").unwrap_or(0.0),
+            backpressure: gauge("backpressure").unwrap_or(0.0),
             layout: *layout,
         }
     }

@@ -12,7 +12,7 @@ use crate::histogram::BUCKETS;
 use crate::recorder::Recorder;
 
 /// Counters, which the dashboard shows as rates.
-pub(super) const COUNTERS: [SeriesSelector; 13] = [
+pub(super) const COUNTERS: [SeriesSelector; 16] = [
     by_label("reads", OPERATIONS, "kind", &["get"]),
     by_label("writes", OPERATIONS, "kind", &["put", "delete"]),
     by_label("ok", OPERATIONS, "outcome", &["ok"]),
@@ -26,20 +26,26 @@ pub(super) const COUNTERS: [SeriesSelector; 13] = [
     by_label("hedgesOfUnresponsive", "sloop_hedges_total", "cause", &["unresponsive"]),
     by_label("hedgesOfSlow", "sloop_hedges_total", "cause", &["slow"]),
     all("readsDegraded", "sloop_reads_degraded_total"),
+    all("flushStalls", "sloop_flush_stall_seconds_total"),
+    all("flushedBytes", "sloop_flush_written_bytes_total"),
+    all("compactedBytes", "sloop_compaction_written_bytes_total"),
 ];
 
 /// Histograms of durations.
-pub(super) const HISTOGRAMS: [SeriesSelector; 3] = [
+pub(super) const HISTOGRAMS: [SeriesSelector; 4] = [
     by_label("read", OPERATION_SECONDS, "kind", &["get"]),
     by_label("write", OPERATION_SECONDS, "kind", &["put", "delete"]),
     all("staleness", "sloop_read_staleness_seconds"),
+    all("writeDelay", "sloop_write_delay_seconds"),
 ];
 
 /// Gauges, of which the dashboard shows the latest value.
-pub(super) const GAUGES: [SeriesSelector; 3] = [
+pub(super) const GAUGES: [SeriesSelector; 5] = [
     all("diskFree", "sloop_data_disk_free_bytes"),
     all("diskSize", "sloop_data_disk_size_bytes"),
     all("corrupt", "sloop_store_corrupt"),
+    all("compactionDebt", "sloop_compaction_debt_bytes"),
+    all("backpressure", "sloop_compaction_backpressure"),
 ];
 
 /// Counters that are summed per peer and kind of traffic.

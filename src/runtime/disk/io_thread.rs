@@ -237,7 +237,7 @@ impl IoContext {
 
     fn write_flush(&self, flush: &Arc<Flush>, is_closed: &AtomicBool) {
         let started_at = self.clock.instant();
-        if !wait_while(|| self.lsm.should_stall_flushes(), is_closed) {
+        if !self.wait_for_compaction(is_closed) {
             return;
         }
         let outcome = self.lsm.write_flush(flush);
@@ -251,6 +251,19 @@ impl IoContext {
             // allocations, and freeing them on the worker would delay requests.
             wait_while(|| Arc::strong_count(flush) > 1, is_closed);
         }
+    }
+
+    /// Waits while flushes are stalled. Returns false if the worker has exited.
+    fn wait_for_compaction(&self, is_closed: &AtomicBool) -> bool {
+        let is_stalled = || {
+            let is_stalled = self.lsm.should_stall_flushes();
+            // Count each interval, so that the metrics show a stall before it has ended.
+            if is_stalled {
+                self.lsm.activity().record_stall(POLL_INTERVAL);
+            }
+            is_stalled
+        };
+        wait_while(is_stalled, is_closed)
     }
 }
 

@@ -40,7 +40,7 @@ use crate::metrics::worker::WorkerMetrics;
 use crate::net::dial::DialRequest;
 use crate::net::notifier::Notifier;
 use crate::storage::data_dir::{DataDir, NodeIdentity};
-use crate::storage::lsm::Lsm;
+use crate::storage::lsm::{Lsm, LsmStats};
 use crate::worker::WorkerParts;
 use crate::worker::event_loop::{DRAIN_TIMEOUT, DrainResult, Inbox, WorkerSetup};
 use crate::worker::handle::WorkerHandle;
@@ -246,6 +246,12 @@ impl Node {
     pub fn status_reader(&self) -> impl Fn() -> NodeStatus + Send + Sync + use<> {
         let (lsm, status) = (self.lsm.clone(), Arc::clone(&self.status));
         move || NodeStatus { disk_bytes: lsm.size().bytes_on_disk, ..status.sum() }
+    }
+
+    /// Returns a function that reads the statistics of the LSM trees. It may block.
+    pub fn lsm_stats_reader(&self) -> impl Fn() -> LsmStats + Clone + Send + use<> {
+        let lsm = self.lsm.clone();
+        move || lsm.stats()
     }
 
     /// Returns a function that reports whether the node is empty, meaning that it holds neither keys nor hints. The

@@ -27,6 +27,12 @@ impl Worker {
         self.request_segment();
     }
 
+    /// Records that backpressure delays the next group commit, and sends the responses that are ready meanwhile.
+    pub fn on_write_delayed(&mut self, delay: Duration) {
+        self.parts.metrics.write_delay_seconds.record(delay);
+        self.flush();
+    }
+
     /// Handles a failed group commit. The shard accepts no more writes, and switches to a new actor id derived from
     /// `random`.
     pub fn on_write_failed(&mut self, random: u64) {

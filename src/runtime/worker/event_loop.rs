@@ -298,9 +298,8 @@ impl<B: Backend> EventLoop<B> {
         loop {
             let delay = self.worker.borrow_mut().engine().write_delay();
             if !delay.is_zero() {
-                // The disk is falling behind, so apply backpressure, but first send the responses for writes that are
-                // already durable.
-                self.worker.borrow_mut().flush();
+                // The disk is falling behind, so apply backpressure.
+                self.worker.borrow_mut().on_write_delayed(delay);
                 B::sleep(delay).await;
             }
             let next = self.worker.borrow_mut().engine().next_write(|| SegmentSalt(entropy::random_u64()));

@@ -88,6 +88,8 @@ test('node findings name the node', () => {
   const titleOf = more => check({}, { activity: activity(more) }).title
   assert.equal(titleOf({}), 'Healthy')
   assert.equal(titleOf({ diskFree: 19 }), 'b is low on disk space')
+  assert.equal(titleOf({ backpressure: 0.4 }), 'Healthy')
+  assert.equal(titleOf({ backpressure: 0.5, compactionDebt: 9e9 }), 'Compaction on b is behind')
   const having = (name, blocking) => check({ b: { problems: [{ name, message: 'x', advice: 'Do y.', blocking }] } })
   assert.equal(having('disk_full', true).title, 'b is not ready')
   assert.equal(having('link_stalled', false).title, 'b has a broken link')

@@ -60,6 +60,8 @@ const activity = (load, i) => ({
   diskFree: 900 * GIB,
   diskSize: 1000 * GIB,
   isCorrupt: false,
+  compactionDebt: Math.round(noise(i + 5) * 0.2 * GIB),
+  backpressure: 0,
   layout: 2,
 })
 
@@ -253,8 +255,12 @@ export const STATES = {
       hedgesOfUnresponsive: 0.4,
       hedgesOfSlow: 7,
       readsDegraded: 2,
+      flushedBytes: 9e6,
+      compactedBytes: 3e7,
+      flushStalls: 0.5,
     })
     state.times.staleness = [2, 9, 40]
+    state.times.writeDelay = [1, 4, 9]
     return state
   },
   token: () => Object.assign(cluster(), { token: 'right' }),

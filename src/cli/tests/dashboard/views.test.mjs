@@ -109,6 +109,15 @@ test('rejected conditional writes are not failures', async () => {
   await page.tab.close()
 })
 
+test('storage charts show the cost of writes', async () => {
+  const page = await openPage(browser, `${url}/?state=features#requests`)
+  await page.until("$('.charts:not([hidden])')")
+  const readings = title => page.tab.locator('.chart', { hasText: title }).locator('li b').allTextContents()
+  assert.match((await readings('LSM tree writes'))[1], /MiB\/s$/)
+  assert.match((await readings('Write amplification'))[0], /^4\.\d$/)
+  await page.tab.close()
+})
+
 test('failure queries exclude rejected requests', () => {
   const { panels } = JSON.parse(readFileSync(new URL('../../../../docs/monitoring/grafana.json', import.meta.url)))
   const targets = panels.filter(panel => /fail/i.test(panel.title)).flatMap(panel => panel.targets)

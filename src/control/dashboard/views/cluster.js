@@ -41,6 +41,7 @@ const COLUMNS = [
   ['Memory', 'resident memory of the process', (node, activity) => activity && bytes(activity.memory)],
   ['Network', 'internode traffic, sent and received', (node, activity) => activity && `${bytes(activity.network)}/s`],
   ['Data', 'size of the LSM tree and the unflushed write-ahead log', dataSize],
+  ['Debt', 'data that is due for compaction', (node, activity) => activity && bytes(activity.compactionDebt)],
   ['Keys', 'keys stored on this node', node => count(node.keys)],
   ['Pending hints', 'writes stored for nodes that are down', node => count(node.hints), node => node.hints > 0],
   [

@@ -2,7 +2,7 @@
 
 import { chart } from '../chart.js'
 import { renderList, h, setText } from '../dom.js'
-import { millis, percent, rate } from '../format.js'
+import { bytes, millis, percent, rate } from '../format.js'
 import * as queries from '../queries.js'
 
 const perSecond = n => `${rate(n)}/s`
@@ -12,6 +12,18 @@ const rateLine = (name, label, tone) => ({
   value: point => point.rates[name],
   has: point => name in point.rates,
 })
+
+/** Adds the write amplification since the first point to each point. Flushes are too bursty for a shorter period. */
+function withAmplification(history) {
+  let flushed = 0
+  let compacted = 0
+  return history.map(point => {
+    flushed += point.rates.flushedBytes ?? 0
+    compacted += point.rates.compactedBytes ?? 0
+    return { ...point, amplification: flushed ? 1 + compacted / flushed : null }
+  })
+}
+const amplification = point => point.amplification
 
 /** Describes a chart of p50, p95 and p99. */
 function times(name, title, query) {
@@ -69,6 +81,26 @@ const CHARTS = [
     lines: [rateLine('readsDegraded', 'served by fewer than R replicas', 'repair')],
   },
   times('staleness', 'Read staleness bound', queries.STALENESS),
+  {
+    title: 'LSM tree writes',
+    query: queries.LSM_WRITES,
+    lines: [rateLine('flushedBytes', 'flushes', 'request'), rateLine('compactedBytes', 'compaction', 'repair')],
+    format: n => `${bytes(n == null ? n : Math.round(n))}/s`,
+    floor: 1e6,
+  },
+  {
+    title: 'Write amplification',
+    query: queries.WRITE_AMPLIFICATION,
+    lines: [{ label: 'average', tone: 'repair', value: amplification, has: amplification }],
+    format: rate,
+  },
+  times('writeDelay', 'Write delay from backpressure', queries.WRITE_DELAY),
+  {
+    title: 'Flush stalls',
+    query: queries.FLUSH_STALLS,
+    lines: [{ ...rateLine('flushStalls', 'cores that wait', 'bad'), has: point => point.rates.flushStalls > 0 }],
+    format: rate,
+  },
 ]
 
 /** The table of the hottest keys. It is hidden while no key stands out. */
@@ -106,7 +138,8 @@ export default function requests({ request }) {
       charts.map(panel => panel.root),
       hot.root,
     ),
-    update({ history }) {
+    update(state) {
+      const history = withAmplification(state.history)
       for (const panel of charts) {
         panel.root.hidden = !panel.always && !history.some(point => panel.lines.some(line => line.has(point)))
         if (!panel.root.hidden) panel.update(history)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU8, AtomicU64};
+use std::time::Duration;
 
 use super::{Levels, Lsm};
 
@@ -19,6 +20,8 @@ pub struct LsmStats {
     pub flushed_bytes: u64,
     /// Total size of the tables and blob files that compaction has written, in bytes.
     pub compacted_bytes: u64,
+    /// Total time that flushes have waited for compaction, summed over all shards.
+    pub stall_time: Duration,
     /// How much writes are slowed down so that compaction can keep up, from 0 (not at all) to 100.
     pub write_pressure: u8,
 }
@@ -28,6 +31,7 @@ pub struct LsmStats {
 pub struct Activity {
     pub(super) flushed_bytes: AtomicU64,
     pub(super) compacted_bytes: AtomicU64,
+    stall_micros: AtomicU64,
     write_pressure: AtomicU8,
 }
 
@@ -35,6 +39,11 @@ impl Activity {
     /// Returns [`LsmStats::flushed_bytes`].
     pub fn flushed_bytes(&self) -> u64 {
         self.flushed_bytes.load(Relaxed)
+    }
+
+    /// Adds to [`LsmStats::stall_time`].
+    pub fn record_stall(&self, duration: Duration) {
+        self.stall_micros.fetch_add(duration.as_micros() as u64, Relaxed);
     }
 
     /// Returns [`LsmStats::write_pressure`].
@@ -63,6 +72,7 @@ impl Lsm {
             bytes_on_disk: self.size().bytes_on_disk,
             flushed_bytes: self.activity.flushed_bytes(),
             compacted_bytes: self.activity.compacted_bytes.load(Relaxed),
+            stall_time: Duration::from_micros(self.activity.stall_micros.load(Relaxed)),
             write_pressure: self.activity.write_pressure(),
         }
     }

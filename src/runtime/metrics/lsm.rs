@@ -1,0 +1,45 @@
+//! The metrics of the node's LSM trees. They cover all trees together, since a large node has hundreds.
+
+use metrics::{Counter, Gauge};
+
+use super::register::{counter, gauge};
+use crate::storage::lsm::LsmStats;
+
+/// The exported form of [`LsmStats`].
+pub struct LsmMetrics {
+    level_0_tables: Gauge,
+    debt_bytes: Gauge,
+    backpressure: Gauge,
+    disk_bytes: Gauge,
+    flushed_bytes: Counter,
+    compacted_bytes: Counter,
+    stall_seconds: Counter,
+}
+
+impl LsmMetrics {
+    /// Registers the metrics. This must run under a local recorder.
+    pub fn register() -> LsmMetrics {
+        let gauge = |name, help| gauge(name, help, &[]);
+        let counter = |name, help| counter(name, help, &[]);
+        LsmMetrics {
+            level_0_tables: gauge("sloop_lsm_level0_tables", "Highest number of level 0 tables in any LSM tree."),
+            debt_bytes: gauge("sloop_compaction_debt_bytes", "Estimated size of the data that is due for compaction."),
+            backpressure: gauge("sloop_compaction_backpressure", "How much compaction debt slows writes, from 0 to 1."),
+            disk_bytes: gauge("sloop_lsm_disk_bytes", "Size of the LSM trees' tables and blob files."),
+            flushed_bytes: counter("sloop_flush_written_bytes_total", "Bytes of keys and values written by flushes."),
+            compacted_bytes: counter("sloop_compaction_written_bytes_total", "Bytes written by compactions."),
+            stall_seconds: counter("sloop_flush_stall_seconds_total", "Time that flushes have waited for compaction."),
+        }
+    }
+
+    /// Updates the metrics.
+    pub fn record(&self, stats: &LsmStats) {
+        self.level_0_tables.set(stats.level_0_tables as f64);
+        self.debt_bytes.set(stats.debt_bytes as f64);
+        self.backpressure.set(f64::from(stats.write_pressure) / 100.0);
+        self.disk_bytes.set(stats.bytes_on_disk as f64);
+        self.flushed_bytes.absolute(stats.flushed_bytes);
+        self.compacted_bytes.absolute(stats.compacted_bytes);
+        self.stall_seconds.absolute(stats.stall_time.as_secs());
+    }
+}

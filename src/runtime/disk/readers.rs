@@ -16,9 +16,9 @@ use sloop_wire::types::Instant;
 
 use crate::clock::Clock;
 
-/// Read latency above which reads run in parallel. A read from the page cache takes about 10 µs, and one from an NVMe
-/// drive about 100 µs.
-const SLOW_READ: Duration = Duration::from_micros(40);
+/// Read latency above which reads run in parallel. A read from the page cache takes about 10 µs, and one from a fast
+/// disk 40 to 100 µs.
+const SLOW_READ: Duration = Duration::from_micros(25);
 
 /// Number of reads over which the latency is averaged.
 const LATENCY_WINDOW: u32 = 16;
@@ -253,7 +253,7 @@ mod tests {
         assert_eq!(depth(load_after([(FAST, 100); 100])), 1);
         assert_eq!(depth(load_after([(FAST, 100); 100].into_iter().chain([(COLD, 100)]))), 1);
         assert!(depth(load_after([(COLD, 100); 16])) >= 16);
-        assert_eq!(depth(load_after([(COLD, 100); 100].into_iter().chain([(FAST, 100); 16]))), 1);
+        assert_eq!(depth(load_after([(COLD, 100); 100].into_iter().chain([(FAST, 100); 32]))), 1);
     }
 
     #[test]

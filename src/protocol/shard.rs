@@ -82,6 +82,8 @@ impl Shard {
         self.dispatch(input, store);
         if self.repair.has_free_slot {
             self.repair.start_sessions(&mut self.state, store.merkle_trees());
+            let has_transferred_all = self.repair.transfers.is_complete(&self.state);
+            self.progress.report(&mut self.state, has_transferred_all);
         }
         self.run_local_gc_steps(store.merkle_trees());
         std::mem::swap(&mut self.state.effects, effects);

@@ -113,13 +113,13 @@ fn only_pages_with_values_read_them() {
     };
     let digest = key_digest(&key("k"), &large);
     let (page, bytes) = scan(ScanMode::Digests { max: 1 });
-    assert!(page.digests[0].digest == digest && bytes < 32);
+    assert!(page.digests[0].digest() == digest && bytes < 32);
     let (page, bytes) = scan(ScanMode::WithoutValues { max_live: 1, max_bytes: 1_000 });
     assert!(*page.entries[0].1 == large.with_empty_values() && page.next.is_none() && bytes < 32);
     let (page, bytes) = scan(ScanMode::Versions { known: [digest].into(), max_bytes: 1 });
     assert!(page.matched == [true] && bytes < 32);
     let (page, _) = scan(ScanMode::Versions { known: [].into(), max_bytes: 1 });
-    assert!(page.entries == [(key("k"), large)] && page.read_bytes > LARGE as u64);
+    assert!(page.encoded == [(&key("k"), &*large)].into_iter().collect() && page.read_bytes > LARGE as u64);
 }
 
 #[test]

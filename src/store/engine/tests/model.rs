@@ -6,7 +6,7 @@ use sloop_protocol::codec::versions::decode_versions;
 use sloop_protocol::merkle::LeafDelta;
 
 use super::*;
-use crate::keyspace::{DATA_PREFIX, MERKLE_PREFIX, PartitionKey, decode_merkle_tree, hint_key};
+use crate::keyspace::{DATA_PREFIX, MERKLE_PREFIX, PartitionKey, decode_merkle_tree, hint_key, values_key};
 
 /// There are few keys, so that steps often affect the same one. Some keys share a partition.
 const KEYS: u8 = 40;
@@ -228,10 +228,12 @@ impl World {
             return;
         };
         let frozen = self.frozen.take().unwrap();
+        let all: BTreeMap<_, _> = entries(&flush).into_iter().collect();
         let encoded = entries_under(&flush, DATA_PREFIX);
         assert!(encoded.is_sorted_by(|a, b| a.0 < b.0), "in order, and none twice");
         let data = encoded.into_iter().map(|(key, value)| {
-            let versions = value.map(|value| Arc::new(decode_versions(&value).unwrap()));
+            let complete = all.get(&values_key(&key)).cloned().flatten().or(value);
+            let versions = complete.map(|value| Arc::new(decode_versions(&value).unwrap()));
             (PartitionKey::from_data_key(&key).unwrap().key, versions)
         });
         assert_eq!(data.collect::<Data>(), frozen, "later writes belong to the next flush");

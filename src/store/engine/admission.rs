@@ -19,12 +19,16 @@ const HEADROOM_DIVISOR: u64 = 32;
 /// Lower bound on the WAL size that triggers a flush. The disk space reserve is large enough for this much.
 const MIN_LOG_BYTES: u64 = 2 * 1024 * 1024;
 
-/// Maximum delay after a small group commit, which is reached just before writes are rejected.
+/// Maximum delay after a small group commit, at full pressure.
 pub(super) const MAX_WRITE_DELAY: Duration = Duration::from_millis(20);
 
 /// Maximum additional delay per MiB of the previous commit. Without it, clients with large batches would barely slow
 /// down. It limits a shard to about 5 MB/s, and is far below the default timeout of a request.
 pub(super) const MAX_DELAY_PER_MIB: Duration = Duration::from_millis(180);
+
+/// Maximum additional delay while the memtables take the last tenth of their limit, which means that a flush is starved
+/// of CPU time or disk bandwidth. It keeps a commit in every second.
+pub(super) const MAX_STARVED_FLUSH_DELAY: Duration = Duration::from_millis(500);
 
 const MIB: usize = 1024 * 1024;
 
@@ -79,7 +83,8 @@ impl Engine {
     /// latency rather than [`AdmissionError::Overloaded`]. The delay also frees CPU time for flushes and compaction.
     ///
     /// It is zero until compaction falls behind or a backlog reaches half of its limit. It then grows slowly at first,
-    /// up to 20 ms after a small commit and 200 ms after one of 1 MiB.
+    /// up to 20 ms after a small commit and 200 ms after one of 1 MiB. Just before writes are rejected because a flush
+    /// is too slow, it grows by another 500 ms.
     pub fn write_delay(&self) -> Duration {
         let fullest = self.backlog_levels().into_iter().map(|(held, max)| 100 * held / max.max(1)).max();
         let backlog = fullest.map_or(0, |percent| 2 * (percent.clamp(50, 100) - 50));
@@ -88,7 +93,14 @@ impl Engine {
             return Duration::ZERO;
         }
         let by_size = MAX_DELAY_PER_MIB * self.batch_bytes.min(MIB) as u32 / MIB as u32;
-        MAX_WRITE_DELAY * pressure.pow(2) / 100_u32.pow(2) + by_size * pressure.pow(4) / 100_u32.pow(4)
+        let delay = MAX_WRITE_DELAY * pressure.pow(2) / 100_u32.pow(2) + by_size * pressure.pow(4) / 100_u32.pow(4);
+        delay + self.starved_flush_delay()
+    }
+
+    fn starved_flush_delay(&self) -> Duration {
+        let bytes = self.unflushed().bytes() + self.memtable.frozen_bytes();
+        let excess = (1_000 * bytes / self.config.max_memtable_bytes.max(1)).clamp(900, 1_000) as u32 - 900;
+        MAX_STARVED_FLUSH_DELAY * excess.pow(2) / 100_u32.pow(2)
     }
 
     /// Returns the size and the limit, in bytes, of the three backlogs: the WAL queue, all unflushed data in memory,

@@ -3,7 +3,7 @@ use sloop_protocol::limits::DEDUP_WINDOW;
 use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, LeafSet, PartitionSummary, key_digest};
 use sloop_wire::types::NodeId;
 
-use super::admission::{MAX_DELAY_PER_MIB, MAX_WRITE_DELAY};
+use super::admission::{MAX_DELAY_PER_MIB, MAX_STARVED_FLUSH_DELAY, MAX_WRITE_DELAY};
 use super::*;
 use crate::fixtures::{
     MIN_LARGE_SET_BYTES, TestShard, entries, entries_under, key, log_id, merge, ring, unflushed_key, versions_of,
@@ -466,6 +466,17 @@ fn write_delay_grows_before_rejection() {
 
     flush_all(&mut engine);
     assert_eq!((engine.write_delay(), engine.admit()), (Duration::ZERO, Ok(())));
+}
+
+#[test]
+fn starved_flush_delays_writes_further() {
+    let (mut engine, mut shard) = setup();
+    write(&mut engine, shard.insert("a", &[0; 1_000]));
+    let bytes = engine.unflushed().bytes();
+    engine.config.max_memtable_bytes = bytes * 10 / 8;
+    assert!(engine.write_delay() < MAX_WRITE_DELAY);
+    engine.config.max_memtable_bytes = bytes + 1;
+    assert!(engine.write_delay() > MAX_STARVED_FLUSH_DELAY / 2 && engine.admit().is_ok());
 }
 
 #[test]

@@ -145,6 +145,14 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'sloop_store_rebuilds_total{job="sloop"}', values: "0 1x10"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="SloopStoreCorrupt"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'sloop_store_corrupt{job="sloop"}', values: "1x10"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})

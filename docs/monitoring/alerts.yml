@@ -71,9 +71,9 @@ groups:
         annotations: {summary: "The data disk of {{ $labels.instance }} is full or failing."}
 
       - alert: SloopStoreCorrupt
-        expr: sloop_store_corrupt > 0
+        expr: sloop_store_corrupt > 0 or increase(sloop_store_rebuilds_total[1d]) > 0
         labels: {severity: ticket}
-        annotations: {summary: "The store on {{ $labels.instance }} is corrupt. Restart the node to repair it."}
+        annotations: {summary: "{{ $labels.instance }} has found corrupt data. Check its disk and `sloop cluster scrub`."}
 
       - alert: SloopCompactionBehind
         expr: avg_over_time(sloop_compaction_backpressure[5m]) > 0.25 and sloop_compaction_debt_bytes > 0

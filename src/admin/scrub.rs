@@ -20,12 +20,15 @@ pub struct NodeScrub {
     pub name: String,
     /// Cluster ID, in hexadecimal.
     pub cluster: String,
-    /// Whether corruption has been detected. On restart, the node drops the corrupt data and restores it from the other
-    /// replicas.
+    /// Whether the store has a corrupt tree that the node has not rebuilt yet.
     pub is_corrupt: bool,
+    /// Whether the rebuild would discard keys that have no other replica. It then waits until a scrub is started.
+    pub needs_approval: bool,
+    /// The directory with the corrupt files of keys that could not be restored, or null if there is none.
+    pub unrestored_files: Option<String>,
     /// Partitions in which this node has found unreadable keys.
     pub unreadable: Vec<u16>,
-    /// Partitions that were dropped as corrupt, and have not been restored from the other replicas yet.
+    /// Partitions that have lost keys to corruption, and have not been restored from the other replicas yet.
     pub missing: Vec<u16>,
     /// The running or most recent scrub, or null if there has been none since the node started.
     pub scrub: Option<ScrubProgress>,

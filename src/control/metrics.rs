@@ -38,7 +38,7 @@ const GAUGES: [(&str, &str); 15] = [
     ("sloop_data_disk_size_bytes", "Size of the file system that holds the data directory."),
     ("sloop_data_disk_free_bytes", "Free space on the data disk that is available to the node."),
     ("sloop_data_disk_writable_bytes", "Free space on the data disk beyond the reserve. At 0, the node rejects puts."),
-    ("sloop_store_corrupt", "1 if corruption has been detected in the store, otherwise 0."),
+    ("sloop_store_corrupt", "1 while the store has a corrupt tree that has not been rebuilt, otherwise 0."),
     ("sloop_build_info", "Always 1; the labels give the version and commit."),
     (IO_BACKEND, "Always 1; the label names the I/O backend in use."),
     ("sloop_uptime_seconds", "Time since the node started."),
@@ -53,8 +53,9 @@ const GAUGES: [(&str, &str); 15] = [
 ];
 
 /// Names and help texts of the counters.
-const COUNTERS: [(&str, &str); 6] = [
+const COUNTERS: [(&str, &str); 7] = [
     ("sloop_member_rollbacks_total", "Number of times that a member was detected starting from an old disk image."),
+    ("sloop_store_rebuilds_total", "Corrupt trees that have been rebuilt."),
     ("sloop_scrubbed_bytes_total", "Bytes of the store that scrubs have read."),
     ("sloop_handshakes_total", "Binary protocol handshakes."),
     (ACCESS_DENIED, "Requests and connections denied by the ACL."),
@@ -71,6 +72,7 @@ pub struct Metrics {
     disk_writable: Gauge,
     lsm: LsmMetrics,
     store_corrupt: Gauge,
+    store_rebuilds: Counter,
     scrubbed_bytes: Counter,
     uptime_seconds: Gauge,
     handshakes_accepted: Counter,
@@ -120,6 +122,7 @@ impl Metrics {
                 disk_writable: gauge!("sloop_data_disk_writable_bytes"),
                 lsm: LsmMetrics::register(),
                 store_corrupt: gauge!("sloop_store_corrupt"),
+                store_rebuilds: counter!("sloop_store_rebuilds_total"),
                 scrubbed_bytes: counter!("sloop_scrubbed_bytes_total"),
                 uptime_seconds: gauge!("sloop_uptime_seconds"),
                 handshakes_accepted: handshakes("accepted"),
@@ -205,11 +208,12 @@ impl Metrics {
     /// Keeps the store's health metrics up to date. Never returns.
     pub async fn watch_store(&self, mut store: watch::Receiver<StoreHealth>) {
         loop {
-            let (is_corrupt, scrubbed) = {
+            let (is_corrupt, rebuilds, scrubbed) = {
                 let health = store.borrow_and_update();
-                (health.is_corrupt, health.scrubbed_bytes)
+                (health.is_corrupt, health.rebuilds, health.scrubbed_bytes)
             };
             self.store_corrupt.set(f64::from(u8::from(is_corrupt)));
+            self.store_rebuilds.absolute(rebuilds);
             self.scrubbed_bytes.absolute(scrubbed);
             if store.changed().await.is_err() {
                 // The node is shutting down.

@@ -48,6 +48,13 @@ pub enum Input {
     View(Arc<View>),
     /// A connection to the peer has been established or reestablished.
     Connected(NodeId),
+    /// The store is about to replace the corrupt tree of this partition, and may lose keys. Until [`Input::Resumed`],
+    /// the shard serves no reads from the partition and treats its loads and scans as failed. As the store also rejects
+    /// writes to it, the partition stops changing once the records in flight are durable.
+    Suspended(Partition),
+    /// A suspended partition is usable again. If `is_missing`, it lacks keys, and the shard restores them from the
+    /// other replicas before it serves reads. The restore ends with [`Effect::Restored`].
+    Resumed { partition: Partition, is_missing: bool },
     /// Whether this core is saturated, that is, has not been idle for
     /// [`SATURATION_THRESHOLD`](super::limits::SATURATION_THRESHOLD).
     Saturated(bool),
@@ -119,8 +126,8 @@ pub enum Effect {
     /// Report that this shard has completed a step of the change to this layout. The report is repeated until the next
     /// step starts. No input follows.
     StepCompleted { layout: LayoutId, step: ChangeStep },
-    /// Report that a partition that was lost to corruption ([`ShardConfig::missing`]) has been restored from the other
-    /// replicas. No input follows.
+    /// Report that a partition that has lost keys to corruption ([`Input::Resumed`], [`ShardConfig::missing`]) has been
+    /// restored from the other replicas. No input follows.
     ///
     /// [`ShardConfig::missing`]: super::shard::ShardConfig::missing
     Restored { partition: Partition },

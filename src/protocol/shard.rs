@@ -114,6 +114,8 @@ impl Shard {
                 repair.anti_entropy.on_connected(state, node);
                 delivery::deliver(state);
             }
+            Input::Suspended(partition) => repair.on_suspended(state, partition),
+            Input::Resumed { partition, is_missing } => repair.on_resumed(state, partition, is_missing),
             Input::Saturated(is_saturated) => state.is_saturated = is_saturated,
             Input::PeerSaturated(request) => state.on_peer_saturated(request),
             Input::Timers => {
@@ -267,7 +269,8 @@ impl Shard {
     /// Routes the result of a disk read to its continuation.
     fn on_loaded(&mut self, load: LoadId, result: LoadResult) {
         let Shard { state, coordinator, repair, gc, .. } = self;
-        match state.store_reads.on_loaded(load) {
+        let (purpose, result) = state.store_reads.on_loaded(load, result);
+        match purpose {
             LoadPurpose::Read(requester, _) if state.pending_responses.contains(&requester) => {
                 replica::on_fetch_loaded(state, requester, result)
             }
@@ -359,7 +362,8 @@ impl Shard {
     /// Routes a scanned page to its continuation.
     fn on_scanned(&mut self, scan: ScanId, page: ScanResult) {
         let Shard { state, coordinator, repair, .. } = self;
-        match state.store_reads.on_scanned(scan) {
+        let (purpose, page) = state.store_reads.on_scanned(scan, page);
+        match purpose {
             ScanPurpose::List(requester, attempt) => coordinator.on_local_page(state, requester, attempt, page),
             ScanPurpose::ServeList(requester) => replica::on_list_scanned(state, requester, page),
             ScanPurpose::Pull(requester, pull) => serve::on_scanned(state, requester, &pull, page),

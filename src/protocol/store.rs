@@ -20,7 +20,7 @@ pub trait LocalStore {
     /// Checks whether the store accepts a write now. The arguments are lazy, since a healthy store needs neither.
     ///
     /// # Errors
-    /// If the disk is falling behind, is full or has failed, or if the partition is corrupt.
+    /// If the disk is falling behind, is full or has failed, or if the partition is suspended.
     fn admit_to(
         &self,
         partition: impl FnOnce() -> Partition,
@@ -65,8 +65,8 @@ pub enum AdmissionError {
     /// restart resumes writes.
     #[error("the WAL has failed, so this core rejects writes")]
     WalFailed,
-    /// The partition is corrupt. The next start discards it and restores it from the other replicas.
-    #[error("partition {0} is corrupt: restart the node")]
+    /// The partition is suspended while its corrupt tree is replaced.
+    #[error("partition {0} is corrupt on this node: run `sloop cluster scrub` (docs/operating/recover.md)")]
     Corrupt(Partition),
 }
 

@@ -160,6 +160,7 @@ points! {
         RecoveryInterrupted "recovery interrupted",
         CoresChanged "restart with another number of cores",
         Corruption "corruption found at startup",
+        TreeRebuilt "corrupt tree rebuilt",
         Bootstrap "requests during the bootstrap",
         ImageRejected "old image rejected",
         ImageStarted "recent image started",

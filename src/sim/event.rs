@@ -63,6 +63,10 @@ pub(super) enum CoreEvent {
     Fetched(Fetch),
     /// The scrubber checks the Merkle tree of a partition against its data.
     Scrubbed(Partition),
+    /// The rebuild of a corrupt tree has copied everything readable, and suspends this partition.
+    Copied(Partition),
+    /// The rebuilt tree replaces the corrupt one, and this settled partition loses its corrupt keys.
+    Rebuilt(Partition),
     /// A scan of the LSM tree runs. It includes the unflushed entries that were in memory when the shard requested it.
     Scanned(ScanId, Box<Scan>, Vec<UnflushedKey>),
     /// A read of a garbage collection queue runs against the LSM tree.

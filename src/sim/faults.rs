@@ -294,7 +294,6 @@ impl Faults<'_> {
             }
             4 if nodes[index].corrupt_block(env) => {
                 self.cluster.start_fault(index, CoveragePoint::BlockCorruption);
-                self.cluster.end_fault_after(500, 4_000, FaultEnd::Restart(index));
             }
             0 | 4 => return,
             1 => {
@@ -387,9 +386,8 @@ impl Faults<'_> {
     }
 
     fn restart(&mut self, index: NodeIndex) {
-        // The operator restarts a node that reports a WAL failure or corruption.
-        let node = &self.cluster.nodes[index];
-        if node.wal_failed() || !node.store.corrupt_keys.is_empty() {
+        // The operator restarts a node that reports a WAL failure.
+        if self.cluster.nodes[index].wal_failed() {
             self.cluster.kill(index, false);
         }
         if self.cluster.nodes[index].has_joined() && !self.operator.must_stay_down(index) {

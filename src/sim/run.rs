@@ -440,6 +440,9 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
         if unowned > 0 {
             return Some(format!("n{index} has not cleaned up {unowned} partitions"));
         }
+        if !node.store.corrupt_keys.is_empty() {
+            return Some(format!("n{index} has not rebuilt its corrupt tree"));
+        }
         let missing: u64 = node.stats().map(|stats| stats.partitions_missing).sum();
         if missing > 0 {
             return Some(format!("n{index} has not restored {missing} partitions"));

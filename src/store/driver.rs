@@ -12,11 +12,12 @@ use std::time::Duration;
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::ids::{LoadId, ScanId};
 use sloop_protocol::io::{Effects, Input, LoadMode, LoadSample, Scan, ScanPage, Unreadable};
+use sloop_protocol::merkle::MerkleTree;
 use sloop_protocol::peer::{PeerRequest, Rejection};
 use sloop_protocol::shard::Shard;
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{Outcome, Request, ServerError};
-use sloop_wire::ring::LayoutId;
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant, Key, Now};
 
 use super::engine::{Engine, Lookup};
@@ -237,6 +238,20 @@ impl ShardDriver {
     pub fn on_written(&mut self, write: WalWrite) {
         let through = self.engine.on_written(write);
         self.queue(Input::Synced { through });
+    }
+
+    /// Takes a partition out of service, so that its corrupt tree can be replaced. The caller then polls
+    /// [`Engine::settle`] after each tick, and must not drop any keys until that returns the partition.
+    pub fn suspend(&mut self, partition: Partition) {
+        self.engine.suspend(partition);
+        self.queue(Input::Suspended(partition));
+    }
+
+    /// Puts a settled partition back into service, with the Merkle tree of its remaining keys. If `is_missing`, the
+    /// shard first restores it from the other replicas.
+    pub fn resume(&mut self, partition: Partition, merkle_tree: MerkleTree, is_missing: bool) {
+        self.engine.resume(partition, merkle_tree);
+        self.queue(Input::Resumed { partition, is_missing });
     }
 
     /// Fails a group commit. The shard accepts no more writes, and switches to the actor id `actor`.

@@ -27,6 +27,7 @@ use sloop_protocol::store::{AdmissionError, LocalStore};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, WallTime};
 
+use self::suspension::Suspension;
 use super::dedup::{BlockId, DedupBlockTracker, InheritedBlocks};
 use super::gc_queue::QueueRead;
 use super::memtable::{MAX_PREFETCH, Memtable};
@@ -36,6 +37,7 @@ use crate::DiskError;
 use crate::memtable::flush::{Flush, StoredVersions, UnflushedKey};
 
 mod admission;
+mod suspension;
 
 /// Age at which the memtable is flushed while the disk is full. It is short, because compaction cannot reclaim the
 /// space of deleted keys until the deletes are flushed.
@@ -146,8 +148,7 @@ pub struct Engine {
     clock: Option<WallTime>,
     /// Whether a flush is due in order to persist `clock`, even if there is nothing else to flush.
     needs_clock_flush: bool,
-    /// Partitions that reject writes, because the salvage at the next startup will drop them.
-    corrupt_partitions: BTreeSet<Partition>,
+    suspension: Suspension,
     /// This shard's share of the disk space that puts may still use, in bytes.
     headroom: u64,
     /// How far compaction is behind, from 0 to 100.
@@ -199,7 +200,7 @@ impl Engine {
             flushed_data_bytes: merkle_trees.total().bytes,
             merkle_trees,
             corrected_trees: BTreeMap::new(),
-            corrupt_partitions: BTreeSet::new(),
+            suspension: Suspension::default(),
             unflushed_trees: BTreeSet::new(),
             clock: None,
             needs_clock_flush: false,
@@ -257,8 +258,10 @@ impl Engine {
     pub fn on_fetched(&mut self, key: Key, found: Option<Arc<VersionSet>>) -> Lookup {
         let is_stale = self.fetches.remove(&key).expect("the fetch is in flight");
         if !is_stale {
+            let is_suspended =
+                !self.suspension.is_empty() && self.suspension.contains(self.config.ring.partition(&key));
             // The memtable holds only complete versions, so that a cache hit can serve any request.
-            if !found.as_deref().is_some_and(VersionSet::is_head) {
+            if !is_suspended && !found.as_deref().is_some_and(VersionSet::is_head) {
                 self.memtable.cache(&key, found.as_ref());
             }
             return lookup_result(found);
@@ -449,8 +452,11 @@ impl Engine {
     /// flush.
     ///
     /// Returns false if the same difference has already been corrected. A scrub can report it again until the
-    /// correction is flushed, and it must not be applied twice.
+    /// correction is flushed, and it must not be applied twice. A suspended partition gets a new tree anyway.
     pub fn correct_merkle_tree(&mut self, partition: Partition, stored: &MerkleTree, found: &MerkleTree) -> bool {
+        if self.suspension.contains(partition) {
+            return false;
+        }
         let difference = stored.summary().root ^ found.summary().root;
         let is_new = self.corrected_trees.insert(partition, difference) != Some(difference);
         if is_new {
@@ -621,11 +627,11 @@ impl LocalStore for Engine {
         is_delete: impl FnOnce() -> bool,
     ) -> Result<(), AdmissionError> {
         self.admit_write(is_delete)?;
-        if self.corrupt_partitions.is_empty() {
+        if self.suspension.is_empty() {
             return Ok(());
         }
         let partition = partition();
-        if self.corrupt_partitions.contains(&partition) { Err(AdmissionError::Corrupt(partition)) } else { Ok(()) }
+        if self.suspension.contains(partition) { Err(AdmissionError::Corrupt(partition)) } else { Ok(()) }
     }
 }
 

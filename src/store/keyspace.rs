@@ -7,6 +7,7 @@
 //! 'm', name                                                              by name:
 //!      "clock"                                                           sequence u64, time of garbage collection u64
 //!      "closed-below"                                                    boot u64
+//!      "complete"                                                        generation u64 of a rebuilt tree
 //!      "flushed", shard u16                                              boot u64, LSN u64
 //!      "position", shard u16                                             boot u64, LSN u64
 //! 'o', boot u64, shard u16, LSN u64                                      dedup block, per operation: partition u16,
@@ -279,6 +280,18 @@ fn get_merkle_tree(from: &mut Reader) -> Result<MerkleTree, DecodeError> {
         *leaf = from.u64("leaf")?;
     }
     Ok(MerkleTree::from_parts(PartitionSummary { root: 0, keys, tombstones, expiring, bytes }, leaves))
+}
+
+/// Returns the prefix of a partition's garbage collection queues.
+pub fn queue_prefix(partition: Partition) -> [u8; 3] {
+    let [high, low] = partition.0.to_be_bytes();
+    [QUEUE, high, low]
+}
+
+/// Returns the prefixes of a partition's data, and of all entries that are derived from it.
+pub fn partition_prefixes(partition: Partition) -> [[u8; 3]; 4] {
+    let [high, low] = partition.0.to_be_bytes();
+    [DATA, MERKLE, VALUES, QUEUE].map(|kind| [kind, high, low])
 }
 
 /// Returns the LSM key of a garbage collection queue entry.

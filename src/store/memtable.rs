@@ -74,6 +74,9 @@ const TYPICAL_ENTRY_BYTES: u64 = 176;
 const EVICTION_STEPS: usize = 32;
 const BYTES_PER_EVICTION_STEP: u64 = 16;
 
+/// Number of entries after which [`Memtable::evict_partitions`] pauses, which takes a few milliseconds.
+const ENTRIES_PER_SEARCH: usize = 32_768;
+
 /// Maximum number of lookups to prefetch together. More would evict each other from the CPU caches.
 pub const MAX_PREFETCH: usize = 32;
 
@@ -406,6 +409,27 @@ impl Memtable {
             }
             self.advance_hand();
         }
+    }
+
+    /// Evicts the clean entries of some partitions from a part of the index. Start at position 0, and continue at the
+    /// returned position until that is `None`.
+    pub fn evict_partitions(&mut self, position: usize, is_evicted: impl Fn(Partition) -> bool) -> Option<usize> {
+        let mut searched = 0;
+        for table in position..self.index.len() {
+            if searched >= ENTRIES_PER_SEARCH {
+                return Some(table);
+            }
+            searched += self.index[table].len();
+            let mut slots: Vec<Slot> = self.index[table].iter().copied().collect();
+            slots.retain(|slot| {
+                let entry = self.entry(*slot);
+                entry.age().generation <= self.flushed && is_evicted(self.ring.partition(&entry.key()))
+            });
+            for slot in slots {
+                self.remove(slot);
+            }
+        }
+        None
     }
 
     /// Advances the CLOCK hand by one entry, and evicts that entry if it is clean and was not read recently.

@@ -13,7 +13,7 @@ use crate::http::AdminClient;
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "scrub")]
 pub(super) struct Scrub {
-    /// start a scrub on all nodes now
+    /// start a scrub on all nodes now, and discard unreadable keys that have no other replica
     #[argh(switch)]
     start: bool,
     /// print the JSON response from /admin/scrub
@@ -56,20 +56,25 @@ fn row(node: &NodeScrub) -> [String; 5] {
 
 fn add_advice(output: &mut CommandOutput, node: &NodeScrub) {
     let name = &node.name;
-    if node.is_corrupt {
+    if node.needs_approval {
+        output.line(&format!(
+            "{name} has unreadable keys that no other node stores: run `sloop cluster scrub --start` to discard them"
+        ));
+    } else if node.is_corrupt {
         let until_then = match node.unreadable.len() {
             0 => String::new(),
-            count => format!(" Until then, some keys of {count} partitions are read from other replicas."),
+            count => format!(" Until then, it cannot read some keys of {count} partitions."),
         };
-        output.line(&format!(
-            "{name} has corrupt data: restart it to restore that data from the other replicas.{until_then}"
-        ));
+        output.line(&format!("{name} has corrupt data, and is repairing it.{until_then}"));
     }
     if !node.missing.is_empty() {
         output.line(&format!(
             "{name} is restoring corrupt partitions from the other replicas ({} left)",
             node.missing.len()
         ));
+    }
+    if let Some(path) = &node.unrestored_files {
+        output.line(&format!("{name} has lost corrupt keys: restore them from a backup, and then delete {path}"));
     }
 }
 
@@ -85,12 +90,15 @@ mod tests {
         };
         let node = |name: &str, is_corrupt: bool, unreadable: Json, missing: Json, scrub: Json| {
             json!({"name": name, "cluster": "c", "isCorrupt": is_corrupt, "unreadable": unreadable,
-                   "missing": missing, "scrub": scrub})
+                   "missing": missing, "scrub": scrub, "needsApproval": name == "n5",
+                   "unrestoredFiles": (name == "n6").then_some("/d/lsm-damaged")})
         };
         let response = json!({"unresponsive": ["n4"], "nodes": [
             node("n1", false, json!([]), json!([]), scrub(None, 0)),
             node("n2", true, json!([7, 9]), json!([]), scrub(Some(30_000), 1)),
             node("n3", false, json!([]), json!([3]), Json::Null),
+            node("n5", true, json!([1]), json!([]), Json::Null),
+            node("n6", false, json!([]), json!([]), Json::Null),
         ]});
         let text = render(&serde_json::from_value(response).unwrap()).0;
         assert_eq!(
@@ -99,9 +107,12 @@ mod tests {
              n1    healthy  25 % after 1.5 min  3.0 MiB  0\n\
              n2    corrupt  ended 30.0 s ago    3.0 MiB  1\n\
              n3    healthy  none since startup  -        -\n\
-             n2 has corrupt data: restart it to restore that data from the other replicas. Until then, some keys of 2 \
-             partitions are read from other replicas.\n\
+             n5    corrupt  none since startup  -        -\n\
+             n6    healthy  none since startup  -        -\n\
+             n2 has corrupt data, and is repairing it. Until then, it cannot read some keys of 2 partitions.\n\
              n3 is restoring corrupt partitions from the other replicas (1 left)\n\
+             n5 has unreadable keys that no other node stores: run `sloop cluster scrub --start` to discard them\n\
+             n6 has lost corrupt keys: restore them from a backup, and then delete /d/lsm-damaged\n\
              no response from n4: `sloop cluster status` shows which nodes are down\n"
         );
     }

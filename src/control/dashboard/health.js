@@ -159,9 +159,8 @@ function nearlyFull({ live }) {
 function corrupt({ live }) {
   const all = Object.keys(live.nodes).filter(name => live.nodes[name].isCorrupt)
   if (!all.length) return null
-  const text = `Some data files on ${names(all)} are unreadable. Other replicas are serving the affected keys.`
-  const restart = step(`Restart ${all[0]} to repair it automatically.`)
-  return finding('warn', `${all[0]} has corrupt data`, text, restart)
+  const text = `Some data files on ${names(all)} are unreadable. Replicated keys are restored automatically.`
+  return finding('warn', `${all[0]} has corrupt data`, text, step('Run `sloop cluster scrub` to follow the repair.'))
 }
 
 function slow({ history }) {

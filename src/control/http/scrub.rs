@@ -18,7 +18,7 @@ use super::{AppState, Result, request, response};
 
 const NODE_PATH: &str = "/admin/node/scrub";
 
-/// How long a request waits for a scrub to start. The maintenance thread may be busy with a major compaction.
+/// How long a request waits for a scrub to start. The maintenance thread may be busy with a large partition.
 const START_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Reports this node's scrub progress and any corruption in its store.
@@ -74,6 +74,8 @@ fn local_scrub(state: &AppState) -> NodeScrub {
         name: state.node.name.to_string(),
         cluster: state.node.cluster.to_string(),
         is_corrupt: *is_corrupt,
+        needs_approval: health.needs_approval,
+        unrestored_files: health.unrestored_files.as_ref().map(|path| path.display().to_string()),
         unreadable: numbers(unreadable),
         missing: numbers(missing),
         scrub: scrub.started_at.map(|started_at| ScrubProgress {

@@ -51,6 +51,7 @@ use crate::state::ShardState;
 use crate::state::continuations::{KeyTask, ReplyTo, RequestRpc, Requester};
 use crate::state::key_queues::KeyVersions;
 use crate::state::request_table::RequestTable;
+use crate::store::AdmissionError;
 use crate::table::Table;
 
 /// The client requests that a shard is handling, including those forwarded by peers.
@@ -195,7 +196,9 @@ impl Coordinator {
         } else if let Request::Siblings(key) = request {
             self.start_read(state, reply_to, Read::new(key, partition, ReadPurpose::Siblings), cached);
         } else if !state.is_readable_replica(partition) {
-            self.forward(state, reply_to, request, None);
+            let is_suspended = state.missing.is_suspended(partition);
+            let error = is_suspended.then(|| AdmissionError::Corrupt(partition).to_server_error(state.core));
+            self.forward(state, reply_to, request, error);
         } else if state.wal_failed && request.is_write() {
             let error = ServerError::WalFailed { core: state.core };
             self.forward(state, reply_to, request, Some(error));

@@ -123,6 +123,25 @@ impl Repair {
         });
     }
 
+    /// Takes a partition out of service, because the store may lose some of its keys.
+    pub(crate) fn on_suspended(&mut self, state: &mut ShardState, partition: Partition) {
+        state.missing.suspend(partition);
+        state.store_reads.suspend(partition);
+        // The lost keys may hold dots of the current actor.
+        state.actor.record_key_removal(partition);
+        self.sessions.retain(|_, session| session.partition != partition);
+    }
+
+    /// Puts a partition back into service, and starts to restore it if it lacks keys.
+    pub(crate) fn on_resumed(&mut self, state: &mut ShardState, partition: Partition, is_missing: bool) {
+        state.missing.resume(partition, is_missing);
+        state.store_reads.resume(partition);
+        if is_missing {
+            state.sync_proofs.clear(state.now.instant);
+            state.hints.incomplete_partitions.insert(partition);
+        }
+    }
+
     /// Starts or resumes everything that is due.
     pub(crate) fn on_tick(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
         if state.wal_failed {

@@ -1,5 +1,7 @@
-//! Tracks the partitions that this node has lost to disk corruption, while repair copies them from the other replicas.
+//! Tracks the partitions that have lost keys to disk corruption, while repair copies them from the other replicas.
 //! Until then the node accepts writes for them but serves no reads, like a node that has lost its whole disk.
+//!
+//! A partition is *suspended* first, while the store finds out what it has lost. Its restore starts when it resumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +18,7 @@ pub(crate) struct MissingPartitions(BTreeMap<Partition, Sources>);
 /// The progress of restoring one partition.
 #[derive(Debug, Default)]
 struct Sources {
+    is_suspended: bool,
     /// Replicas that have been copied completely.
     copied_replicas: BTreeSet<NodeId>,
     /// Replicas that are corrupt too, and are themselves being restored.
@@ -33,6 +36,23 @@ impl MissingPartitions {
 
     pub(crate) fn contains(&self, partition: Partition) -> bool {
         !self.0.is_empty() && self.0.contains_key(&partition)
+    }
+
+    pub(crate) fn is_suspended(&self, partition: Partition) -> bool {
+        self.0.get(&partition).is_some_and(|sources| sources.is_suspended)
+    }
+
+    pub(crate) fn suspend(&mut self, partition: Partition) {
+        self.0.entry(partition).or_default().is_suspended = true;
+    }
+
+    /// Ends a suspension. A restore that was in progress starts over, since the keys that it has copied may be lost.
+    pub(crate) fn resume(&mut self, partition: Partition, is_missing: bool) {
+        if is_missing {
+            self.0.insert(partition, Sources::default());
+        } else {
+            self.0.remove(&partition);
+        }
     }
 
     /// Whether the partition still has to be copied from this replica.
@@ -62,6 +82,9 @@ impl MissingPartitions {
             return;
         }
         let restored = self.0.extract_if(.., |&partition, sources| {
+            if sources.is_suspended {
+                return false;
+            }
             !view.is_write_replica(view.me, partition)
                 || view.layout.replicas(partition).all(|node| {
                     node == view.me

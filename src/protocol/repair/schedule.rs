@@ -90,7 +90,8 @@ impl Repair {
     /// Whether a session with this replica may start. A partition is in one session at a time, since two would send the
     /// same keys. A peer core takes part in one repair at a time, and in one session of any kind if it is overloaded.
     fn can_start(&self, state: &ShardState, kind: SessionKind, (partition, node): PeerReplica) -> bool {
-        if !state.is_reachable(node) || self.sessions.values().any(|session| session.partition == partition) {
+        let is_in_session = self.sessions.values().any(|session| session.partition == partition);
+        if !state.is_reachable(node) || is_in_session || state.missing.is_suspended(partition) {
             return false;
         }
         let Some(peer) = state.peer_core((partition, node)) else { return false };

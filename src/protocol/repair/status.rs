@@ -47,7 +47,7 @@ pub enum RepairState {
     Paused,
     /// Backing off, because the other replica was overloaded.
     ReplicaBusy,
-    /// The last repair found a corrupt or incomplete replica. The affected node restores it after a restart.
+    /// The last repair found a corrupt or incomplete replica. The affected node restores it by itself.
     Corrupt,
     /// The other replica is down or disconnected.
     ReplicaDown,

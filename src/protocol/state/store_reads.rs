@@ -8,20 +8,23 @@ use sloop_wire::types::Key;
 use super::ShardState;
 use super::continuations::{LoadPurpose, ScanPurpose};
 use crate::ids::{LoadId, ScanId};
-use crate::io::{Effect, LoadMode, Scan};
+use crate::io::{Effect, LoadMode, LoadResult, Scan, ScanResult, Unreadable};
+use crate::store::AdmissionError;
 use crate::table::Table;
 
 /// The loads and scans in flight.
 #[derive(Debug)]
 pub(crate) struct StoreReads {
     loads: Table<LoadId, (Partition, LoadPurpose)>,
-    scans: BTreeMap<ScanId, ScanPurpose>,
+    scans: BTreeMap<ScanId, (Partition, ScanPurpose)>,
     last_id: u64,
+    /// For each partition that is or was suspended, the id of the last read whose result must be discarded.
+    invalid_through: BTreeMap<Partition, u64>,
 }
 
 impl StoreReads {
     pub(crate) fn new(seed: u64) -> StoreReads {
-        StoreReads { loads: Table::new(seed), scans: BTreeMap::new(), last_id: 0 }
+        StoreReads { loads: Table::new(seed), scans: BTreeMap::new(), last_id: 0, invalid_through: BTreeMap::new() }
     }
 
     pub(crate) fn loads_in_flight(&self) -> usize {
@@ -36,13 +39,34 @@ impl StoreReads {
         self.loads.keys_where(|(other, _)| *other == partition)
     }
 
-    pub(crate) fn on_loaded(&mut self, load: LoadId) -> LoadPurpose {
-        let (_, purpose) = self.loads.remove(&load).expect("a load completes only once");
-        purpose
+    /// Completes a load, and returns its continuation with the result to pass to it.
+    pub(crate) fn on_loaded(&mut self, load: LoadId, result: LoadResult) -> (LoadPurpose, LoadResult) {
+        let (partition, purpose) = self.loads.remove(&load).expect("a load completes only once");
+        (purpose, self.validate(partition, load.0).and(result))
     }
 
-    pub(crate) fn on_scanned(&mut self, scan: ScanId) -> ScanPurpose {
-        self.scans.remove(&scan).expect("a scan completes only once")
+    /// Completes a scan, and returns its continuation with the result to pass to it.
+    pub(crate) fn on_scanned(&mut self, scan: ScanId, page: ScanResult) -> (ScanPurpose, ScanResult) {
+        let (partition, purpose) = self.scans.remove(&scan).expect("a scan completes only once");
+        (purpose, self.validate(partition, scan.0).and(page))
+    }
+
+    /// Fails the partition's reads in flight, and those that start before [`StoreReads::resume`]. They might see either
+    /// the old tree or the new one, which lacks the lost keys.
+    pub(crate) fn suspend(&mut self, partition: Partition) {
+        self.invalid_through.insert(partition, u64::MAX);
+    }
+
+    pub(crate) fn resume(&mut self, partition: Partition) {
+        self.invalid_through.insert(partition, self.last_id);
+    }
+
+    fn validate(&self, partition: Partition, id: u64) -> Result<(), Unreadable> {
+        if self.invalid_through.get(&partition).is_none_or(|last| id > *last) {
+            return Ok(());
+        }
+        let reason = AdmissionError::Corrupt(partition).to_string();
+        Err(Unreadable { reason, is_corrupt: true, is_undecodable: false })
     }
 
     fn next_id(&mut self) -> u64 {
@@ -67,7 +91,7 @@ impl ShardState {
     /// Starts scanning one page of a partition.
     pub(crate) fn scan(&mut self, purpose: ScanPurpose, scan: Scan) {
         let id = ScanId(self.store_reads.next_id());
-        self.store_reads.scans.insert(id, purpose);
+        self.store_reads.scans.insert(id, (scan.partition, purpose));
         self.effects.push(Effect::Scan { id, scan });
     }
 }

@@ -1,48 +1,63 @@
-//! The maintenance thread: scrubs all data periodically to find corruption while the other replicas are still healthy.
+//! The maintenance thread: scrubs the store to find corruption while the other replicas are still healthy, and rebuilds
+//! the trees in which a scrub, a read or a compaction has found some.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::thread::Builder;
 use std::time::Duration;
 
+use flume::RecvTimeoutError;
+use sloop_protocol::merkle::MerkleTree;
 use sloop_wire::ring::{Partition, Ring};
 use tokio::sync::watch;
 
-use super::priority::{MAINTENANCE_NICE, lower_priority};
+use super::priority::{IO_THREAD_NICE, lower_priority};
+use super::rebuilder::{PartitionCommand, Rebuilder, SendToWorker};
 use super::scrub::{Scrub, ScrubProgress, ScrubResult};
 use crate::clock::Clock;
 use crate::entropy;
-use crate::storage::data_dir::corruption::{Corruption, remove_corrupt_tree};
-use crate::storage::lsm::{Lsm, VerifiedPartition};
+use crate::storage::data_dir::corruption::{Corruption, kept_trees};
+use crate::storage::lsm::Lsm;
 
-/// How long a shutdown waits for the current step of a scrub.
+/// Interval at which an idle thread checks whether the operator has deleted the corrupt files.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long a shutdown waits for the current step. Exiting the process in the middle of one is safe.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A message to the maintenance thread.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A message to the maintenance thread. A path is that of a tree, or of one of its files.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MaintenanceCommand {
-    /// Start a manual scrub.
+    /// Start a manual scrub. It also approves discarding the unreadable keys that have no other replica.
     Scrub,
     /// A read from this partition has found corruption.
-    Unreadable(Partition),
-    /// A compaction of this tree has found corruption.
-    CompactionFailed(sloop_store::TreeId),
+    Unreadable(Partition, PathBuf),
+    /// A compaction has found corruption.
+    CompactionFailed(PathBuf),
     /// Verify this partition's Merkle tree, which is suspected not to match the data.
     CheckTree(Partition),
-    /// This partition was lost to corruption, and has been restored from other replicas.
+    /// This suspended partition has settled, with this Merkle tree.
+    Settled(Partition, Box<MerkleTree>),
+    /// This partition had lost keys to corruption, and has been restored from other replicas.
     Restored(Partition),
     Stop,
 }
 
-/// The health of the LSM tree.
+/// The health of the store.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct StoreHealth {
-    /// Whether part of the tree is corrupt. If so, the next startup salvages it by copying out the readable data.
+    /// Whether a tree is corrupt and has not been rebuilt yet.
     pub is_corrupt: bool,
+    /// Whether a rebuild is waiting for a manual scrub, because it would discard keys that have no other replica.
+    pub needs_approval: bool,
     /// Partitions that are known to have unreadable keys.
     pub unreadable: BTreeSet<Partition>,
-    /// Partitions that a salvage has discarded, and that have not been restored from other replicas yet.
+    /// Partitions that have lost keys, and have not been restored from other replicas yet.
     pub missing: BTreeSet<Partition>,
+    /// The directory with the corrupt files of keys that could not be restored, until the operator deletes it.
+    pub unrestored_files: Option<PathBuf>,
+    /// Number of trees rebuilt since the node started.
+    pub rebuilds: u64,
     /// The scrub in progress, or the last one.
     pub scrub: ScrubProgress,
     /// Bytes that scrubs have read since the node started.
@@ -57,18 +72,9 @@ pub struct MaintenanceConfig {
     pub corruption: Corruption,
     /// Interval between two scrubs, or `None` to disable them.
     pub scrub_interval: Option<Duration>,
-    /// Returns whether request latency is within its objective. If not, optional work is deferred.
+    /// Returns whether request latency is within its objective. If not, a manual scrub slows down.
     pub has_spare_capacity: Box<dyn Fn() -> bool + Send>,
-    /// Reports corruption in a partition to its worker.
-    pub on_fault: Box<dyn Fn(Partition, PartitionFault) + Send>,
-}
-
-/// A kind of corruption in a partition.
-#[derive(Debug)]
-pub enum PartitionFault {
-    Unreadable,
-    /// The stored Merkle tree does not match the data.
-    MerkleMismatch(Box<VerifiedPartition>),
+    pub send_to_worker: SendToWorker,
 }
 
 /// A handle to the maintenance thread.
@@ -80,152 +86,148 @@ pub struct Maintenance {
 
 impl Maintenance {
     pub fn start(config: MaintenanceConfig) -> std::io::Result<Maintenance> {
+        let MaintenanceConfig { lsm, ring, clock, data_dir, corruption, has_spare_capacity, .. } = config;
         let (commands, receiver) = flume::unbounded();
         let (exit_guard, exit_signal) = flume::bounded(1);
-        let (health_sender, health) = watch::channel(StoreHealth {
-            is_corrupt: config.corruption.needs_salvage,
-            missing: config.corruption.missing.clone(),
-            ..StoreHealth::default()
-        });
-        let now = config.clock.instant();
         let thread = MaintenanceThread {
-            scrub: Scrub::new(now, config.scrub_interval, entropy::random_u64()),
-            config,
-            health: health.borrow().clone(),
-            health_sender,
+            scrub: Scrub::new(clock.instant(), config.scrub_interval, entropy::random_u64()),
+            rebuilder: Rebuilder::new(lsm.clone(), ring, data_dir.clone(), corruption, config.send_to_worker),
+            lsm,
+            ring,
+            clock,
+            data_dir,
+            has_spare_capacity,
+            scrubbed_bytes: 0,
         };
+        let (health_sender, health) = watch::channel(thread.health());
         Builder::new().name("maintenance".to_owned()).spawn(move || {
-            lower_priority(MAINTENANCE_NICE);
-            thread.run(&receiver);
+            // Flushes wait while a rebuild copies a chunk, so this thread must not have a lower priority than they do.
+            lower_priority(IO_THREAD_NICE);
+            thread.run(&receiver, &health_sender);
             drop(exit_guard);
         })?;
         Ok(Maintenance { commands, health, exit_signal })
     }
 
-    /// Stops the thread, and waits up to 5 s for its current job.
+    /// Stops the thread, and waits up to 5 s for its current step. An unfinished rebuild starts over at the next boot.
     pub fn stop(self) {
         // The thread may have exited already.
         let _ = self.commands.send(MaintenanceCommand::Stop);
-        if self.exit_signal.recv_timeout(STOP_TIMEOUT) == Err(flume::RecvTimeoutError::Timeout) {
-            tracing::warn!("a scrub or compaction is still running: exiting without waiting for it");
+        if self.exit_signal.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            tracing::warn!("a scrub or rebuild is still running: exiting without waiting for it");
         }
     }
 }
 
 struct MaintenanceThread {
-    config: MaintenanceConfig,
+    lsm: Lsm,
+    ring: Ring,
+    clock: Clock,
+    data_dir: PathBuf,
+    has_spare_capacity: Box<dyn Fn() -> bool + Send>,
     scrub: Scrub,
-    health: StoreHealth,
-    health_sender: watch::Sender<StoreHealth>,
+    rebuilder: Rebuilder,
+    scrubbed_bytes: u64,
 }
 
 impl MaintenanceThread {
-    fn run(mut self, commands: &flume::Receiver<MaintenanceCommand>) {
+    fn run(mut self, commands: &flume::Receiver<MaintenanceCommand>, health: &watch::Sender<StoreHealth>) {
         loop {
-            let wait = self.scrub.next_at.map_or(Duration::from_secs(3600), |at| at.since(self.config.clock.instant()));
-            match commands.recv_timeout(wait) {
-                Ok(MaintenanceCommand::Stop) | Err(flume::RecvTimeoutError::Disconnected) => return,
-                Ok(command) => self.on_command(command),
-                Err(flume::RecvTimeoutError::Timeout) => self.on_timeout(),
+            let scrub_at = if self.rebuilder.is_running() { None } else { self.scrub.next_at };
+            let rebuild_at = self.rebuilder.next_at();
+            let now = self.clock.instant();
+            let next = scrub_at.into_iter().chain(rebuild_at).fold(now + IDLE_INTERVAL, Ord::min);
+            let first = commands.recv_timeout(next.since(now));
+            if first == Err(RecvTimeoutError::Disconnected) {
+                return;
             }
-            self.health_sender.send_if_modified(|published| {
-                let has_changed = *published != self.health;
-                published.clone_from(&self.health);
-                has_changed
-            });
+            // Take only the commands that are waiting now, so that a flood of failed reads cannot hold up the rebuild.
+            for command in first.into_iter().chain(commands.drain()) {
+                if command == MaintenanceCommand::Stop {
+                    return;
+                }
+                self.on_command(command);
+            }
+            self.publish(health);
+            let now = self.clock.instant();
+            if rebuild_at.is_some_and(|time| time <= now) {
+                self.rebuilder.step(|| self.clock.instant());
+            } else if scrub_at.is_some_and(|time| time <= now) {
+                self.scrub_step();
+            }
+            self.publish(health);
         }
     }
 
     fn on_command(&mut self, command: MaintenanceCommand) {
-        let MaintenanceConfig { lsm, ring, clock, .. } = &self.config;
         match command {
-            MaintenanceCommand::CompactionFailed(_) => {
-                if !self.health.is_corrupt {
-                    self.on_corruption();
-                    // Start a scrub to find out which partitions are affected.
-                    self.on_command(MaintenanceCommand::Scrub);
+            MaintenanceCommand::Scrub => {
+                self.scrub.start(self.clock.now(), &self.lsm, self.ring, true);
+                for id in self.rebuilder.corruption.trees.clone() {
+                    self.rebuilder.approve(id);
                 }
             }
-            MaintenanceCommand::Scrub => {
-                self.scrub.start(clock.now(), lsm.files(), *ring, true);
-                self.health.scrub = self.scrub.progress.clone();
+            MaintenanceCommand::Unreadable(partition, path) => self.rebuilder.on_unreadable(partition, &path),
+            MaintenanceCommand::CompactionFailed(path) => {
+                // Without compaction, the tree would eventually stop all writes.
+                if let Some(id) = self.rebuilder.on_corrupt(&path) {
+                    self.rebuilder.approve(id);
+                }
             }
             MaintenanceCommand::CheckTree(partition) => {
-                let result = self.scrub.check(partition, lsm, *ring);
+                let result = self.scrub.check(partition, &self.lsm, self.ring);
                 self.on_scrub_result(result);
             }
-            MaintenanceCommand::Unreadable(partition) => self.on_unreadable(partition),
-            MaintenanceCommand::Restored(partition) => self.on_restored(partition),
+            MaintenanceCommand::Settled(partition, merkle_tree) => self.rebuilder.on_settled(partition, *merkle_tree),
+            MaintenanceCommand::Restored(partition) => self.rebuilder.on_restored(partition),
             MaintenanceCommand::Stop => {}
-        }
-    }
-
-    fn on_timeout(&mut self) {
-        if self.scrub.next_at.is_some_and(|next| next <= self.config.clock.instant()) {
-            self.scrub_step();
         }
     }
 
     /// Verifies the next file or partition of the scrub.
     fn scrub_step(&mut self) {
-        let MaintenanceConfig { lsm, ring, clock, has_spare_capacity, .. } = &self.config;
-        let result = self.scrub.step(clock.now(), lsm, *ring);
-        self.scrub.schedule_next(clock.now(), has_spare_capacity());
+        let result = self.scrub.step(self.clock.now(), &self.lsm, self.ring);
         self.on_scrub_result(result);
+        self.scrub.schedule_next(self.clock.now(), (self.has_spare_capacity)());
     }
 
     fn on_scrub_result(&mut self, result: ScrubResult) {
-        self.health.scrubbed_bytes += result.bytes();
-        match result {
-            ScrubResult::CorruptFile { path, .. } => {
-                tracing::error!(path = %path.display(), "an LSM file is corrupt");
-                self.on_corruption();
-            }
-            ScrubResult::Unreadable(partition) => self.on_unreadable(partition),
+        self.scrubbed_bytes += result.bytes();
+        let path = match result {
+            ScrubResult::Healthy(_) => return,
             ScrubResult::MerkleMismatch(partition, trees) => {
-                (self.config.on_fault)(partition, PartitionFault::MerkleMismatch(trees));
+                return (self.rebuilder.send)(partition, PartitionCommand::CorrectMerkleTree(trees));
             }
-            ScrubResult::Healthy(_) => {}
-        }
-        self.health.scrub = self.scrub.progress.clone();
-    }
-
-    fn on_unreadable(&mut self, partition: Partition) {
-        if self.health.unreadable.insert(partition) {
-            tracing::error!(%partition, "unreadable keys: other replicas serve them, and take the partition's writes");
-            (self.config.on_fault)(partition, PartitionFault::Unreadable);
-            self.on_corruption();
-        }
-    }
-
-    fn on_corruption(&mut self) {
-        if std::mem::replace(&mut self.health.is_corrupt, true) {
-            return;
-        }
-        tracing::error!(
-            "the store is corrupt: restart the node to discard the corrupt partitions and restore them from replicas"
-        );
-        self.persist_corruption();
-    }
-
-    fn on_restored(&mut self, partition: Partition) {
-        if !self.health.missing.remove(&partition) {
-            return;
-        }
-        self.persist_corruption();
-        if self.health.missing.is_empty() {
-            tracing::info!("restored all corrupt partitions from other replicas");
-            if let Err(error) = remove_corrupt_tree(&self.config.data_dir) {
-                tracing::warn!(%error, "cannot remove the corrupt store: delete it manually to free its space");
+            ScrubResult::CorruptFile { path, .. } => path,
+            ScrubResult::Unreadable(partition, path) => {
+                self.rebuilder.on_unreadable(partition, &path);
+                path
             }
+        };
+        if let Some(id) = self.rebuilder.on_corrupt(&path)
+            && self.scrub.is_manual
+        {
+            self.rebuilder.approve(id);
         }
     }
 
-    fn persist_corruption(&self) {
-        let StoreHealth { is_corrupt, missing, .. } = &self.health;
-        let corruption = Corruption { needs_salvage: *is_corrupt, missing: missing.clone() };
-        if let Err(error) = corruption.write(&self.config.data_dir) {
-            tracing::error!(%error, "cannot record the corruption: the next start will not salvage the store");
+    fn publish(&self, sender: &watch::Sender<StoreHealth>) {
+        let health = self.health();
+        sender.send_if_modified(|published| std::mem::replace(published, health) != *published);
+    }
+
+    fn health(&self) -> StoreHealth {
+        let Corruption { trees, suspended, missing } = &self.rebuilder.corruption;
+        let is_repaired = trees.is_empty() && missing.is_empty();
+        StoreHealth {
+            is_corrupt: !trees.is_empty(),
+            needs_approval: !self.rebuilder.awaiting_approval.is_empty(),
+            unreadable: &self.rebuilder.unreadable | suspended,
+            missing: missing - suspended,
+            unrestored_files: if is_repaired { kept_trees(&self.data_dir) } else { None },
+            rebuilds: self.rebuilder.rebuilds,
+            scrub: self.scrub.progress.clone(),
+            scrubbed_bytes: self.scrubbed_bytes,
         }
     }
 }

@@ -5,6 +5,7 @@ mod readers;
 pub mod io_thread;
 pub mod maintenance;
 pub mod compaction;
+pub mod rebuilder;
 mod scrub;
 pub use scrub::ScrubProgress;
 pub mod merkle_snapshot;

@@ -14,9 +14,6 @@ pub const IO_THREAD_NICE: i32 = 10;
 /// The nice value of the compaction threads, other than those for urgent merges.
 pub const COMPACTION_NICE: i32 = 10;
 
-/// The nice value of the thread that scrubs.
-pub const MAINTENANCE_NICE: i32 = 19;
-
 /// Raises the nice value of this thread, and of threads that it starts later.
 pub fn lower_priority(by: i32) {
     if let Err(error) = nice(by) {

@@ -1,10 +1,13 @@
-//! Scrubbing, which detects bit rot: verifies the checksums of all LSM files, and then each partition's data against
-//! its Merkle tree. A periodic scrub is spread evenly over its interval; a manual one runs immediately.
+//! Scrubbing, which detects bit rot. It goes through the trees twice: first it verifies the checksums of each tree's
+//! files, which is fast and finds most corruption, and then each partition against its Merkle tree. A periodic scrub is
+//! spread evenly over its interval; a manual one runs immediately.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use rustix::io::Errno;
+use sloop_store::TreeId;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Now, WallTime};
 
@@ -12,6 +15,13 @@ use crate::storage::lsm::{FileStatus, Lsm, TreeFile, VerifiedPartition};
 
 /// While request latency is too high, a manual scrub pauses after each step for this multiple of the step's duration.
 const BUSY_PAUSE_FACTOR: u32 = 20;
+
+/// One pass over one tree. Its steps are listed only when the scrub reaches it, because compaction replaces files.
+#[derive(Clone, Copy, Debug)]
+enum Pass {
+    Files(TreeId),
+    Partitions(TreeId),
+}
 
 #[derive(Debug)]
 enum Step {
@@ -25,8 +35,8 @@ pub(super) enum ScrubResult {
     Healthy(u64),
     /// A file does not match its checksum.
     CorruptFile { path: PathBuf, bytes: u64 },
-    /// Some keys of the partition cannot be read.
-    Unreadable(Partition),
+    /// Some keys of the partition cannot be read from the tree in this directory.
+    Unreadable(Partition, PathBuf),
     /// All keys are readable, but do not match the stored Merkle tree.
     MerkleMismatch(Partition, Box<VerifiedPartition>),
 }
@@ -35,7 +45,7 @@ impl ScrubResult {
     pub(super) fn bytes(&self) -> u64 {
         match self {
             ScrubResult::Healthy(bytes) | ScrubResult::CorruptFile { bytes, .. } => *bytes,
-            ScrubResult::Unreadable(_) | ScrubResult::MerkleMismatch(..) => 0,
+            ScrubResult::Unreadable(..) | ScrubResult::MerkleMismatch(..) => 0,
         }
     }
 }
@@ -49,7 +59,7 @@ pub struct ScrubProgress {
     pub finished_at: Option<WallTime>,
     /// Number of files and partitions verified so far.
     pub done: usize,
-    /// Number of files and partitions to verify.
+    /// Number of files and partitions to verify. It changes as compaction replaces files.
     pub total: usize,
     /// Bytes of the files verified so far.
     pub bytes: u64,
@@ -67,9 +77,12 @@ pub(super) struct Scrub {
     /// Seed for choosing the first step at random, so that a node that restarts often does not always scrub the same
     /// files.
     seed: u64,
+    /// The passes that the scrub has not reached yet, each with its number of steps when the scrub started.
+    passes: VecDeque<(Pass, usize)>,
+    /// The remaining steps of the current pass.
     steps: VecDeque<Step>,
     /// Whether an operator has requested the scrub.
-    is_manual: bool,
+    pub(super) is_manual: bool,
     /// When the next step is due, if any.
     pub(super) next_at: Option<Instant>,
     started_at: Instant,
@@ -81,29 +94,50 @@ impl Scrub {
     pub(super) fn new(now: Instant, interval: Option<Duration>, seed: u64) -> Scrub {
         let next_at = interval.map(|_| now);
         let progress = ScrubProgress::default();
-        Scrub { interval, seed, steps: VecDeque::new(), is_manual: false, next_at, started_at: now, progress }
+        Scrub {
+            interval,
+            seed,
+            passes: VecDeque::new(),
+            steps: VecDeque::new(),
+            is_manual: false,
+            next_at,
+            started_at: now,
+            progress,
+        }
     }
 
-    pub(super) fn start(&mut self, now: Now, files: Vec<TreeFile>, ring: Ring, is_manual: bool) {
-        let partitions = (0..ring.partitions()).map(Partition);
-        self.steps = files.into_iter().map(Step::File).chain(partitions.map(Step::Partition)).collect();
+    pub(super) fn start(&mut self, now: Now, lsm: &Lsm, ring: Ring, is_manual: bool) {
+        let map = lsm.tree_map();
+        let passes = map.ids().map(Pass::Files).chain(map.ids().map(Pass::Partitions));
+        self.passes = passes.map(|pass| (pass, steps_of(lsm, pass, ring).len())).collect();
+        self.steps.clear();
         if !is_manual {
-            let first = self.seed % self.steps.len() as u64;
-            self.steps.rotate_left(usize::try_from(first).expect("an index of the steps"));
+            rotate(&mut self.passes, self.seed);
         }
+        let total = self.passes.iter().map(|(_, steps)| steps).sum();
         self.is_manual = is_manual;
         self.started_at = now.instant;
         self.next_at = Some(now.instant);
-        self.progress =
-            ScrubProgress { started_at: Some(now.wall), total: self.steps.len(), ..ScrubProgress::default() };
+        self.progress = ScrubProgress { started_at: Some(now.wall), total, ..ScrubProgress::default() };
     }
 
     /// Verifies the next file or partition, starting a new scrub if none is in progress.
     pub(super) fn step(&mut self, now: Now, lsm: &Lsm, ring: Ring) -> ScrubResult {
-        if self.steps.is_empty() {
-            self.start(now, lsm.files(), ring, false);
+        if self.is_finished() {
+            self.start(now, lsm, ring, false);
         }
-        self.progress.done += 1;
+        while self.steps.is_empty()
+            && let Some((pass, expected)) = self.passes.pop_front()
+        {
+            self.steps = steps_of(lsm, pass, ring);
+            self.progress.total = self.progress.total - expected + self.steps.len();
+            if !self.is_manual {
+                rotate(&mut self.steps, self.seed >> 32);
+            }
+        }
+        // The step may be late, because scrubs pause during a rebuild.
+        self.next_at = Some(now.instant);
+        self.progress.done += usize::from(!self.steps.is_empty());
         match self.steps.pop_front() {
             Some(Step::File(file)) => self.record(check_file(file)),
             Some(Step::Partition(partition)) => self.check(partition, lsm, ring),
@@ -116,13 +150,17 @@ impl Scrub {
         self.record(check_partition(lsm, ring, partition))
     }
 
+    fn is_finished(&self) -> bool {
+        self.steps.is_empty() && self.passes.is_empty()
+    }
+
     fn record(&mut self, result: ScrubResult) -> ScrubResult {
         let progress = &mut self.progress;
         progress.bytes += result.bytes();
         match &result {
             ScrubResult::Healthy(_) => {}
             ScrubResult::CorruptFile { .. } => progress.corrupt_files += 1,
-            ScrubResult::Unreadable(_) => progress.unreadable_partitions += 1,
+            ScrubResult::Unreadable(..) => progress.unreadable_partitions += 1,
             ScrubResult::MerkleMismatch(partition, _) => _ = progress.merkle_mismatches.insert(*partition),
         }
         result
@@ -131,7 +169,7 @@ impl Scrub {
     /// Schedules the next step, after the one that was due at [`Scrub::next_at`] has finished.
     pub(super) fn schedule_next(&mut self, Now { instant: now, wall }: Now, has_spare_capacity: bool) {
         let elapsed = now.since(self.next_at.unwrap_or(now));
-        if self.steps.is_empty() {
+        if self.is_finished() {
             self.progress.finished_at = Some(wall);
             self.is_manual = false;
             self.next_at = self.interval.map(|interval| (self.started_at + interval).max(now));
@@ -146,23 +184,39 @@ impl Scrub {
     }
 }
 
+fn steps_of(lsm: &Lsm, pass: Pass, ring: Ring) -> VecDeque<Step> {
+    match pass {
+        Pass::Files(id) => lsm.tree(id).files().into_iter().map(Step::File).collect(),
+        Pass::Partitions(id) => lsm.tree_map().partitions_of(id, ring).map(Step::Partition).collect(),
+    }
+}
+
+fn rotate<T>(items: &mut VecDeque<T>, seed: u64) {
+    let first = seed % items.len().max(1) as u64;
+    items.rotate_left(usize::try_from(first).expect("an index of the items"));
+}
+
 fn check_file(file: TreeFile) -> ScrubResult {
     match file.verify() {
         Ok(FileStatus::Intact(bytes)) => ScrubResult::Healthy(bytes),
         Ok(FileStatus::Deleted) => ScrubResult::Healthy(0),
         Ok(FileStatus::Corrupt(bytes)) => ScrubResult::CorruptFile { path: file.path, bytes },
-        Err(error) => {
-            tracing::error!(path = %file.path.display(), %error, "cannot read an LSM file");
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => {
             ScrubResult::CorruptFile { path: file.path, bytes: 0 }
+        }
+        Err(error) => {
+            tracing::error!(path = %file.path.display(), %error, "cannot verify a file: retrying in the next scrub");
+            ScrubResult::Healthy(0)
         }
     }
 }
 
 fn check_partition(lsm: &Lsm, ring: Ring, partition: Partition) -> ScrubResult {
-    match lsm.tree_of(partition).verify_partition(ring, partition, || {}) {
+    let tree = lsm.tree_of(partition);
+    match tree.verify_partition(ring, partition) {
         Ok(trees) if trees.stored == trees.computed => ScrubResult::Healthy(0),
         Ok(trees) => ScrubResult::MerkleMismatch(partition, Box::new(trees)),
-        Err(error) if error.is_corruption() => ScrubResult::Unreadable(partition),
+        Err(error) if error.is_corruption() => ScrubResult::Unreadable(partition, tree.path().to_owned()),
         Err(error) => {
             tracing::error!(%partition, %error, "cannot verify a partition: retrying in the next scrub");
             ScrubResult::Healthy(0)
@@ -204,7 +258,7 @@ mod tests {
 
         let now = scrub.next_at.unwrap();
         for (has_spare_capacity, pause) in [(true, 1), (false, 20)] {
-            scrub.start(now_at(now), lsm.files(), Ring::new(16), true);
+            scrub.start(now_at(now), &lsm, Ring::new(16), true);
             let times = steps(&mut scrub, &lsm, has_spare_capacity);
             assert_eq!(times[1].since(times[0]), Duration::from_secs(1 + pause));
         }

@@ -7,7 +7,6 @@ pub mod config;
 mod launch;
 pub mod memory;
 pub mod recovery;
-mod salvage;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -126,10 +125,9 @@ impl Node {
             corruption: corruption.clone(),
             scrub_interval: config.scrub_interval,
             has_spare_capacity: Box::new(move || board.sum().background_rate >= full_rate / 10 * 9),
-            on_fault: Box::new(move |partition, fault| {
-                // If the worker has exited, the corruption is detected again after the restart.
-                let _ = core_inboxes[cores.core_of(partition).index()]
-                    .send(WorkerMessage::PartitionFault(partition, fault));
+            send_to_worker: Box::new(move |partition, command| {
+                // If the worker has exited, the repair continues after the restart.
+                let _ = core_inboxes[cores.core_of(partition).index()].send(WorkerMessage::Repair(partition, command));
             }),
         };
         let maintenance = Maintenance::start(maintenance).map_err(StartError::Thread)?;
@@ -194,10 +192,15 @@ impl Node {
             // The first worker is responsible for deleting all dedup blocks of earlier boots.
             engine.inherit_dedup_blocks(clock.instant(), std::mem::take(&mut metadata.operations.blocks));
             let submit_io = node.start_io_threads(id, clock)?;
+            let mut driver =
+                ShardDriver::new(Shard::new(clock.instant(), shard_config), engine, config.latency_objective);
+            for partition in corruption.suspended.iter().filter(|partition| is_local(**partition)) {
+                driver.suspend(*partition);
+            }
             let parts = WorkerParts {
                 id,
                 clock,
-                driver: ShardDriver::new(Shard::new(clock.instant(), shard_config), engine, config.latency_objective),
+                driver,
                 ring,
                 cores,
                 info: NodeInfo { core: id, ..node.info.clone() },

@@ -1,5 +1,7 @@
 //! Crash recovery: opens the data directory, and replays the WALs of earlier boots into the LSM tree.
 
+mod corruption;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
@@ -20,13 +22,13 @@ use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId, WallTime};
 
+use self::corruption::{open_store, read_merkle_trees, skip_reused_segments, suspend};
 use super::config::{Mismatch, NodeConfig, StartError};
 use super::memory::MemoryBudget;
-use super::salvage::{has_other_replicas, salvage};
 use crate::entropy;
-use crate::storage::data_dir::corruption::{Corruption, remove_corrupt_tree};
+use crate::storage::data_dir::corruption::Corruption;
 use crate::storage::data_dir::{Boot, DataDir, NewIdentity};
-use crate::storage::lsm::{Ballast, Lsm, LsmError};
+use crate::storage::lsm::{Ballast, Lsm, LsmError, Tree};
 
 /// The state of a node after recovery.
 pub struct Recovered {
@@ -34,7 +36,7 @@ pub struct Recovered {
     pub data_dir: DataDir,
     /// The LSM tree, with all acknowledged writes.
     pub lsm: Lsm,
-    /// The partitions that were lost to corruption, and whether the LSM tree is still corrupt.
+    /// The corruption that is left to repair.
     pub corruption: Corruption,
     pub metadata: Metadata,
     pub ring: Ring,
@@ -46,7 +48,7 @@ pub struct Recovered {
     pub last_segment: u32,
 }
 
-/// Opens the data directory, replays its WALs into the LSM tree, and salvages the tree if it is corrupt.
+/// Opens the data directory, and replays its WALs into the LSM trees.
 ///
 /// # Errors
 /// If the directory is locked or unreadable, its files are inconsistent, or it is corrupt beyond repair.
@@ -55,10 +57,9 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     data_dir.mark_first_boot(config.cores)?;
     let ballast = Ballast::new(data_dir.ballast_path(), data_dir.wal_dir(), config.cores);
     ballast.release_for_recovery();
-    let mut lsm = Lsm::open(&data_dir.lsm_dir(), data_dir.tree_map(), memory.block_cache_bytes)?;
+    let lsm = open_store(&data_dir, memory.block_cache_bytes)?;
     let ring = Ring::new(data_dir.identity.partitions);
-    let flushed = lsm.flushed_positions();
-    let mut scan = find_segments(&data_dir.wal_dir(), &flushed)?;
+    let (flushed, mut scan) = find_unflushed(&data_dir, &lsm)?;
     if let Some(cause) = scan.mismatch {
         return Err(StartError::Inconsistent { dir: config.data_dir.clone(), cause });
     }
@@ -70,24 +71,19 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     if let Some(cause) = find_truncated_log(&data_dir, &log_ends) {
         return Err(StartError::Inconsistent { dir: config.data_dir.clone(), cause });
     }
-    // Up to here, recovery has not modified any data.
+    // Up to here, recovery has not modified any readable data.
     let mut corruption = Corruption::read(data_dir.path())?;
-    if corruption == Corruption::default() {
-        // The node may have crashed before it removed the old tree.
-        remove_corrupt_tree(data_dir.path())?;
+    for id in lsm.incomplete_trees() {
+        suspend(&mut corruption, &lsm, lsm.tree_map().partitions_of(*id, ring));
     }
-    let can_salvage = has_other_replicas(&data_dir)?;
-    corruption.needs_salvage &= can_salvage;
-    let mut corrupt =
-        CorruptPartitions { corruption_detected: corruption.needs_salvage, ..CorruptPartitions::default() };
-    wals.flush(flushed, &mut corrupt, can_salvage)?;
+    wals.flush(flushed, &mut corruption)?;
     let cores = ShardMap { count: config.cores, salt: data_dir.identity.salt };
-    let mut metadata = Metadata::read(&lsm, cores, memory);
-    let needs_salvage =
-        can_salvage && (corrupt.corruption_detected || metadata.as_ref().is_err_and(LsmError::is_corruption));
-    if needs_salvage {
-        // The discarded partitions may contain versions that this node created, so it must not reuse its actor ids.
-        data_dir.renew_actors();
+    let metadata = Metadata::read(&lsm, ring, cores, memory, &mut corruption)?;
+    if !corruption.trees.is_empty() {
+        corruption.write(data_dir.path())?;
+        for tree in corruption.trees.iter().map(|id| lsm.tree(*id)) {
+            tracing::error!(tree = %tree.id(), path = %tree.path().display(), "a tree is corrupt: rebuilding it");
+        }
     }
     // Record this boot, and close the WALs of earlier ones.
     let new_actors =
@@ -96,19 +92,27 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     let mut closing = Flush::default();
     closing.close_logs_before(data_dir.identity.boot_count);
     lsm.write_flush(&closing)?;
-    if needs_salvage {
-        (lsm, corruption) =
-            salvage(&data_dir, lsm, ring, &corruption.missing, corrupt.partitions, memory.block_cache_bytes)?;
-        metadata = Metadata::read(&lsm, cores, memory);
-    }
-
-    let metadata = metadata?;
     trim_spares(&data_dir.wal_dir(), &mut scan.spares, config.cores, memory.max_segment_bytes)?;
     let lsm = lsm.with_reserve(ballast);
     Ok(Recovered { data_dir, lsm, corruption, metadata, ring, actors, spares: scan.spares, last_segment: scan.last })
 }
 
-/// The entries of the LSM tree other than user data. The node cannot start without them.
+/// Finds the WAL segments, and the positions from which they have to be replayed.
+fn find_unflushed(data_dir: &DataDir, lsm: &Lsm) -> Result<(FlushedPositions, SegmentScan), StartError> {
+    let mut flushed = lsm.flushed_positions();
+    let has_lost_positions = !lsm.incomplete_trees().is_empty();
+    if has_lost_positions {
+        // A boot is recorded only after it has flushed all earlier WALs.
+        flushed.closed_below = flushed.closed_below.max(data_dir.identity.boot_count);
+    }
+    let scan = find_segments(&data_dir.wal_dir(), &flushed)?;
+    if has_lost_positions {
+        skip_reused_segments(&mut flushed, &scan.open);
+    }
+    Ok((flushed, scan))
+}
+
+/// The entries of the LSM trees other than user data.
 pub struct Metadata {
     pub merkle_trees: MerkleTrees,
     pub operations: LoadedDedupEntries,
@@ -118,11 +122,24 @@ pub struct Metadata {
 }
 
 impl Metadata {
-    fn read(lsm: &Lsm, cores: ShardMap, memory: &MemoryBudget) -> Result<Metadata, LsmError> {
+    /// Reads everything that is readable, and adds the rest to `corruption`.
+    fn read(
+        lsm: &Lsm,
+        ring: Ring,
+        cores: ShardMap,
+        memory: &MemoryBudget,
+        corruption: &mut Corruption,
+    ) -> Result<Metadata, LsmError> {
+        let mut hints = Vec::new();
+        for tree in lsm.trees() {
+            // Losing a hint loses no data: anti-entropy or cleanup sends its key to the replicas.
+            let stored = tree.unless_corrupt(Tree::hints, &mut corruption.trees)?.unwrap_or_default();
+            hints.extend(stored.into_iter().map(|(stored_key, hint)| (stored_key.key, hint)));
+        }
         Ok(Metadata {
-            merkle_trees: lsm.merkle_trees()?,
-            operations: lsm.load_dedup_blocks(cores, memory.max_dedup_operations)?,
-            hints: lsm.hints()?.into_iter().map(|(stored_key, hint)| (stored_key.key, hint)).collect(),
+            merkle_trees: read_merkle_trees(lsm, ring, corruption)?,
+            operations: lsm.load_dedup_blocks(cores, memory.max_dedup_operations, &mut corruption.trees)?,
+            hints,
             clock: lsm.flushed_positions().clock(),
         })
     }
@@ -150,13 +167,12 @@ impl WalReplayer<'_> {
         Ok(flushed)
     }
 
-    /// Flushes the records to the LSM tree in batches. Corruption in the tree is an error unless `can_salvage` is set.
-    fn flush(
-        &self,
-        mut flushed: FlushedPositions,
-        corrupt: &mut CorruptPartitions,
-        can_salvage: bool,
-    ) -> Result<(), StartError> {
+    /// Flushes the records to the LSM trees in batches. Suspends the partitions whose records need unreadable data.
+    fn flush(&self, mut flushed: FlushedPositions, corruption: &mut Corruption) -> Result<(), StartError> {
+        let corrupt = &mut CorruptPartitions {
+            corruption_detected: !corruption.trees.is_empty(),
+            partitions: corruption.suspended.clone(),
+        };
         let WalReplayer { data_dir, lsm, ring, batch_bytes, .. } = *self;
         let mut keys = 0;
         let mut bytes = 0;
@@ -166,22 +182,20 @@ impl WalReplayer<'_> {
             for batch in ReplayBatch::split(replayed, &lsm.flushed_positions(), ring, lsm.tree_map(), batch_bytes) {
                 let unreadable = |error: LsmError| Unreadable {
                     reason: error.to_string(),
-                    is_corrupt: can_salvage && error.is_corruption(),
+                    is_corrupt: error.is_corruption(),
                     is_undecodable: error.is_undecodable(),
                 };
-                let before = corrupt.clone();
                 let base = |key: &Key| Ok(lsm.get(&PartitionKey::of(ring, key)).map_err(unreadable)?.map(Arc::new));
                 let tree = |partition| lsm.tree_of(partition).merkle_tree(partition).map_err(unreadable);
                 let failed = |cause| StartError::Recovery { dir: data_dir.path().to_owned(), cause };
                 let config =
                     RecoveryConfig { ring, seed: entropy::random_u64(), min_large_set_bytes: MIN_LARGE_SET_BYTES };
                 let flush = batch.recover(config, corrupt, base, tree).map_err(failed)?;
-                if *corrupt != before {
+                if corrupt.partitions != corruption.suspended {
                     // Persist the corruption state first, so that a restart after a crash does not trust the incomplete
                     // partitions.
-                    let Corruption { mut missing, .. } = Corruption::read(data_dir.path())?;
-                    missing.extend(&corrupt.partitions);
-                    Corruption { needs_salvage: true, missing }.write(data_dir.path())?;
+                    suspend(corruption, lsm, corrupt.partitions.iter().copied());
+                    corruption.write(data_dir.path())?;
                 }
                 // Retrying a compaction that keeps failing would fill the disk.
                 if can_compact && let Err(error) = lsm.compact_level_0() {

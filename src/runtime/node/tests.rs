@@ -189,7 +189,7 @@ fn crash_between_two_trees_applies_records_once() {
     for n in 0..80 {
         let name = format!("key {n}");
         let partition = node.ring.partition(&key(&name));
-        let verified = node.lsm.tree_of(partition).verify_partition(node.ring, partition, || {}).unwrap();
+        let verified = node.lsm.tree_of(partition).verify_partition(node.ring, partition).unwrap();
         assert_eq!(verified.stored, verified.computed);
         assert!(matches!(outcome(&node, with_id(n)), Ok(Reply::Write(retry)) if retry.deduplicated));
         assert_eq!(values(&node, &name), ["second"]);

@@ -181,11 +181,6 @@ impl DataDir {
         Ok(actors)
     }
 
-    /// Forces new actors at the next boot, because the node may lose versions that the current ones created.
-    pub fn renew_actors(&mut self) {
-        self.identity.clean_shutdown = None;
-    }
-
     /// Returns each shard's state at the last shutdown, or `None` if that shutdown was unclean or a boot has been
     /// recorded since.
     pub fn shutdown_state(&self) -> Option<&[ShutdownState]> {
@@ -206,7 +201,6 @@ impl DataDir {
             return Err(DataDirError::Foreign { path: path.to_owned(), reason });
         }
         let lock = lock(path)?;
-        corruption::resume_salvage(path)?;
         for dir in ["wal", "lsm"] {
             let dir = path.join(dir);
             fs::create_dir_all(&dir).map_err(|cause| io_error("cannot create", &dir, cause))?;

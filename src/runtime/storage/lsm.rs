@@ -8,11 +8,12 @@ mod compaction;
 mod error;
 mod flush;
 mod garbage;
+mod generation;
 mod internals;
 mod levels;
 mod manifest;
 mod options;
-mod salvage;
+mod rebuild;
 mod scan;
 mod space;
 mod stats;
@@ -20,7 +21,7 @@ mod tree;
 mod verify;
 mod writeback;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -28,7 +29,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use fjall::{Database, Keyspace, PersistMode};
 use rustix::process::{Resource, getrlimit};
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::io::{Hint, LoadMode};
+use sloop_protocol::io::LoadMode;
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_store::dedup::{BlockId, LoadedDedupEntries};
 use sloop_store::{FlushedPositions, PartitionKey, TreeId, TreeMap, keyspace};
@@ -38,8 +39,12 @@ pub use self::compaction::{Compaction, Rewrite};
 pub use self::error::LsmError;
 use self::error::error;
 pub use self::garbage::Footprint;
+pub use self::generation::move_unopenable_trees;
+use self::generation::{Generation, open_keyspace};
 pub use self::levels::{DueMerge, Levels, Merge};
 use self::options::tree_options;
+use self::rebuild::Mirror;
+pub use self::rebuild::Rebuild;
 pub use self::space::{Ballast, DiskSpace};
 pub use self::stats::{Activity, LsmStats};
 pub use self::tree::{Tree, TreeSize};
@@ -70,6 +75,8 @@ pub struct Lsm {
     map: TreeMap,
     /// Indexed by [`TreeId`].
     slots: Arc<[TreeSlot]>,
+    /// The trees that were missing or incomplete when the store was opened, or whose WAL positions were unreadable.
+    incomplete: Arc<[TreeId]>,
     /// The positions that the trees store.
     positions: Arc<Mutex<FlushedPositions>>,
     /// The size in bytes of the last flush that failed because the disk was full, or 0.
@@ -80,31 +87,30 @@ pub struct Lsm {
 
 /// The current keyspace of a tree.
 struct TreeSlot {
-    data: RwLock<Keyspace>,
+    current: RwLock<(Keyspace, Arc<Generation>)>,
+    /// The rebuild in progress. Each write holds a read lock, so the write lock blocks writes.
+    mirror: RwLock<Option<Mirror>>,
 }
 
 impl Lsm {
-    /// Opens or creates a store with the trees of `map`, which share a block cache of `cache_bytes`.
+    /// Opens or creates a store with the trees of `map`, which share a block cache of `cache_bytes`. A missing tree is
+    /// replaced with an empty one, so the caller must check [`Lsm::incomplete_trees`].
     ///
     /// # Errors
-    /// Fails if a file is corrupt or unreadable, if a tree is missing, or if another process has the store open.
+    /// Fails if a file is corrupt or unreadable (see [`move_unopenable_trees`]), or if another process has the store
+    /// open.
     pub fn open(path: &Path, map: TreeMap, cache_bytes: u64) -> Result<Lsm, LsmError> {
-        match manifest::find_corrupt_manifest(path) {
-            Ok(None) => {}
-            Ok(Some(path)) => return Err(LsmError::Corrupt { path }),
-            Err((path, cause)) => return Err(LsmError::Io { path, cause }),
+        for dir in manifest::keyspace_dirs(path)? {
+            manifest::verify(&dir)?;
         }
         let failed = |cause| error("cannot open", path, cause);
         let builder = internals::database_builder(path).cache_size(cache_bytes);
         let database = builder.max_cached_files(Some(max_open_tables())).open().map_err(failed)?;
+        internals::advance_seqno(&database, path)?;
         let is_new = database.keyspace_count() == 0;
         let open_tree = |id: TreeId| {
-            let name = format!("tree-{id}");
-            if !is_new && !database.keyspace_exists(&name) {
-                return Err(LsmError::MissingTree { path: path.to_owned(), tree: id });
-            }
-            let data = database.keyspace(&name, || tree_options(path)).map_err(failed)?;
-            Ok(TreeSlot { data: RwLock::new(data) })
+            let current = open_keyspace(&database, path, id, is_new).map_err(failed)?;
+            Ok(TreeSlot { current: RwLock::new(current), mirror: RwLock::new(None) })
         };
         let slots = map.ids().map(open_tree).collect::<Result<_, LsmError>>()?;
         let lsm = Lsm {
@@ -112,15 +118,26 @@ impl Lsm {
             database,
             map,
             slots,
+            incomplete: Arc::default(),
             positions: Arc::default(),
             failed_flush_bytes: Arc::default(),
             space: Arc::default(),
             activity: Arc::default(),
         };
+        let mut incomplete = Vec::new();
         for tree in lsm.trees() {
-            tree.read_positions(&mut lsm.positions())?;
+            match tree.read_positions(&mut lsm.positions()).and_then(|()| tree.is_complete()) {
+                Ok(true) => {}
+                Err(error) if !error.is_corruption() => return Err(error),
+                Ok(false) | Err(_) => incomplete.push(tree.id),
+            }
         }
-        Ok(lsm)
+        Ok(Lsm { incomplete: incomplete.into(), ..lsm })
+    }
+
+    /// Returns the trees that may lack writes that were flushed to them, as of when the store was opened.
+    pub fn incomplete_trees(&self) -> &[TreeId] {
+        &self.incomplete
     }
 
     /// Returns the assignment of partitions to trees.
@@ -134,8 +151,8 @@ impl Lsm {
     /// Panics if the id is not from [`Lsm::tree_map`].
     pub fn tree(&self, id: TreeId) -> Tree {
         let slot = &self.slots[id.index()];
-        let data = slot.data.read().unwrap_or_else(PoisonError::into_inner).clone();
-        Tree { lsm: self.clone(), id, data }
+        let (data, generation) = slot.current.read().unwrap_or_else(PoisonError::into_inner).clone();
+        Tree { lsm: self.clone(), id, data, generation }
     }
 
     /// Returns the tree that stores a partition.
@@ -193,14 +210,20 @@ impl Lsm {
         Ok(merkle_trees)
     }
 
-    /// Loads the newest entries of the deduplication tables, up to `capacity` per shard.
+    /// Loads the newest entries of the deduplication tables, up to `capacity` per shard. Skips unreadable entries, and
+    /// adds their trees to `corrupt`.
     ///
     /// # Errors
-    /// Fails on an I/O error or a corrupt entry.
-    pub fn load_dedup_blocks(&self, shards: ShardMap, capacity: u32) -> Result<LoadedDedupEntries, LsmError> {
+    /// Fails on an I/O error or an undecodable entry.
+    pub fn load_dedup_blocks(
+        &self,
+        shards: ShardMap,
+        capacity: u32,
+        corrupt: &mut BTreeSet<TreeId>,
+    ) -> Result<LoadedDedupEntries, LsmError> {
         let mut pieces: BTreeMap<BlockId, Vec<TreeId>> = BTreeMap::new();
         for tree in self.trees() {
-            for id in tree.dedup_block_ids()? {
+            for id in tree.unless_corrupt(Tree::dedup_block_ids, corrupt)?.unwrap_or_default() {
                 pieces.entry(id).or_default().push(tree.id);
             }
         }
@@ -208,23 +231,11 @@ impl Lsm {
         LoadedDedupEntries::load(&ids, shards, capacity, |id| {
             let mut operations = Vec::new();
             for tree in &pieces[&id] {
-                operations.append(&mut self.tree(*tree).dedup_block(id)?.operations);
+                let piece = self.tree(*tree).unless_corrupt(|tree| tree.dedup_block(id), corrupt)?;
+                operations.extend(piece.into_iter().flat_map(|piece| piece.operations));
             }
             Ok(operations)
         })
-    }
-
-    /// Reads all hints with their keys, ordered by target node, partition and key.
-    ///
-    /// # Errors
-    /// Fails on an I/O error or a corrupt entry.
-    pub fn hints(&self) -> Result<Vec<(PartitionKey, Hint)>, LsmError> {
-        let mut hints = Vec::new();
-        for tree in self.trees() {
-            hints.append(&mut tree.hints()?);
-        }
-        hints.sort_by_key(|(key, hint)| (hint.target, key.partition));
-        Ok(hints)
     }
 
     /// Returns the size of all trees without reading data.
@@ -233,11 +244,6 @@ impl Lsm {
             approximate_keys: sum.approximate_keys + size.approximate_keys,
             bytes_on_disk: sum.bytes_on_disk + size.bytes_on_disk,
         })
-    }
-
-    /// Returns the table and blob files of all trees.
-    pub fn files(&self) -> Vec<TreeFile> {
-        self.trees().flat_map(|tree| tree.files()).collect()
     }
 
     /// Iterates over all keys and their versions, one tree after another. Each tree is read from a snapshot.

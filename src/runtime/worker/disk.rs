@@ -7,10 +7,13 @@ use sloop_protocol::store::AdmissionError;
 use sloop_store::DiskError;
 use sloop_store::wal::{SpareSegment, WalWrite};
 use sloop_wire::message::ServerError;
+use sloop_wire::ring::Partition;
 use sloop_wire::types::ActorId;
 
 use super::{Worker, WorkerParts};
 use crate::disk::io_thread::{IoCompletion, IoJob};
+use crate::disk::maintenance::MaintenanceCommand;
+use crate::disk::rebuilder::PartitionCommand;
 
 impl Worker {
     /// Completes a group commit after its fsync, which lets the shard acknowledge the writes in it.
@@ -84,6 +87,27 @@ impl Worker {
             IoCompletion::Scanned { id, page } => self.feed_shard(Input::Scanned { scan: id, page }),
             IoCompletion::QueueRead { partition, page } => self.feed_shard(Input::QueueRead { partition, page }),
             IoCompletion::Flushed { outcome, elapsed } => self.on_flushed(outcome, elapsed),
+        }
+    }
+
+    pub(super) fn on_partition_command(&mut self, partition: Partition, command: PartitionCommand) {
+        let driver = &mut self.parts.driver;
+        match command {
+            PartitionCommand::CorrectMerkleTree(trees) => {
+                if driver.engine.correct_merkle_tree(partition, &trees.stored, &trees.computed) {
+                    tracing::error!(%partition, "corrected a Merkle tree that did not match its partition");
+                }
+            }
+            PartitionCommand::Suspend => driver.suspend(partition),
+            PartitionCommand::Resume { merkle_tree, is_missing } => driver.resume(partition, *merkle_tree, is_missing),
+        }
+        self.drain_inputs();
+    }
+
+    pub(super) fn report_settled_partitions(&mut self) {
+        for (partition, merkle_tree) in self.parts.driver.engine.settle() {
+            // The maintenance thread exits only when the node does.
+            let _ = self.parts.maintenance.send(MaintenanceCommand::Settled(partition, Box::new(merkle_tree)));
         }
     }
 

@@ -11,7 +11,7 @@ use sloop_wire::types::{CoreId, Instant, Key};
 use tokio::sync::oneshot;
 
 use crate::disk::io_thread::IoCompletion;
-use crate::disk::maintenance::PartitionFault;
+use crate::disk::rebuilder::PartitionCommand;
 use crate::fair::Tenant;
 use crate::metrics::hotspots::Hotspots;
 use crate::net::dial::Dialed;
@@ -114,8 +114,8 @@ pub enum WorkerMessage {
     Response { id: RequestId, outcome: Outcome },
     /// An I/O thread has completed a job.
     IoCompleted(IoCompletion),
-    /// The maintenance thread has found corruption in a partition.
-    PartitionFault(Partition, PartitionFault),
+    /// The maintenance thread is repairing a partition.
+    Repair(Partition, PartitionCommand),
     /// First phase of a graceful shutdown: reject new requests, and complete those in flight.
     Drain,
     /// Second phase of a graceful shutdown: all workers have drained, so exit.

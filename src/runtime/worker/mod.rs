@@ -30,7 +30,7 @@ use self::in_flight::{InFlightRequests, Origin};
 use self::mailbox::{ControlRequest, Mailbox, Notice, WorkerMessage};
 use crate::clock::Clock;
 use crate::disk::io_thread::IoJob;
-use crate::disk::maintenance::{MaintenanceCommand, PartitionFault};
+use crate::disk::maintenance::MaintenanceCommand;
 use crate::entropy;
 use crate::fair::{FairShare, Tenant};
 use crate::metrics::hotspots::{HotKeys, Hotspots};
@@ -219,19 +219,7 @@ impl Worker {
             }
             WorkerMessage::Response { .. } => {}
             WorkerMessage::IoCompleted(completion) => self.on_io_completion(completion),
-            WorkerMessage::PartitionFault(partition, PartitionFault::MerkleMismatch(trees)) => {
-                if self.parts.driver.engine.correct_merkle_tree(partition, &trees.stored, &trees.computed) {
-                    tracing::error!(%partition, "corrected a Merkle tree that did not match its partition");
-                }
-            }
-            WorkerMessage::PartitionFault(partition, PartitionFault::Unreadable) => {
-                let view = self.parts.driver.shard.view();
-                // Reject writes only if another replica can take them. Without one, the next startup does not discard
-                // the partition.
-                if view.layout.replicas(partition).any(|replica| replica != view.me) {
-                    self.parts.driver.engine.mark_corrupt(partition);
-                }
-            }
+            WorkerMessage::Repair(partition, command) => self.on_partition_command(partition, command),
             WorkerMessage::Drain => self.phase = Phase::Draining,
             WorkerMessage::Exit => self.phase = Phase::Stopped,
         }
@@ -242,6 +230,7 @@ impl Worker {
         self.update_disk_state();
         self.parts.driver.on_tick();
         self.drain_inputs();
+        self.report_settled_partitions();
         self.expire_forwarded();
         self.expire_pages();
         let shard = &self.parts.driver.shard;

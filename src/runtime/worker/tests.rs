@@ -3,14 +3,11 @@
 use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::quorum::Quorums;
-use sloop_protocol::ring::{Layout, LayoutNode, ReplicationConfig, View};
-use sloop_protocol::store::{AdmissionError, LocalStore};
+use sloop_protocol::ring::View;
 use sloop_wire::message::{Expiry, Get, Outcome, ReadResult, Reply, Request, RequestOptions};
-use sloop_wire::ring::Partition;
-use sloop_wire::types::NodeId;
 
 use super::*;
-use crate::fixtures::{TestWorker, key_of, put, ring, view};
+use crate::fixtures::{TestWorker, key_of, put};
 
 impl TestWorker {
     fn request(&mut self, tenant: Tenant, request: Request) -> oneshot::Receiver<Outcome> {
@@ -125,19 +122,4 @@ fn oversized_put_runs_alongside_small_requests() {
     let get = Request::Get(Get::new(key_of(CoreId(1))));
     let put = Request::Put(put(key_of(CoreId(1)), vec![0; 100_000]));
     assert_eq!([&get, &put, &get, &put].map(|request| node.admits("shop", request)), [true, true, true, false]);
-}
-
-#[test]
-fn corrupt_partition_rejects_writes_if_replicated() {
-    let corrupt = Partition(3);
-    for (replica, expected) in [("node-a", Ok(())), ("node-b", Err(AdmissionError::Corrupt(corrupt)))] {
-        let layout_node = LayoutNode { id: NodeId::from_name(replica), data_dir_id: 1, zone: "a".into(), weight: 1 };
-        let layout =
-            Arc::new(Layout::bootstrap(ring().partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, layout_node));
-        let mut node = TestWorker::new();
-        node.worker.on_view(Arc::new(View { layout, ..View::clone(&view(&[])) }));
-
-        node.worker.on_message(WorkerMessage::PartitionFault(corrupt, PartitionFault::Unreadable));
-        assert_eq!(node.worker.engine().admit_to(|| corrupt, || false), expected, "replica {replica}");
-    }
 }

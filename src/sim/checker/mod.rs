@@ -6,13 +6,15 @@ pub(crate) mod model;
 pub(crate) mod observation;
 mod invariants;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::ring::View;
 use sloop_wire::message::{Outcome, Reply, Request};
-use sloop_wire::types::{CoreId, Dot, Instant};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{CoreId, Dot, Instant, Key};
 
 use self::invariants::Invariants;
 use self::model::Model;
@@ -127,12 +129,29 @@ impl Checker {
         self.model.restart(node, now, recovered);
     }
 
+    pub(super) fn on_suspended(&mut self, now: Instant, node: NodeIndex, partition: Partition) {
+        self.model.record_fault(now, node);
+        self.model.nodes[node].suspended.insert(partition);
+    }
+
+    /// Records that a suspended partition has lost these keys, and is now being restored.
+    pub(super) fn on_rebuilt(&mut self, now: Instant, node: NodeIndex, partition: Partition, lost: &BTreeSet<Key>) {
+        self.observe(now, &Observation::Rebuilt { node, lost });
+        self.model.record_fault(now, node);
+        let node_model = &mut self.model.nodes[node];
+        for key in lost {
+            node_model.drop_key(key);
+        }
+        node_model.suspended.remove(&partition);
+        node_model.missing.insert(partition);
+    }
+
     pub(super) fn on_exit(&mut self, now: Instant, node: NodeIndex) {
         self.model.record_fault(now, node);
         let node_model = &mut self.model.nodes[node];
         node_model.is_alive = false;
         node_model.is_paused = false;
-        node_model.corrupt.clear();
+        node_model.suspended.clear();
     }
 
     pub(super) fn on_quiescent(&mut self, now: Instant, quiescent: &QuiescentState) {

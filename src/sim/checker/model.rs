@@ -120,8 +120,8 @@ pub(crate) struct NodeModel {
     pub corrupt_tree: Option<Partition>,
     /// Partitions that the node lost to corruption and is restoring from other replicas.
     pub missing: BTreeSet<Partition>,
-    /// Partitions that the node knows to be corrupt, and will discard at its next start.
-    pub corrupt: BTreeSet<Partition>,
+    /// Partitions that the node has suspended in order to drop their corrupt keys.
+    pub suspended: BTreeSet<Partition>,
     pub is_removed: bool,
     /// Whether the node's disk was overwritten with an old image since its last start.
     pub is_restored: bool,
@@ -149,8 +149,8 @@ pub(crate) struct PartitionAccess {
     pub partition: Partition,
     /// Whether the peer reads the node's data.
     pub is_read: bool,
-    /// Whether the node knew that the partition was corrupt when the request arrived.
-    pub is_corrupt: bool,
+    /// Whether the node had suspended the partition when the request arrived.
+    pub is_suspended: bool,
 }
 
 /// The state that a node recovers from its disk at startup.
@@ -300,8 +300,8 @@ impl Model {
 
     pub(crate) fn access_of(&self, node: NodeIndex, request: &PeerRequest) -> PartitionAccess {
         let partition = request.partition(self.ring);
-        let is_corrupt = self.nodes[node].corrupt.contains(&partition);
-        PartitionAccess { partition, is_read: request.is_read(), is_corrupt }
+        let is_suspended = self.nodes[node].suspended.contains(&partition);
+        PartitionAccess { partition, is_read: request.is_read(), is_suspended }
     }
 
     pub(crate) fn lose_disk(&mut self, now: Instant, node: NodeIndex) {
@@ -349,7 +349,7 @@ impl NodeModel {
             has_hung_store: false,
             corrupt_tree: None,
             missing: BTreeSet::new(),
-            corrupt: BTreeSet::new(),
+            suspended: BTreeSet::new(),
             is_removed: false,
             is_restored: false,
             last_fault_at: Instant(0),
@@ -364,7 +364,7 @@ impl NodeModel {
         }
     }
 
-    fn drop_key(&mut self, key: &Key) {
+    pub(super) fn drop_key(&mut self, key: &Key) {
         if let Some(versions) = self.data.remove(key) {
             self.dropped.entry(key.clone()).or_default().join(versions.history());
         }

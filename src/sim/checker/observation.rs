@@ -1,6 +1,6 @@
 //! The inputs and results of invariants.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_protocol::Stats;
 use sloop_protocol::causality::VersionSet;
@@ -53,6 +53,8 @@ pub(crate) enum Observation<'a> {
     Transferred { node: NodeIndex, core: CoreId, layout: LayoutId },
     /// A node has restarted and recovered this state.
     Restarted { node: NodeIndex, recovered: &'a RecoveredState },
+    /// A node replaces a corrupt tree, and loses these keys.
+    Rebuilt { node: NodeIndex, lost: &'a BTreeSet<Key> },
     /// A shard is about to resume from a pause.
     Resuming { node: NodeIndex, core: CoreId, shard: &'a Shard },
     /// A shard has finished a tick.

@@ -38,7 +38,9 @@ pub(crate) struct SimStorage {
     pub is_hung: bool,
     /// Keys whose blocks in the LSM tree are corrupt.
     pub corrupt_keys: BTreeSet<Key>,
-    /// Partitions that were discarded because they contained corrupt keys, and have not been restored yet.
+    /// Partitions that a rebuild of the running process is working on.
+    pub rebuilding: BTreeSet<Partition>,
+    /// Partitions that have lost their corrupt keys in a rebuild, and have not been restored yet.
     pub missing: BTreeSet<Partition>,
     /// A partition whose stored Merkle tree was corrupted, and has not been corrected by a scrub yet.
     pub corrupt_tree: Option<Partition>,
@@ -118,12 +120,9 @@ impl SimStorage {
         self.lsm.scan(ring, scan, unflushed)
     }
 
-    /// Discards the partitions of corrupt keys. The node will restore them from the other replicas.
-    pub(super) fn discard_corrupt_partitions(&mut self, ring: Ring) {
-        let corrupt = std::mem::take(&mut self.corrupt_keys);
-        let partitions: BTreeSet<Partition> = corrupt.iter().map(|key| ring.partition(key)).collect();
-        self.lsm.drop_partitions(ring, &partitions, &corrupt);
-        self.missing.extend(partitions);
+    /// Returns the partitions that have corrupt keys.
+    pub(super) fn corrupt_partitions(&self, ring: Ring) -> BTreeSet<Partition> {
+        self.corrupt_keys.iter().map(|key| ring.partition(key)).collect()
     }
 
     pub(crate) fn fsync_latency(&self, env: &mut Env) -> Duration {

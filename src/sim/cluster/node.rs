@@ -179,17 +179,10 @@ impl SimNode {
         endpoint.pid = Some(pid);
         endpoint.ready_workers = 0;
         endpoint.cores = self.cores;
-        let mut recovered = self.read_state();
+        let recovered = self.read_state();
         env.checker.model.nodes[index].corrupt_tree = self.store.corrupt_tree;
         env.checker.on_restart(env.now, index, &recovered);
-        if !self.store.corrupt_keys.is_empty() && self.has_other_replicas() {
-            // A real node salvages its LSM tree in the same way.
-            self.store.discard_corrupt_partitions(env.ring());
-            self.saved_actors.clear();
-            recovered = self.read_state();
-            env.checker.model.restart(index, env.now, &recovered);
-            env.checker.model.nodes[index].missing.clone_from(&self.store.missing);
-        }
+        env.checker.model.nodes[index].missing.clone_from(&self.store.missing);
         let mut spares_by_core: Vec<Vec<SpareSegment>> = vec![Vec::new(); usize::from(self.cores.count)];
         for (n, spare) in spares.enumerate() {
             spares_by_core[n % usize::from(self.cores.count)].push(spare);
@@ -221,9 +214,20 @@ impl SimNode {
             let wait = env.rng.duration(Duration::from_millis(100), Duration::from_secs(2));
             env.schedule(wait, Event::Core(addr, CoreEvent::Scrubbed(partition)));
         }
+        self.store.rebuilding.clear();
+        self.schedule_scrubs(env);
         self.saved_actors.clear();
         let control = SimControl::start(index, self.membership_config(env), env);
         self.process = Some(Process { workers, control });
+    }
+
+    /// Makes the running process find its corrupt blocks, if no read does so first.
+    fn schedule_scrubs(&self, env: &mut Env) {
+        for partition in self.store.corrupt_partitions(env.ring()) {
+            let addr = CoreAddr { node: self.index, pid: self.pid, core: self.cores.core_of(partition) };
+            let wait = env.rng.duration(Duration::from_millis(100), Duration::from_secs(4));
+            env.schedule(wait, Event::Core(addr, CoreEvent::Scrubbed(partition)));
+        }
     }
 
     fn shard(&self, id: CoreId, replaced: Vec<ReplacedOperation>, hints: Vec<(Key, Hint)>, env: &mut Env) -> Shard {
@@ -464,7 +468,9 @@ impl SimNode {
             return false;
         }
         let stored_key = &keys[env.rng.index(keys.len())];
-        self.store.corrupt_keys.insert(stored_key.key.clone())
+        self.store.corrupt_keys.insert(stored_key.key.clone());
+        self.schedule_scrubs(env);
+        true
     }
 
     /// Corrupts a leaf of a stored Merkle tree. The process must have exited.

@@ -2,6 +2,8 @@
 //! is production code: the message encoding, and the [`ShardDriver`] with its admission control, deadlines and load
 //! sampling.
 
+mod corruption;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -126,6 +128,8 @@ impl SimWorker {
             CoreEvent::Flushed => self.on_flushed(store, env),
             CoreEvent::Fetched(fetch) => self.on_fetched(fetch, store, env),
             CoreEvent::Scrubbed(partition) => self.on_scrubbed(partition, store, env),
+            CoreEvent::Copied(partition) => self.on_copied(partition, env),
+            CoreEvent::Rebuilt(partition) => self.on_rebuilt(partition, store, env),
             CoreEvent::Scanned(id, scan, unflushed) => self.on_scanned(id, *scan, unflushed, store, env),
             CoreEvent::QueueRead(read) => self.on_queue_read(*read, store, env),
             CoreEvent::View(view) => {
@@ -183,6 +187,7 @@ impl SimWorker {
         self.driver.set_saturated(env.endpoints[self.addr.node].extra_latency != Duration::ZERO);
         self.driver.on_tick();
         self.drain_inputs(env);
+        self.poll_suspended(env);
         self.tick += 1;
         self.is_idle = !self.is_busy();
         let wait = if self.is_idle { IDLE_TICK } else { BUSY_TICK };
@@ -299,26 +304,13 @@ impl SimWorker {
         }
     }
 
-    /// Verifies a partition against its Merkle tree, and corrects the tree. The scrub is repeated until the stored tree
-    /// matches, because the correction only reaches the disk with the next flush.
-    fn on_scrubbed(&mut self, partition: Partition, store: &mut SimStorage, env: &mut Env) {
-        let (stored, computed) = store.lsm.verify_partition(env.ring(), partition);
-        env.checker.model.nodes[self.addr.node].corrupt_tree.take_if(|corrupt| *corrupt == partition);
-        if stored == computed {
-            store.corrupt_tree.take_if(|corrupt| *corrupt == partition);
-            return;
-        }
-        self.driver.engine.correct_merkle_tree(partition, &stored, &computed);
-        env.schedule(SCRUB_DELAY, Event::Core(self.addr, CoreEvent::Scrubbed(partition)));
-    }
-
-    fn on_fetched(&mut self, Fetch { key, mode }: Fetch, store: &SimStorage, env: &mut Env) {
+    fn on_fetched(&mut self, Fetch { key, mode }: Fetch, store: &mut SimStorage, env: &mut Env) {
         let stored = store.get(&PartitionKey::of(env.ring(), &key), mode);
         if matches!(&stored, Ok(Some(versions)) if versions.is_head()) {
             env.coverage.hit(CoveragePoint::HeadRead);
         }
         if stored.is_err() {
-            self.on_corruption(env.ring().partition(&key), env);
+            self.start_rebuild(env.ring().partition(&key), store, env);
         }
         if let Some(fetch) = self.driver.on_fetched(key, stored) {
             self.fetch(fetch, env);
@@ -326,11 +318,18 @@ impl SimWorker {
         self.drain_inputs(env);
     }
 
-    fn on_scanned(&mut self, id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey>, store: &SimStorage, env: &mut Env) {
+    fn on_scanned(
+        &mut self,
+        id: ScanId,
+        scan: Scan,
+        unflushed: Vec<UnflushedKey>,
+        store: &mut SimStorage,
+        env: &mut Env,
+    ) {
         let partition = scan.partition;
         let page = store.scan(env.ring(), scan, unflushed);
         if page.is_err() {
-            self.on_corruption(partition, env);
+            self.start_rebuild(partition, store, env);
         }
         self.feed(Input::Scanned { scan: id, page }, env);
     }
@@ -338,12 +337,6 @@ impl SimWorker {
     fn on_queue_read(&mut self, read: QueueRead, store: &SimStorage, env: &mut Env) {
         let partition = read.partition();
         self.feed(Input::QueueRead { partition, page: Ok(store.lsm.read_queue(read)) }, env);
-    }
-
-    /// Marks a partition as unreadable. The simulator corrupts blocks only on nodes whose data has other replicas.
-    fn on_corruption(&mut self, partition: Partition, env: &mut Env) {
-        self.driver.engine.mark_corrupt(partition);
-        env.checker.model.nodes[self.addr.node].corrupt.insert(partition);
     }
 
     /// Passes an input to the shard and performs its effects, including those of any inputs that follow from it.

@@ -256,8 +256,8 @@ impl Script {
         }
     }
 
-    /// Corrupts a key on a node's disk. The node is restarted first to empty its cache. Restarting it afterwards would
-    /// discard the corrupt data.
+    /// Corrupts a key on a node's disk. The node is restarted first to empty its cache. The first read of the key
+    /// starts a rebuild.
     fn corrupt(&mut self, name: &str, node: &str) {
         let index = self.node(node);
         self.world.cluster.kill(index, false);

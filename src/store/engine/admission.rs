@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use sloop_protocol::store::AdmissionError;
-use sloop_wire::ring::Partition;
 
 use super::Engine;
 use crate::DiskError;
@@ -72,11 +71,6 @@ impl Engine {
             Some((held, max)) => Err(AdmissionError::Overloaded { pending_bytes: held, max }),
             None => Ok(()),
         }
-    }
-
-    /// Rejects all further writes to a corrupt partition, because the salvage at the next startup will drop it.
-    pub fn mark_corrupt(&mut self, partition: Partition) {
-        self.corrupt_partitions.insert(partition);
     }
 
     /// Returns the delay before the next group commit (backpressure), so that clients that outpace the disk see higher

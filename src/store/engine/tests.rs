@@ -230,7 +230,7 @@ fn failed_flush_is_retried_and_rejects_writes() {
 #[test]
 fn only_corrupt_partition_rejects_writes() {
     let mut engine = engine();
-    engine.mark_corrupt(Partition(1));
+    engine.suspend(Partition(1));
     assert_eq!(engine.admit_to(|| Partition(1), || false), Err(AdmissionError::Corrupt(Partition(1))));
     assert_eq!(engine.admit_to(|| Partition(0), || false), Ok(()));
 }
@@ -548,4 +548,32 @@ fn merkle_leaves_reflect_durable_data() {
     let mut leaves = vec![0; 2 * LEAVES_PER_TREE];
     leaves[LEAVES_PER_TREE + leaf] = key_digest(&key("a"), &versions_of(&append));
     assert_eq!(engine.merkle_trees().leaves(&[empty, partition]), leaves);
+}
+
+#[test]
+fn suspended_partition_settles_once_flushed_and_evicted() {
+    let (mut engine, mut shard) = setup();
+    let (lost, other) = (shard.insert("a", b"1"), shard.insert("b", b"1"));
+    let partition = ring().partition(&lost.key);
+    engine.append(lost.clone());
+    engine.append(other.clone());
+    engine.suspend(partition);
+    assert_eq!(engine.settle(), [], "a record is in the WAL queue");
+    commit(&mut engine);
+    assert_eq!(engine.settle(), [], "the record is not flushed");
+    engine.next_flush(NOW).unwrap();
+    engine.on_flushed();
+    let before = engine.merkle_trees().tree(partition).unwrap().clone();
+    assert_eq!(engine.settle(), [(partition, before)]);
+    assert_eq!(engine.settle(), [], "a partition is reported once");
+    assert_eq!(engine.lookup(&other.key), Lookup::Found(versions_of(&other)));
+
+    // Reads from the old tree are not cached, whether they finish before or after the suspension ends.
+    assert_eq!(engine.lookup(&lost.key), Lookup::Fetch);
+    engine.on_fetched(lost.key.clone(), Some(versions_of(&lost)));
+    assert_eq!(engine.lookup(&lost.key), Lookup::Fetch);
+    engine.resume(partition, MerkleTree::default());
+    assert_eq!(engine.on_fetched(lost.key.clone(), Some(versions_of(&lost))), Lookup::Fetch);
+    assert_eq!(engine.summary().keys, 1);
+    assert_eq!(engine.admit_to(|| partition, || false), Ok(()));
 }

@@ -195,40 +195,22 @@ impl SimLsm {
         entries
     }
 
-    /// Drops these partitions, as a salvage of the real tree does. Keys that have a hint are retained, unless they are
-    /// in `corrupt`.
+    /// Drops some keys of a partition and recomputes its derived entries, as a rebuild of the real tree does. Returns
+    /// the new Merkle tree.
     ///
     /// # Panics
     /// Panics if an entry cannot be decoded.
-    pub fn drop_partitions(&mut self, ring: Ring, partitions: &BTreeSet<Partition>, corrupt: &BTreeSet<Key>) {
-        let hints: Vec<Vec<u8>> = self.entries(keyspace::HINT_PREFIX).map(|(key, _)| key.clone()).collect();
-        let mut hinted = BTreeSet::new();
-        for hint in hints {
-            let (partition_key, _) = keyspace::decode_hint(&hint, &self.entries[&hint]).expect("a flush encoded it");
-            if partitions.contains(&partition_key.partition) && corrupt.contains(&partition_key.key) {
-                self.entries.remove(&hint);
-            } else {
-                hinted.insert(partition_key);
-            }
-        }
-        let mut trees = MerkleTrees::default();
-        for key in self.keys().into_iter().filter(|key| partitions.contains(&key.partition)) {
-            match self.get(&key).expect("a flush encoded it") {
-                Some(versions) if hinted.contains(&key) => trees.add_key(ring, &key.key, &versions),
-                _ => {
-                    self.entries.remove(&key.data_key());
-                    self.entries.remove(&keyspace::values_key(&key.data_key()));
-                }
-            }
-        }
-        for partition in partitions {
-            self.entries.remove(&keyspace::merkle_key(*partition));
-        }
-        for (partition, tree) in trees.iter() {
-            self.put_merkle_tree(partition, tree);
+    pub fn drop_keys(&mut self, ring: Ring, partition: Partition, keys: &BTreeSet<Key>) -> MerkleTree {
+        for key in keys {
+            let key = PartitionKey::of(ring, key).data_key();
+            self.entries.remove(&keyspace::values_key(&key));
+            self.entries.remove(&key);
         }
         self.entries.retain(|key, _| !key.starts_with(&keyspace::QUEUE_PREFIX));
         self.entries.append(&mut self.expected_queues());
+        let (_, computed) = self.verify_partition(ring, partition);
+        self.put_merkle_tree(partition, &computed);
+        computed
     }
 
     /// Returns a partition's stored Merkle tree, and the one recomputed from its data.

@@ -255,6 +255,11 @@ impl Wal {
         self.durable_lsn
     }
 
+    /// Iterates over the records that are queued or being written.
+    pub fn queued(&self) -> impl Iterator<Item = &Append> {
+        self.in_flight.iter().flat_map(|in_flight| &in_flight.appends).chain(&self.queue)
+    }
+
     /// Returns the number of records that are queued or being written.
     pub fn queued_records(&self) -> usize {
         self.queue.len() + self.in_flight.as_ref().map_or(0, |in_flight| in_flight.appends.len())

@@ -264,7 +264,7 @@ impl Scheduler {
             "compaction failed, so deletes free no space and reads slow down: retrying");
         if error.is_corruption() {
             // The maintenance thread exits only when the node does.
-            let _ = self.config.maintenance.send(MaintenanceCommand::CompactionFailed(tree.id()));
+            let _ = self.config.maintenance.send(MaintenanceCommand::CompactionFailed(tree.path().to_owned()));
         }
         self.reclaimer.postpone(tree.id(), now + backoff);
         now + backoff

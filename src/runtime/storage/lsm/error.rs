@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
+use sloop_store::DiskError;
 use sloop_store::keyspace::KeyspaceError;
-use sloop_store::{DiskError, TreeId};
 use sloop_wire::DecodeError;
 use sloop_wire::types::Key;
 
@@ -43,18 +43,10 @@ pub enum LsmError {
         path: PathBuf,
     },
     /// A file does not match its checksum.
-    #[error("{path} is corrupt. Treat the disk as lost (docs/operating/recover.md)")]
+    #[error("{path} is corrupt (docs/operating/recover.md)")]
     Corrupt {
         /// The file.
         path: PathBuf,
-    },
-    /// The store lacks one of its trees.
-    #[error("{path}: tree {tree} is missing. Treat the disk as lost (docs/operating/recover.md)")]
-    MissingTree {
-        /// The directory of the store.
-        path: PathBuf,
-        /// The tree.
-        tree: TreeId,
     },
     /// A file cannot be read.
     #[error("cannot read {path}: {cause}")]
@@ -92,11 +84,9 @@ impl LsmError {
         match self {
             LsmError::Fjall { cause, .. } => is_disk_full(cause),
             LsmError::NoSpace { .. } | LsmError::CompactionStalled { .. } => true,
-            LsmError::Corrupt { .. }
-            | LsmError::MissingTree { .. }
-            | LsmError::Io { .. }
-            | LsmError::Undecodable { .. }
-            | LsmError::Entry { .. } => false,
+            LsmError::Corrupt { .. } | LsmError::Io { .. } | LsmError::Undecodable { .. } | LsmError::Entry { .. } => {
+                false
+            }
         }
     }
 
@@ -110,23 +100,30 @@ impl LsmError {
         matches!(self, LsmError::Undecodable { .. })
     }
 
-    /// Returns whether a block failed its checksum or the disk returned `EIO`. This excludes values that pass their
-    /// checksum but cannot be decoded, since salvaging the tree would not fix those.
+    /// Returns whether a file is corrupt; see [`LsmError::corrupt_path`].
     pub fn is_corruption(&self) -> bool {
+        self.corrupt_path().is_some()
+    }
+
+    /// Returns the path of the tree or file if a checksum has failed, a file is truncated, or the disk has returned
+    /// `EIO`. This excludes values that pass their checksum but cannot be decoded, since a rebuild would not fix those.
+    pub fn corrupt_path(&self) -> Option<&Path> {
         match self {
-            LsmError::Fjall { cause: fjall::Error::Storage(cause), .. } => match cause {
-                lsm_tree::Error::Io(cause) => Errno::from_io_error(cause) == Some(Errno::IO),
-                _ => true,
-            },
-            LsmError::Fjall { cause, .. } => os_error(cause) == Some(Errno::IO),
-            LsmError::NoSpace { .. }
-            | LsmError::CompactionStalled { .. }
-            | LsmError::Corrupt { .. }
-            | LsmError::MissingTree { .. }
-            | LsmError::Io { .. }
-            | LsmError::Undecodable { .. }
-            | LsmError::Entry { .. } => false,
+            LsmError::Fjall { cause, path, .. } if is_corruption(cause) => Some(path),
+            LsmError::Corrupt { path } => Some(path),
+            _ => None,
         }
+    }
+}
+
+fn is_corruption(cause: &fjall::Error) -> bool {
+    match cause {
+        fjall::Error::Storage(lsm_tree::Error::Io(cause)) => {
+            matches!(cause.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
+                || Errno::from_io_error(cause) == Some(Errno::IO)
+        }
+        fjall::Error::Storage(_) => true,
+        cause => os_error(cause) == Some(Errno::IO),
     }
 }
 
@@ -167,10 +164,8 @@ fn hint(cause: &fjall::Error) -> &'static str {
             " (another version of sloop wrote it: start that version. If none did, a file is corrupt: treat the disk \
              as lost, docs/operating/recover.md)"
         }
-        fjall::Error::Storage(_)
-        | fjall::Error::JournalRecovery(_)
-        | fjall::Error::Unrecoverable
-        | fjall::Error::InvalidVersion(None) => {
+        fjall::Error::Storage(_) => " (a file is corrupt: docs/operating/recover.md)",
+        fjall::Error::JournalRecovery(_) | fjall::Error::Unrecoverable | fjall::Error::InvalidVersion(None) => {
             " (a file is corrupt: treat the disk as lost, docs/operating/recover.md)"
         }
         _ => "",

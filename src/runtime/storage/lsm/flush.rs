@@ -1,5 +1,6 @@
 //! Writes flushes. They are ingested directly as tables, bypassing fjall's journal and memtables.
 
+use std::sync::PoisonError;
 use std::sync::atomic::Ordering::Relaxed;
 
 use sloop_store::{Flush, FlushPart};
@@ -43,9 +44,6 @@ impl Lsm {
 
     fn write_part(&self, flush: &Flush, part: &FlushPart) -> Result<(), LsmError> {
         let tree = self.tree(part.tree);
-        if tree.level_0_tables() >= L0_FAIL_TRIGGER {
-            return Err(LsmError::CompactionStalled { path: self.path.to_path_buf() });
-        }
         let mut entries = 0;
         let mut bytes = 0;
         let write = || {
@@ -68,8 +66,22 @@ impl Lsm {
 }
 
 impl Tree {
-    /// Ingests all entries that `encode` emits, or none if it returns an error.
+    /// Writes all entries that `encode` emits to the tree's current keyspace, or none if it returns an error. A rebuild
+    /// in progress gets them too.
     pub(super) fn write_entries(&self, encode: impl FnOnce(Put) -> Result<(), LsmError>) -> Result<(), LsmError> {
+        let mirror = self.lsm.slots[self.id.index()].mirror.read().unwrap_or_else(PoisonError::into_inner);
+        let tree = self.lsm.tree(self.id);
+        match &*mirror {
+            Some(mirror) => mirror.write(&tree, encode),
+            None => tree.ingest(encode),
+        }
+    }
+
+    /// Writes entries to the keyspace of this handle only.
+    pub(super) fn ingest(&self, encode: impl FnOnce(Put) -> Result<(), LsmError>) -> Result<(), LsmError> {
+        if self.level_0_tables() >= L0_FAIL_TRIGGER {
+            return Err(LsmError::CompactionStalled { path: self.lsm.path.to_path_buf() });
+        }
         let failed = |cause: lsm_tree::Error| self.error("cannot write to", cause.into());
         let written = self.start_ingestion().map_err(failed).and_then(|mut ingestion| {
             encode(&mut |key, value| match value {
@@ -195,10 +207,10 @@ mod tests {
     }
 
     #[test]
-    fn missing_tree_is_not_replaced_by_empty_one() {
+    fn missing_tree_is_reported_as_incomplete() {
         let dir = tempfile::tempdir().unwrap();
         let tables = open(&dir).unwrap().tree(TreeId(2)).file_dirs()[0].clone();
         fs::remove_dir_all(tables.parent().unwrap()).unwrap();
-        assert!(matches!(open(&dir), Err(LsmError::MissingTree { tree: TreeId(2), .. })));
+        assert_eq!(open(&dir).unwrap().incomplete_trees(), [TreeId(2)]);
     }
 }

@@ -4,19 +4,25 @@
 //! The hidden items may change in any release, so `Cargo.toml` pins both crates exactly. Review this file, and the
 //! on-disk format in `manifest.rs`, when upgrading them.
 
+use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use fjall::{AbstractTree, Database, DatabaseBuilder};
+use fjall::{AbstractTree, Database, DatabaseBuilder, Keyspace, KvSeparationOptions, Slice};
 use lsm_tree::compaction::{MoveDown, PullDown};
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
-use lsm_tree::{AnyIngestion, BlobFile, Table};
+use lsm_tree::{AnyIngestion, AnyTree, BlobFile, Config, SeqNo, SequenceNumberCounter, Table};
 
+use super::error::error;
 use super::garbage::Footprint;
 use super::levels::{EMPTY_LEVEL, Levels, Merge};
 use super::{LsmError, Tree, TreeFile};
+
+/// The directory of the keyspace in which fjall lists the others.
+const META_KEYSPACE: &str = "0";
 
 /// fjall ends a data block once its keys and values reach this size.
 const BLOCK_BYTES: u64 = 4096;
@@ -40,7 +46,88 @@ pub(super) fn database_builder(path: &Path) -> DatabaseBuilder<Database> {
     Database::builder(path).worker_threads_unchecked(0)
 }
 
+/// Returns whether `dir` holds fjall's list of keyspaces.
+pub(super) fn is_meta_keyspace(dir: &Path) -> bool {
+    dir.ends_with(META_KEYSPACE)
+}
+
+/// Opens one keyspace that nothing is writing to. Unlike fjall's errors, the error names the keyspace.
+fn open_alone(dir: &Path) -> Result<AnyTree, LsmError> {
+    let config = Config::new(dir, SequenceNumberCounter::default(), SequenceNumberCounter::default());
+    let blobs = (!is_meta_keyspace(dir)).then(KvSeparationOptions::default);
+    config.with_kv_separation(blobs).open().map_err(|cause| error("cannot open", dir, cause.into()))
+}
+
+/// Checks that a keyspace of a closed database can be opened.
+pub(super) fn try_open(dir: &Path) -> Result<(), LsmError> {
+    open_alone(dir).map(drop)
+}
+
+/// Makes the newly opened database in `path` continue after the sequence numbers in its list of keyspaces, which fjall
+/// ignores. It also reuses their ids, so the deletion of an old keyspace could shadow the creation of a new one.
+pub(super) fn advance_seqno(database: &Database, path: &Path) -> Result<(), LsmError> {
+    let highest = open_alone(&path.join("keyspaces").join(META_KEYSPACE))?.get_highest_seqno();
+    database.supervisor.seqno.fetch_max(highest.map_or(0, |seqno| seqno + 1));
+    database.supervisor.snapshot_tracker.set(database.supervisor.seqno.get());
+    Ok(())
+}
+
+/// Removes the files of a deleted keyspace that nothing reads any more. fjall would wait for its queue of compactions,
+/// which has no workers here, and would leave the files open.
+pub(super) fn remove_files(data: &Keyspace) -> fjall::Result<()> {
+    let dropped = data.tree.drop_range::<&[u8], _>(..);
+    let closed = dropped.and_then(|()| data.tree.get_version_history_lock().maintenance(data.path(), SeqNo::MAX));
+    if let Err(error) = closed {
+        tracing::debug!(%error, "the files of a corrupt tree stay open until the file cache evicts them");
+    }
+    Ok(fs::remove_dir_all(data.path())?)
+}
+
 impl Tree {
+    /// Returns the first `max` keys from `from` on that any table lists in a readable block, including deleted keys.
+    /// Adds the inclusive key ranges of the unreadable blocks among them to `gaps`.
+    pub(super) fn list_readable_keys(
+        &self,
+        from: &Bound<Slice>,
+        max: usize,
+        gaps: &mut Vec<(Slice, Slice)>,
+    ) -> Result<BTreeSet<Slice>, LsmError> {
+        let mut keys = BTreeSet::new();
+        for table in self.data.tree.current_version().iter_tables() {
+            let range = &table.metadata.key_range;
+            let mut previous = match from {
+                Bound::Included(key) | Bound::Excluded(key) => key.max(range.min()).clone(),
+                Bound::Unbounded => range.min().clone(),
+            };
+            let mut errors = 0;
+            // After an error, the iterator continues with the next block.
+            for entry in table.range((from.clone(), Bound::Unbounded)) {
+                let key = match entry.map_err(|cause| self.read_error(cause.into())) {
+                    Ok(entry) => entry.key.user_key,
+                    Err(error) if !error.is_corruption() => return Err(error),
+                    // Only an index that is not partitioned fails again and again.
+                    Err(_) if errors > table.metadata.data_block_count => break,
+                    Err(_) => {
+                        errors += 1;
+                        continue;
+                    }
+                };
+                if std::mem::take(&mut errors) > 0 {
+                    gaps.push((previous, key.clone()));
+                }
+                keys.insert(key.clone());
+                previous = key;
+                if keys.len() > max && keys.pop_last().is_some_and(|last| last == previous) {
+                    break;
+                }
+            }
+            if errors > 0 {
+                gaps.push((previous, range.max().clone()));
+            }
+        }
+        Ok(keys)
+    }
+
     /// Returns all table and blob files of the current version of the tree.
     pub fn files(&self) -> Vec<TreeFile> {
         let version = self.data.tree.current_version();

@@ -14,30 +14,40 @@ use std::{fs, io};
 
 use xxhash_rust::xxh3::xxh3_128;
 
-/// The only checksum type that is verified here.
+use super::LsmError;
+
+/// The only checksum type that fjall writes.
 const XXH3: u8 = 0;
 
-/// Returns the path of the first corrupt manifest under `lsm`, if any.
-///
-/// # Errors
-/// Returns the path and the OS error if a file or directory cannot be read.
-pub(super) fn find_corrupt_manifest(lsm: &Path) -> Result<Option<PathBuf>, (PathBuf, io::Error)> {
+/// Returns the directories of the keyspaces of the store in `lsm`, except those that fjall has not finished creating.
+pub(super) fn keyspace_dirs(lsm: &Path) -> Result<Vec<PathBuf>, LsmError> {
     let keyspaces = lsm.join("keyspaces");
-    let failed = |cause| (keyspaces.clone(), cause);
+    let failed = |cause| LsmError::Io { path: keyspaces.clone(), cause };
     let entries = match fs::read_dir(&keyspaces) {
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(failed)?,
     };
+    let mut dirs = Vec::new();
     for entry in entries {
         let dir = entry.map_err(failed)?.path();
-        let Some(current) = read(&dir.join("current"))? else { continue };
-        let Some((id, checksum)) = parse_current(&current) else { continue };
-        let manifest = dir.join(format!("v{id}"));
-        if read(&manifest)?.is_none_or(|bytes| xxh3_128(&bytes) != checksum) {
-            return Ok(Some(manifest));
+        if read(&dir.join("current"))?.is_some() {
+            dirs.push(dir);
         }
     }
-    Ok(None)
+    Ok(dirs)
+}
+
+/// Verifies the current manifest of the keyspace in `dir`.
+pub(super) fn verify(dir: &Path) -> Result<(), LsmError> {
+    let current = dir.join("current");
+    let Some((id, checksum)) = read(&current)?.and_then(|bytes| parse_current(&bytes)) else {
+        return Err(LsmError::Corrupt { path: current });
+    };
+    let manifest = dir.join(format!("v{id}"));
+    if read(&manifest)?.is_none_or(|bytes| xxh3_128(&bytes) != checksum) {
+        return Err(LsmError::Corrupt { path: manifest });
+    }
+    Ok(())
 }
 
 /// Parses a `current` file into the id and the checksum of the manifest.
@@ -47,11 +57,11 @@ fn parse_current(current: &[u8]) -> Option<(u64, u128)> {
     (rest == [XXH3]).then(|| (u64::from_le_bytes(*id), u128::from_le_bytes(*checksum)))
 }
 
-fn read(path: &Path) -> Result<Option<Vec<u8>>, (PathBuf, io::Error)> {
+fn read(path: &Path) -> Result<Option<Vec<u8>>, LsmError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         // fjall was killed while creating this file or directory.
         Err(cause) if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
-        Err(cause) => Err((path.to_owned(), cause)),
+        Err(cause) => Err(LsmError::Io { path: path.to_owned(), cause }),
     }
 }

@@ -2,7 +2,7 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use rustix::io::Errno;
-use sloop_protocol::io::{KeyDigest, Scan, ScanMode};
+use sloop_protocol::io::{Hint, KeyDigest, Scan, ScanMode};
 use sloop_protocol::merkle::{LeafIndex, LeafSet, key_digest};
 use sloop_store::fixtures::{TestShard, flush_at, flush_of, key, ring, versions_of, with_value};
 use sloop_store::{Flush, UnflushedKey, fixtures};
@@ -63,7 +63,7 @@ fn hints_are_listed_by_node_until_delivered() {
     }
     lsm.write_flush(&flush).unwrap();
     let all = [hinted("a", 1, true), hinted("b", 1, false), hinted("b", 2, true), hinted("a", 0x1_0000, false)];
-    assert_eq!(lsm.hints().unwrap(), all);
+    assert_eq!(only_tree(&lsm).hints().unwrap(), all);
 
     let mut flush = Flush::default();
     flush.delete_hint(&all[0].0, NodeId(1));
@@ -72,7 +72,7 @@ fn hints_are_listed_by_node_until_delivered() {
     lsm.write_flush(&flush).unwrap();
     lsm.close().unwrap();
     let lsm = open(&dir).unwrap();
-    assert_eq!(lsm.hints().unwrap(), [all[1].clone(), again, all[3].clone()]);
+    assert_eq!(only_tree(&lsm).hints().unwrap(), [all[1].clone(), again, all[3].clone()]);
 }
 
 #[test]
@@ -246,10 +246,7 @@ fn corrupt_manifest_is_rejected_with_its_path() {
             flipped[index] ^= 1 << (index % 8);
             fs::write(path, flipped).unwrap();
             let error = open(&dir).err().expect("the tree must not open").to_string();
-            assert!(
-                error.contains(&*tree_dir.to_string_lossy()) && error.contains("Treat the disk as lost"),
-                "{index}: {error}"
-            );
+            assert!(error.contains(&*tree_dir.to_string_lossy()) && error.contains("is corrupt"), "{index}: {error}");
         }
         fs::write(path, written).unwrap();
     }
@@ -271,7 +268,7 @@ fn undecodable_key_does_not_fail_its_partition() {
     let page = only_tree(&lsm).scan(ring(), all, vec![]).unwrap();
     assert_eq!(page.digests.iter().map(|name| &name.key).collect::<Vec<_>>(), [&entries[0].0, &entries[2].0]);
     assert_eq!(lsm.snapshot().map(Result::unwrap).count(), 2);
-    only_tree(&lsm).verify_partition(ring(), Partition(0), || {}).unwrap();
+    only_tree(&lsm).verify_partition(ring(), Partition(0)).unwrap();
 }
 
 #[test]

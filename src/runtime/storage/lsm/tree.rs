@@ -1,5 +1,8 @@
 //! One LSM tree of the store, and its point reads.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use fjall::{Guard, Keyspace, KvPair, Readable};
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::codec::versions;
@@ -15,6 +18,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
 use super::error::error;
+use super::generation::Generation;
 use super::{Lsm, LsmError};
 
 /// The size of an LSM tree or of the whole store, according to its table metadata.
@@ -35,6 +39,7 @@ pub struct Tree {
     pub(super) lsm: Lsm,
     pub(super) id: TreeId,
     pub(super) data: Keyspace,
+    pub(super) generation: Arc<Generation>,
 }
 
 impl Tree {
@@ -54,6 +59,24 @@ impl Tree {
     /// Fails on an I/O error or a corrupt block, or with [`LsmError::Undecodable`] if only this entry is invalid.
     pub fn get(&self, key: &PartitionKey, mode: LoadMode) -> Result<Option<VersionSet>, LsmError> {
         read_versions(self, key, mode)?.map_err(|cause| self.undecodable(&key.key, cause))
+    }
+
+    /// Runs a read. If it finds corruption, adds this tree to `corrupt` and returns `None`.
+    ///
+    /// # Errors
+    /// Returns any other error of the read.
+    pub fn unless_corrupt<T>(
+        &self,
+        read: impl FnOnce(&Tree) -> Result<T, LsmError>,
+        corrupt: &mut BTreeSet<TreeId>,
+    ) -> Result<Option<T>, LsmError> {
+        match read(self) {
+            Err(error) if error.is_corruption() => {
+                corrupt.insert(self.id);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
     }
 
     /// Adds the WAL positions that this tree stores to `positions`.
@@ -136,6 +159,10 @@ impl Tree {
         entries.filter_map(move |entry| tree.read_versions(entry).transpose())
     }
 
+    pub(super) fn contains(&self, key: &[u8]) -> Result<bool, LsmError> {
+        self.data.contains_key(key).map_err(|cause| self.read_error(cause))
+    }
+
     pub(super) fn collect_entries<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> Result<Vec<T>, LsmError> {
         self.entries(prefix, decode).collect()
     }
@@ -166,7 +193,7 @@ impl Tree {
     }
 
     pub(super) fn error(&self, operation: &'static str, cause: fjall::Error) -> LsmError {
-        error(operation, &self.lsm.path, cause)
+        error(operation, self.path(), cause)
     }
 
     pub(super) fn read_error(&self, cause: fjall::Error) -> LsmError {

@@ -73,17 +73,11 @@ impl TreeFile {
 }
 
 impl Tree {
-    /// Recomputes a partition's Merkle tree from its data. Calls `on_yield` every 512 entries, so that the thread can
-    /// do other work.
+    /// Recomputes a partition's Merkle tree from its data.
     ///
     /// # Errors
     /// Fails on an I/O error or a corrupt block; see [`LsmError::is_corruption`].
-    pub fn verify_partition(
-        &self,
-        ring: Ring,
-        partition: Partition,
-        mut on_yield: impl FnMut(),
-    ) -> Result<VerifiedPartition, LsmError> {
+    pub fn verify_partition(&self, ring: Ring, partition: Partition) -> Result<VerifiedPartition, LsmError> {
         let snapshot = self.lsm.database.snapshot();
         let key = keyspace::merkle_key(partition);
         let stored = snapshot.get(&self.data, &key).map_err(|cause| self.read_error(cause))?;
@@ -92,7 +86,7 @@ impl Tree {
         let mut computed = MerkleTrees::default();
         for (index, entry) in snapshot.prefix(&self.data, keyspace::data_prefix(partition)).enumerate() {
             if index % YIELD_ENTRIES == YIELD_ENTRIES - 1 {
-                on_yield();
+                std::thread::yield_now();
             }
             if let Some((key, versions)) = self.read_versions(entry)? {
                 computed.add_key(ring, &key.key, &versions);

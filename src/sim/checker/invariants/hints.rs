@@ -39,6 +39,14 @@ impl Invariant for Hints {
             Observation::Replied { call, outcome: Ok(Reply::Write(written)) } if written.quorum.fallbacks > 0 => {
                 return self.check_fallbacks(model, call, written);
             }
+            // A hint whose key is lost has nothing left to deliver.
+            Observation::Rebuilt { node, lost } => {
+                for ((holder, key, _), history) in &mut self.hinted {
+                    if holder == node && lost.contains(key) {
+                        *history = CausalHistory::default();
+                    }
+                }
+            }
             // Counted hints that are recovered at startup must still be delivered.
             Observation::Restarted { node, recovered } => {
                 self.hinted.retain(|(holder, ..), _| holder != node);

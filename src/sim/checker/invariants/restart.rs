@@ -25,20 +25,20 @@ pub(super) fn readable(_: &Model, _: Instant, observation: &Observation<'_>) -> 
 }
 
 /// Checks that a node serves no reads from a partition that it lost to corruption until it has restored the partition,
-/// and accepts no writes to a partition that it will discard at its next start.
+/// and neither reads nor writes a suspended partition.
 pub(super) fn corruption(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::PeerResponse { node, access, response } = observation else { return Ok(()) };
-    let PartitionAccess { partition, is_read, is_corrupt } = access;
+    let PartitionAccess { partition, is_read, is_suspended } = access;
     let is_stored = match response {
         PeerResponse::Stored | PeerResponse::Report(_) => true,
         PeerResponse::Replaced { .. } => !is_read,
         _ => false,
     };
     match response {
-        _ if is_stored && *is_corrupt => fail(format!(
-            "n{node} accepts a write to corrupt partition {partition}, which it will discard at its next start"
-        )),
         PeerResponse::Rejected(_) => Ok(()),
+        _ if *is_suspended && (is_stored || *is_read) => {
+            fail(format!("n{node} serves a request for partition {partition}, which it has suspended"))
+        }
         _ if *is_read && model.nodes[*node].missing.contains(partition) => {
             fail(format!("n{node} serves a read of partition {partition}, which it has not restored yet"))
         }
@@ -262,7 +262,7 @@ mod tests {
         assert!(is_allowed(&fixture.model, &PeerResponse::Rejected(Rejection::NoData)));
 
         fixture.model.nodes[0].missing.clear();
-        fixture.model.nodes[0].corrupt.insert(partition);
-        assert!(is_allowed(&fixture.model, &versions) && !is_allowed(&fixture.model, &stored));
+        fixture.model.nodes[0].suspended.insert(partition);
+        assert!(!is_allowed(&fixture.model, &versions) && !is_allowed(&fixture.model, &stored));
     }
 }

@@ -71,7 +71,7 @@ fn check_copied(model: &Model, node: NodeIndex, core: CoreId, values: &[SourceVa
         let replica = &model.nodes[*source];
         let is_intact = model.losses == 0
             && !replica.is_removed
-            && !replica.corrupt.contains(&partition)
+            && !replica.suspended.contains(&partition)
             && !replica.missing.contains(&partition)
             && replica.data.get(key).is_some_and(|versions| versions.contains(*dot));
         if is_intact && receiver.cores.core_of(partition) == core && !receiver.has_seen(key, *dot) {

@@ -336,3 +336,21 @@ fn comparing_equal_replicas_takes_one_small_request() {
         .unwrap();
     assert!(frame.len() < 256, "{} bytes", frame.len());
 }
+
+#[test]
+fn corrupt_key_is_restored_without_a_restart() {
+    check(
+        "cluster nodes=3
+         > put k 1 at replica1
+         > corrupt k at replica1
+         > put k 2 at replica1 -> written
+         # The restore has to wait for every other replica, and reads avoid the partition until then.
+         > kill replica3
+         > wait 5s
+         > get k q=1 at replica1 -> found 2
+         > put k 3 as-sibling at replica1 -> written
+         > start replica3
+         > wait until quiescent
+         > stored k at replica1 -> 2|3",
+    );
+}

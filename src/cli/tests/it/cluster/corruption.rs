@@ -1,14 +1,15 @@
-//! Bits flip in the SSTables of a node under load. Clients notice nothing, and a restart repairs the node.
+//! The SSTables of a node become corrupt. Clients notice nothing, and the node repairs itself while it serves.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::bulk::put_all;
 use super::test_cluster::TestCluster;
-use crate::harness::{eventually, list_files};
+use crate::harness::eventually;
 use crate::recorder::Recorder;
 use crate::settings::{seed, seeded_rng};
+use crate::torture::corrupt_block::{corrupt_first_block, largest_table};
 
 const KEYS: u64 = 8_000;
 const VALUE_BYTES: usize = 500;
@@ -17,9 +18,7 @@ const VICTIM: usize = 1;
 
 /// Flips bits in the first half of the largest SSTable, which holds its data blocks.
 fn flip_bits(data_dir: &Path) {
-    let tables = list_files(&data_dir.join("lsm")).into_iter().filter(|path| path.iter().any(|part| part == "tables"));
-    let table = tables.max_by_key(|path| fs::metadata(path).unwrap().len()).expect("the node has data");
-    let file = File::options().read(true).write(true).open(table).unwrap();
+    let file = File::options().read(true).write(true).open(largest_table(data_dir)).unwrap();
     let mut rng = seeded_rng();
     for _ in 0..BIT_FLIPS {
         let offset = rng.below(file.metadata().unwrap().len() / 2);
@@ -30,18 +29,56 @@ fn flip_bits(data_dir: &Path) {
     }
 }
 
-/// Parses from a log how many corrupt partitions the node dropped at startup.
-fn dropped_partitions(log: &str) -> u64 {
-    let line = log.lines().find(|line| line.contains("salvaged the store")).expect("the node salvages its store");
-    line.split_whitespace().find_map(|field| field.strip_prefix("partitions=")).unwrap().parse().unwrap()
+fn key(i: u64) -> String {
+    format!("cold-{i:06}")
+}
+
+fn wait_for_repair(cluster: &TestCluster) {
+    let victim = cluster.node(VICTIM);
+    eventually("the node has restored its partitions", || {
+        victim.metric("sloop_store_rebuilds_total") > 0.0 && is_healthy(cluster)
+    });
+}
+
+fn is_healthy(cluster: &TestCluster) -> bool {
+    let victim = cluster.node(VICTIM);
+    victim.metric("sloop_store_corrupt") + victim.metric("sloop_partitions_missing") == 0.0
+        && !cluster.data_dir(VICTIM).join("lsm-damaged").exists()
+}
+
+#[test]
+fn repair_survives_a_crash_and_unopenable_tree() {
+    const KEYS: u64 = 400;
+    const OTHER: usize = 2;
+    let mut cluster = TestCluster::new(3, &[]);
+    put_all(&cluster.addresses(), (0..KEYS).map(key), VALUE_BYTES);
+    let has_all_keys = |cluster: &TestCluster| cluster.node(VICTIM).metric("sloop_keys") == KEYS as f64;
+    eventually("the writes are replicated", || cluster.sum("sloop_keys") == 3.0 * KEYS as f64);
+    cluster.node(VICTIM).flush();
+
+    // The restore cannot finish while a replica is down, so the crash is in the middle of the repair.
+    cluster.kill(OTHER);
+    corrupt_first_block(&cluster.data_dir(VICTIM));
+    cluster.admin(VICTIM, &["scrub", "--start"]);
+    cluster.node(VICTIM).wait_for_log("restoring its lost keys from other replicas");
+    cluster.kill(VICTIM);
+    cluster.start(VICTIM);
+    eventually("the partitions are still missing", || cluster.node(VICTIM).metric("sloop_partitions_missing") > 0.0);
+    cluster.start(OTHER);
+    eventually("the keys are restored", || is_healthy(&cluster) && has_all_keys(&cluster));
+
+    cluster.kill(VICTIM);
+    File::options().write(true).open(largest_table(&cluster.data_dir(VICTIM))).unwrap().set_len(100).unwrap();
+    cluster.start(VICTIM);
+    wait_for_repair(&cluster);
+    eventually("the tree is restored", || has_all_keys(&cluster));
 }
 
 #[test]
 #[ignore = "slow"]
-fn corrupt_node_serves_until_restart_repairs_it() {
+fn node_repairs_itself_under_load() {
     let mut cluster = TestCluster::new(3, &[]);
     let addresses = cluster.addresses();
-    let key = |i| format!("cold-{i:06}");
     put_all(&addresses, (0..KEYS).map(key), VALUE_BYTES);
     cluster.wait_for_convergence(VICTIM);
     // After a restart, all data is in SSTables.
@@ -54,7 +91,7 @@ fn corrupt_node_serves_until_restart_repairs_it() {
     let clients = recorder.start_clients(&addresses);
     flip_bits(&cluster.data_dir(VICTIM));
     cluster.admin(VICTIM, &["scrub", "--start"]);
-    eventually("the corruption is found", || cluster.node(VICTIM).metric("sloop_store_corrupt") == 1.0);
+    cluster.node(VICTIM).wait_for_log("a tree is corrupt");
     for i in (0..KEYS).step_by(17) {
         assert_eq!(cluster.node(VICTIM).values(&key(i)), [format!("{i:VALUE_BYTES$}")], "seed {}", seed());
     }
@@ -62,21 +99,12 @@ fn corrupt_node_serves_until_restart_repairs_it() {
     cluster.add();
     cluster.admin(0, &["commit", "--yes"]);
     cluster.wait_for_layout();
+    wait_for_repair(&cluster);
     recorder.stop(clients);
 
-    let log = cluster.stop(VICTIM).stderr;
-    assert!(log.contains("the store is corrupt: restart the node"), "{log}");
-    cluster.start(VICTIM);
-    let victim = cluster.node(VICTIM);
-    eventually("the node has restored its partitions", || victim.metric("sloop_partitions_missing") == 0.0);
     cluster.wait_for_convergence(VICTIM);
-    assert_eq!(victim.metric("sloop_store_corrupt"), 0.0);
-    let repaired = victim.metrics().sum_where("sloop_replica_repairs_total", "anti_entropy");
-    assert!(!cluster.data_dir(VICTIM).join("lsm-damaged").exists(), "the node has all its data again");
-
     recorder.verify(&cluster.addresses());
-    let partitions = dropped_partitions(&cluster.stop(VICTIM).stderr);
-    println!("{BIT_FLIPS} bits flipped: {partitions} partitions dropped, {repaired} of {KEYS} keys repaired");
-    assert!((1..=3 * BIT_FLIPS).contains(&partitions), "seed {}", seed());
-    assert!(repaired < KEYS as f64 / 4.0, "seed {}: only the corrupt partitions are repaired", seed());
+    let repaired = cluster.node(VICTIM).metrics().sum_where("sloop_replica_repairs_total", "anti_entropy");
+    println!("{BIT_FLIPS} bits flipped: {repaired} of {KEYS} keys repaired");
+    assert!(repaired < KEYS as f64 / 8.0, "seed {}: only the corrupt keys are repaired", seed());
 }

@@ -89,7 +89,7 @@ impl Dataset {
         crate::harness::try_exchange(node.http, b"GET /kv/ HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
         match (node.is_running(), read_error) {
             (false, _) => Effect::Wrong(format!("the node exited: {}", node.kill().stderr)),
-            (true, Some(error)) => Effect::Unreadable(error),
+            (true, Some(error)) => Effect::Unreadable(format!("{error} {}", node.kill().stderr)),
             (true, None) => Effect::Harmless,
         }
     }
@@ -107,7 +107,7 @@ struct Flip {
 enum Effect {
     Harmless,
     StartupFailed(Exit),
-    /// Reads failed with this message.
+    /// Reads failed with this message, which is followed by the log.
     Unreadable(String),
     Wrong(String),
 }
@@ -185,5 +185,5 @@ fn lsm_bit_flip_is_harmless_or_reported() {
         let from = if flip % 2 == 0 { 0 } else { length.saturating_sub(2_000) };
         Flip { file: file.clone(), offset: from + rng.index(length - from), bit: rng.index(8) as u8 }
     });
-    check_flips(&data, flips, &["/lsm", "reat the disk as lost"]);
+    check_flips(&data, flips, &["/lsm", "corrupt", "docs/operating/recover.md"]);
 }

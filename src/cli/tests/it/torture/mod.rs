@@ -4,6 +4,7 @@
 //! and the random seed come from the environment (`crate::settings`).
 
 mod canary;
+pub(crate) mod corrupt_block;
 mod slow_clients;
 mod fairness;
 mod garbage_handshakes;

@@ -1,0 +1,73 @@
+//! The simulated maintenance thread: scrubs, and rebuilds of a corrupt tree. It drives the shard through the same calls
+//! as the real one, but rebuilds each partition separately.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use sloop_wire::ring::Partition;
+use sloop_wire::types::Key;
+
+use super::{SCRUB_DELAY, SimWorker};
+use crate::cluster::disk::SimStorage;
+use crate::cluster::env::Env;
+use crate::coverage::CoveragePoint;
+use crate::event::{CoreEvent, Event};
+
+/// Bounds on the time that a rebuild takes to copy a tree.
+const COPY_TIME: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
+
+/// Bounds on the time from when a partition has settled until the new tree takes over.
+const SWITCH_TIME: (Duration, Duration) = (Duration::from_micros(100), Duration::from_millis(300));
+
+impl SimWorker {
+    /// Verifies a partition against its Merkle tree, and corrects the tree. The scrub is repeated until the stored tree
+    /// matches, because the correction only reaches the disk with the next flush.
+    pub(super) fn on_scrubbed(&mut self, partition: Partition, store: &mut SimStorage, env: &mut Env) {
+        if store.corrupt_partitions(env.ring()).contains(&partition) {
+            return self.start_rebuild(partition, store, env);
+        }
+        let (stored, computed) = store.lsm.verify_partition(env.ring(), partition);
+        env.checker.model.nodes[self.addr.node].corrupt_tree.take_if(|corrupt| *corrupt == partition);
+        if stored == computed {
+            store.corrupt_tree.take_if(|corrupt| *corrupt == partition);
+            return;
+        }
+        self.driver.engine.correct_merkle_tree(partition, &stored, &computed);
+        env.schedule(SCRUB_DELAY, Event::Core(self.addr, CoreEvent::Scrubbed(partition)));
+    }
+
+    /// Starts a rebuild after a read or a scrub has found corruption, unless one is running.
+    pub(super) fn start_rebuild(&self, partition: Partition, store: &mut SimStorage, env: &mut Env) {
+        if store.rebuilding.insert(partition) {
+            let latency = env.rng.duration(COPY_TIME.0, COPY_TIME.1);
+            env.schedule(latency, Event::Core(self.addr, CoreEvent::Copied(partition)));
+        }
+    }
+
+    pub(super) fn on_copied(&mut self, partition: Partition, env: &mut Env) {
+        env.checker.on_suspended(env.now, self.addr.node, partition);
+        self.driver.suspend(partition);
+        self.drain_inputs(env);
+    }
+
+    /// Continues the rebuilds whose partitions have settled.
+    pub(super) fn poll_suspended(&mut self, env: &mut Env) {
+        for (partition, _) in self.driver.engine.settle() {
+            let latency = env.rng.duration(SWITCH_TIME.0, SWITCH_TIME.1);
+            env.schedule(latency, Event::Core(self.addr, CoreEvent::Rebuilt(partition)));
+        }
+    }
+
+    pub(super) fn on_rebuilt(&mut self, partition: Partition, store: &mut SimStorage, env: &mut Env) {
+        let ring = env.ring();
+        let lost: BTreeSet<Key> = store.corrupt_keys.extract_if(.., |key| ring.partition(key) == partition).collect();
+        let merkle_tree = store.lsm.drop_keys(ring, partition, &lost);
+        store.rebuilding.remove(&partition);
+        store.corrupt_tree.take_if(|corrupt| *corrupt == partition);
+        store.missing.insert(partition);
+        env.coverage.hit(CoveragePoint::TreeRebuilt);
+        env.checker.on_rebuilt(env.now, self.addr.node, partition, &lost);
+        self.driver.resume(partition, merkle_tree, true);
+        self.drain_inputs(env);
+    }
+}

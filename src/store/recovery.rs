@@ -68,7 +68,7 @@ pub struct RecoveryConfig {
 ///
 /// `read_versions` reads a key from the LSM tree, and is only called if the key's first record is a delta.
 /// `read_merkle_tree` reads the tree to which a partition's leaf deltas are applied. Partitions with corrupt keys are
-/// added to `corrupt`; their Merkle trees are not reliable.
+/// added to `corrupt`; their Merkle trees are not updated.
 ///
 /// # Errors
 /// Fails if the LSM tree is unreadable or has lost durable data, or if a record cannot be decoded.
@@ -98,7 +98,10 @@ pub fn recover(
     }
     let mut flush = recovery.memtable.into_unflushed();
     for (partition, tree) in recovery.merkle_trees.iter() {
-        flush.put_merkle_tree(partition, tree);
+        // Deltas that lack their starting point would make the counts negative.
+        if !recovery.corrupt.partitions.contains(&partition) {
+            flush.put_merkle_tree(partition, tree);
+        }
     }
     flush.close_logs_before(start);
     Ok(flush)
@@ -349,6 +352,7 @@ mod tests {
             recover(&replay, recovery_config(), 2, &mut partitions, |_| Err(corrupt.clone()), |_| Ok(None)).unwrap();
         let partition = ring().partition(&key("a"));
         assert_eq!(partitions, CorruptPartitions { corruption_detected: true, partitions: [partition].into() });
+        assert_eq!(entries_under(&flush, keyspace::MERKLE_PREFIX), []);
         let Mutation::Merge { incoming, .. } = sibling.mutation else { panic!("a put is a merge") };
         assert_eq!(flush.versions_of(partition), [UnflushedKey { key: key("a"), versions: Some(incoming) }]);
     }

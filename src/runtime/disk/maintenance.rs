@@ -169,8 +169,10 @@ impl MaintenanceThread {
             }
             MaintenanceCommand::Unreadable(partition, path) => self.rebuilder.on_unreadable(partition, &path),
             MaintenanceCommand::CompactionFailed(path) => {
-                // Without compaction, the tree would eventually stop all writes.
-                if let Some(id) = self.rebuilder.on_corrupt(&path) {
+                // Writes are already being slowed down, and without compaction they would eventually stop.
+                if let Some(id) = self.rebuilder.on_corrupt(&path)
+                    && self.lsm.stats().write_pressure > 0
+                {
                     self.rebuilder.approve(id);
                 }
             }

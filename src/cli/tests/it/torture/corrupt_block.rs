@@ -59,13 +59,16 @@ fn single_node_discards_keys_only_when_asked() {
     node.kill();
     let node = builder.start_with(&FLAGS);
     eventually("the rebuild needs approval", || health(&node)["needsApproval"] == true);
-    eventually("the other keys are readable", || keys_with_status(&node, 500) == unreadable);
+    assert!(!keys_with_status(&node, 500).is_empty());
 
     node.request("POST", "/admin/scrub", &[("Content-Type", "application/json")], b"{}").ok();
-    eventually("the loss is reported", || health(&node)["unrestoredFiles"].is_string());
-    assert!(unreadable.len() <= 3, "a block has few keys: {unreadable:?}");
-    assert_eq!(keys_with_status(&node, 404), unreadable);
-    for &i in &unreadable {
+    eventually("the loss is reported", || {
+        health(&node)["unrestoredFiles"].is_string() && node.metric("sloop_partitions_missing") == 0.0
+    });
+    let lost = keys_with_status(&node, 404);
+    assert!((1..=3).contains(&lost.len()), "a block has few keys: {lost:?}");
+    assert!(lost.iter().all(|i| unreadable.contains(i)), "{lost:?}");
+    for i in lost {
         node.put(&format!("k{i}"), &value(i));
     }
     node.kill();

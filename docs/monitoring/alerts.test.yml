@@ -23,6 +23,7 @@ tests:
       - {series: 'sloop_wal_failures_total{job="sloop"}', values: "0x4500"}
       - {series: 'sloop_flush_failures_total{job="sloop"}', values: "3x4500"}
       - {series: 'sloop_store_corrupt{job="sloop"}', values: "0x4500"}
+      - {series: 'sloop_store_rebuilds_total{job="sloop"}', values: "0x4500"}
       - {series: 'sloop_compaction_backpressure{job="sloop"}', values: "0.9x10 0.1x4489"}
       - {series: 'sloop_compaction_debt_bytes{job="sloop"}', values: "9000x4500"}
       - {series: 'sloop_flush_stall_seconds_total{job="sloop"}', values: "30x4500"}

@@ -90,6 +90,12 @@ impl ShardMap {
     }
 }
 
+/// Returns the region of a zone. A zone is either `REGION/RACK`, or a plain name, which is a region of its own. Nodes
+/// without a zone have the empty name, and so form one zone and one region.
+pub fn region_of(zone: &str) -> &str {
+    zone.split_once('/').map_or(zone, |(region, _)| region)
+}
+
 /// Identifies a layout by its number, and by the hash of its contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LayoutId {

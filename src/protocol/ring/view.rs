@@ -5,7 +5,7 @@ use core::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use sloop_wire::message::{RingMap, RingNode};
-use sloop_wire::ring::{LayoutId, Partition, ShardMap};
+use sloop_wire::ring::{LayoutId, Partition, ShardMap, region_of};
 use sloop_wire::types::{ActorId, NodeId};
 
 use super::{Layout, LayoutChange, LayoutNode, ReplicationConfig};
@@ -138,6 +138,21 @@ impl View {
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         let index = self.members.binary_search_by_key(&node, |member| member.node).ok()?;
         Some(&self.members[index])
+    }
+
+    /// Returns the zone of a node in the newest layout that contains it. It is empty if the node has no zone, or is in
+    /// no layout.
+    pub fn zone_of(&self, node: NodeId) -> &str {
+        let entry = match &self.change {
+            Some(change) => change.pending.node(node).or_else(|| change.current.node(node)),
+            None => self.layout.node(node),
+        };
+        entry.map_or("", |entry| &*entry.zone)
+    }
+
+    /// Returns the [region](region_of) of a node's [zone](View::zone_of).
+    pub fn region_of(&self, node: NodeId) -> &str {
+        region_of(self.zone_of(node))
     }
 
     /// Returns the name of the node that an actor belongs to, or the actor id in hexadecimal if the node has left or

@@ -137,8 +137,8 @@ pub enum InvalidLayout {
     DuplicateReplica { partition: Partition, node: NodeId },
     #[error("the layout came with hash {claimed:016x}, but its contents have hash {found:016x}")]
     Hash { claimed: u64, found: u64 },
-    #[error("the replicas of partition {partition} are in {found} zones, but could be in {needed}")]
-    Zones { partition: Partition, found: usize, needed: usize },
+    #[error("partition {partition} has {found} replicas in \"{zone}\", but an even spread has {min} to {max}")]
+    Zones { partition: Partition, zone: String, found: usize, min: usize, max: usize },
     #[error("node {node} has {found} partitions, but its share is {min} to {max}")]
     Load { node: NodeId, found: u32, min: u32, max: u32 },
     #[error("node {node} has no cores")]

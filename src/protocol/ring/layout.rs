@@ -17,7 +17,7 @@ pub struct LayoutNode {
     pub id: NodeId,
     /// The id of the node's data directory. It changes when the node loses its disk.
     pub data_dir_id: u128,
-    /// The failure domain, such as a rack. The replicas of a partition are in distinct zones if there are enough.
+    /// The failure domain: a name, or `REGION/RACK`. Replicas are spread evenly over regions, and then over zones.
     pub zone: Arc<str>,
     /// Share of the partitions, relative to the weights of the other nodes; at least 1.
     pub weight: u32,

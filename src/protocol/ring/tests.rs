@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use sloop_wire::limits::MAX_PARTITIONS;
-use sloop_wire::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap};
+use sloop_wire::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap, region_of};
 use sloop_wire::types::{CoreId, Key, NodeId, hash_tag};
 
 use super::*;
@@ -103,11 +103,8 @@ fn moves(before: &Layout, after: &Layout) -> (usize, usize) {
 fn all_valid(before: &Layout, nodes: &[LayoutNode], config: ReplicationConfig) -> Vec<Layout> {
     let mut sorted = nodes.to_vec();
     sorted.sort_by_key(|node| node.id);
-    let replica_count = nodes.len().min(usize::from(config.n)) as u32;
-    let subsets: Vec<Vec<u16>> = (0..1_u32 << nodes.len())
-        .filter(|subset| subset.count_ones() == replica_count)
-        .map(|subset| (0..nodes.len() as u16).filter(|node| subset >> node & 1 == 1).collect())
-        .collect();
+    let replica_count = nodes.len().min(usize::from(config.n));
+    let subsets = even_subsets(&sorted, replica_count);
     let mut placements = vec![vec![]];
     for _ in 0..before.partitions() {
         let longer =
@@ -115,41 +112,67 @@ fn all_valid(before: &Layout, nodes: &[LayoutNode], config: ReplicationConfig) -
         placements = placements.iter().flat_map(longer).collect();
     }
     let layout = |replicas| Layout::new(before.id().number + 1, config, sorted.clone(), replicas);
-    placements.into_iter().map(layout).filter(is_valid).collect()
+    let shares = ideal_shares(&sorted, before.partitions(), replica_count);
+    placements.into_iter().map(layout).filter(|layout| meets_rules(layout, &shares)).collect()
 }
 
-/// An independent implementation of the rules, which finds the shares by numerical search.
+/// An independent implementation of the rules, for a few nodes.
 fn is_valid(layout: &Layout) -> bool {
-    let partitions = f64::from(layout.partitions());
-    let replica_count = layout.replica_count();
-    let names: BTreeSet<&str> = layout.nodes().iter().map(|node| &*node.zone).collect();
-    let needed = names.len().min(replica_count);
-    let spans = |partition| {
-        let zones = layout.replica_indices(partition).iter().map(|node| &layout.nodes()[usize::from(*node)].zone);
-        zones.collect::<BTreeSet<_>>().len()
+    meets_rules(layout, &ideal_shares(layout.nodes(), layout.partitions(), layout.replica_count()))
+}
+
+fn meets_rules(layout: &Layout, shares: &[f64]) -> bool {
+    let is_near = |(load, share): (u32, &f64)| (f64::from(load) - share).abs() < 1.0 - 1e-6;
+    layout.partition_counts().into_iter().zip(shares).all(is_near)
+        && layout.all_replica_indices().chunks(layout.replica_count()).all(|set| is_even(layout.nodes(), set))
+}
+
+/// Returns whether no replica could move to a region, or to a zone of its own region, that has two replicas fewer.
+fn is_even(nodes: &[LayoutNode], replicas: &[u16]) -> bool {
+    let zone = |node: &u16| &*nodes[usize::from(*node)].zone;
+    let region = |node: &u16| region_of(zone(node));
+    let in_zone = |node: &u16| replicas.iter().filter(|other| zone(other) == zone(node)).count();
+    let in_region = |node: &u16| replicas.iter().filter(|other| region(other) == region(node)).count();
+    let used: Vec<_> = replicas.iter().map(|node| (region(node), in_region(node), in_zone(node))).collect();
+    (0..nodes.len() as u16).filter(|node| !replicas.contains(node)).all(|free| {
+        let to = (region(&free), in_region(&free), in_zone(&free));
+        used.iter().all(|from| if from.0 == to.0 { from.2 <= to.2 + 1 } else { from.1 <= to.1 + 1 })
+    })
+}
+
+/// Enumerates the evenly spread sets of replicas.
+fn even_subsets(nodes: &[LayoutNode], replica_count: usize) -> Vec<Vec<u16>> {
+    (0..1_u32 << nodes.len())
+        .map(|subset| (0..nodes.len() as u16).filter(|node| subset >> node & 1 == 1).collect::<Vec<_>>())
+        .filter(|subset| subset.len() == replica_count && is_even(nodes, subset))
+        .collect()
+}
+
+/// Finds the share of each node by numerical search, within the bounds that the even sets of replicas show.
+fn ideal_shares(nodes: &[LayoutNode], partitions: u16, replica_count: usize) -> Vec<f64> {
+    let partitions = f64::from(partitions);
+    let subsets = even_subsets(nodes, replica_count);
+    let demand = |group: &Vec<u16>| {
+        let counts = subsets.iter().map(|set| set.iter().filter(|node| group.contains(node)).count());
+        let weight: u32 = group.iter().map(|node| nodes[usize::from(*node)].weight).sum();
+        let bounds = [counts.clone().min(), counts.max()].map(|count| partitions * count.unwrap() as f64);
+        (f64::from(weight), bounds[0], bounds[1])
     };
-    let members = |zone: &str| layout.nodes().iter().filter(|node| &*node.zone == zone).cloned().collect::<Vec<_>>();
-    let weight = |nodes: &[LayoutNode]| f64::from(nodes.iter().map(|node| node.weight).sum::<u32>());
-    let zones: Vec<(f64, f64, f64)> = names
-        .iter()
-        .map(|zone| {
-            let nodes = members(zone);
-            let max = partitions * nodes.len().min(replica_count - needed + 1) as f64;
-            (weight(&nodes), if names.len() <= replica_count { partitions } else { 0.0 }, max)
-        })
-        .collect();
-    let parts = proportional_shares(partitions * replica_count as f64, &zones);
-    let loads = layout.partition_counts();
-    let near = |node: &LayoutNode, share: f64| {
-        let index = layout.nodes().iter().position(|other| other == node).unwrap();
-        (f64::from(loads[index]) - share).abs() < 1.0 - 1e-9
-    };
-    (0..layout.partitions()).all(|partition| spans(Partition(partition)) == needed)
-        && names.iter().zip(parts).all(|(zone, part)| {
-            let nodes = members(zone);
-            let demands: Vec<_> = nodes.iter().map(|node| (f64::from(node.weight), 0.0, partitions)).collect();
-            nodes.iter().zip(proportional_shares(part, &demands)).all(|(node, share)| near(node, share))
-        })
+    let levels: [fn(&LayoutNode) -> String; 3] =
+        [|node| region_of(&node.zone).to_owned(), |node| node.zone.to_string(), |node| node.id.to_string()];
+    let mut groups = vec![((0..nodes.len() as u16).collect::<Vec<_>>(), partitions * replica_count as f64)];
+    for name in levels {
+        for (group, total) in std::mem::take(&mut groups) {
+            let mut children = std::collections::BTreeMap::<String, Vec<u16>>::new();
+            for node in group {
+                children.entry(name(&nodes[usize::from(node)])).or_default().push(node);
+            }
+            let parts = proportional_shares(total, &children.values().map(demand).collect::<Vec<_>>());
+            groups.extend(children.into_values().zip(parts));
+        }
+    }
+    groups.sort_by_key(|(group, _)| group[0]);
+    groups.into_iter().map(|(_, share)| share).collect()
 }
 
 /// Scales the weights by a common factor, found by bisection, so that their clamped values add up to `total`.
@@ -165,25 +188,25 @@ fn proportional_shares(total: f64, demands: &[(f64, f64, f64)]) -> Vec<f64> {
 }
 
 fn few_nodes() -> impl Strategy<Value = Vec<LayoutNode>> {
-    let node = (0..3_u8, prop_oneof![3 => Just(1_u32), 1 => 1..6_u32]);
+    let node = (0..6_usize, prop_oneof![3 => Just(1_u32), 1 => 1..6_u32]);
     (prop::collection::btree_map(0..6_u64, node, 1..=5), any::<bool>()).prop_map(|(nodes, has_zones)| {
-        let zone = |zone: u8| if has_zones { format!("zone-{zone}") } else { String::new() };
-        nodes.into_iter().map(|(node, (in_zone, weight))| layout_node(node, &zone(in_zone), weight)).collect()
+        let zone = |zone: usize| if has_zones { ["eu/a", "eu/a", "eu/b", "us/a", "us/b", "asia"][zone] } else { "" };
+        nodes.into_iter().map(|(node, (in_zone, weight))| layout_node(node, zone(in_zone), weight)).collect()
     })
 }
 
 /// Generates clusters with arbitrary sizes, zones and weights.
 fn any_nodes(max_nodes: u64) -> impl Strategy<Value = Vec<LayoutNode>> {
     let picks = prop::collection::vec((any::<bool>(), 0..1_000_u64, 1..8_u32), max_nodes as usize);
-    (picks, 1..=max_nodes, prop_oneof![Just(1_u64), 2..6_u64, Just(1_000)], any::<bool>()).prop_map(
-        |(picks, nodes, zones, is_weighted)| {
-            let picked = picks.into_iter().enumerate().filter(|(index, (is_in, ..))| *index == 0 || *is_in);
-            let node = |(index, (_, zone, weight)): (usize, (bool, u64, u32))| {
-                layout_node(index as u64, &format!("zone-{}", zone % zones), if is_weighted { weight } else { 1 })
-            };
-            picked.take(nodes as usize).map(node).collect()
-        },
-    )
+    let zones = || prop_oneof![Just(1_u64), 2..6_u64, Just(1_000)];
+    (picks, 1..=max_nodes, zones(), zones(), any::<bool>()).prop_map(|(picks, nodes, regions, racks, is_weighted)| {
+        let picked = picks.into_iter().enumerate().filter(|(index, (is_in, ..))| *index == 0 || *is_in);
+        let node = |(index, (_, zone, weight)): (usize, (bool, u64, u32))| {
+            let zone = format!("{}/{}", zone % regions, zone / regions % racks);
+            layout_node(index as u64, &zone, if is_weighted { weight } else { 1 })
+        };
+        picked.take(nodes as usize).map(node).collect()
+    })
 }
 
 proptest! {
@@ -191,7 +214,7 @@ proptest! {
 
     #[test]
     fn next_layout_moves_the_fewest_replicas(
-        first in few_nodes(), second in few_nodes(), n in 1..=3_u8, partitions in 0..=2_u32,
+        first in few_nodes(), second in few_nodes(), n in 1..=4_u8, partitions in 0..=2_u32,
     ) {
         let partitions = 1 << partitions;
         let before = Layout::bootstrap(partitions, replication(n), layout_node(0, "", 1)).next(first, replication(n));
@@ -223,7 +246,7 @@ proptest! {
     /// `next` validates every layout that it returns, so this also tests the rules.
     #[test]
     fn any_clusters_can_follow_each_other(
-        kinds in prop::collection::vec((any_nodes(60), 1..=5_u8), 1..5), partitions in 3..=8_u32,
+        kinds in prop::collection::vec((any_nodes(60), 1..=9_u8), 1..5), partitions in 3..=8_u32,
     ) {
         let mut layout = bootstrapped(1 << partitions);
         for (nodes, n) in kinds {
@@ -232,6 +255,7 @@ proptest! {
             backwards.reverse();
             prop_assert_eq!(&next, &layout.next(backwards, replication(n)), "node order must not matter");
             prop_assert!(primaries_are_balanced(&next));
+            prop_assert!(next.all_replica_indices().chunks(next.replica_count()).all(|set| is_even(next.nodes(), set)));
             layout = next;
         }
     }
@@ -315,6 +339,24 @@ fn zones_take_precedence_over_weights() {
 }
 
 #[test]
+fn replicas_spread_over_regions_then_racks() {
+    // Takes the size of each zone, and returns the distinct ways in which partitions are spread over them.
+    let spreads = |n: u8, zones: &[(&str, usize)]| -> Vec<Vec<usize>> {
+        let names = zones.iter().flat_map(|(zone, size)| vec![*zone; *size]);
+        let nodes = (0..).zip(names).map(|(i, zone)| layout_node(i, zone, 1)).collect();
+        let layout = bootstrapped(64).next(nodes, replication(n));
+        let count = |set: &[u16], zone| set.iter().filter(|i| &*layout.nodes()[usize::from(**i)].zone == zone).count();
+        let spread = |set| zones.iter().map(|(zone, _)| count(set, *zone)).collect();
+        layout.all_replica_indices().chunks(n.into()).map(spread).collect::<BTreeSet<_>>().into_iter().collect()
+    };
+    assert_eq!(spreads(6, &[("a", 4), ("b", 4)]), [[3, 3]]);
+    assert_eq!(spreads(6, &[("a", 3), ("b", 3), ("c", 9)]), [[2, 2, 2]]);
+    assert_eq!(spreads(6, &[("a", 1), ("b", 4), ("c", 4)]), [[1, 2, 3], [1, 3, 2]]);
+    assert_eq!(spreads(4, &[("eu/a", 3), ("eu/b", 3), ("us/a", 2)]), [[1, 1, 2]]);
+    assert_eq!(spreads(2, &[("eu/a", 2), ("eu/b", 2), ("us/a", 1)]), [[0, 1, 1], [1, 0, 1]]);
+}
+
+#[test]
 fn failed_node_load_spreads_widely() {
     let layout = bootstrapped(1_024).next(uniform_nodes(0..100, 1), REPLICATION);
     for node in layout.nodes() {
@@ -388,7 +430,7 @@ fn validation_reports_each_violation() {
             node.zone = zone.into();
         }
     });
-    assert!(matches!(zones, InvalidLayout::Zones { found: 2, needed: 3, .. }), "{zones}");
+    assert!(matches!(zones, InvalidLayout::Zones { found: 2, min: 1, max: 1, .. }), "{zones}");
     let load = with(|nodes, _, _| nodes[0].weight = 2);
     assert!(matches!(load, InvalidLayout::Load { .. }), "{load}");
 

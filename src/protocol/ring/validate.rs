@@ -5,7 +5,8 @@
 //! 2. N is 1 to [`MAX_REPLICATION_FACTOR`]; R and W are 1 to N. The number of partitions is a power of two up to
 //!    [`MAX_PARTITIONS`].
 //! 3. Each partition has K distinct replicas, where K is N or the number of nodes, whichever is lower.
-//! 4. If the nodes are in Z zones, the replicas of a partition span min(Z, K) of them.
+//! 4. The replicas of a partition are spread as evenly as possible over the regions, and within each region over its
+//!    zones (`placement::domains`).
 //! 5. Each node stores its share of the partitions (`placement::share`), rounded down or up. Unless zones or the number
 //!    of partitions limit it, the share is partitions * K * weight / total weight.
 //! 6. The hash matches the contents, the number is that of the previous layout plus one, and the number of partitions
@@ -14,7 +15,8 @@
 use sloop_wire::limits::{MAX_NODES, MAX_PARTITIONS, MAX_REPLICATION_FACTOR, MAX_WEIGHT, MAX_ZONE_BYTES};
 use sloop_wire::ring::{InvalidLayout, Partition};
 
-use super::placement::share::{Zones, shares};
+use super::placement::domains::Domains;
+use super::placement::share::shares;
 use super::{Layout, ReplicationConfig};
 
 impl Layout {
@@ -27,9 +29,9 @@ impl Layout {
         if let Some(previous) = previous {
             self.validate_succession(previous)?;
         }
-        let zones = Zones::new(self.nodes());
-        self.validate_zones(&zones)?;
-        self.validate_balance(&zones)
+        let domains = Domains::new(self.nodes(), self.replica_count());
+        self.validate_zones(&domains)?;
+        self.validate_balance(&domains)
     }
 
     /// Checks rules 1 to 3. The hash needs no check, because the constructor computes it.
@@ -93,24 +95,31 @@ impl Layout {
         Ok(())
     }
 
-    fn validate_zones(&self, zones: &Zones) -> Result<(), InvalidLayout> {
-        let needed = zones.count.min(self.replica_count());
-        let mut replica_zones: Vec<u16> = Vec::with_capacity(self.replica_count());
+    fn validate_zones(&self, domains: &Domains<'_>) -> Result<(), InvalidLayout> {
+        let mut zone_of = vec![0; self.nodes().len()];
+        for (&node, zone) in domains.order.iter().zip(domains.zones()) {
+            zone_of[node] = zone;
+        }
+        let mut counts = vec![0; domains.all.len()];
         for partition in (0..self.partitions()).map(Partition) {
-            replica_zones.clear();
-            replica_zones
-                .extend(self.replica_indices(partition).iter().map(|index| zones.zone_of[usize::from(*index)]));
-            replica_zones.sort_unstable();
-            replica_zones.dedup();
-            if replica_zones.len() < needed {
-                return Err(InvalidLayout::Zones { partition, found: replica_zones.len(), needed });
+            counts.fill(0);
+            for &node in self.replica_indices(partition) {
+                for domain in domains.ancestry(zone_of[usize::from(node)]) {
+                    counts[domain] += 1;
+                }
+            }
+            for (domain, &found) in domains.all.iter().zip(&counts) {
+                if !(domain.min..=domain.max).contains(&found) {
+                    let zone = domain.name.to_owned();
+                    return Err(InvalidLayout::Zones { partition, zone, found, min: domain.min, max: domain.max });
+                }
             }
         }
         Ok(())
     }
 
-    fn validate_balance(&self, zones: &Zones) -> Result<(), InvalidLayout> {
-        let shares = shares(self.partitions(), self.replica_count(), self.nodes(), zones);
+    fn validate_balance(&self, domains: &Domains<'_>) -> Result<(), InvalidLayout> {
+        let shares = shares(self.partitions(), self.nodes(), domains);
         for ((node, share), found) in self.nodes().iter().zip(shares).zip(self.partition_counts()) {
             if !(share.floor..=share.ceil).contains(&found) {
                 return Err(InvalidLayout::Load { node: node.id, found, min: share.floor, max: share.ceil });

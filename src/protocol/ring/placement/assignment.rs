@@ -1,32 +1,35 @@
 //! Assigns replicas to partitions with as few moves as possible, by solving a minimum-cost flow problem.
 //!
-//! Each replica is one unit of flow from its partition through a zone and a node to the sink. A node that already
-//! stores the partition costs nothing, and any other node costs one move. The capacities come from `share`:
+//! Each replica is one unit of flow that runs down its partition's tree of failure domains, and through a node to the
+//! sink. A node that already stores the partition costs nothing, and any other node costs one move. The capacities come
+//! from `domains` and `share`:
 //!
 //! ```text
-//!              1 each          1 each, cost 0 or 1                floor
-//!  partition ─────────▶ zone ───────────────────────────▶ node ───────────▶ sink
-//!      │  K - min(Z, K)   ▲                                 │ ceil - floor    ▲ total - sum of floors
-//!      └─────▶ spare ─────┘                                 └────▶ bonus ─────┘
+//!        max - min           max - min        1 each, cost 0 or 1         floor
+//!  root ──────────▶ region ──────────▶ zone ─────────────────────▶ node ───────────▶ sink
+//!                                                                    │ ceil - floor    ▲ total - sum of floors
+//!                                                                    └────▶ bonus ─────┘
 //! ```
+//! The minimum of a domain is enforced by making the domain a source: it supplies its minimum, less that of its
+//! children, and only the replicas beyond the minimum flow in from its parent.
 //!
 //! Replicas that can stay in place are assigned first, at no cost. The rest are routed along the cheapest augmenting
 //! paths, which may move replicas that were assigned earlier (the successive shortest path algorithm). The result is
 //! complete and has minimum cost. As in Dinic's algorithm, each phase saturates all shortest paths of the same cost and
-//! length. Edges are not stored, because they follow from the current assignment.
+//! length. Edges are not stored, because they follow from the current flow.
 
 use std::collections::VecDeque;
 
+use super::domains::Domains;
 use super::share::Share;
 
-/// The input of [`assign`]. Nodes are numbered so that those of one zone are consecutive.
+/// The input of [`assign`]. Nodes are numbered by their position in [`Domains::order`].
 pub(super) struct Constraints<'a> {
     /// Number of replicas per partition.
     pub(super) replica_count: usize,
     /// The share of each node.
     pub(super) shares: &'a [Share],
-    /// The zone of each node, ascending.
-    pub(super) zones: &'a [u16],
+    pub(super) domains: &'a Domains<'a>,
     /// For each partition, its previous replicas that are still in the cluster.
     pub(super) previous: &'a [Vec<u16>],
 }
@@ -48,10 +51,8 @@ pub(super) fn assign(constraints: &Constraints<'_>) -> Vec<Vec<u16>> {
 /// A vertex of the flow network.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Vertex {
-    Partition(usize),
-    /// Carries the replicas of a partition beyond the first in each zone.
-    Spare(usize),
-    Zone(usize, usize),
+    /// A partition and a failure domain.
+    Domain(usize, usize),
     Node(usize),
     Bonus,
     Sink,
@@ -66,26 +67,30 @@ const MOVE: Distance = 1 << 32;
 const UNREACHABLE: Distance = Distance::MAX;
 
 struct Assignment<'a> {
-    replica_count: usize,
-    /// Number of replicas per partition that must share a zone with another replica.
-    zone_duplicates: usize,
     shares: &'a [Share],
-    zone_of: &'a [u16],
-    /// The nodes of each zone.
-    zones: Vec<std::ops::Range<usize>>,
+    domains: &'a Domains<'a>,
+    /// The zone of each node, as an index of a domain.
+    zone_of: Vec<usize>,
     /// Number of nodes that may round their share up.
     round_up_slots: usize,
 
     replicas: Vec<Vec<u16>>,
     /// [`ASSIGNED`] and [`PREVIOUSLY_ASSIGNED`], indexed by partition and node.
     flags: Vec<u8>,
-    /// Number of replicas, indexed by partition and zone.
-    in_zone: Vec<u8>,
-    /// For each partition, the number of replicas beyond the first in each zone.
-    spares_used: Vec<usize>,
+    /// Indexed by partition and domain.
+    flows: Vec<Flow>,
     loads: Vec<u32>,
     /// Number of nodes above their floor.
     above_floor: usize,
+}
+
+/// The flow of one partition into one domain.
+#[derive(Clone, Copy)]
+struct Flow {
+    /// Number of replicas that the domain has yet to supply.
+    supply: u8,
+    /// Number of replicas that flow in from the parent.
+    inflow: u8,
 }
 
 const ASSIGNED: u8 = 1;
@@ -95,10 +100,10 @@ impl<'a> Assignment<'a> {
     fn new(constraints: &Constraints<'a>) -> Assignment<'a> {
         let partitions = constraints.previous.len();
         let nodes = constraints.shares.len();
-        let zones: Vec<_> = constraints.zones.chunk_by(|one, next| one == next).map(<[u16]>::len).collect();
-        let ends = zones.iter().scan(0, |end, nodes| {
-            *end += nodes;
-            Some(*end - nodes..*end)
+        let domains = constraints.domains;
+        let flows = domains.all.iter().map(|domain| {
+            let supplied_below: usize = domains.all[domain.children.clone()].iter().map(|child| child.min).sum();
+            Flow { supply: u8::try_from(domain.min - supplied_below).expect("N is a u8"), inflow: 0 }
         });
         let floors: usize = constraints.shares.iter().map(|share| share.floor as usize).sum();
         let mut flags = vec![0; partitions * nodes];
@@ -108,16 +113,13 @@ impl<'a> Assignment<'a> {
             }
         }
         Assignment {
-            replica_count: constraints.replica_count,
-            zone_duplicates: constraints.replica_count - constraints.replica_count.min(zones.len()),
             shares: constraints.shares,
-            zone_of: constraints.zones,
-            zones: ends.collect(),
+            domains,
+            zone_of: domains.zones(),
             round_up_slots: partitions * constraints.replica_count - floors,
             replicas: vec![Vec::with_capacity(constraints.replica_count); partitions],
             flags,
-            in_zone: vec![0; partitions * zones.len()],
-            spares_used: vec![0; partitions],
+            flows: flows.collect::<Vec<_>>().repeat(partitions),
             loads: vec![0; nodes],
             above_floor: 0,
         }
@@ -127,25 +129,48 @@ impl<'a> Assignment<'a> {
     fn keep_previous_replicas(&mut self, previous: &[Vec<u16>]) {
         for (partition, nodes) in previous.iter().enumerate() {
             for node in nodes.iter().map(|node| usize::from(*node)) {
-                let zone = self.zone(node);
-                let fits = self.replicas[partition].len() < self.replica_count
-                    && (self.in_zone(partition, zone) == 0 || self.spares_used[partition] < self.zone_duplicates);
-                if fits
-                    && (self.is_below_floor(node)
-                        || (self.may_round_up(node) && self.above_floor < self.round_up_slots))
-                {
-                    self.assign(partition, node);
+                let has_room =
+                    self.is_below_floor(node) || (self.may_round_up(node) && self.above_floor < self.round_up_slots);
+                if has_room && let Some(path) = self.direct_path(partition, node) {
+                    self.augment(&path);
                 }
             }
         }
     }
 
-    fn zone(&self, node: usize) -> usize {
-        usize::from(self.zone_of[node])
+    /// Returns the path to a node from the nearest domain above it that has supply left, unless it is saturated.
+    fn direct_path(&self, partition: usize, node: usize) -> Option<Vec<Vertex>> {
+        let mut path = vec![Vertex::Node(node)];
+        for domain in self.domains.ancestry(self.zone_of[node]) {
+            path.insert(0, Vertex::Domain(partition, domain));
+            if self.flow(partition, domain).supply > 0 {
+                return Some(path);
+            }
+            if !self.accepts_inflow(partition, domain) {
+                break;
+            }
+        }
+        None
     }
 
-    fn in_zone(&self, partition: usize, zone: usize) -> u8 {
-        self.in_zone[partition * self.zones.len() + zone]
+    fn flow(&self, partition: usize, domain: usize) -> Flow {
+        self.flows[partition * self.domains.all.len() + domain]
+    }
+
+    fn flow_mut(&mut self, partition: usize, domain: usize) -> &mut Flow {
+        &mut self.flows[partition * self.domains.all.len() + domain]
+    }
+
+    fn accepts_inflow(&self, partition: usize, domain: usize) -> bool {
+        let bounds = &self.domains.all[domain];
+        bounds.min + usize::from(self.flow(partition, domain).inflow) < bounds.max
+    }
+
+    /// Returns the partitions and domains that have supply left.
+    fn sources(&self) -> Vec<(usize, usize)> {
+        let domains = self.domains.all.len();
+        let indices = (0..self.flows.len()).filter(|&index| self.flows[index].supply > 0);
+        indices.map(|index| (index / domains, index % domains)).collect()
     }
 
     fn flags(&self, partition: usize) -> &[u8] {
@@ -175,10 +200,6 @@ impl<'a> Assignment<'a> {
     }
 
     fn assign(&mut self, partition: usize, node: usize) {
-        let zone = self.zone(node);
-        let in_zone = &mut self.in_zone[partition * self.zones.len() + zone];
-        self.spares_used[partition] += usize::from(*in_zone > 0);
-        *in_zone += 1;
         self.flags[partition * self.loads.len() + node] |= ASSIGNED;
         self.replicas[partition].push(u16::try_from(node).expect("node indices fit in 16 bits"));
         self.above_floor += usize::from(self.loads[node] == self.shares[node].floor);
@@ -186,10 +207,6 @@ impl<'a> Assignment<'a> {
     }
 
     fn unassign(&mut self, partition: usize, node: usize) {
-        let zone = self.zone(node);
-        let in_zone = &mut self.in_zone[partition * self.zones.len() + zone];
-        *in_zone -= 1;
-        self.spares_used[partition] -= usize::from(*in_zone > 0);
         self.flags[partition * self.loads.len() + node] &= !ASSIGNED;
         self.replicas[partition].retain(|replica| usize::from(*replica) != node);
         self.loads[node] -= 1;
@@ -198,21 +215,28 @@ impl<'a> Assignment<'a> {
 
     /// Pushes one unit of flow along an augmenting path.
     fn augment(&mut self, path: &[Vertex]) {
+        if let Some(&Vertex::Domain(partition, source)) = path.first() {
+            self.flow_mut(partition, source).supply -= 1;
+        }
         for steps in path.windows(2) {
             match *steps {
-                [Vertex::Node(node), Vertex::Zone(partition, _)] => self.unassign(partition, node),
-                [Vertex::Zone(partition, _), Vertex::Node(node)] => self.assign(partition, node),
+                [Vertex::Node(node), Vertex::Domain(partition, _)] => self.unassign(partition, node),
+                [Vertex::Domain(partition, _), Vertex::Node(node)] => self.assign(partition, node),
+                // A child has a higher index than its parent.
+                [Vertex::Domain(partition, from), Vertex::Domain(_, to)] if from < to => {
+                    self.flow_mut(partition, to).inflow += 1;
+                }
+                [Vertex::Domain(partition, from), Vertex::Domain(..)] => self.flow_mut(partition, from).inflow -= 1,
                 _ => {}
             }
         }
     }
 }
 
-/// One phase of the search: the distance of each vertex from the incomplete partitions, and the next edge to try.
+/// One phase of the search: the distance of each vertex from the sources, and the next edge to try.
 struct Phase {
     nodes: usize,
-    zones: usize,
-    partitions: usize,
+    domains: usize,
     distance: Vec<Distance>,
     sink_distance: Distance,
     next_edge: Vec<u32>,
@@ -225,8 +249,6 @@ struct Phase {
 impl Phase {
     fn new(assignment: &Assignment<'_>) -> Phase {
         let nodes = assignment.loads.len();
-        let zones = assignment.zones.len();
-        let partitions = assignment.replicas.len();
         let mut held = vec![Vec::new(); nodes];
         for (partition, replicas) in assignment.replicas.iter().enumerate() {
             let partition = u16::try_from(partition).expect("partition numbers fit in 16 bits");
@@ -234,11 +256,10 @@ impl Phase {
                 held[usize::from(node)].push(partition);
             }
         }
-        let vertices = nodes + 1 + partitions * (2 + zones);
+        let vertices = nodes + 1 + assignment.flows.len();
         let mut phase = Phase {
             nodes,
-            zones,
-            partitions,
+            domains: assignment.domains.all.len(),
             distance: vec![UNREACHABLE; vertices],
             sink_distance: UNREACHABLE,
             next_edge: vec![0; vertices],
@@ -246,8 +267,8 @@ impl Phase {
             queue: VecDeque::new(),
             is_queued: vec![false; vertices],
         };
-        for partition in phase.incomplete(assignment) {
-            phase.relax(Vertex::Partition(partition), 0);
+        for (partition, domain) in assignment.sources() {
+            phase.relax(Vertex::Domain(partition, domain), 0);
         }
         while let Some(vertex) = phase.queue.pop_front() {
             let index = phase.index(vertex);
@@ -260,29 +281,20 @@ impl Phase {
     /// Augments along shortest paths until none is left.
     fn augment_all(mut self, assignment: &mut Assignment<'_>) {
         assert!(self.sink_distance < UNREACHABLE, "the shares must admit a complete assignment");
-        for partition in self.incomplete(assignment) {
-            while assignment.replicas[partition].len() < assignment.replica_count
-                && let Some(path) = self.path(assignment, Vertex::Partition(partition))
+        for (partition, domain) in assignment.sources() {
+            while assignment.flow(partition, domain).supply > 0
+                && let Some(path) = self.path(assignment, Vertex::Domain(partition, domain))
             {
                 assignment.augment(&path);
             }
         }
     }
 
-    fn incomplete(&self, assignment: &Assignment<'_>) -> Vec<usize> {
-        (0..self.partitions)
-            .filter(|&partition| assignment.replicas[partition].len() < assignment.replica_count)
-            .collect()
-    }
-
     fn index(&self, vertex: Vertex) -> usize {
-        let first = self.nodes + 1;
         match vertex {
             Vertex::Node(node) => node,
             Vertex::Bonus => self.nodes,
-            Vertex::Partition(partition) => first + partition,
-            Vertex::Spare(partition) => first + self.partitions + partition,
-            Vertex::Zone(partition, zone) => first + 2 * self.partitions + partition * self.zones + zone,
+            Vertex::Domain(partition, domain) => self.nodes + 1 + partition * self.domains + domain,
             Vertex::Sink => unreachable!("no edge leaves `Sink`"),
         }
     }
@@ -305,29 +317,12 @@ impl Phase {
     fn relax_neighbours(&mut self, assignment: &Assignment<'_>, vertex: Vertex, distance: Distance) {
         let next = distance + EDGE;
         match vertex {
-            Vertex::Partition(partition) => {
-                for zone in (0..self.zones).filter(|&zone| assignment.in_zone(partition, zone) == 0) {
-                    self.relax_zone(assignment, partition, zone, next);
-                }
-                if assignment.spares_used[partition] < assignment.zone_duplicates {
-                    self.relax(Vertex::Spare(partition), next);
-                }
-            }
-            Vertex::Spare(partition) => {
-                for zone in 0..self.zones {
-                    self.relax_zone(assignment, partition, zone, next);
-                }
-                if assignment.spares_used[partition] > 0 {
-                    self.relax(Vertex::Partition(partition), next);
-                }
-            }
-            Vertex::Zone(partition, zone) => {
-                self.relax_nodes(assignment, partition, zone, next);
-                if assignment.in_zone(partition, zone) > 0 {
-                    self.relax(Vertex::Partition(partition), next);
-                }
-                if assignment.in_zone(partition, zone) > 1 {
-                    self.relax(Vertex::Spare(partition), next);
+            Vertex::Domain(partition, domain) => {
+                self.relax_below(assignment, partition, domain, next);
+                if let Some(parent) = assignment.domains.all[domain].parent
+                    && assignment.flow(partition, domain).inflow > 0
+                {
+                    self.relax(Vertex::Domain(partition, parent), next);
                 }
             }
             Vertex::Node(node) => {
@@ -338,7 +333,8 @@ impl Phase {
                 }
                 for i in 0..self.held[node].len() {
                     let partition = usize::from(self.held[node][i]);
-                    self.relax(Vertex::Zone(partition, assignment.zone(node)), next - assignment.cost(partition, node));
+                    let zone = Vertex::Domain(partition, assignment.zone_of[node]);
+                    self.relax(zone, next - assignment.cost(partition, node));
                 }
             }
             Vertex::Bonus => {
@@ -353,23 +349,23 @@ impl Phase {
         }
     }
 
-    /// Relaxes a zone vertex. A zone without a replica of the partition leads only to its nodes, so it bypasses the
-    /// queue.
-    fn relax_zone(&mut self, assignment: &Assignment<'_>, partition: usize, zone: usize, distance: Distance) {
-        if assignment.in_zone(partition, zone) > 0 {
-            return self.relax(Vertex::Zone(partition, zone), distance);
+    /// Relaxes the children of a domain, or the nodes of a zone. The children bypass the queue, because going back up
+    /// from them cannot shorten a path.
+    fn relax_below(&mut self, assignment: &Assignment<'_>, partition: usize, domain: usize, distance: Distance) {
+        let domain = &assignment.domains.all[domain];
+        for child in domain.children.clone().filter(|&child| assignment.accepts_inflow(partition, child)) {
+            let index = self.index(Vertex::Domain(partition, child));
+            if distance < self.distance[index] {
+                self.distance[index] = distance;
+                self.relax_below(assignment, partition, child, distance + EDGE);
+            }
         }
-        let index = self.index(Vertex::Zone(partition, zone));
-        if distance < self.distance[index] {
-            self.distance[index] = distance;
-            self.relax_nodes(assignment, partition, zone, distance + EDGE);
-        }
-    }
-
-    fn relax_nodes(&mut self, assignment: &Assignment<'_>, partition: usize, zone: usize, distance: Distance) {
-        let flags = assignment.flags(partition);
-        for node in assignment.zones[zone].clone().filter(|&node| flags[node] & ASSIGNED == 0) {
-            self.relax(Vertex::Node(node), distance + if flags[node] & PREVIOUSLY_ASSIGNED == 0 { MOVE } else { 0 });
+        if domain.children.is_empty() {
+            let flags = assignment.flags(partition);
+            for node in domain.nodes.clone().filter(|&node| flags[node] & ASSIGNED == 0) {
+                let cost = if flags[node] & PREVIOUSLY_ASSIGNED == 0 { MOVE } else { 0 };
+                self.relax(Vertex::Node(node), distance + cost);
+            }
         }
     }
 
@@ -400,30 +396,23 @@ impl Phase {
         let number = number as usize;
         let here = self.distance[self.index(vertex)];
         let (next, is_open, cost) = match vertex {
-            Vertex::Partition(partition) if number < self.zones => {
-                let zone = permuted_index(partition, number, self.zones);
-                (Vertex::Zone(partition, zone), assignment.in_zone(partition, zone) == 0, 0)
-            }
-            Vertex::Partition(partition) if number == self.zones => {
-                (Vertex::Spare(partition), assignment.spares_used[partition] < assignment.zone_duplicates, 0)
-            }
-            Vertex::Spare(partition) if number < self.zones => {
-                (Vertex::Zone(partition, permuted_index(partition, number, self.zones)), true, 0)
-            }
-            Vertex::Spare(partition) if number == self.zones => {
-                (Vertex::Partition(partition), assignment.spares_used[partition] > 0, 0)
-            }
-            Vertex::Zone(partition, zone) => {
-                let nodes = assignment.zones[zone].clone();
-                let replicas = assignment.in_zone(partition, zone);
-                match number.checked_sub(nodes.len()) {
-                    None => {
-                        let node = nodes.start + permuted_index(partition, number, nodes.len());
-                        (Vertex::Node(node), !assignment.holds(partition, node), assignment.cost(partition, node))
+            Vertex::Domain(partition, index) => {
+                let domain = &assignment.domains.all[index];
+                let is_zone = domain.children.is_empty();
+                let below = if is_zone { &domain.nodes } else { &domain.children };
+                if number < below.len() {
+                    let next = below.start + permuted_index(partition, number, below.len());
+                    if is_zone {
+                        (Vertex::Node(next), !assignment.holds(partition, next), assignment.cost(partition, next))
+                    } else {
+                        (Vertex::Domain(partition, next), assignment.accepts_inflow(partition, next), 0)
                     }
-                    Some(0) => (Vertex::Partition(partition), replicas > 0, 0),
-                    Some(1) => (Vertex::Spare(partition), replicas > 1, 0),
-                    Some(_) => return Edge::Exhausted,
+                } else if let Some(parent) = domain.parent
+                    && number == below.len()
+                {
+                    (Vertex::Domain(partition, parent), assignment.flow(partition, index).inflow > 0, 0)
+                } else {
+                    return Edge::Exhausted;
                 }
             }
             Vertex::Node(node) => match number.checked_sub(2) {
@@ -432,7 +421,7 @@ impl Phase {
                 Some(i) => {
                     let Some(&partition) = self.held[node].get(i) else { return Edge::Exhausted };
                     let partition = usize::from(partition);
-                    let zone = Vertex::Zone(partition, assignment.zone(node));
+                    let zone = Vertex::Domain(partition, assignment.zone_of[node]);
                     (zone, assignment.holds(partition, node), -assignment.cost(partition, node))
                 }
             },
@@ -440,7 +429,7 @@ impl Phase {
             Vertex::Bonus if number <= self.nodes => {
                 (Vertex::Node(number - 1), assignment.is_above_floor(number - 1), 0)
             }
-            Vertex::Partition(_) | Vertex::Spare(_) | Vertex::Bonus | Vertex::Sink => return Edge::Exhausted,
+            Vertex::Bonus | Vertex::Sink => return Edge::Exhausted,
         };
         let there = if next == Vertex::Sink { self.sink_distance } else { self.distance[self.index(next)] };
         if is_open && there == here + EDGE + cost { Edge::To(next) } else { Edge::Closed }

@@ -2,14 +2,16 @@
 //! arithmetic is used, so every node gets the same result.
 
 mod assignment;
+pub(super) mod domains;
 mod primary;
 pub(super) mod share;
 
 use sloop_wire::ring::Partition;
 
 use self::assignment::{Constraints, assign};
+use self::domains::Domains;
 use self::primary::balance_primaries;
-use self::share::{Zones, shares};
+use self::share::shares;
 use super::{Layout, LayoutNode, ReplicationConfig};
 
 impl Layout {
@@ -21,17 +23,16 @@ impl Layout {
     pub fn next(&self, mut nodes: Vec<LayoutNode>, replication: ReplicationConfig) -> Layout {
         nodes.sort_by_key(|node| node.id);
         let replica_count = nodes.len().min(usize::from(replication.n));
-        let zones = Zones::new(&nodes);
+        let domains = Domains::new(&nodes, replica_count);
         // The flow network numbers nodes zone by zone. This maps its numbers to indices into `nodes`.
-        let mut order: Vec<usize> = (0..nodes.len()).collect();
-        order.sort_by_key(|&i| zones.zone_of[i]);
+        let order = &domains.order;
 
-        let shares = shares(self.partitions(), replica_count, &nodes, &zones);
+        let shares = shares(self.partitions(), &nodes, &domains);
         let mut replicas = assign(&Constraints {
             replica_count,
             shares: &order.iter().map(|&i| shares[i]).collect::<Vec<_>>(),
-            zones: &order.iter().map(|&i| zones.zone_of[i]).collect::<Vec<_>>(),
-            previous: &self.retained_replicas(&nodes, &order),
+            domains: &domains,
+            previous: &self.retained_replicas(&nodes, order),
         });
         balance_primaries(&mut replicas, nodes.len());
 

@@ -1,15 +1,15 @@
 //! Computes each node's share of the replicas: proportional to its weight, as far as the zone and distinctness
 //! constraints allow.
 //!
-//! Consider P partitions with K replicas each, on nodes in Z zones. A partition spans min(Z, K) zones, so a zone has at
-//! most K - min(Z, K) + 1 of its replicas, and at least one if Z ≤ K. Within these bounds, the K * P replicas are
-//! divided among the zones by weight, and any surplus or deficit is redistributed among the other zones. A zone's share
-//! is divided among its nodes in the same way, with at most one replica of a partition per node. Each node then stores
-//! its share, rounded down or up.
+//! With P partitions of K replicas each, the K * P replicas are divided among the regions by weight, within the bounds
+//! of each region (`domains`), and any surplus or deficit is redistributed among the others. A region's share is
+//! divided among its zones in the same way, and a zone's share among its nodes, with at most one replica of a partition
+//! per node. Each node then stores its share, rounded down or up.
 //!
 //! Such a placement always exists: giving each node share / P of every partition is a fractional flow within all
 //! bounds, and a flow problem with integer bounds that has a fractional solution also has an integral one.
 
+use super::domains::{Domain, Domains, ROOT};
 use crate::ring::LayoutNode;
 
 /// The number of replicas that a node should store.
@@ -28,48 +28,34 @@ struct Fraction {
     denominator: u128,
 }
 
-/// The weight and bounds of a zone or a node.
+/// The weight and bounds of a domain or a node.
 struct Demand {
     weight: u128,
     min: u128,
     max: u128,
 }
 
-/// The zones of a layout, numbered in the order of their names.
-pub(crate) struct Zones {
-    /// The zone number of each node.
-    pub(crate) zone_of: Vec<u16>,
-    pub(crate) count: usize,
-}
-
-impl Zones {
-    pub(crate) fn new(nodes: &[LayoutNode]) -> Zones {
-        let mut names: Vec<&str> = nodes.iter().map(|node| &*node.zone).collect();
-        names.sort_unstable();
-        names.dedup();
-        let number = |node: &LayoutNode| names.binary_search(&&*node.zone).expect("every zone is listed");
-        let zone_of = nodes.iter().map(|node| u16::try_from(number(node)).expect("there are no more zones than nodes"));
-        Zones { zone_of: zone_of.collect(), count: names.len() }
-    }
-}
-
-/// Returns the share of each node, for `replicas` replicas per partition.
-pub(crate) fn shares(partitions: u16, replicas: usize, nodes: &[LayoutNode], zones: &Zones) -> Vec<Share> {
+/// Returns the share of each node, in the order of `nodes`.
+pub(crate) fn shares(partitions: u16, nodes: &[LayoutNode], domains: &Domains<'_>) -> Vec<Share> {
     let partitions = u128::from(partitions);
-    let spread = replicas.min(zones.count);
-    let in_zone = |zone| (0..nodes.len()).filter(move |i| usize::from(zones.zone_of[*i]) == zone);
-    let zone_demands = (0..zones.count).map(|zone| Demand {
-        weight: in_zone(zone).map(|i| u128::from(nodes[i].weight)).sum(),
-        min: if zones.count <= replicas { partitions } else { 0 },
-        max: partitions * in_zone(zone).count().min(replicas - spread + 1) as u128,
-    });
-    let total = Fraction { numerator: partitions * replicas as u128, denominator: 1 };
+    let members = |domain: &Domain<'_>| &domains.order[domain.nodes.clone()];
     let mut shares = vec![Share { floor: 0, ceil: 0 }; nodes.len()];
-    for (zone, part) in spread_by_weight(total, &zone_demands.collect::<Vec<_>>()).into_iter().enumerate() {
-        let demands = in_zone(zone).map(|i| Demand { weight: nodes[i].weight.into(), min: 0, max: partitions });
-        let parts = spread_by_weight(part, &demands.collect::<Vec<_>>());
-        for (i, part) in in_zone(zone).zip(parts) {
-            shares[i] = part.rounded();
+    let mut parts = vec![Fraction { numerator: partitions * domains.all[ROOT].min as u128, denominator: 1 }];
+    for (index, domain) in domains.all.iter().enumerate() {
+        if domain.children.is_empty() {
+            let demand = |&i: &usize| Demand { weight: nodes[i].weight.into(), min: 0, max: partitions };
+            let demands: Vec<_> = members(domain).iter().map(demand).collect();
+            for (&i, part) in members(domain).iter().zip(spread_by_weight(parts[index], &demands)) {
+                shares[i] = part.rounded();
+            }
+        } else {
+            let demands = domains.all[domain.children.clone()].iter().map(|child| Demand {
+                weight: members(child).iter().map(|&i| u128::from(nodes[i].weight)).sum(),
+                min: partitions * child.min as u128,
+                max: partitions * child.max as u128,
+            });
+            // Domains are numbered breadth first, so the children come next in `parts`.
+            parts.extend(spread_by_weight(parts[index], &demands.collect::<Vec<_>>()));
         }
     }
     shares

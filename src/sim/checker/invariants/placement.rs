@@ -1,11 +1,11 @@
-//! Replica placement: every layout gives each partition N distinct replicas, in distinct zones (racks) if there are
-//! enough, and balances the partitions evenly across equivalent nodes. The check is independent of the code that
+//! Replica placement: every layout gives each partition N distinct replicas, spread evenly over regions and
+//! zones, and balances the partitions evenly across equivalent nodes. The check is independent of the code that
 //! computes layouts.
 
 use std::collections::BTreeSet;
 
 use sloop_protocol::ring::Layout;
-use sloop_wire::ring::{LayoutId, Partition};
+use sloop_wire::ring::{LayoutId, Partition, region_of};
 use sloop_wire::types::NodeId;
 
 use super::{CheckResult, Failure, Instant, Invariant, Model, Observation, fail};
@@ -33,14 +33,11 @@ fn check_layout(model: &Model, layout: &Layout) -> CheckResult {
     if layout.partitions() != model.ring.partitions() {
         return fail(format!("layout {:?} has {} partitions", layout.id(), layout.partitions()));
     }
-    let zones: BTreeSet<&str> = layout.nodes().iter().map(|node| &*node.zone).collect();
-    let zone_of = |id: &NodeId| layout.nodes().iter().find(|node| node.id == *id).map(|node| &*node.zone);
     let replica_count = layout.nodes().len().min(layout.replication().n.into());
     for partition in (0..layout.partitions()).map(Partition) {
         let replicas: BTreeSet<NodeId> = layout.replicas(partition).collect();
-        let replica_zones: BTreeSet<&str> = replicas.iter().filter_map(zone_of).collect();
-        if replicas.len() != replica_count || replica_zones.len() < zones.len().min(replica_count) {
-            return fail(format!("{:?} assigns {partition:?} to {replicas:?} in {replica_zones:?}", layout.id()));
+        if replicas.len() != replica_count || !is_even(layout, &replicas) {
+            return fail(format!("{:?} assigns {partition:?} to {replicas:?} of {:?}", layout.id(), layout.nodes()));
         }
     }
     let nodes = layout.nodes();
@@ -53,6 +50,25 @@ fn check_layout(model: &Model, layout: &Layout) -> CheckResult {
         (Some(max), Some(min)) if *max > min + 1 => fail(format!("{:?} is unbalanced: {loads:?}", layout.id())),
         _ => Ok(()),
     }
+}
+
+/// Returns whether no replica could move to a region, or to a zone of its own region, that has two replicas fewer.
+fn is_even(layout: &Layout, replicas: &BTreeSet<NodeId>) -> bool {
+    let zones = |is_replica: bool| {
+        layout.nodes().iter().filter(move |node| replicas.contains(&node.id) == is_replica).map(|node| &*node.zone)
+    };
+    let used: Vec<&str> = zones(true).collect();
+    let in_zone = |zone: &str| used.iter().filter(|other| **other == zone).count();
+    let in_region = |zone: &str| used.iter().filter(|other| region_of(other) == region_of(zone)).count();
+    zones(false).collect::<BTreeSet<_>>().into_iter().all(|to| {
+        used.iter().all(|from| {
+            if region_of(from) == region_of(to) {
+                in_zone(from) <= in_zone(to) + 1
+            } else {
+                in_region(from) <= in_region(to) + 1
+            }
+        })
+    })
 }
 
 #[cfg(test)]
@@ -80,6 +96,7 @@ mod tests {
         assert_eq!(check(["", "", ""], 3, &[0, 1, 2]), Ok(()));
         assert_eq!(check(["a", "a", "b"], 2, &[0, 2]), Ok(()));
         assert!(check(["a", "a", "b"], 2, &[0, 1]).is_err(), "two replicas are in one zone");
+        assert!(check(["eu/a", "eu/b", "us/a"], 2, &[0, 1]).is_err(), "two replicas are in one region");
         assert!(check(["", "", ""], 2, &[0, 1]).is_err(), "one node owns nothing");
     }
 }

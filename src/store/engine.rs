@@ -596,8 +596,14 @@ impl Engine {
     }
 
     /// Returns the size of the WAL that crash recovery would replay, in bytes.
-    pub fn unflushed_log_bytes(&self) -> u64 {
+    fn unflushed_log_bytes(&self) -> u64 {
         self.log_bytes + self.log_bytes_frozen
+    }
+
+    /// Returns an upper bound on the bytes that crash recovery would flush. It can be far below the size of the WAL,
+    /// which also holds padding and overwritten versions.
+    pub fn unflushed_data_bytes(&self) -> u64 {
+        self.unflushed_log_bytes().min(self.unflushed().bytes() + self.memtable.frozen_bytes())
     }
 
     fn flush_hit_full_disk(&self) -> bool {

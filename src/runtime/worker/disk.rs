@@ -66,7 +66,7 @@ impl Worker {
         let WorkerParts { driver, space, activity, cores, .. } = &mut self.parts;
         driver.engine.set_headroom(space.headroom().div_ceil(cores.count.into()));
         driver.engine.set_compaction_pressure(activity.write_pressure());
-        space.record_unflushed_wal(driver.engine.unflushed_log_bytes());
+        space.record_unflushed(driver.engine.unflushed_data_bytes());
     }
 
     /// Returns whether puts are rejected because the disk is full.

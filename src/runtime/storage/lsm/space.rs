@@ -37,7 +37,7 @@ const METADATA_BYTES: u64 = MIB;
 /// The reserve includes this fraction of the store's size for the tombstones of deletes.
 const TOMBSTONE_DIVISOR: u64 = 16;
 
-/// With at least this much free space, the ballast covers only the unflushed part of the WAL. Otherwise it covers all
+/// With at least this much free space, the ballast covers only the unflushed data. Otherwise it covers all WAL
 /// segments, which a burst of writes could fill before the ballast has grown.
 const AMPLE_FREE_BYTES: u64 = 4096 * MIB;
 
@@ -124,8 +124,8 @@ pub struct DiskSpace {
     /// The bytes that puts may still add, as last measured. It starts at 0, so a node that was full stays full after a
     /// restart.
     headroom: AtomicU64,
-    /// The largest unflushed WAL that a shard has had recently, in bytes.
-    peak_wal_bytes: AtomicU64,
+    /// The most unflushed data that a shard has had recently, in bytes.
+    peak_unflushed_bytes: AtomicU64,
     ledger: Mutex<Ledger>,
     /// Read-locked while a flush is writing files that the manifest does not list yet.
     flushes: RwLock<()>,
@@ -182,10 +182,10 @@ impl DiskSpace {
         if self.ballast.is_some() { self.headroom.load(Relaxed) } else { u64::MAX }
     }
 
-    /// Reports the size of a shard's unflushed WAL, which the ballast must cover. Never blocks.
-    pub fn record_unflushed_wal(&self, bytes: u64) {
-        if bytes > self.peak_wal_bytes.load(Relaxed) {
-            self.peak_wal_bytes.fetch_max(bytes, Relaxed);
+    /// Reports how many bytes recovery would have to flush for a shard, which the ballast must cover. Never blocks.
+    pub fn record_unflushed(&self, bytes: u64) {
+        if bytes > self.peak_unflushed_bytes.load(Relaxed) {
+            self.peak_unflushed_bytes.fetch_max(bytes, Relaxed);
         }
     }
 
@@ -313,8 +313,8 @@ impl Lsm {
     fn adjust_ballast(&self) {
         let Some(ballast) = &self.space.ballast else { return };
         // Let the peak decay slowly, so that the ballast does not shrink after every flush.
-        let peak = self.space.peak_wal_bytes.load(Relaxed);
-        self.space.peak_wal_bytes.fetch_sub(peak / 8, Relaxed);
+        let peak = self.space.peak_unflushed_bytes.load(Relaxed);
+        self.space.peak_unflushed_bytes.fetch_sub(peak / 8, Relaxed);
         let result = if free_bytes(&self.path) >= AMPLE_FREE_BYTES {
             ballast.adjust(u64::from(ballast.cores) * (2 * peak).max(FLOOR_BYTES_PER_CORE).next_power_of_two())
         } else if let Ok(_no_flushes) = self.space.flushes.try_write()

@@ -15,6 +15,7 @@ use sloop_wire::{decode_response, encode_request};
 use crate::cluster::Env;
 use crate::coverage::CoveragePoint;
 use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, NodeIndex};
+use crate::regions::LARGE_VALUE_BYTES;
 use crate::rng::SimRng;
 use crate::trace_format;
 
@@ -262,7 +263,7 @@ impl Clients {
             };
             Request::Delete(Delete { key, mode, operation, options })
         } else {
-            let size = if env.rng.per_mille(20) { 3_000 } else { env.rng.below(60) };
+            let size = random_value_size(env);
             let mut bytes = self.last_value.to_string().into_bytes();
             bytes.resize(bytes.len() + usize::try_from(size).expect("small"), b'.');
             let value = Value::new(bytes).expect("a small value");
@@ -402,6 +403,16 @@ fn on_reply(env: &mut Env, caller: CallId, outcome: &Result<Outcome, CoveragePoi
 fn as_retry(mut request: Request) -> Request {
     request.options_mut().expect("a write has request options").retry = true;
     request
+}
+
+fn random_value_size(env: &mut Env) -> u64 {
+    if env.config.regions.is_some_and(|regions| env.rng.per_mille(regions.large_values)) {
+        LARGE_VALUE_BYTES
+    } else if env.rng.per_mille(20) {
+        3_000
+    } else {
+        env.rng.below(60)
+    }
 }
 
 fn random_options(env: &mut Env, is_write: bool) -> RequestOptions {

@@ -63,6 +63,7 @@ points! {
         CutOneWay "link cut in one direction",
         CutTwoWays "link cut in both directions",
         Isolated "node cut off",
+        RegionCut "region cut off",
         SlowLink "slow link",
         FullLink "full link",
         Reset "connections reset",

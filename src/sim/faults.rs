@@ -148,6 +148,10 @@ impl Faults<'_> {
 
     fn inject_network_fault(&mut self) {
         let Some((node, peer)) = self.random_node_pair() else { return };
+        if self.cluster.env.config.regions.is_some() && self.cluster.env.rng.per_mille(200) {
+            let links = self.cluster.links_of_region(node);
+            return self.cut(links, node, CoveragePoint::RegionCut);
+        }
         match self.cluster.env.rng.below(10) {
             0 | 1 => self.cut(vec![(node, peer)], node, CoveragePoint::CutOneWay),
             2 | 3 => self.cut(vec![(node, peer), (peer, node)], node, CoveragePoint::CutTwoWays),

@@ -23,7 +23,8 @@
 //! seed.
 
 mod event;
-pub mod rng;
+pub mod regions;
+mod rng;
 pub mod coverage;
 pub mod trace;
 mod run_config;

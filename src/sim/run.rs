@@ -57,6 +57,9 @@ const CALLS_PER_START: u64 = 20;
 /// killed.
 const IMAGE_AGE: Duration = Duration::from_secs(3);
 
+/// Round trips by which that age grows between regions, where gossip is slower.
+const IMAGE_AGE_RTTS: u32 = 20;
+
 /// Time between killing a node and starting it from an image, long enough for all its packets to arrive.
 const RESTORE_TIME: Duration = Duration::from_millis(200);
 
@@ -251,12 +254,12 @@ fn restart_from_image(world: &mut World) -> Result<(), LivenessFailure> {
     let has_written = world.cluster.env.checker.model.nodes[index].data != data_before;
     let is_old = world.cluster.env.rng.per_mille(500);
     if is_old {
-        world.run(IMAGE_AGE);
+        world.run(IMAGE_AGE + IMAGE_AGE_RTTS * world.cluster.env.config.max_rtt());
     }
     world.cluster.start_fault(index, CoveragePoint::OldImage);
     world.cluster.kill(index, false);
     // The end of an earlier fault may start the node meanwhile.
-    if !world.run(RESTORE_TIME) || world.cluster.nodes[index].is_running() {
+    if !world.run(RESTORE_TIME + world.cluster.env.config.max_rtt()) || world.cluster.nodes[index].is_running() {
         return quiesce(world);
     }
     let mut peers = world.cluster.nodes.iter().filter_map(|node| node.cluster_state());
@@ -363,7 +366,7 @@ pub(super) fn has_one_layout(world: &World) -> bool {
 /// Waits, after all faults have ended, until the cluster is quiescent, and then checks the invariants of that state.
 fn quiesce(world: &mut World) -> Result<(), LivenessFailure> {
     world.operator.wake(&mut world.cluster.env);
-    let _reconnected = world.wait(RECONNECT_TIME, |_| false);
+    let _reconnected = world.wait(RECONNECT_TIME + 3 * world.cluster.env.config.max_rtt(), |_| false);
     let finished = world.wait(QUIESCENCE_TIMEOUT, |world| world.clients.are_done() && world.operator.is_done());
     require_finished(world, finished, || format!("requests or admin commands did not finish: {:?}", world.operator))?;
     let agreed = world.wait(QUIESCENCE_TIMEOUT, has_one_layout);

@@ -12,6 +12,7 @@ use sloop_store::wal::log::WalConfig;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::ClusterId;
 
+use crate::regions::Regions;
 use crate::rng::SimRng;
 
 /// Maximum clock drift in parts per million: twenty times the rate at which the kernel slews a clock.
@@ -38,13 +39,15 @@ pub enum Scenario {
     Deletes,
     /// All kinds of faults in a run of only a few requests.
     Small,
+    /// Like the default, with the nodes in two or three regions.
+    Regions,
 }
 
 impl Scenario {
     /// All scenarios, in the order of the documentation.
     pub const ALL: &[Scenario] = {
-        use Scenario::{Calm, Changes, Default, Deletes, Disks, Five, Network, Processes, Small};
-        &[Default, Five, Calm, Network, Disks, Processes, Changes, Deletes, Small]
+        use Scenario::{Calm, Changes, Default, Deletes, Disks, Five, Network, Processes, Regions, Small};
+        &[Default, Five, Calm, Network, Disks, Processes, Changes, Deletes, Small, Regions]
     };
 
     /// Returns the name of the scenario on the command line.
@@ -59,6 +62,7 @@ impl Scenario {
             Scenario::Changes => "changes",
             Scenario::Deletes => "deletes",
             Scenario::Small => "small",
+            Scenario::Regions => "regions",
         }
     }
 }
@@ -85,6 +89,17 @@ pub(crate) const DEDUP_CAPACITY: u32 = 65_536;
 pub(crate) const MIN_LARGE_SET_BYTES: usize = 112;
 
 impl StoreSizes {
+    /// Makes room for values of up to a megabyte.
+    pub(crate) fn for_large_values(self) -> StoreSizes {
+        StoreSizes {
+            max_memtable_bytes: 64 << 20,
+            max_queue_bytes: 16 << 20,
+            max_log_bytes: 16 << 20,
+            max_segment_bytes: 4 << 20,
+            ..self
+        }
+    }
+
     pub(crate) fn engine_config(self, id: LogId, ring: Ring, seed: u64) -> EngineConfig {
         let retry_delay = Duration::from_millis(50);
         EngineConfig {
@@ -145,6 +160,8 @@ pub(crate) struct RunConfig {
     pub auto_join: bool,
     /// Minimum one-way network latency. The maximum is twice as long.
     pub network_latency: Duration,
+    /// The regions, or `None` if all nodes are on one site.
+    pub regions: Option<Regions>,
     /// Minimum fsync latency. The maximum is twice as long.
     pub fsync_latency: Duration,
     /// Maximum latency of a read from the LSM tree.
@@ -200,6 +217,7 @@ impl RunConfig {
             cores: rng.pick(&[1, 1, 2, 3]),
             auto_join: rng.per_mille(300),
             network_latency: Duration::from_micros(rng.between(50, 400)),
+            regions: None,
             fsync_latency: Duration::from_micros(rng.between(100, 1_500)),
             read_latency: Duration::from_micros(rng.between(20, 3_000)),
             store: StoreSizes {
@@ -270,6 +288,7 @@ impl RunConfig {
                 self.tombstone_grace = Duration::from_secs(3);
             }
             Scenario::Small => self.shrink(rng),
+            Scenario::Regions => self.spread_over_regions(rng),
         }
     }
 
@@ -299,6 +318,24 @@ impl RunConfig {
         self.rounds = 1;
         self.think_time = Duration::from_millis(20);
         self.fault_interval = Duration::from_millis(20);
+    }
+
+    /// Puts the nodes in regions. Requests then take far longer, so there are fewer, and the faults are further apart.
+    fn spread_over_regions(&mut self, rng: &mut SimRng) {
+        let regions = Regions::draw(rng);
+        self.regions = Some(regions);
+        self.nodes = self.nodes.max(regions.count);
+        self.calls /= 3;
+        self.fault_interval *= 10;
+        if regions.large_values > 0 {
+            self.store = self.store.for_large_values();
+        }
+        self.draw_faults(rng);
+    }
+
+    /// Returns the longest round trip between two regions, or zero on one site.
+    pub(crate) fn max_rtt(&self) -> Duration {
+        self.regions.map_or(Duration::ZERO, |regions| regions.max_rtt())
     }
 
     /// Draws the latency of a read from the LSM tree.

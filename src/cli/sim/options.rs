@@ -34,7 +34,7 @@ pub(crate) struct Sim {
     /// keep starting new seeds for this long, such as 10m
     #[argh(option)]
     duration: Option<String>,
-    /// scenario to simulate instead of the default: five, calm, network, disks, processes, changes, deletes or small
+    /// scenario instead of the default: five, calm, network, disks, processes, changes, deletes, small or regions
     #[argh(option)]
     scenario: Option<String>,
     /// number of seeds to run in parallel (default: one per CPU)

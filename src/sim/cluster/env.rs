@@ -23,6 +23,9 @@ const CLOCK_TOLERANCE_MS: u64 = 100;
 /// Time after a fault by which every node has probed all others, and so has measured their clock skew.
 const CLOCK_SYNC_TIME: Duration = Duration::from_secs(10);
 
+/// Round trips by which that time grows between regions, where probes are less frequent.
+const CLOCK_SYNC_RTTS: u32 = 50;
+
 /// The state of a node that the simulated network needs.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
@@ -82,6 +85,10 @@ pub(crate) struct Env {
     pub trace: Trace,
     /// Peer requests without a response, by receiver.
     pub in_flight: BTreeMap<NodeIndex, BTreeMap<TicketId, ReplyTo>>,
+    /// For each pair of regions, when the link will have carried all bulk messages so far.
+    pub bulk_sent_at: BTreeMap<(usize, usize), Instant>,
+    /// Total size of the peer requests and responses between regions.
+    pub bytes_between_regions: u64,
     /// The result of each admin command.
     pub command_results: BTreeMap<CommandId, Result<(), CommandError>>,
     /// Pending events, ordered by time and then by sequence number.
@@ -103,6 +110,8 @@ impl Env {
             coverage: Coverage::default(),
             trace,
             in_flight: BTreeMap::new(),
+            bulk_sent_at: BTreeMap::new(),
+            bytes_between_regions: 0,
             command_results: BTreeMap::new(),
             queue: BTreeMap::new(),
             last_sequence: 0,
@@ -147,7 +156,7 @@ impl Env {
     /// median, because a node forgets those clocks when it restarts.
     pub(crate) fn cluster_time(&self) -> Option<WallTime> {
         let model = &self.checker.model;
-        let is_past = |time: Instant| time + CLOCK_SYNC_TIME < self.now;
+        let is_past = |time: Instant| time + CLOCK_SYNC_TIME + CLOCK_SYNC_RTTS * self.config.max_rtt() < self.now;
         if !is_past(model.changed_at) || !model.nodes.iter().all(|node| is_past(node.last_fault_at) && !node.is_paused)
         {
             return None;

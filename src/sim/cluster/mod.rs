@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   env        virtual time, randomness, the event queue, the checker and the trace
-//!   network    message latency, loss, duplication and partitions
+//!   network    message latency, bandwidth, loss, duplication and partitions
 //!   clock      the clocks of a node, which drift and jump
 //!   node       a disk, and a process while the node is running
 //!     worker     one shard and its storage engine, with events in place of `runtime`
@@ -148,6 +148,14 @@ impl Cluster {
         self.record_fault(index);
         let now = self.env.now;
         self.env.checker.model.slow = if lag.is_zero() { None } else { Some((index, now)) };
+    }
+
+    /// Returns the links into and out of a node's region.
+    pub(super) fn links_of_region(&self, node: NodeIndex) -> Vec<(NodeIndex, NodeIndex)> {
+        let region_of = |index| self.env.config.regions.map(|regions| regions.region_of(index));
+        let (inside, outside): (Vec<_>, Vec<_>) =
+            (0..self.nodes.len()).partition(|index| region_of(*index) == region_of(node));
+        inside.iter().flat_map(|&near| outside.iter().flat_map(move |&far| [(near, far), (far, near)])).collect()
     }
 
     pub(super) fn start_fault(&mut self, index: NodeIndex, fault: CoveragePoint) {

@@ -1,9 +1,10 @@
-//! The simulated network: latency, loss and duplication of messages, and when a sender detects a loss.
+//! The simulated network: latency, bandwidth, loss and duplication of messages, and when a sender detects a loss.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_protocol::ids::PeerRequestId;
+use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
 use sloop_protocol::membership::Transport;
 use sloop_protocol::peer::RpcError;
 use sloop_wire::types::CoreId;
@@ -14,6 +15,9 @@ use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex, ReplyTo,
 
 /// Minimum and maximum time until a node detects a dead connection.
 const DETECTION_TIME: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(4));
+
+/// Round trips that it takes to open a connection.
+const HANDSHAKE_RTTS: u32 = 2;
 
 impl Env {
     /// Sends a request to a peer. Returns an error if the peer is down or the connection is congested. Only a
@@ -43,7 +47,7 @@ impl Env {
             return None;
         }
         self.in_flight.entry(node).or_default().insert(ticket, reply_to);
-        let delay = self.delay(from.node, node);
+        let delay = self.delay(from.node, node) + self.transmit(from.node, node, frame.len());
         if self.rng.per_mille(self.network.duplicate_per_mille) && repeatable {
             self.coverage.hit(CoveragePoint::Duplicated);
             let duplicate = ReplyTo { ticket: self.next_ticket(), ..reply_to };
@@ -64,7 +68,7 @@ impl Env {
         if self.is_lost(from, reply_to.addr.node) {
             return self.detect_loss(reply_to.addr, from, reply_to.request);
         }
-        let delay = self.delay(from, reply_to.addr.node);
+        let delay = self.delay(from, reply_to.addr.node) + self.transmit(from, reply_to.addr.node, frame.len());
         let event = CoreEvent::PeerResponse { request: reply_to.request, response: Ok(frame) };
         self.schedule(delay, Event::Core(reply_to.addr, event));
     }
@@ -92,6 +96,7 @@ impl Env {
             }
             for core in (0..self.endpoints[from].cores.count).map(CoreId) {
                 let delay = self.rng.duration(Duration::from_millis(1), Duration::from_millis(60));
+                let delay = delay + HANDSHAKE_RTTS * self.rtt(from, to);
                 self.schedule(delay, Event::Core(CoreAddr { node: from, pid, core }, CoreEvent::PeerConnected(id)));
             }
         }
@@ -136,8 +141,30 @@ impl Env {
         self.fail_request(reply_to, peer, request, wait);
     }
 
+    fn rtt(&self, one: NodeIndex, other: NodeIndex) -> Duration {
+        self.config.regions.map_or(Duration::ZERO, |regions| regions.rtt(one, other))
+    }
+
+    /// Returns how long it takes until a message has left its region. Large messages queue behind each other, and small
+    /// ones pass them on a connection of their own.
+    fn transmit(&mut self, from: NodeIndex, to: NodeIndex, bytes: usize) -> Duration {
+        let Some(regions) = self.config.regions else { return Duration::ZERO };
+        let link = (regions.region_of(from), regions.region_of(to));
+        if link.0 == link.1 {
+            return Duration::ZERO;
+        }
+        self.bytes_between_regions += bytes as u64;
+        let time = regions.transmission_time(bytes as u64);
+        if bytes <= MIN_LARGE_SET_BYTES {
+            return time;
+        }
+        let sent_at = self.bulk_sent_at.entry(link).or_default();
+        *sent_at = self.now.max(*sent_at) + time;
+        sent_at.since(self.now)
+    }
+
     fn delay(&mut self, from: NodeIndex, to: NodeIndex) -> Duration {
-        let mut delay = self.network_latency() + self.endpoints[to].extra_latency;
+        let mut delay = self.network_latency() + self.rtt(from, to) / 2 + self.endpoints[to].extra_latency;
         if let Some(slow) = self.network.slow.get(&(from, to)) {
             delay += *slow;
         }

@@ -38,6 +38,8 @@ pub(crate) struct SimNode {
     pub(super) index: NodeIndex,
     pub name: String,
     pub cores: ShardMap,
+    /// The zone that the node is started with.
+    zone: Option<&'static str>,
     /// The id of its data directory.
     pub data_dir_id: u128,
     boot_count: u64,
@@ -76,6 +78,7 @@ impl SimNode {
             index,
             name: name.to_owned(),
             cores,
+            zone: env.config.regions.map(|regions| regions.zone_of(index)),
             data_dir_id: u128::from(env.rng.next_u64()),
             boot_count: 0,
             boot_id: 0,
@@ -105,7 +108,9 @@ impl SimNode {
 
     /// Returns the node as a candidate for bootstrapping a cluster.
     pub(crate) fn candidate(&self) -> Candidate {
-        Candidate::new(MemberRecord::staged(self.name.as_str().into(), 0, self.data_dir_id, self.boot_info(0)))
+        let mut record = MemberRecord::staged(self.name.as_str().into(), 0, self.data_dir_id, self.boot_info(0));
+        record.zone.value = self.zone.unwrap_or_default().into();
+        Candidate::new(record)
     }
 
     /// Joins a cluster, given the cluster state from one of its members. Returns `None` if another node has the same
@@ -293,7 +298,7 @@ impl SimNode {
             name: self.name.as_str().into(),
             data_dir_id: self.data_dir_id,
             boot: self.boot_info(self.boot_count),
-            zone: None,
+            zone: self.zone.map(Arc::from),
             weight: None,
             persisted: self.persisted.clone(),
             replication: env.config.replication,

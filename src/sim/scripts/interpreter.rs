@@ -12,6 +12,7 @@ use sloop_wire::types::{Key, OperationId, Value};
 use super::transcript::Transcript;
 use crate::cluster::{NetworkFaults, PauseScope};
 use crate::event::{Event, MembersEvent, NodeIndex};
+use crate::regions::{MBIT, Regions};
 use crate::run::{form_cluster, has_one_layout, pending_work};
 use crate::run_config::{RunConfig, StoreSizes};
 use crate::trace::Trace;
@@ -20,6 +21,9 @@ use crate::{Scenario, SimRng, trace_format};
 
 /// Time for all effects of a request or an admin command to play out.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
+
+/// Round trips between regions after which the nodes of a new cluster have measured their distances.
+const MEASURING_RTTS: u32 = 100;
 
 /// Polling interval for conditions. Every state that a script waits for lasts longer than this.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
@@ -59,7 +63,7 @@ impl Script {
         let partition = Ring::new(config.partitions).partition(&key(TRACED_KEY));
         let mut world = World::new(rng, config, Trace::on());
         form_cluster(&mut world).unwrap_or_else(|(_, reason)| panic!("{reason}"));
-        world.run(SETTLE_TIME);
+        world.run(SETTLE_TIME + MEASURING_RTTS * world.cluster.env.config.max_rtt());
         let transcript = Transcript::new(world.cluster.env.trace.lines().len(), partition);
         let mut script = Script { world, transcript, names: Vec::new(), admin_commands: 0 };
         let replicas = script.replicas();
@@ -160,6 +164,10 @@ impl Script {
                 let back = links.iter().map(|&(from, to)| (to, from));
                 self.world.cluster.env.network.cut.extend(links.iter().copied().chain(back));
             }
+            ["cut", "the", "region", "of", node] => self.each(&[node], |world, index| {
+                let links = world.cluster.links_of_region(index);
+                world.cluster.env.network.cut.extend(links);
+            }),
             ["clog", node, "to", others @ ..] => {
                 let links = self.links(node, others);
                 self.world.cluster.env.network.congested.extend(links);
@@ -208,7 +216,11 @@ impl Script {
             "get" => Request::Get(Get { key, options, after: None }),
             "delete" => Request::Delete(Delete { key, mode, operation, options }),
             _ => {
-                let value = Value::new(words[2].as_bytes().to_vec()).expect("a short value");
+                let mut value = words[2].as_bytes().to_vec();
+                if let Some(kib) = words.iter().find_map(|word| word.strip_prefix("kib=")) {
+                    value.resize(1_024 * kib.parse::<usize>().expect("a number"), b'.');
+                }
+                let value = Value::new(value).expect("a valid size");
                 Request::Put(Put { key, value, mode, operation, options })
             }
         };
@@ -345,7 +357,18 @@ fn config(settings: &[&str]) -> RunConfig {
     let time = |name: &str, default: Duration| setting(name).map_or(default, duration);
     let ms = Duration::from_millis;
     let calm = RunConfig::draw(Scenario::Calm, &mut SimRng::new(1));
+    let regions = setting("rtt").map(|rtts| {
+        let rtts: Vec<Duration> = rtts.split(',').map(duration).collect();
+        Regions {
+            count: number("regions", 3).into(),
+            rtts: std::array::from_fn(|i| rtts[i % rtts.len()]),
+            bytes_per_second: setting("mbit").map_or(1_000, |mbit| mbit.parse().expect("a number")) * MBIT,
+            large_values: 0,
+        }
+    });
+    let store = StoreSizes { max_queue_bytes: 2 << 20, max_memtable_bytes: 4 << 20, ..calm.store };
     RunConfig {
+        regions,
         partitions: setting("partitions").map_or(8, |number| number.parse().expect("a number")),
         replication: ReplicationConfig { n: number("n", 3), r: number("r", 2), w: number("w", 2) },
         nodes: number("nodes", 3).into(),
@@ -360,7 +383,7 @@ fn config(settings: &[&str]) -> RunConfig {
         max_hints_bytes: setting("hint-bytes").map_or(calm.max_hints_bytes, |bytes| bytes.parse().expect("a number")),
         tombstone_grace: time("grace", TOMBSTONE_GRACE),
         background_rate: setting("rate").map_or(1024 * 1024, |number| number.parse().expect("a number")),
-        store: StoreSizes { max_queue_bytes: 2 << 20, max_memtable_bytes: 4 << 20, ..calm.store },
+        store: if regions.is_some() { store.for_large_values() } else { store },
         clients: CLIENTS,
         ..calm
     }
@@ -381,7 +404,7 @@ fn assert_known_options(mut words: &[&str]) {
             [] => return,
             ["at" | "by" | "op", _, rest @ ..] | ["in", "context", rest @ ..] => rest,
             ["if-unchanged" | "if-absent" | "as-sibling" | "strict" | "retry", rest @ ..] => rest,
-            [word, rest @ ..] if ["q=", "ms=", "ttl="].iter().any(|name| word.starts_with(name)) => rest,
+            [word, rest @ ..] if ["q=", "ms=", "ttl=", "kib="].iter().any(|name| word.starts_with(name)) => rest,
             [word, ..] => panic!("unknown option: {word}"),
         };
     }

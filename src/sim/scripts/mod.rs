@@ -6,8 +6,9 @@
 //! # What the script shows.
 //! cluster nodes=4               first command; also n=3 r=2 w=2, grace=3s (for tombstones), anti-entropy=1s,
 //!                               hints=off (except for hints that count towards W), hint-bytes=N
+//! cluster rtt=80ms,180ms,240ms  regions a, b and c, with round trips a-b, a-c and b-c; also regions=2, mbit=50
 //! > put k 1 at replica1         also: as-sibling / in context, if-absent / if-unchanged, ttl=8s, op ID,
-//!                               retry, strict, q=2, ms=50, by ann
+//!                               retry, strict, q=2, ms=50, kib=1024 (pads the value), by ann
 //! > get k at replica2 -> found 1    the reply must contain these words
 //! > delete k at replica1
 //! > put k 1 at replica1 async   the script does not wait for the reply
@@ -15,6 +16,7 @@
 //! > kill replica2 replica3 / stop replica2 replica3 / start replica2 replica3
 //! > pause replica2 / pause the membership of replica2 / resume replica2
 //! > cut replica1 from replica2 replica3 / clog replica1 to replica2 / slow replica1 to replica2 by 1s / heal
+//! > cut the region of replica1
 //! > lose the disk of replica2 / fill the disk of replica2 / corrupt k at replica2
 //! > clock of replica1 is 3600s ahead
 //! > join new1 by replica1       a node joins through a member

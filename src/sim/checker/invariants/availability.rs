@@ -13,6 +13,13 @@ const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// Minimum timeout of a checked request. A shorter timeout may leave no time to send a hedge or try a fallback node.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Round trips between regions by which the quiet period grows, because the failure detector slows down with distance.
+const QUIET_RTTS: u32 = 20;
+
+/// Round trips between regions by which the minimum timeout grows. A write may be forwarded twice, and each coordinator
+/// may read before it writes, write in two rounds, and wait for a fallback.
+const TIMEOUT_RTTS: u32 = 10;
+
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied { call, outcome: Err(failure) } = observation else { return Ok(()) };
     match failure {
@@ -36,18 +43,20 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
         return Ok(());
     }
     let is_read = matches!(request, Request::Get(_) | Request::ListKeys(_));
-    let is_checked = request.timeout() >= MIN_TIMEOUT && (is_read || !request.options().strict);
-    let is_settled = !model.is_changing() && model.changed_at + QUIET_PERIOD < call.started_at;
+    let rtt = model.config.max_rtt();
+    let quiet_period = QUIET_PERIOD + QUIET_RTTS * rtt;
+    let is_checked = request.timeout() >= MIN_TIMEOUT + TIMEOUT_RTTS * rtt && (is_read || !request.options().strict);
+    let is_settled = !model.is_changing() && model.changed_at + quiet_period < call.started_at;
     if !is_checked || !is_settled {
         return Ok(());
     }
     let Some(view) = &node.view else { return Ok(()) };
-    if !node.is_healthy_since(call.started_at, QUIET_PERIOD) {
+    if !node.is_healthy_since(call.started_at, quiet_period) {
         return Ok(());
     }
     let partition = request.partition(model.ring);
     let replicas = view.layout.replicas(partition).filter(|replica| view.has_data(&view.layout, *replica));
-    let is_healthy = |index: &usize| model.nodes[*index].is_healthy_since(call.started_at, QUIET_PERIOD);
+    let is_healthy = |index: &usize| model.nodes[*index].is_healthy_since(call.started_at, quiet_period);
     let healthy: Vec<usize> = replicas.filter_map(|replica| model.index_of(replica)).filter(is_healthy).collect();
     // A write may need more than W replicas: if it was forwarded twice, it is a retry, which first asks N + 1 - W
     // replicas about the earlier attempt, and a delete starts with a read from R replicas.

@@ -18,6 +18,9 @@ use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, Observation
 /// After a pause this long, all responses from healthy peers have arrived.
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 
+/// Round trips between regions that a forwarded request may take: one to its coordinator, a read and two writes.
+const FORWARD_RTTS: u32 = 4;
+
 /// Delayed requests can be in flight for this long after the end of a fault.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
@@ -33,7 +36,8 @@ impl Hedges {
         let paused_at = model.nodes[node].last_fault_at;
         let mut others = model.nodes.iter().enumerate().filter(|(index, other)| *index != node && !other.is_removed);
         let is_quiet = others.all(|(_, other)| other.is_healthy_since(paused_at, QUIET_PERIOD));
-        if now.since(paused_at) > MIN_PAUSE && is_quiet && !model.is_changing() {
+        if now.since(paused_at) > MIN_PAUSE + FORWARD_RTTS * model.config.max_rtt() && is_quiet && !model.is_changing()
+        {
             self.resumed.insert((node, core), (now, stats.hedges));
         }
     }
@@ -92,7 +96,7 @@ struct Suspect {
 /// Returns the maximum latency of a read from healthy replicas, including one hedge.
 fn max_read_latency(config: &RunConfig) -> Duration {
     // The client's round trip, a local read, a peer request, the hedge delay and a second peer request.
-    let healthy = 10 * config.network_latency + 3 * config.read_latency;
+    let healthy = 10 * config.network_latency + 3 * config.read_latency + 3 * config.max_rtt() / 2;
     2 * DEFAULT_HEDGE_DELAY + 2 * healthy
 }
 
@@ -105,8 +109,9 @@ impl SlowNodeIsolation {
         // A read from all replicas needs the slow one.
         let needs_all = usize::from(get.options.quorum.max(view.layout.replication().r)) == view.layout.replica_count();
         let latency = now.since(call.started_at);
+        let detected_at = since + DETECTION_TIME + 2 * model.config.max_rtt();
         let is_fast = latency <= max_read_latency(&model.config);
-        if !is_replica || needs_all || get.after.is_some() || call.started_at < since + DETECTION_TIME || is_fast {
+        if !is_replica || needs_all || get.after.is_some() || call.started_at < detected_at || is_fast {
             return;
         }
         self.suspect = Some(Suspect {

@@ -211,7 +211,7 @@ impl DivergenceAge {
                 differing_leaves(model, shard_id.0, pair).into_iter().filter_map(since).collect();
             let age = differing.values().min().map_or(Duration::ZERO, |since| now.since(*since));
             if let Some(reported) = reported.get(&pair)
-                && *reported + TOLERANCE + age / DRIFT_ONE_IN < age
+                && *reported + TOLERANCE + model.config.max_rtt() + age / DRIFT_ONE_IN < age
             {
                 let ((partition, replica), node) = (pair, shard_id.0);
                 return fail(format!(

@@ -521,8 +521,8 @@ mod tests {
     #[test]
     fn unknown_record_kind_is_reported() {
         let mut bytes = Vec::new();
-        put_record(&mut bytes, SALT, Lsn(1), 8, |out| out.extend_from_slice(b"\x01\x00k"));
+        put_record(&mut bytes, SALT, Lsn(1), 99, |out| out.extend_from_slice(b"\x01\x00k"));
         let raw = RawRecord::read(&bytes.into(), 0, SALT).unwrap();
-        assert_eq!(raw.decode().unwrap_err().to_string(), "record kind: unknown tag 8");
+        assert_eq!(raw.decode().unwrap_err().to_string(), "record kind: unknown tag 99");
     }
 }

@@ -136,6 +136,8 @@ pub struct MemberStatus {
     pub holds_data: Option<bool>,
     /// How far the node's wall clock is ahead of the responding node's, or null if unknown.
     pub clock_offset_ms: Option<i64>,
+    /// Network round-trip time from the responding node, or null while the node is down. 0 within one site.
+    pub rtt_ms: Option<u64>,
     #[serde(flatten)]
     pub stats: MemberStats,
 }

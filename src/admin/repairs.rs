@@ -100,7 +100,7 @@ impl From<repair::RepairState> for RepairState {
     fn from(state: repair::RepairState) -> RepairState {
         match state {
             repair::RepairState::Running => RepairState::Running,
-            repair::RepairState::Waiting => RepairState::Waiting,
+            repair::RepairState::Waiting | repair::RepairState::Deferred => RepairState::Waiting,
             repair::RepairState::Throttled => RepairState::Throttled,
             repair::RepairState::Unconfirmed => RepairState::Unconfirmed,
             repair::RepairState::Paused => RepairState::Paused,

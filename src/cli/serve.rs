@@ -405,7 +405,13 @@ async fn wait_for_links(context: &NodeContext) {
             sleep(CONNECT_POLL_INTERVAL).await;
         }
     };
-    if timeout(PEER_CONNECT_TIMEOUT, linked).await.is_err() {
+    let mut linked = std::pin::pin!(linked);
+    if timeout(PEER_CONNECT_TIMEOUT, &mut linked).await.is_ok() {
+        return;
+    }
+    // Gossip has measured the round trips by now. A connection takes four of them with TLS.
+    let rtt = context.snapshot.borrow().view.as_ref().map_or(Duration::ZERO, |view| view.max_rtt());
+    if timeout(4 * rtt, linked).await.is_err() {
         tracing::warn!("serving, but some nodes cannot be reached: see `sloop cluster status`");
     }
 }

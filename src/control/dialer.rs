@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use sloop_protocol::ring::MAX_RTT;
 use sloop_runtime::net::dial::{DialRequest, Dialed};
 use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::handshake::ConnectionKind;
@@ -28,8 +29,11 @@ const MAX_DIALS: usize = 64;
 /// worker's own timeout for the request is 10 s.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Timeout for connecting and, separately, for the handshake.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for connecting: 1 s plus the longest supported round trip, since the actual one may not be known yet.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1).saturating_add(MAX_RTT);
+
+/// Timeout for the handshake, which takes three round trips with TLS.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1).saturating_add(MAX_RTT.saturating_mul(3));
 
 /// Opens this node's outbound peer connections.
 #[derive(Clone)]
@@ -71,11 +75,11 @@ impl Dialer {
     }
 
     async fn dial(&self, request: &DialRequest) -> Result<Dialed, ConnectionError> {
-        let socket = with_timeout(DIAL_TIMEOUT, TcpStream::connect(request.address)).await?;
+        let socket = with_timeout(CONNECT_TIMEOUT, TcpStream::connect(request.address)).await?;
         let mut buffer = BytesMut::new();
         let purpose = (ConnectionKind::Peer, Some(request.core));
         let handshake = handshake::dial(socket, &mut buffer, purpose, Some(request.node), &self.identity);
-        let (socket, welcome) = with_timeout(DIAL_TIMEOUT, handshake).await?;
+        let (socket, welcome) = with_timeout(HANDSHAKE_TIMEOUT, handshake).await?;
         let cores = ShardMap { count: welcome.cores, salt: welcome.salt };
         if (welcome.core, cores) != (request.core, request.cores) {
             return Err(ConnectionError::UnexpectedShard { actual: welcome.core, cores });
@@ -283,6 +287,8 @@ mod tests {
                 http: address,
                 cores,
                 liveness: Liveness::Up,
+                rtt: Duration::ZERO,
+                proximity: sloop_protocol::ring::Proximity::SameZone,
             };
             let node = LayoutNode { id: NodeId::from_name("node-a"), data_dir_id: 1, zone: "a".into(), weight: 1 };
             let layout = Layout::bootstrap(a.node.ring.partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, node);

@@ -18,6 +18,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use sloop_protocol::codec::gossip::MAX_PACKET_BYTES;
 use sloop_protocol::codec::members::{MAX_MESSAGE_BYTES, decode_cluster_state, encode_cluster_state};
 use sloop_protocol::membership::{AdminCommand, ClusterState, CommandError, Plan};
+use sloop_protocol::ring::MAX_RTT;
 use sloop_tls::Socket;
 use sloop_wire::DecodeError;
 use sloop_wire::handshake::ConnectionKind;
@@ -30,8 +31,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::handshake::{self, ConnectionError, LocalIdentity, with_timeout};
 
-/// Timeout for an exchange, including the handshake.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for an exchange, including the handshake. It takes five round trips with TLS, and a node that is joining
+/// has not measured them yet.
+const EXCHANGE_TIMEOUT: Duration = MAX_RTT.saturating_mul(5);
 
 /// Capacity of the gossip task's queue of messages from other members.
 const MAX_QUEUED_MESSAGES: usize = 256;
@@ -160,7 +162,7 @@ async fn read_message(socket: &mut Socket, buffer: &mut BytesMut) -> Result<Byte
 const MAX_QUEUED_PACKETS: usize = 64;
 
 /// Timeout for the handshake, and for sending each packet.
-const SEND_TIMEOUT: Duration = Duration::from_secs(3);
+const SEND_TIMEOUT: Duration = MAX_RTT.saturating_mul(4);
 
 /// Connections are replaced after this time, which bounds how long a dead one goes unnoticed.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);

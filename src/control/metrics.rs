@@ -32,9 +32,10 @@ const CERTIFICATE_EXPIRY: &str = "sloop_certificate_expiry_timestamp_seconds";
 const LAST_RELOAD: &str = "sloop_config_last_reload_successful";
 const IO_BACKEND: &str = "sloop_io_backend_info";
 const CLOCK_OFFSET: &str = "sloop_clock_offset_seconds";
+const MEMBER_RTT: &str = "sloop_member_rtt_seconds";
 
 /// Names and help texts of the gauges.
-const GAUGES: [(&str, &str); 15] = [
+const GAUGES: [(&str, &str); 16] = [
     ("sloop_data_disk_size_bytes", "Size of the file system that holds the data directory."),
     ("sloop_data_disk_free_bytes", "Free space on the data disk that is available to the node."),
     ("sloop_data_disk_writable_bytes", "Free space on the data disk beyond the reserve. At 0, the node rejects puts."),
@@ -42,7 +43,7 @@ const GAUGES: [(&str, &str); 15] = [
     ("sloop_build_info", "Always 1; the labels give the version and commit."),
     (IO_BACKEND, "Always 1; the label names the I/O backend in use."),
     ("sloop_uptime_seconds", "Time since the node started."),
-    ("sloop_view_epoch", "Number of layout, address and liveness changes that this node has seen."),
+    ("sloop_view_epoch", "Number of layout, address, liveness and round-trip changes that this node has seen."),
     ("sloop_layout_number", "Version of the active layout."),
     ("sloop_layout_nodes", "Number of nodes in the active layout."),
     ("sloop_layout_change_step", "Step of the layout change in progress, 1 to 3; 0 if there is none."),
@@ -50,6 +51,7 @@ const GAUGES: [(&str, &str); 15] = [
     (CERTIFICATE_EXPIRY, "Earliest expiry in the node's certificate chain, in seconds since the Unix epoch."),
     (LAST_RELOAD, "0 if the last configuration reload failed, otherwise 1."),
     (CLOCK_OFFSET, "How far the peer's clock is ahead of this node's."),
+    (MEMBER_RTT, "Network round-trip time to the peer, rounded; 0 within one site."),
 ];
 
 /// Names and help texts of the counters.
@@ -185,6 +187,10 @@ impl Metrics {
         gauge.set(offset as f64 / 1_000.0);
     }
 
+    fn set_rtt(&self, peer: &str, rtt: Duration) {
+        with_local_recorder(&*self.recorder, || gauge!(MEMBER_RTT, "peer" => peer.to_owned())).set(rtt.as_secs_f64());
+    }
+
     /// Updates the layout and membership gauges.
     #[expect(clippy::cast_precision_loss, reason = "gauges; exact up to 2^53")]
     pub(crate) fn record_view(&self, view: &View) {
@@ -196,6 +202,9 @@ impl Metrics {
             ChangeStep::Transfer => 2.0,
             ChangeStep::Read => 3.0,
         }));
+        for member in view.members.iter().filter(|member| member.node != view.me) {
+            self.set_rtt(&member.name, member.rtt);
+        }
         // A member's clock offset is unknown while it is down.
         for member in view.members.iter().filter(|member| member.liveness == Liveness::Down) {
             self.set_clock_offset(&member.name, 0);
@@ -374,6 +383,7 @@ mod tests {
         let metrics = Metrics::new("test");
         let _peer = metrics.worker(CoreId(0)).peer("node-b");
         metrics.set_clock_offset("node-b", 0);
+        metrics.set_rtt("node-b", Duration::ZERO);
         metrics.set_certificate_expiry(0);
         metrics.set_io_backend(IoBackend::Blocking);
         metrics.render(0)

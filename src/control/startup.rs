@@ -25,8 +25,12 @@ use super::dns::{Lookup, Resolver};
 use super::handshake::{ConnectionError, LocalIdentity};
 use super::member_rpc;
 
-/// How long a restarting node waits for a response from its cluster before it starts anyway.
-pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a restarting node waits for a response from its cluster before it starts anyway. With TLS, a query
+/// takes five round trips.
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The interval between queries while the members still consider a previous process with this name to be up.
+pub(super) const QUERY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long to wait for further members after the first has responded.
 const EXTRA_RESPONSES_TIMEOUT: Duration = Duration::from_millis(200);
@@ -37,8 +41,9 @@ pub(super) const DNS_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a node that is waiting to start logs the reason.
 pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long startup waits for the failure detector to mark a previous process with this name as down.
-pub(super) const FAILURE_DETECTION_WAIT: Duration = Duration::from_secs(4);
+/// How many times startup repeats its query until the failure detector has marked a previous process with this name as
+/// down. This takes 4 s within one site, and longer between regions, as does the detection.
+pub(super) const FAILURE_DETECTION_QUERIES: u32 = 8;
 
 /// Maximum number of members that are queried.
 pub(super) const MAX_QUERIED_MEMBERS: usize = 16;
@@ -258,7 +263,7 @@ async fn check_rejoin(
     resolver.wait_for_first_results(DNS_TIMEOUT).await;
     let seeds: Vec<SocketAddr> = resolver.addresses().into_iter().filter(|seed| *seed != config.address).collect();
     let local = local_identity(config, Some(identity.cluster));
-    let started = Instant::now();
+    let mut retries = 0;
     loop {
         let addresses = members.iter().chain(seeds.iter().filter(|seed| !members.contains(seed)));
         let mut queries = member_rpc::query_nodes(&local, addresses.copied());
@@ -266,8 +271,9 @@ async fn check_rejoin(
         let Some(first) = response.unwrap_or(Ok(None))? else { return Ok(()) };
         match last_boot.check_restart(&merge_other_responses(first, queries).await) {
             // The previous process may have just exited, before any member noticed.
-            Err(NodeRejection::AlreadyRunning { .. }) if started.elapsed() < FAILURE_DETECTION_WAIT => {
-                sleep(QUERY_TIMEOUT / 4).await
+            Err(NodeRejection::AlreadyRunning { .. }) if retries < FAILURE_DETECTION_QUERIES => {
+                retries += 1;
+                sleep(QUERY_INTERVAL).await;
             }
             Err(rejection @ (NodeRejection::OldBoot { .. } | NodeRejection::OldImage { .. })) => {
                 if let Some(own_record) = own_record {

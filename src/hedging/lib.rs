@@ -1,10 +1,12 @@
 //! Replica selection and request hedging (speculative retry), shared by the client and the coordinator.
 //!
 //! [`peers`] tracks the latency and health of each replica, which decide where a request goes and when it is hedged.
-//! [`budget`] caps the extra load that hedges cause. Neither reads a clock or does any I/O.
+//! [`distance`] tells how far away a replica is, and [`budget`] caps the extra load that hedges cause. None of them
+//! reads a clock or does any I/O.
 //!
 //! Source: Dean and Barroso, "The Tail at Scale" (CACM, 2013), on hedged requests.
 
+pub mod distance;
 pub mod peers;
 mod latency;
 pub mod budget;
@@ -12,7 +14,7 @@ pub mod budget;
 use std::time::Duration;
 
 /// Hedge delay while the replicas' latencies are unknown. It is several times the round trip and fsync of a healthy
-/// node.
+/// node on the same site. Round trips to other sites are added to this and the following delays.
 pub const DEFAULT_HEDGE_DELAY: Duration = Duration::from_millis(25);
 
 /// Minimum hedge delay of a read.

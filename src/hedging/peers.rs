@@ -2,8 +2,10 @@
 //! hedge.
 //!
 //! Peers are tracked per core, so that a slow core cannot hide in its node's average. A replica is healthy, slow or
-//! unresponsive. Latency differences between healthy replicas are ignored, or else all coordinators would herd to the
-//! same replica and make it slow.
+//! unresponsive. Latency differences between healthy replicas at the same distance are ignored, or else all
+//! coordinators would herd to the same replica and make it slow.
+//!
+//! All times here exclude the round trips to distant nodes, so that distance is not mistaken for failure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,6 +14,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Instant, NodeId};
 
 use super::latency::LatencyTracker;
+use crate::distance::{Distance, Proximity};
 use crate::{DEFAULT_HEDGE_DELAY, MAX_HEDGE_DELAY, MIN_HEDGE_DELAY, SATURATION_COOLDOWN};
 
 /// A late response adds this to a core's slowness score, and each response to a read subtracts 1.
@@ -35,7 +38,7 @@ struct Peer {
     latency: LatencyTracker,
     /// Whether the connection was lost and has not been reestablished.
     is_disconnected: bool,
-    /// When the oldest request was sent, counting only those since the core's last response.
+    /// The earliest time at which a response could arrive, counting only requests since the core's last response.
     waiting_since: Option<Instant>,
     slowness: u8,
     is_slow: bool,
@@ -59,8 +62,12 @@ pub enum Health {
 pub struct Rank {
     /// Whether the node is down or disconnected.
     pub is_unreachable: bool,
-    /// How well the node responds.
-    pub health: Health,
+    is_unresponsive: bool,
+    /// The band of the RTT. For a slow replica it includes the latency, so that a healthy one is preferred only if its
+    /// response would arrive no later.
+    band: u32,
+    is_slow: bool,
+    proximity: Proximity,
     tie_breaker: u64,
     /// The replica's p99 read latency.
     pub p99: Duration,
@@ -68,17 +75,25 @@ pub struct Rank {
 
 impl Rank {
     /// The rank of a node that is no longer a member.
-    pub const LAST: Rank =
-        Rank { is_unreachable: true, health: Health::Unresponsive, tie_breaker: 0, p99: DEFAULT_HEDGE_DELAY };
+    pub const LAST: Rank = Rank {
+        is_unreachable: true,
+        is_unresponsive: true,
+        band: u32::MAX,
+        is_slow: true,
+        proximity: Proximity::Remote,
+        tie_breaker: 0,
+        p99: DEFAULT_HEDGE_DELAY,
+    };
 }
 
 impl PeerTracker {
-    /// Records that a request was sent to a peer core.
-    pub fn on_request(&mut self, peer: PeerCore, now: Instant) {
-        self.cores.entry(peer).or_default().waiting_since.get_or_insert(now);
+    /// Records a request to a peer core. `due_at` is the time of sending plus the round trips that the request needs.
+    pub fn on_request(&mut self, peer: PeerCore, due_at: Instant) {
+        let since = self.cores.entry(peer).or_default().waiting_since.get_or_insert(due_at);
+        *since = due_at.min(*since);
     }
 
-    /// Records a response. `latency` is given for reads only.
+    /// Records a response. `latency` is given for reads only, and excludes the round trips.
     pub fn on_response(&mut self, peer: PeerCore, latency: Option<Duration>) {
         let peer = self.cores.entry(peer).or_default();
         peer.waiting_since = None;
@@ -164,17 +179,32 @@ impl PeerTracker {
         self.cores.get(&peer).map_or(Health::Healthy, |peer| peer.health(now))
     }
 
-    /// Ranks a peer core among the replicas of a partition. Healthy replicas have a different but stable order for each
-    /// partition, which spreads the reads and keeps each replica's cache effective.
-    pub fn rank(&self, peer: PeerCore, partition: Partition, now: Instant) -> Rank {
+    /// Ranks a peer core among the replicas of a partition. Healthy replicas that are equally near have a different but
+    /// stable order for each partition, which spreads the reads and keeps each replica's cache effective.
+    pub fn rank(
+        &self,
+        peer: PeerCore,
+        rtt: Duration,
+        proximity: Proximity,
+        partition: Partition,
+        now: Instant,
+    ) -> Rank {
         let known = self.cores.get(&peer);
         let health = known.map_or(Health::Healthy, |known| known.health(now));
         let p99 = known.map_or(DEFAULT_HEDGE_DELAY, |known| known.latency.p99());
-        let tie_breaker = match health {
-            Health::Slow => u64::try_from(p99.as_micros()).unwrap_or(u64::MAX),
-            Health::Healthy | Health::Unresponsive => shuffle_key(peer.0, partition),
+        let (delay, tie_breaker) = match health {
+            Health::Slow => (rtt + p99, u64::try_from(p99.as_micros()).unwrap_or(u64::MAX)),
+            Health::Healthy | Health::Unresponsive => (rtt, shuffle_key(peer.0, partition)),
         };
-        Rank { is_unreachable: known.is_some_and(|known| known.is_disconnected), health, tie_breaker, p99 }
+        Rank {
+            is_unreachable: known.is_some_and(|known| known.is_disconnected),
+            is_unresponsive: health == Health::Unresponsive,
+            band: Distance::new(delay, proximity).band,
+            is_slow: health == Health::Slow,
+            proximity,
+            tie_breaker,
+            p99,
+        }
     }
 
     /// Returns the [`hedge_delay`] for a read from these peer cores.
@@ -226,7 +256,32 @@ mod tests {
     }
 
     fn rank(peers: &PeerTracker, peer: PeerCore, now: Instant) -> Rank {
-        peers.rank(peer, Partition(0), now)
+        peers.rank(peer, Duration::ZERO, Proximity::SameZone, Partition(0), now)
+    }
+
+    #[test]
+    fn slow_replica_yields_only_to_a_faster_one() {
+        let is_a_preferred = |peers: &PeerTracker, millis| {
+            let rtt = Duration::from_millis(millis);
+            rank(peers, A, Instant(0)) < peers.rank(B, rtt, Proximity::Remote, Partition(0), Instant(0))
+        };
+        let mut peers = PeerTracker::default();
+        respond(&mut peers, A, 100, Duration::from_millis(20));
+        assert!(is_a_preferred(&peers, 0), "it is in the same zone");
+        for _ in 0..3 {
+            peers.on_late(A);
+        }
+        assert_eq!([0, 10, 80].map(|millis| is_a_preferred(&peers, millis)), [false, false, true]);
+    }
+
+    #[test]
+    fn patience_starts_when_first_response_is_due() {
+        let mut peers = PeerTracker::default();
+        let [near, far] = [100, 300].map(|millis| Instant(0) + Duration::from_millis(millis));
+        peers.on_request(A, far);
+        assert_eq!(peers.health(A, far), Health::Healthy);
+        peers.on_request(A, near);
+        assert_eq!(peers.health(A, far), Health::Unresponsive);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Limits, timeouts and defaults of the replication protocol, with their rationale. The limits that also apply to
 //! clients are in [`sloop_wire::limits`].
+//!
+//! The delays of client requests apply within one site. Round trips to distant members are added to them.
 
 use std::time::Duration;
 

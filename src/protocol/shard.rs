@@ -48,7 +48,7 @@ use super::state::rpc::PendingRpc;
 use super::stats::Stats;
 use super::store::{AdmissionError, LocalStore};
 use super::view_change::LayoutChangeProgress;
-use crate::ids::{LoadId, Lsn, ScanId};
+use crate::ids::{LoadId, Lsn, RequestId, ScanId};
 
 /// The replication protocol for the partitions that map to one CPU core.
 #[derive(Debug)]
@@ -168,7 +168,15 @@ impl Shard {
 
     /// Returns the health and p99 read latency of a peer's worst core.
     pub fn health_of(&self, peer: NodeId) -> (Health, Duration) {
-        self.state.peers.worst(peer, self.state.now.instant)
+        let (health, p99) = self.state.peers.worst(peer, self.state.now.instant);
+        (health, p99 + self.state.rtt(peer))
+    }
+
+    /// Returns how long a request has waited for round trips to distant members. After the reply, this is known until
+    /// the next tick.
+    #[inline]
+    pub fn network_wait(&self, request: RequestId) -> Duration {
+        self.state.network_waits.total(request)
     }
 
     /// Returns the partitions that are out of sync with another replica, oldest difference first.
@@ -419,6 +427,7 @@ impl Shard {
 
     fn on_tick(&mut self, trees: &MerkleTrees) {
         self.state.keys.dedup.expire(self.state.now.instant);
+        self.state.network_waits.retain(|id| self.coordinator.contains(&Requester::Client(id)));
         while let Some(request) = self.state.pop_timed_out_rpc() {
             self.on_response(request, Err(RpcError::Lost));
         }
@@ -492,13 +501,13 @@ impl Shard {
             && state.view.layout.replicas(partition).any(is_available)
     }
 
-    /// Returns whether a write is still waiting for replicas more than `age` after its reply.
+    /// Returns whether a write is still waiting for replicas more than `age` and a round trip after its reply.
     pub fn has_stragglers_older_than(&self, age: Duration) -> bool {
         self.coordinator.has_stragglers_older_than(self.state.now.instant, age)
     }
 
     /// Returns the hedge delay for reads of a partition and the p99 latency of its fastest remote replica, or `None` if
-    /// no remote replica is available.
+    /// no remote replica is available. Both exclude round trips.
     pub fn read_hedge_delay(&self, partition: Partition) -> Option<(Duration, Duration)> {
         fanout::read_hedge_delay(&self.state, partition)
     }

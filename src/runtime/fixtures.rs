@@ -201,6 +201,8 @@ pub(super) fn view(others: &[(&str, SocketAddr, ShardMap)]) -> Arc<View> {
         http: address,
         cores,
         liveness: Liveness::Up,
+        rtt: std::time::Duration::ZERO,
+        proximity: sloop_protocol::ring::Proximity::SameZone,
     };
     let local = member("node-a", ([127, 0, 0, 1], 1).into(), CORES);
     let mut members: Vec<Member> = others.iter().map(|(name, address, cores)| member(name, *address, *cores)).collect();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::ids::{LoadId, ScanId};
+use sloop_protocol::ids::{LoadId, RequestId, ScanId};
 use sloop_protocol::io::{Effects, Input, LoadMode, LoadSample, Scan, ScanPage, Unreadable};
 use sloop_protocol::merkle::MerkleTree;
 use sloop_protocol::peer::{PeerRequest, Rejection};
@@ -145,12 +145,14 @@ impl ShardDriver {
         self.queue(Input::Tick);
     }
 
-    /// Adds a completed client request to the load sample. [`is_load_sampled`] must be true for the request.
+    /// Adds a completed client request to the load sample. [`is_load_sampled`] must be true for the request. Round
+    /// trips to distant members do not count, because background work does not cause them.
     #[inline]
-    pub fn record_reply(&mut self, outcome: &Outcome, latency: Duration) {
+    pub fn record_reply(&mut self, id: RequestId, outcome: &Outcome, latency: Duration) {
         let has_expired = matches!(outcome, Err(ServerError::TooLate { .. }));
         self.sample.replies += 1;
-        self.sample.slow += u32::from(has_expired || latency > self.slow_threshold);
+        let is_slow = latency > self.slow_threshold && latency > self.slow_threshold + self.shard.network_wait(id);
+        self.sample.slow += u32::from(has_expired || is_slow);
     }
 
     /// Returns whether the CPU core is receiving more work than it can handle.

@@ -161,6 +161,8 @@ impl TestCluster {
                 http: address,
                 cores: ShardMap { count: cores, salt: index as u64 },
                 liveness: Liveness::Down,
+                rtt: std::time::Duration::ZERO,
+                proximity: sloop_protocol::ring::Proximity::SameZone,
             });
             cluster.restart(index).await?;
         }

@@ -49,8 +49,12 @@ fn render(cluster: &ClusterStatus) -> CommandOutput {
     if has_certificates {
         columns.push("CERTIFICATE EXPIRES");
     }
+    let has_distant_nodes = cluster.nodes.iter().any(|node| node.rtt_ms > Some(0));
+    if has_distant_nodes {
+        columns.push("RTT");
+    }
     columns.push("ADDRESS");
-    table(&mut output, &columns, cluster.nodes.iter().map(|node| row(node, has_certificates)));
+    table(&mut output, &columns, cluster.nodes.iter().map(|node| row(node, has_certificates, has_distant_nodes)));
     for line in advice(cluster) {
         output.line(&line);
     }
@@ -63,7 +67,7 @@ pub(crate) fn summary(cluster: &ClusterStatus) -> String {
     format!("cluster {}, layout {}: N {n}, R {r}, W {w}, {partitions} partitions", cluster.cluster, id.number)
 }
 
-fn row(node: &MemberStatus, has_certificates: bool) -> Vec<String> {
+fn row(node: &MemberStatus, has_certificates: bool, has_distant_nodes: bool) -> Vec<String> {
     let stats = &node.stats;
     let ago = |millis: Option<u64>, never: &str| match (stats.keys, millis) {
         (None, _) => "?".to_owned(),
@@ -92,6 +96,9 @@ fn row(node: &MemberStatus, has_certificates: bool) -> Vec<String> {
             Some(0) => "expired".to_owned(),
             Some(left) => format!("in {}", age(left)),
         });
+    }
+    if has_distant_nodes {
+        row.push(format_or_unknown(node.rtt_ms, |millis| format!("{millis} ms")));
     }
     row.push(node.address.clone());
     row
@@ -256,6 +263,17 @@ pub(crate) mod tests {
              node-2  up  member  yes    -     1       50.0 %  12    2        3.0 MiB  0      4.3 s ago  \
              -                  10.0.0.1:7600\n"
         );
+    }
+
+    #[test]
+    fn round_trips_are_shown_between_regions() {
+        let text = |rtt_ms: u64| {
+            let mut nodes = [node("n1", "member", "up"), node("n2", "member", "up")];
+            nodes[1]["rttMs"] = json!(rtt_ms);
+            String::from_utf8(render(&cluster(&nodes)).0).unwrap()
+        };
+        assert!(!text(0).contains("RTT"));
+        assert!(text(80).contains("RTT    ADDRESS") && text(80).contains("80 ms  10.0.0.1:7600"), "{}", text(80));
     }
 
     #[test]

@@ -125,6 +125,7 @@ pub(super) fn cluster_status(
             } else {
                 snapshot.clock_offsets.get(&member.node).copied()
             },
+            rtt_ms: view.is_up(member.node).then(|| super::node_stats::millis(member.rtt)),
             stats: stats.map(|stats| stats.stats).unwrap_or_default(),
         });
     }

@@ -25,6 +25,9 @@ use crate::timeseries::{CurrentStats, Sample};
 /// Timeout for all responses of a fan-out. Slower members are left out.
 const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Number of round trips that a request to a member takes with TLS, including one to spare.
+const REQUEST_ROUND_TRIPS: u32 = 4;
+
 /// Maximum number of members that a fan-out queries at once.
 const MAX_CONCURRENT_REQUESTS: usize = 64;
 
@@ -149,7 +152,7 @@ pub(super) async fn fan_out<T: DeserializeOwned + Send + 'static>(
     body: Option<&'static str>,
     path: impl Fn(NodeId) -> String,
 ) -> BTreeMap<NodeId, T> {
-    let deadline = Instant::now() + FANOUT_TIMEOUT;
+    let deadline = Instant::now() + FANOUT_TIMEOUT + REQUEST_ROUND_TRIPS * view.max_rtt();
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
     let mut requests = JoinSet::new();
     let others = view.members.iter().filter(|member| member.node != view.me && member.liveness != Liveness::Down);
@@ -177,7 +180,7 @@ struct Responder {
 }
 
 /// Sends a request to another member: a POST if there is a body, and a GET otherwise. Uses TLS if both nodes have
-/// certificates.
+/// certificates. The round trips to the member are added to `timeout`.
 pub(super) async fn send_to_member(
     node: &NodeContext,
     member: &Member,
@@ -187,6 +190,7 @@ pub(super) async fn send_to_member(
 ) -> Result<HttpResponse, RequestError> {
     let TlsConfig { server, is_required } = node.identity.tls.borrow().clone();
     let token = node.authenticator.borrow().node_token(path);
+    let timeout = timeout + REQUEST_ROUND_TRIPS * member.rtt;
     let send = async |tls| {
         let request = if body.is_some() { Request::post(path) } else { Request::get(path) };
         let endpoint = Endpoint { token: token.clone(), tls, ..Endpoint::new(member.http) };

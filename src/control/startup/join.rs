@@ -17,8 +17,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    DNS_TIMEOUT, FAILURE_DETECTION_WAIT, LOG_INTERVAL, MAX_QUERIED_MEMBERS, QUERY_TIMEOUT, StartupConfig, StartupError,
-    StartupPlan, local_identity, merge_other_responses,
+    DNS_TIMEOUT, FAILURE_DETECTION_QUERIES, LOG_INTERVAL, MAX_QUERIED_MEMBERS, QUERY_INTERVAL, QUERY_TIMEOUT,
+    StartupConfig, StartupError, StartupPlan, local_identity, merge_other_responses,
 };
 use crate::bootstrap::BootstrapServer;
 use crate::dns::{Lookup, Resolver};
@@ -238,13 +238,14 @@ impl JoiningNode<'_> {
     /// Checks that the cluster admits this node, and returns the state to persist.
     async fn request_admission(&self, mut state: ClusterState) -> Result<PersistedState, StartupError> {
         let StartupConfig { name, data_dir, address, .. } = self.config;
-        let started = Instant::now();
+        let mut retries = 0;
         loop {
             match admit(name, self.candidate.record.data_dir_id, self.candidate.record.boot.clone(), state.clone()) {
                 Ok(persisted) => return Ok(persisted),
                 // The members may soon learn that the node with this name is down or is being replaced.
-                Err(NodeRejection::NameTaken { .. }) if started.elapsed() < FAILURE_DETECTION_WAIT => {
-                    sleep(QUERY_TIMEOUT / 4).await;
+                Err(NodeRejection::NameTaken { .. }) if retries < FAILURE_DETECTION_QUERIES => {
+                    retries += 1;
+                    sleep(QUERY_INTERVAL).await;
                     let records =
                         state.members.iter().filter(|record| !record.is_removed() && record.boot.address != *address);
                     let members: Vec<SocketAddr> =

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sloop_hedging::peers::{Rank, hedge_delay};
 use sloop_wire::ring::{LayoutId, Partition};
-use sloop_wire::types::NodeId;
+use sloop_wire::types::{Instant, NodeId};
 use smallvec::SmallVec;
 
 use super::context::{Progress, RequestContext};
@@ -25,11 +25,24 @@ pub(super) struct Fanout {
     pub(super) in_flight: SmallVec<[NodeId; 3]>,
     /// The replica that received the most recent hedged request.
     pub(super) hedged_to: Option<NodeId>,
+    /// The round trip to the farthest replica that has been asked, or else to the first candidate.
+    network_time: Duration,
+    /// The time by which the network can have delivered the responses of all replicas that have been asked.
+    due_at: Instant,
 }
 
 impl Fanout {
     pub(super) fn new(partition: Partition, attempt: u32, quorum: Quorum) -> Fanout {
-        Fanout { partition, attempt, quorum, candidates: SmallVec::new(), in_flight: SmallVec::new(), hedged_to: None }
+        Fanout {
+            partition,
+            attempt,
+            quorum,
+            candidates: SmallVec::new(),
+            in_flight: SmallVec::new(),
+            hedged_to: None,
+            network_time: Duration::ZERO,
+            due_at: Instant::default(),
+        }
     }
 
     /// Returns how many remote responses the quorum needs.
@@ -37,13 +50,14 @@ impl Fanout {
         usize::from(self.quorum.needed()) - usize::from(reads_locally)
     }
 
-    /// Ranks the candidate replicas, and returns the hedge delay for a single-key read from them.
+    /// Ranks the candidate replicas, and returns the hedge delay for a single-key read from them, without round trips.
     ///
     /// Replicas that are down or have lost their data count as failed, so a request without enough candidates fails
     /// immediately.
     pub(super) fn select_replicas(&mut self, state: &ShardState, reads_locally: bool) -> Duration {
         let ranked = rank_remote_replicas(state, self.partition);
         self.candidates = ranked.iter().map(|(_, replica)| *replica).collect();
+        self.network_time = self.candidates.first().map_or(Duration::ZERO, |first| state.network_time(*first));
         let remote_replicas = usize::from(self.quorum.replication_factor()) - usize::from(reads_locally);
         for _ in ranked.len()..remote_replicas {
             self.quorum.on_failed();
@@ -52,13 +66,26 @@ impl Fanout {
     }
 
     /// Takes the best remaining candidate, to which the caller must send a request.
-    pub(super) fn next_replica(&mut self) -> Option<NodeId> {
+    pub(super) fn next_replica(&mut self, state: &ShardState) -> Option<NodeId> {
         if self.candidates.is_empty() {
             return None;
         }
         let replica = self.candidates.remove(0);
         self.in_flight.push(replica);
+        let network_time = state.network_time(replica);
+        self.network_time = self.network_time.max(network_time);
+        self.due_at = self.due_at.max(state.now.instant + network_time);
         Some(replica)
+    }
+
+    /// Returns whether distance no longer explains a missing response.
+    pub(super) fn is_due(&self, now: Instant) -> bool {
+        now >= self.due_at
+    }
+
+    /// Returns when to consider the next hedge: `delay` after the round trip to the farthest replica that was asked.
+    pub(super) fn hedge_at(&self, now: Instant, delay: Duration) -> Instant {
+        if self.is_due(now) { now + self.network_time + delay } else { self.due_at + delay }
     }
 
     /// Records that the RPC to a replica has completed, whether or not it succeeded.

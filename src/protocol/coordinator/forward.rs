@@ -32,6 +32,10 @@ pub(super) struct Forward {
     in_flight: usize,
     hedged: bool,
     started_at: Instant,
+    /// The round trips that the last coordinator needs: from this node, and to its quorum.
+    network_time: Duration,
+    /// The time by which the network can have delivered that coordinator's response.
+    due_at: Instant,
     /// The request's R or W.
     needed: u8,
     /// Whether this node may coordinate the request itself. False if, for example, its disk is full.
@@ -68,6 +72,8 @@ impl Forward {
             in_flight: 0,
             hedged: false,
             started_at: state.now.instant,
+            network_time: Duration::ZERO,
+            due_at: state.now.instant,
             needed,
             may_run_locally: local_error.is_none(),
             last_error: local_error,
@@ -94,17 +100,20 @@ impl Forward {
 
     fn send(&mut self, cx: &mut RequestContext, to: NodeId) {
         let mut request = Box::new(self.next_request());
+        self.network_time = cx.state.forward_network_time(to, self.partition, &request);
+        self.due_at = cx.now() + self.network_time;
         // After this delay a write is retried on the next candidate, so the receiver must not start it any later. 0
         // means no limit.
         let will_retry = request.is_write() && !self.candidates.is_empty();
-        let max_delay_ms = if will_retry { FORWARD_RETRY_DELAY.as_millis() as u16 } else { 0 };
+        let retry_delay = FORWARD_RETRY_DELAY + self.network_time;
+        let max_delay_ms = if will_retry { u16::try_from(retry_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
             options.timeout_ms = u32::try_from(cx.time_left().as_millis()).unwrap_or(u32::MAX).max(1);
             options.send_time = Some(SendTime { sent_at_ms: (cx.now().0 / 1_000) as u32, max_delay_ms });
         }
         self.tried_nodes.push(to);
         self.in_flight += 1;
-        cx.set_timer(self.hedge_delay());
+        cx.set_timer(self.network_time + self.hedge_delay());
         cx.send(to, self.partition, PeerRequest::Forward(request), RequestRpc::Forward { id: self.id });
     }
 
@@ -159,12 +168,16 @@ impl Forward {
     ///
     /// The hedge budget applies unless that node is unresponsive, or has taken longer than [`FORWARD_RETRY_DELAY`] and
     /// so may be partitioned from the other replicas. A fallback does not know what the replicas hold, so it is only
-    /// tried after [`FALLBACK_DELAY`].
+    /// tried after [`FALLBACK_DELAY`]. Round trips count towards neither delay.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
         if self.in_flight == 0 {
             return self.send_to_next(cx);
         }
-        let elapsed = cx.now().since(self.started_at);
+        if cx.now() < self.due_at {
+            // The timer belongs to an earlier coordinator.
+            return Progress::Pending;
+        }
+        let elapsed = cx.now().since(self.started_at + self.network_time);
         let is_unresponsive = elapsed > FORWARD_RETRY_DELAY
             || self.tried_nodes.last().is_none_or(|node| cx.state.is_unresponsive(self.partition, *node));
         let may_hedge = match self.candidates.front() {

@@ -66,8 +66,12 @@ impl Listing {
         for _ in 0..self.fanout.remote_needed(reads_locally) {
             self.send_to_next(cx);
         }
-        cx.set_timer(LIST_HEDGE_DELAY);
+        self.set_timer(cx);
         self.check_quorum(cx)
+    }
+
+    fn set_timer(&self, cx: &mut RequestContext) {
+        cx.set_timer(self.fanout.hedge_at(cx.now(), LIST_HEDGE_DELAY).since(cx.now()));
     }
 
     fn key_range(&self) -> List {
@@ -76,7 +80,7 @@ impl Listing {
     }
 
     fn send_to_next(&mut self, cx: &mut RequestContext) {
-        if let Some(replica) = self.fanout.next_replica() {
+        if let Some(replica) = self.fanout.next_replica(cx.state) {
             let request = PeerRequest::List(Box::new(self.key_range()));
             cx.send(replica, self.fanout.partition, request, RequestRpc::List { attempt: self.fanout.attempt });
         }
@@ -119,10 +123,12 @@ impl Listing {
     /// Hedges against a slow replica by asking an additional one. The hedge budget does not apply.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
         if let Some(&next) = self.fanout.candidates.first() {
-            self.fanout.hedged_to = Some(next);
-            cx.state.stats.hedges += 1;
-            self.send_to_next(cx);
-            cx.set_timer(LIST_HEDGE_DELAY);
+            if self.fanout.is_due(cx.now()) {
+                self.fanout.hedged_to = Some(next);
+                cx.state.stats.hedges += 1;
+                self.send_to_next(cx);
+            }
+            self.set_timer(cx);
         }
         Progress::Pending
     }

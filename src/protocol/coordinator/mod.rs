@@ -582,10 +582,12 @@ impl Coordinator {
         requests
     }
 
-    /// Returns whether a write is still waiting for replicas more than `age` after its reply.
+    /// Returns whether a write is still waiting for replicas more than `age` and a round trip after its reply.
     pub(super) fn has_stragglers_older_than(&self, now: Instant, age: Duration) -> bool {
         let stragglers = self.requests.matching(|request| match request {
-            ActiveRequest::Replicate(write) => write.replied_at.is_some_and(|replied_at| now.since(replied_at) > age),
+            ActiveRequest::Replicate(write) => {
+                write.replied_at.is_some_and(|replied_at| now.since(replied_at + write.network_time) > age)
+            }
             _ => false,
         });
         !stragglers.is_empty()

@@ -182,10 +182,12 @@ impl Read {
     /// Selects the other replicas, and asks up to `count` of them.
     fn ask_replicas(&mut self, cx: &mut RequestContext, reads_locally: bool, count: usize) {
         self.hedge_delay = self.fanout.select_replicas(cx.state, reads_locally);
-        self.set_timer(cx);
+        // The timer is needed even if all candidates are asked, since it also finds the slow ones.
+        let has_candidates = !self.fanout.candidates.is_empty();
         for _ in 0..count.min(self.fanout.candidates.len()) {
             self.send_to_next(cx);
         }
+        self.set_timer(cx, has_candidates);
     }
 
     /// Decides whether to read from all replicas in order to trigger read repair. This is done for a sample of all
@@ -201,7 +203,10 @@ impl Read {
         if divergence.may_be_stale && self.may_miss_writes(cx.state) && self.options.max_staleness_ms.is_none() {
             // This read could miss acknowledged writes, so it bypasses the throttle. It is not charged either, because
             // that would delay the repair that makes such reads unnecessary.
-            self.extra_replica_until = Some(now + MAX_EXTRA_REPLICA_WAIT.min(cx.time_left() * 7 / 8));
+            let count = self.fanout.quorum.needed() + 1;
+            let wait =
+                MAX_EXTRA_REPLICA_WAIT + cx.state.read_network_time(cx.state.view.me, self.fanout.partition, count);
+            self.extra_replica_until = Some(now + wait.min(cx.time_left() * 7 / 8));
         } else if cx.state.throttle.allows(now, BackgroundWork::ReadRepair) {
             let remote_replicas = u64::from(cx.state.quorums.n) - 1;
             cx.state.throttle.charge(now, BackgroundWork::ReadRepair, LOOKUP_COST * remote_replicas);
@@ -213,7 +218,7 @@ impl Read {
     }
 
     fn send_to_next(&mut self, cx: &mut RequestContext) {
-        if let Some(replica) = self.fanout.next_replica() {
+        if let Some(replica) = self.fanout.next_replica(cx.state) {
             let key = self.key.clone();
             let request = match self.retried_operation() {
                 Some(operation) => PeerRequest::FindOperation { key, operation: operation.hash() },
@@ -278,8 +283,10 @@ impl Read {
         {
             return self.complete_degraded(cx);
         }
-        self.hedge(cx);
-        self.set_timer(cx);
+        if self.fanout.is_due(now) {
+            self.hedge(cx);
+        }
+        self.set_timer(cx, !self.fanout.candidates.is_empty());
         Progress::Pending
     }
 
@@ -307,8 +314,8 @@ impl Read {
         }
     }
 
-    fn set_timer(&self, cx: &mut RequestContext) {
-        let hedge_at = if self.fanout.candidates.is_empty() { None } else { Some(cx.now() + self.hedge_delay) };
+    fn set_timer(&self, cx: &mut RequestContext, hedges: bool) {
+        let hedge_at = hedges.then(|| self.fanout.hedge_at(cx.now(), self.hedge_delay));
         if let Some(next) = [hedge_at, self.options.degrade_at, self.extra_replica_until].into_iter().flatten().min() {
             cx.set_timer(next.since(cx.now()));
         }

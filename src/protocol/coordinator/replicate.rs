@@ -12,6 +12,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_wire::types::{Instant, NodeId};
@@ -35,6 +36,8 @@ pub(super) struct Replication {
     pub(super) quorum: JointQuorum,
     /// When the reply was sent to the client, or `None` before that.
     pub(super) replied_at: Option<Instant>,
+    /// The round trip to the farthest replica.
+    pub(super) network_time: Duration,
     /// Fallbacks that have not been tried yet. Computed when the first one is needed.
     fallbacks: Option<VecDeque<NodeId>>,
     /// Number of earlier replication rounds. Responses from those rounds are ignored.
@@ -46,7 +49,7 @@ pub(super) struct Replication {
 impl Replication {
     pub(super) fn new(view: &View, write: LocalWrite, round: u8, overwrite: Option<Overwrite>) -> Replication {
         let quorum = JointQuorum::new(view, write.spec.partition, write.spec.requested_quorum);
-        Replication { write, quorum, replied_at: None, fallbacks: None, round, overwrite }
+        Replication { write, quorum, replied_at: None, network_time: Duration::ZERO, fallbacks: None, round, overwrite }
     }
 
     /// Sends the write to all other replicas, in parallel with the local fsync.
@@ -87,6 +90,7 @@ impl Replication {
             }
         }
         if !replicas.is_empty() {
+            self.network_time = cx.state.write_network_time(cx.state.view.me, self.write.spec.partition);
             cx.set_timer(DEFAULT_HEDGE_DELAY);
         }
     }
@@ -179,11 +183,11 @@ impl Replication {
     }
 
     /// Tries a fallback for each unresponsive replica, but keeps waiting for one that is merely slow, since another RPC
-    /// would only add load. After the reply, replicas have [`STRAGGLER_TIMEOUT`] to respond before a hint is stored for
-    /// them.
+    /// would only add load. After the reply, replicas have [`STRAGGLER_TIMEOUT`] and a round trip to respond before a hint
+    /// is stored for them.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
         if let Some(replied_at) = self.replied_at {
-            let time_left = (replied_at + STRAGGLER_TIMEOUT).since(cx.now());
+            let time_left = (replied_at + self.network_time + STRAGGLER_TIMEOUT).since(cx.now());
             if time_left.is_zero() {
                 self.store_hints(cx.state, self.quorum.unacknowledged_replicas());
                 return Progress::Done;

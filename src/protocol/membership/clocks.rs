@@ -10,13 +10,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sloop_hedging::distance::MAX_RTT;
 use sloop_wire::types::{Instant, NodeId, Now, WallTime};
 
 use super::Timestamps;
 use crate::ring::{ClusterClock, Liveness};
 
-/// Maximum round-trip time of a usable sample. The error of an offset is up to half of its round-trip time.
-const MAX_RTT: Duration = Duration::from_secs(1);
+/// A packet is a sample of the round-trip time only if its sender had the echoed packet for at most this many
+/// milliseconds. Otherwise the network may have changed in between.
+const MAX_REPLY_DELAY_MS: u64 = 10;
 
 /// Offsets below this many milliseconds are ignored. NTP keeps clocks within a few milliseconds, and a busy network
 /// adds an error of up to [`MAX_RTT`] / 2.
@@ -145,6 +147,13 @@ fn measure_offset(now: WallTime, timestamps: Timestamps) -> Option<i64> {
     let between = |late: WallTime, early: WallTime| i128::from(late.0) - i128::from(early.0);
     let offset = (between(timestamps.echo_received_at, timestamps.echo) + between(timestamps.sent_at, now)) / 2;
     i64::try_from(offset).ok()
+}
+
+/// Returns the round-trip time of a packet that replies promptly to one from this node.
+pub(super) fn measure_rtt(now: WallTime, timestamps: Timestamps) -> Option<Duration> {
+    let reply_delay = timestamps.sent_at.0.checked_sub(timestamps.echo_received_at.0)?;
+    let elapsed = now.0.checked_sub(timestamps.echo.0)?;
+    (reply_delay <= MAX_REPLY_DELAY_MS).then(|| Duration::from_millis(elapsed.saturating_sub(reply_delay)))
 }
 
 #[cfg(test)]

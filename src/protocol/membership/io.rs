@@ -36,11 +36,12 @@ pub struct Packet {
     pub watermark: u32,
     /// The SWIM message, of at most [`MAX_SWIM_PAYLOAD_BYTES`](super::MAX_SWIM_PAYLOAD_BYTES) bytes.
     pub payload: Bytes,
-    /// Timestamps for measuring clock skew.
+    /// Timestamps for measuring clock skew and round-trip times.
     pub timestamps: Timestamps,
 }
 
-/// The wall clock timestamps in a packet. Together, a packet and its reply yield the offset between two clocks.
+/// The wall clock timestamps in a packet. Together, a packet and its reply yield the offset between two clocks, and
+/// the round-trip time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Timestamps {
     /// When the packet was sent, by its sender's clock.

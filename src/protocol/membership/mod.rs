@@ -29,6 +29,7 @@ mod command;
 mod io;
 mod swim;
 mod clocks;
+mod round_trips;
 mod timers;
 mod local_table;
 mod rollback;
@@ -73,6 +74,7 @@ use self::local_table::LocalTable;
 use self::persister::Persister;
 use self::push_pull::PushPull;
 use self::rejoin::Rejoin;
+use self::round_trips::RoundTrips;
 use self::state::MembershipState;
 use self::timers::{Env, Timer, Timers};
 use self::view::ViewPublisher;
@@ -227,8 +229,8 @@ impl Membership {
         state.detector.on_tick(delay, env);
         for timer in due {
             match timer {
-                Timer::Swim { timer, is_postponed } => {
-                    state.detector.on_timer(timer, is_postponed, delay, env);
+                Timer::Swim(timer) => {
+                    state.detector.on_timer(timer, delay, &state.round_trips, env);
                     state.run_swim_actions(None, env);
                 }
                 Timer::Rejoin => {
@@ -239,6 +241,7 @@ impl Membership {
                 Timer::RetryPersist => state.persister.on_retry_timer(),
             }
         }
+        state.sample_round_trips(env);
     }
 
     /// Applies state that has become durable, and only then announces it to operators and other members.
@@ -289,6 +292,7 @@ fn initial_state(now: Now, config: &MembershipConfig) -> MembershipState {
         layouts: LayoutTracker::new(Layouts { current, pending }, own.progress, config.partitions),
         detector: FailureDetector::new(&own, config.seed),
         clocks: Clocks::new(now),
+        round_trips: RoundTrips::default(),
         persister: Persister::new(cluster, now.instant),
     }
 }

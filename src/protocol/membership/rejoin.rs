@@ -50,7 +50,8 @@ impl Rejoin {
         let me = state.table.local_id();
         let is_isolated = !state.table.iter().any(|record| record.node != me && state.detector.is_up(record.node));
         let targets = self.next_targets(state);
-        state.detector.swim.expire_orphaned_suspects(now);
+        let extension = state.detector.suspicion_extension(&state.round_trips);
+        state.detector.swim.expire_orphaned_suspects(now, extension);
         for &(node, address) in &targets {
             state.detector.swim.announce(node, address);
         }

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use sloop_wire::types::NodeId;
 
-use super::clocks::Clocks;
-use super::failure_detector::FailureDetector;
+use super::clocks::{Clocks, measure_rtt};
+use super::failure_detector::{FailureDetector, STALL_THRESHOLD};
 use super::io::{Cluster, ClusterState, Packet, Transport};
 use super::layout_change::LayoutTracker;
 use super::local_table::LocalTable;
 use super::persister::Persister;
 use super::rejection::NodeRejection;
+use super::round_trips::RoundTrips;
 use super::timers::Env;
 use super::{admission, rollback};
 
@@ -21,6 +22,7 @@ pub(super) struct MembershipState {
     pub layouts: LayoutTracker,
     pub detector: FailureDetector,
     pub clocks: Clocks,
+    pub round_trips: RoundTrips,
     pub persister: Persister,
 }
 
@@ -68,12 +70,29 @@ impl MembershipState {
 
     /// Passes a gossip packet to the clocks, the member table and the failure detector.
     pub(super) fn on_packet(&mut self, packet: &Packet, transport: Transport, env: &mut Env) {
-        if self.table.get(packet.sender).is_some_and(|record| !record.is_removed()) {
+        // After a stall, it is unknown when the packet arrived. Its timestamps would make both nodes look distant.
+        let has_stalled = env.timers.overdue_by(env.now.instant) > STALL_THRESHOLD;
+        if !has_stalled && self.table.get(packet.sender).is_some_and(|record| !record.is_removed()) {
             self.clocks.receive(env.now, packet.sender, packet.timestamps);
+            if let Some(rtt) = measure_rtt(env.now.wall, packet.timestamps) {
+                self.round_trips.on_sample(env.now.instant, packet.sender, rtt);
+            }
         }
         self.table.observe_watermark(packet);
         self.detector.on_packet(packet, transport, &self.table, env);
         self.run_swim_actions(Some((packet.sender, transport)), env);
+    }
+
+    /// Sends an announcement, which SWIM answers at once, to the members whose round-trip time needs another sample.
+    pub(super) fn sample_round_trips(&mut self, env: &mut Env) {
+        let others = self.table.iter().filter(|record| record.node != self.table.local_id() && !record.is_removed());
+        let up = others.map(|record| record.node).filter(|node| self.detector.is_up(*node));
+        for node in self.round_trips.take_due(env.now.instant, up) {
+            if let Some(record) = self.table.get(node) {
+                self.detector.swim.announce(node, record.boot.address);
+            }
+        }
+        self.run_swim_actions(None, env);
     }
 
     /// Advertises a new address for this node. The HTTP address follows if it had the same host.

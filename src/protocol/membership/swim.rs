@@ -34,7 +34,8 @@ pub const MAX_SWIM_PAYLOAD_BYTES: usize = 1_110;
 
 /// SWIM's protocol period: the interval between two probes, which go to the members in round-robin order. With three
 /// nodes, an unresponsive node is declared down within 1.5 s: two periods until it is probed, one until the probe
-/// fails, and [`SUSPICION_TIMEOUT`]. With more nodes it takes less time.
+/// fails, and [`SUSPICION_TIMEOUT`]. With more nodes it takes less time. The failure detector adds round trips to
+/// distant members to all three timeouts.
 const PROBE_PERIOD: Duration = Duration::from_millis(250);
 
 /// The timeout of a direct probe, after which other members are asked to probe indirectly. A round trip within a data
@@ -49,7 +50,7 @@ const SUSPICION_TIMEOUT: Duration = Duration::from_millis(750);
 const FORGET_DOWN_AFTER: Duration = Duration::from_secs(24 * 3_600);
 
 /// The interval between two rounds of gossip, each with three members.
-const GOSSIP_PERIOD: Duration = Duration::from_millis(100);
+pub(super) const GOSSIP_PERIOD: Duration = Duration::from_millis(100);
 
 /// The interval at which a random member is asked for its full SWIM member list, which makes up for lost packets.
 const FEED_PERIOD: Duration = Duration::from_secs(10);
@@ -167,6 +168,16 @@ impl Swim {
         std::mem::take(&mut self.actions)
     }
 
+    /// Whether foca has queued a message since the last call to [`Swim::take_actions`].
+    pub(super) fn has_sends(&self) -> bool {
+        !self.actions.sends.is_empty()
+    }
+
+    /// Returns the number of members that are up or suspect, including this node.
+    pub(super) fn cluster_size(&self) -> usize {
+        self.foca.num_members() + 1
+    }
+
     pub(super) fn on_payload(&mut self, payload: &[u8]) {
         // A malformed payload is ignored.
         let _ = self.foca.handle_data(payload, &mut self.actions);
@@ -221,10 +232,12 @@ impl Swim {
         self.update_liveness();
     }
 
-    /// Declares orphaned suspects down unless they have refuted the suspicion within [`SUSPICION_TIMEOUT`]. Otherwise
-    /// they would stay suspect forever. A node that is wrongly declared down learns of it, and renews its session.
-    pub(super) fn expire_orphaned_suspects(&mut self, now: Instant) {
-        if self.orphaned_suspects.is_empty() || now < *self.orphan_deadline.get_or_insert(now + SUSPICION_TIMEOUT) {
+    /// Declares orphaned suspects down unless they have refuted the suspicion within [`SUSPICION_TIMEOUT`] plus
+    /// `extension`. Otherwise they would stay suspect forever. A node that is wrongly declared down learns of it, and
+    /// renews its session.
+    pub(super) fn expire_orphaned_suspects(&mut self, now: Instant, extension: Duration) {
+        let timeout = SUSPICION_TIMEOUT + extension;
+        if self.orphaned_suspects.is_empty() || now < *self.orphan_deadline.get_or_insert(now + timeout) {
             return;
         }
         let orphaned_suspects = std::mem::take(&mut self.orphaned_suspects);
@@ -425,16 +438,16 @@ mod tests {
         swim.foca.apply_many([Member::new(other, 0, State::Suspect)].into_iter(), false, &mut swim.actions).unwrap();
         swim.update();
         let later = |millis: u64| Instant::default() + Duration::from_millis(millis);
-        swim.expire_orphaned_suspects(later(60_000));
+        swim.expire_orphaned_suspects(later(60_000), Duration::ZERO);
         assert_eq!(swim.suspects().count(), 1, "foca's own timer is still responsible");
 
         swim.foca.apply_many([Member::down(me)].into_iter(), false, &mut swim.actions).unwrap();
         assert!(swim.actions.has_renewed);
         swim.update();
-        swim.expire_orphaned_suspects(later(61_000));
-        swim.expire_orphaned_suspects(later(61_001));
+        swim.expire_orphaned_suspects(later(61_000), Duration::ZERO);
+        swim.expire_orphaned_suspects(later(61_001), Duration::ZERO);
         assert_eq!(swim.suspects().count(), 1);
-        swim.expire_orphaned_suspects(later(61_000) + SUSPICION_TIMEOUT);
+        swim.expire_orphaned_suspects(later(61_000) + SUSPICION_TIMEOUT, Duration::ZERO);
         assert_eq!(swim.liveness(other.node), Liveness::Down);
     }
 

@@ -10,14 +10,24 @@ use super::swim;
 
 #[derive(Debug)]
 pub(super) enum Timer {
-    /// A timer of SWIM, which the failure detector postpones at most once.
-    Swim { timer: swim::Timer, is_postponed: bool },
+    /// A timer of SWIM.
+    Swim(SwimTimer),
     /// Contact members that are down.
     Rejoin,
     /// Commit the joins that have been batched.
     AutoCommit,
     /// Retry a failed write to disk.
     RetryPersist,
+}
+
+/// A timer of SWIM, and how the failure detector has delayed it so far.
+#[derive(Debug)]
+pub(super) struct SwimTimer {
+    pub event: swim::Timer,
+    /// Whether it was postponed after a stall, which happens at most once.
+    pub is_postponed: bool,
+    /// The time that was added for round trips.
+    pub extension: Duration,
 }
 
 /// Timers in the order of their deadlines. Those with equal deadlines fire in the order in which they were set.

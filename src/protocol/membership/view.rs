@@ -1,13 +1,14 @@
 //! Publishes the [`View`] of the cluster by which this node's shards route requests.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::io::{Effect, MembershipEvent};
 use super::layout_change::LayoutTracker;
 use super::member_table::MemberRecord;
 use super::state::MembershipState;
 use super::timers::Env;
-use crate::ring::{ChangeStep, LayoutChange, Liveness, Member, View};
+use crate::ring::{ChangeStep, LayoutChange, Liveness, Member, Proximity, View};
 
 #[derive(Debug, Default)]
 pub(super) struct ViewPublisher {
@@ -93,5 +94,7 @@ fn to_member(state: &MembershipState, record: &MemberRecord) -> Member {
         http: record.boot.http,
         cores: record.boot.shard_map,
         liveness: if is_removed { Liveness::Down } else { state.detector.liveness(record.node) },
+        rtt: if is_removed { Duration::ZERO } else { state.round_trips.rtt(record.node) },
+        proximity: Proximity::between(&state.table.local_record().zone.value, &record.zone.value),
     }
 }

@@ -6,7 +6,8 @@
 //!    them is preferred, so two seldom repair the same partition at once.
 //! 3. The highest score: (1 + age in seconds) × number of differing leaves.
 //!
-//! To prevent starvation, every fourth repair with a peer core picks the oldest divergence instead.
+//! To prevent starvation, every fourth repair with a peer core picks the oldest divergence instead. A partition that
+//! differs from several replicas is repaired with the nearest one first.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -86,6 +87,7 @@ impl AntiEntropy {
                 && now >= divergence.backoff_until
                 && (!is_throttled || self.is_under_replicated(state, replica.0, divergence))
                 && can_start(replica)
+                && !self.has_nearer_source(state, replica)
                 && let Some(peer) = state.peer_core(replica)
             {
                 due.entry(peer).or_default().push((replica, divergence));
@@ -112,6 +114,17 @@ impl AntiEntropy {
             leaves_considered: candidates.iter().map(|candidate| candidate.leaves).sum(),
             leaves_selected: chosen.leaves,
             skips_oldest: candidates.iter().any(|other| other.since < chosen.since),
+        })
+    }
+
+    /// Whether the partition is about to be repaired with a nearer replica, which may leave nothing to copy from this
+    /// one. The nearer replica has precedence for one attempt only.
+    pub(super) fn has_nearer_source(&self, state: &ShardState, (partition, node): PeerReplica) -> bool {
+        let distance = state.view.distance(node);
+        other_replicas(state, partition).filter(|other| state.view.distance(*other) < distance).any(|nearer| {
+            let divergence = self.divergences.get(&(partition, nearer));
+            divergence.is_some_and(|divergence| divergence.certainty != Certainty::Seen && divergence.sessions == 0)
+                && state.is_reachable(nearer)
         })
     }
 

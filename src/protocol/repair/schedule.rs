@@ -37,13 +37,13 @@ impl Repair {
     }
 
     /// Picks the next partition to transfer. The first source of a partition sends its data, so the partitions take
-    /// turns over the sources.
+    /// turns over the nearest sources.
     fn next_transfer(&self, state: &ShardState, id: SessionId) -> Option<Session> {
         let kind = SessionKind::Transfer;
         if !self.has_slot(state, kind) {
             return None;
         }
-        let ready = || self.transfers.due(state.now.instant).filter(|source| self.can_start(state, kind, *source));
+        let ready = || self.transfers.due(state).filter(|source| self.can_start(state, kind, *source));
         let (partition, _) = ready().next()?;
         let sources: Vec<_> = ready().take_while(|(other, _)| *other == partition).collect();
         let (_, source) = sources[usize::from(partition.0) % sources.len()];

@@ -2,8 +2,8 @@
 //! each partition that its node gains from every old replica that has not been removed from the cluster.
 //!
 //! There is one repair session per partition and source, which starts once all members are known to write to both
-//! layouts. The first one copies the data, which is [ingested in bulk](crate::ingest), and the others copy what the
-//! first source lacked. Progress is not persisted: after a restart, the Merkle trees show what has already arrived.
+//! layouts. The nearest source sends the data, which is [ingested in bulk](crate::ingest), and the others send what
+//! it lacked. Progress is not persisted: after a restart, the Merkle trees show what has already arrived.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -123,8 +123,20 @@ impl Transfers {
         }
     }
 
-    pub(super) fn due(&self, now: Instant) -> impl Iterator<Item = PeerReplica> {
-        self.remaining.iter().filter(move |(_, not_before)| now >= **not_before).map(|(source, _)| *source)
+    /// Returns the sources that may be copied now.
+    pub(super) fn due(&self, state: &ShardState) -> impl Iterator<Item = PeerReplica> {
+        let due = self.remaining.iter().filter(|(_, not_before)| state.now.instant >= **not_before);
+        due.map(|(source, _)| *source).filter(|source| !self.has_nearer_source(state, *source))
+    }
+
+    /// Whether a nearer source has yet to send the partition, after which this one only has to confirm digests.
+    fn has_nearer_source(&self, state: &ShardState, (partition, node): PeerReplica) -> bool {
+        let distance = state.view.distance(node);
+        self.remaining.range(sources_of(partition)).any(|(other, _)| {
+            state.view.distance(other.1) < distance
+                && state.is_reachable(other.1)
+                && !self.corrupt_sources.contains(other)
+        })
     }
 
     fn complete(&mut self, source: PeerReplica) {

@@ -8,4 +8,5 @@ mod view;
 mod tests;
 
 pub use layout::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig};
+pub use sloop_hedging::distance::{Distance, MAX_RTT, Proximity};
 pub use view::{ClusterClock, Liveness, Member, View};

@@ -463,6 +463,8 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
         http: ([127, 0, 0, 1], 7_601).into(),
         cores: ShardMap { count: 2, salt: index },
         liveness: liveness(index),
+        rtt: std::time::Duration::ZERO,
+        proximity: super::Proximity::SameZone,
     };
     let mut members: Vec<Member> = (0..7).map(member).collect();
     members.sort_by_key(|member| member.node);

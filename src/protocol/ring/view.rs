@@ -3,7 +3,9 @@
 
 use core::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
+use sloop_hedging::distance::{Distance, Proximity};
 use sloop_wire::message::{RingMap, RingNode};
 use sloop_wire::ring::{LayoutId, Partition, ShardMap, region_of};
 use sloop_wire::types::{ActorId, NodeId};
@@ -36,6 +38,9 @@ pub struct Member {
     pub http: SocketAddr,
     pub cores: ShardMap,
     pub liveness: Liveness,
+    /// The round-trip time from this node, rounded. It is 0 within one site, and until it has been measured.
+    pub rtt: Duration,
+    pub proximity: Proximity,
 }
 
 /// An immutable snapshot of the cluster, as seen by one node.
@@ -78,6 +83,8 @@ impl View {
             http: unknown_address,
             cores,
             liveness: Liveness::Up,
+            rtt: Duration::ZERO,
+            proximity: Proximity::SameZone,
         };
         View { me: node, epoch: 0, layout, change: None, members: vec![me], clock: ClusterClock::default() }
     }
@@ -153,6 +160,21 @@ impl View {
     /// Returns the [region](region_of) of a node's [zone](View::zone_of).
     pub fn region_of(&self, node: NodeId) -> &str {
         region_of(self.zone_of(node))
+    }
+
+    /// Returns the round-trip time to a node; see [`Member::rtt`].
+    pub fn rtt(&self, node: NodeId) -> Duration {
+        self.member(node).map_or(Duration::ZERO, |member| member.rtt)
+    }
+
+    /// Returns the largest round-trip time to any member.
+    pub fn max_rtt(&self) -> Duration {
+        self.members.iter().map(|member| member.rtt).max().unwrap_or_default()
+    }
+
+    /// Returns the sort key that puts the nearest node first.
+    pub fn distance(&self, node: NodeId) -> Distance {
+        self.member(node).map_or_else(Distance::default, |member| Distance::new(member.rtt, member.proximity))
     }
 
     /// Returns the name of the node that an actor belongs to, or the actor id in hexadecimal if the node has left or

@@ -6,6 +6,7 @@
 
 pub(crate) mod actor;
 pub(crate) mod rpc;
+mod network_time;
 pub(crate) mod key_queues;
 pub(crate) mod pending_responses;
 pub(crate) mod config;
@@ -27,6 +28,7 @@ use actor::Actor;
 use config::ShardConfig;
 use continuations::Requester;
 use key_queues::KeyQueues;
+use network_time::NetworkWaits;
 use pending_responses::PendingResponse;
 use request_table::RequestTable;
 use rpc::Rpcs;
@@ -62,6 +64,8 @@ pub(crate) struct ShardState {
     pub(crate) view: Arc<View>,
     /// Whether this node has its data in the layout that reads use.
     has_data: bool,
+    /// Whether the round-trip time to any member is above 0.
+    has_distant_members: bool,
     pub(crate) ring: Ring,
     /// N, and the default R and W.
     pub(crate) quorums: Quorums,
@@ -82,6 +86,7 @@ pub(crate) struct ShardState {
     /// The rate limit for background work.
     pub(crate) throttle: Throttle,
     pub(crate) rpcs: Rpcs,
+    pub(crate) network_waits: NetworkWaits,
     pub(crate) store_reads: StoreReads,
     pub(crate) pending_responses: RequestTable<PendingResponse>,
     /// Number of requests in the coordinator's table.
@@ -115,6 +120,7 @@ impl ShardState {
             ring: Ring::new(view.layout.partitions()),
             quorums: Quorums::of(&view.layout),
             has_data: view.has_data(&view.layout, view.me),
+            has_distant_members: !view.max_rtt().is_zero(),
             view,
             wal_failed: false,
             is_saturated: false,
@@ -128,6 +134,7 @@ impl ShardState {
             hedge_budget: HedgeBudget::new(config.hedge_percent),
             throttle: Throttle::new(now.instant, config.background_rate),
             rpcs: Rpcs::new(seed),
+            network_waits: NetworkWaits::default(),
             store_reads: StoreReads::new(seed),
             pending_responses: RequestTable::new(seed),
             coordinated_requests: 0,
@@ -157,6 +164,7 @@ impl ShardState {
         self.ring = Ring::new(view.layout.partitions());
         self.quorums = Quorums::of(&view.layout);
         self.has_data = view.has_data(&view.layout, view.me);
+        self.has_distant_members = !view.max_rtt().is_zero();
         if view.layout.id() != self.view.layout.id() {
             self.sync_proofs.clear(self.now.instant);
         }
@@ -206,7 +214,8 @@ impl ShardState {
     /// Returns a node's rank for replica selection; lower is better.
     pub(crate) fn rank(&self, partition: Partition, node: NodeId) -> Rank {
         let Some(member) = self.view.member(node) else { return Rank::LAST };
-        let mut rank = self.peers.rank((node, member.cores.core_of(partition)), partition, self.now.instant);
+        let peer = (node, member.cores.core_of(partition));
+        let mut rank = self.peers.rank(peer, member.rtt, member.proximity, partition, self.now.instant);
         rank.is_unreachable |= member.liveness == Liveness::Down;
         rank
     }

@@ -30,6 +30,8 @@ pub(crate) struct PendingRpc {
     peer: PeerCore,
     pub(crate) partition: Partition,
     sent_at: Instant,
+    /// The time of sending plus the round trips that the RPC needs.
+    due_at: Instant,
     pub(crate) purpose: RpcPurpose,
 }
 
@@ -99,11 +101,16 @@ impl ShardState {
         };
         // A node that is not a member has left the cluster, so any core will do for tracking its health.
         let peer = self.peer_core((partition, to)).unwrap_or((to, self.core));
+        let network_time = match &request {
+            PeerRequest::Forward(request) => self.forward_network_time(to, partition, request),
+            _ => self.network_time(to),
+        };
+        let due_at = self.now.instant + network_time;
         if request.expects_prompt_response() {
-            self.peers.on_request(peer, self.now.instant);
+            self.peers.on_request(peer, due_at);
         }
         let traffic = purpose.traffic();
-        self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at: self.now.instant, purpose });
+        self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at: self.now.instant, due_at, purpose });
         let sender = SenderState {
             layout: self.view.newest_layout_id(),
             reads_use_layout: self.view.reads_use_newest(),
@@ -125,8 +132,13 @@ impl ShardState {
         match response {
             Ok(response) => {
                 let is_read = matches!(response, PeerResponse::Versions(_) | PeerResponse::DigestMatch);
-                let latency = self.now.instant.since(request.sent_at);
+                let latency = self.now.instant.since(request.sent_at).saturating_sub(self.rtt(request.to));
                 self.peers.on_response(request.peer, is_read.then_some(latency));
+                if request.due_at > request.sent_at
+                    && let RpcPurpose::Coordinator(Requester::Client(client), _) = request.purpose
+                {
+                    self.network_waits.record(client, request.sent_at, request.due_at.min(self.now.instant));
+                }
             }
             Err(RpcError::NotConnected | RpcError::Lost) => self.peers.on_disconnected(request.peer),
             Err(RpcError::NotAccepted) => {}

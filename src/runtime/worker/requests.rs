@@ -192,7 +192,7 @@ impl Worker {
             self.parts.metrics.record_operation(kind, class, &outcome, latency);
         }
         if is_sampled {
-            self.parts.driver.record_reply(&outcome, latency);
+            self.parts.driver.record_reply(id, &outcome, latency);
         }
         match origin {
             Origin::Connection(connection, correlation_id) => {

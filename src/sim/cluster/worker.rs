@@ -456,7 +456,7 @@ impl SimWorker {
         let InFlight { caller, started_at, is_sampled } =
             self.client_requests.remove(&id).expect("a request completes once");
         if is_sampled {
-            self.driver.record_reply(&outcome, self.instant(env).since(started_at));
+            self.driver.record_reply(id, &outcome, self.instant(env).since(started_at));
         }
         env.checker.on_reply(env.now, caller, &outcome);
         let mut frame = BytesMut::new();

@@ -33,6 +33,7 @@ function node(i, { zones = 1 } = {}) {
     weight: 1,
     cores: 8,
     clockOffsetMs: 0,
+    rttMs: 0,
     partitions: PARTITIONS,
     share: 0.3,
     keys: 4.1e6 + i * 1000,

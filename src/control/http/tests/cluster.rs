@@ -13,7 +13,18 @@ fn member(name: &str, http: SocketAddr, liveness: Liveness) -> Member {
     let node = NodeId::from_name(name);
     let cores = ShardMap { count: 3, salt: 4 };
     let address = ([127, 0, 0, 1], 7_600).into();
-    Member { node, name: name.into(), data_dir_id: 1, is_removed: false, address, http, cores, liveness }
+    Member {
+        node,
+        name: name.into(),
+        data_dir_id: 1,
+        is_removed: false,
+        address,
+        http,
+        cores,
+        liveness,
+        rtt: std::time::Duration::ZERO,
+        proximity: sloop_protocol::ring::Proximity::SameZone,
+    }
 }
 
 /// Builds the cluster view that "node-a" has. The layout contains all members except the last.

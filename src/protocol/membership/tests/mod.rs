@@ -1,6 +1,7 @@
 //! Tests that run a cluster of membership state machines in virtual time, most of them with several seeds.
 
 mod changes;
+mod regions;
 mod world;
 
 use core::net::SocketAddr;

@@ -83,6 +83,8 @@ pub(super) struct World {
     rng: Xoshiro256PlusPlus,
     /// Percentage of UDP packets that are lost. The same percentage is duplicated.
     pub(super) loss: u64,
+    /// The round-trip time between a node with an even index and one with an odd index.
+    pub(super) rtt: Duration,
     /// Nodes that cannot reach any other node, or be reached.
     pub(super) isolated: BTreeSet<usize>,
     /// Whether nodes commit joins while members hold data.
@@ -102,6 +104,7 @@ impl World {
             last_request_id: 0,
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             loss: 0,
+            rtt: Duration::ZERO,
             isolated: BTreeSet::new(),
             auto_join: false,
             last_command_id: 0,
@@ -558,7 +561,7 @@ impl World {
                 Effect::Send { to, transport: Transport::Udp, packet } => self.send(index, to, &packet),
                 Effect::Send { to, transport, packet } => {
                     if let Some(other) = self.route(index, to) {
-                        let latency = self.latency();
+                        let latency = self.latency() + self.distance(index, other);
                         self.after(latency, other, Event::Packet { from: index, transport, packet });
                     }
                 }
@@ -618,12 +621,18 @@ impl World {
         for _ in 0..copies {
             // On a lossy network, some packets also arrive late and out of order.
             let latency = self.latency() * if self.loss > 0 && self.rng.next_u64().is_multiple_of(10) { 50 } else { 1 };
+            let latency = latency + self.distance(from, index);
             self.after(latency, index, Event::Packet { from, transport: Transport::Udp, packet: packet.clone() });
         }
     }
 
     fn latency(&mut self) -> Duration {
         Duration::from_micros(100 + self.rng.next_u64() % 1_000)
+    }
+
+    /// Returns the one-way delay of gossip between two nodes.
+    fn distance(&self, from: usize, to: usize) -> Duration {
+        if from % 2 == to % 2 { Duration::ZERO } else { self.rtt / 2 }
     }
 
     fn route(&self, from: usize, to: SocketAddr) -> Option<usize> {

@@ -20,6 +20,7 @@ const QUORUM: QuorumReport = QuorumReport {
     required: 1,
     replicas: 1,
     fallbacks: 0,
+    zones: 0,
     hedged: false,
     degraded: false,
     staleness_ms: Some(0),

@@ -97,7 +97,7 @@ pub(super) fn quorum_fields(level: QuorumReport) -> Json {
     json!({
         "n": level.n, "quorum": level.required, "replicas": level.replicas, "fallbacks": level.fallbacks,
         "hedged": level.hedged, "degraded": level.degraded, "staleMs": level.staleness_ms,
-        "unseen": level.behind_context, "saturated": level.saturated,
+        "unseen": level.behind_context, "saturated": level.saturated, "zones": level.zones,
     })
 }
 

@@ -35,6 +35,10 @@ pub const DEFAULT_HEDGE_PERCENT: u8 = 5;
 /// millisecond.
 pub const SATURATION_THRESHOLD: Duration = Duration::from_millis(20);
 
+/// How long an unresponsive node in another zone delays the writes that have reached their quorum within one zone. It
+/// outlasts a slow fsync or a TCP retransmission, so that these do not leave writes in a single zone.
+pub const SILENT_ZONE_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// How long an acknowledged write waits for the remaining replicas before it stores hints for them.
 pub const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -132,6 +132,8 @@ class QuorumReport:
     behind_context: bool
     # The node receives more requests than it can handle.
     saturated: bool
+    # The number of zones in which a write is durable. It is 0 for a read.
+    zones: int = 0
 
 
 @dataclass(frozen=True)
@@ -909,13 +911,16 @@ class Reader:
     def dot(self):
         return Dot(self.u64(), self.u64())
 
-    def quorum_report(self):
+    def quorum_report(self, is_write=False):
         counts = [self.u8() for _ in range(4)]
         flags = self.u8()
         staleness_ms = self.u32()
-        staleness = None if staleness_ms == UNKNOWN_STALENESS else staleness_ms / 1000
+        is_known = staleness_ms != UNKNOWN_STALENESS
+        staleness = staleness_ms / 1000 if is_known and not is_write else None
+        # A write reports its zones in place of a staleness bound.
+        zones = (staleness_ms if is_known else 1) if is_write else 0
         hedged, degraded, behind, saturated = (bool(flags & f) for f in (HEDGED, DEGRADED, BEHIND_CONTEXT, SATURATED))
-        return QuorumReport(*counts, hedged, degraded, staleness, behind, saturated)
+        return QuorumReport(*counts, hedged, degraded, staleness, behind, saturated, zones)
 
     def sibling(self):
         return Sibling(self.dot(), self.time(), self.time(), self.bytes32())
@@ -960,7 +965,8 @@ class Reader:
             entry = Entry(self.quorum_report(), self.bytes32(), self.list(self.sibling))
             return replace(entry, replica_names=self.list(self.text16)) if has_names else entry
         if kind == WRITE_RESULT:
-            fields = self.quorum_report(), self.flag(), self.dot(), self.time(), self.time(), self.bytes32()
+            report = self.quorum_report(is_write=True)
+            fields = report, self.flag(), self.dot(), self.time(), self.time(), self.bytes32()
             superseded = self.list(self.dot)
             known = [dot for dot in superseded if dot.counter != 0]
             return WriteResult(*fields, known, len(known) < len(superseded))

@@ -54,7 +54,9 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
                 false if written.incomplete => format!("written as {dot} superseding {superseded}, incomplete"),
                 false => format!("written as {dot} superseding {superseded}"),
             };
-            format!("{result} (W {}: {} replicas, {} fallbacks)", quorum.required, quorum.replicas, quorum.fallbacks)
+            let zones = if quorum.zones > 1 { format!(", {} zones", quorum.zones) } else { String::new() };
+            let (w, replicas, fallbacks) = (quorum.required, quorum.replicas, quorum.fallbacks);
+            format!("{result} (W {w}: {replicas} replicas, {fallbacks} fallbacks{zones})")
         }
         Ok(Reply::Keys(page)) => {
             let keys = joined(page.keys.iter().map(ToString::to_string));

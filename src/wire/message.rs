@@ -286,6 +286,9 @@ pub struct QuorumReport {
     pub replicas: u8,
     /// Number of fallback nodes that stored the write in place of a replica (sloppy quorum).
     pub fallbacks: u8,
+    /// Number of zones in which a write was durable when the coordinator replied, or 0 for a read. Nodes without a zone
+    /// count as one zone.
+    pub zones: u8,
     /// Whether the coordinator sent a hedged request.
     pub hedged: bool,
     /// Whether fewer than R replicas responded, which the read's staleness bound allowed.

@@ -18,6 +18,7 @@
 //!
 //! quorum  = n u8, required u8, replicas u8, fallbacks u8, flags u8 (1 hedged, 2 degraded, 4 behind context,
 //!           8 saturated, 16 names: a read only), staleness_ms u32 (0xffffffff: no bound is known)
+//!           A write has the number of its zones in place of staleness_ms (0xffffffff: one zone).
 //! dot     = actor u64, counter u64
 //! context = length u32, bytes
 //! ```
@@ -221,7 +222,9 @@ fn get_read(from: &mut Reader) -> Result<ReadResult> {
 
 fn put_write(out: &mut BytesMut, write: &WriteResult) {
     out.put_u8(WRITE);
-    put_quorum(out, write.quorum, 0);
+    // A write has no staleness, so that field carries its zones. Clients that do not expect them can still decode it.
+    let zones = (write.quorum.zones != 1).then_some(u32::from(write.quorum.zones));
+    put_quorum(out, QuorumReport { staleness_ms: zones, ..write.quorum }, 0);
     out.put_u8(write.deduplicated.into());
     put_dot(out, write.dot);
     put_times(out, write.written_at, write.expires_at);
@@ -235,7 +238,9 @@ fn put_write(out: &mut BytesMut, write: &WriteResult) {
 }
 
 fn get_write(from: &mut Reader) -> Result<WriteResult> {
-    let (quorum, _) = get_quorum(from, 0)?;
+    let (mut quorum, _) = get_quorum(from, 0)?;
+    let zones = quorum.staleness_ms.take().unwrap_or(1);
+    quorum.zones = u8::try_from(zones).map_err(|_| unknown_tag("zones", u8::MAX))?;
     let deduplicated = from.flag("write flags")?;
     let dot = get_dot(from)?;
     let (written_at, expires_at) = get_times(from)?;
@@ -334,6 +339,7 @@ fn get_quorum(from: &mut Reader, extra_flags: u8) -> Result<(QuorumReport, u8)> 
         required,
         replicas,
         fallbacks,
+        zones: 0,
         hedged: flags & HEDGED != 0,
         degraded: flags & DEGRADED != 0,
         behind_context: flags & BEHIND_CONTEXT != 0,

@@ -179,6 +179,8 @@ struct QuorumReportJson {
     replicas: u8,
     /// Number of fallback nodes that responded.
     fallbacks: u8,
+    /// Number of zones in which a write is durable. It is 0 for a read.
+    zones: u8,
     /// Whether the request was hedged because the first replicas were slow.
     hedged: bool,
     /// Whether the read used fewer than R replicas, which its staleness bound allowed.
@@ -348,12 +350,12 @@ fn insert_headers(headers: &mut HeaderMap, context: &[u8], quorum: QuorumReport)
     if let Some(context) = context_header(context) {
         headers.insert(&CONTEXT, context);
     }
-    let QuorumReport { n, required, replicas, fallbacks, hedged, degraded, staleness_ms, behind_context, saturated } =
-        quorum;
+    let QuorumReport { n, required, replicas, fallbacks, hedged, degraded, staleness_ms, behind_context, .. } = quorum;
+    let QuorumReport { saturated, zones, .. } = quorum;
     let staleness_ms = staleness_ms.map_or("unproven".to_owned(), |millis| millis.to_string());
     let text = format!(
         "n={n}, quorum={required}, replicas={replicas}, fallbacks={fallbacks}, hedged={hedged}, degraded={degraded}, \
-         stale_ms={staleness_ms}, unseen={behind_context}, saturated={saturated}"
+         stale_ms={staleness_ms}, unseen={behind_context}, saturated={saturated}, zones={zones}"
     );
     headers.insert(&LEVEL, text.try_into().expect("numbers are visible ASCII"));
 }

@@ -515,17 +515,17 @@ async fn response_reports_the_achieved_quorum() {
     let server = TestServer::start(None).await;
     let put =
         server.send(Method::PUT, "/kv/a?w=1&consistency=strict&deadline_ms=100", &[], r#"{"valueBase64":""}"#).await;
-    let level = |stale_ms: Option<u32>| {
+    let level = |stale_ms: Option<u32>, zones: u8| {
         json!({
             "n": 1, "quorum": 1, "replicas": 1, "fallbacks": 0, "hedged": false, "degraded": false, "staleMs": stale_ms,
-            "unseen": false, "saturated": false,
+            "unseen": false, "saturated": false, "zones": zones,
         })
     };
-    assert_eq!(put.json()["level"], level(None));
+    assert_eq!(put.json()["level"], level(None, 1));
     let got = server.get("/kv/a?r=1&stale_ms=any").await;
-    assert_eq!(got.json()["level"], level(Some(0)));
+    assert_eq!(got.json()["level"], level(Some(0), 0));
     let expected = "n=1, quorum=1, replicas=1, fallbacks=0, hedged=false, degraded=false, stale_ms=0, unseen=false, \
-                    saturated=false";
+                    saturated=false, zones=0";
     assert_eq!(got.header("x-sloop-level"), expected);
 }
 

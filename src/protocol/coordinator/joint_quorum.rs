@@ -120,6 +120,17 @@ impl JointQuorum {
         self.pending_where(|write| write.in_flight == 1)
     }
 
+    /// Returns the remote replica that has the most use for a hint: one that has not stored the write, if there is any.
+    pub(super) fn hint_target(&self) -> Option<NodeId> {
+        let writes = self.writes.iter().filter(|write| self.is_replica(write.replica));
+        writes.min_by_key(|write| write.status == WriteStatus::Stored(write.replica)).map(|write| write.replica)
+    }
+
+    /// Returns the replicas for which the write is pending with an RPC in flight.
+    pub(super) fn replicas_in_flight(&self) -> Nodes {
+        self.pending_where(|write| write.in_flight > 0 && self.is_replica(write.replica))
+    }
+
     /// Returns the replicas for which the write is neither stored nor hinted.
     pub(super) fn unacknowledged_replicas(&self) -> Nodes {
         self.pending_where(|write| self.is_replica(write.replica))

@@ -89,7 +89,7 @@ impl LocalWrite {
     /// Acknowledges a write that has no other replica.
     pub(super) fn on_durable(&mut self, cx: &mut RequestContext) -> Progress {
         assert!(cx.state.is_durable(self.lsn), "a write is acknowledged only after its fsync");
-        self.acknowledge(cx, QuorumReport { n: 1, required: 1, replicas: 1, ..QuorumReport::default() });
+        self.acknowledge(cx, QuorumReport { n: 1, required: 1, replicas: 1, zones: 1, ..QuorumReport::default() });
         Progress::Done
     }
 

@@ -25,6 +25,7 @@ mod write;
 mod local_write;
 mod replicate;
 mod joint_quorum;
+mod zones;
 mod overwrite;
 mod rewrite;
 

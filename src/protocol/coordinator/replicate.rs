@@ -8,19 +8,21 @@
 //!      ├── fallback d ── merge, hint for c ─────▶ stored ──┘
 //!      └── no fallback: the coordinator stores a hint for c, which does not count towards W
 //! ```
-//! The write continues after its reply, until every replica has either the write or a hint.
+//! The write continues after its reply, until every replica has either the write or a hint. In a cluster with
+//! zones, `zones.rs` picks the fallbacks and may delay the reply.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_hedging::DEFAULT_HEDGE_DELAY;
+use sloop_wire::message::QuorumReport;
 use sloop_wire::types::{Instant, NodeId};
 
 use super::context::{Progress, RequestContext};
 use super::joint_quorum::{JointQuorum, Nodes, WriteStatus};
 use super::local_write::LocalWrite;
 use super::overwrite::{Decision, Overwrite};
+use super::zones::{SecondZone, ZoneSpread};
 use crate::causality::VersionSet;
 use crate::limits::STRAGGLER_TIMEOUT;
 use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult, Rejection};
@@ -39,7 +41,9 @@ pub(super) struct Replication {
     /// The round trip to the farthest replica.
     pub(super) network_time: Duration,
     /// Fallbacks that have not been tried yet. Computed when the first one is needed.
-    fallbacks: Option<VecDeque<NodeId>>,
+    fallbacks: Option<Vec<NodeId>>,
+    /// `None` if all nodes were in one zone when the round started.
+    zones: Option<ZoneSpread>,
     /// Number of earlier replication rounds. Responses from those rounds are ignored.
     pub(super) round: u8,
     /// Set for a blind put that may need another round.
@@ -49,7 +53,9 @@ pub(super) struct Replication {
 impl Replication {
     pub(super) fn new(view: &View, write: LocalWrite, round: u8, overwrite: Option<Overwrite>) -> Replication {
         let quorum = JointQuorum::new(view, write.spec.partition, write.spec.requested_quorum);
-        Replication { write, quorum, replied_at: None, network_time: Duration::ZERO, fallbacks: None, round, overwrite }
+        let zones = ZoneSpread::new(view, write.spec.partition);
+        let network_time = Duration::ZERO;
+        Replication { write, quorum, replied_at: None, network_time, fallbacks: None, zones, round, overwrite }
     }
 
     /// Sends the write to all other replicas, in parallel with the local fsync.
@@ -101,6 +107,9 @@ impl Replication {
         if let Some(overwrite) = &mut self.overwrite {
             overwrite.on_sent(to);
         }
+        if let Some(zones) = &mut self.zones {
+            zones.on_sent(replica, to);
+        }
         let merge = Merge {
             key: self.write.spec.key.clone(),
             versions,
@@ -115,7 +124,11 @@ impl Replication {
     /// Sends the write for `replica` to the next fallback. If there is none, stores a local hint that does not count
     /// towards W.
     fn send_to_fallback(&mut self, cx: &mut RequestContext, replica: NodeId) {
-        if let Some(fallback) = self.next_fallback(cx.state) {
+        let fallback = self.take_fallback(cx.state, |zones, candidates| match zones {
+            Some(zones) => zones.pick_fallback(cx.state, replica, candidates),
+            None => (!candidates.is_empty()).then_some(0),
+        });
+        if let Some(fallback) = fallback {
             return self.send(cx, replica, fallback, Arc::clone(&self.write.versions));
         }
         let write = self.quorum.write_for(replica);
@@ -125,18 +138,21 @@ impl Replication {
         }
     }
 
-    fn next_fallback(&mut self, state: &ShardState) -> Option<NodeId> {
+    /// Takes the fallback whose index `pick` returns from the reachable ones that have not been tried yet.
+    fn take_fallback(
+        &mut self,
+        state: &ShardState,
+        pick: impl FnOnce(Option<&ZoneSpread>, &[NodeId]) -> Option<usize>,
+    ) -> Option<NodeId> {
         if self.write.spec.strict {
             return None;
         }
         let partition = self.write.spec.partition;
-        let fallbacks = self.fallbacks.get_or_insert_with(|| state.view.fallbacks(partition).into());
-        while let Some(node) = fallbacks.pop_front() {
-            if node != state.view.me && state.can_reach(partition, node) && !self.quorum.is_stored_on(node) {
-                return Some(node);
-            }
-        }
-        None
+        let fallbacks = self.fallbacks.get_or_insert_with(|| state.view.fallbacks(partition));
+        fallbacks
+            .retain(|&node| node != state.view.me && state.can_reach(partition, node) && !self.quorum.is_stored_on(node));
+        let index = pick(self.zones.as_ref(), fallbacks)?;
+        Some(fallbacks.remove(index))
     }
 
     /// Handles the response of `from`, which is either `replica` or a fallback for it.
@@ -150,14 +166,17 @@ impl Replication {
         if let Some(overwrite) = &mut self.overwrite {
             overwrite.on_response(from, &response);
         }
+        let is_stored =
+            matches!(response, Ok(PeerResponse::Stored | PeerResponse::Report(_) | PeerResponse::Replaced { .. }));
+        if let Some(zones) = &mut self.zones {
+            zones.on_response(replica, from, is_stored);
+        }
         let is_still_replica = self.quorum.is_replica(replica);
         let write = self.quorum.write_for(replica);
         write.in_flight -= 1;
         let is_pending = write.status == WriteStatus::Pending;
         match response {
-            Ok(PeerResponse::Stored | PeerResponse::Report(_) | PeerResponse::Replaced { .. }) if is_pending => {
-                write.status = WriteStatus::Stored(from);
-            }
+            Ok(_) if is_stored && is_pending => write.status = WriteStatus::Stored(from),
             // The request carried an outdated GC round number. This node has already drained for the newer round, so
             // the write is safe to send again.
             Ok(PeerResponse::Rejected(Rejection::StaleRound(_))) => {
@@ -195,13 +214,24 @@ impl Replication {
             cx.set_timer(time_left);
             return Progress::Pending;
         }
-        for replica in self.quorum.unhedged_in_flight() {
-            if cx.state.is_unresponsive(self.write.spec.partition, replica) {
-                self.send_to_fallback(cx, replica);
-            }
+        for replica in self.stalled_replicas(cx.state) {
+            self.send_to_fallback(cx, replica);
         }
         cx.set_timer(DEFAULT_HEDGE_DELAY);
-        if self.overwrite.is_some() { self.check_quorum(cx) } else { Progress::Pending }
+        if self.overwrite.is_some() || self.zones.is_some() { self.check_quorum(cx) } else { Progress::Pending }
+    }
+
+    /// Returns the replicas that need a fallback because they are unresponsive. A fallback from the replica's zone
+    /// tends to fail along with it, so that one is replaced too.
+    fn stalled_replicas(&self, state: &ShardState) -> Nodes {
+        let Some(zones) = &self.zones else {
+            let mut replicas = self.quorum.unhedged_in_flight();
+            replicas.retain(|replica| state.is_unresponsive(self.write.spec.partition, *replica));
+            return replicas;
+        };
+        let mut replicas = self.quorum.replicas_in_flight();
+        replicas.retain(|replica| zones.is_stalled(state, *replica));
+        replicas
     }
 
     /// Recounts the acknowledgements for the new layouts, and sends the write to any new replicas.
@@ -230,7 +260,11 @@ impl Replication {
             match self.quorum.status() {
                 QuorumStatus::Pending => return Progress::Pending,
                 QuorumStatus::Reached => match self.decide(cx.state) {
-                    Decision::Acknowledge => self.write.acknowledge(cx, self.quorum.report()),
+                    Decision::Acknowledge if self.awaits_second_zone(cx) => return Progress::Pending,
+                    Decision::Acknowledge => {
+                        let report = self.report(&cx.state.view);
+                        self.write.acknowledge(cx, report);
+                    }
                     Decision::Wait => return Progress::Pending,
                     Decision::Reconcile => {
                         if !self.quorum.is_locally_durable {
@@ -244,6 +278,33 @@ impl Replication {
             self.mark_replied(cx.now());
         }
         if self.quorum.is_complete() && !self.quorum.is_in_flight() { Progress::Done } else { Progress::Pending }
+    }
+
+    /// Returns whether a write that has reached its quorum waits for a copy in a second zone, and sends it to a
+    /// fallback there if none is on its way.
+    fn awaits_second_zone(&mut self, cx: &mut RequestContext) -> bool {
+        let Some(zones) = &mut self.zones else { return false };
+        if self.quorum.needed() < 2 {
+            return false;
+        }
+        let may_arrive = match zones.second_zone(cx, self.quorum.is_locally_durable) {
+            SecondZone::Settled => return false,
+            SecondZone::Expected => return true,
+            SecondZone::Missing { may_arrive } => may_arrive,
+        };
+        // Replicas are unsent only while the write is suspended until this node learns a newer layout.
+        if !self.quorum.unsent_replicas().is_empty() {
+            return true;
+        }
+        let fallback = self.take_fallback(cx.state, |zones, candidates| zones?.pick_second_zone(cx.state, candidates));
+        let Some((fallback, replica)) = fallback.zip(self.quorum.hint_target()) else { return may_arrive };
+        self.send(cx, replica, fallback, Arc::clone(&self.write.versions));
+        true
+    }
+
+    fn report(&self, view: &View) -> QuorumReport {
+        let zones = self.zones.as_ref().map_or(1, |zones| zones.count(view, self.quorum.is_locally_durable));
+        QuorumReport { zones, ..self.quorum.report() }
     }
 
     /// Decides how a write that has reached its quorum continues.

@@ -54,6 +54,7 @@ pub struct Layout {
     nodes: Vec<LayoutNode>,
     /// The replicas of all partitions, concatenated in partition order, as indices into `nodes`.
     replicas: Vec<u16>,
+    has_several_zones: bool,
 }
 
 impl Layout {
@@ -94,7 +95,8 @@ impl Layout {
         replicas: Vec<u16>,
     ) -> Layout {
         let hash = hash(number, replication, &nodes, &replicas);
-        Layout { id: LayoutId { number, hash }, replication, nodes, replicas }
+        let has_several_zones = nodes.windows(2).any(|pair| pair[0].zone != pair[1].zone);
+        Layout { id: LayoutId { number, hash }, replication, nodes, replicas, has_several_zones }
     }
 
     /// Returns the number and hash that identify the layout.
@@ -110,6 +112,11 @@ impl Layout {
     /// Returns the nodes, sorted by id.
     pub fn nodes(&self) -> &[LayoutNode] {
         &self.nodes
+    }
+
+    /// Returns whether the nodes are in more than one zone.
+    pub fn has_several_zones(&self) -> bool {
+        self.has_several_zones
     }
 
     /// Returns the number of replicas per partition: the replication factor, or the number of nodes if that is lower.

@@ -117,6 +117,7 @@ class ProtocolTest(unittest.TestCase):
         assert first.superseded == [] and not first.deduplicated and first.written_at > 0
         report = first.quorum_report
         assert report.required <= report.replicas + report.fallbacks
+        assert report.zones >= 1 and report.staleness is None
         second = self.conn.put(key, b"2")
         assert second.superseded == [first.dot]
         entry = self.conn.get(key)

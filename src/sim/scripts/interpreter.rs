@@ -295,6 +295,7 @@ impl Script {
             ["remove", node] => AdminCommand::Remove(id(node)),
             ["replace", node] => AdminCommand::Replace { node: id(node), by: None },
             ["weight", node, weight] => AdminCommand::Weight(id(node), weight.parse().expect("a weight")),
+            ["zone", node, zone] => AdminCommand::Zone(id(node), (*zone).into()),
             ["commit"] => AdminCommand::Commit,
             _ => panic!("unknown admin command: {}", words.join(" ")),
         };

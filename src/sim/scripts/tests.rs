@@ -8,6 +8,7 @@ mod overwrites;
 mod repair;
 mod requests;
 mod tombstones;
+mod zones;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -233,7 +233,8 @@ prop_compose! {
         [hedged, degraded, behind_context, saturated] in any::<[bool; 4]>(),
         staleness_ms in option::of(0..u32::MAX),
     ) -> QuorumReport {
-        QuorumReport { n, required, replicas, fallbacks, hedged, degraded, staleness_ms, behind_context, saturated }
+        let counts = QuorumReport { n, required, replicas, fallbacks, ..QuorumReport::default() };
+        QuorumReport { hedged, degraded, staleness_ms, behind_context, saturated, ..counts }
     }
 }
 
@@ -252,8 +253,9 @@ prop_compose! {
         (dot, context, superseded) in (dot(), bytes(0..90), dots()),
         (written_at, expires_at) in (wall_time(), expires_at()),
         [deduplicated, incomplete] in any::<[bool; 2]>(),
-        quorum in quorum_report(),
+        (quorum, zones) in (quorum_report(), any::<u8>()),
     ) -> WriteResult {
+        let quorum = QuorumReport { zones, staleness_ms: None, ..quorum };
         WriteResult { dot, context, superseded, written_at, expires_at, deduplicated, incomplete, quorum }
     }
 }

@@ -175,6 +175,7 @@ fn quorum_report() -> QuorumReport {
         required: 2,
         replicas: 2,
         fallbacks: 1,
+        zones: 0,
         hedged: true,
         degraded: true,
         staleness_ms: Some(300),
@@ -307,7 +308,7 @@ fn responses() -> Vec<Sample> {
         expires_at: None,
         deduplicated: true,
         incomplete: false,
-        quorum: quorum_report(),
+        quorum: QuorumReport { zones: 2, staleness_ms: None, ..quorum_report() },
     });
     let version = |counter, value, operation| VersionInfo {
         dot: dot(0xa, counter),

@@ -11,7 +11,7 @@ use super::{Call, CheckResult, Instant, Model, Observation, fail_on_key};
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
 /// Minimum timeout of a checked request. A shorter timeout may leave no time to send a hedge or try a fallback node.
-const MIN_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Round trips between regions by which the quiet period grows, because the failure detector slows down with distance.
 const QUIET_RTTS: u32 = 20;
@@ -31,6 +31,11 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
     }
 }
 
+/// Returns the time after the end of a fault by which every node of this run has noticed the recovery.
+pub(super) fn quiet_period(model: &Model) -> Duration {
+    QUIET_PERIOD + QUIET_RTTS * model.config.max_rtt()
+}
+
 fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult {
     let (node, request) = (&model.nodes[call.node], &call.request);
     if matches!(request, Request::Get(get) if get.after.is_some()) {
@@ -44,7 +49,7 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
     }
     let is_read = matches!(request, Request::Get(_) | Request::ListKeys(_));
     let rtt = model.config.max_rtt();
-    let quiet_period = QUIET_PERIOD + QUIET_RTTS * rtt;
+    let quiet_period = quiet_period(model);
     let is_checked = request.timeout() >= MIN_TIMEOUT + TIMEOUT_RTTS * rtt && (is_read || !request.options().strict);
     let is_settled = !model.is_changing() && model.changed_at + quiet_period < call.started_at;
     if !is_checked || !is_settled {

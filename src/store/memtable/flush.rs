@@ -290,7 +290,8 @@ impl Flush {
     /// Estimates the share of [`Flush::bytes`] that is in `parts`, from their number of keys.
     pub fn bytes_in(&self, parts: &[FlushPart]) -> u64 {
         let partitions = parts.iter().flat_map(|part| part.partitions.iter());
-        let keys: usize = partitions.map(|partition| self.slots_of(partition).len()).sum();
+        let keys_of = |partition| self.slots_of(partition).len() + self.runs.key_count(partition);
+        let keys: usize = partitions.map(keys_of).sum();
         let omitted = (self.keys - keys) as u64;
         self.bytes() - self.bytes() / (self.keys as u64).max(1) * omitted
     }
@@ -426,10 +427,11 @@ fn operations_in(block: &[u8], partitions: &PartitionSet) -> Vec<u8> {
 mod tests {
     use sloop_protocol::KeyHash;
     use sloop_protocol::causality::{OperationHash, Replacement};
+    use sloop_protocol::io::Mutation;
     use sloop_wire::types::{ActorId, Dot};
 
     use super::*;
-    use crate::fixtures::{Encoded, TestShard, entries, flush_of, key, log_id, ring, unflushed_key};
+    use crate::fixtures::{Encoded, TestShard, entries, flush_of, key, log_id, ring, unflushed_key, with_value};
     use crate::memtable::Memtable;
 
     #[test]
@@ -480,6 +482,16 @@ mod tests {
         let names = ["0123456789abcdefb", "a\0", "0123456789abcdef", "a", "0123456789abcdefa", "a\0\0", "1"];
         let flush = flush_of(names.map(|name| (Partition(0), key(&format!("{{t}}{name}")), None)));
         assert!(entries(&flush).is_sorted_by(|a, b| a.0 < b.0));
+    }
+
+    #[test]
+    fn size_estimate_includes_ingested_keys() {
+        let append = TestShard::new().ingest(&[key("a")], &with_value(b"v"));
+        let Mutation::Ingest(ingest) = append.mutation else { panic!("not an ingest") };
+        let mut flush = Flush::default();
+        assert!(flush.try_add_run(&ingest.run));
+        let parts = flush.parts(TreeMap { count: 2, salt: 0 }, &FlushedPositions::default());
+        assert_eq!((flush.bytes_in(&parts), flush.bytes_in(&[])), (flush.bytes(), 0));
     }
 
     #[test]

@@ -33,6 +33,11 @@ impl Runs {
         self.0.contains_key(&partition)
     }
 
+    /// Returns the number of keys in the runs of a partition.
+    pub(crate) fn key_count(&self, partition: Partition) -> usize {
+        self.0.get(&partition).into_iter().flatten().map(|run| run.entries().len()).sum()
+    }
+
     /// Returns the entry of a key, if a run has it.
     #[inline]
     pub(crate) fn find(&self, ring: Ring, key: &Key) -> Option<EncodedEntry<'_>> {

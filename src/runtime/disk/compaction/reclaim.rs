@@ -193,10 +193,14 @@ impl Reclaimer {
         let garbage_bytes = tree.garbage_bytes()?;
         let history = &mut self.trees[tree.id().index()];
         history.checked_at = now;
-        history.residue_bytes = history.residue_bytes.min(garbage_bytes);
+        let is_fully_merged = tree.levels().is_fully_merged();
+        // The estimate for a fully merged tree leaves out its tables, so it does not show whether the residue is gone.
+        if !is_fully_merged {
+            history.residue_bytes = history.residue_bytes.min(garbage_bytes);
+        }
         // A full node cannot afford to miss garbage because the estimate is too low.
-        let is_last_resort = situation.disk == DiskState::Full && !tree.levels().is_fully_merged();
-        if is_last_resort || garbage_bytes - history.residue_bytes >= situation.threshold() {
+        let is_last_resort = situation.disk == DiskState::Full && !is_fully_merged;
+        if is_last_resort || garbage_bytes.saturating_sub(history.residue_bytes) >= situation.threshold() {
             self.active = Some(ActiveRewrite {
                 tree: tree.id(),
                 rewrite: Rewrite::default(),

@@ -101,7 +101,8 @@ fn wrong_estimate_causes_only_one_rewrite() {
     // Like hints, keys without a Merkle tree look like garbage.
     lsm.write_flush(&flush_at(entries(400, 8_000).map(|(key, versions)| (key, Some(versions))))).unwrap();
     assert_eq!(reclaim(&lsm, &mut reclaimer, Instant(0) + MINUTE), 2);
-    for minutes in 2..5 {
+    assert_eq!(reclaim(&lsm, &mut reclaimer, Instant(0) + MINUTE + MINUTE / 2), 0, "the store is quiet");
+    for minutes in 3..6 {
         put(&lsm, 10, 8);
         assert_eq!(reclaim(&lsm, &mut reclaimer, Instant(0) + minutes * MINUTE), 0);
     }

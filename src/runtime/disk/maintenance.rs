@@ -169,9 +169,9 @@ impl MaintenanceThread {
             }
             MaintenanceCommand::Unreadable(partition, path) => self.rebuilder.on_unreadable(partition, &path),
             MaintenanceCommand::CompactionFailed(path) => {
-                // Writes are already being slowed down, and without compaction they would eventually stop.
+                // Level 0 of this tree is backing up, and without compaction all writes would eventually stop.
                 if let Some(id) = self.rebuilder.on_corrupt(&path)
-                    && self.lsm.stats().write_pressure > 0
+                    && self.lsm.tree(id).levels().write_pressure() > 0
                 {
                     self.rebuilder.approve(id);
                 }

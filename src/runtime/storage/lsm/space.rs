@@ -143,8 +143,13 @@ struct Ledger {
 }
 
 impl Ledger {
-    fn claimed_bytes(&self) -> u64 {
-        self.claims.iter().map(|(_, bytes)| bytes).sum()
+    /// Returns whether another claim of `bytes` leaves enough of the `free` space to flushes.
+    fn has_room(&self, bytes: u64, free: u64) -> bool {
+        let claims = self.claims.iter().map(|(_, bytes)| *bytes);
+        let total = claims.clone().sum::<u64>() + bytes;
+        let largest = claims.fold(bytes, u64::max);
+        // The reserve covers one compaction of any size, which must not hold up the small merges of level 0.
+        total <= free / 2 || total - largest <= free / 8
     }
 
     fn is_compacting(&self, tree: &Tree) -> bool {
@@ -257,11 +262,9 @@ impl Lsm {
         self.measure_space();
     }
 
-    /// Returns whether a compaction that writes at most `bytes` may run beside the others. It leaves half of the free
-    /// space to flushes.
+    /// Returns whether a compaction that writes at most `bytes` may run beside the others.
     pub(super) fn can_claim(&self, bytes: u64) -> bool {
-        let ledger = self.space.ledger();
-        ledger.claims.is_empty() || ledger.claimed_bytes() + bytes <= free_bytes(&self.path) / 2
+        self.space.ledger().has_room(bytes, free_bytes(&self.path))
     }
 
     /// Ensures that `bytes` can be written, shrinking the ballast if necessary.
@@ -396,5 +399,21 @@ fn disk_bytes(path: &Path, blocks: fn(&StatVfs) -> u64) -> u64 {
     match statvfs(path) {
         Ok(disk) if disk.f_blocks > 0 => blocks(&disk).saturating_mul(disk.f_frsize),
         _ => u64::MAX,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_claim_leaves_room_for_small_ones() {
+        let has_room = |claims: &[u64], bytes| {
+            let claims = claims.iter().map(|bytes| (PathBuf::new(), *bytes)).collect();
+            Ledger { claims, ..Ledger::default() }.has_room(bytes, 800)
+        };
+        assert!(has_room(&[], 900));
+        assert!(has_room(&[200], 200) && !has_room(&[200], 201));
+        assert!(has_room(&[900, 60], 40) && !has_room(&[900, 60], 41));
     }
 }

@@ -142,17 +142,20 @@ impl Tree {
         Ok(Compaction { tree: self.clone(), merge: self.gather(merge)?, claim })
     }
 
-    /// Moves the upper inputs of a merge into one level, without copying them, and returns the merge that remains.
-    /// fjall merges only two levels, but each may have several runs. This also makes room for merges of level 0.
+    /// Moves the upper inputs of a merge into the level just above its output, without copying them, and returns the
+    /// merge that remains. fjall merges only two levels, but each may have several runs. This also makes room for
+    /// merges of level 0.
     fn gather(&self, merge: Merge) -> Result<Merge, LsmError> {
         let levels = self.levels();
-        let mut inputs = (merge.source..merge.dest).rev().filter(|level| levels.size(*level) > 0);
-        let Some(source) = inputs.next().filter(|_| !merge.drains_level_0()) else { return Ok(merge) };
+        let inputs = (merge.source..merge.dest).rev().filter(|level| levels.size(*level) > 0);
+        let Some(lowest) = inputs.clone().next().filter(|_| !merge.drains_level_0()) else { return Ok(merge) };
         // The level has several runs if this merge failed before. Adding more each time would overflow the manifest.
-        if self.run_count(source) == 1 {
-            for level in inputs {
-                self.move_level(level, source)?;
-            }
+        if self.run_count(lowest) > 1 {
+            return Ok(Merge { source: lowest, dest: merge.dest });
+        }
+        let source = merge.dest - 1;
+        for level in inputs.filter(|level| *level < source) {
+            self.move_level(level, source)?;
         }
         Ok(Merge { source, dest: merge.dest })
     }

@@ -205,8 +205,8 @@ impl Tree {
         (merge.source..=merge.dest).filter_map(|level| Some(version.level(level.into())?.size())).sum()
     }
 
-    /// Moves the runs of `source` in front of those of `dest`. The levels in between must be empty, and `dest` must not
-    /// be, because fjall would then treat all the moved tables as one run.
+    /// Moves the runs of `source` in front of those of `dest`. The levels in between must be empty. If `dest` is empty
+    /// too, `source` must have only one run, because fjall then treats all the moved tables as one.
     pub(super) fn move_level(&self, source: u8, dest: u8) -> Result<(), LsmError> {
         self.data.tree.compact(Arc::new(MoveDown(source, dest)), 0).map_err(|cause| self.compaction_error(cause))
     }

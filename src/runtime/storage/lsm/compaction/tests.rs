@@ -117,6 +117,22 @@ fn interleaved_merges_keep_the_newest_entries() {
 }
 
 #[test]
+fn level_0_drains_during_a_rewrite() {
+    let (_dir, lsm) = new_lsm();
+    let tree = only_tree(&lsm);
+    put(&lsm, 0..100, 8);
+    tree.run_merge(Some(Merge { source: 0, dest: 6 })).unwrap();
+    remove(&lsm, 0..10);
+    tree.run_merge(Some(Merge { source: 0, dest: 2 })).unwrap();
+    let merge = Rewrite::default().next_merge(&tree.levels(), &[]).unwrap();
+    let long = tree.start_compaction(merge).unwrap().unwrap();
+    put(&lsm, 0..1, 8);
+    assert!(tree.run_merge(tree.levels().level_0_merge(&[long.merge()])).unwrap().is_some());
+    long.run().unwrap();
+    assert_eq!(lsm.snapshot().count(), 91);
+}
+
+#[test]
 fn startup_compaction_ends_a_stall() {
     let (_dir, lsm) = new_lsm();
     for n in 0..=L0_STALL_TRIGGER {

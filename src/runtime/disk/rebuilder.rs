@@ -164,7 +164,9 @@ impl Rebuilder {
         let running = self.job.as_ref().map(|job| job.rebuild.tree().id());
         let Some(id) = running.or(self.next_tree().map(|(_, id)| id)) else { return };
         let suspended = self.job.as_ref().and_then(|job| job.suspended.clone()).unwrap_or_default();
-        if !suspended.iter().all(|partition| self.settled.contains_key(partition)) {
+        let is_settling = !suspended.iter().all(|partition| self.settled.contains_key(partition));
+        self.lsm.set_rebuild_waiting(is_settling);
+        if is_settling {
             // A partition cannot resume before it has settled, so an error has to wait. It will recur.
             let _ = self.job.as_ref().map(|job| job.rebuild.compact());
             self.next_step_at = now() + SETTLE_POLL_INTERVAL;

@@ -23,7 +23,7 @@ mod writeback;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use fjall::{Database, Keyspace, PersistMode};
@@ -81,6 +81,8 @@ pub struct Lsm {
     positions: Arc<Mutex<FlushedPositions>>,
     /// The size in bytes of the last flush that failed because the disk was full, or 0.
     failed_flush_bytes: Arc<AtomicU64>,
+    /// See [`Lsm::set_rebuild_waiting`].
+    is_rebuild_waiting: Arc<AtomicBool>,
     space: Arc<DiskSpace>,
     activity: Arc<Activity>,
 }
@@ -121,6 +123,7 @@ impl Lsm {
             incomplete: Arc::default(),
             positions: Arc::default(),
             failed_flush_bytes: Arc::default(),
+            is_rebuild_waiting: Arc::default(),
             space: Arc::default(),
             activity: Arc::default(),
         };

@@ -92,7 +92,13 @@ impl Rewrite {
 impl Lsm {
     /// Returns whether flushes must wait for compaction to drain level 0 of some tree (a write stall).
     pub fn should_stall_flushes(&self) -> bool {
-        self.trees().any(|tree| tree.level_0_tables() > L0_STALL_TRIGGER)
+        !self.is_rebuild_waiting.load(Relaxed) && self.trees().any(|tree| tree.level_0_tables() > L0_STALL_TRIGGER)
+    }
+
+    /// Sets whether a rebuild is waiting for a flush. No flush stalls meanwhile, because the cause of the stall may be
+    /// a corrupt tree, which only a rebuild can fix.
+    pub fn set_rebuild_waiting(&self, is_waiting: bool) {
+        self.is_rebuild_waiting.store(is_waiting, Relaxed);
     }
 
     /// Compacts the trees whose level 0 is very deep. It is for startup, before the compaction threads run.

@@ -141,6 +141,10 @@ fn startup_compaction_ends_a_stall() {
     }
     let stats = lsm.stats();
     assert!(lsm.should_stall_flushes() && stats.debt_bytes > 0 && stats.flushed_bytes > 0, "{stats:?}");
+    for is_waiting in [true, false] {
+        lsm.set_rebuild_waiting(is_waiting);
+        assert_eq!(lsm.should_stall_flushes(), !is_waiting);
+    }
     lsm.compact_level_0().unwrap();
     let stats = lsm.stats();
     assert!(stats.level_0_tables == 0 && stats.debt_bytes == 0 && stats.compacted_bytes > 0, "{stats:?}");

@@ -149,8 +149,9 @@ impl Replication {
         }
         let partition = self.write.spec.partition;
         let fallbacks = self.fallbacks.get_or_insert_with(|| state.view.fallbacks(partition));
-        fallbacks
-            .retain(|&node| node != state.view.me && state.can_reach(partition, node) && !self.quorum.is_stored_on(node));
+        fallbacks.retain(|&node| {
+            node != state.view.me && state.can_reach(partition, node) && !self.quorum.is_stored_on(node)
+        });
         let index = pick(self.zones.as_ref(), fallbacks)?;
         Some(fallbacks.remove(index))
     }

@@ -116,7 +116,8 @@ impl ZoneSpread {
         let state = &*cx.state;
         let awaits_fsync = self.is_elsewhere(&state.view, state.view.me) && now.since(since) < SILENT_ZONE_TIMEOUT;
         let awaited = self.pending.iter().map(|(_, to)| *to);
-        let mut awaited = awaited.filter(|&to| self.is_elsewhere(&state.view, to) && state.can_reach(self.partition, to));
+        let mut awaited =
+            awaited.filter(|&to| self.is_elsewhere(&state.view, to) && state.can_reach(self.partition, to));
         if awaits_fsync || awaited.clone().any(|to| !state.is_unresponsive(self.partition, to)) {
             return SecondZone::Expected;
         }

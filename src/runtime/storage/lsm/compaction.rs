@@ -1,6 +1,10 @@
 //! Runs the merges that the compaction policy (`levels.rs`) chooses, and rewrites trees to drop their garbage.
 
 use std::sync::atomic::Ordering::Relaxed;
+use std::thread::Builder;
+use std::time::Duration;
+
+use flume::RecvTimeoutError;
 
 use super::levels::{L0_COMPACTION_TRIGGER, LAST_LEVEL, Levels, Merge};
 use super::options::{BLOB_GC_DIVISOR, BLOB_GC_STALE_DIVISOR};
@@ -19,6 +23,9 @@ const L0_RECOVERY_TRIGGER: usize = 4 * L0_COMPACTION_TRIGGER;
 
 /// Maximum number of merges into the last level in one rewrite. Together they rewrite 99% of the eligible blob files.
 const MAX_REWRITE_PASSES: u32 = 12;
+
+/// Interval at which [`Tree::compact`] looks at the levels above a running merge.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A merge for which disk space has been set aside.
 pub struct Compaction {
@@ -90,9 +97,11 @@ impl Rewrite {
 }
 
 impl Lsm {
-    /// Returns whether flushes must wait for compaction to drain level 0 of some tree (a write stall).
+    /// Returns whether flushes must wait for compaction to drain level 0 of some tree or of its copy (a write
+    /// stall).
     pub fn should_stall_flushes(&self) -> bool {
-        !self.is_rebuild_waiting.load(Relaxed) && self.trees().any(|tree| tree.level_0_tables() > L0_STALL_TRIGGER)
+        let is_deep = |tree: Tree| tree.level_0_tables().max(tree.copy_level_0_tables()) > L0_STALL_TRIGGER;
+        !self.is_rebuild_waiting.load(Relaxed) && self.trees().any(is_deep)
     }
 
     /// Sets whether a rebuild is waiting for a flush. No flush stalls meanwhile, because the cause of the stall may be
@@ -129,13 +138,34 @@ impl Tree {
         self.prepare(merge, bytes).map(Some)
     }
 
-    /// Runs the most urgent merge, and returns false if none is due. No other thread may compact this keyspace.
+    /// Runs the most urgent merge, if one is due. That can take minutes, so the levels above it are merged meanwhile.
+    /// No other thread may compact this keyspace.
     ///
     /// # Errors
     /// Fails on an I/O error or a corrupt block, or if the output may not fit on the disk. The data is unchanged.
-    pub fn compact(&self) -> Result<bool, LsmError> {
-        let due = self.levels().due_merges(&[]).into_iter().max_by_key(|due| due.percent_full);
-        Ok(self.run_merge(due.map(|due| due.merge))?.is_some())
+    pub(super) fn compact(&self) -> Result<(), LsmError> {
+        let Some(merge) = self.most_urgent_merge(&[]) else { return Ok(()) };
+        let compaction = self.prepare(merge, self.max_output_bytes(merge)?)?;
+        let occupied = [Merge { dest: LAST_LEVEL, ..compaction.merge() }];
+        std::thread::scope(|scope| {
+            let (sender, outcome) = flume::bounded(1);
+            let run = move || drop(sender.send(compaction.run()));
+            let thread = Builder::new().name("rebuild".to_owned()).spawn_scoped(scope, run);
+            thread.map_err(|cause| LsmError::Io { path: self.path().to_owned(), cause })?;
+            loop {
+                self.run_merge(self.most_urgent_merge(&occupied))?;
+                match outcome.recv_timeout(POLL_INTERVAL) {
+                    Ok(result) => return result.map(drop),
+                    Err(RecvTimeoutError::Timeout) => {}
+                    // The thread has panicked, which the scope propagates.
+                    Err(RecvTimeoutError::Disconnected) => return Ok(()),
+                }
+            }
+        })
+    }
+
+    fn most_urgent_merge(&self, running: &[Merge]) -> Option<Merge> {
+        self.levels().due_merges(running).into_iter().max_by_key(|due| due.percent_full).map(|due| due.merge)
     }
 
     /// Runs a merge on this thread, and returns the bytes freed.

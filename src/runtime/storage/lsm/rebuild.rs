@@ -99,6 +99,12 @@ impl Tree {
         Ok(Rebuild { source: self.clone(), target, ring, suspects: BTreeSet::new(), is_finished: false })
     }
 
+    /// Returns the number of level 0 tables in the new keyspace, or 0 if the tree is not being rebuilt.
+    pub(super) fn copy_level_0_tables(&self) -> usize {
+        let mirror = self.lsm.slots[self.id.index()].mirror.read().unwrap_or_else(PoisonError::into_inner);
+        mirror.as_ref().map_or(0, |mirror| Tree { data: mirror.target.clone(), ..self.clone() }.level_0_tables())
+    }
+
     fn block_writes(&self) -> RwLockWriteGuard<'_, Option<Mirror>> {
         self.lsm.slots[self.id.index()].mirror.write().unwrap_or_else(PoisonError::into_inner)
     }
@@ -195,13 +201,13 @@ impl Rebuild {
         &self.suspects
     }
 
-    /// Runs the compactions that are due in the new keyspace, which the compaction threads do not know about.
+    /// Compacts the new keyspace, which the compaction threads do not know about. It does not repeat until no merge is
+    /// due, because constant flushes could then keep the copy from advancing.
     ///
     /// # Errors
     /// Fails on an I/O error, or if the disk is full.
     pub fn compact(&self) -> Result<(), LsmError> {
-        while self.target.compact()? {}
-        Ok(())
+        self.target.compact()
     }
 
     /// Recomputes the Merkle tree and the garbage collection queues of a partition in the new keyspace, and returns the

@@ -28,7 +28,10 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
     }
     let zones: BTreeSet<&str> = holders.iter().map(|node| view.zone_of(node.id)).collect();
     if usize::from(written.quorum.zones) > zones.len() {
-        return fail_on_key(key, format!("{dot} is in {zones:?}, but its reply reports {} zones", written.quorum.zones));
+        return fail_on_key(
+            key,
+            format!("{dot} is in {zones:?}, but its reply reports {} zones", written.quorum.zones),
+        );
     }
     let had_time = call.request.timeout() >= MIN_TIMEOUT && now.since(call.started_at) < MAX_DURATION;
     if zones.len() > 1 || written.quorum.required < 2 || !had_time {

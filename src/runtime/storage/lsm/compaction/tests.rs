@@ -133,6 +133,22 @@ fn level_0_drains_during_a_rewrite() {
 }
 
 #[test]
+fn compact_drains_level_0_beside_deep_merge() {
+    let (_dir, lsm) = new_lsm();
+    let tree = only_tree(&lsm);
+    for (keys, dest) in [(1, 6), (100, 5)] {
+        put(&lsm, 0..keys, 1_000);
+        tree.run_merge(Some(Merge { source: 0, dest })).unwrap();
+    }
+    for n in 0..L0_COMPACTION_TRIGGER {
+        put(&lsm, n..n + 1, 8);
+    }
+    assert_eq!(tree.most_urgent_merge(&[]), Some(Merge { source: 5, dest: 6 }));
+    tree.compact().unwrap();
+    assert_eq!((tree.level_0_tables(), tree.levels().size(5), lsm.snapshot().count()), (0, 0, 100));
+}
+
+#[test]
 fn startup_compaction_ends_a_stall() {
     let (_dir, lsm) = new_lsm();
     for n in 0..=L0_STALL_TRIGGER {

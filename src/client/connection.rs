@@ -1,20 +1,21 @@
-//! A single connection to a node: the handshake, pipelined requests and liveness checks.
+//! A single connection to a node: the handshake, pipelined requests, liveness checks and the round-trip time.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use sloop_hedging::distance::{RttEstimator, SAMPLE_INTERVAL, with_jitter};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::{
     ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, SUPPORTED_VERSIONS, Welcome, decode_handshake_reply,
 };
 use sloop_wire::message::{ClientRequest, ClientResponse, ServerError};
-use sloop_wire::types::{ClusterId, CoreId, NodeId};
+use sloop_wire::types::{ClusterId, CoreId, Instant as Micros, NodeId};
 use sloop_wire::{CorrelationId, DecodeError, Frame, decode_response, encode_request, next_frame, reserve_frame};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -40,12 +41,15 @@ const MAX_WRITE_BUFFER_BYTES: usize = 256 * 1024;
 /// How long past a request's deadline the client waits for the response before it closes the connection.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// Timeout for a ping. Pings need no disk I/O, so a node that misses it is paused or unreachable.
+/// Timeout for a ping, plus the round trip. Pings need no disk I/O, so a node that misses it is paused or unreachable.
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A connection becomes suspect if it has requests in flight and receives nothing for this long. New requests then
-/// prefer other nodes. This is longer than a group commit on a busy disk.
+/// A connection becomes suspect if it has requests in flight and receives nothing for this long, plus the round trip.
+/// New requests then prefer other nodes. This is longer than a group commit on a busy disk.
 const SUSPECT_AFTER: Duration = Duration::from_millis(250);
+
+/// Interval between measurements of the round-trip time on a connection that is in use, once they agree.
+const SETTLED_SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Idle time before the first TCP keepalive probe, and the interval between probes. The probes stop firewalls and NAT
 /// gateways from dropping idle connections.
@@ -69,6 +73,36 @@ pub(super) struct SharedConnectionState {
     pub address: String,
     /// Whether requests are in flight and nothing has been received for [`SUSPECT_AFTER`].
     pub is_suspect: AtomicBool,
+    /// The round-trip time in milliseconds, which is 0 within one site.
+    pub rtt_ms: AtomicU32,
+}
+
+/// Measures a connection's round-trip time: first from the TCP handshake, and then from pings that precede requests.
+#[derive(Debug)]
+struct RttSampler {
+    estimator: RttEstimator,
+    opened_at: Instant,
+    sampled_at: Instant,
+    /// The ping in flight, and when it was sent.
+    ping: Option<(CorrelationId, Instant)>,
+}
+
+impl RttSampler {
+    fn record(&mut self, sample: Duration, remote: &SharedConnectionState) {
+        self.sampled_at = Instant::now();
+        self.estimator.on_sample(Micros(0) + (self.sampled_at - self.opened_at), sample);
+        remote.rtt_ms.store(u32::try_from(self.estimator.rtt().as_millis()).unwrap_or(u32::MAX), Ordering::Relaxed);
+    }
+
+    fn is_due(&self, now: Instant) -> bool {
+        let interval = if self.estimator.is_settled() { SETTLED_SAMPLE_INTERVAL } else { SAMPLE_INTERVAL };
+        self.ping.is_none() && now >= self.sampled_at + interval
+    }
+
+    /// Returns the time to allow for one round trip.
+    fn network_time(&self) -> Duration {
+        with_jitter(self.estimator.upper_bound())
+    }
 }
 
 /// An open connection and its in-flight requests.
@@ -76,6 +110,7 @@ pub(super) struct SharedConnectionState {
 pub(super) struct Connection {
     pub remote: Arc<SharedConnectionState>,
     received_at: Instant,
+    rtt: RttSampler,
     welcome: Welcome,
     reader: Reader,
     writer: Writer,
@@ -140,7 +175,7 @@ pub(super) async fn connect_to(
         attempts.push(async move {
             let handshake = perform_handshake(&config, &address, socket_address, core);
             match with_timeout(config.connect_timeout, handshake).await? {
-                Ok((_, welcome, _)) if config.cluster.is_some_and(|cluster| cluster != welcome.cluster) => {
+                Ok((_, welcome, ..)) if config.cluster.is_some_and(|cluster| cluster != welcome.cluster) => {
                     Err(io::Error::other("the node now belongs to another cluster: restart this program to use it"))
                 }
                 Err(error) if !is_fatal(&Error::Server(error.clone())) => Err(io::Error::other(error)),
@@ -152,11 +187,16 @@ pub(super) async fn connect_to(
         Some(error) => error.downcast().map_or_else(|error| failed(error.to_string()), Error::Server),
         None => failed("the host name does not resolve".to_owned()),
     });
-    let (stream, welcome, read_buffer) = outcome??;
+    let (stream, welcome, read_buffer, connect_time) = outcome??;
     let (reader, writer) = stream.into_split();
+    let remote = Arc::new(SharedConnectionState { seed_index, address, ..SharedConnectionState::default() });
+    let now = Instant::now();
+    let mut rtt = RttSampler { estimator: RttEstimator::default(), opened_at: now, sampled_at: now, ping: None };
+    rtt.record(connect_time, &remote);
     Ok(Connection {
-        remote: Arc::new(SharedConnectionState { seed_index, address, is_suspect: AtomicBool::new(false) }),
-        received_at: Instant::now(),
+        remote,
+        received_at: now,
+        rtt,
         welcome,
         reader,
         writer,
@@ -176,7 +216,8 @@ async fn with_timeout<T>(limit: Duration, operation: impl Future<Output = io::Re
     }
 }
 
-type HandshakeOutcome = std::result::Result<(Socket, Welcome, BytesMut), ServerError>;
+/// The socket, the node's reply, the bytes that followed it, and the duration of the TCP handshake.
+type HandshakeOutcome = std::result::Result<(Socket, Welcome, BytesMut, Duration), ServerError>;
 
 async fn perform_handshake(
     config: &ClientConfig,
@@ -184,7 +225,9 @@ async fn perform_handshake(
     address: SocketAddr,
     core: Option<CoreId>,
 ) -> io::Result<HandshakeOutcome> {
+    let started = Instant::now();
     let socket = TcpStream::connect(address).await?;
+    let connect_time = started.elapsed();
     socket.set_nodelay(true)?;
     SockRef::from(&socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
     let mut stream = transport::open(config, node, socket).await?;
@@ -203,7 +246,7 @@ async fn perform_handshake(
     loop {
         if let Some((handshake_reply, consumed)) = decode_handshake_reply(&buffer).map_err(invalid)? {
             let remainder = BytesMut::from(&buffer[consumed..]);
-            return Ok(handshake_reply.map(|welcome| (stream, welcome, remainder)));
+            return Ok(handshake_reply.map(|welcome| (stream, welcome, remainder, connect_time)));
         }
         if stream.read_buf(&mut buffer).await? == 0 {
             return Err(closed());
@@ -281,13 +324,20 @@ impl Connection {
     }
 
     fn has_capacity(&self) -> bool {
-        !self.is_draining
-            && self.pending.len() < self.welcome.limits.in_flight as usize
-            && self.write_buffer.len() < MAX_WRITE_BUFFER_BYTES
+        !self.is_draining && self.free_slots() > 0 && self.write_buffer.len() < MAX_WRITE_BUFFER_BYTES
+    }
+
+    /// Returns how many more requests the node allows in flight.
+    fn free_slots(&self) -> usize {
+        (self.welcome.limits.in_flight as usize).saturating_sub(self.pending.len() + usize::from(self.rtt.ping.is_some()))
     }
 
     /// Encodes `first` and the requests queued behind it, so that they are sent in one write.
     fn write_queued(&mut self, first: QueuedRequest, requests: &mut mpsc::Receiver<QueuedRequest>) {
+        let now = Instant::now();
+        if self.rtt.is_due(now) && self.free_slots() > 1 {
+            self.rtt.ping = Some((self.write_ping(), now));
+        }
         self.write_request(first);
         while self.has_capacity()
             && let Ok(queued) = requests.try_recv()
@@ -330,6 +380,8 @@ impl Connection {
             }
             if let Some(pending) = self.pending.remove(&id) {
                 let _ = pending.responder.send(Ok(response));
+            } else if let Some((_, sent_at)) = self.rtt.ping.take_if(|(ping, _)| *ping == id) {
+                self.rtt.record(sent_at.elapsed(), &self.remote);
             }
         }
         Ok(())
@@ -339,7 +391,7 @@ impl Connection {
     /// the requests can be retried on other nodes.
     fn check_liveness(&mut self, suspicion: &Notify) -> io::Result<()> {
         let now = Instant::now();
-        if self.received_at + SUSPECT_AFTER < now && !self.remote.is_suspect.swap(true, Ordering::Relaxed) {
+        if self.received_at + SUSPECT_AFTER + self.rtt.network_time() < now && !self.remote.is_suspect.swap(true, Ordering::Relaxed) {
             self.ping();
             suspicion.notify_waiters();
         }
@@ -353,11 +405,16 @@ impl Connection {
     fn ping(&mut self) {
         if self.has_capacity() {
             let (responder, _) = oneshot::channel();
-            self.last_id = CorrelationId(self.last_id.0 + 1);
-            encode_request(&mut self.write_buffer, self.last_id, &ClientRequest::Ping)
-                .expect("a ping fits in any frame");
-            self.pending.insert(self.last_id, PendingRequest { timeout_at: Instant::now() + PING_TIMEOUT, responder });
+            let id = self.write_ping();
+            let timeout_at = Instant::now() + PING_TIMEOUT + self.rtt.network_time();
+            self.pending.insert(id, PendingRequest { timeout_at, responder });
         }
+    }
+
+    fn write_ping(&mut self) -> CorrelationId {
+        self.last_id = CorrelationId(self.last_id.0 + 1);
+        encode_request(&mut self.write_buffer, self.last_id, &ClientRequest::Ping).expect("a ping fits in any frame");
+        self.last_id
     }
 
     /// Closes the queue and fails the requests in it, which are then retried on other nodes.

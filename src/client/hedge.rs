@@ -5,6 +5,8 @@
 //! A read can be hedged to any replica of its key. So can a write with an operation ID, because the second node finds
 //! the first node's write and deduplicates it. Hedging around a slow node is limited by a budget, but hedging around an
 //! unresponsive one is not.
+//!
+//! A request's *network time* is what its round trips to other sites take. All delays here are added to it.
 
 use std::future::Future;
 use std::pin::pin;
@@ -73,12 +75,12 @@ impl Hedger {
     }
 
     /// Decides which of the key's `replicas` a request should avoid, and when to hedge it.
-    pub(super) fn plan(&self, request: &ClientRequest, replicas: impl Iterator<Item = NodeId>) -> HedgePlan {
+    pub(super) fn plan(&self, request: &ClientRequest, replicas: impl Iterator<Item = NodeId>, network_time: Duration) -> HedgePlan {
         if !self.is_enabled {
             return HedgePlan::default();
         }
         let now = self.now();
-        self.state().plan(request, replicas.collect(), now)
+        self.state().plan(request, replicas.collect(), network_time, now)
     }
 
     /// Waits for `first`, the response from `node`, and hedges the request if it takes longer than `hedge_after`.
@@ -90,18 +92,19 @@ impl Hedger {
         &self,
         is_write: bool,
         hedge_after: Option<Duration>,
+        network_time: Duration,
         node: NodeId,
         first: impl Future<Output = Result<ClientResponse>>,
         second: impl Fn() -> Option<(NodeId, F)>,
     ) -> (Result<ClientResponse>, bool) {
-        let sent_at = Instant::now();
+        let due_at = Instant::now() + network_time;
         let mut first = pin!(first);
-        self.state().nodes.on_request(peer(node), self.now());
+        self.state().nodes.on_request(peer(node), self.now() + network_time);
         let second = match hedge_after {
             None => None,
             Some(mut delay) => loop {
                 if let Ok(result) = timeout(delay, &mut first).await {
-                    return (self.on_response(node, result, sent_at), false);
+                    return (self.on_response(node, result, due_at), false);
                 }
                 self.state().nodes.on_late(peer(node));
                 match second() {
@@ -111,19 +114,19 @@ impl Hedger {
             },
         };
         let Some((other, second)) = second else {
-            return (self.on_response(node, first.await, sent_at), false);
+            return (self.on_response(node, first.await, due_at), false);
         };
-        let hedged_at = Instant::now();
+        let hedge_due_at = Instant::now() + network_time;
         let mut second = pin!(second);
         let result = tokio::select! {
             biased;
-            result = &mut first => match self.on_response(node, result, sent_at) {
+            result = &mut first => match self.on_response(node, result, due_at) {
                 result if is_final(&result) => result,
-                result => combine_responses(is_write, result, self.on_response(other, second.await, hedged_at)),
+                result => combine_responses(is_write, result, self.on_response(other, second.await, hedge_due_at)),
             },
-            result = &mut second => match self.on_response(other, result, hedged_at) {
+            result = &mut second => match self.on_response(other, result, hedge_due_at) {
                 result if is_final(&result) => result,
-                result => combine_responses(is_write, result, self.on_response(node, first.await, sent_at)),
+                result => combine_responses(is_write, result, self.on_response(node, first.await, due_at)),
             },
         };
         (mark_hedged(result), true)
@@ -134,9 +137,10 @@ impl Hedger {
         &self,
         node: NodeId,
         slow_after: Duration,
+        network_time: Duration,
         response: impl Future<Output = Result<ClientResponse>>,
     ) {
-        let sent_at = Instant::now();
+        let due_at = Instant::now() + network_time;
         let mut response = pin!(response);
         let result = match timeout(slow_after, &mut response).await {
             Ok(result) => result,
@@ -145,7 +149,7 @@ impl Hedger {
                 response.await
             }
         };
-        drop(self.on_response(node, result, sent_at));
+        drop(self.on_response(node, result, due_at));
         self.state().probe_at = self.now() + PROBE_INTERVAL;
     }
 
@@ -167,12 +171,13 @@ impl Hedger {
         is_unresponsive || (!state.nodes.is_saturated(peer(other), now) && state.take_hedge(now))
     }
 
-    /// Records a node's response in the latency statistics and the hedge budget, and returns it.
+    /// Records a node's response in the latency statistics and the hedge budget, and returns it. `due_at` is the time of
+    /// sending plus the network time.
     fn on_response(
         &self,
         node: NodeId,
         mut result: Result<ClientResponse>,
-        sent_at: Instant,
+        due_at: Instant,
     ) -> Result<ClientResponse> {
         let now = self.now();
         let mut state = self.state();
@@ -181,7 +186,7 @@ impl Hedger {
             return result;
         };
         let is_read = matches!(response, ClientResponse::Single(Ok(Reply::Read(_))));
-        state.nodes.on_response(peer(node), is_read.then(|| sent_at.elapsed()));
+        state.nodes.on_response(peer(node), is_read.then(|| due_at.elapsed()));
         if !matches!(response, ClientResponse::Single(Err(_))) {
             state.budget.on_success();
         }
@@ -222,16 +227,16 @@ impl HedgeState {
         is_allowed
     }
 
-    fn plan(&mut self, request: &ClientRequest, replicas: SmallVec<[NodeId; 3]>, now: Micros) -> HedgePlan {
+    fn plan(&mut self, request: &ClientRequest, replicas: SmallVec<[NodeId; 3]>, network_time: Duration, now: Micros) -> HedgePlan {
         let delay = self.nodes.hedge_delay(replicas.iter().map(|replica| peer(*replica)));
         let hedge_after = match request {
             // Leave half of the timeout for the second node.
             ClientRequest::Single(Request::Get(get)) if get.options.timeout_ms > 0 => {
                 let timeout = Duration::from_millis(get.options.timeout_ms.into());
-                Some((timeout / 2).min(2 * delay))
+                Some((timeout / 2).min(network_time + 2 * delay))
             }
-            ClientRequest::Single(Request::Get(_)) => Some(2 * delay),
-            ClientRequest::Single(request) if request.operation().is_some() => Some(WRITE_HEDGE_AFTER.max(4 * delay)),
+            ClientRequest::Single(Request::Get(_)) => Some(network_time + 2 * delay),
+            ClientRequest::Single(request) if request.operation().is_some() => Some(network_time + WRITE_HEDGE_AFTER.max(4 * delay)),
             _ => None,
         };
         let mut avoided = replicas.clone();
@@ -338,8 +343,26 @@ mod tests {
             };
             let second = Cell::new(Some((B, second)));
             let second = || second.take();
-            let (result, is_hedged) = hedger.race(true, Some(Duration::ZERO), A, first, second).await;
+            let (result, is_hedged) = hedger.race(true, Some(Duration::ZERO), Duration::ZERO, A, first, second).await;
             assert!(is_hedged && result.unwrap_err().may_have_written());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn distant_node_is_neither_hedged_nor_avoided() {
+        let hedger = Hedger::new(100);
+        let get = ClientRequest::Single(Request::Get(Get::new(Key::new("a").unwrap())));
+        let network_time = 2 * UNRESPONSIVE_AFTER;
+        let plan = || hedger.plan(&get, [A, B].into_iter(), network_time);
+        for _ in 0..10 {
+            let first = async {
+                tokio::time::sleep(network_time).await;
+                assert!(plan().avoided.is_empty());
+                Ok(ClientResponse::Pong)
+            };
+            let second = || Some((B, std::future::pending()));
+            let (_, is_hedged) = hedger.race(false, plan().hedge_after, network_time, A, first, second).await;
+            assert!(!is_hedged);
         }
     }
 
@@ -359,7 +382,7 @@ mod tests {
             let mut get = Get::new(Key::new("a").unwrap());
             get.options.timeout_ms = timeout_ms;
             state
-                .plan(&ClientRequest::Single(Request::Get(get)), [A, B].into_iter().collect(), Micros(7))
+                .plan(&ClientRequest::Single(Request::Get(get)), [A, B].into_iter().collect(), Duration::ZERO, Micros(7))
                 .hedge_after
                 .unwrap()
         };
@@ -371,7 +394,7 @@ mod tests {
     fn unresponsive_node_is_probed_until_it_recovers() {
         let mut state = HedgeState::new(2);
         let get = ClientRequest::Single(Request::Get(Get::new(Key::new("a").unwrap())));
-        let plan = |state: &mut HedgeState, now| state.plan(&get, [A, B].into_iter().collect(), now);
+        let plan = |state: &mut HedgeState, now| state.plan(&get, [A, B].into_iter().collect(), Duration::ZERO, now);
         let sent_at = Micros(7);
         state.nodes.on_request(peer(A), sent_at);
         assert_eq!((plan(&mut state, sent_at).avoided.len(), plan(&mut state, sent_at).probe), (0, None));

@@ -298,7 +298,7 @@ impl Pool {
         let next = healthy().find(|(target, _)| self.ring_source.as_ref() < Some(*target)).or_else(|| healthy().next());
         let Some((from, handle)) = next else { return };
         let requests = handle.requests.clone();
-        let deadline = now + RING_REQUEST_TIMEOUT;
+        let deadline = now + RING_REQUEST_TIMEOUT + handle.rtt();
         let known = self.table.topology.as_ref().map_or(Default::default(), |topology| topology.layout_id);
         self.ring_source = Some(*from);
         self.is_refreshing = true;

@@ -107,9 +107,10 @@ impl Client {
         let timed_out = Err(Error::Deadline { waited: timeout });
         let table = Arc::clone(&self.shared.table.borrow());
         let hedger = &self.shared.hedger;
-        let HedgePlan { avoided, probe, hedge_after } = hedger.plan(request, table.replicas(request));
+        let network_time = table.network_time(request);
+        let HedgePlan { avoided, probe, hedge_after } = hedger.plan(request, table.replicas(request), network_time);
         if let Some(node) = probe {
-            self.probe(&table, request, node, hedge_after.unwrap_or(DEFAULT_HEDGE_DELAY));
+            self.probe(&table, request, node, hedge_after.unwrap_or(DEFAULT_HEDGE_DELAY + network_time));
         }
         let max_delay = max_start_delay(request, hedge_after, table.replicas(request).nth(1).is_some());
         let prepare = |is_retry, max_delay: Option<Duration>| {
@@ -136,7 +137,8 @@ impl Client {
             let (node, response) = self.send(&table, prepare(true, None), deadline, &excluded);
             Some((node?, response))
         };
-        let raced = timeout_at(deadline, hedger.race(request.is_write(), hedge_after, node, first, second)).await;
+        let race = hedger.race(request.is_write(), hedge_after, network_time, node, first, second);
+        let raced = timeout_at(deadline, race).await;
         let (response, is_hedged) = raced.unwrap_or((timed_out, true));
         let is_node_failure = match &response {
             Err(Error::Connection { .. }) | Ok(ClientResponse::Single(Err(ServerError::ShuttingDown))) => true,
@@ -157,7 +159,8 @@ impl Client {
         let Some(handle) = table.connection_to(node, key) else { return self.shared.hedger.forget(node) };
         let get = ClientRequest::Single(Request::Get(Get::new(key.clone())));
         let (responder, received) = oneshot::channel();
-        let deadline = Instant::now() + PROBE_TIMEOUT;
+        let network_time = table.network_time(&get);
+        let deadline = Instant::now() + PROBE_TIMEOUT + network_time;
         let send_time =
             SendTime { sent_at_ms: self.shared.hedger.clock_ms(), max_delay_ms: millis(UNRESPONSIVE_AFTER) };
         let queued =
@@ -168,7 +171,7 @@ impl Client {
         }
         let hedger = Arc::clone(&self.shared.hedger);
         let response = async { received.await.unwrap_or(Err(Error::disconnected(true))) };
-        tokio::spawn(async move { timeout_at(deadline, hedger.probe(node, slow_after, response)).await });
+        tokio::spawn(async move { timeout_at(deadline, hedger.probe(node, slow_after, network_time, response)).await });
     }
 
     /// Routes a request to a connection, and returns the chosen node and a future for the response. If the caller gives

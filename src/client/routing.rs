@@ -4,10 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use sloop_hedging::distance::{Distance, Proximity, with_jitter};
 use sloop_wire::message::{ClientRequest, Request};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Key, NodeId};
+use smallvec::SmallVec;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -49,7 +52,7 @@ impl RoutingTable {
     /// Returns the best connection for a request, or `None` if no connection is open, along with a pool command that
     /// would improve the route for later requests.
     ///
-    /// In order of preference, the connection goes to the right core of the first live replica, another core of that
+    /// In order of preference, the connection goes to the right core of the nearest live replica, another core of that
     /// replica, another replica, or any node, which forwards the request. Nodes in `tried` are a last resort.
     pub(super) fn route(
         &self,
@@ -59,9 +62,7 @@ impl RoutingTable {
         let mut command = None;
         let is_eligible = |node: NodeId| !tried.contains(&node) && !self.backoff_until.contains_key(&node);
         if let Some((topology, partition, is_single)) = self.routing_partition(request) {
-            for replica in
-                topology.replicas(partition).filter(|replica| is_eligible(replica.node) && topology.is_up(replica.node))
-            {
+            for replica in self.nearest_replicas(topology, partition).filter(|replica| is_eligible(replica.node)) {
                 let exact = self.connections.get(&replica).filter(|handle| !handle.requests.is_closed());
                 if let Some(handle) = exact.filter(|handle| handle.is_usable()) {
                     return (Some((replica.node, handle)), command);
@@ -87,6 +88,35 @@ impl RoutingTable {
             .or_else(|| all().find(|(_, handle)| !handle.requests.is_closed()));
         let is_suspect = handle.is_some_and(|(_, handle)| handle.is_suspect());
         (handle, command.or(is_suspect.then_some(PoolCommand::RefreshRing)))
+    }
+
+    /// Returns the available replicas of a partition, nearest first, and otherwise in preference list order. A replica
+    /// without a connection counts as near, so that the client connects to it before it settles for a distant one.
+    fn nearest_replicas(&self, topology: &Topology, partition: Partition) -> impl Iterator<Item = Target> + use<> {
+        let is_available = |node| !self.backoff_until.contains_key(&node) && topology.is_up(node);
+        let available = topology.replicas(partition).filter(|replica| is_available(replica.node));
+        let distance = |replica| Distance::new(self.rtt(replica).unwrap_or_default(), Proximity::default());
+        let mut replicas: SmallVec<[_; 3]> = available.map(|replica| (distance(replica), replica)).collect();
+        replicas.sort_by_key(|(distance, _)| *distance);
+        replicas.into_iter().map(|(_, replica)| replica)
+    }
+
+    /// Returns the round-trip time to a target's node, or `None` if there is no connection to it.
+    fn rtt(&self, target: Target) -> Option<Duration> {
+        self.connections.get(&target).or_else(|| self.connections_to(target.node).next()).map(ConnectionHandle::rtt)
+    }
+
+    /// Returns the time to allow for a request's round trips: to the nearest replica, and from there to the others,
+    /// which a write may need twice. The path between two replicas is assumed to lead through this client.
+    pub(super) fn network_time(&self, request: &ClientRequest) -> Duration {
+        let mut rtts = SmallVec::<[Duration; 3]>::new();
+        if let Some((topology, partition, _)) = self.routing_partition(request) {
+            rtts.extend(self.nearest_replicas(topology, partition).filter_map(|replica| self.rtt(replica)));
+        }
+        let default = || self.default_target.and_then(|target| self.rtt(target));
+        let nearest = rtts.first().copied().or_else(default).unwrap_or_default();
+        let quorum = rtts.iter().skip(1).max().map_or(Duration::ZERO, |farthest| nearest + *farthest);
+        with_jitter(nearest + quorum * (1 + u32::from(request.is_write())))
     }
 
     /// Returns the best open connection to a node for a key, even if the node is suspect.
@@ -128,12 +158,10 @@ impl RoutingTable {
         topology.ring.contains(partition).then_some((topology, partition, is_single))
     }
 
-    /// Returns the first available replica of a key. Batches group their keys by this replica.
+    /// Returns the nearest available replica of a key. Batches group their keys by this replica.
     pub(super) fn preferred_replica(&self, key: &Key) -> Option<NodeId> {
         let topology = self.topology.as_ref()?;
-        let is_eligible =
-            |replica: &Target| !self.backoff_until.contains_key(&replica.node) && topology.is_up(replica.node);
-        topology.replicas(topology.ring.partition(key)).find(is_eligible).map(|replica| replica.node)
+        self.nearest_replicas(topology, topology.ring.partition(key)).next().map(|replica| replica.node)
     }
 
     /// Returns the open connections to a node.
@@ -146,6 +174,10 @@ impl RoutingTable {
 impl ConnectionHandle {
     pub(super) fn is_suspect(&self) -> bool {
         self.remote.is_suspect.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn rtt(&self) -> Duration {
+        Duration::from_millis(self.remote.rtt_ms.load(Ordering::Relaxed).into())
     }
 
     fn is_usable(&self) -> bool {
@@ -242,6 +274,23 @@ mod tests {
                 assert_eq!(route(&table, &ClientRequest::Ping, tried).0, Some(0), "a ping goes to the seed: {open:?}");
             }
         }
+    }
+
+    #[test]
+    fn routing_prefers_the_nearest_replica() {
+        let core = topology(|_| true).replicas(Partition(0)).next().unwrap().core.0;
+        let measured = |rtts: &[(u64, u32)]| {
+            let open: Vec<Target> = rtts.iter().map(|(node, _)| target(*node, core)).collect();
+            let (table, _receivers) = routing_table(&open, |_| true);
+            for (target, (_, millis)) in open.iter().zip(rtts) {
+                table.connections[target].remote.rtt_ms.store(*millis, Ordering::Relaxed);
+            }
+            (route(&table, &get(), &[]), table.network_time(&get()).as_millis())
+        };
+        assert_eq!(measured(&[(1, 0)]), ((Some(1), None), 0), "one site needs no further connection");
+        assert_eq!(measured(&[(1, 80)]), ((Some(1), Some(target(2, core))), 100), "another replica may be nearer");
+        assert_eq!(measured(&[(1, 80), (2, 160), (3, 0)]), ((Some(3), None), 200));
+        assert_eq!(measured(&[(1, 88), (2, 80), (3, 160)]).0, (Some(1), None), "similar round trips keep their order");
     }
 
     #[test]

@@ -329,7 +329,8 @@ impl Connection {
 
     /// Returns how many more requests the node allows in flight.
     fn free_slots(&self) -> usize {
-        (self.welcome.limits.in_flight as usize).saturating_sub(self.pending.len() + usize::from(self.rtt.ping.is_some()))
+        (self.welcome.limits.in_flight as usize)
+            .saturating_sub(self.pending.len() + usize::from(self.rtt.ping.is_some()))
     }
 
     /// Encodes `first` and the requests queued behind it, so that they are sent in one write.
@@ -391,7 +392,9 @@ impl Connection {
     /// the requests can be retried on other nodes.
     fn check_liveness(&mut self, suspicion: &Notify) -> io::Result<()> {
         let now = Instant::now();
-        if self.received_at + SUSPECT_AFTER + self.rtt.network_time() < now && !self.remote.is_suspect.swap(true, Ordering::Relaxed) {
+        if self.received_at + SUSPECT_AFTER + self.rtt.network_time() < now
+            && !self.remote.is_suspect.swap(true, Ordering::Relaxed)
+        {
             self.ping();
             suspicion.notify_waiters();
         }

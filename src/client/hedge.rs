@@ -75,7 +75,12 @@ impl Hedger {
     }
 
     /// Decides which of the key's `replicas` a request should avoid, and when to hedge it.
-    pub(super) fn plan(&self, request: &ClientRequest, replicas: impl Iterator<Item = NodeId>, network_time: Duration) -> HedgePlan {
+    pub(super) fn plan(
+        &self,
+        request: &ClientRequest,
+        replicas: impl Iterator<Item = NodeId>,
+        network_time: Duration,
+    ) -> HedgePlan {
         if !self.is_enabled {
             return HedgePlan::default();
         }
@@ -171,14 +176,9 @@ impl Hedger {
         is_unresponsive || (!state.nodes.is_saturated(peer(other), now) && state.take_hedge(now))
     }
 
-    /// Records a node's response in the latency statistics and the hedge budget, and returns it. `due_at` is the time of
-    /// sending plus the network time.
-    fn on_response(
-        &self,
-        node: NodeId,
-        mut result: Result<ClientResponse>,
-        due_at: Instant,
-    ) -> Result<ClientResponse> {
+    /// Records a node's response in the latency statistics and the hedge budget, and returns it. `due_at` is the time
+    /// of sending plus the network time.
+    fn on_response(&self, node: NodeId, mut result: Result<ClientResponse>, due_at: Instant) -> Result<ClientResponse> {
         let now = self.now();
         let mut state = self.state();
         let Ok(response) = &mut result else {
@@ -227,7 +227,13 @@ impl HedgeState {
         is_allowed
     }
 
-    fn plan(&mut self, request: &ClientRequest, replicas: SmallVec<[NodeId; 3]>, network_time: Duration, now: Micros) -> HedgePlan {
+    fn plan(
+        &mut self,
+        request: &ClientRequest,
+        replicas: SmallVec<[NodeId; 3]>,
+        network_time: Duration,
+        now: Micros,
+    ) -> HedgePlan {
         let delay = self.nodes.hedge_delay(replicas.iter().map(|replica| peer(*replica)));
         let hedge_after = match request {
             // Leave half of the timeout for the second node.
@@ -236,7 +242,9 @@ impl HedgeState {
                 Some((timeout / 2).min(network_time + 2 * delay))
             }
             ClientRequest::Single(Request::Get(_)) => Some(network_time + 2 * delay),
-            ClientRequest::Single(request) if request.operation().is_some() => Some(network_time + WRITE_HEDGE_AFTER.max(4 * delay)),
+            ClientRequest::Single(request) if request.operation().is_some() => {
+                Some(network_time + WRITE_HEDGE_AFTER.max(4 * delay))
+            }
             _ => None,
         };
         let mut avoided = replicas.clone();
@@ -382,7 +390,12 @@ mod tests {
             let mut get = Get::new(Key::new("a").unwrap());
             get.options.timeout_ms = timeout_ms;
             state
-                .plan(&ClientRequest::Single(Request::Get(get)), [A, B].into_iter().collect(), Duration::ZERO, Micros(7))
+                .plan(
+                    &ClientRequest::Single(Request::Get(get)),
+                    [A, B].into_iter().collect(),
+                    Duration::ZERO,
+                    Micros(7),
+                )
                 .hedge_after
                 .unwrap()
         };

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn patience_starts_when_first_response_is_due() {
+    fn timeout_starts_when_first_response_is_due() {
         let mut peers = PeerTracker::default();
         let [near, far] = [100, 300].map(|millis| Instant(0) + Duration::from_millis(millis));
         peers.on_request(A, far);

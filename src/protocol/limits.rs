@@ -95,6 +95,10 @@ pub const RECOMPARE_DELAY: Duration = Duration::from_secs(1);
 /// each time. Otherwise a steady stream of writes could mask a lost write forever.
 pub const LEAF_MISMATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long a node leaves the repair of a distant replica to an up-to-date replica in that one's zone or region, which
+/// may be unable to do it.
+pub const MAX_REPAIR_DEFERRAL: Duration = Duration::from_secs(30);
+
 /// Maximum number of partitions whose leaves are compared in one request. Their digests take 256 KiB.
 pub const MAX_PARTITIONS_PER_COMPARISON: usize = 512;
 

@@ -203,8 +203,8 @@ impl Replication {
     }
 
     /// Tries a fallback for each unresponsive replica, but keeps waiting for one that is merely slow, since another RPC
-    /// would only add load. After the reply, replicas have [`STRAGGLER_TIMEOUT`] and a round trip to respond before a hint
-    /// is stored for them.
+    /// would only add load. After the reply, replicas have [`STRAGGLER_TIMEOUT`] and a round trip to respond before a
+    /// hint is stored for them.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
         if let Some(replied_at) = self.replied_at {
             let time_left = (replied_at + self.network_time + STRAGGLER_TIMEOUT).since(cx.now());

@@ -14,7 +14,7 @@ use crate::merkle::{LeafIndex, LeafSet};
 /// operators see is therefore that of the oldest difference that still exists.
 #[derive(Debug)]
 pub(super) struct Divergence {
-    found_at: Instant,
+    pub(super) found_at: Instant,
     /// Everything that either replica had at this time has reached both. `None` if no such time is known.
     pub(super) in_sync_at: Option<Instant>,
     pub(super) certainty: Certainty,

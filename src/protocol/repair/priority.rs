@@ -7,7 +7,7 @@
 //! 3. The highest score: (1 + age in seconds) × number of differing leaves.
 //!
 //! To prevent starvation, every fourth repair with a peer core picks the oldest divergence instead. A partition that
-//! differs from several replicas is repaired with the nearest one first.
+//! differs from several replicas is repaired between the nearest ones first.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,6 +21,8 @@ use super::divergence::{Certainty, Divergence};
 use super::{PeerReplica, RepairOrder};
 use crate::background_work::BackgroundWork;
 use crate::event::SessionKind;
+use crate::limits::MAX_REPAIR_DEFERRAL;
+use crate::ring::Proximity;
 use crate::state::ShardState;
 
 /// One in this many repairs with a peer core picks the oldest divergence.
@@ -87,7 +89,7 @@ impl AntiEntropy {
                 && now >= divergence.backoff_until
                 && (!is_throttled || self.is_under_replicated(state, replica.0, divergence))
                 && can_start(replica)
-                && !self.has_nearer_source(state, replica)
+                && !self.is_deferred(state, replica, divergence)
                 && let Some(peer) = state.peer_core(replica)
             {
                 due.entry(peer).or_default().push((replica, divergence));
@@ -117,14 +119,26 @@ impl AntiEntropy {
         })
     }
 
-    /// Whether the partition is about to be repaired with a nearer replica, which may leave nothing to copy from this
-    /// one. The nearer replica has precedence for one attempt only.
-    pub(super) fn has_nearer_source(&self, state: &ShardState, (partition, node): PeerReplica) -> bool {
-        let distance = state.view.distance(node);
-        other_replicas(state, partition).filter(|other| state.view.distance(*other) < distance).any(|nearer| {
-            let divergence = self.divergences.get(&(partition, nearer));
-            divergence.is_some_and(|divergence| divergence.certainty != Certainty::Seen && divergence.sessions == 0)
-                && state.is_reachable(nearer)
+    /// Whether a repair over a shorter distance may leave nothing for this one to copy.
+    pub(super) fn is_deferred(&self, state: &ShardState, replica: PeerReplica, divergence: &Divergence) -> bool {
+        let (partition, node) = replica;
+        let view = &state.view;
+        let may_leave_to_others = state.now.instant.since(divergence.found_at) < MAX_REPAIR_DEFERRAL
+            && !state.missing.needs_copy_from(partition, node);
+        let mut others = other_replicas(state, partition).filter(|other| *other != node);
+        others.any(|other| {
+            let is_nearer = match self.divergences.get(&(partition, other)) {
+                // This shard is about to repair the partition with a nearer replica, which gets one attempt.
+                Some(known) if known.certainty != Certainty::Seen => {
+                    known.sessions == 0 && view.distance(other) < view.distance(node)
+                }
+                // The other replica has the same data as this one, and sees the same divergence from nearby.
+                _ => {
+                    let proximity = |from| Proximity::between(view.zone_of(from), view.zone_of(node));
+                    may_leave_to_others && proximity(other) < proximity(view.me) && view.has_data(&view.layout, other)
+                }
+            };
+            is_nearer && state.is_reachable(other)
         })
     }
 

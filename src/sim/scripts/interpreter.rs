@@ -188,7 +188,7 @@ impl Script {
         }
     }
 
-    fn node(&self, name: &str) -> NodeIndex {
+    pub(super) fn node(&self, name: &str) -> NodeIndex {
         self.names.iter().position(|known| known == name).unwrap_or_else(|| panic!("no node is called {name}"))
     }
 

@@ -2,6 +2,7 @@
 //! results.
 
 mod changes;
+mod distance;
 mod expiry;
 mod conditional_writes;
 mod overwrites;

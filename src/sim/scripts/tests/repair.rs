@@ -23,11 +23,11 @@ use crate::scripts::interpreter::{CLIENTS, Script};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn cluster(settings: &str) -> Script {
+pub(super) fn cluster(settings: &str) -> Script {
     Script::start(&settings.split(' ').collect::<Vec<_>>())
 }
 
-fn perform(script: &mut Script, commands: &str) {
+pub(super) fn perform(script: &mut Script, commands: &str) {
     for command in commands.split(" / ") {
         script.perform(&command.split(' ').collect::<Vec<_>>());
     }
@@ -38,7 +38,7 @@ fn key(n: usize) -> Key {
 }
 
 /// Writes keys with W = 1 through a node.
-fn write(script: &mut Script, node: NodeIndex, keys: impl Iterator<Item = usize>, bytes: usize) {
+pub(super) fn write(script: &mut Script, node: NodeIndex, keys: impl Iterator<Item = usize>, bytes: usize) {
     let keys: Vec<usize> = keys.collect();
     for batch in keys.chunks(CLIENTS) {
         for (client, n) in batch.iter().enumerate() {
@@ -54,11 +54,11 @@ fn write(script: &mut Script, node: NodeIndex, keys: impl Iterator<Item = usize>
     }
 }
 
-fn stores_key(script: &Script, node: NodeIndex, n: usize) -> bool {
+pub(super) fn stores_key(script: &Script, node: NodeIndex, n: usize) -> bool {
     script.world.cluster.env.checker.model.nodes[node].data.contains_key(&key(n))
 }
 
-fn stats(script: &Script, node: NodeIndex) -> Stats {
+pub(super) fn stats(script: &Script, node: NodeIndex) -> Stats {
     script.world.cluster.nodes[node].stats().next().expect("the node is running on one core")
 }
 

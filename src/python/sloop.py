@@ -1017,4 +1017,7 @@ def partition_of(key, partitions):
 
 
 def core_of(partition, salt, cores):
-    return seahash(struct.pack("<QH", salt, partition)) % cores
+    block, offset = divmod(partition, 16)
+    shuffle = seahash(struct.pack("<QH", salt, block))
+    slot = (offset * (shuffle | 1) + (shuffle >> 8)) % 16
+    return (block * 16 + (slot ^ (slot >> 2))) % cores

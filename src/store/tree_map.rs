@@ -10,7 +10,7 @@ const TREES_PER_CORE: u16 = 4;
 /// Minimum number of trees, so that one tree is a small part of the store even on a small machine.
 const MIN_TREES: u16 = 8;
 
-/// Maximum number of trees. With the default ring, a tree then has eight partitions on average.
+/// Maximum number of trees. With the default ring, a tree then has eight partitions.
 const MAX_TREES: u16 = 128;
 
 /// Identifies one of a node's LSM trees.
@@ -19,7 +19,7 @@ pub struct TreeId(pub u16);
 
 /// How a node distributes its partitions over its LSM trees. It is fixed at the node's first start.
 ///
-/// It uses the same hash as [`ShardMap`], so if the number of cores divides the number of trees, only one core flushes
+/// It deals them like [`ShardMap`], so if the number of cores divides the number of trees, only one core flushes
 /// to each tree. That makes flushes cheaper, but nothing relies on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TreeMap {

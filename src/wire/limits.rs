@@ -33,8 +33,10 @@ pub const MAX_BATCH_KEYS: usize = 1_024;
 /// Maximum number of keys on one page of a listing.
 pub const MAX_PAGE_KEYS: usize = 1_000;
 
-/// Default number of partitions, which cannot be changed after a cluster is created. With 100 nodes, each node is the
-/// primary replica of ten partitions.
+/// Minimum number of partitions of a new cluster.
+pub const MIN_PARTITIONS: u16 = 16;
+
+/// Default number of partitions, which cannot be changed after a cluster is created. It is enough for 256 cores in all.
 pub const DEFAULT_PARTITIONS: u16 = 1_024;
 
 /// Maximum number of partitions of a ring: 32 for each of [`MAX_NODES`] nodes.

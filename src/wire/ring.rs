@@ -2,12 +2,13 @@
 //!
 //! The ring is the 64-bit seahash space, divided into equally sized partitions (Dynamo, §6.2, strategy 3). Their number
 //! is a power of two, so the top bits of a hash are the partition. Within a node, each partition belongs to one core.
-//! Every node salts that mapping, so that partitions which share a busy core on one replica do not share one on the
-//! others. All of this uses integer arithmetic, because nodes must agree on the result.
+//! Every node shuffles the partitions with its own salt before it deals them to its cores, so that partitions which
+//! share a busy core on one replica rarely share one on the others. All of this uses integer arithmetic, because nodes
+//! must agree on the result.
 
 use std::fmt;
 
-use crate::limits::{MAX_NODES, MAX_PARTITIONS, MAX_REPLICATION_FACTOR, MAX_WEIGHT, MAX_ZONE_BYTES};
+use crate::limits::{MAX_NODES, MAX_PARTITIONS, MAX_REPLICATION_FACTOR, MAX_WEIGHT, MAX_ZONE_BYTES, MIN_PARTITIONS};
 use crate::types::{CoreId, Key, NodeId};
 
 /// One partition of the ring, counted from 0.
@@ -66,7 +67,8 @@ impl Ring {
     }
 }
 
-/// How one node distributes its partitions over its cores.
+/// How one node deals the partitions to its cores. In a ring of at least [`MIN_PARTITIONS`], the cores' shares of the
+/// ring differ by at most one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShardMap {
     /// Number of cores, from 1.
@@ -82,11 +84,16 @@ impl ShardMap {
         if self.count == 1 {
             return CoreId(0);
         }
+        // Shuffling within blocks permutes a ring of any size. Multiplying by an odd number, adding, and the xorshift
+        // are each one-to-one within a block.
+        const BLOCK: u16 = MIN_PARTITIONS;
+        let (block, offset) = (partition.0 / BLOCK, partition.0 % BLOCK);
         let mut bytes = [0; 10];
         bytes[..8].copy_from_slice(&self.salt.to_le_bytes());
-        bytes[8..].copy_from_slice(&partition.0.to_le_bytes());
-        let core = seahash::hash(&bytes) % u64::from(self.count);
-        CoreId(u16::try_from(core).expect("less than the number of cores"))
+        bytes[8..].copy_from_slice(&block.to_le_bytes());
+        let [factor, shift, ..] = seahash::hash(&bytes).to_le_bytes();
+        let slot = (offset * u16::from(factor | 1) + u16::from(shift)) % BLOCK;
+        CoreId((block * BLOCK + (slot ^ (slot >> 2))) % self.count)
     }
 }
 

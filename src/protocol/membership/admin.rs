@@ -107,7 +107,7 @@ fn commit(state: &mut MembershipState) -> Result<(), CommandError> {
     let nodes = planner.next_nodes();
     planner.check_commit(&staged, &nodes)?;
     state.table.set_state(&Vec::from_iter(staged_removals(&staged)), MemberState::Removed);
-    state.layouts.start_change(nodes);
+    state.layouts.start_change(&state.table, nodes);
     Ok(())
 }
 
@@ -191,7 +191,7 @@ impl AutoCommit {
         self.is_scheduled = false;
         if has_joins_to_commit(state) && !self.needs_operator(state) {
             let nodes = Planner::new(state).nodes_with_joins_only();
-            state.layouts.start_change(nodes);
+            state.layouts.start_change(&state.table, nodes);
             state.persister.request_broadcast();
         }
     }

@@ -95,7 +95,7 @@ fn check_boot(
 pub fn admit(
     name: &str,
     data_dir_id: u128,
-    boot: BootInfo,
+    mut boot: BootInfo,
     state: ClusterState,
 ) -> Result<PersistedState, NodeRejection> {
     let me = NodeId::from_name(name);
@@ -121,6 +121,10 @@ pub fn admit(
             return Err(NodeRejection::NameTaken { name, address: record.boot.address, is_up, is_in_layout });
         }
     };
+    // The layout has evened out the node's cores under the old salt, and a replacement receives the same partitions.
+    if let Some(record) = state.members.get(me) {
+        boot.shard_map.salt = record.boot.shard_map.salt;
+    }
     let mut members = state.members;
     members.merge_record(MemberRecord {
         zone,

@@ -102,7 +102,8 @@ impl Candidate {
         let members: MemberTable =
             std::iter::once(self).chain(others).map(|candidate| candidate.record.clone()).collect();
         let alone = Layout::bootstrap(partitions, replication, self.record.to_layout_node());
-        let layout = Arc::new(alone.next(members.iter().map(MemberRecord::to_layout_node).collect(), replication));
+        let nodes = members.iter().map(MemberRecord::to_layout_node).collect();
+        let layout = Arc::new(members.next_layout(&alone, nodes, replication));
         ClusterState {
             cluster: Some(cluster),
             context_key: Some(context_key),

@@ -118,10 +118,10 @@ impl LayoutTracker {
     }
 
     /// Starts the change to a layout with these nodes.
-    pub(super) fn start_change(&mut self, nodes: Vec<LayoutNode>) {
+    pub(super) fn start_change(&mut self, table: &LocalTable, nodes: Vec<LayoutNode>) {
         assert!(self.accepted.pending.is_none(), "layout changes must not overlap");
         let current = Arc::clone(&self.accepted.current);
-        let pending = Some(Arc::new(current.next(nodes, current.replication())));
+        let pending = Some(Arc::new(table.members().next_layout(&current, nodes, current.replication())));
         self.accept(Layouts { current, pending }, CompletedStep::None);
     }
 

@@ -12,7 +12,7 @@ use sloop_wire::limits::MAX_NODES;
 use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::types::NodeId;
 
-use crate::ring::LayoutNode;
+use crate::ring::{Layout, LayoutNode, ReplicationConfig};
 
 /// The state of a node in the cluster. A node only moves forward through these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -280,6 +280,17 @@ impl MemberTable {
     /// Returns the record of a node, or `None` if it never joined.
     pub fn get(&self, node: NodeId) -> Option<&MemberRecord> {
         self.0.get(&node)
+    }
+
+    /// Computes the layout of `nodes` that follows `previous`, with even loads on the cores of each member.
+    pub(super) fn next_layout(
+        &self,
+        previous: &Layout,
+        nodes: Vec<LayoutNode>,
+        replication: ReplicationConfig,
+    ) -> Layout {
+        let shard_map = |node| self.get(node).map_or(ShardMap { count: 1, salt: 0 }, |record| record.boot.shard_map);
+        previous.next(nodes, replication).balance_cores(previous, shard_map)
     }
 
     /// Returns a record for modification. A change only propagates if it wins the merge against the old record.

@@ -31,7 +31,7 @@ fn single_partition_ring_holds_every_key() {
 #[test]
 fn key_placement_is_stable() {
     assert_eq!(Key::new("cart:17").unwrap().ring_hash(), 0x7920_2bf2_4fa6_9069);
-    assert_eq!(ShardMap { count: 7, salt: 42 }.core_of(Partition(900)), CoreId(3));
+    assert_eq!(ShardMap { count: 7, salt: 42 }.core_of(Partition(900)), CoreId(0));
 }
 
 #[test]
@@ -52,6 +52,18 @@ fn hash_tag_determines_only_the_partition() {
         assert_eq!((hash_tag(key.as_bytes()), hash(key)), (None, seahash::hash(key.as_bytes())), "{key}");
     }
     assert_eq!(hash("{cart:17}/apples"), 0x7920_a2f2_65af_eb5b);
+}
+
+#[test]
+fn ring_is_dealt_evenly_to_cores() {
+    for (partitions, count) in [(16, 3), (16, 16), (1_024, 7), (1_024, 48), (1_024, 64), (MAX_PARTITIONS, 1_000)] {
+        let mut loads = vec![0; usize::from(count)];
+        for partition in (0..partitions).map(Partition) {
+            loads[ShardMap { count, salt: count.into() }.core_of(partition).index()] += 1;
+        }
+        let even = partitions / count..=partitions.div_ceil(count);
+        assert!(loads.iter().all(|load| even.contains(load)), "{loads:?}");
+    }
 }
 
 #[test]

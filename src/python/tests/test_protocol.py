@@ -90,7 +90,7 @@ class ProtocolTest(unittest.TestCase):
         tagged = [(b"{cart:17}/apples", 0x7920A2F265AFEB5B, 484), (b"{}{17}", 0xE98605A5AA0C9B47, 934)]
         for key, hash, partition in plain + tagged:
             assert (sloop.hash_of(key), sloop.partition_of(key, 1024)) == (hash, partition)
-        assert sloop.core_of(900, 42, 7) == 3
+        assert sloop.core_of(900, 42, 7) == 0
         assert all(node.id == sloop.seahash(node.name.encode()) for node in self.conn.ring().nodes)
         prefix = unique_key("hash")
         names = [prefix + b"k" * length for length in range(60)]

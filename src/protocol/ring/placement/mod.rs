@@ -2,6 +2,7 @@
 //! arithmetic is used, so every node gets the same result.
 
 mod assignment;
+mod cores;
 pub(super) mod domains;
 mod primary;
 pub(super) mod share;

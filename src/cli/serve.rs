@@ -250,6 +250,13 @@ async fn start(
         on_thread("start", move || Node::start(&node_config, |core| node_metrics.worker(core)).map_err(CliError::from))
             .await??;
     metrics.set_io_backend(node.io_backend);
+    if config.origins.contains_key("partitions") && config.partitions != node.ring.partitions() {
+        tracing::warn!(
+            "partitions = {} is ignored: the cluster was created with {} partitions, and that number cannot change",
+            config.partitions,
+            node.ring.partitions()
+        );
+    }
     gate.close(Phase::Connecting);
 
     // Admin commands and messages reach the membership task through these channels, and it publishes the members.
@@ -440,6 +447,7 @@ fn startup_config(config: &Config, address: SocketAddr, bound: SocketAddr, reloa
         cores: config.cores,
         zone: config.zone.clone(),
         weight: config.weight,
+        partitions: config.partitions,
         replication: config.replication,
         secret: reload.cluster_secret.subscribe(),
         tls: reload.tls.subscribe(),

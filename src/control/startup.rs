@@ -66,6 +66,8 @@ pub struct StartupConfig {
     /// The node's zone and weight in the first layout of a new cluster; `None` for the defaults.
     pub zone: Option<String>,
     pub weight: Option<u32>,
+    /// Number of partitions, if this node takes part in bootstrapping the cluster.
+    pub partitions: u16,
     /// Replication factor and quorums, if this node bootstraps the cluster.
     pub replication: ReplicationConfig,
     pub secret: watch::Receiver<Secret>,
@@ -160,7 +162,7 @@ pub async fn plan(
         }
         (Some(identity), state) => {
             check_rejoin(config, &identity, state.as_ref(), &mut resolver).await?;
-            StartupPlan { data_dir_ids: new_cluster(), state }
+            StartupPlan { data_dir_ids: new_cluster(identity.partitions), state }
         }
     };
     Ok((plan, resolver))

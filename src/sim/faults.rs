@@ -345,7 +345,7 @@ impl Faults<'_> {
                 // The node finds its cluster, which rejects it until an operator replaces it.
                 continue;
             }
-            if node.candidate().decide(&vec![None; peers.len()]) == Decision::Bootstrap {
+            if node.candidate(env.config.partitions).decide(&vec![None; peers.len()]) == Decision::Bootstrap {
                 let message = format!("n{index} bootstraps a second cluster on its empty disk");
                 env.checker.report(env.now, "one_cluster", message);
             }

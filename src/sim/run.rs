@@ -293,9 +293,9 @@ fn bootstrap(world: &mut World) -> Result<(), LivenessFailure> {
     let mut candidates = Vec::new();
     for _ in 0..nodes {
         let index = world.cluster.add_node();
-        candidates.push(world.cluster.nodes[index].candidate());
+        candidates.push(world.cluster.nodes[index].candidate(partitions));
     }
-    let state = candidates[0].bootstrap(&candidates[1..], cluster, context_key, partitions, replication);
+    let state = candidates[0].bootstrap(&candidates[1..], cluster, context_key, replication);
     world.cluster.nodes[0].join(state).expect("the bootstrap node is in the first layout");
     world.start(0);
     world.cluster.env.coverage.hit(CoveragePoint::Bootstrap);

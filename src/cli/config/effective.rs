@@ -30,6 +30,8 @@ pub(crate) struct Config {
     pub(crate) bootstrap_alone: bool,
     pub(crate) zone: Option<String>,
     pub(crate) weight: Option<u32>,
+    /// The number of partitions, if this node takes part in bootstrapping the cluster.
+    pub(crate) partitions: u16,
     /// The replication factor and quorums, if this node bootstraps the cluster.
     pub(crate) replication: ReplicationConfig,
     pub(crate) cluster_secret: Option<Token>,

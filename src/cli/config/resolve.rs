@@ -14,14 +14,14 @@ use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::net::auth::TokenHash;
 use sloop_runtime::node::memory::MIN_BYTES_PER_CORE;
 use sloop_tls::{ServerTls, TlsConfig, TlsFiles};
-use sloop_wire::limits::{MAX_REPLICATION_FACTOR, MAX_WEIGHT};
+use sloop_wire::limits::{DEFAULT_PARTITIONS, MAX_REPLICATION_FACTOR, MAX_WEIGHT};
 
 use super::acl;
 use super::effective::{Config, LogFormat, Origin, TestOptions};
 use super::host::Host;
 use super::layers::Layers;
 use super::snapshot::FileSnapshot;
-use super::values::{
+use super::values::{partitions, 
     addresses, boolean, byte_size, duration, duration_or_never, duration_or_zero, format_bytes, host_and_port, integer,
     io_backend, listen_address, log_format, log_level, name, path, rate, zone,
 };
@@ -72,6 +72,7 @@ impl Config {
             bootstrap_alone: layers.parse("found", boolean)?.unwrap_or(false),
             zone: layers.parse("zone", zone)?,
             weight: layers.parse("weight", |text| integer(text, 1..=MAX_WEIGHT))?,
+            partitions: layers.parse("partitions", partitions)?.unwrap_or(DEFAULT_PARTITIONS),
             replication: replication(layers)?,
             cluster_secret: resolve_secret(layers, "cluster_secret", "cluster_secret_file")?,
             accepted_secret: resolve_secret(layers, "accepted_secret", "accepted_secret_file")?,

@@ -29,7 +29,7 @@ pub(super) enum Value {
 }
 
 /// All settings, in the order of the documentation.
-pub(crate) const SETTINGS: [Setting; 42] = [
+pub(crate) const SETTINGS: [Setting; 43] = [
     setting("name", Text(|config| Some(config.name.clone())))
         .help("name of the node in the cluster (default: the host name)"),
     setting("data_dir", Text(|config| text(config.data_dir.display()))).help("data directory (default: ./sloop-data)"),
@@ -46,6 +46,8 @@ pub(crate) const SETTINGS: [Setting; 42] = [
         .help("failure domain, such as a rack or an availability zone; replicas are spread across zones"),
     setting("weight", Number(|config| config.weight.map(u64::from)))
         .help("the node's share of the data, relative to the other nodes (default: 1)"),
+    setting("partitions", Number(|config| number(config.partitions)))
+        .help("number of partitions of a new cluster: a power of two, at least 4 times its cores (default: 1024)"),
     setting("replicas", Number(|config| number(config.replication.n)))
         .help("replication factor, if this node bootstraps the cluster (default: 3)"),
     setting("read_quorum", Number(|config| number(config.replication.r)))

@@ -293,6 +293,16 @@ fn quorums_default_to_majority() {
 }
 
 #[test]
+fn partitions_are_a_power_of_two() {
+    assert_eq!(from_file("").unwrap().partitions, 1_024);
+    assert_eq!(from_file("partitions = 4096").unwrap().partitions, 4_096);
+    for invalid in [0, 8, 1_000, 65_536] {
+        let error = error_message(&format!("partitions = {invalid}"));
+        assert!(error.contains("is not a power of two from 16 to "), "{error}");
+    }
+}
+
+#[test]
 fn token_file_is_read_but_never_printed() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("token");

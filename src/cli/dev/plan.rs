@@ -45,6 +45,9 @@ pub(crate) struct Dev {
     /// parent of the nodes' data directories (default: ./sloop-dev)
     #[argh(option, default = "String::from(\"./sloop-dev\")")]
     data_dir: String,
+    /// number of partitions of a new cluster, a power of two (default: 1024)
+    #[argh(option)]
+    partitions: Option<String>,
     /// worker threads per node (default: 1)
     #[argh(option, default = "String::from(\"1\")")]
     cores: String,
@@ -85,7 +88,7 @@ impl Plan {
         }
         let cores: u64 = dev.cores.parse().unwrap_or(1);
         let memory = dev.memory.unwrap_or_else(|| format!("{}MiB", DEFAULT_MEMORY_MIB.saturating_mul(cores)));
-        let settings = [
+        let mut settings = vec![
             ("cores", dev.cores),
             ("pin", dev.pin.to_string()),
             ("memory", memory),
@@ -93,6 +96,7 @@ impl Plan {
             ("auto_join", "true".to_owned()),
             ("experiments", "true".to_owned()),
         ];
+        settings.extend(dev.partitions.map(|count| ("partitions", count)));
         let flags = settings.iter().flat_map(|(name, value)| Setting::named(name).expect("a setting").to_args(value));
         let config = ClusterConfig::new(std::env::current_exe()?, dir, flags.collect());
         let mut cluster = LocalCluster::new(ClusterConfig { env_filter: is_inherited, ..config });
@@ -206,6 +210,7 @@ mod tests {
             nodes: None,
             base_port: 7_600,
             data_dir: dir.display().to_string(),
+            partitions: None,
             cores: "1".to_owned(),
             pin: false,
             memory: None,
@@ -238,6 +243,7 @@ mod tests {
             (Dev { base_port: 65_530, ..dev() }, "3 nodes need a port from 1 to 65514"),
             (Dev { base_port: 0, ..dev() }, "a port from 1"),
             (Dev { cores: "many".to_owned(), ..dev() }, "cores: \"many\" is not an integer"),
+            (Dev { partitions: Some("100".to_owned()), ..dev() }, "partitions: \"100\" is not a power of two"),
             (Dev { memory: Some("1MiB".to_owned()), ..dev() }, "memory: 1MiB is not enough"),
             (Dev { log_level: "loud".to_owned(), ..dev() }, "log_level: \"loud\" is not one of"),
         ] {

@@ -45,7 +45,7 @@ pub(super) async fn first_start(
     let (contact_sender, contacted_by) = watch::channel(None);
     let server =
         BootstrapServer::new(sockets, (&config.name, local_identity(config, None)), cluster_state, contact_sender)?;
-    let new_ids = new_cluster();
+    let new_ids = new_cluster(config.partitions);
     let boot = BootInfo {
         count: 0,
         id: 0,
@@ -61,8 +61,8 @@ pub(super) async fn first_start(
     if let Some(weight) = config.weight {
         record.weight.set(record.node, weight);
     }
-    let node =
-        JoiningNode { config, new_ids, candidate: Candidate::new(record), state_sender, contacted_by, last_log: None };
+    let candidate = Candidate::new(record, config.partitions);
+    let node = JoiningNode { config, new_ids, candidate, state_sender, contacted_by, last_log: None };
     tokio::select! {
         result = node.run(resolver) => result,
         never = server.serve() => match never {},
@@ -135,12 +135,11 @@ impl JoiningNode<'_> {
             self.log(&decision, &unreachable);
             if decision == Decision::Bootstrap {
                 let others: Vec<Candidate> = responses.into_iter().flatten().collect();
-                let NewIdentity { cluster, context_key, partitions, .. } = self.new_ids;
+                let NewIdentity { cluster, context_key, .. } = self.new_ids;
                 return Ok(self.candidate.bootstrap(
                     &others,
                     cluster,
                     context_key,
-                    partitions,
                     self.config.replication,
                 ));
             }
@@ -225,12 +224,21 @@ impl JoiningNode<'_> {
             Decision::ListsDiffer(name) => {
                 format!("cannot bootstrap a cluster: {name} has a different join list. Use the same list on all nodes")
             }
+            Decision::PartitionsDiffer(name, theirs) => format!(
+                "cannot bootstrap a cluster: {name} has partitions = {theirs}, but this node has {}. Use the same \
+                 number on all nodes",
+                self.config.partitions
+            ),
             Decision::Alone => "cannot bootstrap a cluster: join has only this node. List all nodes, or \
                                 use --found instead of --join for a single node"
                 .to_owned(),
         };
         if self.last_log.as_ref().is_none_or(|(logged, time)| *logged != message || time.elapsed() >= LOG_INTERVAL) {
-            tracing::info!("{message}");
+            if matches!(decision, Decision::Bootstrap | Decision::Retry | Decision::WaitFor(_)) {
+                tracing::info!("{message}");
+            } else {
+                tracing::warn!("{message}");
+            }
             self.last_log = Some((message, Instant::now()));
         }
     }
@@ -328,6 +336,7 @@ mod tests {
             cores: 1,
             zone: None,
             weight: None,
+            partitions: 16,
             replication: ReplicationConfig::default(),
             secret: watch::channel(Secret::new(b"secret")).1,
             tls: watch::channel(TlsConfig::default()).1,
@@ -386,7 +395,7 @@ mod tests {
     async fn found_is_rejected_in_multi_node_clusters() {
         let dir = tempfile::tempdir().unwrap();
         let mut node = new_node("n1", dir.path());
-        let NewIdentity { cluster, context_key, partitions, .. } = new_cluster();
+        let NewIdentity { cluster, context_key, partitions, .. } = new_cluster(16);
         let boot = BootInfo {
             count: 0,
             id: 0,
@@ -395,7 +404,7 @@ mod tests {
             http: node.config.http,
             shard_map: ShardMap { count: 1, salt: 0 },
         };
-        let other = Candidate::new(MemberRecord::staged("n2".into(), 0, 2, boot.clone())).cluster_state();
+        let other = Candidate::new(MemberRecord::staged("n2".into(), 0, 2, boot.clone()), 16).cluster_state();
         let state = ClusterState { cluster: Some(cluster), context_key: Some(context_key), partitions, ..other };
         std::fs::create_dir(&node.config.data_dir).unwrap();
         cluster_file::write(&node.config.data_dir, &admit("n1", 1, boot, state).unwrap()).unwrap();

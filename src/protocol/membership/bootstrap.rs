@@ -2,9 +2,9 @@
 //! list.
 //!
 //! Each candidate polls all nodes in its list. The one with the lowest name bootstraps the cluster, but only after
-//! every other node has confirmed that it has no cluster and uses the same list. The others then join. A node that has
-//! lost its disk therefore never bootstraps a second cluster (split brain): the other nodes either have a cluster, or
-//! do not respond.
+//! every other node has confirmed that it has no cluster and uses the same list and number of partitions. The others
+//! then join. A node that has lost its disk therefore never bootstraps a second cluster (split brain): the other nodes
+//! either have a cluster, or do not respond.
 //!
 //! The first layout already includes every node in the list, so the configured quorums apply from the first write.
 
@@ -23,6 +23,8 @@ use crate::ring::{Layout, ReplicationConfig};
 pub struct Candidate {
     /// The record that the node will have in the member table. Its boot count is still 0.
     pub record: MemberRecord,
+    /// The number of partitions that the node is configured to bootstrap a cluster with.
+    pub partitions: u16,
     /// The nodes in the `join` list, including the candidate. Empty until all of them have responded.
     pub peers: BTreeSet<NodeId>,
 }
@@ -38,19 +40,22 @@ pub enum Decision {
     WaitFor(Arc<str>),
     /// Do not bootstrap, because the named node has a different `join` list.
     ListsDiffer(Arc<str>),
+    /// Do not bootstrap, because the named node is configured with this other number of partitions.
+    PartitionsDiffer(Arc<str>, u16),
     /// Do not bootstrap, because the list names no other node.
     Alone,
 }
 
 impl Candidate {
     /// Creates a candidate that has not heard from any other node.
-    pub fn new(record: MemberRecord) -> Candidate {
-        Candidate { record, peers: BTreeSet::new() }
+    pub fn new(record: MemberRecord, partitions: u16) -> Candidate {
+        Candidate { record, partitions, peers: BTreeSet::new() }
     }
 
     /// Returns the state that the candidate sends to other nodes.
     pub fn cluster_state(&self) -> ClusterState {
         ClusterState {
+            partitions: self.partitions,
             members: MemberTable::from_iter([self.record.clone()]),
             up: self.peers.iter().copied().collect(),
             ..ClusterState::default()
@@ -63,7 +68,7 @@ impl Candidate {
             return None;
         }
         let record = state.members.iter().next()?;
-        Some(Candidate { record: record.clone(), peers: state.up.iter().copied().collect() })
+        Some(Candidate { record: record.clone(), partitions: state.partitions, peers: state.up.iter().copied().collect() })
     }
 
     /// Decides what to do, given the responses of the other nodes in the list, with `None` for each node that did not
@@ -81,6 +86,9 @@ impl Candidate {
         if let Some(other) = others.iter().find(|other| !other.peers.is_empty() && other.peers != self.peers) {
             return Decision::ListsDiffer(Arc::clone(&other.record.name));
         }
+        if let Some(other) = others.iter().find(|other| other.partitions != self.partitions) {
+            return Decision::PartitionsDiffer(Arc::clone(&other.record.name), other.partitions);
+        }
         let first = others.iter().map(|other| &other.record.name).min().filter(|name| **name < self.record.name);
         let unready = others.iter().find(|other| other.peers.is_empty()).map(|other| &other.record.name);
         first.or(unready).map_or(Decision::Bootstrap, |name| Decision::WaitFor(Arc::clone(name)))
@@ -90,24 +98,23 @@ impl Candidate {
     /// then enters it with [`admit`](super::admit).
     ///
     /// # Panics
-    /// If `partitions` or `replication` violate a rule of [`Layout::validate`].
+    /// If the number of partitions or `replication` violate a rule of [`Layout::validate`].
     pub fn bootstrap(
         &self,
         others: &[Candidate],
         cluster: ClusterId,
         context_key: ContextKey,
-        partitions: u16,
         replication: ReplicationConfig,
     ) -> ClusterState {
         let members: MemberTable =
             std::iter::once(self).chain(others).map(|candidate| candidate.record.clone()).collect();
-        let alone = Layout::bootstrap(partitions, replication, self.record.to_layout_node());
+        let alone = Layout::bootstrap(self.partitions, replication, self.record.to_layout_node());
         let nodes = members.iter().map(MemberRecord::to_layout_node).collect();
         let layout = Arc::new(members.next_layout(&alone, nodes, replication));
         ClusterState {
             cluster: Some(cluster),
             context_key: Some(context_key),
-            partitions,
+            partitions: self.partitions,
             members,
             layout: Some(layout),
             ..ClusterState::default()
@@ -127,7 +134,7 @@ mod tests {
         let address = ([127, 0, 0, 1], 7_600).into();
         let shard_map = ShardMap { count: 1, salt: 0 };
         let boot = BootInfo { count: 0, id: 0, address_version: 0, address, http: address, shard_map };
-        Candidate::new(MemberRecord::staged(name.into(), 0, data_dir_id, boot))
+        Candidate::new(MemberRecord::staged(name.into(), 0, data_dir_id, boot), 16)
     }
 
     /// A node in the `join` list.
@@ -213,6 +220,17 @@ mod tests {
             prop_assert!(nodes[0].cluster.is_some());
             prop_assert!(nodes.iter().all(|node| node.cluster == nodes[0].cluster), "{nodes:?}");
         }
+    }
+
+    #[test]
+    fn candidates_with_different_partitions_do_not_bootstrap() {
+        let mut one = candidate("n1", 1);
+        let mut two = Candidate { partitions: 64, ..candidate("n2", 2) };
+        let response = |other: &Candidate| [Candidate::from_state(&other.cluster_state())];
+        assert_eq!(two.decide(&response(&one)), Decision::PartitionsDiffer("n1".into(), 16));
+        assert_eq!(one.decide(&response(&two)), Decision::PartitionsDiffer("n2".into(), 64));
+        two.partitions = 16;
+        assert_eq!(one.decide(&response(&two)), Decision::Bootstrap);
     }
 
     #[test]

@@ -62,7 +62,7 @@ impl NodeConfig {
         NodeConfig {
             name: name.to_owned(),
             data_dir: data_dir.to_owned(),
-            bootstrap: super::recovery::new_cluster(),
+            bootstrap: super::recovery::new_cluster(sloop_wire::limits::DEFAULT_PARTITIONS),
             cores,
             pin: false,
             io_backend: None,

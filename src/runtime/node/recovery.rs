@@ -18,7 +18,6 @@ use sloop_store::recovery::{CorruptPartitions, RecoveryConfig};
 use sloop_store::wal::segment::{BLOCK, HeaderError, SegmentHeader};
 use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment, check_log_ends};
 use sloop_store::{Flush, FlushedPositions, PartitionKey};
-use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId, WallTime};
 
@@ -235,12 +234,12 @@ fn find_truncated_log(data_dir: &DataDir, log_ends: &FlushedPositions) -> Option
 }
 
 /// Generates the random identity of a new cluster.
-pub fn new_cluster() -> NewIdentity {
+pub fn new_cluster(partitions: u16) -> NewIdentity {
     NewIdentity {
         cluster: ClusterId(entropy::random_u128()),
         context_key: ContextKey::new(entropy::random_u128()),
         data_dir_id: entropy::random_u128(),
-        partitions: DEFAULT_PARTITIONS,
+        partitions,
         salt: entropy::random_u64(),
     }
 }

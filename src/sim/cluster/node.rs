@@ -107,10 +107,10 @@ impl SimNode {
     }
 
     /// Returns the node as a candidate for bootstrapping a cluster.
-    pub(crate) fn candidate(&self) -> Candidate {
+    pub(crate) fn candidate(&self, partitions: u16) -> Candidate {
         let mut record = MemberRecord::staged(self.name.as_str().into(), 0, self.data_dir_id, self.boot_info(0));
         record.zone.value = self.zone.unwrap_or_default().into();
-        Candidate::new(record)
+        Candidate::new(record, partitions)
     }
 
     /// Joins a cluster, given the cluster state from one of its members. Returns `None` if another node has the same

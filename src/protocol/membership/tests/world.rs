@@ -164,13 +164,12 @@ impl World {
             let index = self.add(&name);
             let record =
                 MemberRecord::staged(name.into(), 0, self.nodes[index].data_dir_id, self.boot_info(index, 0, 0));
-            candidates.push(Candidate::new(record));
+            candidates.push(Candidate::new(record, PARTITIONS));
         }
         let state = candidates[0].bootstrap(
             &candidates[1..],
             CLUSTER,
             ContextKey::new(7),
-            PARTITIONS,
             ReplicationConfig::default(),
         );
         self.enter(0, state).unwrap();

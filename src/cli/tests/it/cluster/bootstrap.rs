@@ -75,3 +75,26 @@ fn member_without_cluster_file_fails_to_start() {
     let exit = builder.expect_failure(&["--join", "127.0.0.1:1"]);
     assert!(exit.stderr.contains("the file \"cluster\" is missing"), "{}", exit.stderr);
 }
+
+#[test]
+fn only_the_first_nodes_choose_the_partitions() {
+    let mut cluster = TestCluster::empty(&["--partitions", "64"]);
+    cluster.add_stopped();
+    cluster.add_stopped();
+    let first = cluster.spawn(0);
+    cluster.set_flags(&["--partitions", "32"]);
+    let second = cluster.spawn(1);
+    first.wait_for_log("n1 has partitions = 32, but this node has 64");
+    second.wait_for_log("n0 has partitions = 64, but this node has 32");
+    first.kill();
+    second.kill();
+
+    cluster.start_all();
+    cluster.set_flags(&["--partitions", "64"]);
+    let joined = cluster.add();
+    cluster.node(joined).wait_for_log("partitions = 64 is ignored: the cluster was created with 32 partitions");
+    cluster.wait_until_stable();
+    for node in cluster.nodes() {
+        assert_eq!(node.get("/admin/cluster").json()["layout"]["partitions"], 32);
+    }
+}

@@ -21,9 +21,9 @@ use super::effective::{Config, LogFormat, Origin, TestOptions};
 use super::host::Host;
 use super::layers::Layers;
 use super::snapshot::FileSnapshot;
-use super::values::{partitions, 
+use super::values::{
     addresses, boolean, byte_size, duration, duration_or_never, duration_or_zero, format_bytes, host_and_port, integer,
-    io_backend, listen_address, log_format, log_level, name, path, rate, zone,
+    io_backend, listen_address, log_format, log_level, name, partitions, path, rate, zone,
 };
 use crate::command::CliError;
 use crate::secret::{GENERATE_HINT, Token, parse_secret, read_secret};

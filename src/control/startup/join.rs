@@ -136,12 +136,7 @@ impl JoiningNode<'_> {
             if decision == Decision::Bootstrap {
                 let others: Vec<Candidate> = responses.into_iter().flatten().collect();
                 let NewIdentity { cluster, context_key, .. } = self.new_ids;
-                return Ok(self.candidate.bootstrap(
-                    &others,
-                    cluster,
-                    context_key,
-                    self.config.replication,
-                ));
+                return Ok(self.candidate.bootstrap(&others, cluster, context_key, self.config.replication));
             }
             // Once all seeds are up, the next round decides, so there is no need to back off.
             retries = if decision == Decision::Retry { retries + 1 } else { 0 };

@@ -10,5 +10,6 @@ pub mod entries;
 pub mod gossip;
 pub mod members;
 pub mod peer;
+mod sets;
 #[cfg(test)]
 mod tests;

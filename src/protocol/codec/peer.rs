@@ -7,7 +7,7 @@
 //! 0x22  fetch     key, flags u8 (1 digest known), [digest u64]
 //! 0x23  find op   key, operation hash u64
 //! 0x24  forward   kind u8 (0x01 to 0x05), body of that client request
-//! 0x25  compare   first partition u16, bitmap (starts and ends with a set bit), digest u64
+//! 0x25  compare   partitions, digest u64
 //! 0x26  leaves    as compare
 //! 0x27  pull      partition u16, leaves u64, flags u8 (1 after, 2 through), work u8 (0 repair, 1 transfer,
 //!                 2 restore, 3 cleanup), [key], [key], count u32, digests (u64 each)
@@ -32,28 +32,26 @@
 //! kind  both      body
 //! 0x2a  probe     padding only. The receiver responds with a probe that has the same id
 //! ```
-//! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf. A bitmap is a u32 count of bits, followed by the bits, least
-//! significant first. [`versions`](super::versions) defines versions and replacements, [`entries`](super::entries)
+//! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf. `sets` defines bitmaps and sets of
+//! partitions, [`versions`](super::versions) defines versions and replacements, [`entries`](super::entries)
 //! defines entries, and the other fields are those of the client protocol. Both sides are authenticated cluster
 //! members, so a frame in either direction may be as large as the largest client response.
 
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use sloop_wire::codec::{
-    DecodeError, Reader, Result, flag, put_count, put_key, put_list, put_option, put_variant, unknown_tag,
-};
+use sloop_wire::codec::{Reader, Result, flag, put_key, put_list, put_option, put_variant, unknown_tag};
 use sloop_wire::error::{get_error, put_error};
 use sloop_wire::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, put_frame, xor_kind};
-use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::message::ServerError;
 use sloop_wire::request::{get_range, get_request, put_range, put_request, request_bytes};
 use sloop_wire::response::{ERROR_KIND, get_outcome, limit_size, put_outcome};
-use sloop_wire::ring::{LayoutId, Partition};
+use sloop_wire::ring::LayoutId;
 use sloop_wire::ring_map::{get_layout_id, put_layout_id};
 use sloop_wire::types::NodeId;
 
 use super::entries::{get_entries, put_entries};
+use super::sets::{get_bitmap, get_partitions, put_bitmap, put_partitions};
 use super::versions::{get_replacements, get_versions, put_replacements, put_versions};
 use crate::background_work::BackgroundWork;
 use crate::causality::{OperationHash, VersionSet};
@@ -215,7 +213,8 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 /// Decodes a request. Fields are copied where sharing would pin a much larger receive buffer ([`Reader::to_bytes`]).
 ///
 /// # Errors
-/// Any [`DecodeError`]. The framing is still intact, so the node can respond with an error and read the next frame.
+/// Any [`DecodeError`](sloop_wire::DecodeError). The framing is still intact, so the node can respond with an error and
+/// read the next frame.
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
     if !(MERGE..=LIST).contains(&frame.kind) {
@@ -361,7 +360,7 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
 /// Decodes a response. An inner `Err` means that the peer did not understand the request, which had no effect.
 ///
 /// # Errors
-/// Any [`DecodeError`], if the response itself is malformed.
+/// Any [`DecodeError`](sloop_wire::DecodeError), if the response itself is malformed.
 pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<PeerResponse, ServerError>> {
     let kind = if is_saturated(&frame) { frame.kind ^ SATURATED } else { frame.kind };
     let body = &mut frame.body;
@@ -436,29 +435,11 @@ fn get_rejection(from: &mut Reader) -> Result<Rejection> {
 }
 
 fn get_compare(from: &mut Reader, level: TreeLevel) -> Result<Compare> {
-    let first = from.partition()?;
-    let bits = get_bitmap(from)?;
-    let is_minimal = bits.first() == Some(&true) && bits.last() == Some(&true);
-    if !is_minimal || usize::from(MAX_PARTITIONS - first.0) < bits.len() {
-        return Err(unknown_tag("first partition", first.0));
-    }
-    let partitions: Arc<[Partition]> =
-        (first.0..).zip(bits).filter(|(_, is_set)| *is_set).map(|(index, _)| Partition(index)).collect();
+    let partitions = get_partitions(from)?;
     if level == TreeLevel::Leaves && partitions.len() > MAX_PAGE_ENTRIES / level.digests() {
         return Err(unknown_tag("number of partitions", partitions.len() as u64));
     }
     Ok(Compare { partitions, level, digest: from.u64("digest")? })
-}
-
-fn put_partitions(out: &mut BytesMut, partitions: &[Partition]) {
-    let first = partitions.first().map_or(0, |first| first.0);
-    let end = partitions.last().map_or(0, |last| last.0 + 1);
-    let mut bits = vec![false; usize::from(end - first)];
-    for partition in partitions {
-        bits[usize::from(partition.0 - first)] = true;
-    }
-    out.put_u16_le(first);
-    put_bitmap(out, &bits);
 }
 
 fn put_pull(out: &mut BytesMut, pull: &Pull) {
@@ -560,21 +541,4 @@ fn put_digests(out: &mut BytesMut, digests: &[u64]) {
 
 fn get_digests(from: &mut Reader) -> Result<Vec<u64>> {
     from.list("digests", MAX_PAGE_ENTRIES, 8, |from| from.u64("digest"))
-}
-
-fn put_bitmap(out: &mut BytesMut, bits: &[bool]) {
-    put_count(out, bits.len());
-    for chunk in bits.chunks(8) {
-        out.put_u8(chunk.iter().rev().fold(0, |byte, bit| byte << 1 | u8::from(*bit)));
-    }
-}
-
-fn get_bitmap(from: &mut Reader) -> Result<Vec<bool>> {
-    let count = from.u32("bits")? as usize;
-    let max = MAX_PAGE_ENTRIES.min(8 * from.remaining());
-    if count > max {
-        return Err(DecodeError::TooLong { what: "bits", found: count, max });
-    }
-    let bytes = from.take("bits", count.div_ceil(8))?;
-    Ok((0..count).map(|index| bytes[index / 8] >> (index % 8) & 1 == 1).collect())
 }

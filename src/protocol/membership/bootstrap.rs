@@ -68,7 +68,11 @@ impl Candidate {
             return None;
         }
         let record = state.members.iter().next()?;
-        Some(Candidate { record: record.clone(), partitions: state.partitions, peers: state.up.iter().copied().collect() })
+        Some(Candidate {
+            record: record.clone(),
+            partitions: state.partitions,
+            peers: state.up.iter().copied().collect(),
+        })
     }
 
     /// Decides what to do, given the responses of the other nodes in the list, with `None` for each node that did not

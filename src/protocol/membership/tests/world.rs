@@ -166,12 +166,8 @@ impl World {
                 MemberRecord::staged(name.into(), 0, self.nodes[index].data_dir_id, self.boot_info(index, 0, 0));
             candidates.push(Candidate::new(record, PARTITIONS));
         }
-        let state = candidates[0].bootstrap(
-            &candidates[1..],
-            CLUSTER,
-            ContextKey::new(7),
-            ReplicationConfig::default(),
-        );
+        let state =
+            candidates[0].bootstrap(&candidates[1..], CLUSTER, ContextKey::new(7), ReplicationConfig::default());
         self.enter(0, state).unwrap();
     }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use sloop_control::acceptor::Acceptor;
 use sloop_control::cluster_snapshot::ClusterSnapshot;
+use sloop_control::descriptors::{PeerSlots, raise_descriptor_limit};
 use sloop_control::dialer::Dialer;
 use sloop_control::gossip::Gossip;
 use sloop_control::http::server;
@@ -87,7 +88,7 @@ async fn run_control_thread(
 ) -> Result<CommandOutput, CliError> {
     // From here on, SIGHUP does not kill the process. It is handled once the node is serving.
     let hangups = signal(SignalKind::hangup())?;
-    let limits = listener::raise_descriptor_limit(config.max_connections, config.memory);
+    let limits = raise_descriptor_limit(config.max_connections, config.memory, config.cores)?;
     let (binary, http_listener) = (listener::bind("listen", config.listen)?, listener::bind("http", config.http)?);
     // With port 0, the operating system has chosen the actual port.
     let addresses = (binary.local_addr()?, http_listener.local_addr()?);
@@ -121,8 +122,10 @@ async fn run_control_thread(
     tokio::spawn(wake_stalled_workers(Arc::clone(&node.heartbeats)));
     let data_dir = absolute(&config.data_dir)?;
     let ready = ready_line(&config, addresses, &data_dir);
-    let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(config.cores, limits.clients));
-    let (dialer, dial_requests) = (Dialer::new(&context), node.dial_requests.clone());
+    let peer_slots = PeerSlots::new(config.cores, limits.peers);
+    let acceptor =
+        Acceptor::new(context.clone(), ConnectionSlots::new(config.cores, limits.clients), peer_slots.clone());
+    let (dialer, dial_requests) = (Dialer::new(&context, peer_slots), node.dial_requests.clone());
     let notify = Notifier::from_env();
     let mut membership = Gossip::start(gossip, membership_config)?;
     let binary = Listener::new(binary, limits.binary)?;

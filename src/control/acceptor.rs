@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_protocol::codec::peer::MAX_PEER_FRAME_BYTES;
-use sloop_runtime::fair::Tenant;
 use sloop_runtime::net::MAX_PEER_REQUESTS;
 use sloop_runtime::net::auth::TokenHash;
 use sloop_runtime::net::inbound::{Accepted, Caller, MAX_CLIENT_REQUESTS};
@@ -26,20 +25,18 @@ use sloop_wire::handshake::{
     encode_handshake_reply,
 };
 use sloop_wire::message::ServerError;
+use sloop_wire::types::CoreId;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::auth_failures;
+use super::descriptors::PeerSlots;
 use super::handshake::{self, ConnectionError};
 use super::listener::{self, Listener, discard_input, wait_for_client_hello};
 use super::member_rpc;
 use super::node::NodeContext;
 use super::pool::{Pool, Stage, Ticket};
-
-/// Maximum number of peer connections: enough for 1,000 nodes with 16 workers, each connected to 4 local workers. Peers
-/// are authenticated and do not use client slots, so the limit only guards against bugs.
-const MAX_PEERS: u32 = 65_536;
 
 /// Timeout for receiving the handshake. Sending the reply has a separate timeout of the same length.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,13 +66,12 @@ enum AcceptError {
 pub struct Acceptor {
     node: NodeContext,
     client_slots: ConnectionSlots,
-    peer_slots: ConnectionSlots,
+    peer_slots: PeerSlots,
 }
 
 impl Acceptor {
-    /// Creates an acceptor that admits clients while `client_slots` has room.
-    pub fn new(node: NodeContext, client_slots: ConnectionSlots) -> Acceptor {
-        let peer_slots = ConnectionSlots::new(node.cores.count, MAX_PEERS);
+    /// Creates an acceptor that admits clients and peers while their slots have room.
+    pub fn new(node: NodeContext, client_slots: ConnectionSlots, peer_slots: PeerSlots) -> Acceptor {
         Acceptor { node, client_slots, peer_slots }
     }
 
@@ -115,7 +111,10 @@ impl Acceptor {
             match authenticated.unwrap_or_else(|_elapsed| Err(timed_out().into())) {
                 Ok((handshake, slot)) => {
                     ticket.set_stage(Stage::Handshaking);
-                    self.admit(socket, buffer, &handshake, slot, peer, ticket).await
+                    match slot {
+                        Some(slot) => self.admit_client(socket, buffer, &handshake, slot, peer).await,
+                        None => self.admit_node(socket, buffer, &handshake, peer, ticket).await,
+                    }
                 }
                 Err(AcceptError::Rejected(error)) => {
                     ticket.set_stage(Stage::Waiting);
@@ -145,21 +144,21 @@ impl Acceptor {
         Ok((socket.map_err(|_elapsed| AcceptError::Timeout)??, deadline))
     }
 
-    /// Reads the handshake and reserves a connection slot. The access token is checked before any other field.
+    /// Reads the handshake, and reserves a connection slot if it is from a client. The access token is checked before
+    /// any other field.
     async fn authenticate(
         &self,
         socket: &mut Socket,
         buffer: &mut BytesMut,
         peer: SocketAddr,
-    ) -> Result<(Handshake, Slot), AcceptError> {
+    ) -> Result<(Handshake, Option<Slot>), AcceptError> {
         let first = handshake::read_message(socket, buffer, Handshake::decode).await;
         let handshake = first.map_err(|error| match error {
             ConnectionError::Wire(error) => malformed(error.to_string()).into(),
             error => AcceptError::from(error),
         })?;
         let is_encrypted = matches!(socket, Transport::Tls(_));
-        // Peers have their own slots, without per-tenant shares.
-        let mut tenant = Tenant::SOLE;
+        let mut tenant = None;
         if handshake.kind == ConnectionKind::Client {
             if !is_encrypted && self.node.identity.tls.borrow().is_required {
                 let reason = "this node accepts only TLS: pass its CA file with --tls-ca".to_owned();
@@ -170,7 +169,7 @@ impl Acceptor {
             if access.is_err() && !token.is_empty() {
                 auth_failures::log_and_delay(peer, "token").await;
             }
-            tenant = access?.tenant();
+            tenant = Some(access?.tenant());
         } else if is_encrypted {
             return Err(malformed("peer connections start in plaintext and then upgrade to TLS").into());
         }
@@ -178,65 +177,70 @@ impl Acceptor {
         if self.node.identity.versions.negotiate(handshake.versions).is_none() {
             return Err(ServerError::UnsupportedVersion { min, max }.into());
         }
-        let slots = match handshake.kind {
-            ConnectionKind::Client => &self.client_slots,
-            ConnectionKind::Peer | ConnectionKind::Membership | ConnectionKind::Gossip => &self.peer_slots,
-        };
+        let slot = tenant.map(|tenant| self.client_slots.take(tenant, handshake.core)).transpose();
         // Report the tenant's share as the limit. It may be less than the total number of slots.
-        let slot =
-            slots.take(tenant, handshake.core).map_err(|open| ServerError::TooManyConnections { open, max: open })?;
-        Ok((handshake, slot))
+        Ok((handshake, slot.map_err(|open| ServerError::TooManyConnections { open, max: open })?))
     }
 
-    /// Sends the welcome message and dispatches the connection by its kind. A peer must first prove that it knows the
-    /// cluster secret.
-    async fn admit(
+    /// Sends the welcome message to a client, and passes the connection to its worker.
+    async fn admit_client(
         &self,
         mut socket: Socket,
-        mut buffer: BytesMut,
+        buffer: BytesMut,
         handshake: &Handshake,
         slot: Slot,
         peer: SocketAddr,
+    ) -> Result<(), AcceptError> {
+        let welcome = self.welcome(handshake, slot.core());
+        let version = welcome.version;
+        timeout(STARTUP_WAIT_TIMEOUT, self.node.wait_until_serving()).await.map_err(|_| AcceptError::Timeout)?;
+        send_reply(&mut socket, &Ok(welcome)).await?;
+        let caller = Caller::Client(TokenHash::of(handshake.token.as_bytes()));
+        self.pass_to_worker(socket, buffer, (peer, slot, caller), version)
+    }
+
+    /// Authenticates another node, and dispatches its connection by kind. Only then does the connection take a slot, so
+    /// that nobody can lock out the peers without knowing the cluster secret.
+    async fn admit_node(
+        &self,
+        socket: Socket,
+        mut buffer: BytesMut,
+        handshake: &Handshake,
+        peer: SocketAddr,
         ticket: &Arc<Ticket>,
     ) -> Result<(), AcceptError> {
-        let welcome = self.welcome(handshake, &slot);
+        let Transport::Plain(socket) = socket else { unreachable!("`authenticate` rejects peers that start with TLS") };
+        let core = handshake.core.filter(|core| core.0 < self.node.cores.count).unwrap_or(CoreId(0));
+        let welcome = self.welcome(handshake, core);
         let version = welcome.version;
-        let socket = match socket {
-            _ if handshake.kind == ConnectionKind::Client => {
-                timeout(STARTUP_WAIT_TIMEOUT, self.node.wait_until_serving())
-                    .await
-                    .map_err(|_| AcceptError::Timeout)?;
-                send_reply(&mut socket, &Ok(welcome)).await?;
-                let caller = Caller::Client(TokenHash::of(handshake.token.as_bytes()));
-                return self.pass_to_worker(socket, buffer, (peer, slot, caller), version);
+        let mut slot = None;
+        let admit = |node| {
+            // A membership exchange is short and ends within this function, so it counts as a handshake.
+            if handshake.kind != ConnectionKind::Membership {
+                slot = Some(self.peer_slots.take(node, core)?);
             }
-            Transport::Plain(socket) => socket,
-            Transport::Tls(_) => unreachable!("`authenticate` rejects peers that start with TLS"),
+            Ok(())
         };
-        let accepted =
-            handshake::accept(socket, &mut buffer, handshake, &self.node.identity, welcome, ticket.on_large_input())
-                .await;
-        let (mut socket, remote) = accepted?;
-        match handshake.kind {
-            ConnectionKind::Membership => {
-                Ok(member_rpc::serve(&mut socket, &mut buffer, remote.node, &self.node.messages).await?)
-            }
-            ConnectionKind::Gossip => {
-                let messages = self.node.messages.clone();
-                tokio::spawn(async move {
-                    let _slot = slot;
-                    // The peer reconnects after an error.
-                    let _ = member_rpc::receive_gossip(socket, buffer, &messages).await;
-                });
-                Ok(())
-            }
-            ConnectionKind::Peer | ConnectionKind::Client if remote.cluster.is_none() => {
-                Err(malformed("a node without a cluster cannot send requests").into())
-            }
-            ConnectionKind::Peer | ConnectionKind::Client => {
-                self.pass_to_worker(socket, buffer, (peer, slot, Caller::Peer(remote.node)), version)
-            }
+        let identity = &self.node.identity;
+        let (mut socket, remote) =
+            handshake::accept(socket, &mut buffer, handshake, identity, welcome, ticket.on_large_input(), admit)
+                .await?;
+        let Some(slot) = slot else {
+            return Ok(member_rpc::serve(&mut socket, &mut buffer, remote.node, &self.node.messages).await?);
+        };
+        if handshake.kind == ConnectionKind::Gossip {
+            let messages = self.node.messages.clone();
+            tokio::spawn(async move {
+                let _slot = slot;
+                // The peer reconnects after an error.
+                let _ = member_rpc::receive_gossip(socket, buffer, &messages).await;
+            });
+            return Ok(());
         }
+        if remote.cluster.is_none() {
+            return Err(malformed("a node without a cluster cannot send requests").into());
+        }
+        self.pass_to_worker(socket, buffer, (peer, slot, Caller::Peer(remote.node)), version)
     }
 
     /// Hands a connection over to the worker that its slot belongs to.
@@ -262,7 +266,7 @@ impl Acceptor {
         })?)
     }
 
-    fn welcome(&self, handshake: &Handshake, slot: &Slot) -> Welcome {
+    fn welcome(&self, handshake: &Handshake, core: CoreId) -> Welcome {
         let bytes = |max: usize| u32::try_from(max).expect("a frame is far below 4 GiB");
         let (features, request_bytes, in_flight) = match handshake.kind {
             ConnectionKind::Client => (Features::default(), MAX_REQUEST_FRAME_BYTES, MAX_CLIENT_REQUESTS),
@@ -276,7 +280,7 @@ impl Acceptor {
             version: self.node.identity.versions.negotiate(handshake.versions).expect("the version was checked"),
             features,
             cluster: self.node.cluster,
-            core: slot.core(),
+            core,
             cores: self.node.cores.count,
             salt: self.node.cores.salt,
             partitions: self.node.ring.partitions(),
@@ -310,7 +314,6 @@ fn malformed(reason: impl Into<String>) -> ServerError {
 #[cfg(test)]
 mod tests {
     use sloop_wire::handshake::{SUPPORTED_VERSIONS, Token, decode_handshake_reply};
-    use sloop_wire::types::CoreId;
     use tokio::io::AsyncReadExt;
 
     use super::*;
@@ -350,7 +353,7 @@ mod tests {
             let address = listener.local_addr().unwrap();
             let mut listener = Listener::unlimited(listener);
             listener.limits.unauthenticated = TEST_MAX_UNAUTHENTICATED;
-            tokio::spawn(Acceptor::new(node, slots.clone()).serve(listener));
+            tokio::spawn(Acceptor::new(node, slots.clone(), PeerSlots::new(2, 8)).serve(listener));
             TestAcceptor { address, slots, accepted }
         }
 

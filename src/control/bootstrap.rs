@@ -130,7 +130,8 @@ async fn serve(
         limits: Limits { request_bytes: 0, response_bytes: 0, in_flight: 0 },
         node: name,
     };
-    let (mut socket, remote) = handshake::accept(socket, &mut buffer, &handshake, &identity, welcome, || ()).await?;
+    let (mut socket, remote) =
+        handshake::accept(socket, &mut buffer, &handshake, &identity, welcome, || (), |_| Ok(())).await?;
     match handshake.kind {
         ConnectionKind::Gossip => Ok(member_rpc::receive_gossip(socket, buffer, &messages).await?),
         _ => member_rpc::serve(&mut socket, &mut buffer, remote.node, &messages).await,

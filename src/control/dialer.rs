@@ -19,11 +19,12 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::descriptors::PeerSlots;
 use super::handshake::{self, ConnectionError, LocalIdentity, with_timeout};
 use super::node::NodeContext;
 
 /// Maximum number of concurrent attempts per node, so that an unresponsive node does not delay dials to others.
-const MAX_DIALS: usize = 64;
+const MAX_DIALS: usize = 32;
 
 /// How long a dial request may queue behind other attempts to the same node before it is dropped without a reply. The
 /// worker's own timeout for the request is 10 s.
@@ -40,11 +41,13 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1).saturating_add(MAX_RT
 pub struct Dialer {
     workers: WorkerHandle,
     identity: LocalIdentity,
+    slots: PeerSlots,
 }
 
 impl Dialer {
-    pub fn new(node: &NodeContext) -> Dialer {
-        Dialer { workers: node.workers.clone(), identity: node.identity.clone() }
+    /// Creates a dialer that opens connections while `slots` has room.
+    pub fn new(node: &NodeContext, slots: PeerSlots) -> Dialer {
+        Dialer { workers: node.workers.clone(), identity: node.identity.clone(), slots }
     }
 
     /// Serves dial requests until all workers have exited. Must run on the control thread.
@@ -58,8 +61,8 @@ impl Dialer {
 
     async fn handle_request(self, request: DialRequest, permits: Arc<Semaphore>) {
         let Ok(_permit) = timeout(QUEUE_TIMEOUT, permits.acquire()).await else { return };
-        let connection = match self.dial(&request).await {
-            Ok(connection) => Some(connection),
+        let lanes = match tokio::try_join!(self.dial(&request), self.dial(&request)) {
+            Ok(lanes) => Some(lanes.into()),
             Err(error) => {
                 let DialRequest { node, address, core, failures, .. } = request;
                 if failures == 0 {
@@ -71,10 +74,12 @@ impl Dialer {
             }
         };
         // If the worker's mailbox is full, it will retry.
-        let _ = self.workers.complete_dial(&request, connection);
+        let _ = self.workers.complete_dial(&request, lanes);
     }
 
+    /// Opens one of the two connections of a link.
     async fn dial(&self, request: &DialRequest) -> Result<Dialed, ConnectionError> {
+        let slot = self.slots.take(request.node, request.from).map_err(ConnectionError::NotAdmitted)?;
         let socket = with_timeout(CONNECT_TIMEOUT, TcpStream::connect(request.address)).await?;
         let mut buffer = BytesMut::new();
         let purpose = (ConnectionKind::Peer, Some(request.core));
@@ -92,6 +97,7 @@ impl Dialer {
             leftover: buffer.freeze(),
             max_in_flight,
             version: welcome.version,
+            slot,
         })
     }
 }
@@ -131,18 +137,25 @@ mod tests {
 
     impl Pair {
         fn new(secret: &[u8]) -> Pair {
+            Pair::with_slots(secret, 64, 64)
+        }
+
+        fn with_slots(secret: &[u8], local_slots: u32, remote_slots: u32) -> Pair {
             sloop_testkit::ignore_stalls();
             let (remote, accepted) = testing::node(Some("token"));
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
             let listener = Listener::unlimited(listener);
-            tokio::spawn(Acceptor::new(remote.clone(), ConnectionSlots::new(2, 1)).serve(listener));
+            tokio::spawn(
+                Acceptor::new(remote.clone(), ConnectionSlots::new(2, 1), PeerSlots::new(2, remote_slots))
+                    .serve(listener),
+            );
 
             let (inbox, mailbox) = flume::bounded(8);
             let (dial_requests, requests) = flume::unbounded();
             let workers = WorkerHandle::new(Ring::new(16), LOCAL_SHARDS, vec![inbox.into()]);
             let local = NodeContext { workers, identity: testing::identity("node-b", secret), ..remote.clone() };
-            tokio::spawn(Dialer::new(&local).serve(requests));
+            tokio::spawn(Dialer::new(&local, PeerSlots::new(1, local_slots)).serve(requests));
             Pair { dial_requests, mailbox, remote, address, accepted }
         }
 
@@ -158,7 +171,7 @@ mod tests {
             }
         }
 
-        async fn dial(&self, request: DialRequest) -> Option<Dialed> {
+        async fn dial(&self, request: DialRequest) -> Option<[Dialed; 2]> {
             let expected = (request.node, request.core, request.attempt);
             self.dial_requests.send(request).unwrap();
             match timeout(Duration::from_secs(20), self.mailbox.recv_async()).await.expect("every dial gets a reply") {
@@ -174,12 +187,23 @@ mod tests {
     #[tokio::test]
     async fn dial_connects_two_workers() {
         let pair = Pair::new(testing::SECRET);
-        let connection = pair.dial(pair.dial_request()).await.expect("the peer accepts");
-        let accepted = pair.accepted.recv_async().await.unwrap();
-        assert_eq!((accepted.caller, accepted.slot.core()), (Caller::Peer(NodeId::from_name("node-b")), CoreId(1)));
-        assert_eq!(accepted.peer, connection.socket.local_addr().unwrap());
-        assert_eq!(connection.max_in_flight as usize, MAX_PEER_REQUESTS);
-        assert!(connection.leftover.is_empty() && accepted.leftover.is_empty());
+        let lanes = pair.dial(pair.dial_request()).await.expect("the peer accepts");
+        for _ in &lanes {
+            let accepted = pair.accepted.recv_async().await.unwrap();
+            assert_eq!((accepted.caller, accepted.slot.core()), (Caller::Peer(NodeId::from_name("node-b")), CoreId(1)));
+            let lane = lanes.iter().find(|lane| lane.socket.local_addr().unwrap() == accepted.peer).unwrap();
+            assert_eq!(lane.max_in_flight as usize, MAX_PEER_REQUESTS);
+            assert!(lane.leftover.is_empty() && accepted.leftover.is_empty());
+        }
+    }
+
+    #[tokio::test]
+    async fn both_ends_limit_their_peer_connections() {
+        for (local_slots, remote_slots) in [(4, 64), (64, 4)] {
+            let pair = Pair::with_slots(testing::SECRET, local_slots, remote_slots);
+            let _first = pair.dial(pair.dial_request()).await.expect("there is room for one link");
+            assert!(pair.dial(pair.dial_request()).await.is_none(), "one slot is left for other nodes");
+        }
     }
 
     #[tokio::test]
@@ -234,8 +258,8 @@ mod tests {
                 identity,
                 ..testing::node(None).0
             };
-            let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(2, 8));
-            let dialer = Dialer::new(&context);
+            let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(2, 8), PeerSlots::new(2, 64));
+            let dialer = Dialer::new(&context, PeerSlots::new(2, 64));
             let dial_requests = node.dial_requests.clone();
             let serving = tokio::spawn(async move {
                 tokio::join!(acceptor.serve(Listener::unlimited(listener)), dialer.serve(dial_requests));
@@ -249,18 +273,16 @@ mod tests {
             tokio::task::spawn_blocking(|| self.node.stop().unwrap()).await.unwrap();
         }
 
-        /// Waits until each worker has `count` connections to a peer.
+        /// Waits until the workers together have `count` links to a peer.
         async fn wait_for_connections(&self, peer: &str, count: u32) {
-            let lines: Vec<String> = (0..2)
-                .map(|core| format!("sloop_peer_connections{{core=\"{core}\",peer=\"{peer}\"}} {count}\n"))
-                .collect();
+            let line = format!("sloop_peer_connections{{peer=\"{peer}\"}} {count}\n");
             let connected = async {
-                while !lines.iter().all(|line| self.metrics.render(0).contains(line)) {
+                while !self.metrics.render(0).contains(&line) {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
             };
             let result = timeout(Duration::from_secs(20), connected).await;
-            assert!(result.is_ok(), "{lines:?} is missing in\n{}", self.metrics.render(0));
+            assert!(result.is_ok(), "{line} is missing in\n{}", self.metrics.render(0));
         }
     }
 
@@ -306,14 +328,14 @@ mod tests {
         };
         a.node.handle().publish_view(&view("node-a")).unwrap();
         b.node.handle().publish_view(&view("node-b")).unwrap();
-        a.wait_for_connections("node-b", 2).await;
-        b.wait_for_connections("node-a", 2).await;
+        a.wait_for_connections("node-b", 4).await;
+        b.wait_for_connections("node-a", 4).await;
 
         b.stop().await;
         a.wait_for_connections("node-b", 0).await;
 
         let b = FullNode::start("node-b", dir_b.path(), listener_b, testing::CLUSTER);
-        a.wait_for_connections("node-b", 2).await;
+        a.wait_for_connections("node-b", 4).await;
         b.stop().await;
         a.stop().await;
     }

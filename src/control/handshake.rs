@@ -86,6 +86,8 @@ pub(crate) enum ConnectionError {
     Wire(#[from] DecodeError),
     #[error("it rejected the connection: {0}")]
     Rejected(ServerError),
+    #[error("this node has no room for the connection: {0}")]
+    NotAdmitted(ServerError),
     #[error(
         "it does not accept the proof of this node: either its cluster_secret differs, or another node has this \
          address now"
@@ -163,6 +165,7 @@ pub(crate) async fn dial(
 
 /// Runs the accepting side of the handshake, after its first message has been read. The result is the same as for
 /// [`dial`]. On failure, the reason is also sent to the peer. `on_large_input` is passed to [`ServerTls::accept_node`].
+/// `admit` may still reject the peer once it is authenticated.
 pub(crate) async fn accept(
     mut socket: TcpStream,
     buffer: &mut BytesMut,
@@ -170,6 +173,7 @@ pub(crate) async fn accept(
     local: &LocalIdentity,
     welcome: Welcome,
     on_large_input: impl FnOnce() + Send + Sync + 'static,
+    admit: impl FnOnce(NodeId) -> Result<(), ServerError>,
 ) -> Result<(Socket, AuthenticatedPeer), ConnectionError> {
     let secret = local.secret.borrow().clone();
     let mut out = BytesMut::new();
@@ -216,6 +220,11 @@ pub(crate) async fn accept(
         encode_auth_response(&mut out, &Err(ServerError::Forbidden { reason: reason.to_owned() }));
         send(&mut socket, &out).await?;
         return Err(ConnectionError::Standalone);
+    }
+    if let Err(error) = admit(request.node) {
+        encode_auth_response(&mut out, &Err(error.clone()));
+        send(&mut socket, &out).await?;
+        return Err(ConnectionError::NotAdmitted(error));
     }
     // If the dialer belongs to another cluster, the welcome message tells it of the mismatch.
     encode_auth_response(&mut out, &Ok(AuthResponse::new(&secret, transcript, &request, welcome)));
@@ -302,7 +311,7 @@ mod tests {
             let (mut socket, _) = listener.accept().await.unwrap();
             let mut buffer = BytesMut::new();
             let handshake = read_message(&mut socket, &mut buffer, Handshake::decode).await.unwrap();
-            Ok(accept(socket, &mut buffer, &handshake, &acceptor, welcome(), || ()).await?.1)
+            Ok(accept(socket, &mut buffer, &handshake, &acceptor, welcome(), || (), |_| Ok(())).await?.1)
         };
         let dialing = async {
             let socket = TcpStream::connect(address).await.unwrap();

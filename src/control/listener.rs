@@ -1,12 +1,10 @@
-//! Binds ports, divides file descriptors among them, and accepts connections.
+//! Binds ports and accepts connections.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use rustix::net::{RecvFlags, recv};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use sloop_runtime::storage::lsm::max_open_files;
 use tokio::io::{AsyncRead, AsyncReadExt, Interest};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
@@ -51,85 +49,6 @@ pub(super) fn bind_error(setting: &'static str, address: SocketAddr, cause: io::
     }
 }
 
-/// File descriptors reserved for files (SSTables, WAL segments, io_uring) and peer connections, but at most half of the
-/// process's limit.
-const RESERVED_DESCRIPTORS: usize = 1_500;
-
-/// File descriptors that binary protocol clients must leave for HTTP and handshakes, but at most half of the unreserved
-/// ones.
-const CONTROL_DESCRIPTORS: usize = 1_024;
-
-/// A port allows one unauthenticated connection per this many bytes of the `memory` setting, within the bounds below.
-/// Each uses about 2 KiB, or 12 to 24 KiB during a TLS handshake. If the limit covers a full listen backlog, most
-/// connection floods cause no evictions.
-const MEMORY_PER_UNAUTHENTICATED: usize = 48 * 1_024;
-const MIN_UNAUTHENTICATED: usize = 4_096;
-const MAX_UNAUTHENTICATED: usize = 8_192;
-
-/// The node allows one authenticated HTTP connection per this many bytes of the `memory` setting, up to the maximum.
-const MEMORY_PER_HTTP_CONNECTION: usize = 128 * 1_024;
-const MAX_HTTP_CONNECTIONS: usize = 4_096;
-
-/// How long a connection's handshake is protected from eviction. The grace period for HTTP is shorter, because health
-/// checks wait in the listen backlog meanwhile.
-const BINARY_GRACE: Duration = Duration::from_secs(1);
-const HTTP_GRACE: Duration = Duration::from_millis(50);
-
-/// The connection limits of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ConnectionLimits {
-    /// Maximum number of authenticated clients of the binary protocol.
-    pub clients: u32,
-    /// The limits of the binary port.
-    pub binary: PoolLimits,
-    /// The limits of the HTTP port.
-    pub http: PoolLimits,
-}
-
-impl ConnectionLimits {
-    /// Divides the process's file descriptors so that no kind of connection can starve another.
-    fn new(descriptors: u64, max_connections: u32, memory: u64) -> ConnectionLimits {
-        let [descriptors, max_clients, memory] =
-            [descriptors, max_connections.into(), memory].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
-        let sockets = descriptors - RESERVED_DESCRIPTORS.min(descriptors / 2);
-        let clients = max_clients.min(sockets - CONTROL_DESCRIPTORS.min(sockets / 2));
-        let handshakes = (sockets - clients) / 4;
-        let http = sockets - clients - handshakes;
-        let unauthenticated = (memory / MEMORY_PER_UNAUTHENTICATED).clamp(MIN_UNAUTHENTICATED, MAX_UNAUTHENTICATED);
-        let authenticated = (memory / MEMORY_PER_HTTP_CONNECTION).min(MAX_HTTP_CONNECTIONS).min(http / 2);
-        ConnectionLimits {
-            clients: u32::try_from(clients).unwrap_or(max_connections),
-            binary: PoolLimits {
-                descriptors: clients + handshakes,
-                unauthenticated,
-                authenticated: 0,
-                grace: BINARY_GRACE,
-            },
-            http: PoolLimits { descriptors: http, unauthenticated, authenticated, grace: HTTP_GRACE },
-        }
-    }
-}
-
-/// Raises the soft limit on file descriptors, often only 1,024, to the hard limit, and derives the connection limits
-/// from it. Logs a warning if the limit is still too low for `max_connections`. `memory` is in bytes.
-pub fn raise_descriptor_limit(max_connections: u32, memory: u64) -> ConnectionLimits {
-    let limit = getrlimit(Resource::Nofile);
-    // If this fails, the old limit is read below.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
-    let allowed = max_open_files();
-    let limits = ConnectionLimits::new(allowed, max_connections, memory);
-    if limits.clients < max_connections {
-        tracing::warn!(
-            allowed,
-            wanted = RESERVED_DESCRIPTORS + CONTROL_DESCRIPTORS + max_connections as usize,
-            clients = limits.clients,
-            "too few file descriptors for max_connections, so fewer clients can connect: raise their limit (ulimit -n, \
-             LimitNOFILE), or lower max_connections"
-        );
-    }
-    limits
-}
-
 /// Backoff after a failed accept, which usually means that file descriptors have run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -151,7 +70,8 @@ impl Listener {
     /// Creates a listener with the limits of a large machine.
     #[cfg(test)]
     pub(crate) fn unlimited(listener: TcpListener) -> Listener {
-        Listener::new(listener, ConnectionLimits::new(1 << 20, 0, 1 << 30).http).unwrap()
+        let limits = crate::descriptors::ConnectionLimits::new(1 << 20, 0, 1 << 30, 1).unwrap();
+        Listener::new(listener, limits.http).unwrap()
     }
 }
 
@@ -233,17 +153,6 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-
-    #[test]
-    fn connection_kinds_have_separate_descriptors() {
-        for descriptors in [100, 300, 1_024, 4_096, 20_000, 1 << 20] {
-            let ConnectionLimits { clients, binary, http } = ConnectionLimits::new(descriptors, 4_096, 2 << 30);
-            let reserved = descriptors as usize - binary.descriptors - http.descriptors;
-            assert_eq!(reserved, RESERVED_DESCRIPTORS.min(descriptors as usize / 2));
-            assert!(binary.descriptors > clients as usize && http.descriptors > http.authenticated);
-            assert_eq!(clients == 4_096, descriptors >= 20_000);
-        }
-    }
 
     #[tokio::test]
     async fn slow_message_is_not_rescanned_per_byte() {

@@ -275,6 +275,7 @@ impl Metrics {
 
 #[cfg(test)]
 mod tests {
+    use sloop_protocol::shard::Health;
     use sloop_runtime::metrics::worker::{DeadlineClass, OperationKind};
     use sloop_wire::message::{Request, ServerError};
     use sloop_wire::types::Key;
@@ -295,7 +296,7 @@ mod tests {
         worker.wal_batch_records.record(5.0);
         worker.wal_sync_seconds.record(Duration::from_micros(100));
         worker.peer("node-b").requests_not_sent.increment(2);
-        worker.peer("node-b").requests_not_sent.increment(1);
+        metrics.worker(CoreId(4)).peer("node-b").requests_not_sent.increment(1);
 
         let text = metrics.render(1_500);
 
@@ -304,7 +305,7 @@ mod tests {
         has(r#"sloop_operations_total{core="3",kind="put",outcome="ok"} 0"#);
         has(r#"sloop_wal_batch_records_bucket{core="3",le="8"} 1"#);
         has(r#"sloop_wal_sync_duration_seconds_bucket{core="3",le="0.00016"} 1"#);
-        has(r#"sloop_peer_requests_dropped_total{core="3",peer="node-b"} 3"#);
+        has(r#"sloop_peer_requests_dropped_total{peer="node-b"} 3"#);
         has(r#"sloop_gossip_packets_total{outcome="accepted"} 0"#);
         has("sloop_uptime_seconds 1.5");
         has(concat!("version=\"", env!("CARGO_PKG_VERSION"), "\""));
@@ -316,6 +317,25 @@ mod tests {
             let name = sample.split(' ').nth(2).unwrap();
             has(&format!("# HELP {name} "));
         }
+    }
+
+    #[test]
+    fn series_do_not_multiply_cores_by_peers() {
+        let render = |nodes: u16| {
+            let metrics = Metrics::new("test");
+            for worker in (0..4).map(|core| metrics.worker(CoreId(core))) {
+                for peer in (1..nodes).map(|node| worker.peer(&format!("n{node}"))) {
+                    peer.links.set(1);
+                    peer.set_health((Health::Slow, Duration::ZERO));
+                }
+            }
+            metrics.render(0)
+        };
+        let series = |text: &str| text.lines().filter(|line| line.starts_with("sloop_")).count();
+        let (small, large) = (render(3), render(12));
+        assert!(10 * series(&large) <= 12 * series(&small), "{} and {} series", series(&small), series(&large));
+        assert!(small.contains("sloop_peer_connections{peer=\"n1\"} 4\n"), "the sum over the workers");
+        assert!(small.contains("sloop_peer_health{peer=\"n1\"} 1\n"), "the maximum over the workers");
     }
 
     #[tokio::test]

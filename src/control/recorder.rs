@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use metrics::{Counter, Gauge, Key, KeyName, Metadata, SharedString, Unit};
 use metrics_util::registry::{Registry, Storage};
-use sloop_runtime::metrics::worker::{RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
+use sloop_runtime::metrics::worker::{PEER_MAX_GAUGES, RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
 
 use crate::histogram::Histogram;
 
@@ -33,11 +33,11 @@ impl Recorder {
     pub(crate) fn render(&self) -> String {
         let mut families = BTreeMap::<(String, &str), Vec<String>>::new();
         let mut add = |key: &Key, kind, text| families.entry((key.name().to_owned(), kind)).or_default().push(text);
-        for (key, counter) in self.registry.get_counter_handles() {
-            add(&key, "counter", sample_line(key.name(), &labels(&key), counter.load(Relaxed)));
+        for (key, count) in self.counters() {
+            add(&key, "counter", sample_line(key.name(), &labels(&key), count));
         }
-        for (key, gauge) in self.registry.get_gauge_handles() {
-            add(&key, "gauge", sample_line(key.name(), &labels(&key), f64::from_bits(gauge.load(Relaxed))));
+        for (key, value) in self.gauges() {
+            add(&key, "gauge", sample_line(key.name(), &labels(&key), value));
         }
         for (key, histogram) in self.registry.get_histogram_handles() {
             add(&key, "histogram", histogram_lines(&key, &histogram));
@@ -54,6 +54,27 @@ impl Recorder {
         text
     }
 
+    /// Returns the exported counters.
+    fn counters(&self) -> BTreeMap<Key, u64> {
+        let mut counters = BTreeMap::new();
+        for (key, counter) in self.registry.get_counter_handles() {
+            *counters.entry(exported_key(key)).or_default() += counter.load(Relaxed);
+        }
+        counters
+    }
+
+    /// Returns the exported gauges.
+    fn gauges(&self) -> BTreeMap<Key, f64> {
+        let mut gauges = BTreeMap::<Key, f64>::new();
+        for (key, gauge) in self.registry.get_gauge_handles() {
+            let value = f64::from_bits(gauge.load(Relaxed));
+            let is_max = PEER_MAX_GAUGES.contains(&key.name());
+            let total = gauges.entry(exported_key(key)).or_default();
+            *total = if is_max { total.max(value) } else { *total + value };
+        }
+        gauges
+    }
+
     fn describe(&self, name: &KeyName, help: SharedString) {
         self.help().entry(name.as_str().to_owned()).or_insert(help);
     }
@@ -61,6 +82,16 @@ impl Recorder {
     fn help(&self) -> MutexGuard<'_, BTreeMap<String, SharedString>> {
         self.help.lock().expect("a panic aborts the process")
     }
+}
+
+/// Drops the `core` label from a series about a peer, so that the number of series does not multiply cores by peers.
+fn exported_key(key: Key) -> Key {
+    if !key.labels().any(|label| label.key() == "peer") {
+        return key;
+    }
+    let (name, mut labels) = key.into_parts();
+    labels.retain(|label| label.key() != "core");
+    Key::from_parts(name, labels)
 }
 
 fn histogram_lines(key: &Key, histogram: &Histogram) -> String {

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
+use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 
 /// A tenant leaves `1 / HEADROOM_DIVISOR` of the available capacity to the others.
@@ -29,6 +30,11 @@ impl Tenant {
     /// Returns the tenant for an access token name. The result does not change when the tokens are reloaded.
     pub fn named(name: &str) -> Tenant {
         Tenant(seahash::hash(name.as_bytes()) | 1 << 63)
+    }
+
+    /// Returns the tenant of one other node, for a resource that the nodes compete for.
+    pub fn of_node(node: NodeId) -> Tenant {
+        Tenant(node.0 | 1 << 63)
     }
 }
 

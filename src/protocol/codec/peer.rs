@@ -30,7 +30,7 @@
 //! 0xff  error     the request was not understood, and had no effect
 //!
 //! kind  both      body
-//! 0x2a  probe     padding only. The receiver responds with a probe that has the same id
+//! 0x2a  probe     flags u8 (1 bulk lane), optional padding. The receiver echoes it. With id 0, it reports progress
 //! ```
 //! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf. `sets` defines bitmaps and sets of
 //! partitions, [`versions`](super::versions) defines versions and replacements, [`entries`](super::entries)
@@ -118,6 +118,16 @@ pub struct PeerEnvelope {
     pub timeout_ms: u32,
     /// The request.
     pub request: PeerRequest,
+}
+
+/// A frame that tests one of the two connections of a link. Its id identifies the link, which tells the receiver that
+/// two connections belong together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Probe {
+    /// Whether the connection is the link's lane for bulk data.
+    pub is_bulk: bool,
+    /// Whether the frame fills a packet, which detects networks that drop large packets (MTU black holes).
+    pub is_padded: bool,
 }
 
 /// The error for a request that does not fit in a frame. Nothing was encoded.
@@ -286,12 +296,21 @@ pub fn encode_peer_response(out: &mut BytesMut, id: CorrelationId, response: &Pe
     xor_kind(&mut out[start..], flag(is_saturated, SATURATED));
 }
 
-/// Appends a probe, which detects links that drop large packets (MTU black holes). The response has the same encoding.
-pub fn encode_probe(out: &mut BytesMut, id: CorrelationId) {
+/// Appends a probe, or its echo.
+pub fn encode_probe(out: &mut BytesMut, id: CorrelationId, probe: Probe) {
     put_frame(out, id, |out| {
         out.put_u8(PROBE);
-        out.put_bytes(0, PROBE_BYTES);
+        out.put_u8(probe.is_bulk.into());
+        out.put_bytes(0, if probe.is_padded { PROBE_BYTES } else { 0 });
     });
+}
+
+/// Decodes a frame for which [`is_probe`] is true.
+///
+/// # Errors
+/// If the flags are missing or unknown.
+pub fn decode_probe(mut frame: Frame<'_>) -> Result<Probe> {
+    Ok(Probe { is_bulk: frame.body.flag("flags")?, is_padded: frame.body.remaining() > 0 })
 }
 
 /// Whether a frame is a probe or the response to one.

@@ -53,13 +53,13 @@ struct Watchdog {
 /// The state of the links to one peer, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LinkState {
-    /// All links are connected, and the last probe was answered.
+    /// All links are connected, and have passed their probes.
     Working,
     /// The first connection attempt or the first probe is still in progress.
     Connecting,
     /// A link was lost, or could not be established.
     Disconnected,
-    /// The links are connected, but a probe has timed out, and none has been answered since.
+    /// The links are connected, but one has stalled, and its replacement has not passed its probes.
     Stalled,
 }
 

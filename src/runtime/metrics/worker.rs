@@ -41,6 +41,12 @@ pub const PEER_SENT_BYTES: &str = "sloop_peer_sent_bytes_total";
 /// Bytes received from other nodes, by peer and kind of traffic.
 pub const PEER_RECEIVED_BYTES: &str = "sloop_peer_received_bytes_total";
 
+const PEER_READ_P99: &str = "sloop_peer_read_p99_seconds";
+const PEER_HEALTH: &str = "sloop_peer_health";
+
+/// The gauges of a peer that are exported as their maximum over the workers. All others are exported as their sum.
+pub const PEER_MAX_GAUGES: [&str; 2] = [PEER_READ_P99, PEER_HEALTH];
+
 /// Values of the `kind` label.
 const KINDS: [&str; 5] = ["get", "put", "delete", "siblings", "keys"];
 
@@ -92,6 +98,7 @@ pub struct WorkerMetrics {
     pub connections_opened: Counter,
     pub connections_dropped: Counter,
     pub malformed_frames: Counter,
+    pub peer_round_trip_seconds: Histogram,
     pub shard: ShardMetrics,
     core: String,
     recorder: SharedRecorder,
@@ -106,7 +113,6 @@ pub struct PeerMetrics {
     pub requests_in_flight: Gauge,
     pub queued_bytes: Gauge,
     pub requests_not_sent: Counter,
-    pub round_trip_seconds: Histogram,
     read_p99_seconds: Gauge,
     health: Gauge,
     traffic: [TrafficMetrics; TRAFFIC.len()],
@@ -162,7 +168,8 @@ impl WorkerMetrics {
         with_local_recorder(&Arc::clone(&recorder), || WorkerMetrics::register(&core.to_string(), recorder))
     }
 
-    /// Registers the metrics of a peer, or returns the existing ones.
+    /// Registers the metrics of a peer, or returns the existing ones. Each worker updates series of its own, so that
+    /// workers share no cache line. They are combined, and lose their `core` label, when they are exported.
     pub fn peer(&self, name: &str) -> PeerMetrics {
         with_local_recorder(&self.recorder, || {
             let labels = &[("core", self.core.clone()), ("peer", name.to_owned())];
@@ -178,17 +185,16 @@ impl WorkerMetrics {
             let gauge = |name, help| gauge(name, help, labels);
             PeerMetrics {
                 traffic: TRAFFIC.map(traffic),
-                links: gauge("sloop_peer_connections", "Open connections to the cores of the peer."),
-                links_lost: counter("sloop_peer_connections_lost_total", "Connections to the peer that were lost."),
+                links: gauge("sloop_peer_connections", "Open links to the peer, of two connections each."),
+                links_lost: counter("sloop_peer_connections_lost_total", "Links to the peer that were lost."),
                 requests_in_flight: gauge("sloop_peer_requests_in_flight", "Requests awaiting the peer's response."),
                 queued_bytes: gauge("sloop_peer_queued_bytes", "Request bytes buffered for the peer."),
                 requests_not_sent: counter(
                     "sloop_peer_requests_dropped_total",
                     "Requests to the peer dropped because the connection was down or full.",
                 ),
-                read_p99_seconds: gauge("sloop_peer_read_p99_seconds", "p99 read latency of the peer's slowest core."),
-                health: gauge("sloop_peer_health", "0 if the peer is healthy, 1 if slow, 2 if unresponsive."),
-                round_trip_seconds: histogram("sloop_peer_round_trip_seconds", "Latency of peer requests.", labels),
+                read_p99_seconds: gauge(PEER_READ_P99, "p99 read latency of the peer's slowest core."),
+                health: gauge(PEER_HEALTH, "0 if the peer is healthy, 1 if slow, 2 if unresponsive."),
             }
         })
     }
@@ -247,6 +253,7 @@ impl WorkerMetrics {
                 "Slow or idle connections closed by a timeout.",
             ),
             malformed_frames: counter("sloop_malformed_frames_total", "Frames that could not be decoded."),
+            peer_round_trip_seconds: histogram("sloop_peer_round_trip_seconds", "Latency of requests to peers."),
             engine_gauges: ENGINE_GAUGES.map(|(name, help, _)| gauge(name, help)),
             shard: ShardMetrics::register(core),
             core: core.to_owned(),

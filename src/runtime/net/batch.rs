@@ -54,6 +54,14 @@ impl Batch {
     }
 }
 
+/// Returns the total size of the keys in a page of a listing, in bytes, or 0 for any other outcome.
+pub fn key_bytes(outcome: &Outcome) -> usize {
+    match outcome {
+        Ok(Reply::Keys(page)) => page.keys.iter().map(|key| key.as_bytes().len()).sum(),
+        _ => 0,
+    }
+}
+
 /// Returns the total size of the values in an outcome, in bytes.
 pub fn value_bytes(outcome: &Outcome) -> usize {
     match outcome {

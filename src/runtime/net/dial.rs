@@ -7,7 +7,9 @@ use sloop_tls::Session;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{CoreId, NodeId};
 
-/// Asks the dialer to connect to a worker of another node.
+use super::slots::Slot;
+
+/// Asks the dialer to open both connections of a link to a worker of another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialRequest {
     pub from: CoreId,
@@ -33,4 +35,6 @@ pub struct Dialed {
     pub max_in_flight: u32,
     /// The negotiated protocol version.
     pub version: u16,
+    /// Counts the connection against the limit for peer connections until it is dropped.
+    pub slot: Slot,
 }

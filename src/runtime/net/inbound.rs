@@ -14,10 +14,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer::{
-    MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, encode_peer_error, encode_peer_response, encode_probe,
-    is_probe,
+    MAX_PEER_FRAME_BYTES, PeerEnvelope, Probe, decode_peer_request, decode_probe, encode_peer_error, is_probe,
 };
-use sloop_protocol::peer::PeerResponse;
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_tls::Session;
 use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
@@ -44,8 +42,8 @@ const MAX_UNSENT_PEER_BYTES: usize = 8 * 1024 * 1024;
 /// Timeout for a client to finish sending a frame, and for it to make progress reading its responses.
 pub const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Timeout for a peer that stops sending in the middle of a frame. Other requests may be waiting for the memory
-/// reserved for that frame.
+/// Timeout for a peer that stops sending in the middle of a frame, or stops reading while the response memory is full.
+/// Other requests may be waiting for that memory. A frame may take any time as long as its bytes keep arriving.
 const PEER_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a client to make progress reading its responses while the response memory is full.
@@ -95,6 +93,8 @@ pub struct Connection {
     /// tokens are reloaded, so memory is always released from the tenant that it was charged to.
     pub account: Tenant,
     stream: Stream,
+    /// For a peer, the id of the link that this connection is a lane of, once its first probe has arrived.
+    link: Cell<Option<CorrelationId>>,
     /// Bytes of memory that are reserved for the incoming request.
     reserved_bytes: Cell<usize>,
     awaits_reservation: Cell<bool>,
@@ -138,7 +138,7 @@ pub enum ReceivedRequest {
     Client(ClientRequest),
     Peer(PeerEnvelope),
     /// A peer is testing its link.
-    Probe,
+    Probe(Probe),
 }
 
 /// A request that has been read but not yet dispatched.
@@ -159,7 +159,7 @@ impl ReceivedRequest {
     pub fn key(&self) -> Option<&Key> {
         match self {
             ReceivedRequest::Client(ClientRequest::Single(request)) => request.key(),
-            ReceivedRequest::Client(_) | ReceivedRequest::Probe => None,
+            ReceivedRequest::Client(_) | ReceivedRequest::Probe(_) => None,
             ReceivedRequest::Peer(envelope) => envelope.request.key(),
         }
     }
@@ -192,6 +192,7 @@ impl Connection {
             tenant: Cell::new(tenant),
             account: tenant,
             stream,
+            link: Cell::new(None),
             reserved_bytes: Cell::new(0),
             awaits_reservation: Cell::new(false),
             read_bytes: Cell::new(0),
@@ -346,7 +347,9 @@ impl Connection {
             let id = frame.id;
             let request = match self.caller {
                 Caller::Client(_) => decode_request(frame).map(|request| Box::new(ReceivedRequest::Client(request))),
-                Caller::Peer(_) if is_probe(&frame) => Ok(Box::new(ReceivedRequest::Probe)),
+                Caller::Peer(_) if is_probe(&frame) => {
+                    decode_probe(frame).map(|probe| Box::new(ReceivedRequest::Probe(probe)))
+                }
                 Caller::Peer(_) => decode_peer_request(frame).map(|envelope| Box::new(ReceivedRequest::Peer(envelope))),
             };
             (id, request.map_err(|error| Box::new(error.into())))
@@ -388,16 +391,6 @@ impl Connection {
     /// Estimates the size of the next response from the recent ones, in bytes. It is 0 for a peer.
     pub fn expected_response_bytes(&self) -> usize {
         self.response_bytes.get()
-    }
-
-    /// Buffers a response like [`Connection::respond_to_client`], with a flag for whether this worker is saturated.
-    pub fn respond_to_peer(&self, id: CorrelationId, response: &PeerResponse, is_saturated: bool) -> usize {
-        self.complete_request(id, |out| encode_peer_response(out, id, response, is_saturated))
-    }
-
-    /// Buffers the echo of a probe like [`Connection::respond_to_client`].
-    pub fn echo_probe(&self, id: CorrelationId) -> usize {
-        self.complete_request(id, |out| encode_probe(out, id))
     }
 
     /// Buffers the error for an invalid frame like [`Connection::respond_to_client`].
@@ -482,9 +475,13 @@ impl Connection {
                 exceeds(partial_frame_since, CLIENT_STALL_TIMEOUT) || (self.is_idle() && idle_for > idle_timeout)
             }
             // Peers have no idle timeout, because TCP keepalive detects dead peers.
-            Caller::Peer(_) => partial_frame_since.is_some() && idle_for > PEER_STALL_TIMEOUT,
+            Caller::Peer(_) => exceeds(partial_frame_since, PEER_STALL_TIMEOUT) && idle_for > PEER_STALL_TIMEOUT,
         };
-        let write_timeout = if overloaded { OVERLOADED_WRITE_TIMEOUT } else { CLIENT_STALL_TIMEOUT };
+        let write_timeout = match self.caller {
+            _ if !overloaded => CLIENT_STALL_TIMEOUT,
+            Caller::Client(_) => OVERLOADED_WRITE_TIMEOUT,
+            Caller::Peer(_) => PEER_STALL_TIMEOUT,
+        };
         read_timed_out || exceeds(self.unsent_since.get(), write_timeout)
     }
 
@@ -516,5 +513,6 @@ impl Connection {
     }
 }
 
+mod peer;
 #[cfg(test)]
 mod tests;

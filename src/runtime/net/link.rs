@@ -1,15 +1,22 @@
-//! A link: an outbound connection to one worker of a peer. [`outbound`](super::outbound) manages the links.
+//! A link: two outbound connections ([lanes](Lane)) to one worker of a peer, which are opened and closed together.
+//! [`outbound`](super::outbound) manages the links.
 //!
 //! Every request completes exactly once, either with its response or as lost when the link closes. The number of
 //! requests in flight and the buffered bytes are bounded.
+//!
+//! A link times out on lack of progress, never because a message is large. While a request is slow, each silent lane is
+//! probed, and the link has stalled if nothing at all arrives on a lane whose probe is outstanding. The probe may be
+//! queued behind a large request, so the peer reports that it is still receiving. Bytes that were merely copied into
+//! the local socket buffer thus never count as progress.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use rustix::net::sockopt::set_socket_linger;
 use sloop_protocol::codec::peer::{
-    MAX_PEER_FRAME_BYTES, PeerRequestTooLarge, decode_peer_response, encode_peer_request, encode_probe, is_probe,
-    is_saturated,
+    MAX_PEER_FRAME_BYTES, PeerRequestTooLarge, Probe, decode_peer_response, encode_peer_request, encode_probe,
+    is_probe, is_saturated,
 };
 use sloop_protocol::ids::PeerRequestId;
 use sloop_protocol::io::SenderState;
@@ -22,33 +29,32 @@ use sloop_wire::types::{CoreId, Instant, NodeId};
 use slotmap::{DefaultKey, Key, KeyData, SlotMap};
 
 use super::dial::Dialed;
+use super::lane::Lane;
+use super::slots::Slot;
+use crate::entropy;
 use crate::fair::Tenant;
 use crate::net::MAX_PEER_REQUESTS;
 use crate::net::ready_queue::ReadyQueue;
 use crate::net::stream::{ReadError, Stream};
 
-/// A link is closed if a response is overdue by this long and nothing else has arrived in that time.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A link is closed if a response is overdue by this long, even if other responses arrive. This guarantees that every
-/// request completes.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A lane is probed once it has been silent for this long while a request of at least this age is in flight.
+const SILENCE_BEFORE_PROBE: Duration = Duration::from_millis(500);
 
 /// The capacity that an empty buffer shrinks to, which is enough for the requests of one iteration.
 const IDLE_BUFFER_BYTES: usize = 64 * 1024;
 
-/// The correlation id of all probes. It cannot collide with request ids, which are at least 2^32.
-const PROBE_ID: CorrelationId = CorrelationId(1);
-
 /// The node and the worker that a link connects to.
 pub type LinkId = (NodeId, CoreId);
 
-/// An outbound connection and the requests in flight on it.
+/// Two outbound connections and the requests in flight on them. A response may arrive on either one.
 #[derive(Debug)]
 pub struct Link {
     pub token: u64,
     pub to: LinkId,
-    pub stream: Stream,
+    lanes: [LaneState; 2],
+    /// The correlation id of all probes, by which the peer pairs the two connections. It is random, so that no response
+    /// is ever sent on a lane of another link.
+    probe_id: CorrelationId,
     /// The requests in flight, by correlation id.
     in_flight: RefCell<SlotMap<DefaultKey, SentRequest>>,
     max_in_flight: usize,
@@ -58,12 +64,31 @@ pub struct Link {
     ready_queue: Rc<ReadyQueue<Link>>,
 }
 
+#[derive(Debug)]
+struct LaneState {
+    stream: Stream,
+    /// When the outstanding probe was sent.
+    probed_at: Cell<Option<Instant>>,
+    /// Whether a probe has been echoed. The first one is padded.
+    is_verified: Cell<bool>,
+    _slot: Slot,
+}
+
+impl LaneState {
+    fn new(now: Instant, dialed: Dialed) -> std::io::Result<LaneState> {
+        let Dialed { socket, tls, leftover, version, slot, .. } = dialed;
+        let mut stream = Stream::new(now, socket, tls, &leftover, MAX_PEER_FRAME_BYTES, IDLE_BUFFER_BYTES)?;
+        stream.configure_for_peer(version)?;
+        Ok(LaneState { stream, probed_at: Cell::new(None), is_verified: Cell::new(false), _slot: slot })
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct OutboundRequest<'a> {
     /// The shard's id for the request.
     pub id: PeerRequestId,
     pub sender: SenderState,
-    /// The time after which the response is no longer useful.
+    /// The peer gets the time from now until then to respond, counted from the arrival of the request.
     pub deadline: Instant,
     pub request: &'a PeerRequest,
     pub traffic: Traffic,
@@ -73,7 +98,6 @@ pub struct OutboundRequest<'a> {
 struct SentRequest {
     id: PeerRequestId,
     sent_at: Instant,
-    deadline: Instant,
     traffic: Traffic,
 }
 
@@ -87,14 +111,6 @@ pub struct ReceivedResponse {
     /// Size of the response frame.
     pub bytes: usize,
     pub is_saturated: bool,
-}
-
-/// A frame that has arrived on a link.
-#[derive(Debug)]
-pub enum Received {
-    Response(ReceivedResponse),
-    /// The echo of a probe.
-    Probe,
 }
 
 /// Why a link was closed, for the log.
@@ -111,21 +127,20 @@ pub enum LinkError {
 }
 
 impl Link {
-    /// Wraps a dialed socket. `token` identifies it in the epoll set, and `ready_queue` schedules it.
+    /// Wraps a dialed socket for each lane. `token` identifies the link to epoll, and `ready_queue` schedules it.
     pub fn new(
         token: u64,
         now: Instant,
         to: LinkId,
-        dialed: Dialed,
+        [requests, bulk]: [Dialed; 2],
         ready_queue: Rc<ReadyQueue<Link>>,
     ) -> std::io::Result<Rc<Link>> {
-        let Dialed { socket, tls, leftover, max_in_flight, version } = dialed;
-        let mut stream = Stream::new(now, socket, tls, &leftover, MAX_PEER_FRAME_BYTES, IDLE_BUFFER_BYTES)?;
-        stream.configure_for_peer(version)?;
+        let max_in_flight = requests.max_in_flight;
         Ok(Rc::new(Link {
             token,
             to,
-            stream,
+            lanes: [LaneState::new(now, requests)?, LaneState::new(now, bulk)?],
+            probe_id: CorrelationId(entropy::random_u64().max(1)),
             in_flight: RefCell::default(),
             max_in_flight: MAX_PEER_REQUESTS.min(usize::try_from(max_in_flight).unwrap_or(MAX_PEER_REQUESTS)),
             connected_at: now,
@@ -133,6 +148,10 @@ impl Link {
             is_scheduled: Cell::new(false),
             ready_queue,
         }))
+    }
+
+    pub fn stream(&self, lane: Lane) -> &Stream {
+        &self.lanes[lane.index()].stream
     }
 
     pub fn schedule(self: &Rc<Self>) {
@@ -146,20 +165,31 @@ impl Link {
         self.is_scheduled.set(false);
     }
 
-    pub fn on_readable(self: &Rc<Self>, hung_up: bool) {
-        self.stream.on_readable(hung_up);
+    pub fn on_readable(self: &Rc<Self>, lane: Lane, hung_up: bool) {
+        self.stream(lane).on_readable(hung_up);
         self.schedule();
     }
 
-    /// Decodes the next complete response. Fails if the peer violates the protocol.
-    pub fn next_response(&self, now: Instant) -> Result<Option<Received>, LinkError> {
-        let Some(received) = self.stream.next_frame(|frame| self.decode(now, frame))? else { return Ok(None) };
-        received.map(Some)
+    /// Decodes the next complete response on a lane. Fails if the peer violates the protocol.
+    pub fn next_response(&self, now: Instant, lane: Lane) -> Result<Option<ReceivedResponse>, LinkError> {
+        let lane = &self.lanes[lane.index()];
+        loop {
+            match lane.stream.next_frame(|frame| self.decode(now, lane, frame))? {
+                Some(Ok(None)) => {}
+                Some(decoded) => return decoded,
+                None => return Ok(None),
+            }
+        }
     }
 
-    fn decode(&self, now: Instant, frame: Frame<'_>) -> Result<Received, LinkError> {
+    /// Decodes a response. Returns `None` for the echo of a probe, and for a progress report.
+    fn decode(&self, now: Instant, lane: &LaneState, frame: Frame<'_>) -> Result<Option<ReceivedResponse>, LinkError> {
         if is_probe(&frame) {
-            return Ok(Received::Probe);
+            if frame.id == self.probe_id {
+                lane.probed_at.set(None);
+                lane.is_verified.set(true);
+            }
+            return Ok(None);
         }
         let (id, bytes, is_saturated) = (frame.id, frame.bytes(), is_saturated(&frame));
         let response = match decode_peer_response(frame)? {
@@ -172,9 +202,9 @@ impl Link {
             }
         };
         let sent = self.in_flight.borrow_mut().remove(KeyData::from_ffi(id.0).into());
-        let SentRequest { id: request, sent_at, traffic, .. } = sent.ok_or(LinkError::UnknownId(id))?;
+        let SentRequest { id: request, sent_at, traffic } = sent.ok_or(LinkError::UnknownId(id))?;
         let latency = now.since(sent_at);
-        Ok(Received::Response(ReceivedResponse { request, response, latency, traffic, bytes, is_saturated }))
+        Ok(Some(ReceivedResponse { request, response, latency, traffic, bytes, is_saturated }))
     }
 
     /// Returns whether the link has reached the peer's or this node's limit of requests in flight.
@@ -182,13 +212,18 @@ impl Link {
         self.in_flight.borrow().len() >= self.max_in_flight
     }
 
-    /// Appends a request to the send buffer, and returns its size in bytes. Fails if it exceeds the frame limit.
-    pub fn enqueue(&self, now: Instant, outbound: &OutboundRequest<'_>) -> Result<usize, PeerRequestTooLarge> {
+    /// Buffers a request on a lane, and returns its size in bytes. Fails if it exceeds the frame limit.
+    pub fn enqueue(
+        &self,
+        now: Instant,
+        lane: Lane,
+        outbound: &OutboundRequest<'_>,
+    ) -> Result<usize, PeerRequestTooLarge> {
         let OutboundRequest { id, sender, deadline, request, traffic } = *outbound;
-        let key = self.in_flight.borrow_mut().insert(SentRequest { id, sent_at: now, deadline, traffic });
+        let key = self.in_flight.borrow_mut().insert(SentRequest { id, sent_at: now, traffic });
         let timeout_ms = peer_timeout_ms(now, deadline);
         let mut encoded = Ok(());
-        let bytes = self.stream.enqueue(|out| {
+        let bytes = self.stream(lane).enqueue(|out| {
             encoded = encode_peer_request(out, CorrelationId(key.data().as_ffi()), sender, timeout_ms, request)
         });
         if let Err(too_large) = encoded {
@@ -198,9 +233,37 @@ impl Link {
         Ok(bytes)
     }
 
-    /// Appends a probe to the send buffer, and returns its size in bytes.
-    pub(super) fn enqueue_probe(&self) -> usize {
-        self.stream.enqueue(|out| encode_probe(out, PROBE_ID))
+    /// Buffers a probe on a lane unless one is outstanding, and returns its size in bytes.
+    pub(super) fn enqueue_probe(&self, now: Instant, lane: Lane, is_padded: bool) -> usize {
+        let state = &self.lanes[lane.index()];
+        if state.probed_at.get().is_some() {
+            return 0;
+        }
+        state.probed_at.set(Some(now));
+        state.stream.enqueue(|out| encode_probe(out, self.probe_id, Probe { is_bulk: lane == Lane::Bulk, is_padded }))
+    }
+
+    /// Probes the silent lanes if a request is slow, and returns the number of bytes buffered. Its response may come on
+    /// either lane.
+    pub(super) fn probe_silent_lanes(&self, now: Instant) -> usize {
+        let is_old = |time: Instant| now.since(time) >= SILENCE_BEFORE_PROBE;
+        if !self.in_flight.borrow().values().any(|sent| is_old(sent.sent_at)) {
+            return 0;
+        }
+        let silent = Lane::ALL.into_iter().filter(|lane| is_old(self.stream(*lane).read_at()));
+        silent.map(|lane| self.enqueue_probe(now, lane, false)).sum()
+    }
+
+    /// Returns whether a padded probe has been echoed on both lanes.
+    pub(super) fn is_verified(&self) -> bool {
+        self.lanes.iter().all(|lane| lane.is_verified.get())
+    }
+
+    /// Returns whether a lane has an outstanding probe, and has been silent for more than `timeout` since.
+    pub(super) fn has_stalled(&self, now: Instant, timeout: Duration) -> bool {
+        self.lanes.iter().any(|lane| {
+            lane.probed_at.get().is_some_and(|probed_at| now.since(probed_at.max(lane.stream.read_at())) > timeout)
+        })
     }
 
     /// Marks the link as having requests to send. Returns true if it was not marked yet.
@@ -208,20 +271,28 @@ impl Link {
         !self.dirty.replace(true)
     }
 
-    /// Writes buffered bytes until the socket is full, or discards them if the link is closed. Returns the number of
+    /// Writes buffered bytes until the sockets are full, or discards them if the link is closed. Returns the number of
     /// bytes freed.
     pub fn send(self: &Rc<Self>) -> usize {
         self.dirty.set(false);
-        let before = self.stream.unsent_bytes();
-        if let Err(error) = self.stream.send() {
+        let before = self.unsent_bytes();
+        let mut pending = self.lanes.iter().filter(|lane| lane.stream.unsent_bytes() > 0);
+        if let Err(error) = pending.try_for_each(|lane| lane.stream.send()) {
             tracing::debug!(node = %self.to.0, core = %self.to.1, %error, "peer connection failed");
             self.close();
         }
-        if self.stream.is_closed() {
-            // On a closed socket, `send` only discards the buffer and cannot fail.
-            let _ = self.stream.send();
+        if self.is_closed() {
+            for lane in &self.lanes {
+                // On a closed socket, `send` only discards the buffer and cannot fail.
+                let _ = lane.stream.send();
+            }
         }
-        before - self.stream.unsent_bytes()
+        before - self.unsent_bytes()
+    }
+
+    /// Returns the number of bytes that have not been written to the sockets.
+    pub fn unsent_bytes(&self) -> usize {
+        self.lanes.iter().map(|lane| lane.stream.unsent_bytes()).sum()
     }
 
     pub fn in_flight(&self) -> usize {
@@ -233,18 +304,22 @@ impl Link {
         self.in_flight.borrow_mut().drain().map(|(_, sent)| sent.id).collect()
     }
 
-    /// Returns whether responses are so overdue that the link counts as dead.
-    pub fn has_timed_out(&self, now: Instant) -> bool {
-        let in_flight = self.in_flight.borrow();
-        let overdue = in_flight.values().map(|sent| now.since(sent.deadline)).max().unwrap_or_default();
-        let idle_for = now.since(self.stream.read_at());
-        overdue > RESPONSE_TIMEOUT || (overdue > SILENCE_TIMEOUT && idle_for > SILENCE_TIMEOUT)
+    /// Closes the link, and makes the kernel discard unsent bulk data, which would compete with its own retry.
+    pub(super) fn abort(self: &Rc<Self>) {
+        // This fails only if the connection is already gone.
+        let _ = set_socket_linger(self.stream(Lane::Bulk).socket(), Some(Duration::ZERO));
+        self.close();
     }
 
-    /// Closes the socket, and schedules the link so that the event loop removes it and fails its requests.
+    /// Closes the sockets, and schedules the link so that the event loop removes it and fails its requests.
     pub fn close(self: &Rc<Self>) {
-        if self.stream.close() {
+        self.stream(Lane::Bulk).close();
+        if self.stream(Lane::Requests).close() {
             self.schedule();
         }
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.stream(Lane::Requests).is_closed()
     }
 }

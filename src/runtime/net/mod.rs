@@ -10,9 +10,9 @@ pub mod slots;
 pub mod inbound;
 pub mod batch;
 pub mod dial;
+pub mod lane;
 pub mod link;
 pub mod outbound;
-mod probe;
 
 /// Maximum number of requests in flight on one connection between nodes, which carries the requests of all clients of a
 /// worker. Both ends know this limit, and the receiver stops reading from a peer that exceeds it.

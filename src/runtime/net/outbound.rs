@@ -1,4 +1,5 @@
-//! A worker's connection pool, with one link to each worker of each peer. Links are dialed eagerly, so that the first
+//! A worker's connection pool. It has one link to each peer, whose receiving worker relays each request to the right
+//! shard, so the number of connections grows linearly with cores and nodes. Links are dialed eagerly, so that the first
 //! request does not wait for a handshake, and reconnect with exponential backoff.
 //!
 //! ```text
@@ -19,16 +20,17 @@ use std::time::Duration;
 
 use sloop_protocol::codec::peer::peer_request_bytes;
 use sloop_protocol::ids::PeerRequestId;
-use sloop_protocol::peer::{PeerResponse, RpcError};
+use sloop_protocol::peer::RpcError;
 use sloop_protocol::ring::{Liveness, Member, View};
 use sloop_protocol::shard::Health;
 use sloop_wire::backoff::Backoff;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Instant, NodeId};
 
+use self::peer::{LinkSlot, Peer, SlotState, linked_cores, probe_interval};
 use super::dial::DialRequest;
+use super::lane::Lane;
 use super::link::{Link, LinkId, OutboundRequest, ReceivedResponse};
-use super::probe::{Action, Prober};
 use crate::metrics::heartbeat::LinkState;
 use crate::metrics::worker::{PeerMetrics, WorkerMetrics};
 
@@ -43,14 +45,21 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff is reset once a link has stayed up for this long.
 const STABLE_LINK_AGE: Duration = Duration::from_secs(2);
 
-/// Maximum buffered bytes on one link. A larger request is accepted if the buffer is empty.
+/// A link is closed once a lane has made no progress for this long, plus a few round trips.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A lane accepts requests until it buffers this many bytes, or half of the pool's limit if that is more.
 const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 
-/// Bytes that each link may buffer even if the pool's limit has been reached, so that a peer that stops reading cannot
+/// Bytes that each lane may buffer even if the pool's limit has been reached, so that a peer that stops reading cannot
 /// block requests to other peers.
 const GUARANTEED_QUEUED_BYTES: usize = 256 * 1024;
 
-/// Interval between two checks for links that have timed out.
+/// Bytes beyond the pool's limit up to which an empty lane accepts a request of any size. A large write thus reaches
+/// the fast replicas while earlier ones are still queued for a slow replica.
+const EMPTY_LANE_HEADROOM_BYTES: usize = 32 * 1024 * 1024;
+
+/// Interval between two checks for links that have stalled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of peers with their own metric label. Labels are never removed, so any further peers share one label.
@@ -73,30 +82,9 @@ pub struct LinkPool {
     max_queued_bytes: usize,
     dirty: Vec<Rc<Link>>,
     checked_at: Instant,
+    probe_interval: Duration,
+    stall_timeout: Duration,
     metrics_by_name: BTreeMap<Arc<str>, Rc<PeerMetrics>>,
-}
-
-struct Peer {
-    member: Member,
-    /// One slot for each of the peer's workers.
-    slots: Vec<LinkSlot>,
-    prober: Prober,
-    metrics: Rc<PeerMetrics>,
-}
-
-/// The link to one worker of a peer, in any state.
-struct LinkSlot {
-    state: SlotState,
-    /// Number of failed attempts since the last success.
-    failures: u32,
-    /// The time under which this link is listed in [`LinkPool::due`].
-    due: Option<Instant>,
-}
-
-enum SlotState {
-    Down,
-    Dialing { attempt: u64 },
-    Up(Rc<Link>),
 }
 
 impl LinkPool {
@@ -114,6 +102,8 @@ impl LinkPool {
             max_queued_bytes,
             dirty: Vec::new(),
             checked_at: Instant::default(),
+            probe_interval: Duration::ZERO,
+            stall_timeout: STALL_TIMEOUT,
             metrics_by_name: BTreeMap::new(),
         }
     }
@@ -126,7 +116,9 @@ impl LinkPool {
         };
         let removed: Vec<Peer> =
             self.peers.extract_if(.., |_, peer| !is_unchanged(peer)).map(|(_, peer)| peer).collect();
-        let lost = removed.into_iter().flat_map(|peer| self.remove_peer(peer)).collect();
+        let lost = removed.iter().flat_map(|peer| self.remove_peer(peer)).collect();
+        let local_cores = view.member(view.me).map_or(1, |me| me.cores.count);
+        self.probe_interval = probe_interval(view.members.len().saturating_sub(1), local_cores);
         for member in view.members.iter().filter(|member| member.node != view.me) {
             match self.peers.get_mut(&member.node) {
                 Some(peer) => {
@@ -136,13 +128,13 @@ impl LinkPool {
                         self.dial_now(now, member.node);
                     }
                 }
-                None => self.add_peer(now, member, metrics),
+                None => self.add_peer(now, member, (view.me, local_cores), metrics),
             }
         }
         lost
     }
 
-    /// Buffers a request for the peer's worker that serves `partition`.
+    /// Buffers a request for the peer's shard that serves `partition`.
     ///
     /// # Errors
     /// [`RpcError::NotConnected`] if the link is down, or [`RpcError::NotAccepted`] if it is full.
@@ -153,7 +145,7 @@ impl LinkPool {
         outbound: &OutboundRequest<'_>,
     ) -> Result<(), RpcError> {
         let peer = self.peers.get(&to).ok_or(RpcError::NotConnected)?;
-        let sent = match &peer.slots[peer.member.cores.core_of(partition).index()].state {
+        let sent = match &peer.route(partition).state {
             SlotState::Up(link) => self.enqueue(now, &Rc::clone(link), outbound),
             SlotState::Down | SlotState::Dialing { .. } => Err(RpcError::NotConnected),
         };
@@ -168,74 +160,76 @@ impl LinkPool {
     /// Buffers a request on a link, and returns its size in bytes.
     fn enqueue(&mut self, now: Instant, link: &Rc<Link>, outbound: &OutboundRequest<'_>) -> Result<usize, RpcError> {
         let bytes = peer_request_bytes(outbound.request);
-        if link.stream.is_closed() {
+        let lane = Lane::of_request(outbound.traffic, bytes);
+        if link.is_closed() {
             return Err(RpcError::NotConnected);
         }
         if link.is_full() {
             return Err(RpcError::NotAccepted);
         }
-        if !self.has_capacity(link, bytes) {
+        if !self.has_capacity(link, lane, bytes) {
             // Requests are normally sent at the end of the iteration, but sending now may free enough space.
             self.send(link);
-            if link.stream.is_closed() {
+            if link.is_closed() {
                 return Err(RpcError::NotConnected);
             }
-            if !self.has_capacity(link, bytes) {
+            if !self.has_capacity(link, lane, bytes) {
                 return Err(RpcError::NotAccepted);
             }
         }
-        let bytes = link.enqueue(now, outbound).map_err(|error| {
+        let bytes = link.enqueue(now, lane, outbound).map_err(|error| {
             tracing::warn!(node = %link.to.0, %error, "cannot send a request to a peer");
             RpcError::NotAccepted
         })?;
-        self.queued_bytes += bytes;
-        if link.mark_dirty() {
-            self.dirty.push(Rc::clone(link));
-        }
+        self.on_buffered(link, bytes);
         Ok(bytes)
     }
 
-    fn has_capacity(&self, link: &Link, bytes: usize) -> bool {
-        let unsent = link.stream.unsent_bytes();
-        let fits = |queued: usize, max: usize| queued == 0 || queued + bytes <= max;
-        unsent + bytes <= GUARANTEED_QUEUED_BYTES
-            || (fits(unsent, MAX_QUEUED_BYTES) && fits(self.queued_bytes, self.max_queued_bytes))
+    fn on_buffered(&mut self, link: &Rc<Link>, bytes: usize) {
+        self.queued_bytes += bytes;
+        if bytes > 0 && link.mark_dirty() {
+            self.dirty.push(Rc::clone(link));
+        }
     }
 
-    /// Records a response in the metrics. Forwarded requests depend on other nodes, so their latency is left out.
+    fn has_capacity(&self, link: &Link, lane: Lane, bytes: usize) -> bool {
+        match link.stream(lane).unsent_bytes() {
+            unsent if unsent + bytes <= GUARANTEED_QUEUED_BYTES => true,
+            0 => self.queued_bytes < self.max_queued_bytes.saturating_add(EMPTY_LANE_HEADROOM_BYTES),
+            unsent => {
+                unsent < MAX_QUEUED_BYTES.max(self.max_queued_bytes / 2) && self.queued_bytes < self.max_queued_bytes
+            }
+        }
+    }
+
+    /// Records a response in the peer's metrics.
     pub fn on_response(&self, link: &Link, received: &ReceivedResponse) {
-        let Some(peer) = self.peers.get(&link.to.0) else { return };
-        peer.metrics.traffic(received.traffic).on_received(received.bytes);
-        if !matches!(received.response, Ok(PeerResponse::Outcome(_)) | Err(_)) {
-            peer.metrics.round_trip_seconds.record(received.latency);
+        if let Some(peer) = self.peers.get(&link.to.0) {
+            peer.metrics.traffic(received.traffic).on_received(received.bytes);
         }
     }
 
     /// Returns whether the pool is still waiting for the result of this attempt.
     pub fn is_dialing(&self, (node, core): LinkId, attempt: u64) -> bool {
-        let slot = self.peers.get(&node).and_then(|peer| peer.slots.get(core.index()));
-        slot.is_some_and(|slot| matches!(slot.state, SlotState::Dialing { attempt: current } if current == attempt))
+        let slot = self.peers.get(&node).and_then(|peer| peer.slots().find(|(to, _)| *to == core));
+        slot.is_some_and(
+            |(_, slot)| matches!(slot.state, SlotState::Dialing { attempt: current } if current == attempt),
+        )
     }
 
-    /// Installs a newly connected link. [`LinkPool::is_dialing`] must be true for its attempt.
-    pub fn on_up(&mut self, link: &Rc<Link>) {
-        let (node, core) = link.to;
+    /// Installs a newly connected link, and probes both lanes. [`LinkPool::is_dialing`] must be true for its attempt.
+    pub fn on_up(&mut self, now: Instant, link: &Rc<Link>) {
         self.set_due(link.to, None);
-        let peer = self.peers.get_mut(&node).expect("the peer was being dialed");
-        peer.slots[core.index()].state = SlotState::Up(Rc::clone(link));
-        peer.metrics.links.increment(1);
+        self.slot(link.to).state = SlotState::Up(Rc::clone(link));
+        self.peers[&link.to.0].metrics.links.increment(1);
+        for lane in Lane::ALL {
+            self.on_buffered(link, link.enqueue_probe(now, lane, true));
+        }
     }
 
     /// Returns the state of the links to each peer, sorted by node.
     pub fn states(&self) -> impl Iterator<Item = (NodeId, LinkState)> + Clone {
         self.peers.iter().map(|(node, peer)| (*node, peer.state()))
-    }
-
-    /// Records that a probe was answered on this link.
-    pub fn on_probe(&mut self, now: Instant, link: &Link) {
-        if let Some(peer) = self.peers.get_mut(&link.to.0) {
-            peer.prober.on_returned(now, peer.slots.len());
-        }
     }
 
     /// Shortens the reconnect backoff for a peer that has just connected to this worker, since it is probably up again.
@@ -244,8 +238,7 @@ impl LinkPool {
         let soon = now + MIN_BACKOFF;
         let is_waiting =
             |slot: &LinkSlot| matches!(slot.state, SlotState::Down) && slot.due.is_some_and(|due| due > soon);
-        let slots = (0..).map(CoreId).zip(&peer.slots);
-        let waiting: Vec<CoreId> = slots.filter(|(_, slot)| is_waiting(slot)).map(|(core, _)| core).collect();
+        let waiting: Vec<CoreId> = peer.slots().filter(|(_, slot)| is_waiting(slot)).map(|(core, _)| core).collect();
         for core in waiting {
             self.set_due((node, core), Some(soon));
         }
@@ -256,21 +249,20 @@ impl LinkPool {
         self.send(link);
         let (node, core) = link.to;
         if let Some(peer) = self.peers.get_mut(&node)
-            && let Some(slot) = peer.slots.get_mut(core.index())
+            && let Some(slot) = peer.slot_mut(core)
             && matches!(&slot.state, SlotState::Up(up) if Rc::ptr_eq(up, link))
         {
-            peer.metrics.links.decrement(1);
-            peer.metrics.links_lost.increment(1);
-            peer.prober.on_lost(core.index());
             if now.since(link.connected_at) > STABLE_LINK_AGE {
                 slot.failures = 0;
             }
+            peer.metrics.links.decrement(1);
+            peer.metrics.links_lost.increment(1);
             self.on_failed(now, (node, core));
         }
         link.take_in_flight()
     }
 
-    /// Redials links whose backoff has expired, sends probes, and closes links that have timed out. `health` returns a
+    /// Redials links whose backoff has expired, sends probes, and closes links that have stalled. `health` returns a
     /// peer's health and p99 read latency, for the metrics.
     pub fn on_tick(&mut self, now: Instant, health: impl Fn(NodeId) -> (Health, Duration)) {
         while let Some(&(_, to)) = self.due.first().filter(|(due, _)| *due <= now) {
@@ -280,37 +272,26 @@ impl LinkPool {
                 SlotState::Up(_) => unreachable!("a link that is up has no timer"),
             }
         }
-        self.probe(now);
-        if now.since(self.checked_at) >= CHECK_INTERVAL {
-            self.checked_at = now;
-            for (node, peer) in &self.peers {
-                peer.check_links(now);
-                peer.metrics.set_health(health(*node));
+        if now.since(self.checked_at) < CHECK_INTERVAL {
+            return;
+        }
+        self.checked_at = now;
+        let mut probed = Vec::new();
+        for (node, peer) in &mut self.peers {
+            peer.close_stalled_links(now, self.stall_timeout);
+            if let Some((link, lane)) = peer.next_probe(now, self.probe_interval) {
+                probed.push((Rc::clone(link), link.enqueue_probe(now, lane, true)));
             }
+            probed.extend(peer.links().map(|link| (Rc::clone(link), link.probe_silent_lanes(now))));
+            peer.publish_metrics();
+            peer.metrics.set_health(health(*node));
+        }
+        for (link, bytes) in probed {
+            self.on_buffered(&link, bytes);
         }
     }
 
-    /// Queues the probes that are due.
-    fn probe(&mut self, now: Instant) {
-        let peers = self.peers.len();
-        for peer in self.peers.values_mut() {
-            let SlotState::Up(link) = &peer.slots[peer.prober.link].state else { continue };
-            match peer.prober.poll(now, link.stream.read_at(), peers) {
-                Action::Send => {
-                    self.queued_bytes += link.enqueue_probe();
-                    if link.mark_dirty() {
-                        self.dirty.push(Rc::clone(link));
-                    }
-                }
-                // Only close an idle link, since requests in flight may still succeed. If they do not, the link times
-                // out.
-                Action::Reconnect if link.in_flight() == 0 => link.close(),
-                Action::Reconnect | Action::Wait => {}
-            }
-        }
-    }
-
-    /// Sends the requests of this iteration, with one system call per link.
+    /// Sends the requests of this iteration, with one system call per lane.
     pub fn flush(&mut self) {
         let mut dirty = std::mem::take(&mut self.dirty);
         for link in dirty.drain(..) {
@@ -319,7 +300,7 @@ impl LinkPool {
         self.dirty = dirty;
     }
 
-    /// Writes the buffered requests of a link until its socket is full.
+    /// Writes the buffered requests of a link until its sockets are full.
     pub fn send(&mut self, link: &Rc<Link>) {
         self.queued_bytes -= link.send();
     }
@@ -329,13 +310,12 @@ impl LinkPool {
         !self.dirty.is_empty()
     }
 
-    fn add_peer(&mut self, now: Instant, member: &Member, metrics: &WorkerMetrics) {
-        let slots =
-            (0..member.cores.count).map(|_| LinkSlot { state: SlotState::Down, failures: 0, due: None }).collect();
+    fn add_peer(&mut self, now: Instant, member: &Member, (me, local_cores): (NodeId, u16), metrics: &WorkerMetrics) {
+        let cores = linked_cores((me, self.me), local_cores, member.cores.count);
+        // The workers' probes are staggered, so that the node notices a failure early.
+        let next_probe_at = now + self.probe_interval * (u32::from(self.me.0) + 1) / u32::from(local_cores);
         let metrics = self.metrics_of(&member.name, metrics);
-        // Local workers start probing at different links, so that together they cover the peer's workers sooner.
-        let prober = Prober::new(self.me.index() % usize::from(member.cores.count));
-        self.peers.insert(member.node, Peer { member: member.clone(), slots, prober, metrics });
+        self.peers.insert(member.node, Peer::new(member.clone(), cores, next_probe_at, metrics));
         self.dial_now(now, member.node);
     }
 
@@ -347,30 +327,25 @@ impl LinkPool {
 
     /// Dials all links to a peer that are down, ignoring their backoff.
     fn dial_now(&mut self, now: Instant, node: NodeId) {
-        let peer = self.peers.get_mut(&node).expect("the peer is in the view");
-        let mut down = vec![];
-        for (core, slot) in (0..).map(CoreId).zip(&mut peer.slots) {
-            if matches!(slot.state, SlotState::Down) {
-                slot.failures = 0;
-                down.push((node, core));
-            }
-        }
+        let down = self.peers[&node].slots().filter(|(_, slot)| matches!(slot.state, SlotState::Down));
+        let down: Vec<LinkId> = down.map(|(core, _)| (node, core)).collect();
         for to in down {
+            self.slot(to).failures = 0;
             self.dial(now, to);
         }
     }
 
     /// Closes a peer's links, and returns their requests in flight. Pending dial results will be dropped as stale.
-    fn remove_peer(&mut self, peer: Peer) -> Vec<PeerRequestId> {
+    fn remove_peer(&mut self, peer: &Peer) -> Vec<PeerRequestId> {
         let mut lost = vec![];
-        for (core, slot) in (0..).map(CoreId).zip(peer.slots) {
+        for (core, slot) in peer.slots() {
             if let Some(due) = slot.due {
                 self.due.remove(&(due, (peer.member.node, core)));
             }
-            if let SlotState::Up(link) = slot.state {
+            if let SlotState::Up(link) = &slot.state {
                 lost.extend(link.take_in_flight());
                 link.close();
-                self.send(&link);
+                self.send(link);
                 peer.metrics.links.decrement(1);
                 peer.metrics.links_lost.increment(1);
             }
@@ -382,11 +357,11 @@ impl LinkPool {
 
     fn dial(&mut self, now: Instant, to: LinkId) {
         self.attempts += 1;
-        let peer = self.peers.get_mut(&to.0).expect("only links to known peers are dialed");
-        let slot = &mut peer.slots[to.1.index()];
-        slot.state = SlotState::Dialing { attempt: self.attempts };
-        let Member { node, address, cores, .. } = peer.member;
-        let (attempt, failures) = (self.attempts, slot.failures);
+        let attempt = self.attempts;
+        let slot = self.slot(to);
+        slot.state = SlotState::Dialing { attempt };
+        let failures = slot.failures;
+        let Member { node, address, cores, .. } = self.peers[&to.0].member;
         let request = DialRequest { from: self.me, attempt, node, address, cores, core: to.1, failures };
         // If the dialer has exited, this request times out like any other.
         let _ = self.dial_requests.send(request);
@@ -405,7 +380,7 @@ impl LinkPool {
     }
 
     fn slot(&mut self, (node, core): LinkId) -> &mut LinkSlot {
-        &mut self.peers.get_mut(&node).expect("the link belongs to a known peer").slots[core.index()]
+        self.peers.get_mut(&node).and_then(|peer| peer.slot_mut(core)).expect("the link belongs to a known peer")
     }
 
     fn set_due(&mut self, to: LinkId, due: Option<Instant>) {
@@ -419,33 +394,6 @@ impl LinkPool {
     }
 }
 
-impl Peer {
-    fn state(&self) -> LinkState {
-        let state = |slot: &LinkSlot| match slot.state {
-            SlotState::Up(_) => self.prober.state(),
-            _ if slot.failures == 0 => LinkState::Connecting,
-            _ => LinkState::Disconnected,
-        };
-        self.slots.iter().map(state).max().unwrap_or(LinkState::Connecting)
-    }
-
-    fn check_links(&self, now: Instant) {
-        let mut requests_in_flight = 0;
-        let mut bytes = 0;
-        for slot in &self.slots {
-            let SlotState::Up(link) = &slot.state else { continue };
-            requests_in_flight += link.in_flight();
-            bytes += link.stream.unsent_bytes();
-            if link.has_timed_out(now) {
-                tracing::info!(node = %self.member.name, core = %link.to.1, "peer connection timed out");
-                link.close();
-            }
-        }
-        self.metrics.requests_in_flight.set(requests_in_flight as f64);
-        self.metrics.queued_bytes.set(bytes as f64);
-    }
-}
-
 /// Returns the backoff after a failed attempt, given the number of earlier `failures`. Half of the delay is jitter.
 fn backoff(failures: u32, jitter: u64) -> Duration {
     let max_backoff = Backoff { min: 2 * MIN_BACKOFF, max: MAX_BACKOFF }.delay(failures.saturating_add(1));
@@ -453,5 +401,6 @@ fn backoff(failures: u32, jitter: u64) -> Duration {
     half + Duration::from_nanos(jitter % u64::try_from(half.as_nanos()).expect("a second or less").max(1))
 }
 
+mod peer;
 #[cfg(test)]
 mod tests;

@@ -56,10 +56,10 @@ const YIELD_ENTRIES: usize = 512;
 /// Upper bound on fjall's cache of open table files. A larger cache does not help.
 const MAX_OPEN_TABLES: u64 = 900;
 
-/// Returns the size of fjall's open file cache: at most a quarter of the file descriptor limit.
-fn max_open_tables() -> usize {
+/// Returns the size of fjall's open file cache: at most a quarter of the limit on file `descriptors`.
+pub fn max_open_tables(descriptors: u64) -> usize {
     // fjall needs at least ten.
-    (max_open_files() / 4).clamp(10, MAX_OPEN_TABLES) as usize
+    (descriptors / 4).clamp(10, MAX_OPEN_TABLES) as usize
 }
 
 /// Returns the process's file descriptor limit (`RLIMIT_NOFILE`).
@@ -107,7 +107,7 @@ impl Lsm {
         }
         let failed = |cause| error("cannot open", path, cause);
         let builder = internals::database_builder(path).cache_size(cache_bytes);
-        let database = builder.max_cached_files(Some(max_open_tables())).open().map_err(failed)?;
+        let database = builder.max_cached_files(Some(max_open_tables(max_open_files()))).open().map_err(failed)?;
         internals::advance_seqno(&database, path)?;
         let is_new = database.keyspace_count() == 0;
         let open_tree = |id: TreeId| {

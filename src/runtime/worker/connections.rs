@@ -27,12 +27,13 @@ use super::Worker;
 use crate::net::auth::Authenticator;
 use crate::net::dial::Dialed;
 use crate::net::inbound::{Accepted, Caller, Connection};
+use crate::net::lane::Lane;
 use crate::net::link::{Link, LinkError, LinkId};
 use crate::net::poller::{Poller, Readiness};
 use crate::net::ready_queue::ReadyQueue;
 use crate::signal::Signal;
 
-/// Maximum number of bytes to read from one link per iteration.
+/// Maximum number of bytes to read from one lane of a link per iteration.
 const LINK_BYTES_PER_ITERATION: usize = 4 * READ_BYTES;
 
 /// Maximum number of read passes over the links before timers fire, so that no peer can starve the timers. This is
@@ -43,6 +44,9 @@ const MAX_LINK_READ_PASSES: usize = 6 * 1024 * 1024 / LINK_BYTES_PER_ITERATION +
 /// The bit that marks an epoll token as a link's. The low half of a token is a table index, which never grows large
 /// enough to set this bit.
 const LINK_TOKEN_BIT: u64 = 1 << 31;
+
+/// The bit that marks the epoll token of a link's bulk lane.
+const BULK_TOKEN_BIT: u64 = 1 << 30;
 
 /// All inbound connections and outbound links of one worker.
 pub struct Connections {
@@ -147,7 +151,7 @@ impl Connections {
     }
 
     /// Handles the result of a dial request, which is `None` if it failed. Drops the results of stale attempts.
-    pub fn on_dialed(&mut self, worker: &mut Worker, to: LinkId, attempt: u64, dialed: Option<Dialed>) {
+    pub fn on_dialed(&mut self, worker: &mut Worker, to: LinkId, attempt: u64, dialed: Option<[Dialed; 2]>) {
         if !worker.links.is_dialing(to, attempt) {
             return;
         }
@@ -162,11 +166,12 @@ impl Connections {
         worker.links.on_failed(now, to);
     }
 
-    fn add_link(&mut self, now: Instant, to: LinkId, dialed: Dialed) -> std::io::Result<Rc<Link>> {
+    fn add_link(&mut self, now: Instant, to: LinkId, dialed: [Dialed; 2]) -> std::io::Result<Rc<Link>> {
         let key = self.links.try_insert_with_key(|key| {
             let token = key.data().as_ffi() | LINK_TOKEN_BIT;
             let link = Link::new(token, now, to, dialed, Rc::clone(&self.ready_links))?;
-            self.poller.add(link.stream.socket(), token)?;
+            self.poller.add(link.stream(Lane::Requests).socket(), token)?;
+            self.poller.add(link.stream(Lane::Bulk).socket(), token | BULK_TOKEN_BIT)?;
             link.schedule();
             Ok::<_, std::io::Error>(link)
         })?;
@@ -212,6 +217,7 @@ impl Connections {
     pub fn tick(&mut self, worker: &mut Worker) {
         self.read_links(worker);
         worker.on_tick();
+        worker.check_inbound_peers(self.open.values());
     }
 
     /// Fires the shard's hedge and fallback timers after reading everything that the peers have sent.
@@ -248,11 +254,12 @@ impl Connections {
         for Readiness { token, readable, writable, hung_up } in self.events.drain(..) {
             // The kernel may still report events for a connection that has been removed.
             if token & LINK_TOKEN_BIT != 0 {
-                let Some(link) = self.links.get(key(token & !LINK_TOKEN_BIT)) else { continue };
+                let Some(link) = self.links.get(key(token & !(LINK_TOKEN_BIT | BULK_TOKEN_BIT))) else { continue };
+                let lane = if token & BULK_TOKEN_BIT == 0 { Lane::Requests } else { Lane::Bulk };
                 if readable {
-                    link.on_readable(hung_up);
+                    link.on_readable(lane, hung_up);
                 }
-                if writable && link.stream.unsent_bytes() != 0 {
+                if writable && link.stream(lane).unsent_bytes() != 0 {
                     worker.links.send(link);
                 }
                 continue;
@@ -273,33 +280,48 @@ impl Connections {
         for _ in 0..ready_count {
             let link = self.ready_links.pop().expect("only this loop pops the queue");
             link.on_dequeued();
-            if link.stream.is_closed() {
+            if link.is_closed() {
                 self.remove_link(worker, &link);
                 continue;
             }
-            match self.read_responses(worker, &link) {
-                Ok(ReadStatus::More) => link.schedule(),
-                Ok(ReadStatus::Drained | ReadStatus::Blocked) => {}
-                Err(error) => {
-                    let (node, core) = link.to;
-                    tracing::debug!(%node, %core, %error, "peer connection closed");
-                    link.close();
-                    self.remove_link(worker, &link);
+            for lane in Lane::ALL {
+                match self.read_responses(worker, &link, lane) {
+                    Ok(ReadStatus::More) => link.schedule(),
+                    Ok(ReadStatus::Drained | ReadStatus::Blocked) => {}
+                    Err(error) => {
+                        self.on_lane_failed(worker, &link, lane, &error);
+                        break;
+                    }
                 }
             }
         }
         ready_count
     }
 
-    fn read_responses(&mut self, worker: &mut Worker, link: &Rc<Link>) -> Result<ReadStatus, LinkError> {
+    /// Closes a link after delivering the responses that have arrived on its other lane, as they do when the peer shuts
+    /// down gracefully.
+    fn on_lane_failed(&mut self, worker: &mut Worker, link: &Rc<Link>, lane: Lane, error: &LinkError) {
+        let (node, core) = link.to;
+        tracing::debug!(%node, %core, ?lane, %error, "peer connection closed");
+        link.stream(lane.other()).on_readable(false);
+        for _ in 0..MAX_LINK_READ_PASSES {
+            if !matches!(self.read_responses(worker, link, lane.other()), Ok(ReadStatus::More)) {
+                break;
+            }
+        }
+        link.close();
+        self.remove_link(worker, link);
+    }
+
+    fn read_responses(&mut self, worker: &mut Worker, link: &Rc<Link>, lane: Lane) -> Result<ReadStatus, LinkError> {
         let now = worker.instant();
         let mut read_bytes = 0;
         while read_bytes < LINK_BYTES_PER_ITERATION {
-            if let Some(response) = link.next_response(now)? {
+            if let Some(response) = link.next_response(now, lane)? {
                 worker.on_peer_response(link, response);
                 continue;
             }
-            match link.stream.receive(now, &mut self.scratch)? {
+            match link.stream(lane).receive(now, &mut self.scratch)? {
                 0 => return Ok(ReadStatus::Drained),
                 bytes => read_bytes += bytes,
             }

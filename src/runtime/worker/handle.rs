@@ -125,8 +125,8 @@ impl WorkerHandle {
         self.send(accepted.slot.core(), ControlMessage::Connection(accepted))
     }
 
-    /// Reports the result of a dial request. If the mailbox is full, closes the connection and fails.
-    pub fn complete_dial(&self, request: &DialRequest, dialed: Option<Dialed>) -> Result<(), ServerError> {
+    /// Reports the result of a dial request. If the mailbox is full, closes the connections and fails.
+    pub fn complete_dial(&self, request: &DialRequest, dialed: Option<[Dialed; 2]>) -> Result<(), ServerError> {
         let DialRequest { from, attempt, node, core, .. } = *request;
         self.send(from, ControlMessage::Dialed { to: (node, core), attempt, dialed })
     }

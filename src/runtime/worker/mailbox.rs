@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use sloop_protocol::ids::RequestId;
+use sloop_protocol::ids::{RequestId, TicketId};
+use sloop_protocol::io::SenderState;
+use sloop_protocol::peer::{PeerRequest, PeerResponse};
 use sloop_protocol::repair::OutOfSync;
 use sloop_protocol::ring::{ChangeStep, View};
 use sloop_wire::message::{Outcome, Request, ServerError};
@@ -74,8 +76,9 @@ pub enum ControlMessage {
     Request(ControlRequest),
     /// An inbound connection that has completed its handshake.
     Connection(Accepted),
-    /// The result of a [`DialRequest`](crate::net::dial::DialRequest). `dialed` is `None` if the attempt failed.
-    Dialed { to: LinkId, attempt: u64, dialed: Option<Dialed> },
+    /// The result of a [`DialRequest`](crate::net::dial::DialRequest). `dialed` has a connection for each lane, or
+    /// is `None` if the attempt failed.
+    Dialed { to: LinkId, attempt: u64, dialed: Option<[Dialed; 2]> },
 }
 
 /// A notification from a worker to the control thread.
@@ -112,6 +115,10 @@ pub enum WorkerMessage {
     Forward { from: CoreId, id: RequestId, tenant: Tenant, request: Request, deadline: Instant },
     /// The outcome of a request that this worker has forwarded.
     Response { id: RequestId, outcome: Outcome },
+    /// A peer's request for this worker's shard, which has arrived at the worker `from`.
+    Relay { from: CoreId, ticket: TicketId, sender: SenderState, request: PeerRequest, deadline: Instant },
+    /// The response to a request that this worker has relayed, and whether the responding worker is saturated.
+    RelayResponse { ticket: TicketId, response: PeerResponse, is_saturated: bool },
     /// An I/O thread has completed a job.
     IoCompleted(IoCompletion),
     /// The maintenance thread is repairing a partition.
@@ -123,10 +130,11 @@ pub enum WorkerMessage {
 }
 
 impl WorkerMessage {
-    /// Returns the key of a forwarded request.
+    /// Returns the key of a forwarded or relayed request.
     pub(super) fn key(&self) -> Option<&Key> {
         match self {
             WorkerMessage::Forward { request, .. } => request.key(),
+            WorkerMessage::Relay { request, .. } => request.key(),
             _ => None,
         }
     }

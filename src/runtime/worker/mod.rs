@@ -17,7 +17,6 @@ use sloop_protocol::ids::Lsn;
 use sloop_protocol::io::{Effect, Effects, Input};
 use sloop_protocol::limits::SATURATION_THRESHOLD;
 use sloop_store::{Engine, Fetch, MAX_PREFETCH, ShardDriver};
-use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{NodeInfo, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{CoreId, Instant, Key, Now};
@@ -28,6 +27,7 @@ use self::admission::Admission;
 use self::event_log::EventLog;
 use self::in_flight::{InFlightRequests, Origin};
 use self::mailbox::{ControlRequest, Mailbox, Notice, WorkerMessage};
+use self::peer_requests::InboundPeers;
 use crate::clock::Clock;
 use crate::disk::io_thread::IoJob;
 use crate::disk::maintenance::MaintenanceCommand;
@@ -98,8 +98,7 @@ pub struct Worker {
     effects: Effects,
     requests: InFlightRequests,
     admission: Admission,
-    /// Inbound peer requests in flight.
-    peer_requests: SlotMap<DefaultKey, (Rc<Connection>, CorrelationId)>,
+    inbound_peers: InboundPeers,
     pub(crate) links: LinkPool,
     batches: SlotMap<DefaultKey, Batch>,
     /// Cache misses of this iteration, which go to the reader pool as one job.
@@ -135,7 +134,7 @@ impl Worker {
             segment_signal,
             effects: Effects::new(),
             requests: InFlightRequests::default(),
-            peer_requests: SlotMap::new(),
+            inbound_peers: InboundPeers::default(),
             links,
             batches: SlotMap::new(),
             fetches: Vec::new(),
@@ -218,6 +217,12 @@ impl Worker {
                 self.on_outcome(id, outcome);
             }
             WorkerMessage::Response { .. } => {}
+            WorkerMessage::Relay { from, ticket, sender, request, deadline } => {
+                self.on_relayed_request((from, ticket), sender, request, deadline);
+            }
+            WorkerMessage::RelayResponse { ticket, response, is_saturated } => {
+                self.complete_peer_request(ticket, response, is_saturated);
+            }
             WorkerMessage::IoCompleted(completion) => self.on_io_completion(completion),
             WorkerMessage::Repair(partition, command) => self.on_partition_command(partition, command),
             WorkerMessage::Drain => self.phase = Phase::Draining,
@@ -247,7 +252,7 @@ impl Worker {
 
     /// Returns whether any request or WAL write is in flight.
     pub fn is_busy(&self) -> bool {
-        let has_requests = !self.requests.is_empty() || !self.batches.is_empty() || !self.peer_requests.is_empty();
+        let has_requests = !self.requests.is_empty() || !self.batches.is_empty() || self.inbound_peers.has_requests();
         has_requests || self.parts.driver.engine.is_writing()
     }
 
@@ -331,7 +336,7 @@ impl Worker {
                 let outbound = OutboundRequest { id, sender, deadline, request: &request, traffic };
                 self.send_peer_request((to, partition), &outbound);
             }
-            Effect::PeerResponse { ticket, response } => self.respond(ticket, &response),
+            Effect::PeerResponse { ticket, response } => self.respond(ticket, response),
             Effect::SyncLayout(layout_id) => self.report_layout_mismatch(layout_id),
             Effect::Load { load, key, mode } => self.fetches.extend(self.parts.driver.load(load, key, mode)),
             Effect::Scan { id, scan } => {
@@ -384,6 +389,7 @@ mod event_log;
 mod requests;
 mod disk;
 mod peers;
+mod peer_requests;
 pub mod connections;
 pub mod event_loop;
 mod schedule;

@@ -1,68 +1,20 @@
-//! The worker's side of node-to-node RPC: inbound peer requests, outbound requests, and the cluster view.
+//! The worker's outbound requests to other nodes, and the cluster view.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sloop_protocol::codec::peer::PeerEnvelope;
-use sloop_protocol::ids::{PeerRequestId, TicketId};
+use sloop_protocol::ids::PeerRequestId;
 use sloop_protocol::io::Input;
-use sloop_protocol::peer::{PeerResponse, Rejection, RpcError};
+use sloop_protocol::peer::{PeerResponse, RpcError};
 use sloop_protocol::ring::View;
-use sloop_store::driver::peer_request_deadline;
-use sloop_wire::frame::CorrelationId;
-use sloop_wire::message::ServerError;
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
-use slotmap::{Key as _, KeyData};
 
+use super::Worker;
 use super::mailbox::Notice;
-use super::requests::SMALL_RESPONSE_BYTES;
-use super::{Phase, Worker};
-use crate::fair::Tenant;
-use crate::net::batch;
-use crate::net::inbound::Connection;
-use crate::net::link::{Link, OutboundRequest, Received};
+use crate::net::link::{Link, OutboundRequest, ReceivedResponse};
 
 impl Worker {
-    pub(super) fn on_peer_request(&mut self, connection: &Rc<Connection>, id: CorrelationId, envelope: PeerEnvelope) {
-        let PeerEnvelope { sender, timeout_ms, request } = envelope;
-        let partition = request.partition(self.parts.ring);
-        if !self.parts.ring.contains(partition) {
-            let reason = format!("there is no partition {partition}");
-            return self.on_malformed(connection, id, &ServerError::Malformed { reason });
-        }
-        let core = self.parts.cores.core_of(partition);
-        if core != self.parts.id {
-            let reason = format!("the partition belongs to core {core}, not to core {}", self.parts.id);
-            return self.on_malformed(connection, id, &ServerError::Malformed { reason });
-        }
-        let ticket = TicketId(self.peer_requests.insert((Rc::clone(connection), id)).data().as_ffi());
-        if self.phase != Phase::Serving {
-            return self.respond(ticket, &PeerResponse::Rejected(Rejection::ShuttingDown));
-        }
-        let now = self.now.instant;
-        match peer_request_deadline(now, &request, timeout_ms, |request| connection.queueing_delay(now, request)) {
-            Ok(deadline) => self.feed_shard(Input::PeerRequest { ticket, sender, request, deadline }),
-            Err(rejection) => self.respond(ticket, &PeerResponse::Rejected(rejection)),
-        }
-    }
-
-    /// Responds to a peer. While the response memory is full, a response with large values is replaced with a
-    /// rejection. The result of a write is always sent.
-    pub(super) fn respond(&mut self, ticket: TicketId, response: &PeerResponse) {
-        let key = KeyData::from_ffi(ticket.0).into();
-        let (connection, id) = self.peer_requests.remove(key).expect("a request gets one response");
-        let is_large = value_bytes(response) > SMALL_RESPONSE_BYTES;
-        let response = if is_large && self.is_response_memory_full(Tenant::PEERS) {
-            &PeerResponse::Rejected(Rejection::Overloaded)
-        } else {
-            response
-        };
-        let bytes = connection.respond_to_peer(id, response, self.parts.driver.is_saturated());
-        self.response_memory.charge(connection.account, bytes);
-        self.mark_dirty(&connection);
-    }
-
     /// Sends a request to a peer, or fails it immediately.
     pub(super) fn send_peer_request(&mut self, to: (NodeId, Partition), outbound: &OutboundRequest<'_>) {
         if let Err(error) = self.links.request(self.now.instant, to, outbound) {
@@ -84,20 +36,17 @@ impl Worker {
         self.fail_lost_requests(lost);
     }
 
-    /// Echoes the probe of a peer.
-    pub(super) fn on_probe(&mut self, connection: &Rc<Connection>, id: CorrelationId) {
-        self.response_memory.charge(connection.account, connection.echo_probe(id));
-        self.mark_dirty(connection);
-    }
-
     pub(super) fn on_link_up(&mut self, link: &Rc<Link>) {
-        self.links.on_up(link);
+        self.links.on_up(self.now.instant, link);
         self.feed_shard(Input::Connected(link.to.0));
     }
 
-    pub fn on_peer_response(&mut self, link: &Link, received: Received) {
-        let Received::Response(received) = received else { return self.links.on_probe(self.now.instant, link) };
+    pub fn on_peer_response(&mut self, link: &Link, received: ReceivedResponse) {
         self.links.on_response(link, &received);
+        // The latency of a forwarded request depends on further nodes.
+        if !matches!(received.response, Ok(PeerResponse::Outcome(_)) | Err(_)) {
+            self.parts.metrics.peer_round_trip_seconds.record(received.latency);
+        }
         if received.is_saturated {
             self.feed_shard(Input::PeerSaturated(received.request));
         }
@@ -113,20 +62,6 @@ impl Worker {
         for request in requests {
             self.feed_shard(Input::PeerResponse { request, response: Err(RpcError::Lost) });
         }
-    }
-}
-
-fn value_bytes(response: &PeerResponse) -> usize {
-    match response {
-        PeerResponse::Stored | PeerResponse::DigestMatch | PeerResponse::Rejected(_) => 0,
-        PeerResponse::Digests(_) | PeerResponse::Gc(_) => 0,
-        PeerResponse::Page(page) => page.entries.iter().map(|(_, versions)| versions.bytes()).sum(),
-        PeerResponse::Pulled(page) => page.entries.bytes(),
-        PeerResponse::Versions(versions) | PeerResponse::Report(versions) => {
-            versions.as_ref().map_or(0, |versions| versions.bytes())
-        }
-        PeerResponse::Replaced { versions: set, .. } => set.bytes(),
-        PeerResponse::Outcome(outcome) => batch::value_bytes(outcome),
     }
 }
 

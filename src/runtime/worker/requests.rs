@@ -65,7 +65,7 @@ impl Worker {
                 self.send(connection, id, &ClientResponse::Ring(map));
             }
             ReceivedRequest::Peer(envelope) => self.on_peer_request(connection, id, envelope),
-            ReceivedRequest::Probe => self.on_probe(connection, id),
+            ReceivedRequest::Probe(probe) => self.on_probe(connection, id, probe),
         }
     }
 
@@ -232,8 +232,7 @@ impl Worker {
 
 fn value_bytes(response: &ClientResponse) -> usize {
     match response {
-        ClientResponse::Single(Ok(Reply::Keys(page))) => page.keys.iter().map(|key| key.as_bytes().len()).sum(),
-        ClientResponse::Single(outcome) => batch::value_bytes(outcome),
+        ClientResponse::Single(outcome) => batch::value_bytes(outcome) + batch::key_bytes(outcome),
         ClientResponse::Batch(outcomes) => outcomes.iter().map(batch::value_bytes).sum(),
         ClientResponse::Pong | ClientResponse::Info(_) | ClientResponse::Ring(_) => 0,
     }

@@ -2,24 +2,27 @@
 
 mod workers;
 mod reconnect;
+mod lanes;
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, encode_peer_error, encode_peer_response, is_probe,
 };
 use sloop_protocol::io::{Effect, Input, SenderState};
-use sloop_protocol::peer::{PeerRequest, Traffic};
+use sloop_protocol::peer::{PeerRequest, PeerResponse, Traffic};
 use sloop_wire::message::ServerError;
 use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::{CorrelationId, Frame};
 
 use super::*;
+use crate::fair::Tenant;
 use crate::fixtures::{TIMEOUT, TestSocket, TestWorker, accepted, key_of, versions, view};
 use crate::net::MAX_PEER_REQUESTS;
 use crate::net::dial::Dialed;
+use crate::net::slots::ConnectionSlots;
 use crate::worker::mailbox::{ControlRequest, Notice};
 
 const ONE_CORE: ShardMap = ShardMap { count: 1, salt: 5 };
@@ -28,6 +31,12 @@ const SENDER: SenderState = SenderState { layout: LAYOUT, reads_use_layout: true
 
 /// The results of requests, by id.
 type Completions = Vec<(u64, Result<PeerResponse, RpcError>)>;
+
+/// The peer's ends of a link.
+struct TestPeer {
+    requests: TestSocket,
+    bulk: TestSocket,
+}
 
 /// Returns an address that nobody listens on. The tests complete dial requests themselves.
 fn unused_address() -> SocketAddr {
@@ -53,15 +62,17 @@ fn found(bytes: usize) -> PeerResponse {
 }
 
 impl TestWorker {
-    /// Diverts the peer-related inputs from the shard to the test, and enables ticks.
+    /// Diverts the peer-related inputs from the shard to the test, and enables ticks. Links do not stall,
+    /// although the test answers no probes.
     fn intercepting(mut self) -> TestWorker {
         self.worker.intercepted_inputs = Some(vec![]);
         self.is_ticking = true;
+        self.worker.links.stall_timeout = TIMEOUT;
         self
     }
 
     /// Creates a worker with a link to `node-b`, and returns the other end of the link too.
-    fn linked() -> (TestWorker, TestSocket) {
+    fn linked() -> (TestWorker, TestPeer) {
         let mut node = TestWorker::new().intercepting();
         node.set_members(&[("node-b", unused_address(), ONE_CORE)]);
         let dial_request = node.dial_request();
@@ -81,17 +92,26 @@ impl TestWorker {
         self.dial_requests.recv().unwrap()
     }
 
-    /// Completes a dial request, and returns the peer's end of the link.
-    fn connect(&mut self, request: &DialRequest) -> TestSocket {
-        let (peer, accepted) = accepted();
-        peer.socket.set_nonblocking(true).unwrap();
-        self.complete_dial(request, accepted.socket);
-        peer
+    /// Completes a dial request, and returns the peer's ends of the link.
+    fn connect(&mut self, request: &DialRequest) -> TestPeer {
+        let [(requests, first), (bulk, second)] = [accepted(), accepted()];
+        requests.socket.set_nonblocking(true).unwrap();
+        bulk.socket.set_nonblocking(true).unwrap();
+        self.complete_dial(request, [first.socket, second.socket]);
+        TestPeer { requests, bulk }
     }
 
-    fn complete_dial(&mut self, request: &DialRequest, socket: TcpStream) {
-        let dialed = Dialed { socket, tls: None, leftover: Bytes::new(), max_in_flight: u32::MAX, version: 1 };
-        self.connections.on_dialed(&mut self.worker, (request.node, request.core), request.attempt, Some(dialed));
+    fn complete_dial(&mut self, request: &DialRequest, sockets: [TcpStream; 2]) {
+        let lanes = sockets.map(|socket| {
+            let slot = ConnectionSlots::new(1, 1).take(Tenant::SOLE, None).unwrap();
+            Dialed { socket, tls: None, leftover: Bytes::new(), max_in_flight: u32::MAX, version: 1, slot }
+        });
+        self.connections.on_dialed(&mut self.worker, (request.node, request.core), request.attempt, Some(lanes));
+    }
+
+    /// Returns the link to `node-b`.
+    fn link(&self) -> Rc<Link> {
+        Rc::clone(self.worker.links.peers[&node_b()].links().next().expect("the link is up"))
     }
 
     fn request_to(&mut self, to: NodeId, id: u64, request: PeerRequest, timeout: Duration) {
@@ -182,7 +202,7 @@ fn request_carries_its_timeout_and_gets_a_response() {
     node.request_within(1, fetch(), Duration::from_millis(1_500));
     node.request_within(2, merge(300_000), Duration::ZERO);
 
-    let requests = peer.receive(&mut node, 2);
+    let requests = [peer.requests.receive(&mut node, 1).remove(0), peer.bulk.receive(&mut node, 1).remove(0)];
     assert_eq!((requests[0].1.sender, &requests[0].1.request), (SENDER, &fetch()));
     assert!((1_000..=1_500).contains(&requests[0].1.timeout_ms));
     assert_eq!(
@@ -191,9 +211,9 @@ fn request_carries_its_timeout_and_gets_a_response() {
         "the timeout is at least 1 ms"
     );
 
-    peer.respond(requests[1].0, &PeerResponse::Stored);
+    peer.requests.respond(requests[1].0, &PeerResponse::Stored);
     assert_eq!(node.receive(1), [(2, Ok(PeerResponse::Stored))]);
-    peer.respond(requests[0].0, &PeerResponse::Versions(None));
+    peer.requests.respond(requests[0].0, &PeerResponse::Versions(None));
     assert_eq!(node.receive(1), [(1, Ok(PeerResponse::Versions(None)))]);
 }
 
@@ -201,7 +221,7 @@ fn request_carries_its_timeout_and_gets_a_response() {
 /// requests.
 type Scenario = (
     &'static str,
-    fn(&mut TestWorker, TestSocket, [CorrelationId; 2]) -> Option<TestSocket>,
+    fn(&mut TestWorker, TestPeer, [CorrelationId; 2]) -> Option<TestPeer>,
     [Result<PeerResponse, RpcError>; 2],
 );
 
@@ -212,12 +232,21 @@ fn truncated_response(id: CorrelationId) -> BytesMut {
     out
 }
 
-const SCENARIOS: [Scenario; 9] = [
+const SCENARIOS: [Scenario; 10] = [
+    (
+        "the request lane closes after a response on the bulk lane",
+        |_, mut peer, ids| {
+            peer.bulk.respond(ids[0], &PeerResponse::DigestMatch);
+            peer.requests.socket.shutdown(Shutdown::Both).unwrap();
+            Some(peer)
+        },
+        [Ok(PeerResponse::DigestMatch), Err(RpcError::Lost)],
+    ),
     (
         "the peer responds",
         |_, mut peer, ids| {
-            peer.respond(ids[1], &PeerResponse::DigestMatch);
-            peer.respond(ids[0], &PeerResponse::DigestMatch);
+            peer.requests.respond(ids[1], &PeerResponse::DigestMatch);
+            peer.requests.respond(ids[0], &PeerResponse::DigestMatch);
             Some(peer)
         },
         [Ok(PeerResponse::DigestMatch), Ok(PeerResponse::DigestMatch)],
@@ -225,8 +254,8 @@ const SCENARIOS: [Scenario; 9] = [
     (
         "the peer rejects a request as malformed",
         |_, mut peer, ids| {
-            peer.reject(ids[0], &ServerError::Malformed { reason: String::new() });
-            peer.respond(ids[1], &PeerResponse::Stored);
+            peer.requests.reject(ids[0], &ServerError::Malformed { reason: String::new() });
+            peer.requests.respond(ids[1], &PeerResponse::Stored);
             Some(peer)
         },
         [Err(RpcError::NotAccepted), Ok(PeerResponse::Stored)],
@@ -235,8 +264,8 @@ const SCENARIOS: [Scenario; 9] = [
     (
         "the link closes in the middle of the second response",
         |_, mut peer, ids| {
-            peer.respond(ids[0], &PeerResponse::DigestMatch);
-            peer.write(&truncated_response(ids[1]));
+            peer.requests.respond(ids[0], &PeerResponse::DigestMatch);
+            peer.requests.write(&truncated_response(ids[1]));
             None
         },
         [Ok(PeerResponse::DigestMatch), Err(RpcError::Lost)],
@@ -244,8 +273,8 @@ const SCENARIOS: [Scenario; 9] = [
     (
         "garbage follows a response",
         |_, mut peer, ids| {
-            peer.respond(ids[0], &PeerResponse::DigestMatch);
-            peer.write(&[7; 200]);
+            peer.requests.respond(ids[0], &PeerResponse::DigestMatch);
+            peer.requests.write(&[7; 200]);
             Some(peer)
         },
         [Ok(PeerResponse::DigestMatch), Err(RpcError::Lost)],
@@ -253,7 +282,7 @@ const SCENARIOS: [Scenario; 9] = [
     (
         "a frame exceeds the size limit",
         |_, mut peer, _| {
-            peer.write(&[255; 4]);
+            peer.requests.write(&[255; 4]);
             Some(peer)
         },
         [Err(RpcError::Lost), Err(RpcError::Lost)],
@@ -261,9 +290,9 @@ const SCENARIOS: [Scenario; 9] = [
     (
         "a response is duplicated",
         |_, mut peer, ids| {
-            peer.respond(ids[0], &PeerResponse::DigestMatch);
-            peer.respond(ids[0], &PeerResponse::DigestMatch);
-            peer.respond(ids[1], &PeerResponse::DigestMatch);
+            peer.requests.respond(ids[0], &PeerResponse::DigestMatch);
+            peer.requests.respond(ids[0], &PeerResponse::DigestMatch);
+            peer.requests.respond(ids[1], &PeerResponse::DigestMatch);
             Some(peer)
         },
         [Ok(PeerResponse::DigestMatch), Err(RpcError::Lost)],
@@ -271,7 +300,7 @@ const SCENARIOS: [Scenario; 9] = [
     (
         "the peer rejects the link",
         |_, mut peer, _| {
-            peer.reject(CorrelationId::NONE, &ServerError::ShuttingDown);
+            peer.requests.reject(CorrelationId::NONE, &ServerError::ShuttingDown);
             Some(peer)
         },
         [Err(RpcError::Lost), Err(RpcError::Lost)],
@@ -292,7 +321,7 @@ fn every_request_completes_exactly_once() {
         let (mut node, mut peer) = TestWorker::linked();
         node.send_request(1, fetch());
         node.send_request(2, fetch());
-        let requests = peer.receive(&mut node, 2);
+        let requests = peer.requests.receive(&mut node, 2);
         let _peer = play(&mut node, peer, [requests[0].0, requests[1].0]);
 
         let mut completed = node.receive(2);
@@ -313,8 +342,8 @@ fn every_request_completes_exactly_once() {
             let is_up = node.take_inputs().iter().any(|input| matches!(input, Input::Connected(_)));
             assert!(is_up, "{scenario}: the link is up again");
             node.send_request(4, fetch());
-            let requests = peer.receive(&mut node, 1);
-            peer.respond(requests[0].0, &PeerResponse::Stored);
+            let requests = peer.requests.receive(&mut node, 1);
+            peer.requests.respond(requests[0].0, &PeerResponse::Stored);
             assert_eq!(node.receive(1), [(4, Ok(PeerResponse::Stored))], "{scenario}");
         }
     }
@@ -326,16 +355,15 @@ fn paused_worker_reads_responses_before_timeouts_fire() {
     for id in 1..=100 {
         node.send_request(id, fetch());
     }
-    let requests = peer.receive(&mut node, 100);
+    let requests = peer.requests.receive(&mut node, 100);
     assert_eq!(node.take_completions(), []);
     let mut responses = BytesMut::new();
     for (id, _) in requests {
         encode_peer_response(&mut responses, id, &PeerResponse::DigestMatch, false);
     }
-    peer.write(&responses);
-    let SlotState::Up(link) = &node.worker.links.peers[&node_b()].slots[0].state else { panic!("the link is up") };
-    let (link, started_at) = (Rc::clone(link), node.worker.instant());
-    while link.stream.socket().peek(&mut vec![0; responses.len()]).ok() != Some(responses.len()) {
+    peer.requests.write(&responses);
+    let (link, started_at) = (node.link(), node.worker.instant());
+    while link.stream(Lane::Requests).socket().peek(&mut vec![0; responses.len()]).ok() != Some(responses.len()) {
         node.worker.refresh_clock();
         assert!(node.worker.instant().since(started_at) < TIMEOUT, "the responses arrive");
     }
@@ -346,40 +374,15 @@ fn paused_worker_reads_responses_before_timeouts_fire() {
 }
 
 #[test]
-fn link_to_unresponsive_peer_times_out() {
-    let (mut node, mut peer) = TestWorker::linked();
-    node.request_within(1, fetch(), Duration::from_millis(1));
-    let started_at = node.worker.instant();
-    peer.receive(&mut node, 1);
-
-    // The upper bound is in iterations rather than time, because the test thread can stall for any length of time.
-    let mut completed = vec![];
-    let mut overdue_iterations = 0;
-    node.run_until("the request completes", |node| {
-        if node.worker.instant().since(started_at) >= Duration::from_secs(4) {
-            overdue_iterations += 1;
-        }
-        completed.extend(node.take_completions());
-        !completed.is_empty()
-    });
-    assert_eq!(completed, [(1, Err(RpcError::Lost))]);
-    let elapsed = node.worker.instant().since(started_at);
-    assert!(
-        elapsed >= Duration::from_secs(1) && overdue_iterations < 10,
-        "{elapsed:?}, {overdue_iterations} iterations"
-    );
-}
-
-#[test]
 fn large_response_is_reassembled_across_iterations() {
     let (mut node, mut peer) = TestWorker::linked();
     node.send_request(1, fetch());
-    let requests = peer.receive(&mut node, 1);
+    let requests = peer.requests.receive(&mut node, 1);
     let mut out = BytesMut::new();
     encode_peer_response(&mut out, requests[0].0, &found(3_000_000), false);
     let mut sent = 0;
     node.run_until("all bytes are sent", |_| {
-        sent += peer.socket.write(&out[sent..]).unwrap_or(0);
+        sent += peer.requests.socket.write(&out[sent..]).unwrap_or(0);
         sent == out.len()
     });
     assert_eq!(node.receive(1), [(1, Ok(found(3_000_000)))]);
@@ -419,8 +422,8 @@ fn blocked_peer_does_not_starve_others() {
     let (peer_id, mut other) = peers.into_iter().find(|(peer_id, _)| *peer_id != node_b()).unwrap();
     for id in 10_001..=10_100 {
         node.request_to(peer_id, id, merge(100_000), TIMEOUT);
-        let requests = other.receive(&mut node, 1);
-        other.respond(requests[0].0, &PeerResponse::Stored);
+        let requests = other.bulk.receive(&mut node, 1);
+        other.bulk.respond(requests[0].0, &PeerResponse::Stored);
         node.run_until("the response arrives", |node| {
             node.take_completions().contains(&(id, Ok(PeerResponse::Stored)))
         });
@@ -438,8 +441,8 @@ fn requests_in_flight_per_link_are_bounded() {
     node.send_request(max + 1, fetch());
     assert_eq!(node.take_completions(), [(max + 1, Err(RpcError::NotAccepted))]);
 
-    let requests = peer.receive(&mut node, usize::try_from(max).unwrap());
-    peer.respond(requests[0].0, &PeerResponse::Stored);
+    let requests = peer.requests.receive(&mut node, usize::try_from(max).unwrap());
+    peer.requests.respond(requests[0].0, &PeerResponse::Stored);
     assert_eq!(node.receive(1), [(1, Ok(PeerResponse::Stored))]);
     node.send_request(max + 2, fetch());
     assert_eq!(node.take_completions(), [], "the link has capacity again");
@@ -462,8 +465,8 @@ fn stale_dial_result_is_dropped() {
     let late = node.dial_request();
     node.set_members(&[("node-b", ([127, 0, 0, 1], 10).into(), ONE_CORE)]);
     let mut peer = node.connect(&late);
-    peer.socket.set_nonblocking(false).unwrap();
-    assert_eq!(peer.socket.read(&mut [0]).unwrap_or(1), 0, "the connection is closed");
+    peer.requests.socket.set_nonblocking(false).unwrap();
+    assert_eq!(peer.requests.socket.read(&mut [0]).unwrap_or(1), 0, "the connection is closed");
     node.send_request(1, fetch());
     assert_eq!(node.take_completions(), [(1, Err(RpcError::NotConnected))]);
 
@@ -471,7 +474,7 @@ fn stale_dial_result_is_dropped() {
     assert_eq!(dial_request.address, ([127, 0, 0, 1], 10).into());
     let mut peer = node.connect(&dial_request);
     node.send_request(2, fetch());
-    peer.receive(&mut node, 1);
+    peer.requests.receive(&mut node, 1);
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod anti_entropy;
 mod backup;
 mod bootstrap;
 mod bulk;
+mod connections;
 mod corruption;
 mod dns;
 mod drain;

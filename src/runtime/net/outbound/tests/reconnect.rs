@@ -69,22 +69,24 @@ impl TestPool {
 }
 
 #[test]
-fn every_peer_core_is_dialed_eagerly() {
+fn every_peer_is_dialed_eagerly() {
     let mut pool = TestPool::new(1);
     let members =
-        [("node-b", unused_address(), ShardMap { count: 3, salt: 7 }), ("node-c", unused_address(), ONE_CORE)];
+        [("node-b", unused_address(), ShardMap { count: 2, salt: 7 }), ("node-c", unused_address(), ONE_CORE)];
     pool.set_members(&members);
     let mut dialed: Vec<_> = pool.dial_requests().iter().map(|dial| (dial.from, dial.node, dial.core)).collect();
     dialed.sort_unstable();
-    let mut expected: Vec<_> = (0..3).map(|core| (CoreId(3), node_b(), CoreId(core))).collect();
+    let mut expected: Vec<_> = (0..2).map(|core| (CoreId(3), node_b(), CoreId(core))).collect();
     expected.push((CoreId(3), NodeId::from_name("node-c"), CoreId(0)));
     expected.sort_unstable();
     assert_eq!(dialed, expected);
 
     pool.set_members(&members);
     assert_eq!(pool.dial_requests(), [], "nothing is dialed twice");
-    pool.set_members(&[("node-b", unused_address(), ShardMap { count: 3, salt: 8 })]);
-    assert_eq!(pool.dial_requests().len(), 3, "a peer that restarts with another salt is redialed");
+    pool.set_members(&[("node-b", unused_address(), ShardMap { count: 2, salt: 8 })]);
+    assert_eq!(pool.dial_requests().len(), 2, "a peer that restarts with another salt is redialed");
+    pool.set_members(&[("node-b", unused_address(), ShardMap { count: 64, salt: 8 })]);
+    assert_eq!(pool.dial_requests().len(), 1, "a large peer gets one link");
 }
 
 #[test]

@@ -6,16 +6,15 @@ use sloop_protocol::peer::Rejection;
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, Request};
 
 use super::*;
-use crate::fair::Tenant;
-use crate::fixtures::{CORES, encode, pings, put, ring};
+use crate::fixtures::{encode, pings, put, ring};
 use crate::net::auth::TokenHash;
 use crate::net::inbound::Caller;
 use crate::worker::mailbox::WorkerMessage;
 
 /// A worker that sends requests, and one that responds to them.
-struct Pair {
-    requester: TestWorker,
-    responder: TestWorker,
+pub(super) struct Pair {
+    pub(super) requester: TestWorker,
+    pub(super) responder: TestWorker,
 }
 
 fn fetch_of(core: CoreId) -> PeerRequest {
@@ -43,7 +42,7 @@ impl TestWorker {
     }
 
     /// Returns the peer requests that have arrived since the last call.
-    fn take_requests(&mut self) -> Vec<(TicketId, SenderState, PeerRequest, Instant)> {
+    pub(super) fn take_requests(&mut self) -> Vec<(TicketId, SenderState, PeerRequest, Instant)> {
         let request = |input| match input {
             Input::PeerRequest { ticket, sender, request, deadline } => Some((ticket, sender, request, deadline)),
             _ => None,
@@ -51,7 +50,7 @@ impl TestWorker {
         self.take_inputs().into_iter().filter_map(request).collect()
     }
 
-    fn respond(&mut self, ticket: TicketId, response: PeerResponse) {
+    pub(super) fn respond(&mut self, ticket: TicketId, response: PeerResponse) {
         self.worker.refresh_clock();
         self.worker.perform_all([Effect::PeerResponse { ticket, response }]);
     }
@@ -77,22 +76,18 @@ impl TestSocket {
 }
 
 impl Pair {
-    fn new() -> Pair {
+    pub(super) fn new() -> Pair {
         let mut requester = TestWorker::new().intercepting();
         let mut responder = TestWorker::new().intercepting();
-        requester.set_members(&[("node-b", unused_address(), CORES)]);
-        for _ in 0..CORES.count {
-            let dial_request = requester.dial_request();
-            if dial_request.core == CoreId(0) {
-                let socket = responder.accept(Caller::Peer(NodeId::from_name("node-a"))).socket;
-                requester.complete_dial(&dial_request, socket);
-            }
-        }
+        requester.set_members(&[("node-b", unused_address(), ONE_CORE)]);
+        let dial_request = requester.dial_request();
+        let sockets = Lane::ALL.map(|_| responder.accept(Caller::Peer(NodeId::from_name("node-a"))).socket);
+        requester.complete_dial(&dial_request, sockets);
         requester.take_inputs();
         Pair { requester, responder }
     }
 
-    fn run_until(&mut self, expected: &str, mut condition: impl FnMut(&mut Pair) -> bool) {
+    pub(super) fn run_until(&mut self, expected: &str, mut condition: impl FnMut(&mut Pair) -> bool) {
         let started_at = self.requester.worker.instant();
         while !condition(self) {
             self.requester.run_once();
@@ -187,15 +182,54 @@ fn protocol_violation_closes_peer_connection() {
 }
 
 #[test]
-fn request_for_another_core_is_rejected() {
+fn request_for_another_core_is_relayed() {
     let mut node = TestWorker::new().intercepting();
     let mut peer = node.peer();
     peer.request(1, &fetch_of(CoreId(1)));
-    let (1, Err(ServerError::Malformed { reason })) = peer.response(&mut node) else {
-        panic!("the request was accepted")
-    };
-    assert!(reason.contains("belongs to core 1"), "{reason}");
+    node.run_until("the request is relayed", |node| !node.other.is_empty());
+    let WorkerMessage::Relay { from, ticket, sender, request, .. } = node.other.recv().unwrap() else { panic!() };
+    assert_eq!((from, sender, request), (CoreId(0), SENDER, fetch_of(CoreId(1))));
+
+    node.worker.on_message(WorkerMessage::RelayResponse { ticket, response: found(10), is_saturated: false });
+    assert_eq!(peer.response(&mut node), (1, Ok(found(10))));
     assert!(node.take_requests().is_empty() && !node.worker.is_busy());
+}
+
+#[test]
+fn relayed_request_is_answered_through_its_relay() {
+    let mut node = TestWorker::new().intercepting();
+    let (from, deadline) = (CoreId(1), node.worker.instant() + TIMEOUT);
+    node.worker.on_message(WorkerMessage::Relay {
+        from,
+        ticket: TicketId(7),
+        sender: SENDER,
+        request: fetch(),
+        deadline,
+    });
+    let tickets = node.receive_requests(1);
+    node.respond(tickets[0], found(10));
+    let message = node.other.try_recv().unwrap();
+    assert!(
+        matches!(message, WorkerMessage::RelayResponse { ticket: TicketId(7), response, .. } if response == found(10))
+    );
+}
+
+#[test]
+fn request_for_stuck_core_times_out_once() {
+    let mut node = TestWorker::new().intercepting();
+    let mut peer = node.peer();
+    let mut out = BytesMut::new();
+    encode_peer_request(&mut out, CorrelationId(1), SENDER, 1, &fetch_of(CoreId(1))).unwrap();
+    peer.write(&out);
+    node.run_until("the request times out", |node| {
+        node.connections.tick(&mut node.worker);
+        !node.other.is_empty() && node.connections.iter().all(|connection| connection.is_idle())
+    });
+    assert_eq!(peer.response(&mut node), (1, Ok(PeerResponse::Rejected(Rejection::Timeout))));
+
+    let WorkerMessage::Relay { ticket, .. } = node.other.recv().unwrap() else { panic!() };
+    node.worker.on_message(WorkerMessage::RelayResponse { ticket, response: found(10), is_saturated: false });
+    assert!(!node.worker.has_pending_output() && !node.worker.is_busy());
 }
 
 #[test]

@@ -1,0 +1,239 @@
+//! Divides the process's file descriptors among files, peers, clients and HTTP, so that none can starve another.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use sloop_runtime::fair::Tenant;
+use sloop_runtime::net::slots::{ConnectionSlots, Slot};
+use sloop_runtime::storage::lsm::{max_open_files, max_open_tables};
+use sloop_wire::message::ServerError;
+use sloop_wire::types::{CoreId, NodeId};
+use tokio::time::Instant;
+
+use super::pool::PoolLimits;
+
+/// File descriptors of one worker: its io_uring, epoll set, timers, eventfds and WAL segments.
+const DESCRIPTORS_PER_CORE: usize = 16;
+
+/// Bounds of the file descriptors for everything else that is not a cached table or a connection counted below: tables
+/// that are being written, listeners, and outbound membership connections. They get a sixteenth of the limit.
+const MIN_OTHER_DESCRIPTORS: usize = 48;
+const MAX_OTHER_DESCRIPTORS: usize = 512;
+
+/// A node does not start unless at least this many file descriptors remain for connections.
+const MIN_SOCKETS: usize = 64;
+
+/// Peers get at least `1 / PEER_SHARE_DIVISOR` of the file descriptors for connections.
+const PEER_SHARE_DIVISOR: usize = 4;
+
+/// The number of file descriptors that HTTP and handshakes can use at most. Peers get any that are left beyond those.
+const MAX_CONTROL_DESCRIPTORS: usize = 2 * MAX_UNAUTHENTICATED;
+
+/// Minimum time between two warnings about rejected peer connections.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// File descriptors that binary protocol clients must leave for HTTP and handshakes, but at most half of those that
+/// files and peers leave.
+const CONTROL_DESCRIPTORS: usize = 1_024;
+
+/// A port allows one unauthenticated connection per this many bytes of the `memory` setting, within the bounds below.
+/// Each uses about 2 KiB, or 12 to 24 KiB during a TLS handshake. If the limit covers a full listen backlog, most
+/// connection floods cause no evictions.
+const MEMORY_PER_UNAUTHENTICATED: usize = 48 * 1_024;
+const MIN_UNAUTHENTICATED: usize = 4_096;
+const MAX_UNAUTHENTICATED: usize = 8_192;
+
+/// The node allows one authenticated HTTP connection per this many bytes of the `memory` setting, up to the maximum.
+const MEMORY_PER_HTTP_CONNECTION: usize = 128 * 1_024;
+const MAX_HTTP_CONNECTIONS: usize = 4_096;
+
+/// How long a connection's handshake is protected from eviction. The grace period for HTTP is shorter, because health
+/// checks wait in the listen backlog meanwhile.
+const BINARY_GRACE: Duration = Duration::from_secs(1);
+const HTTP_GRACE: Duration = Duration::from_millis(50);
+
+/// The connection limits of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConnectionLimits {
+    /// Maximum number of authenticated clients of the binary protocol.
+    pub clients: u32,
+    /// Maximum number of inbound and outbound connections with other nodes.
+    pub peers: u32,
+    /// The limits of the binary port.
+    pub binary: PoolLimits,
+    /// The limits of the HTTP port.
+    pub http: PoolLimits,
+}
+
+/// The limit on file descriptors is too low to run a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the limit of {allowed} open files is too low for {cores} cores: raise it to {wanted} or more (ulimit -n, \
+     LimitNOFILE), or use fewer cores (--cores)"
+)]
+pub struct TooFewDescriptors {
+    allowed: u64,
+    wanted: usize,
+    cores: u16,
+}
+
+/// Returns the number of file descriptors that connections must leave, out of a limit of `descriptors`.
+fn reserved_for_files(descriptors: usize, cores: u16) -> usize {
+    let other = (descriptors / 16).clamp(MIN_OTHER_DESCRIPTORS, MAX_OTHER_DESCRIPTORS);
+    max_open_tables(descriptors as u64) + other + DESCRIPTORS_PER_CORE * usize::from(cores)
+}
+
+/// Returns a limit on file descriptors that is enough for `max_connections` clients.
+fn wanted_descriptors(max_connections: u32, cores: u16) -> usize {
+    let for_clients = max_connections as usize + CONTROL_DESCRIPTORS;
+    reserved_for_files(usize::MAX, cores) + for_clients + for_clients.div_ceil(PEER_SHARE_DIVISOR - 1)
+}
+
+impl ConnectionLimits {
+    /// Divides the `allowed` file descriptors. `memory` is in bytes.
+    pub(crate) fn new(
+        allowed: u64,
+        max_connections: u32,
+        memory: u64,
+        cores: u16,
+    ) -> Result<ConnectionLimits, TooFewDescriptors> {
+        let [descriptors, max_clients, memory] =
+            [allowed, max_connections.into(), memory].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
+        let all_sockets = descriptors.saturating_sub(reserved_for_files(descriptors, cores));
+        if all_sockets < MIN_SOCKETS {
+            return Err(TooFewDescriptors { allowed, wanted: wanted_descriptors(max_connections, cores), cores });
+        }
+        let spare = all_sockets.saturating_sub(max_clients + MAX_CONTROL_DESCRIPTORS);
+        let peers = spare.max(all_sockets / PEER_SHARE_DIVISOR);
+        let sockets = all_sockets - peers;
+        let clients = max_clients.min(sockets - CONTROL_DESCRIPTORS.min(sockets / 2));
+        let handshakes = (sockets - clients) / 4;
+        let http = sockets - clients - handshakes;
+        let unauthenticated = (memory / MEMORY_PER_UNAUTHENTICATED).clamp(MIN_UNAUTHENTICATED, MAX_UNAUTHENTICATED);
+        let authenticated = (memory / MEMORY_PER_HTTP_CONNECTION).min(MAX_HTTP_CONNECTIONS).min(http / 2);
+        Ok(ConnectionLimits {
+            clients: u32::try_from(clients).unwrap_or(max_connections),
+            peers: u32::try_from(peers).unwrap_or(u32::MAX),
+            binary: PoolLimits {
+                descriptors: clients + handshakes,
+                unauthenticated,
+                authenticated: 0,
+                grace: BINARY_GRACE,
+            },
+            http: PoolLimits { descriptors: http, unauthenticated, authenticated, grace: HTTP_GRACE },
+        })
+    }
+}
+
+/// Raises the soft limit on file descriptors, often only 1,024, to the hard limit, and derives the connection limits
+/// from it. Logs a warning if the limit is still too low for `max_connections`. `memory` is in bytes.
+///
+/// # Errors
+/// If the files of `cores` workers leave almost no descriptors for connections.
+pub fn raise_descriptor_limit(
+    max_connections: u32,
+    memory: u64,
+    cores: u16,
+) -> Result<ConnectionLimits, TooFewDescriptors> {
+    let limit = getrlimit(Resource::Nofile);
+    // If this fails, the old limit is read below.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
+    let allowed = max_open_files();
+    let limits = ConnectionLimits::new(allowed, max_connections, memory, cores)?;
+    if limits.clients < max_connections {
+        tracing::warn!(
+            allowed,
+            wanted = wanted_descriptors(max_connections, cores),
+            clients = limits.clients,
+            "too few file descriptors for max_connections, so fewer clients can connect: raise their limit (ulimit -n, \
+             LimitNOFILE), or lower max_connections"
+        );
+    }
+    Ok(limits)
+}
+
+/// The file descriptors for inbound and outbound connections with other nodes. Clones share them. No node can take them
+/// all, so the connections of existing members can be reopened while a new, large node exceeds the limit.
+#[derive(Clone, Debug)]
+pub struct PeerSlots {
+    slots: ConnectionSlots,
+    max: u32,
+    created_at: Instant,
+    /// The earliest time of the next warning, in seconds since `created_at`.
+    next_warning: Arc<AtomicU64>,
+}
+
+impl PeerSlots {
+    /// Creates the slots for `max` connections of a node with `cores` workers.
+    pub fn new(cores: u16, max: u32) -> PeerSlots {
+        let slots = ConnectionSlots::new(cores, max);
+        PeerSlots { slots, max, created_at: Instant::now(), next_warning: Arc::default() }
+    }
+
+    /// Takes a slot for a connection between the local worker `core` and `node`, or logs why there is none.
+    pub(crate) fn take(&self, node: NodeId, core: CoreId) -> Result<Slot, ServerError> {
+        self.slots.take(Tenant::of_node(node), Some(core)).map_err(|open| {
+            let now = self.created_at.elapsed().as_secs();
+            if now >= self.next_warning.load(Relaxed) {
+                self.next_warning.store(now + WARNING_INTERVAL.as_secs(), Relaxed);
+                tracing::warn!(
+                    %node,
+                    open,
+                    max = self.max,
+                    allowed = max_open_files(),
+                    "too few file descriptors for the connections with other nodes, which need 2 for each core of \
+                     either node: raise their limit (ulimit -n, LimitNOFILE)"
+                );
+            }
+            ServerError::TooManyConnections { open, max: self.max }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limits(descriptors: usize, cores: u16) -> Result<ConnectionLimits, TooFewDescriptors> {
+        ConnectionLimits::new(descriptors as u64, 4_096, 2 << 30, cores)
+    }
+
+    #[test]
+    fn connection_kinds_have_separate_descriptors() {
+        for (descriptors, cores) in [(200, 1), (300, 2), (1_024, 8), (8_192, 64), (20_000, 2), (1 << 20, 256)] {
+            let ConnectionLimits { clients, peers, binary, http } = limits(descriptors, cores).unwrap();
+            let reserved = descriptors - peers as usize - binary.descriptors - http.descriptors;
+            assert_eq!(reserved, reserved_for_files(descriptors, cores));
+            assert!(peers > 0 && binary.descriptors > clients as usize && http.descriptors > http.authenticated);
+            assert_eq!(clients == 4_096, descriptors >= 20_000);
+        }
+    }
+
+    #[test]
+    fn documented_cluster_sizes_fit_their_limits() {
+        for (descriptors, cores, nodes) in [(8_192, 64, 6), (65_536, 64, 160)] {
+            let slots = PeerSlots::new(cores, limits(descriptors, cores).unwrap().peers);
+            let connections = (1..nodes).flat_map(|node| (0..4 * cores).map(move |_| NodeId(node)));
+            let taken: Result<Vec<Slot>, _> = connections.map(|node| slots.take(node, CoreId(0))).collect();
+            assert!(taken.is_ok(), "{nodes} nodes with {cores} cores under a limit of {descriptors}");
+        }
+    }
+
+    #[test]
+    fn low_limit_is_an_error_with_numbers() {
+        let error = limits(1_024, 64).unwrap_err();
+        assert!(error.to_string().starts_with("the limit of 1024 open files is too low for 64 cores"), "{error}");
+        assert_eq!(limits(error.wanted, 64).unwrap().clients, 4_096);
+    }
+
+    #[test]
+    fn one_node_cannot_take_all_peer_slots() {
+        let slots = PeerSlots::new(1, 64);
+        let flood: Vec<Slot> = std::iter::from_fn(|| slots.take(NodeId(1), CoreId(0)).ok()).collect();
+        assert_eq!(flood.len(), 56);
+        assert!(slots.take(NodeId(2), CoreId(0)).is_ok());
+    }
+}

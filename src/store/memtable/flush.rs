@@ -169,8 +169,9 @@ impl Flush {
             return;
         }
         let last =
-            self.operations.last_key_value().and_then(|(id, block)| Some((id.log, block.encoded.as_ref()?.len())));
-        if last.is_none_or(|(log, bytes)| log != record.log || bytes >= DEDUP_BLOCK_BYTES) {
+            self.operations.last_key_value().and_then(|(id, block)| Some((*id, block.encoded.as_ref()?.len())));
+        // A block is named after its first record, so a record with many keys must not open a second one.
+        if last.is_none_or(|(id, bytes)| id.log != record.log || (bytes >= DEDUP_BLOCK_BYTES && id != record)) {
             self.operations
                 .insert(record, BlockChange { partitions: PartitionSet::default(), encoded: Some(Vec::new()) });
             self.bytes += ENTRY_OVERHEAD_BYTES as u64;
@@ -433,6 +434,20 @@ mod tests {
     use super::*;
     use crate::fixtures::{Encoded, TestShard, entries, flush_of, key, log_id, ring, unflushed_key, with_value};
     use crate::memtable::Memtable;
+
+    #[test]
+    fn one_record_can_overfill_a_dedup_block() {
+        let by = Dot { actor: ActorId(1), counter: 3 };
+        let replacement = Replacement { operation: OperationHash(7), logical_time: 5, by };
+        let count = 2 * DEDUP_BLOCK_BYTES / OPERATION_ENTRY_BYTES;
+        let mut flush = Flush::default();
+        for key in 0..count {
+            let operation = ReplacedOperation { partition: Partition(3), key: KeyHash(key as u64), replacement };
+            flush.add_dedup_entries(BlockId { log: log_id(2), lsn: Lsn(3) }, [operation].into_iter());
+        }
+        let bytes: usize = flush.operations.values().flat_map(|block| &block.encoded).map(Vec::len).sum();
+        assert_eq!(bytes, count * OPERATION_ENTRY_BYTES);
+    }
 
     #[test]
     fn encoding_is_sorted_and_matches_golden_bytes() {

@@ -168,8 +168,7 @@ impl Flush {
         if operations.len() == 0 {
             return;
         }
-        let last =
-            self.operations.last_key_value().and_then(|(id, block)| Some((*id, block.encoded.as_ref()?.len())));
+        let last = self.operations.last_key_value().and_then(|(id, block)| Some((*id, block.encoded.as_ref()?.len())));
         // A block is named after its first record, so a record with many keys must not open a second one.
         if last.is_none_or(|(id, bytes)| id.log != record.log || (bytes >= DEDUP_BLOCK_BYTES && id != record)) {
             self.operations

@@ -195,6 +195,16 @@ impl RawRecord {
         RECORD_HEADER_BYTES + self.payload.len()
     }
 
+    /// Returns the number of keys that the record changes, which is 1 except for a transferred page.
+    pub fn keys(&self) -> usize {
+        if self.kind == INGEST
+            && let Ok(Record::Ingest { entries, .. }) = self.decode()
+        {
+            return entries.len();
+        }
+        1
+    }
+
     /// Decodes the payload.
     ///
     /// # Errors

@@ -133,8 +133,9 @@ pub enum Effect {
     Restored { partition: Partition },
     /// Verify a partition's Merkle tree against the stored data, and correct the tree. No input follows.
     CheckTree { partition: Partition },
-    /// Send an RPC to the peer's shard for this partition. Completed by [`Input::PeerResponse`], even after `deadline`,
-    /// when the shard no longer needs the response.
+    /// Send an RPC to the peer's shard for this partition. The peer has the time until `deadline` for it, counted from
+    /// its arrival. Completed by [`Input::PeerResponse`]. The shard has no timeout of its own, so the runtime must fail
+    /// the RPC with [`RpcError::Lost`] if the link stops moving bytes or the peer never responds.
     PeerRequest {
         to: NodeId,
         partition: Partition,
@@ -265,6 +266,11 @@ impl KeyDigest {
     /// Summarizes the versions of a key.
     pub fn of(key: Key, versions: &VersionSet) -> KeyDigest {
         KeyDigest { removal: LeafDelta::between(&key, Some(versions), None), key }
+    }
+
+    /// Returns the size of the key and its versions in bytes.
+    pub fn bytes(&self) -> usize {
+        usize::try_from(self.removal.bytes.unsigned_abs()).unwrap_or(usize::MAX)
     }
 
     /// Returns the [`key_digest`](super::merkle::key_digest) of the key and its versions.

@@ -25,8 +25,25 @@ pub const MAX_PENDING_REQUESTS: usize = 65_536;
 /// memory. This is enough for three writes of the maximum size.
 pub const MAX_PENDING_WRITE_BYTES: usize = 32 * 1024 * 1024;
 
-/// Timeout of an RPC to a peer. The failure detector takes about as long to detect an unresponsive node.
+/// The time that a peer has for an RPC, from its arrival. The time in transit is limited only by the link, which fails
+/// all its RPCs if it stops moving bytes.
 pub const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Delay after which a large write that is still in flight is announced to its receiver. It is well below
+/// [`RECOMPARE_DELAY`], so the receiver knows of the write before anti-entropy can mistake it for a lost one.
+pub const FIRST_ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(100);
+
+/// Interval between further announcements.
+pub const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a shard expects a large value after the last announcement. Until then it takes the value from no one else.
+pub const EXPECTATION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maximum number of large values that a shard expects. Further ones may arrive more than once.
+pub const MAX_EXPECTED_KEYS: usize = 4_096;
+
+/// Delay before a hint is offered again to a target that was already receiving the key.
+pub const OFFER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Default for the maximum percentage of successful requests that may be hedged.
 pub const DEFAULT_HEDGE_PERCENT: u8 = 5;
@@ -107,7 +124,8 @@ pub const MAX_PARTITIONS_PER_COMPARISON: usize = 512;
 pub const MAX_SCANS_IN_FLIGHT: usize = 64;
 
 /// Size in bytes from which the LSM tree stores a key's values apart from its versions, so that digests, listings and
-/// overwrites need not read them. A read of the values then takes a second lookup.
+/// overwrites need not read them. A read of the values then takes a second lookup. Nodes also take care to send each
+/// other such values only once (`state/offers.rs`).
 pub const MIN_LARGE_SET_BYTES: usize = 32 * 1024;
 
 /// Size in bytes at which a page ends. Sending it takes a few milliseconds on a slow network.

@@ -13,6 +13,7 @@ use sloop_wire::types::{Key, NodeId};
 use super::background_work::BackgroundWork;
 use super::causality::{OperationHash, Replacement, VersionSet};
 use super::codec::entries::EncodedEntries;
+use super::limits::MIN_LARGE_SET_BYTES;
 use super::merkle::{LEAVES_PER_TREE, LeafSet};
 
 /// A request to a peer.
@@ -21,6 +22,11 @@ use super::merkle::{LEAVES_PER_TREE, LeafSet};
 pub enum PeerRequest {
     /// Merge versions and fsync them. Answered by [`PeerResponse::Stored`] or [`PeerResponse::Report`].
     Merge(Merge),
+    /// Ask whether the receiver needs a large merge, whose values are left empty here. Answered by
+    /// [`PeerResponse::Wanted`], or by [`PeerResponse::Stored`] if the merge would change nothing.
+    Offer(Merge),
+    /// Announce that a large merge of this key is still on its way. Answered by [`PeerResponse::Wanted`].
+    Sending(Key),
     /// Read the durable versions of a key. `known` is the [`VersionSet::digest`] of the sender's versions; if it
     /// matches, the receiver need not send its own. Answered by [`PeerResponse::Versions`] or
     /// [`PeerResponse::DigestMatch`].
@@ -53,7 +59,7 @@ pub enum Traffic {
     Repair,
     /// Streaming of a partition that this node gains in a layout change.
     Transfer,
-    /// Merkle tree comparisons and garbage collection, which carry no values.
+    /// Merkle tree comparisons, offers and garbage collection, which carry no values.
     Check,
 }
 
@@ -90,6 +96,8 @@ pub struct Pull {
     pub through: Option<Key>,
     /// Digests of the sender's keys in this range. Keys with one of these digests are not returned.
     pub known: Arc<[u64]>,
+    /// The [`skip_hash`]es, in ascending order, of keys that are not returned if their versions are large.
+    pub skipped: Box<[u64]>,
     /// The purpose of the pull. Both nodes charge the page to their throttles.
     pub work: BackgroundWork,
 }
@@ -192,6 +200,8 @@ impl Merge {
 pub enum PeerResponse {
     /// The versions have been merged and fsynced.
     Stored,
+    /// Whether to send the offered versions. False if the receiver is already getting the key from another node.
+    Wanted(bool),
     /// A blind put has been merged and fsynced, but may not have replaced all values. Holds the merged versions if the
     /// receiver had versions unknown to the put, and `None` if the receiver may lack acknowledged writes.
     Report(Option<Arc<VersionSet>>),
@@ -232,6 +242,11 @@ impl TreeLevel {
     }
 }
 
+/// Returns the hash by which [`Pull::skipped`] names a key.
+pub fn skip_hash(key: &[u8]) -> u64 {
+    seahash::hash(key)
+}
+
 impl Pull {
     /// Returns whether the sender wants versions. If not, the response only says which `known` digests match.
     pub fn wants_versions(&self) -> bool {
@@ -245,10 +260,16 @@ impl PeerRequest {
         PeerRequest::Merge(Merge::new(key, versions, hint_for))
     }
 
-    /// Returns whether a healthy node responds to this request promptly. Scans, anti-entropy and garbage collection may
-    /// have to wait for the disk.
+    /// Returns whether a healthy node responds to this request promptly. Background work may have to wait for the disk,
+    /// and a large write for the network.
     pub(super) fn expects_prompt_response(&self) -> bool {
-        !matches!(self, PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_))
+        match self {
+            PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } => true,
+            PeerRequest::Merge(merge) => !merge.versions.is_large(),
+            PeerRequest::Forward(request) => !is_large_put(request),
+            PeerRequest::Offer(_) | PeerRequest::Sending(_) | PeerRequest::List(_) => false,
+            PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) => false,
+        }
     }
 
     /// Returns whether a client's read depends on the response, so that the receiver must have its data.
@@ -259,9 +280,9 @@ impl PeerRequest {
     /// Returns whether the request writes data.
     pub fn is_write(&self) -> bool {
         match self {
-            PeerRequest::Merge(_) => true,
+            PeerRequest::Merge(_) | PeerRequest::Offer(_) => true,
             PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::List(_) => false,
-            PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) => false,
+            PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) | PeerRequest::Sending(_) => false,
             PeerRequest::Forward(request) => request.is_write(),
         }
     }
@@ -278,7 +299,8 @@ impl PeerRequest {
     /// Returns the key of a single-key request.
     pub fn key(&self) -> Option<&Key> {
         match self {
-            PeerRequest::Merge(merge) => Some(&merge.key),
+            PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => Some(&merge.key),
+            PeerRequest::Sending(key) => Some(key),
             PeerRequest::Fetch { key, .. } | PeerRequest::FindOperation { key, .. } => Some(key),
             PeerRequest::Forward(request) => request.key(),
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_) => None,
@@ -289,6 +311,8 @@ impl PeerRequest {
     pub fn partition(&self, ring: Ring) -> Partition {
         match self {
             PeerRequest::Merge(Merge { key, .. })
+            | PeerRequest::Offer(Merge { key, .. })
+            | PeerRequest::Sending(key)
             | PeerRequest::Fetch { key, .. }
             | PeerRequest::FindOperation { key, .. } => ring.partition(key),
             PeerRequest::Forward(request) => request.partition(ring),
@@ -298,6 +322,11 @@ impl PeerRequest {
             PeerRequest::Gc(request) => request.partition,
         }
     }
+}
+
+/// Returns whether a client's request carries a value of at least [`MIN_LARGE_SET_BYTES`].
+pub(crate) fn is_large_put(request: &Request) -> bool {
+    matches!(request, Request::Put(put) if put.value.as_bytes().len() >= MIN_LARGE_SET_BYTES)
 }
 
 /// Why a peer rejected a request.
@@ -339,6 +368,6 @@ pub enum RpcError {
     NotConnected,
     /// The send buffer was full, or the peer did not understand the request. The request had no effect.
     NotAccepted,
-    /// The connection was lost or the RPC timed out. The peer may have applied the request.
+    /// The connection was lost, or has stopped moving bytes. The peer may have applied the request.
     Lost,
 }

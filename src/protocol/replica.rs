@@ -65,6 +65,7 @@ pub(super) fn on_list_scanned(state: &mut ShardState, requester: Requester, page
 
 /// Serves a replicated write, a hint or a repair.
 pub(super) fn on_merge(state: &mut ShardState, reply_to: ReplyTo, merge: Merge, cached: Cached) {
+    state.offers.on_merge(&merge);
     if state.wal_failed {
         return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WalFailed));
     }
@@ -89,7 +90,11 @@ pub(super) fn serve_when_loaded(state: &mut ShardState, reply_to: ReplyTo, reque
 /// Returns whether a request that is waiting for its key needs the values that `head` omits.
 pub(super) fn needs_values(state: &ShardState, requester: Requester, head: &VersionSet) -> bool {
     let Some(PendingResponse::Load(request)) = state.pending_responses.get(requester) else { return false };
-    !matches!(&**request, ReplicaRequest::Merge(merge) if merge.versions.replaces_values_of(head))
+    match &**request {
+        ReplicaRequest::Merge(merge) => !merge.versions.replaces_values_of(head),
+        ReplicaRequest::Offer(_) => false,
+        ReplicaRequest::FindOperation(..) | ReplicaRequest::Fetch(..) => true,
+    }
 }
 
 /// Serves a request whose key the store has loaded, and returns the key's versions afterwards.
@@ -119,6 +124,10 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
             }
             newest
         }
+        ReplicaRequest::Offer(offer) => {
+            serve_offer(state, reply_to, offer, newest.as_deref());
+            newest
+        }
         ReplicaRequest::FindOperation(key, operation) => {
             let response = newest.as_ref().and_then(|versions| replaced_response(state, &key, versions, [operation]));
             let response = response.unwrap_or_else(|| PeerResponse::Versions(newest.clone()));
@@ -127,6 +136,27 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
         }
         ReplicaRequest::Fetch(..) => unreachable!("a fetch reads the durable versions, not the newest"),
     }
+}
+
+/// Acknowledges an offered merge that would change nothing. Asks for any other, unless its key may be arriving already.
+fn serve_offer(state: &mut ShardState, reply_to: ReplyTo, offer: Merge, newest: Option<&VersionSet>) {
+    let Merge { key, versions, replaced, .. } = offer;
+    if state.wal_failed {
+        state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WalFailed));
+    } else if newest.is_some_and(|newest| newest.join(&versions).is_in_sync(newest)) {
+        state.record_peer_replacements(&key, &versions, &replaced);
+        state.respond_once_durable(reply_to, PeerResponse::Stored, state.keys.last_lsn());
+    } else if state.offers.is_expected(&key) || state.rpcs.is_pulling(state.ring.partition(&key)) {
+        state.respond(reply_to.requester, PeerResponse::Wanted(false));
+    } else {
+        expect(state, reply_to, key);
+    }
+}
+
+/// Records that a large merge of the key is on its way.
+pub(super) fn expect(state: &mut ShardState, reply_to: ReplyTo, key: Key) {
+    state.offers.expect(key, state.now.instant);
+    state.respond(reply_to.requester, PeerResponse::Wanted(true));
 }
 
 /// Builds the acknowledgement of a blind put (see [`Merge::wants_report`]).

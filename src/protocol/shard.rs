@@ -35,7 +35,7 @@ use super::hints::delivery;
 use super::io::{Cached, Effect, Effects, Input, LoadResult, ScanResult, SenderState, Unreadable};
 use super::limits::MAX_CONCURRENT_SESSIONS;
 use super::merkle::MerkleTrees;
-use super::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
+use super::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection};
 use super::repair::{OutOfSync, Repair, SessionInput, serve};
 use super::replica;
 use super::ring::View;
@@ -224,6 +224,8 @@ impl Shard {
             PeerRequest::Forward(request) => coordinator.on_forwarded(state, reply_to, *request, cached),
             PeerRequest::Fetch { key, known } => replica::on_fetch(state, reply_to, key, known, cached),
             PeerRequest::Merge(merge) => replica::on_merge(state, reply_to, merge, cached),
+            PeerRequest::Offer(offer) => replica::serve_when_loaded(state, reply_to, ReplicaRequest::Offer(offer), cached),
+            PeerRequest::Sending(key) => replica::expect(state, reply_to, key),
             PeerRequest::FindOperation { key, operation } => {
                 replica::serve_when_loaded(state, reply_to, ReplicaRequest::FindOperation(key, operation), cached);
             }
@@ -263,13 +265,13 @@ impl Shard {
         match purpose {
             RpcPurpose::Coordinator(requester, rpc) => coordinator.on_response(state, requester, rpc, to, response),
             RpcPurpose::Hint(hint) => delivery::on_response(state, &hint, &response),
-            RpcPurpose::ReadRepair => {}
+            RpcPurpose::ReadRepair | RpcPurpose::Announcement => {}
             RpcPurpose::Compare(id) => repair.anti_entropy.on_compared(state, id, response),
             RpcPurpose::TransferCheck(layout) => {
                 repair.transfers.on_checked(state.now.instant, layout, (partition, to), response)
             }
             RpcPurpose::Session(id, _) => repair.on_session_input(state, id, SessionInput::Response(response)),
-            RpcPurpose::Push(id) => repair.on_session_input(state, id, SessionInput::PushResponse(response)),
+            RpcPurpose::Push(id, key) => repair.on_session_input(state, id, SessionInput::PushResponse(key, response)),
             RpcPurpose::Gc(round) => gc.on_round_response(state, partition, round, to, response),
         }
     }
@@ -428,9 +430,7 @@ impl Shard {
     fn on_tick(&mut self, trees: &MerkleTrees) {
         self.state.keys.dedup.expire(self.state.now.instant);
         self.state.network_waits.retain(|id| self.coordinator.contains(&Requester::Client(id)));
-        while let Some(request) = self.state.pop_timed_out_rpc() {
-            self.on_response(request, Err(RpcError::Lost));
-        }
+        self.state.announce_large_merges();
         let Shard { state, coordinator, repair, gc, progress } = self;
         coordinator.on_timers(state);
         delivery::deliver(state);
@@ -501,7 +501,7 @@ impl Shard {
             && state.view.layout.replicas(partition).any(is_available)
     }
 
-    /// Returns whether a write is still waiting for replicas more than `age` and a round trip after its reply.
+    /// Returns whether a small write is still waiting for replicas more than `age` and a round trip after its reply.
     pub fn has_stragglers_older_than(&self, age: Duration) -> bool {
         self.coordinator.has_stragglers_older_than(self.state.now.instant, age)
     }

@@ -114,6 +114,8 @@ points! {
     }
     PeerRequest {
         RequestMerge "merge",
+        RequestOffer "offer",
+        RequestSending "sending",
         RequestFetch "fetch",
         RequestFindOperation "find operation",
         RequestForward "forward",
@@ -135,6 +137,7 @@ points! {
         RejectedDiskFull "rejected: disk full",
         RejectedWalFailed "rejected: writes stopped",
         RejectedTooLate "rejected: too late",
+        OfferDeclined "offer declined",
         NotSent "not sent",
         NotTaken "not taken",
         RequestLost "lost",
@@ -222,6 +225,8 @@ impl Coverage {
     pub(super) fn record_peer_request(&mut self, request: &PeerRequest) {
         self.hit(match request {
             PeerRequest::Merge(_) => CoveragePoint::RequestMerge,
+            PeerRequest::Offer(_) => CoveragePoint::RequestOffer,
+            PeerRequest::Sending(_) => CoveragePoint::RequestSending,
             PeerRequest::Fetch { .. } => CoveragePoint::RequestFetch,
             PeerRequest::FindOperation { .. } => CoveragePoint::RequestFindOperation,
             PeerRequest::Forward(_) => CoveragePoint::RequestForward,
@@ -255,6 +260,7 @@ impl Coverage {
                     return;
                 }
             },
+            Ok(PeerResponse::Wanted(false)) => CoveragePoint::OfferDeclined,
             Err(RpcError::NotConnected) => CoveragePoint::NotSent,
             Err(RpcError::NotAccepted) => CoveragePoint::NotTaken,
             Err(RpcError::Lost) => CoveragePoint::RequestLost,

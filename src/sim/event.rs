@@ -134,6 +134,8 @@ pub(super) enum WorldEvent {
     EndFault(FaultEnd),
     /// Two nodes reconnect if they can.
     Reconnect(NodeIndex, NodeIndex),
+    /// The links to a node fail if its workers are still paused.
+    CheckLinks(NodeIndex),
     /// The operator checks on its admin commands.
     Operate,
 }

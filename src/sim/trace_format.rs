@@ -74,6 +74,8 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
             let hint = merge.hint_for.map_or(String::new(), |node| format!(" with a hint for {node}"));
             format!("merge {} {}{hint}", merge.key, versions(&merge.versions))
         }
+        PeerRequest::Offer(offer) => format!("offer {} {}", offer.key, versions(&offer.versions)),
+        PeerRequest::Sending(key) => format!("still sending {key}"),
         PeerRequest::Fetch { key, .. } => format!("fetch {key}"),
         PeerRequest::FindOperation { key, operation } => format!("find operation {:x} on {key}", operation.0),
         PeerRequest::Forward(forwarded) => format!("forward {}", self::request(forwarded)),
@@ -103,6 +105,8 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
         PeerResponse::Replaced { versions: stored, .. } => {
             format!("has {}, and knows that the operation was replaced", versions(stored))
         }
+        PeerResponse::Wanted(true) => "wanted".to_owned(),
+        PeerResponse::Wanted(false) => "already receiving it".to_owned(),
         PeerResponse::DigestMatch => "digest matches".to_owned(),
         PeerResponse::Versions(None) => "nothing".to_owned(),
         PeerResponse::Versions(Some(stored)) => format!("has {}", versions(stored)),

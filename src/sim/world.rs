@@ -72,6 +72,7 @@ impl World {
                 self.faults().end_fault(end);
             }
             Event::World(WorldEvent::Reconnect(from, to)) => self.cluster.env.connect(from, to),
+            Event::World(WorldEvent::CheckLinks(index)) => self.cluster.check_links(index),
             Event::World(WorldEvent::Operate) => self.operator.poll(&mut self.cluster),
         }
     }

@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 use super::context::{VisibleOperation, encode_token, fit_in_token};
 use super::{CausalHistory, Context, ContextKey, Operation, OperationHash, Version};
 use crate::digest::Digest;
+use crate::limits::MIN_LARGE_SET_BYTES;
 
 /// The versions of a key that no write has replaced, and the history of all dots seen so far. The delta of a write has
 /// the same type.
@@ -145,6 +146,11 @@ impl VersionSet {
         self.versions.iter().map(Version::bytes).sum::<usize>()
             + self.omitted_bytes
             + 16 * (self.history.ranges().len() + self.history.replaced().len())
+    }
+
+    /// Returns whether the set has at least [`MIN_LARGE_SET_BYTES`].
+    pub fn is_large(&self) -> bool {
+        self.bytes() >= MIN_LARGE_SET_BYTES
     }
 
     /// Hashes the dots and the history. Values need not be hashed, because a dot always identifies the same version.

@@ -10,10 +10,12 @@
 //! 0x25  compare   partitions, digest u64
 //! 0x26  leaves    as compare
 //! 0x27  pull      partition u16, leaves u64, flags u8 (1 after, 2 through), work u8 (0 repair, 1 transfer,
-//!                 2 restore, 3 cleanup), [key], [key], count u32, digests (u64 each)
+//!                 2 restore, 3 cleanup), [key], [key], count u32, digests (u64 each), count u32, skipped (u64 each)
 //! 0x28  gc        partition u16, round u32, step u8 (0 agree, 1 drain, 2 fence, 3 hide, 4 purge), and then
 //!                 for agree: count u32, entries (key, digest u64); for hide and purge: bitmap
 //! 0x29  list      partition u16, prefix, after, limit u16 (as in client request 0x05)
+//! 0x2e  offer     as merge
+//! 0x2f  sending   key
 //!
 //! kind  response  body
 //! 0xa0  stored
@@ -27,6 +29,7 @@
 //! 0xa8  report    as versions
 //! 0xa9  replaced  replacements, versions
 //! 0xaa  pulled    pause_ms u16, flags u8 (1 next), [key], bitmap (matched), entries
+//! 0xab  wanted    flags u8 (1 wanted)
 //! 0xff  error     the request was not understood, and had no effect
 //!
 //! kind  both      body
@@ -72,6 +75,8 @@ const PULL: u8 = 0x27;
 const GC_REQUEST: u8 = 0x28;
 const LIST: u8 = 0x29;
 const PROBE: u8 = 0x2a;
+const OFFER: u8 = 0x2e;
+const SENDING: u8 = 0x2f;
 
 const STORED: u8 = 0xa0;
 const DIGEST_MATCH: u8 = 0xa1;
@@ -84,6 +89,7 @@ const GC_RESPONSE: u8 = 0xa7;
 const REPORT: u8 = 0xa8;
 const REPLACED: u8 = 0xa9;
 const PULLED: u8 = 0xaa;
+const WANTED: u8 = 0xab;
 
 const IS_HINT: u8 = 1;
 const HAS_REPLACED: u8 = 2;
@@ -141,15 +147,16 @@ pub struct PeerRequestTooLarge {
 /// Estimates the size of a request in bytes, without encoding it.
 pub fn peer_request_bytes(request: &PeerRequest) -> usize {
     let payload_bytes = match request {
-        PeerRequest::Merge(merge) => merge.versions.bytes() + size_of_val(&*merge.replaced),
+        PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => merge.versions.bytes() + size_of_val(&*merge.replaced),
         PeerRequest::Forward(request) => request_bytes(request),
-        PeerRequest::Pull(pull) => 8 * pull.known.len(),
+        PeerRequest::Pull(pull) => 8 * (pull.known.len() + pull.skipped.len()),
         PeerRequest::List(list) => list.prefix.len(),
         PeerRequest::Gc(gc) => match &gc.step {
             GcStep::Agree(keys) => keys.iter().map(|(key, _)| key.as_bytes().len() + 10).sum(),
             GcStep::Drain | GcStep::Fence | GcStep::Hide(_) | GcStep::Purge(_) => 0,
         },
         PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::Compare(_) => 0,
+        PeerRequest::Sending(_) => 0,
     };
     OVERHEAD_BYTES + payload_bytes
 }
@@ -185,6 +192,8 @@ pub fn encode_peer_request(
 fn request_kind(request: &PeerRequest) -> u8 {
     match request {
         PeerRequest::Merge(_) => MERGE,
+        PeerRequest::Offer(_) => OFFER,
+        PeerRequest::Sending(_) => SENDING,
         PeerRequest::Fetch { .. } => FETCH,
         PeerRequest::FindOperation { .. } => FIND_OPERATION,
         PeerRequest::Forward(_) => FORWARD,
@@ -200,7 +209,8 @@ fn request_kind(request: &PeerRequest) -> u8 {
 
 fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
     match request {
-        PeerRequest::Merge(merge) => put_merge(out, merge),
+        PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => put_merge(out, merge),
+        PeerRequest::Sending(key) => put_key(out, key),
         PeerRequest::Fetch { key, known } => {
             put_key(out, key);
             put_option(out, *known, |out, digest| out.put_u64_le(digest));
@@ -227,7 +237,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 /// read the next frame.
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
-    if !(MERGE..=LIST).contains(&frame.kind) {
+    if !matches!(frame.kind, MERGE..=LIST | OFFER | SENDING) {
         return Err(unknown_tag("request kind", frame.kind));
     }
     let sender = SenderState {
@@ -238,6 +248,8 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let timeout_ms = body.u32("timeout")?;
     let request = match frame.kind {
         MERGE => PeerRequest::Merge(get_merge(body)?),
+        OFFER => PeerRequest::Offer(get_merge(body)?),
+        SENDING => PeerRequest::Sending(body.key()?),
         FETCH => PeerRequest::Fetch { key: body.key()?, known: body.option("flags", |body| body.u64("digest"))? },
         FIND_OPERATION => {
             PeerRequest::FindOperation { key: body.key()?, operation: OperationHash(body.u64("operation")?) }
@@ -335,6 +347,7 @@ pub fn encode_peer_error(out: &mut BytesMut, id: CorrelationId, error: &ServerEr
 fn put_response(out: &mut BytesMut, response: &PeerResponse) {
     match response {
         PeerResponse::Stored => out.put_u8(STORED),
+        PeerResponse::Wanted(is_wanted) => out.put_slice(&[WANTED, u8::from(*is_wanted)]),
         PeerResponse::DigestMatch => out.put_u8(DIGEST_MATCH),
         PeerResponse::Versions(versions) => {
             out.put_u8(VERSIONS);
@@ -385,6 +398,7 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
     let body = &mut frame.body;
     let response = match kind {
         STORED => Ok(PeerResponse::Stored),
+        WANTED => Ok(PeerResponse::Wanted(body.flag("flags")?)),
         DIGEST_MATCH => Ok(PeerResponse::DigestMatch),
         VERSIONS => Ok(PeerResponse::Versions(get_optional_versions(body)?)),
         REPORT => Ok(PeerResponse::Report(get_optional_versions(body)?)),
@@ -470,6 +484,7 @@ fn put_pull(out: &mut BytesMut, pull: &Pull) {
         put_key(out, key);
     }
     put_digests(out, &pull.known);
+    put_digests(out, &pull.skipped);
 }
 
 fn get_pull(from: &mut Reader) -> Result<Pull> {
@@ -479,7 +494,7 @@ fn get_pull(from: &mut Reader) -> Result<Pull> {
     let work = from.variant("pull purpose", &PULL_PURPOSES)?;
     let after = if flags & AFTER == 0 { None } else { Some(from.key()?) };
     let through = if flags & THROUGH == 0 { None } else { Some(from.key()?) };
-    Ok(Pull { partition, leaves, after, through, known: get_digests(from)?.into(), work })
+    Ok(Pull { partition, leaves, after, through, known: get_digests(from)?.into(), skipped: get_digests(from)?.into(), work })
 }
 
 fn put_pulled_page(out: &mut BytesMut, page: &PulledPage) {

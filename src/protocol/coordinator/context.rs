@@ -7,6 +7,7 @@ use sloop_wire::message::{Outcome, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{Instant, NodeId};
 
+use super::late_writes::LateWrites;
 use crate::peer::PeerRequest;
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, RequestRpc, Requester, RpcPurpose};
@@ -32,6 +33,7 @@ pub(super) struct Shared {
     pub(super) timers: Timers<Requester>,
     /// Requests that are suspended until this node knows the given layout or a newer one.
     pub(super) awaiting_layout: BTreeMap<Requester, LayoutId>,
+    pub(super) late_writes: LateWrites,
     /// Counts the reads that could have involved other replicas, in order to sample some of them for read repair.
     pub(super) replicated_reads: u64,
     /// Total size in bytes of the writes whose version has not been created yet.

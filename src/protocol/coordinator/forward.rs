@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 
 use super::context::{Progress, RequestContext};
 use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
-use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
+use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, is_large_put};
 use crate::ring::View;
 use crate::state::continuations::RequestRpc;
 use crate::state::{MaybeWritten, ShardState};
@@ -102,9 +102,9 @@ impl Forward {
         let mut request = Box::new(self.next_request());
         self.network_time = cx.state.forward_network_time(to, self.partition, &request);
         self.due_at = cx.now() + self.network_time;
-        // After this delay a write is retried on the next candidate, so the receiver must not start it any later. 0
-        // means no limit.
-        let will_retry = request.is_write() && !self.candidates.is_empty();
+        // After this delay a small write is retried on the next candidate, so the receiver must not start it any later.
+        // 0 means no limit.
+        let will_retry = request.is_write() && !is_large_put(&request) && !self.candidates.is_empty();
         let retry_delay = FORWARD_RETRY_DELAY + self.network_time;
         let max_delay_ms = if will_retry { u16::try_from(retry_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
@@ -182,6 +182,7 @@ impl Forward {
             || self.tried_nodes.last().is_none_or(|node| cx.state.is_unresponsive(self.partition, *node));
         let may_hedge = match self.candidates.front() {
             None => false,
+            Some(_) if self.may_be_moving(cx.state) => false,
             Some(&next) if elapsed < FALLBACK_DELAY && !cx.state.view.layout.is_replica(next, self.partition) => false,
             Some(&next) => is_unresponsive || cx.state.may_hedge(self.partition, next),
         };
@@ -238,6 +239,12 @@ impl Forward {
 
     fn hedge_delay(&self) -> Duration {
         if matches!(self.request, Request::ListKeys(_)) { LIST_HEDGE_DELAY } else { DEFAULT_HEDGE_DELAY }
+    }
+
+    /// Returns whether the request has a large value that may still be on its way to the coordinator or from there to the
+    /// replicas. If a link stalls, its RPC fails, and the request then goes to the next candidate.
+    fn may_be_moving(&self, state: &ShardState) -> bool {
+        is_large_put(&self.request) && self.tried_nodes.last().is_some_and(|node| state.can_reach(self.partition, *node))
     }
 
     fn has_write_in_flight(&self) -> bool {

@@ -24,6 +24,7 @@ mod list;
 mod write;
 mod local_write;
 mod replicate;
+mod late_writes;
 mod joint_quorum;
 mod zones;
 mod overwrite;
@@ -416,6 +417,9 @@ impl Coordinator {
             }
             return;
         }
+        if let RequestRpc::Replicate { round, replica } = rpc {
+            self.shared.late_writes.on_response(state, (requester, round, replica), from, &response);
+        }
         self.dispatch(state, requester, |request, cx| request.on_response(cx, rpc, from, response));
     }
 
@@ -583,10 +587,10 @@ impl Coordinator {
         requests
     }
 
-    /// Returns whether a write is still waiting for replicas more than `age` and a round trip after its reply.
+    /// Returns whether a small write is still waiting for replicas more than `age` and a round trip after its reply.
     pub(super) fn has_stragglers_older_than(&self, now: Instant, age: Duration) -> bool {
         let stragglers = self.requests.matching(|request| match request {
-            ActiveRequest::Replicate(write) => {
+            ActiveRequest::Replicate(write) if !write.write.versions.is_large() => {
                 write.replied_at.is_some_and(|replied_at| now.since(replied_at + write.network_time) > age)
             }
             _ => false,
@@ -597,7 +601,8 @@ impl Coordinator {
     /// Returns the sum of all table sizes and byte counts, which is 0 for an idle coordinator.
     pub(super) fn in_flight(&self) -> usize {
         let shared = &self.shared;
-        self.requests.len() + self.read_repairs.len() + shared.awaiting_layout.len() + shared.pending_write_bytes
+        let requests = self.requests.len() + self.read_repairs.len() + shared.late_writes.len();
+        requests + shared.awaiting_layout.len() + shared.pending_write_bytes
     }
 
     fn context<'a>(&'a mut self, state: &'a mut ShardState, reply_to: ReplyTo) -> RequestContext<'a> {

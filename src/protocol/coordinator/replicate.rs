@@ -209,8 +209,7 @@ impl Replication {
         if let Some(replied_at) = self.replied_at {
             let time_left = (replied_at + self.network_time + STRAGGLER_TIMEOUT).since(cx.now());
             if time_left.is_zero() {
-                self.store_hints(cx.state, self.quorum.unacknowledged_replicas());
-                return Progress::Done;
+                return self.give_up_on_stragglers(cx);
             }
             cx.set_timer(time_left);
             return Progress::Pending;
@@ -225,6 +224,12 @@ impl Replication {
     /// Returns the replicas that need a fallback because they are unresponsive. A fallback from the replica's zone
     /// tends to fail along with it, so that one is replaced too.
     fn stalled_replicas(&self, state: &ShardState) -> Nodes {
+        if self.write.delta.is_large() {
+            // A large write may take any time, and a second copy would slow it down. If its link stalls, the RPC fails.
+            let mut replicas = self.quorum.unhedged_in_flight();
+            replicas.retain(|replica| !state.can_reach(self.write.spec.partition, *replica));
+            return replicas;
+        }
         let Some(zones) = &self.zones else {
             let mut replicas = self.quorum.unhedged_in_flight();
             replicas.retain(|replica| state.is_unresponsive(self.write.spec.partition, *replica));
@@ -233,6 +238,23 @@ impl Replication {
         let mut replicas = self.quorum.replicas_in_flight();
         replicas.retain(|replica| zones.is_stalled(state, *replica));
         replicas
+    }
+
+    /// Stores hints for the replicas that have not responded, unless they may still be receiving a large write.
+    fn give_up_on_stragglers(&mut self, cx: &mut RequestContext) -> Progress {
+        if self.write.versions.is_large() && self.quorum.is_in_flight() {
+            cx.set_timer(STRAGGLER_TIMEOUT);
+            return Progress::Pending;
+        }
+        let key = &self.write.spec.key;
+        for replica in self.quorum.unacknowledged_replicas() {
+            if self.quorum.write_for(replica).in_flight > 0 {
+                cx.shared.late_writes.store_hint(cx.state, (cx.reply_to.requester, self.round, replica), key);
+            } else {
+                cx.state.store_hint(replica, key.clone(), false);
+            }
+        }
+        Progress::Done
     }
 
     /// Recounts the acknowledgements for the new layouts, and sends the write to any new replicas.

@@ -100,7 +100,7 @@ impl Fences {
 
     /// Returns the partition's fenced round if the request is a write from an earlier round, and must be rejected.
     pub(crate) fn rejecting_fence(&self, ring: Ring, sender: SenderState, request: &PeerRequest) -> Option<u32> {
-        let PeerRequest::Merge(_) = request else { return None };
+        let (PeerRequest::Merge(_) | PeerRequest::Offer(_)) = request else { return None };
         if self.rounds.is_empty() {
             return None;
         }

@@ -59,6 +59,8 @@ pub(crate) fn on_response(state: &mut ShardState, hint: &HintDelivery, response:
     if *response == Ok(PeerResponse::Stored) {
         on_delivered(state, hint);
         deliver_to(state, hint.target);
+    } else if *response == Ok(PeerResponse::Wanted(false)) {
+        state.hints.on_declined(hint, state.now.instant);
     } else {
         state.hints.on_failed(hint, state.now.instant);
     }

@@ -15,7 +15,7 @@ use crate::causality::Replacement;
 use crate::dedup::{KeyHash, ReplacedOperation};
 use crate::ids::Lsn;
 use crate::io::Hint;
-use crate::limits::{HINT_RETRY_DELAY, MAX_HINT_OPERATIONS, MAX_HINTS_IN_FLIGHT, MIN_HINTS_IN_FLIGHT};
+use crate::limits::{HINT_RETRY_DELAY, MAX_HINT_OPERATIONS, MAX_HINTS_IN_FLIGHT, MIN_HINTS_IN_FLIGHT, OFFER_RETRY_DELAY};
 
 /// Memory per hint in bytes, excluding its key.
 const HINT_BYTES: usize = 96;
@@ -61,7 +61,9 @@ struct StoredHint {
     counted: bool,
     /// The hint's WAL record, which must be durable before the hint is sent.
     lsn: Lsn,
+    /// Whether the hint is being delivered, or is [held](HintTable::hold).
     in_flight: bool,
+    not_before: Instant,
     since: Instant,
 }
 
@@ -118,7 +120,7 @@ impl HintTable {
                 hint.lsn = lsn;
             }
             None => {
-                target_hints.keys.insert(key, StoredHint { counted, lsn, in_flight: false, since: self.now });
+                target_hints.keys.insert(key, StoredHint { counted, lsn, in_flight: false, not_before: Instant(0), since: self.now });
                 *self.counts_by_timestamp.entry(self.now).or_default() += 1;
                 self.bytes += bytes;
                 self.count += 1;
@@ -129,6 +131,11 @@ impl HintTable {
     /// Returns whether the key has a hint for this target that counted towards W.
     pub(crate) fn is_counted(&self, target: NodeId, key: &Key) -> bool {
         self.targets.get(&target).and_then(|target_hints| target_hints.keys.get(key)).is_some_and(|hint| hint.counted)
+    }
+
+    /// Returns whether the key has a hint for this target.
+    pub(crate) fn contains(&self, target: NodeId, key: &Key) -> bool {
+        self.targets.get(&target).is_some_and(|target_hints| target_hints.keys.contains_key(key))
     }
 
     /// Returns whether the key has a hint for any target.
@@ -172,7 +179,7 @@ impl HintTable {
             if due.len() == free_slots {
                 break;
             }
-            if !hint.in_flight && hint.lsn <= durable {
+            if !hint.in_flight && now >= hint.not_before && hint.lsn <= durable {
                 hint.in_flight = true;
                 due.push(HintDelivery { target, key: key.clone(), lsn: hint.lsn });
             }
@@ -199,6 +206,34 @@ impl HintTable {
         let target_hints = self.finish(delivery);
         target_hints.window = (target_hints.window / 2).max(MIN_HINTS_IN_FLIGHT);
         target_hints.pause_until = now + HINT_RETRY_DELAY;
+    }
+
+    /// Records that the target is getting the key from another node. The hint is offered again later.
+    pub(crate) fn on_declined(&mut self, delivery: &HintDelivery, now: Instant) {
+        self.finish(delivery);
+        self.hint_mut(delivery).not_before = now + OFFER_RETRY_DELAY;
+    }
+
+    /// Keeps a new hint from being delivered, because the write itself is still in flight.
+    pub(crate) fn hold(&mut self, held: &HintDelivery) {
+        self.hint_mut(held).in_flight = true;
+    }
+
+    /// Ends the hold on a hint. Returns true if the hint is deleted, because its target `has_stored` the write and has
+    /// missed no other one.
+    pub(crate) fn release(&mut self, held: &HintDelivery, has_stored: bool) -> bool {
+        let hint = self.hint_mut(held);
+        hint.in_flight = false;
+        let is_obsolete = has_stored && hint.lsn == held.lsn;
+        if is_obsolete {
+            self.remove(held.target, &held.key);
+        }
+        is_obsolete
+    }
+
+    fn hint_mut(&mut self, HintDelivery { target, key, .. }: &HintDelivery) -> &mut StoredHint {
+        let hint = self.targets.get_mut(target).and_then(|target_hints| target_hints.keys.get_mut(key));
+        hint.expect("a hint stays while it is in flight")
     }
 
     /// Marks a hint as no longer in flight, and returns the hints of its target.

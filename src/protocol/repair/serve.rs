@@ -5,9 +5,9 @@ use bytes::Bytes;
 use super::anti_entropy::local_digests;
 use crate::codec::entries::EncodedEntry;
 use crate::io::{KeyDigest, Scan, ScanMode, ScanPage, ScanResult};
-use crate::limits::{DIGESTS_SERVED_PER_PAGE, PAGE_BYTES};
+use crate::limits::{DIGESTS_SERVED_PER_PAGE, MIN_LARGE_SET_BYTES, PAGE_BYTES};
 use crate::merkle::{MerkleTrees, combine_digests, key_digest};
-use crate::peer::{Compare, PeerResponse, Pull, PulledPage, Rejection, TreeLevel};
+use crate::peer::{Compare, PeerResponse, Pull, PulledPage, Rejection, TreeLevel, skip_hash};
 use crate::scan::storage_position;
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester, ScanPurpose};
@@ -82,6 +82,12 @@ fn build_page(state: &mut ShardState, pull: &Pull, scanned: ScanPage) -> PulledP
             })
         };
         entries = entries.iter().filter(is_wanted).collect();
+    }
+    if !pull.skipped.is_empty() {
+        let is_skipped = |entry: &EncodedEntry| {
+            entry.versions.len() >= MIN_LARGE_SET_BYTES && pull.skipped.binary_search(&skip_hash(entry.key)).is_ok()
+        };
+        entries = entries.iter().filter(|entry| !is_skipped(entry)).collect();
     }
     let next = next.filter(|next| through.is_none_or(|through| storage_position(state.ring, next) < through));
     let now = state.now.instant;

@@ -28,9 +28,9 @@ use crate::causality::VersionSet;
 use crate::event::{FailureReason, SessionKind};
 use crate::ids::Lsn;
 use crate::io::{Cached, KeyDigest, LoadMode, Scan, ScanMode, ScanPage, ScanResult, Unreadable};
-use crate::limits::{DIGESTS_PER_PAGE, MAX_SESSION_KEYS_IN_FLIGHT};
+use crate::limits::{DIGESTS_PER_PAGE, MAX_SESSION_KEYS_IN_FLIGHT, MIN_LARGE_SET_BYTES};
 use crate::merkle::{LeafIndex, LeafSet, MerkleTrees, key_digest};
-use crate::peer::{PeerRequest, PeerResponse, PeerResult, Pull, PulledPage, Traffic, TreeLevel};
+use crate::peer::{PeerRequest, PeerResponse, PeerResult, Pull, PulledPage, Traffic, TreeLevel, skip_hash};
 use crate::scan::storage_position;
 use crate::state::ShardState;
 use crate::state::continuations::{KeyTask, LoadPurpose, RpcPurpose, ScanPurpose, SessionId};
@@ -94,7 +94,7 @@ pub(crate) enum SessionInput<'a> {
     /// The peer's response to a comparison or a pull.
     Response(PeerResult),
     /// The peer's response to a pushed key.
-    PushResponse(PeerResult),
+    PushResponse(Key, PeerResult),
     /// The local key digests of the next window.
     Scanned(ScanResult),
     /// The local versions of a key that the peer lacks.
@@ -148,11 +148,12 @@ impl Session {
     ) -> Result<(), FailureReason> {
         match input {
             SessionInput::Response(response) => self.on_response(state, pacing, response)?,
-            SessionInput::PushResponse(Ok(PeerResponse::Stored)) => {
+            SessionInput::PushResponse(_, Ok(PeerResponse::Stored)) => {
                 state.stats.repair_keys_pushed += 1;
                 self.exchange.in_flight -= 1;
             }
-            SessionInput::PushResponse(response) => return Err(FailureReason::unexpected(self.peer(), &response)),
+            SessionInput::PushResponse(key, Ok(PeerResponse::Wanted(false))) => self.skip(key),
+            SessionInput::PushResponse(_, response) => return Err(FailureReason::unexpected(self.peer(), &response)),
             SessionInput::Scanned(page) => self.on_scanned(state, page?)?,
             SessionInput::Loaded(key, versions) => self.push(state, key, versions?),
             SessionInput::Merged { key, pulled, merged, lsn } => self.on_merged(key, pulled, merged, lsn),
@@ -342,15 +343,34 @@ impl Session {
             }
             SessionKind::Transfer | SessionKind::Repair => self.window.leaves,
         };
+        let skipped = self.keys_to_skip(state);
         let pull = Pull {
             partition: self.partition,
             leaves,
             after: self.exchange.cursor.clone(),
             through: self.window.through.clone(),
             known: self.window.keys_after(state.ring, self.exchange.cursor.as_ref()).map(KeyDigest::digest).collect(),
+            skipped,
             work,
         };
         self.send(state, PeerRequest::Pull(Box::new(pull)));
+    }
+
+    /// Returns the keys whose large versions a repair does not pull: those that are already on their way, and those that
+    /// are large here too. Either side may have the newer versions of the latter, so each only offers its own.
+    fn keys_to_skip(&mut self, state: &ShardState) -> Box<[u64]> {
+        // A replica that is being filled must have everything when the session ends.
+        if self.kind != SessionKind::Repair || self.is_filling(state) {
+            return Box::default();
+        }
+        let expected = state.offers.expected_keys().filter(|key| state.ring.partition(key) == self.partition);
+        let mut skipped: Vec<u64> = expected.map(|key| skip_hash(key.as_bytes())).collect();
+        self.has_copied |= !skipped.is_empty();
+        let local = self.window.keys_after(state.ring, self.exchange.cursor.as_ref());
+        let large = local.filter(|entry| entry.bytes() >= MIN_LARGE_SET_BYTES);
+        skipped.extend(large.map(|entry| skip_hash(entry.key.as_bytes())));
+        skipped.sort_unstable();
+        skipped.into()
     }
 
     fn on_page(
@@ -437,12 +457,17 @@ impl Session {
                 self.peer(),
                 self.partition,
                 PeerRequest::merge(&key, &versions, None),
-                RpcPurpose::Push(self.id),
+                RpcPurpose::Push(self.id, key),
             );
         } else {
-            self.exchange.in_flight -= 1;
-            self.window.skipped_keys.insert(key);
+            self.skip(key);
         }
+    }
+
+    /// Leaves a key that was about to be pushed for a later session.
+    fn skip(&mut self, key: Key) {
+        self.exchange.in_flight -= 1;
+        self.window.skipped_keys.insert(key);
     }
 
     /// Deletes the keys that all replicas have acknowledged. A key that has changed since the scan is left for the next

@@ -26,7 +26,8 @@ pub(super) struct Window {
     pub(super) leaves: LeafSet,
     /// The local keys in the window, in storage order.
     pub(super) keys: VecDeque<KeyDigest>,
-    /// Keys that a replica may still lack, because they changed during the exchange or are being garbage-collected.
+    /// Keys that a replica may still lack, because they changed during the exchange, are being garbage-collected, or
+    /// were declined.
     pub(super) skipped_keys: BTreeSet<Key>,
 }
 

@@ -65,6 +65,8 @@ pub(crate) enum RpcPurpose {
     Hint(HintDelivery),
     /// A read repair. The response is ignored.
     ReadRepair,
+    /// The announcement of a large merge. The response is ignored.
+    Announcement,
     /// An anti-entropy comparison.
     Compare(ComparisonId),
     /// A comparison before a transfer, which finds the gained partitions that are already in sync.
@@ -72,7 +74,7 @@ pub(crate) enum RpcPurpose {
     /// A repair session's request for a page of keys or a part of a Merkle tree.
     Session(SessionId, Traffic),
     /// A repair session's push of a key that the peer lacks.
-    Push(SessionId),
+    Push(SessionId, Key),
     /// A step of the given garbage collection round.
     Gc(u32),
 }

@@ -7,6 +7,7 @@
 pub(crate) mod actor;
 pub(crate) mod rpc;
 mod network_time;
+mod offers;
 pub(crate) mod key_queues;
 pub(crate) mod pending_responses;
 pub(crate) mod config;
@@ -29,6 +30,7 @@ use config::ShardConfig;
 use continuations::Requester;
 use key_queues::KeyQueues;
 use network_time::NetworkWaits;
+use offers::Offers;
 use pending_responses::PendingResponse;
 use request_table::RequestTable;
 use rpc::Rpcs;
@@ -87,6 +89,7 @@ pub(crate) struct ShardState {
     pub(crate) throttle: Throttle,
     pub(crate) rpcs: Rpcs,
     pub(crate) network_waits: NetworkWaits,
+    pub(crate) offers: Offers,
     pub(crate) store_reads: StoreReads,
     pub(crate) pending_responses: RequestTable<PendingResponse>,
     /// Number of requests in the coordinator's table.
@@ -135,6 +138,7 @@ impl ShardState {
             throttle: Throttle::new(now.instant, config.background_rate),
             rpcs: Rpcs::new(seed),
             network_waits: NetworkWaits::default(),
+            offers: Offers::default(),
             store_reads: StoreReads::new(seed),
             pending_responses: RequestTable::new(seed),
             coordinated_requests: 0,

@@ -29,6 +29,7 @@ pub(crate) enum PendingResponse {
 #[derive(Debug)]
 pub(crate) enum ReplicaRequest {
     Merge(Merge),
+    Offer(Merge),
     FindOperation(Key, OperationHash),
     /// Read the durable versions, and send them unless they have this digest.
     Fetch(Key, Option<u64>),
@@ -37,7 +38,7 @@ pub(crate) enum ReplicaRequest {
 impl ReplicaRequest {
     pub(crate) fn key(&self) -> &Key {
         match self {
-            ReplicaRequest::Merge(merge) => &merge.key,
+            ReplicaRequest::Merge(merge) | ReplicaRequest::Offer(merge) => &merge.key,
             ReplicaRequest::FindOperation(key, _) | ReplicaRequest::Fetch(key, _) => key,
         }
     }

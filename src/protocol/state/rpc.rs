@@ -1,6 +1,7 @@
-//! Outgoing RPCs to peers, and their timeouts.
-
-use std::collections::VecDeque;
+//! Outgoing RPCs to peers.
+//!
+//! An RPC has no timeout here, because only its link knows whether it is still moving. It ends with the peer's response,
+//! or when the link fails it for lack of progress.
 
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
@@ -8,6 +9,7 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::ShardState;
 use super::continuations::{RequestRpc, Requester, RpcPurpose};
+use super::offers::Offered;
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
 use crate::limits::PEER_REQUEST_TIMEOUT;
@@ -19,8 +21,6 @@ use crate::table::Table;
 pub(crate) struct Rpcs {
     pending: Table<PeerRequestId, PendingRpc>,
     last_id: u64,
-    /// Deadlines in ascending order.
-    timeouts: VecDeque<(Instant, PeerRequestId)>,
 }
 
 /// An RPC that has no response yet.
@@ -42,6 +42,7 @@ impl PendingRpc {
             && !matches!(
                 self.purpose,
                 RpcPurpose::Coordinator(_, RequestRpc::Forward { .. })
+                    | RpcPurpose::Announcement
                     | RpcPurpose::Gc(_)
                     | RpcPurpose::Compare(_)
                     | RpcPurpose::TransferCheck(_)
@@ -51,12 +52,18 @@ impl PendingRpc {
 
 impl Rpcs {
     pub(crate) fn new(seed: u64) -> Rpcs {
-        Rpcs { pending: Table::new(seed), last_id: 0, timeouts: VecDeque::new() }
+        Rpcs { pending: Table::new(seed), last_id: 0 }
     }
 
     /// Returns the RPCs that send or fetch versions of the partition.
     pub(crate) fn carrying_versions_of(&self, partition: Partition) -> Vec<PeerRequestId> {
         self.pending.keys_where(|request| request.carries_versions_of(partition))
+    }
+
+    /// Returns whether a repair session is waiting for a peer's response about the partition.
+    pub(crate) fn is_pulling(&self, partition: Partition) -> bool {
+        let is_pull = |rpc: &PendingRpc| rpc.partition == partition && matches!(rpc.purpose, RpcPurpose::Session(..));
+        !self.pending.keys_where(is_pull).is_empty()
     }
 
     /// Drops the forwarding RPCs of requests that have already been answered.
@@ -79,26 +86,18 @@ impl RpcPurpose {
             RpcPurpose::Coordinator(..) => Traffic::Request,
             RpcPurpose::Hint(_) => Traffic::Hint,
             RpcPurpose::Session(_, traffic) => *traffic,
-            RpcPurpose::Push(_) | RpcPurpose::ReadRepair => Traffic::Repair,
+            RpcPurpose::Push(..) | RpcPurpose::ReadRepair => Traffic::Repair,
             RpcPurpose::Compare(_) | RpcPurpose::TransferCheck(_) | RpcPurpose::Gc(_) => Traffic::Check,
+            RpcPurpose::Announcement => Traffic::Check,
         }
     }
 }
 
 impl ShardState {
-    /// Sends an RPC to a peer. It times out after [`PEER_REQUEST_TIMEOUT`], except for a forwarded request, which has
-    /// its client's timeout.
+    /// Sends an RPC to a peer. Background work only [offers](super::offers) a large merge at first.
     pub(crate) fn send(&mut self, to: NodeId, partition: Partition, request: PeerRequest, purpose: RpcPurpose) {
         self.rpcs.last_id += 1;
         let id = PeerRequestId(self.rpcs.last_id);
-        let deadline = match &request {
-            PeerRequest::Forward(request) => self.now.instant + request.timeout(),
-            _ => {
-                let deadline = self.now.instant + PEER_REQUEST_TIMEOUT;
-                self.rpcs.timeouts.push_back((deadline, id));
-                deadline
-            }
-        };
         // A node that is not a member has left the cluster, so any core will do for tracking its health.
         let peer = self.peer_core((partition, to)).unwrap_or((to, self.core));
         let network_time = match &request {
@@ -106,17 +105,48 @@ impl ShardState {
             _ => self.network_time(to),
         };
         let due_at = self.now.instant + network_time;
-        if request.expects_prompt_response() {
+        let traffic = purpose.traffic();
+        if traffic == Traffic::Request && request.expects_prompt_response() {
             self.peers.on_request(peer, due_at);
         }
-        let traffic = purpose.traffic();
         self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at: self.now.instant, due_at, purpose });
         let sender = SenderState {
             layout: self.view.newest_layout_id(),
             reads_use_layout: self.view.reads_use_newest(),
             gc_round: self.fences.drained_round(partition),
         };
+        let (request, traffic) = match request {
+            PeerRequest::Merge(merge) if traffic != Traffic::Request && merge.versions.is_large() => {
+                (self.offers.offer(id, Offered { merge, sender, traffic }), Traffic::Check)
+            }
+            request => (request, traffic),
+        };
+        self.transmit((partition, to), id, sender, request, traffic);
+    }
+
+    fn transmit(
+        &mut self,
+        (partition, to): (Partition, NodeId),
+        id: PeerRequestId,
+        sender: SenderState,
+        request: PeerRequest,
+        traffic: Traffic,
+    ) {
+        let now = self.now.instant;
+        let mut deadline = now + PEER_REQUEST_TIMEOUT;
+        match &request {
+            PeerRequest::Forward(request) => deadline = now + request.timeout(),
+            PeerRequest::Merge(merge) if merge.versions.is_large() => self.offers.on_sent(id, to, merge.key.clone(), now),
+            _ => {}
+        }
         self.effects.push(Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline });
+    }
+
+    /// Tells the receivers of large merges that these are still on their way.
+    pub(crate) fn announce_large_merges(&mut self) {
+        for (to, key) in self.offers.on_tick(self.now.instant) {
+            self.send(to, self.ring.partition(&key), PeerRequest::Sending(key), RpcPurpose::Announcement);
+        }
     }
 
     /// Records that the peer core that is serving an RPC is saturated.
@@ -126,9 +156,18 @@ impl ShardState {
         }
     }
 
-    /// Completes an RPC, and updates the peer's health and latency. Returns `None` if the RPC has already timed out.
+    /// Completes an RPC, and updates the peer's health and latency. Returns `None` if nothing waits for the RPC, or if
+    /// it was an offer and continues with the merge.
     pub(crate) fn complete_rpc(&mut self, id: PeerRequestId, response: &PeerResult) -> Option<PendingRpc> {
         let request = self.rpcs.pending.remove(&id)?;
+        if let Some(Offered { merge, sender, traffic }) = self.offers.on_response(id)
+            && matches!(response, Ok(PeerResponse::Wanted(true)))
+        {
+            // The RPC keeps its id, by which garbage collection may be waiting for it.
+            self.transmit((request.partition, request.to), id, sender, PeerRequest::Merge(merge), traffic);
+            self.rpcs.pending.insert(id, request);
+            return None;
+        }
         match response {
             Ok(response) => {
                 let is_read = matches!(response, PeerResponse::Versions(_) | PeerResponse::DigestMatch);
@@ -155,15 +194,5 @@ impl ShardState {
             _ => {}
         }
         Some(request)
-    }
-
-    /// Removes and returns the next RPC that has timed out.
-    pub(crate) fn pop_timed_out_rpc(&mut self) -> Option<PendingRpc> {
-        while let Some((_, id)) = self.rpcs.timeouts.pop_front_if(|(deadline, _)| *deadline <= self.now.instant) {
-            if let Some(request) = self.rpcs.pending.remove(&id) {
-                return Some(request);
-            }
-        }
-        None
     }
 }

@@ -63,7 +63,7 @@ impl Lane {
 pub fn value_bytes(response: &PeerResponse) -> usize {
     match response {
         PeerResponse::Stored | PeerResponse::DigestMatch | PeerResponse::Rejected(_) => 0,
-        PeerResponse::Digests(_) | PeerResponse::Gc(_) => 0,
+        PeerResponse::Digests(_) | PeerResponse::Gc(_) | PeerResponse::Wanted(_) => 0,
         PeerResponse::Page(page) => page.entries.iter().map(|(_, versions)| versions.bytes()).sum(),
         PeerResponse::Pulled(page) => page.entries.bytes(),
         PeerResponse::Versions(versions) | PeerResponse::Report(versions) => {

@@ -27,6 +27,7 @@ use sloop_wire::ring::ShardMap;
 
 use self::env::Endpoint;
 pub(super) use self::env::{Env, NetworkFaults};
+use self::network::LINK_TIMEOUT;
 use self::node::Pause;
 pub(super) use self::node::{PauseScope, SimNode};
 use crate::checker::Observation;
@@ -119,6 +120,15 @@ impl Cluster {
         self.start_fault(index, fault);
         self.nodes[index].paused = Some(Pause { scope, queued: Vec::new() });
         self.env.checker.model.nodes[index].is_paused = true;
+        self.env.schedule(LINK_TIMEOUT, Event::World(WorldEvent::CheckLinks(index)));
+    }
+
+    /// Fails the requests to a node with a paused worker, as links do when they see no progress.
+    pub(super) fn check_links(&mut self, index: NodeIndex) {
+        if self.nodes[index].paused.as_ref().is_some_and(|paused| paused.scope != PauseScope::Control) {
+            self.env.break_connections(index);
+            self.env.schedule(LINK_TIMEOUT, Event::World(WorldEvent::CheckLinks(index)));
+        }
     }
 
     pub(super) fn resume(&mut self, index: NodeIndex) {

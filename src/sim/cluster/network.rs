@@ -16,6 +16,9 @@ use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex, ReplyTo,
 /// Minimum and maximum time until a node detects a dead connection.
 const DETECTION_TIME: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(4));
 
+/// Time after which a link that has moved no byte fails its requests.
+pub(super) const LINK_TIMEOUT: Duration = Duration::from_millis(2_500);
+
 /// Round trips that it takes to open a connection.
 const HANDSHAKE_RTTS: u32 = 2;
 
@@ -47,6 +50,9 @@ impl Env {
             return None;
         }
         self.in_flight.entry(node).or_default().insert(ticket, reply_to);
+        if self.is_stalled(from.node, node) {
+            self.fail_request(from, node, request, LINK_TIMEOUT);
+        }
         let delay = self.delay(from.node, node) + self.transmit(from.node, node, frame.len());
         if self.rng.per_mille(self.network.duplicate_per_mille) && repeatable {
             self.coverage.hit(CoveragePoint::Duplicated);
@@ -67,6 +73,9 @@ impl Env {
         }
         if self.is_lost(from, reply_to.addr.node) {
             return self.detect_loss(reply_to.addr, from, reply_to.request);
+        }
+        if self.is_stalled(from, reply_to.addr.node) {
+            self.fail_request(reply_to.addr, from, reply_to.request, LINK_TIMEOUT);
         }
         let delay = self.delay(from, reply_to.addr.node) + self.transmit(from, reply_to.addr.node, frame.len());
         let event = CoreEvent::PeerResponse { request: reply_to.request, response: Ok(frame) };
@@ -121,6 +130,11 @@ impl Env {
     pub(crate) fn tcp_latency(&mut self, from: NodeIndex, to: NodeIndex) -> Option<Duration> {
         self.endpoints[to].pid?;
         if self.is_lost(from, to) { None } else { Some(self.delay(from, to)) }
+    }
+
+    /// Returns whether a link holds messages back for so long that their requests fail. The messages still arrive.
+    fn is_stalled(&self, from: NodeIndex, to: NodeIndex) -> bool {
+        self.network.slow.get(&(from, to)).is_some_and(|delay| *delay > LINK_TIMEOUT)
     }
 
     fn is_lost(&mut self, from: NodeIndex, to: NodeIndex) -> bool {

@@ -6,6 +6,7 @@ mod distance;
 mod expiry;
 mod conditional_writes;
 mod overwrites;
+mod regions;
 mod repair;
 mod requests;
 mod tombstones;

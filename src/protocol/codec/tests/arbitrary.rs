@@ -416,13 +416,14 @@ fn repair_request() -> BoxedStrategy<PeerRequest> {
     let bounds = (option::of(key()), option::of(key()));
     let work =
         select(&[BackgroundWork::Repair, BackgroundWork::Transfer, BackgroundWork::Restore, BackgroundWork::Cleanup]);
-    let pull = (partition(), any::<u64>(), bounds, digests(), work).prop_map(
-        |(partition, leaves, (after, through), known, work)| Pull {
+    let pull = (partition(), any::<u64>(), bounds, digests(), digests(), work).prop_map(
+        |(partition, leaves, (after, through), known, skipped, work)| Pull {
             partition,
             leaves: LeafSet(leaves),
             after,
             through,
             known: known.into(),
+            skipped: skipped.into(),
             work,
         },
     );
@@ -475,7 +476,9 @@ fn peer_request() -> BoxedStrategy<PeerRequest> {
     });
     prop_oneof![
         repair_request(),
-        merge.prop_map(PeerRequest::Merge),
+        (merge, any::<bool>())
+            .prop_map(|(merge, is_offer)| if is_offer { PeerRequest::Offer(merge) } else { PeerRequest::Merge(merge) }),
+        key().prop_map(PeerRequest::Sending),
         (key(), any::<Option<u64>>()).prop_map(|(key, known)| PeerRequest::Fetch { key, known }),
         (key(), operation_hash()).prop_map(|(key, operation)| PeerRequest::FindOperation { key, operation }),
         request().prop_map(|request| PeerRequest::Forward(Box::new(request))),
@@ -514,6 +517,7 @@ pub(super) fn peer_response() -> BoxedStrategy<PeerResponse> {
     prop_oneof![
         repair_response(),
         Just(PeerResponse::Stored),
+        any::<bool>().prop_map(PeerResponse::Wanted),
         Just(PeerResponse::DigestMatch),
         option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Versions),
         option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Report),

@@ -431,13 +431,15 @@ fn peer_requests() -> Vec<Sample> {
     let compare = |level| PeerRequest::Compare(Compare { partitions: partitions.into(), level, digest: 0x1234 });
     let pull = |after, through, known: &[u64], work| {
         let leaves: LeafSet = [0, 63].map(LeafIndex).into_iter().collect();
-        PeerRequest::Pull(Box::new(Pull { partition: Partition(5), leaves, after, through, known: known.into(), work }))
+        PeerRequest::Pull(Box::new(Pull { partition: Partition(5), leaves, after, through, known: known.into(), skipped: Box::new([7]), work }))
     };
     let gc = |step| PeerRequest::Gc(Box::new(GcRequest { partition: Partition(5), round: 9, step }));
     let all = [
         ("merge", merge(None, &[])),
         ("merge-hint", merge(Some(NodeId(0xd)), &[])),
         ("merge-replaced", merge(None, &[replacement()])),
+        ("offer", PeerRequest::Offer(Merge::new(&key("cart:17"), &Arc::new(two_versions().with_empty_values()), None))),
+        ("sending", PeerRequest::Sending(key("cart:17"))),
         ("fetch", fetch(None)),
         ("fetch-known", fetch(Some(0x1234))),
         ("find-operation", PeerRequest::FindOperation { key: key("cart:17"), operation: operation().hash() }),
@@ -464,6 +466,7 @@ fn peer_responses() -> Vec<Sample> {
         crate::peer::PulledPage { entries, matched: vec![true, false], next: Some(key("cart:17")), pause_ms: 250 };
     let all = [
         ("stored", Ok(PeerResponse::Stored)),
+        ("wanted", Ok(PeerResponse::Wanted(true))),
         ("digest-match", Ok(PeerResponse::DigestMatch)),
         ("versions", Ok(PeerResponse::Versions(Some(Arc::clone(&versions))))),
         ("versions-none", Ok(PeerResponse::Versions(None))),

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use super::*;
+use crate::peer::RpcError;
 use crate::ids::{PeerRequestId, TicketId};
 use crate::io::LoadMode;
 use crate::ring::{LayoutNode, ReplicationConfig};

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
 use sloop_wire::message::{Request, RequestOptions, ServerError};
 
 use super::retry::is_reused;
 use super::{Call, CheckResult, Instant, Model, Observation, fail_on_key};
+use crate::regions::LARGE_VALUE_BYTES;
 
 /// Time after the end of a fault by which every node has noticed the recovery.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
@@ -19,6 +21,9 @@ const QUIET_RTTS: u32 = 20;
 /// Round trips between regions by which the minimum timeout grows. A write may be forwarded twice, and each coordinator
 /// may read before it writes, write in two rounds, and wait for a fallback.
 const TIMEOUT_RTTS: u32 = 10;
+
+/// Time by which a sender notices that its link has stalled.
+const MAX_STALL: Duration = Duration::from_secs(4);
 
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied { call, outcome: Err(failure) } = observation else { return Ok(()) };
@@ -48,9 +53,8 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
         return Ok(());
     }
     let is_read = matches!(request, Request::Get(_) | Request::ListKeys(_));
-    let rtt = model.config.max_rtt();
     let quiet_period = quiet_period(model);
-    let is_checked = request.timeout() >= MIN_TIMEOUT + TIMEOUT_RTTS * rtt && (is_read || !request.options().strict);
+    let is_checked = request.timeout() >= min_timeout(model, call) && (is_read || !request.options().strict);
     let is_settled = !model.is_changing() && model.changed_at + quiet_period < call.started_at;
     if !is_checked || !is_settled {
         return Ok(());
@@ -84,6 +88,16 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
         request.key(),
         format!("n{} got {got} of {needed} responses, although the replicas {healthy:?} are healthy", call.node),
     )
+}
+
+/// Returns the shortest timeout within which a request must succeed.
+fn min_timeout(model: &Model, call: &Call) -> Duration {
+    let Some(regions) = model.config.regions else { return MIN_TIMEOUT };
+    // Any message may carry a few large siblings. A large put is not hedged, and waits until a stalled link has failed.
+    let large_bytes = if regions.large_values > 0 { 4 * LARGE_VALUE_BYTES } else { 0 };
+    let is_large = matches!(&call.request, Request::Put(put) if put.value.as_bytes().len() >= MIN_LARGE_SET_BYTES);
+    let stall = if is_large { MAX_STALL } else { Duration::ZERO };
+    MIN_TIMEOUT + TIMEOUT_RTTS * (regions.max_rtt() + regions.transmission_time(large_bytes)) + stall
 }
 
 /// Checks that a read with R responses succeeds, even if it was waiting for more.

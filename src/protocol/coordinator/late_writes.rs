@@ -1,0 +1,49 @@
+//! Writes that a replica acknowledges after the coordinator has stopped waiting and has stored a hint.
+//!
+//! The hint is held back while the write is still in flight, and is deleted if the replica stores the write after all.
+
+use std::collections::BTreeMap;
+
+use sloop_wire::types::{Key, NodeId};
+
+use crate::hints::table::HintDelivery;
+use crate::io::Mutation;
+use crate::peer::{PeerResponse, PeerResult};
+use crate::state::ShardState;
+use crate::state::continuations::Requester;
+
+/// A request, its round of replication, and a replica.
+type LateWrite = (Requester, u8, NodeId);
+
+/// The hints that are held back.
+#[derive(Debug, Default)]
+pub(super) struct LateWrites(BTreeMap<LateWrite, HintDelivery>);
+
+impl LateWrites {
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Stores a hint for a write that has an RPC in flight. A hint that also stands for earlier writes is not held.
+    pub(super) fn store_hint(&mut self, state: &mut ShardState, write @ (_, _, target): LateWrite, key: &Key) {
+        let is_new = !state.hints.contains(target, key);
+        if let Some(lsn) = state.store_hint(target, key.clone(), false)
+            && is_new
+        {
+            let held = HintDelivery { target, key: key.clone(), lsn };
+            state.hints.hold(&held);
+            self.0.insert(write, held);
+        }
+    }
+
+    /// Releases the hint of a write, if it has one, after a response from the replica or from its fallback.
+    pub(super) fn on_response(&mut self, state: &mut ShardState, write: LateWrite, from: NodeId, response: &PeerResult) {
+        let Some(held) = self.0.remove(&write) else { return };
+        let is_stored =
+            matches!(response, Ok(PeerResponse::Stored | PeerResponse::Report(_) | PeerResponse::Replaced { .. }));
+        if state.hints.release(&held, is_stored && from == held.target && !state.wal_failed) {
+            state.stats.hints_delivered += 1;
+            state.append_metadata(held.key, Mutation::HintDelivered { target: held.target });
+        }
+    }
+}

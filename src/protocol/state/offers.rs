@@ -1,0 +1,103 @@
+//! Makes sure that a large value crosses a slow link only once.
+//!
+//! While such a value is in transit, its receiver appears to lack it. A hint, a read repair, the repair sessions of the
+//! other replicas and the receiver's own session may then all try to copy it. Only the receiver can tell, so it decides:
+//!
+//! - Background work *offers* a large merge first. The receiver declines if it has the versions, expects the key from
+//!   someone else, or is pulling the partition. Otherwise it now *expects* the key.
+//! - A client's write is sent at once. The sender of any large merge announces it until the response arrives, which
+//!   starts or prolongs the expectation.
+//! - A repair session does not pull the keys that its shard expects.
+//!
+//! None of this is needed for safety. If an announcement is lost, the value merely arrives twice.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sloop_wire::types::{Instant, Key, NodeId};
+
+use crate::ids::PeerRequestId;
+use crate::io::SenderState;
+use crate::limits::{ANNOUNCEMENT_INTERVAL, EXPECTATION_TIMEOUT, FIRST_ANNOUNCEMENT_DELAY, MAX_EXPECTED_KEYS};
+use crate::peer::{Merge, PeerRequest, Traffic};
+
+/// The large merges on their way from and to this shard.
+#[derive(Debug, Default)]
+pub(crate) struct Offers {
+    offered: BTreeMap<PeerRequestId, Offered>,
+    sending: BTreeMap<PeerRequestId, Sending>,
+    /// The keys that this shard expects, and until when.
+    expected: BTreeMap<Key, Instant>,
+}
+
+/// A merge that waits for the response to its offer.
+#[derive(Debug)]
+pub(super) struct Offered {
+    pub(super) merge: Merge,
+    /// The sender's state at the time of the offer. A newer one could get old versions past a fence.
+    pub(super) sender: SenderState,
+    pub(super) traffic: Traffic,
+}
+
+#[derive(Debug)]
+struct Sending {
+    to: NodeId,
+    key: Key,
+    announce_at: Instant,
+}
+
+/// The sender's side.
+impl Offers {
+    /// Withholds a merge, and returns the offer to send in its place.
+    pub(super) fn offer(&mut self, id: PeerRequestId, offered: Offered) -> PeerRequest {
+        let offer = Merge { versions: Arc::new(offered.merge.versions.with_empty_values()), ..offered.merge.clone() };
+        self.offered.insert(id, offered);
+        PeerRequest::Offer(offer)
+    }
+
+    /// Starts to announce a large merge.
+    pub(super) fn on_sent(&mut self, id: PeerRequestId, to: NodeId, key: Key, now: Instant) {
+        self.sending.insert(id, Sending { to, key, announce_at: now + FIRST_ANNOUNCEMENT_DELAY });
+    }
+
+    /// Records that an RPC has completed, and returns the withheld merge if it was an offer.
+    pub(super) fn on_response(&mut self, id: PeerRequestId) -> Option<Offered> {
+        self.sending.remove(&id);
+        self.offered.remove(&id)
+    }
+
+    /// Returns the receivers and keys of the announcements that are due, and drops the expired expectations.
+    pub(super) fn on_tick(&mut self, now: Instant) -> Vec<(NodeId, Key)> {
+        self.expected.retain(|_, until| now < *until);
+        let mut due = Vec::new();
+        for sending in self.sending.values_mut().filter(|sending| now >= sending.announce_at) {
+            sending.announce_at = now + ANNOUNCEMENT_INTERVAL;
+            due.push((sending.to, sending.key.clone()));
+        }
+        due
+    }
+}
+
+/// The receiver's side.
+impl Offers {
+    pub(crate) fn expect(&mut self, key: Key, now: Instant) {
+        if self.expected.len() < MAX_EXPECTED_KEYS || self.is_expected(&key) {
+            self.expected.insert(key, now + EXPECTATION_TIMEOUT);
+        }
+    }
+
+    pub(crate) fn is_expected(&self, key: &Key) -> bool {
+        self.expected.contains_key(key)
+    }
+
+    pub(crate) fn expected_keys(&self) -> impl Iterator<Item = &Key> {
+        self.expected.keys()
+    }
+
+    /// Ends the expectation of a key if this is the large merge.
+    pub(crate) fn on_merge(&mut self, merge: &Merge) {
+        if !self.expected.is_empty() && merge.versions.is_large() {
+            self.expected.remove(&merge.key);
+        }
+    }
+}

@@ -15,6 +15,7 @@ pub mod queueing_delay;
 mod state;
 mod dedup;
 mod timers;
+mod pipelining;
 mod stats;
 pub mod background_work;
 pub mod throttle;

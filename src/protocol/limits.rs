@@ -93,8 +93,14 @@ pub const MAX_HINT_OPERATIONS: usize = 1_024;
 /// Initial and minimum number of hints in flight from a shard to one target. A node that has just returned also has
 /// clients to serve, so the window grows by only one with each success (AIMD).
 pub const MIN_HINTS_IN_FLIGHT: usize = 4;
-/// Maximum number of hints in flight from a shard to one target.
-pub const MAX_HINTS_IN_FLIGHT: usize = 64;
+/// Number of hints in flight from a shard to a target on the same site.
+pub const LOCAL_HINTS_IN_FLIGHT: usize = 64;
+/// Maximum number of hints in flight from a shard to a distant target. Each is a read in front of those of clients.
+pub const MAX_HINTS_IN_FLIGHT: usize = 2_048;
+
+/// Limit on the bytes in flight for a shard's hints to one target, and for its extra repair sessions. This sustains
+/// 80 MB/s per core at 100 ms per round trip, and leaves half of a link's send buffer to large writes.
+pub const MAX_BACKGROUND_BYTES_IN_FLIGHT: usize = 8 * 1024 * 1024;
 
 /// Maximum number of keys or digests in one message. Senders size their requests so that both the request and the
 /// response stay within this limit.
@@ -147,14 +153,16 @@ pub const MAX_SESSION_KEYS_IN_FLIGHT: usize = 32;
 /// again.
 pub const MAX_WATCHED_KEYS: usize = 16_384;
 
-/// Maximum number of concurrent repair sessions on a shard, applied separately to repairs and to transfers. Each
-/// session holds one page in memory. A layout change streams a thousand partitions from several replicas each, in one
-/// to three round trips per session. At 50 ms per round trip, that takes half a minute, compared with minutes if done
-/// sequentially.
+/// Number of concurrent repair sessions on a shard regardless of distance, applied separately to repairs and to
+/// transfers. Each session holds one page in memory.
 pub const MAX_CONCURRENT_SESSIONS: usize = 8;
 
-/// Maximum number of partitions that a shard cleans up concurrently, each with at least one round trip to every
-/// replica. A node that leaves the cluster waits for its cleanup.
+/// Maximum number of further sessions with distant nodes. Together with the others, they must stay below the peer's
+/// [`MAX_SCANS_IN_FLIGHT`].
+pub const MAX_EXTRA_SESSIONS: usize = 32;
+
+/// Maximum number of partitions that a shard cleans up concurrently regardless of distance, each with at least one
+/// round trip to every replica. A node that leaves the cluster waits for its cleanup.
 pub const MAX_CONCURRENT_CLEANUPS: usize = 4;
 
 /// Backoff after a repair session that left a partition divergent, or after a peer core was overloaded. Twice the

@@ -224,7 +224,9 @@ impl Shard {
             PeerRequest::Forward(request) => coordinator.on_forwarded(state, reply_to, *request, cached),
             PeerRequest::Fetch { key, known } => replica::on_fetch(state, reply_to, key, known, cached),
             PeerRequest::Merge(merge) => replica::on_merge(state, reply_to, merge, cached),
-            PeerRequest::Offer(offer) => replica::serve_when_loaded(state, reply_to, ReplicaRequest::Offer(offer), cached),
+            PeerRequest::Offer(offer) => {
+                replica::serve_when_loaded(state, reply_to, ReplicaRequest::Offer(offer), cached)
+            }
             PeerRequest::Sending(key) => replica::expect(state, reply_to, key),
             PeerRequest::FindOperation { key, operation } => {
                 replica::serve_when_loaded(state, reply_to, ReplicaRequest::FindOperation(key, operation), cached);
@@ -525,7 +527,8 @@ impl Shard {
     /// Returns the partition and peers of each repair session, or `None` if no further repair can start at the moment.
     pub fn sessions(&self) -> Option<Vec<(Partition, &[NodeId])>> {
         let Shard { state, repair, .. } = self;
-        let repairs = repair.sessions.values().filter(|session| session.kind == SessionKind::Repair).count();
+        let repairs =
+            repair.sessions.values().filter(|session| session.kind == SessionKind::Repair && !session.is_extra).count();
         let is_allowed = state.throttle.allows(state.now.instant, BackgroundWork::Repair);
         let may_start = repairs < MAX_CONCURRENT_SESSIONS && is_allowed && state.has_capacity() && !state.wal_failed;
         if !may_start {

@@ -17,6 +17,7 @@ use sloop_wire::types::Instant;
 use super::background_work::BackgroundWork;
 use super::io::LoadSample;
 use super::limits::{MAX_GC_CREDIT, MAX_PEER_PAUSE};
+use super::pipelining;
 use super::stats::Stats;
 
 /// Fixed cost of copying a key, in bytes. Merging takes about 10 µs even for a tiny value.
@@ -111,6 +112,11 @@ impl Throttle {
             is_out_of_space: false,
             adjusted_at: now,
         }
+    }
+
+    /// Returns how many bytes must be in flight to reach the current rate across a round trip of `rtt`.
+    pub(crate) fn bytes_in_flight(&self, rtt: Duration) -> usize {
+        pipelining::bytes_in_flight(self.rate, rtt)
     }
 
     /// Whether work of this kind may start now.

@@ -494,7 +494,15 @@ fn get_pull(from: &mut Reader) -> Result<Pull> {
     let work = from.variant("pull purpose", &PULL_PURPOSES)?;
     let after = if flags & AFTER == 0 { None } else { Some(from.key()?) };
     let through = if flags & THROUGH == 0 { None } else { Some(from.key()?) };
-    Ok(Pull { partition, leaves, after, through, known: get_digests(from)?.into(), skipped: get_digests(from)?.into(), work })
+    Ok(Pull {
+        partition,
+        leaves,
+        after,
+        through,
+        known: get_digests(from)?.into(),
+        skipped: get_digests(from)?.into(),
+        work,
+    })
 }
 
 fn put_pulled_page(out: &mut BytesMut, page: &PulledPage) {

@@ -241,10 +241,11 @@ impl Forward {
         if matches!(self.request, Request::ListKeys(_)) { LIST_HEDGE_DELAY } else { DEFAULT_HEDGE_DELAY }
     }
 
-    /// Returns whether the request has a large value that may still be on its way to the coordinator or from there to the
-    /// replicas. If a link stalls, its RPC fails, and the request then goes to the next candidate.
+    /// Returns whether the request has a large value that may still be on its way to the coordinator or from there to
+    /// the replicas. If a link stalls, its RPC fails, and the request then goes to the next candidate.
     fn may_be_moving(&self, state: &ShardState) -> bool {
-        is_large_put(&self.request) && self.tried_nodes.last().is_some_and(|node| state.can_reach(self.partition, *node))
+        is_large_put(&self.request)
+            && self.tried_nodes.last().is_some_and(|node| state.can_reach(self.partition, *node))
     }
 
     fn has_write_in_flight(&self) -> bool {

@@ -37,7 +37,13 @@ impl LateWrites {
     }
 
     /// Releases the hint of a write, if it has one, after a response from the replica or from its fallback.
-    pub(super) fn on_response(&mut self, state: &mut ShardState, write: LateWrite, from: NodeId, response: &PeerResult) {
+    pub(super) fn on_response(
+        &mut self,
+        state: &mut ShardState,
+        write: LateWrite,
+        from: NodeId,
+        response: &PeerResult,
+    ) {
         let Some(held) = self.0.remove(&write) else { return };
         let is_stored =
             matches!(response, Ok(PeerResponse::Stored | PeerResponse::Report(_) | PeerResponse::Replaced { .. }));

@@ -1,5 +1,5 @@
 //! Hint replay: sends all versions of each hinted key to the target node once it is reachable. The background throttle
-//! and a limit on hints in flight protect client latency.
+//! and a limit on the bytes in flight protect client latency.
 
 use std::sync::Arc;
 
@@ -30,7 +30,8 @@ fn deliver_to(state: &mut ShardState, target: NodeId) {
     if state.wal_failed || !has_view || !is_allowed || (is_member && !state.is_reachable(target)) {
         return;
     }
-    for hint in state.hints.next_batch(target, state.now.instant, state.keys.durable_lsn()) {
+    let extra_bytes = state.throttle.bytes_in_flight(state.view.rtt(target));
+    for hint in state.hints.next_batch(target, extra_bytes, state.now.instant, state.keys.durable_lsn()) {
         let key = hint.key.clone();
         state.load(LoadPurpose::Hint(hint), key, LoadMode::Complete);
     }
@@ -45,6 +46,7 @@ pub(crate) fn on_loaded(state: &mut ShardState, hint: HintDelivery, result: Load
         Ok(Some(versions)) if state.view.is_write_replica(hint.target, partition) => {
             let cost = copy_cost(hint.key.as_bytes().len(), versions.bytes());
             state.throttle.charge(state.now.instant, BackgroundWork::Hints, cost);
+            state.hints.on_sent(hint.target, cost as usize);
             let replaced = state.hints.replaced(&hint.key);
             let request = PeerRequest::Merge(Merge { replaced, ..Merge::new(&hint.key, &versions, None) });
             state.send(hint.target, partition, request, RpcPurpose::Hint(hint));

@@ -15,7 +15,11 @@ use crate::causality::Replacement;
 use crate::dedup::{KeyHash, ReplacedOperation};
 use crate::ids::Lsn;
 use crate::io::Hint;
-use crate::limits::{HINT_RETRY_DELAY, MAX_HINT_OPERATIONS, MAX_HINTS_IN_FLIGHT, MIN_HINTS_IN_FLIGHT, OFFER_RETRY_DELAY};
+use crate::limits::{
+    HINT_RETRY_DELAY, LOCAL_HINTS_IN_FLIGHT, MAX_BACKGROUND_BYTES_IN_FLIGHT, MAX_HINT_OPERATIONS, MAX_HINTS_IN_FLIGHT,
+    MIN_HINTS_IN_FLIGHT, OFFER_RETRY_DELAY,
+};
+use crate::pipelining::MessageSize;
 
 /// Memory per hint in bytes, excluding its key.
 const HINT_BYTES: usize = 96;
@@ -50,6 +54,7 @@ struct TargetHints {
     in_flight: usize,
     /// Maximum number of hints in flight. It grows by one with each success, and halves with each failure (AIMD).
     window: usize,
+    hint_size: MessageSize,
     /// The end of the backoff after a failure.
     pause_until: Instant,
     /// The last key that was sent; the next delivery continues after this key.
@@ -110,6 +115,7 @@ impl HintTable {
             keys: BTreeMap::new(),
             in_flight: 0,
             window: MIN_HINTS_IN_FLIGHT,
+            hint_size: MessageSize::default(),
             pause_until: Instant::default(),
             cursor: None,
         });
@@ -120,7 +126,10 @@ impl HintTable {
                 hint.lsn = lsn;
             }
             None => {
-                target_hints.keys.insert(key, StoredHint { counted, lsn, in_flight: false, not_before: Instant(0), since: self.now });
+                target_hints.keys.insert(
+                    key,
+                    StoredHint { counted, lsn, in_flight: false, not_before: Instant(0), since: self.now },
+                );
                 *self.counts_by_timestamp.entry(self.now).or_default() += 1;
                 self.bytes += bytes;
                 self.count += 1;
@@ -165,10 +174,20 @@ impl HintTable {
         self.targets.keys().copied().collect()
     }
 
-    /// Returns the durable hints to send to the target now, and marks them as in flight.
-    pub(crate) fn next_batch(&mut self, target: NodeId, now: Instant, durable: Lsn) -> Vec<HintDelivery> {
+    /// Returns the durable hints to send to the target now, and marks them as in flight. `extra_bytes` is how much more
+    /// may be in flight because of the target's distance.
+    pub(crate) fn next_batch(
+        &mut self,
+        target: NodeId,
+        extra_bytes: usize,
+        now: Instant,
+        durable: Lsn,
+    ) -> Vec<HintDelivery> {
         let Some(target_hints) = self.targets.get_mut(&target) else { return Vec::new() };
-
+        let size = target_hints.hint_size;
+        let max_window =
+            (LOCAL_HINTS_IN_FLIGHT + size.count_in(extra_bytes)).min(size.count_in(MAX_BACKGROUND_BYTES_IN_FLIGHT));
+        target_hints.window = target_hints.window.min(max_window.max(1));
         let free_slots = target_hints.window.saturating_sub(target_hints.in_flight);
         if free_slots == 0 || now < target_hints.pause_until {
             return Vec::new();
@@ -188,6 +207,13 @@ impl HintTable {
         target_hints.cursor = if due.len() == free_slots { due.last().map(|due| due.key.clone()) } else { None };
         target_hints.in_flight += due.len();
         due
+    }
+
+    /// Records the size of a hint that is being sent, in bytes.
+    pub(crate) fn on_sent(&mut self, target: NodeId, bytes: usize) {
+        if let Some(target_hints) = self.targets.get_mut(&target) {
+            target_hints.hint_size.record(bytes);
+        }
     }
 
     /// Records a successful delivery. Returns true if the hint is deleted, and false if it has been renewed.
@@ -308,7 +334,7 @@ mod tests {
         let mut hints = hints(3 * MIN_HINTS_IN_FLIGHT);
         let mut delivered = Vec::new();
         while hints.len() > 0 {
-            let due = hints.next_batch(TARGET, Instant(0), Lsn(1));
+            let due = hints.next_batch(TARGET, 0, Instant(0), Lsn(1));
             assert!(!due.is_empty() && due.len() <= MAX_HINTS_IN_FLIGHT);
             assert!(due.iter().all(|due| hints.on_delivered(due)));
             delivered.extend(due.into_iter().map(|due| due.key));
@@ -320,11 +346,11 @@ mod tests {
     #[test]
     fn hint_renewed_in_flight_is_delivered_again() {
         let mut hints = hints(1);
-        let due = hints.next_batch(TARGET, Instant(0), Lsn(1));
+        let due = hints.next_batch(TARGET, 0, Instant(0), Lsn(1));
         hints.insert(TARGET, key(0), true, Lsn(2));
         assert!(!hints.on_delivered(&due[0]));
-        assert!(hints.next_batch(TARGET, Instant(0), Lsn(1)).is_empty(), "it is not durable yet");
-        let again = hints.next_batch(TARGET, Instant(0), Lsn(2));
+        assert!(hints.next_batch(TARGET, 0, Instant(0), Lsn(1)).is_empty(), "it is not durable yet");
+        let again = hints.next_batch(TARGET, 0, Instant(0), Lsn(2));
         assert_eq!((again.len(), again[0].lsn), (1, Lsn(2)));
         assert!(hints.is_counted(TARGET, &key(0)) && hints.on_delivered(&again[0]));
     }
@@ -333,9 +359,9 @@ mod tests {
     fn failing_hints_do_not_block_others() {
         let (mut hints, mut now) = (hints(3 * MIN_HINTS_IN_FLIGHT), Instant(0));
         for _ in 0..6 {
-            let mut due = hints.next_batch(TARGET, now, Lsn(1));
+            let mut due = hints.next_batch(TARGET, 0, now, Lsn(1));
             // The shard polls again while some hints are in flight.
-            due.extend(hints.next_batch(TARGET, now, Lsn(1)));
+            due.extend(hints.next_batch(TARGET, 0, now, Lsn(1)));
             for delivery in due {
                 // The first keys always fail.
                 if delivery.key < key(MIN_HINTS_IN_FLIGHT) {
@@ -350,6 +376,26 @@ mod tests {
     }
 
     #[test]
+    fn window_is_limited_by_bytes_and_distance() {
+        let largest_batch = |hint_bytes, extra_bytes| {
+            let (mut hints, mut largest) = (hints(4 * MAX_HINTS_IN_FLIGHT), 0);
+            while hints.len() > 0 {
+                let due = hints.next_batch(TARGET, extra_bytes, Instant(0), Lsn(1));
+                largest = largest.max(due.len());
+                for delivery in due {
+                    hints.on_sent(TARGET, hint_bytes);
+                    hints.on_delivered(&delivery);
+                }
+            }
+            largest
+        };
+        assert_eq!(largest_batch(1_024, 0), LOCAL_HINTS_IN_FLIGHT);
+        assert_eq!(largest_batch(1_024, 100 * 1_024), LOCAL_HINTS_IN_FLIGHT + 100);
+        assert_eq!(largest_batch(1_024, MAX_BACKGROUND_BYTES_IN_FLIGHT), MAX_HINTS_IN_FLIGHT);
+        assert_eq!(largest_batch(MAX_BACKGROUND_BYTES_IN_FLIGHT / 8, MAX_BACKGROUND_BYTES_IN_FLIGHT), 8);
+    }
+
+    #[test]
     fn oldest_tracks_the_first_undelivered_hint() {
         let mut hints = HintTable::default();
         assert_eq!(hints.oldest(), None);
@@ -358,7 +404,7 @@ mod tests {
             hints.insert(TARGET, key(name), true, Lsn(second));
         }
         assert_eq!(hints.oldest(), Some(Instant(5)), "renewing a hint keeps its age");
-        let due = hints.next_batch(TARGET, Instant(9), Lsn(8));
+        let due = hints.next_batch(TARGET, 0, Instant(9), Lsn(8));
         let left = due.iter().map(|due| (hints.on_delivered(due), hints.oldest()));
         assert_eq!(left.collect::<Vec<_>>(), [(true, Some(Instant(6))), (true, Some(Instant(7))), (true, None)]);
     }
@@ -367,18 +413,19 @@ mod tests {
     fn failure_pauses_delivery_and_shrinks_the_window() {
         let mut hints = hints(10 * MIN_HINTS_IN_FLIGHT);
         for _ in 0..2 {
-            for due in hints.next_batch(TARGET, Instant(0), Lsn(1)) {
+            for due in hints.next_batch(TARGET, 0, Instant(0), Lsn(1)) {
+                hints.on_sent(TARGET, 100);
                 assert!(hints.on_delivered(&due));
             }
         }
-        let due = hints.next_batch(TARGET, Instant(0), Lsn(1));
+        let due = hints.next_batch(TARGET, 0, Instant(0), Lsn(1));
         assert!(due.len() > MIN_HINTS_IN_FLIGHT, "the window has grown");
         for delivery in &due {
             hints.on_failed(delivery, Instant(0));
         }
 
-        assert!(hints.next_batch(TARGET, Instant(0), Lsn(1)).is_empty());
+        assert!(hints.next_batch(TARGET, 0, Instant(0), Lsn(1)).is_empty());
         let later = Instant(0) + HINT_RETRY_DELAY;
-        assert_eq!(hints.next_batch(TARGET, later, Lsn(1)).len(), MIN_HINTS_IN_FLIGHT);
+        assert_eq!(hints.next_batch(TARGET, 0, later, Lsn(1)).len(), MIN_HINTS_IN_FLIGHT);
     }
 }

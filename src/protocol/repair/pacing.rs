@@ -8,6 +8,7 @@ use sloop_wire::types::Instant;
 
 use crate::background_work::BackgroundWork;
 use crate::limits::{MAX_PEER_PAUSE, SESSION_BACKOFF};
+use crate::pipelining::MessageSize;
 
 /// When this shard may next ask each peer core for data.
 #[derive(Debug, Default)]
@@ -18,6 +19,8 @@ pub(super) struct PeerPacing {
     /// The end of the pause that a peer requested with its last page. Most sessions need only one page, so the pause
     /// applies to all sessions of that kind of work.
     paused_until: BTreeMap<(PeerCore, BackgroundWork), Instant>,
+    /// How much a session has in flight: a pulled page, or its pushes.
+    pub(super) page_size: MessageSize,
 }
 
 #[derive(Debug, Default)]

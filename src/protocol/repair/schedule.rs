@@ -1,14 +1,38 @@
 //! Schedules repair sessions: transfers first, then repairs, then cleanup, within the concurrency limits.
+//!
+//! Each kind of session has a few slots, and a peer core gets one of those for repairs. A session with a distant node
+//! mostly waits for the network, so all kinds share some [extra](crate::pipelining) slots, which are limited in bytes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 use sloop_hedging::peers::PeerCore;
+use sloop_wire::ring::Partition;
 
 use super::session::Session;
 use super::{PeerReplica, Repair};
 use crate::event::SessionKind;
-use crate::limits::{MAX_CONCURRENT_CLEANUPS, MAX_CONCURRENT_SESSIONS};
+use crate::limits::{MAX_CONCURRENT_CLEANUPS, MAX_CONCURRENT_SESSIONS, MAX_EXTRA_SESSIONS};
 use crate::merkle::MerkleTrees;
 use crate::state::ShardState;
 use crate::state::continuations::SessionId;
+
+/// What the running sessions leave for another one of some kind.
+struct Slots {
+    partitions: BTreeSet<Partition>,
+    peers: BTreeSet<PeerCore>,
+    /// Whether a regular slot is free.
+    has_regular: bool,
+    /// The peer cores that get no further regular slot.
+    repairing: BTreeSet<PeerCore>,
+    extra_sessions: usize,
+}
+
+impl Slots {
+    fn has_regular_for(&self, state: &ShardState, replica: PeerReplica) -> bool {
+        self.has_regular && state.peer_core(replica).is_some_and(|peer| !self.repairing.contains(&peer))
+    }
+}
 
 impl Repair {
     /// Starts the sessions that are due, as far as the limits allow.
@@ -40,24 +64,26 @@ impl Repair {
     /// turns over the nearest sources.
     fn next_transfer(&self, state: &ShardState, id: SessionId) -> Option<Session> {
         let kind = SessionKind::Transfer;
-        if !self.has_slot(state, kind) {
+        if self.transfers.remaining.is_empty() {
             return None;
         }
-        let ready = || self.transfers.due(state).filter(|source| self.can_start(state, kind, *source));
+        let slots = self.free_slots(state, kind)?;
+        let ready = || self.transfers.due(state).filter(|source| self.can_start(state, &slots, *source));
         let (partition, _) = ready().next()?;
         let sources: Vec<_> = ready().take_while(|(other, _)| *other == partition).collect();
         let (_, source) = sources[usize::from(partition.0) % sources.len()];
-        Some(Session::new(id, kind, partition, vec![source]))
+        let mut session = Session::new(id, kind, partition, vec![source]);
+        session.is_extra = !slots.has_regular;
+        Some(session)
     }
 
     fn next_repair(&mut self, state: &mut ShardState, id: SessionId) -> Option<Session> {
         let kind = SessionKind::Repair;
-        if !self.has_slot(state, kind) {
-            return None;
-        }
-        let choice = self.anti_entropy.choose_repair(state, |replica| self.can_start(state, kind, replica))?;
+        let slots = self.free_slots(state, kind)?;
+        let choice = self.anti_entropy.choose_repair(state, |replica| self.can_start(state, &slots, replica))?;
         let (partition, peer) = choice.replica;
         let mut session = Session::new(id, kind, partition, vec![peer]);
+        session.is_extra = !slots.has_regular_for(state, choice.replica);
         session.is_under_replicated = choice.is_under_replicated;
         session.leaves = self.anti_entropy.known_leaves(state, choice.replica);
         self.anti_entropy.on_repair_started(state, &choice);
@@ -67,42 +93,70 @@ impl Repair {
     /// Picks the next partition to clean up. All of its replicas must have their data and be available for a session.
     fn next_cleanup(&self, state: &ShardState, id: SessionId) -> Option<Session> {
         let kind = SessionKind::Cleanup;
-        if state.view.change.is_some() || !self.has_slot(state, kind) {
+        if state.view.change.is_some() || self.cleanup.pending.is_empty() {
             return None;
         }
+        let slots = self.free_slots(state, kind)?;
         let layout = &state.view.layout;
         let partition = *self.cleanup.pending.iter().find(|&&partition| {
-            layout
-                .replicas(partition)
-                .all(|node| state.view.has_data(layout, node) && self.can_start(state, kind, (partition, node)))
+            let is_ready =
+                |node| state.view.has_data(layout, node) && self.is_available(state, &slots, (partition, node));
+            layout.replicas(partition).all(is_ready)
+                && (slots.has_regular
+                    || layout
+                        .replicas(partition)
+                        .any(|node| self.has_extra_slot(state, slots.extra_sessions, state.view.rtt(node))))
         })?;
-        Some(Session::new(id, kind, partition, layout.replicas(partition).collect()))
+        let mut session = Session::new(id, kind, partition, layout.replicas(partition).collect());
+        session.is_extra = !slots.has_regular;
+        Some(session)
     }
 
-    /// Whether the concurrency limit and the throttle allow another session of this kind. The urgency of a repair
-    /// depends on its partition, so `choose_repair` checks the throttle for repairs.
-    fn has_slot(&self, state: &ShardState, kind: SessionKind) -> bool {
+    /// Returns `None` unless the limits and the throttle allow another session of this kind with some node. The urgency
+    /// of a repair depends on its partition, so `choose_repair` checks the throttle for repairs.
+    fn free_slots(&self, state: &ShardState, kind: SessionKind) -> Option<Slots> {
         let max = if kind == SessionKind::Cleanup { MAX_CONCURRENT_CLEANUPS } else { MAX_CONCURRENT_SESSIONS };
-        self.sessions.values().filter(|session| session.kind == kind).count() < max
-            && (kind == SessionKind::Repair || state.throttle.allows(state.now.instant, kind.work(state)))
+        let regular = || self.sessions.values().filter(|session| session.kind == kind && !session.is_extra);
+        let has_regular = regular().count() < max;
+        let extra_sessions = self.sessions.values().filter(|session| session.is_extra).count();
+        let is_allowed = kind == SessionKind::Repair || state.throttle.allows(state.now.instant, kind.work(state));
+        if !is_allowed || !(has_regular || self.has_extra_slot(state, extra_sessions, state.view.max_rtt())) {
+            return None;
+        }
+        let mut slots = Slots {
+            partitions: self.sessions.values().map(|session| session.partition).collect(),
+            peers: self.sessions.values().flat_map(|session| peer_cores(state, session)).collect(),
+            has_regular,
+            repairing: BTreeSet::new(),
+            extra_sessions,
+        };
+        if kind == SessionKind::Repair {
+            slots.repairing.extend(regular().flat_map(|session| peer_cores(state, session)));
+        }
+        Some(slots)
     }
 
-    /// Whether a session with this replica may start. A partition is in one session at a time, since two would send the
-    /// same keys. A peer core takes part in one repair at a time, and in one session of any kind if it is overloaded.
-    fn can_start(&self, state: &ShardState, kind: SessionKind, (partition, node): PeerReplica) -> bool {
-        let is_in_session = self.sessions.values().any(|session| session.partition == partition);
-        if !state.is_reachable(node) || is_in_session || state.missing.is_suspended(partition) {
+    fn has_extra_slot(&self, state: &ShardState, extra_sessions: usize, rtt: Duration) -> bool {
+        extra_sessions < self.pacing.page_size.count_in(state.throttle.bytes_in_flight(rtt)).min(MAX_EXTRA_SESSIONS)
+    }
+
+    fn can_start(&self, state: &ShardState, slots: &Slots, replica @ (_, node): PeerReplica) -> bool {
+        (slots.has_regular_for(state, replica)
+            || self.has_extra_slot(state, slots.extra_sessions, state.view.rtt(node)))
+            && self.is_available(state, slots, replica)
+    }
+
+    /// Whether this replica can take part in a session. A partition is in one session at a time, since two would send
+    /// the same keys. So is a peer core while it is overloaded.
+    fn is_available(&self, state: &ShardState, slots: &Slots, (partition, node): PeerReplica) -> bool {
+        if !state.is_reachable(node) || slots.partitions.contains(&partition) || state.missing.is_suspended(partition) {
             return false;
         }
         let Some(peer) = state.peer_core((partition, node)) else { return false };
-        let mut with_peer = self.sessions.values().filter(|session| involves_peer(state, session, peer));
-        match self.pacing.backoff_until(peer) {
-            Some(until) => state.now.instant >= until && with_peer.next().is_none(),
-            None => kind != SessionKind::Repair || with_peer.all(|session| session.kind != SessionKind::Repair),
-        }
+        self.pacing.backoff_until(peer).is_none_or(|until| state.now.instant >= until && !slots.peers.contains(&peer))
     }
 }
 
-fn involves_peer(state: &ShardState, session: &Session, peer: PeerCore) -> bool {
-    session.peers.contains(&peer.0) && state.peer_core((session.partition, peer.0)) == Some(peer)
+fn peer_cores(state: &ShardState, session: &Session) -> impl Iterator<Item = PeerCore> {
+    session.peers.iter().filter_map(|node| state.peer_core((session.partition, *node)))
 }

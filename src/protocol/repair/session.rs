@@ -28,7 +28,7 @@ use crate::causality::VersionSet;
 use crate::event::{FailureReason, SessionKind};
 use crate::ids::Lsn;
 use crate::io::{Cached, KeyDigest, LoadMode, Scan, ScanMode, ScanPage, ScanResult, Unreadable};
-use crate::limits::{DIGESTS_PER_PAGE, MAX_SESSION_KEYS_IN_FLIGHT, MIN_LARGE_SET_BYTES};
+use crate::limits::{DIGESTS_PER_PAGE, MAX_SESSION_KEYS_IN_FLIGHT, MIN_LARGE_SET_BYTES, PAGE_BYTES};
 use crate::merkle::{LeafIndex, LeafSet, MerkleTrees, key_digest};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Pull, PulledPage, Traffic, TreeLevel, skip_hash};
 use crate::scan::storage_position;
@@ -47,6 +47,8 @@ pub(crate) struct Session {
     pub(crate) peers: Vec<NodeId>,
     /// Whether the session repairs data that probably only this node has.
     pub(super) is_under_replicated: bool,
+    /// Whether the session runs beyond the fixed limits, because its peer is distant.
+    pub(crate) is_extra: bool,
     /// The leaves to exchange, or `None` until the Merkle trees have been compared.
     pub(super) leaves: Option<LeafSet>,
     /// Whether a cleanup has left a key on this node.
@@ -83,9 +85,12 @@ struct Exchange {
     /// Whether the next step is waiting for the WAL, the local throttle or the peer's throttle.
     is_paused: bool,
     to_merge: VecDeque<(Key, Arc<VersionSet>)>,
-    to_push: VecDeque<Key>,
+    /// The keys that the peer lacks, with their size in bytes.
+    to_push: VecDeque<(Key, usize)>,
     /// Number of keys that are being merged or pushed.
     in_flight: usize,
+    /// Size of the keys that have been pushed since none was in flight, in bytes.
+    pushed_bytes: usize,
 }
 
 /// An input to a repair session, usually the result of an RPC or a disk read.
@@ -115,6 +120,7 @@ impl Session {
             partition,
             peers,
             is_under_replicated: false,
+            is_extra: false,
             leaves: None,
             has_kept_keys: false,
             has_copied: false,
@@ -283,14 +289,17 @@ impl Session {
         self.exchange = Exchange { cursor: self.window.after.clone(), ..Exchange::default() };
     }
 
-    /// Merges and pushes keys up to the concurrency limit. When the page is done, continues with the next page, the
-    /// next peer, the deletes of a cleanup or the next window.
+    /// Merges and pushes keys up to the limits on keys and bytes. When the page is done, continues with the next page,
+    /// the next peer, the deletes of a cleanup or the next window.
     fn continue_exchange(
         &mut self,
         state: &mut ShardState,
-        pacing: &PeerPacing,
+        pacing: &mut PeerPacing,
         index: usize,
     ) -> Result<(), FailureReason> {
+        if self.exchange.in_flight == 0 {
+            self.exchange.pushed_bytes = 0;
+        }
         while self.exchange.in_flight < MAX_SESSION_KEYS_IN_FLIGHT {
             if let Some((key, pulled)) = self.exchange.to_merge.pop_front() {
                 self.merge(state, &key, pulled);
@@ -301,7 +310,10 @@ impl Session {
             if self.exchange.is_paused {
                 return Ok(());
             }
-            let Some(key) = self.exchange.to_push.pop_front() else { break };
+            let has_room = self.exchange.in_flight == 0 || self.exchange.pushed_bytes < PAGE_BYTES;
+            let Some((key, bytes)) = self.exchange.to_push.pop_front_if(|_| has_room) else { break };
+            self.exchange.pushed_bytes += bytes;
+            pacing.page_size.record(self.exchange.pushed_bytes);
             self.exchange.in_flight += 1;
             state.load(LoadPurpose::Push(self.id, key.clone()), key, LoadMode::Complete);
         }
@@ -356,8 +368,8 @@ impl Session {
         self.send(state, PeerRequest::Pull(Box::new(pull)));
     }
 
-    /// Returns the keys whose large versions a repair does not pull: those that are already on their way, and those that
-    /// are large here too. Either side may have the newer versions of the latter, so each only offers its own.
+    /// Returns the keys whose large versions a repair does not pull: those that are already on their way, and those
+    /// that are large here too. Either side may have the newer versions of the latter, so each only offers its own.
     fn keys_to_skip(&mut self, state: &ShardState) -> Box<[u64]> {
         // A replica that is being filled must have everything when the session ends.
         if self.kind != SessionKind::Repair || self.is_filling(state) {
@@ -397,6 +409,7 @@ impl Session {
             self.last_lsn = state.append_ingest(ingest);
             self.last_batch = self.last_lsn;
         }
+        pacing.page_size.record(page.entries.bytes());
         self.has_copied |= !page.entries.is_empty();
         self.exchange.to_merge.extend(to_merge);
         self.exchange.has_last_page = page.next.is_none();
@@ -408,14 +421,14 @@ impl Session {
     /// left out, because merging them will show whether the peer lacks anything.
     fn queue_unmatched_keys(&mut self, ring: Ring, page: &PulledPage, to_merge: &[(Key, Arc<VersionSet>)]) {
         let offered = self.window.keys_after(ring, self.exchange.cursor.as_ref());
-        for (KeyDigest { key, .. }, is_matched) in offered.zip(&page.matched) {
+        for (entry @ KeyDigest { key, .. }, is_matched) in offered.zip(&page.matched) {
             let position = storage_position(ring, key);
             let is_covered = page.next.as_ref().is_none_or(|last| position <= storage_position(ring, last));
             if is_covered
                 && !is_matched
                 && to_merge.binary_search_by_key(&position, |(other, _)| storage_position(ring, other)).is_err()
             {
-                self.exchange.to_push.push_back(key.clone());
+                self.exchange.to_push.push_back((key.clone(), entry.bytes()));
             }
         }
     }
@@ -434,8 +447,11 @@ impl Session {
     fn on_merged(&mut self, key: &Key, pulled: &VersionSet, merged: &KeyVersions, lsn: Lsn) {
         self.exchange.in_flight -= 1;
         self.last_lsn = self.last_lsn.max(lsn);
-        if self.kind == SessionKind::Repair && merged.as_ref().is_some_and(|merged| !merged.is_in_sync(pulled)) {
-            self.exchange.to_push.push_back(key.clone());
+        if self.kind == SessionKind::Repair
+            && let Some(merged) = merged
+            && !merged.is_in_sync(pulled)
+        {
+            self.exchange.to_push.push_back((key.clone(), merged.bytes()));
         }
     }
 

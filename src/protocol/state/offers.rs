@@ -1,7 +1,8 @@
 //! Makes sure that a large value crosses a slow link only once.
 //!
 //! While such a value is in transit, its receiver appears to lack it. A hint, a read repair, the repair sessions of the
-//! other replicas and the receiver's own session may then all try to copy it. Only the receiver can tell, so it decides:
+//! other replicas and the receiver's own session may then all try to copy it. Only the receiver can tell, so it
+//! decides:
 //!
 //! - Background work *offers* a large merge first. The receiver declines if it has the versions, expects the key from
 //!   someone else, or is pulling the partition. Otherwise it now *expects* the key.

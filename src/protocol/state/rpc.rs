@@ -1,7 +1,7 @@
 //! Outgoing RPCs to peers.
 //!
-//! An RPC has no timeout here, because only its link knows whether it is still moving. It ends with the peer's response,
-//! or when the link fails it for lack of progress.
+//! An RPC has no timeout here, because only its link knows whether it is still moving. It ends with the peer's
+//! response, or when the link fails it for lack of progress.
 
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
@@ -136,7 +136,9 @@ impl ShardState {
         let mut deadline = now + PEER_REQUEST_TIMEOUT;
         match &request {
             PeerRequest::Forward(request) => deadline = now + request.timeout(),
-            PeerRequest::Merge(merge) if merge.versions.is_large() => self.offers.on_sent(id, to, merge.key.clone(), now),
+            PeerRequest::Merge(merge) if merge.versions.is_large() => {
+                self.offers.on_sent(id, to, merge.key.clone(), now)
+            }
             _ => {}
         }
         self.effects.push(Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline });

@@ -476,8 +476,11 @@ fn peer_request() -> BoxedStrategy<PeerRequest> {
     });
     prop_oneof![
         repair_request(),
-        (merge, any::<bool>())
-            .prop_map(|(merge, is_offer)| if is_offer { PeerRequest::Offer(merge) } else { PeerRequest::Merge(merge) }),
+        (merge, any::<bool>()).prop_map(|(merge, is_offer)| if is_offer {
+            PeerRequest::Offer(merge)
+        } else {
+            PeerRequest::Merge(merge)
+        }),
         key().prop_map(PeerRequest::Sending),
         (key(), any::<Option<u64>>()).prop_map(|(key, known)| PeerRequest::Fetch { key, known }),
         (key(), operation_hash()).prop_map(|(key, operation)| PeerRequest::FindOperation { key, operation }),

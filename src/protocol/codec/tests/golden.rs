@@ -431,7 +431,15 @@ fn peer_requests() -> Vec<Sample> {
     let compare = |level| PeerRequest::Compare(Compare { partitions: partitions.into(), level, digest: 0x1234 });
     let pull = |after, through, known: &[u64], work| {
         let leaves: LeafSet = [0, 63].map(LeafIndex).into_iter().collect();
-        PeerRequest::Pull(Box::new(Pull { partition: Partition(5), leaves, after, through, known: known.into(), skipped: Box::new([7]), work }))
+        PeerRequest::Pull(Box::new(Pull {
+            partition: Partition(5),
+            leaves,
+            after,
+            through,
+            known: known.into(),
+            skipped: Box::new([7]),
+            work,
+        }))
     };
     let gc = |step| PeerRequest::Gc(Box::new(GcRequest { partition: Partition(5), round: 9, step }));
     let all = [

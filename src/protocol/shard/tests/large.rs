@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 
 use super::*;
-use crate::peer::RpcError;
 use crate::ids::{PeerRequestId, TicketId};
 use crate::io::LoadMode;
+use crate::peer::RpcError;
 use crate::ring::{LayoutNode, ReplicationConfig};
 
 /// Three shards whose stores treat every key as large.

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use sloop_wire::types::CoreId;
 
-use super::repair::{cluster, perform, stats};
+use super::repair::{cluster, perform, stats, write};
 use crate::cluster::PauseScope;
 use crate::coverage::CoveragePoint;
+use crate::run::{has_one_layout, pending_work};
 use crate::scripts::interpreter::Script;
 
 /// Links that take three seconds for a large value.
@@ -59,7 +60,9 @@ fn large_write_to_paused_replica_fails_over() {
 
 #[test]
 fn missed_large_value_is_copied_once() {
-    for (hints, old) in [("off", "get k"), ("on", "get k"), ("off", "put k 1 kib=384 q=3"), ("on", "put k 1 kib=384 q=3")] {
+    for (hints, old) in
+        [("off", "get k"), ("on", "get k"), ("off", "put k 1 kib=384 q=3"), ("on", "put k 1 kib=384 q=3")]
+    {
         let mut script = cluster(&format!("hints={hints} {THIN}"));
         perform(&mut script, &format!("{old} ms=30000 at replica1 / kill replica3"));
         perform(&mut script, "put k 2 kib=384 ms=30000 at replica1 / wait 5s");
@@ -86,4 +89,48 @@ fn late_acknowledgement_cancels_its_hint() {
     assert_eq!(stats(&script, coordinator).hints_pending, 0);
     perform(&mut script, "wait 5s");
     assert_eq!(script.world.cluster.env.coverage.hits(CoveragePoint::RequestMerge), 2, "the write is not sent again");
+}
+
+/// Links with a round trip of 200 ms, and the default rate for background work.
+const FAR: &str = "rtt=200ms rate=67108864 r=1 w=1";
+
+/// Returns how long the cluster takes until all replicas are equal and nothing is in flight.
+fn time_to_converge(script: &mut Script) -> Duration {
+    let started_at = script.world.cluster.env.now;
+    script.wait(|world| has_one_layout(world) && pending_work(world).is_none());
+    script.world.cluster.env.now.since(started_at)
+}
+
+#[test]
+fn distant_repair_covers_many_partitions_at_once() {
+    let mut script = cluster(&format!("nodes=2 n=2 partitions=256 hints=off anti-entropy=5s {FAR}"));
+    script.world.cluster.kill(1, false);
+    write(&mut script, 0, 0..600, 10);
+    script.world.start(1);
+    // One partition per round trip and node would take over 20 s.
+    let time = time_to_converge(&mut script);
+    assert!(time < Duration::from_secs(8), "{time:?}");
+}
+
+#[test]
+fn distant_transfer_covers_many_partitions_at_once() {
+    let mut script = cluster(&format!("nodes=1 n=2 partitions=512 {FAR}"));
+    write(&mut script, 0, 0..1_000, 10);
+    perform(&mut script, "join new1 by replica1 / wait 10s / admin commit at replica1 at once");
+    script.wait(|world| !has_one_layout(world));
+    // Eight partitions per round trip would take over 10 s.
+    let time = time_to_converge(&mut script);
+    assert!(time < Duration::from_secs(7), "{time:?}");
+}
+
+#[test]
+fn hints_fill_a_distant_link() {
+    let mut script = cluster(&format!("nodes=2 n=2 {FAR}"));
+    script.world.cluster.kill(1, false);
+    write(&mut script, 0, 0..2_000, 10);
+    script.world.start(1);
+    script.wait(|world| world.cluster.env.coverage.hits(CoveragePoint::HintDelivered) > 0);
+    // 64 hints per round trip would take over 6 s.
+    script.world.run(Duration::from_secs(3));
+    assert_eq!(stats(&script, 0).hints_pending, 0);
 }

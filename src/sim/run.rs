@@ -199,6 +199,9 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
     if world.cluster.env.checker.violation.is_some() {
         return Ok(());
     }
+    if world.cluster.env.config.regions.is_some() {
+        serve_without_faults(world)?;
+    }
     let has_process_faults = world.cluster.env.config.fault_mix.processes > 0;
     if has_process_faults && world.cluster.env.rng.per_mille(500) {
         slow_down_one_node(world)?;
@@ -222,6 +225,22 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
         restart_from_image(world)?;
     }
     if has_process_faults && world.run(QUIET_PERIOD) { pause_one_node(world) } else { Ok(()) }
+}
+
+/// Checks that distance is not mistaken for failure: without faults, there is no hint, no fallback and no suspect.
+fn serve_without_faults(world: &mut World) -> Result<(), LivenessFailure> {
+    use CoveragePoint::{CountedHint, HintKept, MemberSuspect, WithFallbacks};
+    world.run(world.cluster.env.config.measuring_time());
+    let before = world.cluster.env.coverage.clone();
+    run_clients(world);
+    quiesce(world)?;
+    for point in [HintKept, CountedHint, WithFallbacks, MemberSuspect] {
+        let count = world.cluster.env.coverage.hits(point) - before.hits(point);
+        if count > 0 {
+            return Err(("healthy_regions", format!("{} {count} times without any fault", point.name())));
+        }
+    }
+    Ok(())
 }
 
 /// Slows down one node in a healthy cluster; reads at the other nodes must stay fast. This phase runs before any other

@@ -338,6 +338,11 @@ impl RunConfig {
         self.regions.map_or(Duration::ZERO, |regions| regions.max_rtt())
     }
 
+    /// Returns the time after which the nodes of a new cluster have probed each other, and so know their round trips.
+    pub(crate) fn measuring_time(&self) -> Duration {
+        100 * self.max_rtt()
+    }
+
     /// Draws the latency of a read from the LSM tree.
     pub(crate) fn read_time(&self, rng: &mut SimRng) -> Duration {
         rng.duration(self.read_latency / 4, self.read_latency)

@@ -22,9 +22,6 @@ use crate::{Scenario, SimRng, trace_format};
 /// Time for all effects of a request or an admin command to play out.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 
-/// Round trips between regions after which the nodes of a new cluster have measured their distances.
-const MEASURING_RTTS: u32 = 100;
-
 /// Polling interval for conditions. Every state that a script waits for lasts longer than this.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
@@ -63,7 +60,7 @@ impl Script {
         let partition = Ring::new(config.partitions).partition(&key(TRACED_KEY));
         let mut world = World::new(rng, config, Trace::on());
         form_cluster(&mut world).unwrap_or_else(|(_, reason)| panic!("{reason}"));
-        world.run(SETTLE_TIME + MEASURING_RTTS * world.cluster.env.config.max_rtt());
+        world.run(SETTLE_TIME + world.cluster.env.config.measuring_time());
         let transcript = Transcript::new(world.cluster.env.trace.lines().len(), partition);
         let mut script = Script { world, transcript, names: Vec::new(), admin_commands: 0 };
         let replicas = script.replicas();

@@ -22,6 +22,10 @@ pub struct ChangePlan {
     pub nodes: Vec<NodePlan>,
     /// Effective replication factor after the change.
     pub copies: usize,
+    /// The default R after the change. A cluster with fewer nodes than its replication factor uses a majority instead.
+    pub read_quorum: u8,
+    /// The default W after the change. A cluster with fewer nodes than its replication factor uses a majority instead.
+    pub write_quorum: u8,
     /// Maximum transfer throughput per node, in bytes per second.
     pub rate: u64,
     /// Total bytes to transfer, or null if no node reported its size.
@@ -37,12 +41,12 @@ pub struct ChangePlan {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct StagedChange {
-    /// Name of the node.
+    /// Name of the node, or empty for a change of the replication factor.
     pub node: String,
     pub change: ChangeKind,
-    /// The previous weight or zone.
+    /// The previous weight, zone or replication factor.
     pub from: Option<String>,
-    /// The new weight or zone.
+    /// The new weight, zone or replication factor.
     pub to: Option<String>,
     /// For a replacement under the same name, whether the new node has joined.
     pub has_joined: Option<bool>,
@@ -80,6 +84,7 @@ pub enum ChangeKind {
     Replace,
     Weight,
     Zone,
+    Replicas,
 }
 
 /// The effect of the staged changes on one node.

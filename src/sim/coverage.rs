@@ -85,6 +85,7 @@ points! {
         Replace "node replaced",
         Weight "weight changed",
         Zone "zone changed",
+        Replicas "replicas changed",
         MessageFaults "random message faults",
     }
     Failure {

@@ -56,6 +56,7 @@ enum Goal {
     Rejoin(NodeIndex),
     Weight(NodeIndex, u32),
     Zone(NodeIndex, u32),
+    Replicas(u8),
     Commit,
     /// Discards all staged changes, because they cannot be committed.
     Clear,
@@ -106,13 +107,19 @@ impl Operator {
             return;
         }
         let index = members[cluster.env.rng.index(members.len())];
-        let replication_factor = usize::from(cluster.env.config.replication.n);
+        let view = cluster.nodes[index].view();
+        let replication_factor = view.map_or(cluster.env.config.replication.n, |view| view.layout.replication().n);
         let max_nodes = cluster.env.config.nodes + cluster.env.config.spares;
         let (goal, fault) = match cluster.env.rng.below(10) {
             0..4 if cluster.nodes.len() < max_nodes => (Goal::Join(cluster.add_node()), CoveragePoint::Join),
-            4 | 5 if members.len() > replication_factor => (Goal::Leave(index), CoveragePoint::Leave),
+            4 | 5 if members.len() > replication_factor.into() => (Goal::Leave(index), CoveragePoint::Leave),
             6 | 7 => (Goal::Weight(index, cluster.env.rng.between(1, 4) as u32), CoveragePoint::Weight),
             8 => (Goal::Zone(index, cluster.env.rng.below(3) as u32), CoveragePoint::Zone),
+            9 if members.len() >= cluster.env.config.min_w.into() => {
+                let n = cluster.env.rng.between(cluster.env.config.min_w.into(), members.len().min(5) as u64) as u8;
+                cluster.env.checker.model.replication_factors.insert(n);
+                (Goal::Replicas(n), CoveragePoint::Replicas)
+            }
             _ => return,
         };
         cluster.env.coverage.hit(fault);
@@ -269,6 +276,10 @@ impl Operator {
             Goal::Replace(index) => AdminCommand::Replace { node: id(index), by: None },
             Goal::Weight(index, weight) => AdminCommand::Weight(id(index), weight),
             Goal::Zone(index, zone) => AdminCommand::Zone(id(index), format!("z{zone}").into()),
+            Goal::Replicas(n) => {
+                let replication = cluster.env.config.replication_with(n);
+                AdminCommand::Replicas { n, r: Some(replication.r), w: Some(replication.w) }
+            }
             Goal::Commit => AdminCommand::Commit,
             Goal::Clear => AdminCommand::Clear,
         };

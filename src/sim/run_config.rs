@@ -343,6 +343,11 @@ impl RunConfig {
         100 * self.max_rtt()
     }
 
+    /// Returns the quorums that apply with `n` replicas: those of the run, or majorities for any other `n`.
+    pub(crate) fn replication_with(&self, n: u8) -> ReplicationConfig {
+        if n == self.replication.n { self.replication } else { ReplicationConfig::majority(n) }
+    }
+
     /// Draws the latency of a read from the LSM tree.
     pub(crate) fn read_time(&self, rng: &mut SimRng) -> Duration {
         rng.duration(self.read_latency / 4, self.read_latency)

@@ -73,8 +73,8 @@ pub(super) struct Weight {
     pub(super) json: bool,
 }
 
-/// Stage a new zone (failure domain) for a node. The replicas of a key are placed in different zones. Takes effect on
-/// `commit`.
+/// Stage a new zone (failure domain) for a node. The replicas of a key are spread evenly over the zones. Takes effect
+/// on `commit`.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "zone")]
 pub(super) struct Zone {
@@ -84,6 +84,25 @@ pub(super) struct Zone {
     /// new zone, or "" for none
     #[argh(positional)]
     pub(super) zone: String,
+    /// print the new plan as JSON
+    #[argh(switch)]
+    pub(super) json: bool,
+}
+
+/// Stage a new replication factor. A quorum that is a majority stays one, and any other keeps its value unless you give
+/// a new one. Takes effect on `commit`.
+#[derive(FromArgs, Debug)]
+#[argh(subcommand, name = "replicas")]
+pub(super) struct Replicas {
+    /// new number of replicas of each key
+    #[argh(positional)]
+    pub(super) replicas: u8,
+    /// new default read quorum R
+    #[argh(option)]
+    pub(super) read_quorum: Option<u8>,
+    /// new default write quorum W
+    #[argh(option)]
+    pub(super) write_quorum: Option<u8>,
     /// print the new plan as JSON
     #[argh(switch)]
     pub(super) json: bool,
@@ -225,7 +244,7 @@ pub(super) fn render_plan(plan: &ChangePlan) -> CommandOutput {
 fn add_costs(output: &mut CommandOutput, plan: &ChangePlan) {
     output.line(&format!("staged changes to layout {}:", plan.stored.number));
     for staged in &plan.staged {
-        output.line(&format!("  {}", describe(staged)));
+        output.line(&format!("  {}", describe(plan, staged)));
     }
     table(output, &["NODE", "PARTITIONS", "AFTER", "GAINS", "BYTES", "TIME"], plan.nodes.iter().map(row));
     output.line(&format!(
@@ -238,7 +257,7 @@ fn add_costs(output: &mut CommandOutput, plan: &ChangePlan) {
     ));
 }
 
-fn describe(staged: &StagedChange) -> String {
+fn describe(plan: &ChangePlan, staged: &StagedChange) -> String {
     let node = &staged.node;
     let from = staged.from.as_deref().unwrap_or("");
     let to = staged.to.as_deref().unwrap_or("");
@@ -254,6 +273,10 @@ fn describe(staged: &StagedChange) -> String {
         }
         ChangeKind::Weight => format!("{node} gets weight {to} instead of {from}"),
         ChangeKind::Zone => format!("{node} gets zone \"{to}\" instead of \"{from}\""),
+        ChangeKind::Replicas => {
+            let factor = if from == to { format!("stays {to}") } else { format!("changes from {from} to {to}") };
+            format!("the replication factor {factor}, with R = {} and W = {}", plan.read_quorum, plan.write_quorum)
+        }
     }
 }
 
@@ -283,6 +306,7 @@ mod tests {
                    "estimatedMs": time})
         };
         json!({"stored": {"number": 3, "hash": "a"}, "pending": null, "copies": 3, "rate": 64 << 20,
+               "readQuorum": 2, "writeQuorum": 2,
                "staged": staged, "nodes": [load("n1", 16, 14, 0), load("n4", 0, 12, 12)],
                "estimatedBytes": 12 << 20, "estimatedMs": 120, "rejection": rejection})
     }

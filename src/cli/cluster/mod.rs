@@ -11,7 +11,7 @@ mod hotspots;
 use argh::FromArgs;
 use serde_json::json;
 
-use self::changes::{Clear, ShowPlan, Weight, Zone, render_plan, stage};
+use self::changes::{Clear, Replicas, ShowPlan, Weight, Zone, render_plan, stage};
 use super::command::{CliError, CommandOutput, block_on};
 use super::http::AdminClient;
 use super::options::AdminArgs;
@@ -35,6 +35,7 @@ enum Subcommand {
     Replace(changes::Replace),
     Weight(Weight),
     Zone(Zone),
+    Replicas(Replicas),
     Commit(changes::Commit),
     Clear(Clear),
     Transfers(transfers::Show),
@@ -59,6 +60,10 @@ impl Command {
                 }
                 Subcommand::Zone(Zone { node, zone, json }) => {
                     stage(api, "zone", &json!({"node": node, "zone": zone}), json).await
+                }
+                Subcommand::Replicas(Replicas { replicas, read_quorum, write_quorum, json }) => {
+                    let body = json!({"replicas": replicas, "readQuorum": read_quorum, "writeQuorum": write_quorum});
+                    stage(api, "replicas", &body, json).await
                 }
                 Subcommand::Commit(commit) => commit.run(api).await,
                 Subcommand::Clear(Clear { json }) => stage(api, "clear", &json!({}), json).await,

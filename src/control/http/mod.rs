@@ -229,6 +229,7 @@ fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
         ("/admin/cluster/replace", Policy::Cluster, post(topology::replace)),
         ("/admin/cluster/weight", Policy::Cluster, post(topology::weight)),
         ("/admin/cluster/zone", Policy::Cluster, post(topology::zone)),
+        ("/admin/cluster/replicas", Policy::Cluster, post(topology::replicas)),
         ("/admin/cluster/commit", Policy::Cluster, post(topology::commit)),
         ("/admin/cluster/clear", Policy::Cluster, post(topology::clear)),
         ("/admin/cluster/transfers", Policy::Cluster, get(transfers::transfers)),

@@ -26,7 +26,7 @@ use super::overview::Overview;
 use super::replicas::KeyReplicas;
 use super::request::{VALUE_BYTES, WriteRequest};
 use super::response::{GetResponse, SiblingsResponse, WriteResponse};
-use super::topology::{EmptyRequest, NodeRequest, ReplaceRequest, WeightRequest, ZoneRequest};
+use super::topology::{EmptyRequest, NodeRequest, ReplaceRequest, ReplicasRequest, WeightRequest, ZoneRequest};
 use crate::node::BenchRequest;
 
 /// An error status and its description.
@@ -328,6 +328,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         node_command("replace", "Stage the replacement of a dead node.", json_of::<ReplaceRequest>(requests)),
         node_command("weight", "Stage a new weight for a node.", json_of::<WeightRequest>(requests)),
         node_command("zone", "Stage a new zone for a node.", json_of::<ZoneRequest>(requests)),
+        command("replicas", "Stage a new replication factor.").required_body(&json_of::<ReplicasRequest>(requests)),
         command("commit", "Commit all staged changes.").body(&json_of::<EmptyRequest>(requests)),
         command("clear", "Discard all staged changes except joins.").body(&json_of::<EmptyRequest>(requests)),
     ]

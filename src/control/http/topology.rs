@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::body::Body;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use sloop_admin::topology::{ChangePlan, NodePlan, StagedChange};
+use sloop_admin::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange};
 use sloop_protocol::membership::{AdminCommand, Plan};
 use sloop_protocol::ring::View;
 use sloop_protocol::throttle::ingest_cost;
@@ -59,6 +59,19 @@ pub(super) struct ZoneRequest {
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(super) struct ReplicasRequest {
+    /// The new replication factor.
+    #[cfg_attr(test, schemars(range(min = 1, max = sloop_wire::limits::MAX_REPLICATION_FACTOR)))]
+    replicas: u8,
+    /// The new default R. If absent, a majority stays a majority, and any other value is kept.
+    read_quorum: Option<u8>,
+    /// The new default W. If absent, a majority stays a majority, and any other value is kept.
+    write_quorum: Option<u8>,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub(super) struct EmptyRequest {}
 
@@ -92,6 +105,12 @@ pub(super) async fn weight(request: AuthorizedRequest, body: Body) -> Result {
 pub(super) async fn zone(request: AuthorizedRequest, body: Body) -> Result {
     let ZoneRequest { node, zone } = request.parse_body(body, r#"{"node": "..", "zone": ".."}"#).await?;
     request.execute(AdminCommand::Zone(request.resolve_node(&node)?, zone.into())).await
+}
+
+pub(super) async fn replicas(request: AuthorizedRequest, body: Body) -> Result {
+    let form = r#"{"replicas": 3, "readQuorum": 2, "writeQuorum": 2}"#;
+    let ReplicasRequest { replicas, read_quorum, write_quorum } = request.parse_body(body, form).await?;
+    request.execute(AdminCommand::Replicas { n: replicas, r: read_quorum, w: write_quorum }).await
 }
 
 pub(super) async fn commit(request: AuthorizedRequest, body: Body) -> Result {
@@ -146,6 +165,10 @@ fn command_line(command: &AdminCommand, view: &View) -> String {
         AdminCommand::Replace { node, by: Some(by) } => format!("replace {} --by {}", name(node), name(by)),
         AdminCommand::Weight(node, weight) => format!("weight {} {weight}", name(node)),
         AdminCommand::Zone(node, zone) => format!("zone {} {zone}", name(node)),
+        AdminCommand::Replicas { n, r, w } => {
+            let option = |name, quorum: &Option<u8>| quorum.map_or(String::new(), |size| format!(" --{name} {size}"));
+            format!("replicas {n}{}{}", option("read-quorum", r), option("write-quorum", w))
+        }
         AdminCommand::Commit => "commit".to_owned(),
         AdminCommand::Clear => "clear".to_owned(),
     }
@@ -190,12 +213,18 @@ fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
     let mut nodes: Vec<NodePlan> = nodes.collect();
     nodes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     let mut staged: Vec<StagedChange> = plan.staged.iter().map(Into::into).collect();
+    if plan.next_replication != plan.replication {
+        let [from, to] = [plan.replication, plan.next_replication].map(|replication| Some(replication.n.to_string()));
+        staged.push(StagedChange { node: String::new(), change: ChangeKind::Replicas, from, to, has_joined: None });
+    }
     staged.sort_by(|a, b| a.node.cmp(&b.node));
     ChangePlan {
         stored: plan.current.into(),
         pending: plan.pending.map(Into::into),
         staged,
         copies: plan.replication_factor,
+        read_quorum: plan.next_replication.r,
+        write_quorum: plan.next_replication.w,
         rate,
         estimated_bytes: nodes.iter().map(|node| node.estimated_bytes).sum(),
         // All nodes copy in parallel.

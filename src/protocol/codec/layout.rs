@@ -24,8 +24,7 @@ pub const MAX_LAYOUT_BYTES: usize =
 /// Encodes a layout.
 pub fn put_layout(out: &mut impl BufMut, layout: &Layout) {
     put_layout_id(out, layout.id());
-    let ReplicationConfig { n, r, w } = layout.replication();
-    out.put_slice(&[n, r, w]);
+    put_replication(out, layout.replication());
     put_list(out, layout.nodes().iter(), |out, node| {
         out.put_u64_le(node.id.0);
         out.put_u128_le(node.data_dir_id);
@@ -41,13 +40,17 @@ pub fn put_layout(out: &mut impl BufMut, layout: &Layout) {
 /// A [`DecodeError`](sloop_wire::codec::DecodeError) if the input is truncated, exceeds a limit or is inconsistent.
 pub fn get_layout(from: &mut Reader) -> Result<Layout> {
     let id = get_layout_id(from)?;
-    let replication = ReplicationConfig {
-        n: from.u8("replication factor")?,
-        r: from.u8("read quorum")?,
-        w: from.u8("write quorum")?,
-    };
+    let replication = get_replication(from)?;
     let nodes = from.list("nodes", MAX_NODES, MIN_NODE_BYTES, get_node)?;
     Ok(Layout::from_parts(id, replication, nodes, get_replicas(from)?)?)
+}
+
+pub(super) fn put_replication(out: &mut impl BufMut, ReplicationConfig { n, r, w }: ReplicationConfig) {
+    out.put_slice(&[n, r, w]);
+}
+
+pub(super) fn get_replication(from: &mut Reader) -> Result<ReplicationConfig> {
+    Ok(ReplicationConfig { n: from.u8("replication factor")?, r: from.u8("read quorum")?, w: from.u8("write quorum")? })
 }
 
 fn get_node(from: &mut Reader) -> Result<LayoutNode> {

@@ -14,6 +14,7 @@ use super::member_table::{Intent, MemberRecord, MemberState};
 use super::plan::{Planner, staged_removals};
 use super::state::MembershipState;
 use super::timers::{Env, Timer};
+use crate::ring::ReplicationConfig;
 
 /// How long joins are batched before an automatic commit, per node in the layout. One layout for several joins saves
 /// work, because each change has three barriers across all nodes.
@@ -31,6 +32,7 @@ pub(super) fn on_command(state: &mut MembershipState, id: CommandId, command: Ad
         AdminCommand::Replace { node, by } => stage_replace(state, node, by),
         AdminCommand::Weight(node, weight) => stage_weight(state, node, weight),
         AdminCommand::Zone(node, zone) => stage_zone(state, node, zone),
+        AdminCommand::Replicas { n, r, w } => stage_replicas(state, n, r, w),
         AdminCommand::Commit => commit(state),
         AdminCommand::Clear => clear(state),
     };
@@ -89,6 +91,27 @@ fn stage_zone(state: &mut MembershipState, node: NodeId, zone: Arc<str>) -> Resu
     stage(state, node, |record, me| record.zone.set(me, zone))
 }
 
+fn stage_replicas(state: &mut MembershipState, n: u8, r: Option<u8>, w: Option<u8>) -> Result<(), CommandError> {
+    let old = state.layouts.accepted().newest().replication();
+    let is_custom = |quorum| quorum != ReplicationConfig::majority(old.n).r;
+    let inherit = |quorum| if is_custom(quorum) { quorum } else { ReplicationConfig::majority(n).r };
+    let new = ReplicationConfig { n, r: r.unwrap_or(inherit(old.r)), w: w.unwrap_or(inherit(old.w)) };
+    let keeps_custom = (r.is_none() && is_custom(old.r)) || (w.is_none() && is_custom(old.w));
+    let advice = "give both quorums (--read-quorum and --write-quorum)";
+    if let Err(rule) = new.validate() {
+        let reason =
+            if keeps_custom { format!("{rule}. To replace the cluster's, {advice}") } else { rule.to_string() };
+        return Err(CommandError::Invalid { reason });
+    }
+    if keeps_custom && old.r + old.w > old.n && new.r + new.w <= n {
+        let ReplicationConfig { r, w, .. } = new;
+        let reason = format!("with N = {n}, R = {r} and W = {w}, reads could miss acknowledged writes: {advice}");
+        return Err(CommandError::Invalid { reason });
+    }
+    state.table.stage_replication(Some(new));
+    Ok(())
+}
+
 /// Starts a layout change with all staged changes. If a layout change is already in progress, this only removes the
 /// nodes that block it.
 fn commit(state: &mut MembershipState) -> Result<(), CommandError> {
@@ -105,14 +128,16 @@ fn commit(state: &mut MembershipState) -> Result<(), CommandError> {
         return Ok(());
     }
     let nodes = planner.next_nodes();
+    let replication = planner.next_replication();
     planner.check_commit(&staged, &nodes)?;
     state.table.set_state(&Vec::from_iter(staged_removals(&staged)), MemberState::Removed);
-    state.layouts.start_change(&state.table, nodes);
+    state.layouts.start_change(&state.table, nodes, replication);
     Ok(())
 }
 
-/// Discards the changes that operators have staged for the nodes of the newest layout.
+/// Discards the changes that operators have staged for the cluster and for the nodes of the newest layout.
 fn clear(state: &mut MembershipState) -> Result<(), CommandError> {
+    state.table.stage_replication(None);
     let layout = Arc::clone(state.layouts.accepted().newest());
     for node in layout.nodes() {
         if state.table.get(node.id).is_some() {
@@ -191,7 +216,8 @@ impl AutoCommit {
         self.is_scheduled = false;
         if has_joins_to_commit(state) && !self.needs_operator(state) {
             let nodes = Planner::new(state).nodes_with_joins_only();
-            state.layouts.start_change(&state.table, nodes);
+            let replication = state.layouts.accepted().newest().replication();
+            state.layouts.start_change(&state.table, nodes, replication);
             state.persister.request_broadcast();
         }
     }

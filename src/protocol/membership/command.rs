@@ -5,6 +5,8 @@ use std::sync::Arc;
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::NodeId;
 
+use crate::ring::ReplicationConfig;
+
 /// Matches a response to its [`AdminCommand`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CommandId(pub u64);
@@ -26,6 +28,9 @@ pub enum AdminCommand {
     Weight(NodeId, u32),
     /// Stage a new zone for a node.
     Zone(NodeId, Arc<str>),
+    /// Stage a new replication factor. A quorum that is not given stays a majority if it is one now, and otherwise
+    /// keeps its value.
+    Replicas { n: u8, r: Option<u8>, w: Option<u8> },
     /// Start a layout change with all staged changes. If a layout change is already in progress, this only removes
     /// nodes that are down.
     Commit,
@@ -68,6 +73,10 @@ pub struct Plan {
     pub current: LayoutId,
     pub pending: Option<LayoutId>,
     pub staged: Vec<StagedChange>,
+    /// The N, R and W of the newest layout.
+    pub replication: ReplicationConfig,
+    /// The N, R and W of the next layout.
+    pub next_replication: ReplicationConfig,
     /// The load of every node in the newest or the next layout.
     pub loads: Vec<PlannedLoad>,
     /// Number of replicas of each partition in the next layout.

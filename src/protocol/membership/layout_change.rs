@@ -15,7 +15,7 @@ use super::io::MembershipEvent;
 use super::local_table::LocalTable;
 use super::member_table::{CompletedStep, MemberState, Progress};
 use super::timers::Env;
-use crate::ring::{ChangeStep, Layout, LayoutNode};
+use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 
 /// The current layout and, during a change, the pending one.
 #[derive(Clone, Debug)]
@@ -117,11 +117,11 @@ impl LayoutTracker {
         self.participants(table).into_iter().map(completed).min()
     }
 
-    /// Starts the change to a layout with these nodes.
-    pub(super) fn start_change(&mut self, table: &LocalTable, nodes: Vec<LayoutNode>) {
+    /// Starts the change to a layout with these nodes and quorums.
+    pub(super) fn start_change(&mut self, table: &LocalTable, nodes: Vec<LayoutNode>, replication: ReplicationConfig) {
         assert!(self.accepted.pending.is_none(), "layout changes must not overlap");
         let current = Arc::clone(&self.accepted.current);
-        let pending = Some(Arc::new(table.members().next_layout(&current, nodes, current.replication())));
+        let pending = Some(Arc::new(table.members().next_layout(&current, nodes, replication)));
         self.accept(Layouts { current, pending }, CompletedStep::None);
     }
 

@@ -8,6 +8,7 @@ use sloop_wire::types::NodeId;
 use super::io::{MembershipEvent, Packet};
 use super::member_table::{CompletedStep, MemberRecord, MemberState, MemberTable, Progress};
 use super::timers::Env;
+use crate::ring::ReplicationConfig;
 
 /// This node's copy of the member table. It always has a record for this node, and the progress and watermark in that
 /// record are durable.
@@ -61,6 +62,12 @@ impl LocalTable {
     /// Modifies the record of a node that is in the table.
     pub(super) fn update(&mut self, node: NodeId, modify: impl FnOnce(&mut MemberRecord)) {
         modify(self.members.get_mut(node).expect("the node is in the member table"));
+        self.on_changed();
+    }
+
+    /// Stages N, R and W, or withdraws them with `None`.
+    pub(super) fn stage_replication(&mut self, replication: Option<ReplicationConfig>) {
+        self.members.replication.set(self.me, replication);
         self.on_changed();
     }
 

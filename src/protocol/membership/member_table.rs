@@ -272,14 +272,24 @@ fn put_str(out: &mut Vec<u8>, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
-/// The records of all nodes that have ever joined, up to [`MAX_NODES`].
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct MemberTable(BTreeMap<NodeId, MemberRecord>);
+/// The records of all nodes that have ever joined, up to [`MAX_NODES`], and the staged settings of the whole cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberTable {
+    records: BTreeMap<NodeId, MemberRecord>,
+    /// The N, R and W that an operator has last asked for. They are staged while the newest layout has others.
+    pub(crate) replication: LwwRegister<Option<ReplicationConfig>>,
+}
+
+impl Default for MemberTable {
+    fn default() -> MemberTable {
+        MemberTable { records: BTreeMap::new(), replication: LwwRegister::new(NodeId(0), None) }
+    }
+}
 
 impl MemberTable {
     /// Returns the record of a node, or `None` if it never joined.
     pub fn get(&self, node: NodeId) -> Option<&MemberRecord> {
-        self.0.get(&node)
+        self.records.get(&node)
     }
 
     /// Computes the layout of `nodes` that follows `previous`, with even loads on the cores of each member.
@@ -295,32 +305,32 @@ impl MemberTable {
 
     /// Returns a record for modification. A change only propagates if it wins the merge against the old record.
     pub(super) fn get_mut(&mut self, node: NodeId) -> Option<&mut MemberRecord> {
-        self.0.get_mut(&node)
+        self.records.get_mut(&node)
     }
 
     pub(super) fn omit_if_removed(&mut self, node: NodeId) {
-        self.0.retain(|other, record| *other != node || !record.is_removed());
+        self.records.retain(|other, record| *other != node || !record.is_removed());
     }
 
     /// Iterates over the records in the order of node ids.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &MemberRecord> {
-        self.0.values()
+        self.records.values()
     }
 
     /// Returns the number of records.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.records.len()
     }
 
     /// Whether the table has no records.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.records.is_empty()
     }
 
     /// Merges the record of one node. A full table ignores new nodes.
     pub fn merge_record(&mut self, record: MemberRecord) {
-        let is_full = self.0.len() >= MAX_NODES;
-        match self.0.entry(record.node) {
+        let is_full = self.records.len() >= MAX_NODES;
+        match self.records.entry(record.node) {
             Entry::Occupied(mut entry) => entry.get_mut().merge(record),
             Entry::Vacant(entry) if !is_full => {
                 entry.insert(record);
@@ -334,17 +344,21 @@ impl MemberTable {
         for record in other.iter() {
             self.merge_record(record.clone());
         }
+        self.replication.merge(other.replication.clone());
     }
 
-    /// Returns a hash of all records, or 0 if there are none.
+    /// Returns a hash of the table, or 0 if it has no records.
     pub fn digest(&self) -> u64 {
-        if self.0.is_empty() {
+        if self.records.is_empty() {
             return 0;
         }
-        let mut bytes = Vec::with_capacity(192 * self.0.len());
+        let mut bytes = Vec::with_capacity(192 * self.records.len());
         for record in self.iter() {
             record.encode(&mut bytes);
         }
+        let LwwRegister { counter, writer, value } = self.replication;
+        put_u64s(&mut bytes, &[counter, writer.0]);
+        bytes.extend(value.map_or([0; 3], |ReplicationConfig { n, r, w }| [n, r, w]));
         seahash::hash(&bytes)
     }
 }
@@ -423,7 +437,10 @@ mod tests {
     }
 
     fn tables() -> impl Strategy<Value = MemberTable> {
-        prop::collection::vec(record(), 0..5).prop_map(MemberTable::from_iter)
+        let replication = register(prop::option::of((1..4_u8).prop_map(ReplicationConfig::majority)));
+        let table = |(records, replication)| MemberTable { replication, ..MemberTable::from_iter(records) };
+        let tables = (prop::collection::vec(record(), 1..5), replication).prop_map(table);
+        prop_oneof![1 => Just(MemberTable::default()), 4 => tables]
     }
 
     fn merged(mut one: MemberTable, other: &MemberTable) -> MemberTable {

@@ -14,7 +14,7 @@ use super::layout_change::Layouts;
 use super::local_table::LocalTable;
 use super::member_table::{Intent, MemberRecord, MemberState};
 use super::state::MembershipState;
-use crate::ring::{Layout, LayoutNode};
+use crate::ring::{Layout, LayoutNode, ReplicationConfig};
 
 /// A read-only view of the state that plans depend on.
 pub(super) struct Planner<'a> {
@@ -62,6 +62,11 @@ impl<'a> Planner<'a> {
         self.with_joins(nodes)
     }
 
+    /// Returns the N, R and W of the next layout.
+    pub(super) fn next_replication(&self) -> ReplicationConfig {
+        self.table.members().replication.value.unwrap_or(self.layouts.newest().replication())
+    }
+
     /// Returns the nodes of the next layout, ignoring the changes that operators have staged.
     pub(super) fn nodes_with_joins_only(&self) -> Vec<LayoutNode> {
         self.with_joins(self.layouts.newest().nodes().to_vec())
@@ -80,12 +85,15 @@ impl<'a> Planner<'a> {
         let staged = self.staged();
         let nodes = self.next_nodes();
         let error = self.check_commit(&staged, &nodes).err();
-        let next: &Layout =
-            if nodes.is_empty() || staged.is_empty() { base } else { &base.next(nodes, base.replication()) };
+        let next_replication = self.next_replication();
+        let is_unchanged = staged.is_empty() && next_replication == base.replication();
+        let next: &Layout = if nodes.is_empty() || is_unchanged { base } else { &base.next(nodes, next_replication) };
         Plan {
             current: self.layouts.current.id(),
             pending: self.layouts.pending_id(),
             staged,
+            replication: base.replication(),
+            next_replication,
             loads: self.loads(base, next),
             replication_factor: next.replica_count(),
             error,
@@ -116,7 +124,9 @@ impl<'a> Planner<'a> {
         if let Some(pending) = self.layouts.pending_id() {
             return Err(CommandError::ChangeInProgress { pending });
         }
-        if staged.is_empty() {
+        let base = self.layouts.newest();
+        let n = self.next_replication().n;
+        if staged.is_empty() && self.next_replication() == base.replication() {
             return Err(CommandError::NothingStaged);
         }
         for StagedChange { node, name, kind } in staged {
@@ -131,9 +141,10 @@ impl<'a> Planner<'a> {
                 _ => {}
             }
         }
-        let base = self.layouts.newest();
-        if nodes.len() < base.replica_count() {
-            return Err(CommandError::TooFewNodes { left: nodes.len(), n: base.replication().n });
+        // A cluster that has never had N nodes may stay that small.
+        let min_nodes = if n == base.replication().n { base.replica_count() } else { usize::from(n) };
+        if nodes.len() < min_nodes {
+            return Err(CommandError::TooFewNodes { left: nodes.len(), n });
         }
         let removed = staged_removals(staged);
         let participants: BTreeSet<NodeId> = base.nodes().iter().chain(nodes).map(|node| node.id).collect();
@@ -181,19 +192,20 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether the partition's replicas in `pending` will have every write that the remaining nodes have. This holds if
-    /// the partition gains a replica, since that copies from all previous ones. It also holds if the replicas that stay
+    /// one of them copies from all previous ones, as a new replica does. It also holds if the replicas that stay
     /// intersect every write quorum, or if no remaining node gives up the partition.
     fn keeps_all_writes(&self, pending: &Layout, partition: Partition, removed: &BTreeSet<NodeId>) -> bool {
         let current = &self.layouts.current;
         let replicas: Vec<NodeId> =
             pending.replicas(partition).filter(|&node| self.remains_in_layout(node, removed)).collect();
-        let has_new_replica = replicas.iter().any(|&node| !current.is_replica(node, partition));
+        let is_copied =
+            replicas.iter().any(|&node| pending.needs_full_transfer(current) || !current.is_replica(node, partition));
         let n = current.replica_count();
         let w = usize::from(current.replication().w).min(n);
         let is_given_up = current
             .replicas(partition)
             .any(|node| self.remains_in_layout(node, removed) && !pending.is_replica(node, partition));
-        has_new_replica || replicas.len() + w > n || !is_given_up
+        is_copied || replicas.len() + w > n || !is_given_up
     }
 
     fn remains_in_layout(&self, node: NodeId, removed: &BTreeSet<NodeId>) -> bool {

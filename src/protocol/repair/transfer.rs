@@ -177,7 +177,7 @@ fn sources_of(partition: Partition) -> RangeInclusive<PeerReplica> {
 
 /// Returns the replicas that this node must copy a partition from.
 ///
-/// If the change reduces the number of replicas, the remaining replicas copy too. Otherwise they might all lack a write
+/// If the change affects N, R or W, the remaining replicas copy too. Otherwise a new read quorum might lack a write
 /// that W of the old replicas acknowledged. A replica that has lost its disk is still a source, for the writes that it
 /// has accepted since.
 fn sources(state: &ShardState, change: &LayoutChange, partition: Partition) -> Vec<PeerReplica> {
@@ -185,8 +185,7 @@ fn sources(state: &ShardState, change: &LayoutChange, partition: Partition) -> V
     let view = &state.view;
     let has_data =
         current.is_replica(view.me, partition) && view.has_data(current, view.me) && !state.missing.contains(partition);
-    let is_shrinking = pending.replicas(partition).count() < current.replicas(partition).count();
-    if (has_data && !is_shrinking) || !pending.is_replica(view.me, partition) {
+    if (has_data && !pending.needs_full_transfer(current)) || !pending.is_replica(view.me, partition) {
         return Vec::new();
     }
     current

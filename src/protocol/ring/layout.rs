@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use sloop_wire::limits::MAX_REPLICATION_FACTOR;
 use sloop_wire::ring::{InvalidLayout, LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
@@ -24,7 +25,7 @@ pub struct LayoutNode {
 }
 
 /// The replication factor and the default quorums. They are part of the layout, so all nodes agree on them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplicationConfig {
     /// The replication factor, N. A cluster with fewer nodes stores each partition on all of them.
     pub n: u8,
@@ -34,13 +35,28 @@ pub struct ReplicationConfig {
     pub w: u8,
 }
 
+impl ReplicationConfig {
+    /// Returns the configuration in which R and W are a majority of `n`.
+    pub fn majority(n: u8) -> ReplicationConfig {
+        ReplicationConfig { n, r: n / 2 + 1, w: n / 2 + 1 }
+    }
+
+    /// Checks that N is 1 to [`MAX_REPLICATION_FACTOR`], and that R and W are 1 to N.
+    ///
+    /// # Errors
+    /// [`InvalidLayout::Quorums`] otherwise.
+    pub fn validate(self) -> Result<(), InvalidLayout> {
+        let ReplicationConfig { n, r, w } = self;
+        if !(1..=MAX_REPLICATION_FACTOR).contains(&n) || !(1..=n).contains(&r) || !(1..=n).contains(&w) {
+            return Err(InvalidLayout::Quorums { n, r, w });
+        }
+        Ok(())
+    }
+}
+
 impl Default for ReplicationConfig {
     fn default() -> ReplicationConfig {
-        ReplicationConfig {
-            n: DEFAULT_REPLICATION_FACTOR,
-            r: DEFAULT_REPLICATION_FACTOR / 2 + 1,
-            w: DEFAULT_REPLICATION_FACTOR / 2 + 1,
-        }
+        ReplicationConfig::majority(DEFAULT_REPLICATION_FACTOR)
     }
 }
 
@@ -112,6 +128,12 @@ impl Layout {
     /// Returns the nodes, sorted by id.
     pub fn nodes(&self) -> &[LayoutNode] {
         &self.nodes
+    }
+
+    /// Returns whether the replicas that keep a partition must also copy it in the change from `previous`. They must if
+    /// the quorums change, because a new read quorum may not intersect an old write quorum.
+    pub fn needs_full_transfer(&self, previous: &Layout) -> bool {
+        self.replication != previous.replication || self.replica_count() < previous.replica_count()
     }
 
     /// Returns whether the nodes are in more than one zone.
@@ -197,8 +219,8 @@ pub enum ChangeStep {
     /// Writes need a quorum in both layouts. Completes when all requests that started before the step have finished.
     Write,
     /// The node streams each partition that it gains from every current replica that the change does not remove. If the
-    /// replication factor drops, the remaining replicas stream from all current ones too. Completes when all transfers
-    /// have finished.
+    /// replication factor or the quorums change, the remaining replicas stream from all current ones too. Completes
+    /// when all transfers have finished.
     Transfer,
     /// Reads use the pending layout. Completes when all reads that started before the step have finished.
     Read,

@@ -2,8 +2,8 @@
 //!
 //! 1. There are 1 to [`MAX_NODES`] nodes, sorted by id. A weight is 1 to [`MAX_WEIGHT`], and a zone name has at most
 //!    [`MAX_ZONE_BYTES`] bytes.
-//! 2. N is 1 to [`MAX_REPLICATION_FACTOR`]; R and W are 1 to N. The number of partitions is a power of two up to
-//!    [`MAX_PARTITIONS`].
+//! 2. N is 1 to [`MAX_REPLICATION_FACTOR`](sloop_wire::limits::MAX_REPLICATION_FACTOR); R and W are 1 to N. The
+//!    number of partitions is a power of two up to [`MAX_PARTITIONS`].
 //! 3. Each partition has K distinct replicas, where K is N or the number of nodes, whichever is lower.
 //! 4. The replicas of a partition are spread as evenly as possible over the regions, and within each region over its
 //!    zones (`placement::domains`).
@@ -12,12 +12,12 @@
 //! 6. The hash matches the contents, the number is that of the previous layout plus one, and the number of partitions
 //!    is unchanged.
 
-use sloop_wire::limits::{MAX_NODES, MAX_PARTITIONS, MAX_REPLICATION_FACTOR, MAX_WEIGHT, MAX_ZONE_BYTES};
+use sloop_wire::limits::{MAX_NODES, MAX_PARTITIONS, MAX_WEIGHT, MAX_ZONE_BYTES};
 use sloop_wire::ring::{InvalidLayout, Partition};
 
+use super::Layout;
 use super::placement::domains::Domains;
 use super::placement::share::shares;
-use super::{Layout, ReplicationConfig};
 
 impl Layout {
     /// Checks all rules. The layout number and the number of partitions are checked only if `previous` is given.
@@ -37,7 +37,6 @@ impl Layout {
     /// Checks rules 1 to 3. The hash needs no check, because the constructor computes it.
     pub(super) fn validate_structure(&self) -> Result<(), InvalidLayout> {
         let nodes = self.nodes();
-        let ReplicationConfig { n, r, w } = self.replication();
         if !(1..=MAX_NODES).contains(&nodes.len()) {
             return Err(InvalidLayout::NodeCount { nodes: nodes.len() });
         }
@@ -52,9 +51,7 @@ impl Layout {
                 return Err(InvalidLayout::ZoneName { node: node.id, bytes: node.zone.len() });
             }
         }
-        if !(1..=MAX_REPLICATION_FACTOR).contains(&n) || !(1..=n).contains(&r) || !(1..=n).contains(&w) {
-            return Err(InvalidLayout::Quorums { n, r, w });
-        }
+        self.replication().validate()?;
         self.validate_replicas()
     }
 

@@ -33,6 +33,10 @@ pub(crate) struct Model {
     pub disk_lost_at: Instant,
     /// When a node last switched to another layout, or to another step of a layout change.
     pub changed_at: Instant,
+    /// The replication factor of the run, and those that the operator has asked for since.
+    pub replication_factors: BTreeSet<u8>,
+    /// When a node last switched to or from a view whose layouts have different quorums.
+    resized_at: Option<Instant>,
     /// The one slow node in an otherwise healthy cluster, and since when it has been slow.
     pub slow: Option<(NodeIndex, Instant)>,
     /// The median of all wall clocks, or `None` if some node may not have measured it yet.
@@ -69,14 +73,23 @@ pub(crate) struct KeyModel {
     pub history: History,
     /// Every version that was acknowledged to a client.
     pub acknowledged: BTreeMap<Dot, Acknowledged>,
-    /// The acknowledged writes, grouped by the number of replicas that they required.
-    pub acked_by_quorum: BTreeMap<u8, AckedWrites>,
+    /// The acknowledged writes, grouped by the number of replicas that they required, with 0 for the default W.
+    acked_by_quorum: BTreeMap<u8, AckedWrites>,
     /// Every version in the causal history of the key at the time it was garbage-collected.
     pub purged: BTreeSet<Dot>,
     /// The versions in `purged` that were still stored when they were collected: tombstones and expired values.
     pub collected: BTreeSet<Dot>,
     /// The version that W replicas acknowledged for each operation.
     pub acked_operations: BTreeMap<OperationId, Dot>,
+}
+
+impl KeyModel {
+    /// Returns the acknowledged writes, grouped by the number of replicas that must have them in a layout with `n`
+    /// replicas. A write either reached that quorum in the layout, or preceded the layout and was copied to it.
+    pub(crate) fn acked_in(&self, config: &RunConfig, n: u8) -> impl Iterator<Item = (u8, &AckedWrites)> {
+        let default_w = config.replication_with(n).w;
+        self.acked_by_quorum.iter().map(move |(&w, acked)| (if w == 0 { default_w } else { w.min(n) }, acked))
+    }
 }
 
 /// The writes to one key that were acknowledged with the same W.
@@ -175,6 +188,8 @@ impl Model {
             losses: 0,
             disk_lost_at: Instant(0),
             changed_at: Instant(0),
+            replication_factors: BTreeSet::from([config.replication.n]),
+            resized_at: None,
             slow: None,
             cluster_time: None,
         }
@@ -227,11 +242,16 @@ impl Model {
         let Some(Ok(Reply::Write(WriteResult { dot, quorum, .. }))) = outcome else { return };
         self.acknowledged += 1;
         let number = self.acknowledged;
+        let requested = call.request.options().quorum;
+        let is_default = requested == 0 && quorum.required == self.config.replication_with(quorum.n).w;
         let key_model = self.key(call.key());
         let by_replicas = quorum.replicas >= quorum.required;
         key_model.acknowledged.entry(*dot).or_insert(Acknowledged { acked_at: now, by_replicas });
         if by_replicas {
-            let acked = key_model.acked_by_quorum.entry(quorum.required).or_default();
+            let acked = key_model
+                .acked_by_quorum
+                .entry(if is_default { 0 } else { requested.max(quorum.required) })
+                .or_default();
             acked.dots.entry(*dot).or_insert((now, number));
             for replaced in key_model.history.versions_replaced_by(*dot) {
                 acked.replaced.entry(replaced).or_insert(number);
@@ -294,6 +314,9 @@ impl Model {
         if node_model.view.as_ref().is_none_or(|before| layouts_of(before) != layouts_of(view)) {
             node_model.view_changed_at = now;
             self.changed_at = now;
+            if is_resizing(view) || node_model.view.as_deref().is_some_and(is_resizing) {
+                self.resized_at = Some(now);
+            }
         }
         node_model.view = Some(Arc::clone(view));
     }
@@ -331,6 +354,13 @@ impl Model {
     pub(crate) fn is_changing(&self) -> bool {
         let views = self.nodes.iter().filter(|node| node.is_alive).filter_map(|node| node.view.as_ref());
         views.into_iter().any(|view| view.change.is_some())
+    }
+
+    /// Whether the quorums may have been changing during a request. A write may then have read under one set of quorums
+    /// and report the other.
+    pub(crate) fn overlaps_resize(&self, call: &Call) -> bool {
+        let mut views = self.nodes.iter().filter(|node| node.is_alive).filter_map(|node| node.view.as_deref());
+        self.resized_at.is_some_and(|resized_at| resized_at >= call.started_at || views.any(is_resizing))
     }
 
     /// Returns the number of nodes that have ever stored a version, including those that have lost their disk since.
@@ -380,6 +410,10 @@ impl NodeModel {
         self.data.get(key).is_some_and(|versions| versions.history().covers(dot))
             || self.dropped.get(key).is_some_and(|history| history.covers(dot))
     }
+}
+
+fn is_resizing(view: &View) -> bool {
+    view.change.as_ref().is_some_and(|change| change.current.replication() != change.pending.replication())
 }
 
 /// Returns the read layout, the newest layout and the current step of a view.

@@ -293,12 +293,16 @@ impl Script {
             ["replace", node] => AdminCommand::Replace { node: id(node), by: None },
             ["weight", node, weight] => AdminCommand::Weight(id(node), weight.parse().expect("a weight")),
             ["zone", node, zone] => AdminCommand::Zone(id(node), (*zone).into()),
+            ["replicas", n] => AdminCommand::Replicas { n: n.parse().expect("a number"), r: None, w: None },
             ["commit"] => AdminCommand::Commit,
             _ => panic!("unknown admin command: {}", words.join(" ")),
         };
         if let AdminCommand::Remove(removed) = &command {
             let index = self.world.cluster.env.index_of(*removed).expect("it was named");
             self.world.cluster.env.checker.model.nodes[index].is_removed = true;
+        }
+        if let AdminCommand::Replicas { n, .. } = command {
+            self.world.cluster.env.checker.model.replication_factors.insert(n);
         }
         self.admin_commands += 1;
         let id = CommandId(self.admin_commands);

@@ -21,7 +21,7 @@
 //! > clock of replica1 is 3600s ahead
 //! > join new1 by replica1       a node joins through a member
 //! > admin leave replica2 at replica1 / admin remove .. / admin replace .. / admin weight replica2 3 at ..
-//! > admin zone replica2 eu/a at replica1
+//! > admin zone replica2 eu/a at replica1 / admin replicas 5 at replica1
 //! > admin commit at replica1    requests and admin commands take 500 ms of virtual time, or none with "at once"
 //! > wait 2s / wait until quiescent
 //! > replicas                    which nodes store the key k, or hints for it

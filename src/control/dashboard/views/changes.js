@@ -12,6 +12,8 @@ const DESCRIPTIONS = {
   replace: item => `Replace ${item.node}${item.to ? ` with ${item.to}` : ''}`,
   weight: item => `Change the weight of ${item.node} from ${item.from} to ${item.to}`,
   zone: item => `Move ${item.node} to zone ${item.to || '(none)'}`,
+  replicas: item =>
+    item.from === item.to ? 'Change the quorums' : `Change the replication factor from ${item.from} to ${item.to}`,
 }
 const describe = item => DESCRIPTIONS[item.change](item)
 

@@ -102,7 +102,7 @@ fn get_paths(document: &Json) -> Vec<String> {
 }
 
 /// Returns a valid request for each topology command.
-fn topology_requests() -> [(&'static str, Json); 7] {
+fn topology_requests() -> [(&'static str, Json); 8] {
     let node = json!({"node": "node-a"});
     [
         ("/admin/cluster/leave", node.clone()),
@@ -110,6 +110,7 @@ fn topology_requests() -> [(&'static str, Json); 7] {
         ("/admin/cluster/replace", node),
         ("/admin/cluster/weight", json!({"node": "node-a", "weight": 2})),
         ("/admin/cluster/zone", json!({"node": "node-a", "zone": "z"})),
+        ("/admin/cluster/replicas", json!({"replicas": 5})),
         ("/admin/cluster/commit", json!({})),
         ("/admin/cluster/clear", json!({})),
     ]

@@ -27,6 +27,8 @@ pub(super) fn plan() -> Plan {
             staged("node-c", ChangeKind::Replace { has_joined: false }),
         ],
         loads: vec![load("node-b", 0, 8, 8), load("node-a", 16, 16, 0)],
+        replication: ReplicationConfig::default(),
+        next_replication: ReplicationConfig::default(),
         replication_factor: 2,
         error: Some(CommandError::ReplacementMissing { name: "node-c".into() }),
     }
@@ -71,6 +73,7 @@ async fn commands_reach_membership_unchanged() {
         ("replace", &by, AdminCommand::Replace { node: id(), by: Some(id()) }),
         ("weight", &json!({"node": "node-a", "weight": 7}), AdminCommand::Weight(id(), 7)),
         ("zone", &json!({"node": "node-a", "zone": "z"}), AdminCommand::Zone(id(), "z".into())),
+        ("replicas", &json!({"replicas": 5, "readQuorum": 2}), AdminCommand::Replicas { n: 5, r: Some(2), w: None }),
         ("commit", &json!({}), AdminCommand::Commit),
         ("clear", &json!({}), AdminCommand::Clear),
     ] {

@@ -540,3 +540,25 @@ fn changes_finish_safely_under_random_faults() {
     }
     assert!(changes > 20, "only {changes} layout changes finished");
 }
+
+#[test]
+fn quorums_follow_the_replication_factor_unless_custom() {
+    let mut world = cluster(1, 5);
+    let stage = |world: &mut World, n, r, w| {
+        let plan = world.command(0, AdminCommand::Replicas { n, r, w }).map_err(|error| error.to_string())?;
+        Ok::<_, String>((plan.next_replication.r, plan.next_replication.w, plan.error))
+    };
+    assert!(stage(&mut world, 0, None, None).unwrap_err().contains("N must be 1 to"));
+    assert_eq!(stage(&mut world, 6, None, None), Ok((4, 4, Some(CommandError::TooFewNodes { left: 5, n: 6 }))));
+    assert_eq!(world.command(0, AdminCommand::Clear).unwrap().error, Some(CommandError::NothingStaged));
+    assert_eq!(stage(&mut world, 4, Some(1), Some(4)), Ok((1, 4, None)));
+
+    let staged_n = |world: &World| world.cluster_state(1).members.replication.value.map(|staged| staged.n);
+    world.until("another member knows", 5, |world| staged_n(world) == Some(4));
+    commit(&mut world, 1, 5);
+    assert_eq!(view(&world, 2).layout.replica_count(), 4);
+    assert_eq!(world.command(2, AdminCommand::Plan).unwrap().error, Some(CommandError::NothingStaged));
+    assert!(stage(&mut world, 3, None, None).unwrap_err().contains("--write-quorum"));
+    assert!(stage(&mut world, 5, None, None).unwrap_err().contains("reads could miss"));
+    assert_eq!(stage(&mut world, 3, Some(2), Some(2)), Ok((2, 2, None)));
+}

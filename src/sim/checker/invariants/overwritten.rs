@@ -70,7 +70,7 @@ impl Overwritten {
         let mut others = history.versions().iter().filter(|(dot, _)| !duplicates.contains(dot));
         let is_replaced =
             others.any(|(_, other)| duplicates.iter().any(|duplicate| other.author.saw.contains(duplicate)));
-        if quorum.replicas < quorum.required || model.losses > 0 || is_replaced {
+        if quorum.replicas < quorum.required || model.losses > 0 || is_replaced || model.overlaps_resize(call) {
             return;
         }
         // A retried put only has to replace values whose timestamps are older than its first attempt.
@@ -80,7 +80,7 @@ impl Overwritten {
             || versions().any(Version::is_retry)
             || (written.incomplete && written.superseded.is_empty());
         let cutoff = if is_retried { versions().map(|version| version.written_at).min() } else { None };
-        for (_, acked) in key_model.acked_by_quorum.iter().filter(|(w, _)| **w + quorum.required > quorum.n) {
+        for (_, acked) in key_model.acked_in(&model.config, quorum.n).filter(|(w, _)| *w + quorum.required > quorum.n) {
             for (dot, _) in
                 acked.dots.iter().filter(|(dot, (_, number))| *number <= started && !duplicates.contains(dot))
             {

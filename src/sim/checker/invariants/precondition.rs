@@ -41,13 +41,13 @@ fn check_success(model: &Model, call: &Call, WriteResult { dot: write, quorum, .
         _ => return Ok(()),
     };
     let (key, key_model) = model.key_of(call);
-    let (n, r) = (quorum.n, read_quorum(model, quorum.n));
+    let (n, r) = (quorum.n, model.config.replication_with(quorum.n).r);
     // A removed node that was only paused may check the precondition against its own stale copy. With R = 2 it would
     // need another replica, and those reject its reads.
-    if r == 1 && model.nodes[call.node].is_removed {
+    if (r == 1 && model.nodes[call.node].is_removed) || model.overlaps_resize(call) {
         return Ok(());
     }
-    for (w, acked) in key_model.acked_by_quorum.iter().filter(|(w, _)| r + **w > n) {
+    for (w, acked) in key_model.acked_in(&model.config, n).filter(|(w, _)| r + *w > n) {
         if let Some(dot) = acked.dots_before(call).find(|dot| !is_allowed(key_model, precondition, *dot, *write)) {
             return fail_on_key(
                 key,
@@ -72,25 +72,19 @@ pub(super) fn deleted(model: &Model, _: Instant, observation: &Observation<'_>) 
     }
     let (key, key_model) = model.key_of(call);
     let history = &key_model.history;
-    let r = read_quorum(model, quorum.n);
+    let r = model.config.replication_with(quorum.n).r;
     let is_purged = |dot: &Dot| key_model.purged.contains(dot);
     // As for conditional writes, a removed node may still read its own stale copy.
-    if r == 1 && model.nodes[call.node].is_removed {
+    if (r == 1 && model.nodes[call.node].is_removed) || model.overlaps_resize(call) {
         return Ok(());
     }
-    for (w, acked) in key_model.acked_by_quorum.iter().filter(|(w, _)| r + **w > quorum.n) {
+    for (w, acked) in key_model.acked_in(&model.config, quorum.n).filter(|(w, _)| r + *w > quorum.n) {
         let survives = |dot: &Dot| !is_purged(dot) && !history.descends_from([*write], *dot);
         if let Some(dot) = acked.dots_before(call).find(survives) {
             return fail_on_key(key, format!("the delete {write} missed {dot}, which {w} replicas had acknowledged"));
         }
     }
     Ok(())
-}
-
-/// Returns the quorum size of the read that precedes a conditional write or a delete without a context. A cluster with
-/// fewer than N nodes uses a majority.
-fn read_quorum(model: &Model, n: u8) -> u8 {
-    if n < model.config.replication.n { n / 2 + 1 } else { model.config.replication.r }
 }
 
 impl Preconditions {

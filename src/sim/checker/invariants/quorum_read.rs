@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use sloop_protocol::causality::Context;
+use sloop_protocol::quorum::Quorums;
 use sloop_protocol::ring::View;
 use sloop_wire::message::{ReadResult, Reply, Request, RequestOptions, WriteResult};
 use sloop_wire::types::{Dot, Key, NodeId};
@@ -27,7 +28,14 @@ fn check_write(model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &Wri
         return Ok(());
     }
     let mut views = model.nodes.iter().filter_map(view_for_reads);
-    views.try_for_each(|view| check_visible(model, view, call.key(), [*dot], quorum.required))
+    views.try_for_each(|view| {
+        let w = match (Quorums::of(&view.layout).n, call.request.options().quorum) {
+            (n, _) if n == quorum.n => quorum.required,
+            (n, 0) => model.config.replication_with(n).w,
+            (n, requested) => requested.min(n),
+        };
+        check_visible(model, view, call.key(), [*dot], w)
+    })
 }
 
 /// Checks that reads through a node still see all acknowledged writes after the node has switched to a new view.
@@ -37,8 +45,8 @@ fn check_view(model: &Model, node: &NodeModel, view: &View) -> CheckResult {
         return Ok(());
     }
     for (key, key_model) in &model.keys {
-        for (w, acked) in &key_model.acked_by_quorum {
-            check_visible(model, view, key, acked.dots.keys().copied(), *w)?;
+        for (w, acked) in key_model.acked_in(&model.config, Quorums::of(&view.layout).n) {
+            check_visible(model, view, key, acked.dots.keys().copied(), w)?;
         }
     }
     Ok(())
@@ -94,7 +102,7 @@ fn check_read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
         key: Some(key.clone()),
     })?;
     let (r, n) = (result.quorum.required.min(result.quorum.replicas), result.quorum.n);
-    for (w, acked) in key_model.acked_by_quorum.iter().filter(|(w, _)| r + **w > n) {
+    for (w, acked) in key_model.acked_in(&model.config, n).filter(|(w, _)| r + *w > n) {
         // A read need not see garbage-collected versions.
         let is_missed = |dot: &Dot| !key_model.purged.contains(dot) && !context.history().covers(*dot);
         let is_expired = |dot: &Dot| result.siblings.is_empty() && has_no_value(model, key, *dot);

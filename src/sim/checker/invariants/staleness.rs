@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use sloop_protocol::causality::Context;
+use sloop_protocol::quorum::Quorums;
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::Shard;
 use sloop_wire::message::{Reply, RequestOptions};
@@ -24,7 +25,8 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
     let (key, key_model) = model.key_of(call);
     let quorum = result.quorum;
     let accepted = call.request.options().max_staleness_ms;
-    let replication = model.config.replication;
+    let is_known = model.replication_factors.contains(&quorum.n);
+    let replication = if is_known { model.config.replication_with(quorum.n) } else { model.config.replication };
     if quorum.degraded && accepted.is_none() {
         return fail_on_key(
             key,
@@ -41,13 +43,13 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
         );
     }
     // A cluster with fewer than N nodes uses different quorums, so it is not checked.
-    if quorum.n != replication.n {
+    if !is_known {
         return Ok(());
     }
     let Some(max_staleness_ms) = quorum.staleness_ms else { return Ok(()) };
     let Ok(context) = Context::decode(&result.context, model.config.context_key, key) else { return Ok(()) };
     let bound = Duration::from_millis(max_staleness_ms.into());
-    match find_missed_write(model, key_model, (call.started_at, bound), |dot| context.history().covers(dot)) {
+    match find_missed_write(model, key_model, quorum.n, (call.started_at, bound), |dot| context.history().covers(dot)) {
         Some(dot) if !(result.siblings.is_empty() && has_no_value(model, key, dot)) => {
             fail_on_key(key, format!("a read that is at most {bound:?} stale misses {dot}"))
         }
@@ -59,6 +61,7 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
 fn find_missed_write(
     model: &Model,
     key_model: &KeyModel,
+    n: u8,
     (now, bound): (Instant, Duration),
     has_seen: impl Fn(Dot) -> bool,
 ) -> Option<Dot> {
@@ -66,9 +69,8 @@ fn find_missed_write(
     let bound = bound + bound / 10 + TOLERANCE;
     let cutoff = now.0.saturating_sub(bound.as_micros() as u64);
     let acked_by_w = key_model
-        .acked_by_quorum
-        .iter()
-        .filter(|(w, _)| model.config.replication.w <= **w)
+        .acked_in(&model.config, n)
+        .filter(|(w, _)| model.config.replication_with(n).w <= *w)
         .flat_map(|(_, acked)| &acked.dots);
     let mut old = acked_by_w.filter(|(_, (acked_at, _))| acked_at.0 < cutoff).map(|(dot, _)| *dot);
     old.find(|dot| !has_seen(*dot) && !key_model.purged.contains(dot))
@@ -84,8 +86,8 @@ fn check_local_staleness(model: &Model, now: Instant, (node, core): (NodeIndex, 
     let mut views = model.nodes.iter().filter(|other| other.is_alive).filter_map(|other| other.view.as_deref());
     let is_settled = |view: &View| view.newest_layout_id() == layout_id && view.change.is_none();
     // Clients cannot read from a node that has not joined. During a layout change, only actual reads are checked.
-    let has_joined =
-        shard.view().epoch > 0 && shard.view().layout.replica_count() == usize::from(model.config.replication.n);
+    let n = Quorums::of(&shard.view().layout).n;
+    let has_joined = shard.view().epoch > 0 && model.replication_factors.contains(&n);
     if !has_joined || !views.all(is_settled) {
         return Ok(());
     }
@@ -99,7 +101,7 @@ fn check_local_staleness(model: &Model, now: Instant, (node, core): (NodeIndex, 
         let stored = node_model.data.get(key).map(|versions| versions.history());
         let dropped = node_model.dropped.get(key);
         let has_seen = |dot| stored.into_iter().chain(dropped).any(|history| history.covers(dot));
-        if let Some(dot) = find_missed_write(model, key_model, (now, bound), has_seen) {
+        if let Some(dot) = find_missed_write(model, key_model, n, (now, bound), has_seen) {
             return fail_on_key(key, format!("n{node} reports a staleness bound of {bound:?}, but lacks {dot}"));
         }
     }

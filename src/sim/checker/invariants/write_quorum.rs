@@ -8,9 +8,12 @@ use super::{CheckResult, Instant, Model, Observation, fail_on_key};
 
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied { call, outcome: Ok(Reply::Write(written)) } = observation else { return Ok(()) };
+    // The reply only tells which of the operator's replication factors applied.
+    let is_known = model.replication_factors.contains(&written.quorum.n);
+    let n = if is_known { written.quorum.n } else { model.config.replication.n };
     let w = match call.request.options().quorum {
-        0 => model.config.replication.w,
-        requested => requested,
+        0 => model.config.replication_with(n).w,
+        requested => requested.min(n),
     };
     let holders = model.holders(call.key(), written.dot);
     if holders >= usize::from(w) {

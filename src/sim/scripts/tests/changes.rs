@@ -127,3 +127,37 @@ fn write_builds_on_an_unsynced_ingestion() {
          > stored k at new1 -> 1|2"
     ));
 }
+
+/// Whichever replica remains, it was down during the write in one of the runs.
+#[test]
+fn fewer_replicas_keep_every_acknowledged_write() {
+    for (writer, absent) in [("replica1", "replica3"), ("replica2", "replica1"), ("replica3", "replica2")] {
+        check(&format!(
+            "cluster hints=off
+             > kill {absent}
+             > put k 1 at {writer}
+             > start {absent}
+             > admin replicas 1 at {writer}
+             > admin commit at {writer}
+             > wait until quiescent
+             > get k at {absent} -> found 1 R 1 of 1"
+        ));
+    }
+}
+
+#[test]
+fn more_replicas_raise_the_default_quorums() {
+    check(
+        "cluster nodes=5
+         > put k 1 at replica1 -> W 2
+         > admin replicas 5 at spare1
+         > admin commit at spare1 at once
+         > wait until replica1 is at write
+         > put j 2 at replica1 -> written
+         > wait until quiescent
+         > kill replica1 replica2
+         > get k at spare1 -> found 1 R 3 of 5
+         > get j at spare1 -> found 2
+         > put k 3 at spare2 -> W 3",
+    );
+}

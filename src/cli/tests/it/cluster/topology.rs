@@ -252,3 +252,27 @@ fn resizing_node_by_node_loses_no_write() {
     }
     scenario.verify();
 }
+
+#[test]
+fn replication_factor_changes_under_load() {
+    let mut cluster = TestCluster::new(3, &["--replicas", "2"]);
+    let mut recorder = Recorder::new();
+    recorder.preload(&cluster.addresses(), 100, VALUE_BYTES);
+    let clients = recorder.start_clients(&cluster.addresses());
+    for (from, to, quorum) in [(2, 3, 2), (3, 1, 1)] {
+        let plan = cluster.admin(0, &["replicas", &to.to_string()]);
+        assert!(plan.contains(&format!("changes from {from} to {to}, with R = {quorum} and W = {quorum}")), "{plan}");
+        cluster.admin(0, &["commit", "--yes"]);
+        eventually("every node uses the new replication factor", || {
+            let mut statuses = (0..3).map(|index| cluster.status(index));
+            statuses.all(|status| status["layout"]["n"] == to && status["change"].is_null())
+        });
+    }
+    recorder.stop(clients);
+    // The node's own setting still says 2.
+    cluster.stop(1);
+    cluster.start(1);
+    cluster.wait_until_stable();
+    cluster.wait_for_convergence(0);
+    recorder.verify(&cluster.addresses());
+}

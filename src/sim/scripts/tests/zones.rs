@@ -15,6 +15,7 @@ const THREE_ZONES: &str = "cluster nodes=9 rtt=4ms,4ms,4ms";
 fn write_waits_for_a_second_zone() {
     check(&format!(
         "{TWO_ZONES}
+         > wait 6s
          > slow replica1 to replica3 by 200ms
          > put k 1 at replica1 -> 3 replicas 0 fallbacks 2 zones
          > put k 2 q=1 as-sibling at replica1 -> 1 replicas

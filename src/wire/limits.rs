@@ -36,6 +36,10 @@ pub const MAX_PAGE_KEYS: usize = 1_000;
 /// Minimum number of partitions of a new cluster.
 pub const MIN_PARTITIONS: u16 = 16;
 
+/// Maximum number of partitions of a new cluster, which is enough for 4,096 cores. Listings and layout changes take
+/// time for each partition, and a small cluster has to cope with the number that it was given for later.
+pub const MAX_BOOTSTRAP_PARTITIONS: u16 = 16_384;
+
 /// Default number of partitions, which cannot be changed after a cluster is created. It is enough for 256 cores in all.
 pub const DEFAULT_PARTITIONS: u16 = 1_024;
 

@@ -296,9 +296,9 @@ fn quorums_default_to_majority() {
 fn partitions_are_a_power_of_two() {
     assert_eq!(from_file("").unwrap().partitions, 1_024);
     assert_eq!(from_file("partitions = 4096").unwrap().partitions, 4_096);
-    for invalid in [0, 8, 1_000, 65_536] {
+    for invalid in [0, 8, 1_000, 32_768, 65_536] {
         let error = error_message(&format!("partitions = {invalid}"));
-        assert!(error.contains("is not a power of two from 16 to "), "{error}");
+        assert!(error.contains("is not a power of two from 16 to 16384"), "{error}");
     }
 }
 

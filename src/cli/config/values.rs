@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sloop_runtime::io::IoBackend;
 use sloop_wire::duration::parse_duration;
-use sloop_wire::limits::{MAX_PARTITIONS, MAX_ZONE_BYTES, MIN_PARTITIONS};
+use sloop_wire::limits::{MAX_BOOTSTRAP_PARTITIONS, MAX_ZONE_BYTES, MIN_PARTITIONS};
 use tracing_subscriber::filter::Targets;
 
 use super::effective::LogFormat;
@@ -76,9 +76,9 @@ where
 }
 
 pub(super) fn partitions(text: &str) -> Result<u16, String> {
-    match integer(text, MIN_PARTITIONS..=MAX_PARTITIONS) {
+    match integer(text, MIN_PARTITIONS..=MAX_BOOTSTRAP_PARTITIONS) {
         Ok(count) if count.is_power_of_two() => Ok(count),
-        _ => Err(format!("\"{text}\" is not a power of two from {MIN_PARTITIONS} to {MAX_PARTITIONS}")),
+        _ => Err(format!("\"{text}\" is not a power of two from {MIN_PARTITIONS} to {MAX_BOOTSTRAP_PARTITIONS}")),
     }
 }
 

@@ -419,7 +419,10 @@ impl Shard {
             gc.abort_rounds(state);
         }
         let previous = state.set_view(view);
-        repair.on_view(state);
+        // This visits every partition.
+        if !state.view.has_same_topology(&previous) {
+            repair.on_view(state);
+        }
         if state.view.newest_layout_id() != previous.newest_layout_id() {
             state.reject_outdated();
         }

@@ -89,6 +89,19 @@ impl View {
         View { me: node, epoch: 0, layout, change: None, members: vec![me], clock: ClusterClock::default() }
     }
 
+    /// Returns whether both views have the same layouts, and the same members with the same cores, data and
+    /// reachability. Clocks, round trips and suspicions change far more often than that.
+    pub(crate) fn has_same_topology(&self, other: &View) -> bool {
+        let layouts = |view: &View| {
+            let change = view.change.as_ref().map(|change| (change.current.id(), change.pending.id(), change.step));
+            (view.epoch > 0, view.layout.id(), change)
+        };
+        let member = |member: &Member| {
+            (member.node, member.data_dir_id, member.is_removed, member.cores, member.liveness == Liveness::Down)
+        };
+        layouts(self) == layouts(other) && self.members.iter().map(member).eq(other.members.iter().map(member))
+    }
+
     /// Returns the id of the pending layout, or of the current one if there is no change. Peer requests carry it.
     pub fn newest_layout_id(&self) -> LayoutId {
         self.change.as_ref().map_or(self.layout.id(), |change| change.pending.id())
@@ -245,6 +258,22 @@ mod tests {
     use crate::ring::ChangeStep;
 
     const ME: NodeId = NodeId(1);
+
+    #[test]
+    fn topology_ignores_clocks_and_suspicion() {
+        let view = View { epoch: 1, ..View::standalone("a", ShardMap { count: 1, salt: 0 }, 16) };
+        let is_same_after = |change: fn(&mut View)| {
+            let mut changed = View { epoch: 2, ..view.clone() };
+            change(&mut changed);
+            changed.has_same_topology(&view)
+        };
+        assert!(is_same_after(|view| view.clock.is_reliable = true));
+        assert!(is_same_after(|view| view.members[0].liveness = Liveness::Suspect));
+        assert!(!is_same_after(|view| view.members[0].liveness = Liveness::Down));
+        assert!(!is_same_after(|view| view.members[0].cores.count = 2));
+        assert!(!is_same_after(|view| view.layout = layout(2, 0, true)));
+        assert!(!is_same_after(|view| view.epoch = 0));
+    }
 
     /// Creates a layout of two nodes, only one of which is a replica.
     fn layout(number: u64, local_data_dir: u128, is_local_replica: bool) -> Arc<Layout> {

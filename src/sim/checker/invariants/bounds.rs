@@ -9,11 +9,12 @@ use sloop_store::{Engine, EngineStats};
 use sloop_wire::message::Request;
 
 use super::{CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail, fail_on_key};
+use crate::regions::LARGE_VALUE_BYTES;
 
 /// Upper bound on a shard's in-flight entries (peer requests, writes and store reads) per client, key and partition.
 const IN_FLIGHT_LIMIT_FACTOR: usize = 64;
 
-/// Upper bound on the bytes of one client's queued write.
+/// Upper bound on the bytes of one client's queued write, unless it has a large value.
 const WRITE_BYTES: usize = 4 * 1_024;
 
 /// Tolerance for the memory limits, in bytes. It covers writes that were just admitted and data from peers.
@@ -58,7 +59,9 @@ fn check(model: &Model, node: NodeIndex, shard: &Shard, engine: &Engine) -> Chec
     let (config, in_flight) = (&model.config, shard.table_entries());
     let keys = usize::try_from(config.keys).expect("a few keys");
     let sources = config.clients + keys + usize::from(config.partitions);
-    if in_flight > IN_FLIGHT_LIMIT_FACTOR * sources + WRITE_BYTES * config.clients {
+    let has_large_values = config.regions.is_some_and(|regions| regions.large_values > 0);
+    let write_bytes = WRITE_BYTES + if has_large_values { LARGE_VALUE_BYTES as usize } else { 0 };
+    if in_flight > IN_FLIGHT_LIMIT_FACTOR * sources + write_bytes * config.clients {
         return fail(format!("n{node} has {in_flight} entries in flight"));
     }
     check_memory(model, node, engine.stats())

@@ -76,7 +76,7 @@ impl SingleShard {
         for effect in self.effects.drain(..) {
             match effect {
                 // Only the first write of a key looks for it in the LSM tree, which is empty.
-                Effect::Load { load, key } => {
+                Effect::Load { load, key, .. } => {
                     assert_eq!(self.engine.lookup(&key), Lookup::Fetch);
                     self.engine.on_fetched(key, None);
                     loaded.push(Input::Loaded { load, result: Ok(None) });

@@ -8,6 +8,7 @@ use divan::{Bencher, black_box};
 use sloop_protocol::causality::{Supersedes, VersionSet};
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::{Append, Mutation};
+use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
 use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
 use sloop_store::wal::log::WalConfig;
 use sloop_store::wal::record::put_append;
@@ -49,6 +50,7 @@ pub(crate) fn engine() -> Engine {
         flush_age: Duration::from_secs(300),
         max_log_bytes: 64 * MIB,
         dedup_capacity: 65_536,
+        min_large_set_bytes: MIN_LARGE_SET_BYTES,
         retry_delay: Duration::from_secs(1),
         ring: Ring::new(DEFAULT_PARTITIONS),
         seed: 7,

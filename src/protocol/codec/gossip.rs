@@ -18,7 +18,7 @@ use super::auth::{NONCE_BYTES, Secret, TAG_BYTES};
 use crate::membership::{MAX_SWIM_PAYLOAD_BYTES, Packet, Timestamps};
 
 const MAGIC: &[u8; 4] = b"SLGP";
-const FORMAT: u16 = 5;
+const FORMAT: u16 = 6;
 
 /// Size of the unencrypted header in bytes.
 pub const HEADER_BYTES: usize = 4 + 2 + 16 + NONCE_BYTES;
@@ -174,9 +174,9 @@ mod tests {
     }
 
     const GOLDEN: &str = concat!(
-        "534c47500500070000000000000000000000000000000b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b4a6ebd12",
+        "534c47500600070000000000000000000000000000000b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b4a6ebd12",
         "00bb764636be0498f07b7dc7dee1eb827210325f1bb87695da26785d7d17d42bbf3b83ffa9d636a8a2dd8d6424bcf593eb69",
-        "228f65b3aea6edcf41e9b4db0c45dff2b9cdbd909b37bf51",
+        "228f65b3aea6edcf75a45ea3122241b49da7ad3a29a5e644",
     );
 
     proptest! {

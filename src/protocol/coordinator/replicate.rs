@@ -96,7 +96,9 @@ impl Replication {
             }
         }
         if !replicas.is_empty() {
-            self.network_time = cx.state.write_network_time(cx.state.view.me, self.write.spec.partition);
+            // After a layout change, requests to farther replicas of the old layout may still be in flight.
+            let network_time = cx.state.write_network_time(cx.state.view.me, self.write.spec.partition);
+            self.network_time = self.network_time.max(network_time);
             cx.set_timer(DEFAULT_HEDGE_DELAY);
         }
     }

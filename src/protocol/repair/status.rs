@@ -87,6 +87,7 @@ impl Repair {
             _ if !state.is_reachable(replica.1) => RepairState::ReplicaDown,
             _ if repairs.any(|session| session.peer_replica() == replica) => RepairState::Running,
             _ if divergence.is_corrupt && now < divergence.backoff_until => RepairState::Corrupt,
+            _ if state.missing.is_suspended(replica.0) => RepairState::Corrupt,
             Certainty::Seen => RepairState::Unconfirmed,
             _ if busy_until.is_some_and(|until| now < until) => RepairState::ReplicaBusy,
             _ if now < divergence.backoff_until => RepairState::Paused,

@@ -70,6 +70,17 @@ impl InboundPeers {
     }
 }
 
+/// Whether it is too late to start a relayed request. A forwarded write may expire before its deadline, because its
+/// sender has retried it on another node.
+fn has_expired(now: Instant, request: &PeerRequest, deadline: Instant) -> bool {
+    match request {
+        PeerRequest::Forward(request) => {
+            request.time_left(request.timeout().saturating_sub(deadline.since(now))).is_err()
+        }
+        _ => deadline <= now,
+    }
+}
+
 impl Worker {
     pub(super) fn on_peer_request(&mut self, connection: &Rc<Connection>, id: CorrelationId, envelope: PeerEnvelope) {
         let PeerEnvelope { sender, timeout_ms, request } = envelope;
@@ -124,7 +135,7 @@ impl Worker {
         let ticket = self.inbound_peers.insert(Origin::Worker(from, their_ticket));
         if self.phase != Phase::Serving {
             self.respond(ticket, PeerResponse::Rejected(Rejection::ShuttingDown));
-        } else if deadline <= self.now.instant {
+        } else if has_expired(self.now.instant, &request, deadline) {
             self.respond(ticket, PeerResponse::Rejected(Rejection::Timeout));
         } else {
             self.feed_shard(Input::PeerRequest { ticket, sender, request, deadline });

@@ -3,7 +3,7 @@
 use sloop_protocol::codec::peer::{decode_peer_response, encode_peer_request};
 use sloop_protocol::ids::TicketId;
 use sloop_protocol::peer::Rejection;
-use sloop_wire::message::{ClientRequest, ClientResponse, Get, Request};
+use sloop_wire::message::{ClientRequest, ClientResponse, Get, Request, RequestOptions, SendTime};
 
 use super::*;
 use crate::fixtures::{encode, pings, put, ring};
@@ -212,6 +212,20 @@ fn relayed_request_is_answered_through_its_relay() {
     assert!(
         matches!(message, WorkerMessage::RelayResponse { ticket: TicketId(7), response, .. } if response == found(10))
     );
+}
+
+#[test]
+fn abandoned_forward_is_not_started_after_its_relay() {
+    let mut node = TestWorker::new().intercepting();
+    let send_time = Some(SendTime { sent_at_ms: 0, max_delay_ms: 250 });
+    let options = RequestOptions { timeout_ms: 30_000, send_time, ..RequestOptions::default() };
+    let request = PeerRequest::Forward(Box::new(Request::Get(Get { options, ..Get::new(key_of(CoreId(0))) })));
+    // The request has waited for 10 of its 30 s.
+    let deadline = node.worker.instant() + Duration::from_secs(20);
+    let ticket = TicketId(7);
+    node.worker.on_message(WorkerMessage::Relay { from: CoreId(1), ticket, sender: SENDER, request, deadline });
+    let WorkerMessage::RelayResponse { response, .. } = node.other.try_recv().unwrap() else { panic!() };
+    assert_eq!(response, PeerResponse::Rejected(Rejection::Timeout));
 }
 
 #[test]

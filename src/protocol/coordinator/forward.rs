@@ -133,7 +133,8 @@ impl Forward {
             }
             Ok(PeerResponse::Rejected(Rejection::Overloaded)) => (Some(ServerError::overloaded()), false),
             Ok(PeerResponse::Rejected(Rejection::DiskFull)) => (Some(ServerError::DiskFull), false),
-            Err(RpcError::Lost) => (None, true),
+            // A relay also reports a timeout for a worker that got stuck after it had started the request.
+            Err(RpcError::Lost) | Ok(PeerResponse::Rejected(Rejection::Timeout)) => (None, true),
             _ => (None, false),
         };
         if may_have_written && self.request.is_write() {

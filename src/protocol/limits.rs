@@ -137,7 +137,7 @@ pub const MIN_LARGE_SET_BYTES: usize = 32 * 1024;
 /// Size in bytes at which a page ends. Sending it takes a few milliseconds on a slow network.
 pub const PAGE_BYTES: usize = 256 * 1024;
 
-/// Hedge delay for a page of a listing. It is long because scans wait for a memtable flush in progress.
+/// Hedge delay for a page of a listing. It is long because a page may read many blocks from the disk.
 pub const LIST_HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 /// Number of key digests that two replicas exchange at a time: 32 KiB of digests, and up to 4 MiB of keys in memory.

@@ -37,7 +37,7 @@ fn connections_grow_linearly_with_cores() {
 fn large_node_cannot_exhaust_file_descriptors() {
     // The limit leaves 17 descriptors for peers, but the large node needs 18.
     let mut cluster = TestCluster::empty(&[]).with_nodes(1, |node| {
-        node.wrapper = strings(&["prlimit", "--nofile=176"]);
+        node.wrapper = strings(&["sh", "-c", "ulimit -n 176 && exec \"$@\"", "sh"]);
     });
     set_cores(&mut cluster, 8);
     cluster.add_stopped();
@@ -53,7 +53,7 @@ fn large_node_cannot_exhaust_file_descriptors() {
 
 #[test]
 fn too_low_descriptor_limit_is_explained() {
-    let builder = NodeBuilder::new().with_wrapper(&["prlimit", "--nofile=200"]);
+    let builder = NodeBuilder::new().with_wrapper(&["sh", "-c", "ulimit -n 200 && exec \"$@\"", "sh"]);
     let exit = builder.expect_failure(&["--cores", "4", "--memory", "384MiB"]);
     assert!(exit.stderr.contains("the limit of 200 open files is too low for 4 cores"), "{}", exit.stderr);
 }

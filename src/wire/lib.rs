@@ -11,6 +11,7 @@ pub mod backoff;
 pub mod duration;
 pub mod types;
 pub mod ring;
+pub mod quorum;
 pub mod message;
 pub mod pager;
 pub mod codec;

@@ -50,7 +50,8 @@ pub enum Request {
 /// Per-request options. Zero selects the cluster's default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct RequestOptions {
-    /// The R of a read or the W of a write (the consistency level).
+    /// The R of a read or the W of a write (the consistency level): a number of replicas, or
+    /// [`LOCAL_QUORUM`](crate::quorum::LOCAL_QUORUM).
     pub quorum: u8,
     /// Disables the sloppy quorum: only replicas count towards W, and fallback nodes do not.
     pub strict: bool,

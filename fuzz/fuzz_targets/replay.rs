@@ -121,7 +121,9 @@ fn hints_of(appended: &[Append]) -> Hints {
         let (target, counted) = match append.mutation {
             Mutation::Hint(Hint { target, counted }) => (target, Some(counted)),
             Mutation::HintDelivered { target } => (target, None),
-            Mutation::Merge { .. } | Mutation::Remove { .. } | Mutation::Replaced(_) => return None,
+            Mutation::Merge { .. } | Mutation::Remove { .. } | Mutation::Replaced(_) | Mutation::Ingest(_) => {
+                return None;
+            }
         };
         Some((hint_key(&PartitionKey::of(ring(), &append.key), target), counted))
     };

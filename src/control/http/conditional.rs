@@ -2,15 +2,18 @@
 //!
 //! A key's entity tag starts with its causal context, so the tag from a read can serve as the precondition of a write.
 
-use axum::body::{Body, HttpBody};
+use std::convert::identity;
+
+use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE,
+    CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE,
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
+use http_body_util::BodyExt as _;
 use sloop_wire::message::WriteMode;
 
 use super::{ApiError, BASE64, Result};
@@ -86,14 +89,12 @@ impl Preconditions {
 }
 
 fn not_modified(response: Response) -> Response {
-    let (mut parts, body) = response.into_parts();
+    let (mut parts, _) = response.into_parts();
     parts.status = StatusCode::NOT_MODIFIED;
     parts.headers.remove(CONTENT_TYPE);
-    // Otherwise axum would send `Content-Length: 0`, which caches would copy into their stored response.
-    if let Some(length) = body.size_hint().exact() {
-        parts.headers.insert(CONTENT_LENGTH, length.into());
-    }
-    Response::from_parts(parts, Body::empty())
+    // Some caches copy `Content-Length` into their stored response, whose length may differ because it includes the
+    // staleness. axum omits the header only for a body of unknown size, and mapping a body hides its size.
+    Response::from_parts(parts, Body::new(Body::empty().map_frame(identity)))
 }
 
 /// Rejects a modifying request that has an unsupported precondition, rather than silently ignoring the precondition.

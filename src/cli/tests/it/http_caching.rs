@@ -26,8 +26,7 @@ fn reads_are_revalidated_with_their_etag() {
             for header in ["etag", "cache-control", "vary"] {
                 assert_eq!(cached.headers[header], json.headers[header], "{header}");
             }
-            let length = cached.headers.get("content-length");
-            assert!(length.is_none_or(|length| *length == json.headers["content-length"]), "{length:?}");
+            assert_eq!(cached.headers.get("content-length"), None, "{method} {condition}");
         }
     }
     assert_eq!(get(&node, &[RAW, ("If-None-Match", tag)]).body, b"one");

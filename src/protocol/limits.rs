@@ -66,6 +66,22 @@ pub const FAST_COMPARE_WINDOW: Duration = Duration::from_secs(10);
 /// Interval between comparisons with each peer core during `FAST_COMPARE_WINDOW`.
 pub const FAST_COMPARE_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Time from the start of one comparison to the next during `FAST_COMPARE_WINDOW`, if trees are rewound. Their proofs
+/// are already about two round trips old when they arrive.
+pub const REWOUND_COMPARE_PERIOD: Duration = Duration::from_millis(200);
+
+/// How much longer than the one-way delay a comparison allows a write to reach all replicas. The margin starts at the
+/// minimum, and grows while the trees differ, in case of slow disks or skewed clocks.
+pub const MIN_CUTOFF_MARGIN: Duration = Duration::from_millis(50);
+/// The largest such margin. It exceeds the clock offsets that cluster time leaves uncorrected.
+pub const MAX_CUTOFF_MARGIN: Duration = Duration::from_millis(1_600);
+
+/// How long a shard can undo a change for a comparison: the largest margin plus the largest round trip.
+pub const RECENT_CHANGE_RETENTION: Duration = Duration::from_secs(3);
+
+/// Memory limit for the changes that a shard can undo, in bytes. At the limit it forgets the older half.
+pub const MAX_RECENT_CHANGE_BYTES: usize = 8 * 1024 * 1024;
+
 /// Delay after which a forwarded request is sent to another coordinator regardless of the hedge budget, because the
 /// first may be partitioned from the other replicas.
 pub const FORWARD_RETRY_DELAY: Duration = Duration::from_millis(250);

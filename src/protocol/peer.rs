@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sloop_wire::message::{Outcome, Request};
 use sloop_wire::ring::{LayoutId, Partition, Ring};
-use sloop_wire::types::{Key, NodeId};
+use sloop_wire::types::{Key, NodeId, WallTime};
 
 use super::background_work::BackgroundWork;
 use super::causality::{OperationHash, Replacement, VersionSet};
@@ -37,7 +37,8 @@ pub enum PeerRequest {
     /// Coordinate this request, and do not forward it again. Answered by [`PeerResponse::Outcome`].
     Forward(Box<Request>),
     /// Compare the Merkle trees of partitions that belong to one shard of the receiver. Answered by
-    /// [`PeerResponse::DigestMatch`], or by [`PeerResponse::Digests`] with the root or all leaves of each tree.
+    /// [`PeerResponse::DigestMatch`], or by [`PeerResponse::Digests`] with the root or all leaves of each tree, or
+    /// by [`PeerResponse::Rewound`] in place of either.
     Compare(Compare),
     /// Return the keys under the given Merkle tree leaves whose versions the sender lacks. Answered by
     /// [`PeerResponse::Pulled`].
@@ -72,6 +73,8 @@ pub struct Compare {
     pub level: TreeLevel,
     /// The [`combine_digests`](super::merkle::combine_digests) of the sender's digests.
     pub digest: u64,
+    /// If set, both sides leave the writes with a later timestamp out of their trees.
+    pub cutoff: Option<WallTime>,
 }
 
 /// Which digests of a Merkle tree a comparison covers.
@@ -221,6 +224,13 @@ pub enum PeerResponse {
     Outcome(Box<Outcome>),
     /// Digests of Merkle trees, in the order of the request.
     Digests(Vec<u64>),
+    /// The result of a comparison from which the receiver has left out writes ([`Compare::cutoff`]).
+    Rewound {
+        /// The digests cover everything that the receiver held this many milliseconds ago.
+        by_ms: u32,
+        /// As in [`PeerResponse::Digests`], or empty if they match.
+        digests: Box<[u64]>,
+    },
     /// One page of a listing.
     Page(Box<Page>),
     /// One page of the versions that the sender of a pull lacks.

@@ -27,7 +27,8 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
 use super::background_work::BackgroundWork;
 use super::causality::VersionSet;
-use super::coordinator::staleness::local_bound;
+pub use super::coordinator::staleness::RegionLag;
+use super::coordinator::staleness::{local_bound, replication_lag};
 use super::coordinator::{Coordinator, fanout};
 use super::event::SessionKind;
 use super::gc::{GarbageCollector, StepInput};
@@ -182,6 +183,12 @@ impl Shard {
     /// Returns the partitions that are out of sync with another replica, oldest difference first.
     pub fn out_of_sync(&self) -> Vec<OutOfSync> {
         self.repair.out_of_sync(&self.state)
+    }
+
+    /// Returns how far this shard is behind each region as of the last input, or nothing if there is only one region.
+    /// This visits every partition.
+    pub fn replication_lag(&self) -> Vec<RegionLag> {
+        replication_lag(&self.state)
     }
 
     /// Starts a client request. A write that the local store rejects is forwarded to another replica.
@@ -434,6 +441,7 @@ impl Shard {
 
     fn on_tick(&mut self, trees: &MerkleTrees) {
         self.state.keys.dedup.expire(self.state.now.instant);
+        self.state.recent_changes.expire(self.state.now.instant);
         self.state.network_waits.retain(|id| self.coordinator.contains(&Requester::Client(id)));
         self.state.announce_large_merges();
         let Shard { state, coordinator, repair, gc, progress } = self;

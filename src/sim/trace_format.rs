@@ -115,6 +115,7 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
             format!("rejected: the current layout is {}", layout.number)
         }
         PeerResponse::Rejected(reason) => format!("rejected: {reason:?}"),
+        PeerResponse::Rewound { by_ms, digests } => format!("{} digests as of {by_ms} ms ago", digests.len()),
         PeerResponse::Digests(digests) => format!("{} digests", digests.len()),
         PeerResponse::Page(page) => format!("{} keys", page.entries.len()),
         PeerResponse::Pulled(page) => format!("{} keys", page.entries.len()),

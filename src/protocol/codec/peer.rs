@@ -7,7 +7,7 @@
 //! 0x22  fetch     key, flags u8 (1 digest known), [digest u64]
 //! 0x23  find op   key, operation hash u64
 //! 0x24  forward   kind u8 (0x01 to 0x05), body of that client request
-//! 0x25  compare   partitions, digest u64
+//! 0x25  compare   partitions, digest u64, flags u8 (1 cutoff), [cutoff u64]
 //! 0x26  leaves    as compare
 //! 0x27  pull      partition u16, leaves u64, flags u8 (1 after, 2 through), work u8 (0 repair, 1 transfer,
 //!                 2 restore, 3 cleanup), [key], [key], count u32, digests (u64 each), count u32, skipped (u64 each)
@@ -30,6 +30,7 @@
 //! 0xa9  replaced  replacements, versions
 //! 0xaa  pulled    pause_ms u16, flags u8 (1 next), [key], bitmap (matched), entries
 //! 0xab  wanted    flags u8 (1 wanted)
+//! 0xad  rewound   by_ms u32, count u32, digests (u64 each)
 //! 0xff  error     the request was not understood, and had no effect
 //!
 //! kind  both      body
@@ -51,7 +52,7 @@ use sloop_wire::request::{get_range, get_request, put_range, put_request, reques
 use sloop_wire::response::{ERROR_KIND, get_outcome, limit_size, put_outcome};
 use sloop_wire::ring::LayoutId;
 use sloop_wire::ring_map::{get_layout_id, put_layout_id};
-use sloop_wire::types::NodeId;
+use sloop_wire::types::{NodeId, WallTime};
 
 use super::entries::{get_entries, put_entries};
 use super::sets::{get_bitmap, get_partitions, put_bitmap, put_partitions};
@@ -90,6 +91,7 @@ const REPORT: u8 = 0xa8;
 const REPLACED: u8 = 0xa9;
 const PULLED: u8 = 0xaa;
 const WANTED: u8 = 0xab;
+const REWOUND: u8 = 0xad;
 
 const IS_HINT: u8 = 1;
 const HAS_REPLACED: u8 = 2;
@@ -223,6 +225,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
         PeerRequest::Compare(compare) => {
             put_partitions(out, &compare.partitions);
             out.put_u64_le(compare.digest);
+            put_option(out, compare.cutoff, |out, cutoff| out.put_u64_le(cutoff.0));
         }
         PeerRequest::Pull(pull) => put_pull(out, pull),
         PeerRequest::List(list) => put_range(out, list.partition, &list.prefix, list.after.as_ref(), list.limit),
@@ -374,6 +377,11 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
             out.put_u8(DIGESTS);
             put_digests(out, digests);
         }
+        PeerResponse::Rewound { by_ms, digests } => {
+            out.put_u8(REWOUND);
+            out.put_u32_le(*by_ms);
+            put_digests(out, digests);
+        }
         PeerResponse::Page(page) => {
             out.put_u8(PAGE);
             put_page(out, page);
@@ -412,6 +420,7 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
         }
         REJECTED => Ok(PeerResponse::Rejected(get_rejection(body)?)),
         DIGESTS => Ok(PeerResponse::Digests(get_digests(body)?)),
+        REWOUND => Ok(PeerResponse::Rewound { by_ms: body.u32("by_ms")?, digests: get_digests(body)?.into() }),
         PAGE => Ok(PeerResponse::Page(Box::new(get_page(body)?))),
         PULLED => Ok(PeerResponse::Pulled(Box::new(get_pulled_page(body)?))),
         GC_RESPONSE => Ok(PeerResponse::Gc(get_bitmap(body)?)),
@@ -472,7 +481,9 @@ fn get_compare(from: &mut Reader, level: TreeLevel) -> Result<Compare> {
     if level == TreeLevel::Leaves && partitions.len() > MAX_PAGE_ENTRIES / level.digests() {
         return Err(unknown_tag("number of partitions", partitions.len() as u64));
     }
-    Ok(Compare { partitions, level, digest: from.u64("digest")? })
+    let digest = from.u64("digest")?;
+    let cutoff = from.option("flags", |from| from.u64("cutoff").map(WallTime))?;
+    Ok(Compare { partitions, level, digest, cutoff })
 }
 
 fn put_pull(out: &mut BytesMut, pull: &Pull) {

@@ -13,6 +13,7 @@ use smallvec::SmallVec;
 use super::context::{Progress, RequestContext};
 use super::fanout::{Fanout, on_layout_mismatch};
 use super::responses::merge_all;
+use super::staleness::counts_local_writes;
 use crate::causality::VersionSet;
 use crate::io::{ScanPage, ScanResult, Unreadable};
 use crate::limits::{LIST_HEDGE_DELAY, MAX_SCANS_IN_FLIGHT};
@@ -166,9 +167,11 @@ impl Listing {
 
     /// Merges the replica pages into the reply.
     fn take_page(&mut self, state: &ShardState) -> Page {
+        let is_current = state.quorums.intersects_writes(self.pages.len())
+            && !counts_local_writes(state, self.request.options.quorum, self.fanout.quorum);
         let quorum = QuorumReport {
             hedged: self.fanout.hedged_to.is_some(),
-            staleness_ms: state.quorums.intersects_writes(self.pages.len()).then_some(0),
+            staleness_ms: is_current.then_some(0),
             ..self.fanout.quorum.report()
         };
         let (keys, next) = merge_pages(&mut self.pages, self.request.limit.into(), state.cluster_time());

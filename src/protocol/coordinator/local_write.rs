@@ -71,11 +71,12 @@ impl LocalWrite {
         let versions = Arc::new(versions);
         let delta = delta.map_or_else(|| Arc::clone(&versions), Arc::new);
         let mut mutation = Mutation::merge(key, before, Arc::clone(&delta), Arc::clone(&versions));
-        if let Mutation::Merge { replaced, .. } = &mut mutation
-            && !replaced.is_empty()
-        {
-            state.retain_unrecorded(key, replaced, before, &versions);
-            state.record_replaced(key, replaced);
+        if let Mutation::Merge { replaced, leaf_delta, .. } = &mut mutation {
+            state.record_change(key, before, &delta, leaf_delta.digest, state.keys.last_lsn().next());
+            if !replaced.is_empty() {
+                state.retain_unrecorded(key, replaced, before, &versions);
+                state.record_replaced(key, replaced);
+            }
         }
         let lsn = state.append_versions(key.clone(), Some(Arc::clone(&versions)), mutation);
         LocalWrite { spec, result, lsn, versions, delta, replaced: Box::default() }

@@ -10,13 +10,12 @@ use sloop_wire::message::{
     Get, QuorumReport, ReadResult, Reply, RequestOptions, ServerError, Sibling, VersionInfo, VersionList,
 };
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Instant, Key, NodeId, Now};
-use smallvec::SmallVec;
+use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::context::{Progress, RequestContext};
 use super::fanout::{Fanout, on_layout_mismatch};
 use super::responses::Responses;
-use super::staleness::{self, ReplicaFreshness};
+use super::staleness;
 use super::write::{PendingWrite, PreRead, has_seen_operation};
 use crate::background_work::BackgroundWork;
 use crate::causality::{CausalHistory, Context, Operation, VersionSet};
@@ -24,7 +23,7 @@ use crate::io::{Cached, LoadMode, LoadResult, Unreadable};
 use crate::limits::{MAX_EXTRA_REPLICA_WAIT, READ_ALL_ONE_IN};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::{Quorum, QuorumStatus};
-use crate::repair::sync_proofs::age;
+use crate::repair::sync_proofs::Proofs;
 use crate::state::ShardState;
 use crate::state::continuations::{LoadPurpose, RequestRpc};
 use crate::state::key_queues::KeyVersions;
@@ -46,9 +45,9 @@ pub(super) struct Read {
     local_error: Option<Unreadable>,
     /// Number of replicas to ask once the local versions have been loaded.
     deferred_requests: Option<usize>,
-    /// For each replica, when it was last proven in sync with the local one. Each proof is captured when the response
-    /// arrives, because a later proof says nothing about data that was read earlier.
-    sync_proofs: SmallVec<[(NodeId, Now); 2]>,
+    /// For each replica, when it was last proven in sync with the local one. The proofs are captured when the read
+    /// starts, because a later proof says nothing about data that was read earlier.
+    sync_proofs: Proofs,
     hedge_delay: Duration,
     /// Number of hedges sent in place of unresponsive replicas, which are exempt from the hedge budget.
     unbudgeted_hedges: usize,
@@ -99,7 +98,7 @@ impl Read {
             local: None,
             local_error: None,
             deferred_requests: None,
-            sync_proofs: SmallVec::new(),
+            sync_proofs: Proofs::new(),
             hedge_delay: Duration::ZERO,
             unbudgeted_hedges: 0,
             halfway_to_deadline: Instant::default(),
@@ -147,6 +146,7 @@ impl Read {
             ReadPurpose::Siblings => cx.state.quorums.read_capped(1),
             ReadPurpose::Write(write, pre_read) => write.read_quorum(cx.state.quorums, *pre_read),
         };
+        self.capture_proofs(cx.state);
         let reads_locally = self.is_local() || cx.state.is_readable_replica(self.fanout.partition);
         let is_only_replica = self.is_local() || (reads_locally && cx.state.quorums.n == 1);
         let remote_needed = self.fanout.remote_needed(reads_locally);
@@ -177,6 +177,20 @@ impl Read {
             self.ask_replicas(cx, reads_locally, count);
         }
         self.check_quorum(cx)
+    }
+
+    /// Takes the sync proofs for a GET whose reply may miss acknowledged writes.
+    fn capture_proofs(&mut self, state: &mut ShardState) {
+        if !matches!(self.purpose, ReadPurpose::Get) {
+            return;
+        }
+        let is_weak = self.may_miss_writes(state) || self.counts_local_writes(state);
+        if is_weak {
+            state.sync_proofs.on_read(state.now.instant);
+        }
+        if is_weak || self.options.max_staleness_ms.is_some() {
+            self.sync_proofs = state.sync_proofs.of(self.fanout.partition);
+        }
     }
 
     /// Selects the other replicas, and asks up to `count` of them.
@@ -323,7 +337,7 @@ impl Read {
 
     fn add_local(&mut self, state: &ShardState, versions: KeyVersions) {
         self.local = state.fences.visible(&self.key, versions);
-        self.add_response(state, state.view.me, self.local.clone());
+        self.add_response(state.view.me, self.local.clone());
     }
 
     /// Counts a peer's response. Returns false if the RPC failed.
@@ -338,35 +352,23 @@ impl Read {
             }
             _ => return false,
         };
-        self.add_response(state, from, versions);
+        self.add_response(from, versions);
         true
     }
 
     /// Counts a replica with undecodable data as empty. It may have held an acknowledged value, so the read then waits
     /// for all other replicas.
     fn add_undecodable(&mut self, cx: &mut RequestContext, replica: NodeId) {
-        self.add_response(cx.state, replica, None);
+        self.add_response(replica, None);
         self.waits_for_all = true;
         while !self.fanout.candidates.is_empty() {
             self.send_to_next(cx);
         }
     }
 
-    fn add_response(&mut self, state: &ShardState, replica: NodeId, versions: KeyVersions) {
+    fn add_response(&mut self, replica: NodeId, versions: KeyVersions) {
         self.fanout.quorum.on_replica();
         self.responses.push(replica, versions);
-        // Sync proofs only matter for a reply that may miss acknowledged writes.
-        let may_reply_early = self.options.max_staleness_ms.is_some() || self.may_miss_writes(state);
-        if !may_reply_early || state.quorums.intersects_writes(self.responses.len()) {
-            return;
-        }
-        let partition = self.fanout.partition;
-        let proof = |node| Some((node, state.sync_proofs.get(partition, node)?));
-        if replica == state.view.me {
-            self.sync_proofs = state.view.layout.replicas(partition).filter_map(proof).collect();
-        } else if !self.responses.contains(state.view.me) {
-            self.sync_proofs.extend(proof(replica));
-        }
     }
 
     /// Finishes the read if the responses so far decide its outcome.
@@ -387,7 +389,9 @@ impl Read {
 
     /// Tries the remaining replicas one at a time, because the responses so far are staler than the client accepts.
     fn on_not_fresh(&mut self, cx: &mut RequestContext, error: ServerError) -> Progress {
-        if self.has_outstanding(cx.state) {
+        if self.options.degrade_at.is_none() && self.may_reply_without_quorum(cx.state) {
+            self.complete_degraded(cx)
+        } else if self.has_outstanding(cx.state) {
             Progress::Pending
         } else if !self.fanout.candidates.is_empty() {
             self.send_to_next(cx);
@@ -486,7 +490,7 @@ impl Read {
         state.stats.stale_reads += u64::from(self.responses.replicas_differ());
         state.stats.sibling_reads += u64::from(result.siblings.len() > 1);
         state.stats.hedges_won += u64::from(self.fanout.hedged_to.is_some_and(|node| self.responses.contains(node)));
-        if result.quorum.staleness_ms != Some(0) {
+        if result.quorum.degraded {
             state.sync_proofs.on_read(state.now.instant);
         }
     }
@@ -561,6 +565,10 @@ impl Read {
         !state.quorums.intersects_writes(self.fanout.quorum.needed().into())
     }
 
+    fn counts_local_writes(&self, state: &ShardState) -> bool {
+        staleness::counts_local_writes(state, self.options.quorum, self.fanout.quorum)
+    }
+
     /// Returns whether the responses lack a write that is in the client's context.
     fn is_behind_context(&self) -> bool {
         self.options.after.as_ref().is_some_and(|after| {
@@ -571,19 +579,13 @@ impl Read {
 
     /// Returns the staleness bound of the responses, rounded up, or `None` if there is no proven bound.
     fn staleness_ms(&self, state: &ShardState) -> Option<u32> {
-        if state.quorums.intersects_writes(self.responses.len()) {
+        let counts_local_writes = self.counts_local_writes(state);
+        if state.quorums.intersects_writes(self.responses.len()) && !counts_local_writes {
             return Some(0);
         }
-        let mut replicas = SmallVec::<[ReplicaFreshness; 3]>::new();
-        for replica in state.view.layout.replicas(self.fanout.partition) {
-            let proof = self.sync_proofs.iter().find(|(node, _)| *node == replica);
-            replicas.push(ReplicaFreshness {
-                has_responded: self.responses.contains(replica),
-                is_local: replica == state.view.me && state.is_readable_replica(self.fanout.partition),
-                proof_age: proof.map(|(_, proven_at)| age(*proven_at, state.now)),
-            });
-        }
-        let bound = staleness::bound(&replicas, state.quorums.w)?;
+        let has_responded = |replica| self.responses.contains(replica);
+        let bound =
+            staleness::bound(state, self.fanout.partition, &self.sync_proofs, counts_local_writes, has_responded)?;
         Some(u32::try_from(bound.as_micros().div_ceil(1_000)).unwrap_or(u32::MAX - 1))
     }
 
@@ -597,14 +599,19 @@ impl Read {
             return Some(ServerError::BehindContext { responded, replicas });
         }
         let max_staleness_ms = self.options.max_staleness_ms?;
-        // The cluster's default R always counts as fresh enough.
-        if responded >= state.quorums.r || self.accepts_any_response() {
+        if (self.has_default_quorum(state) && !self.counts_local_writes(state)) || self.accepts_any_response() {
             return None;
         }
         match self.staleness_ms(state) {
             Some(staleness_ms) if staleness_ms <= max_staleness_ms => None,
             staleness_ms => Some(ServerError::TooStale { max_staleness_ms, staleness_ms }),
         }
+    }
+
+    /// Returns whether the cluster's default R has responded to a read that did not ask for a local quorum. That counts
+    /// as fresh enough, so that a staleness limit never fails a read that would succeed with the defaults.
+    fn has_default_quorum(&self, state: &ShardState) -> bool {
+        self.responses.len() >= state.quorums.r.into() && !staleness::is_regional(state, self.options.quorum)
     }
 
     /// Returns whether at least one replica has responded and the client accepts unbounded staleness.
@@ -615,8 +622,11 @@ impl Read {
     /// Returns whether the read may reply without its quorum. A client that accepts any staleness even gets data that
     /// is behind its context, and the reply says so.
     fn may_reply_without_quorum(&self, state: &ShardState) -> bool {
-        self.accepts_any_response()
-            || (self.options.max_staleness_ms.is_some() && self.freshness_error(state).is_none())
+        let is_fresh_enough = || match self.freshness_error(state) {
+            Some(ServerError::TooStale { .. }) => self.has_default_quorum(state),
+            error => error.is_none(),
+        };
+        self.accepts_any_response() || (self.options.max_staleness_ms.is_some() && is_fresh_enough())
     }
 }
 

@@ -3,7 +3,11 @@
 //! Every few seconds, a shard compares all partitions that it shares with a peer core. One digest covers all their
 //! roots, so replicas that are in sync exchange only a few bytes. For partitions that differ, the leaves are compared a
 //! little later. Only a difference that persists is repaired, since any other may be a write in flight.
+//!
+//! Between regions, both sides leave the latest writes out of their trees (`state/recent_changes.rs`). The comparison
+//! then counts as having taken place before the oldest of these was applied.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +16,14 @@ use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId, Now};
 
+use super::comparison::{CutoffMargin, compare_request, differing_leaves, peer_digests, rewound_digests};
 use super::divergence::{Certainty, Divergence};
 use super::divergent_keys::DivergentLeaves;
 use super::{PeerReplica, RepairOrder};
-use crate::event::FailureReason;
 use crate::io::Effect;
-use crate::limits::{FAST_COMPARE_INTERVAL, MAX_PARTITIONS_PER_COMPARISON, RECOMPARE_DELAY};
-use crate::merkle::{LeafIndex, LeafSet, MerkleTrees, combine_digests};
-use crate::peer::{Compare, PeerRequest, PeerResponse, PeerResult, RpcError, TreeLevel};
+use crate::limits::{FAST_COMPARE_INTERVAL, MAX_PARTITIONS_PER_COMPARISON, RECOMPARE_DELAY, REWOUND_COMPARE_PERIOD};
+use crate::merkle::{LeafSet, MerkleTrees};
+use crate::peer::{PeerResponse, PeerResult, RpcError, TreeLevel};
 use crate::state::ShardState;
 use crate::state::config::ShardConfig;
 use crate::state::continuations::{ComparisonId, RpcPurpose};
@@ -47,7 +51,10 @@ pub(crate) struct PartitionGroup {
     /// When the leaves of the divergent partitions are next compared.
     recheck_at: Option<Instant>,
     in_flight: Option<Comparison>,
-    /// The start of the last successful comparison of all roots.
+    /// When the last comparison of all roots started.
+    started_at: Instant,
+    margin: CutoffMargin,
+    /// The latest time as of which all roots have been compared.
     pub(crate) compared_at: Option<Instant>,
     /// The last time at which the group was proven in sync: both nodes have everything that this shard had then.
     in_sync_at: Option<Instant>,
@@ -64,6 +71,8 @@ struct Comparison {
     partitions: Arc<[Partition]>,
     level: TreeLevel,
     started: Now,
+    /// The digests of both sides cover everything that they held this long before `started`.
+    rewound_by: Duration,
     local_digests: Vec<u64>,
 }
 
@@ -127,7 +136,11 @@ impl AntiEntropy {
         if state.has_lost_data() {
             return;
         }
+        let needs_recent_proofs = state.rewinds_trees() && state.sync_proofs.has_recent_weak_read(state.now.instant);
         for (&(node, core), group) in &mut self.groups {
+            if needs_recent_proofs {
+                group.compare_at = group.compare_at.min(group.started_at + REWOUND_COMPARE_PERIOD);
+            }
             if group.is_due(state.now.instant) && is_comparable(state, node) {
                 self.comparisons_started += 1;
                 let id = ComparisonId((node, core), self.comparisons_started);
@@ -151,7 +164,7 @@ impl AntiEntropy {
         let ComparisonId(peer @ (node, _), _) = id;
         let now = state.now.instant;
         let Some(group) = self.groups.get_mut(&peer) else { return };
-        let Some(comparison) = group.in_flight.take_if(|comparison| comparison.id == id) else { return };
+        let Some(mut comparison) = group.in_flight.take_if(|comparison| comparison.id == id) else { return };
         if comparison.level == TreeLevel::Root {
             let delay = if response == Err(RpcError::NotConnected) || state.sync_proofs.has_recent_weak_read(now) {
                 FAST_COMPARE_INTERVAL
@@ -163,11 +176,15 @@ impl AntiEntropy {
             };
             group.compare_at = now + delay.min(self.interval);
         }
+        if let Ok(PeerResponse::Rewound { by_ms, .. }) = response {
+            comparison.rewound_by = comparison.rewound_by.max(Duration::from_millis(by_ms.into()));
+        }
         let Ok(remote_digests) = peer_digests(node, response, &comparison.local_digests) else { return };
         let is_match = remote_digests == comparison.local_digests;
         comparison.record_result(state, &remote_digests, group.compared_at, &mut self.divergences);
         if comparison.level == TreeLevel::Root {
-            group.compared_at = Some(comparison.started.instant);
+            group.compared_at = group.compared_at.max(Some(comparison.as_of()));
+            group.margin.adapt(is_match);
             state.stats.comparisons += 1;
             state.stats.comparisons_equal += u64::from(is_match);
         }
@@ -312,15 +329,23 @@ impl PartitionGroup {
             due.sort_unstable();
             level = TreeLevel::Leaves;
             partitions = due.into();
+        } else {
+            self.started_at = state.now.instant;
         }
         let Some(&first) = partitions.first() else { return };
-        let local_digests = local_digests(trees, &partitions, level);
-        state.send(node, first, compare_request(&partitions, level, &local_digests), RpcPurpose::Compare(id));
-        self.in_flight = Some(Comparison { id, partitions, level, started: state.now, local_digests });
+        let cutoff = self.margin.cutoff(state);
+        let (local_digests, rewound_by) = rewound_digests(state, trees, &partitions, level, cutoff);
+        state.send(node, first, compare_request(&partitions, level, &local_digests, cutoff), RpcPurpose::Compare(id));
+        self.in_flight = Some(Comparison { id, partitions, level, started: state.now, rewound_by, local_digests });
     }
 }
 
 impl Comparison {
+    /// Returns the time at which the comparison counts as having taken place.
+    fn as_of(&self) -> Instant {
+        self.started.instant.saturating_sub(self.rewound_by)
+    }
+
     /// Updates the divergence of each compared partition. `previous` is the time of the last comparison of all roots.
     fn record_result(
         &self,
@@ -330,18 +355,18 @@ impl Comparison {
         divergences: &mut BTreeMap<PeerReplica, Divergence>,
     ) {
         let ComparisonId((node, _), _) = self.id;
-        let started = self.started.instant;
+        let as_of = self.as_of();
         let width = self.level.digests();
         let digests = self.local_digests.chunks(width).zip(remote_digests.chunks(width));
         for (&partition, (local, remote)) in self.partitions.iter().zip(digests) {
             let replica = (partition, node);
             if local != remote {
                 let divergence =
-                    divergences.entry(replica).or_insert(Divergence::new(started, previous, Certainty::Seen));
+                    divergences.entry(replica).or_insert(Divergence::new(as_of, previous, Certainty::Seen));
                 // A root is the XOR of its leaves.
-                divergence.on_roots_compared(local.iter().chain(remote).fold(0, |xor, digest| xor ^ digest), started);
+                divergence.on_roots_compared(local.iter().chain(remote).fold(0, |xor, digest| xor ^ digest), as_of);
                 if self.level == TreeLevel::Leaves
-                    && divergence.on_leaves_compared(differing_leaves(local, remote), started)
+                    && divergence.on_leaves_compared(differing_leaves(local, remote), as_of)
                     && divergence.certainty == Certainty::Seen
                 {
                     divergence.certainty = Certainty::Confirmed;
@@ -349,42 +374,19 @@ impl Comparison {
                 }
             } else if state.missing.needs_copy_from(partition, node) {
                 // Equal digests prove nothing during a restore, since both replicas may lack the same data.
-                let suspected = Divergence::new(started, None, Certainty::Suspected);
+                let suspected = Divergence::new(as_of, None, Certainty::Suspected);
                 divergences.entry(replica).or_insert(suspected).certainty = Certainty::Suspected;
             } else {
-                state.sync_proofs.record(partition, node, self.started);
-                state.stats.leaves_synced += divergences.remove(&replica).map_or(0, |resolved| resolved.leaf_count());
+                state.sync_proofs.record(partition, node, self.started, self.rewound_by);
+                // A match says nothing about a difference in the writes that were left out.
+                if let Entry::Occupied(divergence) = divergences.entry(replica)
+                    && divergence.get().found_at <= as_of
+                {
+                    state.stats.leaves_synced += divergence.remove().leaf_count();
+                }
             }
         }
     }
-}
-
-/// Returns the root, or all leaves, of each partition's Merkle tree.
-pub(super) fn local_digests(trees: &MerkleTrees, partitions: &[Partition], level: TreeLevel) -> Vec<u64> {
-    match level {
-        TreeLevel::Root => partitions.iter().map(|partition| trees.summary(*partition).root).collect(),
-        TreeLevel::Leaves => trees.leaves(partitions),
-    }
-}
-
-/// Builds the request that asks a peer core whether it has the same digests for these partitions.
-pub(super) fn compare_request(partitions: &Arc<[Partition]>, level: TreeLevel, digests: &[u64]) -> PeerRequest {
-    PeerRequest::Compare(Compare { partitions: Arc::clone(partitions), level, digest: combine_digests(digests) })
-}
-
-/// Extracts a peer's digests from its response to a comparison with `local`.
-pub(super) fn peer_digests(peer: NodeId, response: PeerResult, local: &[u64]) -> Result<Vec<u64>, FailureReason> {
-    match response {
-        Ok(PeerResponse::DigestMatch) => Ok(local.to_vec()),
-        Ok(PeerResponse::Digests(digests)) if digests.len() == local.len() => Ok(digests),
-        response => Err(FailureReason::unexpected(peer, &response)),
-    }
-}
-
-/// Diffs two Merkle trees of a partition. Returns the leaves that differ, each with the XOR of its two digests.
-pub(super) fn differing_leaves(local: &[u64], remote: &[u64]) -> impl Iterator<Item = (LeafIndex, u64)> {
-    let xors = local.iter().zip(remote).map(|(local, remote)| local ^ remote);
-    (0..).map(LeafIndex).zip(xors).filter(|(_, xor)| *xor != 0)
 }
 
 pub(super) fn other_replicas(state: &ShardState, partition: Partition) -> impl Iterator<Item = NodeId> {

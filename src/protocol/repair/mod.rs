@@ -13,6 +13,7 @@
 
 mod anti_entropy;
 mod cleanup;
+mod comparison;
 mod divergence;
 pub(crate) mod divergent_keys;
 mod pacing;
@@ -136,6 +137,8 @@ impl Repair {
     pub(crate) fn on_resumed(&mut self, state: &mut ShardState, partition: Partition, is_missing: bool) {
         state.missing.resume(partition, is_missing);
         state.store_reads.resume(partition);
+        // The partition's tree may have been replaced.
+        state.recent_changes.clear();
         if is_missing {
             state.sync_proofs.clear(state.now.instant);
             state.hints.incomplete_partitions.insert(partition);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::anti_entropy::local_digests;
+use super::comparison::rewound_digests;
 use crate::codec::entries::EncodedEntry;
 use crate::io::{KeyDigest, Scan, ScanMode, ScanPage, ScanResult};
 use crate::limits::{DIGESTS_SERVED_PER_PAGE, MIN_LARGE_SET_BYTES, PAGE_BYTES};
@@ -28,13 +28,18 @@ pub(crate) fn compare(state: &ShardState, compare: &Compare, trees: &MerkleTrees
     if lacks_data {
         return PeerResponse::Rejected(Rejection::NoData);
     }
-    let mut local = local_digests(trees, &compare.partitions, compare.level);
+    let (mut local, rewound_by) = rewound_digests(state, trees, &compare.partitions, compare.level, compare.cutoff);
     for (partition, digests) in compare.partitions.iter().zip(local.chunks_mut(compare.level.digests())) {
         if state.missing.contains(*partition) {
             digests[0] = !digests[0];
         }
     }
-    if combine_digests(&local) == compare.digest { PeerResponse::DigestMatch } else { PeerResponse::Digests(local) }
+    let is_match = combine_digests(&local) == compare.digest;
+    if rewound_by.is_zero() {
+        return if is_match { PeerResponse::DigestMatch } else { PeerResponse::Digests(local) };
+    }
+    let by_ms = u32::try_from(rewound_by.as_micros().div_ceil(1_000)).unwrap_or(u32::MAX);
+    PeerResponse::Rewound { by_ms, digests: if is_match { Box::default() } else { local.into() } }
 }
 
 /// Starts the scan for a page that a peer pulls.

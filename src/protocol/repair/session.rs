@@ -19,8 +19,8 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
 
 use super::PeerReplica;
-use super::anti_entropy::{compare_request, differing_leaves, peer_digests};
 use super::cleanup::may_delete;
+use super::comparison::{compare_request, differing_leaves, peer_digests};
 use super::pacing::PeerPacing;
 use super::window::{SplitPage, Window};
 use crate::background_work::BackgroundWork;
@@ -140,7 +140,7 @@ impl Session {
         if self.kind == SessionKind::Cleanup || self.leaves.is_some() || is_empty {
             return self.next_window(state, None);
         }
-        self.send(state, compare_request(&[self.partition].into(), TreeLevel::Leaves, &digests));
+        self.send(state, compare_request(&[self.partition].into(), TreeLevel::Leaves, &digests, None));
         self.stage = Stage::CompareLeaves(digests);
         Ok(())
     }

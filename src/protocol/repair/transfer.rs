@@ -14,7 +14,7 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::PeerReplica;
-use super::anti_entropy::{compare_request, local_digests, peer_digests};
+use super::comparison::{compare_request, local_digests, peer_digests};
 use crate::limits::PEER_REQUEST_TIMEOUT;
 use crate::merkle::MerkleTrees;
 use crate::peer::{PeerResult, TreeLevel};
@@ -81,7 +81,7 @@ impl Transfers {
         for ((node, _), partitions) in std::mem::take(&mut self.awaiting_root_check) {
             let partitions: Arc<[Partition]> = partitions.into();
             let local_roots = local_digests(trees, &partitions, TreeLevel::Root);
-            let request = compare_request(&partitions, TreeLevel::Root, &local_roots);
+            let request = compare_request(&partitions, TreeLevel::Root, &local_roots, None);
             state.send(node, partitions[0], request, RpcPurpose::TransferCheck(layout));
             self.root_checks.insert((partitions[0], node), TransferCheck { partitions, local_roots });
         }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use sloop_wire::limits::MAX_REPLICATION_FACTOR;
-use sloop_wire::ring::{InvalidLayout, LayoutId, Partition};
+use sloop_wire::ring::{InvalidLayout, LayoutId, Partition, region_of};
 use sloop_wire::types::NodeId;
 
 use crate::limits::DEFAULT_REPLICATION_FACTOR;
@@ -22,6 +22,13 @@ pub struct LayoutNode {
     pub zone: Arc<str>,
     /// Share of the partitions, relative to the weights of the other nodes; at least 1.
     pub weight: u32,
+}
+
+impl LayoutNode {
+    /// Returns the [region](region_of) of the node's zone.
+    pub fn region(&self) -> &str {
+        region_of(&self.zone)
+    }
 }
 
 /// The replication factor and the default quorums. They are part of the layout, so all nodes agree on them.
@@ -71,6 +78,7 @@ pub struct Layout {
     /// The replicas of all partitions, concatenated in partition order, as indices into `nodes`.
     replicas: Vec<u16>,
     has_several_zones: bool,
+    has_several_regions: bool,
 }
 
 impl Layout {
@@ -112,7 +120,8 @@ impl Layout {
     ) -> Layout {
         let hash = hash(number, replication, &nodes, &replicas);
         let has_several_zones = nodes.windows(2).any(|pair| pair[0].zone != pair[1].zone);
-        Layout { id: LayoutId { number, hash }, replication, nodes, replicas, has_several_zones }
+        let has_several_regions = nodes.windows(2).any(|pair| pair[0].region() != pair[1].region());
+        Layout { id: LayoutId { number, hash }, replication, nodes, replicas, has_several_zones, has_several_regions }
     }
 
     /// Returns the number and hash that identify the layout.
@@ -134,6 +143,11 @@ impl Layout {
     /// the quorums change, because a new read quorum may not intersect an old write quorum.
     pub fn needs_full_transfer(&self, previous: &Layout) -> bool {
         self.replication != previous.replication || self.replica_count() < previous.replica_count()
+    }
+
+    /// Returns whether the nodes are in more than one region.
+    pub fn has_several_regions(&self) -> bool {
+        self.has_several_regions
     }
 
     /// Returns whether the nodes are in more than one zone.

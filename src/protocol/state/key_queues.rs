@@ -245,10 +245,15 @@ impl ShardState {
         }
         let is_known = newest.as_ref().is_some_and(|newest| newest.is_in_sync(&merged));
         if self.wal_failed || (is_known && replaced.is_empty()) {
-            return (newest, self.lsn_of(key));
+            let lsn = self.lsn_of(key);
+            if is_known {
+                self.record_change(key, newest.as_deref(), &incoming, 0, lsn);
+            }
+            return (newest, lsn);
         }
         self.record_replaced(key, &replaced);
         let leaf_delta = LeafDelta::between(key, newest.as_deref(), Some(&merged));
+        self.record_change(key, newest.as_deref(), &incoming, leaf_delta.digest, self.keys.last_lsn.next());
         // If the record holds all versions, recovery needs no earlier record. This also requires that the record names
         // every replaced operation, and contains no expired value that this shard has dropped.
         let is_self_contained = merged.is_in_sync(&incoming)
@@ -409,7 +414,9 @@ impl ShardState {
     /// Appends the removal of a key. The key may have held dots of the current actor, so that actor creates no further
     /// dots in the partition.
     pub(crate) fn append_removal(&mut self, key: Key, leaf_delta: LeafDelta) -> Lsn {
-        self.actor.record_key_removal(self.ring.partition(&key));
+        let partition = self.ring.partition(&key);
+        self.actor.record_key_removal(partition);
+        self.recent_changes.forget_key(partition, &key);
         self.append_versions(key, None, Mutation::Remove { leaf_delta })
     }
 

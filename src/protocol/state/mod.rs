@@ -8,6 +8,7 @@ pub(crate) mod actor;
 pub(crate) mod rpc;
 mod network_time;
 mod offers;
+mod recent_changes;
 pub(crate) mod key_queues;
 pub(crate) mod pending_responses;
 pub(crate) mod config;
@@ -32,6 +33,7 @@ use key_queues::KeyQueues;
 use network_time::NetworkWaits;
 use offers::Offers;
 use pending_responses::PendingResponse;
+use recent_changes::RecentChanges;
 use request_table::RequestTable;
 use rpc::Rpcs;
 use sloop_hedging::budget::HedgeBudget;
@@ -81,6 +83,7 @@ pub(crate) struct ShardState {
     pub(crate) hints: HintTable,
     pub(crate) peers: PeerTracker,
     pub(crate) sync_proofs: SyncProofs,
+    pub(crate) recent_changes: RecentChanges,
     pub(crate) missing: MissingPartitions,
     /// Partitions whose replicas have diverged, so that reads ask all replicas and repair them.
     pub(crate) divergence: DivergentKeys,
@@ -132,6 +135,7 @@ impl ShardState {
             hints,
             peers: PeerTracker::default(),
             sync_proofs: SyncProofs::default(),
+            recent_changes: RecentChanges::default(),
             missing: MissingPartitions::new(missing),
             divergence: DivergentKeys::default(),
             hedge_budget: HedgeBudget::new(config.hedge_percent),
@@ -172,7 +176,11 @@ impl ShardState {
         if view.layout.id() != self.view.layout.id() {
             self.sync_proofs.clear(self.now.instant);
         }
-        std::mem::replace(&mut self.view, view)
+        let previous = std::mem::replace(&mut self.view, view);
+        if !self.rewinds_trees() {
+            self.recent_changes.clear();
+        }
+        previous
     }
 
     /// Returns whether this node is a replica of the partition in the layout that reads use.

@@ -39,6 +39,7 @@ impl Lane {
     pub fn of_response(response: &PeerResponse) -> Lane {
         let other_bytes = match response {
             PeerResponse::Digests(digests) => size_of_val(&digests[..]),
+            PeerResponse::Rewound { digests, .. } => size_of_val(&digests[..]),
             PeerResponse::Page(page) => page.entries.iter().map(|(key, _)| key.as_bytes().len()).sum(),
             PeerResponse::Outcome(outcome) => batch::key_bytes(outcome),
             _ => 0,
@@ -63,7 +64,7 @@ impl Lane {
 pub fn value_bytes(response: &PeerResponse) -> usize {
     match response {
         PeerResponse::Stored | PeerResponse::DigestMatch | PeerResponse::Rejected(_) => 0,
-        PeerResponse::Digests(_) | PeerResponse::Gc(_) | PeerResponse::Wanted(_) => 0,
+        PeerResponse::Digests(_) | PeerResponse::Rewound { .. } | PeerResponse::Gc(_) | PeerResponse::Wanted(_) => 0,
         PeerResponse::Page(page) => page.entries.iter().map(|(_, versions)| versions.bytes()).sum(),
         PeerResponse::Pulled(page) => page.entries.bytes(),
         PeerResponse::Versions(versions) | PeerResponse::Report(versions) => {

@@ -9,6 +9,7 @@ mod overwrites;
 mod regions;
 mod repair;
 mod requests;
+mod staleness;
 mod tombstones;
 mod zones;
 

@@ -410,8 +410,13 @@ fn digests() -> BoxedStrategy<Vec<u64>> {
 
 fn repair_request() -> BoxedStrategy<PeerRequest> {
     let level = prop_oneof![Just(TreeLevel::Root), Just(TreeLevel::Leaves)];
-    let compare = (prop::collection::btree_set(partition(), 1..20), level, any::<u64>()).prop_map(
-        |(partitions, level, digest)| Compare { partitions: partitions.into_iter().collect(), level, digest },
+    let compare = (prop::collection::btree_set(partition(), 1..20), level, any::<(u64, Option<u64>)>()).prop_map(
+        |(partitions, level, (digest, cutoff))| Compare {
+            partitions: partitions.into_iter().collect(),
+            level,
+            digest,
+            cutoff: cutoff.map(WallTime),
+        },
     );
     let bounds = (option::of(key()), option::of(key()));
     let work =
@@ -522,6 +527,7 @@ pub(super) fn peer_response() -> BoxedStrategy<PeerResponse> {
         Just(PeerResponse::Stored),
         any::<bool>().prop_map(PeerResponse::Wanted),
         Just(PeerResponse::DigestMatch),
+        (any::<u32>(), digests()).prop_map(|(by_ms, digests)| PeerResponse::Rewound { by_ms, digests: digests.into() }),
         option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Versions),
         option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Report),
         (versions(), replacements())

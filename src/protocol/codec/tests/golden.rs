@@ -428,7 +428,10 @@ fn peer_requests() -> Vec<Sample> {
     let prefix = Bytes::from_static(b"cart:");
     let list = List { partition: Partition(484), prefix, after: Some(key("cart:17")), limit: 100 };
     let partitions = [3, 4, 17].map(Partition);
-    let compare = |level| PeerRequest::Compare(Compare { partitions: partitions.into(), level, digest: 0x1234 });
+    let compare = |level| {
+        let cutoff = (level == TreeLevel::Leaves).then_some(WallTime(0x5678));
+        PeerRequest::Compare(Compare { partitions: partitions.into(), level, digest: 0x1234, cutoff })
+    };
     let pull = |after, through, known: &[u64], work| {
         let leaves: LeafSet = [0, 63].map(LeafIndex).into_iter().collect();
         PeerRequest::Pull(Box::new(Pull {
@@ -491,6 +494,7 @@ fn peer_responses() -> Vec<Sample> {
         ("rejected-stopping", rejected(Rejection::ShuttingDown)),
         ("rejected-timeout", rejected(Rejection::Timeout)),
         ("malformed", Err(ServerError::Malformed { reason: "kind of ask: unknown tag 47".to_owned() })),
+        ("rewound", Ok(PeerResponse::Rewound { by_ms: 130, digests: [1, 0x1234].into() })),
         ("digests", Ok(PeerResponse::Digests(vec![1, 0x1234]))),
         ("page-empty", page(vec![], None)),
         ("page", page(vec![(key("cart:17"), versions)], Some(key("cart:17")))),

@@ -330,7 +330,8 @@ fn comparing_equal_replicas_takes_one_small_request() {
         assert!(line.ends_with(": compare 1024 partitions"), "{line}");
     }
 
-    let compare = Compare { partitions: (0..1_024).map(Partition).collect(), level: TreeLevel::Root, digest: 1 };
+    let compare =
+        Compare { partitions: (0..1_024).map(Partition).collect(), level: TreeLevel::Root, digest: 1, cutoff: None };
     let mut frame = BytesMut::new();
     encode_peer_request(&mut frame, CorrelationId(1), SenderState::default(), 1_000, &PeerRequest::Compare(compare))
         .unwrap();

@@ -1,0 +1,89 @@
+//! Staleness bounds and replication lag between regions.
+
+use std::time::Duration;
+
+use sloop_protocol::shard::Shard;
+use sloop_wire::message::{Get, Put, Request, RequestOptions, WriteMode};
+use sloop_wire::types::{Key, Value};
+
+use super::repair::{cluster, perform};
+use crate::event::NodeIndex;
+use crate::scripts::interpreter::{CLIENTS, Script};
+
+/// Nodes with even and odd indices form one region each.
+const TWO_REGIONS: &str = "nodes=6 n=6 r=4 w=4 regions=2 rtt=80ms anti-entropy=5s";
+
+const STEP: Duration = Duration::from_millis(20);
+const LIMIT: Duration = Duration::from_millis(500);
+
+fn key() -> Key {
+    Key::new("k").unwrap()
+}
+
+fn shard(script: &Script, node: NodeIndex) -> &Shard {
+    script.world.cluster.nodes[node].shards().next().expect("the node is running on one core").1
+}
+
+fn bound(script: &Script, node: NodeIndex) -> Option<Duration> {
+    shard(script, node).local_staleness(script.world.cluster.env.ring().partition(&key()))
+}
+
+/// Returns the lag of node 0 behind its own region and behind the other one.
+fn lags(script: &Script) -> [Duration; 2] {
+    let lags = shard(script, 0).replication_lag();
+    [0, 1].map(|region| lags[region].lag.expect("every partition has a proof"))
+}
+
+/// Writes one key 50 times per second through all nodes in turn, while node 0 serves reads that accept [`LIMIT`].
+/// Returns the percentage of the time for which that node could answer them alone.
+fn percent_within_limit(script: &mut Script, steps: usize) -> usize {
+    let mut within_limit = 0;
+    for step in 0..steps {
+        let world = &mut script.world;
+        let options = RequestOptions { quorum: 1, ..RequestOptions::default() };
+        let value = Value::new(world.cluster.env.now.0.to_string().into_bytes()).unwrap();
+        let put = Put { key: key(), value, mode: WriteMode::Blind, operation: None, options };
+        world.clients.send(1 + step % (CLIENTS - 1), step % 6, Request::Put(put), &mut world.cluster.env);
+        if step % 25 == 0 {
+            let options = RequestOptions { max_staleness_ms: Some(LIMIT.as_millis() as u32), ..options };
+            let get = Get { key: key(), options, after: None };
+            world.clients.send(0, 0, Request::Get(get), &mut world.cluster.env);
+        }
+        assert!(world.run(STEP), "{:?}", world.cluster.env.checker.violation);
+        within_limit += usize::from(bound(script, 0).is_some_and(|bound| bound <= LIMIT));
+    }
+    script.wait(|world| world.clients.are_done());
+    100 * within_limit / steps
+}
+
+#[test]
+fn hot_key_has_recent_proofs() {
+    let mut script = cluster(TWO_REGIONS);
+    let percent = percent_within_limit(&mut script, 200);
+    assert!(percent >= 90, "{percent}%");
+}
+
+#[test]
+fn proofs_adapt_to_a_skewed_clock() {
+    let mut script = cluster(TWO_REGIONS);
+    // The cutoff of node 0 is too recent at first.
+    script.world.cluster.env.endpoints[0].clock.jump(150);
+    script.world.cluster.record_fault(0);
+    percent_within_limit(&mut script, 200);
+    let bound = bound(&script, 0);
+    assert!(bound.is_some_and(|bound| bound < 3 * LIMIT), "{bound:?}");
+}
+
+#[test]
+fn lag_grows_while_a_region_is_cut() {
+    let mut script = cluster(TWO_REGIONS);
+    let interval = Duration::from_millis(5_500);
+    perform(&mut script, "put k 1 at replica1 / wait 6s");
+    assert!(lags(&script).iter().all(|lag| *lag < interval), "{:?}", lags(&script));
+    perform(&mut script, "cut the region of replica1 / wait 8s");
+    let [own, other] = lags(&script);
+    assert!(own < interval && other >= Duration::from_secs(8), "{own:?}, {other:?}");
+    assert_eq!(bound(&script, 0), Some(other), "the other region may have taken local writes");
+    perform(&mut script, "heal / wait 6s");
+    assert!(lags(&script).iter().all(|lag| *lag < interval), "{:?}", lags(&script));
+}

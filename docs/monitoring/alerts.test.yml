@@ -40,6 +40,7 @@ tests:
       - {series: 'sloop_clock_offset_seconds{job="sloop", peer="n2"}', values: "-0.9x4500"}
       - {series: 'sloop_out_of_sync_seconds{job="sloop"}', values: "40x4500"}
       - {series: 'sloop_in_sync_age_seconds{job="sloop"}', values: "9x4500"}
+      - {series: 'sloop_replication_lag_seconds{job="sloop", region="eu"}', values: "+Inf 5x4499"}
       - {series: 'sloop_hints{job="sloop"}', values: "50x10 0x4489"}
       - {series: 'sloop_layout_change_step{job="sloop"}', values: "2x30 0x4469"}
       - {series: 'sloop_transfer_bytes_total{job="sloop"}', values: "0+900x30 27000x4469"}
@@ -217,6 +218,15 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 7m
         exp_samples: [{labels: '{alertname="SloopNotProvenInSync"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'sloop_replication_lag_seconds{job="sloop", region="eu"}', values: "5x10"}
+      - {series: 'sloop_replication_lag_seconds{job="sloop", region="us"}', values: "70+60x10"}
+    promql_expr_test:
+      - expr: count by (alertname, region) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="SloopRegionLags", region="us"}', value: 1}]
 
   - interval: 1m
     input_series:

@@ -144,6 +144,12 @@ groups:
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.instance }} was last confirmed in sync {{ $value | humanizeDuration }} ago."}
 
+      - alert: SloopRegionLags
+        expr: max by (job, region) (sloop_replication_lag_seconds) > 60
+        for: 5m
+        labels: {severity: ticket}
+        annotations: {summary: "Some nodes may lack writes that region {{ $labels.region }} took over a minute ago."}
+
       - alert: SloopHintsStay
         expr: >
           sum by (job, instance) (sloop_hints) > 0

@@ -276,8 +276,10 @@ impl Metrics {
 #[cfg(test)]
 mod tests {
     use sloop_protocol::shard::Health;
+    use sloop_protocol::shard::RegionLag;
     use sloop_runtime::metrics::worker::{DeadlineClass, OperationKind};
     use sloop_wire::message::{Request, ServerError};
+    use sloop_wire::types::Instant;
     use sloop_wire::types::Key;
 
     use super::*;
@@ -398,10 +400,32 @@ mod tests {
         words.filter(|word| word.starts_with("sloop_") || word.starts_with("process_"))
     }
 
+    fn lag(region: &str, seconds: Option<u64>) -> RegionLag {
+        RegionLag { region: region.to_owned(), lag: seconds.map(Duration::from_secs) }
+    }
+
+    #[test]
+    fn replication_lag_is_the_maximum_over_cores() {
+        let metrics = Metrics::new("test");
+        let mut workers = [0, 1].map(|core| metrics.worker(CoreId(core)));
+        let has = |line: &str| assert!(metrics.render(0).contains(&format!("sloop_replication_lag_seconds{line}\n")));
+        workers[0].lag.publish(Instant(0), || vec![lag("eu", Some(2)), lag("us", None)]);
+        workers[1].lag.publish(Instant(0), || vec![lag("eu", Some(1)), lag("us", Some(1))]);
+        has(r#"{region="eu"} 2"#);
+        has(r#"{region="us"} +Inf"#);
+        workers[0].lag.publish(Instant(500_000), || unreachable!("it was measured recently"));
+        has(r#"{region="eu"} 2.5"#);
+        for worker in &mut workers {
+            worker.lag.publish(Instant(1_000_000), Vec::new);
+        }
+        has(r#"{region="us"} 0"#);
+    }
+
     /// Renders every metric, including those that are registered on first use.
     fn render_all() -> String {
         let metrics = Metrics::new("test");
         let _peer = metrics.worker(CoreId(0)).peer("node-b");
+        metrics.worker(CoreId(0)).lag.publish(Instant(0), || vec![lag("eu", None)]);
         metrics.set_clock_offset("node-b", 0);
         metrics.set_rtt("node-b", Duration::ZERO);
         metrics.set_certificate_expiry(0);

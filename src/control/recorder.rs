@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use metrics::{Counter, Gauge, Key, KeyName, Metadata, SharedString, Unit};
 use metrics_util::registry::{Registry, Storage};
-use sloop_runtime::metrics::worker::{PEER_MAX_GAUGES, RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
+use sloop_runtime::metrics::worker::{MAX_GAUGES, RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
 
 use crate::histogram::Histogram;
 
@@ -37,6 +37,7 @@ impl Recorder {
             add(&key, "counter", sample_line(key.name(), &labels(&key), count));
         }
         for (key, value) in self.gauges() {
+            let value: &dyn Display = if value == f64::INFINITY { &"+Inf" } else { &value };
             add(&key, "gauge", sample_line(key.name(), &labels(&key), value));
         }
         for (key, histogram) in self.registry.get_histogram_handles() {
@@ -68,7 +69,7 @@ impl Recorder {
         let mut gauges = BTreeMap::<Key, f64>::new();
         for (key, gauge) in self.registry.get_gauge_handles() {
             let value = f64::from_bits(gauge.load(Relaxed));
-            let is_max = PEER_MAX_GAUGES.contains(&key.name());
+            let is_max = MAX_GAUGES.contains(&key.name());
             let total = gauges.entry(exported_key(key)).or_default();
             *total = if is_max { total.max(value) } else { *total + value };
         }
@@ -84,9 +85,9 @@ impl Recorder {
     }
 }
 
-/// Drops the `core` label from a series about a peer, so that the number of series does not multiply cores by peers.
+/// Drops the `core` label from a series about a peer or region, so that their number is not multiplied by the cores.
 fn exported_key(key: Key) -> Key {
-    if !key.labels().any(|label| label.key() == "peer") {
+    if !key.labels().any(|label| matches!(label.key(), "peer" | "region")) {
         return key;
     }
     let (name, mut labels) = key.into_parts();

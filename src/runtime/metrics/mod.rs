@@ -3,6 +3,7 @@
 mod register;
 pub mod shard;
 pub mod worker;
+pub mod lag;
 pub mod lsm;
 pub mod status;
 pub mod hotspots;

@@ -1,6 +1,11 @@
 //! Registers metrics together with their help text. These functions must run under a local recorder.
 
-use metrics::{Counter, Gauge, Histogram};
+use std::sync::Arc;
+
+use metrics::{Counter, Gauge, Histogram, Recorder};
+
+/// The metrics recorder that all workers share. They retain it to register metrics for new peers and regions.
+pub type SharedRecorder = Arc<dyn Recorder + Send + Sync>;
 
 pub(super) type Labels<'a> = &'a [(&'static str, String)];
 

@@ -6,13 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::{Counter, Gauge, Histogram, Recorder, with_local_recorder};
+use metrics::{Counter, Gauge, Histogram, with_local_recorder};
 use sloop_protocol::peer::Traffic;
 use sloop_protocol::shard::Health;
 use sloop_store::EngineStats;
 use sloop_wire::message::{Outcome, Reply, Request, ServerError};
 use sloop_wire::types::CoreId;
 
+use super::lag::{LagMetrics, REPLICATION_LAG};
+pub use super::register::SharedRecorder;
 use super::register::{counter, gauge, histogram};
 use super::shard::{Metric, ShardMetrics};
 
@@ -44,8 +46,8 @@ pub const PEER_RECEIVED_BYTES: &str = "sloop_peer_received_bytes_total";
 const PEER_READ_P99: &str = "sloop_peer_read_p99_seconds";
 const PEER_HEALTH: &str = "sloop_peer_health";
 
-/// The gauges of a peer that are exported as their maximum over the workers. All others are exported as their sum.
-pub const PEER_MAX_GAUGES: [&str; 2] = [PEER_READ_P99, PEER_HEALTH];
+/// The gauges of a peer or region that are exported as their maximum over the workers, instead of their sum.
+pub const MAX_GAUGES: [&str; 3] = [PEER_READ_P99, PEER_HEALTH, REPLICATION_LAG];
 
 /// Values of the `kind` label.
 const KINDS: [&str; 5] = ["get", "put", "delete", "siblings", "keys"];
@@ -100,12 +102,10 @@ pub struct WorkerMetrics {
     pub malformed_frames: Counter,
     pub peer_round_trip_seconds: Histogram,
     pub shard: ShardMetrics,
+    pub lag: LagMetrics,
     core: String,
     recorder: SharedRecorder,
 }
-
-/// The metrics recorder that all workers share. They retain it to register metrics for new peers.
-pub type SharedRecorder = Arc<dyn Recorder + Send + Sync>;
 
 pub struct PeerMetrics {
     pub links: Gauge,
@@ -256,6 +256,7 @@ impl WorkerMetrics {
             peer_round_trip_seconds: histogram("sloop_peer_round_trip_seconds", "Latency of requests to peers."),
             engine_gauges: ENGINE_GAUGES.map(|(name, help, _)| gauge(name, help)),
             shard: ShardMetrics::register(core),
+            lag: LagMetrics::new(core, Arc::clone(&recorder)),
             core: core.to_owned(),
             recorder,
         }

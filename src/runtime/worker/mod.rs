@@ -378,6 +378,7 @@ impl Worker {
         let status = NodeStatus { wal_bytes: engine.log_bytes, ..NodeStatus::of(now, summary, &shard) };
         let status = self.parts.status.publish(now, status);
         metrics.shard.publish(now, &summary, &shard, status.repair_time_left());
+        self.parts.metrics.lag.publish(now, || self.parts.driver.shard.replication_lag());
     }
 }
 

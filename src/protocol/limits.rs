@@ -59,6 +59,19 @@ pub const SILENT_ZONE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an acknowledged write waits for the remaining replicas before it stores hints for them.
 pub const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long a gateway waits for the other replicas of its region after the first one has stored a write. The time that
+/// the first one took is added, and the time to send the write at [`MIN_REGION_BYTES_PER_SECOND`].
+pub const GATEWAY_WAIT: Duration = Duration::from_millis(25);
+
+/// The throughput that a healthy replica is assumed to reach within its region, from the network to its disk.
+pub const MIN_REGION_BYTES_PER_SECOND: u64 = 10 * 1024 * 1024;
+
+/// Delay after which a small write bypasses its gateway, even if that node is responding to other requests.
+pub const GATEWAY_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How long a shard prefers other replicas to a gateway that it has had to bypass.
+pub const GATEWAY_COOLDOWN: Duration = Duration::from_secs(10);
+
 /// How long replicas are compared more frequently after a read with R + W ≤ N. The resulting sync proofs bound the
 /// staleness of such reads.
 pub const FAST_COMPARE_WINDOW: Duration = Duration::from_secs(10);

@@ -20,7 +20,8 @@ use super::merkle::{LEAVES_PER_TREE, LeafSet};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum PeerRequest {
-    /// Merge versions and fsync them. Answered by [`PeerResponse::Stored`] or [`PeerResponse::Report`].
+    /// Merge versions and fsync them. Answered by [`PeerResponse::Stored`] or [`PeerResponse::Report`], or by
+    /// [`PeerResponse::PerReplica`] if the merge is passed on.
     Merge(Merge),
     /// Ask whether the receiver needs a large merge, whose values are left empty here. Answered by
     /// [`PeerResponse::Wanted`], or by [`PeerResponse::Stored`] if the merge would change nothing.
@@ -183,6 +184,8 @@ pub struct Merge {
     pub replaced: Box<[Replacement]>,
     /// Whether this is a blind put, to which the receiver may respond with [`PeerResponse::Report`].
     pub wants_report: bool,
+    /// The other replicas in the receiver's region, to which it passes the merge on as their gateway.
+    pub pass_to: Box<[NodeId]>,
 }
 
 impl Merge {
@@ -194,6 +197,7 @@ impl Merge {
             hint_for,
             replaced: Box::default(),
             wants_report: false,
+            pass_to: Box::default(),
         }
     }
 }
@@ -216,6 +220,9 @@ pub enum PeerResponse {
         /// The operations, and the writes that replaced them.
         replaced: Box<[Replacement]>,
     },
+    /// The responses to a merge that was [passed on](Merge::pass_to), each with the replicas that sent it. A replica,
+    /// even the gateway itself, is missing if it was slow or unreachable. Such responses are never nested.
+    PerReplica(Vec<(Vec<NodeId>, PeerResponse)>),
     /// The receiver holds the same data as the sender.
     DigestMatch,
     /// The key's versions, or `None` if the receiver does not have the key.
@@ -240,6 +247,14 @@ pub enum PeerResponse {
     Gc(Vec<bool>),
     /// The receiver rejected the request.
     Rejected(Rejection),
+}
+
+impl PeerResponse {
+    /// Returns whether this response to a merge says that the versions are durable.
+    #[inline]
+    pub fn is_stored(&self) -> bool {
+        matches!(self, PeerResponse::Stored | PeerResponse::Report(_) | PeerResponse::Replaced { .. })
+    }
 }
 
 impl TreeLevel {

@@ -108,7 +108,7 @@ pub(super) fn on_key_loaded(state: &mut ShardState, requester: Requester, newest
 
 fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, newest: KeyVersions) -> KeyVersions {
     match request {
-        ReplicaRequest::Merge(Merge { key, versions, hint_for, replaced, wants_report }) => {
+        ReplicaRequest::Merge(Merge { key, versions, hint_for, replaced, wants_report, .. }) => {
             state.record_peer_replacements(&key, &versions, &replaced);
             let (newest, lsn) = state.merge(&key, &versions, newest);
             let response =
@@ -125,7 +125,7 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
             newest
         }
         ReplicaRequest::Offer(offer) => {
-            serve_offer(state, reply_to, offer, newest.as_deref());
+            serve_offer(state, reply_to, offer, &newest);
             newest
         }
         ReplicaRequest::FindOperation(key, operation) => {
@@ -139,11 +139,14 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
 }
 
 /// Acknowledges an offered merge that would change nothing. Asks for any other, unless its key may be arriving already.
-fn serve_offer(state: &mut ShardState, reply_to: ReplyTo, offer: Merge, newest: Option<&VersionSet>) {
-    let Merge { key, versions, replaced, .. } = offer;
+fn serve_offer(state: &mut ShardState, reply_to: ReplyTo, offer: Merge, newest: &KeyVersions) {
+    let Merge { key, versions, replaced, wants_report, .. } = offer;
+    // A report may need the values, which have not been loaded.
+    let is_redundant = newest.as_deref().is_some_and(|newest| newest.join(&versions).is_in_sync(newest))
+        && (!wants_report || report_response(state, &key, &versions, newest) == PeerResponse::Stored);
     if state.wal_failed {
         state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WalFailed));
-    } else if newest.is_some_and(|newest| newest.join(&versions).is_in_sync(newest)) {
+    } else if is_redundant {
         state.record_peer_replacements(&key, &versions, &replaced);
         state.respond_once_durable(reply_to, PeerResponse::Stored, state.keys.last_lsn());
     } else if state.offers.is_expected(&key) || state.rpcs.is_pulling(state.ring.partition(&key)) {

@@ -212,12 +212,19 @@ impl Shard {
     /// Serves a peer's request. If the peer uses an older layout, the request is rejected with the id of the newer one.
     fn on_peer_request(
         &mut self,
-        reply_to: ReplyTo,
+        mut reply_to: ReplyTo,
         sender: SenderState,
-        request: PeerRequest,
+        mut request: PeerRequest,
         store: &mut impl LocalStore,
     ) {
         let Shard { state, coordinator, .. } = self;
+        // A gateway passes a write on even if it cannot store its own copy.
+        if let PeerRequest::Merge(merge) = &mut request
+            && !merge.pass_to.is_empty()
+            && state.has_capacity()
+        {
+            reply_to = state.pass_on(reply_to, sender, merge);
+        }
         if request.is_write()
             && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
         {
@@ -273,6 +280,10 @@ impl Shard {
         let PendingRpc { to, partition, purpose, .. } = request;
         match purpose {
             RpcPurpose::Coordinator(requester, rpc) => coordinator.on_response(state, requester, rpc, to, response),
+            RpcPurpose::Gateway(requester, round, others) => {
+                coordinator.on_gateway_response(state, (requester, round), to, &others, &response)
+            }
+            RpcPurpose::PassedOn(ticket) => state.on_passed_on(ticket, to, response),
             RpcPurpose::Hint(hint) => delivery::on_response(state, &hint, &response),
             RpcPurpose::ReadRepair | RpcPurpose::Announcement => {}
             RpcPurpose::Compare(id) => repair.anti_entropy.on_compared(state, id, response),
@@ -444,6 +455,7 @@ impl Shard {
         self.state.recent_changes.expire(self.state.now.instant);
         self.state.network_waits.retain(|id| self.coordinator.contains(&Requester::Client(id)));
         self.state.announce_large_merges();
+        self.state.respond_without_slow_replicas();
         let Shard { state, coordinator, repair, gc, progress } = self;
         coordinator.on_timers(state);
         delivery::deliver(state);

@@ -115,6 +115,7 @@ points! {
     }
     PeerRequest {
         RequestMerge "merge",
+        RequestGateway "merge to pass on",
         RequestOffer "offer",
         RequestSending "sending",
         RequestFetch "fetch",
@@ -225,6 +226,7 @@ impl Coverage {
 
     pub(super) fn record_peer_request(&mut self, request: &PeerRequest) {
         self.hit(match request {
+            PeerRequest::Merge(merge) if !merge.pass_to.is_empty() => CoveragePoint::RequestGateway,
             PeerRequest::Merge(_) => CoveragePoint::RequestMerge,
             PeerRequest::Offer(_) => CoveragePoint::RequestOffer,
             PeerRequest::Sending(_) => CoveragePoint::RequestSending,

@@ -8,7 +8,7 @@ use sloop_protocol::membership::{CompletedStep, MembershipEvent};
 use sloop_protocol::peer::{GcStep, PeerRequest, PeerResponse, Rejection, RpcError, TreeLevel};
 use sloop_protocol::ring::Liveness;
 use sloop_wire::message::{Expiry, Outcome, Reply, Request, RequestOptions, WriteMode};
-use sloop_wire::types::{Dot, OperationId, Value};
+use sloop_wire::types::{Dot, NodeId, OperationId, Value};
 
 pub(super) fn request(request: &Request) -> String {
     match request {
@@ -68,11 +68,17 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
     }
 }
 
+fn nodes(nodes: &[NodeId]) -> String {
+    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ")
+}
+
 pub(super) fn peer_request(request: &PeerRequest) -> String {
     match request {
         PeerRequest::Merge(merge) => {
             let hint = merge.hint_for.map_or(String::new(), |node| format!(" with a hint for {node}"));
-            format!("merge {} {}{hint}", merge.key, versions(&merge.versions))
+            let others =
+                if merge.pass_to.is_empty() { String::new() } else { format!(", also for {}", nodes(&merge.pass_to)) };
+            format!("merge {} {}{hint}{others}", merge.key, versions(&merge.versions))
         }
         PeerRequest::Offer(offer) => format!("offer {} {}", offer.key, versions(&offer.versions)),
         PeerRequest::Sending(key) => format!("still sending {key}"),
@@ -105,6 +111,9 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
         PeerResponse::Replaced { versions: stored, .. } => {
             format!("has {}, and knows that the operation was replaced", versions(stored))
         }
+        PeerResponse::PerReplica(responses) => joined(
+            responses.iter().map(|(replicas, response)| format!("{} {}", nodes(replicas), peer_response(response))),
+        ),
         PeerResponse::Wanted(true) => "wanted".to_owned(),
         PeerResponse::Wanted(false) => "already receiving it".to_owned(),
         PeerResponse::DigestMatch => "digest matches".to_owned(),

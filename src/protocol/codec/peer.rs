@@ -3,7 +3,8 @@
 //! ```text
 //! kind  request   body, after: number u64, hash u64 (the sender's layout), flags u8 (1 reads use that layout),
 //!                 GC round u32, timeout_ms u32
-//! 0x21  merge     key, flags u8 (1 hint, 2 replaced, 4 wants report), [node u64], [replacements], versions
+//! 0x21  merge     key, flags u8 (1 hint, 2 replaced, 4 wants report, 8 pass on), [node u64], [replacements], [nodes],
+//!                 versions
 //! 0x22  fetch     key, flags u8 (1 digest known), [digest u64]
 //! 0x23  find op   key, operation hash u64
 //! 0x24  forward   kind u8 (0x01 to 0x05), body of that client request
@@ -31,6 +32,7 @@
 //! 0xaa  pulled    pause_ms u16, flags u8 (1 next), [key], bitmap (matched), entries
 //! 0xab  wanted    flags u8 (1 wanted)
 //! 0xad  rewound   by_ms u32, count u32, digests (u64 each)
+//! 0xae  replicas  count u32, entries (nodes, kind u8, body of that response)
 //! 0xff  error     the request was not understood, and had no effect
 //!
 //! kind  both      body
@@ -47,6 +49,7 @@ use bytes::{BufMut, BytesMut};
 use sloop_wire::codec::{Reader, Result, flag, put_key, put_list, put_option, put_variant, unknown_tag};
 use sloop_wire::error::{get_error, put_error};
 use sloop_wire::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, put_frame, xor_kind};
+use sloop_wire::limits::MAX_REPLICATION_FACTOR;
 use sloop_wire::message::ServerError;
 use sloop_wire::request::{get_range, get_request, put_range, put_request, request_bytes};
 use sloop_wire::response::{ERROR_KIND, get_outcome, limit_size, put_outcome};
@@ -92,10 +95,15 @@ const REPLACED: u8 = 0xa9;
 const PULLED: u8 = 0xaa;
 const WANTED: u8 = 0xab;
 const REWOUND: u8 = 0xad;
+const PER_REPLICA: u8 = 0xae;
 
 const IS_HINT: u8 = 1;
 const HAS_REPLACED: u8 = 2;
 const WANTS_REPORT: u8 = 4;
+const IS_PASSED_ON: u8 = 8;
+
+/// Maximum number of replicas of a write, which goes to two layouts during a change.
+const MAX_WRITE_REPLICAS: usize = 2 * MAX_REPLICATION_FACTOR as usize;
 
 const AFTER: u8 = 1;
 const THROUGH: u8 = 2;
@@ -274,12 +282,13 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     Ok(PeerEnvelope { sender, timeout_ms, request })
 }
 
-fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, wants_report }: &Merge) {
+fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, wants_report, pass_to }: &Merge) {
     put_key(out, key);
     out.put_u8(
         flag(hint_for.is_some(), IS_HINT)
             | flag(!replaced.is_empty(), HAS_REPLACED)
-            | flag(*wants_report, WANTS_REPORT),
+            | flag(*wants_report, WANTS_REPORT)
+            | flag(!pass_to.is_empty(), IS_PASSED_ON),
     );
     if let Some(node) = hint_for {
         out.put_u64_le(node.0);
@@ -287,16 +296,28 @@ fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, want
     if !replaced.is_empty() {
         put_replacements(out, replaced);
     }
+    if !pass_to.is_empty() {
+        put_nodes(out, pass_to);
+    }
     put_versions(out, versions);
 }
 
 fn get_merge(from: &mut Reader) -> Result<Merge> {
     let key = from.key()?;
-    let flags = from.flags("merge flags", IS_HINT | HAS_REPLACED | WANTS_REPORT)?;
+    let flags = from.flags("merge flags", IS_HINT | HAS_REPLACED | WANTS_REPORT | IS_PASSED_ON)?;
     let hint_for = if flags & IS_HINT == 0 { None } else { Some(NodeId(from.u64("node")?)) };
     let replaced = if flags & HAS_REPLACED == 0 { Box::default() } else { get_replacements(from)?.into() };
+    let pass_to = if flags & IS_PASSED_ON == 0 { Box::default() } else { get_nodes(from)?.into() };
     let versions = Arc::new(get_versions(from)?);
-    Ok(Merge { key, versions, hint_for, replaced, wants_report: flags & WANTS_REPORT != 0 })
+    Ok(Merge { key, versions, hint_for, replaced, wants_report: flags & WANTS_REPORT != 0, pass_to })
+}
+
+fn put_nodes(out: &mut BytesMut, nodes: &[NodeId]) {
+    put_list(out, nodes.iter(), |out, node| out.put_u64_le(node.0));
+}
+
+fn get_nodes(from: &mut Reader) -> Result<Vec<NodeId>> {
+    from.list("nodes", MAX_WRITE_REPLICAS, 8, |from| from.u64("node").map(NodeId))
 }
 
 /// Appends a response to `out` as one frame. A response that is too large becomes a rejection, or an error if it is the
@@ -365,6 +386,13 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
             put_replacements(out, replaced);
             put_versions(out, versions);
         }
+        PeerResponse::PerReplica(responses) => {
+            out.put_u8(PER_REPLICA);
+            put_list(out, responses.iter(), |out, (replicas, response)| {
+                put_nodes(out, replicas);
+                put_response(out, response);
+            });
+        }
         PeerResponse::Outcome(outcome) => {
             out.put_u8(OUTCOME);
             put_outcome(out, &limit_size(outcome, MAX_PEER_FRAME_BYTES - FRAME_HEADER_BYTES - 1).0);
@@ -405,30 +433,46 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
     let kind = if is_saturated(&frame) { frame.kind ^ SATURATED } else { frame.kind };
     let body = &mut frame.body;
     let response = match kind {
-        STORED => Ok(PeerResponse::Stored),
         WANTED => Ok(PeerResponse::Wanted(body.flag("flags")?)),
         DIGEST_MATCH => Ok(PeerResponse::DigestMatch),
         VERSIONS => Ok(PeerResponse::Versions(get_optional_versions(body)?)),
-        REPORT => Ok(PeerResponse::Report(get_optional_versions(body)?)),
-        REPLACED => {
-            let replaced = get_replacements(body)?.into();
-            Ok(PeerResponse::Replaced { versions: Arc::new(get_versions(body)?), replaced })
-        }
+        PER_REPLICA => Ok(PeerResponse::PerReplica(get_replica_responses(body)?)),
         OUTCOME => {
             let kind = body.u8("outcome kind")?;
             Ok(PeerResponse::Outcome(Box::new(get_outcome(body, kind)?)))
         }
-        REJECTED => Ok(PeerResponse::Rejected(get_rejection(body)?)),
         DIGESTS => Ok(PeerResponse::Digests(get_digests(body)?)),
         REWOUND => Ok(PeerResponse::Rewound { by_ms: body.u32("by_ms")?, digests: get_digests(body)?.into() }),
         PAGE => Ok(PeerResponse::Page(Box::new(get_page(body)?))),
         PULLED => Ok(PeerResponse::Pulled(Box::new(get_pulled_page(body)?))),
         GC_RESPONSE => Ok(PeerResponse::Gc(get_bitmap(body)?)),
         ERROR_KIND => Err(get_error(body)?),
-        tag => return Err(unknown_tag("response kind", tag)),
+        kind => Ok(get_merge_response(body, kind)?),
     };
     body.finish()?;
     Ok(response)
+}
+
+/// Decodes one of the responses that a replica can give to a merge.
+fn get_merge_response(from: &mut Reader, kind: u8) -> Result<PeerResponse> {
+    match kind {
+        STORED => Ok(PeerResponse::Stored),
+        REPORT => Ok(PeerResponse::Report(get_optional_versions(from)?)),
+        REPLACED => {
+            let replaced = get_replacements(from)?.into();
+            Ok(PeerResponse::Replaced { versions: Arc::new(get_versions(from)?), replaced })
+        }
+        REJECTED => Ok(PeerResponse::Rejected(get_rejection(from)?)),
+        tag => Err(unknown_tag("response kind", tag)),
+    }
+}
+
+fn get_replica_responses(from: &mut Reader) -> Result<Vec<(Vec<NodeId>, PeerResponse)>> {
+    from.list("responses", MAX_WRITE_REPLICAS, 4 + 1, |from| {
+        let replicas = get_nodes(from)?;
+        let kind = from.u8("response kind")?;
+        Ok((replicas, get_merge_response(from, kind)?))
+    })
 }
 
 fn get_optional_versions(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {

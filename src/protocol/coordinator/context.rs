@@ -8,6 +8,7 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::late_writes::LateWrites;
+use super::regions::StalledGateways;
 use crate::peer::PeerRequest;
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, RequestRpc, Requester, RpcPurpose};
@@ -34,6 +35,7 @@ pub(super) struct Shared {
     /// Requests that are suspended until this node knows the given layout or a newer one.
     pub(super) awaiting_layout: BTreeMap<Requester, LayoutId>,
     pub(super) late_writes: LateWrites,
+    pub(super) stalled_gateways: StalledGateways,
     /// Counts the reads that could have involved other replicas, in order to sample some of them for read repair.
     pub(super) replicated_reads: u64,
     /// Total size in bytes of the writes whose version has not been created yet.

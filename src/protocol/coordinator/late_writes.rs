@@ -8,7 +8,6 @@ use sloop_wire::types::{Key, NodeId};
 
 use crate::hints::table::HintDelivery;
 use crate::io::Mutation;
-use crate::peer::{PeerResponse, PeerResult};
 use crate::state::ShardState;
 use crate::state::continuations::Requester;
 
@@ -36,18 +35,11 @@ impl LateWrites {
         }
     }
 
-    /// Releases the hint of a write, if it has one, after a response from the replica or from its fallback.
-    pub(super) fn on_response(
-        &mut self,
-        state: &mut ShardState,
-        write: LateWrite,
-        from: NodeId,
-        response: &PeerResult,
-    ) {
+    /// Releases the hint of a write, if it has one, after one of its RPCs has completed. `is_stored` tells whether the
+    /// replica itself has stored the write.
+    pub(super) fn on_response(&mut self, state: &mut ShardState, write: LateWrite, is_stored: bool) {
         let Some(held) = self.0.remove(&write) else { return };
-        let is_stored =
-            matches!(response, Ok(PeerResponse::Stored | PeerResponse::Report(_) | PeerResponse::Replaced { .. }));
-        if state.hints.release(&held, is_stored && from == held.target && !state.wal_failed) {
+        if state.hints.release(&held, is_stored && !state.wal_failed) {
             state.stats.hints_delivered += 1;
             state.append_metadata(held.key, Mutation::HintDelivered { target: held.target });
         }

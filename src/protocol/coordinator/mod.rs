@@ -27,6 +27,7 @@ mod replicate;
 mod late_writes;
 mod joint_quorum;
 mod zones;
+mod regions;
 mod overwrite;
 mod rewrite;
 
@@ -418,9 +419,32 @@ impl Coordinator {
             return;
         }
         if let RequestRpc::Replicate { round, replica } = rpc {
-            self.shared.late_writes.on_response(state, (requester, round, replica), from, &response);
+            let is_stored = from == replica && response.as_ref().is_ok_and(PeerResponse::is_stored);
+            self.shared.late_writes.on_response(state, (requester, round, replica), is_stored);
         }
         self.dispatch(state, requester, |request, cx| request.on_response(cx, rpc, from, response));
+    }
+
+    /// Passes the response of a gateway to its write, as one response for the gateway and for each of the `others`.
+    pub(super) fn on_gateway_response(
+        &mut self,
+        state: &mut ShardState,
+        (requester, round): (Requester, u8),
+        gateway: NodeId,
+        others: &[NodeId],
+        response: &PeerResult,
+    ) {
+        for &replica in std::iter::once(&gateway).chain(others) {
+            if let Some(response) = regions::response_of(replica, gateway, response) {
+                self.on_response(state, requester, RequestRpc::Replicate { round, replica }, replica, response);
+                continue;
+            }
+            self.shared.late_writes.on_response(state, (requester, round, replica), false);
+            self.dispatch(state, requester, |request, cx| match request {
+                ActiveRequest::Replicate(write) if write.round == round => write.on_unconfirmed(cx, replica),
+                _ => Progress::Pending,
+            });
+        }
     }
 
     /// Passes the durable versions that the store has loaded to a read.
@@ -485,7 +509,7 @@ impl Coordinator {
                 let request = write.into_request(state.context_key);
                 self.forward(state, reply_to, request, Some(error));
             }
-            (ActiveRequest::PendingWrite(_), Requester::Peer(_)) => state.reply(requester, Err(error)),
+            (ActiveRequest::PendingWrite(_), _) => state.reply(requester, Err(error)),
             (ActiveRequest::Reconcile(put), _) => state.reply(requester, Err(put.reconcile_error())),
             (request, _) => unreachable!("{request:?} is not waiting for its key"),
         }

@@ -9,7 +9,8 @@
 //!      └── no fallback: the coordinator stores a hint for c, which does not count towards W
 //! ```
 //! The write continues after its reply, until every replica has either the write or a hint. In a cluster with
-//! zones, `zones.rs` picks the fallbacks and may delay the reply.
+//! zones, `zones.rs` picks the fallbacks and may delay the reply, and `regions.rs` lets the replicas of another region
+//! share one copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +23,16 @@ use super::context::{Progress, RequestContext};
 use super::joint_quorum::{JointQuorum, Nodes, WriteStatus};
 use super::local_write::LocalWrite;
 use super::overwrite::{Decision, Overwrite};
+use super::regions::{Route, Routes};
 use super::zones::{SecondZone, ZoneSpread};
 use crate::causality::VersionSet;
-use crate::limits::STRAGGLER_TIMEOUT;
+use crate::limits::{GATEWAY_TIMEOUT, STRAGGLER_TIMEOUT};
 use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::QuorumStatus;
 use crate::ring::View;
 use crate::state::ShardState;
-use crate::state::continuations::RequestRpc;
+use crate::state::continuations::{RequestRpc, RpcPurpose};
+use crate::state::rpc::SendOptions;
 
 /// One round of replication of a write. Only a blind put may have a next phase: another round (`rewrite.rs`).
 #[derive(Debug)]
@@ -44,6 +47,7 @@ pub(super) struct Replication {
     fallbacks: Option<Vec<NodeId>>,
     /// `None` if all nodes were in one zone when the round started.
     zones: Option<ZoneSpread>,
+    routes: Routes,
     /// Number of earlier replication rounds. Responses from those rounds are ignored.
     pub(super) round: u8,
     /// Set for a blind put that may need another round.
@@ -55,7 +59,8 @@ impl Replication {
         let quorum = JointQuorum::new(view, write.spec.partition, write.spec.requested_quorum);
         let zones = ZoneSpread::new(view, write.spec.partition);
         let network_time = Duration::ZERO;
-        Replication { write, quorum, replied_at: None, network_time, fallbacks: None, zones, round, overwrite }
+        let routes = Routes::default();
+        Replication { write, quorum, replied_at: None, network_time, fallbacks: None, zones, routes, round, overwrite }
     }
 
     /// Sends the write to all other replicas, in parallel with the local fsync.
@@ -87,7 +92,13 @@ impl Replication {
 
     /// Sends `versions` to each replica for which the write is neither stored nor in flight.
     fn send_to_replicas(&mut self, cx: &mut RequestContext, versions: &Arc<VersionSet>) {
-        let replicas = self.quorum.unsent_replicas();
+        let mut replicas = self.quorum.unsent_replicas();
+        if replicas.is_empty() {
+            return;
+        }
+        if self.zones.is_some() {
+            self.send_to_gateways(cx, versions, &mut replicas);
+        }
         for &replica in &replicas {
             if cx.state.can_reach(self.write.spec.partition, replica) {
                 self.send(cx, replica, replica, Arc::clone(versions));
@@ -95,16 +106,51 @@ impl Replication {
                 self.send_to_fallback(cx, replica);
             }
         }
-        if !replicas.is_empty() {
-            // After a layout change, requests to farther replicas of the old layout may still be in flight.
-            let network_time = cx.state.write_network_time(cx.state.view.me, self.write.spec.partition);
-            self.network_time = self.network_time.max(network_time);
-            cx.set_timer(DEFAULT_HEDGE_DELAY);
+        // After a layout change, requests to farther replicas of the old layout may still be in flight.
+        let network_time = cx.state.write_network_time(cx.state.view.me, self.write.spec.partition);
+        self.network_time = self.network_time.max(network_time);
+        cx.set_timer(DEFAULT_HEDGE_DELAY);
+    }
+
+    /// Sends one copy to each other region that has several of the `replicas`, and removes those from the list.
+    fn send_to_gateways(&mut self, cx: &mut RequestContext, versions: &Arc<VersionSet>, replicas: &mut Nodes) {
+        let partition = self.write.spec.partition;
+        while let Some((gateway, others)) =
+            self.routes.add_region(cx.state, &cx.shared.stalled_gateways, partition, versions, replicas)
+        {
+            for &replica in std::iter::once(&gateway).chain(&others) {
+                self.on_sent(replica, replica);
+            }
+            let merge = Merge { pass_to: others.clone(), ..self.merge(Arc::clone(versions)) };
+            self.send_merge(cx, gateway, merge, RpcPurpose::Gateway(cx.requester(), self.round, others), false);
         }
     }
 
     /// Sends the write for `replica` to the node `to`, which is either that replica or a fallback.
     fn send(&mut self, cx: &mut RequestContext, replica: NodeId, to: NodeId, versions: Arc<VersionSet>) {
+        self.on_sent(replica, to);
+        let merge = Merge { hint_for: (to != replica).then_some(replica), ..self.merge(versions) };
+        self.send_merge(cx, to, merge, self.purpose(cx, replica), false);
+    }
+
+    /// Sends the write directly to a replica that its gateway may not have reached.
+    fn bypass_gateway(&mut self, cx: &mut RequestContext, Route { replica, versions, .. }: Route) {
+        if self.quorum.is_replica(replica) {
+            self.on_sent(replica, replica);
+            self.send_merge(cx, replica, self.merge(versions), self.purpose(cx, replica), true);
+        }
+    }
+
+    fn send_merge(&self, cx: &mut RequestContext, to: NodeId, merge: Merge, purpose: RpcPurpose, is_repeat: bool) {
+        let options = SendOptions { is_repeat, ..SendOptions::default() };
+        cx.state.send_with(to, self.write.spec.partition, PeerRequest::Merge(merge), purpose, options);
+    }
+
+    fn purpose(&self, cx: &RequestContext, replica: NodeId) -> RpcPurpose {
+        RpcPurpose::Coordinator(cx.requester(), RequestRpc::Replicate { round: self.round, replica })
+    }
+
+    fn on_sent(&mut self, replica: NodeId, to: NodeId) {
         self.quorum.write_for(replica).in_flight += 1;
         if let Some(overwrite) = &mut self.overwrite {
             overwrite.on_sent(to);
@@ -112,15 +158,17 @@ impl Replication {
         if let Some(zones) = &mut self.zones {
             zones.on_sent(replica, to);
         }
-        let merge = Merge {
+    }
+
+    fn merge(&self, versions: Arc<VersionSet>) -> Merge {
+        Merge {
             key: self.write.spec.key.clone(),
             versions,
-            hint_for: (to != replica).then_some(replica),
+            hint_for: None,
             replaced: self.write.replaced.clone(),
             wants_report: self.overwrite.as_ref().is_some_and(Overwrite::wants_reports),
-        };
-        let rpc = RequestRpc::Replicate { round: self.round, replica };
-        cx.send(to, self.write.spec.partition, PeerRequest::Merge(merge), rpc);
+            pass_to: Box::default(),
+        }
     }
 
     /// Sends the write for `replica` to the next fallback. If there is none, stores a local hint that does not count
@@ -169,8 +217,10 @@ impl Replication {
         if let Some(overwrite) = &mut self.overwrite {
             overwrite.on_response(from, &response);
         }
-        let is_stored =
-            matches!(response, Ok(PeerResponse::Stored | PeerResponse::Report(_) | PeerResponse::Replaced { .. }));
+        if from == replica {
+            self.routes.remove(replica);
+        }
+        let is_stored = response.as_ref().is_ok_and(PeerResponse::is_stored);
         if let Some(zones) = &mut self.zones {
             zones.on_response(replica, from, is_stored);
         }
@@ -197,6 +247,22 @@ impl Replication {
         self.check_quorum(cx)
     }
 
+    /// Handles a gateway's response that says nothing about `replica`.
+    pub(super) fn on_unconfirmed(&mut self, cx: &mut RequestContext, replica: NodeId) -> Progress {
+        if let Some(route) = self.routes.remove(replica) {
+            self.bypass_gateway(cx, route);
+        }
+        if let Some(zones) = &mut self.zones {
+            zones.on_response(replica, replica, false);
+        }
+        self.quorum.write_for(replica).in_flight -= 1;
+        // The gateway was bypassed earlier, and the direct RPC has already failed.
+        if self.quorum.unsent_replicas().contains(&replica) {
+            self.send_to_fallback(cx, replica);
+        }
+        self.check_quorum(cx)
+    }
+
     /// Counts the local fsync towards the quorum.
     pub(super) fn on_durable(&mut self, cx: &mut RequestContext) -> Progress {
         assert!(cx.state.is_durable(self.write.lsn), "the local write counts only after its fsync");
@@ -208,12 +274,16 @@ impl Replication {
     /// would only add load. After the reply, replicas have [`STRAGGLER_TIMEOUT`] and a round trip to respond before a
     /// hint is stored for them.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
+        let (partition, is_urgent) = (self.write.spec.partition, self.replied_at.is_none());
+        for route in self.routes.take_stalled(cx.state, &mut cx.shared.stalled_gateways, partition, is_urgent) {
+            self.bypass_gateway(cx, route);
+        }
         if let Some(replied_at) = self.replied_at {
             let time_left = (replied_at + self.network_time + STRAGGLER_TIMEOUT).since(cx.now());
             if time_left.is_zero() {
                 return self.give_up_on_stragglers(cx);
             }
-            cx.set_timer(time_left);
+            cx.set_timer(if self.routes.is_empty() { time_left } else { time_left.min(GATEWAY_TIMEOUT / 2) });
             return Progress::Pending;
         }
         for replica in self.stalled_replicas(cx.state) {

@@ -31,6 +31,9 @@
 //!   fenced receiver rejects them. If one arrives before the fence, a replica merges it with the tombstone, and any
 //!   other member fails the round. No node therefore has to wait for these messages or count them.
 //!
+//! A gateway that passes a write on in its region (`state/gateway.rs`) keeps the coordinator's round number instead of
+//! using its own. Each copy is therefore one of these messages, however long the detour takes.
+//!
 //! A sender whose write is rejected by a fence adopts the round number and retries. This is safe because all members
 //! drain before any is fenced. A sender that has restarted since has forgotten the round number, but has also lost
 //! everything in memory, and its disk held no stale copy when it drained. A member that has joined since started out

@@ -6,14 +6,15 @@
 //!
 //! - Background work *offers* a large merge first. The receiver declines if it has the versions, expects the key from
 //!   someone else, or is pulling the partition. Otherwise it now *expects* the key.
-//! - A client's write is sent at once. The sender of any large merge announces it until the response arrives, which
-//!   starts or prolongs the expectation.
+//! - A client's write is sent at once, unless it repeats a copy that went through a gateway. The sender of any large
+//!   merge announces it to all of its receivers until the response arrives, which starts or prolongs the expectation.
 //! - A repair session does not pull the keys that its shard expects.
 //!
 //! None of this is needed for safety. If an announcement is lost, the value merely arrives twice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sloop_wire::types::{Instant, Key, NodeId};
 
@@ -38,11 +39,12 @@ pub(super) struct Offered {
     /// The sender's state at the time of the offer. A newer one could get old versions past a fence.
     pub(super) sender: SenderState,
     pub(super) traffic: Traffic,
+    pub(super) timeout: Duration,
 }
 
 #[derive(Debug)]
 struct Sending {
-    to: NodeId,
+    receivers: Vec<NodeId>,
     key: Key,
     announce_at: Instant,
 }
@@ -57,8 +59,10 @@ impl Offers {
     }
 
     /// Starts to announce a large merge.
-    pub(super) fn on_sent(&mut self, id: PeerRequestId, to: NodeId, key: Key, now: Instant) {
-        self.sending.insert(id, Sending { to, key, announce_at: now + FIRST_ANNOUNCEMENT_DELAY });
+    pub(super) fn on_sent(&mut self, id: PeerRequestId, to: NodeId, merge: &Merge, now: Instant) {
+        let receivers = std::iter::once(to).chain(merge.pass_to.iter().copied()).collect();
+        self.sending
+            .insert(id, Sending { receivers, key: merge.key.clone(), announce_at: now + FIRST_ANNOUNCEMENT_DELAY });
     }
 
     /// Records that an RPC has completed, and returns the withheld merge if it was an offer.
@@ -73,7 +77,7 @@ impl Offers {
         let mut due = Vec::new();
         for sending in self.sending.values_mut().filter(|sending| now >= sending.announce_at) {
             sending.announce_at = now + ANNOUNCEMENT_INTERVAL;
-            due.push((sending.to, sending.key.clone()));
+            due.extend(sending.receivers.iter().map(|to| (*to, sending.key.clone())));
         }
         due
     }

@@ -3,6 +3,8 @@
 //! An RPC has no timeout here, because only its link knows whether it is still moving. It ends with the peer's
 //! response, or when the link fails it for lack of progress.
 
+use std::time::Duration;
+
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId};
@@ -12,7 +14,7 @@ use super::continuations::{RequestRpc, Requester, RpcPurpose};
 use super::offers::Offered;
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
-use crate::limits::PEER_REQUEST_TIMEOUT;
+use crate::limits::{GATEWAY_WAIT, PEER_REQUEST_TIMEOUT};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, Traffic};
 use crate::table::Table;
 
@@ -33,6 +35,17 @@ pub(crate) struct PendingRpc {
     /// The time of sending plus the round trips that the RPC needs.
     due_at: Instant,
     pub(crate) purpose: RpcPurpose,
+}
+
+/// How an RPC differs from the usual.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SendOptions {
+    /// The state of the node on whose behalf the request is sent, if that is not this one.
+    pub(crate) sender: Option<SenderState>,
+    /// The time that the peer has after the request has arrived. It gets at least [`PEER_REQUEST_TIMEOUT`].
+    pub(crate) timeout: Duration,
+    /// Whether the peer may already have this merge, which is then offered first if it is large.
+    pub(crate) is_repeat: bool,
 }
 
 impl PendingRpc {
@@ -83,7 +96,7 @@ impl Rpcs {
 impl RpcPurpose {
     fn traffic(&self) -> Traffic {
         match self {
-            RpcPurpose::Coordinator(..) => Traffic::Request,
+            RpcPurpose::Coordinator(..) | RpcPurpose::Gateway(..) | RpcPurpose::PassedOn(_) => Traffic::Request,
             RpcPurpose::Hint(_) => Traffic::Hint,
             RpcPurpose::Session(_, traffic) => *traffic,
             RpcPurpose::Push(..) | RpcPurpose::ReadRepair => Traffic::Repair,
@@ -96,6 +109,18 @@ impl RpcPurpose {
 impl ShardState {
     /// Sends an RPC to a peer. Background work only [offers](super::offers) a large merge at first.
     pub(crate) fn send(&mut self, to: NodeId, partition: Partition, request: PeerRequest, purpose: RpcPurpose) {
+        self.send_with(to, partition, request, purpose, SendOptions::default());
+    }
+
+    /// Like [`ShardState::send`], with options.
+    pub(crate) fn send_with(
+        &mut self,
+        to: NodeId,
+        partition: Partition,
+        request: PeerRequest,
+        purpose: RpcPurpose,
+        options: SendOptions,
+    ) {
         self.rpcs.last_id += 1;
         let id = PeerRequestId(self.rpcs.last_id);
         // A node that is not a member has left the cluster, so any core will do for tracking its health.
@@ -107,21 +132,24 @@ impl ShardState {
         let due_at = self.now.instant + network_time;
         let traffic = purpose.traffic();
         if traffic == Traffic::Request && request.expects_prompt_response() {
-            self.peers.on_request(peer, due_at);
+            let is_gateway = matches!(purpose, RpcPurpose::Gateway(..));
+            self.peers.on_request(peer, if is_gateway { due_at + GATEWAY_WAIT } else { due_at });
         }
         self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at: self.now.instant, due_at, purpose });
-        let sender = SenderState {
+        let sender = options.sender.unwrap_or_else(|| SenderState {
             layout: self.view.newest_layout_id(),
             reads_use_layout: self.view.reads_use_newest(),
             gc_round: self.fences.drained_round(partition),
-        };
+        });
+        let timeout = options.timeout.max(PEER_REQUEST_TIMEOUT);
+        let is_offered = traffic != Traffic::Request || options.is_repeat;
         let (request, traffic) = match request {
-            PeerRequest::Merge(merge) if traffic != Traffic::Request && merge.versions.is_large() => {
-                (self.offers.offer(id, Offered { merge, sender, traffic }), Traffic::Check)
+            PeerRequest::Merge(merge) if is_offered && merge.versions.is_large() => {
+                (self.offers.offer(id, Offered { merge, sender, traffic, timeout }), Traffic::Check)
             }
             request => (request, traffic),
         };
-        self.transmit((partition, to), id, sender, request, traffic);
+        self.transmit((partition, to), id, sender, request, traffic, timeout);
     }
 
     fn transmit(
@@ -131,14 +159,13 @@ impl ShardState {
         sender: SenderState,
         request: PeerRequest,
         traffic: Traffic,
+        timeout: Duration,
     ) {
         let now = self.now.instant;
-        let mut deadline = now + PEER_REQUEST_TIMEOUT;
+        let mut deadline = now + timeout;
         match &request {
             PeerRequest::Forward(request) => deadline = now + request.timeout(),
-            PeerRequest::Merge(merge) if merge.versions.is_large() => {
-                self.offers.on_sent(id, to, merge.key.clone(), now)
-            }
+            PeerRequest::Merge(merge) if merge.versions.is_large() => self.offers.on_sent(id, to, merge, now),
             _ => {}
         }
         self.effects.push(Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline });
@@ -162,11 +189,12 @@ impl ShardState {
     /// it was an offer and continues with the merge.
     pub(crate) fn complete_rpc(&mut self, id: PeerRequestId, response: &PeerResult) -> Option<PendingRpc> {
         let request = self.rpcs.pending.remove(&id)?;
-        if let Some(Offered { merge, sender, traffic }) = self.offers.on_response(id)
-            && matches!(response, Ok(PeerResponse::Wanted(true)))
+        // A client's write cannot wait to see whether another node's copy arrives.
+        if let Some(Offered { merge, sender, traffic, timeout }) = self.offers.on_response(id)
+            && matches!(response, Ok(PeerResponse::Wanted(is_wanted)) if *is_wanted || traffic == Traffic::Request)
         {
             // The RPC keeps its id, by which garbage collection may be waiting for it.
-            self.transmit((request.partition, request.to), id, sender, PeerRequest::Merge(merge), traffic);
+            self.transmit((request.partition, request.to), id, sender, PeerRequest::Merge(merge), traffic, timeout);
             self.rpcs.pending.insert(id, request);
             return None;
         }
@@ -176,7 +204,8 @@ impl ShardState {
                 let latency = self.now.instant.since(request.sent_at).saturating_sub(self.rtt(request.to));
                 self.peers.on_response(request.peer, is_read.then_some(latency));
                 if request.due_at > request.sent_at
-                    && let RpcPurpose::Coordinator(Requester::Client(client), _) = request.purpose
+                    && let RpcPurpose::Coordinator(Requester::Client(client), _)
+                    | RpcPurpose::Gateway(Requester::Client(client), ..) = request.purpose
                 {
                     self.network_waits.record(client, request.sent_at, request.due_at.min(self.now.instant));
                 }
@@ -184,17 +213,27 @@ impl ShardState {
             Err(RpcError::NotConnected | RpcError::Lost) => self.peers.on_disconnected(request.peer),
             Err(RpcError::NotAccepted) => {}
         }
+        if let Ok(response) = response {
+            self.learn_from_rejection(&request, response);
+        }
+        Some(request)
+    }
+
+    /// Catches up with the layout or GC round for which a peer has rejected an RPC.
+    fn learn_from_rejection(&mut self, request: &PendingRpc, response: &PeerResponse) {
         match response {
-            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(layout))) => {
-                self.effects.push(Effect::SyncLayout(*layout))
-            }
-            Ok(PeerResponse::Rejected(Rejection::StaleRound(round)))
-                if !matches!(request.purpose, RpcPurpose::Gc(_)) =>
+            PeerResponse::Rejected(Rejection::LayoutMismatch(layout)) => self.effects.push(Effect::SyncLayout(*layout)),
+            PeerResponse::Rejected(Rejection::StaleRound(round))
+                if !matches!(request.purpose, RpcPurpose::Gc(_) | RpcPurpose::PassedOn(_)) =>
             {
                 self.fences.on_drained(request.partition, *round);
             }
+            PeerResponse::PerReplica(responses) => {
+                for (_, response) in responses {
+                    self.learn_from_rejection(request, response);
+                }
+            }
             _ => {}
         }
-        Some(request)
     }
 }

@@ -71,6 +71,7 @@ pub fn value_bytes(response: &PeerResponse) -> usize {
             versions.as_ref().map_or(0, |versions| versions.bytes())
         }
         PeerResponse::Replaced { versions: set, .. } => set.bytes(),
+        PeerResponse::PerReplica(responses) => responses.iter().map(|(_, response)| value_bytes(response)).sum(),
         PeerResponse::Outcome(outcome) => batch::value_bytes(outcome),
     }
 }

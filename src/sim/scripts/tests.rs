@@ -4,6 +4,7 @@
 mod changes;
 mod distance;
 mod expiry;
+mod gateways;
 mod conditional_writes;
 mod overwrites;
 mod regions;

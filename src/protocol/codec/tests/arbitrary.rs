@@ -470,14 +470,19 @@ fn replacements() -> BoxedStrategy<Box<[Replacement]>> {
     vec(replacement, 0..3).prop_map(Box::from).boxed()
 }
 
+fn node_ids() -> BoxedStrategy<Vec<NodeId>> {
+    vec(any::<u64>().prop_map(NodeId), 0..3).boxed()
+}
+
 fn peer_request() -> BoxedStrategy<PeerRequest> {
-    let merge = (key(), versions().prop_map(Arc::new), hint_for(), replacements(), any::<bool>());
-    let merge = merge.prop_map(|(key, versions, hint_for, replaced, wants_report)| Merge {
+    let merge = (key(), versions().prop_map(Arc::new), hint_for(), replacements(), any::<bool>(), node_ids());
+    let merge = merge.prop_map(|(key, versions, hint_for, replaced, wants_report, pass_to)| Merge {
         key,
         versions,
         hint_for,
         replaced,
         wants_report,
+        pass_to: pass_to.into(),
     });
     prop_oneof![
         repair_request(),
@@ -521,19 +526,27 @@ fn rejection() -> BoxedStrategy<Rejection> {
     .boxed()
 }
 
+fn merge_response() -> BoxedStrategy<PeerResponse> {
+    prop_oneof![
+        Just(PeerResponse::Stored),
+        option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Report),
+        (versions(), replacements())
+            .prop_map(|(versions, replaced)| PeerResponse::Replaced { versions: Arc::new(versions), replaced }),
+        rejection().prop_map(PeerResponse::Rejected),
+    ]
+    .boxed()
+}
+
 pub(super) fn peer_response() -> BoxedStrategy<PeerResponse> {
     prop_oneof![
         repair_response(),
-        Just(PeerResponse::Stored),
+        merge_response(),
+        vec((node_ids(), merge_response()), 0..3).prop_map(PeerResponse::PerReplica),
         any::<bool>().prop_map(PeerResponse::Wanted),
         Just(PeerResponse::DigestMatch),
         (any::<u32>(), digests()).prop_map(|(by_ms, digests)| PeerResponse::Rewound { by_ms, digests: digests.into() }),
         option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Versions),
-        option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Report),
-        (versions(), replacements())
-            .prop_map(|(versions, replaced)| PeerResponse::Replaced { versions: Arc::new(versions), replaced }),
         outcome().prop_map(|outcome| PeerResponse::Outcome(Box::new(outcome))),
-        rejection().prop_map(PeerResponse::Rejected),
     ]
     .boxed()
 }

@@ -423,6 +423,10 @@ fn peer_requests() -> Vec<Sample> {
         let merge = Merge::new(&key("cart:17"), &Arc::new(two_versions()), hint_for);
         PeerRequest::Merge(Merge { replaced: replaced.into(), ..merge })
     };
+    let passed_on = Merge {
+        pass_to: [0xe, 0xf].map(NodeId).into(),
+        ..Merge::new(&key("cart:17"), &Arc::new(two_versions()), None)
+    };
     let fetch = |known| PeerRequest::Fetch { key: key("cart:17"), known };
     let get = Request::Get(Get { key: key("cart:17"), options: options(), after: None });
     let prefix = Bytes::from_static(b"cart:");
@@ -449,6 +453,7 @@ fn peer_requests() -> Vec<Sample> {
         ("merge", merge(None, &[])),
         ("merge-hint", merge(Some(NodeId(0xd)), &[])),
         ("merge-replaced", merge(None, &[replacement()])),
+        ("merge-passed-on", PeerRequest::Merge(passed_on)),
         ("offer", PeerRequest::Offer(Merge::new(&key("cart:17"), &Arc::new(two_versions().with_empty_values()), None))),
         ("sending", PeerRequest::Sending(key("cart:17"))),
         ("fetch", fetch(None)),
@@ -475,8 +480,11 @@ fn peer_responses() -> Vec<Sample> {
     let entries = [(&key("cart:17"), &*versions)].into_iter().collect();
     let pulled =
         crate::peer::PulledPage { entries, matched: vec![true, false], next: Some(key("cart:17")), pause_ms: 250 };
+    let per_replica =
+        vec![(vec![NodeId(0xd), NodeId(0xe)], PeerResponse::Stored), (vec![NodeId(0xf)], PeerResponse::Report(None))];
     let all = [
         ("stored", Ok(PeerResponse::Stored)),
+        ("per-replica", Ok(PeerResponse::PerReplica(per_replica))),
         ("wanted", Ok(PeerResponse::Wanted(true))),
         ("digest-match", Ok(PeerResponse::DigestMatch)),
         ("versions", Ok(PeerResponse::Versions(Some(Arc::clone(&versions))))),

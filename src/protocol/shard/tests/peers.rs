@@ -42,6 +42,36 @@ fn hints_carry_replaced_operations() {
 }
 
 #[test]
+fn gateway_passes_on_the_coordinators_gc_round() {
+    let mut coordinator = Harness::new();
+    coordinator.write(put("a", "1"));
+    let merge = Merge::new(&key("a"), &coordinator.durable[&key("a")], None);
+
+    let mut gateway = Shard::new(Instant(0), config(2, vec![]));
+    let partition = gateway.state.ring.partition(&key("a"));
+    gateway.state.fences.on_drained(partition, 2);
+    gateway.state.fences.fence(partition, 2);
+    let (me, other) = (gateway.view().me, NodeId(7));
+    let stale = SenderState { layout: gateway.view().newest_layout_id(), reads_use_layout: true, gc_round: 1 };
+    let mut handle = |input| {
+        let mut effects = Effects::new();
+        gateway.handle(Now::default(), input, &mut Uncached::default(), &mut effects);
+        effects
+    };
+
+    let request = PeerRequest::Merge(Merge { pass_to: [other].into(), ..merge.clone() });
+    let deadline = Instant(0) + DEFAULT_TIMEOUT;
+    let effects = handle(Input::PeerRequest { ticket: TicketId(1), sender: stale, request, deadline });
+    let [Effect::PeerRequest { to, id, sender, request, .. }] = &effects[..] else { panic!("{effects:?}") };
+    assert_eq!((*to, *sender, request), (other, stale, &PeerRequest::Merge(merge)));
+
+    let rejection = PeerResponse::Rejected(Rejection::StaleRound(2));
+    let effects = handle(Input::PeerResponse { request: *id, response: Ok(rejection.clone()) });
+    let [Effect::PeerResponse { response, .. }] = &effects[..] else { panic!("{effects:?}") };
+    assert_eq!(*response, PeerResponse::PerReplica(vec![(vec![me, other], rejection)]));
+}
+
+#[test]
 fn replica_checks_expiry_against_its_own_clock() {
     let mut harness = Harness::new();
     let options = RequestOptions { expiry: Some(Expiry::After(1_000)), ..RequestOptions::default() };

@@ -32,6 +32,9 @@ pub(super) fn corruption(model: &Model, _: Instant, observation: &Observation<'_
     let is_stored = match response {
         PeerResponse::Stored | PeerResponse::Report(_) => true,
         PeerResponse::Replaced { .. } => !is_read,
+        PeerResponse::PerReplica(responses) => responses
+            .iter()
+            .any(|(replicas, response)| replicas.contains(&model.nodes[*node].id) && response.is_stored()),
         _ => false,
     };
     match response {

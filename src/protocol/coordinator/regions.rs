@@ -1,0 +1,138 @@
+//! Sends a write to each other region once, like Cassandra's forwarding within a remote datacenter. One replica there,
+//! the *gateway*, passes it on and returns the responses of its region (`state/gateway.rs`).
+//!
+//! ```text
+//!   coordinator ── merge, pass to e and f ──▶ gateway d ──┬── merge ──▶ replica e
+//!               ◀── d, e and f have stored ──             └── merge ──▶ replica f
+//! ```
+//! The quorum, the fallbacks and the hints treat each replica as if it had its own RPC. If the gateway stalls or has no
+//! response from a replica, the coordinator sends the write to that replica directly.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, NodeId};
+
+use super::joint_quorum::Nodes;
+use crate::causality::VersionSet;
+use crate::limits::{GATEWAY_COOLDOWN, GATEWAY_TIMEOUT};
+use crate::peer::{PeerResponse, PeerResult};
+use crate::state::ShardState;
+
+/// The replicas that a write is expected to reach through a gateway, including the gateways themselves.
+#[derive(Debug, Default)]
+pub(super) struct Routes(Vec<Route>);
+
+#[derive(Debug)]
+pub(super) struct Route {
+    pub(super) replica: NodeId,
+    gateway: NodeId,
+    /// What was sent: the write's delta, or all versions of the key.
+    pub(super) versions: Arc<VersionSet>,
+    overdue_at: Instant,
+}
+
+/// The gateways that have recently stalled a write of this shard, and until when other replicas are preferred.
+#[derive(Debug, Default)]
+pub(super) struct StalledGateways(BTreeMap<NodeId, Instant>);
+
+impl StalledGateways {
+    fn insert(&mut self, gateway: NodeId, now: Instant) {
+        self.0.retain(|_, until| now < *until);
+        self.0.insert(gateway, now + GATEWAY_COOLDOWN);
+    }
+
+    fn contains(&self, node: NodeId, now: Instant) -> bool {
+        self.0.get(&node).is_some_and(|until| now < *until)
+    }
+}
+
+impl Routes {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Removes the replicas of one other region from `replicas`, and returns their gateway and the rest of them.
+    /// Returns `None` if no two replicas can share a copy.
+    pub(super) fn add_region(
+        &mut self,
+        state: &ShardState,
+        stalled: &StalledGateways,
+        partition: Partition,
+        versions: &Arc<VersionSet>,
+        replicas: &mut Nodes,
+    ) -> Option<(NodeId, Box<[NodeId]>)> {
+        let now = state.now.instant;
+        let view = &*state.view;
+        // An unresponsive replica would hold back the responses of its region. But a large value may itself have
+        // congested the link, and must not be sent several times because of that.
+        let may_share = |node: &NodeId| {
+            view.region_of(*node) != view.region_of(view.me)
+                && state.can_reach(partition, *node)
+                && (!state.is_unresponsive(partition, *node) || versions.is_large())
+        };
+        let remote: Nodes = replicas.iter().copied().filter(may_share).collect();
+        let is_same_region = |one: NodeId, other: NodeId| view.region_of(one) == view.region_of(other);
+        let has_neighbour = |node: &NodeId| remote.iter().any(|other| other != node && is_same_region(*node, *other));
+        let preference = |node: &NodeId| (stalled.contains(*node, now), state.rank(partition, *node));
+        let gateway = remote.iter().copied().filter(has_neighbour).min_by_key(preference)?;
+        let region = remote.iter().copied().filter(|node| is_same_region(*node, gateway));
+        let overdue_at = now + state.network_time(gateway) + GATEWAY_TIMEOUT;
+        for replica in region.clone() {
+            replicas.retain(|other| *other != replica);
+            self.0.push(Route { replica, gateway, versions: Arc::clone(versions), overdue_at });
+        }
+        Some((gateway, region.filter(|node| *node != gateway).collect()))
+    }
+
+    /// Removes the route to a replica. Returns `None` if there is none, for example because it has stalled.
+    pub(super) fn remove(&mut self, replica: NodeId) -> Option<Route> {
+        let index = self.0.iter().position(|route| route.replica == replica)?;
+        Some(self.0.remove(index))
+    }
+
+    /// Removes and returns the routes whose gateway is holding up other replicas. A write that is not `urgent`, because
+    /// it has replied, needs more evidence for that.
+    pub(super) fn take_stalled(
+        &mut self,
+        state: &ShardState,
+        stalled: &mut StalledGateways,
+        partition: Partition,
+        urgent: bool,
+    ) -> Vec<Route> {
+        let has_stalled = |route: &mut Route| route.has_stalled(state, partition, urgent);
+        let routes: Vec<Route> = self.0.extract_if(.., has_stalled).collect();
+        for route in &routes {
+            stalled.insert(route.gateway, state.now.instant);
+        }
+        routes
+    }
+}
+
+impl Route {
+    fn has_stalled(&self, state: &ShardState, partition: Partition, urgent: bool) -> bool {
+        if self.replica == self.gateway {
+            return false;
+        }
+        if !state.can_reach(partition, self.gateway) {
+            return true;
+        }
+        // A large write may take any time. If its link stalls, the RPC fails.
+        if self.versions.is_large() {
+            return false;
+        }
+        let is_overdue = state.now.instant >= self.overdue_at;
+        let is_unresponsive = state.is_unresponsive(partition, self.gateway);
+        if urgent { is_overdue || is_unresponsive } else { is_overdue && is_unresponsive }
+    }
+}
+
+/// Extracts a replica's response from that of its gateway. Returns `None` if it is unknown whether the replica has the
+/// write. A failure of the whole RPC counts only against the gateway.
+pub(super) fn response_of(replica: NodeId, gateway: NodeId, response: &PeerResult) -> Option<PeerResult> {
+    let Ok(PeerResponse::PerReplica(responses)) = response else {
+        return (replica == gateway).then(|| response.clone());
+    };
+    responses.iter().find(|(replicas, _)| replicas.contains(&replica)).map(|(_, response)| Ok(response.clone()))
+}

@@ -29,6 +29,10 @@ const MIN_SOCKETS: usize = 64;
 /// Peers get at least `1 / PEER_SHARE_DIVISOR` of the file descriptors for connections.
 const PEER_SHARE_DIVISOR: usize = 4;
 
+/// File descriptors per core for the links of three equal nodes: four for each peer, and room for the reserve of
+/// [`PeerSlots`]. Peers get this many even if it exceeds their share, as long as a quarter remains for everything else.
+const MIN_PEER_DESCRIPTORS_PER_CORE: usize = 10;
+
 /// The number of file descriptors that HTTP and handshakes can use at most. Peers get any that are left beyond those.
 const MAX_CONTROL_DESCRIPTORS: usize = 2 * MAX_UNAUTHENTICATED;
 
@@ -89,7 +93,9 @@ fn reserved_for_files(descriptors: usize, cores: u16) -> usize {
 /// Returns a limit on file descriptors that is enough for `max_connections` clients.
 fn wanted_descriptors(max_connections: u32, cores: u16) -> usize {
     let for_clients = max_connections as usize + CONTROL_DESCRIPTORS;
-    reserved_for_files(usize::MAX, cores) + for_clients + for_clients.div_ceil(PEER_SHARE_DIVISOR - 1)
+    let for_peers =
+        for_clients.div_ceil(PEER_SHARE_DIVISOR - 1).max(MIN_PEER_DESCRIPTORS_PER_CORE * usize::from(cores));
+    reserved_for_files(usize::MAX, cores) + for_clients + for_peers
 }
 
 impl ConnectionLimits {
@@ -107,7 +113,8 @@ impl ConnectionLimits {
             return Err(TooFewDescriptors { allowed, wanted: wanted_descriptors(max_connections, cores), cores });
         }
         let spare = all_sockets.saturating_sub(max_clients + MAX_CONTROL_DESCRIPTORS);
-        let peers = spare.max(all_sockets / PEER_SHARE_DIVISOR);
+        let for_three_nodes = (MIN_PEER_DESCRIPTORS_PER_CORE * usize::from(cores)).min(all_sockets / 4 * 3);
+        let peers = spare.max(all_sockets / PEER_SHARE_DIVISOR).max(for_three_nodes);
         let sockets = all_sockets - peers;
         let clients = max_clients.min(sockets - CONTROL_DESCRIPTORS.min(sockets / 2));
         let handshakes = (sockets - clients) / 4;
@@ -203,7 +210,9 @@ mod tests {
 
     #[test]
     fn connection_kinds_have_separate_descriptors() {
-        for (descriptors, cores) in [(200, 1), (300, 2), (1_024, 8), (8_192, 64), (20_000, 2), (1 << 20, 256)] {
+        for (descriptors, cores) in
+            [(200, 1), (300, 2), (1_024, 8), (1_024, 40), (8_192, 64), (20_000, 2), (1 << 20, 256)]
+        {
             let ConnectionLimits { clients, peers, binary, http } = limits(descriptors, cores).unwrap();
             let reserved = descriptors - peers as usize - binary.descriptors - http.descriptors;
             assert_eq!(reserved, reserved_for_files(descriptors, cores));
@@ -214,7 +223,8 @@ mod tests {
 
     #[test]
     fn documented_cluster_sizes_fit_their_limits() {
-        for (descriptors, cores, nodes) in [(8_192, 64, 6), (65_536, 64, 160)] {
+        let three_nodes = (1..=25).map(|cores| (1_024, cores, 3));
+        for (descriptors, cores, nodes) in three_nodes.chain([(8_192, 64, 6), (65_536, 64, 160)]) {
             let slots = PeerSlots::new(cores, limits(descriptors, cores).unwrap().peers);
             let connections = (1..nodes).flat_map(|node| (0..4 * cores).map(move |_| NodeId(node)));
             let taken: Result<Vec<Slot>, _> = connections.map(|node| slots.take(node, CoreId(0))).collect();

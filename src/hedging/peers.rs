@@ -23,6 +23,10 @@ const LATE_PENALTY: u8 = 4;
 const SLOW_THRESHOLD: u8 = 12;
 const MAX_SLOWNESS: u8 = 16;
 
+/// How long a core stays unresponsive after a request has timed out, if it gets no further request. Other replicas are
+/// preferred meanwhile, so without this limit it might never get the chance to respond.
+const TIMEOUT_MEMORY: Duration = Duration::from_secs(10);
+
 /// A core of another node.
 pub type PeerCore = (NodeId, CoreId);
 
@@ -40,6 +44,8 @@ struct Peer {
     is_disconnected: bool,
     /// The earliest time at which a response could arrive, counting only requests since the core's last response.
     waiting_since: Option<Instant>,
+    /// When `waiting_since` expires, if the last event was a timeout.
+    forget_at: Option<Instant>,
     slowness: u8,
     is_slow: bool,
     /// When the core last reported that it is saturated.
@@ -89,8 +95,18 @@ impl Rank {
 impl PeerTracker {
     /// Records a request to a peer core. `due_at` is the time of sending plus the round trips that the request needs.
     pub fn on_request(&mut self, peer: PeerCore, due_at: Instant) {
-        let since = self.cores.entry(peer).or_default().waiting_since.get_or_insert(due_at);
-        *since = due_at.min(*since);
+        let peer = self.cores.entry(peer).or_default();
+        peer.waiting_since = Some(peer.waiting_since(due_at).map_or(due_at, |since| since.min(due_at)));
+        peer.forget_at = None;
+    }
+
+    /// Records that a request was rejected as timed out. An unresponsive core stays so, because another core of its
+    /// node may have responded on its behalf.
+    pub fn on_timeout(&mut self, peer: PeerCore, now: Instant) {
+        match self.cores.get_mut(&peer) {
+            Some(known) if known.health(now) == Health::Unresponsive => known.forget_at = Some(now + TIMEOUT_MEMORY),
+            _ => self.on_response(peer, None),
+        }
     }
 
     /// Records a response. `latency` is given for reads only, and excludes the round trips.
@@ -156,7 +172,7 @@ impl PeerTracker {
 
     /// Returns how long a peer core has had requests outstanding without responding to any.
     pub fn unresponsive_for(&self, peer: PeerCore, now: Instant) -> Duration {
-        let since = self.cores.get(&peer).and_then(|peer| peer.waiting_since);
+        let since = self.cores.get(&peer).and_then(|peer| peer.waiting_since(now));
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
@@ -219,8 +235,12 @@ impl Peer {
         (2 * self.latency.p99()).clamp(DEFAULT_HEDGE_DELAY, 2 * MAX_HEDGE_DELAY)
     }
 
+    fn waiting_since(&self, now: Instant) -> Option<Instant> {
+        if self.forget_at.is_some_and(|forget_at| now >= forget_at) { None } else { self.waiting_since }
+    }
+
     fn health(&self, now: Instant) -> Health {
-        match self.waiting_since {
+        match self.waiting_since(now) {
             Some(since) if now.since(since) > self.timeout() => Health::Unresponsive,
             _ if self.is_slow => Health::Slow,
             _ => Health::Healthy,
@@ -295,6 +315,23 @@ mod tests {
 
         peers.on_response(B, None);
         assert_eq!(peers.health(B, later), Health::Healthy, "the peer responds again");
+    }
+
+    #[test]
+    fn timeout_is_remembered_for_a_while() {
+        let mut peers = PeerTracker::default();
+        peers.on_request(A, Instant(0));
+        peers.on_timeout(A, Instant(0));
+        let late = Instant(0) + Duration::from_secs(2);
+        assert_eq!(peers.health(A, late), Health::Healthy, "a prompt rejection is a response");
+
+        peers.on_request(A, Instant(0));
+        peers.on_timeout(A, late);
+        assert_eq!(peers.health(A, late), Health::Unresponsive);
+        let much_later = late + TIMEOUT_MEMORY;
+        assert_eq!(peers.health(A, much_later), Health::Healthy);
+        peers.on_request(A, much_later);
+        assert_eq!(peers.health(A, much_later), Health::Healthy);
     }
 
     #[test]

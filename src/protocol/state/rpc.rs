@@ -199,6 +199,7 @@ impl ShardState {
             return None;
         }
         match response {
+            Ok(PeerResponse::Rejected(Rejection::Timeout)) => self.peers.on_timeout(request.peer, self.now.instant),
             Ok(response) => {
                 let is_read = matches!(response, PeerResponse::Versions(_) | PeerResponse::DigestMatch);
                 let latency = self.now.instant.since(request.sent_at).saturating_sub(self.rtt(request.to));

@@ -10,6 +10,7 @@ use crate::merkle::key_digest;
 use crate::peer::{GcRequest, GcStep, Merge};
 use crate::ring;
 use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
+use crate::state::continuations::RequestRpc;
 
 impl Harness {
     /// Delivers a request from a peer with the same layout.
@@ -69,6 +70,18 @@ fn gateway_passes_on_the_coordinators_gc_round() {
     let effects = handle(Input::PeerResponse { request: *id, response: Ok(rejection.clone()) });
     let [Effect::PeerResponse { response, .. }] = &effects[..] else { panic!("{effects:?}") };
     assert_eq!(*response, PeerResponse::PerReplica(vec![(vec![me, other], rejection)]));
+}
+
+#[test]
+fn timeout_does_not_make_a_core_healthy() {
+    let mut state = ShardState::new(Now::default(), config(1, vec![]));
+    let stuck = NodeId(7);
+    let purpose = RpcPurpose::Coordinator(Requester::Client(RequestId(1)), RequestRpc::Read { attempt: 0 });
+    state.send(stuck, Partition(0), PeerRequest::Fetch { key: key("a"), known: None }, purpose);
+    let Some(&Effect::PeerRequest { id, deadline, .. }) = state.effects.last() else { panic!("no request") };
+    state.now.instant = deadline;
+    state.complete_rpc(id, &Ok(PeerResponse::Rejected(Rejection::Timeout)));
+    assert_eq!(state.peers.worst(stuck, deadline).0, Health::Unresponsive);
 }
 
 #[test]

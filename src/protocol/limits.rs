@@ -26,8 +26,12 @@ pub const MAX_PENDING_REQUESTS: usize = 65_536;
 pub const MAX_PENDING_WRITE_BYTES: usize = 32 * 1024 * 1024;
 
 /// The time that a peer has for an RPC, from its arrival. The time in transit is limited only by the link, which fails
-/// all its RPCs if it stops moving bytes.
+/// all its RPCs if it stops moving bytes. A client's large write gets half of its remaining time, if that is longer.
 pub const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of large merges on one shard that may wait longer than [`PEER_REQUEST_TIMEOUT`] for their key to be
+/// read.
+pub const MAX_LONG_WAITING_MERGES: usize = 8;
 
 /// Delay after which a large write that is still in flight is announced to its receiver. It is well below
 /// [`RECOMPARE_DELAY`], so the receiver knows of the write before anti-entropy can mistake it for a lost one.

@@ -7,7 +7,7 @@ use sloop_wire::types::Key;
 
 use super::causality::{Operation, OperationHash, Replacement, VersionSet};
 use super::io::{Cached, LoadMode, LoadResult, ScanPage, ScanResult};
-use super::limits::MAX_HINT_OPERATIONS;
+use super::limits::{MAX_HINT_OPERATIONS, MAX_LONG_WAITING_MERGES, PEER_REQUEST_TIMEOUT};
 use super::peer::{List, Merge, Page, PeerResponse, Rejection};
 use super::state::ShardState;
 use super::state::continuations::{KeyTask, LoadPurpose, ReplyTo, Requester, ScanPurpose};
@@ -81,10 +81,21 @@ pub(super) fn serve_when_loaded(state: &mut ShardState, reply_to: ReplyTo, reque
         Cached::Hit(newest) => _ = serve(state, reply_to, request, newest),
         Cached::Miss => {
             let key = request.key().clone();
+            let reply_to = if request.is_large() { limit_wait(state, reply_to) } else { reply_to };
             state.pending_responses.insert(reply_to, PendingResponse::Load(Box::new(request)));
             state.enqueue(&key, KeyTask::Serve(reply_to.requester));
         }
     }
+}
+
+/// Shortens the deadline of a large merge if too many are waiting for the store already. Each holds its values until it
+/// times out, so a hung store would otherwise fill the memory.
+fn limit_wait(state: &ShardState, reply_to: ReplyTo) -> ReplyTo {
+    let is_large = |pending: &PendingResponse| matches!(pending, PendingResponse::Load(request) if request.is_large());
+    if state.pending_responses.matching(is_large).len() < MAX_LONG_WAITING_MERGES {
+        return reply_to;
+    }
+    ReplyTo { deadline: reply_to.deadline.min(state.now.instant + PEER_REQUEST_TIMEOUT), ..reply_to }
 }
 
 /// Returns whether a request that is waiting for its key needs the values that `head` omits.

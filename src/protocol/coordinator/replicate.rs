@@ -142,7 +142,10 @@ impl Replication {
     }
 
     fn send_merge(&self, cx: &mut RequestContext, to: NodeId, merge: Merge, purpose: RpcPurpose, is_repeat: bool) {
-        let options = SendOptions { is_repeat, ..SendOptions::default() };
+        // A large value may take long to store. The other half of the client's time is left for a fallback.
+        let needs_time = self.replied_at.is_none() && merge.versions.is_large();
+        let timeout = if needs_time { cx.time_left() / 2 } else { Duration::ZERO };
+        let options = SendOptions { sender: None, timeout, is_repeat };
         cx.state.send_with(to, self.write.spec.partition, PeerRequest::Merge(merge), purpose, options);
     }
 

@@ -36,6 +36,10 @@ pub(crate) enum ReplicaRequest {
 }
 
 impl ReplicaRequest {
+    pub(crate) fn is_large(&self) -> bool {
+        matches!(self, ReplicaRequest::Merge(merge) if merge.versions.is_large())
+    }
+
     pub(crate) fn key(&self) -> &Key {
         match self {
             ReplicaRequest::Merge(merge) | ReplicaRequest::Offer(merge) => &merge.key,

@@ -59,6 +59,13 @@ fn large_write_to_paused_replica_fails_over() {
 }
 
 #[test]
+fn large_write_may_use_the_clients_deadline() {
+    let mut script = cluster(THIN);
+    perform(&mut script, "delay the fsyncs of replica2 by 3s");
+    assert!(result(&mut script, "put k 1 kib=384 q=3 ms=30000 at replica1").starts_with("written"));
+}
+
+#[test]
 fn missed_large_value_is_copied_once() {
     for (hints, old) in
         [("off", "get k"), ("on", "get k"), ("off", "put k 1 kib=384 q=3"), ("on", "put k 1 kib=384 q=3")]

@@ -155,6 +155,10 @@ pub const LEAF_MISMATCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// may be unable to do it.
 pub const MAX_REPAIR_DEFERRAL: Duration = Duration::from_secs(30);
 
+/// Maximum number of divergences that a shard examines to choose one repair. It covers all that one core can have with
+/// the default number of partitions and replicas.
+pub const MAX_REPAIR_CANDIDATES: usize = 2_048;
+
 /// Maximum number of partitions whose leaves are compared in one request. Their digests take 256 KiB.
 pub const MAX_PARTITIONS_PER_COMPARISON: usize = 512;
 

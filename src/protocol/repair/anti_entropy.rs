@@ -37,6 +37,8 @@ pub(crate) struct AntiEntropy {
     pub(super) order: RepairOrder,
     pub(crate) groups: BTreeMap<PeerCore, PartitionGroup>,
     pub(super) divergences: BTreeMap<PeerReplica, Divergence>,
+    /// Where the next choice of a repair starts to examine `divergences`.
+    pub(super) first_candidate: PeerReplica,
     comparisons_started: u64,
     last_tick: Instant,
 }
@@ -84,6 +86,7 @@ impl AntiEntropy {
             order: config.repair_order,
             groups: BTreeMap::new(),
             divergences: BTreeMap::new(),
+            first_candidate: (Partition(0), NodeId(0)),
             comparisons_started: 0,
             last_tick: Instant::default(),
         }

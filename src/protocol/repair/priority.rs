@@ -8,6 +8,9 @@
 //!
 //! To prevent starvation, every fourth repair with a peer core picks the oldest divergence instead. A partition that
 //! differs from several replicas is repaired between the nearest ones first.
+//!
+//! Each choice examines at most [`MAX_REPAIR_CANDIDATES`] divergences. If there are more, they take turns, and the
+//! order above holds within each turn.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,7 +24,7 @@ use super::divergence::{Certainty, Divergence};
 use super::{PeerReplica, RepairOrder};
 use crate::background_work::BackgroundWork;
 use crate::event::SessionKind;
-use crate::limits::MAX_REPAIR_DEFERRAL;
+use crate::limits::{MAX_REPAIR_CANDIDATES, MAX_REPAIR_DEFERRAL};
 use crate::ring::Proximity;
 use crate::state::ShardState;
 
@@ -75,6 +78,18 @@ fn pick(order: RepairOrder, repairs: u64, now: Instant, candidates: &[Candidate]
 }
 
 impl AntiEntropy {
+    /// Moves on to the divergences that the next choice examines.
+    pub(super) fn rotate_candidates(&mut self) {
+        if self.divergences.len() > MAX_REPAIR_CANDIDATES {
+            let next = self.rotated_divergences().nth(MAX_REPAIR_CANDIDATES).map(|(replica, _)| *replica);
+            self.first_candidate = next.unwrap_or(self.first_candidate);
+        }
+    }
+
+    fn rotated_divergences(&self) -> impl Iterator<Item = (&PeerReplica, &Divergence)> {
+        self.divergences.range(self.first_candidate..).chain(self.divergences.range(..self.first_candidate))
+    }
+
     /// Chooses the next repair among the replicas that `can_start` accepts, round-robin over the peer cores. If the
     /// throttle allows only urgent work, only under-replicated partitions qualify.
     pub(super) fn choose_repair(&self, state: &ShardState, can_start: impl Fn(PeerReplica) -> bool) -> Option<Choice> {
@@ -84,7 +99,7 @@ impl AntiEntropy {
             return None;
         }
         let mut due = BTreeMap::<PeerCore, Vec<(PeerReplica, &Divergence)>>::new();
-        for (&replica, divergence) in &self.divergences {
+        for (&replica, divergence) in self.rotated_divergences().take(MAX_REPAIR_CANDIDATES) {
             if divergence.certainty != Certainty::Seen
                 && now >= divergence.backoff_until
                 && (!is_throttled || self.is_under_replicated(state, replica.0, divergence))
@@ -185,7 +200,16 @@ fn is_preferred(state: &ShardState, partition: Partition) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+    use std::collections::BTreeSet;
+
+    use sloop_wire::ring::ShardMap;
+    use sloop_wire::types::{ActorId, CoreId, Now};
+
     use super::*;
+    use crate::causality::ContextKey;
+    use crate::ring::View;
+    use crate::state::config::ShardConfig;
 
     const NOW: Instant = Instant(100_000_000);
 
@@ -219,6 +243,28 @@ mod tests {
         all.push(candidate(9, 30, 1));
         assert_eq!(repair_sequence(RepairOrder::Urgency, all.clone()), [0, 1, 2, 9, 3, 4, 5, 6, 7, 8]);
         assert_eq!(repair_sequence(RepairOrder::Fifo, all), [9, 0, 1, 2, 3, 4, 5, 6, 7, 8]);
+    }
+
+    #[test]
+    fn many_divergences_are_examined_in_turns() {
+        const PARTITIONS: u16 = 16_384;
+        let view = View::standalone("a", ShardMap { count: 1, salt: 0 }, 16);
+        let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
+        let mut anti_entropy = AntiEntropy::new(&config);
+        let state = ShardState::new(Now::default(), config);
+        for partition in (0..PARTITIONS).map(Partition) {
+            let divergence = Divergence::new(Instant(0), None, Certainty::Confirmed);
+            anti_entropy.divergences.insert((partition, NodeId(1)), divergence);
+        }
+        let examined = RefCell::new(BTreeSet::new());
+        for turn in 1..=usize::from(PARTITIONS) / MAX_REPAIR_CANDIDATES {
+            anti_entropy.rotate_candidates();
+            anti_entropy.choose_repair(&state, |replica| {
+                examined.borrow_mut().insert(replica);
+                false
+            });
+            assert_eq!(examined.borrow().len(), turn * MAX_REPAIR_CANDIDATES);
+        }
     }
 
     #[test]

@@ -80,6 +80,7 @@ impl Repair {
     fn next_repair(&mut self, state: &mut ShardState, id: SessionId) -> Option<Session> {
         let kind = SessionKind::Repair;
         let slots = self.free_slots(state, kind)?;
+        self.anti_entropy.rotate_candidates();
         let choice = self.anti_entropy.choose_repair(state, |replica| self.can_start(state, &slots, replica))?;
         let (partition, peer) = choice.replica;
         let mut session = Session::new(id, kind, partition, vec![peer]);

@@ -5,6 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::{membership, ring};
 
+use crate::quorum::DefaultQuorum;
+
 /// The cluster as seen by the responding node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -42,9 +44,9 @@ pub struct LayoutSummary {
     /// Configured replication factor.
     pub n: u8,
     /// Default read quorum.
-    pub r: u8,
+    pub r: DefaultQuorum,
     /// Default write quorum.
-    pub w: u8,
+    pub w: DefaultQuorum,
     /// Effective replication factor. It is less than `n` if the cluster has fewer than `n` nodes.
     pub copies: u8,
     /// Number of partitions.

@@ -9,6 +9,7 @@ pub mod client;
 pub mod cluster;
 pub mod hotspots;
 pub mod metrics;
+pub mod quorum;
 pub mod repairs;
 pub mod scrub;
 pub mod topology;

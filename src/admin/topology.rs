@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use sloop_protocol::membership;
 
 use crate::cluster::{LayoutChange, LayoutId, Liveness};
+use crate::quorum::DefaultQuorum;
 
 /// The staged changes, and the estimated cost of committing them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -23,9 +24,9 @@ pub struct ChangePlan {
     /// Effective replication factor after the change.
     pub copies: usize,
     /// The default R after the change. A cluster with fewer nodes than its replication factor uses a majority instead.
-    pub read_quorum: u8,
+    pub read_quorum: DefaultQuorum,
     /// The default W after the change. A cluster with fewer nodes than its replication factor uses a majority instead.
-    pub write_quorum: u8,
+    pub write_quorum: DefaultQuorum,
     /// Maximum transfer throughput per node, in bytes per second.
     pub rate: u64,
     /// Total bytes to transfer, or null if no node reported its size.

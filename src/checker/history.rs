@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use sloop_wire::message;
+use sloop_wire::quorum::format_quorum;
 use sloop_wire::types::{Dot, Key, Value};
 
 /// A point in time, in microseconds on one clock that all clients share. Events with equal timestamps are concurrent.
@@ -239,7 +240,7 @@ impl fmt::Display for Action {
 impl fmt::Display for RequestedLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.quorum > 0 {
-            write!(f, " with a quorum of {}", self.quorum)?;
+            write!(f, " with a quorum of {}", format_quorum(self.quorum))?;
         }
         if self.strict { write!(f, " (strict)") } else { Ok(()) }
     }

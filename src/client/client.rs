@@ -141,7 +141,7 @@ impl Client {
 
     /// Fetches the current ring from a node, bypassing the cached copy.
     async fn fetch_topology(&self) -> Result<Topology> {
-        let response = self.execute(ClientRequest::Ring { known: LayoutId::default() }).await?;
+        let response = self.execute(ClientRequest::Ring { known: LayoutId::default(), wants_regions: false }).await?;
         // Requests without a key go to the default target.
         let source = self.shared.table.borrow().default_target.map_or(NodeId(0), |target| target.node);
         match response {

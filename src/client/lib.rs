@@ -27,6 +27,7 @@ pub use sloop_wire::message::{
     NodeInfo, Precondition, QuorumReport, ServerError, Sibling, VersionInfo, VersionList, WriteMode, WriteResult,
 };
 pub use sloop_wire::pager::{Cursor, CursorError};
+pub use sloop_wire::quorum::LOCAL_QUORUM;
 pub use sloop_wire::types::{Key, OperationId, Value};
 
 pub use self::client::{Client, ReplicaState};

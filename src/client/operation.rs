@@ -90,7 +90,7 @@ impl<T> Operation<T> {
     }
 
     /// Sets the consistency level, as the number of replicas to wait for: R for a read, W for a write. 0 uses the
-    /// cluster's default.
+    /// cluster's default, and [`LOCAL_QUORUM`](crate::LOCAL_QUORUM) a majority of the replicas in the client's region.
     pub fn quorum(self, replicas: u8) -> Operation<T> {
         self.with_options(|options| options.quorum = replicas)
     }

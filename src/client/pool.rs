@@ -53,6 +53,8 @@ pub(super) struct Pool {
     /// Requests that are waiting for any connection to open.
     waiting_requests: Vec<QueuedRequest>,
     is_discovering: bool,
+    /// The node of the first connection, whose region becomes the client's.
+    first_node: NodeId,
     /// Index of the seed node at which the next discovery starts.
     next_seed: usize,
     next_refresh: Instant,
@@ -83,6 +85,7 @@ impl Pool {
             misassigned_cores: BTreeMap::new(),
             waiting_requests: Vec::new(),
             is_discovering: false,
+            first_node: first.target().node,
             next_seed: 0,
             next_refresh: now,
             last_refresh: now,
@@ -305,7 +308,7 @@ impl Pool {
         self.tasks.spawn(async move {
             let fetch = async {
                 let (responder, received) = oneshot::channel();
-                let request = ClientRequest::Ring { known };
+                let request = ClientRequest::Ring { known, wants_regions: true };
                 requests.send(QueuedRequest { request, deadline, responder }).await.ok()?;
                 match received.await {
                     Ok(Ok(ClientResponse::Ring(report))) => Some(report),
@@ -322,6 +325,9 @@ impl Pool {
         let (Some(report), Some(source)) = (report, self.ring_source) else { return };
         let Some(topology) = Topology::from_report(report, source.node, previous) else { return };
         self.failures.retain(|node, _| topology.node(*node).is_some());
+        if let Some(region) = topology.region(self.first_node) {
+            self.table.region = Some(region.to_owned());
+        }
         self.table.topology = Some(Arc::new(topology));
         self.publish();
     }

@@ -107,12 +107,15 @@ impl Client {
         let timed_out = Err(Error::Deadline { waited: timeout });
         let table = Arc::clone(&self.shared.table.borrow());
         let hedger = &self.shared.hedger;
-        let network_time = table.network_time(request);
-        let HedgePlan { avoided, probe, hedge_after } = hedger.plan(request, table.replicas(request), network_time);
+        let outside = table.outside_region(request);
+        let network_time = table.network_time(request, &outside);
+        let replicas = || table.replicas(request).filter(|replica| !outside.contains(replica));
+        let HedgePlan { avoided, probe, hedge_after } = hedger.plan(request, replicas(), network_time);
+        let tried_nodes = [&tried_nodes[..], &outside].concat();
         if let Some(node) = probe {
             self.probe(&table, request, node, hedge_after.unwrap_or(DEFAULT_HEDGE_DELAY + network_time));
         }
-        let max_delay = max_start_delay(request, hedge_after, table.replicas(request).nth(1).is_some());
+        let max_delay = max_start_delay(request, hedge_after, replicas().nth(1).is_some());
         let prepare = |is_retry, max_delay: Option<Duration>| {
             let max_delay_ms = max_delay.map_or(0, millis);
             let send_time = has_send_time.then(|| SendTime { sent_at_ms: hedger.clock_ms(), max_delay_ms });
@@ -159,7 +162,7 @@ impl Client {
         let Some(handle) = table.connection_to(node, key) else { return self.shared.hedger.forget(node) };
         let get = ClientRequest::Single(Request::Get(Get::new(key.clone())));
         let (responder, received) = oneshot::channel();
-        let network_time = table.network_time(&get);
+        let network_time = table.network_time(&get, &table.outside_region(&get));
         let deadline = Instant::now() + PROBE_TIMEOUT + network_time;
         let send_time =
             SendTime { sent_at_ms: self.shared.hedger.clock_ms(), max_delay_ms: millis(UNRESPONSIVE_AFTER) };

@@ -2,7 +2,8 @@
 
 use core::net::SocketAddr;
 
-use sloop_wire::message::{RingMap, RingNode};
+use sloop_wire::message::{Request, RingMap, RingNode, RingRegions};
+use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{CoreId, NodeId};
 
@@ -23,6 +24,7 @@ pub(super) struct Topology {
     pub nodes: Vec<RingNode>,
     /// Indexes into `nodes`: `replication_factor` consecutive entries for each partition.
     replicas: Vec<u16>,
+    regions: Option<RingRegions>,
 }
 
 impl Topology {
@@ -51,7 +53,28 @@ impl Topology {
             replication_factor: report.replication_factor.into(),
             nodes,
             replicas,
+            regions: report.regions,
         })
+    }
+
+    /// Returns whether a request uses a local quorum, by its own choice or by the cluster's default.
+    pub(super) fn is_local(&self, request: &Request) -> bool {
+        match (request.options().quorum, &self.regions) {
+            (0, Some(regions)) if request.is_write() => regions.has_local_writes,
+            (0, Some(regions)) => regions.has_local_reads,
+            (quorum, _) => quorum == LOCAL_QUORUM,
+        }
+    }
+
+    /// Returns the region of a node, or `None` if it is not in the layout.
+    pub(super) fn region(&self, node: NodeId) -> Option<&str> {
+        self.regions().find(|(other, _)| *other == node).map(|(_, region)| region)
+    }
+
+    /// Returns all nodes with their regions.
+    pub(super) fn regions(&self) -> impl Iterator<Item = (NodeId, &str)> {
+        let names = self.regions.iter().flat_map(|regions| &regions.names);
+        self.nodes.iter().zip(names).map(|(node, name)| (node.id, name.as_str()))
     }
 
     /// Returns the replicas of a partition and their cores, in preference list order.

@@ -31,6 +31,8 @@ pub(super) struct RoutingTable {
     pub connections: BTreeMap<Target, ConnectionHandle>,
     /// The target of requests without a key: the first reachable seed node, for as long as it stays up.
     pub default_target: Option<Target>,
+    /// The region in which requests with a local quorum stay.
+    pub region: Option<String>,
     /// Failed nodes, and the time until which the client avoids them.
     pub backoff_until: BTreeMap<NodeId, Instant>,
 }
@@ -84,6 +86,7 @@ impl RoutingTable {
         let handle = all()
             .find(|(node, handle)| is_eligible(*node) && is_up(*node) && handle.is_usable())
             .or_else(|| all().find(|(node, handle)| is_eligible(*node) && handle.is_usable()))
+            .or_else(|| all().find(|(node, handle)| self.is_in_region(*node) && handle.is_usable()))
             .or_else(|| all().find(|(_, handle)| handle.is_usable()))
             .or_else(|| all().find(|(_, handle)| !handle.requests.is_closed()));
         let is_suspect = handle.is_some_and(|(_, handle)| handle.is_suspect());
@@ -106,12 +109,32 @@ impl RoutingTable {
         self.connections.get(&target).or_else(|| self.connections_to(target.node).next()).map(ConnectionHandle::rtt)
     }
 
+    fn is_in_region(&self, node: NodeId) -> bool {
+        self.topology.as_ref().and_then(|topology| topology.region(node)) == self.region.as_deref()
+    }
+
+    /// Returns the nodes in other regions if the request has a local quorum. It has to avoid them, because their local
+    /// quorums do not intersect those of this client's other requests.
+    pub(super) fn outside_region(&self, request: &ClientRequest) -> Vec<NodeId> {
+        match (&self.topology, &self.region) {
+            (Some(topology), Some(own)) if request.requests().iter().any(|request| topology.is_local(request)) => {
+                topology.regions().filter(|(_, region)| region != own).map(|(node, _)| node).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
     /// Returns the time to allow for a request's round trips: to the nearest replica, and from there to the others,
-    /// which a write may need twice. The path between two replicas is assumed to lead through this client.
-    pub(super) fn network_time(&self, request: &ClientRequest) -> Duration {
+    /// which a write may need twice. The path between two replicas is assumed to lead through this client. Replicas
+    /// in `outside` take no part in the request.
+    pub(super) fn network_time(&self, request: &ClientRequest, outside: &[NodeId]) -> Duration {
         let mut rtts = SmallVec::<[Duration; 3]>::new();
         if let Some((topology, partition, _)) = self.routing_partition(request) {
-            rtts.extend(self.nearest_replicas(topology, partition).filter_map(|replica| self.rtt(replica)));
+            // A region without a replica uses those of the others.
+            let has_inside = topology.replicas(partition).any(|replica| !outside.contains(&replica.node));
+            let takes_part = |replica: &Target| !has_inside || !outside.contains(&replica.node);
+            let replicas = self.nearest_replicas(topology, partition).filter(takes_part);
+            rtts.extend(replicas.filter_map(|replica| self.rtt(replica)));
         }
         let default = || self.default_target.and_then(|target| self.rtt(target));
         let nearest = rtts.first().copied().or_else(default).unwrap_or_default();
@@ -187,7 +210,8 @@ impl ConnectionHandle {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::{Get, RingMap, RingNode};
+    use sloop_wire::message::{Get, RingMap, RingNode, RingRegions};
+    use sloop_wire::quorum::LOCAL_QUORUM;
     use sloop_wire::ring::{LayoutId, ShardMap};
 
     use super::*;
@@ -215,7 +239,10 @@ mod tests {
         };
         let replicas = Some(vec![1, 2, 3]);
         let nodes = (0..5).map(node).collect();
-        let report = RingMap { layout_id: LayoutId::default(), partitions: 1, replication_factor: 3, nodes, replicas };
+        let names = ["eu", "us", "us", "eu", "us"].map(str::to_owned).into();
+        let regions = Some(RingRegions { names, has_local_reads: false, has_local_writes: true });
+        let report =
+            RingMap { layout_id: LayoutId::default(), partitions: 1, replication_factor: 3, nodes, replicas, regions };
         Topology::from_report(report, from, previous).unwrap()
     }
 
@@ -285,12 +312,29 @@ mod tests {
             for (target, (_, millis)) in open.iter().zip(rtts) {
                 table.connections[target].remote.rtt_ms.store(*millis, Ordering::Relaxed);
             }
-            (route(&table, &get(), &[]), table.network_time(&get()).as_millis())
+            (route(&table, &get(), &[]), table.network_time(&get(), &[]).as_millis())
         };
         assert_eq!(measured(&[(1, 0)]), ((Some(1), None), 0), "one site needs no further connection");
         assert_eq!(measured(&[(1, 80)]), ((Some(1), Some(target(2, core))), 100), "another replica may be nearer");
         assert_eq!(measured(&[(1, 80), (2, 160), (3, 0)]), ((Some(3), None), 200));
         assert_eq!(measured(&[(1, 88), (2, 80), (3, 160)]).0, (Some(1), None), "similar round trips keep their order");
+    }
+
+    #[test]
+    fn local_quorum_stays_in_the_region() {
+        let (mut table, _receivers) = routing_table(&[SEED, target(1, 0), target(2, 0), target(3, 0)], |_| true);
+        table.region = Some("eu".to_owned());
+        table.connections[&target(2, 0)].remote.rtt_ms.store(80, Ordering::Relaxed);
+        assert_eq!(table.outside_region(&get()), []);
+
+        let mut local = Get::new(Key::new("a").unwrap());
+        local.options.quorum = LOCAL_QUORUM;
+        let local = ClientRequest::Single(Request::Get(local));
+        let outside = table.outside_region(&local);
+        assert_eq!(outside, [1, 2, 4].map(NodeId));
+        assert_eq!(table.network_time(&local, &outside), Duration::ZERO);
+        assert_eq!(route(&table, &local, &[1, 2, 4]).0, Some(3));
+        assert_eq!(route(&table, &local, &[1, 2, 4, 3]).0, Some(0), "a retry goes to a node that forwards it");
     }
 
     #[test]

@@ -70,7 +70,8 @@ impl Client {
 
 impl Listing {
     /// Sets the number of replicas to read for each partition. 0 uses the cluster's R. With 1, the listing works with a
-    /// single surviving replica, but may miss keys.
+    /// single surviving replica, but may miss keys. With [`LOCAL_QUORUM`](crate::LOCAL_QUORUM), it stays in the
+    /// client's region.
     pub fn quorum(mut self, replicas: u8) -> Listing {
         self.quorum = replicas;
         self

@@ -11,6 +11,7 @@ use sloop_protocol::membership::MemberRecord;
 use sloop_protocol::quorum::Quorums;
 use sloop_protocol::ring::{Member, View};
 use sloop_runtime::metrics::heartbeat::{LinkState, Unresponsive};
+use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, NodeId};
 
 use super::node::{NodeContext, Phase};
@@ -140,15 +141,27 @@ fn peers(view: &View) -> impl Iterator<Item = &Member> {
     view.members.iter().filter(move |member| is_peer(member.node))
 }
 
-/// Reports a problem if too few members are reachable for reads or writes. Any member can act as a fallback.
+/// Reports a problem if too few members are reachable for reads or writes. Any member can act as a fallback, but for
+/// a local quorum only one in this node's region.
 fn quorum_problem(node: &NodeContext, view: &View) -> Option<Problem> {
     let is_linked = |peer: &NodeId| *peer == view.me || node.heartbeats.link_state(*peer) == LinkState::Working;
     view.write_layouts().find_map(|layout| {
-        let Quorums { r: read, w: write, .. } = Quorums::of(layout);
-        let up = layout.nodes().iter().map(|node| node.id).filter(|peer| view.is_up(*peer));
-        let reachable = up.clone().filter(is_linked).count();
-        let problem = Problem::NoQuorum { reachable, up: up.count(), all: layout.nodes().len(), read, write };
-        (reachable < usize::from(read.max(write))).then_some(problem)
+        let quorums = Quorums::of(layout);
+        // Regions hold about the same number of replicas of every partition.
+        let outside = view.outside_local_quorum(layout, Partition(0)).len();
+        let local = quorums.majority_of(layout.replica_count() - outside).needed();
+        let read = if quorums.has_local_reads { local } else { quorums.r };
+        let write = if quorums.has_local_writes { local } else { quorums.w };
+        [(read, quorums.has_local_reads), (write, quorums.has_local_writes)].into_iter().find_map(
+            |(needed, is_local)| {
+                let counts = |peer: &NodeId| !is_local || outside == 0 || view.is_in_local_region(layout, *peer);
+                let all = layout.nodes().iter().map(|node| node.id).filter(counts);
+                let up = all.clone().filter(|peer| view.is_up(*peer));
+                let reachable = up.clone().filter(is_linked).count();
+                let problem = Problem::NoQuorum { reachable, up: up.count(), all: all.count(), read, write };
+                (reachable < usize::from(needed)).then_some(problem)
+            },
+        )
     })
 }
 

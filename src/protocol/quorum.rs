@@ -2,10 +2,12 @@
 //! modeled on Riak's `riak_kv_put_core`.
 
 use sloop_wire::message::{QuorumReport, ServerError};
+use sloop_wire::quorum::LOCAL_QUORUM;
 
 use crate::ring::{Layout, ReplicationConfig};
 
-/// N, and the default R and W.
+/// N, and the default R and W. Where a number is needed, a local quorum counts as a majority of N, which is its size in
+/// a region that has all replicas of a key or none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quorums {
     /// N, the replication factor.
@@ -14,6 +16,12 @@ pub struct Quorums {
     pub r: u8,
     /// W, the number of nodes that a write waits for.
     pub w: u8,
+    /// Whether reads use a local quorum by default.
+    pub has_local_reads: bool,
+    /// Whether writes use a local quorum by default.
+    pub has_local_writes: bool,
+    /// The fewest replicas that may acknowledge a write with the default W. A local quorum can be a single replica.
+    pub min_w: u8,
 }
 
 impl Quorums {
@@ -21,10 +29,26 @@ impl Quorums {
     /// majorities.
     pub fn of(layout: &Layout) -> Quorums {
         let ReplicationConfig { n, r, w } = layout.replication();
-        match u8::try_from(layout.replica_count()) {
-            Ok(replicas) if replicas < n => Quorums { n: replicas, r: replicas / 2 + 1, w: replicas / 2 + 1 },
-            _ => Quorums { n, r, w },
-        }
+        let replicas = u8::try_from(layout.replica_count()).unwrap_or(n);
+        let size = |quorum| if replicas < n || quorum == LOCAL_QUORUM { replicas / 2 + 1 } else { quorum };
+        let has_local_writes = w == LOCAL_QUORUM;
+        let min_w = if has_local_writes && layout.has_several_regions() { 1 } else { size(w) };
+        Quorums { n: replicas, r: size(r), w: size(w), has_local_reads: r == LOCAL_QUORUM, has_local_writes, min_w }
+    }
+
+    /// Returns whether a read that has requested this quorum uses a local one.
+    pub fn is_local_read(self, requested: u8) -> bool {
+        requested == LOCAL_QUORUM || (requested == 0 && self.has_local_reads)
+    }
+
+    /// Returns whether a write that has requested this quorum uses a local one.
+    pub fn is_local_write(self, requested: u8) -> bool {
+        requested == LOCAL_QUORUM || (requested == 0 && self.has_local_writes)
+    }
+
+    /// Returns the quorum that is a majority of `replicas` of the N replicas.
+    pub fn majority_of(self, replicas: usize) -> Quorum {
+        Quorum::new(self.n, u8::try_from(replicas).unwrap_or(self.n) / 2 + 1)
     }
 
     /// Checks the R or W that a client has requested.
@@ -32,7 +56,7 @@ impl Quorums {
     /// # Errors
     /// [`ServerError::QuorumImpossible`] if `requested` is larger than N.
     pub fn validate(self, requested: u8) -> Result<(), ServerError> {
-        if requested > self.n {
+        if requested > self.n && requested != LOCAL_QUORUM {
             return Err(ServerError::QuorumImpossible { requested, replication_factor: self.n });
         }
         Ok(())
@@ -40,12 +64,20 @@ impl Quorums {
 
     /// Returns a write quorum of `quorum` nodes, capped at N. A `quorum` of 0 selects the default W.
     pub fn write_capped(self, quorum: u8) -> Quorum {
-        Quorum::new(self.n, if quorum == 0 { self.w } else { quorum.min(self.n) })
+        self.capped(quorum, self.w)
     }
 
     /// Returns a read quorum of `quorum` replicas, capped at N. A `quorum` of 0 selects the default R.
     pub fn read_capped(self, quorum: u8) -> Quorum {
-        Quorum::new(self.n, if quorum == 0 { self.r } else { quorum.min(self.n) })
+        self.capped(quorum, self.r)
+    }
+
+    fn capped(self, quorum: u8, default: u8) -> Quorum {
+        match quorum {
+            0 => Quorum::new(self.n, default),
+            LOCAL_QUORUM => self.majority_of(self.n.into()),
+            _ => Quorum::new(self.n, quorum.min(self.n)),
+        }
     }
 
     /// Returns the quorum for the read of a conditional write: R, or more if R replicas may miss an acknowledged write.
@@ -56,7 +88,7 @@ impl Quorums {
     /// Returns whether a read of this many replicas overlaps every write quorum, and thus sees every acknowledged
     /// write: R + W > N (Dynamo, §4.5).
     pub fn intersects_writes(self, replicas: usize) -> bool {
-        replicas >= usize::from(self.write_capped(0).min_intersecting())
+        replicas + usize::from(self.min_w) > usize::from(self.n)
     }
 }
 
@@ -160,9 +192,8 @@ mod tests {
 
     #[test]
     fn small_clusters_use_majority_quorums() {
-        assert_eq!(Quorums::of(&layout(1)), Quorums { n: 1, r: 1, w: 1 });
-        assert_eq!(Quorums::of(&layout(2)), Quorums { n: 2, r: 2, w: 2 });
-        assert_eq!(Quorums::of(&layout(500)), Quorums { n: 3, r: 2, w: 2 });
+        let quorums = [1, 2, 500].map(|nodes| Quorums::of(&layout(nodes)));
+        assert_eq!(quorums.map(|Quorums { n, r, w, .. }| (n, r, w)), [(1, 1, 1), (2, 2, 2), (3, 2, 2)]);
     }
 
     #[test]

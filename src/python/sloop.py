@@ -36,6 +36,7 @@ READ_RESULT, WRITE_RESULT, VERSION_LIST, PAGE, BATCH_RESULT, PONG = 0x81, 0x82, 
 NODE_INFO, RING_MAP, ERROR = 0x88, 0x89, 0xFF
 STRICT, RETRY, STALENESS, TTL, EXPIRY, AFTER, SEND_TIME, WANTS_NAMES = 1, 2, 4, 8, 16, 32, 64, 128
 HEDGED, DEGRADED, BEHIND_CONTEXT, SATURATED, HAS_NAMES = 1, 2, 4, 8, 16
+LOCAL_QUORUM = 0x80
 ANY_STALENESS = UNKNOWN_STALENESS = 0xFFFFFFFF
 
 # A listing pipelines the requests for this many partitions, because even an empty one costs a round trip.
@@ -778,7 +779,8 @@ def request_options(
 ):
     """Encodes the options of a request. All times are in seconds.
 
-    - `quorum`: the number of replicas to wait for, or 0 for the cluster's R or W.
+    - `quorum`: the number of replicas to wait for, 0 for the cluster's R or W, or `"local"` for a majority of the
+      replicas in the region of the node.
     - `strict`: disables the sloppy quorum, so that fallback nodes do not count.
     - `deadline`: the time within which the node must respond, or 0 for 5 seconds.
     - `staleness`: how old the data of a read may be if too few replicas respond; `math.inf` for any age.
@@ -789,6 +791,10 @@ def request_options(
     - `retry`, `sent_at`, `max_delay`: whether the request was sent before, the current `time.monotonic()`, and how long
       the request may be in transit. A `Client` sets the first two itself.
     """
+    if quorum == "local":
+        quorum = LOCAL_QUORUM
+    elif not isinstance(quorum, int) or quorum == LOCAL_QUORUM:
+        raise ValueError(f'the quorum must be a number of replicas or "local", not {quorum!r}')
     flags = (STRICT if strict else 0) | (RETRY if retry else 0) | (WANTS_NAMES if replica_names else 0)
     rest = b""
     if staleness is not None:

@@ -9,6 +9,7 @@ use sloop_wire::message::{
     ClientRequest, ClientResponse, Delete, Expiry, Get, ListKeys, Outcome, Page, Put, ReadResult, Reply, Request,
     RequestOptions, SendTime, WriteMode, WriteResult,
 };
+use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::types::{Key, OperationId, Value};
 use sloop_wire::{decode_response, encode_request};
 
@@ -338,7 +339,13 @@ impl Lister {
     fn first_page(&mut self, env: &Env) -> ListKeys {
         let key = Key::new(format!("k{}", self.rng.below(env.config.keys))).expect("a short key");
         let n = env.config.replication.n;
-        let quorum = if self.rng.per_mille(600) { 0 } else { self.rng.between(1, n.into()) as u8 };
+        let quorum = if env.config.regions.is_some() && self.rng.per_mille(300) {
+            LOCAL_QUORUM
+        } else if self.rng.per_mille(600) {
+            0
+        } else {
+            self.rng.between(1, n.into()) as u8
+        };
         ListKeys {
             partition: env.ring().partition(&key),
             prefix: Bytes::new(),
@@ -418,7 +425,10 @@ fn random_value_size(env: &mut Env) -> u64 {
 fn random_options(env: &mut Env, is_write: bool) -> RequestOptions {
     let replication = env.config.replication;
     let min = if is_write { env.config.min_w.min(replication.n) } else { 1 };
+    // A local quorum may be a single replica.
+    let may_be_local = env.config.regions.is_some() && min == 1;
     let quorum = match env.rng.below(100) {
+        0..35 if may_be_local => LOCAL_QUORUM,
         0..60 => 0,
         60..98 => u8::try_from(env.rng.between(min.into(), replication.n.into())).expect("a small number"),
         _ => replication.n + 1,

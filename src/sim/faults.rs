@@ -149,8 +149,7 @@ impl Faults<'_> {
     fn inject_network_fault(&mut self) {
         let Some((node, peer)) = self.random_node_pair() else { return };
         if self.cluster.env.config.regions.is_some() && self.cluster.env.rng.per_mille(200) {
-            let links = self.cluster.links_of_region(node);
-            return self.cut(links, node, CoveragePoint::RegionCut);
+            return self.cut_region(node);
         }
         match self.cluster.env.rng.below(10) {
             0 | 1 => self.cut(vec![(node, peer)], node, CoveragePoint::CutOneWay),
@@ -192,6 +191,19 @@ impl Faults<'_> {
             self.cluster.record_fault(*peer);
         }
         self.cluster.env.network.cut.extend(links.iter().copied());
+        self.cluster.end_fault_after(20, 4_000, FaultEnd::Reconnect(links));
+    }
+
+    /// Cuts off the region of a node, which must not affect local quorums.
+    fn cut_region(&mut self, index: NodeIndex) {
+        let links = self.cluster.links_of_region(index);
+        let env = &mut self.cluster.env;
+        env.coverage.hit(CoveragePoint::RegionCut);
+        env.log(|_| format!("-- n{index}: {}", CoveragePoint::RegionCut.name()));
+        for link in &links {
+            env.checker.model.record_link_fault(env.now, *link);
+        }
+        env.network.cut.extend(links.iter().copied());
         self.cluster.end_fault_after(20, 4_000, FaultEnd::Reconnect(links));
     }
 
@@ -432,8 +444,7 @@ impl Faults<'_> {
         network.congested.remove(&(from, to));
         network.slow.remove(&(from, to));
         self.cluster.env.connect(from, to);
-        self.cluster.record_fault(from);
-        self.cluster.record_fault(to);
+        self.cluster.env.checker.model.record_link_fault(self.cluster.env.now, (from, to));
     }
 
     /// Ends all faults and stops the schedule.

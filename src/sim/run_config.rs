@@ -324,7 +324,11 @@ impl RunConfig {
     fn spread_over_regions(&mut self, rng: &mut SimRng) {
         let regions = Regions::draw(rng);
         self.regions = Some(regions);
-        self.nodes = self.nodes.max(regions.count);
+        if regions.count == 2 && rng.per_mille(500) {
+            // Only with three replicas in a region is a local quorum less than all of them.
+            self.replication = ReplicationConfig::majority(5);
+        }
+        self.nodes = self.nodes.max(regions.count).max(self.replication.n.into());
         self.calls /= 3;
         self.fault_interval *= 10;
         if regions.large_values > 0 {

@@ -8,6 +8,7 @@ use sloop_protocol::membership::{CompletedStep, MembershipEvent};
 use sloop_protocol::peer::{GcStep, PeerRequest, PeerResponse, Rejection, RpcError, TreeLevel};
 use sloop_protocol::ring::Liveness;
 use sloop_wire::message::{Expiry, Outcome, Reply, Request, RequestOptions, WriteMode};
+use sloop_wire::quorum::format_quorum;
 use sloop_wire::types::{Dot, NodeId, OperationId, Value};
 
 pub(super) fn request(request: &Request) -> String {
@@ -230,7 +231,7 @@ fn operation_id(request: &Request) -> String {
 }
 
 fn options(options: RequestOptions) -> String {
-    let quorum = if options.quorum == 0 { String::new() } else { format!(" q={}", options.quorum) };
+    let quorum = if options.quorum == 0 { String::new() } else { format!(" q={}", format_quorum(options.quorum)) };
     let strict = if options.strict { " strict" } else { "" };
     let retry = if options.retry { " retry" } else { "" };
     let timeout = if options.timeout_ms == 0 { String::new() } else { format!(" ms={}", options.timeout_ms) };

@@ -74,13 +74,14 @@ impl Backend {
     }
 
     /// Returns the ring as node `me` reports it.
-    pub(super) fn ring_map(&self, me: NodeId, known: LayoutId) -> RingMap {
+    pub(super) fn ring_map(&self, me: NodeId, known: LayoutId, with_regions: bool) -> RingMap {
         match &self.layout {
-            None => self.store.shard.view().ring_map(known),
+            None => self.store.shard.view().ring_map(known, with_regions),
             Some(layout) => {
                 let layout = Arc::clone(layout);
                 let members = self.members.clone();
-                View { me, epoch: 1, layout, change: None, members, clock: ClusterClock::default() }.ring_map(known)
+                View { me, epoch: 1, layout, change: None, members, clock: ClusterClock::default() }
+                    .ring_map(known, with_regions)
             }
         }
     }
@@ -121,7 +122,9 @@ impl Backend {
             },
             ClientRequest::Ping => ClientResponse::Pong,
             ClientRequest::Info => ClientResponse::Info(self.info()),
-            ClientRequest::Ring { known } => ClientResponse::Ring(self.ring_map(target.node, known)),
+            ClientRequest::Ring { known, wants_regions } => {
+                ClientResponse::Ring(self.ring_map(target.node, known, wants_regions))
+            }
         }
     }
 

@@ -177,7 +177,7 @@ impl TestCluster {
 
     /// Returns the index of a key's first replica, and the core that serves the key there.
     pub async fn primary(&self, key: &Key) -> (usize, CoreId) {
-        let map = self.backend.lock().await.ring_map(NodeId::from_name(NAME), LayoutId::default());
+        let map = self.backend.lock().await.ring_map(NodeId::from_name(NAME), LayoutId::default(), false);
         let partition = Ring::new(map.partitions).partition(key);
         let replicas = map.replicas.expect("a full ring report includes the replicas");
         let primary = &map.nodes[usize::from(replicas[usize::from(partition.0) * usize::from(map.replication_factor)])];

@@ -29,6 +29,8 @@ pub enum ClientRequest {
     Ring {
         /// The layout that the client has cached. The default, number 0, means none.
         known: LayoutId,
+        /// Asks for [`RingMap::regions`].
+        wants_regions: bool,
     },
 }
 
@@ -434,6 +436,19 @@ pub struct RingMap {
     /// The preference lists of all partitions, concatenated, as indices into `nodes`. `None` if the client already has
     /// this layout.
     pub replicas: Option<Vec<u16>>,
+    /// `None` unless the client has asked for it.
+    pub regions: Option<RingRegions>,
+}
+
+/// What a client needs to keep requests with a local quorum in one region.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RingRegions {
+    /// The region of each of the [`RingMap::nodes`].
+    pub names: Vec<String>,
+    /// Whether reads use a local quorum by default.
+    pub has_local_reads: bool,
+    /// Whether writes use a local quorum by default.
+    pub has_local_writes: bool,
 }
 
 /// One node of the layout, as clients see it.

@@ -11,6 +11,7 @@
 //! 0x07  ping
 //! 0x08  info
 //! 0x09  ring      number u64, hash u64 (the layout that the client has, zeros for none)
+//! 0x0a  regions   the same, but the response includes the regions
 //!
 //! key       = length u16, bytes
 //! options   = quorum u8, flags u8 (1 strict, 2 retry, 4 staleness, 8 time to live, 16 expiry, 32 after: a get only,
@@ -43,6 +44,7 @@ const BATCH: u8 = 0x06;
 const PING: u8 = 0x07;
 const INFO: u8 = 0x08;
 const RING: u8 = 0x09;
+const RING_WITH_REGIONS: u8 = 0x0a;
 
 const STRICT: u8 = 1;
 const RETRY: u8 = 2;
@@ -108,8 +110,8 @@ pub fn encode_request(
         }
         ClientRequest::Ping => out.put_u8(PING),
         ClientRequest::Info => out.put_u8(INFO),
-        ClientRequest::Ring { known } => {
-            out.put_u8(RING);
+        ClientRequest::Ring { known, wants_regions } => {
+            out.put_u8(if *wants_regions { RING_WITH_REGIONS } else { RING });
             put_layout_id(out, *known);
         }
     });
@@ -189,7 +191,9 @@ pub fn decode_request(mut frame: Frame<'_>) -> Result<ClientRequest> {
         BATCH => ClientRequest::Batch(body.list("batch", MAX_BATCH_KEYS, MIN_REQUEST_BYTES, get_batched)?),
         PING => ClientRequest::Ping,
         INFO => ClientRequest::Info,
-        RING => ClientRequest::Ring { known: get_layout_id(body)? },
+        kind @ (RING | RING_WITH_REGIONS) => {
+            ClientRequest::Ring { known: get_layout_id(body)?, wants_regions: kind == RING_WITH_REGIONS }
+        }
         kind => ClientRequest::Single(get_request(body, kind)?),
     };
     body.finish()?;

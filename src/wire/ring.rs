@@ -9,6 +9,7 @@
 use std::fmt;
 
 use crate::limits::{MAX_NODES, MAX_PARTITIONS, MAX_REPLICATION_FACTOR, MAX_WEIGHT, MAX_ZONE_BYTES, MIN_PARTITIONS};
+use crate::quorum::format_quorum;
 use crate::types::{CoreId, Key, NodeId};
 
 /// One partition of the ring, counted from 0.
@@ -131,7 +132,11 @@ pub enum InvalidLayout {
     Weight { node: NodeId, weight: u32 },
     #[error("the zone of node {node} has a name of {bytes} bytes: the limit is {MAX_ZONE_BYTES}")]
     ZoneName { node: NodeId, bytes: usize },
-    #[error("N = {n}, R = {r}, W = {w}: N must be 1 to {MAX_REPLICATION_FACTOR}, and R and W must be 1 to N")]
+    #[error(
+        "N = {n}, R = {}, W = {}: N must be 1 to {MAX_REPLICATION_FACTOR}, and R and W must be 1 to N or local",
+        format_quorum(*r),
+        format_quorum(*w)
+    )]
     Quorums { n: u8, r: u8, w: u8 },
     #[error(
         "{replicas} replicas at replication factor {replication_factor} imply a partition count that is not a power of \

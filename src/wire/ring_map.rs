@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! map     = number u64, hash u64, partitions u16, replication factor u8, count u32, nodes,
-//!           flags u8 (1 replicas), [count u32, repeated: node index u16]
+//!           flags u8 (1 replicas, 2 regions), if 1: count u32, repeated: node index u16, if 2: regions
+//! regions = flags u8 (1 local reads, 2 local writes), for each node: name length u16, name
 //! node    = id u64, name length u16, name, address, cores u16, salt u64, flags u8 (1 up)
 //! address = 4 u8, 4 bytes, port u16 | 6 u8, 16 bytes, port u16
 //! ```
@@ -12,14 +13,20 @@ use core::net::{IpAddr, SocketAddr};
 
 use bytes::BufMut;
 
-use crate::codec::{Reader, Result, put_list, put_option, put_text, put_u64s, unknown_tag};
-use crate::limits::{MAX_NODE_NAME_BYTES, MAX_NODES, MAX_PARTITIONS, MAX_REPLICATION_FACTOR};
-use crate::message::{RingMap, RingNode};
+use crate::codec::{Reader, Result, flag, put_list, put_text, put_u64s, unknown_tag};
+use crate::limits::{MAX_NODE_NAME_BYTES, MAX_NODES, MAX_PARTITIONS, MAX_REPLICATION_FACTOR, MAX_ZONE_BYTES};
+use crate::message::{RingMap, RingNode, RingRegions};
 use crate::ring::{LayoutId, ShardMap};
 use crate::types::NodeId;
 
 /// Maximum number of replicas of all partitions together.
 pub const MAX_TOTAL_REPLICAS: usize = MAX_PARTITIONS as usize * MAX_REPLICATION_FACTOR as usize;
+
+const REPLICAS: u8 = 1;
+const REGIONS: u8 = 2;
+
+const LOCAL_READS: u8 = 1;
+const LOCAL_WRITES: u8 = 2;
 
 const MIN_ADDRESS_BYTES: usize = 1 + 4 + 2;
 
@@ -58,20 +65,36 @@ pub fn put_ring_map(out: &mut impl BufMut, map: &RingMap) {
         out.put_u64_le(node.shard_map.salt);
         out.put_u8(u8::from(node.is_up));
     });
-    put_option(out, map.replicas.as_deref(), put_replicas);
+    out.put_u8(flag(map.replicas.is_some(), REPLICAS) | flag(map.regions.is_some(), REGIONS));
+    if let Some(replicas) = &map.replicas {
+        put_replicas(out, replicas);
+    }
+    if let Some(regions) = &map.regions {
+        out.put_u8(flag(regions.has_local_reads, LOCAL_READS) | flag(regions.has_local_writes, LOCAL_WRITES));
+        for name in &regions.names {
+            put_text(out, name, MAX_ZONE_BYTES);
+        }
+    }
 }
 
 /// Decodes a ring map, and validates it with [`RingMap::validate`].
 pub fn get_ring_map(from: &mut Reader) -> Result<RingMap> {
-    let map = RingMap {
-        layout_id: get_layout_id(from)?,
-        partitions: from.u16("partitions")?,
-        replication_factor: from.u8("replication factor")?,
-        nodes: from.list("nodes", MAX_NODES, MIN_NODE_BYTES, get_node)?,
-        replicas: from.option("ring flags", get_replicas)?,
-    };
+    let layout_id = get_layout_id(from)?;
+    let partitions = from.u16("partitions")?;
+    let replication_factor = from.u8("replication factor")?;
+    let nodes: Vec<RingNode> = from.list("nodes", MAX_NODES, MIN_NODE_BYTES, get_node)?;
+    let flags = from.flags("ring flags", REPLICAS | REGIONS)?;
+    let replicas = if flags & REPLICAS == 0 { None } else { Some(get_replicas(from)?) };
+    let regions = if flags & REGIONS == 0 { None } else { Some(get_regions(from, nodes.len())?) };
+    let map = RingMap { layout_id, partitions, replication_factor, nodes, replicas, regions };
     map.validate()?;
     Ok(map)
+}
+
+fn get_regions(from: &mut Reader, nodes: usize) -> Result<RingRegions> {
+    let flags = from.flags("region flags", LOCAL_READS | LOCAL_WRITES)?;
+    let names = (0..nodes).map(|_| from.text("region", MAX_ZONE_BYTES)).collect::<Result<_>>()?;
+    Ok(RingRegions { names, has_local_reads: flags & LOCAL_READS != 0, has_local_writes: flags & LOCAL_WRITES != 0 })
 }
 
 fn get_node(from: &mut Reader) -> Result<RingNode> {

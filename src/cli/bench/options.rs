@@ -12,6 +12,7 @@ use sloop_loadgen::sloop_codec::RequestConfig;
 use sloop_loadgen::workload::{Distribution, MAX_KEYS, Properties, Workload};
 use sloop_wire::handshake::Token;
 use sloop_wire::limits::{MAX_TTL, MAX_VALUE_BYTES, MIN_TTL};
+use sloop_wire::quorum::parse_quorum;
 
 use crate::command::CliError;
 use crate::options::{ClientArgs, check_range, parse_bounded_duration, parse_choice, parse_duration_arg, token};
@@ -44,6 +45,9 @@ pub(crate) struct Bench {
     /// time to live of each value, such as 1m (default: no expiry)
     #[argh(option)]
     pub(super) ttl: Option<String>,
+    /// number of replicas that reads and writes wait for, or `local` (default: the cluster's R and W)
+    #[argh(option, from_str_fn(parse_quorum))]
+    pub(super) quorum: Option<u8>,
     /// number of connections (default: 64)
     #[argh(option, default = "64")]
     pub(super) connections: usize,
@@ -120,8 +124,14 @@ impl Bench {
         let limit = self.limit(operations)?;
         let workload = self.apply_overrides(workload)?;
         let load = self.load_config(limit, self.rate.or(rate))?;
-        let requests =
-            RequestConfig { operation_ids: !self.no_operation_ids, ttl: self.ttl()?, ..RequestConfig::default() };
+        let quorum = self.quorum.unwrap_or(0);
+        let requests = RequestConfig {
+            read_quorum: quorum,
+            write_quorum: quorum,
+            operation_ids: !self.no_operation_ids,
+            ttl: self.ttl()?,
+            ..RequestConfig::default()
+        };
         Ok(BenchConfig { workload, load, requests, ignored })
     }
 
@@ -200,6 +210,7 @@ impl Bench {
             "warmup": load.warmup.as_secs_f64(),
             "operation_ids": requests.operation_ids,
             "ttl": requests.ttl.map(|ttl| ttl.as_secs_f64()),
+            "quorum": self.quorum.map(sloop_admin::quorum::DefaultQuorum),
             "seed": self.seed,
         })
     }

@@ -4,6 +4,7 @@ use argh::FromArgs;
 use serde_json::{Value as Json, json};
 use sloop_admin::cluster::{ClusterStatus, MemberStatus};
 use sloop_admin::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange};
+use sloop_wire::quorum::parse_quorum;
 
 use crate::command::{CliError, CommandOutput, confirm};
 use crate::format::{age, bytes, format_or_unknown, table};
@@ -97,11 +98,11 @@ pub(super) struct Replicas {
     /// new number of replicas of each key
     #[argh(positional)]
     pub(super) replicas: u8,
-    /// new default read quorum R
-    #[argh(option)]
+    /// new default read quorum R: a number, or `local`
+    #[argh(option, from_str_fn(parse_quorum))]
     pub(super) read_quorum: Option<u8>,
-    /// new default write quorum W
-    #[argh(option)]
+    /// new default write quorum W: a number, or `local`
+    #[argh(option, from_str_fn(parse_quorum))]
     pub(super) write_quorum: Option<u8>,
     /// print the new plan as JSON
     #[argh(switch)]

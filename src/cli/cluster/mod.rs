@@ -10,6 +10,7 @@ mod hotspots;
 
 use argh::FromArgs;
 use serde_json::json;
+use sloop_admin::quorum::DefaultQuorum;
 
 use self::changes::{Clear, Replicas, ShowPlan, Weight, Zone, render_plan, stage};
 use super::command::{CliError, CommandOutput, block_on};
@@ -62,7 +63,8 @@ impl Command {
                     stage(api, "zone", &json!({"node": node, "zone": zone}), json).await
                 }
                 Subcommand::Replicas(Replicas { replicas, read_quorum, write_quorum, json }) => {
-                    let body = json!({"replicas": replicas, "readQuorum": read_quorum, "writeQuorum": write_quorum});
+                    let [r, w] = [read_quorum, write_quorum].map(|quorum| quorum.map(DefaultQuorum));
+                    let body = json!({"replicas": replicas, "readQuorum": r, "writeQuorum": w});
                     stage(api, "replicas", &body, json).await
                 }
                 Subcommand::Commit(commit) => commit.run(api).await,

@@ -2,6 +2,7 @@
 
 use argh::FromArgs;
 use sloop_admin::cluster::{ClusterStatus, LayoutSummary, Liveness, MemberState, MemberStatus, Problem};
+use sloop_wire::quorum::LOCAL_QUORUM;
 
 use super::hotspots::{self, skew_warning};
 use crate::command::{CliError, CommandOutput};
@@ -109,8 +110,13 @@ pub(crate) fn advice(cluster: &ClusterStatus) -> Vec<String> {
     let LayoutSummary { n, r, w, copies, .. } = cluster.layout;
     let members = cluster.nodes_in(MemberState::Member).count();
     let up = cluster.nodes_in(MemberState::Member).filter(|node| node.liveness != Liveness::Down).count();
-    // With fewer than N nodes, both quorums are majorities.
-    let (r, w) = if copies < n { (copies / 2 + 1, copies / 2 + 1) } else { (r, w) };
+    let [r, w] = [r, w].map(|quorum| match quorum.0 {
+        // This may be a single replica. A node that cannot reach its local quorum reports that as a problem.
+        LOCAL_QUORUM => 1,
+        // With fewer than N nodes, both quorums are majorities.
+        _ if copies < n => copies / 2 + 1,
+        replicas => replicas,
+    });
     let has_quorum = up >= usize::from(r.max(w));
     let mut advice = vec![];
     if !has_quorum {

@@ -15,6 +15,7 @@ use sloop_runtime::net::auth::TokenHash;
 use sloop_runtime::node::memory::MIN_BYTES_PER_CORE;
 use sloop_tls::{ServerTls, TlsConfig, TlsFiles};
 use sloop_wire::limits::{DEFAULT_PARTITIONS, MAX_REPLICATION_FACTOR, MAX_WEIGHT};
+use sloop_wire::quorum::{LOCAL_QUORUM, parse_quorum};
 
 use super::acl;
 use super::effective::{Config, LogFormat, Origin, TestOptions};
@@ -257,8 +258,12 @@ fn replication(layers: &Layers) -> Result<ReplicationConfig, CliError> {
     let n = layers
         .parse("replicas", |text| integer(text, 1..=MAX_REPLICATION_FACTOR))?
         .unwrap_or(DEFAULT_REPLICATION_FACTOR);
-    let r = layers.parse("read_quorum", |text| integer(text, 1..=n))?.unwrap_or(n / 2 + 1);
-    let w = layers.parse("write_quorum", |text| integer(text, 1..=n))?.unwrap_or(n / 2 + 1);
+    let quorum = |text: &str| match parse_quorum(text) {
+        Ok(LOCAL_QUORUM) => Ok(LOCAL_QUORUM),
+        _ => integer(text, 1..=n).map_err(|reason| format!("{reason}, or `local`")),
+    };
+    let r = layers.parse("read_quorum", quorum)?.unwrap_or(n / 2 + 1);
+    let w = layers.parse("write_quorum", quorum)?.unwrap_or(n / 2 + 1);
     Ok(ReplicationConfig { n, r, w })
 }
 

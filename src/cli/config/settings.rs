@@ -3,7 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use self::Value::{Flag, Number, Secret, Text};
+use sloop_wire::quorum::{LOCAL_QUORUM, format_quorum};
+
+use self::Value::{Flag, Number, Quorum, Secret, Text};
 use super::effective::{Config, LogFormat, Origin};
 use super::values::{NEVER, format_bytes};
 
@@ -22,6 +24,8 @@ pub(crate) struct Setting {
 pub(super) enum Value {
     Text(fn(&Config) -> Option<String>),
     Number(fn(&Config) -> Option<u64>),
+    /// A number of replicas, or `local`.
+    Quorum(fn(&Config) -> u8),
     /// A switch, such as `--pin` or `--no-pin`.
     Flag(fn(&Config) -> bool),
     /// A secret, whose value is never shown.
@@ -50,10 +54,10 @@ pub(crate) const SETTINGS: [Setting; 43] = [
         .help("number of partitions of a new cluster: a power of two, at least 4 times its cores (default: 1024)"),
     setting("replicas", Number(|config| number(config.replication.n)))
         .help("replication factor, if this node bootstraps the cluster (default: 3)"),
-    setting("read_quorum", Number(|config| number(config.replication.r)))
-        .help("read quorum R, if this node bootstraps the cluster (default: a majority)"),
-    setting("write_quorum", Number(|config| number(config.replication.w)))
-        .help("write quorum W, if this node bootstraps the cluster (default: a majority)"),
+    setting("read_quorum", Quorum(|config| config.replication.r))
+        .help("read quorum R, a number or `local`, if this node bootstraps the cluster (default: a majority)"),
+    setting("write_quorum", Quorum(|config| config.replication.w))
+        .help("write quorum W, a number or `local`, if this node bootstraps the cluster (default: a majority)"),
     setting("cluster_secret", Secret).help("secret shared by all nodes; prefer --cluster-secret-file"),
     setting("cluster_secret_file", Secret).help("file containing the cluster secret"),
     setting("accepted_secret", Secret).help("second cluster secret to accept during a secret rotation"),
@@ -154,6 +158,8 @@ impl Setting {
         match self.value {
             Text(get) => get(config).map(|text| toml::Value::String(text).to_string()),
             Number(get) => get(config).map(|number| number.to_string()),
+            Quorum(get) if get(config) == LOCAL_QUORUM => Some(format!("\"{}\"", format_quorum(LOCAL_QUORUM))),
+            Quorum(get) => Some(get(config).to_string()),
             Flag(get) => Some(get(config).to_string()),
             Secret => None,
         }

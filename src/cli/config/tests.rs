@@ -289,6 +289,7 @@ fn join_takes_comma_separated_addresses() {
 fn quorums_default_to_majority() {
     assert_eq!(from_file("").unwrap().replication, ReplicationConfig { n: 3, r: 2, w: 2 });
     assert_eq!(from_file("replicas = 5\nread_quorum = 1").unwrap().replication, ReplicationConfig { n: 5, r: 1, w: 3 });
+    assert_eq!(from_file("write_quorum = 'local'").unwrap().replication.w, sloop_wire::quorum::LOCAL_QUORUM);
     assert!(error_message("replicas = 2\nwrite_quorum = 3").contains("1 to 2"));
 }
 

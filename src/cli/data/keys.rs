@@ -6,6 +6,7 @@ use std::io::Write;
 use argh::FromArgs;
 use serde_json::json;
 use sloop_client::{Client, Cursor, Error, Key};
+use sloop_wire::quorum::parse_quorum;
 
 use super::run::{CommandResult, Output, run};
 use crate::command::{CliError, CommandOutput};
@@ -26,8 +27,8 @@ pub(crate) struct Keys {
     /// resume an interrupted listing from the cursor given in its error message
     #[argh(option)]
     after: Option<Cursor>,
-    /// number of replicas to wait for; with 1, keys may be missed (default: the cluster's R)
-    #[argh(option)]
+    /// number of replicas to wait for, or `local`; with 1, keys may be missed (default: the cluster's R)
+    #[argh(option, from_str_fn(parse_quorum))]
     quorum: Option<u8>,
     /// interpret the prefix as hexadecimal, and print keys in hexadecimal
     #[argh(switch)]

@@ -8,6 +8,7 @@ use base64::Engine as _;
 use serde_json::{Value as Json, json};
 use sloop_client::{Client, Entry, QuorumReport, ReplicaState, Sibling, VersionInfo};
 use sloop_runtime::clock::Clock;
+use sloop_wire::quorum::parse_quorum;
 use sloop_wire::types::WallTime;
 
 use super::run::{CommandResult, run};
@@ -33,8 +34,8 @@ pub(crate) struct Get {
     /// print the causal context instead of the value; pass it to put or del to replace only what you have read
     #[argh(switch)]
     context: bool,
-    /// number of replicas to wait for (default: the cluster's R)
-    #[argh(option)]
+    /// number of replicas to wait for, or `local` (default: the cluster's R)
+    #[argh(option, from_str_fn(parse_quorum))]
     quorum: Option<u8>,
     /// maximum staleness to accept if a quorum does not respond in time: a duration such as 500ms, or `any`
     #[argh(option)]

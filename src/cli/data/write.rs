@@ -8,6 +8,7 @@ use base64::Engine as _;
 use serde_json::{Value as Json, json};
 use sloop_client::{Client, Error, Key, Operation, Value, WriteMode, WriteResult};
 use sloop_wire::limits::MAX_VALUE_BYTES;
+use sloop_wire::quorum::parse_quorum;
 use sloop_wire::types::Dot;
 use tokio::task::JoinSet;
 
@@ -48,8 +49,8 @@ pub(crate) struct Put {
     /// write only if the key has not changed since `sloop get --context` printed this context
     #[argh(option)]
     if_unchanged: Option<String>,
-    /// number of replicas to wait for (default: the cluster's W)
-    #[argh(option)]
+    /// number of replicas to wait for, or `local` (default: the cluster's W)
+    #[argh(option, from_str_fn(parse_quorum))]
     quorum: Option<u8>,
     /// print what was written and replaced as JSON
     #[argh(switch)]
@@ -171,8 +172,8 @@ pub(crate) struct Del {
     /// delete only if the key has not changed since `sloop get --context` printed this context
     #[argh(option)]
     if_unchanged: Option<String>,
-    /// number of replicas to wait for (default: the cluster's W)
-    #[argh(option)]
+    /// number of replicas to wait for, or `local` (default: the cluster's W)
+    #[argh(option, from_str_fn(parse_quorum))]
     quorum: Option<u8>,
     /// do not ask for confirmation with --prefix or --all
     #[argh(switch)]

@@ -53,7 +53,8 @@ function summarize(live, layout, history, layoutsDifferSince) {
   const namesWith = liveness => members.filter(node => node.liveness === liveness).map(node => node.name)
   const minute = history.slice(-MINUTE_MS / everyMs)
   const [down, suspect, fractions] = [namesWith('down'), namesWith('suspect'), replicasUp(cluster, layout)]
-  const needed = Math.max(cluster.layout.r, cluster.layout.w)
+  // A local quorum may be a single replica. Nodes that cannot reach theirs report that they are not ready.
+  const needed = Math.max(...[cluster.layout.r, cluster.layout.w].map(quorum => (quorum === 'local' ? 1 : quorum)))
   return {
     live,
     cluster,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use serde::Serialize;
 use sloop_admin::cluster::{ClusterStatus, KeyLocation, LayoutSummary, MemberState, MemberStatus, ReplicaLocation};
+use sloop_admin::quorum::DefaultQuorum;
 use sloop_protocol::ring::{Liveness, Member, View};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
@@ -135,8 +136,8 @@ pub(super) fn cluster_status(
         layout: LayoutSummary {
             id: layout.id().into(),
             n: replication.n,
-            r: replication.r,
-            w: replication.w,
+            r: DefaultQuorum(replication.r),
+            w: DefaultQuorum(replication.w),
             copies,
             partitions: layout.partitions(),
         },

@@ -349,11 +349,11 @@ fn list_parameters() -> Vec<Value> {
 
 /// Returns the quorum and timeout parameters.
 fn quorum_and_deadline(quorum: &str) -> [Value; 3] {
-    let count = json!({"type": "integer", "minimum": 1, "maximum": 255});
+    let count = json!({"$ref": "#/components/schemas/Quorum"});
     let time = json!({"type": "integer", "minimum": 1, "maximum": u32::MAX, "default": 5_000});
     let digits = json!({"type": "string", "pattern": "^[1-9][0-9]{0,8}$"});
     [
-        parameter("query", quorum, "number of replicas to wait for, at most the replication factor", &count),
+        parameter("query", quorum, "replicas to wait for: at most the replication factor, or local", &count),
         parameter("query", "deadline_ms", "request timeout, in milliseconds", &time),
         parameter("header", "X-Deadline-Ms", "the same as deadline_ms, which takes precedence", &digits),
     ]

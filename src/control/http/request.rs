@@ -18,6 +18,7 @@ use sloop_runtime::fair::Permit;
 use sloop_wire::duration::parse_duration;
 use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::message::{Expiry, RequestOptions, ServerError, WriteMode};
+use sloop_wire::quorum;
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 use tokio::time::timeout;
 
@@ -150,7 +151,7 @@ fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a st
 }
 
 pub(super) fn parse_quorum(name: &str, value: &str) -> Result<u8> {
-    Ok(u8::try_from(number(name, value, 255)?).expect("at most 255"))
+    quorum::parse_quorum(value).map_err(|reason| ApiError::malformed(format!("{name}: \"{value}\": {reason}")))
 }
 
 /// Parses the expiry of a PUT, if it has one.

@@ -406,7 +406,7 @@ async fn invalid_bodies_return_400_with_the_reason() {
 #[tokio::test]
 async fn invalid_options_return_400_with_the_reason() {
     let server = TestServer::start(None).await;
-    for query in ["r=0", "r=256", "r=x", "w=1", "deadline_ms=0", "consistency=maybe", "retry=1", "nonsense"] {
+    for query in ["r=0", "r=128", "r=256", "r=x", "w=1", "deadline_ms=0", "consistency=maybe", "retry=1", "nonsense"] {
         let name = query.split('=').next().unwrap();
         let reason = if name == "r" { "r:" } else { name };
         server.get(&format!("/kv/a?{query}")).await.assert_error(StatusCode::BAD_REQUEST, reason);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use axum::body::Body;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use sloop_admin::quorum::DefaultQuorum;
 use sloop_admin::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange};
 use sloop_protocol::membership::{AdminCommand, Plan};
 use sloop_protocol::ring::View;
@@ -65,9 +66,9 @@ pub(super) struct ReplicasRequest {
     #[cfg_attr(test, schemars(range(min = 1, max = sloop_wire::limits::MAX_REPLICATION_FACTOR)))]
     replicas: u8,
     /// The new default R. If absent, a majority stays a majority, and any other value is kept.
-    read_quorum: Option<u8>,
+    read_quorum: Option<DefaultQuorum>,
     /// The new default W. If absent, a majority stays a majority, and any other value is kept.
-    write_quorum: Option<u8>,
+    write_quorum: Option<DefaultQuorum>,
 }
 
 #[derive(Deserialize)]
@@ -110,7 +111,8 @@ pub(super) async fn zone(request: AuthorizedRequest, body: Body) -> Result {
 pub(super) async fn replicas(request: AuthorizedRequest, body: Body) -> Result {
     let form = r#"{"replicas": 3, "readQuorum": 2, "writeQuorum": 2}"#;
     let ReplicasRequest { replicas, read_quorum, write_quorum } = request.parse_body(body, form).await?;
-    request.execute(AdminCommand::Replicas { n: replicas, r: read_quorum, w: write_quorum }).await
+    let [r, w] = [read_quorum, write_quorum].map(|quorum| quorum.map(|quorum| quorum.0));
+    request.execute(AdminCommand::Replicas { n: replicas, r, w }).await
 }
 
 pub(super) async fn commit(request: AuthorizedRequest, body: Body) -> Result {
@@ -166,7 +168,9 @@ fn command_line(command: &AdminCommand, view: &View) -> String {
         AdminCommand::Weight(node, weight) => format!("weight {} {weight}", name(node)),
         AdminCommand::Zone(node, zone) => format!("zone {} {zone}", name(node)),
         AdminCommand::Replicas { n, r, w } => {
-            let option = |name, quorum: &Option<u8>| quorum.map_or(String::new(), |size| format!(" --{name} {size}"));
+            let option = |name, quorum: &Option<u8>| {
+                quorum.map(DefaultQuorum).map_or(String::new(), |quorum| format!(" --{name} {quorum}"))
+            };
             format!("replicas {n}{}{}", option("read-quorum", r), option("write-quorum", w))
         }
         AdminCommand::Commit => "commit".to_owned(),
@@ -223,8 +227,8 @@ fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
         pending: plan.pending.map(Into::into),
         staged,
         copies: plan.replication_factor,
-        read_quorum: plan.next_replication.r,
-        write_quorum: plan.next_replication.w,
+        read_quorum: DefaultQuorum(plan.next_replication.r),
+        write_quorum: DefaultQuorum(plan.next_replication.w),
         rate,
         estimated_bytes: nodes.iter().map(|node| node.estimated_bytes).sum(),
         // All nodes copy in parallel.

@@ -19,6 +19,10 @@ pub(super) struct Fanout {
     /// Number of restarts so far. Responses to earlier attempts are ignored.
     pub(super) attempt: u32,
     pub(super) quorum: Quorum,
+    /// Whether the quorum is a local one that leaves out replicas in other regions.
+    pub(super) is_regional: bool,
+    /// Whether those replicas have become candidates nevertheless.
+    has_left_region: bool,
     /// Remote replicas that have not been asked yet, best first.
     pub(super) candidates: SmallVec<[NodeId; 3]>,
     /// Remote replicas that have been asked and have not responded.
@@ -37,12 +41,34 @@ impl Fanout {
             partition,
             attempt,
             quorum,
+            is_regional: false,
+            has_left_region: false,
             candidates: SmallVec::new(),
             in_flight: SmallVec::new(),
             hedged_to: None,
             network_time: Duration::ZERO,
             due_at: Instant::default(),
         }
+    }
+
+    /// Replaces the quorum with a majority of the replicas in this node's region, which are then the only candidates.
+    pub(super) fn use_local_quorum(&mut self, state: &ShardState) {
+        let outside = state.view.outside_local_quorum(&state.view.layout, self.partition).len();
+        self.quorum = state.quorums.majority_of(usize::from(state.quorums.n) - outside);
+        self.is_regional = outside > 0;
+    }
+
+    /// Makes the replicas in other regions candidates, for a read that has its local quorum but needs newer data.
+    /// Returns whether that has added any.
+    pub(super) fn leave_region(&mut self, state: &ShardState) -> bool {
+        if !self.is_regional || std::mem::replace(&mut self.has_left_region, true) {
+            return false;
+        }
+        let view = &*state.view;
+        let is_eligible = |replica| view.is_up(replica) && !view.is_in_local_region(&view.layout, replica);
+        let ranked = rank_remote_replicas(state, self.partition, is_eligible);
+        self.candidates.extend(ranked.iter().map(|(_, replica)| *replica));
+        !ranked.is_empty()
     }
 
     /// Returns how many remote responses the quorum needs.
@@ -52,10 +78,18 @@ impl Fanout {
 
     /// Ranks the candidate replicas, and returns the hedge delay for a single-key read from them, without round trips.
     ///
-    /// Replicas that are down or have lost their data count as failed, so a request without enough candidates fails
-    /// immediately.
+    /// Replicas that are down, have lost their data or are outside a local quorum count as failed, so a request without
+    /// enough candidates fails immediately.
     pub(super) fn select_replicas(&mut self, state: &ShardState, reads_locally: bool) -> Duration {
-        let ranked = rank_remote_replicas(state, self.partition);
+        let view = &*state.view;
+        let ranked = rank_remote_replicas(state, self.partition, |replica| {
+            if self.is_regional {
+                view.is_in_local_region(&view.layout, replica)
+                    && (view.is_up(replica) || state.can_reach_locally(self.partition, replica))
+            } else {
+                view.is_up(replica)
+            }
+        });
         self.candidates = ranked.iter().map(|(_, replica)| *replica).collect();
         self.network_time = self.candidates.first().map_or(Duration::ZERO, |first| state.network_time(*first));
         let remote_replicas = usize::from(self.quorum.replication_factor()) - usize::from(reads_locally);
@@ -107,12 +141,16 @@ pub(super) fn on_layout_mismatch(cx: &mut RequestContext, peer_layout: LayoutId)
     }
 }
 
-/// Returns the other replicas of a partition that are up and have their data, best first.
-fn rank_remote_replicas(state: &ShardState, partition: Partition) -> SmallVec<[(Rank, NodeId); 3]> {
+/// Returns the other replicas of a partition that are eligible and have their data, best first.
+fn rank_remote_replicas(
+    state: &ShardState,
+    partition: Partition,
+    is_eligible: impl Fn(NodeId) -> bool,
+) -> SmallVec<[(Rank, NodeId); 3]> {
     let View { me, layout, .. } = &*state.view;
     let mut ranked = SmallVec::new();
     for replica in layout.replicas(partition) {
-        if replica != *me && state.view.is_up(replica) && state.view.has_data(layout, replica) {
+        if replica != *me && is_eligible(replica) && state.view.has_data(layout, replica) {
             ranked.push((state.rank(partition, replica), replica));
         }
     }
@@ -123,6 +161,7 @@ fn rank_remote_replicas(state: &ShardState, partition: Partition) -> SmallVec<[(
 /// Returns the hedge delay for reads of a partition and the p99 latency of its fastest remote replica, or `None` if no
 /// remote replica is available.
 pub(crate) fn read_hedge_delay(state: &ShardState, partition: Partition) -> Option<(Duration, Duration)> {
-    let fastest = rank_remote_replicas(state, partition).iter().map(|(rank, _)| rank.p99).min()?;
+    let ranked = rank_remote_replicas(state, partition, |replica| state.view.is_up(replica));
+    let fastest = ranked.iter().map(|(rank, _)| rank.p99).min()?;
     Some((hedge_delay(std::iter::once(fastest)), fastest))
 }

@@ -1,5 +1,8 @@
 //! Request forwarding: sends a request to a node that can coordinate it, and fails over to the next one. The receiver
 //! never forwards the request again.
+//!
+//! A local quorum refers to the region of the node that the client has asked, so such a request stays in that region.
+//! If the region has no replica, the request is forwarded with a majority of all replicas as its quorum.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +16,8 @@ use smallvec::SmallVec;
 use super::context::{Progress, RequestContext};
 use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, is_large_put};
-use crate::ring::View;
+use crate::quorum::Quorums;
+use crate::ring::{Layout, View};
 use crate::state::continuations::RequestRpc;
 use crate::state::{MaybeWritten, ShardState};
 
@@ -44,6 +48,16 @@ pub(super) struct Forward {
     last_error: Option<ServerError>,
 }
 
+/// Which nodes may coordinate a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Route {
+    Anywhere,
+    /// The nodes of this region, because the request has a local quorum.
+    InRegion,
+    /// Any node, with this quorum in place of a local one, because this region has no replica.
+    Majority(u8),
+}
+
 impl Forward {
     /// Prepares a request for forwarding. A write without an operation id gets one, made of `id_prefix` and `id`, so
     /// that it is deduplicated if two coordinators receive it.
@@ -58,14 +72,11 @@ impl Forward {
             let bytes = [id_prefix.0, id].map(u64::to_le_bytes).concat();
             *operation = Some(OperationId::new(bytes).expect("16 bytes are a valid operation id"));
         }
-        let needed = match request.options().quorum {
-            0 if request.is_write() => state.quorums.w,
-            0 => state.quorums.r,
-            quorum => quorum,
-        };
+        let partition = request.partition(state.ring);
+        let needed = state.required_responses(partition, request.options().quorum, request.is_write());
         let mut forward = Forward {
             id,
-            partition: request.partition(state.ring),
+            partition,
             request,
             candidates: VecDeque::new(),
             tried_nodes: SmallVec::new(),
@@ -100,6 +111,11 @@ impl Forward {
 
     fn send(&mut self, cx: &mut RequestContext, to: NodeId) {
         let mut request = Box::new(self.next_request());
+        if let Route::Majority(quorum) = self.route(&cx.state.view)
+            && let Some(options) = request.options_mut()
+        {
+            options.quorum = quorum;
+        }
         self.network_time = cx.state.forward_network_time(to, self.partition, &request);
         self.due_at = cx.now() + self.network_time;
         // After this delay a small write is retried on the next candidate, so the receiver must not start it any later.
@@ -263,22 +279,58 @@ impl Forward {
     /// fallback. These additional candidates may include this node.
     fn find_candidates(&self, state: &ShardState) -> VecDeque<NodeId> {
         let view = &*state.view;
+        let stays_in_region = self.route(view) == Route::InRegion;
+        let is_eligible = |node| {
+            if !stays_in_region || node == view.me {
+                return self.is_available(state, node);
+            }
+            self.layouts(view).any(|layout| view.is_in_local_region(layout, node))
+                && state.can_reach_locally(self.partition, node)
+        };
         let mut candidates: Vec<NodeId> = view.layout.replicas(self.partition).collect();
-        candidates.retain(|&node| node != view.me && self.has_data(state, node) && self.is_available(state, node));
+        candidates.retain(|&node| node != view.me && self.has_data(state, node) && is_eligible(node));
         candidates.sort_by_key(|&node| state.rank(self.partition, node));
         if self.request.is_write() {
             let mut others: Vec<NodeId> =
                 view.write_layouts().flat_map(|layout| layout.replicas(self.partition)).collect();
-            others.retain(|&node| !self.has_data(state, node) && self.is_available(state, node));
+            others.retain(|&node| !self.has_data(state, node) && is_eligible(node));
             others.sort_unstable();
             others.dedup();
             candidates.extend(others);
             if !requires_replica(&self.request) {
                 let mut fallbacks = view.fallbacks(self.partition).into_iter();
-                candidates.extend(fallbacks.find(|&node| self.is_available(state, node)));
+                candidates.extend(fallbacks.find(|&node| is_eligible(node)));
             }
         }
         candidates.into()
+    }
+
+    /// Returns the layouts in which the request needs a quorum.
+    fn layouts<'a>(&self, view: &'a View) -> impl Iterator<Item = &'a Layout> + use<'a> {
+        view.write_layouts().take(if self.request.is_write() { usize::MAX } else { 1 }).map(|layout| &**layout)
+    }
+
+    fn route(&self, view: &View) -> Route {
+        let requested = self.request.options().quorum;
+        let mut route = Route::Anywhere;
+        let mut needed = 0;
+        for layout in self.layouts(view) {
+            let quorums = Quorums::of(layout);
+            let (is_local, quorum) = if self.request.is_write() {
+                (quorums.is_local_write(requested), quorums.write_capped(requested))
+            } else {
+                (quorums.is_local_read(requested), quorums.read_capped(requested))
+            };
+            if is_local && layout.replicas(self.partition).any(|replica| view.is_in_local_region(layout, replica)) {
+                return Route::InRegion;
+            }
+            needed = quorum.needed().max(needed);
+            if is_local || route != Route::Anywhere {
+                // The coordinator validates the quorum against the layout that reads use.
+                route = Route::Majority(needed.min(Quorums::of(&view.layout).n));
+            }
+        }
+        route
     }
 
     fn has_data(&self, state: &ShardState, node: NodeId) -> bool {

@@ -2,6 +2,9 @@
 //! new one, like joint consensus in Raft.
 //!
 //! Acknowledgements are tracked per node, so when the layouts change they are simply recounted and no work is lost.
+//!
+//! A local quorum is a majority of the replicas in this node's region, in each layout. The write also goes to the other
+//! replicas, but their acknowledgements do not count.
 
 use sloop_wire::message::{QuorumReport, ServerError};
 use sloop_wire::ring::Partition;
@@ -9,7 +12,7 @@ use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
 
 use crate::quorum::{Quorum, QuorumStatus, Quorums};
-use crate::ring::View;
+use crate::ring::{Layout, View};
 
 pub(super) type Nodes = SmallVec<[NodeId; 3]>;
 
@@ -47,8 +50,27 @@ pub(super) enum WriteStatus {
 #[derive(Debug)]
 struct LayoutQuorum {
     replicas: Nodes,
+    /// The replicas that do not count, because they are outside a local quorum.
+    outside: SmallVec<[NodeId; 4]>,
     /// The quorum before any node has responded.
     initial: Quorum,
+}
+
+impl LayoutQuorum {
+    fn new(view: &View, layout: &Layout, partition: Partition, requested: u8) -> LayoutQuorum {
+        let quorums = Quorums::of(layout);
+        let replicas: Nodes = layout.replicas(partition).collect();
+        if !quorums.is_local_write(requested) {
+            return LayoutQuorum { replicas, outside: SmallVec::new(), initial: quorums.write_capped(requested) };
+        }
+        let outside = view.outside_local_quorum(layout, partition);
+        let initial = quorums.majority_of(replicas.len() - outside.len());
+        LayoutQuorum { replicas, outside, initial }
+    }
+
+    fn counts(&self, replica: NodeId) -> bool {
+        self.replicas.contains(&replica) && !self.outside.contains(&replica)
+    }
 }
 
 impl JointQuorum {
@@ -64,8 +86,7 @@ impl JointQuorum {
     pub(super) fn rebase(&mut self, view: &View, partition: Partition, requested: u8) {
         self.layouts.clear();
         for layout in view.write_layouts() {
-            let initial = Quorums::of(layout).write_capped(requested);
-            self.layouts.push(LayoutQuorum { replicas: layout.replicas(partition).collect(), initial });
+            self.layouts.push(LayoutQuorum::new(view, layout, partition, requested));
         }
         self.drop_former_replicas();
         for layout in &self.layouts {
@@ -89,13 +110,13 @@ impl JointQuorum {
         });
     }
 
-    /// Counts this node, which is not a replica, as the fallback for the first replica of each layout. Returns those
-    /// replicas.
+    /// Counts this node, which is not a replica, as the fallback for the first replica that counts in each layout.
+    /// Returns those replicas.
     pub(super) fn act_as_fallback(&mut self) -> Nodes {
         let mut replaced = Nodes::new();
         for layout in &self.layouts {
-            if !layout.replicas.iter().any(|replica| *replica == self.me || replaced.contains(replica)) {
-                replaced.extend(layout.replicas.first().copied());
+            if !layout.counts(self.me) && !replaced.iter().any(|replica| layout.counts(*replica)) {
+                replaced.extend(layout.replicas.iter().copied().find(|replica| layout.counts(*replica)));
             }
         }
         for &replica in &replaced {
@@ -144,6 +165,16 @@ impl JointQuorum {
     /// Returns whether the node is a replica of the key in any of the current layouts.
     pub(super) fn is_replica(&self, node: NodeId) -> bool {
         is_replica(&self.layouts, node)
+    }
+
+    /// Returns whether the quorum is a local one that leaves out replicas in other regions.
+    pub(super) fn is_regional(&self) -> bool {
+        self.layouts.iter().any(|layout| !layout.outside.is_empty())
+    }
+
+    /// Returns whether a replica counts towards the quorum in no layout, because it is in another region.
+    pub(super) fn is_outside(&self, replica: NodeId) -> bool {
+        self.is_regional() && !self.layouts.iter().any(|layout| layout.counts(replica))
     }
 
     /// Returns whether the node has stored the write, as a replica or as a fallback.
@@ -204,6 +235,7 @@ impl JointQuorum {
                 None => WriteStatus::Pending,
             };
             match status {
+                _ if layout.outside.contains(&replica) => quorum.on_failed(),
                 WriteStatus::Stored(node) if node == self.me && !self.is_locally_durable => {}
                 WriteStatus::Stored(node) if node == replica => quorum.on_replica(),
                 WriteStatus::Stored(node) if !layout.replicas.contains(&node) && !fallbacks.contains(&node) => {
@@ -239,7 +271,7 @@ mod tests {
     use sloop_wire::ring::ShardMap;
 
     use super::*;
-    use crate::ring::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig};
+    use crate::ring::{ChangeStep, LayoutChange, LayoutNode, ReplicationConfig};
 
     const PARTITION: Partition = Partition(0);
 

@@ -59,6 +59,9 @@ impl Listing {
             return Progress::Done;
         }
         let reads_locally = cx.state.is_readable_replica(self.fanout.partition);
+        if cx.state.quorums.is_local_read(self.request.options.quorum) {
+            self.fanout.use_local_quorum(cx.state);
+        }
         self.fanout.select_replicas(cx.state, reads_locally);
         if reads_locally {
             let purpose = ScanPurpose::List(cx.requester(), self.fanout.attempt);

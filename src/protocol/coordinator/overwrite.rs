@@ -141,8 +141,11 @@ impl Overwrite {
         self.set_report(to, Report::Pending);
     }
 
-    /// Records the response of a node.
+    /// Records the response of a node. One that was not asked for a report is outside a local quorum, and is ignored.
     pub(super) fn on_response(&mut self, from: NodeId, response: &PeerResult) {
+        if !self.reports.iter().any(|(node, _)| *node == from) {
+            return;
+        }
         let report = match response {
             Ok(PeerResponse::Stored) => Report::Covered,
             Ok(PeerResponse::Report(Some(versions))) => self.add_reported(versions),

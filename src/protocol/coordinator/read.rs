@@ -141,11 +141,7 @@ impl Read {
             return Progress::Done;
         }
         self.halfway_to_deadline = cx.now() + cx.time_left() / 2;
-        self.fanout.quorum = match &self.purpose {
-            ReadPurpose::Get => cx.state.quorums.read_capped(self.options.quorum),
-            ReadPurpose::Siblings => cx.state.quorums.read_capped(1),
-            ReadPurpose::Write(write, pre_read) => write.read_quorum(cx.state.quorums, *pre_read),
-        };
+        self.choose_quorum(cx.state);
         self.capture_proofs(cx.state);
         let reads_locally = self.is_local() || cx.state.is_readable_replica(self.fanout.partition);
         let is_only_replica = self.is_local() || (reads_locally && cx.state.quorums.n == 1);
@@ -179,6 +175,17 @@ impl Read {
         self.check_quorum(cx)
     }
 
+    fn choose_quorum(&mut self, state: &ShardState) {
+        let quorums = state.quorums;
+        match &self.purpose {
+            ReadPurpose::Get if quorums.is_local_read(self.options.quorum) => self.fanout.use_local_quorum(state),
+            ReadPurpose::Get => self.fanout.quorum = quorums.read_capped(self.options.quorum),
+            ReadPurpose::Siblings => self.fanout.quorum = quorums.read_capped(1),
+            ReadPurpose::Write(write, _) if write.has_local_quorum(quorums) => self.fanout.use_local_quorum(state),
+            ReadPurpose::Write(write, pre_read) => self.fanout.quorum = write.read_quorum(quorums, *pre_read),
+        }
+    }
+
     /// Takes the sync proofs for a GET whose reply may miss acknowledged writes.
     fn capture_proofs(&mut self, state: &mut ShardState) {
         if !matches!(self.purpose, ReadPurpose::Get) {
@@ -205,11 +212,12 @@ impl Read {
     }
 
     /// Decides whether to read from all replicas in order to trigger read repair. This is done for a sample of all
-    /// reads, and for the first GET of a key in a partition whose replicas have diverged.
+    /// reads, and for the first GET of a key in a partition whose replicas have diverged. A local quorum stays in its
+    /// region, and so cannot verify a key.
     fn decide_to_ask_all(&mut self, cx: &mut RequestContext, reads_locally: bool) -> bool {
         cx.shared.replicated_reads += 1;
         let is_sampled = cx.shared.replicated_reads.is_multiple_of(READ_ALL_ONE_IN);
-        if !reads_locally || !matches!(self.purpose, ReadPurpose::Get) {
+        if !reads_locally || !matches!(self.purpose, ReadPurpose::Get) || self.fanout.is_regional {
             return is_sampled;
         }
         let Some(divergence) = cx.state.divergence_of(&self.key) else { return is_sampled };
@@ -389,6 +397,9 @@ impl Read {
 
     /// Tries the remaining replicas one at a time, because the responses so far are staler than the client accepts.
     fn on_not_fresh(&mut self, cx: &mut RequestContext, error: ServerError) -> Progress {
+        if self.fanout.leave_region(cx.state) {
+            self.set_timer(cx, true);
+        }
         if self.options.degrade_at.is_none() && self.may_reply_without_quorum(cx.state) {
             self.complete_degraded(cx)
         } else if self.has_outstanding(cx.state) {

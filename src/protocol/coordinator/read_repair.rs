@@ -76,6 +76,7 @@ impl Read {
     /// replicas were asked, and that enough of them responded to intersect every write quorum.
     fn is_local_up_to_date(&self, state: &ShardState, merged: &KeyVersions) -> bool {
         self.fanout.candidates.is_empty()
+            && !self.fanout.is_regional
             && state.quorums.intersects_writes(self.responses.len())
             && self.responses.get(state.view.me).is_some_and(|local| are_in_sync(local, merged))
     }

@@ -100,7 +100,7 @@ impl Replication {
             self.send_to_gateways(cx, versions, &mut replicas);
         }
         for &replica in &replicas {
-            if cx.state.can_reach(self.write.spec.partition, replica) {
+            if self.can_reach(cx.state, replica) {
                 self.send(cx, replica, replica, Arc::clone(versions));
             } else {
                 self.send_to_fallback(cx, replica);
@@ -121,15 +121,23 @@ impl Replication {
             for &replica in std::iter::once(&gateway).chain(&others) {
                 self.on_sent(replica, replica);
             }
-            let merge = Merge { pass_to: others.clone(), ..self.merge(Arc::clone(versions)) };
+            let merge = Merge { pass_to: others.clone(), ..self.merge(gateway, Arc::clone(versions)) };
             self.send_merge(cx, gateway, merge, RpcPurpose::Gateway(cx.requester(), self.round, others), false);
         }
+    }
+
+    fn can_reach(&self, state: &ShardState, replica: NodeId) -> bool {
+        let partition = self.write.spec.partition;
+        state.can_reach(partition, replica)
+            || (self.quorum.is_regional()
+                && !self.quorum.is_outside(replica)
+                && state.can_reach_locally(partition, replica))
     }
 
     /// Sends the write for `replica` to the node `to`, which is either that replica or a fallback.
     fn send(&mut self, cx: &mut RequestContext, replica: NodeId, to: NodeId, versions: Arc<VersionSet>) {
         self.on_sent(replica, to);
-        let merge = Merge { hint_for: (to != replica).then_some(replica), ..self.merge(versions) };
+        let merge = Merge { hint_for: (to != replica).then_some(replica), ..self.merge(replica, versions) };
         self.send_merge(cx, to, merge, self.purpose(cx, replica), false);
     }
 
@@ -137,7 +145,7 @@ impl Replication {
     fn bypass_gateway(&mut self, cx: &mut RequestContext, Route { replica, versions, .. }: Route) {
         if self.quorum.is_replica(replica) {
             self.on_sent(replica, replica);
-            self.send_merge(cx, replica, self.merge(versions), self.purpose(cx, replica), true);
+            self.send_merge(cx, replica, self.merge(replica, versions), self.purpose(cx, replica), true);
         }
     }
 
@@ -155,7 +163,9 @@ impl Replication {
 
     fn on_sent(&mut self, replica: NodeId, to: NodeId) {
         self.quorum.write_for(replica).in_flight += 1;
-        if let Some(overwrite) = &mut self.overwrite {
+        if let Some(overwrite) = &mut self.overwrite
+            && !self.quorum.is_outside(replica)
+        {
             overwrite.on_sent(to);
         }
         if let Some(zones) = &mut self.zones {
@@ -163,21 +173,24 @@ impl Replication {
         }
     }
 
-    fn merge(&self, versions: Arc<VersionSet>) -> Merge {
+    fn merge(&self, replica: NodeId, versions: Arc<VersionSet>) -> Merge {
         Merge {
             key: self.write.spec.key.clone(),
             versions,
             hint_for: None,
             replaced: self.write.replaced.clone(),
-            wants_report: self.overwrite.as_ref().is_some_and(Overwrite::wants_reports),
+            wants_report: self.overwrite.as_ref().is_some_and(Overwrite::wants_reports)
+                && !self.quorum.is_outside(replica),
             pass_to: Box::default(),
         }
     }
 
     /// Sends the write for `replica` to the next fallback. If there is none, stores a local hint that does not count
-    /// towards W.
+    /// towards W. A replica outside a local quorum gets no fallback, which would not count either.
     fn send_to_fallback(&mut self, cx: &mut RequestContext, replica: NodeId) {
+        let is_outside = self.quorum.is_outside(replica);
         let fallback = self.take_fallback(cx.state, |zones, candidates| match zones {
+            _ if is_outside => None,
             Some(zones) => zones.pick_fallback(cx.state, replica, candidates),
             None => (!candidates.is_empty()).then_some(0),
         });
@@ -191,7 +204,8 @@ impl Replication {
         }
     }
 
-    /// Takes the fallback whose index `pick` returns from the reachable ones that have not been tried yet.
+    /// Takes the fallback whose index `pick` returns from the reachable ones that have not been tried yet. A local
+    /// quorum uses only those in its region.
     fn take_fallback(
         &mut self,
         state: &ShardState,
@@ -202,8 +216,10 @@ impl Replication {
         }
         let partition = self.write.spec.partition;
         let fallbacks = self.fallbacks.get_or_insert_with(|| state.view.fallbacks(partition));
+        let view = &*state.view;
         fallbacks.retain(|&node| {
-            node != state.view.me && state.can_reach(partition, node) && !self.quorum.is_stored_on(node)
+            let is_near = !self.quorum.is_regional() || view.region_of(node) == view.region_of(view.me);
+            is_near && node != view.me && state.can_reach(partition, node) && !self.quorum.is_stored_on(node)
         });
         let index = pick(self.zones.as_ref(), fallbacks)?;
         Some(fallbacks.remove(index))
@@ -302,7 +318,7 @@ impl Replication {
         if self.write.delta.is_large() {
             // A large write may take any time, and a second copy would slow it down. If its link stalls, the RPC fails.
             let mut replicas = self.quorum.unhedged_in_flight();
-            replicas.retain(|replica| !state.can_reach(self.write.spec.partition, *replica));
+            replicas.retain(|replica| !self.can_reach(state, *replica));
             return replicas;
         }
         let Some(zones) = &self.zones else {
@@ -385,7 +401,7 @@ impl Replication {
         if self.quorum.needed() < 2 {
             return false;
         }
-        let may_arrive = match zones.second_zone(cx, self.quorum.is_locally_durable) {
+        let may_arrive = match zones.second_zone(cx, &self.quorum) {
             SecondZone::Settled => return false,
             SecondZone::Expected => return true,
             SecondZone::Missing { may_arrive } => may_arrive,

@@ -9,7 +9,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
@@ -51,7 +50,7 @@ type PerReplica<T> = SmallVec<[T; 6]>;
 
 /// Returns whether a read that has requested this quorum uses a local one, in a cluster with several regions.
 pub(super) fn is_regional(state: &ShardState, requested: u8) -> bool {
-    requested == LOCAL_QUORUM && state.view.layout.has_several_regions()
+    state.quorums.is_local_read(requested) && state.view.layout.has_several_regions()
 }
 
 /// Returns whether the bound of a read covers the local writes of all regions. It does unless the read waits for

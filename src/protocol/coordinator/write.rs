@@ -71,7 +71,7 @@ impl PendingWrite {
             return Err(ServerError::overloaded());
         }
         state.quorums.validate(options.quorum)?;
-        let needed = state.quorums.write_capped(options.quorum).needed();
+        let needed = state.required_responses(partition, options.quorum, true);
         let expiry = if value.is_some() { options.expiry } else { None };
         let operation = Operation::from_request(operation_id, value.as_ref(), &mode, expiry);
         let precondition = match mode {
@@ -121,7 +121,9 @@ impl PendingWrite {
             return Some(PreRead::EarlierAttempt);
         }
         let must_read = if has_local_copy {
-            self.needs_quorum_read() && self.read_quorum(state.quorums, PreRead::Versions).needed() > 1
+            self.needs_quorum_read()
+                && (self.has_local_quorum(state.quorums)
+                    || self.read_quorum(state.quorums, PreRead::Versions).needed() > 1)
         } else {
             // This replica is new or has lost its data, so every write that depends on the stored versions must read.
             self.needs_quorum_read() || self.supersedes == Supersedes::All
@@ -129,7 +131,12 @@ impl PendingWrite {
         must_read.then_some(PreRead::Versions)
     }
 
-    /// Returns how many replicas have to respond to the read before this write.
+    /// Returns whether the write uses a local quorum, in which case the read before it does too.
+    pub(super) fn has_local_quorum(&self, quorums: Quorums) -> bool {
+        quorums.is_local_write(self.spec.requested_quorum)
+    }
+
+    /// Returns how many replicas have to respond to the read before a write that does not use a local quorum.
     pub(super) fn read_quorum(&self, quorums: Quorums, pre_read: PreRead) -> Quorum {
         let versions = if self.is_conditional() { quorums.precondition_read() } else { quorums.read_capped(0) };
         let earlier_attempt = quorums.write_capped(self.spec.requested_quorum).min_intersecting();

@@ -9,7 +9,7 @@ use sloop_wire::types::{Instant, NodeId};
 use smallvec::SmallVec;
 
 use super::context::RequestContext;
-use super::joint_quorum::Nodes;
+use super::joint_quorum::{JointQuorum, Nodes};
 use crate::limits::SILENT_ZONE_TIMEOUT;
 use crate::ring::View;
 use crate::state::ShardState;
@@ -99,9 +99,11 @@ impl ZoneSpread {
     }
 
     /// Decides whether a write that has reached a quorum of at least two nodes waits for a second zone. It waits for
-    /// at most half of its remaining time.
-    pub(super) fn second_zone(&mut self, cx: &mut RequestContext, is_locally_durable: bool) -> SecondZone {
-        if self.count(&cx.state.view, is_locally_durable) > 1 {
+    /// at most half of its remaining time, and with a local quorum only for the racks of its own region.
+    pub(super) fn second_zone(&mut self, cx: &mut RequestContext, quorum: &JointQuorum) -> SecondZone {
+        let view = &*cx.state.view;
+        let has_no_racks = quorum.is_regional() && view.zone_of(view.me) == view.region_of(view.me);
+        if has_no_racks || self.count(view, quorum.is_locally_durable) > 1 {
             return SecondZone::Settled;
         }
         let now = cx.now();
@@ -115,9 +117,10 @@ impl ZoneSpread {
         }
         let state = &*cx.state;
         let awaits_fsync = self.is_elsewhere(&state.view, state.view.me) && now.since(since) < SILENT_ZONE_TIMEOUT;
-        let awaited = self.pending.iter().map(|(_, to)| *to);
-        let mut awaited =
-            awaited.filter(|&to| self.is_elsewhere(&state.view, to) && state.can_reach(self.partition, to));
+        let awaited = self.pending.iter().filter(|(replica, to)| replica != to || !quorum.is_outside(*to));
+        let mut awaited = awaited
+            .map(|(_, to)| *to)
+            .filter(|&to| self.is_elsewhere(&state.view, to) && state.can_reach(self.partition, to));
         if awaits_fsync || awaited.clone().any(|to| !state.is_unresponsive(self.partition, to)) {
             return SecondZone::Expected;
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::limits::{MAX_WEIGHT, MAX_ZONE_BYTES};
+use sloop_wire::quorum::format_quorum;
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::NodeId;
 
@@ -101,12 +102,13 @@ fn stage_replicas(state: &mut MembershipState, n: u8, r: Option<u8>, w: Option<u
     if let Err(rule) = new.validate() {
         let reason =
             if keeps_custom { format!("{rule}. To replace the cluster's, {advice}") } else { rule.to_string() };
-        return Err(CommandError::Invalid { reason });
+        let is_n_valid = ReplicationConfig::majority(n).validate().is_ok();
+        return Err(if is_n_valid { CommandError::Quorums { reason } } else { CommandError::Invalid { reason } });
     }
-    if keeps_custom && old.r + old.w > old.n && new.r + new.w <= n {
-        let ReplicationConfig { r, w, .. } = new;
+    if keeps_custom && old.quorums_intersect() && !new.quorums_intersect() {
+        let [r, w] = [new.r, new.w].map(format_quorum);
         let reason = format!("with N = {n}, R = {r} and W = {w}, reads could miss acknowledged writes: {advice}");
-        return Err(CommandError::Invalid { reason });
+        return Err(CommandError::Quorums { reason });
     }
     state.table.stage_replication(Some(new));
     Ok(())

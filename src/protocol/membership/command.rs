@@ -147,6 +147,9 @@ pub enum CommandError {
     LosesReplicas { partitions: u32 },
     #[error("node \"{name}\" is to be replaced: start it on an empty --data-dir with --name {name} and --join first")]
     ReplacementMissing { name: Arc<str> },
+    /// R or W does not fit the replication factor.
+    #[error("{reason}")]
+    Quorums { reason: String },
     /// A value is out of bounds.
     #[error("{reason}")]
     Invalid { reason: String },

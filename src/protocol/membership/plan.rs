@@ -14,6 +14,7 @@ use super::layout_change::Layouts;
 use super::local_table::LocalTable;
 use super::member_table::{Intent, MemberRecord, MemberState};
 use super::state::MembershipState;
+use crate::quorum::Quorums;
 use crate::ring::{Layout, LayoutNode, ReplicationConfig};
 
 /// A read-only view of the state that plans depend on.
@@ -198,10 +199,11 @@ impl<'a> Planner<'a> {
         let current = &self.layouts.current;
         let replicas: Vec<NodeId> =
             pending.replicas(partition).filter(|&node| self.remains_in_layout(node, removed)).collect();
-        let is_copied =
-            replicas.iter().any(|&node| pending.needs_full_transfer(current) || !current.is_replica(node, partition));
+        let is_copied = replicas
+            .iter()
+            .any(|&node| pending.needs_full_transfer(current, partition) || !current.is_replica(node, partition));
         let n = current.replica_count();
-        let w = usize::from(current.replication().w).min(n);
+        let w = usize::from(Quorums::of(current).min_w);
         let is_given_up = current
             .replicas(partition)
             .any(|node| self.remains_in_layout(node, removed) && !pending.is_replica(node, partition));

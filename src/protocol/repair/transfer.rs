@@ -163,9 +163,10 @@ impl Transfers {
         if self.layout != Some(change.pending.id()) {
             return change.step == ChangeStep::Read;
         }
+        let min_w = usize::from(state.quorums.min_w);
         self.remaining.keys().all(|&(partition, node)| {
             let corrupt_sources = self.corrupt_sources.range(sources_of(partition));
-            self.corrupt_sources.contains(&(partition, node)) && corrupt_sources.count() < usize::from(state.quorums.w)
+            self.corrupt_sources.contains(&(partition, node)) && corrupt_sources.count() < min_w
         })
     }
 }
@@ -177,15 +178,15 @@ fn sources_of(partition: Partition) -> RangeInclusive<PeerReplica> {
 
 /// Returns the replicas that this node must copy a partition from.
 ///
-/// If the change affects N, R or W, the remaining replicas copy too. Otherwise a new read quorum might lack a write
-/// that W of the old replicas acknowledged. A replica that has lost its disk is still a source, for the writes that it
-/// has accepted since.
+/// If the change affects N, R, W or a local quorum, the remaining replicas copy too. Otherwise a new read quorum might
+/// lack a write that W of the old replicas acknowledged. A replica that has lost its disk is still a source, for the
+/// writes that it has accepted since.
 fn sources(state: &ShardState, change: &LayoutChange, partition: Partition) -> Vec<PeerReplica> {
     let LayoutChange { current, pending, .. } = change;
     let view = &state.view;
     let has_data =
         current.is_replica(view.me, partition) && view.has_data(current, view.me) && !state.missing.contains(partition);
-    if (has_data && !pending.needs_full_transfer(current)) || !pending.is_replica(view.me, partition) {
+    if (has_data && !pending.needs_full_transfer(current, partition)) || !pending.is_replica(view.me, partition) {
         return Vec::new();
     }
     current

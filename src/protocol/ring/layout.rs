@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use sloop_wire::limits::MAX_REPLICATION_FACTOR;
+use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{InvalidLayout, LayoutId, Partition, region_of};
 use sloop_wire::types::NodeId;
 
@@ -36,9 +37,9 @@ impl LayoutNode {
 pub struct ReplicationConfig {
     /// The replication factor, N. A cluster with fewer nodes stores each partition on all of them.
     pub n: u8,
-    /// The read quorum, R, for requests that specify none.
+    /// The read quorum, R, for requests that specify none: 1 to N, or [`LOCAL_QUORUM`].
     pub r: u8,
-    /// The write quorum, W, for requests that specify none.
+    /// The write quorum, W, for requests that specify none: 1 to N, or [`LOCAL_QUORUM`].
     pub w: u8,
 }
 
@@ -48,16 +49,23 @@ impl ReplicationConfig {
         ReplicationConfig { n, r: n / 2 + 1, w: n / 2 + 1 }
     }
 
-    /// Checks that N is 1 to [`MAX_REPLICATION_FACTOR`], and that R and W are 1 to N.
+    /// Checks that N is 1 to [`MAX_REPLICATION_FACTOR`], and that R and W are 1 to N or local.
     ///
     /// # Errors
     /// [`InvalidLayout::Quorums`] otherwise.
     pub fn validate(self) -> Result<(), InvalidLayout> {
         let ReplicationConfig { n, r, w } = self;
-        if !(1..=MAX_REPLICATION_FACTOR).contains(&n) || !(1..=n).contains(&r) || !(1..=n).contains(&w) {
+        let is_valid = |quorum| quorum == LOCAL_QUORUM || (1..=n).contains(&quorum);
+        if !(1..=MAX_REPLICATION_FACTOR).contains(&n) || !is_valid(r) || !is_valid(w) {
             return Err(InvalidLayout::Quorums { n, r, w });
         }
         Ok(())
+    }
+
+    /// Returns whether R + W > N, so that a read in any region sees every acknowledged write.
+    pub fn quorums_intersect(self) -> bool {
+        let min_size = |quorum| if quorum == LOCAL_QUORUM { 1 } else { u16::from(quorum) };
+        min_size(self.r) + min_size(self.w) > u16::from(self.n)
     }
 }
 
@@ -140,9 +148,18 @@ impl Layout {
     }
 
     /// Returns whether the replicas that keep a partition must also copy it in the change from `previous`. They must if
-    /// the quorums change, because a new read quorum may not intersect an old write quorum.
-    pub fn needs_full_transfer(&self, previous: &Layout) -> bool {
-        self.replication != previous.replication || self.replica_count() < previous.replica_count()
+    /// the quorums change, including the local ones, because a new read quorum may not intersect an old write quorum.
+    pub fn needs_full_transfer(&self, previous: &Layout, partition: Partition) -> bool {
+        if self.replication != previous.replication || self.replica_count() < previous.replica_count() {
+            return true;
+        }
+        // A region that gains a replica needs no more than that replica's own transfer.
+        let changes_local_quorum = |old: &LayoutNode| {
+            let count = |layout: &Layout| layout.replicas_in(old.region(), partition).count();
+            count(self) < count(previous) || self.node(old.id).is_some_and(|new| new.region() != old.region())
+        };
+        (self.has_several_regions || previous.has_several_regions)
+            && previous.replica_nodes(partition).any(changes_local_quorum)
     }
 
     /// Returns whether the nodes are in more than one region.
@@ -168,6 +185,15 @@ impl Layout {
     /// Returns the replicas of a partition. The first is the primary replica, which usually coordinates requests.
     pub fn replicas(&self, partition: Partition) -> impl ExactSizeIterator<Item = NodeId> + Clone {
         self.replica_indices(partition).iter().map(|index| self.nodes[usize::from(*index)].id)
+    }
+
+    /// Returns the replicas of a partition that are in a region.
+    pub fn replicas_in(&self, region: &str, partition: Partition) -> impl Iterator<Item = NodeId> {
+        self.replica_nodes(partition).filter(move |node| node.region() == region).map(|node| node.id)
+    }
+
+    fn replica_nodes(&self, partition: Partition) -> impl Iterator<Item = &LayoutNode> {
+        self.replica_indices(partition).iter().map(|index| &self.nodes[usize::from(*index)])
     }
 
     /// Returns the replicas of a partition as indices into [`Layout::nodes`].
@@ -233,8 +259,8 @@ pub enum ChangeStep {
     /// Writes need a quorum in both layouts. Completes when all requests that started before the step have finished.
     Write,
     /// The node streams each partition that it gains from every current replica that the change does not remove. If the
-    /// replication factor or the quorums change, the remaining replicas stream from all current ones too. Completes
-    /// when all transfers have finished.
+    /// replication factor or the quorums change, or a region loses a replica, the remaining replicas stream from all
+    /// current ones too. Completes when all transfers have finished.
     Transfer,
     /// Reads use the pending layout. Completes when all reads that started before the step have finished.
     Read,
@@ -256,4 +282,29 @@ fn hash(number: u64, replication: ReplicationConfig, nodes: &[LayoutNode], repli
         bytes.extend_from_slice(&index.to_le_bytes());
     }
     seahash::hash(&bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Creates a layout with one node per letter, which is its zone, and one partition.
+    fn layout(zones: &str, replicas: [u16; 3]) -> Layout {
+        let node = |(id, zone): (u64, char)| LayoutNode {
+            id: NodeId(id),
+            data_dir_id: 1,
+            zone: zone.to_string().into(),
+            weight: 1,
+        };
+        Layout::new(1, ReplicationConfig::default(), (0..).zip(zones.chars()).map(node).collect(), replicas.into())
+    }
+
+    #[test]
+    fn changed_local_quorum_needs_a_full_transfer() {
+        let before = layout("aabab", [0, 1, 2]);
+        let needs = |zones, replicas| layout(zones, replicas).needs_full_transfer(&before, Partition(0));
+        assert!(!needs("aabab", [0, 3, 4]), "each region only swaps a replica");
+        assert!(needs("aabab", [0, 2, 4]), "region a loses a replica");
+        assert!(needs("abaab", [0, 1, 2]), "two replicas swap their regions");
+    }
 }

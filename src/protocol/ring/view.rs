@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_hedging::distance::{Distance, Proximity};
-use sloop_wire::message::{RingMap, RingNode};
+use sloop_wire::message::{RingMap, RingNode, RingRegions};
+use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap, region_of};
 use sloop_wire::types::{ActorId, NodeId};
+use smallvec::SmallVec;
 
 use super::{Layout, LayoutChange, LayoutNode, ReplicationConfig};
 
@@ -175,6 +177,32 @@ impl View {
         region_of(self.zone_of(node))
     }
 
+    /// Returns this node's region in a layout. A node that is in no layout yet takes it from a member of its region,
+    /// and gets `None` if the layout has no such member.
+    pub fn local_region<'a>(&'a self, layout: &'a Layout) -> Option<&'a str> {
+        let is_near = |node: &&LayoutNode| self.member(node.id).is_some_and(|near| near.proximity != Proximity::Remote);
+        let me = layout.node(self.me).or_else(|| self.write_layouts().find_map(|other| other.node(self.me)));
+        me.or_else(|| layout.nodes().iter().find(is_near)).map(LayoutNode::region)
+    }
+
+    /// Returns whether a node is in a layout, and there in the same region as this node.
+    pub fn is_in_local_region(&self, layout: &Layout, node: NodeId) -> bool {
+        layout.node(node).is_some_and(|node| self.local_region(layout) == Some(node.region()))
+    }
+
+    /// Returns the replicas of a partition that do not count towards a local quorum: those in other regions, provided
+    /// that this node's region has a replica.
+    pub fn outside_local_quorum(&self, layout: &Layout, partition: Partition) -> SmallVec<[NodeId; 4]> {
+        let mut outside = SmallVec::new();
+        if layout.has_several_regions() {
+            outside.extend(layout.replicas(partition).filter(|replica| !self.is_in_local_region(layout, *replica)));
+        }
+        if outside.len() == layout.replica_count() {
+            outside.clear();
+        }
+        outside
+    }
+
     /// Returns the round-trip time to a node; see [`Member::rtt`].
     pub fn rtt(&self, node: NodeId) -> Duration {
         self.member(node).map_or(Duration::ZERO, |member| member.rtt)
@@ -207,7 +235,7 @@ impl View {
 
     /// Builds the routing table for a client. The replica lists are omitted if the client's layout, `known`, is
     /// current.
-    pub fn ring_map(&self, known: LayoutId) -> RingMap {
+    pub fn ring_map(&self, known: LayoutId, with_regions: bool) -> RingMap {
         let unknown_address = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
         let ring_node = |node: &LayoutNode| {
             let member = self.member(node.id);
@@ -226,6 +254,11 @@ impl View {
             replication_factor: u8::try_from(self.layout.replica_count()).expect("the replica count is at most N"),
             nodes: self.layout.nodes().iter().map(ring_node).collect(),
             replicas: (known != id).then(|| self.layout.all_replica_indices().to_vec()),
+            regions: with_regions.then(|| RingRegions {
+                names: self.layout.nodes().iter().map(|node| node.region().to_owned()).collect(),
+                has_local_reads: self.layout.replication().r == LOCAL_QUORUM,
+                has_local_writes: self.layout.replication().w == LOCAL_QUORUM,
+            }),
         }
     }
 

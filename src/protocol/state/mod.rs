@@ -192,6 +192,21 @@ impl ShardState {
         self.view.layout.is_replica(self.view.me, partition)
     }
 
+    /// Returns the R or W of a request with the quorum `requested`, in the layout that reads use.
+    pub(crate) fn required_responses(&self, partition: Partition, requested: u8, is_write: bool) -> u8 {
+        let quorums = self.quorums;
+        let (is_local, quorum) = if is_write {
+            (quorums.is_local_write(requested), quorums.write_capped(requested))
+        } else {
+            (quorums.is_local_read(requested), quorums.read_capped(requested))
+        };
+        if !is_local {
+            return quorum.needed();
+        }
+        let outside = self.view.outside_local_quorum(&self.view.layout, partition).len();
+        quorums.majority_of(usize::from(quorums.n) - outside).needed()
+    }
+
     /// Returns whether this node is a replica of the partition and has its data, so that it may serve reads.
     pub(crate) fn is_readable_replica(&self, partition: Partition) -> bool {
         self.is_replica(partition) && self.has_data && !self.is_missing(partition)
@@ -225,6 +240,14 @@ impl ShardState {
     /// Returns whether a node is up and its shard for the partition is connected, as far as this shard knows.
     pub(crate) fn can_reach(&self, partition: Partition, node: NodeId) -> bool {
         self.view.is_up(node) && self.peer_core((partition, node)).is_none_or(|peer| self.peers.is_connected(peer))
+    }
+
+    /// Like [`ShardState::can_reach`], for a node that a local quorum depends on, but trusts a working link over the
+    /// failure detector. When a cut heals, gossip from the other side briefly reports this region's nodes as down.
+    pub(crate) fn can_reach_locally(&self, partition: Partition, node: NodeId) -> bool {
+        let Some(member) = self.view.member(node).filter(|member| !member.is_removed) else { return false };
+        self.peers.is_connected((node, member.cores.core_of(partition)))
+            && (member.liveness != Liveness::Down || !self.is_unresponsive(partition, node))
     }
 
     /// Returns a node's rank for replica selection; lower is better.

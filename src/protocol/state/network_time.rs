@@ -49,7 +49,8 @@ impl ShardState {
     }
 
     /// Returns the time to allow for the round trips of a forwarded request: to `coordinator`, and from there to its
-    /// quorum. Which replicas complete a write depends on their zones, so the farthest one is assumed.
+    /// quorum. Which replicas complete a write depends on their zones, so the farthest one is assumed, unless the
+    /// quorum is a local one.
     pub(crate) fn forward_network_time(
         &self,
         coordinator: NodeId,
@@ -60,12 +61,18 @@ impl ShardState {
             return Duration::ZERO;
         }
         let options = request.options();
+        let needed = self.required_responses(partition, options.quorum, request.is_write());
         let quorum_time = if request.is_write() {
             let is_blind_delete = matches!(request, Request::Delete(Delete { mode: WriteMode::Blind, .. }));
             let reads_first = options.retry || request.is_conditional() || is_blind_delete;
-            self.write_network_time(coordinator, partition) * (1 + u32::from(reads_first))
+            let round_trip = if self.quorums.is_local_write(options.quorum) {
+                self.read_network_time(coordinator, partition, needed)
+            } else {
+                self.write_network_time(coordinator, partition)
+            };
+            round_trip * (1 + u32::from(reads_first))
         } else {
-            self.read_network_time(coordinator, partition, self.quorums.read_capped(options.quorum).needed())
+            self.read_network_time(coordinator, partition, needed)
         };
         self.network_time(coordinator) + quorum_time
     }

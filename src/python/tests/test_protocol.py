@@ -309,6 +309,12 @@ class ProtocolTest(unittest.TestCase):
         assert error.nothing_written
         self.conn.ping()
 
+    def test_local_read_sees_local_write(self):
+        key = unique_key()
+        written = self.conn.put(key, b"a", quorum="local")
+        assert written.quorum_report.required == written.quorum_report.n // 2 + 1
+        assert len(self.conn.get(key, quorum="local").siblings) == 1
+
     def test_quorum_above_replication_factor_is_rejected(self):
         key = unique_key()
         n = self.conn.put(key, b"1", quorum=1).quorum_report.n

@@ -60,8 +60,8 @@ impl Worker {
                 let info = NodeInfo { uptime_ms, ..self.parts.info.clone() };
                 self.send(connection, id, &ClientResponse::Info(info));
             }
-            ReceivedRequest::Client(ClientRequest::Ring { known }) => {
-                let map = self.parts.driver.shard.view().ring_map(known);
+            ReceivedRequest::Client(ClientRequest::Ring { known, wants_regions }) => {
+                let map = self.parts.driver.shard.view().ring_map(known, wants_regions);
                 self.send(connection, id, &ClientResponse::Ring(map));
             }
             ReceivedRequest::Peer(envelope) => self.on_peer_request(connection, id, envelope),

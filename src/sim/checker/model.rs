@@ -1,5 +1,7 @@
 //! The model: the true state of the cluster, as an observer of all nodes and clients knows it.
 
+mod regions;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +12,7 @@ use sloop_protocol::merkle::MerkleTrees;
 use sloop_protocol::peer::PeerRequest;
 use sloop_protocol::ring::{ChangeStep, View};
 use sloop_wire::message::{Outcome, Reply, Request, WriteResult};
+use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, Ring, ShardMap};
 use sloop_wire::types::{Dot, Instant, Key, NodeId, OperationId, WallTime};
 
@@ -37,6 +40,8 @@ pub(crate) struct Model {
     pub replication_factors: BTreeSet<u8>,
     /// When a node last switched to or from a view whose layouts have different quorums.
     resized_at: Option<Instant>,
+    /// When a node last switched to or from a view in which some node changes its region.
+    rezoned_at: Option<Instant>,
     /// The one slow node in an otherwise healthy cluster, and since when it has been slow.
     pub slow: Option<(NodeIndex, Instant)>,
     /// The median of all wall clocks, or `None` if some node may not have measured it yet.
@@ -57,12 +62,19 @@ pub(crate) struct Call {
     pub acknowledged: u64,
     /// The version created by an earlier attempt with the same operation id, if W replicas had acknowledged it.
     pub acked_attempt: Option<Dot>,
+    /// For a request with a local quorum: the node's region at the time, if it had a replica of the key.
+    pub region: Option<String>,
 }
 
 impl Call {
     /// Returns the key of the request. Panics for a listing.
     pub(crate) fn key(&self) -> &Key {
         self.request.key().expect("only a listing has no key")
+    }
+
+    /// Whether the request asks for a local quorum.
+    pub(crate) fn is_local(&self) -> bool {
+        self.request.options().quorum == LOCAL_QUORUM
     }
 }
 
@@ -73,14 +85,17 @@ pub(crate) struct KeyModel {
     pub history: History,
     /// Every version that was acknowledged to a client.
     pub acknowledged: BTreeMap<Dot, Acknowledged>,
-    /// The acknowledged writes, grouped by the number of replicas that they required, with 0 for the default W.
+    /// The acknowledged writes, grouped by the number of replicas that they required, with 0 for the default W. A
+    /// local quorum counts as 1, which it may be in a later layout.
     acked_by_quorum: BTreeMap<u8, AckedWrites>,
+    /// The writes that a local quorum has acknowledged, by region.
+    pub acked_by_region: BTreeMap<String, AckedWrites>,
     /// Every version in the causal history of the key at the time it was garbage-collected.
     pub purged: BTreeSet<Dot>,
     /// The versions in `purged` that were still stored when they were collected: tombstones and expired values.
     pub collected: BTreeSet<Dot>,
-    /// The version that W replicas acknowledged for each operation.
-    pub acked_operations: BTreeMap<OperationId, Dot>,
+    /// The version that W replicas acknowledged for each operation, with the region of a local quorum.
+    pub acked_operations: BTreeMap<(OperationId, Option<String>), Dot>,
 }
 
 impl KeyModel {
@@ -102,6 +117,13 @@ pub(crate) struct AckedWrites {
 }
 
 impl AckedWrites {
+    fn record(&mut self, history: &History, dot: Dot, now: Instant, number: u64) {
+        self.dots.entry(dot).or_insert((now, number));
+        for replaced in history.versions_replaced_by(dot) {
+            self.replaced.entry(replaced).or_insert(number);
+        }
+    }
+
     /// The versions that had been acknowledged when the client sent this request.
     pub(crate) fn dots_before(&self, call: &Call) -> impl Iterator<Item = Dot> {
         self.dots.iter().filter(|(_, (_, number))| *number <= call.acknowledged).map(|(dot, _)| *dot)
@@ -140,6 +162,8 @@ pub(crate) struct NodeModel {
     pub is_restored: bool,
     /// When a fault last affected the node.
     pub last_fault_at: Instant,
+    /// The same, but without cuts between regions.
+    pub last_local_fault_at: Instant,
     /// The versions that the node stores durably.
     pub data: BTreeMap<Key, Arc<VersionSet>>,
     /// The causal histories of the keys that the node no longer stores.
@@ -190,6 +214,7 @@ impl Model {
             changed_at: Instant(0),
             replication_factors: BTreeSet::from([config.replication.n]),
             resized_at: None,
+            rezoned_at: None,
             slow: None,
             cluster_time: None,
         }
@@ -227,14 +252,26 @@ impl Model {
     }
 
     pub(crate) fn start_call(&mut self, now: Instant, node: NodeIndex, request: &Request) -> Call {
-        let mut acked_attempt = None;
+        let acknowledged = self.acknowledged;
+        let mut call = Call {
+            node,
+            request: request.clone(),
+            started_at: now,
+            deadline: None,
+            acknowledged,
+            acked_attempt: None,
+            region: None,
+        };
+        if call.is_local() && !self.local_replicas(&call).is_empty() {
+            call.region = self.nodes[node].region().map(str::to_owned);
+        }
         if let Some(key) = request.key() {
             let key_model = self.key(key);
             key_model.history.record_request(request);
-            acked_attempt = request.operation().and_then(|id| key_model.acked_operations.get(id)).copied();
+            let operation = request.operation().map(|id| (id.clone(), call.region.clone()));
+            call.acked_attempt = operation.and_then(|operation| key_model.acked_operations.get(&operation)).copied();
         }
-        let acknowledged = self.acknowledged;
-        Call { node, request: request.clone(), started_at: now, deadline: None, acknowledged, acked_attempt }
+        call
     }
 
     /// Records that a client has received a reply, or has given up on it.
@@ -244,21 +281,26 @@ impl Model {
         let number = self.acknowledged;
         let requested = call.request.options().quorum;
         let is_default = requested == 0 && quorum.required == self.config.replication_with(quorum.n).w;
+        let w = match requested {
+            LOCAL_QUORUM => 1,
+            _ if is_default => 0,
+            _ => requested.max(quorum.required),
+        };
+        let region = self.region_of(call).map(str::to_owned);
         let key_model = self.key(call.key());
         let by_replicas = quorum.replicas >= quorum.required;
         key_model.acknowledged.entry(*dot).or_insert(Acknowledged { acked_at: now, by_replicas });
-        if by_replicas {
-            let acked = key_model
-                .acked_by_quorum
-                .entry(if is_default { 0 } else { requested.max(quorum.required) })
-                .or_default();
-            acked.dots.entry(*dot).or_insert((now, number));
-            for replaced in key_model.history.versions_replaced_by(*dot) {
-                acked.replaced.entry(replaced).or_insert(number);
-            }
-            if let Some(id) = call.request.operation() {
-                key_model.acked_operations.entry(id.clone()).or_insert(*dot);
-            }
+        if !by_replicas {
+            return;
+        }
+        key_model.acked_by_quorum.entry(w).or_default().record(&key_model.history, *dot, now, number);
+        if let Some(region) = &region {
+            key_model.acked_by_region.entry(region.clone()).or_default().record(&key_model.history, *dot, now, number);
+        }
+        if let Some(id) = call.request.operation()
+            && call.is_local() == region.is_some()
+        {
+            key_model.acked_operations.entry((id.clone(), region)).or_insert(*dot);
         }
     }
 
@@ -317,6 +359,9 @@ impl Model {
             if is_resizing(view) || node_model.view.as_deref().is_some_and(is_resizing) {
                 self.resized_at = Some(now);
             }
+            if node_model.view.as_deref().is_some_and(|before| regions::moves_node(before, view)) {
+                self.rezoned_at = Some(now);
+            }
         }
         node_model.view = Some(Arc::clone(view));
     }
@@ -340,12 +385,14 @@ impl Model {
 
     pub(crate) fn record_fault(&mut self, now: Instant, node: NodeIndex) {
         self.nodes[node].last_fault_at = now;
+        self.nodes[node].last_local_fault_at = now;
         self.cluster_time = None;
     }
 
     pub(crate) fn record_global_fault(&mut self, now: Instant) {
         for node in &mut self.nodes {
             node.last_fault_at = now;
+            node.last_local_fault_at = now;
         }
         self.cluster_time = None;
     }
@@ -383,6 +430,7 @@ impl NodeModel {
             is_removed: false,
             is_restored: false,
             last_fault_at: Instant(0),
+            last_local_fault_at: Instant(0),
             data: BTreeMap::new(),
             dropped: BTreeMap::new(),
             hints: BTreeMap::new(),

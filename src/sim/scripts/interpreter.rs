@@ -6,6 +6,7 @@ use sloop_protocol::limits::TOMBSTONE_GRACE;
 use sloop_protocol::membership::{AdminCommand, CommandId};
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_wire::message::{Delete, Expiry, Get, Put, Request, RequestOptions, WriteMode};
+use sloop_wire::quorum::parse_quorum;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Key, OperationId, Value};
 
@@ -210,7 +211,7 @@ impl Script {
             WriteMode::Blind
         };
         let request = match words[0] {
-            "get" => Request::Get(Get { key, options, after: None }),
+            "get" => Request::Get(Get { after: words.contains(&"context").then(context), key: key.clone(), options }),
             "delete" => Request::Delete(Delete { key, mode, operation, options }),
             _ => {
                 let mut value = words[2].as_bytes().to_vec();
@@ -415,7 +416,10 @@ fn assert_known_options(mut words: &[&str]) {
 fn options(words: &[&str]) -> RequestOptions {
     let number = |name: &str| words.iter().find_map(|word| word.strip_prefix(name)?.parse().ok()).unwrap_or(0);
     RequestOptions {
-        quorum: u8::try_from(number("q=")).expect("a quorum"),
+        quorum: words
+            .iter()
+            .find_map(|word| word.strip_prefix("q="))
+            .map_or(0, |text| parse_quorum(text).expect("a quorum")),
         strict: words.contains(&"strict"),
         retry: words.contains(&"retry"),
         timeout_ms: number("ms="),

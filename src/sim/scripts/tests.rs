@@ -6,6 +6,7 @@ mod distance;
 mod expiry;
 mod gateways;
 mod conditional_writes;
+mod local_quorums;
 mod overwrites;
 mod regions;
 mod repair;

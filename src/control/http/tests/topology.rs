@@ -73,6 +73,11 @@ async fn commands_reach_membership_unchanged() {
         ("replace", &by, AdminCommand::Replace { node: id(), by: Some(id()) }),
         ("weight", &json!({"node": "node-a", "weight": 7}), AdminCommand::Weight(id(), 7)),
         ("zone", &json!({"node": "node-a", "zone": "z"}), AdminCommand::Zone(id(), "z".into())),
+        (
+            "replicas",
+            &json!({"replicas": 6, "writeQuorum": "local"}),
+            AdminCommand::Replicas { n: 6, r: None, w: Some(sloop_wire::quorum::LOCAL_QUORUM) },
+        ),
         ("replicas", &json!({"replicas": 5, "readQuorum": 2}), AdminCommand::Replicas { n: 5, r: Some(2), w: None }),
         ("commit", &json!({}), AdminCommand::Commit),
         ("clear", &json!({}), AdminCommand::Clear),

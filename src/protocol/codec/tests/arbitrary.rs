@@ -222,7 +222,7 @@ pub(super) fn client_request() -> BoxedStrategy<ClientRequest> {
         5 => request().prop_map(ClientRequest::Single),
         1 => vec(prop_oneof![get(), put()], 0..5).prop_map(ClientRequest::Batch),
         2 => select(vec![ClientRequest::Ping, ClientRequest::Info]),
-        1 => layout_id().prop_map(|known| ClientRequest::Ring { known }),
+        1 => (layout_id(), any::<bool>()).prop_map(|(known, wants_regions)| ClientRequest::Ring { known, wants_regions }),
     ]
     .boxed()
 }
@@ -308,7 +308,12 @@ fn ring_map() -> BoxedStrategy<RingMap> {
             let n = seed % nodes.len() + 1;
             let replica = |index: usize| (index.wrapping_mul(seed | 1) % nodes.len()) as u16;
             let replicas = if is_known { None } else { Some((0..usize::from(partitions) * n).map(replica).collect()) };
-            RingMap { layout_id, partitions, replication_factor: n as u8, nodes, replicas }
+            let regions = (layout_id.hash & 1 != 0).then(|| sloop_wire::message::RingRegions {
+                names: (0..nodes.len()).map(|i| "r".repeat(i % 3)).collect(),
+                has_local_reads: layout_id.hash & 2 != 0,
+                has_local_writes: layout_id.hash & 4 != 0,
+            });
+            RingMap { layout_id, partitions, replication_factor: n as u8, nodes, replicas, regions }
         })
         .boxed()
 }

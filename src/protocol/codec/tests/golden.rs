@@ -166,7 +166,14 @@ fn ring_map(replicas: Option<Vec<u16>>) -> RingMap {
         node("a", SocketAddr::new(Ipv4Addr::new(10, 0, 0, 1).into(), 7_600), true),
         node("b", SocketAddr::new(Ipv6Addr::LOCALHOST.into(), 7_610), false),
     ];
-    RingMap { layout_id: LayoutId { number: 3, hash: 0x5eed }, partitions: 2, replication_factor: 2, nodes, replicas }
+    RingMap {
+        layout_id: LayoutId { number: 3, hash: 0x5eed },
+        partitions: 2,
+        replication_factor: 2,
+        nodes,
+        replicas,
+        regions: None,
+    }
 }
 
 fn quorum_report() -> QuorumReport {
@@ -278,7 +285,10 @@ fn requests() -> Vec<Sample> {
         Sample::request("batch", ClientRequest::Batch(vec![get, put(WriteMode::Blind, None)])),
         Sample::request("ping", ClientRequest::Ping),
         Sample::request("info", ClientRequest::Info),
-        Sample::request("ring", ClientRequest::Ring { known: LayoutId { number: 3, hash: 0x5eed } }),
+        Sample::request(
+            "ring",
+            ClientRequest::Ring { known: LayoutId { number: 3, hash: 0x5eed }, wants_regions: false },
+        ),
     ]
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
+use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::types::NodeId;
 
 use super::world::World;
@@ -561,4 +562,9 @@ fn quorums_follow_the_replication_factor_unless_custom() {
     assert!(stage(&mut world, 3, None, None).unwrap_err().contains("--write-quorum"));
     assert!(stage(&mut world, 5, None, None).unwrap_err().contains("reads could miss"));
     assert_eq!(stage(&mut world, 3, Some(2), Some(2)), Ok((2, 2, None)));
+
+    let local = Ok((LOCAL_QUORUM, LOCAL_QUORUM, None));
+    assert_eq!(stage(&mut world, 3, Some(LOCAL_QUORUM), Some(LOCAL_QUORUM)), local);
+    commit(&mut world, 0, 5);
+    assert_eq!(stage(&mut world, 5, None, None), local);
 }

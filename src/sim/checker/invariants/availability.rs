@@ -1,4 +1,5 @@
-//! Availability: a request does not miss its quorum if enough replicas have been healthy for a while.
+//! Availability: a request does not miss its quorum if enough replicas have been healthy for a while. A local
+//! quorum needs only its region: it succeeds while that is cut off, and in no more time than on a single site.
 
 use std::time::Duration;
 
@@ -54,13 +55,21 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
     }
     let is_read = matches!(request, Request::Get(_) | Request::ListKeys(_));
     let quiet_period = quiet_period(model);
-    let is_checked = request.timeout() >= min_timeout(model, call) && (is_read || !request.options().strict);
+    let is_checked = is_read || !request.options().strict;
     let is_settled = !model.is_changing() && model.changed_at + quiet_period < call.started_at;
     if !is_checked || !is_settled {
         return Ok(());
     }
     let Some(view) = &node.view else { return Ok(()) };
-    if !node.is_healthy_since(call.started_at, quiet_period) {
+    // A read with a staleness bound falls back to the cluster's R if fewer replicas cannot prove the bound.
+    let is_bounded = request
+        .options()
+        .max_staleness_ms
+        .is_some_and(|max_staleness_ms| max_staleness_ms != RequestOptions::ANY_STALENESS);
+    if call.is_local() && (call.region.is_some() || node.region().is_none()) {
+        return if is_bounded { Ok(()) } else { check_local_failure(model, call) };
+    }
+    if request.timeout() < min_timeout(model, call) || !node.is_healthy_since(call.started_at, quiet_period) {
         return Ok(());
     }
     let partition = request.partition(model.ring);
@@ -70,11 +79,6 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
     // A write may need more than W replicas: if it was forwarded twice, it is a retry, which first asks N + 1 - W
     // replicas about the earlier attempt, and a delete starts with a read from R replicas.
     let replica_count = u8::try_from(view.layout.replicas(partition).count()).unwrap_or(u8::MAX);
-    // A read with a staleness bound falls back to the cluster's R if fewer replicas cannot prove the bound.
-    let is_bounded = request
-        .options()
-        .max_staleness_ms
-        .is_some_and(|max_staleness_ms| max_staleness_ms != RequestOptions::ANY_STALENESS);
     let needed = if is_bounded { needed.max(view.layout.replication().r) } else { needed };
     let min_healthy = if is_read {
         needed
@@ -90,13 +94,34 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
     )
 }
 
+/// Checks a request that has missed its local quorum.
+fn check_local_failure(model: &Model, call: &Call) -> CheckResult {
+    let is_healthy = |index: &usize| {
+        model.is_same_site(*index, call.node)
+            && model.nodes[*index].is_locally_healthy_since(call.started_at, quiet_period(model))
+    };
+    let min_timeout = if is_large(call) { MIN_TIMEOUT + MAX_STALL } else { MIN_TIMEOUT };
+    let Some(view) = &model.nodes[call.node].view else { return Ok(()) };
+    let replicas = model.local_replicas(call);
+    let with_data = replicas.iter().filter(|replica| view.has_data(&view.layout, **replica));
+    let healthy: Vec<usize> = with_data.filter_map(|replica| model.index_of(*replica)).filter(is_healthy).collect();
+    if call.request.timeout() < min_timeout || !is_healthy(&call.node) || healthy.len() <= replicas.len() / 2 {
+        return Ok(());
+    }
+    let message = format!("n{} misses its local quorum, although the replicas {healthy:?} are healthy", call.node);
+    fail_on_key(call.request.key(), message)
+}
+
+fn is_large(call: &Call) -> bool {
+    matches!(&call.request, Request::Put(put) if put.value.as_bytes().len() >= MIN_LARGE_SET_BYTES)
+}
+
 /// Returns the shortest timeout within which a request must succeed.
 fn min_timeout(model: &Model, call: &Call) -> Duration {
     let Some(regions) = model.config.regions else { return MIN_TIMEOUT };
     // Any message may carry a few large siblings. A large put is not hedged, and waits until a stalled link has failed.
     let large_bytes = if regions.large_values > 0 { 4 * LARGE_VALUE_BYTES } else { 0 };
-    let is_large = matches!(&call.request, Request::Put(put) if put.value.as_bytes().len() >= MIN_LARGE_SET_BYTES);
-    let stall = if is_large { MAX_STALL } else { Duration::ZERO };
+    let stall = if is_large(call) { MAX_STALL } else { Duration::ZERO };
     MIN_TIMEOUT + TIMEOUT_RTTS * (regions.max_rtt() + regions.transmission_time(large_bytes)) + stall
 }
 

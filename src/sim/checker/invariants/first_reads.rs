@@ -97,7 +97,9 @@ impl FirstReads {
     /// Marks a read with too few responses as suspect, provided that all other replicas are healthy.
     fn on_reply(&mut self, model: &Model, now: Instant, call: &Call, result: &ReadResult) {
         let (key, quorum, replication) = (call.key(), result.quorum, model.config.replication);
-        let lacks_extra_response = quorum.n == replication.n
+        // A local quorum never waits for an extra replica, which may be in another region.
+        let lacks_extra_response = !call.is_local()
+            && quorum.n == replication.n
             && quorum.required + replication.w <= replication.n
             && quorum.replicas <= quorum.required;
         let max_wait = MAX_EXTRA_REPLICA_WAIT.min(call.request.timeout());

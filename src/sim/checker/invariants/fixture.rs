@@ -90,7 +90,15 @@ impl Fixture {
     /// Returns a request to the first node that starts now.
     pub(super) fn call(&self, request: Request) -> Call {
         let acknowledged = self.model.acknowledged;
-        Call { node: 0, request, started_at: Instant(11), deadline: None, acknowledged, acked_attempt: None }
+        Call {
+            node: 0,
+            request,
+            started_at: Instant(11),
+            deadline: None,
+            acknowledged,
+            acked_attempt: None,
+            region: None,
+        }
     }
 
     /// Creates an empty storage engine.

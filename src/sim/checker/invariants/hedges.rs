@@ -107,7 +107,11 @@ impl SlowNodeIsolation {
         let partition = model.ring.partition(&get.key);
         let is_replica = view.layout.is_replica(view.me, partition);
         // A read from all replicas needs the slow one.
-        let needs_all = usize::from(get.options.quorum.max(view.layout.replication().r)) == view.layout.replica_count();
+        let needs_all = if call.is_local() {
+            model.local_replicas(call).len() <= 2 || get.options.max_staleness_ms.is_some()
+        } else {
+            usize::from(get.options.quorum.max(view.layout.replication().r)) == view.layout.replica_count()
+        };
         let latency = now.since(call.started_at);
         let detected_at = since + DETECTION_TIME + 2 * model.config.max_rtt();
         let is_fast = latency <= max_read_latency(&model.config);

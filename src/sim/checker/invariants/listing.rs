@@ -25,7 +25,7 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
     for (key, key_model) in model.keys.iter().filter(|(key, _)| covers(model.ring, list, page, key)) {
         let (n, r) = (page.quorum.n, page.quorum.required);
         let is_listed = page.keys.binary_search(key).is_ok();
-        for (w, acked) in key_model.acked_in(&model.config, n).filter(|(w, _)| r + *w > n) {
+        for (w, acked) in model.visible_to(call, key_model, (r, n)) {
             if let Some(message) = find_error(key_model, call, acked, is_listed) {
                 return fail_on_key(
                     key,

@@ -3,6 +3,7 @@
 
 mod durability;
 mod write_quorum;
+mod local_quorum;
 mod zones;
 mod hints;
 mod restart;
@@ -61,6 +62,7 @@ pub(super) fn all() -> Invariants {
     vec![
         ("durability", Box::new(durability::observe)),
         ("write_quorum", Box::new(write_quorum::observe)),
+        ("local_quorum", Box::new(local_quorum::observe)),
         ("zones", Box::new(zones::observe)),
         ("hints", Box::new(hints::Hints::default())),
         ("restart", Box::new(restart::Restart::default())),

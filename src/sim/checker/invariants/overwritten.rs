@@ -22,6 +22,8 @@ pub(super) struct Overwritten {
 struct Overwrite {
     dot: Dot,
     w: u8,
+    /// The region of the put's local quorum, if it had one.
+    region: Option<String>,
     /// The put's position among all acknowledged writes, starting at 1.
     number: u64,
 }
@@ -43,7 +45,7 @@ impl Invariant for Overwritten {
                 }
                 Ok(())
             }
-            Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => self.check_read(call, result),
+            Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => self.check_read(model, call, result),
             Observation::Quiescent(quiescent) => {
                 quiescent.stored_versions(model).try_for_each(|(key, replica, versions)| {
                     for (version, _) in versions.with_values() {
@@ -80,24 +82,27 @@ impl Overwritten {
             || versions().any(Version::is_retry)
             || (written.incomplete && written.superseded.is_empty());
         let cutoff = if is_retried { versions().map(|version| version.written_at).min() } else { None };
-        for (_, acked) in key_model.acked_in(&model.config, quorum.n).filter(|(w, _)| *w + quorum.required > quorum.n) {
+        let w = if call.is_local() { 1 } else { quorum.required };
+        for (_, acked) in model.visible_to(call, key_model, (w, quorum.n)) {
             for (dot, _) in
                 acked.dots.iter().filter(|(dot, (_, number))| *number <= started && !duplicates.contains(dot))
             {
                 if history.get(*dot).is_some_and(|old| cutoff.is_none_or(|cutoff| old.version.written_at < cutoff)) {
-                    let overwrite = Overwrite { dot: written.dot, w: quorum.required, number: model.acknowledged + 1 };
+                    let region = model.region_of(call).map(str::to_owned);
+                    let overwrite = Overwrite { dot: written.dot, w, region, number: model.acknowledged + 1 };
                     self.overwrites.entry((key.clone(), *dot)).or_insert(overwrite);
                 }
             }
         }
     }
 
-    fn check_read(&self, call: &Call, result: &ReadResult) -> CheckResult {
+    fn check_read(&self, model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
+        let region = if result.quorum.degraded { None } else { model.region_of(call) };
         let r = result.quorum.required.min(result.quorum.replicas);
         for sibling in &result.siblings {
             if let Some(overwrite) = self.overwrites.get(&(call.key().clone(), sibling.dot))
                 && overwrite.number <= call.acknowledged
-                && r + overwrite.w > result.quorum.n
+                && (r + overwrite.w > result.quorum.n || (region.is_some() && region == overwrite.region.as_deref()))
             {
                 let message =
                     format!("a read returns {}, which was acknowledged before the put {}", sibling.dot, overwrite.dot);

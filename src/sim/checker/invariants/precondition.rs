@@ -41,13 +41,13 @@ fn check_success(model: &Model, call: &Call, WriteResult { dot: write, quorum, .
         _ => return Ok(()),
     };
     let (key, key_model) = model.key_of(call);
-    let (n, r) = (quorum.n, model.config.replication_with(quorum.n).r);
+    let (n, r) = (quorum.n, min_replicas_read(model, call, quorum.n));
     // A removed node that was only paused may check the precondition against its own stale copy. With R = 2 it would
     // need another replica, and those reject its reads.
     if (r == 1 && model.nodes[call.node].is_removed) || model.overlaps_resize(call) {
         return Ok(());
     }
-    for (w, acked) in key_model.acked_in(&model.config, n).filter(|(w, _)| r + *w > n) {
+    for (w, acked) in model.visible_to(call, key_model, (r, n)) {
         if let Some(dot) = acked.dots_before(call).find(|dot| !is_allowed(key_model, precondition, *dot, *write)) {
             return fail_on_key(
                 key,
@@ -56,6 +56,11 @@ fn check_success(model: &Model, call: &Call, WriteResult { dot: write, quorum, .
         }
     }
     Ok(())
+}
+
+/// Returns the fewest replicas that a write may have read before it created its version.
+fn min_replicas_read(model: &Model, call: &Call, n: u8) -> u8 {
+    if call.is_local() { 1 } else { model.config.replication_with(n).r }
 }
 
 /// Checks that a delete without a context removes every value that W replicas had acknowledged before it started.
@@ -72,13 +77,13 @@ pub(super) fn deleted(model: &Model, _: Instant, observation: &Observation<'_>) 
     }
     let (key, key_model) = model.key_of(call);
     let history = &key_model.history;
-    let r = model.config.replication_with(quorum.n).r;
+    let r = min_replicas_read(model, call, quorum.n);
     let is_purged = |dot: &Dot| key_model.purged.contains(dot);
     // As for conditional writes, a removed node may still read its own stale copy.
     if (r == 1 && model.nodes[call.node].is_removed) || model.overlaps_resize(call) {
         return Ok(());
     }
-    for (w, acked) in key_model.acked_in(&model.config, quorum.n).filter(|(w, _)| r + *w > quorum.n) {
+    for (w, acked) in model.visible_to(call, key_model, (r, quorum.n)) {
         let survives = |dot: &Dot| !is_purged(dot) && !history.descends_from([*write], *dot);
         if let Some(dot) = acked.dots_before(call).find(survives) {
             return fail_on_key(key, format!("the delete {write} missed {dot}, which {w} replicas had acknowledged"));

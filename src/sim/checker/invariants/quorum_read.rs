@@ -1,7 +1,7 @@
 //! Quorum intersection: if R + W > N, a read from R replicas sees every write that W replicas had acknowledged, even
 //! during a layout change. Besides checking each read, the invariant checks the stored data whenever a write is
 //! acknowledged or a node switches layouts: an acknowledged write must not be missing from R or more replicas, because
-//! a read could ask exactly those.
+//! a read could ask exactly those. The same holds within a region for local quorums, whose R is a majority there.
 
 use bytes::Bytes;
 use sloop_protocol::causality::Context;
@@ -29,7 +29,11 @@ fn check_write(model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &Wri
     }
     let mut views = model.nodes.iter().filter_map(view_for_reads);
     views.try_for_each(|view| {
+        if let Some(region) = model.region_of(call) {
+            check_visible_locally(model, view, call.key(), [*dot], region)?;
+        }
         let w = match (Quorums::of(&view.layout).n, call.request.options().quorum) {
+            _ if call.is_local() => 1,
             (n, _) if n == quorum.n => quorum.required,
             (n, 0) => model.config.replication_with(n).w,
             (n, requested) => requested.min(n),
@@ -48,6 +52,9 @@ fn check_view(model: &Model, node: &NodeModel, view: &View) -> CheckResult {
         for (w, acked) in key_model.acked_in(&model.config, Quorums::of(&view.layout).n) {
             check_visible(model, view, key, acked.dots.keys().copied(), w)?;
         }
+        for (region, acked) in &key_model.acked_by_region {
+            check_visible_locally(model, view, key, acked.dots.keys().copied(), region)?;
+        }
     }
     Ok(())
 }
@@ -64,6 +71,36 @@ fn coordinates(view: &View) -> bool {
 
 /// Checks that the smallest sufficient read quorum under `view` sees `dots`, which `w` replicas have acknowledged.
 fn check_visible(model: &Model, view: &View, key: &Key, dots: impl IntoIterator<Item = Dot>, w: u8) -> CheckResult {
+    let replicas: Vec<NodeId> = view.layout.replicas(model.ring.partition(key)).collect();
+    check_visible_on(model, view, key, dots, &replicas, w.into())
+}
+
+/// Checks that a local read in `region` sees `dots`, which a local quorum has acknowledged there.
+fn check_visible_locally(
+    model: &Model,
+    view: &View,
+    key: &Key,
+    dots: impl IntoIterator<Item = Dot>,
+    region: &str,
+) -> CheckResult {
+    let partition = model.ring.partition(key);
+    let mut replicas: Vec<NodeId> = view.layout.replicas_in(region, partition).collect();
+    if replicas.is_empty() {
+        replicas.extend(view.layout.replicas(partition));
+    }
+    // A majority intersects any set of this size.
+    check_visible_on(model, view, key, dots, &replicas, replicas.len().div_ceil(2))
+}
+
+/// Checks that every read of `replicas` that intersects any `w` of them sees `dots`.
+fn check_visible_on(
+    model: &Model,
+    view: &View,
+    key: &Key,
+    dots: impl IntoIterator<Item = Dot>,
+    replicas: &[NodeId],
+    w: usize,
+) -> CheckResult {
     let partition = model.ring.partition(key);
     let responds = |node: &NodeModel| {
         let node_view = if node.id == view.me { Some(view) } else { node.view.as_deref() };
@@ -79,9 +116,9 @@ fn check_visible(model: &Model, view: &View, key: &Key, dots: impl IntoIterator<
     let is_readable = |replica: &NodeId| {
         view.has_data(layout, *replica) && view.member(*replica).is_none_or(|member| !member.is_removed)
     };
-    let replicas = layout.replicas(partition).filter(is_readable).filter_map(|replica| model.index_of(replica));
+    let r = (replicas.len() + 1).saturating_sub(w);
+    let replicas = replicas.iter().copied().filter(is_readable).filter_map(|replica| model.index_of(replica));
     let replicas: Vec<usize> = replicas.filter(|index| responds(&model.nodes[*index])).collect();
-    let r = (layout.replica_count() + 1).saturating_sub(usize::from(w));
     for dot in dots {
         let lacks =
             |index: &usize| model.nodes[*index].data.get(key).is_none_or(|versions| !versions.history().covers(dot));
@@ -102,7 +139,7 @@ fn check_read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
         key: Some(key.clone()),
     })?;
     let (r, n) = (result.quorum.required.min(result.quorum.replicas), result.quorum.n);
-    for (w, acked) in key_model.acked_in(&model.config, n).filter(|(w, _)| r + *w > n) {
+    for (w, acked) in model.visible_to(call, key_model, (r, n)) {
         // A read need not see garbage-collected versions.
         let is_missed = |dot: &Dot| !key_model.purged.contains(dot) && !context.history().covers(*dot);
         let is_expired = |dot: &Dot| result.siblings.is_empty() && has_no_value(model, key, *dot);

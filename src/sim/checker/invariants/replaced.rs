@@ -24,7 +24,7 @@ fn check_read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
     let (key, key_model) = model.key_of(call);
     let (r, n) = (result.quorum.required.min(result.quorum.replicas), result.quorum.n);
     for sibling in &result.siblings {
-        for (w, acked) in key_model.acked_in(&model.config, n).filter(|(w, _)| r + *w > n) {
+        for (w, acked) in model.visible_to(call, key_model, (r, n)) {
             let duplicates =
                 key_model.history.duplicates(sibling.dot).filter(|duplicate| is_recorded(key_model, *duplicate));
             if let Some(superseded) =

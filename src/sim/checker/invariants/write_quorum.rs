@@ -13,6 +13,8 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
     let n = if is_known { written.quorum.n } else { model.config.replication.n };
     let w = match call.request.options().quorum {
         0 => model.config.replication_with(n).w,
+        // The invariant `local_quorum` knows the size.
+        _ if call.is_local() => 1,
         requested => requested.min(n),
     };
     let holders = model.holders(call.key(), written.dot);

@@ -1,5 +1,6 @@
 //! A write survives the loss of a zone: with a W of 2 or more, it is acknowledged from a single zone only if no replica
-//! in another zone is healthy. No reply reports more zones than hold the write.
+//! in another zone is healthy. For a local quorum, only the zones of its region count. No reply reports more zones than
+//! hold the write.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -37,7 +38,11 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
     if zones.len() > 1 || written.quorum.required < 2 || !had_time {
         return Ok(());
     }
-    let replicas = view.layout.replicas(model.ring.partition(key));
+    let is_local = |id: &_| call.region.as_ref().is_none_or(|region| view.region_of(*id) == region);
+    if call.is_local() && model.nodes[call.node].region().is_none() {
+        return Ok(());
+    }
+    let replicas = view.layout.replicas(model.ring.partition(key)).filter(is_local);
     let mut others = replicas.filter(|id| !zones.contains(view.zone_of(*id))).filter_map(|id| model.index_of(id));
     match others.find(|index| is_healthy(&model.nodes[*index])) {
         Some(index) => fail_on_key(key, format!("losing {zones:?} would lose {dot}, although n{index} is healthy")),

@@ -22,6 +22,7 @@ mod large_cluster;
 mod large_values;
 mod late_retries;
 mod listing;
+mod local_quorums;
 mod logs;
 mod lost_disks;
 mod netns;

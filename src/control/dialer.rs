@@ -324,6 +324,7 @@ mod tests {
                 change: None,
                 members,
                 clock: ClusterClock::default(),
+                cleaned_up: None,
             })
         };
         a.node.handle().publish_view(&view("node-a")).unwrap();

@@ -167,6 +167,7 @@ impl Gossip {
                     Notice::StepCompleted { core, layout_id, step } => {
                         Input::StepCompleted { core, layout_id, step }
                     }
+                    Notice::CleanedUp { core, layout_id } => Input::CleanedUp { core, layout_id },
                 }),
                 () = sleep(wait) => {}
             }

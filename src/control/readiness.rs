@@ -141,8 +141,8 @@ fn peers(view: &View) -> impl Iterator<Item = &Member> {
     view.members.iter().filter(move |member| is_peer(member.node))
 }
 
-/// Reports a problem if too few members are reachable for reads or writes. Any member can act as a fallback, but for
-/// a local quorum only one in this node's region.
+/// Reports a problem if too few members are reachable for reads or writes. For a local quorum, only those in this
+/// node's region count. This is only a necessary condition, since each partition has its own replicas and fallbacks.
 fn quorum_problem(node: &NodeContext, view: &View) -> Option<Problem> {
     let is_linked = |peer: &NodeId| *peer == view.me || node.heartbeats.link_state(*peer) == LinkState::Working;
     view.write_layouts().find_map(|layout| {

@@ -126,6 +126,9 @@ pub enum Effect {
     /// Report that this shard has completed a step of the change to this layout. The report is repeated until the next
     /// step starts. No input follows.
     StepCompleted { layout: LayoutId, step: ChangeStep },
+    /// Report that this shard has nothing left of the partitions that it does not hold in this layout. The report is
+    /// repeated until [`View::cleaned_up`] includes this node. No input follows.
+    CleanedUp { layout: LayoutId },
     /// Report that a partition that has lost keys to corruption ([`Input::Resumed`], [`ShardConfig::missing`]) has been
     /// restored from the other replicas. No input follows.
     ///

@@ -158,10 +158,10 @@ pub struct GcRequest {
 pub enum GcStep {
     /// Asks the replicas which of these keys they hold with exactly this digest.
     Agree(Vec<(Key, u64)>),
-    /// Asks all members whether they have finished the operations on the partition that were in flight at the first
-    /// `Drain` request.
+    /// Asks all participants whether they have finished the operations on the partition that were in flight at the
+    /// first `Drain` request.
     Drain,
-    /// Tells all members, once all have drained, to reject writes from before this round. A member that is not a
+    /// Tells all participants, once all have drained, to reject writes from before this round. One that is not a
     /// replica also reports whether it has received a write for the partition since it drained.
     Fence,
     /// Tells the replicas to hide keys from reads and repair. The flags refer to the keys of [`GcStep::Agree`].
@@ -361,7 +361,8 @@ pub enum Rejection {
     LayoutMismatch(LayoutId),
     /// The request is from an outdated GC round, and may carry stale versions. Holds the peer's round number.
     StaleRound(u32),
-    /// The peer cannot serve reads of the partition, because it has not received the data, or has lost it.
+    /// The peer cannot serve reads of the partition, because it has not received the data, or has lost it. A
+    /// peer that is not a holder of the partition also rejects writes with this reason.
     NoData,
     /// The peer has too many requests in progress.
     Overloaded,

@@ -151,7 +151,7 @@ impl Shard {
 
     /// Returns the counters since startup and the current gauges.
     pub fn stats(&self) -> Stats {
-        let hints = &self.state.hints;
+        let ShardState { hints, view, .. } = &self.state;
         let stats = Stats {
             hints_pending: hints.len() as u64,
             hints_bytes: hints.bytes() as u64,
@@ -161,6 +161,7 @@ impl Shard {
             dedup_window: self.state.keys.dedup.window(self.state.now.instant),
 
             collection_lag_seconds: self.gc.lag(&self.state).as_secs(),
+            members_cleaning_up: view.members.iter().filter(|member| !view.has_cleaned_up(member.node)).count() as u64,
             ..self.state.stats
         };
         let stats = self.state.throttle.add_stats(self.repair.add_stats(stats));
@@ -463,7 +464,24 @@ impl Shard {
         state.missing.finish_restores(&state.view, &mut state.effects);
         progress.report(state, repair.transfers.is_complete(state));
         gc.on_tick(state);
+        self.report_cleanup(trees);
         self.time_out_requests();
+    }
+
+    /// Reports when this shard has nothing left of the partitions that it does not hold.
+    fn report_cleanup(&mut self, trees: &MerkleTrees) {
+        let mut report = std::mem::take(&mut self.gc.cleanup_report);
+        let state = &self.state;
+        let has_keys = |partition: &Partition| trees.summary(*partition).keys > 0 || state.is_missing(*partition);
+        let has_work = |partition: &Partition| !self.in_flight(*partition).is_empty();
+        let is_clean = || {
+            let unreplicated = || state.partitions().filter(|partition| !state.is_replica(*partition));
+            let mut in_use = unreplicated().filter(has_keys).chain(unreplicated().filter(has_work));
+            !in_use.any(|partition| state.view.excludes(partition))
+        };
+        let effect = report.poll(state, is_clean);
+        self.state.effects.extend(effect);
+        self.gc.cleanup_report = report;
     }
 
     /// Times out the requests whose deadline has passed, and frees their resources.
@@ -591,6 +609,13 @@ fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &Pee
         if !state.view.serves_reads(partition) || state.is_missing(partition) {
             return Some(Rejection::NoData);
         }
+    }
+    // Garbage collection does not ask this node about the partitions that it excludes. A sender with a newer layout may
+    // still store them here, since it has left all rounds of this layout.
+    let is_restricted = matches!(request, PeerRequest::Forward(_))
+        || (request.is_write() && !sender.layout.is_newer_than(local_layout));
+    if is_restricted && state.view.excludes(request.partition(state.ring)) {
+        return Some(Rejection::NoData);
     }
     state.fences.rejecting_fence(state.ring, sender, request).map(Rejection::StaleRound)
 }

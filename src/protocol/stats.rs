@@ -113,6 +113,8 @@ pub struct Stats {
     /// Age in seconds of the oldest tombstone beyond its grace period, in the partitions whose GC rounds this shard
     /// leads.
     pub collection_lag_seconds: u64,
+    /// Members that have not announced their cleanup for the current layout, and so take part in all GC rounds.
+    pub members_cleaning_up: u64,
     /// Partitions that are known to be out of sync with another replica.
     pub partitions_differing: u64,
     /// Differing leaves in their Merkle trees, counted once per peer.

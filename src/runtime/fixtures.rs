@@ -217,6 +217,7 @@ pub(super) fn view(others: &[(&str, SocketAddr, ShardMap)]) -> Arc<View> {
         change: None,
         members,
         clock: ClusterClock::default(),
+        cleaned_up: None,
     })
 }
 

@@ -112,6 +112,8 @@ pub(super) enum MembersEvent {
     Persisted,
     /// A shard has completed a step of a layout change.
     Reached(CoreId, LayoutId, ChangeStep),
+    /// A shard has completed its cleanup for a layout.
+    CleanedUp(CoreId, LayoutId),
     /// A shard has found that a peer uses a different layout.
     PeerLayoutDiffers(LayoutId),
     Command(CommandId, AdminCommand),

@@ -221,6 +221,9 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
             return Ok(());
         }
     }
+    if has_process_faults && has_short_grace(world) {
+        collect_without_one_node(world)?;
+    }
     if world.cluster.env.config.fault_mix.losses > 0 && world.cluster.env.rng.per_mille(500) {
         restart_from_image(world)?;
     }
@@ -261,6 +264,44 @@ fn pause_one_node(world: &mut World) -> Result<(), LivenessFailure> {
     run_clients(world);
     world.cluster.resume(index);
     quiesce(world)
+}
+
+/// Kills one node of a cluster that is large enough for a node not to hold every partition. Garbage collection must
+/// continue in the partitions that the node does not hold.
+fn collect_without_one_node(world: &mut World) -> Result<(), LivenessFailure> {
+    let index = world.cluster.members()[0];
+    let view = world.cluster.nodes[index].view().expect("every member has a view").clone();
+    let partitions = (0..view.layout.partitions()).map(Partition);
+    let partitions: Vec<_> = partitions.filter(|partition| !view.layout.is_holder(view.me, *partition)).collect();
+    if partitions.is_empty() {
+        return Ok(());
+    }
+    let announced = world.wait(QUIESCENCE_TIMEOUT, has_cleaned_up);
+    require_finished(world, announced, || "not every member has announced its cleanup".to_owned())?;
+    world.cluster.start_fault(index, CoveragePoint::Crash);
+    world.cluster.kill(index, false);
+    run_clients(world);
+    let uncollected = |world: &World| {
+        partitions.iter().find_map(|&partition| {
+            let replicas = view.layout.replicas(partition).filter_map(|replica| world.cluster.env.index_of(replica));
+            key_to_collect(world, partition, &replicas.collect::<Vec<_>>())
+        })
+    };
+    let collected = world.wait(QUIESCENCE_TIMEOUT, |world| uncollected(world).is_none());
+    require_finished(world, collected, || format!("{:?} is not collected while n{index} is down", uncollected(world)))?;
+    world.start(index);
+    quiesce(world)
+}
+
+/// Whether every member knows that all members have completed their cleanup for the current layout.
+pub(super) fn has_cleaned_up(world: &World) -> bool {
+    let knows = |view: &Arc<View>| view.layout.nodes().iter().all(|node| view.has_cleaned_up(node.id));
+    world.cluster.members().iter().all(|index| world.cluster.nodes[*index].view().is_some_and(knows))
+}
+
+/// Whether tombstones become due for collection within a run.
+fn has_short_grace(world: &World) -> bool {
+    world.cluster.env.config.tombstone_grace <= Duration::from_secs(60)
 }
 
 /// Kills a node and restarts it from a disk image taken while it was running. The cluster must reject the image unless
@@ -498,8 +539,7 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
             return Some(format!("n{index} stores keys of {partition:?} but is not one of its replicas"));
         }
         is_disputed |= summaries.windows(2).any(|pair| pair[0].expiring != pair[1].expiring);
-        let has_short_grace = world.cluster.env.config.tombstone_grace <= Duration::from_secs(60);
-        if has_short_grace
+        if has_short_grace(world)
             && summaries.iter().any(|summary| summary.tombstones + summary.expiring > 0)
             && let Some(key) = key_to_collect(world, partition, &replicas)
         {

@@ -25,6 +25,8 @@ pub enum Scenario {
     Default,
     /// Like the default, with five nodes and N = 3.
     Five,
+    /// Like the default, with twelve nodes, so that only some of them hold each partition, and with many deletes.
+    Twelve,
     /// No faults.
     Calm,
     /// Network faults only.
@@ -46,8 +48,8 @@ pub enum Scenario {
 impl Scenario {
     /// All scenarios, in the order of the documentation.
     pub const ALL: &[Scenario] = {
-        use Scenario::{Calm, Changes, Default, Deletes, Disks, Five, Network, Processes, Regions, Small};
-        &[Default, Five, Calm, Network, Disks, Processes, Changes, Deletes, Small, Regions]
+        use Scenario::{Calm, Changes, Default, Deletes, Disks, Five, Network, Processes, Regions, Small, Twelve};
+        &[Default, Five, Twelve, Calm, Network, Disks, Processes, Changes, Deletes, Small, Regions]
     };
 
     /// Returns the name of the scenario on the command line.
@@ -55,6 +57,7 @@ impl Scenario {
         match self {
             Scenario::Default => "default",
             Scenario::Five => "five",
+            Scenario::Twelve => "twelve",
             Scenario::Calm => "calm",
             Scenario::Network => "network",
             Scenario::Disks => "disks",
@@ -265,6 +268,15 @@ impl RunConfig {
             Scenario::Five => {
                 self.replication = ReplicationConfig { n: 3, r: 2, w: 2 };
                 self.nodes = 5;
+                self.draw_faults(rng);
+            }
+            Scenario::Twelve => {
+                self.nodes = 12;
+                self.cores = self.cores.min(2);
+                self.calls /= 2;
+                self.rounds = 1;
+                self.deletes = 500;
+                self.tombstone_grace = Duration::from_secs(3);
                 self.draw_faults(rng);
             }
             Scenario::Calm => {

@@ -177,6 +177,7 @@ pub(super) fn membership_event(event: &MembershipEvent) -> String {
                 CompletedStep::Transfer => "has transferred the data of",
                 CompletedStep::Read => "reads from",
                 CompletedStep::All => "uses only",
+                CompletedStep::Cleanup => "has cleaned up for",
             };
             format!("{progress} layout {}", layout_id.number)
         }

@@ -80,7 +80,7 @@ impl Backend {
             Some(layout) => {
                 let layout = Arc::clone(layout);
                 let members = self.members.clone();
-                View { me, epoch: 1, layout, change: None, members, clock: ClusterClock::default() }
+                View { me, epoch: 1, layout, change: None, members, clock: ClusterClock::default(), cleaned_up: None }
                     .ring_map(known, with_regions)
             }
         }

@@ -45,6 +45,7 @@ impl InMemoryShard {
                     | Effect::SyncLayout(_)
                     | Effect::Restored { .. }
                     | Effect::CheckTree { .. }
+                    | Effect::CleanedUp { .. }
                     | Effect::StepCompleted { .. } => {
                         unreachable!("a standalone node has no peers")
                     }

@@ -34,7 +34,8 @@ pub(crate) struct Sim {
     /// keep starting new seeds for this long, such as 10m
     #[argh(option)]
     duration: Option<String>,
-    /// scenario instead of the default: five, calm, network, disks, processes, changes, deletes, small or regions
+    /// scenario instead of the default: five, twelve, calm, network, disks, processes, changes, deletes, small or
+    /// regions
     #[argh(option)]
     scenario: Option<String>,
     /// number of seeds to run in parallel (default: one per CPU)
@@ -138,7 +139,7 @@ mod tests {
     #[test]
     fn invalid_options_are_usage_errors() {
         let cases: [(&[&str], &str); 7] = [
-            (&["--scenario", "storm"], "--scenario storm: choose default, five, calm, network"),
+            (&["--scenario", "storm"], "--scenario storm: choose default, five, twelve, calm, network"),
             (&["--seed", "1", "--seeds", "2"], "--seed and --seeds: choose one"),
             (&["--seeds", "1", "--duration", "2m"], "--seeds and --duration: choose one"),
             (&["--duration", "8days"], "--duration 8days: at most 7days"),

@@ -48,8 +48,14 @@ const _: () = assert!(MAX_NODES * (MAX_RECORD_BYTES + 8) + 2 * MAX_LAYOUT_BYTES 
 // Enum variants are encoded as their index in these lists.
 const STATES: [MemberState; 4] = [MemberState::Staged, MemberState::Member, MemberState::Leaving, MemberState::Removed];
 const INTENTS: [Intent; 4] = [Intent::Stay, Intent::Leave, Intent::Remove, Intent::Replace];
-const STEPS: [CompletedStep; 5] =
-    [CompletedStep::None, CompletedStep::Write, CompletedStep::Transfer, CompletedStep::Read, CompletedStep::All];
+const STEPS: [CompletedStep; 6] = [
+    CompletedStep::None,
+    CompletedStep::Write,
+    CompletedStep::Transfer,
+    CompletedStep::Read,
+    CompletedStep::All,
+    CompletedStep::Cleanup,
+];
 
 /// Encodes the membership state that a node stores on disk.
 pub fn put_persisted_state(out: &mut BytesMut, persisted: &PersistedState) {

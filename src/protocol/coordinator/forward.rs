@@ -96,6 +96,8 @@ impl Forward {
     /// Sends the request to the next candidate. The request fails if none is left and no response is outstanding.
     pub(super) fn send_to_next(&mut self, cx: &mut RequestContext) -> Progress {
         match self.candidates.pop_front() {
+            // This node was a fallback when the candidates were chosen, but the layout has changed since.
+            Some(node) if node == cx.state.view.me && cx.state.view.excludes(self.partition) => self.send_to_next(cx),
             Some(node) if node == cx.state.view.me => Progress::NextPhase,
             Some(node) => {
                 self.send(cx, node);

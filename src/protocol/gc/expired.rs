@@ -1,11 +1,11 @@
 //! Reclaims the disk space of expired values while garbage collection rounds cannot run.
 //!
-//! A round needs all members, so while one is down, expired values would fill the disks of the others. Each replica
-//! therefore drops a *value* on its own once the grace period is over, and keeps the dot and expiry time of its
-//! version. Digests cover neither values nor times, so the replicas stay in sync. Merging a version that has lost its
-//! value drops the value on the other replica too.
+//! A round needs all holders of its partition, so while one is down, expired values would fill the disks of the others.
+//! Each replica therefore drops a *value* on its own once the grace period is over, and keeps the dot and expiry time
+//! of its version. Digests cover neither values nor times, so the replicas stay in sync. Merging a version that has
+//! lost its value drops the value on the other replica too.
 //!
-//! While all members are up, a replica waits for a second grace period, so that a round can remove the whole key first.
+//! While rounds can run, a replica waits for a second grace period, so that a round can remove the whole key first.
 //!
 //! A node whose disk is full rejects puts, so it shortens the grace period for expired values to a few seconds.
 
@@ -15,8 +15,8 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, WallTime};
 
-use super::GarbageCollector;
 use super::clock::millis;
+use super::{GarbageCollector, is_stable};
 use crate::gc_queue::{Deletion, GcQueue};
 use crate::io::Mutation;
 use crate::merkle::LeafDelta;
@@ -30,13 +30,13 @@ const GRACE_WHEN_FULL: Duration = Duration::from_secs(10);
 impl GarbageCollector {
     /// Returns the cutoff for dropping values without a round: those that expired at or before this time may be
     /// dropped.
-    pub(super) fn value_drop_horizon(&self, state: &ShardState) -> Option<WallTime> {
+    pub(super) fn value_drop_horizon(&self, state: &ShardState, partition: Partition) -> Option<WallTime> {
         if state.throttle.is_out_of_space && state.view.clock.is_reliable {
             let time = self.clock.time_ignoring_restart(state.now.instant)?;
             return Some(time.offset_by(-millis(self.grace.min(GRACE_WHEN_FULL))));
         }
-        // Rounds can fail even though all members are up, for example if one has a failed WAL.
-        let time_for_rounds = if self.is_cluster_stable(state) { self.grace } else { Duration::ZERO };
+        // Rounds can fail even though all participants are up, for example if one has a failed WAL.
+        let time_for_rounds = if is_stable(state, partition) { self.grace } else { Duration::ZERO };
         Some(self.horizon(state)?.offset_by(-millis(time_for_rounds)))
     }
 
@@ -64,7 +64,7 @@ impl GarbageCollector {
     pub(crate) fn drop_values(&mut self, state: &mut ShardState, key: &Key, mut newest: KeyVersions) -> KeyVersions {
         if let Some(versions) = newest.as_deref()
             && let Some(Deletion { queue: GcQueue::Expiring, time }) = Deletion::of(versions)
-            && self.value_drop_horizon(state).is_some_and(|horizon| time <= horizon)
+            && self.value_drop_horizon(state, state.ring.partition(key)).is_some_and(|horizon| time <= horizon)
             && !state.wal_failed
         {
             let stripped = Arc::new(versions.without_values());

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
-use super::GarbageCollector;
+use super::{GarbageCollector, round_participants};
 use crate::event::{Event, FailureReason};
 use crate::io::Effect;
 use crate::limits::{MAX_DRAIN_RETRY_DELAY, MAX_ROUND_KEYS, ROUND_KEYS_STEP, ROUND_TIMEOUT};
@@ -22,6 +22,7 @@ pub(super) struct Round {
     partition: Partition,
     number: u32,
     stage: Stage,
+    participants: Vec<NodeId>,
     /// The keys to collect, with their digests.
     keys: Vec<(Key, u64)>,
     /// For each key, whether all replicas that have responded hold it with that digest.
@@ -52,10 +53,9 @@ impl Round {
     fn enter_stage(&mut self, state: &mut ShardState, local: &mut VecDeque<GcRequest>, stage: Stage) {
         let view = Arc::clone(&state.view);
         assert!(view.change.is_none(), "a garbage collection round is running during a layout change");
-        let members = view.members.iter().filter(|member| !member.is_removed).map(|member| member.node);
         let replicas = view.layout.replicas(self.partition);
         let nodes: Vec<NodeId> = match stage {
-            Stage::Agree | Stage::Drain | Stage::Fence => members.collect(),
+            Stage::Agree | Stage::Drain | Stage::Fence => self.participants.clone(),
             Stage::Hide => replicas.collect(),
             Stage::Purge => replicas.filter(|node| *node != view.me).collect(),
             Stage::PurgeLocally => vec![view.me],
@@ -152,12 +152,13 @@ impl GarbageCollector {
         state.stats.rounds += 1;
         let highest_rejected = self.backlogs.get(&partition).map_or(0, |backlog| backlog.highest_round);
         let latest = self.latest_round(state, partition).max(highest_rejected);
-        // Using the wall clock prevents a restarted leader from reusing a number that all members have forgotten.
+        // Using the wall clock prevents a restarted leader from reusing a number that its peers have forgotten.
         let seconds = u32::try_from(state.now.wall.0 / 1_000).unwrap_or_default();
         let mut round = Round {
             partition,
             number: latest.saturating_add(1).max(seconds),
             stage: Stage::Agree,
+            participants: round_participants(&state.view, partition).map(|member| member.node).collect(),
             agreed: vec![true; keys.len()],
             keys,
             unconfirmed: BTreeSet::new(),

@@ -1,5 +1,7 @@
 //! Garbage collection (GC) of tombstones. Unlike with Cassandra's `gc_grace_seconds`, a timer alone never removes a
-//! tombstone: all members of the cluster have to take part.
+//! tombstone: every member that could store the key has to take part. These *participants* are the partition's
+//! [holders](crate::ring::Layout::holders), which are its replicas and a few fallbacks, and all members that have not
+//! announced their cleanup for the current layout ([`cleanup_report`]).
 //!
 //! A *round* is one run of the protocol below, which removes a batch of keys from one partition. Its *leader* is the
 //! partition's primary replica. The leader takes the keys from a queue in its store ([`sweep`]) once their grace period
@@ -7,7 +9,7 @@
 //! checked the expiry itself.
 //!
 //! ```text
-//!   leader: the partition's primary            every member                   every replica
+//!   leader: the partition's primary            every participant              every replica
 //!   Agree ───── candidate keys ───────────▶ learns of the round        says which keys it holds with the same digest
 //!   Drain ───── repeated until done ──────▶ finishes earlier work; its requests now carry the round number
 //!   Fence ────────────────────────────────▶ rejects versions that arrive without the round number
@@ -23,26 +25,32 @@
 //! - A replica creates no new stale copies, because everything that it reads, locally or from other replicas, includes
 //!   the agreed state. It has *drained* once all earlier work has finished, and its only remaining stale copies are
 //!   then in messages in flight.
-//! - A member that is not a replica may hold stale copies on behalf of others, for example for a hint. It has drained
-//!   once it holds no key of the partition and has no work in flight for it. It then watches for new writes to the
-//!   partition, and fails the round if one arrives before the fence. So once the last member has drained, no member
-//!   holds a stale copy or can send a new one.
+//! - Any other participant may have stale copies on behalf of others, for example for a hint. It has drained once it
+//!   stores no key of the partition and has no work in flight for it. It then watches for new writes to the partition,
+//!   and fails the round if one arrives before the fence. So once the last participant has drained, none has a stale
+//!   copy or can send a new one.
 //! - That leaves messages that were sent before their sender had drained. They do not carry the round number, so a
 //!   fenced receiver rejects them. If one arrives before the fence, a replica merges it with the tombstone, and any
-//!   other member fails the round. No node therefore has to wait for these messages or count them.
+//!   other participant fails the round. No node therefore has to wait for these messages or count them.
+//! - A member that takes no part had neither keys nor work for the partition when it announced its cleanup, which was
+//!   before the round. It has since rejected all writes to the partition, and has coordinated none of its requests, so
+//!   it has not seen a stale copy. This also holds after a restart, because the announcement is durable. It does accept
+//!   writes from a sender with a newer layout, but a participant with a newer layout confirms no more steps: either it
+//!   was fenced before and has no stale copy to send, or the round fails.
 //!
 //! A gateway that passes a write on in its region (`state/gateway.rs`) keeps the coordinator's round number instead of
 //! using its own. Each copy is therefore one of these messages, however long the detour takes.
 //!
-//! A sender whose write is rejected by a fence adopts the round number and retries. This is safe because all members
-//! drain before any is fenced. A sender that has restarted since has forgotten the round number, but has also lost
-//! everything in memory, and its disk held no stale copy when it drained. A member that has joined since started out
-//! empty.
+//! A sender whose write is rejected by a fence adopts the round number and retries. This is safe because all
+//! participants drain before any is fenced. A sender that has restarted since has forgotten the round number, but has
+//! also lost everything in memory, and its disk held no stale copy when it drained. A member that has joined since
+//! started out empty.
 //!
-//! Membership is fixed during a round: all members are reachable, no layout change is in progress, and each step must
-//! be confirmed before the next one starts. A member that restarts mid-round has forgotten the round number, and
+//! The participants are fixed during a round: all are reachable, no layout change is in progress, and each step must be
+//! confirmed before the next one starts. A participant that restarts mid-round has forgotten the round number, and
 //! rejects the next step. Messages that a leader sent before restarting are harmless, because a member only joins a
-//! round whose number is higher than any that it has seen.
+//! round whose number is higher than any that it has seen. docs/internals/models/tombstone_collection.py checks this
+//! argument exhaustively for a small cluster.
 //!
 //! The state of a round is only kept in memory. If a round is aborted, a replica that has not purged the tombstones may
 //! spread them again, and a later round collects them.
@@ -52,6 +60,7 @@
 //! two become siblings, which readers do not notice. Actor ids stay valid too: any earlier dot that a new version
 //! claims to have seen belongs to a version that was indeed seen and deleted.
 
+mod cleanup_report;
 mod clock;
 mod expired;
 pub(crate) mod fences;
@@ -62,6 +71,7 @@ mod sweep;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use cleanup_report::CleanupReport;
 use clock::{GcClock, millis};
 use leader::Round;
 use participant::Participant;
@@ -73,6 +83,7 @@ use sweep::SweepState;
 use super::io::Effect;
 use super::limits::{MAX_ROUND_KEYS, MIN_CLOCK_FLUSH_INTERVAL};
 use super::peer::GcRequest;
+use super::ring::{Member, View};
 use super::state::ShardState;
 
 /// How often a shard discards the state of abandoned rounds and saves the GC clock.
@@ -112,6 +123,7 @@ pub(super) struct GarbageCollector {
     round_size: usize,
     /// Requests from this shard to itself, in the rounds that it leads.
     pub(super) local_requests: VecDeque<GcRequest>,
+    pub(super) cleanup_report: CleanupReport,
     next_housekeeping: Instant,
     /// When the GC clock must next be flushed, if there are uncollected tombstones. `None` until it is first saved.
     next_clock_flush: Option<Instant>,
@@ -186,21 +198,6 @@ impl GarbageCollector {
         state.effects.push(Effect::SaveClock { time, flush });
     }
 
-    /// Whether all members are reachable, all replicas have their data, and no layout change is in progress.
-    fn is_cluster_stable(&self, state: &ShardState) -> bool {
-        let view = &state.view;
-        view.epoch > 0
-            && view.change.is_none()
-            && !state.wal_failed
-            && view
-                .members
-                .iter()
-                .all(|member| member.is_removed || member.node == view.me || state.is_reachable(member.node))
-            && view.layout.nodes().iter().all(|node| {
-                view.member(node.id).is_some_and(|member| !member.is_removed) && view.has_data(&view.layout, node.id)
-            })
-    }
-
     /// Returns the highest round number that this shard has seen for a partition, from a leader or in a peer's
     /// rejection. A new round must have a higher number, even if its leader's wall clock is behind.
     fn latest_round(&self, state: &ShardState, partition: Partition) -> u32 {
@@ -209,4 +206,27 @@ impl GarbageCollector {
             .map_or(0, |participant| participant.round)
             .max(state.fences.drained_round(partition))
     }
+}
+
+/// Returns the members that take part in a partition's rounds, because they may have versions of its keys.
+fn round_participants(view: &View, partition: Partition) -> impl Iterator<Item = &Member> {
+    let holders = view.layout.holders(partition);
+    view.members.iter().filter(move |member| holders.contains(&member.node) || !view.has_cleaned_up(member.node))
+}
+
+/// Whether a round can run: all its participants are reachable and have their data, and no layout change is in
+/// progress.
+fn is_stable(state: &ShardState, partition: Partition) -> bool {
+    let view = &*state.view;
+    let is_ready = |member: &Member| {
+        !member.is_removed
+            && (member.node == view.me || state.is_reachable(member.node))
+            && (view.has_data(&view.layout, member.node) || !view.layout.contains(member.node))
+    };
+    view.epoch > 0
+        && view.change.is_none()
+        && !state.wal_failed
+        && view.layout.nodes().iter().all(|node| view.member(node.id).is_some())
+        // In a healthy cluster, there is no need to compute the holders.
+        && (view.members.iter().all(is_ready) || round_participants(view, partition).all(is_ready))
 }

@@ -1,4 +1,4 @@
-//! The participant's side of a garbage collection round. Every member participates, including the leader.
+//! The participant's side of a garbage collection round. The leader participates too.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

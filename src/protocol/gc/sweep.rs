@@ -15,8 +15,8 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, WallTime};
 
-use super::GarbageCollector;
 use super::clock::millis;
+use super::{GarbageCollector, is_stable};
 use crate::background_work::BackgroundWork;
 use crate::gc_queue::{GcQueue, QueuePage, QueuePosition, QueueRange};
 use crate::io::{Effect, Unreadable};
@@ -207,29 +207,27 @@ impl GarbageCollector {
                 self.next_visit = now;
             }
         }
-        let is_stable = self.is_cluster_stable(state);
         while now >= self.next_visit
             && let Some(partition) = self.unvisited_partitions.pop()
         {
             self.next_visit = self.next_visit + self.visit_interval;
-            self.visit(state, partition, is_stable);
+            self.visit(state, partition);
         }
     }
 
     /// Plans the sweeps that are due in a partition.
-    fn visit(&mut self, state: &ShardState, partition: Partition, is_stable: bool) {
+    fn visit(&mut self, state: &ShardState, partition: Partition) {
         let horizon = self.horizon(state);
-        let value_drop_horizon = self.value_drop_horizon(state);
+        let value_drop_horizon = self.value_drop_horizon(state, partition);
         let backlog = self.backlogs.entry(partition).or_default();
         if backlog.is_sweeping {
             return;
         }
-        let may_collect =
-            Action::Collect.is_possible(state, partition, is_stable) && backlog.backoff_until <= state.now.instant;
+        let may_collect = Action::Collect.is_possible(state, partition) && backlog.backoff_until <= state.now.instant;
         // Only the first action planned for a queue runs. If the disk is full, drop values rather than wait for a
         // round.
         if let Some(horizon) = value_drop_horizon
-            && Action::DropValues.is_possible(state, partition, is_stable)
+            && Action::DropValues.is_possible(state, partition)
             && (!may_collect || state.throttle.is_out_of_space)
         {
             backlog.plan(Action::DropValues, GcQueue::Expiring, horizon);
@@ -258,7 +256,7 @@ impl GarbageCollector {
             && let Some(partition) = self.waiting_partitions.pop_front()
         {
             let horizon = self.horizon(state);
-            let value_drop_horizon = self.value_drop_horizon(state);
+            let value_drop_horizon = self.value_drop_horizon(state, partition);
             let backlog = self.backlogs.entry(partition).or_default();
             let Some(sweep) = backlog.sweeps.last_mut() else { continue };
             let (horizon, max) = match sweep.action {
@@ -285,10 +283,9 @@ impl GarbageCollector {
         page: Result<QueuePage, Unreadable>,
     ) {
         state.throttle.charge(state.now.instant, BackgroundWork::Gc, LOOKUP_COST);
-        let is_stable = self.is_cluster_stable(state);
         let backlog = self.backlogs.entry(partition).or_default();
         let action = backlog.sweeps.last().map(|sweep| sweep.action);
-        let action = action.filter(|action| action.is_possible(state, partition, is_stable));
+        let action = action.filter(|action| action.is_possible(state, partition));
         let (Some(action), Ok(page)) = (action, page) else {
             backlog.cancel_sweeps();
             return self.on_page_done(state, partition);
@@ -320,9 +317,9 @@ impl GarbageCollector {
 
 impl Action {
     /// Whether this shard can currently perform the action on a partition.
-    fn is_possible(self, state: &ShardState, partition: Partition, is_stable: bool) -> bool {
+    fn is_possible(self, state: &ShardState, partition: Partition) -> bool {
         match self {
-            Action::Collect => is_stable && is_round_leader(state, partition),
+            Action::Collect => is_round_leader(state, partition) && is_stable(state, partition),
             Action::Probe => is_round_leader(state, partition),
             Action::DropValues => state.is_replica(partition) && !state.wal_failed,
         }

@@ -57,7 +57,7 @@ pub(super) struct LayoutTracker {
     completed: CompletedStep,
     /// The step of the active change that this node is in. It never decreases during a change.
     step: ChangeStep,
-    /// The cores whose shards have completed `step`.
+    /// The cores whose shards have completed `step`, or their cleanup if no change is in progress.
     cores_done: BTreeSet<CoreId>,
     /// Whether `accepted` or `completed` has changed since the last [`LayoutTracker::take_snapshot`].
     is_dirty: bool,
@@ -71,7 +71,7 @@ impl LayoutTracker {
         let step = match completed {
             CompletedStep::None | CompletedStep::Write => ChangeStep::Write,
             CompletedStep::Transfer => ChangeStep::Transfer,
-            CompletedStep::Read | CompletedStep::All => ChangeStep::Read,
+            CompletedStep::Read | CompletedStep::All | CompletedStep::Cleanup => ChangeStep::Read,
         };
         LayoutTracker {
             active: layouts.clone(),
@@ -130,12 +130,23 @@ impl LayoutTracker {
         if self.active.pending_id() != Some(id) || step != self.step || !self.is_up_to_date() {
             return;
         }
-        self.cores_done.insert(core);
         let completed = match step {
             ChangeStep::Write => CompletedStep::Write,
             ChangeStep::Transfer => CompletedStep::Transfer,
             ChangeStep::Read => CompletedStep::Read,
         };
+        self.on_core_done(table, core, completed);
+    }
+
+    /// Records that the shard on `core` has completed its cleanup for a layout.
+    pub(super) fn on_cleaned_up(&mut self, table: &LocalTable, core: CoreId, id: LayoutId) {
+        if self.active.ids() == (id, None) && self.is_up_to_date() {
+            self.on_core_done(table, core, CompletedStep::Cleanup);
+        }
+    }
+
+    fn on_core_done(&mut self, table: &LocalTable, core: CoreId, completed: CompletedStep) {
+        self.cores_done.insert(core);
         let cores = table.local_record().boot.shard_map.count;
         if completed > self.completed && (0..cores).all(|core| self.cores_done.contains(&CoreId(core))) {
             self.completed = completed;
@@ -153,7 +164,7 @@ impl LayoutTracker {
             Some(CompletedStep::None) => ChangeStep::Write,
             Some(CompletedStep::Write) => ChangeStep::Transfer,
             Some(CompletedStep::Transfer) => ChangeStep::Read,
-            Some(CompletedStep::Read | CompletedStep::All) | None => {
+            Some(CompletedStep::Read | CompletedStep::All | CompletedStep::Cleanup) | None => {
                 return self.accept(Layouts { current: pending, pending: None }, CompletedStep::All);
             }
         };

@@ -54,6 +54,9 @@ pub enum CompletedStep {
     Read,
     /// The change is complete: the member uses only this layout.
     All,
+    /// The member stores nothing of the partitions that it does not [hold](crate::ring::Layout::holders) in this
+    /// layout, and rejects writes to them. The next change does not wait for this step.
+    Cleanup,
 }
 
 /// A member's progress in the change to the newest layout that it has persisted.
@@ -410,6 +413,7 @@ mod tests {
             CompletedStep::Transfer,
             CompletedStep::Read,
             CompletedStep::All,
+            CompletedStep::Cleanup,
         ]);
         let progress = (0..3_u64, 0..2_u64, step)
             .prop_map(|(number, hash, completed)| Progress { layout_id: LayoutId { number, hash }, completed });

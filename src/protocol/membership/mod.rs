@@ -20,6 +20,8 @@
 //!         commit   write to it        their partitions      read from it
 //!   idle ───────▶ Write ─────────▶ Transfer ─────────────▶ Read ─────────▶ idle: the pending layout is current
 //! ```
+//! Afterwards, each member announces when it has cleaned up the partitions that it no longer holds. Only garbage
+//! collection depends on that.
 
 mod member_table;
 mod rejection;
@@ -210,6 +212,7 @@ impl Membership {
             Input::StepCompleted { core, layout_id, step } => {
                 state.layouts.on_step_completed(&state.table, core, layout_id, step);
             }
+            Input::CleanedUp { core, layout_id } => state.layouts.on_cleaned_up(&state.table, core, layout_id),
             Input::Seeds(seeds) => self.rejoin.set_seeds(seeds),
             Input::AddressChanged(address) => state.change_address(address, env),
             Input::Leave => {

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_wire::types::NodeId;
+
 use super::io::{Effect, MembershipEvent};
 use super::layout_change::LayoutTracker;
-use super::member_table::MemberRecord;
+use super::member_table::{CompletedStep, MemberRecord};
 use super::state::MembershipState;
 use super::timers::Env;
 use crate::ring::{ChangeStep, LayoutChange, Liveness, Member, Proximity, View};
@@ -45,8 +47,10 @@ impl ViewPublisher {
             _ => &active.current,
         };
         let is_same_step = previous.is_some_and(|view| reflects_active_step(view, &state.layouts));
+        let cleaned_up = cleaned_up(state, previous);
         if let Some(view) = previous {
-            if has_same_members && is_same_step && view.layout.id() == read_layout.id() && view.clock == clock {
+            let has_same_layout = is_same_step && view.layout.id() == read_layout.id() && view.cleaned_up == cleaned_up;
+            if has_same_members && has_same_layout && view.clock == clock {
                 return;
             }
             report_liveness_changes(view, &members, env);
@@ -59,10 +63,26 @@ impl ViewPublisher {
         };
         let epoch = previous.map_or(1, |view| view.epoch + 1);
         let layout = Arc::clone(read_layout);
-        let view = Arc::new(View { me: state.table.local_id(), epoch, layout, change, members, clock });
+        let view = Arc::new(View { me: state.table.local_id(), epoch, layout, change, members, clock, cleaned_up });
         self.published = Some(Arc::clone(&view));
         env.effects.push(Effect::View(view));
     }
+}
+
+/// Computes [`View::cleaned_up`]. It never goes back to `None` for the same layout, even if a member is replaced or
+/// this node restarts, because the shards reject writes only while it is set.
+fn cleaned_up(state: &MembershipState, previous: Option<&View>) -> Option<Vec<NodeId>> {
+    let active = state.layouts.active();
+    if active.pending.is_some() {
+        return None;
+    }
+    let id = active.current.id();
+    let records = state.table.iter().filter(|record| record.progress.completed_for(id) == CompletedStep::Cleanup);
+    let nodes: Vec<NodeId> = records.map(|record| record.node).collect();
+    let has_started = !nodes.is_empty()
+        || previous.is_some_and(|view| view.layout.id() == id && view.cleaned_up.is_some())
+        || state.layouts.completed_by_all(&state.table, id) >= Some(CompletedStep::All);
+    has_started.then_some(nodes)
 }
 
 /// Whether the view already reflects the active pending layout and step.

@@ -1,5 +1,6 @@
 //! Replica placement: which nodes store each partition of the [ring](sloop_wire::ring), and how that changes.
 
+mod holders;
 mod layout;
 mod placement;
 mod validate;

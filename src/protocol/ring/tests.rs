@@ -487,6 +487,7 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
         change: None,
         members,
         clock: ClusterClock::default(),
+        cleaned_up: None,
     }
 }
 

@@ -12,6 +12,7 @@ use sloop_wire::ring::{LayoutId, Partition, ShardMap, region_of};
 use sloop_wire::types::{ActorId, NodeId};
 use smallvec::SmallVec;
 
+use super::holders::rendezvous_rank;
 use super::{Layout, LayoutChange, LayoutNode, ReplicationConfig};
 
 /// The state of a member according to the local failure detector.
@@ -58,6 +59,9 @@ pub struct View {
     /// All members including this node, sorted by id. Some may not be in the layout yet.
     pub members: Vec<Member>,
     pub clock: ClusterClock,
+    /// The members that store nothing but the partitions that they [hold](Layout::holders) in `layout`, sorted by id.
+    /// It is `None` until all members have finished the change to that layout, and during the next change.
+    pub cleaned_up: Option<Vec<NodeId>>,
 }
 
 /// Cluster time, which is the median of the members' wall clocks.
@@ -88,7 +92,15 @@ impl View {
             rtt: Duration::ZERO,
             proximity: Proximity::SameZone,
         };
-        View { me: node, epoch: 0, layout, change: None, members: vec![me], clock: ClusterClock::default() }
+        View {
+            me: node,
+            epoch: 0,
+            layout,
+            change: None,
+            members: vec![me],
+            clock: ClusterClock::default(),
+            cleaned_up: None,
+        }
     }
 
     /// Returns whether both views have the same layouts, and the same members with the same cores, data and
@@ -267,21 +279,27 @@ impl View {
         node == self.me || self.member(node).is_some_and(|member| member.liveness != Liveness::Down)
     }
 
-    /// Returns the tail of a partition's preference list (Dynamo, §4.3): all nodes that are not replicas in any write
-    /// layout, best first. With rendezvous hashing, the order varies by partition but is the same on every node.
+    /// Returns the tail of a partition's preference list (Dynamo, §4.3): its [holders](Layout::holders) that are not
+    /// replicas in any write layout, best first. The order is the same on every node.
     pub fn fallbacks(&self, partition: Partition) -> Vec<NodeId> {
-        let nodes = self.write_layouts().flat_map(|layout| layout.nodes()).map(|node| node.id);
+        let holders = self.write_layouts().flat_map(|layout| layout.holders(partition));
         let is_removed = |node| self.member(node).is_some_and(|member| member.is_removed);
         let is_fallback = |node: &NodeId| !self.is_write_replica(*node, partition) && !is_removed(*node);
-        let mut others: Vec<NodeId> = nodes.filter(is_fallback).collect();
-        others.sort_unstable_by_key(|node| {
-            let mut bytes = [0; 10];
-            bytes[..8].copy_from_slice(&node.0.to_le_bytes());
-            bytes[8..].copy_from_slice(&partition.0.to_le_bytes());
-            (seahash::hash(&bytes), *node)
-        });
-        others.dedup();
-        others
+        let mut fallbacks: Vec<NodeId> = holders.filter(is_fallback).collect();
+        fallbacks.sort_unstable_by_key(|node| rendezvous_rank(*node, partition));
+        fallbacks.dedup();
+        fallbacks
+    }
+
+    /// Returns whether a member is in [`View::cleaned_up`].
+    pub fn has_cleaned_up(&self, node: NodeId) -> bool {
+        self.cleaned_up.as_ref().is_some_and(|nodes| nodes.binary_search(&node).is_ok())
+    }
+
+    /// Returns whether this node must neither store a partition nor coordinate its requests: it is not a holder, and no
+    /// member still writes to the holders of an earlier layout.
+    pub(crate) fn excludes(&self, partition: Partition) -> bool {
+        self.cleaned_up.is_some() && !self.layout.is_holder(self.me, partition)
     }
 }
 
@@ -327,7 +345,7 @@ mod tests {
         let View { members, .. } = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
         let members = vec![Member { node: ME, data_dir_id: local_data_dir, ..members[0].clone() }];
         let change = Some(Arc::new(LayoutChange { current, pending, step }));
-        View { me: ME, epoch: 1, layout: reads, change, members, clock: ClusterClock::default() }
+        View { me: ME, epoch: 1, layout: reads, change, members, clock: ClusterClock::default(), cleaned_up: None }
             .serves_reads(Partition(0))
     }
 
@@ -357,7 +375,15 @@ mod tests {
             let both = (Arc::clone(&current), Arc::clone(&pending));
             let change = change.map(|step| Arc::new(LayoutChange { current: both.0, pending: both.1, step }));
             let View { members, .. } = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
-            let view = View { me: ME, epoch: 1, layout: reads, change, members, clock: ClusterClock::default() };
+            let view = View {
+                me: ME,
+                epoch: 1,
+                layout: reads,
+                change,
+                members,
+                clock: ClusterClock::default(),
+                cleaned_up: None,
+            };
             [current.id(), lower, pending.id(), higher].map(|id| view.is_outdated(id))
         };
         assert_eq!(outdated(Some(ChangeStep::Write)), [true, false, false, true], "the lower hash may win yet");

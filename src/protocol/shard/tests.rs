@@ -103,6 +103,7 @@ impl Harness {
                 | Effect::SyncLayout(_)
                 | Effect::Restored { .. }
                 | Effect::CheckTree { .. }
+                | Effect::CleanedUp { .. }
                 | Effect::StepCompleted { .. } => {
                     unreachable!("a single node has no peers")
                 }

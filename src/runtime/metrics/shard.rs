@@ -87,7 +87,7 @@ const LABELLED_COUNTERS: [(Family, &str, Getter<Stats>); 35] = [
     (ROUNDS, "abandoned", |stats| stats.rounds_failed),
 ];
 
-const GAUGES: [Metric<Stats>; 13] = [
+const GAUGES: [Metric<Stats>; 14] = [
     ("sloop_dedup_operations", "Operation ids in the deduplication table.", |stats| stats.dedup_operations),
     (
         "sloop_dedup_window_seconds",
@@ -116,6 +116,9 @@ const GAUGES: [Metric<Stats>; 13] = [
     }),
     ("sloop_tombstone_collection_lag_seconds", "How long the oldest tombstone has been due for collection.", |stats| {
         stats.collection_lag_seconds
+    }),
+    ("sloop_members_cleaning_up", "Members that may still store partitions of an earlier layout.", |stats| {
+        stats.members_cleaning_up
     }),
 ];
 

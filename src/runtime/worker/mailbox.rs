@@ -89,6 +89,8 @@ pub enum Notice {
     /// The shard has completed a step of the layout change to `layout_id`. It repeats the notice until the view
     /// changes.
     StepCompleted { core: CoreId, layout_id: LayoutId, step: ChangeStep },
+    /// The shard has completed its cleanup for `layout_id`. It repeats the notice until the view confirms it.
+    CleanedUp { core: CoreId, layout_id: LayoutId },
 }
 
 /// A request from the control thread. If `reply` or `done` is dropped without a result, the worker has exited.

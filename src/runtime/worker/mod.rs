@@ -350,6 +350,10 @@ impl Worker {
                 // If the channel is full, the shard repeats this later.
                 let _ = self.parts.notices.try_send(Notice::StepCompleted { core: self.parts.id, layout_id, step });
             }
+            Effect::CleanedUp { layout: layout_id } => {
+                // The shard repeats this too.
+                let _ = self.parts.notices.try_send(Notice::CleanedUp { core: self.parts.id, layout_id });
+            }
             Effect::Append(append) => {
                 self.parts.driver.engine.append(append);
                 self.has_appended = true;

@@ -113,6 +113,7 @@ impl SimControl {
                 Some(Input::Persisted(!is_full))
             }
             MembersEvent::Reached(core, layout_id, step) => Some(Input::StepCompleted { core, layout_id, step }),
+            MembersEvent::CleanedUp(core, layout_id) => Some(Input::CleanedUp { core, layout_id }),
             MembersEvent::PeerLayoutDiffers(layout_id) => Some(Input::PeerLayout(layout_id)),
             MembersEvent::Command(id, command) => Some(Input::Command { id, command }),
         };

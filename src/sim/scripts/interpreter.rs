@@ -14,7 +14,7 @@ use super::transcript::Transcript;
 use crate::cluster::{NetworkFaults, PauseScope};
 use crate::event::{Event, MembersEvent, NodeIndex};
 use crate::regions::{MBIT, Regions};
-use crate::run::{form_cluster, has_one_layout, pending_work};
+use crate::run::{form_cluster, has_cleaned_up, has_one_layout, pending_work};
 use crate::run_config::{RunConfig, StoreSizes};
 use crate::trace::Trace;
 use crate::world::World;
@@ -65,14 +65,13 @@ impl Script {
         let transcript = Transcript::new(world.cluster.env.trace.lines().len(), partition);
         let mut script = Script { world, transcript, names: Vec::new(), admin_commands: 0 };
         let replicas = script.replicas();
-        let mut spares = 0;
+        let view = script.world.cluster.nodes[0].view().expect("the cluster has formed").clone();
+        let mut spares: Vec<NodeIndex> = (0..view.members.len()).filter(|index| !replicas.contains(index)).collect();
+        spares.sort_by_key(|index| !view.layout.is_holder(script.world.cluster.nodes[*index].id(), partition));
         for index in 0..script.world.cluster.nodes.len() {
             let name = match replicas.iter().position(|replica| *replica == index) {
                 Some(position) => format!("replica{}", position + 1),
-                None => {
-                    spares += 1;
-                    format!("spare{spares}")
-                }
+                None => format!("spare{}", spares.iter().take_while(|spare| **spare != index).count() + 1),
             };
             script.name_node(index, name);
         }
@@ -118,6 +117,7 @@ impl Script {
             ["admin", command @ .., "at", member] => self.run_admin_command(command, member),
             ["join", node, "by", member] => self.join(node, member),
             ["wait", "until", "quiescent"] => self.wait(|world| has_one_layout(world) && pending_work(world).is_none()),
+            ["wait", "until", "cleaned", "up"] => self.wait(has_cleaned_up),
             ["wait", "until", node, "is", "at", step] => self.wait_until(|script| script.step(node), step),
             ["wait", "until", node, "has", "purged", key] => {
                 self.wait_until(|script| script.stored_values(key, node), "nothing");

@@ -23,17 +23,17 @@
 //! > admin leave replica2 at replica1 / admin remove .. / admin replace .. / admin weight replica2 3 at ..
 //! > admin zone replica2 eu/a at replica1 / admin replicas 5 at replica1
 //! > admin commit at replica1    requests and admin commands take 500 ms of virtual time, or none with "at once"
-//! > wait 2s / wait until quiescent
+//! > wait 2s / wait until quiescent / wait until cleaned up
 //! > replicas                    which nodes store the key k, or hints for it
 //! > stored k at replica1 -> 1|2 the values that a node stores for a key
 //! > step at replica1 -> write   the node's step in a layout change
 //!   client -> replica1: put k 1 lines that start with two spaces are messages
 //! ```
 //! A script only shows messages about the key `k`. Nodes are named after their initial role for that key: `replica1` is
-//! its first replica, `spare1` the first node that is not a replica, and `new1` the first node that joins later. `#1`
-//! is the first version in the script. Identical messages to or from several nodes share a line. Gossip, anti-entropy
-//! comparisons and timestamps are omitted, and all messages have the same latency, so a small change to the protocol
-//! changes few lines.
+//! its first replica, `spare1` the first node that is not a replica, and `new1` the first node that joins later. The
+//! key's fallbacks come first among the spares. `#1` is the first version in the script. Identical messages to or from
+//! several nodes share a line. Gossip, anti-entropy comparisons and timestamps are omitted, and all messages have the
+//! same latency, so a small change to the protocol changes few lines.
 
 mod interpreter;
 mod transcript;

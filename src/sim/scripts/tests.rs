@@ -5,6 +5,7 @@ mod changes;
 mod distance;
 mod expiry;
 mod gateways;
+mod holders;
 mod conditional_writes;
 mod local_quorums;
 mod overwrites;

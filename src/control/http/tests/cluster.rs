@@ -41,6 +41,7 @@ fn view(mut members: Vec<Member>) -> Arc<View> {
         change: None,
         members,
         clock: ClusterClock::default(),
+        cleaned_up: None,
     })
 }
 

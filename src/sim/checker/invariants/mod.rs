@@ -13,6 +13,7 @@ mod expiry;
 mod replaced;
 mod overwritten;
 mod resurrection;
+mod holders;
 mod unique_dot;
 mod nothing_written;
 mod quorum_read;
@@ -76,6 +77,7 @@ pub(super) fn all() -> Invariants {
         ("overwritten", Box::new(overwritten::Overwritten::default())),
         ("one_version", Box::new(retry::one_version_per_operation)),
         ("resurrection", Box::new(resurrection::observe)),
+        ("holders", Box::new(holders::observe)),
         ("unique_dot", Box::new(unique_dot::UniqueDot::default())),
         ("nothing_written", Box::new(nothing_written::NothingWritten::default())),
         ("quorum_read", Box::new(quorum_read::observe)),

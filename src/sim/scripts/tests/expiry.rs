@@ -40,7 +40,7 @@ fn collecting_an_expired_value_resurrects_nothing() {
     );
 }
 
-/// Garbage collection needs all members, but nodes can free the space of expired values before it runs.
+/// Garbage collection needs all holders, but nodes can free the space of expired values before it runs.
 #[test]
 fn down_member_does_not_pin_expired_values() {
     check(

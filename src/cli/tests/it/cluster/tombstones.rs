@@ -115,6 +115,27 @@ fn stale_hints_do_not_resurrect_keys() {
 
 #[test]
 #[ignore = "slow"]
+fn dead_node_holds_up_only_its_own_partitions() {
+    let mut cluster = TestCluster::new(8, &FLAGS);
+    eventually("all members have announced their cleanup", || cluster.sum("sloop_members_cleaning_up") == 0.0);
+    let is_held = |key: &String| {
+        let ring = cluster.node(0).get(&format!("/admin/ring/{key}")).ok();
+        let mut holders = ["replicas", "fallbacks"].into_iter().flat_map(|role| ring[role].as_array().unwrap());
+        holders.any(|holder| holder["name"] == cluster.name(7))
+    };
+    let keys: Vec<String> = (0..KEYS).map(key).filter(|key| !is_held(key)).collect();
+    assert!(!keys.is_empty(), "a node holds only about three quarters of the keys");
+
+    cluster.kill(7);
+    for key in &keys {
+        cluster.node(0).put(key, "old");
+        cluster.node(0).delete(&format!("/kv/{key}")).ok();
+    }
+    eventually("the keys are collected", || cluster.sum("sloop_keys") == 0.0);
+}
+
+#[test]
+#[ignore = "slow"]
 fn tombstones_are_collected_without_an_operator() {
     let count = setting("SLOOP_TEST_FORGET_KEYS", 3_000);
     let keys = (0..usize::try_from(count).unwrap()).map(key);

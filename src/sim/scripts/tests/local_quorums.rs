@@ -63,7 +63,7 @@ fn writes_in_two_regions_become_siblings() {
     expect(&mut script, &format!("put k 2 {LOCAL} at {}", b[0]), "written");
     perform(&mut script, "wait 1s");
     for node in [&a[1], &b[1]] {
-        expect(&mut script, &format!("get k {LOCAL} at {node}"), " | ");
+        expect(&mut script, &format!("get k {LOCAL} at {node}"), "|");
     }
 }
 

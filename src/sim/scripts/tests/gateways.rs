@@ -25,7 +25,7 @@ fn put(script: &mut Script, arguments: &str) -> Duration {
 }
 
 /// Puts a value of `kib` KiB, and checks that `copies` and a little overhead have crossed between regions afterwards.
-fn assert_copies(script: &mut Script, kib: u64, w: u8, copies: u64) {
+fn assert_copies(script: &mut Script, kib: u64, w: &str, copies: u64) {
     let before = script.world.cluster.env.bytes_between_regions;
     put(script, &format!("{kib}-{w} kib={kib} q={w} ms=30000"));
     perform(script, "wait until quiescent / wait 2s");
@@ -37,7 +37,7 @@ fn assert_copies(script: &mut Script, kib: u64, w: u8, copies: u64) {
 fn write_crosses_to_each_region_once() {
     for (settings, copies) in [(TWO_REGIONS, 1), ("nodes=6 n=6 r=4 w=4 rtt=80ms,180ms,240ms", 2)] {
         let mut script = cluster(settings);
-        for w in 1..=6 {
+        for w in ["1", "2", "3", "4", "5", "6", "local"] {
             assert_copies(&mut script, 1, w, copies);
         }
         assert_eq!(stats(&script, script.node("replica1")).hints_stored, 0);
@@ -48,7 +48,7 @@ fn write_crosses_to_each_region_once() {
 fn repair_leaves_a_write_in_transit_alone() {
     // The value takes three seconds, during which the replicas compare their trees several times.
     let mut script = cluster(&format!("{TWO_REGIONS} mbit=1 anti-entropy=1s"));
-    for w in [1, 4, 6] {
+    for w in ["1", "4", "6", "local"] {
         assert_copies(&mut script, 384, w, 1);
     }
 }
@@ -59,7 +59,7 @@ fn slow_replica_gets_a_large_value_once() {
         let mut script = cluster(TWO_REGIONS);
         let slow = remote_replicas(&script).remove(index);
         perform(&mut script, &format!("delay the fsyncs of {slow} by 400ms"));
-        assert_copies(&mut script, 64, 6, 1);
+        assert_copies(&mut script, 64, "6", 1);
     }
 }
 

@@ -1,18 +1,20 @@
 //! Bounded staleness (SAC): a read that reports a staleness bound returns every write that W replicas had acknowledged
-//! longer ago than that bound. Only clients that accept staleness get replies from fewer than R replicas. The invariant
-//! also checks every bound that a shard could report for its local copy.
+//! longer ago than that bound. Between regions, the bound of a local read or one with R + W ≤ N also covers the local
+//! writes of every region. Only clients that accept staleness get replies from fewer than R replicas. The invariant
+//! also checks every bound that a shard could report for its local copy, and its replication lag.
 
 use std::time::Duration;
 
 use sloop_protocol::causality::Context;
 use sloop_protocol::quorum::Quorums;
 use sloop_protocol::ring::View;
-use sloop_protocol::shard::Shard;
+use sloop_protocol::shard::{RegionLag, Shard};
 use sloop_wire::message::{Reply, RequestOptions};
 use sloop_wire::types::{CoreId, Dot};
 
 use super::quorum_read::has_no_value;
 use super::{CheckResult, Instant, KeyModel, Model, NodeIndex, Observation, fail_on_key};
+use crate::checker::model::{AckedWrites, Call};
 
 /// Tolerance for the latency of a fault-free request and for millisecond clocks.
 const TOLERANCE: Duration = Duration::from_millis(5);
@@ -33,8 +35,9 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
             format!("a read with R = {} got responses from only {} replicas", quorum.required, quorum.replicas),
         );
     }
+    let has_regions = spans_regions(model, call);
     if let Some(accepted) = accepted.filter(|accepted| *accepted != RequestOptions::ANY_STALENESS)
-        && quorum.replicas < replication.r
+        && (quorum.replicas < replication.r || (has_regions && call.is_local()))
         && quorum.staleness_ms.is_none_or(|staleness_ms| staleness_ms > accepted)
     {
         return fail_on_key(
@@ -49,7 +52,9 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
     let Some(max_staleness_ms) = quorum.staleness_ms else { return Ok(()) };
     let Ok(context) = Context::decode(&result.context, model.config.context_key, key) else { return Ok(()) };
     let bound = Duration::from_millis(max_staleness_ms.into());
-    match find_missed_write(model, key_model, quorum.n, (call.started_at, bound), |dot| context.history().covers(dot)) {
+    let is_weak = call.is_local() || quorum.required + replication.w <= quorum.n;
+    let writes = covered_writes(model, key_model, quorum.n, has_regions && is_weak);
+    match find_missed_write(key_model, writes, (call.started_at, bound), |dot| context.history().covers(dot)) {
         Some(dot) if !(result.siblings.is_empty() && has_no_value(model, key, dot)) => {
             fail_on_key(key, format!("a read that is at most {bound:?} stale misses {dot}"))
         }
@@ -57,22 +62,35 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
     }
 }
 
-/// Returns a write that W replicas had acknowledged more than `bound` before `now`, but for which `has_seen` is false.
-fn find_missed_write(
-    model: &Model,
-    key_model: &KeyModel,
+/// Whether every node has known the cluster to have several regions throughout a request.
+fn spans_regions(model: &Model, call: &Call) -> bool {
+    let mut views = model.nodes.iter().filter(|node| node.is_alive).filter_map(|node| node.view.as_deref());
+    model.changed_at < call.started_at && views.all(|view| view.layout.has_several_regions())
+}
+
+/// Returns the writes that a bound has to cover in a layout with `n` replicas.
+fn covered_writes<'a>(
+    model: &'a Model,
+    key_model: &'a KeyModel,
     n: u8,
+    counts_local_writes: bool,
+) -> impl Iterator<Item = &'a AckedWrites> {
+    let default_w = model.config.replication_with(n).w;
+    let by_w = key_model.acked_in(&model.config, n).filter(move |(w, _)| default_w <= *w).map(|(_, acked)| acked);
+    by_w.chain(key_model.acked_by_region.values().filter(move |_| counts_local_writes))
+}
+
+/// Returns one of `writes` that was acknowledged more than `bound` before `now`, but for which `has_seen` is false.
+fn find_missed_write<'a>(
+    key_model: &KeyModel,
+    writes: impl IntoIterator<Item = &'a AckedWrites>,
     (now, bound): (Instant, Duration),
     has_seen: impl Fn(Dot) -> bool,
 ) -> Option<Dot> {
     // Allow for clocks that run up to 10% fast or slow.
-    let bound = bound + bound / 10 + TOLERANCE;
-    let cutoff = now.0.saturating_sub(bound.as_micros() as u64);
-    let acked_by_w = key_model
-        .acked_in(&model.config, n)
-        .filter(|(w, _)| model.config.replication_with(n).w <= *w)
-        .flat_map(|(_, acked)| &acked.dots);
-    let mut old = acked_by_w.filter(|(_, (acked_at, _))| acked_at.0 < cutoff).map(|(dot, _)| *dot);
+    let cutoff = now.saturating_sub(bound + bound / 10 + TOLERANCE);
+    let dots = writes.into_iter().flat_map(|acked| &acked.dots);
+    let mut old = dots.filter(|(_, (acked_at, _))| *acked_at < cutoff).map(|(dot, _)| *dot);
     old.find(|dot| !has_seen(*dot) && !key_model.purged.contains(dot))
 }
 
@@ -91,18 +109,31 @@ fn check_local_staleness(model: &Model, now: Instant, (node, core): (NodeIndex, 
     if !has_joined || !views.all(is_settled) {
         return Ok(());
     }
+    let lags = shard.replication_lag();
     for (key, key_model) in &model.keys {
         let partition = model.ring.partition(key);
-        if node_model.cores.core_of(partition) != core {
+        if node_model.cores.core_of(partition) != core || !shard.view().layout.is_replica(node_model.id, partition) {
             continue;
         }
-        let Some(bound) = shard.local_staleness(partition) else { continue };
         // `find_missed_write` calls `has_seen` for every acknowledged write, so both lookups are hoisted out of it.
         let stored = node_model.data.get(key).map(|versions| versions.history());
         let dropped = node_model.dropped.get(key);
         let has_seen = |dot| stored.into_iter().chain(dropped).any(|history| history.covers(dot));
-        if let Some(dot) = find_missed_write(model, key_model, n, (now, bound), has_seen) {
+        let writes = covered_writes(model, key_model, n, shard.view().layout.has_several_regions());
+        if let Some(bound) = shard.local_staleness(partition)
+            && let Some(dot) = find_missed_write(key_model, writes, (now, bound), has_seen)
+        {
             return fail_on_key(key, format!("n{node} reports a staleness bound of {bound:?}, but lacks {dot}"));
+        }
+        for RegionLag { region, lag } in &lags {
+            // After a layout change, a region may no longer replicate the keys that it has written.
+            if let Some(lag) = *lag
+                && shard.view().layout.replicas_in(region, partition).next().is_some()
+                && let Some(dot) =
+                    find_missed_write(key_model, key_model.acked_by_region.get(region), (now, lag), has_seen)
+            {
+                return fail_on_key(key, format!("n{node} reports a lag of {lag:?} behind {region}, but lacks {dot}"));
+            }
         }
     }
     Ok(())
@@ -114,7 +145,6 @@ mod tests {
 
     use super::super::fixture::{Fixture, dot, found, get};
     use super::*;
-    use crate::checker::model::Call;
 
     fn check(fixture: &Fixture, accepted: Option<u32>, edit_reply: impl FnOnce(&mut ReadResult)) -> CheckResult {
         let mut reply = found(fixture.context_key, &[], 1);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sloop_protocol::shard::Shard;
 use sloop_wire::message::{Get, Put, Request, RequestOptions, WriteMode};
+use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::types::{Key, Value};
 
 use super::repair::{cluster, perform};
@@ -34,13 +35,13 @@ fn lags(script: &Script) -> [Duration; 2] {
     [0, 1].map(|region| lags[region].lag.expect("every partition has a proof"))
 }
 
-/// Writes one key 50 times per second through all nodes in turn, while node 0 serves reads that accept [`LIMIT`].
-/// Returns the percentage of the time for which that node could answer them alone.
+/// Makes 50 local writes per second to one key, through all nodes in turn, while node 0 serves local reads that accept
+/// [`LIMIT`]. Returns the percentage of the time for which that node could answer them alone.
 fn percent_within_limit(script: &mut Script, steps: usize) -> usize {
     let mut within_limit = 0;
     for step in 0..steps {
         let world = &mut script.world;
-        let options = RequestOptions { quorum: 1, ..RequestOptions::default() };
+        let options = RequestOptions { quorum: LOCAL_QUORUM, ..RequestOptions::default() };
         let value = Value::new(world.cluster.env.now.0.to_string().into_bytes()).unwrap();
         let put = Put { key: key(), value, mode: WriteMode::Blind, operation: None, options };
         world.clients.send(1 + step % (CLIENTS - 1), step % 6, Request::Put(put), &mut world.cluster.env);
@@ -80,10 +81,25 @@ fn lag_grows_while_a_region_is_cut() {
     let interval = Duration::from_millis(5_500);
     perform(&mut script, "put k 1 at replica1 / wait 6s");
     assert!(lags(&script).iter().all(|lag| *lag < interval), "{:?}", lags(&script));
-    perform(&mut script, "cut the region of replica1 / wait 8s");
+    perform(&mut script, "cut the region of replica1");
+    for node in ["replica1", "replica2", "replica3", "replica4"] {
+        perform(&mut script, &format!("put k {node} q=local at {node} / wait 1s / get k q=local at {node}"));
+    }
+    assert!(script.world.cluster.nodes.iter().flat_map(|node| node.stats()).all(|stats| stats.quorum_failures == 0));
     let [own, other] = lags(&script);
     assert!(own < interval && other >= Duration::from_secs(8), "{own:?}, {other:?}");
     assert_eq!(bound(&script, 0), Some(other), "the other region may have taken local writes");
     perform(&mut script, "heal / wait 6s");
     assert!(lags(&script).iter().all(|lag| *lag < interval), "{:?}", lags(&script));
+}
+
+#[test]
+fn proof_predates_the_writes_left_out() {
+    let mut script = cluster(TWO_REGIONS);
+    // Node 0 picks cutoffs long ago, and the writes of node 1 reach it later than the proofs of nodes 3 and 5 do.
+    script.world.cluster.env.endpoints[0].clock.jump(-800);
+    script.world.cluster.record_fault(0);
+    script.world.cluster.env.network.slow.extend([0, 2, 4].map(|to| ((1, to), Duration::from_millis(600))));
+    percent_within_limit(&mut script, 100);
+    assert!(bound(&script, 0).is_some_and(|bound| bound > LIMIT));
 }

@@ -34,6 +34,15 @@ impl Regions {
         }
     }
 
+    /// Draws three zones that are either on one site, or up to 100 ms apart.
+    pub(crate) fn draw_three_zones(rng: &mut SimRng) -> Regions {
+        let mut rtts = [Duration::ZERO; 3];
+        if rng.per_mille(500) {
+            rtts = rtts.map(|_| rng.duration(Duration::from_millis(30), Duration::from_millis(100)));
+        }
+        Regions { count: 3, rtts, bytes_per_second: 1_000 * MBIT, large_values: 0 }
+    }
+
     pub(crate) fn region_of(&self, node: NodeIndex) -> usize {
         node % self.count
     }

@@ -50,6 +50,9 @@ const EXTRA_LATENCY: (Duration, Duration) = (Duration::from_millis(300), Duratio
 /// Maximum gap between the starts of two nodes of a new cluster.
 const START_GAP: Duration = Duration::from_millis(1_500);
 
+/// Maximum time until all nodes of a new cluster have started, which shortens the gaps in a large one.
+const MAX_START_TIME: Duration = Duration::from_secs(15);
+
 /// Number of requests between the starts of two nodes of a new cluster.
 const CALLS_PER_START: u64 = 20;
 
@@ -360,9 +363,10 @@ fn bootstrap(world: &mut World) -> Result<(), LivenessFailure> {
     world.start(0);
     world.cluster.env.coverage.hit(CoveragePoint::Bootstrap);
     let has_restarts = world.cluster.env.config.fault_mix.processes > 0;
+    let max_gap = START_GAP.min(MAX_START_TIME / nodes as u32);
     for index in 1..nodes {
         world.clients.start(CALLS_PER_START, &mut world.cluster.env);
-        let gap = world.cluster.env.rng.duration(Duration::from_millis(1), START_GAP);
+        let gap = world.cluster.env.rng.duration(Duration::from_millis(1), max_gap);
         if !world.run(gap) {
             return Ok(());
         }

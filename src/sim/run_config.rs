@@ -43,13 +43,17 @@ pub enum Scenario {
     Small,
     /// Like the default, with the nodes in two or three regions.
     Regions,
+    /// All kinds of faults in a cluster of 100 nodes in three zones.
+    Large,
 }
 
 impl Scenario {
     /// All scenarios, in the order of the documentation.
     pub const ALL: &[Scenario] = {
-        use Scenario::{Calm, Changes, Default, Deletes, Disks, Five, Network, Processes, Regions, Small, Twelve};
-        &[Default, Five, Twelve, Calm, Network, Disks, Processes, Changes, Deletes, Small, Regions]
+        use Scenario::{
+            Calm, Changes, Default, Deletes, Disks, Five, Large, Network, Processes, Regions, Small, Twelve,
+        };
+        &[Default, Five, Twelve, Calm, Network, Disks, Processes, Changes, Deletes, Small, Regions, Large]
     };
 
     /// Returns the name of the scenario on the command line.
@@ -66,6 +70,7 @@ impl Scenario {
             Scenario::Deletes => "deletes",
             Scenario::Small => "small",
             Scenario::Regions => "regions",
+            Scenario::Large => "large",
         }
     }
 }
@@ -301,6 +306,7 @@ impl RunConfig {
             }
             Scenario::Small => self.shrink(rng),
             Scenario::Regions => self.spread_over_regions(rng),
+            Scenario::Large => self.enlarge(rng),
         }
     }
 
@@ -347,6 +353,25 @@ impl RunConfig {
             self.store = self.store.for_large_values();
         }
         self.draw_faults(rng);
+    }
+
+    /// Grows the run to 100 nodes. A fault then affects few of the keys, so there are more keys and more faults.
+    fn enlarge(&mut self, rng: &mut SimRng) {
+        let regions = Regions::draw_three_zones(rng);
+        self.regions = Some(regions);
+        self.replication = ReplicationConfig::majority(rng.pick(&[3, 3, 5]));
+        self.nodes = 100;
+        self.spares = 2;
+        self.partitions = 256;
+        self.cores = self.cores.min(2);
+        self.keys = 60;
+        self.rounds = 1;
+        self.max_faults = 5;
+        self.fault_mix.members = 6;
+        if !regions.max_rtt().is_zero() {
+            self.calls /= 3;
+            self.fault_interval *= 3;
+        }
     }
 
     /// Returns the longest round trip between two regions, or zero on one site.

@@ -14,11 +14,11 @@ fn a_cluster_without_faults_has_no_violation() {
     assert_eq!((totals.seeds, totals.violation), (3, None));
 }
 
-/// Runs only the first seed of each scenario. `.ci/run` runs many more, in a faster build.
+/// Runs only the first seed of each scenario. `.ci/run` runs many more, and also `large`, which is too slow here.
 #[test]
 fn every_scenario_passes_its_first_seed() {
     let mut heads_read = 0;
-    for scenario in Scenario::ALL {
+    for scenario in Scenario::ALL.iter().filter(|scenario| **scenario != Scenario::Large) {
         let totals = sweep(*scenario).run(0..1);
         assert_eq!((totals.seeds, totals.violation), (1, None), "{}", scenario.name());
         heads_read += totals.coverage.hits(CoveragePoint::HeadRead);

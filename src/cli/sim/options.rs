@@ -34,8 +34,8 @@ pub(crate) struct Sim {
     /// keep starting new seeds for this long, such as 10m
     #[argh(option)]
     duration: Option<String>,
-    /// scenario instead of the default: five, twelve, calm, network, disks, processes, changes, deletes, small or
-    /// regions
+    /// scenario instead of the default: five, twelve, calm, network, disks, processes, changes, deletes, small,
+    /// regions or large
     #[argh(option)]
     scenario: Option<String>,
     /// number of seeds to run in parallel (default: one per CPU)

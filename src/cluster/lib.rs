@@ -38,6 +38,7 @@ use self::clients::{ClientGroup, HistoryRecorder};
 use self::event_log::EventLog;
 use self::local::{ClusterConfig, LocalCluster, LocalNode, Membership};
 use self::process::is_clean_exit;
+use self::proxy::Proxy;
 pub use self::torture::{TortureConfig, TortureReport};
 pub use self::workloads::{Carts, ClientWorkload, KeySpace, ReadAfterWrite, Script, Step, Verb, Ycsb};
 
@@ -239,6 +240,11 @@ impl<'a> TestRun<'a> {
         let cluster = self.cluster.borrow();
         let running = cluster.nodes.iter().filter(|node| node.is_running());
         running.map(|node| (node.name.clone(), node.addrs.http, node.data_dir.clone())).collect()
+    }
+
+    /// Returns the bytes of all requests and responses that nodes have sent to other regions so far.
+    pub fn bytes_between_regions(&self) -> u64 {
+        self.cluster.borrow().proxies().map(Proxy::bytes_between_regions).sum()
     }
 
     /// Returns the indexes of the nodes that satisfy `predicate`.

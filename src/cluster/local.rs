@@ -7,6 +7,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use rustix::process::Signal;
+use sloop_wire::ring::region_of;
 
 use crate::addrs::NodeAddrs;
 use crate::network::Network;
@@ -30,6 +31,8 @@ pub struct ClusterConfig {
     pub link_delays: Option<Delays>,
     /// The random seed of those delays.
     pub seed: u64,
+    /// The round-trip time that the proxies add between the regions of `zones`. Later changes have no effect.
+    pub region_rtt: Duration,
     /// Enables [`LocalNode::set_disk_delay`], at the cost of one system call per WAL write.
     pub has_slow_disks: bool,
     pub env_filter: EnvFilter,
@@ -46,9 +49,15 @@ impl ClusterConfig {
             zones: vec![],
             link_delays: None,
             seed: 0,
+            region_rtt: Duration::ZERO,
             has_slow_disks: false,
             env_filter: is_host_variable,
         }
+    }
+
+    /// Returns the zone of the node with this index, if there are zones.
+    fn zone(&self, index: usize) -> Option<&str> {
+        index.checked_rem(self.zones.len()).map(|i| self.zones[i].as_str())
     }
 }
 
@@ -95,7 +104,7 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// Creates a cluster without nodes.
     pub fn new(config: ClusterConfig) -> LocalCluster {
-        LocalCluster { config, network: Network::default(), nodes: vec![] }
+        LocalCluster { network: Network::with_region_rtt(config.region_rtt), config, nodes: vec![] }
     }
 
     /// Adds a node without starting it, and returns its index.
@@ -104,6 +113,9 @@ impl LocalCluster {
     /// Fails if the node's proxy cannot be started.
     pub fn add(&mut self, name: String, addrs: NodeAddrs) -> io::Result<usize> {
         let index = self.nodes.len();
+        if let Some(zone) = self.config.zone(index) {
+            self.network.set_region(&name, region_of(zone));
+        }
         let mut proxy = None;
         if let Some(delays) = self.config.link_delays {
             let seed = self.config.seed.wrapping_add(index as u64);
@@ -157,8 +169,8 @@ impl LocalCluster {
         if !seeds.is_empty() {
             options.push(("--join", seeds.join(",")));
         }
-        if !config.zones.is_empty() {
-            options.push(("--zone", config.zones[index % config.zones.len()].clone()));
+        if let Some(zone) = config.zone(index) {
+            options.push(("--zone", zone.to_owned()));
         }
         if config.has_slow_disks {
             options.push(("--disk-delay", node.disk_delay_path().display().to_string()));

@@ -1,7 +1,8 @@
-//! Network partitions between local nodes. Each direction of a link can be cut separately.
+//! The network between local nodes: its regions, and its partitions. Each direction of a link can be cut separately.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use sloop_wire::types::NodeId;
 use tokio::sync::watch;
@@ -19,7 +20,7 @@ pub enum Cut {
     UdpOnly,
 }
 
-/// The links between all nodes of a cluster. Proxies enforce its cuts.
+/// The links between all nodes of a cluster. Proxies enforce its cuts and its latency.
 #[derive(Debug, Default)]
 pub struct Network(watch::Sender<NetworkState>);
 
@@ -29,11 +30,19 @@ struct NetworkState {
     nodes: BTreeMap<SocketAddr, NodeId>,
     /// The active cuts as (sender, receiver, kind). Overlapping faults can add the same entry more than once.
     cuts: Vec<(NodeId, NodeId, Cut)>,
+    /// The region of each node that has one.
+    regions: BTreeMap<NodeId, String>,
+    /// The round-trip time between any two regions.
+    region_rtt: Duration,
 }
 
 impl NetworkState {
     fn cuts(&self, from: NodeId, to: NodeId) -> impl Iterator<Item = Cut> {
         self.cuts.iter().filter(move |cut| (cut.0, cut.1) == (from, to)).map(|cut| cut.2)
+    }
+
+    fn region_latency(&self, from: NodeId, to: NodeId) -> Option<Duration> {
+        if self.regions.get(&from) == self.regions.get(&to) { None } else { Some(self.region_rtt / 2) }
     }
 }
 
@@ -55,6 +64,18 @@ impl Network {
         Links { state: self.0.subscribe(), node }
     }
 
+    /// Creates a network in which a round trip between any two regions takes `region_rtt`.
+    pub(crate) fn with_region_rtt(region_rtt: Duration) -> Network {
+        Network(watch::Sender::new(NetworkState { region_rtt, ..NetworkState::default() }))
+    }
+
+    /// Puts a node in a region.
+    pub(crate) fn set_region(&self, name: &str, region: &str) {
+        self.0.send_modify(|state| {
+            state.regions.insert(NodeId::from_name(name), region.to_owned());
+        });
+    }
+
     /// Cuts the link from one node to another. The link stays cut until each of its cuts is healed.
     pub fn cut(&self, from: &str, to: &str, cut: Cut) {
         self.0.send_modify(|state| state.cuts.push((NodeId::from_name(from), NodeId::from_name(to), cut)));
@@ -72,10 +93,19 @@ impl Network {
 }
 
 impl Links {
-    /// Returns whether UDP packets from `source` reach this node.
-    pub(crate) fn accepts_udp_from(&self, source: SocketAddr) -> bool {
+    /// Returns how long a UDP packet from `source` takes to reach this node, or `None` if it is lost.
+    pub(crate) fn udp_latency(&self, source: SocketAddr) -> Option<Duration> {
         let state = self.state.borrow();
-        state.nodes.get(&source).is_none_or(|&from| state.cuts(from, self.node).next().is_none())
+        let Some(&from) = state.nodes.get(&source) else { return Some(Duration::ZERO) };
+        if state.cuts(from, self.node).next().is_some() {
+            return None;
+        }
+        Some(state.region_latency(from, self.node).unwrap_or_default())
+    }
+
+    /// Returns the one-way latency between the regions of two nodes, or `None` if they are in the same region.
+    pub(crate) fn region_latency(&self, from: NodeId, to: NodeId) -> Option<Duration> {
+        self.state.borrow().region_latency(from, to)
     }
 
     /// Waits until TCP data can flow from one node to the other.

@@ -4,6 +4,8 @@
 //! replicas are forwarded frame by frame, and their frames are counted by kind. The proxy identifies the sending node
 //! by the source address of its UDP packets, and by the node id in its TCP handshake. Client connections are forwarded
 //! unchanged.
+//!
+//! Between regions, the proxy delays everything but handshakes by half of the network's round-trip time.
 
 #[cfg(test)]
 mod tests;
@@ -25,7 +27,7 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::sleep_until;
+use tokio::time::{sleep, sleep_until};
 
 use crate::addrs::NodeAddrs;
 use crate::network::{Links, Network};
@@ -44,6 +46,8 @@ const ACCEPTED: u8 = 3;
 
 /// Size of a frame header: length, id and kind.
 const FRAME_HEADER_BYTES: usize = 4 + 8 + 1;
+/// The kind of the frames with which nodes test idle links.
+const PROBE: u8 = 0x2a;
 /// Maximum number of frames that a stalled connection buffers before it applies backpressure.
 const MAX_QUEUED_FRAMES: usize = 16;
 
@@ -91,6 +95,7 @@ struct Shared {
     /// Forwarded frames and their bytes, indexed by frame kind.
     frames: [AtomicU64; 256],
     bytes: [AtomicU64; 256],
+    bytes_between_regions: AtomicU64,
 }
 
 impl Proxy {
@@ -106,6 +111,7 @@ impl Proxy {
             delayed_frames: AtomicU64::new(0),
             frames: [const { AtomicU64::new(0) }; 256],
             bytes: [const { AtomicU64::new(0) }; 256],
+            bytes_between_regions: AtomicU64::new(0),
         });
         let tcp = std::net::TcpListener::bind(addrs.proxy())?;
         let udp = std::net::UdpSocket::bind(addrs.proxy())?;
@@ -133,6 +139,12 @@ impl Proxy {
     /// Returns the number of frames that have been delayed so far.
     pub fn delayed_frames(&self) -> u64 {
         self.shared.delayed_frames.load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes of the frames on connections from other regions so far. Probes are left out, because they
+    /// do not depend on the load.
+    pub(crate) fn bytes_between_regions(&self) -> u64 {
+        self.shared.bytes_between_regions.load(Ordering::Relaxed)
     }
 
     /// Returns the traffic of these frame kinds so far, in both directions.
@@ -174,14 +186,20 @@ struct Stream<'a> {
 impl Shared {
     /// Forwards gossip packets until the socket fails.
     async fn forward_udp(&self, socket: UdpSocket) -> Result<()> {
-        let outbound = UdpSocket::bind((self.addrs.listen.ip(), 0)).await?;
-        let mut packet = vec![0; 65_536];
+        let node = self.addrs.listen;
+        let outbound = Arc::new(UdpSocket::bind((node.ip(), 0)).await?);
+        let mut buffer = vec![0; 65_536];
+        let mut in_flight = JoinSet::new();
         loop {
-            let (len, source) = socket.recv_from(&mut packet).await?;
-            if self.links.accepts_udp_from(source) {
+            let (len, source) = socket.recv_from(&mut buffer).await?;
+            let Some(latency) = self.links.udp_latency(source) else { continue };
+            let (outbound, packet) = (Arc::clone(&outbound), buffer[..len].to_vec());
+            in_flight.spawn(async move {
+                travel(latency).await;
                 // Ignore errors: while the node is down, a send fails with the ICMP error of an earlier packet.
-                let _ = outbound.send_to(&packet[..len], self.addrs.listen).await;
-            }
+                let _ = outbound.send_to(&packet, node).await;
+            });
+            while in_flight.try_join_next().is_some() {}
         }
     }
 
@@ -250,11 +268,13 @@ impl Shared {
         }
     }
 
-    /// Forwards a stream without delays until its sender closes it.
+    /// Forwards a stream without random delays until its sender closes it.
     async fn forward_bytes(&self, mut stream: Stream<'_>) -> Result<()> {
-        let mut buffer = vec![0; 8_192];
+        let latency = self.links.region_latency(stream.from, stream.to).unwrap_or_default();
+        let mut buffer = vec![0; 65_536];
         loop {
             let len = stream.reader.read(&mut buffer).await?;
+            travel(latency).await;
             self.links.wait_until_open(stream.from, stream.to).await;
             if len == 0 {
                 return stream.writer.shutdown().await;
@@ -266,6 +286,7 @@ impl Shared {
     /// Forwards a stream frame by frame until it closes. Frames that are still being delayed at that point are lost.
     async fn forward_frames(&self, stream: Stream<'_>, mut rng: Rng) -> Result<()> {
         let Stream { from, to, mut reader, mut writer } = stream;
+        let region_latency = self.links.region_latency(from, to);
         let (sender, mut queue) = mpsc::channel(MAX_QUEUED_FRAMES);
         let read = async move {
             loop {
@@ -273,9 +294,13 @@ impl Shared {
                 let kind = usize::from(frame[FRAME_HEADER_BYTES - 1]);
                 self.frames[kind].fetch_add(1, Ordering::Relaxed);
                 self.bytes[kind].fetch_add(frame.len() as u64, Ordering::Relaxed);
+                if region_latency.is_some() && kind != usize::from(PROBE) {
+                    self.bytes_between_regions.fetch_add(frame.len() as u64, Ordering::Relaxed);
+                }
                 let delay = self.delays.borrow().sample(&mut rng);
                 self.delayed_frames.fetch_add(u64::from(delay.is_some()), Ordering::Relaxed);
-                let due = delay.map(|delay| now() + delay);
+                let delay = delay.unwrap_or_default() + region_latency.unwrap_or_default();
+                let due = if delay.is_zero() { None } else { Some(now() + delay) };
                 sender.send((due, frame)).await.map_err(|_closed| Error::other("the connection is closed"))?;
             }
         };
@@ -304,6 +329,13 @@ impl Shared {
         };
         let (read, written): (Result<()>, Result<()>) = tokio::join!(read, write);
         read.and(written)
+    }
+}
+
+/// Waits for `latency`. A timer would round even a latency of zero up to the next millisecond.
+async fn travel(latency: Duration) {
+    if !latency.is_zero() {
+        sleep(latency).await;
     }
 }
 

@@ -265,7 +265,7 @@ impl Worker {
         let versions =
             list.versions.iter().map(|version| self.observed_version(version.dot, version.value.as_ref())).collect();
         self.end(&op, Outcome::Read { versions, tombstones: true, level: AchievedLevel::default() });
-        self.report_sample(&op, OpResult::Found, false, None);
+        self.report_sample(&op, op.sample(OpResult::Found), None);
         Ok(op.context(WriteMode::Context(list.context)))
     }
 
@@ -300,7 +300,7 @@ impl Worker {
     /// Counts the next operation as failed although it was never sent.
     pub(crate) fn report_not_started(&mut self, error: String) {
         let op = self.new_op("get");
-        self.report_sample(&op, OpResult::Failed, false, Some(error));
+        self.report_sample(&op, op.sample(OpResult::Failed), Some(error));
     }
 
     fn new_op(&mut self, kind: &'static str) -> PendingOp {
@@ -342,7 +342,7 @@ impl Worker {
                 Outcome::Written { dot, superseded: written.superseded.to_vec(), level: written.quorum.into(), retried }
             }
         };
-        self.report_sample(op, OpResult::Written, false, None);
+        self.report_sample(op, op.sample(OpResult::Written), None);
         self.end(op, outcome);
         Ok(written)
     }
@@ -352,7 +352,9 @@ impl Worker {
         let siblings = entry.siblings();
         let newest = siblings.iter().filter_map(|sibling| sequence_number(sibling.value.as_bytes())).max();
         let is_stale = newest < op.measurement.latest;
-        self.report_sample(op, if entry.is_absent() { OpResult::Absent } else { OpResult::Found }, is_stale, None);
+        let staleness_ms = Some(entry.quorum_report().staleness_ms.unwrap_or(u32::MAX));
+        let sample = op.sample(if entry.is_absent() { OpResult::Absent } else { OpResult::Found });
+        self.report_sample(op, Sample { is_stale, staleness_ms, ..sample }, None);
         let versions =
             siblings.iter().map(|sibling| self.observed_version(sibling.dot, Some(&sibling.value))).collect();
         self.end(op, Outcome::Read { versions, tombstones: false, level: entry.quorum_report().into() });
@@ -376,21 +378,11 @@ impl Worker {
             self.report_invalid_response(error.to_string());
         }
         let result = if op.kind != "get" && error.may_have_written() { OpResult::Unknown } else { OpResult::Failed };
-        self.report_sample(op, result, false, Some(error.to_string()));
+        self.report_sample(op, op.sample(result), Some(error.to_string()));
     }
 
-    fn report_sample(&self, op: &PendingOp, result: OpResult, is_stale: bool, error: Option<String>) {
-        let due = op.measurement.due.unwrap_or(op.started);
-        let sample = Sample {
-            start_us: 0,
-            latency_us: u32::try_from(due.elapsed().as_micros()).unwrap_or(u32::MAX),
-            operation: op.kind,
-            result,
-            is_stale,
-            delay_ms: op.measurement.delay_ms,
-            weight: 1,
-        };
-        self.report(Report::Completed { label: self.label, due, sample, error });
+    fn report_sample(&self, op: &PendingOp, sample: Sample, error: Option<String>) {
+        self.report(Report::Completed { label: self.label, due: op.due(), sample, error });
     }
 
     fn report(&self, report: Report) {
@@ -400,6 +392,17 @@ impl Worker {
 }
 
 impl PendingOp {
+    /// Returns the time from which the operation's latency is measured.
+    fn due(&self) -> Instant {
+        self.measurement.due.unwrap_or(self.started)
+    }
+
+    /// Returns the sample of the operation, which has just ended. The recorder sets its start time.
+    fn sample(&self, result: OpResult) -> Sample {
+        let latency_us = u32::try_from(self.due().elapsed().as_micros()).unwrap_or(u32::MAX);
+        Sample { delay_ms: self.measurement.delay_ms, ..Sample::new(0, latency_us, self.kind, result) }
+    }
+
     fn context(&self, mode: WriteMode) -> WriteContext {
         WriteContext { replaces: Replaces::Context(self.id), mode }
     }

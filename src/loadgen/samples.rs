@@ -47,6 +47,9 @@ pub struct Sample {
     pub result: OpResult,
     /// Whether a read missed a write that was acknowledged before the read started.
     pub is_stale: bool,
+    /// The staleness bound that a read's reply reported, in milliseconds, or `u32::MAX` if it had none. `None` if the
+    /// bound was not recorded.
+    pub staleness_ms: Option<u32>,
     /// For a read that follows a write: milliseconds between the acknowledgement and the read.
     pub delay_ms: Option<u16>,
     /// The number of operations that the sample represents.
@@ -56,7 +59,16 @@ pub struct Sample {
 impl Sample {
     /// Creates a sample of a single operation that is not stale and has no read-after-write delay.
     pub fn new(start_us: i64, latency_us: u32, operation: &'static str, result: OpResult) -> Sample {
-        Sample { start_us, latency_us, operation, result, is_stale: false, delay_ms: None, weight: 1 }
+        Sample {
+            start_us,
+            latency_us,
+            operation,
+            result,
+            is_stale: false,
+            staleness_ms: None,
+            delay_ms: None,
+            weight: 1,
+        }
     }
 }
 

@@ -3,6 +3,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use sloop_loadgen::now;
 use sloop_protocol::codec::peer_handshake::AuthRequest;
 use sloop_wire::types::NodeId;
 
@@ -34,8 +35,11 @@ struct Connection {
 impl Connection {
     /// Connects, and completes as much of a handshake as the proxy inspects.
     fn open(kind: u8, delays: Delays) -> Connection {
+        Connection::open_in(Network::default(), kind, delays)
+    }
+
+    fn open_in(network: Network, kind: u8, delays: Delays) -> Connection {
         let addrs = NodeAddrs::allocate().unwrap();
-        let network = Network::default();
         let listener = TcpListener::bind(addrs.listen).unwrap();
         let proxy = Proxy::start(addrs, "node", &network, delays, 1).unwrap();
         let mut peer = TcpStream::connect(addrs.proxy()).unwrap();
@@ -89,6 +93,23 @@ fn delayed_frames_are_reordered_but_arrive_once() {
     assert!((1..FRAMES / 4).contains(&proxy.delayed_frames()), "{} frames were delayed", proxy.delayed_frames());
     assert_eq!(proxy.traffic(&[0x20..=0x20]), Traffic { frames: FRAMES, bytes: sent.len() as u64 });
     assert_eq!(proxy.traffic(&[0x00..=0x1f, 0x21..=0xff]).frames, 0);
+}
+
+#[test]
+fn traffic_between_regions_is_delayed_and_counted() {
+    const RTT: Duration = Duration::from_millis(40);
+    for (region, min_time, bytes) in [("eu", Duration::ZERO, 0), ("us", RTT, 2 * frame(1).len())] {
+        let network = Network::with_region_rtt(RTT);
+        network.set_region("node", "eu");
+        network.set_region("peer", region);
+        let Connection { proxy, peer, node, .. } = &mut Connection::open_in(network, PEER, Delays::NONE);
+
+        let start = now();
+        transfer(peer, node, &frame(1));
+        transfer(node, peer, &frame(1));
+        assert!(start.elapsed() >= min_time, "{region}");
+        assert_eq!(proxy.bytes_between_regions(), bytes as u64, "{region}");
+    }
 }
 
 #[test]

@@ -49,6 +49,8 @@ pub struct ClusterSpec {
     pub memory: String,
     /// Nodes are distributed over these zones.
     pub zones: Vec<String>,
+    /// Round-trip time between the regions of those zones.
+    pub region_rtt: Time,
     /// Delay of messages between nodes.
     pub links: Sweep<Delay>,
     pub repairs: Sweep<RepairOrder>,
@@ -69,6 +71,7 @@ impl Default for ClusterSpec {
             cores: 1,
             memory: "96MiB".to_owned(),
             zones: vec![],
+            region_rtt: Time::default(),
             links: Delay::default().into(),
             repairs: RepairOrder::Urgency.into(),
             hints: true.into(),
@@ -104,12 +107,14 @@ pub struct RunSpec {
     /// How often each case is run.
     pub repeats: u32,
     pub seed: u64,
+    /// Whether the keys that the lab generates share a hash tag, and therefore a partition.
+    pub one_partition: bool,
 }
 
 impl Default for RunSpec {
     fn default() -> RunSpec {
         let seconds = |seconds| Time(std::time::Duration::from_secs(seconds));
-        RunSpec { duration: seconds(10), warmup: seconds(1), repeats: 1, seed: 1 }
+        RunSpec { duration: seconds(10), warmup: seconds(1), repeats: 1, seed: 1, one_partition: false }
     }
 }
 
@@ -168,6 +173,8 @@ pub struct ClientSpec {
     pub staleness: Option<Text>,
     /// R and W of the requests, instead of those of the cluster: `"N3 R1 W2"`.
     pub quorum: Option<Quorum>,
+    /// Whether requests use local quorums instead.
+    pub local: bool,
     /// The nodes that the clients connect to. Defaults to all.
     pub via: Vec<String>,
     /// When the group starts, counted from the end of the warm-up.
@@ -198,6 +205,7 @@ impl Default for ClientSpec {
             deadline: None,
             staleness: None,
             quorum: None,
+            local: false,
             via: vec![],
             from: Time::default(),
             until: None,
@@ -275,6 +283,10 @@ pub struct Assertion {
     /// The assertion must hold for every case that matches this filter.
     #[serde(default, rename = "where")]
     pub filter: Filter,
+    /// Restricts the measure to the requests from this time on, counted from the end of the warm-up.
+    pub from: Option<Time>,
+    /// Restricts the measure to the requests before this time.
+    pub until: Option<Time>,
     /// If set, the measure is divided by its value in the baseline cases that match this filter.
     #[serde(default)]
     pub relative_to: Option<Filter>,
@@ -290,7 +302,7 @@ impl Assertion {
         let counts_anomalies =
             matches!(self.measure, Some(Measure::Failed | Measure::Absent | Measure::Stale | Measure::Violations));
         let mut named = self.filter.keys().chain(self.relative_to.iter().flat_map(BTreeMap::keys));
-        self.measure == Some(Measure::Recovery)
+        matches!(self.measure, Some(Measure::Recovery | Measure::Copies))
             || self.metric.is_some()
             || counts_anomalies && self.at_least.is_some()
             || named.any(|dimension| NODE_DIMENSIONS.contains(dimension))
@@ -403,6 +415,10 @@ names! {
         Absent = "absent", "reads without a value, %";
         /// Percent of all reads that missed an acknowledged write.
         Stale = "stale", "stale reads, %";
+        /// The 90th percentile of the staleness bounds that reads reported. A read without one counts as infinite.
+        StalenessP90 = "staleness_p90", "p90 of the staleness bound, ms";
+        /// Bytes that crossed between regions for each write of any client, divided by the size of a value.
+        Copies = "copies", "copies between regions per write";
         /// Percent of all operations that succeeded within their deadline.
         InTime = "in_time", "within the deadline, %";
         Violations = "violations", "consistency violations";

@@ -12,7 +12,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-pub(crate) use self::case::{CASE_DIMENSIONS, Case, ClusterCase, Setting, is_one_of};
+pub(crate) use self::case::{CASE_DIMENSIONS, Case, ClientCase, ClusterCase, Setting, is_one_of};
 pub use self::error::{ExperimentError, closest_name};
 pub use self::format::Experiment;
 pub(crate) use self::format::{
@@ -39,7 +39,7 @@ pub struct Builtin {
 }
 
 /// All built-in experiments, in the order in which `sloop lab run all` runs them.
-pub const BUILTIN: [Builtin; 9] = [
+pub const BUILTIN: [Builtin; 10] = [
     Builtin { name: "ycsb", text: include_str!("builtin/ycsb.toml") },
     Builtin { name: "quorums", text: include_str!("builtin/quorums.toml") },
     Builtin { name: "deadlines", text: include_str!("builtin/deadlines.toml") },
@@ -48,6 +48,7 @@ pub const BUILTIN: [Builtin; 9] = [
     Builtin { name: "anti-entropy", text: include_str!("builtin/anti-entropy.toml") },
     Builtin { name: "overload", text: include_str!("builtin/overload.toml") },
     Builtin { name: "grow", text: include_str!("builtin/grow.toml") },
+    Builtin { name: "regions", text: include_str!("builtin/regions.toml") },
     Builtin { name: "soak", text: include_str!("builtin/soak.toml") },
 ];
 

@@ -120,6 +120,8 @@ fn errors_have_the_line_and_a_suggestion() {
             "title = \"t\"\n[cluster]\nnodes = 2\n[[clients]]\nworkload = \"a\"\n",
             "nodes = 2: for N3 R2 W2, choose 3 to 30",
         ),
+        (&format!("{MINIMAL}[cluster]\nregion_rtt = \"80ms\"\n"), "region_rtt needs zones in several regions"),
+        (&format!("{MINIMAL}local = true\nquorum = \"N3 R1 W1\"\n"), "line 2: local = true: leave out quorum"),
         ("title = \"t\"\nclients = []\n", "there are no [[clients]]"),
     ];
     for (text, expected) in cases {

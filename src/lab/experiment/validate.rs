@@ -4,11 +4,12 @@ use std::ops::Range;
 
 use sloop_cluster::MAX_NODES;
 use sloop_wire::limits::{MAX_REPLICATION_FACTOR, MAX_TTL, MIN_TTL};
+use sloop_wire::ring::region_of;
 use toml::Spanned;
 
 use super::case::{ClusterCase, workload};
 use super::error::closest_name;
-use super::format::{Assertion, ClientSpec, Dimension, Experiment, FaultSpec, Filter, Plot, PlotKind};
+use super::format::{Assertion, ClientSpec, ClusterSpec, Dimension, Experiment, FaultSpec, Filter, Plot, PlotKind};
 use super::values::{NodeSelector, Rate, Text, Time};
 use super::workloads::parse_script;
 
@@ -36,6 +37,13 @@ fn validate_variant(experiment: &Experiment) -> Result<(), ValidationError> {
         if names[..i].contains(&names[i]) {
             return Err(located(format!("name = {:?}: two groups of clients have this name", names[i])));
         }
+    }
+    let ClusterSpec { zones, region_rtt, .. } = &experiment.cluster;
+    if !region_rtt.0.is_zero() && zones.iter().all(|zone| region_of(zone) == region_of(&zones[0])) {
+        return Err(unlocated("region_rtt needs zones in several regions: zones = [\"eu\", \"us\"]".to_owned()));
+    }
+    if experiment.run.one_partition && experiment.clients.iter().any(|clients| clients.get_ref().raw) {
+        return Err(unlocated("one_partition = true: leave out raw".to_owned()));
     }
     let cases = experiment.cases();
     let runs = cases.len().saturating_mul(experiment.run.repeats as usize);
@@ -97,6 +105,7 @@ fn check_clients(clients: &ClientSpec) -> Result<(), String> {
         (*raw && (has_times || staleness.is_some()), "raw = true: leave out from, until and staleness"),
         (!raw && clients.ttl.is_some(), "ttl needs raw = true"),
         (clients.ttl.is_some_and(|ttl| !(MIN_TTL..=MAX_TTL).contains(&ttl.0)), "ttl: choose 1 second to 100 years"),
+        (clients.local && clients.quorum.is_some(), "local = true: leave out quorum"),
         (!raw && has_percent, "a rate in percent needs raw = true"),
         (!connections.0.iter().all(|count| (1..=10_000).contains(count)), "connections: choose 1 to 10000"),
         (*carts == Some(0) || *times == 0 || *trials == 0, "carts, times and trials are at least 1"),
@@ -141,11 +150,13 @@ fn check_fault(fault: &FaultSpec, nodes: u8) -> Result<(), String> {
 }
 
 fn check_assertion(assertion: &Assertion, clients: &[&str]) -> Result<(), String> {
+    let has_times = assertion.from.is_some() || assertion.until.is_some();
     reject_if(&[
         (assertion.at_most.is_none() && assertion.at_least.is_none(), "give at_most or at_least"),
         (assertion.measure.is_some() == assertion.metric.is_some(), "specify exactly one of measure and metric"),
         (assertion.metric.is_some() && !assertion.growth, "a metric needs growth = true"),
         (assertion.growth && assertion.relative_to.is_some(), "growth = true: leave out relative_to"),
+        (assertion.growth && has_times, "growth = true: leave out from and until"),
     ])
     .map_err(|message| format!("{:?}: {message}", assertion.description))?;
     check_filter(&assertion.filter, clients)

@@ -8,6 +8,7 @@ use sloop_client::{Key, Value};
 use sloop_cluster::clients::RequestOptions;
 use sloop_cluster::{Carts, ClientWorkload, KeySpace, ReadAfterWrite, Script, Step, Ycsb};
 use sloop_wire::duration::parse_duration;
+use sloop_wire::quorum::LOCAL_QUORUM;
 
 use super::case::{Case, ClientCase};
 use super::format::{ClientSpec, ScriptStep};
@@ -57,9 +58,14 @@ impl ClientSpec {
     pub(crate) fn request_options(&self, case: &Case, group: usize, default_quorums: bool) -> RequestOptions {
         let case_quorum = if default_quorums { None } else { Some(case.cluster.quorum) };
         let quorum = self.quorum.or(case_quorum);
+        let (read_quorum, write_quorum) = if self.local {
+            (LOCAL_QUORUM, LOCAL_QUORUM)
+        } else {
+            quorum.map_or((0, 0), |quorum| (quorum.r, quorum.w))
+        };
         RequestOptions {
-            read_quorum: quorum.map_or(0, |quorum| quorum.r),
-            write_quorum: quorum.map_or(0, |quorum| quorum.w),
+            read_quorum,
+            write_quorum,
             deadline: case.clients[group].deadline,
             staleness: self.staleness(),
             // These requests must go through particular nodes, so token-aware routing is off.

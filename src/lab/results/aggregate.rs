@@ -1,12 +1,13 @@
 //! Groups samples by dimensions, and computes the measures of each group.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use sloop_loadgen::samples::{OpResult, Sample};
 use sloop_loadgen::stats::Spread;
 
-use crate::experiment::{Dimension, Filter, Measure, is_one_of};
+use crate::experiment::{ClientCase, Dimension, Filter, Measure, is_one_of};
 use crate::runner::{ExperimentResult, GroupResult, RunResult};
 
 /// Number of points in the time series of a measure.
@@ -18,6 +19,7 @@ pub(crate) struct SampleSet<'a> {
     pub run: &'a RunResult,
     group: &'a GroupResult,
     deadline: Option<Duration>,
+    value_bytes: u64,
     seconds: f64,
     /// Sorted by time.
     pub samples: Vec<&'a Sample>,
@@ -48,13 +50,13 @@ impl ExperimentResult {
         for run in &self.runs {
             let case = &self.cases[run.case];
             for (i, group) in run.groups.iter().enumerate().filter(|(i, _)| case.matches(filter, *i)) {
-                let deadline = case.clients[i].deadline;
+                let ClientCase { deadline, value_bytes, .. } = case.clients[i];
                 for (mut values, samples) in split_samples(group, filter, by) {
                     for (value, dimension) in values.iter_mut().zip(by) {
                         value.get_or_insert_with(|| case.value(*dimension, i).unwrap_or_else(|| "-".to_owned()));
                     }
                     let values: Vec<String> = values.into_iter().flatten().collect();
-                    let sample_set = SampleSet { run, group, deadline, seconds: group.seconds, samples };
+                    let sample_set = SampleSet { run, group, deadline, value_bytes, seconds: group.seconds, samples };
                     match selections.iter_mut().find(|selection| selection.values == values) {
                         Some(selection) => selection.sample_sets.push(sample_set),
                         None => selections.push(Selection { values, sample_sets: vec![sample_set] }),
@@ -118,16 +120,24 @@ impl<'a> SampleSet<'a> {
         SampleSet { samples, seconds, ..*self }
     }
 
+    /// Returns the samples that started in this range of seconds.
+    pub(crate) fn during(&self, range: Range<f64>) -> SampleSet<'a> {
+        let samples = self.samples.iter().copied().filter(|sample| range.contains(&seconds(sample)));
+        self.subset(samples.collect(), self.seconds.min(range.end - range.start))
+    }
+
     /// Returns the time series of a measure over a run of `duration`, as pairs of seconds and values.
     pub(crate) fn time_series(&self, measure: Measure, duration: Duration) -> Vec<(f64, f64)> {
         let step = duration.as_secs_f64() / TIME_BUCKETS;
         let mut steps: BTreeMap<i64, Vec<&Sample>> = BTreeMap::new();
         for sample in &self.samples {
-            steps.entry((sample.start_us as f64 / 1e6 / step) as i64).or_default().push(sample);
+            steps.entry((seconds(sample) / step) as i64).or_default().push(sample);
         }
         let mut points = vec![];
         for (i, samples) in steps {
-            if let Some(value) = self.subset(samples, step).measure(measure) {
+            if let Some(value) = self.subset(samples, step).measure(measure)
+                && value.is_finite()
+            {
                 points.push(((i as f64 + 0.5) * step, value));
             }
         }
@@ -148,6 +158,8 @@ impl<'a> SampleSet<'a> {
             Measure::P99 => quantile(0.99),
             Measure::P999 => quantile(0.999),
             Measure::Max => quantile(1.0),
+            Measure::StalenessP90 => self.staleness_p90(),
+            Measure::Copies => self.copies(),
             Measure::Violations => Some(self.run.violations.len() as f64),
             Measure::Recovery => self.run.recovery.map(|time| time.as_secs_f64()),
             Measure::Operations => Some(self.count(|_| true)),
@@ -156,6 +168,24 @@ impl<'a> SampleSet<'a> {
                 if total > 0.0 { Some(100.0 * matching / total) } else { None }
             }
         }
+    }
+
+    fn staleness_p90(&self) -> Option<f64> {
+        let mut bounds: Vec<u32> = self.samples.iter().filter_map(|sample| sample.staleness_ms).collect();
+        bounds.sort_unstable();
+        let rank = (9 * bounds.len()).div_ceil(10);
+        let bound = bounds[rank.checked_sub(1)?];
+        Some(if bound == u32::MAX { f64::INFINITY } else { bound.into() })
+    }
+
+    /// Computes [`Measure::Copies`] for the time from the first sample to the last.
+    fn copies(&self) -> Option<f64> {
+        let span = seconds(self.samples.first()?)..=seconds(self.samples.last()?);
+        let mut traffic = self.run.traffic.iter().filter(|traffic| span.contains(&traffic.seconds));
+        let (first, last) = (traffic.next()?, traffic.next_back()?);
+        let written = (last.writes - first.writes) * self.value_bytes;
+        let crossed = last.bytes_between_regions - first.bytes_between_regions;
+        if written > 0 { Some(crossed as f64 / written as f64) } else { None }
     }
 
     /// Returns the number of operations that satisfy a predicate, taking the weights of the samples into account.
@@ -175,6 +205,11 @@ impl<'a> SampleSet<'a> {
         let counts_all_operations = matches!(measure, Measure::Failed | Measure::InTime);
         (matching, self.count(|sample| counts_all_operations || is_successful_read(sample)))
     }
+}
+
+/// Returns when an operation was due, in seconds from the end of the warm-up.
+pub(crate) fn seconds(sample: &Sample) -> f64 {
+    sample.start_us as f64 / 1e6
 }
 
 fn is_successful_read(sample: &Sample) -> bool {

@@ -59,9 +59,22 @@ fn distance_outside_bounds(assertion: &Assertion, value: f64) -> f64 {
     above.max(below)
 }
 
+/// Groups the results that match `filter` by case, and restricts them to the period that the assertion covers.
+fn select<'a>(result: &'a ExperimentResult, assertion: &Assertion, filter: &Filter) -> Vec<Selection<'a>> {
+    let mut selections = result.select(filter, &CASE_DIMENSIONS);
+    if assertion.from.is_some() || assertion.until.is_some() {
+        let from = assertion.from.unwrap_or_default().0.as_secs_f64();
+        let until = assertion.until.unwrap_or(result.experiment.run.duration).0.as_secs_f64();
+        for samples in selections.iter_mut().flat_map(|selection| &mut selection.sample_sets) {
+            *samples = samples.during(from..until);
+        }
+    }
+    selections
+}
+
 /// Returns the label and the value of each case.
 fn values(result: &ExperimentResult, assertion: &Assertion, measure: Measure) -> Vec<(String, f64)> {
-    let selections = result.select(&assertion.filter, &CASE_DIMENSIONS);
+    let selections = select(result, assertion, &assertion.filter);
     let value = |selection: &Selection<'_>| selection.estimate(measure).map(|estimate| estimate.value);
     let Some(base) = &assertion.relative_to else {
         return selections.iter().filter_map(|selection| Some((label(result, selection), value(selection)?))).collect();
@@ -76,7 +89,7 @@ fn values(result: &ExperimentResult, assertion: &Assertion, measure: Measure) ->
     };
     let all: Filter =
         assertion.filter.iter().chain(base).map(|(dimension, wanted)| (*dimension, wanted.clone())).collect();
-    let bases = result.select(&all, &CASE_DIMENSIONS);
+    let bases = select(result, assertion, &all);
     let ratio = |selection: &Selection<'_>| {
         let base = bases.iter().find(|base| other_dimensions(base) == other_dimensions(selection))?;
         Some((label(result, selection), value(selection)? / value(base).filter(|value| *value > 0.0)?))

@@ -96,7 +96,7 @@ pub(super) fn write_samples(result: &ExperimentResult, path: &Path) -> io::Resul
     let mut file = BufWriter::new(File::create(path)?);
     let swept = swept_dimensions(result);
     let names: String = swept.iter().map(|dimension| format!("{},", dimension.name())).collect();
-    writeln!(file, "{names}repeat,seconds,operation,latency_ms,result,stale,delay_ms,weight")?;
+    writeln!(file, "{names}repeat,seconds,operation,latency_ms,result,stale,delay_ms,weight,staleness_ms")?;
     for run in &result.runs {
         for (i, group) in run.groups.iter().enumerate() {
             let case = &result.cases[run.case];
@@ -107,7 +107,12 @@ pub(super) fn write_samples(result: &ExperimentResult, path: &Path) -> io::Resul
                 let latency_ms = f64::from(sample.latency_us) / 1e3;
                 let delay_ms = sample.delay_ms.map(|delay| delay.to_string()).unwrap_or_default();
                 write!(file, "{values}{},{seconds:.6},{},{latency_ms:.3},", run.repeat + 1, sample.operation)?;
-                writeln!(file, "{},{},{delay_ms},{}", sample.result.name(), u8::from(sample.is_stale), sample.weight)?;
+                write!(file, "{},{},{delay_ms},{},", sample.result.name(), u8::from(sample.is_stale), sample.weight)?;
+                match sample.staleness_ms {
+                    None => writeln!(file)?,
+                    Some(u32::MAX) => writeln!(file, "inf")?,
+                    Some(bound) => writeln!(file, "{bound}")?,
+                }
             }
         }
     }

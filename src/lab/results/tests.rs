@@ -7,7 +7,7 @@ use sloop_loadgen::workload::Rng;
 
 use super::*;
 use crate::experiment::{Assertion, BUILTIN, Case, Experiment, Measure};
-use crate::runner::{FaultSpan, GroupResult, MetricSample, RunResult};
+use crate::runner::{FaultSpan, GroupResult, MetricSample, RunResult, TrafficSample};
 
 const EXPERIMENT: &str = r#"
 title = "A test"
@@ -83,6 +83,27 @@ fn assertion_must_hold_for_every_case() {
 }
 
 #[test]
+fn assertion_can_cover_part_of_a_run() {
+    let copies = |period: &str| {
+        let assertion = format!("[[assert]]\ndescription = \"it\"\nmeasure = \"copies\"\nat_most = 1\n{period}\n");
+        let mut result = synthetic_result(&assertion);
+        // Each write of 100 bytes crosses once during the first ten seconds, and three times afterwards.
+        let sample = |second: u32| TrafficSample {
+            seconds: second.into(),
+            bytes_between_regions: u64::from(100 * second + 200 * second.saturating_sub(10)),
+            writes: second.into(),
+        };
+        for run in &mut result.runs {
+            run.traffic = (0..20).map(sample).collect();
+        }
+        check_assertions(&result).pop().unwrap().detail
+    };
+    assert!(copies("until = \"10s\"").starts_with("copies between regions per write: 1 "));
+    assert!(copies("from = \"10s\"").starts_with("copies between regions per write: 3 "));
+    assert_eq!(copies("from = \"30s\""), "nothing was measured");
+}
+
+#[test]
 fn growth_is_checked_per_node() {
     let assertion = "[[assert]]\ndescription = \"it\"\nmetric = \"sloop_keys\"\ngrowth = true\nat_most = 5\n";
     let check = |assertion: &str| {
@@ -136,9 +157,13 @@ fn extreme(experiment: &Experiment, assertion: &Assertion, is_high: bool) -> Exp
                     _ => OpResult::Found,
                 };
                 let operation = if number % 2 == 0 { "get" } else { "put" };
-                let (seconds, latency_us) = step(number);
+                let (seconds, mut latency_us) = step(number);
+                if is_selected && !assertion.growth && assertion.measure == Some(Measure::P99) {
+                    latency_us = u32::MAX;
+                }
                 Sample {
                     is_stale: is_selected,
+                    staleness_ms: Some(if is_selected { u32::MAX } else { 0 }),
                     ..Sample::new((seconds * 1e6) as i64, latency_us, operation, op_result)
                 }
             });
@@ -155,9 +180,15 @@ fn extreme(experiment: &Experiment, assertion: &Assertion, is_high: bool) -> Exp
                 });
             }
         }
+        let traffic = (0..40).map(|number| TrafficSample {
+            seconds: step(number).0,
+            bytes_between_regions: if is_high { u64::from(number) << 30 } else { 0 },
+            writes: number.into(),
+        });
         RunResult {
             case,
             metrics,
+            traffic: traffic.collect(),
             groups: (0..all.clients.len()).map(group).collect(),
             violations: if is_high { vec!["a lost write".to_owned()] } else { vec![] },
             recovery: Some(Duration::from_secs(if is_high { 1_000 } else { 0 })),

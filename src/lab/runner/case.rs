@@ -11,7 +11,7 @@ use sloop_loadgen::now;
 use tokio::time::sleep;
 
 use super::cluster::ExperimentCluster;
-use super::{FaultSpan, GroupResult, MetricSample, RunOptions, RunResult};
+use super::{FaultSpan, GroupResult, RunOptions, RunResult};
 use crate::experiment::{Case, Experiment};
 
 /// How long to wait for outstanding requests after the end of a run.
@@ -69,7 +69,7 @@ impl CaseRun<'_, '_> {
         self.measure_start = now() + warmup;
         self.cluster.test_run.start_timer(warmup + duration);
         // If the run is aborted, the metrics and faults up to that point help to explain why.
-        let measured = self.measure(&keys, &mut groups, &mut result.metrics).await;
+        let measured = self.measure(&keys, &mut groups, result).await;
         result.faults = self.faults.take();
         result.faults.sort_by(|left, right| left.from.total_cmp(&right.from));
         measured?;
@@ -87,7 +87,8 @@ impl CaseRun<'_, '_> {
 
     /// Returns the prefix of all keys of this run.
     pub(super) fn prefix(&self) -> String {
-        format!("lab-{}-", self.index + 1)
+        let run = self.index + 1;
+        if self.experiment.run.one_partition { format!("{{lab-{run}}}-") } else { format!("lab-{run}-") }
     }
 
     /// Preloads the keys of all workloads that use the client library.
@@ -115,17 +116,13 @@ impl CaseRun<'_, '_> {
     }
 
     /// Runs clients, injects faults and collects metrics.
-    async fn measure(
-        &self,
-        keys: &Arc<KeySpace>,
-        groups: &mut [GroupResult],
-        metrics: &mut Vec<MetricSample>,
-    ) -> Result<()> {
+    async fn measure(&self, keys: &Arc<KeySpace>, groups: &mut [GroupResult], result: &mut RunResult) -> Result<()> {
         let mut futures: Vec<BoxFuture<'_>> = vec![Box::pin(self.run_groups(keys))];
         futures.push(Box::pin(self.run_raw_clients(groups)));
         if self.cluster.can_inject_faults() {
             futures.push(Box::pin(self.run_faults()));
-            futures.push(Box::pin(self.collect_metrics(metrics)));
+            futures.push(Box::pin(self.collect_metrics(&mut result.metrics)));
+            futures.push(Box::pin(self.collect_traffic(&mut result.traffic)));
         }
         try_join_all(futures).await?;
         // Waits for the outstanding responses.

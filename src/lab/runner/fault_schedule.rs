@@ -62,16 +62,14 @@ impl CaseRun<'_, '_> {
         }
         if let Some(nodes) = &fault.isolate {
             for name in self.select_names(nodes, rng)? {
-                futures.push(Box::pin(self.cut(name.clone(), self.other_nodes(&[name]), fault)));
+                futures.push(Box::pin(self.cut(vec![name.clone()], self.other_nodes(&[name]), fault)));
             }
         }
         if let Some(nodes) = &fault.cut {
             let side = self.select_names(nodes, rng)?;
             let others =
                 fault.to.as_ref().map_or_else(|| Ok(self.other_nodes(&side)), |to| self.select_names(to, rng))?;
-            for name in side {
-                futures.push(Box::pin(self.cut(name, others.clone(), fault)));
-            }
+            futures.push(Box::pin(self.cut(side, others, fault)));
         }
         if let Some(nodes) = fault.join {
             futures.push(Box::pin(self.join(nodes.into())));
@@ -132,17 +130,19 @@ impl CaseRun<'_, '_> {
         Ok(())
     }
 
-    /// Partitions a node from `others`.
-    async fn cut(&self, name: String, others: Vec<String>, fault: &FaultSpec) -> Result<()> {
+    /// Partitions the nodes in `side` from `others`.
+    async fn cut(&self, side: Vec<String>, others: Vec<String>, fault: &FaultSpec) -> Result<()> {
         let test_run = &self.cluster.test_run;
         let start = now();
+        let names = side.join(", ");
         let is_alone = others.len() + 1 == test_run.names().len();
         let (kind, label) = match (fault.one_way, is_alone) {
-            (true, _) => (Kind::CutOneWay, format!("{name} cannot send to {}", others.join(", "))),
-            (false, true) => (Kind::Isolate, format!("{name} isolated")),
-            (false, false) => (Kind::CutBothWays, format!("{name} cut from {}", others.join(", "))),
+            (true, _) => (Kind::CutOneWay, format!("{names} cannot send to {}", others.join(", "))),
+            (false, true) => (Kind::Isolate, format!("{names} isolated")),
+            (false, false) => (Kind::CutBothWays, format!("{names} cut from {}", others.join(", "))),
         };
-        test_run.cut(&name, &others, kind, Cut::Stall, self.fault_duration(fault)).await?;
+        let duration = self.fault_duration(fault);
+        try_join_all(side.iter().map(|name| test_run.cut(name, &others, kind, Cut::Stall, duration))).await?;
         self.record_span(start, label);
         Ok(())
     }

@@ -64,7 +64,7 @@ impl CaseRun<'_, '_> {
 
     fn group(&self, i: usize, clients: &ClientSpec, keys: &Arc<KeySpace>) -> GroupConfig {
         let case = &self.case.clients[i];
-        let is_checked = clients.quorum.unwrap_or(self.case.cluster.quorum).overlaps();
+        let is_checked = !clients.local && clients.quorum.unwrap_or(self.case.cluster.quorum).overlaps();
         let until: Duration = clients.until.map_or(self.experiment.run.duration.0, |until| until.0);
         let schedule = |rate| RateSchedule { rate, start: self.start_time(clients), end: self.measure_start + until };
         GroupConfig {

@@ -1,4 +1,4 @@
-//! Scrapes the node metrics that assertions and plots use.
+//! Scrapes the node metrics that assertions and plots use, and samples the traffic between regions.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -7,12 +7,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use sloop_admin::client::Endpoint;
-use sloop_cluster::Result;
+use sloop_cluster::{POLL_INTERVAL, Result};
 use sloop_loadgen::now;
 use tokio::time::sleep;
 
-use super::MetricSample;
 use super::case::CaseRun;
+use super::{MetricSample, TrafficSample};
 
 /// The name of the file with all metric samples. It is written during the run, so that it survives an interruption.
 pub const METRICS: &str = "metrics.csv";
@@ -53,6 +53,25 @@ impl CaseRun<'_, '_> {
                 }
             }
             sleep(interval.saturating_sub(start.elapsed())).await;
+        }
+        Ok(())
+    }
+
+    /// Samples the traffic between regions until the end of the run.
+    pub(super) async fn collect_traffic(&self, samples: &mut Vec<TrafficSample>) -> Result<()> {
+        let test_run = &self.cluster.test_run;
+        if self.experiment.cluster.zones.is_empty() {
+            return Ok(());
+        }
+        sleep(self.measure_start.saturating_duration_since(now())).await;
+        while !test_run.is_over() {
+            test_run.recorder.borrow_mut().collect()?;
+            samples.push(TrafficSample {
+                seconds: self.measure_start.elapsed().as_secs_f64(),
+                bytes_between_regions: test_run.bytes_between_regions(),
+                writes: test_run.recorder.borrow().counts().writes,
+            });
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

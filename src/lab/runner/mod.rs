@@ -56,6 +56,8 @@ pub struct RunResult {
     /// Faults and layout changes.
     pub faults: Vec<FaultSpan>,
     pub metrics: Vec<MetricSample>,
+    /// Sorted by time. Empty unless the nodes have zones.
+    pub traffic: Vec<TrafficSample>,
     /// The violations that the history checker found.
     pub violations: Vec<String>,
     /// The time from the last fault and the last request until all replicas had converged.
@@ -92,6 +94,16 @@ pub struct MetricSample {
     pub metric: String,
     /// The sum over all labels.
     pub value: f64,
+}
+
+/// Counters of the traffic between regions, and of the writes that cause it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct TrafficSample {
+    /// Seconds from the end of the warm-up.
+    pub seconds: f64,
+    pub bytes_between_regions: u64,
+    /// Acknowledged writes of all groups that use the client library.
+    pub writes: u64,
 }
 
 /// Runs all repetitions of all cases of an experiment.

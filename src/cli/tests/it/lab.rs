@@ -104,7 +104,7 @@ at_most = 0
     }
     assert!(!names.iter().any(|name| name.ends_with(".log")), "the logs of the nodes are deleted: {names:?}");
     let report = fs::read_to_string(result.join("report.html")).unwrap();
-    assert!(report.contains("n1 cut from n3, n4, n5") && report.contains("n3 slow disk"), "the faults are shown");
+    assert!(report.contains("n1, n2 cut from n3, n4, n5") && report.contains("n3 slow disk"), "the faults are shown");
     let samples = fs::read_to_string(result.join("samples.csv")).unwrap();
     // Clients that fall behind their rate send fewer requests.
     let min_samples = if timing == Timing::Checked { 400 } else { 1 };

@@ -54,7 +54,8 @@ fn lines(panel: &PanelData<'_>, measures: &[Measure]) -> Vec<Line> {
         for measure in measures {
             let points = selections
                 .iter()
-                .filter_map(|selection| Some((selection.values.first()?.clone(), selection.estimate(*measure)?)));
+                .filter_map(|selection| Some((selection.values.first()?.clone(), selection.estimate(*measure)?)))
+                .filter(|(_, estimate)| estimate.high.is_finite());
             lines.push(Line { name: line_name(series, *measure, measures.len()), points: points.collect() });
         }
     }

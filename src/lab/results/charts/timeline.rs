@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use sloop_loadgen::samples::Sample;
-
 use super::{axis_for_measure, capitalize, group_into_panels, legend, line, line_name, measures, new_figure};
 use crate::experiment::{Dimension, Measure, Plot, Sweep};
 use crate::plot::{Axis, Figure, LegendEntry, Panel, Shape};
-use crate::results::aggregate::{SampleSet, Selection};
+use crate::results::aggregate::{SampleSet, Selection, seconds};
 use crate::runner::{ExperimentResult, FaultSpan, RunResult};
 
 /// Maximum number of individual operations in the scatter plot.
@@ -141,10 +139,6 @@ fn subtitle(result: &ExperimentResult, quantity: &str) -> String {
     let which = if result.experiment.run.repeats > 1 { " First run only." } else { "" };
     let faults = if result.experiment.faults.is_empty() { "" } else { " Shaded: faults and layout changes." };
     format!("{}.{faults}{which}", capitalize(quantity))
-}
-
-fn seconds(sample: &Sample) -> f64 {
-    sample.start_us as f64 / 1e6
 }
 
 /// Returns the times and latencies of a sample of the successful operations.

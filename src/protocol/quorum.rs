@@ -6,6 +6,10 @@ use sloop_wire::quorum::LOCAL_QUORUM;
 
 use crate::ring::{Layout, ReplicationConfig};
 
+/// The quorum of a forwarded local read from a region without a replica: a majority of N, with the staleness bound of a
+/// local read.
+pub(crate) const FORWARDED_LOCAL_QUORUM: u8 = LOCAL_QUORUM + 1;
+
 /// N, and the default R and W. Where a number is needed, a local quorum counts as a majority of N, which is its size in
 /// a region that has all replicas of a key or none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +60,7 @@ impl Quorums {
     /// # Errors
     /// [`ServerError::QuorumImpossible`] if `requested` is larger than N.
     pub fn validate(self, requested: u8) -> Result<(), ServerError> {
-        if requested > self.n && requested != LOCAL_QUORUM {
+        if requested > self.n && !matches!(requested, LOCAL_QUORUM | FORWARDED_LOCAL_QUORUM) {
             return Err(ServerError::QuorumImpossible { requested, replication_factor: self.n });
         }
         Ok(())
@@ -75,7 +79,7 @@ impl Quorums {
     fn capped(self, quorum: u8, default: u8) -> Quorum {
         match quorum {
             0 => Quorum::new(self.n, default),
-            LOCAL_QUORUM => self.majority_of(self.n.into()),
+            LOCAL_QUORUM | FORWARDED_LOCAL_QUORUM => self.majority_of(self.n.into()),
             _ => Quorum::new(self.n, quorum.min(self.n)),
         }
     }

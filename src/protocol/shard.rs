@@ -28,7 +28,7 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 use super::background_work::BackgroundWork;
 use super::causality::VersionSet;
 pub use super::coordinator::staleness::RegionLag;
-use super::coordinator::staleness::{local_bound, replication_lag};
+use super::coordinator::staleness::{own_replica_bound, replication_lag};
 use super::coordinator::{Coordinator, fanout};
 use super::event::SessionKind;
 use super::gc::{GarbageCollector, StepInput};
@@ -557,7 +557,7 @@ impl Shard {
 
     /// Returns the staleness bound for a read of the local replica alone, or `None` if none is proven.
     pub fn local_staleness(&self, partition: Partition) -> Option<Duration> {
-        local_bound(&self.state, partition)
+        own_replica_bound(&self.state, partition)
     }
 
     /// Returns the key's verification tag if a read from all replicas has recently found the local one up to date.

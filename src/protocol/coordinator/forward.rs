@@ -16,6 +16,7 @@ use smallvec::SmallVec;
 use super::context::{Progress, RequestContext};
 use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, is_large_put};
+use crate::quorum::FORWARDED_LOCAL_QUORUM;
 use crate::quorum::Quorums;
 use crate::ring::{Layout, View};
 use crate::state::continuations::RequestRpc;
@@ -116,7 +117,7 @@ impl Forward {
         if let Route::Majority(quorum) = self.route(&cx.state.view)
             && let Some(options) = request.options_mut()
         {
-            options.quorum = quorum;
+            options.quorum = if self.request.is_write() { quorum } else { FORWARDED_LOCAL_QUORUM };
         }
         self.network_time = cx.state.forward_network_time(to, self.partition, &request);
         self.due_at = cx.now() + self.network_time;

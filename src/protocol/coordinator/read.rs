@@ -400,7 +400,12 @@ impl Read {
         if self.fanout.leave_region(cx.state) {
             self.set_timer(cx, true);
         }
-        if self.options.degrade_at.is_none() && self.may_reply_without_quorum(cx.state) {
+        let mut remaining = self.fanout.in_flight.iter().chain(&self.fanout.candidates);
+        let is_hopeless = self.has_default_quorum(cx.state)
+            && matches!(error, ServerError::TooStale { .. })
+            && self.responses.contains(cx.state.view.me)
+            && remaining.all(|replica| cx.state.is_unresponsive(self.fanout.partition, *replica));
+        if (is_hopeless || self.options.degrade_at.is_none()) && self.may_reply_without_quorum(cx.state) {
             self.complete_degraded(cx)
         } else if self.has_outstanding(cx.state) {
             Progress::Pending
@@ -622,7 +627,7 @@ impl Read {
     /// Returns whether the cluster's default R has responded to a read that did not ask for a local quorum. That counts
     /// as fresh enough, so that a staleness limit never fails a read that would succeed with the defaults.
     fn has_default_quorum(&self, state: &ShardState) -> bool {
-        self.responses.len() >= state.quorums.r.into() && !staleness::is_regional(state, self.options.quorum)
+        self.responses.len() >= state.quorums.r.into() && !staleness::asks_for_local_quorum(state, self.options.quorum)
     }
 
     /// Returns whether at least one replica has responded and the client accepts unbounded staleness.

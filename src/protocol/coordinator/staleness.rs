@@ -13,7 +13,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
 
-use crate::quorum::Quorum;
+use crate::quorum::{FORWARDED_LOCAL_QUORUM, Quorum};
 use crate::repair::sync_proofs::{Proofs, age};
 use crate::ring::LayoutNode;
 use crate::state::ShardState;
@@ -49,15 +49,23 @@ struct Coverage<'a> {
 type PerReplica<T> = SmallVec<[T; 6]>;
 
 /// Returns whether a read that has requested this quorum uses a local one, in a cluster with several regions.
-pub(super) fn is_regional(state: &ShardState, requested: u8) -> bool {
-    state.quorums.is_local_read(requested) && state.view.layout.has_several_regions()
+pub(super) fn asks_for_local_quorum(state: &ShardState, requested: u8) -> bool {
+    (state.quorums.is_local_read(requested) || requested == FORWARDED_LOCAL_QUORUM)
+        && state.view.layout.has_several_regions()
 }
 
-/// Returns whether the bound of a read covers the local writes of all regions. It does unless the read waits for
-/// R + W > N replicas: such a read would otherwise depend on every region, even if nobody uses local writes.
+/// Returns whether the bound of a read covers the local writes of all regions, and therefore depends on every region.
+/// To spare clusters that use no local quorums, it does not for a read with R + W > N, nor for any numeric R in the
+/// availability zones of one site, where a local write is the same as one with W = 1.
 pub(super) fn counts_local_writes(state: &ShardState, requested: u8, quorum: Quorum) -> bool {
-    is_regional(state, requested)
-        || (state.view.layout.has_several_regions() && !state.quorums.intersects_writes(quorum.needed().into()))
+    let layout = &state.view.layout;
+    if !layout.has_several_regions() {
+        return false;
+    }
+    let expects_local_writes =
+        state.quorums.has_local_writes || state.has_distant_members || !layout.has_only_plain_zones();
+    asks_for_local_quorum(state, requested)
+        || (expects_local_writes && !state.quorums.intersects_writes(quorum.needed().into()))
 }
 
 /// Returns the staleness bound of a read, or `None` if none can be proven. The read includes every write that was
@@ -77,7 +85,7 @@ pub(super) fn bound(
 
 /// Returns the staleness bound for a read of the local replica alone, including local writes, or `None` if there is no
 /// proof or the local replica is not readable.
-pub(crate) fn local_bound(state: &ShardState, partition: Partition) -> Option<Duration> {
+pub(crate) fn own_replica_bound(state: &ShardState, partition: Partition) -> Option<Duration> {
     if !state.is_readable_replica(partition) {
         return None;
     }

@@ -3,6 +3,7 @@
 //! This is consistent hashing (Karger et al., 1997) with a fixed number of equal partitions that are placed explicitly,
 //! as in strategy 3 of Dynamo (§6.2).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sloop_wire::limits::MAX_REPLICATION_FACTOR;
@@ -87,6 +88,7 @@ pub struct Layout {
     replicas: Vec<u16>,
     has_several_zones: bool,
     has_several_regions: bool,
+    has_only_plain_zones: bool,
 }
 
 impl Layout {
@@ -129,7 +131,18 @@ impl Layout {
         let hash = hash(number, replication, &nodes, &replicas);
         let has_several_zones = nodes.windows(2).any(|pair| pair[0].zone != pair[1].zone);
         let has_several_regions = nodes.windows(2).any(|pair| pair[0].region() != pair[1].region());
-        Layout { id: LayoutId { number, hash }, replication, nodes, replicas, has_several_zones, has_several_regions }
+        let zones: BTreeSet<&str> = nodes.iter().map(|node| &*node.zone).collect();
+        let has_only_plain_zones =
+            zones.len() >= replication.n.into() && zones.iter().all(|zone| region_of(zone) == *zone);
+        Layout {
+            id: LayoutId { number, hash },
+            replication,
+            nodes,
+            replicas,
+            has_several_zones,
+            has_several_regions,
+            has_only_plain_zones,
+        }
     }
 
     /// Returns the number and hash that identify the layout.
@@ -165,6 +178,11 @@ impl Layout {
     /// Returns whether the nodes are in more than one region.
     pub fn has_several_regions(&self) -> bool {
         self.has_several_regions
+    }
+
+    /// Returns whether there are at least N zones and none names a region, as with the availability zones of one site.
+    pub fn has_only_plain_zones(&self) -> bool {
+        self.has_only_plain_zones
     }
 
     /// Returns whether the nodes are in more than one zone.

@@ -71,7 +71,7 @@ pub(crate) struct ShardState {
     /// Whether this node has its data in the layout that reads use.
     has_data: bool,
     /// Whether the round-trip time to any member is above 0.
-    has_distant_members: bool,
+    pub(crate) has_distant_members: bool,
     pub(crate) ring: Ring,
     /// N, and the default R and W.
     pub(crate) quorums: Quorums,

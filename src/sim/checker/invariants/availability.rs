@@ -66,8 +66,12 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
         .options()
         .max_staleness_ms
         .is_some_and(|max_staleness_ms| max_staleness_ms != RequestOptions::ANY_STALENESS);
+    if call.is_local() && is_bounded {
+        // Its bound depends on every region.
+        return Ok(());
+    }
     if call.is_local() && (call.region.is_some() || node.region().is_none()) {
-        return if is_bounded { Ok(()) } else { check_local_failure(model, call) };
+        return check_local_failure(model, call);
     }
     if request.timeout() < min_timeout(model, call) || !node.is_healthy_since(call.started_at, quiet_period) {
         return Ok(());

@@ -52,7 +52,9 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
     let Some(max_staleness_ms) = quorum.staleness_ms else { return Ok(()) };
     let Ok(context) = Context::decode(&result.context, model.config.context_key, key) else { return Ok(()) };
     let bound = Duration::from_millis(max_staleness_ms.into());
-    let is_weak = call.is_local() || quorum.required + replication.w <= quorum.n;
+    // With plain zones, a numeric R covers local writes only once the coordinator has measured a distance.
+    let has_plain_zones = model.nodes[call.node].view.as_ref().is_some_and(|view| view.layout.has_only_plain_zones());
+    let is_weak = call.is_local() || (!has_plain_zones && quorum.required + replication.w <= quorum.n);
     let writes = covered_writes(model, key_model, quorum.n, has_regions && is_weak);
     match find_missed_write(key_model, writes, (call.started_at, bound), |dot| context.history().covers(dot)) {
         Some(dot) if !(result.siblings.is_empty() && has_no_value(model, key, dot)) => {

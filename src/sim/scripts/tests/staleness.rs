@@ -103,3 +103,32 @@ fn proof_predates_the_writes_left_out() {
     percent_within_limit(&mut script, 100);
     assert!(bound(&script, 0).is_some_and(|bound| bound > LIMIT));
 }
+
+/// Sends a read of the key that accepts [`LIMIT`], and returns its reply.
+fn read_with_limit(script: &mut Script, node: NodeIndex, quorum: u8) -> String {
+    let max_staleness_ms = Some(LIMIT.as_millis() as u32);
+    let options = RequestOptions { quorum, max_staleness_ms, ..RequestOptions::default() };
+    let get = Get { key: key(), options, after: None };
+    script.world.clients.send(0, node, Request::Get(get), &mut script.world.cluster.env);
+    script.perform(&["await", "client"]).result
+}
+
+#[test]
+fn region_without_replica_reads_a_majority() {
+    let mut script = cluster("nodes=3 n=2 r=2 w=2 rtt=80ms anti-entropy=5s");
+    perform(&mut script, "put k 1 q=local at replica1");
+    let spare = script.node("spare1");
+    let reply = read_with_limit(&mut script, spare, LOCAL_QUORUM);
+    assert!(reply.contains("found 1 (R 2"), "{reply}");
+}
+
+#[test]
+fn plain_zones_bound_reads_despite_a_dead_node() {
+    let mut script = cluster("nodes=3 anti-entropy=5s");
+    perform(&mut script, "admin zone replica1 a at replica1 / admin zone replica2 b at replica1");
+    perform(&mut script, "admin zone replica3 c at replica1 / admin commit at replica1 / wait until quiescent");
+    perform(&mut script, "put k 1 at replica1 / kill replica3 / get k q=1 at replica1 / wait 6s");
+    let node = script.node("replica1");
+    let reply = read_with_limit(&mut script, node, 1);
+    assert!(reply.contains("found 1 (R 1"), "{reply}");
+}

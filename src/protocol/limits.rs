@@ -65,13 +65,13 @@ pub const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a gateway waits for the other replicas of its region after the first one has stored a write. The time that
 /// the first one took is added, and the time to send the write at [`MIN_REGION_BYTES_PER_SECOND`].
-pub const GATEWAY_WAIT: Duration = Duration::from_millis(25);
+pub const REGION_STRAGGLER_WAIT: Duration = Duration::from_millis(25);
 
 /// The throughput that a healthy replica is assumed to reach within its region, from the network to its disk.
 pub const MIN_REGION_BYTES_PER_SECOND: u64 = 10 * 1024 * 1024;
 
 /// Delay after which a small write bypasses its gateway, even if that node is responding to other requests.
-pub const GATEWAY_TIMEOUT: Duration = Duration::from_millis(250);
+pub const GATEWAY_BYPASS_DELAY: Duration = Duration::from_millis(250);
 
 /// How long a shard prefers other replicas to a gateway that it has had to bypass.
 pub const GATEWAY_COOLDOWN: Duration = Duration::from_secs(10);

@@ -281,7 +281,7 @@ impl Shard {
         let PendingRpc { to, partition, purpose, .. } = request;
         match purpose {
             RpcPurpose::Coordinator(requester, rpc) => coordinator.on_response(state, requester, rpc, to, response),
-            RpcPurpose::Gateway(requester, round, others) => {
+            RpcPurpose::ToGateway(requester, round, others) => {
                 coordinator.on_gateway_response(state, (requester, round), to, &others, &response)
             }
             RpcPurpose::PassedOn(ticket) => state.on_passed_on(ticket, to, response),

@@ -100,7 +100,7 @@ const PER_REPLICA: u8 = 0xae;
 const IS_HINT: u8 = 1;
 const HAS_REPLACED: u8 = 2;
 const WANTS_REPORT: u8 = 4;
-const IS_PASSED_ON: u8 = 8;
+const HAS_PASS_TO: u8 = 8;
 
 /// Maximum number of replicas of a write, which goes to two layouts during a change.
 const MAX_WRITE_REPLICAS: usize = 2 * MAX_REPLICATION_FACTOR as usize;
@@ -288,7 +288,7 @@ fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, want
         flag(hint_for.is_some(), IS_HINT)
             | flag(!replaced.is_empty(), HAS_REPLACED)
             | flag(*wants_report, WANTS_REPORT)
-            | flag(!pass_to.is_empty(), IS_PASSED_ON),
+            | flag(!pass_to.is_empty(), HAS_PASS_TO),
     );
     if let Some(node) = hint_for {
         out.put_u64_le(node.0);
@@ -304,10 +304,10 @@ fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, want
 
 fn get_merge(from: &mut Reader) -> Result<Merge> {
     let key = from.key()?;
-    let flags = from.flags("merge flags", IS_HINT | HAS_REPLACED | WANTS_REPORT | IS_PASSED_ON)?;
+    let flags = from.flags("merge flags", IS_HINT | HAS_REPLACED | WANTS_REPORT | HAS_PASS_TO)?;
     let hint_for = if flags & IS_HINT == 0 { None } else { Some(NodeId(from.u64("node")?)) };
     let replaced = if flags & HAS_REPLACED == 0 { Box::default() } else { get_replacements(from)?.into() };
-    let pass_to = if flags & IS_PASSED_ON == 0 { Box::default() } else { get_nodes(from)?.into() };
+    let pass_to = if flags & HAS_PASS_TO == 0 { Box::default() } else { get_nodes(from)?.into() };
     let versions = Arc::new(get_versions(from)?);
     Ok(Merge { key, versions, hint_for, replaced, wants_report: flags & WANTS_REPORT != 0, pass_to })
 }

@@ -16,16 +16,16 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::joint_quorum::Nodes;
 use crate::causality::VersionSet;
-use crate::limits::{GATEWAY_COOLDOWN, GATEWAY_TIMEOUT};
+use crate::limits::{GATEWAY_BYPASS_DELAY, GATEWAY_COOLDOWN};
 use crate::peer::{PeerResponse, PeerResult};
 use crate::state::ShardState;
 
 /// The replicas that a write is expected to reach through a gateway, including the gateways themselves.
 #[derive(Debug, Default)]
-pub(super) struct Routes(Vec<Route>);
+pub(super) struct GatewayRoutes(Vec<GatewayRoute>);
 
 #[derive(Debug)]
-pub(super) struct Route {
+pub(super) struct GatewayRoute {
     pub(super) replica: NodeId,
     gateway: NodeId,
     /// What was sent: the write's delta, or all versions of the key.
@@ -48,7 +48,7 @@ impl StalledGateways {
     }
 }
 
-impl Routes {
+impl GatewayRoutes {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -78,16 +78,16 @@ impl Routes {
         let preference = |node: &NodeId| (stalled.contains(*node, now), state.rank(partition, *node));
         let gateway = remote.iter().copied().filter(has_neighbour).min_by_key(preference)?;
         let region = remote.iter().copied().filter(|node| is_same_region(*node, gateway));
-        let overdue_at = now + state.network_time(gateway) + GATEWAY_TIMEOUT;
+        let overdue_at = now + state.network_time(gateway) + GATEWAY_BYPASS_DELAY;
         for replica in region.clone() {
             replicas.retain(|other| *other != replica);
-            self.0.push(Route { replica, gateway, versions: Arc::clone(versions), overdue_at });
+            self.0.push(GatewayRoute { replica, gateway, versions: Arc::clone(versions), overdue_at });
         }
         Some((gateway, region.filter(|node| *node != gateway).collect()))
     }
 
     /// Removes the route to a replica. Returns `None` if there is none, for example because it has stalled.
-    pub(super) fn remove(&mut self, replica: NodeId) -> Option<Route> {
+    pub(super) fn remove(&mut self, replica: NodeId) -> Option<GatewayRoute> {
         let index = self.0.iter().position(|route| route.replica == replica)?;
         Some(self.0.remove(index))
     }
@@ -100,9 +100,9 @@ impl Routes {
         stalled: &mut StalledGateways,
         partition: Partition,
         urgent: bool,
-    ) -> Vec<Route> {
-        let has_stalled = |route: &mut Route| route.has_stalled(state, partition, urgent);
-        let routes: Vec<Route> = self.0.extract_if(.., has_stalled).collect();
+    ) -> Vec<GatewayRoute> {
+        let has_stalled = |route: &mut GatewayRoute| route.has_stalled(state, partition, urgent);
+        let routes: Vec<GatewayRoute> = self.0.extract_if(.., has_stalled).collect();
         for route in &routes {
             stalled.insert(route.gateway, state.now.instant);
         }
@@ -110,7 +110,7 @@ impl Routes {
     }
 }
 
-impl Route {
+impl GatewayRoute {
     fn has_stalled(&self, state: &ShardState, partition: Partition, urgent: bool) -> bool {
         if self.replica == self.gateway {
             return false;

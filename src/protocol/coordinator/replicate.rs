@@ -23,10 +23,10 @@ use super::context::{Progress, RequestContext};
 use super::joint_quorum::{JointQuorum, Nodes, WriteStatus};
 use super::local_write::LocalWrite;
 use super::overwrite::{Decision, Overwrite};
-use super::regions::{Route, Routes};
+use super::regions::{GatewayRoute, GatewayRoutes};
 use super::zones::{SecondZone, ZoneSpread};
 use crate::causality::VersionSet;
-use crate::limits::{GATEWAY_TIMEOUT, STRAGGLER_TIMEOUT};
+use crate::limits::{GATEWAY_BYPASS_DELAY, STRAGGLER_TIMEOUT};
 use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::QuorumStatus;
 use crate::ring::View;
@@ -47,7 +47,7 @@ pub(super) struct Replication {
     fallbacks: Option<Vec<NodeId>>,
     /// `None` if all nodes were in one zone when the round started.
     zones: Option<ZoneSpread>,
-    routes: Routes,
+    routes: GatewayRoutes,
     /// Number of earlier replication rounds. Responses from those rounds are ignored.
     pub(super) round: u8,
     /// Set for a blind put that may need another round.
@@ -59,7 +59,7 @@ impl Replication {
         let quorum = JointQuorum::new(view, write.spec.partition, write.spec.requested_quorum);
         let zones = ZoneSpread::new(view, write.spec.partition);
         let network_time = Duration::ZERO;
-        let routes = Routes::default();
+        let routes = GatewayRoutes::default();
         Replication { write, quorum, replied_at: None, network_time, fallbacks: None, zones, routes, round, overwrite }
     }
 
@@ -122,7 +122,7 @@ impl Replication {
                 self.on_sent(replica, replica);
             }
             let merge = Merge { pass_to: others.clone(), ..self.merge(gateway, Arc::clone(versions)) };
-            self.send_merge(cx, gateway, merge, RpcPurpose::Gateway(cx.requester(), self.round, others), false);
+            self.send_merge(cx, gateway, merge, RpcPurpose::ToGateway(cx.requester(), self.round, others), false);
         }
     }
 
@@ -142,7 +142,7 @@ impl Replication {
     }
 
     /// Sends the write directly to a replica that its gateway may not have reached.
-    fn bypass_gateway(&mut self, cx: &mut RequestContext, Route { replica, versions, .. }: Route) {
+    fn bypass_gateway(&mut self, cx: &mut RequestContext, GatewayRoute { replica, versions, .. }: GatewayRoute) {
         if self.quorum.is_replica(replica) {
             self.on_sent(replica, replica);
             self.send_merge(cx, replica, self.merge(replica, versions), self.purpose(cx, replica), true);
@@ -302,7 +302,7 @@ impl Replication {
             if time_left.is_zero() {
                 return self.give_up_on_stragglers(cx);
             }
-            cx.set_timer(if self.routes.is_empty() { time_left } else { time_left.min(GATEWAY_TIMEOUT / 2) });
+            cx.set_timer(if self.routes.is_empty() { time_left } else { time_left.min(GATEWAY_BYPASS_DELAY / 2) });
             return Progress::Pending;
         }
         for replica in self.stalled_replicas(cx.state) {

@@ -20,7 +20,7 @@ pub(crate) enum Requester {
     /// Another node.
     Peer(TicketId),
     /// This node as the gateway of a peer's write, for its own copy.
-    Gateway(TicketId),
+    OwnCopy(TicketId),
 }
 
 /// The recipient and the deadline of a reply.
@@ -64,7 +64,7 @@ pub(crate) enum RpcPurpose {
     /// A request in the coordinator's table.
     Coordinator(Requester, RequestRpc),
     /// A write in the given round of replication, which the receiver passes on to these other replicas.
-    Gateway(Requester, u8, Box<[NodeId]>),
+    ToGateway(Requester, u8, Box<[NodeId]>),
     /// A copy of the peer's write with this ticket, for which this node is the gateway.
     PassedOn(TicketId),
     /// The delivery of a hint.

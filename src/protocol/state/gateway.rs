@@ -14,12 +14,12 @@ use super::continuations::{ReplyTo, Requester, RpcPurpose};
 use super::rpc::SendOptions;
 use crate::ids::TicketId;
 use crate::io::SenderState;
-use crate::limits::{GATEWAY_WAIT, MIN_REGION_BYTES_PER_SECOND};
+use crate::limits::{MIN_REGION_BYTES_PER_SECOND, REGION_STRAGGLER_WAIT};
 use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult};
 
 /// The writes that this shard has passed on and not yet responded to, by the ticket of the coordinator's request.
 #[derive(Debug, Default)]
-pub(crate) struct Gateway(BTreeMap<TicketId, PassedWrite>);
+pub(crate) struct PassedWrites(BTreeMap<TicketId, PassedWrite>);
 
 #[derive(Debug)]
 struct PassedWrite {
@@ -34,7 +34,7 @@ struct PassedWrite {
     respond_at: Instant,
 }
 
-impl Gateway {
+impl PassedWrites {
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }
@@ -70,16 +70,16 @@ impl ShardState {
             outstanding: others.len() + 1,
             responses: Vec::new(),
             arrived_at: now,
-            max_lag: GATEWAY_WAIT + network_time + transfer_time,
+            max_lag: REGION_STRAGGLER_WAIT + network_time + transfer_time,
             respond_at: deadline,
         };
-        self.gateway.0.insert(ticket, write);
-        ReplyTo { requester: Requester::Gateway(ticket), deadline }
+        self.passed_writes.0.insert(ticket, write);
+        ReplyTo { requester: Requester::OwnCopy(ticket), deadline }
     }
 
     /// Records the result of one replica's merge, and responds to the coordinator if it was the last.
     pub(crate) fn on_passed_on(&mut self, ticket: TicketId, replica: NodeId, result: PeerResult) {
-        let Some(write) = self.gateway.0.get_mut(&ticket) else { return };
+        let Some(write) = self.passed_writes.0.get_mut(&ticket) else { return };
         write.outstanding -= 1;
         // The coordinator may be able to reach a replica that this node cannot, so a failed RPC is not reported.
         if let Ok(response) = result
@@ -89,7 +89,7 @@ impl ShardState {
         }
         if write.outstanding == 0 {
             let responses = std::mem::take(&mut write.responses);
-            self.gateway.0.remove(&ticket);
+            self.passed_writes.0.remove(&ticket);
             self.respond(Requester::Peer(ticket), PeerResponse::PerReplica(responses));
         }
     }
@@ -97,7 +97,7 @@ impl ShardState {
     /// Responds to the coordinators that have waited long enough for a slow replica.
     pub(crate) fn respond_without_slow_replicas(&mut self) {
         let now = self.now.instant;
-        let due: Vec<_> = self.gateway.0.extract_if(.., |_, write| now >= write.respond_at).collect();
+        let due: Vec<_> = self.passed_writes.0.extract_if(.., |_, write| now >= write.respond_at).collect();
         for (ticket, write) in due {
             self.respond(Requester::Peer(ticket), PeerResponse::PerReplica(write.responses));
         }

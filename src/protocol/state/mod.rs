@@ -30,7 +30,7 @@ use crate::repair::sync_proofs::SyncProofs;
 use actor::Actor;
 use config::ShardConfig;
 use continuations::Requester;
-use gateway::Gateway;
+use gateway::PassedWrites;
 use key_queues::KeyQueues;
 use network_time::NetworkWaits;
 use offers::Offers;
@@ -95,7 +95,7 @@ pub(crate) struct ShardState {
     pub(crate) rpcs: Rpcs,
     pub(crate) network_waits: NetworkWaits,
     pub(crate) offers: Offers,
-    gateway: Gateway,
+    passed_writes: PassedWrites,
     pub(crate) store_reads: StoreReads,
     pub(crate) pending_responses: RequestTable<PendingResponse>,
     /// Number of requests in the coordinator's table.
@@ -146,7 +146,7 @@ impl ShardState {
             rpcs: Rpcs::new(seed),
             network_waits: NetworkWaits::default(),
             offers: Offers::default(),
-            gateway: Gateway::default(),
+            passed_writes: PassedWrites::default(),
             store_reads: StoreReads::new(seed),
             pending_responses: RequestTable::new(seed),
             coordinated_requests: 0,
@@ -160,7 +160,7 @@ impl ShardState {
     pub(crate) fn in_flight(&self) -> usize {
         let requests = self.rpcs.in_flight() + self.pending_responses.len() + self.maybe_written.len();
         let reads = self.store_reads.loads_in_flight() + self.store_reads.scans_in_flight();
-        self.keys.len() + requests + self.gateway.len() + reads + self.fences.hidden_count()
+        self.keys.len() + requests + self.passed_writes.len() + reads + self.fences.hidden_count()
     }
 
     /// Returns the cluster time, on which all nodes agree to within about a second. Timestamps and TTLs use it.
@@ -344,7 +344,7 @@ impl ShardState {
         }
         match requester {
             Requester::Client(id) => self.effects.push(Effect::Reply { id, outcome }),
-            Requester::Peer(_) | Requester::Gateway(_) => {
+            Requester::Peer(_) | Requester::OwnCopy(_) => {
                 self.respond(requester, PeerResponse::Outcome(Box::new(outcome)))
             }
         }
@@ -354,7 +354,7 @@ impl ShardState {
     pub(crate) fn respond(&mut self, requester: Requester, response: PeerResponse) {
         match requester {
             Requester::Peer(ticket) => self.effects.push(Effect::PeerResponse { ticket, response }),
-            Requester::Gateway(ticket) => self.on_passed_on(ticket, self.view.me, Ok(response)),
+            Requester::OwnCopy(ticket) => self.on_passed_on(ticket, self.view.me, Ok(response)),
             Requester::Client(_) => unreachable!("only peers get responses, and {requester:?} is a client"),
         }
     }

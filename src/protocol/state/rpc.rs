@@ -14,7 +14,7 @@ use super::continuations::{RequestRpc, Requester, RpcPurpose};
 use super::offers::Offered;
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
-use crate::limits::{GATEWAY_WAIT, PEER_REQUEST_TIMEOUT};
+use crate::limits::{PEER_REQUEST_TIMEOUT, REGION_STRAGGLER_WAIT};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, Traffic};
 use crate::table::Table;
 
@@ -96,7 +96,7 @@ impl Rpcs {
 impl RpcPurpose {
     fn traffic(&self) -> Traffic {
         match self {
-            RpcPurpose::Coordinator(..) | RpcPurpose::Gateway(..) | RpcPurpose::PassedOn(_) => Traffic::Request,
+            RpcPurpose::Coordinator(..) | RpcPurpose::ToGateway(..) | RpcPurpose::PassedOn(_) => Traffic::Request,
             RpcPurpose::Hint(_) => Traffic::Hint,
             RpcPurpose::Session(_, traffic) => *traffic,
             RpcPurpose::Push(..) | RpcPurpose::ReadRepair => Traffic::Repair,
@@ -132,8 +132,8 @@ impl ShardState {
         let due_at = self.now.instant + network_time;
         let traffic = purpose.traffic();
         if traffic == Traffic::Request && request.expects_prompt_response() {
-            let is_gateway = matches!(purpose, RpcPurpose::Gateway(..));
-            self.peers.on_request(peer, if is_gateway { due_at + GATEWAY_WAIT } else { due_at });
+            let is_gateway = matches!(purpose, RpcPurpose::ToGateway(..));
+            self.peers.on_request(peer, if is_gateway { due_at + REGION_STRAGGLER_WAIT } else { due_at });
         }
         self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at: self.now.instant, due_at, purpose });
         let sender = options.sender.unwrap_or_else(|| SenderState {
@@ -206,7 +206,7 @@ impl ShardState {
                 self.peers.on_response(request.peer, is_read.then_some(latency));
                 if request.due_at > request.sent_at
                     && let RpcPurpose::Coordinator(Requester::Client(client), _)
-                    | RpcPurpose::Gateway(Requester::Client(client), ..) = request.purpose
+                    | RpcPurpose::ToGateway(Requester::Client(client), ..) = request.purpose
                 {
                     self.network_waits.record(client, request.sent_at, request.due_at.min(self.now.instant));
                 }

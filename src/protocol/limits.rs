@@ -63,14 +63,15 @@ pub const SILENT_ZONE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an acknowledged write waits for the remaining replicas before it stores hints for them.
 pub const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a gateway waits for the other replicas of its region after the first one has stored a write. The time that
+/// How long a gateway waits for the other replicas of its region after the first one has responded. The time that
 /// the first one took is added, and the time to send the write at [`MIN_REGION_BYTES_PER_SECOND`].
 pub const REGION_STRAGGLER_WAIT: Duration = Duration::from_millis(25);
 
 /// The throughput that a healthy replica is assumed to reach within its region, from the network to its disk.
 pub const MIN_REGION_BYTES_PER_SECOND: u64 = 10 * 1024 * 1024;
 
-/// Delay after which a small write bypasses its gateway, even if that node is responding to other requests.
+/// Delay after which a small write bypasses its gateway, even if that node is responding to other requests. A large
+/// write does so once the gateway has not responded to anything for this long.
 pub const GATEWAY_BYPASS_DELAY: Duration = Duration::from_millis(250);
 
 /// How long a shard prefers other replicas to a gateway that it has had to bypass.

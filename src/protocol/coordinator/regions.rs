@@ -118,9 +118,12 @@ impl GatewayRoute {
         if !state.can_reach(partition, self.gateway) {
             return true;
         }
-        // A large write may take any time. If its link stalls, the RPC fails.
+        // A large write may take any time, but the responses to its announcements are prompt. If the replica's are late
+        // too, the link is congested, and a second copy would make that worse.
         if self.versions.is_large() {
-            return false;
+            return urgent
+                && state.unresponsive_for(partition, self.gateway) >= GATEWAY_BYPASS_DELAY
+                && !state.is_unresponsive(partition, self.replica);
         }
         let is_overdue = state.now.instant >= self.overdue_at;
         let is_unresponsive = state.is_unresponsive(partition, self.gateway);

@@ -42,10 +42,9 @@ impl PassedWrites {
 
 impl PassedWrite {
     fn record(&mut self, now: Instant, replica: NodeId, response: PeerResponse) {
-        if response.is_stored() {
-            // The time that this replica took tells how slow the region's disks are.
-            self.respond_at = self.respond_at.min(now + now.since(self.arrived_at) + self.max_lag);
-        }
+        // The time that this replica took tells how slow the region's disks are. A rejection starts the wait too,
+        // because the coordinator needs it to turn to a fallback or a newer layout.
+        self.respond_at = self.respond_at.min(now + now.since(self.arrived_at) + self.max_lag);
         match self.responses.iter_mut().find(|(_, other)| *other == response) {
             Some((replicas, _)) => replicas.push(replica),
             None => self.responses.push((vec![replica], response)),
@@ -101,5 +100,26 @@ impl ShardState {
         for (ticket, write) in due {
             self.respond(Requester::Peer(ticket), PeerResponse::PerReplica(write.responses));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::PEER_REQUEST_TIMEOUT;
+    use crate::peer::Rejection;
+
+    #[test]
+    fn rejection_is_not_withheld_for_slow_replicas() {
+        let now = Instant(0);
+        let mut write = PassedWrite {
+            outstanding: 1,
+            responses: Vec::new(),
+            arrived_at: now,
+            max_lag: REGION_STRAGGLER_WAIT,
+            respond_at: now + PEER_REQUEST_TIMEOUT,
+        };
+        write.record(now, NodeId(1), PeerResponse::Rejected(Rejection::StaleRound(2)));
+        assert_eq!(write.respond_at, now + REGION_STRAGGLER_WAIT);
     }
 }

@@ -20,6 +20,7 @@ pub(crate) mod request_table;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::dedup::DedupTable;
 use super::hints::table::HintTable;
@@ -263,6 +264,12 @@ impl ShardState {
     pub(crate) fn is_unresponsive(&self, partition: Partition, node: NodeId) -> bool {
         self.peer_core((partition, node))
             .is_some_and(|peer| self.peers.health(peer, self.now.instant) == Health::Unresponsive)
+    }
+
+    /// Returns how long the node's core for the partition has had requests outstanding without responding to any.
+    pub(crate) fn unresponsive_for(&self, partition: Partition, node: NodeId) -> Duration {
+        let peer = self.peer_core((partition, node));
+        peer.map(|peer| self.peers.unresponsive_for(peer, self.now.instant)).unwrap_or_default()
     }
 
     /// Decides whether to send a hedged request to `to` because another replica is slow, and charges the hedge budget

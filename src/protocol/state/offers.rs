@@ -72,12 +72,12 @@ impl Offers {
     }
 
     /// Returns the receivers and keys of the announcements that are due, and drops the expired expectations.
-    pub(super) fn on_tick(&mut self, now: Instant) -> Vec<(NodeId, Key)> {
+    pub(super) fn on_tick(&mut self, now: Instant) -> Vec<(Vec<NodeId>, Key)> {
         self.expected.retain(|_, until| now < *until);
         let mut due = Vec::new();
         for sending in self.sending.values_mut().filter(|sending| now >= sending.announce_at) {
             sending.announce_at = now + ANNOUNCEMENT_INTERVAL;
-            due.extend(sending.receivers.iter().map(|to| (*to, sending.key.clone())));
+            due.push((sending.receivers.clone(), sending.key.clone()));
         }
         due
     }

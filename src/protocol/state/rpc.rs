@@ -173,8 +173,16 @@ impl ShardState {
 
     /// Tells the receivers of large merges that these are still on their way.
     pub(crate) fn announce_large_merges(&mut self) {
-        for (to, key) in self.offers.on_tick(self.now.instant) {
-            self.send(to, self.ring.partition(&key), PeerRequest::Sending(key), RpcPurpose::Announcement);
+        for (receivers, key) in self.offers.on_tick(self.now.instant) {
+            let partition = self.ring.partition(&key);
+            let has_gateway = receivers.len() > 1;
+            for to in receivers {
+                // Only these responses tell a paused gateway from one that is still receiving the merge.
+                if has_gateway && let Some(peer) = self.peer_core((partition, to)) {
+                    self.peers.on_request(peer, self.now.instant + self.network_time(to));
+                }
+                self.send(to, partition, PeerRequest::Sending(key.clone()), RpcPurpose::Announcement);
+            }
         }
     }
 

@@ -81,6 +81,17 @@ fn faulty_replica_does_not_hold_up_its_region() {
 }
 
 #[test]
+fn large_write_bypasses_a_paused_gateway() {
+    for index in 0..3 {
+        let mut script = cluster(TWO_REGIONS);
+        let paused = remote_replicas(&script).remove(index);
+        perform(&mut script, &format!("pause {paused}"));
+        let latency = put(&mut script, "1 kib=64 q=5 ms=1000");
+        assert!(latency < Duration::from_millis(800), "with {paused} paused, the put takes {latency:?}");
+    }
+}
+
+#[test]
 fn acknowledged_write_bypasses_a_paused_gateway() {
     for index in 0..3 {
         let mut script = cluster(&format!("{TWO_REGIONS} hints=off"));

@@ -24,7 +24,16 @@ impl Client {
     ///
     /// The deadline applies to each frame that the client sends, so a large batch can take longer than one deadline.
     pub async fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Vec<Result<Entry>> {
-        self.execute_all(keys.into_iter().map(|key| self.get(key)).collect()).await
+        self.get_many_with_quorum(keys, 0).await
+    }
+
+    /// Like [`Client::get_many`], with the given [quorum](Operation::quorum) for each read.
+    pub async fn get_many_with_quorum<K: AsRef<[u8]>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+        quorum: u8,
+    ) -> Vec<Result<Entry>> {
+        self.execute_all(keys.into_iter().map(|key| self.get(key).quorum(quorum)).collect()).await
     }
 
     /// Writes many keys like [`Client::put`] and returns the results in the same order. Each write succeeds or fails

@@ -139,9 +139,18 @@ impl Client {
         }
     }
 
+    /// Returns a [quorum](crate::Operation::quorum) for reads that must not be confined to one region: a majority of
+    /// all replicas if the cluster's default R is local, and otherwise 0 for that default.
+    ///
+    /// # Errors
+    /// If no node responds.
+    pub async fn cluster_wide_quorum(&self) -> Result<u8> {
+        Ok(self.fetch_topology().await?.cluster_wide_quorum())
+    }
+
     /// Fetches the current ring from a node, bypassing the cached copy.
     async fn fetch_topology(&self) -> Result<Topology> {
-        let response = self.execute(ClientRequest::Ring { known: LayoutId::default(), wants_regions: false }).await?;
+        let response = self.execute(ClientRequest::Ring { known: LayoutId::default(), wants_regions: true }).await?;
         // Requests without a key go to the default target.
         let source = self.shared.table.borrow().default_target.map_or(NodeId(0), |target| target.node);
         match response {

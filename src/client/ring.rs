@@ -66,6 +66,11 @@ impl Topology {
         }
     }
 
+    pub(super) fn cluster_wide_quorum(&self) -> u8 {
+        let has_local_reads = self.regions.as_ref().is_some_and(|regions| regions.has_local_reads);
+        if has_local_reads { u8::try_from(self.replication_factor / 2 + 1).unwrap_or(0) } else { 0 }
+    }
+
     /// Returns the region of a node, or `None` if it is not in the layout.
     pub(super) fn region(&self, node: NodeId) -> Option<&str> {
         self.regions().find(|(other, _)| *other == node).map(|(_, region)| region)

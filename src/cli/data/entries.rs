@@ -18,6 +18,7 @@ const TARGET_BATCH_BYTES: usize = 4 * 1024 * 1024;
 pub(super) struct Entries {
     client: Client,
     listing: Listing,
+    quorum: u8,
     /// The first page of the next partition, if it has already been fetched.
     page: Vec<Key>,
     /// The remaining keys of the current partition, in reverse order.
@@ -27,8 +28,11 @@ pub(super) struct Entries {
 }
 
 impl Entries {
-    pub(super) fn new(client: &Client, listing: Listing) -> Entries {
-        Entries { client: client.clone(), listing, page: vec![], keys: vec![], batch_size: 1 }
+    /// Prepares to read from the whole cluster, even if its default quorum is a local one.
+    pub(super) async fn open(client: &Client, listing: Listing) -> Result<Entries> {
+        let quorum = with_retries(|| client.cluster_wide_quorum()).await?;
+        let listing = listing.quorum(quorum);
+        Ok(Entries { client: client.clone(), listing, quorum, page: vec![], keys: vec![], batch_size: 1 })
     }
 
     /// Returns the next batch of live keys, or `None` at the end.
@@ -44,8 +48,10 @@ impl Entries {
             return Ok(None);
         }
         batch.reverse();
-        let mut entries: Vec<Entry> =
-            with_retries(|| async { self.client.get_many(&batch).await.into_iter().collect() }).await?;
+        let mut entries: Vec<Entry> = with_retries(|| async {
+            self.client.get_many_with_quorum(&batch, self.quorum).await.into_iter().collect()
+        })
+        .await?;
         let bytes: usize = entries.iter().flat_map(Entry::siblings).map(|sibling| sibling.value.len()).sum();
         // Batches grow gradually but shrink immediately, so that large values fit in memory.
         self.batch_size =

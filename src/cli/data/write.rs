@@ -8,7 +8,7 @@ use base64::Engine as _;
 use serde_json::{Value as Json, json};
 use sloop_client::{Client, Error, Key, Operation, Value, WriteMode, WriteResult};
 use sloop_wire::limits::MAX_VALUE_BYTES;
-use sloop_wire::quorum::parse_quorum;
+use sloop_wire::quorum::{LOCAL_QUORUM, parse_quorum};
 use sloop_wire::types::Dot;
 use tokio::task::JoinSet;
 
@@ -203,10 +203,15 @@ impl Del {
         }
     }
 
+    /// Returns the quorum for finding the keys to delete. A number in `--quorum` is a W, and does not apply.
+    fn read_quorum(&self) -> u8 {
+        if self.quorum == Some(LOCAL_QUORUM) { LOCAL_QUORUM } else { 0 }
+    }
+
     async fn delete_all(&self, client: &Client, prefix: Vec<u8>) -> Result<CommandResult, CliError> {
         if !self.yes {
             let mut found = 0;
-            let mut listing = client.list(prefix.clone());
+            let mut listing = client.list(prefix.clone()).quorum(self.read_quorum());
             while let Some(page) = listing.next_page().await? {
                 found += page.len();
             }
@@ -231,7 +236,7 @@ impl Del {
     }
 
     async fn delete_listed(&self, client: &Client, prefix: Vec<u8>, deleted: &mut u64) -> Result<(), Error> {
-        let mut listing = client.list(prefix);
+        let mut listing = client.list(prefix).quorum(self.read_quorum());
         while let Some(page) = listing.next_page().await? {
             for keys in page.chunks(DELETE_BATCH_KEYS) {
                 self.delete_batch(client, keys, deleted).await?;
@@ -243,7 +248,7 @@ impl Del {
     /// Reads the keys and deletes exactly the values that it has read.
     async fn delete_batch(&self, client: &Client, keys: &[Key], deleted: &mut u64) -> Result<(), Error> {
         let mut deletes = JoinSet::new();
-        for entry in client.get_many(keys).await {
+        for entry in client.get_many_with_quorum(keys, self.read_quorum()).await {
             let entry = entry?;
             if !entry.is_absent() {
                 let delete = client.delete(entry.key()).context(&entry).quorum(self.quorum.unwrap_or(0));

@@ -157,7 +157,7 @@ impl Restore {
 }
 
 async fn write_part(client: Client, part: Listing, mut files: BackupWriter) -> Result<Vec<BackupFile>, CliError> {
-    let mut entries = Entries::new(&client, part);
+    let mut entries = Entries::open(&client, part).await?;
     while let Some(batch) = entries.next().await? {
         for entry in &batch {
             files.write(entry).await?;

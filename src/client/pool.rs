@@ -133,7 +133,8 @@ impl Pool {
     /// Connects to the next seed node if the client is connected only to `node`. The existing connection stays open,
     /// because the next node may be no better.
     fn fail_over(&mut self, node: NodeId) {
-        let has_other = self.usable_connections().any(|(target, _)| target.node != node);
+        let has_other =
+            self.usable_connections().any(|(target, _)| target.node != node && self.table.is_in_region(target.node));
         if has_other || self.is_discovering || self.config.nodes.len() < 2 {
             return;
         }

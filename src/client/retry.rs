@@ -59,7 +59,7 @@ impl Client {
             let is_quorum_failure = matches!(&error, Error::Server(error) if is_quorum_error(error));
             let mut delay = retry_delay(&error, &request, backoff);
             if is_quorum_failure {
-                if self.needs_failover(&state.tried_nodes) && delay.is_some() {
+                if self.needs_failover(&request, &state.tried_nodes) && delay.is_some() {
                     delay = Some(backoff);
                 }
                 if state.tried_nodes.len() > MAX_QUORUM_RETRIES {
@@ -88,8 +88,9 @@ impl Client {
 
     /// Returns whether all connected nodes have been tried. If so, asks the pool to connect to another node, which the
     /// next attempt has to wait for.
-    fn needs_failover(&self, tried_nodes: &[NodeId]) -> bool {
-        let has_other = self.shared.table.borrow().has_other_than(tried_nodes);
+    fn needs_failover(&self, request: &ClientRequest, tried_nodes: &[NodeId]) -> bool {
+        let table = Arc::clone(&self.shared.table.borrow());
+        let has_other = table.has_other_than(&[tried_nodes, &table.outside_region(request)[..]].concat());
         if !has_other && let Some(node) = tried_nodes.last() {
             self.send_pool_command(PoolCommand::FailOver(*node));
         }

@@ -83,10 +83,13 @@ impl RoutingTable {
         let default = self.default_target.and_then(|default| self.connections.get_key_value(&default));
         let all = || default.into_iter().chain(&self.connections).map(|(target, handle)| (target.node, handle));
         let is_up = |node| self.topology.as_ref().is_none_or(|topology| topology.is_up(node));
+        // A suspect node in the region is better than a local quorum in another one.
+        let stays_local = |node| self.is_in_region(node) && !self.outside_region(request).is_empty();
         let handle = all()
             .find(|(node, handle)| is_eligible(*node) && is_up(*node) && handle.is_usable())
             .or_else(|| all().find(|(node, handle)| is_eligible(*node) && handle.is_usable()))
             .or_else(|| all().find(|(node, handle)| self.is_in_region(*node) && handle.is_usable()))
+            .or_else(|| all().find(|(node, handle)| stays_local(*node) && !handle.requests.is_closed()))
             .or_else(|| all().find(|(_, handle)| handle.is_usable()))
             .or_else(|| all().find(|(_, handle)| !handle.requests.is_closed()));
         let is_suspect = handle.is_some_and(|(_, handle)| handle.is_suspect());
@@ -109,7 +112,8 @@ impl RoutingTable {
         self.connections.get(&target).or_else(|| self.connections_to(target.node).next()).map(ConnectionHandle::rtt)
     }
 
-    fn is_in_region(&self, node: NodeId) -> bool {
+    /// Returns whether a node is in the client's region. All nodes are until the ring is known.
+    pub(super) fn is_in_region(&self, node: NodeId) -> bool {
         self.topology.as_ref().and_then(|topology| topology.region(node)) == self.region.as_deref()
     }
 

@@ -222,16 +222,19 @@ function changing({ cluster, nodes }) {
 
 function behind({ cluster, nodes, notUp }) {
   if (notUp.length) return null
+  const hasLocalQuorum = cluster.layout.r === 'local' || cluster.layout.w === 'local'
+  const readers = hasLocalQuorum
+    ? 'Reads may miss writes from other regions.'
+    : 'Quorum reads already return the latest values.'
   const hints = sum(nodes, node => node.hints)
   if (hints > NORMAL_HINTS) {
     const text = `${plural(hints, 'hint')} are being delivered to nodes that were down.`
-    return finding('busy', 'Delivering hints', `${text} Quorum reads already return the latest values.`)
+    return finding('busy', 'Delivering hints', `${text} ${readers}`)
   }
   const oldest = Math.max(0, ...nodes.map(node => node.outOfSyncMs ?? 0))
   if (cluster.change || oldest < OUT_OF_SYNC_MS) return null
   const partitions = sum(nodes, node => node.outOfSyncPartitions)
   const some = `${plural(partitions, 'partition')} ${verb(partitions, 'is', 'are')} out of sync`
-  const readers = 'Quorum reads already return the latest values.'
   if (oldest < MINUTE_MS) return finding('busy', 'Repairing replicas', `${some}. ${readers}`)
   const advice = step('Check the logs of the affected nodes.')
   return finding('warn', 'Replicas are out of sync', `${some} (for ${duration(oldest)}). ${readers}`, advice)

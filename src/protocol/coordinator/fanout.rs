@@ -85,7 +85,7 @@ impl Fanout {
         let ranked = rank_remote_replicas(state, self.partition, |replica| {
             if self.is_regional {
                 view.is_in_local_region(&view.layout, replica)
-                    && (view.is_up(replica) || state.can_reach_locally(self.partition, replica))
+                    && (view.is_up(replica) || state.has_live_link(self.partition, replica))
             } else {
                 view.is_up(replica)
             }

@@ -51,7 +51,7 @@ pub(super) struct Forward {
 
 /// Which nodes may coordinate a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Route {
+enum Destination {
     Anywhere,
     /// The nodes of this region, because the request has a local quorum.
     InRegion,
@@ -114,7 +114,7 @@ impl Forward {
 
     fn send(&mut self, cx: &mut RequestContext, to: NodeId) {
         let mut request = Box::new(self.next_request());
-        if let Route::Majority(quorum) = self.route(&cx.state.view)
+        if let Destination::Majority(quorum) = self.destination(&cx.state.view)
             && let Some(options) = request.options_mut()
         {
             options.quorum = if self.request.is_write() { quorum } else { FORWARDED_LOCAL_QUORUM };
@@ -282,13 +282,13 @@ impl Forward {
     /// fallback. These additional candidates may include this node.
     fn find_candidates(&self, state: &ShardState) -> VecDeque<NodeId> {
         let view = &*state.view;
-        let stays_in_region = self.route(view) == Route::InRegion;
+        let stays_in_region = self.destination(view) == Destination::InRegion;
         let is_eligible = |node| {
             if !stays_in_region || node == view.me {
                 return self.is_available(state, node);
             }
             self.layouts(view).any(|layout| view.is_in_local_region(layout, node))
-                && state.can_reach_locally(self.partition, node)
+                && state.has_live_link(self.partition, node)
         };
         let mut candidates: Vec<NodeId> = view.layout.replicas(self.partition).collect();
         candidates.retain(|&node| node != view.me && self.has_data(state, node) && is_eligible(node));
@@ -313,9 +313,9 @@ impl Forward {
         view.write_layouts().take(if self.request.is_write() { usize::MAX } else { 1 }).map(|layout| &**layout)
     }
 
-    fn route(&self, view: &View) -> Route {
+    fn destination(&self, view: &View) -> Destination {
         let requested = self.request.options().quorum;
-        let mut route = Route::Anywhere;
+        let mut destination = Destination::Anywhere;
         let mut needed = 0;
         for layout in self.layouts(view) {
             let quorums = Quorums::of(layout);
@@ -325,15 +325,15 @@ impl Forward {
                 (quorums.is_local_read(requested), quorums.read_capped(requested))
             };
             if is_local && layout.replicas(self.partition).any(|replica| view.is_in_local_region(layout, replica)) {
-                return Route::InRegion;
+                return Destination::InRegion;
             }
             needed = quorum.needed().max(needed);
-            if is_local || route != Route::Anywhere {
+            if is_local || destination != Destination::Anywhere {
                 // The coordinator validates the quorum against the layout that reads use.
-                route = Route::Majority(needed.min(Quorums::of(&view.layout).n));
+                destination = Destination::Majority(needed.min(Quorums::of(&view.layout).n));
             }
         }
-        route
+        destination
     }
 
     fn has_data(&self, state: &ShardState, node: NodeId) -> bool {

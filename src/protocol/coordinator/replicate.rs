@@ -131,7 +131,7 @@ impl Replication {
         state.can_reach(partition, replica)
             || (self.quorum.is_regional()
                 && !self.quorum.is_outside(replica)
-                && state.can_reach_locally(partition, replica))
+                && state.has_live_link(partition, replica))
     }
 
     /// Sends the write for `replica` to the node `to`, which is either that replica or a fallback.

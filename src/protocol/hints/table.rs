@@ -109,6 +109,12 @@ impl HintTable {
         self.bytes < self.max_bytes
     }
 
+    /// Returns whether there is room for a hint that does not count towards W. These leave a quarter of the memory
+    /// free, so that a long outage of some replicas does not prevent sloppy quorums for the others.
+    pub(crate) fn has_capacity_for_uncounted(&self) -> bool {
+        self.bytes < self.max_bytes - self.max_bytes / 4
+    }
+
     /// Adds a hint, or renews the hint that the key already has for this target.
     pub(crate) fn insert(&mut self, target: NodeId, key: Key, counted: bool, lsn: Lsn) {
         let target_hints = self.targets.entry(target).or_insert_with(|| TargetHints {

@@ -245,7 +245,7 @@ impl ShardState {
 
     /// Like [`ShardState::can_reach`], for a node that a local quorum depends on, but trusts a working link over the
     /// failure detector. When a cut heals, gossip from the other side briefly reports this region's nodes as down.
-    pub(crate) fn can_reach_locally(&self, partition: Partition, node: NodeId) -> bool {
+    pub(crate) fn has_live_link(&self, partition: Partition, node: NodeId) -> bool {
         let Some(member) = self.view.member(node).filter(|member| !member.is_removed) else { return false };
         self.peers.is_connected((node, member.cores.core_of(partition)))
             && (member.liveness != Liveness::Down || !self.is_unresponsive(partition, node))
@@ -303,12 +303,12 @@ impl ShardState {
     }
 
     /// Appends a hint to the WAL, and returns its LSN. A hint that counts towards W is stored regardless of the memory
-    /// limit, which the caller has checked. Any other hint is dropped at the limit.
+    /// limit, which the caller has checked. Any other hint is dropped at three quarters of the limit.
     pub(crate) fn store_hint(&mut self, target: NodeId, key: Key, counted: bool) -> Option<Lsn> {
         if !counted && !self.hints.stores_all {
             return None;
         }
-        if self.wal_failed || (!counted && !self.hints.has_capacity()) {
+        if self.wal_failed || (!counted && !self.hints.has_capacity_for_uncounted()) {
             self.stats.hints_dropped += 1;
             self.hints.incomplete_partitions.insert(self.ring.partition(&key));
             return None;

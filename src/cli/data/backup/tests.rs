@@ -70,7 +70,7 @@ async fn restored_cluster_gives_identical_backup() {
 async fn listing_resumes_after_outage() {
     let (node, client) = start_node().await;
     client.put("a", "1").await.unwrap();
-    let mut entries = Entries::new(&client, client.list(""));
+    let mut entries = Entries::open(&client, client.list("")).await.unwrap();
     node.inject(Fault::Reject(ServerError::DiskFull)).await;
     assert_eq!(entries.next().await.unwrap().unwrap().len(), 1);
     assert!(entries.next().await.unwrap().is_none());

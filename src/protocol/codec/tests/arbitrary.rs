@@ -222,7 +222,8 @@ pub(super) fn client_request() -> BoxedStrategy<ClientRequest> {
         5 => request().prop_map(ClientRequest::Single),
         1 => vec(prop_oneof![get(), put()], 0..5).prop_map(ClientRequest::Batch),
         2 => select(vec![ClientRequest::Ping, ClientRequest::Info]),
-        1 => (layout_id(), any::<bool>()).prop_map(|(known, wants_regions)| ClientRequest::Ring { known, wants_regions }),
+        1 => (layout_id(), any::<bool>())
+            .prop_map(|(known, wants_regions)| ClientRequest::Ring { known, wants_regions }),
     ]
     .boxed()
 }

@@ -242,6 +242,10 @@ impl HedgeState {
                 Some((timeout / 2).min(network_time + 2 * delay))
             }
             ClientRequest::Single(Request::Get(_)) => Some(network_time + 2 * delay),
+            // Any other node would forward the request to the same replica, so a hedge only helps if a node has failed.
+            ClientRequest::Single(request) if request.operation().is_some() && request.prefers_first_replica() => {
+                Some(network_time + UNRESPONSIVE_AFTER.max(4 * delay))
+            }
             ClientRequest::Single(request) if request.operation().is_some() => {
                 Some(network_time + WRITE_HEDGE_AFTER.max(4 * delay))
             }

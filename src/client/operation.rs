@@ -53,7 +53,7 @@ pub struct Entry {
 }
 
 impl Client {
-    /// Reads all live siblings of a key (1 to 1,024 bytes), along with the causal context for the next write.
+    /// Reads all live siblings of a key (1 to 1,040 bytes), along with the causal context for the next write.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Operation<Entry> {
         Operation::new(self, key, |key| Ok(Request::Get(Get::new(key))), parse_read)
     }
@@ -226,7 +226,7 @@ impl Operation<WriteResult> {
         })
     }
 
-    /// Sets the value's time to live, from 1 second to 100 years. By default a value never expires: a write does not
+    /// Sets the value's time to live, from 1 ms to 100 years. By default a value never expires: a write does not
     /// inherit the expiry of the value that it replaces.
     pub fn ttl(self, ttl: Duration) -> Operation<WriteResult> {
         let ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);

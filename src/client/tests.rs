@@ -91,7 +91,7 @@ async fn invalid_sizes_are_rejected_before_sending() {
     let (node, client) = start_node().await;
     drop(node);
     let error = client.put("", "1").await.unwrap_err();
-    assert_eq!(error.to_string(), "key has 0 bytes, but must have 1 to 1024");
+    assert_eq!(error.to_string(), "key has 0 bytes, but must have 1 to 1040");
     let error = client.put("a", vec![0; MAX_VALUE_BYTES + 1]).await.unwrap_err();
     assert_eq!(error.to_string(), "value has 10485761 bytes, but must have 0 to 10485760");
     assert!(!error.may_have_written());

@@ -55,7 +55,7 @@ pub struct RequestConfig {
     pub deadline: Duration,
     /// Whether each write has an operation id.
     pub operation_ids: bool,
-    /// The time to live of each value, from 1 second to 100 years; `None` if values never expire.
+    /// The time to live of each value, from 1 ms to 100 years; `None` if values never expire.
     pub ttl: Option<Duration>,
 }
 
@@ -328,6 +328,8 @@ fn request_error(error: &ServerError) -> RequestError {
         ServerError::QuorumImpossible { .. } => "quorum impossible",
         ServerError::PreconditionFailed { .. } => "precondition failed",
         ServerError::PreconditionUnchecked { .. } => "precondition unchecked",
+        ServerError::EditRejected(_) => "edit rejected",
+        ServerError::ResultLost => "result lost",
         ServerError::QuorumNotMet { .. } => "quorum not met",
         ServerError::Overloaded { .. } => "overloaded",
         ServerError::DiskFull => "disk full",

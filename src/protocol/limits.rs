@@ -104,6 +104,10 @@ pub const MAX_RECENT_CHANGE_BYTES: usize = 8 * 1024 * 1024;
 /// first may be partitioned from the other replicas.
 pub const FORWARD_RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// How long a write waits for the first replica of its key before it goes to the next one, which gives up atomicity. A
+/// write with a short deadline waits for half of it, but at least for [`FORWARD_RETRY_DELAY`].
+pub const FIRST_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// How long a forwarded write waits for the replicas before it is sent to a fallback, which lacks their data.
 pub const FALLBACK_DELAY: Duration = Duration::from_secs(1);
 

@@ -351,7 +351,7 @@ impl PeerRequest {
 
 /// Returns whether a client's request carries a value of at least [`MIN_LARGE_SET_BYTES`].
 pub(crate) fn is_large_put(request: &Request) -> bool {
-    matches!(request, Request::Put(put) if put.value.as_bytes().len() >= MIN_LARGE_SET_BYTES)
+    request.value().is_some_and(|value| value.len() >= MIN_LARGE_SET_BYTES)
 }
 
 /// Why a peer rejected a request.

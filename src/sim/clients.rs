@@ -453,5 +453,6 @@ fn random_options(env: &mut Env, is_write: bool) -> RequestOptions {
         send_time: None,
         expiry: None,
         replica_names: false,
+        last_write_wins: false,
     }
 }

@@ -7,7 +7,7 @@ use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::membership::{CompletedStep, MembershipEvent};
 use sloop_protocol::peer::{GcStep, PeerRequest, PeerResponse, Rejection, RpcError, TreeLevel};
 use sloop_protocol::ring::Liveness;
-use sloop_wire::message::{Expiry, Outcome, Reply, Request, RequestOptions, WriteMode};
+use sloop_wire::message::{Change, Expiry, Outcome, Reply, Request, RequestOptions, WriteMode};
 use sloop_wire::quorum::format_quorum;
 use sloop_wire::types::{Dot, NodeId, OperationId, Value};
 
@@ -30,6 +30,13 @@ pub(super) fn request(request: &Request) -> String {
         Request::Delete(delete) => {
             let mode = mode(&delete.mode);
             format!("delete {}{mode}{}{}", delete.key, operation_id(request), options(delete.options))
+        }
+        Request::Edit(edit) => {
+            let change = match &edit.change {
+                Change::Set { value: new, condition, .. } => format!("Set({}, {condition:?})", value(Some(new))),
+                change => format!("{change:?}"),
+            };
+            format!("edit {} {change}{}{}", edit.key, operation_id(request), options(edit.options))
         }
         Request::Siblings(key) => format!("siblings {key}"),
         Request::ListKeys(keys) => {
@@ -58,6 +65,15 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
             let zones = if quorum.zones > 1 { format!(", {} zones", quorum.zones) } else { String::new() };
             let (w, replicas, fallbacks) = (quorum.required, quorum.replicas, quorum.fallbacks);
             format!("{result} (W {w}: {replicas} replicas, {fallbacks} fallbacks{zones})")
+        }
+        Ok(Reply::Edit(edited)) => {
+            let result = match (edited.deduplicated, edited.applied) {
+                (true, _) => "deduplicated",
+                (false, true) => "applied",
+                (false, false) => "declined",
+            };
+            let previous = edited.previous.as_ref().map_or(String::new(), |old| format!(", was {}", value(Some(old))));
+            format!("{result}, sum {}{previous} (W {})", edited.sum, edited.quorum.required)
         }
         Ok(Reply::Keys(page)) => {
             let keys = joined(page.keys.iter().map(ToString::to_string));

@@ -11,7 +11,7 @@
 use bytes::{BufMut, BytesMut};
 
 use super::codec::{DecodeError, Reader, Result, UNKNOWN_STALENESS, put_bytes32, put_text, put_u64s, unknown_tag};
-use crate::message::{ContextError, Precondition, ServerError, VersionLimit};
+use crate::message::{ContextError, EditError, Precondition, ServerError, VersionLimit};
 use crate::types::{CoreId, LengthError, WallTime};
 
 /// Maximum length of an error message in bytes. Longer ones are truncated.
@@ -72,6 +72,7 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
         ServerError::PreconditionFailed { precondition, is_retry, .. } => {
             (if is_retry { 204 } else { 32 }, u64::from(precondition == Precondition::Absent), 0)
         }
+        ServerError::EditRejected(error) => (33, error as u64, 0),
         ServerError::Unauthorized => (40, 0, 0),
         ServerError::UnsupportedVersion { min, max } => (41, min.into(), max.into()),
         ServerError::Forbidden { .. } => (42, 0, 0),
@@ -89,6 +90,7 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
         ServerError::WalFailed { core } => (201, core.0.into(), 0),
         ServerError::Unreadable { .. } => (202, 0, 0),
         ServerError::ReplyTooLarge { bytes, max } => (203, bytes, max),
+        ServerError::ResultLost => (205, 0, 0),
         ServerError::Other { code, first, second, .. } => (code, first, second),
     }
 }
@@ -126,6 +128,9 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
             is_retry: code == 204,
             context: from.context()?,
         },
+        33 if first == 0 => EditError::NotAnInteger.into(),
+        33 if first == 1 => EditError::Overflow.into(),
+        33 if first == 2 => EditError::Siblings.into(),
         40 => ServerError::Unauthorized,
         41 => ServerError::UnsupportedVersion { min: checked_narrow(first)?, max: checked_narrow(second)? },
         42 => ServerError::Forbidden { reason: text },
@@ -144,6 +149,7 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         201 => ServerError::WalFailed { core: CoreId(checked_narrow(first)?) },
         202 => ServerError::Unreadable { reason: text },
         203 => ServerError::ReplyTooLarge { bytes: first, max: second },
+        205 => ServerError::ResultLost,
         code => ServerError::Other { code, first, second, text },
     })
 }

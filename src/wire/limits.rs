@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-/// Maximum length of a key in bytes. Keys are held in memory and included in every message. 1 KiB is the limit that
-/// Riak users settled on.
-pub const MAX_KEY_BYTES: usize = 1_024;
+/// Maximum length of a key in bytes. Keys are held in memory and included in every message. This fits the 1 KiB keys
+/// that cache libraries produce, plus the prefix of a Redis database.
+pub const MAX_KEY_BYTES: usize = 1_040;
 
 /// Maximum size of a value in bytes. Nodes hold each value in memory as a whole, and the HTTP API guarantees 10 MiB.
 pub const MAX_VALUE_BYTES: usize = 10 * 1024 * 1024;
@@ -73,8 +73,9 @@ pub const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long an overloaded node asks clients to wait before they retry: about one group commit on a busy disk.
 pub const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// Minimum time to live of a value. Clock skew of less than a second is not corrected.
-pub const MIN_TTL: Duration = Duration::from_secs(1);
+/// Minimum time to live of a value. Clock skew of less than a second is not corrected, so nodes may disagree for that
+/// long on whether a value has expired.
+pub const MIN_TTL: Duration = Duration::from_millis(1);
 
 /// Maximum time to live of a value: 100 years.
 pub const MAX_TTL: Duration = Duration::from_secs(100 * 365 * 86_400);

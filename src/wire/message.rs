@@ -1,11 +1,13 @@
 //! Client requests and their responses. [`request`](crate::request) and [`response`](crate::response) encode them.
 
+mod edit;
 mod error;
 
 use core::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition, parse_integer};
 pub use error::{ContextError, Precondition, ServerError, VersionLimit};
 use smallvec::SmallVec;
 
@@ -43,6 +45,8 @@ pub enum Request {
     Put(Put),
     /// Write a tombstone, even if the key was never written.
     Delete(Delete),
+    /// Change a key according to its current value.
+    Edit(Edit),
     /// Read all versions that this node stores for a key, including tombstones, without contacting other replicas.
     Siblings(Key),
     /// List one page of the keys of a partition.
@@ -67,10 +71,14 @@ pub struct RequestOptions {
     pub max_staleness_ms: Option<u32>,
     /// When the request was sent, which lets a node drop it if it was queued for too long.
     pub send_time: Option<SendTime>,
-    /// When the value of a PUT expires, or `None` for never. Invalid on other requests.
+    /// When the value of a PUT or an edit expires, or `None` for never. Invalid on other requests.
     pub expiry: Option<Expiry>,
     /// Asks for the names of the replicas that responded to a GET.
     pub replica_names: bool,
+    /// Treats the key as having a single value: that of its most recent write, or none if that write is a delete or has
+    /// expired. A GET or an edit discards the other siblings, and a write is coordinated by the key's first replica.
+    /// Invalid in a batch.
+    pub last_write_wins: bool,
 }
 
 /// When a request was sent. A paused or overloaded node finds old requests in its socket buffers, and uses this to shed
@@ -110,13 +118,25 @@ impl Expiry {
             Expiry::At(expires_at) => Ok(expires_at),
         }
     }
+
+    /// Like [`Expiry::resolve`], but accepts a time that has passed.
+    ///
+    /// # Errors
+    /// [`ServerError::Malformed`], as for [`Expiry::resolve`].
+    pub fn resolve_even_if_past(self, now: WallTime) -> Result<WallTime, ServerError> {
+        match self {
+            // A reply encodes "never" as 0.
+            Expiry::At(expires_at) if expires_at <= now => Ok(expires_at.max(WallTime(1))),
+            _ => self.resolve(now),
+        }
+    }
 }
 
 fn check_ttl(ms: u64) -> Result<(), ServerError> {
     if (MIN_TTL..=MAX_TTL).contains(&Duration::from_millis(ms)) {
         return Ok(());
     }
-    Err(malformed(format!("the time to live must be 1 second to 100 years, not {ms} ms")))
+    Err(malformed(format!("the time to live must be 1 ms to 100 years, not {ms} ms")))
 }
 
 fn malformed(reason: impl Into<String>) -> ServerError {
@@ -272,6 +292,8 @@ pub enum Reply {
     Read(ReadResult),
     /// The result of a PUT or DELETE.
     Write(WriteResult),
+    /// The result of an edit, even if it has changed nothing.
+    Edit(EditResult),
     /// The result of [`Request::Siblings`].
     Siblings(VersionList),
     /// One page of a listing.
@@ -470,6 +492,7 @@ impl Reply {
         match self {
             Reply::Read(found) => Some(&mut found.quorum),
             Reply::Write(written) => Some(&mut written.quorum),
+            Reply::Edit(edited) => Some(&mut edited.quorum),
             Reply::Keys(page) => Some(&mut page.quorum),
             Reply::Siblings(_) => None,
         }
@@ -515,8 +538,11 @@ impl Request {
             }
         }
         match (self, expiry) {
-            (Request::Put(_), Some(Expiry::After(ms))) => check_ttl(ms),
-            (Request::Put(_), _) => Ok(()),
+            (Request::Edit(Edit { change: Change::Delete, .. }), Some(_)) => {
+                Err(malformed("an edit that deletes the value cannot have a time to live or an expiry time"))
+            }
+            (Request::Put(_) | Request::Edit(_), Some(Expiry::After(ms))) => check_ttl(ms),
+            (Request::Put(_) | Request::Edit(_), _) => Ok(()),
             (_, Some(_)) => Err(malformed("only a put can have a time to live or an expiry time")),
             (Request::Delete(Delete { mode: WriteMode::Sibling, .. }), _) => {
                 Err(malformed("a delete that replaces nothing has no effect: give the context of a read, or omit it"))
@@ -537,6 +563,7 @@ impl Request {
             Request::Get(get) => Some(&get.key),
             Request::Put(put) => Some(&put.key),
             Request::Delete(delete) => Some(&delete.key),
+            Request::Edit(edit) => Some(&edit.key),
             Request::Siblings(key) => Some(key),
             Request::ListKeys(_) => None,
         }
@@ -550,6 +577,7 @@ impl Request {
             Request::Get(Get { key, .. })
             | Request::Put(Put { key, .. })
             | Request::Delete(Delete { key, .. })
+            | Request::Edit(Edit { key, .. })
             | Request::Siblings(key) => ring.partition(key),
             Request::ListKeys(keys) => keys.partition,
         }
@@ -562,6 +590,7 @@ impl Request {
             Request::Get(get) => get.options,
             Request::Put(put) => put.options,
             Request::Delete(delete) => delete.options,
+            Request::Edit(edit) => edit.options,
             Request::ListKeys(keys) => keys.options,
             Request::Siblings(_) => RequestOptions::default(),
         }
@@ -573,6 +602,7 @@ impl Request {
             Request::Get(get) => Some(&mut get.options),
             Request::Put(put) => Some(&mut put.options),
             Request::Delete(delete) => Some(&mut delete.options),
+            Request::Edit(edit) => Some(&mut edit.options),
             Request::ListKeys(keys) => Some(&mut keys.options),
             Request::Siblings(_) => None,
         }
@@ -583,6 +613,7 @@ impl Request {
         match self {
             Request::Put(put) => put.operation.as_ref(),
             Request::Delete(delete) => delete.operation.as_ref(),
+            Request::Edit(edit) => edit.operation.as_ref(),
             Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => None,
         }
     }
@@ -592,6 +623,7 @@ impl Request {
         match self {
             Request::Put(put) => Some(&mut put.operation),
             Request::Delete(delete) => Some(&mut delete.operation),
+            Request::Edit(edit) => Some(&mut edit.operation),
             Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => None,
         }
     }
@@ -619,22 +651,39 @@ impl Request {
         }
     }
 
-    /// Whether the request is a PUT or a DELETE.
+    /// Returns the value that a PUT or an edit carries.
+    pub fn value(&self) -> Option<&Value> {
+        match self {
+            Request::Put(Put { value, .. }) | Request::Edit(Edit { change: Change::Set { value, .. }, .. }) => {
+                Some(value)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether the request is a PUT, a DELETE or an edit.
     pub fn is_write(&self) -> bool {
-        matches!(self, Request::Put(_) | Request::Delete(_))
+        matches!(self, Request::Put(_) | Request::Delete(_) | Request::Edit(_))
     }
 
     /// Whether the request is a delete, which a node accepts even if its disk is full.
     pub fn is_delete(&self) -> bool {
-        matches!(self, Request::Delete(_))
+        matches!(self, Request::Delete(_) | Request::Edit(Edit { change: Change::Delete, .. }))
     }
 
-    /// Whether the request is a conditional write.
+    /// Whether the request is a conditional write or an edit, which both depend on the key's current value.
+    #[inline]
     pub fn is_conditional(&self) -> bool {
         let (Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. })) = self else {
-            return false;
+            return matches!(self, Request::Edit(_));
         };
         matches!(mode, WriteMode::Unchanged(_) | WriteMode::Absent)
+    }
+
+    /// Whether the request is a write that the key's first replica coordinates for as long as it responds.
+    #[inline]
+    pub fn prefers_first_replica(&self) -> bool {
+        self.is_conditional() || (self.is_write() && self.options().last_write_wins)
     }
 }
 

@@ -201,7 +201,7 @@ mod tests {
         for invalid in invalid {
             assert_eq!(cursor(invalid), Err(CursorError), "{invalid}");
         }
-        assert!(cursor(&format!("16-0-16-{}", "61".repeat(1_025))).is_err(), "the key is too long");
+        assert!(cursor(&format!("16-0-16-{}", "61".repeat(1_041))).is_err(), "the key is too long");
     }
 
     #[test]

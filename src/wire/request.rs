@@ -12,12 +12,17 @@
 //! 0x08  info
 //! 0x09  ring      number u64, hash u64 (the layout that the client has, zeros for none)
 //! 0x0a  regions   the same, but the response includes the regions
+//! 0x0b  edit      key, options, flags u8 (1 return the previous value), operation, change
+//!
+//! Adding 0x40 to the kind of a request with options selects last write wins.
 //!
 //! key       = length u16, bytes
 //! options   = quorum u8, flags u8 (1 strict, 2 retry, 4 staleness, 8 time to live, 16 expiry, 32 after: a get only,
 //!             64 send time, 128 names), timeout_ms u32, if 4: max_staleness_ms u32, if 8: ttl_ms u64,
 //!             if 16: expires_at u64, if 64: sent_at_ms u32, max_delay_ms u16
 //! mode      = 0 u8 (blind) | 1 u8 (sibling) | 2 u8, context | 3 u8 (if unchanged), context | 4 u8 (if absent)
+//! change    = 0 u8 (touch), condition u8 | 1 u8 (add), amount i64
+//!           | 2 u8 (set), condition u8, flags u8 (1 keep the expiry), value | 3 u8 (delete)
 //! context   = length u32, bytes
 //! operation = length u16 (0 none), bytes
 //! value     = length u32, bytes
@@ -30,7 +35,10 @@ use super::codec::{
 };
 use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_REQUEST_FRAME_BYTES, put_frame};
 use crate::limits::{MAX_BATCH_KEYS, MAX_KEY_BYTES, MAX_PAGE_KEYS};
-use crate::message::{ClientRequest, Delete, Expiry, Get, ListKeys, Put, Request, RequestOptions, SendTime, WriteMode};
+use crate::message::{
+    Change, ClientRequest, Delete, Edit, Expiry, Get, ListKeys, Put, Request, RequestOptions, SendTime, SetCondition,
+    TouchCondition, WriteMode,
+};
 use crate::ring::Partition;
 use crate::ring_map::{get_layout_id, put_layout_id};
 use crate::types::{Key, WallTime};
@@ -45,6 +53,9 @@ const PING: u8 = 0x07;
 const INFO: u8 = 0x08;
 const RING: u8 = 0x09;
 const RING_WITH_REGIONS: u8 = 0x0a;
+const EDIT: u8 = 0x0b;
+/// A bit in the kind, because all flags of the options are taken.
+const LAST_WRITE_WINS: u8 = 0x40;
 
 const STRICT: u8 = 1;
 const RETRY: u8 = 2;
@@ -134,6 +145,15 @@ pub fn request_bytes(request: &Request) -> usize {
         Request::Get(get) => key + options + get.after.as_ref().map_or(0, |after| 4 + after.len()),
         Request::Put(put) => key + options + write_bytes(&put.mode) + 4 + put.value.len(),
         Request::Delete(delete) => key + options + write_bytes(&delete.mode),
+        Request::Edit(edit) => {
+            let change = match &edit.change {
+                Change::Touch(_) => 1,
+                Change::Add(_) => 8,
+                Change::Set { value, .. } => 2 + 4 + value.len(),
+                Change::Delete => 0,
+            };
+            key + options + write_bytes(&WriteMode::Blind) + 1 + change
+        }
         Request::Siblings(_) => key,
         Request::ListKeys(keys) => {
             let after = keys.after.as_ref().map_or(0, |after| after.as_bytes().len());
@@ -144,9 +164,10 @@ pub fn request_bytes(request: &Request) -> usize {
 
 /// Encodes the kind and the body of a request.
 pub fn put_request(out: &mut BytesMut, request: &Request) {
+    let variant = flag(request.options().last_write_wins, LAST_WRITE_WINS);
     match request {
         Request::Get(get) => {
-            out.put_u8(GET);
+            out.put_u8(GET | variant);
             put_key(out, &get.key);
             put_options(out, get.options, flag(get.after.is_some(), AFTER));
             if let Some(after) = &get.after {
@@ -154,7 +175,7 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             }
         }
         Request::Put(put) => {
-            out.put_u8(PUT);
+            out.put_u8(PUT | variant);
             put_key(out, &put.key);
             put_options(out, put.options, 0);
             put_write_mode(out, &put.mode);
@@ -162,18 +183,26 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             put_bytes32(out, put.value.as_bytes());
         }
         Request::Delete(delete) => {
-            out.put_u8(DELETE);
+            out.put_u8(DELETE | variant);
             put_key(out, &delete.key);
             put_options(out, delete.options, 0);
             put_write_mode(out, &delete.mode);
             put_operation(out, delete.operation.as_ref());
+        }
+        Request::Edit(edit) => {
+            out.put_u8(EDIT | variant);
+            put_key(out, &edit.key);
+            put_options(out, edit.options, 0);
+            out.put_u8(edit.returns_previous.into());
+            put_operation(out, edit.operation.as_ref());
+            put_change(out, &edit.change);
         }
         Request::Siblings(key) => {
             out.put_u8(SIBLINGS);
             put_key(out, key);
         }
         Request::ListKeys(keys) => {
-            out.put_u8(KEYS);
+            out.put_u8(KEYS | variant);
             put_range(out, keys.partition, &keys.prefix, keys.after.as_ref(), keys.limit);
             put_options(out, keys.options, 0);
         }
@@ -209,32 +238,39 @@ fn get_batched(from: &mut Reader) -> Result<Request> {
 
 /// Decodes the body of a request of the given `kind`.
 pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
-    Ok(match kind {
+    Ok(match kind & !LAST_WRITE_WINS {
         GET => {
             let key = from.key()?;
-            let (options, flags) = get_options(from, AFTER)?;
+            let (options, flags) = get_options(from, kind, AFTER)?;
             let after = if flags & AFTER == 0 { None } else { Some(from.context()?) };
             Request::Get(Get { key, options, after })
         }
         PUT => Request::Put(Put {
             key: from.key()?,
-            options: get_options(from, 0)?.0,
+            options: get_options(from, kind, 0)?.0,
             mode: get_write_mode(from)?,
             operation: from.operation()?,
             value: from.value()?,
         }),
         DELETE => Request::Delete(Delete {
             key: from.key()?,
-            options: get_options(from, 0)?.0,
+            options: get_options(from, kind, 0)?.0,
             mode: get_write_mode(from)?,
             operation: from.operation()?,
         }),
-        SIBLINGS => Request::Siblings(from.key()?),
+        EDIT => Request::Edit(Edit {
+            key: from.key()?,
+            options: get_options(from, kind, 0)?.0,
+            returns_previous: from.flag("edit flags")?,
+            operation: from.operation()?,
+            change: get_change(from)?,
+        }),
+        SIBLINGS if kind == SIBLINGS => Request::Siblings(from.key()?),
         KEYS => {
             let (partition, prefix, after, limit) = get_range(from)?;
-            Request::ListKeys(ListKeys { partition, prefix, after, limit, options: get_options(from, 0)?.0 })
+            Request::ListKeys(ListKeys { partition, prefix, after, limit, options: get_options(from, kind, 0)?.0 })
         }
-        tag => return Err(unknown_tag("request kind", tag)),
+        _ => return Err(unknown_tag("request kind", kind)),
     })
 }
 
@@ -283,9 +319,9 @@ fn put_options(out: &mut BytesMut, options: RequestOptions, extra_flags: u8) {
     }
 }
 
-/// Decodes request options, and returns which of `extra_flags` are set.
+/// Decodes the options of a request of the given `kind`, and returns which of `extra_flags` are set.
 #[inline(always)]
-fn get_options(from: &mut Reader, extra_flags: u8) -> Result<(RequestOptions, u8)> {
+fn get_options(from: &mut Reader, kind: u8, extra_flags: u8) -> Result<(RequestOptions, u8)> {
     let quorum = from.u8("quorum")?;
     let known = STRICT | RETRY | STALENESS | TTL | EXPIRY | SEND_TIME | NAMES | extra_flags;
     let flags = from.flags("option flags", known)?;
@@ -297,6 +333,7 @@ fn get_options(from: &mut Reader, extra_flags: u8) -> Result<(RequestOptions, u8
         strict: flags & STRICT != 0,
         retry: flags & RETRY != 0,
         replica_names: flags & NAMES != 0,
+        last_write_wins: kind & LAST_WRITE_WINS != 0,
         timeout_ms: from.u32("timeout")?,
         max_staleness_ms: if flags & STALENESS == 0 { None } else { Some(from.u32("staleness")?) },
         expiry: match flags & (TTL | EXPIRY) {
@@ -334,4 +371,45 @@ fn get_write_mode(from: &mut Reader) -> Result<WriteMode> {
         4 => Ok(WriteMode::Absent),
         tag => Err(unknown_tag("write mode", tag)),
     }
+}
+
+fn put_change(out: &mut BytesMut, change: &Change) {
+    match change {
+        Change::Touch(condition) => out.put_slice(&[0, *condition as u8]),
+        Change::Add(amount) => {
+            out.put_u8(1);
+            out.put_i64_le(*amount);
+        }
+        Change::Set { value, condition, keeps_expiry } => {
+            out.put_slice(&[2, *condition as u8, u8::from(*keeps_expiry)]);
+            put_bytes32(out, value.as_bytes());
+        }
+        Change::Delete => out.put_u8(3),
+    }
+}
+
+fn get_change(from: &mut Reader) -> Result<Change> {
+    Ok(match from.u8("change")? {
+        0 => Change::Touch(match from.u8("condition")? {
+            0 => TouchCondition::Always,
+            1 => TouchCondition::IfPersistent,
+            2 => TouchCondition::IfExpiring,
+            3 => TouchCondition::IfLater,
+            4 => TouchCondition::IfEarlier,
+            5 => TouchCondition::IfExpiringAndEarlier,
+            tag => return Err(unknown_tag("condition", tag)),
+        }),
+        1 => Change::Add(from.u64("amount")?.cast_signed()),
+        2 => {
+            let condition = match from.u8("condition")? {
+                0 => SetCondition::Always,
+                1 => SetCondition::IfAbsent,
+                2 => SetCondition::IfPresent,
+                tag => return Err(unknown_tag("condition", tag)),
+            };
+            Change::Set { condition, keeps_expiry: from.flag("set flags")?, value: from.value()? }
+        }
+        3 => Change::Delete,
+        tag => return Err(unknown_tag("change", tag)),
+    })
 }

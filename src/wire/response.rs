@@ -14,11 +14,12 @@
 //! 0x88  info      name length u16, name, version length u16, version, cluster u128, cores u16, core u16, salt u64,
 //!                 partitions u16, uptime_ms u64
 //! 0x89  ring      see `ring_map`
+//! 0x8b  edit      quorum, flags u8 (1 applied, 2 deduplicated, 4 previous), sum i64, expires_at u64, if 4: value
 //! 0xff  error     see `error`
 //!
 //! quorum  = n u8, required u8, replicas u8, fallbacks u8, flags u8 (1 hedged, 2 degraded, 4 behind context,
 //!           8 saturated, 16 names: a read only), staleness_ms u32 (0xffffffff: no bound is known)
-//!           A write has the number of its zones in place of staleness_ms (0xffffffff: one zone).
+//!           A write or an edit has the number of its zones in place of staleness_ms (0xffffffff: one zone).
 //! dot     = actor u64, counter u64
 //! context = length u32, bytes
 //! ```
@@ -38,8 +39,8 @@ use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_
 use crate::codec::{DOT_BYTES, get_dot, put_dot};
 use crate::limits::{MAX_BATCH_KEYS, MAX_CONTEXT_BYTES, MAX_NODE_NAME_BYTES, MAX_PAGE_KEYS};
 use crate::message::{
-    ClientResponse, NodeInfo, Outcome, Page, QuorumReport, ReadResult, Reply, ServerError, Sibling, VersionInfo,
-    VersionList, WriteResult,
+    ClientResponse, EditResult, NodeInfo, Outcome, Page, QuorumReport, ReadResult, Reply, ServerError, Sibling,
+    VersionInfo, VersionList, WriteResult,
 };
 use crate::ring_map::{get_ring_map, put_ring_map};
 use crate::types::{ClusterId, CoreId, Dot, WallTime};
@@ -52,6 +53,7 @@ const BATCH: u8 = 0x86;
 const PONG: u8 = 0x87;
 const INFO: u8 = 0x88;
 const RING: u8 = 0x89;
+const EDIT: u8 = 0x8b;
 /// The frame kind of an error response.
 pub const ERROR_KIND: u8 = 0xff;
 
@@ -61,6 +63,9 @@ const DEGRADED: u8 = 2;
 const BEHIND_CONTEXT: u8 = 4;
 const SATURATED: u8 = 8;
 const NAMES: u8 = 16;
+const APPLIED: u8 = 1;
+const DEDUPLICATED: u8 = 2;
+const HAS_PREVIOUS: u8 = 4;
 const NEVER: u64 = 0;
 const MIN_SIBLING_BYTES: usize = DOT_BYTES + 16 + 4;
 const MIN_VERSION_BYTES: usize = DOT_BYTES + 2 + 16 + 2 + 1;
@@ -126,6 +131,7 @@ fn outcome_bytes(outcome: &Outcome) -> usize {
             let superseded = DOT_BYTES * write.superseded.len();
             QUORUM_BYTES + 1 + DOT_BYTES + 16 + 4 + write.context.len() + 4 + superseded
         }
+        Ok(Reply::Edit(edit)) => QUORUM_BYTES + 1 + 16 + edit.previous.as_ref().map_or(0, |value| 4 + value.len()),
         Ok(Reply::Siblings(list)) => {
             4 + list.context.len() + 4 + list.versions.iter().map(version_bytes).sum::<usize>()
         }
@@ -149,6 +155,7 @@ pub fn put_outcome(out: &mut BytesMut, outcome: &Outcome) {
     match outcome {
         Ok(Reply::Read(read)) => put_read(out, read),
         Ok(Reply::Write(write)) => put_write(out, write),
+        Ok(Reply::Edit(edit)) => put_edit(out, edit),
         Ok(Reply::Siblings(list)) => put_versions(out, list),
         Ok(Reply::Keys(page)) => put_page(out, page),
         Err(error) => {
@@ -180,6 +187,7 @@ pub fn get_outcome(from: &mut Reader, kind: u8) -> Result<Outcome> {
     Ok(match kind {
         READ => Ok(Reply::Read(get_read(from)?)),
         WRITE => Ok(Reply::Write(get_write(from)?)),
+        EDIT => Ok(Reply::Edit(get_edit(from)?)),
         VERSIONS => Ok(Reply::Siblings(get_versions(from)?)),
         PAGE => Ok(Reply::Keys(get_page(from)?)),
         ERROR_KIND => Err(get_error(from)?),
@@ -220,11 +228,22 @@ fn get_read(from: &mut Reader) -> Result<ReadResult> {
     })
 }
 
+fn put_write_quorum(out: &mut BytesMut, quorum: QuorumReport) {
+    // A write has no staleness, so that field carries its zones. Clients that do not expect them can still decode it.
+    let zones = (quorum.zones != 1).then_some(u32::from(quorum.zones));
+    put_quorum(out, QuorumReport { staleness_ms: zones, ..quorum }, 0);
+}
+
+fn get_write_quorum(from: &mut Reader) -> Result<QuorumReport> {
+    let (mut quorum, _) = get_quorum(from, 0)?;
+    let zones = quorum.staleness_ms.take().unwrap_or(1);
+    quorum.zones = u8::try_from(zones).map_err(|_| unknown_tag("zones", u8::MAX))?;
+    Ok(quorum)
+}
+
 fn put_write(out: &mut BytesMut, write: &WriteResult) {
     out.put_u8(WRITE);
-    // A write has no staleness, so that field carries its zones. Clients that do not expect them can still decode it.
-    let zones = (write.quorum.zones != 1).then_some(u32::from(write.quorum.zones));
-    put_quorum(out, QuorumReport { staleness_ms: zones, ..write.quorum }, 0);
+    put_write_quorum(out, write.quorum);
     out.put_u8(write.deduplicated.into());
     put_dot(out, write.dot);
     put_times(out, write.written_at, write.expires_at);
@@ -238,9 +257,7 @@ fn put_write(out: &mut BytesMut, write: &WriteResult) {
 }
 
 fn get_write(from: &mut Reader) -> Result<WriteResult> {
-    let (mut quorum, _) = get_quorum(from, 0)?;
-    let zones = quorum.staleness_ms.take().unwrap_or(1);
-    quorum.zones = u8::try_from(zones).map_err(|_| unknown_tag("zones", u8::MAX))?;
+    let quorum = get_write_quorum(from)?;
     let deduplicated = from.flag("write flags")?;
     let dot = get_dot(from)?;
     let (written_at, expires_at) = get_times(from)?;
@@ -252,6 +269,30 @@ fn get_write(from: &mut Reader) -> Result<WriteResult> {
         superseded.pop();
     }
     Ok(WriteResult { quorum, deduplicated, incomplete, dot, written_at, expires_at, context, superseded })
+}
+
+fn put_edit(out: &mut BytesMut, edit: &EditResult) {
+    out.put_u8(EDIT);
+    put_write_quorum(out, edit.quorum);
+    let has_previous = edit.previous.is_some();
+    out.put_u8(flag(edit.applied, APPLIED) | flag(edit.deduplicated, DEDUPLICATED) | flag(has_previous, HAS_PREVIOUS));
+    put_u64s(out, &[edit.sum.cast_unsigned(), edit.expires_at.map_or(NEVER, |time| time.0)]);
+    if let Some(previous) = &edit.previous {
+        put_bytes32(out, previous.as_bytes());
+    }
+}
+
+fn get_edit(from: &mut Reader) -> Result<EditResult> {
+    let quorum = get_write_quorum(from)?;
+    let flags = from.flags("edit flags", APPLIED | DEDUPLICATED | HAS_PREVIOUS)?;
+    Ok(EditResult {
+        quorum,
+        applied: flags & APPLIED != 0,
+        deduplicated: flags & DEDUPLICATED != 0,
+        sum: from.u64("sum")?.cast_signed(),
+        expires_at: Some(WallTime(from.u64("expires at")?)).filter(|time| time.0 != NEVER),
+        previous: if flags & HAS_PREVIOUS == 0 { None } else { Some(from.value()?) },
+    })
 }
 
 fn put_versions(out: &mut BytesMut, list: &VersionList) {

@@ -440,11 +440,11 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_1_to_1024_bytes() {
+    fn a_key_has_1_to_1040_bytes() {
         assert!(Key::new("").is_err());
         assert!(Key::new(vec![0; MAX_KEY_BYTES]).is_ok());
         let error = Key::new(vec![0; MAX_KEY_BYTES + 1]).unwrap_err();
-        assert_eq!(error.to_string(), "key has 1025 bytes, but must have 1 to 1024");
+        assert_eq!(error.to_string(), "key has 1041 bytes, but must have 1 to 1040");
     }
 
     #[test]

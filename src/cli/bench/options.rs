@@ -142,7 +142,7 @@ impl Bench {
         }
         let ttl = parse_duration_arg("--ttl", text)?;
         if !(MIN_TTL..=MAX_TTL).contains(&ttl) {
-            return Err(CliError::usage(format!("--ttl {text}: choose 1 second to 100 years")));
+            return Err(CliError::usage(format!("--ttl {text}: choose 1 ms to 100 years")));
         }
         Ok(Some(ttl))
     }
@@ -287,7 +287,7 @@ mod tests {
         let cases: [(&[&str], &str); 12] = [
             (&["--workload", "e"], "--workload e: choose put, get, a, b, c, d, f, sessions, or a file with YCSB's"),
             (&["--distribution", "even"], "--distribution even: choose uniform, zipfian, latest"),
-            (&["--ttl", "10ms"], "--ttl 10ms: choose 1 second to 100 years"),
+            (&["--ttl", "0ms"], "--ttl 0ms: choose 1 ms to 100 years"),
             (&["--ttl", "1m", "--history", "h"], "--ttl and --history: choose one"),
             (&["--keys", "0"], "--keys 0: choose 1 to 500000000000"),
             (&["--value-size", "11MiB"], "--value-size 11534336: choose 0 to 10485760"),

@@ -147,7 +147,7 @@ async fn accepts_hex_keys() {
     shell.put(&["--hex", "61", "1"]).await.unwrap();
     assert_eq!(stdout(shell.get(&["a"]).await), "1");
     assert_eq!(shell.get(&["--hex", "6"]).await.unwrap_err().code, 2);
-    assert_eq!(shell.get(&[""]).await.unwrap_err(), CliError::usage("key has 0 bytes, but must have 1 to 1024"));
+    assert_eq!(shell.get(&[""]).await.unwrap_err(), CliError::usage("key has 0 bytes, but must have 1 to 1040"));
 }
 
 #[tokio::test]
@@ -320,7 +320,7 @@ async fn invalid_dump_reports_line_number() {
         (format!("{head}{head}"), "line 2: another dump begins here"),
         (format!("{head}{{\"siblings\":[]}}\n"), "line 2: give the key either as text or in base64"),
         (format!("{head}{{\"keyBase64\":\"!\",\"siblings\":[]}}\n"), "line 2: the key is not base64: "),
-        (format!("{head}{{\"key\":\"\",\"siblings\":[]}}\n"), "line 2: key has 0 bytes, but must have 1 to 1024"),
+        (format!("{head}{{\"key\":\"\",\"siblings\":[]}}\n"), "line 2: key has 0 bytes, but must have 1 to 1040"),
         (
             format!("{head}{{\"key\":\"a\",\"siblings\":[],\"x\":1}}\n"),
             "line 2: not a line of a dump: unknown field `x`",

@@ -128,11 +128,14 @@ fn status(error: &ServerError) -> StatusCode {
         | ServerError::UnsupportedVersion { .. } => StatusCode::BAD_REQUEST,
         ServerError::Unauthorized => StatusCode::UNAUTHORIZED,
         ServerError::Forbidden { .. } => StatusCode::FORBIDDEN,
-        ServerError::VersionLimit(_) | ServerError::OperationReused => StatusCode::CONFLICT,
-        ServerError::PreconditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
-        ServerError::Unreadable { .. } | ServerError::ReplyTooLarge { .. } | ServerError::Other { .. } => {
-            StatusCode::INTERNAL_SERVER_ERROR
+        ServerError::VersionLimit(_) | ServerError::OperationReused | ServerError::EditRejected(_) => {
+            StatusCode::CONFLICT
         }
+        ServerError::PreconditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
+        ServerError::Unreadable { .. }
+        | ServerError::ReplyTooLarge { .. }
+        | ServerError::ResultLost
+        | ServerError::Other { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         ServerError::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
         ServerError::QuorumNotMet { .. }
         | ServerError::TooLate { .. }

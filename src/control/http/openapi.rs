@@ -145,7 +145,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
     let matching = |pattern: &str| json!({"type": "string", "pattern": pattern});
     let nonempty = json!({"type": "string", "minLength": 1});
     let key_schema = json!({"type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES});
-    let key = parameter("path", "key", "1 to 1,024 bytes, percent-encoded; slashes need no encoding", &key_schema);
+    let key = parameter("path", "key", "1 to 1,040 bytes, percent-encoded; slashes need no encoding", &key_schema);
     let mut writable_key = key.clone();
     writable_key["schema"]["pattern"] = "^[^=]".into();
     let hex = matching("^([0-9a-fA-F]{2}){1,1024}$");
@@ -173,7 +173,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
     let digits = matching("^[0-9]+$");
     let put_options = vec![
         parameter("header", "If-None-Match", "*: write only if the key has no value", &matching("^\\*$")),
-        parameter("header", "X-Sloop-Ttl", "time to live, from 1s to 100y, such as 30m", &nonempty),
+        parameter("header", "X-Sloop-Ttl", "time to live, from 1ms to 100y, such as 30m", &nonempty),
         parameter("header", "X-Sloop-Expires-At", "expiry time, in milliseconds since the Unix epoch", &digits),
     ];
     let put_parameters = [write_parameters.clone(), put_options].concat();

@@ -364,13 +364,13 @@ async fn keys_are_listed_page_by_page() {
 }
 
 #[tokio::test]
-async fn keys_have_1_to_1024_bytes() {
+async fn keys_have_1_to_1040_bytes() {
     let server = TestServer::start(None).await;
-    let long = "k".repeat(1_024);
+    let long = "k".repeat(1_040);
     assert_eq!(server.put_text(&format!("/kv/{long}"), "v").await.status, StatusCode::OK);
     let path = format!("/kv/{long}k");
     for response in [server.put_text(&path, "v").await, server.delete(&path).await, server.get(&path).await] {
-        response.assert_error(StatusCode::BAD_REQUEST, "key has 1025 bytes, but must have 1 to 1024");
+        response.assert_error(StatusCode::BAD_REQUEST, "key has 1041 bytes, but must have 1 to 1040");
     }
     assert_eq!(server.get("/debug/siblings/").await.status, StatusCode::BAD_REQUEST);
 }

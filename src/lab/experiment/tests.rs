@@ -87,7 +87,7 @@ fn errors_have_the_line_and_a_suggestion() {
         ),
         (&format!("{MINIMAL}rate = \"fast\"\n"), "my.toml, line 4: \"fast\" is not a rate such as 500"),
         (&format!("{MINIMAL}ttl = \"1m\"\n"), "line 2: ttl needs raw = true"),
-        (&format!("{MINIMAL}ttl = \"1ms\"\nraw = true\n"), "line 2: ttl: choose 1 second to 100 years"),
+        (&format!("{MINIMAL}ttl = \"0ms\"\nraw = true\n"), "line 2: ttl: choose 1 ms to 100 years"),
         ("title = \"t\"\n[[clients]]\nworkload = \"sessions\"\n", "workload = \"sessions\" needs raw = true"),
         (&format!("{MINIMAL}keys = 0\n"), "line 2: keys = 0: choose 1 to"),
         ("title = \"t\"\n[[clients]]\nworkload = \"e\"\n", "line 2: workload = \"e\": choose put, get, a"),

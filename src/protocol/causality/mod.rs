@@ -13,6 +13,9 @@
 //! They all remain until a write replaces one of them. That write has a higher logical (Lamport) time, and replaces the
 //! others by their operation id.
 //!
+//! A touch copies a value into a new version with another expiry. The copy records its [`Origin`], and a merge drops it
+//! once any write has replaced the original, so that a touch never revives a value.
+//!
 //! Sources: Preguiça, Baquero, Almeida, Fonte and Gonçalves, "Dotted Version Vectors" (2012); Almeida, Shoker and
 //! Baquero, "Delta State Replicated Data Types" (2018), for the add-wins join; and Riak's kv679 bug, which shows how
 //! reusing an actor loses data.
@@ -22,6 +25,8 @@ mod history;
 mod version_set;
 mod write;
 mod precondition;
+mod last_write;
+mod edit;
 mod context;
 #[cfg(any(test, feature = "test-util"))]
 pub mod naive;
@@ -29,8 +34,9 @@ pub mod naive;
 mod tests;
 
 pub use context::{Context, ContextKey};
+pub use edit::{EditAction, Stored, apply_edit};
 pub use history::{CausalHistory, DotRange, ReplacedRetry};
 pub use precondition::precondition_holds;
-pub use version::{Operation, OperationHash, Version, VersionExtras};
+pub use version::{Operation, OperationHash, Origin, Version, VersionExtras};
 pub use version_set::{Replacement, VersionSet};
 pub use write::{CreatedVersion, Supersedes, Write};

@@ -7,7 +7,7 @@
 //!                 versions
 //! 0x22  fetch     key, flags u8 (1 digest known), [digest u64]
 //! 0x23  find op   key, operation hash u64
-//! 0x24  forward   kind u8 (0x01 to 0x05), body of that client request
+//! 0x24  forward   kind u8, body of that client request
 //! 0x25  compare   partitions, digest u64, flags u8 (1 cutoff), [cutoff u64]
 //! 0x26  leaves    as compare
 //! 0x27  pull      partition u16, leaves u64, flags u8 (1 after, 2 through), work u8 (0 repair, 1 transfer,
@@ -22,7 +22,7 @@
 //! 0xa0  stored
 //! 0xa1  digest match
 //! 0xa2  versions  flags u8 (1 present), [versions]
-//! 0xa3  outcome   kind u8 (0x81 to 0x85, or 0xff), body of that client response
+//! 0xa3  outcome   kind u8, body of that client response
 //! 0xa4  rejected  reason u8, number u64, hash u64 (reason 0: the responder's layout, 8: its GC round; else zeros)
 //! 0xa5  digests   count u32, digests (u64 each)
 //! 0xa6  page      flags u8 (1 next), [key], count u32, pairs (key, versions)

@@ -3,6 +3,10 @@
 //!
 //! A local quorum refers to the region of the node that the client has asked, so such a request stays in that region.
 //! If the region has no replica, the request is forwarded with a majority of all replicas as its quorum.
+//!
+//! A request that [prefers the first replica](Request::prefers_first_replica) tries the replicas in the order of the
+//! preference list, including this node, and is never hedged. All nodes that use the same layout for reads and reach
+//! the same replicas thus choose the same coordinator, or the same one in each region for a local quorum.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,7 +18,7 @@ use sloop_wire::types::{ActorId, Instant, NodeId, OperationId};
 use smallvec::SmallVec;
 
 use super::context::{Progress, RequestContext};
-use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
+use crate::limits::{FALLBACK_DELAY, FIRST_REPLICA_TIMEOUT, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, is_large_put};
 use crate::quorum::FORWARDED_LOCAL_QUORUM;
 use crate::quorum::Quorums;
@@ -36,10 +40,13 @@ pub(super) struct Forward {
     /// Number of RPCs without a response.
     in_flight: usize,
     hedged: bool,
+    /// Whether a coordinator that has failed may have applied the write.
+    may_have_written: bool,
     started_at: Instant,
     /// The round trips that the last coordinator needs: from this node, and to its quorum.
     network_time: Duration,
-    /// The time by which the network can have delivered that coordinator's response.
+    /// The time by which the network can have delivered that coordinator's response. A first replica has until its
+    /// timeout.
     due_at: Instant,
     /// The request's R or W.
     needed: u8,
@@ -83,6 +90,7 @@ impl Forward {
             tried_nodes: SmallVec::new(),
             in_flight: 0,
             hedged: false,
+            may_have_written: false,
             started_at: state.now.instant,
             network_time: Duration::ZERO,
             due_at: state.now.instant,
@@ -120,11 +128,12 @@ impl Forward {
             options.quorum = if self.request.is_write() { quorum } else { FORWARDED_LOCAL_QUORUM };
         }
         self.network_time = cx.state.forward_network_time(to, self.partition, &request);
-        self.due_at = cx.now() + self.network_time;
+        let timeout = self.first_replica_timeout(cx);
+        self.due_at = cx.now() + self.network_time + timeout.unwrap_or_default();
         // After this delay a small write is retried on the next candidate, so the receiver must not start it any later.
         // 0 means no limit.
         let will_retry = request.is_write() && !is_large_put(&request) && !self.candidates.is_empty();
-        let retry_delay = FORWARD_RETRY_DELAY + self.network_time;
+        let retry_delay = timeout.unwrap_or(FORWARD_RETRY_DELAY) + self.network_time;
         let max_delay_ms = if will_retry { u16::try_from(retry_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
             options.timeout_ms = u32::try_from(cx.time_left().as_millis()).unwrap_or(u32::MAX).max(1);
@@ -132,7 +141,7 @@ impl Forward {
         }
         self.tried_nodes.push(to);
         self.in_flight += 1;
-        cx.set_timer(self.network_time + self.hedge_delay());
+        cx.set_timer(self.network_time + timeout.unwrap_or(self.hedge_delay()));
         cx.send(to, self.partition, PeerRequest::Forward(request), RequestRpc::Forward { id: self.id });
     }
 
@@ -150,6 +159,10 @@ impl Forward {
             Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(layout))) => {
                 return if cx.wait_for_layout(layout) { Progress::Pending } else { self.resume(cx) };
             }
+            // The first replica is still applying other writes, so no other node may take over.
+            Ok(PeerResponse::Rejected(Rejection::Overloaded)) if self.request.prefers_first_replica() => {
+                return self.relay(cx, Err(ServerError::overloaded()));
+            }
             Ok(PeerResponse::Rejected(Rejection::Overloaded)) => (Some(ServerError::overloaded()), false),
             Ok(PeerResponse::Rejected(Rejection::DiskFull)) => (Some(ServerError::DiskFull), false),
             // A relay also reports a timeout for a worker that got stuck after it had started the request.
@@ -157,6 +170,7 @@ impl Forward {
             _ => (None, false),
         };
         if may_have_written && self.request.is_write() {
+            self.may_have_written = true;
             self.record_maybe_written(cx);
         }
         if error.is_some() {
@@ -204,6 +218,7 @@ impl Forward {
             None => false,
             Some(_) if self.may_be_moving(cx.state) => false,
             Some(&next) if elapsed < FALLBACK_DELAY && !cx.state.view.layout.is_replica(next, self.partition) => false,
+            Some(_) if self.request.prefers_first_replica() => return self.send_to_next(cx),
             Some(&next) => is_unresponsive || cx.state.may_hedge(self.partition, next),
         };
         if !may_hedge {
@@ -218,7 +233,8 @@ impl Forward {
 
     /// Chooses the coordinator again after a layout change.
     pub(super) fn resume(&mut self, cx: &mut RequestContext) -> Progress {
-        if self.may_run_locally && cx.state.is_readable_replica(self.partition) {
+        if self.may_run_locally && cx.state.is_readable_replica(self.partition) && !self.request.prefers_first_replica()
+        {
             return Progress::NextPhase;
         }
         self.candidates = self.find_candidates(cx.state);
@@ -250,11 +266,21 @@ impl Forward {
     /// applied it.
     fn next_request(&self) -> Request {
         let mut request = self.request.clone();
-        let is_retry = !self.tried_nodes.is_empty() && request.is_write();
+        let is_retry = match request {
+            // A retried addition needs all replicas, so an attempt that is known to have failed must not count.
+            Request::Edit(_) => self.may_have_written || self.in_flight > 0,
+            _ => !self.tried_nodes.is_empty() && request.is_write(),
+        };
         if let Some(options) = request.options_mut() {
             options.retry |= is_retry;
         }
         request
+    }
+
+    /// Returns how long to wait for each replica, if the request has to try them in order.
+    fn first_replica_timeout(&self, cx: &RequestContext) -> Option<Duration> {
+        let timeout = || (cx.time_left() / 2).clamp(FORWARD_RETRY_DELAY, FIRST_REPLICA_TIMEOUT);
+        self.request.prefers_first_replica().then(timeout)
     }
 
     fn hedge_delay(&self) -> Duration {
@@ -291,8 +317,13 @@ impl Forward {
                 && state.has_live_link(self.partition, node)
         };
         let mut candidates: Vec<NodeId> = view.layout.replicas(self.partition).collect();
-        candidates.retain(|&node| node != view.me && self.has_data(state, node) && is_eligible(node));
-        candidates.sort_by_key(|&node| state.rank(self.partition, node));
+        if self.request.prefers_first_replica() {
+            // This node judges itself as the others do, which do not know if it is rebuilding the partition.
+            candidates.retain(|&node| view.has_data(&view.layout, node) && is_eligible(node));
+        } else {
+            candidates.retain(|&node| node != view.me && self.has_data(state, node) && is_eligible(node));
+            candidates.sort_by_key(|&node| state.rank(self.partition, node));
+        }
         if self.request.is_write() {
             let mut others: Vec<NodeId> =
                 view.write_layouts().flat_map(|layout| layout.replicas(self.partition)).collect();
@@ -348,6 +379,21 @@ impl Forward {
     fn is_available(&self, state: &ShardState, node: NodeId) -> bool {
         if node == state.view.me { self.may_run_locally } else { state.can_reach(self.partition, node) }
     }
+}
+
+/// Returns whether this node, which must be a replica, is the first candidate for a write that prefers the first one.
+pub(super) fn is_first_replica(state: &ShardState, request: &Request, partition: Partition) -> bool {
+    let view = &*state.view;
+    let is_local = state.quorums.is_local_write(request.options().quorum);
+    let mut earlier = view.layout.replicas(partition).take_while(|&node| node != view.me);
+    !earlier.any(|node| {
+        let is_eligible = if is_local {
+            view.is_in_local_region(&view.layout, node) && state.has_live_link(partition, node)
+        } else {
+            state.can_reach(partition, node)
+        };
+        is_eligible && view.has_data(&view.layout, node)
+    })
 }
 
 /// Returns whether this node may coordinate a request that a peer has forwarded.

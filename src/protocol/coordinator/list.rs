@@ -177,7 +177,8 @@ impl Listing {
             staleness_ms: is_current.then_some(0),
             ..self.fanout.quorum.report()
         };
-        let (keys, next) = merge_pages(&mut self.pages, self.request.limit.into(), state.cluster_time());
+        let (now, last_write_wins) = (state.cluster_time(), self.request.options.last_write_wins);
+        let (keys, next) = merge_pages(&mut self.pages, self.request.limit.into(), now, last_write_wins);
         Page { keys, next, quorum }
     }
 
@@ -188,7 +189,12 @@ impl Listing {
 }
 
 /// Merges and drains `pages`. Returns the first `limit` live keys up to the horizon, and the cursor for the next page.
-fn merge_pages(pages: &mut [ReplicaPage], limit: usize, now: WallTime) -> (Vec<Key>, Option<Key>) {
+fn merge_pages(
+    pages: &mut [ReplicaPage],
+    limit: usize,
+    now: WallTime,
+    last_write_wins: bool,
+) -> (Vec<Key>, Option<Key>) {
     let horizon = pages.iter().filter_map(|page| page.next.as_ref()).min().cloned();
     let mut entries: Vec<_> = pages.iter_mut().flat_map(|page| page.entries.drain(..)).collect();
     entries.retain(|(key, _)| horizon.as_ref().is_none_or(|horizon| key <= horizon));
@@ -196,7 +202,10 @@ fn merge_pages(pages: &mut [ReplicaPage], limit: usize, now: WallTime) -> (Vec<K
     let mut keys: Vec<Key> = Vec::new();
     for group in entries.chunk_by(|(a, _), (b, _)| a == b) {
         let merged = merge_all(group.iter().map(|(_, versions)| versions));
-        if merged.is_none_or(|merged| merged.visible(now).next().is_none()) {
+        let has_value = merged.is_some_and(|merged| {
+            if last_write_wins { merged.newest_live(now).is_some() } else { merged.visible(now).next().is_some() }
+        });
+        if !has_value {
             continue;
         }
         if keys.len() == limit {
@@ -290,7 +299,7 @@ mod tests {
                     let ScanPage { entries, next, .. } = Scanner::read(Ring::new(1), &scan, replica);
                     pages.push(ReplicaPage { entries, next });
                 }
-                let (keys, next) = merge_pages(&mut pages, limit.into(), NOW);
+                let (keys, next) = merge_pages(&mut pages, limit.into(), NOW, false);
                 prop_assert!(keys.len() <= usize::from(limit));
                 prop_assert!(next.is_none() || next > after, "each page advances the cursor");
                 listed.extend(keys);

@@ -1,7 +1,8 @@
-//! The coordinator of puts, gets, deletes and listings (Dynamo, §4.5).
+//! The coordinator of puts, gets, deletes, edits and listings (Dynamo, §4.5).
 //!
 //! Any node accepts any request. A replica of the key coordinates the request itself, and any other node forwards it,
-//! at most once. If no replica is reachable, the first fallback node coordinates writes (sloppy quorum).
+//! at most once. If no replica is reachable, the first fallback node coordinates writes (sloppy quorum). Edits and
+//! conditional writes go to the key's first replica, even from another one.
 //!
 //! Each request is a state machine that handles its own responses and timers. `Coordinator` keeps the table of
 //! requests, routes inputs to them, and moves them from one phase to the next:
@@ -10,6 +11,7 @@
 //!   get            [Forward] ─▶ Read ─▶ [read repair]
 //!   put, delete    [Forward] ─▶ [Read] ─▶ PendingWrite ─┬─▶ LocalWrite (N = 1)
 //!                                                       └─▶ Replication ─▶ [further rounds of a blind put]
+//!   edit           [Forward] ─▶ [Read] ─▶ PendingWrite ───▶ [LocalWrite or Replication]
 //!   list           [Forward] ─▶ Listing
 //! ```
 
@@ -22,6 +24,7 @@ mod read_repair;
 pub(super) mod staleness;
 mod list;
 mod write;
+mod edit;
 mod local_write;
 mod replicate;
 mod late_writes;
@@ -205,6 +208,8 @@ impl Coordinator {
         } else if state.wal_failed && request.is_write() {
             let error = ServerError::WalFailed { core: state.core };
             self.forward(state, reply_to, request, Some(error));
+        } else if request.prefers_first_replica() && !forward::is_first_replica(state, &request, partition) {
+            self.forward(state, reply_to, request, None);
         } else {
             self.coordinate(state, reply_to, request, partition, cached);
         }
@@ -270,6 +275,7 @@ impl Coordinator {
             Request::Delete(Delete { key, mode, operation, options }) => {
                 PendingWrite::new(cx, key, partition, None, mode, operation, options)
             }
+            Request::Edit(edit) => PendingWrite::for_edit(cx, edit, partition),
             Request::Siblings(_) => unreachable!("a request for the local versions is never forwarded"),
         };
         match write {
@@ -317,10 +323,13 @@ impl Coordinator {
         newest: &mut KeyVersions,
     ) {
         let is_blind_put = write.is_blind_put();
-        let write = match write.apply(state, newest) {
+        let mut write = match write.apply(state, newest) {
             Ok(write) => write,
             Err(error) => return state.reply(reply_to.requester, Err(error)),
         };
+        if let Some(quorum) = write.edit.as_ref().and_then(|edit| edit.confirmed_by) {
+            return write.acknowledge(&mut self.context(state, reply_to), quorum);
+        }
         let is_only_replica = write.has_only_local_replica(state);
         // A sole replica cannot have missed a value, unless a fallback coordinated the first attempt.
         let may_have_missed = is_blind_put && (!is_only_replica || write.result.deduplicated);

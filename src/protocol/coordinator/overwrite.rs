@@ -239,7 +239,7 @@ impl Overwrite {
             version.dot != self.dot
                 && !version.is_duplicate_of(first)
                 && reported.contains(version.dot)
-                && cutoff.is_none_or(|cutoff| version.written_at < cutoff)
+                && cutoff.is_none_or(|cutoff| version.value_written_at() < cutoff)
         };
         newest.as_slice().iter().filter(is_missed).collect()
     }

@@ -10,7 +10,7 @@ use sloop_wire::message::{
     Get, QuorumReport, ReadResult, Reply, RequestOptions, ServerError, Sibling, VersionInfo, VersionList,
 };
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Instant, Key, NodeId};
+use sloop_wire::types::{Instant, Key, NodeId, Value};
 
 use super::context::{Progress, RequestContext};
 use super::fanout::{Fanout, on_layout_mismatch};
@@ -18,7 +18,7 @@ use super::responses::Responses;
 use super::staleness;
 use super::write::{PendingWrite, PreRead, has_seen_operation};
 use crate::background_work::BackgroundWork;
-use crate::causality::{CausalHistory, Context, Operation, VersionSet};
+use crate::causality::{CausalHistory, Context, Operation, Version, VersionSet};
 use crate::io::{Cached, LoadMode, LoadResult, Unreadable};
 use crate::limits::{MAX_EXTRA_REPLICA_WAIT, READ_ALL_ONE_IN};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
@@ -80,6 +80,7 @@ struct GetOptions {
     max_staleness_ms: Option<u32>,
     /// Whether the reply lists the replicas that responded.
     replica_names: bool,
+    last_write_wins: bool,
     /// The history of the client's context, which the reply has to include (read-your-writes).
     after: Option<Box<CausalHistory>>,
     /// When a read that accepts stale data stops waiting for its quorum, and replies with the responses so far.
@@ -110,9 +111,10 @@ impl Read {
 
     /// Creates the read for a client's GET. Fails if the quorum exceeds N or the context is invalid.
     pub(super) fn for_get(cx: &RequestContext, get: Get, partition: Partition) -> Result<Read, ServerError> {
-        let RequestOptions { quorum, max_staleness_ms, replica_names, .. } = get.options;
+        let RequestOptions { quorum, max_staleness_ms, replica_names, last_write_wins, .. } = get.options;
         cx.state.quorums.validate(quorum)?;
-        let mut options = GetOptions { quorum, max_staleness_ms, replica_names, after: None, degrade_at: None };
+        let mut options =
+            GetOptions { quorum, max_staleness_ms, replica_names, last_write_wins, after: None, degrade_at: None };
         if let Some(token) = &get.after {
             let context = Context::decode(token, cx.state.context_key, &get.key)?;
             options.after = Some(Box::new(context.history().clone()));
@@ -181,6 +183,9 @@ impl Read {
             ReadPurpose::Get if quorums.is_local_read(self.options.quorum) => self.fanout.use_local_quorum(state),
             ReadPurpose::Get => self.fanout.quorum = quorums.read_capped(self.options.quorum),
             ReadPurpose::Siblings => self.fanout.quorum = quorums.read_capped(1),
+            ReadPurpose::Write(write, pre_read @ PreRead::EarlierAttempt) if write.is_retried_add() => {
+                self.fanout.quorum = write.read_quorum(quorums, *pre_read);
+            }
             ReadPurpose::Write(write, _) if write.has_local_quorum(quorums) => self.fanout.use_local_quorum(state),
             ReadPurpose::Write(write, pre_read) => self.fanout.quorum = write.read_quorum(quorums, *pre_read),
         }
@@ -471,6 +476,9 @@ impl Read {
                 if *pre_read == PreRead::Versions || write.needs_quorum_read() || has_found_earlier_attempt {
                     write.read_versions = self.responses.merge_complete();
                 }
+                if !self.responses.replicas_differ() {
+                    write.agreeing_replicas = self.fanout.quorum.report().replicas;
+                }
                 Progress::NextPhase
             }
         }
@@ -478,12 +486,14 @@ impl Read {
 
     /// Builds the reply to a GET. A key that was never written has no siblings, but still has a context.
     fn result(&self, state: &ShardState, versions: &VersionSet) -> ReadResult {
-        let siblings = versions.visible(state.cluster_time()).map(|(version, value)| Sibling {
-            dot: version.dot,
-            value: value.clone(),
-            written_at: version.written_at,
-            expires_at: version.expires_at(),
-        });
+        let now = state.cluster_time();
+        let siblings = if self.options.last_write_wins {
+            Vec::from_iter(
+                versions.newest_live(now).and_then(|version| Some(sibling(version, version.value.as_ref()?))),
+            )
+        } else {
+            versions.visible(now).map(|(version, value)| sibling(version, value)).collect()
+        };
         let mut replica_names = Vec::new();
         if self.options.replica_names {
             replica_names.extend(self.responses.iter().map(|(replica, _)| state.view.node_name(*replica)));
@@ -497,7 +507,7 @@ impl Read {
             ..counts
         };
         let context = versions.context_token(state.context_key, &self.key);
-        ReadResult { siblings: siblings.collect(), context, quorum, replica_names }
+        ReadResult { siblings, context, quorum, replica_names }
     }
 
     fn record_stats(&self, state: &mut ShardState, result: &ReadResult) {
@@ -525,7 +535,7 @@ impl Read {
     fn quorum_error(&self) -> ServerError {
         match self.fanout.quorum.unmet_error() {
             ServerError::QuorumNotMet { needed, got }
-                if self.pending_write().is_some_and(PendingWrite::is_conditional) =>
+                if self.pending_write().is_some_and(|write| write.is_conditional() && !write.is_retried_add()) =>
             {
                 ServerError::PreconditionUnchecked { needed, got }
             }
@@ -536,6 +546,11 @@ impl Read {
     /// Returns whether the read involves only this node, regardless of the layout.
     pub(super) fn is_local(&self) -> bool {
         matches!(self.purpose, ReadPurpose::Siblings)
+    }
+
+    /// Returns whether the read has found several versions, of which only the newest counts.
+    pub(super) fn has_losers(&self) -> bool {
+        self.options.last_write_wins && self.responses.merge().is_some_and(|merged| merged.as_slice().len() > 1)
     }
 
     pub(super) fn pending_write(&self) -> Option<&PendingWrite> {
@@ -644,6 +659,11 @@ impl Read {
         };
         self.accepts_any_response() || (self.options.max_staleness_ms.is_some() && is_fresh_enough())
     }
+}
+
+fn sibling(version: &Version, value: &Value) -> Sibling {
+    let written_at = version.value_written_at();
+    Sibling { dot: version.dot, value: value.clone(), written_at, expires_at: version.expires_at() }
 }
 
 fn list_versions(state: &ShardState, key: &Key, versions: &VersionSet) -> VersionList {

@@ -4,15 +4,15 @@
 use std::sync::Arc;
 
 use sloop_wire::message::{
-    ContextError, Delete, Expiry, Precondition, Put, QuorumReport, Request, RequestOptions, ServerError, WriteMode,
-    WriteResult,
+    Change, ContextError, Delete, Edit, Expiry, Precondition, Put, QuorumReport, Request, RequestOptions, ServerError,
+    WriteMode, WriteResult,
 };
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Dot, Key, OperationId, Value};
 use smallvec::SmallVec;
 
 use super::context::RequestContext;
-use super::local_write::{LocalWrite, WriteSpec};
+use super::local_write::{EditReply, LocalWrite, WriteSpec};
 use crate::causality::{
     Context, ContextKey, Operation, Replacement, Supersedes, Version, VersionSet, Write, precondition_holds,
 };
@@ -22,7 +22,7 @@ use crate::quorum::{Quorum, Quorums};
 use crate::state::ShardState;
 use crate::state::key_queues::KeyVersions;
 
-/// A put or delete whose version has not been created yet.
+/// A put, delete or edit whose version has not been created yet.
 #[derive(Debug)]
 pub(super) struct PendingWrite {
     pub(super) spec: WriteSpec,
@@ -31,13 +31,18 @@ pub(super) struct PendingWrite {
     supersedes: Supersedes,
     precondition: Option<Precondition>,
     pub(super) operation: Option<Operation>,
-    is_retry: bool,
+    pub(super) is_retry: bool,
+    last_write_wins: bool,
+    /// For an edit: the request, from which the value and the expiry follow (`edit.rs`).
+    pub(super) edit: Option<Box<Edit>>,
     /// The write's W at the time it arrived.
-    needed: u8,
+    pub(super) needed: u8,
     /// The value's TTL or expiry time, which is resolved when the version is created.
     expiry: Option<Expiry>,
     /// The result of the [`PreRead`], which is merged into the key before the version is created.
     pub(super) read_versions: KeyVersions,
+    /// Number of replicas that responded to the [`PreRead`] if they all had the same versions, and otherwise 0.
+    pub(super) agreeing_replicas: u8,
 }
 
 /// Why a write reads from other replicas before it creates its version.
@@ -93,9 +98,12 @@ impl PendingWrite {
             precondition,
             operation,
             is_retry: options.retry,
+            last_write_wins: options.last_write_wins,
+            edit: None,
             needed,
             expiry: options.expiry,
             read_versions: None,
+            agreeing_replicas: 0,
         };
         // A coordinator that is not a replica acts as a fallback, and has to store a hint.
         if !write.is_on_replica(state) && (write.requires_replica() || !state.hints.has_capacity()) {
@@ -136,12 +144,20 @@ impl PendingWrite {
         quorums.is_local_write(self.spec.requested_quorum)
     }
 
+    /// Returns whether the write is a retry of an addition. A second version of any other write has the same effect as
+    /// the first, but a sum may include an earlier attempt that only its coordinator remembers. All replicas must
+    /// therefore confirm that there was none.
+    pub(super) fn is_retried_add(&self) -> bool {
+        self.is_retry && self.edit.as_ref().is_some_and(|edit| matches!(edit.change, Change::Add(_)))
+    }
+
     /// Returns how many replicas have to respond to the read before a write that does not use a local quorum.
     pub(super) fn read_quorum(&self, quorums: Quorums, pre_read: PreRead) -> Quorum {
         let versions = if self.is_conditional() { quorums.precondition_read() } else { quorums.read_capped(0) };
         let earlier_attempt = quorums.write_capped(self.spec.requested_quorum).min_intersecting();
         match pre_read {
             PreRead::Versions => versions,
+            PreRead::EarlierAttempt if self.is_retried_add() => quorums.read_capped(quorums.n),
             PreRead::EarlierAttempt if self.needs_quorum_read() => {
                 quorums.read_capped(earlier_attempt.max(versions.needed()))
             }
@@ -162,14 +178,15 @@ impl PendingWrite {
                 || state.keys.dedup.replacement(&self.spec.key, operation.hash(), head).is_some()
         });
         let merge_keeps_values = self.read_versions.as_ref().is_some_and(|read| !read.replaces_values_of(head));
-        !replaces_values || may_be_deduplicated || merge_keeps_values
+        self.edit.is_some() || !replaces_values || may_be_deduplicated || merge_keeps_values
     }
 
     /// Creates the write's version on top of `newest` and appends it to the WAL. `newest` is kept up to date even if
     /// the write fails.
     pub(super) fn apply(mut self, state: &mut ShardState, newest: &mut KeyVersions) -> Result<LocalWrite, ServerError> {
-        if let Some(read_versions) = state.fences.visible(&self.spec.key, self.read_versions.take()) {
-            *newest = state.merge(&self.spec.key, &read_versions, newest.take()).0;
+        let read_versions = state.fences.visible(&self.spec.key, self.read_versions.take());
+        if let Some(read_versions) = &read_versions {
+            *newest = state.merge(&self.spec.key, read_versions, newest.take()).0;
         }
         // The layout may have changed, or the WAL may have failed, since the write was admitted.
         if self.requires_replica() && !self.is_on_replica(state) {
@@ -184,15 +201,26 @@ impl PendingWrite {
         {
             return Ok(earlier_attempt);
         }
-        let PendingWrite { spec, value, supersedes, precondition, operation, is_retry, expiry, .. } = self;
+        if let Some(edit) = self.edit.take() {
+            return self.apply_edit(state, &edit, &read_versions, newest);
+        }
+        let PendingWrite {
+            spec, value, supersedes, precondition, operation, is_retry, expiry, last_write_wins, ..
+        } = self;
         let has_read = matches!(&supersedes, Supersedes::Seen(context) if !context.history().ranges().is_empty());
         let before = newest.as_deref();
         state.actor.renew_if_keys_removed(spec.partition);
         let dot = state.actor.next_dot(before);
         let now = state.cluster_time();
         // Validated only here, because a retry of a successful write may arrive after its value has expired.
-        let expires_at = expiry.map(|expiry| expiry.resolve(now)).transpose()?;
-        let write = Write { value, supersedes, operation, is_retry, written_at: now, expires_at };
+        let expires_at = expiry
+            .map(|expiry| if last_write_wins { expiry.resolve_even_if_past(now) } else { expiry.resolve(now) })
+            .transpose()?;
+        let written_at = match before {
+            Some(before) if last_write_wins => before.next_timestamp(now),
+            _ => now,
+        };
+        let write = Write { value, supersedes, operation, is_retry, written_at, expires_at };
         let created = match before {
             Some(before) => before.create(dot, write)?,
             None => VersionSet::default().create(dot, write)?,
@@ -254,11 +282,15 @@ impl PendingWrite {
             versions: Arc::clone(newest),
             delta: Arc::clone(newest),
             replaced,
+            edit: self.edit.as_ref().map(|edit| Box::new(EditReply::for_retry(edit, version))),
         }))
     }
 
     /// Converts the write back into the client's request, without its timeout, in order to forward it.
     pub(super) fn into_request(self, context_key: ContextKey) -> Request {
+        if let Some(edit) = self.edit {
+            return Request::Edit(*edit);
+        }
         let WriteSpec { key, requested_quorum: quorum, strict, .. } = self.spec;
         let mode = match (self.supersedes, self.precondition) {
             (Supersedes::All, None) => WriteMode::Blind,
@@ -268,8 +300,14 @@ impl PendingWrite {
             (Supersedes::Seen(context), Some(_)) => WriteMode::Unchanged(context.encode(context_key, &key)),
         };
         let operation = self.operation.map(|operation| operation.id);
-        let options =
-            RequestOptions { quorum, strict, retry: self.is_retry, expiry: self.expiry, ..RequestOptions::default() };
+        let options = RequestOptions {
+            quorum,
+            strict,
+            retry: self.is_retry,
+            expiry: self.expiry,
+            last_write_wins: self.last_write_wins,
+            ..RequestOptions::default()
+        };
         match self.value {
             Some(value) => Request::Put(Put { key, value, mode, operation, options }),
             None => Request::Delete(Delete { key, mode, operation, options }),
@@ -278,9 +316,10 @@ impl PendingWrite {
 
     /// Returns the error for a write that times out or loses its quorum before its version is created.
     pub(super) fn quorum_error(&self) -> ServerError {
-        match self.precondition {
-            Some(_) => ServerError::PreconditionUnchecked { needed: self.needed, got: 0 },
-            None => ServerError::QuorumNotMet { needed: self.needed, got: 0 },
+        if self.is_conditional() && !self.is_retried_add() {
+            ServerError::PreconditionUnchecked { needed: self.needed, got: 0 }
+        } else {
+            ServerError::QuorumNotMet { needed: self.needed, got: 0 }
         }
     }
 
@@ -290,11 +329,16 @@ impl PendingWrite {
             Supersedes::All | Supersedes::Nothing => 0,
             Supersedes::Seen(context) => context.bytes(),
         };
-        self.spec.key.as_bytes().len() + self.value.as_ref().map_or(0, Value::len) + context
+        let value = match self.edit.as_deref() {
+            Some(Edit { change: Change::Set { value, .. }, .. }) => Some(value),
+            _ => self.value.as_ref(),
+        };
+        self.spec.key.as_bytes().len() + value.map_or(0, Value::len) + context
     }
 
+    /// Returns whether the write has a precondition or is an edit.
     pub(super) fn is_conditional(&self) -> bool {
-        self.precondition.is_some()
+        self.precondition.is_some() || self.edit.is_some()
     }
 
     /// Returns whether this is an unconditional put without a context, which replaces all values (`overwrite.rs`).
@@ -304,7 +348,7 @@ impl PendingWrite {
 
     /// Returns whether this is a delete without a context, which deletes whatever a read quorum holds.
     pub(super) fn is_blind_delete(&self) -> bool {
-        self.value.is_none() && self.supersedes == Supersedes::All
+        self.value.is_none() && self.supersedes == Supersedes::All && self.edit.is_none()
     }
 
     /// Returns whether the write depends on the key's current versions, and so needs a quorum read.

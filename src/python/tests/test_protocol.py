@@ -137,7 +137,7 @@ class ProtocolTest(unittest.TestCase):
                 assert self.conn.get(key).values() == [value]
 
     def test_largest_key_and_value_fit(self):
-        key, value = unique_key().ljust(1024, b"k"), os.urandom(1024) * 10 * 1024
+        key, value = unique_key().ljust(1040, b"k"), os.urandom(1024) * 10 * 1024
         self.conn.put(key, value)
         assert self.conn.get(key).values() == [value]
         self.conn.delete(key)
@@ -300,8 +300,8 @@ class ProtocolTest(unittest.TestCase):
     def test_length_errors_report_the_limit(self):
         error = fails(2, lambda: self.conn.get(b""))
         assert (error.first, error.second) == (0, 1024)
-        error = fails(2, lambda: self.conn.put(b"k" * 1025, b""))
-        assert (error.first, error.second) == (1025, 1024)
+        error = fails(2, lambda: self.conn.put(b"k" * 1041, b""))
+        assert (error.first, error.second) == (1041, 1040)
         error = fails(3, lambda: self.conn.put(b"k", bytes(10 * 1024 * 1024 + 1)))
         assert (error.first, error.second) == (10_485_761, 10_485_760)
         error = fails(4, lambda: self.conn.put(b"k", b"", operation=b"x" * 65))
@@ -358,7 +358,7 @@ class ProtocolTest(unittest.TestCase):
         assert self.conn.get(other).values() == [b"2"]
         self.conn.put(key, b"3", if_absent=True)
         assert self.conn.get(key).siblings[0].expires_at is None, "a write does not inherit an expiry"
-        fails(1, lambda: self.conn.put(key, b"4", ttl=0.999))
+        fails(1, lambda: self.conn.put(key, b"4", ttl=101 * 365 * 86_400))
         fails(1, lambda: self.conn.put(key, b"4", ttl=1, expires_at=1))
         fails(6, lambda: self.conn.put(key, b"4", expires_at=written.written_at))
 

@@ -50,7 +50,7 @@ const PEER_HEALTH: &str = "sloop_peer_health";
 pub const MAX_GAUGES: [&str; 3] = [PEER_READ_P99, PEER_HEALTH, REPLICATION_LAG];
 
 /// Values of the `kind` label.
-const KINDS: [&str; 5] = ["get", "put", "delete", "siblings", "keys"];
+const KINDS: [&str; 6] = ["get", "put", "delete", "siblings", "keys", "edit"];
 
 /// Values of the `outcome` label of operations.
 const OUTCOMES: [&str; 6] = ["ok", "rejected", "quorum", "overloaded", "error", "expired"];
@@ -305,6 +305,7 @@ impl OperationKind {
             Request::Delete(_) => 2,
             Request::Siblings(_) => 3,
             Request::ListKeys(_) => 4,
+            Request::Edit(_) => 5,
         })
     }
 }
@@ -350,6 +351,8 @@ fn outcome_label(outcome: &Outcome) -> usize {
             | ServerError::OperationReused
             | ServerError::QuorumImpossible { .. }
             | ServerError::PreconditionFailed { .. }
+            | ServerError::EditRejected(_)
+            | ServerError::ResultLost
             | ServerError::ReplyTooLarge { .. }
             | ServerError::Unauthorized
             | ServerError::Forbidden { .. }

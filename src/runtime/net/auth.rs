@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use metrics::Counter;
 use sloop_protocol::codec::auth::{Secret, sha256};
-use sloop_wire::message::{Request, ServerError};
+use sloop_wire::message::{Change, Request, ServerError};
 use sloop_wire::types::Key;
 
 use crate::fair::Tenant;
@@ -190,6 +190,10 @@ impl Access {
 
     fn check_restricted(&self, request: &Request) -> Result<(), ServerError> {
         self.require(if request.is_write() { Permission::Write } else { Permission::Read })?;
+        // The reply to these edits reveals the stored value.
+        if matches!(request, Request::Edit(edit) if edit.returns_previous || matches!(edit.change, Change::Add(_))) {
+            self.require(Permission::Read)?;
+        }
         match request {
             Request::ListKeys(keys) => self.require_prefix(&keys.prefix),
             other => self.require_prefix(other.key().expect("all but a listing have a key").as_bytes()),

@@ -5,7 +5,9 @@ use std::time::Duration;
 use sloop_protocol::limits::TOMBSTONE_GRACE;
 use sloop_protocol::membership::{AdminCommand, CommandId};
 use sloop_protocol::ring::ReplicationConfig;
-use sloop_wire::message::{Delete, Expiry, Get, Put, Request, RequestOptions, WriteMode};
+use sloop_wire::message::{
+    Change, Delete, Edit, Expiry, Get, Put, Request, RequestOptions, SetCondition, TouchCondition, WriteMode,
+};
 use sloop_wire::quorum::parse_quorum;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Key, OperationId, Value};
@@ -97,7 +99,7 @@ impl Script {
         let (command, settle_time) = match command {
             [command @ .., "at", "once"] => (command, Duration::ZERO),
             [.., "async"] => (command, Duration::ZERO),
-            ["put" | "get" | "delete" | "admin", ..] => (command, SETTLE_TIME),
+            ["put" | "get" | "delete" | "add" | "touch" | "claim" | "take" | "admin", ..] => (command, SETTLE_TIME),
             command => (command, Duration::ZERO),
         };
         let mut listing = Vec::new();
@@ -106,7 +108,7 @@ impl Script {
             [request @ .., "async"] => {
                 self.send(request);
             }
-            ["put" | "get" | "delete", ..] => {
+            ["put" | "get" | "delete" | "add" | "touch" | "claim" | "take", ..] => {
                 let client = self.send(command);
                 result = self.await_reply(client);
             }
@@ -191,7 +193,7 @@ impl Script {
     }
 
     fn send(&mut self, words: &[&str]) -> usize {
-        assert_known_options(&words[if words[0] == "put" { 3 } else { 2 }..]);
+        assert_known_options(&words[if matches!(words[0], "put" | "add" | "claim") { 3 } else { 2 }..]);
         let after = |word: &str| words.iter().position(|other| *other == word).map(|index| words[index + 1]);
         let node = self.node(after("at").expect("a request names its node"));
         let client = after("by").map_or(0, client);
@@ -213,6 +215,10 @@ impl Script {
         let request = match words[0] {
             "get" => Request::Get(Get { after: words.contains(&"context").then(context), key: key.clone(), options }),
             "delete" => Request::Delete(Delete { key, mode, operation, options }),
+            "add" | "touch" | "claim" | "take" => {
+                let returns_previous = words[0] == "take";
+                Request::Edit(Edit { key, change: change(words), returns_previous, operation, options })
+            }
             _ => {
                 let mut value = words[2].as_bytes().to_vec();
                 if let Some(kib) = words.iter().find_map(|word| word.strip_prefix("kib=")) {
@@ -406,10 +412,22 @@ fn assert_known_options(mut words: &[&str]) {
         words = match words {
             [] => return,
             ["at" | "by" | "op", _, rest @ ..] | ["in", "context", rest @ ..] => rest,
-            ["if-unchanged" | "if-absent" | "as-sibling" | "strict" | "retry", rest @ ..] => rest,
+            ["if-unchanged" | "if-absent" | "as-sibling" | "strict" | "retry" | "lww", rest @ ..] => rest,
             [word, rest @ ..] if ["q=", "ms=", "ttl=", "kib="].iter().any(|name| word.starts_with(name)) => rest,
             [word, ..] => panic!("unknown option: {word}"),
         };
+    }
+}
+
+fn change(words: &[&str]) -> Change {
+    match words[0] {
+        "add" => Change::Add(words[2].parse().expect("a number")),
+        "touch" => Change::Touch(TouchCondition::Always),
+        "claim" => {
+            let value = Value::new(words[2].to_owned()).expect("a valid size");
+            Change::Set { value, condition: SetCondition::IfAbsent, keeps_expiry: false }
+        }
+        _ => Change::Delete,
     }
 }
 
@@ -422,6 +440,7 @@ fn options(words: &[&str]) -> RequestOptions {
             .map_or(0, |text| parse_quorum(text).expect("a quorum")),
         strict: words.contains(&"strict"),
         retry: words.contains(&"retry"),
+        last_write_wins: words.contains(&"lww"),
         timeout_ms: number("ms="),
         expiry: words
             .iter()

@@ -7,6 +7,7 @@
 //! cluster nodes=4               first command; also n=3 r=2 w=2, grace=3s (for tombstones), anti-entropy=1s,
 //!                               hints=off (except for hints that count towards W), hint-bytes=N
 //! cluster rtt=80ms,180ms,240ms  regions a, b and c, with round trips a-b, a-c and b-c; also regions=2, mbit=50
+//! > add k 5 at replica1         other edits: touch k, claim k 1 (set if absent), take k (get and delete); option: lww
 //! > put k 1 at replica1         also: as-sibling / in context, if-absent / if-unchanged, ttl=8s, op ID,
 //!                               retry, strict, q=2, ms=50, kib=1024 (pads the value), by ann
 //! > get k at replica2 -> found 1    the reply must contain these words

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::edit::EditError;
 use crate::limits::RETRY_AFTER;
 use crate::types::{CoreId, LengthError, WallTime};
 
@@ -43,7 +44,13 @@ pub enum ServerError {
     /// the response to a batch.
     #[error("{}", precondition_message(*precondition, *is_retry))]
     PreconditionFailed { precondition: Precondition, is_retry: bool, context: Bytes },
-    /// Too few replicas responded to check the precondition of a conditional write. Nothing was written.
+    /// An edit cannot be applied to the key's current value. Nothing was written.
+    #[error(transparent)]
+    EditRejected(#[from] EditError),
+    /// An earlier attempt has applied the edit, but its sum or the value that it replaced is no longer stored.
+    #[error("an earlier attempt has applied this edit, but its result is no longer known: read the key")]
+    ResultLost,
+    /// Too few replicas responded to check the precondition of a conditional write or an edit. Nothing was written.
     #[error("nothing was written: the precondition must be checked on {needed} replicas, and {got} responded")]
     PreconditionUnchecked { needed: u8, got: u8 },
     /// Too few replicas responded before the deadline. A write may still become visible later.
@@ -121,6 +128,7 @@ impl ServerError {
                 | ServerError::TooLate { .. }
                 | ServerError::VersionLimit(_)
                 | ServerError::OperationReused
+                | ServerError::EditRejected(_)
                 | ServerError::QuorumImpossible { .. }
                 | ServerError::PreconditionUnchecked { .. }
         )
@@ -133,6 +141,7 @@ impl ServerError {
             ServerError::QuorumNotMet { .. }
             | ServerError::WalFailed { .. }
             | ServerError::Unreadable { .. }
+            | ServerError::ResultLost
             | ServerError::ReplyTooLarge { .. } => true,
             ServerError::PreconditionFailed { is_retry, .. } => *is_retry,
             ServerError::Other { code, .. } => *code >= 200,

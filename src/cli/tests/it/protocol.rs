@@ -186,8 +186,7 @@ fn inapplicable_options_are_rejected() {
 fn invalid_request_rejects_whole_batch() {
     let node = NodeBuilder::new().start();
     let mut client = RawClient::connect(&node);
-    let expiries =
-        [Expiry::After(999), Expiry::After(u64::MAX), Expiry::At(WallTime(1)), Expiry::At(WallTime(u64::MAX))];
+    let expiries = [Expiry::After(0), Expiry::After(u64::MAX), Expiry::At(WallTime(1)), Expiry::At(WallTime(u64::MAX))];
     let puts = expiries.map(|expiry| put("b", "2", WriteMode::Blind, expiring(expiry)));
     for invalid in puts.into_iter().chain([get("b", None, expiring(Expiry::After(60_000)))]) {
         let response = client.send(&ClientRequest::Batch(vec![plain_put("a", "1"), invalid]));

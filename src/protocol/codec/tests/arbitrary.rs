@@ -12,9 +12,9 @@ use sloop_wire::handshake::{
 };
 use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::message::{
-    ClientRequest, ClientResponse, ContextError, Delete, Expiry, Get, ListKeys, NodeInfo, Outcome, Page, Precondition,
-    Put, QuorumReport, ReadResult, Reply, Request, RequestOptions, RingMap, RingNode, SendTime, ServerError, Sibling,
-    VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
+    Change, ClientRequest, ClientResponse, ContextError, Delete, Edit, Expiry, Get, ListKeys, NodeInfo, Outcome, Page,
+    Precondition, Put, QuorumReport, ReadResult, Reply, Request, RequestOptions, RingMap, RingNode, SendTime,
+    ServerError, SetCondition, Sibling, TouchCondition, VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
 };
 use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
@@ -23,7 +23,8 @@ use smallvec::SmallVec;
 
 use crate::background_work::BackgroundWork;
 use crate::causality::{
-    CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
+    CausalHistory, DotRange, Operation, OperationHash, Origin, ReplacedRetry, Replacement, Version, VersionExtras,
+    VersionSet,
 };
 use crate::codec::peer::PeerEnvelope;
 use crate::io::SenderState;
@@ -95,8 +96,11 @@ prop_compose! {
         operation in option::of(operation()),
         is_retry in any::<bool>(),
         replaced in vec(operation_hash(), 0..3),
+        origin in option::of((wall_time(), any::<u64>(), dot(), operation_hash())),
     ) -> VersionExtras {
-        VersionExtras { expires_at, operation, is_retry, replaced: replaced.into() }
+        let origin = origin
+            .map(|(written_at, logical_time, dot, operation)| Box::new(Origin { written_at, logical_time, dot, operation }));
+        VersionExtras { expires_at, operation, is_retry, replaced: replaced.into(), origin }
     }
 }
 
@@ -166,7 +170,10 @@ prop_compose! {
         expiry in option::of(prop_oneof![any::<u64>().prop_map(Expiry::After), wall_time().prop_map(Expiry::At)]),
     ) -> RequestOptions {
         let send_time = send_time.map(|(sent_at_ms, max_delay_ms)| SendTime { sent_at_ms, max_delay_ms });
-        RequestOptions { quorum, strict, retry, timeout_ms, max_staleness_ms, send_time, expiry, replica_names }
+        let last_write_wins = false;
+        RequestOptions {
+            quorum, strict, retry, timeout_ms, max_staleness_ms, send_time, expiry, replica_names, last_write_wins,
+        }
     }
 }
 
@@ -213,8 +220,33 @@ fn list() -> BoxedStrategy<List> {
         .boxed()
 }
 
+fn edit() -> BoxedStrategy<Request> {
+    use TouchCondition::{Always, IfEarlier, IfExpiring, IfExpiringAndEarlier, IfLater, IfPersistent};
+    let touches = vec![Always, IfPersistent, IfExpiring, IfLater, IfEarlier, IfExpiringAndEarlier];
+    let sets = vec![SetCondition::Always, SetCondition::IfAbsent, SetCondition::IfPresent];
+    let change = prop_oneof![
+        proptest::sample::select(touches).prop_map(Change::Touch),
+        any::<i64>().prop_map(Change::Add),
+        (value(), proptest::sample::select(sets), any::<bool>())
+            .prop_map(|(value, condition, keeps_expiry)| Change::Set { value, condition, keeps_expiry }),
+        Just(Change::Delete),
+    ];
+    (key(), change, any::<bool>(), option::of(operation_id()), options())
+        .prop_map(|(key, change, returns_previous, operation, options)| {
+            Request::Edit(Edit { key, change, returns_previous, operation, options })
+        })
+        .boxed()
+}
+
 fn request() -> BoxedStrategy<Request> {
-    prop_oneof![get(), put(), delete(), list_keys(), key().prop_map(Request::Siblings)].boxed()
+    (prop_oneof![get(), put(), delete(), edit(), list_keys(), key().prop_map(Request::Siblings)], any::<bool>())
+        .prop_map(|(mut request, last_write_wins)| {
+            if let Some(options) = request.options_mut() {
+                options.last_write_wins = last_write_wins;
+            }
+            request
+        })
+        .boxed()
 }
 
 pub(super) fn client_request() -> BoxedStrategy<ClientRequest> {

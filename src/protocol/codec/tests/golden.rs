@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use sloop_wire::handshake::{ConnectionKind, Features, HandshakeReply, Limits, SUPPORTED_VERSIONS, Token, Welcome};
 use sloop_wire::message::{
-    ContextError, Delete, Expiry, ListKeys, NodeInfo, Page, Precondition, RingMap, RingNode, SendTime, VersionInfo,
-    VersionLimit, VersionList, WriteResult,
+    Change, ContextError, Delete, Edit, EditError, EditResult, Expiry, ListKeys, NodeInfo, Page, Precondition, RingMap,
+    RingNode, SendTime, SetCondition, TouchCondition, VersionInfo, VersionLimit, VersionList, WriteResult,
 };
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
@@ -151,6 +151,7 @@ fn options() -> RequestOptions {
         send_time: None,
         expiry: None,
         replica_names: false,
+        last_write_wins: false,
     }
 }
 
@@ -267,6 +268,14 @@ fn requests() -> Vec<Sample> {
             options: RequestOptions { max_staleness_ms: None, ..options() },
         })
     };
+    let edit = |change| Request::Edit(Edit::new(key("cart:17"), change));
+    let set = Change::Set { value: text("two apples"), condition: SetCondition::IfPresent, keeps_expiry: true };
+    let set = Request::Edit(Edit {
+        returns_previous: true,
+        operation: operation_id(),
+        options: RequestOptions { last_write_wins: true, ..RequestOptions::default() },
+        ..Edit::new(key("cart:17"), set)
+    });
     let single = |name, request| Sample::request(name, ClientRequest::Single(request));
     vec![
         single("get", get.clone()),
@@ -279,6 +288,10 @@ fn requests() -> Vec<Sample> {
         single("put-ttl", expiring(Expiry::After(1_800_000))),
         single("put-expiry", expiring(Expiry::At(WallTime(1_728_001_800_000)))),
         single("delete-context", delete),
+        single("edit-touch", edit(Change::Touch(TouchCondition::IfExpiring))),
+        single("edit-add", edit(Change::Add(-2))),
+        single("edit-set-last-write-wins", set),
+        single("edit-delete", edit(Change::Delete)),
         single("siblings", Request::Siblings(key("cart:17"))),
         single("keys-first", keys(None)),
         single("keys-next", keys(Some(key("cart:17")))),
@@ -343,12 +356,21 @@ fn responses() -> Vec<Sample> {
         partitions: 1_024,
         uptime_ms: 86_400_000,
     };
+    let edited = Reply::Edit(EditResult {
+        applied: true,
+        previous: Some(text("1")),
+        sum: -1,
+        expires_at: Some(WallTime(1_728_001_800_000)),
+        deduplicated: false,
+        quorum: QuorumReport { n: 3, required: 2, replicas: 2, zones: 1, ..QuorumReport::default() },
+    });
     let single = |name, reply| Sample::response(name, ClientResponse::Single(Ok(reply)));
     vec![
         single("read", found),
         single("read-absent", absent.clone()),
         single("read-names", named),
         single("write", written.clone()),
+        single("edit", edited),
         single("siblings", siblings),
         single("page", page(Some(key("cart:5")))),
         single("page-last", page(None)),
@@ -406,6 +428,8 @@ fn errors() -> Vec<Sample> {
         ("quorum-not-met", ServerError::QuorumNotMet { needed: 2, got: 1 }),
         ("wal-failed", ServerError::WalFailed { core: CoreId(1) }),
         ("unreadable", ServerError::Unreadable { reason: "checksum of 0001.sst".to_owned() }),
+        ("edit-rejected", EditError::Overflow.into()),
+        ("result-lost", ServerError::ResultLost),
         ("reply-too-large", ServerError::ReplyTooLarge { bytes: 70_000_000, max: 67_108_864 }),
     ];
     let sample = |(name, error)| Sample::response(&format!("error-{name}"), ClientResponse::Single(Err(error)));
@@ -533,6 +557,7 @@ fn stored() -> Vec<Sample> {
         operation: Some(operation()),
         is_retry: true,
         replaced: smallvec![OperationHash(0x1234), OperationHash(0x5678)],
+        origin: None,
     };
     let full = Version {
         dot: dot(0xa, 7),

@@ -332,12 +332,12 @@ fn counts_are_checked_against_remaining_input() {
 #[test]
 fn length_error_names_the_field() {
     let empty_key = [&[0, 0][..], &[0; 6]].concat();
-    let long_key = [&1_025_u16.to_le_bytes()[..], &[b'k'; 1_025], &[0; 6]].concat();
+    let long_key = [&1_041_u16.to_le_bytes()[..], &[b'k'; 1_041], &[0; 6]].concat();
     let long_value =
         [&[1, 0, b'k'][..], &[0; 6], &[0], &[0, 0], &10_485_761_u32.to_le_bytes(), &vec![0; 10_485_761]].concat();
     for (kind, body, message) in [
-        (0x01, empty_key, "key has 0 bytes, but must have 1 to 1024"),
-        (0x01, long_key, "key has 1025 bytes, but must have 1 to 1024"),
+        (0x01, empty_key, "key has 0 bytes, but must have 1 to 1040"),
+        (0x01, long_key, "key has 1041 bytes, but must have 1 to 1040"),
         (0x02, long_value, "value has 10485761 bytes, but must have 0 to 10485760"),
     ] {
         let error = ServerError::from(decode_one(raw_frame(kind, &body), decode_request).unwrap_err());

@@ -50,11 +50,26 @@ fn conditional_retry_matches_only_its_own_attempt() {
     );
 }
 
-/// As documented, a conditional write is not a lock.
 #[test]
-fn concurrent_writers_may_both_succeed() {
+fn race_on_healthy_cluster_has_one_winner() {
     check(
         "cluster nodes=3
+         > put k 1 if-absent at replica1 async
+         > put k 2 if-absent at replica2 by ann async
+         > await client -> written
+         > await ann -> the key has a value
+         > get k at replica3 -> found 1",
+    );
+}
+
+/// As documented, a conditional write is not a lock.
+#[test]
+fn writers_may_both_succeed_during_a_partition() {
+    check(
+        "cluster nodes=3
+         > cut replica1 from replica2
+         > wait 100ms
+         > delay the fsyncs of replica3 by 3s
          > put k 1 if-absent at replica1 async
          > put k 2 if-absent at replica2 by ann async
          > await client -> written

@@ -49,6 +49,11 @@ pub fn put_error(out: &mut BytesMut, error: &ServerError) {
     }
 }
 
+/// Returns the numeric code of an error, whose range says whether anything was written.
+pub fn error_code(error: &ServerError) -> u16 {
+    encoded_fields(error).0
+}
+
 fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
     match *error {
         ServerError::Malformed { .. } => (1, 0, 0),

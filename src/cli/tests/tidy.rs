@@ -68,7 +68,8 @@ const IMPURE: [&str; 12] = [
 ];
 
 /// The crates that do no I/O.
-const PURE: [&str; 6] = ["src/wire/", "src/hedging/", "src/protocol/", "src/store/", "src/checker/", "src/sim/"];
+const PURE: [&str; 7] =
+    ["src/wire/", "src/hedging/", "src/resp/", "src/protocol/", "src/store/", "src/checker/", "src/sim/"];
 
 /// Markers of unfinished work. They are split in two, so that this file does not contain them.
 const LEFTOVERS: [&str; 6] = [

@@ -1,0 +1,308 @@
+//! The state of a connection, and the commands that do not name keys.
+
+use bytes::{Bytes, BytesMut};
+use sloop_wire::message::{Request, parse_integer};
+use sloop_wire::types::WallTime;
+
+use crate::database::{Database, Pattern, put_scan, too_long};
+use crate::error::{Error, quote};
+use crate::format::{Format, Gather};
+use crate::parser::{Args, keyword};
+use crate::reply::{OK, Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_map};
+use crate::strings::{Requests, integer, next_request};
+use crate::table::{CommandId, Kind};
+
+/// The version of Redis whose commands sloop follows. Libraries compare it to decide which options they may send.
+const REDIS_VERSION: &str = "7.2.0";
+
+/// The number of keys that SCAN aims for without COUNT.
+const DEFAULT_SCAN_COUNT: usize = 10;
+
+/// Maximum length of a connection's name in bytes.
+const MAX_NAME_BYTES: usize = 1_024;
+
+/// What the node has to do for a command.
+#[derive(Debug)]
+pub enum Command {
+    /// Send this encoded reply.
+    Reply(Bytes),
+    /// Run one request.
+    Key(Request, Format),
+    /// Run one request for each key.
+    Keys(Requests, Gather),
+    /// List some of the keys that match, and reply with [`put_scan`].
+    Scan {
+        /// Where the previous call stopped, or 0 to start.
+        cursor: u64,
+        /// Roughly how many keys to look at; at least 1.
+        count: usize,
+        /// The keys to return.
+        pattern: Pattern,
+    },
+    /// List all keys that match, and reply with [`put_keys`](crate::put_keys).
+    ListKeys(Pattern),
+    /// Count the keys that match.
+    DbSize(Pattern),
+    /// Delete the keys that match, and reply with [`OK`].
+    Flush(Vec<Pattern>),
+    /// Start to queue commands.
+    Multi,
+    /// Run the queued commands.
+    Exec,
+    /// Drop the queued commands.
+    Discard,
+    /// Reply with [`OK`], and close the connection.
+    Quit,
+}
+
+/// The settings that a client has chosen for its connection.
+#[derive(Debug)]
+pub struct Client {
+    /// The protocol version of replies.
+    pub protocol: Protocol,
+    /// The database that keys belong to.
+    pub db: Database,
+    id: u64,
+    name: Option<Box<[u8]>>,
+}
+
+impl Client {
+    /// Creates the state of a new connection. `id` is what CLIENT ID and HELLO report.
+    pub fn new(id: u64) -> Client {
+        Client { protocol: Protocol::default(), db: Database::default(), id, name: None }
+    }
+
+    /// Translates a command, and applies it if it only changes the connection's settings. `now` is the cluster time.
+    /// The caller must have verified the command's [`credentials`].
+    ///
+    /// # Errors
+    /// The reply to a command that is unsupported or has invalid arguments. The connection remains usable.
+    #[inline]
+    pub fn command(&mut self, id: CommandId, mut args: Args, now: WallTime) -> Result<Command, Error> {
+        id.check(&args)?;
+        args.next();
+        match id.kind() {
+            Kind::Key(command) => {
+                let key = self.db.key(args.required()?)?;
+                let (request, format) = command.translate(id.name(), key, args, now)?;
+                Ok(Command::Key(request, format))
+            }
+            // With one key, only MGET has a reply of its own.
+            Kind::Keys(format) if args.len() == 1 && format != Format::Value => {
+                Ok(Command::Key(next_request(self.db, format, &mut args)?, format))
+            }
+            Kind::Keys(format) => Requests::new(self.db, format, args).map(|(all, gather)| Command::Keys(all, gather)),
+            _ => self.other_command(id.name(), args, now),
+        }
+    }
+
+    fn other_command(&mut self, name: &str, mut args: Args, now: WallTime) -> Result<Command, Error> {
+        if name.contains('|') {
+            args.next();
+        }
+        Ok(match name {
+            "scan" => self.scan(args)?,
+            "keys" => Command::ListKeys(self.db.pattern(args.required()?)?),
+            "dbsize" => Command::DbSize(self.db.all_keys()),
+            "flushdb" | "flushall" | "function|flush"
+                if args.len() > 1 || args.clone().any(|arg| keyword(arg, &["sync", "async"]).is_none()) =>
+            {
+                return Err(Error::SYNTAX);
+            }
+            "flushdb" => Command::Flush(vec![self.db.all_keys()]),
+            "flushall" => Command::Flush(Database::all().map(Database::all_keys).collect()),
+            "multi" => Command::Multi,
+            "exec" => Command::Exec,
+            "discard" => Command::Discard,
+            "quit" => Command::Quit,
+            _ => {
+                let mut reply = BytesMut::new();
+                self.reply(&mut reply, name, args, now)?;
+                Command::Reply(reply.freeze())
+            }
+        })
+    }
+
+    fn scan(&self, mut args: Args) -> Result<Command, Error> {
+        let cursor = quote(args.required()?).parse().map_err(|_| Error::new("ERR invalid cursor"))?;
+        let mut count = DEFAULT_SCAN_COUNT;
+        let mut pattern = self.db.all_keys();
+        let mut wants_strings = true;
+        while let Some(option) = args.next() {
+            let arg = args.required()?;
+            match keyword(option, &["match", "count", "type"]) {
+                Some("match") => pattern = self.db.pattern(arg)?,
+                Some("count") => count = usize::try_from(integer(arg)?).ok().filter(|n| *n > 0).ok_or(Error::SYNTAX)?,
+                Some(_) => wants_strings = arg.eq_ignore_ascii_case(b"string"),
+                None => return Err(Error::SYNTAX),
+            }
+        }
+        if wants_strings {
+            return Ok(Command::Scan { cursor, count, pattern });
+        }
+        let mut reply = BytesMut::new();
+        put_scan(&mut reply, 0, &[]);
+        Ok(Command::Reply(reply.freeze()))
+    }
+
+    /// Runs a command that needs nothing but the connection's settings.
+    fn reply(&mut self, out: &mut BytesMut, name: &str, mut args: Args, now: WallTime) -> Result<(), Error> {
+        match name {
+            "ping" if args.len() == 0 => out.extend_from_slice(b"+PONG\r\n"),
+            "ping" if args.len() > 1 => return Err(Error::arity(name)),
+            "ping" | "echo" => put_bulk(out, args.required()?),
+            "time" => {
+                put_array(out, 2);
+                put_bulk(out, (now.0 / 1_000).to_string());
+                put_bulk(out, (now.0 % 1_000 * 1_000).to_string());
+            }
+            "hello" => self.hello(out, Hello::parse(args)?),
+            "info" => put_bulk(out, info(&args)),
+            "client|getname" => put_bulk_or_null(out, self.protocol, self.name.as_deref()),
+            "client|id" => put_integer(out, self.id.cast_signed()),
+            "command" => put_array(out, 0),
+            "command|docs" | "config|get" => put_map(out, self.protocol, 0),
+            _ => {
+                self.configure(name, args)?;
+                out.extend_from_slice(OK);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs a command whose reply is `OK`.
+    fn configure(&mut self, name: &str, mut args: Args) -> Result<(), Error> {
+        match name {
+            "select" => {
+                self.db =
+                    Database::new(integer(args.required()?)?).ok_or(Error::new("ERR DB index is out of range"))?;
+            }
+            "client|setname" => self.set_name(check_name(args.required()?)?),
+            "client|setinfo" => {
+                let attribute = args.required()?;
+                if keyword(attribute, &["lib-name", "lib-ver"]).is_none() {
+                    return Err(Error::new(format!("ERR Unrecognized option '{}'", quote(attribute))));
+                }
+                check_printable(&quote(attribute), args.required()?)?;
+            }
+            // AUTH has been verified, and there are no functions to flush.
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn set_name(&mut self, name: &[u8]) {
+        self.name = if name.is_empty() { None } else { Some(name.into()) };
+    }
+
+    fn hello(&mut self, out: &mut BytesMut, hello: Hello) {
+        self.protocol = hello.protocol.unwrap_or(self.protocol);
+        if let Some(name) = hello.name {
+            self.set_name(name);
+        }
+        put_map(out, self.protocol, 7);
+        for text in ["server", "sloop", "version", REDIS_VERSION, "proto"] {
+            put_bulk(out, text);
+        }
+        put_integer(out, self.protocol as i64);
+        put_bulk(out, "id");
+        put_integer(out, self.id.cast_signed());
+        for text in ["mode", "standalone", "role", "master", "modules"] {
+            put_bulk(out, text);
+        }
+        put_array(out, 0);
+    }
+}
+
+/// Returns the sections of INFO that `args` ask for, with the fields that libraries check when they connect.
+fn info(args: &Args) -> String {
+    let server = format!(
+        "redis_version:{REDIS_VERSION}\r\nsloop_version:{}\r\nredis_mode:standalone\r\narch_bits:{}",
+        env!("CARGO_PKG_VERSION"),
+        usize::BITS
+    );
+    let sections = [
+        ("Server", &server[..]),
+        ("Memory", "maxmemory_policy:noeviction"),
+        ("Persistence", "loading:0"),
+        ("Replication", "role:master"),
+        ("Cluster", "cluster_enabled:0"),
+    ];
+    let mut wanted = Vec::new();
+    for (name, fields) in sections {
+        if args.len() == 0 || args.clone().any(|arg| keyword(arg, &[name, "default", "all", "everything"]).is_some()) {
+            wanted.push(format!("# {name}\r\n{fields}\r\n"));
+        }
+    }
+    wanted.join("\r\n")
+}
+
+fn check_name(name: &[u8]) -> Result<&[u8], Error> {
+    if name.len() > MAX_NAME_BYTES {
+        return Err(too_long("client name", name.len(), MAX_NAME_BYTES));
+    }
+    check_printable("Client names", name)
+}
+
+fn check_printable<'a>(what: &str, text: &'a [u8]) -> Result<&'a [u8], Error> {
+    if text.iter().all(u8::is_ascii_graphic) {
+        return Ok(text);
+    }
+    Err(Error::new(format!("ERR {what} cannot contain spaces, newlines or special characters.")))
+}
+
+/// What a client sends to authenticate. It has no `Debug`, to keep the password out of logs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Credentials<'a> {
+    /// The user name, which is `default` if the client sent none.
+    pub user: &'a [u8],
+    /// The token.
+    pub password: &'a [u8],
+}
+
+/// Returns the credentials of an AUTH, or of a HELLO that has any.
+///
+/// # Errors
+/// The reply to an AUTH or HELLO with invalid arguments.
+pub fn credentials(id: CommandId, mut args: Args<'_>) -> Result<Option<Credentials<'_>>, Error> {
+    args.next();
+    match (id, args.len()) {
+        (CommandId::HELLO, _) => Ok(Hello::parse(args)?.credentials),
+        (CommandId::AUTH, 0) => Err(Error::arity(id.name())),
+        (CommandId::AUTH, 1) => Ok(Some(Credentials { user: b"default", password: args.required()? })),
+        (CommandId::AUTH, 2) => Ok(Some(Credentials { user: args.required()?, password: args.required()? })),
+        (CommandId::AUTH, _) => Err(Error::SYNTAX),
+        _ => Ok(None),
+    }
+}
+
+/// The arguments of HELLO.
+#[derive(Default)]
+struct Hello<'a> {
+    protocol: Option<Protocol>,
+    credentials: Option<Credentials<'a>>,
+    name: Option<&'a [u8]>,
+}
+
+impl<'a> Hello<'a> {
+    fn parse(mut args: Args<'a>) -> Result<Hello<'a>, Error> {
+        let protocol = match args.next().map(parse_integer) {
+            None => None,
+            Some(Some(2)) => Some(Protocol::Resp2),
+            Some(Some(3)) => Some(Protocol::Resp3),
+            Some(Some(_)) => return Err(Error::new("NOPROTO unsupported protocol version")),
+            Some(None) => return Err(Error::new("ERR Protocol version is not an integer or out of range")),
+        };
+        let mut hello = Hello { protocol, ..Hello::default() };
+        while let Some(option) = args.next() {
+            match (keyword(option, &["auth", "setname"]), args.len()) {
+                (Some("auth"), 2..) => {
+                    hello.credentials = Some(Credentials { user: args.required()?, password: args.required()? });
+                }
+                (Some("setname"), 1..) => hello.name = Some(check_name(args.required()?)?),
+                _ => return Err(Error::new(format!("ERR Syntax error in HELLO option '{}'", quote(option)))),
+            }
+        }
+        Ok(hello)
+    }
+}

@@ -1,0 +1,91 @@
+//! Error replies. Client libraries choose an exception by the first word, and sometimes by the whole text.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use bytes::BytesMut;
+use sloop_wire::error::error_code;
+use sloop_wire::message::{EditError, ServerError};
+
+/// Maximum number of bytes of an argument that an error repeats.
+const MAX_QUOTED_BYTES: usize = 128;
+
+/// An error reply: a code in upper case, followed by a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Error(Cow<'static, str>);
+
+#[expect(missing_docs, reason = "the messages describe the errors")]
+impl Error {
+    pub const NO_AUTH: Error = Error::fixed("NOAUTH Authentication required.");
+    pub const HELLO_NO_AUTH: Error = Error::fixed(
+        "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> \
+         <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
+    );
+    pub const WRONG_PASSWORD: Error = Error::fixed("WRONGPASS invalid username-password pair or user is disabled.");
+    pub const NO_PASSWORD_SET: Error = Error::fixed(
+        "ERR AUTH <password> called without any password configured for the default user. Are you sure your \
+         configuration is correct?",
+    );
+    pub const MAX_CLIENTS: Error = Error::fixed("ERR max number of clients reached");
+    pub const NESTED_MULTI: Error = Error::fixed("ERR MULTI calls can not be nested");
+    pub const EXEC_WITHOUT_MULTI: Error = Error::fixed("ERR EXEC without MULTI");
+    pub const DISCARD_WITHOUT_MULTI: Error = Error::fixed("ERR DISCARD without MULTI");
+    pub const EXEC_ABORT: Error = Error::fixed("EXECABORT Transaction discarded because of previous errors.");
+    pub(crate) const SYNTAX: Error = Error::fixed("ERR syntax error");
+    pub(crate) const NOT_AN_INTEGER: Error = Error::fixed("ERR value is not an integer or out of range");
+    const OVERFLOW: Error = Error::fixed("ERR increment or decrement would overflow");
+}
+
+impl Error {
+    const fn fixed(text: &'static str) -> Error {
+        Error(Cow::Borrowed(text))
+    }
+
+    /// Creates an error from a text that starts with its code, such as `ERR`.
+    pub fn new(text: impl Into<Cow<'static, str>>) -> Error {
+        Error(text.into())
+    }
+
+    /// Translates the failure of a request. `TRYAGAIN` means that nothing was written, and `UNCERTAIN` that the write
+    /// may have taken effect.
+    pub fn from_server(error: &ServerError, is_write: bool) -> Error {
+        let code = match (error, error_code(error)) {
+            (ServerError::EditRejected(EditError::NotAnInteger), _) => return Error::NOT_AN_INTEGER,
+            (ServerError::EditRejected(EditError::Overflow), _) => return Error::OVERFLOW,
+            (ServerError::Unauthorized, _) => return Error::NO_AUTH,
+            (ServerError::Forbidden { .. }, _) => "NOPERM",
+            (_, ..100) => "ERR",
+            (_, 200..) if is_write => "UNCERTAIN",
+            _ => "TRYAGAIN",
+        };
+        Error::new(format!("{code} {error}"))
+    }
+
+    pub(crate) fn arity(command: &str) -> Error {
+        Error::new(format!("ERR wrong number of arguments for '{command}' command"))
+    }
+
+    pub(crate) fn expire_time(command: &str) -> Error {
+        Error::new(format!("ERR invalid expire time in '{command}' command"))
+    }
+
+    /// Appends the error to `out`. Line breaks become spaces, so that quoted input cannot forge a second reply.
+    pub fn put(&self, out: &mut BytesMut) {
+        out.extend_from_slice(b"-");
+        out.extend(self.0.bytes().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
+        out.extend_from_slice(b"\r\n");
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Error {}
+
+/// Returns the start of an argument, for use in a message.
+pub(crate) fn quote(arg: &[u8]) -> Cow<'_, str> {
+    String::from_utf8_lossy(&arg[..arg.len().min(MAX_QUOTED_BYTES)])
+}

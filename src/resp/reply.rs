@@ -1,0 +1,60 @@
+//! Encodes the types that replies are made of.
+
+use bytes::BytesMut;
+
+/// The reply of a command that succeeded and has no result.
+pub const OK: &[u8] = b"+OK\r\n";
+
+/// The reply to a command between MULTI and EXEC.
+pub const QUEUED: &[u8] = b"+QUEUED\r\n";
+
+/// The protocol version of a connection. Of the types that sloop sends, only null and map differ between the two.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Protocol {
+    /// The version of a new connection.
+    #[default]
+    Resp2 = 2,
+    /// Selected by `HELLO 3`.
+    Resp3 = 3,
+}
+
+fn put_number(out: &mut BytesMut, marker: u8, number: impl itoa::Integer) {
+    out.extend_from_slice(&[marker]);
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Appends an integer.
+pub fn put_integer(out: &mut BytesMut, number: i64) {
+    put_number(out, b':', number);
+}
+
+/// Appends the header of an array, which `len` elements must follow.
+pub fn put_array(out: &mut BytesMut, len: usize) {
+    put_number(out, b'*', len);
+}
+
+/// Appends the header of a map, which `len` pairs of a key and a value must follow.
+pub(crate) fn put_map(out: &mut BytesMut, protocol: Protocol, len: usize) {
+    match protocol {
+        Protocol::Resp2 => put_array(out, 2 * len),
+        Protocol::Resp3 => put_number(out, b'%', len),
+    }
+}
+
+pub(crate) fn put_bulk(out: &mut BytesMut, bytes: impl AsRef<[u8]>) {
+    let bytes = bytes.as_ref();
+    // Otherwise the line break after a large value would double the buffer.
+    out.reserve(bytes.len() + "$4294967295\r\n\r\n".len());
+    put_number(out, b'$', bytes.len());
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
+}
+
+pub(crate) fn put_bulk_or_null(out: &mut BytesMut, protocol: Protocol, bytes: Option<&[u8]>) {
+    match (bytes, protocol) {
+        (Some(bytes), _) => put_bulk(out, bytes),
+        (None, Protocol::Resp2) => out.extend_from_slice(b"$-1\r\n"),
+        (None, Protocol::Resp3) => out.extend_from_slice(b"_\r\n"),
+    }
+}

@@ -1,0 +1,280 @@
+//! Translates the commands that read and write keys into sloop requests.
+
+use bytes::{Buf, Bytes};
+use sloop_wire::limits::{MAX_TTL, MAX_VALUE_BYTES};
+use sloop_wire::message::{
+    Change, Edit, Expiry, Get, Put, Request, RequestOptions, SetCondition, TouchCondition, WriteMode, parse_integer,
+};
+use sloop_wire::types::{Key, Value, WallTime};
+
+use crate::database::{Database, too_long};
+use crate::error::{Error, quote};
+use crate::format::{Format, Gather};
+use crate::parser::{Args, keyword};
+
+const MAX_TTL_MS: u64 = MAX_TTL.as_secs() * 1_000;
+
+/// An absolute expiry is capped this far below [`MAX_TTL`], because the coordinator checks it against its own clock.
+const CLOCK_MARGIN_MS: u64 = 3_600_000;
+
+/// A command with one key, which is its first argument.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum KeyCommand {
+    Read(Format),
+    Set,
+    SetEx(TimeUnit),
+    SetNx,
+    GetSet,
+    GetDel,
+    GetEx,
+    Expire(TimeUnit),
+    Persist,
+    /// INCR and its relatives, with the sign of the amount.
+    Add(i64),
+}
+
+/// The ways to give an expiry, named after the options of SET.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TimeUnit {
+    Ex,
+    Px,
+    ExAt,
+    PxAt,
+}
+
+impl TimeUnit {
+    /// Converts a time to an expiry of at most 100 years. Returns `None` if the time in milliseconds since 1970
+    /// overflows an `i64`.
+    fn expiry(self, time: i64, now: WallTime) -> Option<Expiry> {
+        let ms = if matches!(self, TimeUnit::Ex | TimeUnit::ExAt) { time.checked_mul(1_000)? } else { time };
+        Some(match self {
+            _ if ms <= 0 => Expiry::At(WallTime(1)),
+            TimeUnit::Ex | TimeUnit::Px => {
+                ms.checked_add_unsigned(now.0)?;
+                Expiry::After(ms.unsigned_abs().min(MAX_TTL_MS))
+            }
+            TimeUnit::ExAt | TimeUnit::PxAt => {
+                Expiry::At(WallTime(ms.unsigned_abs().min(now.0.saturating_add(MAX_TTL_MS - CLOCK_MARGIN_MS))))
+            }
+        })
+    }
+
+    /// Parses the time of a SET or GETEX, which unlike that of an EXPIRE must be positive.
+    fn positive_expiry(self, time: &[u8], command: &str, now: WallTime) -> Result<Expiry, Error> {
+        let time = integer(time)?;
+        let expiry = if time > 0 { self.expiry(time, now) } else { None };
+        expiry.ok_or_else(|| Error::expire_time(command))
+    }
+}
+
+impl KeyCommand {
+    /// Translates the command `name`, whose `args` follow its key.
+    #[inline]
+    pub(crate) fn translate(
+        self,
+        name: &str,
+        key: Key,
+        mut args: Args,
+        now: WallTime,
+    ) -> Result<(Request, Format), Error> {
+        Ok(match self {
+            KeyCommand::Read(format) => (get(key), format),
+            KeyCommand::Set => {
+                let value = value(args.required()?)?;
+                let options = SetOptions::parse(args, &["ex", "px", "nx", "xx", "get", "keepttl", "exat", "pxat"])?;
+                let expiry = options.time.map(|(unit, time)| unit.positive_expiry(time, name, now)).transpose()?;
+                let format = if options.returns_previous { Format::Previous } else { Format::Ok };
+                match (options.condition.unwrap_or(SetCondition::Always), options.has_expiry_flag, format) {
+                    (SetCondition::Always, false, Format::Ok) => (put(key, value, expiry), format),
+                    (condition, keeps_expiry, _) => {
+                        edit(key, Change::Set { value, condition, keeps_expiry }, expiry, format)
+                    }
+                }
+            }
+            KeyCommand::SetEx(unit) => {
+                let expiry = unit.positive_expiry(args.required()?, name, now)?;
+                (put(key, value(args.required()?)?, Some(expiry)), Format::Ok)
+            }
+            KeyCommand::SetNx => edit(key, set(args.required()?, SetCondition::IfAbsent)?, None, Format::Applied),
+            KeyCommand::GetSet => edit(key, set(args.required()?, SetCondition::Always)?, None, Format::Previous),
+            KeyCommand::GetDel => edit(key, Change::Delete, None, Format::Previous),
+            KeyCommand::GetEx => get_ex(key, args, now)?,
+            KeyCommand::Expire(unit) => {
+                let time = args.required()?;
+                let condition = touch_condition(args)?;
+                let expiry = unit.expiry(integer(time)?, now).ok_or_else(|| Error::expire_time(name))?;
+                edit(key, Change::Touch(condition), Some(expiry), Format::Applied)
+            }
+            KeyCommand::Persist => edit(key, Change::Touch(TouchCondition::IfExpiring), None, Format::Applied),
+            KeyCommand::Add(sign) => {
+                let amount = args.next().map_or(Ok(1), integer)?.checked_mul(sign);
+                let amount = amount.ok_or(Error::new("ERR decrement would overflow"))?;
+                edit(key, Change::Add(amount), None, Format::Sum)
+            }
+        })
+    }
+}
+
+fn get_ex(key: Key, args: Args, now: WallTime) -> Result<(Request, Format), Error> {
+    let options = SetOptions::parse(args, &["ex", "px", "exat", "pxat", "persist"])?;
+    Ok(match options.time.map(|(unit, time)| unit.positive_expiry(time, "getex", now)) {
+        Some(Ok(expiry)) => edit(key, Change::Touch(TouchCondition::Always), Some(expiry), Format::Previous),
+        Some(Err(error)) => (get(key), Format::InvalidExpiry { is_integer: error != Error::NOT_AN_INTEGER }),
+        None if options.has_expiry_flag => edit(key, Change::Touch(TouchCondition::IfExpiring), None, Format::Previous),
+        None => (get(key), Format::Value),
+    })
+}
+
+/// The options of SET and GETEX. An option may be repeated, but not combined with an alternative.
+#[derive(Default)]
+struct SetOptions<'a> {
+    condition: Option<SetCondition>,
+    returns_previous: bool,
+    /// KEEPTTL for SET, and PERSIST for GETEX.
+    has_expiry_flag: bool,
+    time: Option<(TimeUnit, &'a [u8])>,
+}
+
+impl<'a> SetOptions<'a> {
+    fn parse(mut args: Args<'a>, allowed: &[&'static str]) -> Result<SetOptions<'a>, Error> {
+        let mut options = SetOptions::default();
+        while let Some(arg) = args.next() {
+            match keyword(arg, allowed) {
+                Some("nx") if options.condition != Some(SetCondition::IfPresent) => {
+                    options.condition = Some(SetCondition::IfAbsent);
+                }
+                Some("xx") if options.condition != Some(SetCondition::IfAbsent) => {
+                    options.condition = Some(SetCondition::IfPresent);
+                }
+                Some("get") => options.returns_previous = true,
+                Some("keepttl" | "persist") if options.time.is_none() => options.has_expiry_flag = true,
+                Some("ex") => options.set_time(TimeUnit::Ex, args.required()?)?,
+                Some("px") => options.set_time(TimeUnit::Px, args.required()?)?,
+                Some("exat") => options.set_time(TimeUnit::ExAt, args.required()?)?,
+                Some("pxat") => options.set_time(TimeUnit::PxAt, args.required()?)?,
+                _ => return Err(Error::SYNTAX),
+            }
+        }
+        Ok(options)
+    }
+
+    fn set_time(&mut self, unit: TimeUnit, time: &'a [u8]) -> Result<(), Error> {
+        match self.time.replace((unit, time)) {
+            Some((earlier, _)) if earlier != unit => Err(Error::SYNTAX),
+            _ if self.has_expiry_flag => Err(Error::SYNTAX),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn touch_condition(args: Args) -> Result<TouchCondition, Error> {
+    let options = ["nx", "xx", "gt", "lt"];
+    if let Some(arg) = args.clone().find(|arg| keyword(arg, &options).is_none()) {
+        return Err(Error::new(format!("ERR Unsupported option {}", quote(arg))));
+    }
+    match options.map(|option| args.clone().any(|arg| keyword(arg, &[option]).is_some())) {
+        [false, false, false, false] => Ok(TouchCondition::Always),
+        [true, false, false, false] => Ok(TouchCondition::IfPersistent),
+        [false, true, false, false] => Ok(TouchCondition::IfExpiring),
+        [false, _, true, false] => Ok(TouchCondition::IfLater),
+        [false, false, false, true] => Ok(TouchCondition::IfEarlier),
+        [false, true, false, true] => Ok(TouchCondition::IfExpiringAndEarlier),
+        [true, ..] => Err(Error::new("ERR NX and XX, GT or LT options at the same time are not compatible")),
+        [false, _, true, true] => Err(Error::new("ERR GT and LT options at the same time are not compatible")),
+    }
+}
+
+/// The requests of a command with any number of keys. They are created one at a time, because a request is much larger
+/// than a short key.
+#[derive(Debug)]
+pub struct Requests {
+    db: Database,
+    /// Identifies the command: [`Format::Ok`] is MSET, [`Format::Applied`] is DEL, and all others read.
+    format: Format,
+    encoded: Bytes,
+    args: usize,
+}
+
+impl Requests {
+    /// Checks all keys and values first, so that an invalid command writes nothing.
+    pub(crate) fn new(db: Database, format: Format, args: Args) -> Result<(Requests, Gather), Error> {
+        let mut unchecked = args.clone();
+        while let Some(key) = unchecked.next() {
+            db.key(key)?;
+            if format == Format::Ok {
+                check_value(unchecked.next().ok_or_else(|| Error::arity("mset"))?)?;
+            }
+        }
+        let requests = Requests { db, format, encoded: Bytes::copy_from_slice(args.encoded()), args: args.len() };
+        let gather = Gather::new(format, requests.len());
+        Ok((requests, gather))
+    }
+
+    /// Returns the size in bytes of the remaining arguments.
+    pub fn bytes(&self) -> usize {
+        self.encoded.len()
+    }
+}
+
+/// Returns the request for the next key of a command with any number of keys.
+pub(crate) fn next_request(db: Database, format: Format, args: &mut Args) -> Result<Request, Error> {
+    let key = db.key(args.required()?)?;
+    Ok(match format {
+        Format::Ok => put(key, value(args.required()?)?, None),
+        Format::Applied => edit(key, Change::Delete, None, format).0,
+        _ => get(key),
+    })
+}
+
+impl Iterator for Requests {
+    type Item = Request;
+
+    fn next(&mut self) -> Option<Request> {
+        let mut args = Args::new(&self.encoded, self.args);
+        let request = next_request(self.db, self.format, &mut args).ok()?;
+        self.args = args.len();
+        self.encoded.advance(self.encoded.len() - args.encoded().len());
+        Some(request)
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        let len = if self.format == Format::Ok { self.args / 2 } else { self.args };
+        (len, Some(len))
+    }
+}
+
+impl ExactSizeIterator for Requests {}
+
+pub(crate) fn integer(arg: &[u8]) -> Result<i64, Error> {
+    parse_integer(arg).ok_or(Error::NOT_AN_INTEGER)
+}
+
+fn check_value(arg: &[u8]) -> Result<&[u8], Error> {
+    if arg.len() > MAX_VALUE_BYTES { Err(too_long("value", arg.len(), MAX_VALUE_BYTES)) } else { Ok(arg) }
+}
+
+fn value(arg: &[u8]) -> Result<Value, Error> {
+    Ok(Value::new(Bytes::copy_from_slice(check_value(arg)?)).expect("the length was checked"))
+}
+
+fn set(arg: &[u8], condition: SetCondition) -> Result<Change, Error> {
+    Ok(Change::Set { value: value(arg)?, condition, keeps_expiry: false })
+}
+
+/// A Redis client cannot receive siblings, so every request uses last-write-wins.
+fn options(expiry: Option<Expiry>) -> RequestOptions {
+    RequestOptions { expiry, last_write_wins: true, ..RequestOptions::default() }
+}
+
+fn get(key: Key) -> Request {
+    Request::Get(Get { key, options: options(None), after: None })
+}
+
+fn put(key: Key, value: Value, expiry: Option<Expiry>) -> Request {
+    Request::Put(Put { key, value, mode: WriteMode::Blind, operation: None, options: options(expiry) })
+}
+
+fn edit(key: Key, change: Change, expiry: Option<Expiry>, format: Format) -> (Request, Format) {
+    let returns_previous = format == Format::Previous;
+    (Request::Edit(Edit { key, change, returns_previous, operation: None, options: options(expiry) }), format)
+}

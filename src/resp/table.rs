@@ -1,0 +1,203 @@
+//! The names and arities of all commands.
+
+use crate::error::{Error, quote};
+use crate::format::Format;
+use crate::parser::Args;
+use crate::strings::{KeyCommand, TimeUnit};
+
+/// What a command does.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Kind {
+    Key(KeyCommand),
+    /// A command with any number of keys, and its format with one key.
+    Keys(Format),
+    /// Any other supported command. These are rare enough to be dispatched by name.
+    Other,
+    /// A command that only groups subcommands.
+    Container,
+    /// A command that needs a feature that sloop lacks.
+    Unsupported(&'static str),
+    Unknown,
+}
+
+const SCRIPT: Kind = Kind::Unsupported("runs no scripts");
+
+const fn read(format: Format) -> Kind {
+    Kind::Key(KeyCommand::Read(format))
+}
+
+/// The name, arity and kind of each command, with frequent ones near the top. As in Redis, the arity includes the name,
+/// a negative arity is a minimum, and `|` separates a command from its subcommand.
+const COMMANDS: &[(&str, isize, Kind)] = &[
+    ("get", 2, read(Format::Value)),
+    ("set", -3, Kind::Key(KeyCommand::Set)),
+    ("auth", -2, Kind::Other),
+    ("hello", -1, Kind::Other),
+    ("quit", -1, Kind::Other),
+    ("multi", 1, Kind::Other),
+    ("exec", 1, Kind::Other),
+    ("discard", 1, Kind::Other),
+    ("setex", 4, Kind::Key(KeyCommand::SetEx(TimeUnit::Ex))),
+    ("psetex", 4, Kind::Key(KeyCommand::SetEx(TimeUnit::Px))),
+    ("setnx", 3, Kind::Key(KeyCommand::SetNx)),
+    ("getset", 3, Kind::Key(KeyCommand::GetSet)),
+    ("getdel", 2, Kind::Key(KeyCommand::GetDel)),
+    ("getex", -2, Kind::Key(KeyCommand::GetEx)),
+    ("expire", -3, Kind::Key(KeyCommand::Expire(TimeUnit::Ex))),
+    ("pexpire", -3, Kind::Key(KeyCommand::Expire(TimeUnit::Px))),
+    ("expireat", -3, Kind::Key(KeyCommand::Expire(TimeUnit::ExAt))),
+    ("pexpireat", -3, Kind::Key(KeyCommand::Expire(TimeUnit::PxAt))),
+    ("persist", 2, Kind::Key(KeyCommand::Persist)),
+    ("incr", 2, Kind::Key(KeyCommand::Add(1))),
+    ("decr", 2, Kind::Key(KeyCommand::Add(-1))),
+    ("incrby", 3, Kind::Key(KeyCommand::Add(1))),
+    ("decrby", 3, Kind::Key(KeyCommand::Add(-1))),
+    ("mget", -2, Kind::Keys(Format::Value)),
+    ("mset", -3, Kind::Keys(Format::Ok)),
+    ("del", -2, Kind::Keys(Format::Applied)),
+    ("unlink", -2, Kind::Keys(Format::Applied)),
+    ("exists", -2, Kind::Keys(Format::Exists)),
+    ("touch", -2, Kind::Keys(Format::Exists)),
+    ("strlen", 2, read(Format::Length)),
+    ("type", 2, read(Format::Type)),
+    ("ttl", 2, read(Format::Expiry { unit_ms: 1_000, is_absolute: false })),
+    ("pttl", 2, read(Format::Expiry { unit_ms: 1, is_absolute: false })),
+    ("expiretime", 2, read(Format::Expiry { unit_ms: 1_000, is_absolute: true })),
+    ("pexpiretime", 2, read(Format::Expiry { unit_ms: 1, is_absolute: true })),
+    ("scan", -2, Kind::Other),
+    ("keys", 2, Kind::Other),
+    ("dbsize", 1, Kind::Other),
+    ("flushdb", -1, Kind::Other),
+    ("flushall", -1, Kind::Other),
+    ("select", 2, Kind::Other),
+    ("ping", -1, Kind::Other),
+    ("echo", 2, Kind::Other),
+    ("time", 1, Kind::Other),
+    ("info", -1, Kind::Other),
+    ("client", -2, Kind::Container),
+    ("client|setinfo", 4, Kind::Other),
+    ("client|setname", 3, Kind::Other),
+    ("client|getname", 2, Kind::Other),
+    ("client|id", 2, Kind::Other),
+    ("command", -1, Kind::Container),
+    ("command|docs", -2, Kind::Other),
+    ("config", -2, Kind::Container),
+    ("config|get", -3, Kind::Other),
+    ("function", -2, Kind::Container),
+    ("function|flush", -2, Kind::Other),
+    ("eval", -1, SCRIPT),
+    ("eval_ro", -1, SCRIPT),
+    ("evalsha", -1, SCRIPT),
+    ("evalsha_ro", -1, SCRIPT),
+    ("fcall", -1, SCRIPT),
+    ("fcall_ro", -1, SCRIPT),
+    ("script", -1, SCRIPT),
+    ("watch", -1, Kind::Unsupported("has no transactions")),
+    ("unknown", -1, Kind::Unknown),
+];
+
+/// A command's position in the table of names. Unsupported commands have ids too, so that they can be counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommandId(u8);
+
+#[expect(missing_docs, reason = "each is the id of the command with its name")]
+impl CommandId {
+    pub const AUTH: CommandId = CommandId(2);
+    pub const HELLO: CommandId = CommandId(3);
+    pub const QUIT: CommandId = CommandId(4);
+    pub const MULTI: CommandId = CommandId(5);
+    pub const EXEC: CommandId = CommandId(6);
+    pub const DISCARD: CommandId = CommandId(7);
+}
+
+impl CommandId {
+    /// The number of ids.
+    pub const COUNT: usize = COMMANDS.len();
+
+    /// The id of every command and subcommand that is not in the table.
+    pub const UNKNOWN: CommandId = CommandId(CommandId::COUNT as u8 - 1);
+
+    /// Returns all ids, in the order of their indices.
+    pub fn all() -> impl Iterator<Item = CommandId> {
+        (0..=CommandId::UNKNOWN.0).map(CommandId)
+    }
+
+    /// Looks up the name of a command, and that of its subcommand, in any case.
+    #[inline]
+    pub fn of(args: &Args) -> CommandId {
+        let mut args = args.clone();
+        let id = CommandId::named(args.next().unwrap_or_default());
+        if let Kind::Container = id.kind()
+            && let Some(subcommand) = args.next()
+        {
+            let is_match = |(command, name): (&str, &str)| {
+                command == id.name() && subcommand.eq_ignore_ascii_case(name.as_bytes())
+            };
+            let found = CommandId::all().find(|other| other.name().split_once('|').is_some_and(is_match));
+            return found.unwrap_or(CommandId::UNKNOWN);
+        }
+        id
+    }
+
+    #[inline]
+    fn named(name: &[u8]) -> CommandId {
+        let found = CommandId::all().find(|id| name.eq_ignore_ascii_case(id.name().as_bytes()));
+        if name.contains(&b'|') { CommandId::UNKNOWN } else { found.unwrap_or(CommandId::UNKNOWN) }
+    }
+
+    /// Returns a number below [`CommandId::COUNT`].
+    #[inline]
+    pub fn index(self) -> usize {
+        self.0.into()
+    }
+
+    /// Returns the name in lower case, such as `get` or `client|id`.
+    #[inline]
+    pub fn name(self) -> &'static str {
+        COMMANDS[self.index()].0
+    }
+
+    #[inline]
+    pub(crate) fn kind(self) -> Kind {
+        COMMANDS[self.index()].2
+    }
+
+    /// Whether sloop implements the command.
+    #[inline]
+    pub fn is_supported(self) -> bool {
+        !matches!(self.kind(), Kind::Unsupported(_) | Kind::Unknown)
+    }
+
+    /// Checks what Redis checks before it queues a command of a MULTI.
+    ///
+    /// # Errors
+    /// If the command is not supported, or has the wrong number of arguments.
+    #[inline]
+    pub fn check(self, args: &Args) -> Result<(), Error> {
+        let (name, arity, _) = COMMANDS[self.index()];
+        if !self.is_supported() {
+            Err(self.rejection(args.clone()))
+        } else if args.len() == arity.unsigned_abs() || (arity < 0 && args.len() > arity.unsigned_abs()) {
+            Ok(())
+        } else {
+            Err(Error::arity(name))
+        }
+    }
+
+    #[cold]
+    fn rejection(self, mut args: Args) -> Error {
+        if let Kind::Unsupported(reason) = self.kind() {
+            // phpredis turns `ERR` into `false`, with which a rate limiter would let every request pass.
+            return Error::new(format!(
+                "UNSUPPORTED sloop {reason} ({}): see docs/redis.md",
+                self.name().to_uppercase()
+            ));
+        }
+        let command = args.next().unwrap_or_default();
+        let name = match (CommandId::named(command).kind(), args.next()) {
+            (Kind::Container, Some(subcommand)) => format!("{} {}", quote(command), quote(subcommand)),
+            _ => quote(command).into_owned(),
+        };
+        Error::new(format!("ERR unknown command '{name}': sloop stores only strings, see docs/redis.md"))
+    }
+}

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sloop_protocol::ring::Member;
+use sloop_protocol::ring::{Member, Proximity};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Instant, NodeId};
 
@@ -28,6 +28,10 @@ const PROBE_INTERVAL_PER_PEER: Duration = Duration::from_millis(500);
 
 /// On a node with more workers than this, they take turns, so that the node sends no more probes.
 const PROBING_WORKERS: u16 = 2;
+
+/// A peer in a distant region is probed this many times less often, because traffic between regions is scarce and
+/// often billed. A link that carries requests does not depend on these probes to notice a stall.
+const DISTANT_PROBE_FACTOR: u32 = 40;
 
 /// Round trips that a lane may be silent for in addition to the stall timeout, so that TCP can recover from losses.
 const STALL_ROUND_TRIPS: u32 = 4;
@@ -121,7 +125,8 @@ impl Peer {
         if now < self.next_probe_at {
             return None;
         }
-        self.next_probe_at = now + interval;
+        let is_distant = self.member.proximity == Proximity::Remote && !self.member.rtt.is_zero();
+        self.next_probe_at = now + if is_distant { interval * DISTANT_PROBE_FACTOR } else { interval };
         self.probes += 1;
         match &self.slots[self.probes / Lane::ALL.len() % self.slots.len()].state {
             SlotState::Up(link) => Some((link, Lane::ALL[self.probes % Lane::ALL.len()])),

@@ -1,4 +1,4 @@
-//! Last write wins: a view of a key in which only its most recent write counts, even if that is a delete or has expired.
+//! Last write wins: only the most recent write of a key counts, even if that is a delete or has expired.
 
 use sloop_wire::types::WallTime;
 
@@ -40,6 +40,7 @@ impl VersionSet {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
     use sloop_wire::types::{ActorId, Dot, Value};
 
     use super::*;
@@ -116,6 +117,30 @@ mod tests {
         let merged = touch(&original, 2, 500).join(&touch(&original, 3, 600));
         assert_eq!((merged.as_slice().len(), merged.visible(NOW).count()), (2, 1));
         assert_eq!(touch(&merged, 4, 700).as_slice().len(), 1);
+    }
+
+    proptest! {
+        #[test]
+        fn replicas_converge_and_keep_a_version(
+            steps in prop::collection::vec((0..6_u8, 0..3_usize, 0..3_usize, 0..4_u64), 1..25),
+        ) {
+            let mut replicas = [(); 3].map(|()| put(99, "first", 1));
+            for (actor, (kind, at, from, time)) in (0..).zip(steps) {
+                let ours = &replicas[at];
+                replicas[at] = match kind {
+                    0 => write(ours, actor, Some("v"), time),
+                    1 => write(ours, actor, None, time),
+                    2 if winner(ours).is_some() => touch(ours, actor, 500),
+                    3 => ours.without_losers().unwrap_or_else(|| ours.clone()),
+                    _ => ours.join(&replicas[from]),
+                };
+            }
+            let [a, b, c] = &replicas;
+            let merged = a.join(b).join(c);
+            prop_assert!(merged.newest().is_some());
+            prop_assert_eq!(&merged, &c.join(b).join(a));
+            prop_assert_eq!(&merged, &merged.join(a));
+        }
     }
 
     #[test]

@@ -318,7 +318,7 @@ impl Forward {
         };
         let mut candidates: Vec<NodeId> = view.layout.replicas(self.partition).collect();
         if self.request.prefers_first_replica() {
-            // This node judges itself as the others do, which do not know if it is rebuilding the partition.
+            // This node keeps its place while it rebuilds the partition, because the others cannot tell.
             candidates.retain(|&node| view.has_data(&view.layout, node) && is_eligible(node));
         } else {
             candidates.retain(|&node| node != view.me && self.has_data(state, node) && is_eligible(node));

@@ -98,8 +98,9 @@ prop_compose! {
         replaced in vec(operation_hash(), 0..3),
         origin in option::of((wall_time(), any::<u64>(), dot(), operation_hash())),
     ) -> VersionExtras {
-        let origin = origin
-            .map(|(written_at, logical_time, dot, operation)| Box::new(Origin { written_at, logical_time, dot, operation }));
+        let origin = origin.map(|(written_at, logical_time, dot, operation)| {
+            Box::new(Origin { written_at, logical_time, dot, operation })
+        });
         VersionExtras { expires_at, operation, is_retry, replaced: replaced.into(), origin }
     }
 }

@@ -396,6 +396,12 @@ impl Read {
                 Some(error) => self.on_not_fresh(cx, error),
             },
             QuorumStatus::Impossible if self.may_reply_without_quorum(cx.state) => self.complete_degraded(cx),
+            // One of the remaining replicas may still know the earlier attempt.
+            QuorumStatus::Impossible
+                if self.pending_write().is_some_and(PendingWrite::is_retried_add) && self.has_outstanding(cx.state) =>
+            {
+                Progress::Pending
+            }
             QuorumStatus::Impossible => self.on_quorum_impossible(cx),
         }
     }

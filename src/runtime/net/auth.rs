@@ -322,7 +322,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use bytes::Bytes;
-    use sloop_wire::message::{Delete, Get, ListKeys, RequestOptions, WriteMode};
+    use sloop_wire::message::{Delete, Edit, Get, ListKeys, RequestOptions, WriteMode};
     use sloop_wire::ring::Partition;
 
     use super::*;
@@ -362,6 +362,19 @@ mod tests {
         assert!(!Permissions::of(&[Permission::Metrics]).has(Permission::Admin));
         assert!("read,fly".parse::<Permissions>().unwrap_err().to_string().starts_with("\"fly\" is not a permission"));
         assert!("".parse::<Permissions>().is_err());
+    }
+
+    #[test]
+    fn edit_that_reveals_a_value_needs_read() {
+        let authenticator = Authenticator::new([grant("writer", "write", &[])], None, |_: &str| Counter::noop());
+        let access = authenticator.authenticate(&TokenHash::of(b"writer")).unwrap();
+        let check = |change, returns_previous| {
+            let edit = Edit::new(Key::new("k").unwrap(), change);
+            access.check(&Request::Edit(Edit { returns_previous, ..edit }))
+        };
+        assert_eq!(check(Change::Delete, false), Ok(()));
+        assert!(reason(check(Change::Delete, true)).contains("\"read\""));
+        assert!(reason(check(Change::Add(0), false)).contains("\"read\""));
     }
 
     #[test]

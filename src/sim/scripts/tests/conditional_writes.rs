@@ -70,8 +70,9 @@ fn writers_may_both_succeed_during_a_partition() {
          > cut replica1 from replica2
          > wait 100ms
          > delay the fsyncs of replica3 by 3s
-         > put k 1 if-absent at replica1 async
          > put k 2 if-absent at replica2 by ann async
+         > wait 1500ms
+         > put k 1 if-absent at replica1 async
          > await client -> written
          > await ann -> written
          > get k at replica3 -> found 1|2",

@@ -128,20 +128,31 @@ impl<'a> SampleSet<'a> {
 
     /// Returns the time series of a measure over a run of `duration`, as pairs of seconds and values.
     pub(crate) fn time_series(&self, measure: Measure, duration: Duration) -> Vec<(f64, f64)> {
+        self.time_segments(measure, duration).concat()
+    }
+
+    /// Returns the [time series](SampleSet::time_series), split wherever it has no value because all requests failed.
+    pub(crate) fn time_segments(&self, measure: Measure, duration: Duration) -> Vec<Vec<(f64, f64)>> {
         let step = duration.as_secs_f64() / TIME_BUCKETS;
         let mut steps: BTreeMap<i64, Vec<&Sample>> = BTreeMap::new();
         for sample in &self.samples {
             steps.entry((seconds(sample) / step) as i64).or_default().push(sample);
         }
+        let mut segments = vec![];
         let mut points = vec![];
         for (i, samples) in steps {
+            let has_success = samples.iter().any(|sample| sample.result.is_success());
             if let Some(value) = self.subset(samples, step).measure(measure)
                 && value.is_finite()
             {
                 points.push(((i as f64 + 0.5) * step, value));
+            } else if !has_success {
+                segments.push(std::mem::take(&mut points));
             }
         }
-        points
+        segments.push(points);
+        segments.retain(|points| !points.is_empty());
+        segments
     }
 
     /// Computes a measure, or returns `None` if it does not apply.

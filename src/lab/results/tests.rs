@@ -104,6 +104,19 @@ fn assertion_can_cover_part_of_a_run() {
 }
 
 #[test]
+fn timeline_breaks_only_where_all_requests_fail() {
+    let mut result = synthetic_result("");
+    // No request is sent from 2 s to 4 s, and all fail from 10 s to 15 s.
+    let samples = &mut result.runs[0].groups[0].samples;
+    samples[1_000..1_500].iter_mut().for_each(|sample| sample.result = OpResult::Failed);
+    samples.drain(200..400);
+    let selections = result.select(&Default::default(), &[]);
+    let segments = selections[0].sample_sets[0].time_segments(Measure::P99, Duration::from_secs(20));
+    let ends = |points: &Vec<(f64, f64)>| (points[0].0.round(), points[points.len() - 1].0.round());
+    assert_eq!(segments.iter().map(ends).collect::<Vec<_>>(), [(0.0, 10.0), (15.0, 20.0)]);
+}
+
+#[test]
 fn growth_is_checked_per_node() {
     let assertion = "[[assert]]\ndescription = \"it\"\nmetric = \"sloop_keys\"\ngrowth = true\nat_most = 5\n";
     let check = |assertion: &str| {

@@ -18,7 +18,7 @@ const MAX_FAILURE_MARKERS: usize = 300;
 const FAILURE_HEADROOM: f64 = 0.05;
 const LABEL_HEADROOM: f64 = 0.05;
 
-/// The name of a line, and its points.
+/// The name of a line, and its points. The segments of a line with gaps share one name.
 type Line = (String, Vec<(f64, f64)>);
 
 pub(super) fn figure(result: &ExperimentResult, plot: &Plot) -> Figure {
@@ -43,8 +43,7 @@ fn measure_timeline(result: &ExperimentResult, plot: &Plot) -> Figure {
         let mut runs = vec![];
         for (series, run) in data.series.iter().filter_map(|(name, selections)| Some((name, first_run(selections)?))) {
             for measure in &wanted {
-                let points = run.time_series(*measure, result.experiment.run.duration.0);
-                if !points.is_empty() {
+                for points in run.time_segments(*measure, result.experiment.run.duration.0) {
                     lines.push((line_name(series, *measure, wanted.len()), points));
                 }
             }
@@ -88,8 +87,9 @@ fn metric_timeline(result: &ExperimentResult, plot: &Plot, metrics: &[String]) -
     }
     for &measure in plot.measure.iter().flat_map(|measures| &measures.0) {
         let Some(run) = first_run(&result.select(&plot.filter, &[])) else { break };
-        let points = run.time_series(measure, result.experiment.run.duration.0);
-        panels.push((measure.label(), Some(measure), vec![(measure.name().to_owned(), points)]));
+        let segments = run.time_segments(measure, result.experiment.run.duration.0);
+        let lines = segments.into_iter().map(|points| (measure.name().to_owned(), points));
+        panels.push((measure.label(), Some(measure), lines.collect()));
     }
     let entries = legend(panels.iter().flat_map(|(.., lines)| lines).map(|(name, _)| &**name));
     let shows_two_percentiles = panels.len() == 1;

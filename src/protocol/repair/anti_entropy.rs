@@ -381,9 +381,8 @@ impl Comparison {
                 divergences.entry(replica).or_insert(suspected).certainty = Certainty::Suspected;
             } else {
                 state.sync_proofs.record(partition, node, self.started, self.rewound_by);
-                // A match says nothing about a difference in the writes that were left out.
                 if let Entry::Occupied(divergence) = divergences.entry(replica)
-                    && divergence.get().found_at <= as_of
+                    && divergence.get().is_resolved_by_match(as_of)
                 {
                     state.stats.leaves_synced += divergence.remove().leaf_count();
                 }

@@ -15,6 +15,8 @@ use crate::merkle::{LeafIndex, LeafSet};
 #[derive(Debug)]
 pub(super) struct Divergence {
     pub(super) found_at: Instant,
+    /// The latest time as of which the replicas are known to have differed.
+    differed_at: Instant,
     /// Everything that either replica had at this time has reached both. `None` if no such time is known.
     pub(super) in_sync_at: Option<Instant>,
     pub(super) certainty: Certainty,
@@ -64,6 +66,7 @@ impl Divergence {
     pub(super) fn new(found_at: Instant, in_sync_at: Option<Instant>, certainty: Certainty) -> Divergence {
         Divergence {
             found_at,
+            differed_at: found_at,
             in_sync_at,
             certainty,
             lost_hint: false,
@@ -82,6 +85,12 @@ impl Divergence {
     /// Returns the time from which the age of the divergence is measured.
     pub(super) fn since(&self) -> Instant {
         self.in_sync_at.unwrap_or(self.found_at)
+    }
+
+    /// Whether a match as of this time ends the divergence. A comparison of rewound trees may describe an earlier time
+    /// than the one before it, and says nothing about a difference in the writes that it left out.
+    pub(super) fn is_resolved_by_match(&self, as_of: Instant) -> bool {
+        self.differed_at <= as_of
     }
 
     /// Returns when the leaves were last compared, or else when the divergence was found.
@@ -139,6 +148,7 @@ impl Divergence {
 
     /// Records that a comparison found different roots, whose XOR is `xor`.
     pub(super) fn on_roots_compared(&mut self, xor: u64, started: Instant) {
+        self.differed_at = self.differed_at.max(started);
         if xor != self.xor {
             self.xor = xor;
             self.xor_since = started;
@@ -154,8 +164,9 @@ impl Divergence {
         leaves: impl Iterator<Item = (LeafIndex, u64)>,
         started: Instant,
     ) -> bool {
-        // A difference that the previous comparison did not find must have appeared after it.
-        let in_sync_at = self.leaves_compared_at.replace(started).or(self.in_sync_at);
+        // A difference that the previous comparison did not find must have appeared after it. But if this comparison is
+        // rewound further than that one, it may only be showing an earlier state of the same difference.
+        let in_sync_at = self.leaves_compared_at.replace(started).or(self.in_sync_at).min(Some(started));
         let previous = std::mem::take(&mut self.leaves);
         let mut is_confirmed = started.since(self.xor_since) >= RECOMPARE_DELAY;
         for (leaf, xor) in leaves {
@@ -172,5 +183,33 @@ impl Divergence {
         }
         self.in_sync_at = self.leaves.values().map(|leaf| leaf.in_sync_at).min().unwrap_or(in_sync_at);
         is_confirmed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a divergence that began after time 10, and whose leaf 0 has differed in the same way at 20 and 40.
+    fn lasting_divergence() -> Divergence {
+        let mut divergence = Divergence::new(Instant(20), Some(Instant(10)), Certainty::Seen);
+        for time in [20, 40] {
+            divergence.on_roots_compared(1, Instant(time));
+            divergence.on_leaves_compared([(LeafIndex(0), 1)].into_iter(), Instant(time));
+        }
+        divergence
+    }
+
+    #[test]
+    fn match_of_an_earlier_state_resolves_nothing() {
+        assert!(!lasting_divergence().is_resolved_by_match(Instant(30)));
+        assert!(lasting_divergence().is_resolved_by_match(Instant(40)));
+    }
+
+    #[test]
+    fn earlier_state_does_not_reset_the_age() {
+        let mut divergence = lasting_divergence();
+        divergence.on_leaves_compared([(LeafIndex(0), 2)].into_iter(), Instant(15));
+        assert_eq!(divergence.since(), Instant(15));
     }
 }

@@ -27,6 +27,15 @@ use crate::state::key_queues::KeyVersions;
 /// The grace period for expired values while the disk is full.
 const GRACE_WHEN_FULL: Duration = Duration::from_secs(10);
 
+/// A page of keys whose expired values are being dropped.
+#[derive(Debug)]
+pub(super) struct ValueDrops {
+    /// Number of keys that have yet to be processed.
+    pending: usize,
+    /// The [`GarbageCollector::value_drop_horizon`] when the page was read. It is too costly to compute for each key.
+    horizon: Option<WallTime>,
+}
+
 impl GarbageCollector {
     /// Returns the cutoff for dropping values without a round: those that expired at or before this time may be
     /// dropped.
@@ -57,14 +66,16 @@ impl GarbageCollector {
         if pending == 0 {
             return self.on_page_done(state, partition);
         }
-        self.value_drops_in_flight.insert(partition, pending);
+        let horizon = self.value_drop_horizon(state, partition);
+        self.value_drops.insert(partition, ValueDrops { pending, horizon });
     }
 
     /// Drops the values of a key if they are still expired, and returns the resulting versions.
     pub(crate) fn drop_values(&mut self, state: &mut ShardState, key: &Key, mut newest: KeyVersions) -> KeyVersions {
         if let Some(versions) = newest.as_deref()
             && let Some(Deletion { queue: GcQueue::Expiring, time }) = Deletion::of(versions)
-            && self.value_drop_horizon(state, state.ring.partition(key)).is_some_and(|horizon| time <= horizon)
+            && let Some(page) = self.value_drops.get(&state.ring.partition(key))
+            && page.horizon.is_some_and(|horizon| time <= horizon)
             && !state.wal_failed
         {
             let stripped = Arc::new(versions.without_values());
@@ -86,10 +97,10 @@ impl GarbageCollector {
     /// values were dropped. The last key completes the page.
     pub(crate) fn on_drop_finished(&mut self, state: &mut ShardState, key: &Key) {
         let partition = state.ring.partition(key);
-        let Some(pending) = self.value_drops_in_flight.get_mut(&partition) else { return };
-        *pending -= 1;
-        if *pending == 0 {
-            self.value_drops_in_flight.remove(&partition);
+        let Some(page) = self.value_drops.get_mut(&partition) else { return };
+        page.pending -= 1;
+        if page.pending == 0 {
+            self.value_drops.remove(&partition);
             self.on_page_done(state, partition);
         }
     }

@@ -73,6 +73,7 @@ use std::time::Duration;
 
 use cleanup_report::CleanupReport;
 use clock::{GcClock, millis};
+use expired::ValueDrops;
 use leader::Round;
 use participant::Participant;
 pub(crate) use participant::StepInput;
@@ -111,13 +112,12 @@ pub(super) struct GarbageCollector {
     /// Partitions that are waiting to read the next page of a GC queue, in round-robin order.
     waiting_partitions: VecDeque<Partition>,
     /// Number of queue pages in progress: being read, being collected (`rounds`) or having values dropped
-    /// (`value_drops_in_flight`).
+    /// (`value_drops`).
     pages_in_progress: usize,
     /// Total number of keys on the pages in progress.
     page_keys: usize,
     rounds: BTreeMap<Partition, Round>,
-    /// For each partition, the number of keys whose expired values are being dropped.
-    value_drops_in_flight: BTreeMap<Partition, usize>,
+    value_drops: BTreeMap<Partition, ValueDrops>,
     /// Maximum number of keys in the next round. It shrinks when rounds fail, since a replica with a slow disk or large
     /// values may not be able to read a large round within the RPC timeout.
     round_size: usize,

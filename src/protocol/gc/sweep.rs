@@ -218,7 +218,9 @@ impl GarbageCollector {
     /// Plans the sweeps that are due in a partition.
     fn visit(&mut self, state: &ShardState, partition: Partition) {
         let horizon = self.horizon(state);
-        let value_drop_horizon = self.value_drop_horizon(state, partition);
+        // Finding that horizon takes a look at every member, and most partitions of a large cluster are elsewhere.
+        let may_drop_values = Action::DropValues.is_possible(state, partition);
+        let value_drop_horizon = may_drop_values.then(|| self.value_drop_horizon(state, partition)).flatten();
         let backlog = self.backlogs.entry(partition).or_default();
         if backlog.is_sweeping {
             return;
@@ -227,7 +229,6 @@ impl GarbageCollector {
         // Only the first action planned for a queue runs. If the disk is full, drop values rather than wait for a
         // round.
         if let Some(horizon) = value_drop_horizon
-            && Action::DropValues.is_possible(state, partition)
             && (!may_collect || state.throttle.is_out_of_space)
         {
             backlog.plan(Action::DropValues, GcQueue::Expiring, horizon);

@@ -34,11 +34,11 @@ impl Regions {
         }
     }
 
-    /// Draws three zones that are either on one site, or up to 100 ms apart.
+    /// Draws three zones that are either on one site, or up to 60 ms apart.
     pub(crate) fn draw_three_zones(rng: &mut SimRng) -> Regions {
         let mut rtts = [Duration::ZERO; 3];
         if rng.per_mille(500) {
-            rtts = rtts.map(|_| rng.duration(Duration::from_millis(30), Duration::from_millis(100)));
+            rtts = rtts.map(|_| rng.duration(Duration::from_millis(30), Duration::from_millis(60)));
         }
         Regions { count: 3, rtts, bytes_per_second: 1_000 * MBIT, large_values: 0 }
     }

@@ -206,7 +206,8 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
         serve_without_faults(world)?;
     }
     let has_process_faults = world.cluster.env.config.fault_mix.processes > 0;
-    if has_process_faults && world.cluster.env.rng.per_mille(500) {
+    let has_single_node_phases = world.cluster.env.config.has_single_node_phases;
+    if has_single_node_phases && has_process_faults && world.cluster.env.rng.per_mille(500) {
         slow_down_one_node(world)?;
     }
     for _ in 0..world.cluster.env.config.rounds {
@@ -226,6 +227,9 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
     }
     if has_process_faults && has_short_grace(world) {
         collect_without_one_node(world)?;
+    }
+    if !has_single_node_phases {
+        return Ok(());
     }
     if world.cluster.env.config.fault_mix.losses > 0 && world.cluster.env.rng.per_mille(500) {
         restart_from_image(world)?;

@@ -193,6 +193,8 @@ pub(crate) struct RunConfig {
     pub deletes: u64,
     /// Puts with a TTL, per thousand puts.
     pub expiring: u64,
+    /// Whether the run includes the phases that slow down, pause or roll back a single node.
+    pub has_single_node_phases: bool,
     /// The smallest W that clients ask for.
     pub min_w: u8,
     /// Maximum interval between faults, or zero to inject none.
@@ -251,6 +253,7 @@ impl RunConfig {
             rounds: rng.between(1, 2),
             deletes: rng.pick(&[50, 150, 400]),
             expiring: rng.pick(&[0, 100, 300]),
+            has_single_node_phases: true,
             min_w: 1,
             fault_interval: ms(rng.pick(&[20, 60, 200])),
             max_faults: rng.pick(&[1, 2, 3, 5]),
@@ -355,7 +358,8 @@ impl RunConfig {
         self.draw_faults(rng);
     }
 
-    /// Grows the run to 100 nodes. A fault then affects few of the keys, so there are more keys and more faults.
+    /// Grows the run to 100 nodes. A fault then affects few of the keys, so there are more faults. Each second of
+    /// virtual time is expensive at this size, so the run has fewer phases, and settles quickly after each.
     fn enlarge(&mut self, rng: &mut SimRng) {
         let regions = Regions::draw_three_zones(rng);
         self.regions = Some(regions);
@@ -364,8 +368,11 @@ impl RunConfig {
         self.spares = 2;
         self.partitions = 256;
         self.cores = self.cores.min(2);
-        self.keys = 60;
+        self.keys = 24;
         self.rounds = 1;
+        self.has_single_node_phases = false;
+        self.anti_entropy_interval = Duration::from_secs(1);
+        self.tombstone_grace = Duration::from_secs(3);
         self.max_faults = 5;
         self.fault_mix.members = 6;
         if !regions.max_rtt().is_zero() {

@@ -13,7 +13,7 @@ use sloop_wire::types::{CoreId, NodeId};
 
 use super::io::MembershipEvent;
 use super::local_table::LocalTable;
-use super::member_table::{CompletedStep, MemberState, Progress};
+use super::member_table::{CompletedStep, MemberRecord, MemberState, Progress};
 use super::timers::Env;
 use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 
@@ -42,7 +42,7 @@ impl Layouts {
         std::iter::once(&self.current).chain(&self.pending)
     }
 
-    fn ids(&self) -> (LayoutId, Option<LayoutId>) {
+    pub(super) fn ids(&self) -> (LayoutId, Option<LayoutId>) {
         (self.current.id(), self.pending_id())
     }
 }
@@ -270,8 +270,8 @@ impl LayoutTracker {
 
 /// Returns the nodes of a layout that are in `state`, and still have the data directory that the layout names.
 fn nodes_in_state(layout: &Layout, table: &LocalTable, state: MemberState) -> Vec<NodeId> {
-    let matches = |node: &&LayoutNode| {
-        table.get(node.id).is_some_and(|record| record.state == state && record.data_dir_id == node.data_dir_id)
+    let matches = |record: &&MemberRecord| {
+        record.state == state && layout.node(record.node).is_some_and(|node| node.data_dir_id == record.data_dir_id)
     };
-    layout.nodes().iter().filter(matches).map(|node| node.id).collect()
+    table.iter().filter(matches).map(|record| record.node).collect()
 }

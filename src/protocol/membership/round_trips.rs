@@ -15,6 +15,7 @@ const MAX_SAMPLES_PER_TICK: usize = 4;
 #[derive(Debug, Default)]
 pub(super) struct RoundTrips {
     members: BTreeMap<NodeId, RoundTrip>,
+    version: u64,
 }
 
 #[derive(Debug, Default)]
@@ -33,6 +34,7 @@ impl RoundTrips {
         member.estimator.on_sample(now, sample);
         member.is_outdated = false;
         let after = member.estimator.rtt();
+        self.version += u64::from(before != after);
         if before.max(after) > 2 * before.min(after) {
             for (other, member) in &mut self.members {
                 member.is_outdated |= *other != node;
@@ -43,6 +45,11 @@ impl RoundTrips {
     /// Returns the rounded RTT to a member, which is 0 within one site and until it has been measured.
     pub(super) fn rtt(&self, node: NodeId) -> Duration {
         self.members.get(&node).map_or(Duration::ZERO, |member| member.estimator.rtt())
+    }
+
+    /// Returns a number that increases whenever any [`RoundTrips::rtt`] changes.
+    pub(super) fn version(&self) -> u64 {
+        self.version
     }
 
     /// Returns the RTT to a member, including an increase that is not confirmed yet.

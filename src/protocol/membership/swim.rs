@@ -144,6 +144,9 @@ pub(super) struct Swim {
     foca: Foca<Identity, WireCodec, Xoshiro256PlusPlus, NoCustomBroadcast>,
     actions: SwimActions,
     liveness: BTreeMap<NodeId, Liveness>,
+    /// The entries of `liveness` in foca's order, which makes it cheap to tell that nothing has changed.
+    listed: Vec<(NodeId, Liveness)>,
+    liveness_version: u64,
     is_probing: bool,
     /// Nodes that were suspect when this node's session ended, and whose suspicion timers were lost with it.
     orphaned_suspects: Vec<Identity>,
@@ -158,6 +161,8 @@ impl Swim {
             foca: Foca::new(identity, config(), rng, WireCodec),
             actions: SwimActions::default(),
             liveness: BTreeMap::new(),
+            listed: Vec::new(),
+            liveness_version: 0,
             is_probing: false,
             orphaned_suspects: Vec::new(),
             orphan_deadline: None,
@@ -217,6 +222,11 @@ impl Swim {
         self.liveness.get(&node).copied().unwrap_or(Liveness::Down)
     }
 
+    /// Returns a number that increases whenever the liveness of any node may have changed.
+    pub(super) fn liveness_version(&self) -> u64 {
+        self.liveness_version
+    }
+
     /// Whether this node is probing others, which it starts once it has heard from one.
     pub(super) fn is_probing(&self) -> bool {
         self.is_probing
@@ -255,14 +265,17 @@ impl Swim {
 
     fn update_liveness(&mut self) {
         self.is_probing = self.actions.is_probing.unwrap_or(self.is_probing);
-        self.liveness.clear();
-        for member in self.foca.iter_membership_state() {
-            let liveness = match member.state() {
-                State::Alive => Liveness::Up,
-                State::Suspect => Liveness::Suspect,
-                State::Down => Liveness::Down,
-            };
-            self.liveness.insert(member.id().node, liveness);
+        let listed = || {
+            self.foca.iter_membership_state().map(|member| match member.state() {
+                State::Alive => (member.id().node, Liveness::Up),
+                State::Suspect => (member.id().node, Liveness::Suspect),
+                State::Down => (member.id().node, Liveness::Down),
+            })
+        };
+        if !listed().eq(self.listed.iter().copied()) {
+            self.listed = listed().collect();
+            self.liveness = self.listed.iter().copied().collect();
+            self.liveness_version += 1;
         }
     }
 }

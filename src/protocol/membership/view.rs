@@ -1,8 +1,10 @@
 //! Publishes the [`View`] of the cluster by which this node's shards route requests.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_wire::ring::LayoutId;
 use sloop_wire::types::NodeId;
 
 use super::io::{Effect, MembershipEvent};
@@ -15,6 +17,29 @@ use crate::ring::{ChangeStep, LayoutChange, Liveness, Member, Proximity, View};
 #[derive(Debug, Default)]
 pub(super) struct ViewPublisher {
     published: Option<Arc<View>>,
+    /// The sources as of which the members in `published` are known to be current.
+    sources: Option<Sources>,
+}
+
+/// A summary of everything that a view's members are derived from. Most inputs change none of it, and listing the
+/// members again after each one would dominate the cost of membership in a large cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Sources {
+    table_digest: u64,
+    layouts: (LayoutId, Option<LayoutId>),
+    liveness_version: u64,
+    rtt_version: u64,
+}
+
+impl Sources {
+    fn of(state: &MembershipState) -> Sources {
+        Sources {
+            table_digest: state.table.digest(),
+            layouts: state.layouts.active().ids(),
+            liveness_version: state.detector.swim.liveness_version(),
+            rtt_version: state.round_trips.version(),
+        }
+    }
 }
 
 impl ViewPublisher {
@@ -24,14 +49,11 @@ impl ViewPublisher {
             return;
         }
         let previous = self.published.as_deref();
-        // A removed node stays in the view for as long as it is in a layout.
-        let members: Vec<Member> = state
-            .table
-            .iter()
-            .filter(|record| !record.is_removed() || state.layouts.active().contains(record.node))
-            .map(|record| to_member(state, record))
-            .collect();
-        let has_same_members = previous.is_some_and(|view| view.members == members);
+        let sources = Some(Sources::of(state));
+        let unchanged = previous.filter(|_| self.sources == sources);
+        self.sources = sources;
+        let members = unchanged.map_or_else(|| Cow::Owned(members(state)), |view| Cow::Borrowed(&view.members[..]));
+        let has_same_members = unchanged.is_some() || previous.is_some_and(|view| view.members == *members);
         if !has_same_members {
             state.clocks.update_members(|node| {
                 let member = &members[members.binary_search_by_key(&node, |member| member.node).ok()?];
@@ -47,7 +69,7 @@ impl ViewPublisher {
             _ => &active.current,
         };
         let is_same_step = previous.is_some_and(|view| reflects_active_step(view, &state.layouts));
-        let cleaned_up = cleaned_up(state, previous);
+        let cleaned_up = unchanged.map_or_else(|| cleaned_up(state, previous), |view| view.cleaned_up.clone());
         if let Some(view) = previous {
             let has_same_layout = is_same_step && view.layout.id() == read_layout.id() && view.cleaned_up == cleaned_up;
             if has_same_members && has_same_layout && view.clock == clock {
@@ -63,10 +85,18 @@ impl ViewPublisher {
         };
         let epoch = previous.map_or(1, |view| view.epoch + 1);
         let layout = Arc::clone(read_layout);
+        let members = members.into_owned();
         let view = Arc::new(View { me: state.table.local_id(), epoch, layout, change, members, clock, cleaned_up });
         self.published = Some(Arc::clone(&view));
         env.effects.push(Effect::View(view));
     }
+}
+
+/// Computes [`View::members`]. A removed node stays in the view for as long as it is in a layout.
+fn members(state: &MembershipState) -> Vec<Member> {
+    let records =
+        state.table.iter().filter(|record| !record.is_removed() || state.layouts.active().contains(record.node));
+    records.map(|record| to_member(state, record)).collect()
 }
 
 /// Computes [`View::cleaned_up`]. It never goes back to `None` for the same layout, even if a member is replaced or

@@ -176,7 +176,7 @@ impl From<membership::CompletedStep> for ChangeProgress {
             membership::CompletedStep::Write => ChangeProgress::Write,
             membership::CompletedStep::Transfer => ChangeProgress::Transfer,
             membership::CompletedStep::Read => ChangeProgress::Read,
-            membership::CompletedStep::All | membership::CompletedStep::Cleanup => ChangeProgress::Done,
+            membership::CompletedStep::Switched | membership::CompletedStep::Cleanup => ChangeProgress::Done,
         }
     }
 }

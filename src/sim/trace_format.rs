@@ -192,7 +192,7 @@ pub(super) fn membership_event(event: &MembershipEvent) -> String {
                 CompletedStep::Write => "writes to",
                 CompletedStep::Transfer => "has transferred the data of",
                 CompletedStep::Read => "reads from",
-                CompletedStep::All => "uses only",
+                CompletedStep::Switched => "uses only",
                 CompletedStep::Cleanup => "has cleaned up for",
             };
             format!("{progress} layout {}", layout_id.number)

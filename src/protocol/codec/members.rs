@@ -53,7 +53,7 @@ const STEPS: [CompletedStep; 6] = [
     CompletedStep::Write,
     CompletedStep::Transfer,
     CompletedStep::Read,
-    CompletedStep::All,
+    CompletedStep::Switched,
     CompletedStep::Cleanup,
 ];
 

@@ -32,7 +32,7 @@ impl Decommission {
             return;
         }
         let completed = state.layouts.completed_by_all(&state.table, state.layouts.active().current.id());
-        if completed.is_none_or(|completed| completed >= CompletedStep::All) {
+        if completed.is_none_or(|completed| completed >= CompletedStep::Switched) {
             state.table.set_state(&[state.table.local_id()], MemberState::Removed);
             state.persister.request_broadcast();
         }

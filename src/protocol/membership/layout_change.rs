@@ -67,11 +67,11 @@ pub(super) struct LayoutTracker {
 impl LayoutTracker {
     /// Resumes from the layouts and the progress that were found on disk.
     pub(super) fn new(layouts: Layouts, progress: Progress, partitions: u16) -> LayoutTracker {
-        let completed = layouts.pending_id().map_or(CompletedStep::All, |id| progress.completed_for(id));
+        let completed = layouts.pending_id().map_or(CompletedStep::Switched, |id| progress.completed_for(id));
         let step = match completed {
             CompletedStep::None | CompletedStep::Write => ChangeStep::Write,
             CompletedStep::Transfer => ChangeStep::Transfer,
-            CompletedStep::Read | CompletedStep::All | CompletedStep::Cleanup => ChangeStep::Read,
+            CompletedStep::Read | CompletedStep::Switched | CompletedStep::Cleanup => ChangeStep::Read,
         };
         LayoutTracker {
             active: layouts.clone(),
@@ -164,8 +164,8 @@ impl LayoutTracker {
             Some(CompletedStep::None) => ChangeStep::Write,
             Some(CompletedStep::Write) => ChangeStep::Transfer,
             Some(CompletedStep::Transfer) => ChangeStep::Read,
-            Some(CompletedStep::Read | CompletedStep::All | CompletedStep::Cleanup) | None => {
-                return self.accept(Layouts { current: pending, pending: None }, CompletedStep::All);
+            Some(CompletedStep::Read | CompletedStep::Switched | CompletedStep::Cleanup) | None => {
+                return self.accept(Layouts { current: pending, pending: None }, CompletedStep::Switched);
             }
         };
         // A node that is replaced during the change starts over. The others stay in their step until it catches up.
@@ -184,7 +184,7 @@ impl LayoutTracker {
         let previous = self.accepted.iter().find(|previous| previous.id().number + 1 == number);
         // The pending layout was validated when it was accepted.
         if self.accepted.pending_id() == Some(layout.id()) || self.validate(layout, previous, env) {
-            self.accept(Layouts { current: Arc::clone(layout), pending: None }, CompletedStep::All);
+            self.accept(Layouts { current: Arc::clone(layout), pending: None }, CompletedStep::Switched);
         }
     }
 

@@ -53,9 +53,10 @@ pub enum CompletedStep {
     /// The member reads from the replicas of the pending layout.
     Read,
     /// The change is complete: the member uses only this layout.
-    All,
+    Switched,
     /// The member stores nothing of the partitions that it does not [hold](crate::ring::Layout::holders) in this
-    /// layout, and rejects writes to them. The next change does not wait for this step.
+    /// layout, and rejects writes to them. The sessions of `repair/cleanup.rs` and hinted handoff get it there. The
+    /// next change does not wait for this step.
     Cleanup,
 }
 
@@ -72,7 +73,7 @@ impl Progress {
     /// Returns the last step that the member has completed in the change to layout `id`.
     pub fn completed_for(self, id: LayoutId) -> CompletedStep {
         match self.layout_id.number.cmp(&id.number) {
-            std::cmp::Ordering::Greater => CompletedStep::All,
+            std::cmp::Ordering::Greater => CompletedStep::Switched,
             std::cmp::Ordering::Equal if self.layout_id == id => self.completed,
             _ => CompletedStep::None,
         }
@@ -412,7 +413,7 @@ mod tests {
             CompletedStep::Write,
             CompletedStep::Transfer,
             CompletedStep::Read,
-            CompletedStep::All,
+            CompletedStep::Switched,
             CompletedStep::Cleanup,
         ]);
         let progress = (0..3_u64, 0..2_u64, step)

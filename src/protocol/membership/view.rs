@@ -111,7 +111,7 @@ fn cleaned_up(state: &MembershipState, previous: Option<&View>) -> Option<Vec<No
     let nodes: Vec<NodeId> = records.map(|record| record.node).collect();
     let has_started = !nodes.is_empty()
         || previous.is_some_and(|view| view.layout.id() == id && view.cleaned_up.is_some())
-        || state.layouts.completed_by_all(&state.table, id) >= Some(CompletedStep::All);
+        || state.layouts.completed_by_all(&state.table, id) >= Some(CompletedStep::Switched);
     has_started.then_some(nodes)
 }
 

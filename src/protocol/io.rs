@@ -205,6 +205,9 @@ pub struct SenderState {
     pub layout: LayoutId,
     /// Whether the sender's reads already use that layout, which they do from the `Read` step of the layout change.
     pub reads_use_layout: bool,
+    /// Whether the sender is in the `Write` step of the change to that layout, and was not one of the partition's
+    /// holders before. Only those holders accept its writes.
+    pub is_restricted: bool,
     /// The partition's last garbage collection round for which the sender has drained, or 0 if there is none.
     pub gc_round: u32,
 }

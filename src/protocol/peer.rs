@@ -361,9 +361,10 @@ pub enum Rejection {
     LayoutMismatch(LayoutId),
     /// The request is from an outdated GC round, and may carry stale versions. Holds the peer's round number.
     StaleRound(u32),
-    /// The peer cannot serve reads of the partition, because it has not received the data, or has lost it. A
-    /// peer that is not a holder of the partition also rejects writes with this reason.
+    /// The peer cannot serve reads of the partition, because it has not received the data, or has lost it.
     NoData,
+    /// The peer must not store the partition or coordinate its requests, because it is not one of its holders.
+    NotHolder,
     /// The peer has too many requests in progress.
     Overloaded,
     /// The peer's disk is full.

@@ -477,7 +477,7 @@ impl Shard {
         let is_clean = || {
             let unreplicated = || state.partitions().filter(|partition| !state.is_replica(*partition));
             let mut in_use = unreplicated().filter(has_keys).chain(unreplicated().filter(has_work));
-            !in_use.any(|partition| state.view.excludes(partition))
+            !in_use.any(|partition| state.view.must_not_store(partition))
         };
         let effect = report.poll(state, is_clean);
         self.state.effects.extend(effect);
@@ -610,12 +610,12 @@ fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &Pee
             return Some(Rejection::NoData);
         }
     }
-    // Garbage collection does not ask this node about the partitions that it excludes. A sender with a newer layout may
-    // still store them here, since it has left all rounds of this layout.
-    let is_restricted = matches!(request, PeerRequest::Forward(_))
-        || (request.is_write() && !sender.layout.is_newer_than(local_layout));
-    if is_restricted && state.view.excludes(request.partition(state.ring)) {
-        return Some(Rejection::NoData);
+    // Garbage collection does not ask this node about the partitions that it must not store. A sender with a newer
+    // layout may still store them here unless it is restricted, since no round of the old layout succeeds without it.
+    let stops_rounds = sender.layout.is_newer_than(state.view.layout.id()) && !sender.is_restricted;
+    let needs_holder = matches!(request, PeerRequest::Forward(_)) || (request.is_write() && !stops_rounds);
+    if needs_holder && state.view.must_not_store(request.partition(state.ring)) {
+        return Some(Rejection::NotHolder);
     }
     state.fences.rejecting_fence(state.ring, sender, request).map(Rejection::StaleRound)
 }

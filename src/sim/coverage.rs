@@ -259,7 +259,11 @@ impl Coverage {
                 Rejection::DiskFull => CoveragePoint::RejectedDiskFull,
                 Rejection::WalFailed => CoveragePoint::RejectedWalFailed,
                 Rejection::Timeout => CoveragePoint::RejectedTooLate,
-                Rejection::HintsFull | Rejection::Unreadable | Rejection::Undecodable | Rejection::ShuttingDown => {
+                Rejection::NotHolder
+                | Rejection::HintsFull
+                | Rejection::Unreadable
+                | Rejection::Undecodable
+                | Rejection::ShuttingDown => {
                     return;
                 }
             },

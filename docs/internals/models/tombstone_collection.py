@@ -6,9 +6,11 @@ in memory and in transit. The protocol must never let the value reach a replica 
 of the weakenings below must. The script exits with status 1 otherwise.
 
 The nodes are the replicas A and B, the fallback F, and X, which held the partition in the old layout but is not a
-holder in the current one. Any node may stop for any time, so a dead member needs no action of its own. One message is
-in transit at a time, since a resurrection needs only one chain of copies. Digests, hiding and concurrent rounds are
-left to the simulator.
+holder in the current one. It is a holder again in the next layout, which never gets past its first step, because A and
+B do not learn of it. Z is in no layout, still has a hint, and is force-removed just before the round.
+
+Any node may stop for any time, so a dead member needs no action of its own. One message is in transit at a time, since
+a resurrection needs only one chain of copies. Digests, hiding and concurrent rounds are left to the simulator.
 """
 
 import sys
@@ -26,6 +28,8 @@ WEAKENINGS = {
     "ignore_work": "a node reports its cleanup while it still has requests in flight",
     "accept_writes": "a node that is not a holder accepts a late write",
     "coordinate_reads": "a node that is not a holder coordinates a read, and with it read repair",
+    "coordinate_early": "a node coordinates requests as soon as it is a holder in its own pending layout",
+    "trust_any_sender": "a node that is not a holder accepts a write from any sender with a newer layout",
     "forget_cleanup": "a restarted node forgets that it has reported its cleanup",
     "no_fence": "a round does not fence off writes in transit",
     "relay_renumbers": "a replica passes on a write under its own round number",
@@ -38,6 +42,8 @@ class Message(NamedTuple):
     to: str
     layout: int
     has_round_number: bool
+    # The sender is in the first step of a layout change, and is not a holder in the current layout.
+    is_restricted: bool = False
 
 
 class State(NamedTuple):
@@ -72,8 +78,14 @@ def has_round_number(state, node):
 
 def requests(state, weakening):
     """Yields the steps that create, send and discard copies of the value."""
+    if state.x_layout == NEXT:
+        x_coordinates = weakening == "coordinate_early"
+    else:
+        x_coordinates = not state.x_rejects or weakening == "coordinate_reads"
+    if not state.participants and state.message is None:
+        yield "Z sends its hint to X under the next layout", state._replace(message=Message("X", NEXT, False, True))
     for node in "AFX":
-        may_read = node != "X" or not state.x_rejects or weakening == "coordinate_reads"
+        may_read = node != "X" or x_coordinates
         if node in state.has_work:
             yield f"{node} finishes its work", state._replace(has_work=state.has_work - {node})
         elif node in state.stores_value or (may_read and state.stores_value & REPLICAS):
@@ -83,7 +95,7 @@ def requests(state, weakening):
             writes_to_x = layout == NEXT or (node == "A" and state.is_a_changing)
             for to in "ABFX" if writes_to_x else "ABF":
                 if to != node:
-                    message = Message(to, layout, has_round_number(state, node))
+                    message = Message(to, layout, has_round_number(state, node), node == "X" and layout == NEXT)
                     yield f"{node} sends it to {to}", state._replace(message=message)
     for node in sorted(state.stores_value - REPLICAS):
         yield f"{node} deletes its copy", state._replace(stores_value=state.stores_value - {node})
@@ -96,12 +108,14 @@ def deliveries(state, weakening):
     """Yields the outcomes of the message in transit."""
     if state.message is None:
         return
-    to, layout, is_numbered = state.message
+    to, layout, is_numbered, is_restricted = state.message
     state = state._replace(message=None)
     yield "the message is lost or rejected", state
     is_outdated = layout < layout_of(state, to)
     is_fenced = to in state.fenced and not is_numbered and weakening != "no_fence"
-    is_misdirected = to == "X" and state.x_rejects and layout != NEXT and weakening != "accept_writes"
+    is_trusted = layout == NEXT and (not is_restricted or weakening == "trust_any_sender")
+    x_rejects = state.x_rejects or state.x_layout == NEXT
+    is_misdirected = to == "X" and x_rejects and not is_trusted and weakening != "accept_writes"
     fails_round = to not in REPLICAS and to in state.drained - state.fenced
     if is_outdated or is_fenced or is_misdirected or fails_round:
         return
@@ -119,6 +133,10 @@ def layout_changes(state, weakening):
         yield "A finishes the layout change", state._replace(is_a_changing=False)
     if state.f_layout == CURRENT:
         yield "F starts the next layout change", state._replace(f_layout=NEXT)
+    if state.x_layout == NEXT:
+        return
+    if state.x_layout == CURRENT:
+        yield "X starts the next layout change", state._replace(x_layout=NEXT)
     if state.x_layout == OLD:
         yield "X learns the current layout", state._replace(x_layout=CURRENT)
     elif not state.x_rejects and not state.is_a_changing:

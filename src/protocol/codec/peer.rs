@@ -1,8 +1,8 @@
 //! The format of the RPCs between the shards of two nodes.
 //!
 //! ```text
-//! kind  request   body, after: number u64, hash u64 (the sender's layout), flags u8 (1 reads use that layout),
-//!                 GC round u32, timeout_ms u32
+//! kind  request   body, after: number u64, hash u64 (the sender's layout), flags u8 (1 reads use that layout,
+//!                 2 restricted), GC round u32, timeout_ms u32
 //! 0x21  merge     key, flags u8 (1 hint, 2 replaced, 4 wants report, 8 pass on), [node u64], [replacements], [nodes],
 //!                 versions
 //! 0x22  fetch     key, flags u8 (1 digest known), [digest u64]
@@ -97,6 +97,9 @@ const WANTED: u8 = 0xab;
 const REWOUND: u8 = 0xad;
 const PER_REPLICA: u8 = 0xae;
 
+const READS_USE_LAYOUT: u8 = 1;
+const IS_RESTRICTED: u8 = 2;
+
 const IS_HINT: u8 = 1;
 const HAS_REPLACED: u8 = 2;
 const WANTS_REPORT: u8 = 4;
@@ -186,7 +189,7 @@ pub fn encode_peer_request(
     put_frame(out, id, |out| {
         out.put_u8(request_kind(request));
         put_layout_id(out, sender.layout);
-        out.put_u8(sender.reads_use_layout.into());
+        out.put_u8(flag(sender.reads_use_layout, READS_USE_LAYOUT) | flag(sender.is_restricted, IS_RESTRICTED));
         out.put_u32_le(sender.gc_round);
         out.put_u32_le(timeout_ms);
         put_request_body(out, request);
@@ -251,9 +254,12 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     if !matches!(frame.kind, MERGE..=LIST | OFFER | SENDING) {
         return Err(unknown_tag("request kind", frame.kind));
     }
+    let layout = get_layout_id(body)?;
+    let flags = body.flags("flags", READS_USE_LAYOUT | IS_RESTRICTED)?;
     let sender = SenderState {
-        layout: get_layout_id(body)?,
-        reads_use_layout: body.flag("flags")?,
+        layout,
+        reads_use_layout: flags & READS_USE_LAYOUT != 0,
+        is_restricted: flags & IS_RESTRICTED != 0,
         gc_round: body.u32("round")?,
     };
     let timeout_ms = body.u32("timeout")?;
@@ -480,7 +486,7 @@ fn get_optional_versions(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {
 }
 
 /// The reason codes of the rejections that carry no data.
-const REJECTION_CODES: [(u8, Rejection); 9] = [
+const REJECTION_CODES: [(u8, Rejection); 10] = [
     (1, Rejection::Overloaded),
     (2, Rejection::DiskFull),
     (3, Rejection::WalFailed),
@@ -490,6 +496,7 @@ const REJECTION_CODES: [(u8, Rejection); 9] = [
     (7, Rejection::Timeout),
     (9, Rejection::NoData),
     (10, Rejection::Undecodable),
+    (11, Rejection::NotHolder),
 ];
 
 fn put_rejection(out: &mut BytesMut, rejection: Rejection) {

@@ -106,7 +106,9 @@ impl Forward {
     pub(super) fn send_to_next(&mut self, cx: &mut RequestContext) -> Progress {
         match self.candidates.pop_front() {
             // This node was a fallback when the candidates were chosen, but the layout has changed since.
-            Some(node) if node == cx.state.view.me && cx.state.view.excludes(self.partition) => self.send_to_next(cx),
+            Some(node) if node == cx.state.view.me && cx.state.view.must_not_store(self.partition) => {
+                self.send_to_next(cx)
+            }
             Some(node) if node == cx.state.view.me => Progress::NextPhase,
             Some(node) => {
                 self.send(cx, node);
@@ -310,6 +312,9 @@ impl Forward {
         let view = &*state.view;
         let stays_in_region = self.destination(view) == Destination::InRegion;
         let is_eligible = |node| {
+            if view.is_restricted(node, self.partition) {
+                return false;
+            }
             if !stays_in_region || node == view.me {
                 return self.is_available(state, node);
             }

@@ -25,7 +25,7 @@ impl CleanupReport {
     /// must return whether the shard has neither keys nor work in flight for the partitions that it does not hold.
     pub(crate) fn poll(&mut self, state: &ShardState, is_clean: impl FnOnce() -> bool) -> Option<Effect> {
         let view = &state.view;
-        if view.cleaned_up.is_none() || view.has_cleaned_up(view.me) {
+        if !view.rejects_unheld() || view.has_cleaned_up(view.me) {
             return None;
         }
         if self.layout != view.layout.id() {

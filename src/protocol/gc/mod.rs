@@ -34,9 +34,12 @@
 //!   other participant fails the round. No node therefore has to wait for these messages or count them.
 //! - A member that takes no part had neither keys nor work for the partition when it announced its cleanup, which was
 //!   before the round. It has since rejected all writes to the partition, and has coordinated none of its requests, so
-//!   it has not seen a stale copy. This also holds after a restart, because the announcement is durable. It does accept
-//!   writes from a sender with a newer layout, but a participant with a newer layout confirms no more steps: either it
-//!   was fenced before and has no stale copy to send, or the round fails.
+//!   it has not seen a stale copy. This also holds after a restart, because the announcement is durable. It goes on
+//!   like this in the first step of the next layout change, even if it is a holder in the new layout. That step ends
+//!   only when all holders have the new layout, and a holder with a newer layout confirms no more steps.
+//! - Such a member does accept writes from a *holder* with a newer layout: either that holder was fenced before and has
+//!   no stale copy to send, or the round fails. The same is not true of other senders, which may take no part either,
+//!   or may be removed without a layout change. Their writes are [marked](crate::io::SenderState::is_restricted).
 //!
 //! A gateway that passes a write on in its region (`state/gateway.rs`) keeps the coordinator's round number instead of
 //! using its own. Each copy is therefore one of these messages, however long the detour takes.

@@ -13,7 +13,7 @@ use sloop_wire::types::{ActorId, NodeId};
 use smallvec::SmallVec;
 
 use super::holders::rendezvous_rank;
-use super::{Layout, LayoutChange, LayoutNode, ReplicationConfig};
+use super::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig};
 
 /// The state of a member according to the local failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -296,17 +296,30 @@ impl View {
         self.cleaned_up.as_ref().is_some_and(|nodes| nodes.binary_search(&node).is_ok())
     }
 
-    /// Returns whether this node must neither store a partition nor coordinate its requests: it is not a holder, and no
-    /// member still writes to the holders of an earlier layout.
-    pub(crate) fn excludes(&self, partition: Partition) -> bool {
-        self.cleaned_up.is_some() && !self.layout.is_holder(self.me, partition)
+    /// Returns whether a node is not a holder in the current layout, while some members may not know the pending one
+    /// yet. These may still collect the partition's tombstones without the node, even if it is about to be a holder.
+    pub(crate) fn is_restricted(&self, node: NodeId, partition: Partition) -> bool {
+        self.change
+            .as_ref()
+            .is_some_and(|change| change.step == ChangeStep::Write && !change.current.is_holder(node, partition))
+    }
+
+    /// Returns whether this node must not store a partition on its own account, nor coordinate its requests, because
+    /// garbage collection may leave it out.
+    pub(crate) fn must_not_store(&self, partition: Partition) -> bool {
+        self.is_restricted(self.me, partition) || (self.rejects_unheld() && !self.layout.is_holder(self.me, partition))
+    }
+
+    /// Returns whether this node rejects the partitions that it does not hold, which it does once no member writes to
+    /// the holders of an earlier layout any more.
+    pub(crate) fn rejects_unheld(&self) -> bool {
+        self.cleaned_up.is_some()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ring::ChangeStep;
 
     const ME: NodeId = NodeId(1);
 

@@ -139,6 +139,7 @@ impl ShardState {
         let sender = options.sender.unwrap_or_else(|| SenderState {
             layout: self.view.newest_layout_id(),
             reads_use_layout: self.view.reads_use_newest(),
+            is_restricted: self.view.is_restricted(self.view.me, partition),
             gc_round: self.fences.drained_round(partition),
         });
         let timeout = options.timeout.max(PEER_REQUEST_TIMEOUT);

@@ -540,9 +540,9 @@ fn peer_request() -> BoxedStrategy<PeerRequest> {
 }
 
 pub(super) fn envelope() -> BoxedStrategy<PeerEnvelope> {
-    (layout_id(), any::<(bool, u32, u32)>(), peer_request())
-        .prop_map(|(layout, (reads_use_layout, gc_round, timeout_ms), request)| PeerEnvelope {
-            sender: SenderState { layout, reads_use_layout, gc_round },
+    (layout_id(), any::<(bool, bool, u32, u32)>(), peer_request())
+        .prop_map(|(layout, (reads_use_layout, is_restricted, gc_round, timeout_ms), request)| PeerEnvelope {
+            sender: SenderState { layout, reads_use_layout, is_restricted, gc_round },
             timeout_ms,
             request,
         })
@@ -554,6 +554,7 @@ fn rejection() -> BoxedStrategy<Rejection> {
         layout_id().prop_map(Rejection::LayoutMismatch),
         any::<u32>().prop_map(Rejection::StaleRound),
         Just(Rejection::NoData),
+        Just(Rejection::NotHolder),
         Just(Rejection::Overloaded),
         Just(Rejection::DiskFull),
         Just(Rejection::WalFailed),

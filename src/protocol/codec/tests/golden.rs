@@ -31,8 +31,12 @@ use crate::peer::{
     Compare, GcRequest, GcStep, List, Merge, Page as PeerPage, PeerRequest, PeerResponse, Pull, Rejection, TreeLevel,
 };
 
-const SENDER: SenderState =
-    SenderState { layout: LayoutId { number: 3, hash: 0x5eed }, reads_use_layout: true, gc_round: 2 };
+const SENDER: SenderState = SenderState {
+    layout: LayoutId { number: 3, hash: 0x5eed },
+    reads_use_layout: true,
+    is_restricted: false,
+    gc_round: 2,
+};
 
 /// The result of decoding some bytes and comparing the message with the expected sample.
 #[derive(Debug, PartialEq)]
@@ -544,6 +548,7 @@ fn peer_responses() -> Vec<Sample> {
         ("gc", Ok(PeerResponse::Gc(vec![true]))),
         ("rejected-round", rejected(Rejection::StaleRound(7))),
         ("rejected-no-data", rejected(Rejection::NoData)),
+        ("rejected-not-holder", rejected(Rejection::NotHolder)),
     ];
     all.into_iter().map(|(name, response)| Sample::peer_response(name, response)).collect()
 }

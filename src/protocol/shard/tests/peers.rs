@@ -53,7 +53,12 @@ fn gateway_passes_on_the_coordinators_gc_round() {
     gateway.state.fences.on_drained(partition, 2);
     gateway.state.fences.fence(partition, 2);
     let (me, other) = (gateway.view().me, NodeId(7));
-    let stale = SenderState { layout: gateway.view().newest_layout_id(), reads_use_layout: true, gc_round: 1 };
+    let stale = SenderState {
+        layout: gateway.view().newest_layout_id(),
+        reads_use_layout: true,
+        is_restricted: false,
+        gc_round: 1,
+    };
     let mut handle = |input| {
         let mut effects = Effects::new();
         gateway.handle(Now::default(), input, &mut Uncached::default(), &mut effects);

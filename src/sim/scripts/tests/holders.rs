@@ -69,6 +69,33 @@ fn collection_waits_for_a_dead_former_replica() {
 }
 
 #[test]
+fn future_holder_cannot_resurrect_a_value() {
+    // Only spare4 knows the layout in which it is a holder, so the others collect the tombstone without it.
+    check(
+        "cluster nodes=7 grace=1s
+         > wait until cleaned up
+         > cut spare4 from replica1 replica2 replica3 spare1 spare2 spare3
+         > admin replicas 7 at spare4 at once
+         > admin commit at spare4
+         > step at spare4 -> write
+         > pause the membership of spare4
+         > kill replica1 replica2 replica3 spare1 spare2 spare3
+         > heal
+         > wait 3s
+         > put k 1 q=1 at spare4
+         > start replica1 replica2 replica3 spare1 spare2 spare3
+         > wait 3s
+         > kill spare4
+         > delete k at replica1 -> written
+         > wait until replica1 has purged k
+         > wait 5s
+         > start spare4
+         > wait until quiescent
+         > get k q=7 at replica1 -> found nothing",
+    );
+}
+
+#[test]
 fn write_needs_a_quorum_of_holders() {
     check(&format!(
         "{TWELVE_NODES}

@@ -64,6 +64,15 @@ impl Cursor {
         Cursor { partition: self.ring.partition(&key).0, after: Some(key), ..self.clone() }
     }
 
+    /// Returns the position at the start of `partition`, or this position if it is later.
+    #[must_use]
+    pub fn skip_to(self, partition: u16) -> Cursor {
+        if partition <= self.partition {
+            return self;
+        }
+        Cursor { partition: partition.min(self.end), after: None, ..self }
+    }
+
     /// Splits the rest of the listing into at most `parts` disjoint ranges of partitions, for parallel scans.
     pub fn split(&self, parts: usize) -> Vec<Cursor> {
         let left = usize::from(self.end.saturating_sub(self.partition));

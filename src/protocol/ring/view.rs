@@ -9,7 +9,7 @@ use sloop_hedging::distance::{Distance, Proximity};
 use sloop_wire::message::{RingMap, RingNode, RingRegions};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap, region_of};
-use sloop_wire::types::{ActorId, NodeId};
+use sloop_wire::types::{ActorId, NodeId, Now, WallTime};
 use smallvec::SmallVec;
 
 use super::holders::rendezvous_rank;
@@ -71,6 +71,17 @@ pub struct ClusterClock {
     pub offset_ms: Option<i64>,
     /// Whether the clocks of a majority of members are known. If not, cluster time may follow a wrong local clock.
     pub is_reliable: bool,
+}
+
+impl ClusterClock {
+    /// Converts a reading of the local clocks to cluster time.
+    #[inline]
+    pub fn time_at(self, now: Now) -> WallTime {
+        match self.offset_ms {
+            Some(offset_ms) => WallTime(now.instant.0 / 1_000).offset_by(offset_ms),
+            None => now.wall,
+        }
+    }
 }
 
 impl View {

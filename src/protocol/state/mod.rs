@@ -166,10 +166,7 @@ impl ShardState {
 
     /// Returns the cluster time, on which all nodes agree to within about a second. Timestamps and TTLs use it.
     pub(crate) fn cluster_time(&self) -> WallTime {
-        match self.view.clock.offset_ms {
-            Some(offset_ms) => WallTime(self.now.instant.0 / 1_000).offset_by(offset_ms),
-            None => self.now.wall,
-        }
+        self.view.clock.time_at(self.now)
     }
 
     /// Replaces the cluster view, and returns the previous one.

@@ -2,6 +2,7 @@
 
 mod register;
 pub mod shard;
+pub mod redis;
 pub mod worker;
 pub mod lag;
 pub mod lsm;

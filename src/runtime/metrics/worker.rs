@@ -14,6 +14,7 @@ use sloop_wire::message::{Outcome, Reply, Request, ServerError};
 use sloop_wire::types::CoreId;
 
 use super::lag::{LagMetrics, REPLICATION_LAG};
+use super::redis::RedisMetrics;
 pub use super::register::SharedRecorder;
 use super::register::{counter, gauge, histogram};
 use super::shard::{Metric, ShardMetrics};
@@ -103,6 +104,7 @@ pub struct WorkerMetrics {
     pub peer_round_trip_seconds: Histogram,
     pub shard: ShardMetrics,
     pub lag: LagMetrics,
+    pub redis: RedisMetrics,
     core: String,
     recorder: SharedRecorder,
 }
@@ -246,7 +248,7 @@ impl WorkerMetrics {
             requests_in_flight: gauge("sloop_requests_in_flight", "Requests in flight."),
             saturated: gauge("sloop_core_saturated", "1 while the core is overloaded, otherwise 0."),
             stalls: counter("sloop_core_stalls_total", "Event loop stalls of 200 ms or longer."),
-            connections: gauge("sloop_connections", "Open binary protocol connections."),
+            connections: gauge("sloop_connections", "Open binary protocol and Redis connections."),
             connections_opened: counter("sloop_connections_opened_total", "Inbound connections accepted."),
             connections_dropped: counter(
                 "sloop_connections_dropped_total",
@@ -257,6 +259,7 @@ impl WorkerMetrics {
             engine_gauges: ENGINE_GAUGES.map(|(name, help, _)| gauge(name, help)),
             shard: ShardMetrics::register(core),
             lag: LagMetrics::new(core, Arc::clone(&recorder)),
+            redis: RedisMetrics::new(core, Arc::clone(&recorder)),
             core: core.to_owned(),
             recorder,
         }

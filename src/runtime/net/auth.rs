@@ -279,6 +279,17 @@ impl Authenticator {
         })
     }
 
+    /// Authenticates a Redis client like [`Authenticator::authenticate`]. The `user` name must be `default` or the name
+    /// of the token.
+    pub fn authenticate_user(&self, user: &[u8], token: &TokenHash) -> Result<Arc<Access>, ServerError> {
+        let access = self.authenticate(token)?;
+        if self.is_open() || user == b"default" || user == access.name().as_bytes() {
+            return Ok(access);
+        }
+        self.0.invalid_tokens.increment(1);
+        Err(ServerError::Unauthorized)
+    }
+
     /// Authenticates an HTTP request like [`Authenticator::authenticate`], but also accepts a node token for `path`.
     pub fn authenticate_http(&self, token: &[u8], path: &str) -> Result<Arc<Access>, ServerError> {
         match &self.0.anonymous {

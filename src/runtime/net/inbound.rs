@@ -27,12 +27,10 @@ use sloop_wire::types::{Instant, Key, NodeId};
 use super::auth::{Access, Authenticator, TokenHash};
 use super::slots::Slot;
 use crate::fair::Tenant;
-use crate::net::MAX_PEER_REQUESTS;
 use crate::net::ready_queue::ReadyQueue;
+use crate::net::redis::Session as RedisSession;
 use crate::net::stream::{ReadError, Stream};
-
-/// Maximum number of requests in flight on one client connection. The handshake announces this limit.
-pub const MAX_CLIENT_REQUESTS: usize = 1_024;
+use crate::net::{MAX_CLIENT_REQUESTS, MAX_PEER_REQUESTS};
 
 /// Limits on unsent response bytes, above which the worker stops reading from a connection. Peers read promptly, but
 /// need a higher limit because one connection carries the responses for all of their clients.
@@ -75,6 +73,8 @@ pub struct Accepted {
 pub enum Caller {
     /// A client, with the hash of its access token.
     Client(TokenHash),
+    /// A client that speaks the Redis protocol, with the hash of the first access token that it has presented.
+    Redis(TokenHash),
     /// A worker of another node.
     Peer(NodeId),
 }
@@ -93,6 +93,7 @@ pub struct Connection {
     /// tokens are reloaded, so memory is always released from the tenant that it was charged to.
     pub account: Tenant,
     stream: Stream,
+    redis: Option<Box<RefCell<RedisSession>>>,
     /// For a peer, the id of the link that this connection is a lane of, once its first probe has arrived.
     link: Cell<Option<CorrelationId>>,
     /// Bytes of memory that are reserved for the incoming request.
@@ -175,14 +176,24 @@ impl Connection {
     ) -> io::Result<Rc<Connection>> {
         let Accepted { socket, tls, leftover, peer, slot, caller, version } = accepted;
         let (max_frame_bytes, max_unsent_bytes, max_in_flight) = match caller {
-            Caller::Client(_) => (MAX_REQUEST_FRAME_BYTES, MAX_UNSENT_CLIENT_BYTES, MAX_CLIENT_REQUESTS),
+            Caller::Client(_) | Caller::Redis(_) => {
+                (MAX_REQUEST_FRAME_BYTES, MAX_UNSENT_CLIENT_BYTES, MAX_CLIENT_REQUESTS)
+            }
             Caller::Peer(_) => (MAX_PEER_FRAME_BYTES, MAX_UNSENT_PEER_BYTES, MAX_PEER_REQUESTS),
         };
         let mut stream = Stream::new(now, socket, tls, &leftover, max_frame_bytes, IDLE_BUFFER_BYTES)?;
         let mut tenant = slot.tenant();
-        if let Caller::Peer(_) = caller {
-            stream.configure_for_peer(version)?;
-            tenant = Tenant::PEERS;
+        let mut redis = None;
+        match caller {
+            Caller::Client(_) => {}
+            Caller::Redis(token_hash) => {
+                stream.disable_framing();
+                redis = Some(Box::new(RefCell::new(RedisSession::new(slot.id(), token_hash))));
+            }
+            Caller::Peer(_) => {
+                stream.configure_for_peer(version)?;
+                tenant = Tenant::PEERS;
+            }
         }
         Ok(Rc::new(Connection {
             token,
@@ -192,6 +203,7 @@ impl Connection {
             tenant: Cell::new(tenant),
             account: tenant,
             stream,
+            redis,
             link: Cell::new(None),
             reserved_bytes: Cell::new(0),
             awaits_reservation: Cell::new(false),
@@ -219,7 +231,7 @@ impl Connection {
     }
 
     pub fn is_client(&self) -> bool {
-        matches!(self.caller, Caller::Client(_))
+        !matches!(self.caller, Caller::Peer(_))
     }
 
     /// Returns the tenant of the connection's requests.
@@ -229,12 +241,19 @@ impl Connection {
 
     /// Re-authenticates the client after a configuration reload. Fails if its access token has been revoked.
     pub fn reauthenticate(&self, authenticator: &Authenticator) -> Result<(), ServerError> {
-        let Caller::Client(token) = &self.caller else { return Ok(()) };
+        let token = match (self.redis(), self.caller) {
+            (Some(mut session), _) => session.set_authenticator(authenticator),
+            (None, Caller::Client(token)) => token,
+            (None, _) => return Ok(()),
+        };
         self.access.replace(None);
-        let access = authenticator.authenticate(token)?;
+        self.set_access(authenticator.authenticate(&token)?);
+        Ok(())
+    }
+
+    fn set_access(&self, access: Arc<Access>) {
         self.tenant.set(access.tenant());
         self.access.replace(Some(access));
-        Ok(())
     }
 
     /// Checks that the client's access token allows a request, and has not been revoked.
@@ -275,9 +294,14 @@ impl Connection {
         Ok(bytes)
     }
 
-    /// Returns the full size of a partially received frame.
+    /// Returns the full size of a partially received frame. For a Redis command, this is only a lower bound.
     pub fn partial_frame_bytes(&self) -> Option<usize> {
-        self.stream.partial_frame_bytes()
+        self.redis().map_or_else(|| self.stream.partial_frame_bytes(), |session| session.partial_bytes())
+    }
+
+    /// Returns the number of bytes that have been received but not decoded.
+    pub fn buffered_bytes(&self) -> usize {
+        self.stream.buffered_bytes()
     }
 
     /// Returns how many bytes of a partially received frame are still missing.
@@ -289,13 +313,14 @@ impl Connection {
     /// estimate, in bytes. `max_read_bytes` is the size of one socket read.
     pub fn update_input_charge(&self, max_read_bytes: usize) -> (usize, usize) {
         let previous = self.input_charge.get();
-        let buffered = self.stream.buffered_bytes();
+        let queued = self.redis().map_or(0, |session| session.queued_bytes());
+        let buffered = self.stream.buffered_bytes() + queued;
         let charge = if self.is_closed() {
             0
         } else if self.has_deferred() {
             previous.max(self.read_bytes.get() + buffered)
         } else if buffered == 0 || self.has_reservation() {
-            0
+            queued
         } else {
             // A few leftover bytes pin the allocation of the largest read since the buffer was last empty.
             previous.max(self.read_bytes.get()).min(max_read_bytes).max(buffered)
@@ -317,6 +342,10 @@ impl Connection {
     /// Sets the number of reserved bytes, and returns the previous number.
     pub fn set_reservation(&self, bytes: usize) -> usize {
         self.reserved_bytes.replace(bytes)
+    }
+
+    pub fn reserved_bytes(&self) -> usize {
+        self.reserved_bytes.get()
     }
 
     pub fn has_reservation(&self) -> bool {
@@ -346,28 +375,32 @@ impl Connection {
         let decoded = self.stream.next_frame(|frame| {
             let id = frame.id;
             let request = match self.caller {
-                Caller::Client(_) => decode_request(frame).map(|request| Box::new(ReceivedRequest::Client(request))),
                 Caller::Peer(_) if is_probe(&frame) => {
                     decode_probe(frame).map(|probe| Box::new(ReceivedRequest::Probe(probe)))
                 }
                 Caller::Peer(_) => decode_peer_request(frame).map(|envelope| Box::new(ReceivedRequest::Peer(envelope))),
+                _ => decode_request(frame).map(|request| Box::new(ReceivedRequest::Client(request))),
             };
             (id, request.map_err(|error| Box::new(error.into())))
         });
-        let Some((id, request)) = decoded.map_err(|error| Disconnect::Malformed(error.into()))? else {
-            if self.stream.buffered_bytes() == 0 {
-                self.partial_frame_since.set(None);
-            } else if self.partial_frame_since.get().is_none() {
-                self.partial_frame_since.set(Some(now));
-            }
-            return Ok(None);
-        };
-        self.partial_frame_since.set(None);
+        let decoded = decoded.map_err(|error| Disconnect::Malformed(error.into()))?;
+        self.track_partial_frame(now, decoded.is_none());
+        let Some((id, request)) = decoded else { return Ok(None) };
         if id == CorrelationId::NONE {
             return Err(Disconnect::Malformed(ServerError::Malformed { reason: "id 0 is not a request".to_owned() }));
         }
         self.in_flight.set(self.in_flight.get() + 1);
         Ok(Some((id, request)))
+    }
+
+    /// Starts the timeout of a partial frame if the worker `needs_input` to complete it, or else cancels it.
+    #[inline]
+    fn track_partial_frame(&self, now: Instant, needs_input: bool) {
+        if !needs_input || self.stream.buffered_bytes() == 0 {
+            self.partial_frame_since.set(None);
+        } else if self.partial_frame_since.get().is_none() {
+            self.partial_frame_since.set(Some(now));
+        }
     }
 
     /// Estimates how long a request spent in queues before it was read. Returns zero if it carries no send time.
@@ -383,9 +416,14 @@ impl Connection {
     #[inline]
     pub fn respond_to_client(&self, id: CorrelationId, response: &ClientResponse) -> usize {
         let bytes = self.complete_request(id, |out| encode_response(out, id, response));
+        self.record_response_bytes(bytes);
+        bytes
+    }
+
+    #[inline]
+    fn record_response_bytes(&self, bytes: usize) {
         let previous = self.response_bytes.get();
         self.response_bytes.set(bytes.max(previous - previous / RESPONSE_DECAY_DIVISOR));
-        bytes
     }
 
     /// Estimates the size of the next response from the recent ones, in bytes. It is 0 for a peer.
@@ -397,6 +435,8 @@ impl Connection {
     pub fn reject_malformed(&self, id: CorrelationId, error: &ServerError) -> usize {
         match self.caller {
             Caller::Client(_) => self.respond_to_client(id, &ClientResponse::Single(Err(error.clone()))),
+            // The client would take the error for the reply to its next command.
+            Caller::Redis(_) => 0,
             Caller::Peer(_) => self.complete_request(id, |out| encode_peer_error(out, id, error)),
         }
     }
@@ -461,7 +501,9 @@ impl Connection {
 
     /// Returns whether no request is in flight and all responses have been sent.
     pub fn is_idle(&self) -> bool {
-        self.in_flight.get() == 0 && !self.has_unsent_responses()
+        self.in_flight.get() == 0
+            && !self.has_unsent_responses()
+            && self.redis().is_none_or(|session| session.is_idle())
     }
 
     /// Returns whether the connection has hit its idle, read or write timeout. The write timeout is shorter while the
@@ -474,12 +516,14 @@ impl Connection {
             Caller::Client(_) => {
                 exceeds(partial_frame_since, CLIENT_STALL_TIMEOUT) || (self.is_idle() && idle_for > idle_timeout)
             }
+            // Some Redis libraries crash their application if an idle connection is closed.
+            Caller::Redis(_) => exceeds(partial_frame_since, CLIENT_STALL_TIMEOUT),
             // Peers have no idle timeout, because TCP keepalive detects dead peers.
             Caller::Peer(_) => exceeds(partial_frame_since, PEER_STALL_TIMEOUT) && idle_for > PEER_STALL_TIMEOUT,
         };
         let write_timeout = match self.caller {
             _ if !overloaded => CLIENT_STALL_TIMEOUT,
-            Caller::Client(_) => OVERLOADED_WRITE_TIMEOUT,
+            Caller::Client(_) | Caller::Redis(_) => OVERLOADED_WRITE_TIMEOUT,
             Caller::Peer(_) => PEER_STALL_TIMEOUT,
         };
         read_timed_out || exceeds(self.unsent_since.get(), write_timeout)
@@ -514,5 +558,6 @@ impl Connection {
 }
 
 mod peer;
+mod redis;
 #[cfg(test)]
 mod tests;

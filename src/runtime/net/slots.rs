@@ -1,7 +1,7 @@
 //! The connection limit. The acceptor also uses the counts to assign a connection to the least loaded worker.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use sloop_wire::types::CoreId;
 
@@ -11,6 +11,7 @@ use crate::fair::{Limiter, Permit, Tenant};
 #[derive(Clone, Debug)]
 pub struct ConnectionSlots {
     open: Arc<[AtomicU32]>,
+    taken: Arc<AtomicU64>,
     limiter: Limiter,
 }
 
@@ -18,6 +19,7 @@ pub struct ConnectionSlots {
 #[derive(Debug)]
 pub struct Slot {
     open: Arc<[AtomicU32]>,
+    id: u64,
     core: CoreId,
     permit: Permit,
 }
@@ -25,7 +27,7 @@ pub struct Slot {
 impl ConnectionSlots {
     pub fn new(cores: u16, max: u32) -> ConnectionSlots {
         let open = (0..cores).map(|_| AtomicU32::new(0)).collect();
-        ConnectionSlots { open, limiter: Limiter::new(max as usize) }
+        ConnectionSlots { open, taken: Arc::default(), limiter: Limiter::new(max as usize) }
     }
 
     /// Takes a slot on the `preferred` worker if it exists, otherwise on the one with the fewest connections. If the
@@ -34,7 +36,8 @@ impl ConnectionSlots {
         let permit = self.limiter.try_acquire(tenant, 1).ok_or_else(|| self.count())?;
         let core = preferred.filter(|core| core.index() < self.open.len()).unwrap_or_else(|| self.least_loaded());
         self.open[core.index()].fetch_add(1, Ordering::Relaxed);
-        Ok(Slot { open: self.open.clone(), core, permit })
+        let id = self.taken.fetch_add(1, Ordering::Relaxed) + 1;
+        Ok(Slot { open: self.open.clone(), id, core, permit })
     }
 
     pub fn count(&self) -> u32 {
@@ -51,6 +54,11 @@ impl Slot {
     /// Returns the tenant that holds the slot.
     pub fn tenant(&self) -> Tenant {
         self.permit.tenant()
+    }
+
+    /// Returns a number that no other connection has had since the node started.
+    pub fn id(&self) -> u64 {
+        self.id
     }
 
     pub fn core(&self) -> CoreId {

@@ -24,6 +24,8 @@ pub struct Stream {
     socket: TcpStream,
     /// Maximum size of an incoming frame.
     max_frame_bytes: usize,
+    /// Whether the input consists of length-prefixed frames.
+    is_framed: bool,
     /// The capacity that an empty buffer shrinks to.
     idle_capacity: usize,
     /// Received bytes that have not been decoded, usually a partial frame.
@@ -84,6 +86,7 @@ impl Stream {
         Ok(Stream {
             socket,
             max_frame_bytes,
+            is_framed: true,
             idle_capacity,
             incoming: RefCell::new(incoming),
             outgoing: RefCell::default(),
@@ -107,6 +110,11 @@ impl Stream {
         sockopt::set_tcp_keepidle(&self.socket, KEEPALIVE_IDLE)?;
         sockopt::set_tcp_keepintvl(&self.socket, KEEPALIVE_INTERVAL)?;
         Ok(sockopt::set_tcp_keepcnt(&self.socket, KEEPALIVE_COUNT)?)
+    }
+
+    /// Leaves the framing to the caller of [`Stream::read_incoming`].
+    pub fn disable_framing(&mut self) {
+        self.is_framed = false;
     }
 
     pub fn socket(&self) -> &TcpStream {
@@ -143,7 +151,9 @@ impl Stream {
                     self.readable.set(bytes == scratch.len() || self.hung_up.get());
                     self.read_at.set(now);
                     let mut incoming = self.incoming.borrow_mut();
-                    reserve_frame(&mut incoming, self.max_frame_bytes).expect("an invalid length closes the stream");
+                    if self.is_framed {
+                        reserve_frame(&mut incoming, self.max_frame_bytes).expect("a bad length closes the stream");
+                    }
                     match &self.tls {
                         Some(tls) => self.decrypt(&mut tls.borrow_mut(), &scratch[..bytes], &mut incoming)?,
                         None => incoming.extend_from_slice(&scratch[..bytes]),
@@ -180,6 +190,17 @@ impl Stream {
             self.shrink_empty(&mut incoming);
         }
         Ok(read)
+    }
+
+    /// Lets `read` consume received bytes, and returns the result.
+    pub fn read_incoming<T>(&self, read: impl FnOnce(&mut BytesMut) -> T) -> T {
+        let mut incoming = self.incoming.borrow_mut();
+        let had_input = !incoming.is_empty();
+        let result = read(&mut incoming);
+        if had_input && incoming.is_empty() {
+            self.shrink_empty(&mut incoming);
+        }
+        result
     }
 
     /// Returns the full size of a partial frame, once its length prefix has arrived.

@@ -136,7 +136,7 @@ impl Connections {
     /// If a system call fails, or the client's access token has been revoked since the handshake. The socket is closed.
     pub fn register(&mut self, now: Instant, accepted: Accepted) -> std::io::Result<()> {
         let ready_queue = match accepted.caller {
-            Caller::Client(_) => &self.ready_clients,
+            Caller::Client(_) | Caller::Redis(_) => &self.ready_clients,
             Caller::Peer(_) => &self.ready_peers,
         };
         let authenticator = self.authenticator.borrow();
@@ -239,6 +239,9 @@ impl Connections {
     /// Closes connections that have hit the idle timeout, or the timeout for slow reads or writes.
     pub fn close_timed_out(&mut self, worker: &mut Worker, now: Instant, idle_timeout: Duration) {
         for connection in self.open.values() {
+            if let Some(mut session) = connection.redis() {
+                session.shrink();
+            }
             if !connection.has_timed_out(now, idle_timeout, worker.is_response_memory_full(connection.account)) {
                 continue;
             }

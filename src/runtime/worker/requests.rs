@@ -25,6 +25,7 @@ use crate::metrics::worker::{DeadlineClass, OperationKind};
 use crate::net::batch;
 use crate::net::batch::Batch;
 use crate::net::inbound::{Connection, ReceivedRequest};
+use crate::net::redis::Context;
 
 /// Maximum size of the values that are still sent while the response memory is full. Clients that are behind on reading
 /// their responses get no values at all.
@@ -41,7 +42,7 @@ impl Worker {
     ) {
         match *request {
             ReceivedRequest::Client(ClientRequest::Single(request)) => match connection.check(&request) {
-                Err(error) => self.send(connection, id, &ClientResponse::Single(Err(error))),
+                Err(error) => self.send_outcome(connection, id, Err(error)),
                 Ok(()) => {
                     let delay = connection.queueing_delay(self.now.instant, &request);
                     let origin = Origin::Connection(Rc::clone(connection), id);
@@ -72,8 +73,7 @@ impl Worker {
     /// Rejects a frame that is not a valid request. The connection stays open, because later frames can still be read.
     pub fn on_malformed(&mut self, connection: &Rc<Connection>, id: CorrelationId, error: &ServerError) {
         self.parts.metrics.malformed_frames.increment(1);
-        self.response_memory.charge(connection.account, connection.reject_malformed(id, error));
-        self.mark_dirty(connection);
+        self.on_buffered(connection, connection.reject_malformed(id, error));
     }
 
     /// Sends the error that precedes closing a connection, with correlation id 0.
@@ -195,9 +195,7 @@ impl Worker {
             self.parts.driver.record_reply(id, &outcome, latency);
         }
         match origin {
-            Origin::Connection(connection, correlation_id) => {
-                self.send(&connection, correlation_id, &ClientResponse::Single(outcome))
-            }
+            Origin::Connection(connection, correlation_id) => self.send_outcome(&connection, correlation_id, outcome),
             Origin::Batch(batch_key, index) => self.complete_batch_item(batch_key, index, outcome),
             Origin::Worker(from, id) => {
                 // If that worker has exited, the node is shutting down and nobody is waiting.
@@ -210,16 +208,47 @@ impl Worker {
         }
     }
 
+    #[inline(always)]
+    fn send_outcome(&mut self, connection: &Rc<Connection>, id: CorrelationId, outcome: Outcome) {
+        if !connection.is_redis() {
+            return self.send(connection, id, &ClientResponse::Single(outcome));
+        }
+        let must_shed = self.must_shed(connection, || batch::value_bytes(&outcome));
+        let bytes = connection.respond_to_redis(self.redis_context(), id, outcome, must_shed);
+        self.on_buffered(connection, bytes);
+    }
+
+    /// Returns what a Redis session needs to know about this worker.
+    pub(super) fn redis_context(&self) -> Context<'_> {
+        Context {
+            now: self.now.instant,
+            cluster_time: self.parts.driver.shard.view().clock.time_at(self.now),
+            ring: self.parts.ring,
+            metrics: &self.parts.metrics,
+            is_throttled: false,
+        }
+    }
+
+    /// Returns whether there is no memory for the values of a response.
+    #[inline]
+    fn must_shed(&self, connection: &Connection, value_bytes: impl FnOnce() -> usize) -> bool {
+        self.is_response_memory_full(connection.account)
+            && (connection.has_response_backlog() || value_bytes() > SMALL_RESPONSE_BYTES)
+    }
+
     fn send(&mut self, connection: &Rc<Connection>, id: CorrelationId, response: &ClientResponse) {
-        let account = connection.account;
-        let must_shed = self.is_response_memory_full(account)
-            && (connection.has_response_backlog() || value_bytes(response) > SMALL_RESPONSE_BYTES);
-        let bytes = if must_shed {
+        let bytes = if self.must_shed(connection, || value_bytes(response)) {
             connection.respond_to_client(id, &without_values(response))
         } else {
             connection.respond_to_client(id, response)
         };
-        self.response_memory.charge(account, bytes);
+        self.on_buffered(connection, bytes);
+    }
+
+    /// Charges the bytes that a connection has buffered, and sends them at the end of the iteration.
+    #[inline]
+    pub(super) fn on_buffered(&mut self, connection: &Rc<Connection>, bytes: usize) {
+        self.response_memory.charge(connection.account, bytes);
         self.mark_dirty(connection);
     }
 

@@ -5,14 +5,15 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use sloop_store::MAX_PREFETCH;
-use sloop_wire::frame::CorrelationId;
+use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
 use sloop_wire::message::{ClientRequest, ServerError};
-use sloop_wire::types::Key;
+use sloop_wire::types::{Instant, Key};
 
 use super::ReadStatus;
 use crate::fair::{FairShare, Tenant};
 use crate::net::inbound::{Caller, Connection, Disconnect, QueuedRequest, ReceivedRequest};
-use crate::worker::Worker;
+use crate::net::redis::{Context, Next};
+use crate::worker::{Phase, Worker};
 
 /// Maximum number of requests to read from one connection per iteration.
 const REQUESTS_PER_CONNECTION: usize = 128;
@@ -35,6 +36,10 @@ pub(super) const READ_BYTES: usize = 64 * 1024;
 /// Size of one socket read for a tenant whose buffered input exceeds its share. It is small, so that additional
 /// connections of that tenant hold little memory.
 const THROTTLED_READ_BYTES: usize = 4 * 1024;
+
+/// Maximum input that a throttled connection may hold while it waits for a reservation. Only a Redis command that has
+/// outgrown its first reservation can have more.
+const MAX_UNRESERVED_BYTES: usize = 4 * READ_BYTES;
 
 /// The requests that have been read but not dispatched, and the memory that they hold.
 pub(super) struct Intake {
@@ -61,6 +66,14 @@ impl ReadQuota {
     pub(super) fn is_spent(self) -> bool {
         self.requests == 0 || self.bytes == 0
     }
+}
+
+/// The result of looking for a connection's next request.
+enum Progress {
+    Made,
+    NeedsInput,
+    /// Earlier requests must complete first.
+    Blocked,
 }
 
 /// The result of reading one frame.
@@ -97,6 +110,10 @@ impl Intake {
                 self.received.push_back((Rc::clone(connection), Received::Disconnect(Box::new(disconnect))));
             }
         }
+        if connection.redis().is_some_and(|session| session.has_work()) {
+            // The next outcome or tick resumes the connection, even if no more input arrives.
+            connection.pause();
+        }
         charge_input(&mut self.input, connection);
     }
 
@@ -118,13 +135,15 @@ impl Intake {
         for deferred in connection.take_deferred() {
             release(&mut self.reservations, connection.account, deferred.reserved_bytes);
         }
+        let command_bytes = connection.redis().map_or(0, |mut session| session.set_reservation(0));
+        release(&mut self.reservations, connection.account, command_bytes);
         self.release_reservation(connection);
         charge_input(&mut self.input, connection);
     }
 
     fn read_requests(
         &mut self,
-        worker: &Worker,
+        worker: &mut Worker,
         connection: &Rc<Connection>,
         scratch: &mut [u8],
     ) -> Result<ReadStatus, Disconnect> {
@@ -144,46 +163,118 @@ impl Intake {
                 // Leave the reservation queue, so that other large requests do not have to wait for this client to read
                 // its responses.
                 self.release_reservation(connection);
+                if connection.is_redis() && is_overloaded(worker, connection) && !is_throttled {
+                    return self.read_ahead(now, connection, scratch);
+                }
                 return Ok(ReadStatus::Blocked);
             }
             if self.quota.is_spent() {
                 break;
             }
-            let Some((id, decoded)) = connection.next_request(now)? else {
-                if !self.reserve(connection, max_unreserved) {
-                    return Ok(ReadStatus::Blocked);
-                }
-                let max_read = if !is_throttled {
-                    READ_BYTES
-                } else if connection.has_reservation() {
-                    connection.missing_bytes().clamp(THROTTLED_READ_BYTES, READ_BYTES)
-                } else if has_read {
-                    break;
-                } else {
-                    THROTTLED_READ_BYTES
-                };
-                match connection.receive(now, &mut scratch[..max_read])? {
-                    0 => return Ok(ReadStatus::Drained),
-                    bytes => self.quota.bytes = self.quota.bytes.saturating_sub(bytes),
-                }
-                has_read = true;
-                continue;
+            let progress = if connection.is_redis() {
+                self.read_command(worker, connection, is_throttled)
+            } else {
+                self.read_frame(now, connection)?
             };
-            let received = match decoded {
-                Ok(request) => {
-                    // A client request may be deferred, so it keeps its reservation. A peer request does not, because
-                    // one paused peer would then block the large requests of all others.
-                    let reserved_bytes = if connection.is_client() { connection.set_reservation(0) } else { 0 };
-                    Received::Request(QueuedRequest { id, request, reserved_bytes })
-                }
-                Err(error) => Received::Malformed(id, error),
-            };
-            if connection.has_reservation() {
-                self.release_reservation(connection);
+            match progress {
+                Progress::Made => continue,
+                Progress::Blocked => return Ok(ReadStatus::Blocked),
+                Progress::NeedsInput => {}
             }
-            self.push(connection, received);
+            if !self.reserve(connection, max_unreserved) {
+                if is_throttled && connection.buffered_bytes() > MAX_UNRESERVED_BYTES {
+                    return Err(Disconnect::Malformed(ServerError::overloaded()));
+                }
+                return Ok(ReadStatus::Blocked);
+            }
+            let max_read = if !is_throttled {
+                READ_BYTES
+            } else if connection.has_reservation() {
+                connection.missing_bytes().clamp(THROTTLED_READ_BYTES, READ_BYTES)
+            } else if has_read {
+                break;
+            } else {
+                THROTTLED_READ_BYTES
+            };
+            match connection.receive(now, &mut scratch[..max_read])? {
+                0 => return Ok(ReadStatus::Drained),
+                bytes => self.quota.bytes = self.quota.bytes.saturating_sub(bytes),
+            }
+            has_read = true;
         }
         Ok(ReadStatus::More)
+    }
+
+    /// Decodes the next frame of a binary protocol connection.
+    #[inline]
+    fn read_frame(&mut self, now: Instant, connection: &Rc<Connection>) -> Result<Progress, Disconnect> {
+        let Some((id, decoded)) = connection.next_request(now)? else { return Ok(Progress::NeedsInput) };
+        let received = match decoded {
+            Ok(request) => {
+                // A client request may be deferred, so it keeps its reservation. A peer request does not, because one
+                // paused peer would then block the large requests of all others.
+                let reserved_bytes = if connection.is_client() { connection.set_reservation(0) } else { 0 };
+                Received::Request(QueuedRequest { id, request, reserved_bytes })
+            }
+            Err(error) => Received::Malformed(id, error),
+        };
+        if connection.has_reservation() {
+            self.release_reservation(connection);
+        }
+        self.push(connection, received);
+        Ok(Progress::Made)
+    }
+
+    /// Advances the session of a Redis connection by one step, and takes a request from it if one may start.
+    fn read_command(&mut self, worker: &mut Worker, connection: &Rc<Connection>, is_throttled: bool) -> Progress {
+        if worker.phase != Phase::Serving {
+            // The client reconnects to another node, whereas it would pass an error on to its application.
+            connection.drain();
+        }
+        let completed = connection.redis().filter(|session| session.is_idle());
+        if let Some(bytes @ 1..) = completed.map(|mut session| session.set_reservation(0)) {
+            release(&mut self.reservations, connection.account, bytes);
+        }
+        let cx = Context { is_throttled, ..worker.redis_context() };
+        let (next, reply_bytes) = connection.advance_redis(cx);
+        if connection.has_reservation()
+            && let Some(mut session) = connection.redis().filter(|session| session.partial_bytes().is_none())
+        {
+            session.set_reservation(connection.set_reservation(0));
+        }
+        let request = connection.start_redis_request(cx);
+        if reply_bytes > 0 {
+            worker.on_buffered(connection, reply_bytes);
+        }
+        match (request, next) {
+            (Some(request), _) => self.push(connection, Received::Request(request)),
+            (None, Next::NeedsInput) => return Progress::NeedsInput,
+            (None, Next::Blocked) => return Progress::Blocked,
+            (None, _) => self.quota.requests = self.quota.requests.saturating_sub(1),
+        }
+        Progress::Made
+    }
+
+    /// Buffers the input of a Redis client that is not reading its replies. Many libraries write a whole pipeline
+    /// before they read, and would otherwise deadlock.
+    fn read_ahead(
+        &mut self,
+        now: Instant,
+        connection: &Connection,
+        scratch: &mut [u8],
+    ) -> Result<ReadStatus, Disconnect> {
+        if connection.buffered_bytes() >= MAX_REQUEST_FRAME_BYTES {
+            return Ok(ReadStatus::Blocked);
+        }
+        match connection.receive(now, scratch) {
+            // EOF is reported again after the buffered commands have run.
+            Ok(0) | Err(Disconnect::Closed) => Ok(ReadStatus::Blocked),
+            Ok(bytes) => {
+                self.quota.bytes = self.quota.bytes.saturating_sub(bytes);
+                Ok(ReadStatus::More)
+            }
+            Err(disconnect) => Err(disconnect),
+        }
     }
 
     fn push(&mut self, connection: &Rc<Connection>, received: Received) {
@@ -195,15 +286,23 @@ impl Intake {
     /// Reserves memory for an incoming request of more than `max_unreserved` bytes, or queues the connection for it.
     /// Returns whether the worker may continue reading.
     fn reserve(&mut self, connection: &Rc<Connection>, max_unreserved: usize) -> bool {
-        let Some(bytes) = connection.partial_frame_bytes() else { return true };
-        if connection.has_reservation() {
+        let Some(mut bytes) = connection.partial_frame_bytes() else { return true };
+        if bytes <= connection.reserved_bytes() {
             return true;
         }
         if connection.is_awaiting_reservation() {
             return false;
         }
-        if bytes <= max_unreserved {
+        if connection.has_reservation() {
+            // A Redis command announces its size one argument at a time. Waiting for more while holding a reservation
+            // could deadlock.
+            self.release_reservation(connection);
+            bytes = MAX_REQUEST_FRAME_BYTES;
+        } else if bytes <= max_unreserved {
             return true;
+        } else if connection.is_redis() {
+            // Options may follow the value.
+            bytes += max_unreserved;
         }
         let reservations = self.reservations_for(connection);
         if reservations.try_reserve(connection.account, bytes) {
@@ -227,7 +326,7 @@ impl Intake {
 
     fn reservations_for(&mut self, connection: &Connection) -> &mut FairShare<Rc<Connection>> {
         match connection.caller {
-            Caller::Client(_) => &mut self.reservations,
+            Caller::Client(_) | Caller::Redis(_) => &mut self.reservations,
             Caller::Peer(_) => &mut self.peer_reservations,
         }
     }

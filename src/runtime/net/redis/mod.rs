@@ -1,0 +1,17 @@
+//! The state of a Redis connection, which translates its commands into ordinary client requests.
+//!
+//! ```text
+//!   input ─▶ command ─▶ steps ─▶ pipeline ─▶ requests ─▶ worker
+//!                                   │ ◀───── outcomes ─────┘
+//!                                   └─▶ replies, in the order of the commands
+//! ```
+//! The worker pulls requests from a [`Session`] one at a time, as it reads the frames of a binary connection, so the
+//! same quotas, memory limits and ACL checks apply. A Redis client does not retry, so the session retries the requests
+//! that were shed.
+
+mod listing;
+mod pipeline;
+mod session;
+mod steps;
+
+pub use self::session::{Context, Next, Session};

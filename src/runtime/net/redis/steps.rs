@@ -1,0 +1,262 @@
+//! The work that a Redis connection has begun: its requests with their retries, and the replies that wait for them.
+
+use std::collections::VecDeque;
+
+use bytes::{Bytes, BytesMut};
+use sloop_resp::{Error, Format, Gather, Protocol};
+use sloop_wire::limits::{DEFAULT_TIMEOUT, RETRY_AFTER};
+use sloop_wire::message::{Outcome, Request, ServerError};
+use sloop_wire::request::request_bytes;
+use sloop_wire::types::{Instant, Key, WallTime};
+
+use super::listing::Listing;
+use super::pipeline::Pipeline;
+use crate::net::MAX_CLIENT_REQUESTS;
+use crate::net::batch::value_bytes;
+
+/// Limit on the bytes of requests and replies that one connection holds in its pipeline.
+const MAX_HELD_BYTES: usize = 1024 * 1024;
+
+/// The number of steps that an idle connection keeps memory for.
+const IDLE_STEPS: usize = 16;
+
+/// Where the outcome of a request goes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Target {
+    /// It is the reply to a command.
+    Reply(Format),
+    /// To the oldest [`Gather`], under this index.
+    Gather(usize),
+    /// To [`Steps::listing`].
+    Listing,
+}
+
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "most steps are requests, and a box would cost each an allocation")]
+enum Step {
+    Request {
+        request: Request,
+        target: Target,
+        /// When the request was first started.
+        started_at: Option<Instant>,
+        outcome: Option<Outcome>,
+    },
+    Reply(Bytes),
+    /// The reply of the oldest [`Gather`].
+    Gathered,
+}
+
+/// The steps of one connection, each with the bytes that it counts against [`MAX_HELD_BYTES`].
+#[derive(Debug)]
+pub(super) struct Steps {
+    pipeline: Pipeline<(Step, usize)>,
+    held_bytes: usize,
+    /// No request starts before this time, because one was shed.
+    backoff_until: Instant,
+    pub(super) gathers: VecDeque<Gather>,
+    pub(super) listing: Option<Box<Listing>>,
+}
+
+impl Steps {
+    pub(super) fn new() -> Steps {
+        let (pipeline, gathers) = (Pipeline::new(), VecDeque::new());
+        Steps { pipeline, held_bytes: 0, backoff_until: Instant::default(), gathers, listing: None }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.pipeline.is_empty()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.pipeline.len() >= MAX_CLIENT_REQUESTS || self.held_bytes > MAX_HELD_BYTES
+    }
+
+    /// Returns whether a request has yet to be started.
+    pub(super) fn has_waiting(&self) -> bool {
+        self.pipeline.has_waiting()
+    }
+
+    pub(super) fn push_request(&mut self, request: Request, target: Target) {
+        let (key_hash, bytes) = (request.key().map(Key::ring_hash), request_bytes(&request));
+        self.held_bytes += bytes;
+        self.pipeline.push((Step::Request { request, target, started_at: None, outcome: None }, bytes), key_hash);
+    }
+
+    /// Appends the reply that `put` encodes to `out`, or queues it behind the earlier steps.
+    pub(super) fn push_reply(&mut self, out: &mut BytesMut, put: impl FnOnce(&mut BytesMut)) {
+        if self.is_empty() {
+            return put(out);
+        }
+        let mut reply = BytesMut::new();
+        put(&mut reply);
+        let bytes = reply.len();
+        self.held_bytes += bytes;
+        self.pipeline.push_finished((Step::Reply(reply.freeze()), bytes));
+    }
+
+    /// Ends the newest [`Gather`]. This must directly follow its last request.
+    pub(super) fn push_gathered(&mut self) {
+        self.pipeline.push_finished((Step::Gathered, 0));
+    }
+
+    /// Returns the next request to run, with its position. Fewer run at once if each is expected to return
+    /// `expected_bytes`, so that their values need not be shed.
+    pub(super) fn start(&mut self, now: Instant, expected_bytes: usize) -> Option<(u64, Request)> {
+        if now < self.backoff_until || self.pipeline.running().saturating_mul(expected_bytes) > MAX_HELD_BYTES {
+            return None;
+        }
+        let position = self.pipeline.start()?;
+        let (Step::Request { request, started_at, .. }, _) = self.pipeline.get_mut(position) else {
+            unreachable!("only requests run");
+        };
+        started_at.get_or_insert(now);
+        Some((position, request.clone()))
+    }
+
+    /// Finishes a request, or lets it run again. A value that was read is dropped if it would have to wait in a full
+    /// pipeline, or if the worker `must_shed` it. Later requests for its key still wait, so it can be read again.
+    pub(super) fn on_outcome(&mut self, now: Instant, position: u64, result: Outcome, must_shed: bool) {
+        let result_bytes = value_bytes(&result);
+        let fits = self.pipeline.is_head(position) || self.held_bytes + result_bytes <= 2 * MAX_HELD_BYTES;
+        let (Step::Request { request, started_at, outcome, .. }, bytes) = self.pipeline.get_mut(position) else {
+            unreachable!("only requests run");
+        };
+        let must_retry = match &result {
+            Ok(_) => result_bytes > 0 && !request.is_write() && (must_shed || !fits),
+            Err(error) => is_transient(error, request) && started_at.is_some_and(|at| now.since(at) < DEFAULT_TIMEOUT),
+        };
+        if must_retry {
+            self.backoff_until = now + RETRY_AFTER;
+            return self.pipeline.retry(position);
+        }
+        *outcome = Some(result);
+        *bytes += result_bytes;
+        self.held_bytes += result_bytes;
+        self.pipeline.finish(position);
+    }
+
+    /// Appends the replies whose turn has come. `now` is the cluster time.
+    pub(super) fn put_replies(&mut self, out: &mut BytesMut, protocol: Protocol, now: WallTime) {
+        while let Some((step, bytes)) = self.pipeline.pop() {
+            self.held_bytes -= bytes;
+            match step {
+                Step::Request { request, target, outcome, .. } => {
+                    let outcome = outcome.expect("a finished request has an outcome");
+                    match target {
+                        Target::Reply(format) => format.put(out, protocol, &outcome, now),
+                        Target::Gather(index) => self.gathers[0].add(index, outcome),
+                        Target::Listing => {
+                            self.listing.as_mut().expect("a listing outlives its steps").on_outcome(&request, outcome);
+                        }
+                    }
+                }
+                Step::Reply(reply) => out.extend_from_slice(&reply),
+                Step::Gathered => self.gathers.pop_front().expect("a gather ends once").put(out, protocol),
+            }
+        }
+    }
+
+    /// Returns the size of the values or keys that have been collected for the next reply, in bytes.
+    pub(super) fn collected_bytes(&self) -> usize {
+        self.gathers.front().map_or(0, Gather::bytes) + self.listing.as_ref().map_or(0, |listing| listing.key_bytes())
+    }
+
+    /// Fails the command whose reply is being collected, if that reply is large.
+    pub(super) fn shed_collected(&mut self) {
+        if self.collected_bytes() <= MAX_HELD_BYTES {
+            return;
+        }
+        if let Some(gather) = self.gathers.front_mut() {
+            gather.add(0, Err(ServerError::overloaded()));
+        } else if let Some(listing) = &mut self.listing {
+            listing.fail(Error::from_server(&ServerError::overloaded(), false));
+        }
+    }
+
+    /// Frees the memory that a burst of commands has left behind.
+    pub(super) fn shrink(&mut self) {
+        if self.is_empty() {
+            self.pipeline.shrink_to(IDLE_STEPS);
+            self.gathers.shrink_to(IDLE_STEPS);
+        }
+    }
+}
+
+/// Returns whether the request had no effect, and may succeed on this node in a moment.
+fn is_transient(error: &ServerError, request: &Request) -> bool {
+    match error {
+        ServerError::Overloaded { .. } | ServerError::TooLate { .. } | ServerError::PreconditionUnchecked { .. } => {
+            true
+        }
+        ServerError::QuorumNotMet { .. } => !request.is_write(),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::message::{Get, QuorumReport, ReadResult, Reply, Sibling};
+    use sloop_wire::types::Value;
+
+    use super::*;
+    use crate::fixtures::put;
+
+    const START: Instant = Instant(0);
+
+    fn gets(keys: &[&str]) -> Steps {
+        let mut steps = Steps::new();
+        for key in keys {
+            steps.push_request(Request::Get(Get::new(Key::new(key).unwrap())), Target::Reply(Format::Length));
+        }
+        steps
+    }
+
+    fn start_all(steps: &mut Steps, now: Instant) -> Vec<u64> {
+        std::iter::from_fn(|| steps.start(now, 0)).map(|(position, _)| position).collect()
+    }
+
+    fn found(bytes: usize) -> Outcome {
+        let siblings = vec![Sibling { value: Value::new(vec![0; bytes]).unwrap(), ..Sibling::default() }];
+        let quorum = QuorumReport::default();
+        Ok(Reply::Read(ReadResult { siblings, context: Bytes::new(), quorum, replica_names: vec![] }))
+    }
+
+    fn replies(steps: &mut Steps) -> String {
+        let mut out = BytesMut::new();
+        steps.put_replies(&mut out, Protocol::Resp2, WallTime(0));
+        String::from_utf8(out.to_vec()).unwrap()
+    }
+
+    #[test]
+    fn overloaded_request_is_retried_until_timeout() {
+        let mut steps = gets(&["a"]);
+        assert_eq!(start_all(&mut steps, START), [0]);
+        steps.on_outcome(START, 0, Err(ServerError::overloaded()), false);
+        assert!(start_all(&mut steps, START).is_empty() && steps.has_waiting());
+        assert_eq!(start_all(&mut steps, START + RETRY_AFTER), [0]);
+        steps.on_outcome(START + DEFAULT_TIMEOUT, 0, Err(ServerError::overloaded()), false);
+        assert!(replies(&mut steps).starts_with("-TRYAGAIN "));
+    }
+
+    #[test]
+    fn uncertain_write_is_not_retried() {
+        let mut steps = Steps::new();
+        steps.push_request(Request::Put(put(Key::new("a").unwrap(), "v")), Target::Reply(Format::Ok));
+        start_all(&mut steps, START);
+        steps.on_outcome(START, 0, Err(ServerError::QuorumNotMet { needed: 2, got: 1 }), false);
+        assert!(replies(&mut steps).starts_with("-UNCERTAIN "));
+    }
+
+    #[test]
+    fn large_value_out_of_turn_is_reread() {
+        let mut steps = gets(&["a", "b", "c"]);
+        start_all(&mut steps, START);
+        steps.on_outcome(START, 2, found(1), false);
+        steps.on_outcome(START, 1, found(3_000_000), false);
+        steps.on_outcome(START, 0, found(4_000_000), false);
+        assert_eq!(replies(&mut steps), ":4000000\r\n");
+        assert_eq!(start_all(&mut steps, START + RETRY_AFTER), [1]);
+        steps.on_outcome(START, 1, found(3_000_000), false);
+        assert_eq!((replies(&mut steps).as_str(), steps.held_bytes), (":3000000\r\n:1\r\n", 0));
+    }
+}

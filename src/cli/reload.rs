@@ -163,7 +163,7 @@ impl Reloader {
 
     /// Checks that the running node can switch to a configuration that is otherwise valid.
     fn check(&self, new: &Config, trigger: Trigger, has_peers: bool) -> Result<(), CliError> {
-        new.check_authentication(self.initial.listen, self.initial.http)?;
+        new.check_authentication(&self.initial)?;
         if has_peers {
             check_secret_change(&self.current, new)?;
         }

@@ -17,9 +17,10 @@ use sloop_control::descriptors::{PeerSlots, raise_descriptor_limit};
 use sloop_control::dialer::Dialer;
 use sloop_control::gossip::Gossip;
 use sloop_control::http::server;
-use sloop_control::listener::Listener;
+use sloop_control::listener::{BindError, Listener};
 use sloop_control::metrics::Metrics;
 use sloop_control::node::{BenchRequest, Experiment, ExperimentLauncher, NodeContext, Phase, Workload};
+use sloop_control::redis::{self, RedisPort};
 use sloop_control::startup::{StartupConfig, StartupError, StartupPlan};
 use sloop_control::systemd::Notifier;
 use sloop_control::timeseries::TimeSeries;
@@ -90,6 +91,7 @@ async fn run_control_thread(
     let hangups = signal(SignalKind::hangup())?;
     let limits = raise_descriptor_limit(config.max_connections, config.memory, config.cores)?;
     let (binary, http_listener) = (listener::bind("listen", config.listen)?, listener::bind("http", config.http)?);
+    let redis_port = config.redis.map(RedisPort::bind).transpose()?;
     // With port 0, the operating system has chosen the actual port.
     let addresses = (binary.local_addr()?, http_listener.local_addr()?);
     let sockets = (binary, gossip::bind(addresses.0)?);
@@ -121,7 +123,7 @@ async fn run_control_thread(
     };
     tokio::spawn(wake_stalled_workers(Arc::clone(&node.heartbeats)));
     let data_dir = absolute(&config.data_dir)?;
-    let ready = ready_line(&config, addresses, &data_dir);
+    let ready = ready_line(&config, addresses, redis_port.as_ref(), &data_dir);
     let peer_slots = PeerSlots::new(config.cores, limits.peers);
     let acceptor =
         Acceptor::new(context.clone(), ConnectionSlots::new(config.cores, limits.clients), peer_slots.clone());
@@ -129,12 +131,18 @@ async fn run_control_thread(
     let notify = Notifier::from_env();
     let mut membership = Gossip::start(gossip, membership_config)?;
     let binary = Listener::new(binary, limits.binary)?;
+    let (redis_acceptor, pool) = (acceptor.clone(), binary.pool.clone());
     let opening = async {
         wait_for_first_members(&context, &gate).await;
         wait_for_links(&context).await;
+        let redis_listener = redis_port.map(|port| port.listen(pool)).transpose()?;
         gate.open(http::router(context.clone()));
         logging::announce(&ready);
         notify.ready();
+        if let Some(listener) = redis_listener {
+            match redis::serve(redis_acceptor, listener).await {}
+        }
+        Ok::<(), BindError>(())
     };
     let serving = async {
         // Without a view, the shards would act as a single-node cluster.
@@ -144,16 +152,21 @@ async fn run_control_thread(
             .await
             .expect("the membership task runs as long as this one");
         // None of these futures can fail, so no error is lost here.
-        tokio::join!(
-            acceptor.serve(binary),
-            opening,
-            metrics.watch_disk(data_dir, node.lsm.space()),
-            metrics.watch_lsm(node.lsm_stats_reader()),
-            metrics.watch_store(context.store_health.clone()),
-            timeseries::record(context.snapshot.clone(), Arc::clone(context.metrics.recorder()), time_series),
-            notify.run_watchdog(Arc::clone(&context.heartbeats)),
-            reload.run(hangups, context.snapshot.clone()),
-        )
+        let tasks = async {
+            tokio::join!(
+                acceptor.serve(binary),
+                metrics.watch_disk(data_dir, node.lsm.space()),
+                metrics.watch_lsm(node.lsm_stats_reader()),
+                metrics.watch_store(context.store_health.clone()),
+                timeseries::record(context.snapshot.clone(), Arc::clone(context.metrics.recorder()), time_series),
+                notify.run_watchdog(Arc::clone(&context.heartbeats)),
+                reload.run(hangups, context.snapshot.clone()),
+            )
+        };
+        tokio::select! {
+            (never, ..) = tasks => match never {},
+            Err(error) = opening => error,
+        }
     };
     let stopping = async {
         signals.next().await;
@@ -163,7 +176,7 @@ async fn run_control_thread(
         }
     };
     let rejection = tokio::select! {
-        (never, ..) = serving => match never {},
+        error = serving => return Err(error.into()),
         () = dialer.serve(dial_requests) => return Err(CliError::failure("all workers have exited unexpectedly")),
         rejection = membership.run() => {
             notify.stopping();
@@ -354,10 +367,12 @@ fn bench(command: &mut Command, load: &BenchRequest) {
 fn ready_line(
     Config { name, cores, .. }: &Config,
     (listen, http): (SocketAddr, SocketAddr),
+    redis: Option<&RedisPort>,
     data_dir: &Path,
 ) -> String {
+    let redis = redis.map_or(String::new(), |port| format!(", redis on {}", port.address));
     format!(
-        "sloop {} \"{name}\" is ready: clients on {listen}, http on http://{http}, {cores} {}, data in {}",
+        "sloop {} \"{name}\" is ready: clients on {listen}, http on http://{http}{redis}, {cores} {}, data in {}",
         env!("CARGO_PKG_VERSION"),
         if *cores == 1 { "core" } else { "cores" },
         data_dir.display(),

@@ -20,12 +20,19 @@ pub struct NodeAddrs {
     pub listen: SocketAddr,
     /// The address of the HTTP API (`--http`).
     pub http: SocketAddr,
+    /// The address of the Redis protocol (`--redis`), if the node serves it.
+    pub redis: Option<SocketAddr>,
 }
 
 impl NodeAddrs {
     /// Returns the default ports on `ip`.
     pub fn on(ip: IpAddr) -> NodeAddrs {
-        NodeAddrs { listen: SocketAddr::new(ip, CLIENT_PORT), http: SocketAddr::new(ip, HTTP_PORT) }
+        NodeAddrs { listen: SocketAddr::new(ip, CLIENT_PORT), http: SocketAddr::new(ip, HTTP_PORT), redis: None }
+    }
+
+    /// Enables the Redis protocol on the port after that of HTTP.
+    pub fn with_redis(self) -> NodeAddrs {
+        NodeAddrs { redis: Some(SocketAddr::new(self.http.ip(), self.http.port() + 1)), ..self }
     }
 
     /// Allocates a loopback IP address for one node and its proxy.

@@ -162,6 +162,7 @@ impl LocalCluster {
             ("--listen", node.addrs.listen.to_string()),
             ("--http", node.addrs.http.to_string()),
         ];
+        options.extend(node.addrs.redis.map(|redis| ("--redis", redis.to_string())));
         if node.proxy.is_some() {
             options.push(("--advertise", node.advertised_address().to_string()));
         }
@@ -207,7 +208,7 @@ impl LocalCluster {
 
     /// Creates a `sloop` command, such as `sloop cluster status`, that talks to the node with this index.
     pub fn cli(&self, index: usize, args: &[&str]) -> Command {
-        let NodeAddrs { listen, http } = self.nodes[index].addrs;
+        let NodeAddrs { listen, http, .. } = self.nodes[index].addrs;
         let mut command = process::command(&[], &self.config.program, self.config.env_filter);
         command.args(args).env("SLOOP_ADDR", listen.to_string()).env("SLOOP_HTTP_ADDR", http.to_string());
         command

@@ -179,6 +179,8 @@ pub fn is_clean_exit(status: ExitStatus) -> bool {
 fn parse_ready_line(output: &str) -> Option<NodeAddrs> {
     let (_, rest) = output.split_once("clients on ")?;
     let (listen, rest) = rest.split_once(", http on http://")?;
-    let (http, _) = rest.split_once(',')?;
-    Some(NodeAddrs { listen: listen.parse().ok()?, http: http.parse().ok()? })
+    let (http, rest) = rest.split_once(", ")?;
+    let (next, _) = rest.split_once(',')?;
+    let redis = next.strip_prefix("redis on ").map(str::parse).transpose().ok()?;
+    Some(NodeAddrs { listen: listen.parse().ok()?, http: http.parse().ok()?, redis })
 }

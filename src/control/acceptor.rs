@@ -14,11 +14,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_protocol::codec::peer::MAX_PEER_FRAME_BYTES;
-use sloop_runtime::net::MAX_PEER_REQUESTS;
 use sloop_runtime::net::auth::TokenHash;
-use sloop_runtime::net::MAX_CLIENT_REQUESTS;
 use sloop_runtime::net::inbound::{Accepted, Caller};
 use sloop_runtime::net::slots::{ConnectionSlots, Slot};
+use sloop_runtime::net::{MAX_CLIENT_REQUESTS, MAX_PEER_REQUESTS};
 use sloop_tls::{Socket, Transport};
 use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{
@@ -27,20 +26,19 @@ use sloop_wire::handshake::{
 };
 use sloop_wire::message::ServerError;
 use sloop_wire::types::CoreId;
-use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::auth_failures;
 use super::descriptors::PeerSlots;
 use super::handshake::{self, ConnectionError};
-use super::listener::{self, Listener, discard_input, wait_for_client_hello};
+use super::listener::{self, Listener, NOT_THE_REDIS_PORT, is_redis_command, send_and_close, wait_for_client_hello};
 use super::member_rpc;
 use super::node::NodeContext;
-use super::pool::{Pool, Stage, Ticket};
+use super::pool::{Stage, Ticket};
 
 /// Timeout for receiving the handshake. Sending the reply has a separate timeout of the same length.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a TLS client's first byte and, separately, for its handshake. It is generous because a client process
 /// that opens thousands of connections at once is slow.
@@ -51,7 +49,7 @@ const STARTUP_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a connection was rejected.
 #[derive(Debug, thiserror::Error)]
-enum AcceptError {
+pub(super) enum AcceptError {
     #[error("connection error: {0}")]
     Io(#[from] io::Error),
     #[error("the handshake timed out")]
@@ -60,13 +58,15 @@ enum AcceptError {
     Rejected(#[from] ServerError),
     #[error(transparent)]
     Peer(#[from] ConnectionError),
+    #[error("Redis client: {0}")]
+    Redis(String),
 }
 
-/// The server for the binary port.
+/// The server for the binary port. The Redis port uses its slots and its TLS handshake too.
 #[derive(Clone)]
 pub struct Acceptor {
-    node: NodeContext,
-    client_slots: ConnectionSlots,
+    pub(super) node: NodeContext,
+    pub(super) client_slots: ConnectionSlots,
     peer_slots: PeerSlots,
 }
 
@@ -76,34 +76,44 @@ impl Acceptor {
         Acceptor { node, client_slots, peer_slots }
     }
 
-    /// Accepts connections until the future is dropped. Must run on the control thread.
+    /// Accepts connections on the binary port until the future is dropped. Must run on the control thread.
     pub async fn serve(self, listener: Listener) -> Infallible {
-        let pool = Pool::new(listener.limits);
+        self.serve_with(listener, Acceptor::run_handshake).await
+    }
+
+    /// Accepts connections, and runs `admit` for each in the listener's pool.
+    pub(super) async fn serve_with<F>(
+        self,
+        listener: Listener,
+        admit: fn(Arc<Acceptor>, TcpStream, SocketAddr, Arc<Ticket>) -> F,
+    ) -> Infallible
+    where
+        F: Future<Output = Result<(), AcceptError>> + Send + 'static,
+    {
         let acceptor = Arc::new(self);
         loop {
             let (socket, peer) = listener::accept(&listener.socket).await;
-            if pool.wait_for_capacity(|| acceptor.client_slots.count() as usize).await {
+            if listener.pool.wait_for_capacity(|| acceptor.client_slots.count() as usize).await {
                 acceptor.node.metrics.record_handshake(false);
             }
-            pool.spawn(|ticket| Arc::clone(&acceptor).handle_connection(socket, peer, ticket));
+            let acceptor = Arc::clone(&acceptor);
+            listener.pool.spawn(|ticket| async move {
+                let outcome = admit(Arc::clone(&acceptor), socket, peer, ticket).await;
+                if let Err(error) = &outcome {
+                    tracing::debug!(%peer, reason = %error, "rejected a connection");
+                }
+                acceptor.node.metrics.record_handshake(outcome.is_ok());
+            });
         }
-    }
-
-    async fn handle_connection(self: Arc<Self>, socket: TcpStream, peer: SocketAddr, ticket: Arc<Ticket>) {
-        let outcome = self.run_handshake(socket, peer, &ticket).await;
-        if let Err(error) = &outcome {
-            tracing::debug!(%peer, reason = %error, "rejected a connection");
-        }
-        self.node.metrics.record_handshake(outcome.is_ok());
     }
 
     async fn run_handshake(
-        &self,
+        self: Arc<Self>,
         socket: TcpStream,
         peer: SocketAddr,
-        ticket: &Arc<Ticket>,
+        ticket: Arc<Ticket>,
     ) -> Result<(), AcceptError> {
-        let (mut socket, deadline) = self.negotiate_tls(socket, ticket).await?;
+        let (mut socket, deadline) = self.negotiate_tls(socket, &ticket).await?;
         let mut buffer = BytesMut::with_capacity(MAX_HANDSHAKE_BYTES);
         let authenticated = timeout_at(deadline, self.authenticate(&mut socket, &mut buffer, peer)).await;
         let timed_out = || malformed(format!("no complete handshake within {} s", HANDSHAKE_TIMEOUT.as_secs()));
@@ -114,13 +124,14 @@ impl Acceptor {
                     ticket.set_stage(Stage::Handshaking);
                     match slot {
                         Some(slot) => self.admit_client(socket, buffer, &handshake, slot, peer).await,
-                        None => self.admit_node(socket, buffer, &handshake, peer, ticket).await,
+                        None => self.admit_node(socket, buffer, &handshake, peer, &ticket).await,
                     }
                 }
                 Err(AcceptError::Rejected(error)) => {
                     ticket.set_stage(Stage::Waiting);
-                    send_reply(&mut socket, &Err(error.clone())).await?;
-                    close_gracefully(socket).await?;
+                    let reply = encode_reply(&Err(error.clone()));
+                    send_and_close(&mut socket, if is_redis_command(&buffer) { NOT_THE_REDIS_PORT } else { &reply })
+                        .await?;
                     Err(error.into())
                 }
                 Err(error) => Err(error),
@@ -131,7 +142,11 @@ impl Acceptor {
 
     /// Runs the TLS handshake if the client starts one and this node has a certificate. A connection that sends nothing
     /// is treated as plaintext. Returns the socket and the deadline for the protocol handshake.
-    async fn negotiate_tls(&self, socket: TcpStream, ticket: &Arc<Ticket>) -> Result<(Socket, Instant), AcceptError> {
+    pub(super) async fn negotiate_tls(
+        &self,
+        socket: TcpStream,
+        ticket: &Arc<Ticket>,
+    ) -> Result<(Socket, Instant), AcceptError> {
         let has_certificate = self.node.identity.tls.borrow().server.is_some();
         let is_tls =
             has_certificate && timeout(TLS_HANDSHAKE_TIMEOUT, sloop_tls::is_tls(&socket)).await.unwrap_or(Ok(false))?;
@@ -195,7 +210,7 @@ impl Acceptor {
         let welcome = self.welcome(handshake, slot.core());
         let version = welcome.version;
         timeout(STARTUP_WAIT_TIMEOUT, self.node.wait_until_serving()).await.map_err(|_| AcceptError::Timeout)?;
-        send_reply(&mut socket, &Ok(welcome)).await?;
+        handshake::send(&mut socket, &encode_reply(&Ok(welcome))).await?;
         let caller = Caller::Client(TokenHash::of(handshake.token.as_bytes()));
         self.pass_to_worker(socket, buffer, (peer, slot, caller), version)
     }
@@ -245,7 +260,7 @@ impl Acceptor {
     }
 
     /// Hands a connection over to the worker that its slot belongs to.
-    fn pass_to_worker(
+    pub(super) fn pass_to_worker(
         &self,
         socket: Socket,
         buffer: BytesMut,
@@ -295,17 +310,10 @@ impl Acceptor {
     }
 }
 
-async fn send_reply(socket: &mut Socket, reply: &HandshakeReply) -> io::Result<()> {
+fn encode_reply(reply: &HandshakeReply) -> BytesMut {
     let mut out = BytesMut::new();
     encode_handshake_reply(&mut out, reply);
-    handshake::send(socket, &out).await
-}
-
-/// Shuts down the write side and waits for the client to close. Closing with unread bytes would reset the connection,
-/// and the client could miss the error.
-async fn close_gracefully(mut socket: Socket) -> io::Result<()> {
-    socket.shutdown().await?;
-    discard_input(&mut socket).await
+    out
 }
 
 fn malformed(reason: impl Into<String>) -> ServerError {
@@ -315,9 +323,11 @@ fn malformed(reason: impl Into<String>) -> ServerError {
 #[cfg(test)]
 mod tests {
     use sloop_wire::handshake::{SUPPORTED_VERSIONS, Token, decode_handshake_reply};
-    use tokio::io::AsyncReadExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+    use crate::descriptors::ConnectionLimits;
+    use crate::pool::PoolLimits;
     use crate::testing;
 
     /// Low enough that a test can exceed it under `ulimit -n 1024`.
@@ -352,8 +362,9 @@ mod tests {
             let slots = ConnectionSlots::new(node.cores.count, max_connections);
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
-            let mut listener = Listener::unlimited(listener);
-            listener.limits.unauthenticated = TEST_MAX_UNAUTHENTICATED;
+            let limits = ConnectionLimits::new(1 << 20, 0, 1 << 30, 1).unwrap().binary;
+            let limits = PoolLimits { unauthenticated: TEST_MAX_UNAUTHENTICATED, ..limits };
+            let listener = Listener::new(listener, limits).unwrap();
             tokio::spawn(Acceptor::new(node, slots.clone(), PeerSlots::new(2, 8)).serve(listener));
             TestAcceptor { address, slots, accepted }
         }

@@ -62,11 +62,11 @@ const HTTP_GRACE: Duration = Duration::from_millis(50);
 /// The connection limits of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// Maximum number of authenticated clients of the binary protocol.
+    /// Maximum number of authenticated clients of the binary and Redis protocols.
     pub clients: u32,
     /// Maximum number of inbound and outbound connections with other nodes.
     pub peers: u32,
-    /// The limits of the binary port.
+    /// The limits of the binary port, which the Redis port shares.
     pub binary: PoolLimits,
     /// The limits of the HTTP port.
     pub http: PoolLimits,

@@ -1,6 +1,6 @@
-//! The control thread: the HTTP API, metrics, membership, and the acceptor of the binary port. It reaches the workers
-//! only through the bounded channels of a [`WorkerHandle`](sloop_runtime::worker::handle::WorkerHandle), so it never
-//! blocks the data path.
+//! The control thread: the HTTP API, metrics, membership, and the acceptor of the binary and Redis ports. It reaches
+//! the workers only through the bounded channels of a [`WorkerHandle`](sloop_runtime::worker::handle::WorkerHandle), so
+//! it never blocks the data path.
 
 #![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
 
@@ -18,6 +18,7 @@ pub mod dns;
 pub mod bootstrap;
 pub mod startup;
 pub mod acceptor;
+pub mod redis;
 pub mod dialer;
 pub mod http;
 pub mod metrics;

@@ -5,13 +5,13 @@ use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use rustix::net::{RecvFlags, recv};
-use tokio::io::{AsyncRead, AsyncReadExt, Interest};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use super::pool::PoolLimits;
+use super::pool::{Pool, PoolLimits};
 
-/// Why a port could not be bound. `setting` is `listen` or `http`.
+/// Why a port could not be bound. `setting` is `listen`, `http` or `redis`.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     #[error("another program uses {address}, maybe another sloop: stop it, or choose another address with --{setting}")]
@@ -27,7 +27,7 @@ pub enum BindError {
 
 /// Length of the accept queue, which is also the default of `net.core.somaxconn`. With the standard library's 128, some
 /// clients would wait for seconds when they all reconnect after a restart.
-const LISTEN_BACKLOG: i32 = 4_096;
+pub(super) const LISTEN_BACKLOG: i32 = 4_096;
 
 /// Binds the TCP port that `setting` configures. The standard library sets `SO_REUSEADDR`, so a restart need not wait
 /// for old connections, but not `SO_REUSEPORT`, so two nodes cannot share a port by accident.
@@ -52,10 +52,10 @@ pub(super) fn bind_error(setting: &'static str, address: SocketAddr, cause: io::
 /// Backoff after a failed accept, which usually means that file descriptors have run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A listening socket and the limits of its connection pool.
+/// A listening socket and its connection pool.
 pub struct Listener {
     pub(crate) socket: tokio::net::TcpListener,
-    pub(crate) limits: PoolLimits,
+    pub pool: Pool,
 }
 
 impl Listener {
@@ -64,7 +64,7 @@ impl Listener {
         let address = listener.local_addr()?;
         let listener = listener.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(listener));
         let socket = listener.map_err(|cause| io::Error::other(format!("cannot serve {address}: {cause}")))?;
-        Ok(Listener { socket, limits })
+        Ok(Listener { socket, pool: Pool::new(limits) })
     }
 
     /// Creates a listener with the limits of a large machine.
@@ -88,11 +88,23 @@ pub(crate) async fn accept(listener: &tokio::net::TcpListener) -> (TcpStream, So
     }
 }
 
-/// Reads and drops input until the other side closes the connection.
-pub(crate) async fn discard_input(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
+/// Sends a last message, and waits until the other side closes the connection. Closing with unread bytes would reset
+/// the connection, and the message could be lost.
+pub(crate) async fn send_and_close(socket: &mut (impl AsyncRead + AsyncWrite + Unpin), last: &[u8]) -> io::Result<()> {
+    socket.write_all(last).await?;
+    socket.shutdown().await?;
     let mut discarded = vec![0; 512];
     while socket.read(&mut discarded).await? > 0 {}
     Ok(())
+}
+
+/// The reply to a Redis client on the binary or the HTTP port.
+pub(crate) const NOT_THE_REDIS_PORT: &[u8] =
+    b"-ERR this is not sloop's Redis port: connect to the address in its `redis` setting, see docs/redis.md\r\n";
+
+/// Returns whether the first bytes of a connection are those of a Redis command.
+pub(crate) fn is_redis_command(bytes: &[u8]) -> bool {
+    matches!(bytes, [b'*', b'1'..=b'9', b'\r', b'\n', ..])
 }
 
 /// Maximum size of a message for [`peek_message`], in bytes.

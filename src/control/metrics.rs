@@ -59,7 +59,7 @@ const COUNTERS: [(&str, &str); 7] = [
     ("sloop_member_rollbacks_total", "Number of times that a member was detected starting from an old disk image."),
     ("sloop_store_rebuilds_total", "Corrupt trees that have been rebuilt."),
     ("sloop_scrubbed_bytes_total", "Bytes of the store that scrubs have read."),
-    ("sloop_handshakes_total", "Binary protocol handshakes."),
+    ("sloop_handshakes_total", "Handshakes on the binary and Redis ports."),
     (ACCESS_DENIED, "Requests and connections denied by the ACL."),
     ("sloop_log_lines_lost_total", "Log lines dropped because they could not be written to standard error."),
     ("sloop_gossip_packets_total", "Gossip packets received."),

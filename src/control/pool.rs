@@ -73,10 +73,10 @@ enum Class {
     Authenticated(Tenant),
 }
 
-/// The connections of one port. Clones refer to the same pool.
+/// The connections of one port, or of several that share their limits. Clones refer to the same pool.
 #[derive(Clone)]
 #[expect(clippy::disallowed_types, reason = "only the control thread locks it, but tasks must be Send")]
-pub(crate) struct Pool(Arc<std::sync::Mutex<PoolState>>);
+pub struct Pool(Arc<std::sync::Mutex<PoolState>>);
 
 struct PoolState {
     limits: PoolLimits,

@@ -130,7 +130,7 @@ impl Server {
     }
 
     /// Checks that a node accepts requests and has found the other nodes.
-    fn probe(&self, NodeAddrs { listen, http }: NodeAddrs) -> Result<(), String> {
+    fn probe(&self, NodeAddrs { listen, http, .. }: NodeAddrs) -> Result<(), String> {
         match &self.protocol {
             Protocol::Sloop(codec) if self.cluster.is_some() => {
                 driver::probe(listen, None, &**codec)?;

@@ -23,6 +23,7 @@ pub(crate) struct Config {
     pub(crate) data_dir: PathBuf,
     pub(crate) listen: SocketAddr,
     pub(crate) http: SocketAddr,
+    pub(crate) redis: Option<SocketAddr>,
     /// The host name of this machine, and the one in `advertise`.
     pub(crate) hosts: Vec<String>,
     pub(crate) advertise: Option<String>,

@@ -67,6 +67,7 @@ impl Config {
             data_dir: layers.parse("data_dir", path)?.unwrap_or_else(|| "./sloop-data".into()),
             listen: layers.parse("listen", listen_address)?.unwrap_or(([127, 0, 0, 1], 7600).into()),
             http: layers.parse("http", listen_address)?.unwrap_or(([127, 0, 0, 1], 7601).into()),
+            redis: layers.parse("redis", listen_address)?,
             hosts: hosts(layers, host),
             advertise: layers.parse("advertise", host_and_port)?,
             join: layers.parse("join", addresses)?.unwrap_or_default(),
@@ -116,7 +117,7 @@ impl Config {
         config.check_join_or_bootstrap(layers)?;
         config.check_memory(layers, host)?;
         config.check_ports(layers)?;
-        config.check_authentication(config.listen, config.http)?;
+        config.check_authentication(&config)?;
         config.check_advertised_address(layers)?;
         let has_no_secret = config.token.is_none() && config.cluster_secret.is_none();
         if has_no_secret && !config.acl.is_empty() {
@@ -162,10 +163,17 @@ impl Config {
 
     /// Rejects equal listen addresses, which would otherwise fail with a misleading "address in use".
     fn check_ports(&self, layers: &Layers) -> Result<(), CliError> {
-        if self.listen != self.http || self.listen.port() == 0 {
-            return Ok(());
+        let pairs = [
+            ("http", Some(self.http), self.listen, "the binary protocol"),
+            ("redis", self.redis, self.listen, "the binary protocol"),
+            ("redis", self.redis, self.http, "HTTP"),
+        ];
+        for (setting, address, other, protocol) in pairs {
+            if address == Some(other) && other.port() != 0 {
+                return Err(layers.invalid(setting, &format!("{other} is also the address of {protocol}")));
+            }
         }
-        Err(layers.invalid("http", &format!("{} is also the address of the binary protocol", self.http)))
+        Ok(())
     }
 
     /// Rejects a wildcard address such as 0.0.0.0, which other nodes cannot connect to.
@@ -182,11 +190,12 @@ impl Config {
         Err(layers.invalid(setting, &reason))
     }
 
-    /// Requires an access token and a cluster secret if other machines can reach these addresses. The addresses are
-    /// parameters because a running node keeps its own when it reloads its configuration.
-    pub(crate) fn check_authentication(&self, listen: SocketAddr, http: SocketAddr) -> Result<(), CliError> {
-        let listeners = [("listen", listen), ("http", http)];
-        let exposed = listeners.into_iter().find(|(_, address)| !address.ip().is_loopback());
+    /// Requires an access token and a cluster secret if other machines can reach the addresses in `bound`. That is a
+    /// parameter because a running node keeps its addresses when it reloads its configuration.
+    pub(crate) fn check_authentication(&self, bound: &Config) -> Result<(), CliError> {
+        let Config { listen, http, redis, .. } = *bound;
+        let mut listeners = [("listen", listen), ("http", http)].into_iter().chain(redis.map(|redis| ("redis", redis)));
+        let exposed = listeners.find(|(_, address)| !address.ip().is_loopback());
         self.check_secrets(exposed.is_some()).map_err(CliError::usage)?;
         let ((setting, address), missing, files) = match exposed {
             _ if self.insecure => return Ok(()),

@@ -33,13 +33,15 @@ pub(super) enum Value {
 }
 
 /// All settings, in the order of the documentation.
-pub(crate) const SETTINGS: [Setting; 43] = [
+pub(crate) const SETTINGS: [Setting; 44] = [
     setting("name", Text(|config| Some(config.name.clone())))
         .help("name of the node in the cluster (default: the host name)"),
     setting("data_dir", Text(|config| text(config.data_dir.display()))).help("data directory (default: ./sloop-data)"),
     setting("listen", Text(|config| text(config.listen)))
         .help("listen address for the binary protocol (default: 127.0.0.1:7600)"),
     setting("http", Text(|config| text(config.http))).help("listen address for HTTP (default: 127.0.0.1:7601)"),
+    setting("redis", Text(|config| config.redis.and_then(text)))
+        .help("listen address for the Redis protocol, such as 127.0.0.1:7602 (default: none)"),
     setting("advertise", Text(|config| config.advertise.clone()))
         .help("address at which other nodes reach this node (default: same as --listen)"),
     setting("join", Text(|config| Some(config.join.join(","))))
@@ -100,9 +102,9 @@ pub(crate) const SETTINGS: [Setting; 43] = [
     setting("experiments", Flag(|config| config.experiments))
         .help("allow the dashboard to generate load on the cluster, even in production"),
     setting("max_connections", Number(|config| number(config.max_connections)))
-        .help("maximum number of client connections (default: 4096)"),
+        .help("maximum number of binary and Redis client connections (default: 4096)"),
     setting("idle_timeout", Text(|config| duration(config.idle_timeout)))
-        .help("idle timeout for client connections (default: 10m)"),
+        .help("idle timeout for binary protocol clients (default: 10m)"),
     setting("http_idle_timeout", Text(|config| duration(config.http_idle_timeout)))
         .help("idle timeout for HTTP connections (default: 75s)"),
     setting("drain_period", Text(|config| duration(config.drain_period)))

@@ -258,9 +258,21 @@ fn lists_can_be_arrays() {
 #[test]
 fn reload_cannot_disable_authentication_when_exposed() {
     let local = from_file("listen = '127.0.0.1:7600'").unwrap();
-    assert!(local.check_authentication(local.listen, local.http).is_ok());
-    let error = local.check_authentication("10.0.0.5:7600".parse().unwrap(), local.http).unwrap_err().message;
+    assert!(local.check_authentication(&local).is_ok());
+    let exposed = from_file("listen = '10.0.0.5:7600'\ninsecure = true").unwrap();
+    let error = local.check_authentication(&exposed).unwrap_err().message;
     assert!(error.contains("10.0.0.5:7600"), "{error}");
+}
+
+#[test]
+fn redis_port_is_optional_and_protected() {
+    assert_eq!(from_file("").unwrap().redis, None);
+    assert_eq!(from_file("redis = 'localhost:6379'").unwrap().redis, Some(([127, 0, 0, 1], 6379).into()));
+    let error = error_message("redis = '0.0.0.0:7602'");
+    assert!(error.contains("reach redis = \"0.0.0.0:7602\", and there is no authentication token"), "{error}");
+    assert!(from_file("redis = '0.0.0.0:7602'\ntoken = 'a'").is_ok());
+    assert!(from_file("redis = '0.0.0.0:7602'\ninsecure = true").is_ok());
+    assert!(error_message("redis = '127.0.0.1:7601'").starts_with("redis: 127.0.0.1:7601 is also the address of HTTP"));
 }
 
 #[test]

@@ -6,6 +6,7 @@
 mod plan;
 mod logs;
 
+use std::net::SocketAddr;
 use std::process::ExitStatus;
 use std::time::Duration;
 
@@ -219,7 +220,8 @@ impl DevCluster {
         let subject = if nodes.len() == 1 { "1 node is".to_owned() } else { format!("{} nodes are", nodes.len()) };
         let mut text = format!("{subject} ready: {}, data in {}\n", summary(status), self.cluster.config.dir.display());
         for node @ LocalNode { name, addrs, .. } in nodes {
-            text += &format!("  {name}  clients {}  http://{}  process {}\n", addrs.listen, addrs.http, pid(node));
+            let (listen, http, redis) = (addrs.listen, addrs.http, redis_address(node));
+            text += &format!("  {name}  clients {listen}  http://{http}  redis://{redis}  process {}\n", pid(node));
         }
         let (first, last) = (&nodes[0], &nodes[nodes.len() - 1]);
         text += &format!("Dashboard: http://{0}\nMetrics:   http://{0}/metrics\n", first.addrs.http);
@@ -231,6 +233,7 @@ impl DevCluster {
             (format!("{sloop} put greeting hello --addr {}", first.addrs.listen), format!("on {}", first.name)),
             (format!("{sloop} get greeting --addr {}", last.addrs.listen), format!("on {}", last.name)),
             (format!("{sloop} cluster status --http {}", first.addrs.http), "the nodes and their data".to_owned()),
+            (format!("redis-cli -p {} incr visits", redis_address(first).port()), "with a Redis client".to_owned()),
         ];
         if let [_, second, _, ..] = &nodes[..] {
             examples
@@ -255,6 +258,10 @@ impl DevCluster {
             args.join(" ")
         )
     }
+}
+
+fn redis_address(node: &LocalNode) -> SocketAddr {
+    node.addrs.redis.expect("the plan gives every node a Redis port")
 }
 
 fn pid(node: &LocalNode) -> u32 {

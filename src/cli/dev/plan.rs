@@ -39,7 +39,7 @@ pub(crate) struct Dev {
     /// number of nodes (default: the existing number, or 3)
     #[argh(option)]
     nodes: Option<u16>,
-    /// client port of the first node; HTTP uses the next port, and each further node adds 10 (default: 7600)
+    /// client port of the first node; HTTP and Redis use the next two, and each further node adds 10 (default: 7600)
     #[argh(option, default = "7600")]
     base_port: u16,
     /// parent of the nodes' data directories (default: ./sloop-dev)
@@ -81,7 +81,7 @@ impl Plan {
             std::path::absolute(&dev.data_dir).map_err(|error| CliError::usage(format!("--data-dir: {error}")))?;
         let existing = ExistingData::read(&dir)?;
         let count = node_count(&dev, existing.nodes)?;
-        let max_port = u16::MAX - (count - 1) * PORT_STRIDE - 1;
+        let max_port = u16::MAX - (count - 1) * PORT_STRIDE - 2;
         if !(1..=max_port).contains(&dev.base_port) {
             let port = dev.base_port;
             return Err(CliError::usage(format!("--base-port {port}: {count} nodes need a port from 1 to {max_port}")));
@@ -103,7 +103,7 @@ impl Plan {
         for i in 0..count {
             let port = dev.base_port + i * PORT_STRIDE;
             let [listen, http] = [port, port + 1].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
-            let index = cluster.add(node_name(i), NodeAddrs { listen, http })?;
+            let index = cluster.add(node_name(i), NodeAddrs { listen, http, redis: None }.with_redis())?;
             cluster.nodes[index].log_path = None;
         }
         let token = resolve_config(&cluster.nodes[0], &settings)?.token.map(|token| token.reveal().to_owned());
@@ -113,11 +113,13 @@ impl Plan {
     /// Fails if a port of any node is unavailable.
     pub(super) fn check_ports(&self) -> Result<(), CliError> {
         for LocalNode { name, addrs, .. } in &self.cluster.nodes {
-            for (purpose, address, result) in [
+            let redis = addrs.redis.map(|redis| ("the Redis protocol", redis, TcpListener::bind(redis).map(drop)));
+            let ports = [
                 ("clients", addrs.listen, TcpListener::bind(addrs.listen).map(drop)),
                 ("gossip (UDP)", addrs.listen, UdpSocket::bind(addrs.listen).map(drop)),
                 ("HTTP", addrs.http, TcpListener::bind(addrs.http).map(drop)),
-            ] {
+            ];
+            for (purpose, address, result) in ports.into_iter().chain(redis) {
                 let reason = match result {
                     Ok(()) => continue,
                     Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => "it is in use".to_owned(),
@@ -195,6 +197,9 @@ fn resolve_config(node: &LocalNode, settings: &[(&'static str, String)]) -> Resu
     layers.add_flag("name", node.name.clone());
     layers.add_flag("listen", node.addrs.listen.to_string());
     layers.add_flag("http", node.addrs.http.to_string());
+    if let Some(redis) = node.addrs.redis {
+        layers.add_flag("redis", redis.to_string());
+    }
     for (setting, value) in settings {
         layers.add_flag(setting, value.clone());
     }
@@ -229,6 +234,7 @@ mod tests {
         let join = " --join 127.0.0.1:7600,127.0.0.1:7610,127.0.0.1:7620 ";
         assert!(first.contains(join), "{first}");
         assert!(last.contains("--name n3 ") && last.contains(join), "{last}");
+        assert!(last.contains(" --redis 127.0.0.1:7622 "), "{last}");
         assert!(last.contains(" --cores 1 --no-pin --memory 256MiB "), "{last}");
         assert!(last.ends_with(" --auto-join --experiments"), "{last}");
     }
@@ -240,7 +246,7 @@ mod tests {
         for (options, message) in [
             (Dev { nodes: Some(0), ..dev() }, "--nodes 0: from 1 to 64 nodes"),
             (Dev { nodes: Some(65), ..dev() }, "--nodes 65: from 1 to 64 nodes"),
-            (Dev { base_port: 65_530, ..dev() }, "3 nodes need a port from 1 to 65514"),
+            (Dev { base_port: 65_530, ..dev() }, "3 nodes need a port from 1 to 65513"),
             (Dev { base_port: 0, ..dev() }, "a port from 1"),
             (Dev { cores: "many".to_owned(), ..dev() }, "cores: \"many\" is not an integer"),
             (Dev { partitions: Some("100".to_owned()), ..dev() }, "partitions: \"100\" is not a power of two"),
@@ -250,7 +256,7 @@ mod tests {
             let error = Plan::new(options).unwrap_err();
             assert!(error.code == 2 && error.message.contains(message), "{} {}", error.code, error.message);
         }
-        assert!(Plan::new(Dev { base_port: 65_514, ..dev() }).is_ok(), "the last port is 65535");
+        assert!(Plan::new(Dev { base_port: 65_513, ..dev() }).is_ok(), "the last port is 65535");
     }
 
     #[test]

@@ -26,14 +26,17 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use sloop_runtime::fair::{Limiter, Permit};
 use sloop_tls::{Socket, TlsConfig, Transport};
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::budget::PermitBody;
-use crate::listener::{self, Listener, MAX_PEEK_BYTES, discard_input, peek_message, wait_for_client_hello};
-use crate::pool::{InProgress, Pool, Stage, Ticket};
+use crate::listener::{
+    self, Listener, MAX_PEEK_BYTES, NOT_THE_REDIS_PORT, is_redis_command, peek_message, send_and_close,
+    wait_for_client_hello,
+};
+use crate::pool::{InProgress, Stage, Ticket};
 
 /// A connection is closed if a write makes no progress for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -112,7 +115,7 @@ pub fn spawn(
 }
 
 async fn serve(listener: Listener, server: Arc<Server>) -> Infallible {
-    let pool = Pool::new(listener.limits);
+    let pool = &listener.pool;
     loop {
         let (socket, peer) = listener::accept(&listener.socket).await;
         pool.wait_for_capacity(|| 0).await;
@@ -197,11 +200,12 @@ impl Server {
                 Ok(socket)
             }
             _ if is_required => {
-                socket.write_all(TLS_REQUIRED).await?;
-                socket.shutdown().await?;
-                // Closing earlier, with unread bytes, would reset the connection, and the response could be lost.
-                discard_input(&mut socket).await?;
+                send_and_close(&mut socket, TLS_REQUIRED).await?;
                 Err(io::Error::other("it does not use TLS, and tls_required is set"))
+            }
+            _ if is_redis_client(&socket).await? => {
+                send_and_close(&mut socket, NOT_THE_REDIS_PORT).await?;
+                Err(io::Error::other("it is a Redis client"))
             }
             _ => {
                 if !peek_message(&socket, is_head_complete).await? {
@@ -216,6 +220,13 @@ impl Server {
             }
         }
     }
+}
+
+/// Waits for the first bytes of a connection, and returns whether they start a Redis command.
+async fn is_redis_client(socket: &TcpStream) -> io::Result<bool> {
+    let mut first = [0; 4];
+    socket.peek(&mut first).await?;
+    Ok(is_redis_command(&first))
 }
 
 /// Returns whether the first bytes of a connection contain a complete request head, or are clearly not HTTP.

@@ -28,7 +28,7 @@ fn free_base_port() -> u16 {
     loop {
         let attempt = std::process::id() + ATTEMPTS.fetch_add(1, Ordering::Relaxed);
         let base = 11_000 + 30 * u16::try_from(attempt % 700).expect("less than 700");
-        if [0, 1, 10, 11, 20, 21].into_iter().all(|offset| is_free(base + offset)) {
+        if [0, 1, 2, 10, 11, 12, 20, 21, 22].into_iter().all(|offset| is_free(base + offset)) {
             return base;
         }
     }
@@ -85,6 +85,7 @@ impl Dev {
             Pid::from_raw(pid.unwrap_or_else(|| panic!("no process in {line:?}"))).unwrap()
         };
         let pids = ["n1", "n2", "n3"].map(pid).to_vec();
+        self.wait_for_line("  redis-cli -p ");
         self.wait_for_line("Ctrl-C stops");
         pids
     }
@@ -207,7 +208,7 @@ fn errors_are_reported_before_any_node_starts() {
     for (arguments, message) in [
         (&["dev", "--nodes", "0"][..], "from 1 to 64 nodes"),
         (&["dev", "--nodes", "three"], "three"),
-        (&["dev", "--base-port", "65530"], "a port from 1 to 65514"),
+        (&["dev", "--base-port", "65530"], "a port from 1 to 65513"),
         (&["dev", "--cores", "0"], "cores: \"0\" is not an integer from 1"),
         (&["dev", "--memory", "much"], "memory: \"much\" is not a size"),
         (&["dev", "n4"], "n4"),

@@ -55,6 +55,7 @@ pub(crate) struct TestNode {
     pub(crate) addr: SocketAddr,
     /// The address of the HTTP API.
     pub(crate) http: SocketAddr,
+    redis: Option<SocketAddr>,
 }
 
 /// The exit status and the log of a node.
@@ -150,7 +151,7 @@ impl NodeBuilder {
         let wrapper = self.wrapper.clone();
         let command = NodeCommand { wrapper, program: SLOOP.into(), args, env_filter: is_host_variable };
         let any_port = any_port.parse().unwrap();
-        let node = TestNode::spawn(&command, NodeAddrs { listen: any_port, http: any_port });
+        let node = TestNode::spawn(&command, NodeAddrs { listen: any_port, http: any_port, redis: None });
         TestNode { _temp_dir: Some(Arc::clone(&self.temp_dir)), ..node }
     }
 }
@@ -166,7 +167,7 @@ impl TestNode {
         let dir = std::env::var_os("SLOOP_TEST_LOGS").map_or_else(|| temp_dir.path().to_owned(), PathBuf::from);
         let log_path = dir.join(format!("{:04}.log", STARTS.fetch_add(1, Ordering::Relaxed)));
         let process = NodeProcess::spawn(command, Some(&log_path)).expect("the binary starts");
-        TestNode { process, _temp_dir: None, addr: addrs.listen, http: addrs.http }
+        TestNode { process, _temp_dir: None, addr: addrs.listen, http: addrs.http, redis: addrs.redis }
     }
 
     /// Waits until the node serves clients.
@@ -179,13 +180,18 @@ impl TestNode {
         loop {
             let is_running = self.is_running();
             if let Some(addrs) = self.process.poll_ready().unwrap() {
-                return Ok(TestNode { addr: addrs.listen, http: addrs.http, ..self });
+                return Ok(TestNode { addr: addrs.listen, http: addrs.http, redis: addrs.redis, ..self });
             }
             if !is_running || started.elapsed() > TIMEOUT {
                 return Err(self.kill());
             }
             sleep(POLL_INTERVAL);
         }
+    }
+
+    /// Returns the address of the Redis protocol.
+    pub(crate) fn redis(&self) -> SocketAddr {
+        self.redis.expect("the node was started with --redis")
     }
 
     /// Kills the node with SIGKILL.

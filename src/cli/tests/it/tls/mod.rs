@@ -5,13 +5,17 @@ mod nodes;
 mod openssl;
 mod reload;
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
+use std::sync::Arc;
 
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tempfile::TempDir;
 
 use crate::command::{Finished, Run, sloop};
-use crate::harness::TestNode;
+use crate::harness::{TIMEOUT, TestNode};
 use crate::machine::temp_dir;
 
 /// A directory with a CA and node certificates.
@@ -45,6 +49,17 @@ impl Certificates {
     /// Returns the flags for a node that also verifies the certificates of its peers.
     fn flags_with_ca(&self, node: &str) -> Vec<String> {
         [self.flags(node), vec!["--tls-ca".to_owned(), self.file("ca.pem")]].concat()
+    }
+
+    /// Opens a TLS connection that trusts the CA. The first read or write runs the handshake.
+    pub(crate) fn connect(&self, address: SocketAddr) -> StreamOwned<ClientConnection, TcpStream> {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(self.file("ca.pem")).unwrap()).unwrap();
+        #[expect(deprecated, reason = "there is only one provider")]
+        let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let socket = TcpStream::connect(address).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        StreamOwned::new(ClientConnection::new(Arc::new(config), address.ip().into()).unwrap(), socket)
     }
 
     /// Returns a command that uses the binary protocol over TLS.

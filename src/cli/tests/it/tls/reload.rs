@@ -4,11 +4,10 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::symlink;
-use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::{ClientConnection, StreamOwned};
 
 use super::{Certificates, as_strs};
 use crate::command::{Run, sloop};
@@ -19,12 +18,7 @@ struct Connection(StreamOwned<ClientConnection, TcpStream>);
 
 impl Connection {
     fn open(address: SocketAddr, certificates: &Certificates) -> Connection {
-        let mut roots = RootCertStore::empty();
-        roots.add(certificate(certificates, "ca")).unwrap();
-        #[expect(deprecated, reason = "there is only one provider")]
-        let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
-        let client = ClientConnection::new(Arc::new(config), address.ip().into()).unwrap();
-        let mut connection = Connection(StreamOwned::new(client, TcpStream::connect(address).unwrap()));
+        let mut connection = Connection(certificates.connect(address));
         connection.request();
         connection
     }

@@ -25,6 +25,7 @@ mod logs;
 mod machine;
 mod protocol;
 mod recorder;
+mod redis;
 mod redis_access;
 mod regressions;
 mod settings;

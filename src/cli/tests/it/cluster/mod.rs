@@ -29,6 +29,7 @@ mod netns;
 mod operators;
 mod overwrite;
 mod readiness;
+mod redis;
 mod repair_priority;
 mod restart;
 mod secrets;

@@ -16,9 +16,11 @@ const NOW: WallTime = WallTime(1_800_000_000_000);
 fuzz_target!(|input: &[u8]| {
     let mut input = input;
     let mut client = Client::new(1);
+    let mut parser = Parser::default();
     loop {
-        let parsed = Parser::default().parse(input, MAX_BYTES);
-        assert_eq!(outline(&parsed), outline(&parse_byte_by_byte(input)));
+        let in_pieces = parse_byte_by_byte(parser, input);
+        let parsed = parser.parse(input, MAX_BYTES);
+        assert_eq!(outline(&parsed), outline(&in_pieces));
         let reference = parse_with_reference(input);
         match parsed {
             Ok(Parsed::Complete { args, bytes }) => {
@@ -42,8 +44,7 @@ fn outline(parsed: &Result<Parsed, Error>) -> Option<usize> {
     parsed.as_ref().ok().map(|parsed| if let Parsed::Complete { bytes, .. } = parsed { *bytes } else { 0 })
 }
 
-fn parse_byte_by_byte(input: &[u8]) -> Result<Parsed<'_>, Error> {
-    let mut parser = Parser::default();
+fn parse_byte_by_byte(mut parser: Parser, input: &[u8]) -> Result<Parsed<'_>, Error> {
     for len in 0..input.len() {
         match parser.parse(&input[..len], MAX_BYTES)? {
             Parsed::Incomplete { missing } => assert!(missing > 0 && len + missing <= MAX_BYTES),

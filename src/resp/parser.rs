@@ -15,6 +15,9 @@ pub const MAX_UNAUTHENTICATED_BYTES: usize = 16 * 1024;
 /// Maximum number of digits in a length, which therefore fits into 32 bits.
 const MAX_DIGITS: usize = 9;
 
+/// Maximum size of an inline command in bytes. It is small because an incomplete line is scanned again.
+const MAX_INLINE_BYTES: usize = 1_024;
+
 const MIN_ARG_BYTES: usize = "$0\r\n\r\n".len();
 
 /// An incremental parser. It remembers how much of an incomplete command it has checked, so the total work is linear
@@ -24,6 +27,7 @@ pub struct Parser {
     checked_args: usize,
     /// The size of these arguments, without the header of the array.
     checked_bytes: usize,
+    has_sent_array: bool,
 }
 
 /// What the parser found at the start of its input.
@@ -52,7 +56,7 @@ impl Parser {
     /// framing is lost, so the connection must be closed.
     pub fn parse<'a>(&mut self, input: &'a [u8], max_bytes: usize) -> Result<Parsed<'a>, Error> {
         if input.first() != Some(&b'*') {
-            return parse_inline(input);
+            return parse_inline(input, self.has_sent_array);
         }
         let too_large = || protocol_error(&format!("the command is larger than {max_bytes} bytes"));
         let incomplete = |bytes: usize| {
@@ -83,7 +87,7 @@ impl Parser {
             self.checked_args += 1;
             self.checked_bytes = position - start;
         }
-        *self = Parser::default();
+        *self = Parser { has_sent_array: true, ..Parser::default() };
         Ok(Parsed::Complete { args: Args::new(&input[start..position], count), bytes: position })
     }
 }
@@ -103,21 +107,26 @@ fn parse_length(input: &[u8], invalid: &str) -> Result<Option<(usize, usize)>, E
     Ok(None)
 }
 
-/// Parses the inline commands that health checks send. All other text is rejected, so that a web page cannot make a
-/// browser send commands in the body of an HTTP request.
-fn parse_inline(input: &[u8]) -> Result<Parsed<'_>, Error> {
-    const MAX_LINE_BYTES: usize = "PING\r\n".len();
-    let rejected = || protocol_error("expected '*': the only inline commands are PING and QUIT");
-    let Some(end) = input.iter().take(MAX_LINE_BYTES).position(|byte| *byte == b'\n') else {
-        return if input.len() < MAX_LINE_BYTES { Ok(Parsed::Incomplete { missing: 1 }) } else { Err(rejected()) };
+/// Parses an inline command: a line of words. Until the client has sent an array, which a browser cannot do, only the
+/// commands of health checks are accepted, so that a web page cannot send commands in the body of an HTTP request.
+fn parse_inline(input: &[u8], has_sent_array: bool) -> Result<Parsed<'_>, Error> {
+    let (max_bytes, rule) = if has_sent_array {
+        (MAX_INLINE_BYTES, "an inline command must be a short line without quotes")
+    } else {
+        ("PING\r\n".len(), "the only inline commands on a new connection are PING and QUIT")
     };
-    let args = match input[..end].trim_ascii() {
-        [] => Args::new(b"", 0),
-        line if line.eq_ignore_ascii_case(b"PING") => Args::new(b"$4\r\nPING\r\n", 1),
-        line if line.eq_ignore_ascii_case(b"QUIT") => Args::new(b"$4\r\nQUIT\r\n", 1),
-        _ => return Err(rejected()),
+    let rejected = || protocol_error(&format!("expected '*': {rule}"));
+    let Some(end) = input.iter().take(max_bytes).position(|byte| *byte == b'\n') else {
+        return if input.len() < max_bytes { Ok(Parsed::Incomplete { missing: 1 }) } else { Err(rejected()) };
     };
-    Ok(Parsed::Complete { args, bytes: end + 1 })
+    let line = input[..end].trim_ascii();
+    let is_allowed = has_sent_array || keyword(line, &["ping", "quit", ""]).is_some();
+    let is_quoted = line.contains(&b'"') || line.contains(&b'\'');
+    if !is_allowed || is_quoted || line.starts_with(b"$") || line.ends_with(b" HTTP/1.1") {
+        return Err(rejected());
+    }
+    let count = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).count();
+    Ok(Parsed::Complete { args: Args::new(line, count), bytes: end + 1 })
 }
 
 #[cold]
@@ -133,7 +142,8 @@ pub struct Args<'a> {
 }
 
 impl<'a> Args<'a> {
-    /// `encoded` must be `count` bulk strings that the parser has accepted.
+    /// `encoded` must be `count` bulk strings that the parser has accepted, or a line of `count` words whose first byte
+    /// is not `$`.
     pub(crate) fn new(encoded: &'a [u8], count: usize) -> Args<'a> {
         Args { encoded, count }
     }
@@ -156,6 +166,12 @@ impl<'a> Iterator for Args<'a> {
     #[inline]
     fn next(&mut self) -> Option<&'a [u8]> {
         self.count = self.count.checked_sub(1)?;
+        if self.encoded[0] != b'$' {
+            let words = self.encoded.trim_ascii_start();
+            let (word, rest) = words.split_at(words.iter().position(u8::is_ascii_whitespace).unwrap_or(words.len()));
+            self.encoded = rest;
+            return Some(word);
+        }
         let mut len = 0;
         let mut i = 1;
         while self.encoded[i] != b'\r' {

@@ -209,11 +209,6 @@ impl Requests {
         let gather = Gather::new(format, requests.len());
         Ok((requests, gather))
     }
-
-    /// Returns the size in bytes of the remaining arguments.
-    pub fn bytes(&self) -> usize {
-        self.encoded.len()
-    }
 }
 
 /// Returns the request for the next key of a command with any number of keys.

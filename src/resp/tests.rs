@@ -106,10 +106,28 @@ fn malformed_or_oversized_input_fails_early() {
 }
 
 #[test]
-fn inline_commands_are_ping_and_quit() {
+fn new_connections_accept_inline_ping_and_quit() {
     assert_eq!(CommandId::of(&args(b"ping\n")).name(), "ping");
     assert_eq!(CommandId::of(&args(b"QUIT\r\n")), CommandId::QUIT);
     assert_eq!((args(b"\r\n").len(), args(b"*0\r\n").len()), (0, 0));
+}
+
+#[test]
+fn other_inline_commands_must_follow_an_array() {
+    let mut parser = Parser::default();
+    assert!(parser.parse(b"TIME\r\n", 100).is_err());
+    parser.parse(&encode("SELECT 1"), 100).unwrap();
+    let Ok(Parsed::Complete { args, bytes: 14 }) = parser.parse(b" MGET  $1 b \r\nPING", 100) else {
+        panic!("no line")
+    };
+    assert_eq!(args.clone().collect::<Vec<_>>(), [&b"MGET"[..], b"$1", b"b"]);
+    let Ok(Command::Keys(requests, _)) = Client::new(1).command(CommandId::of(&args), args, NOW) else {
+        panic!("MGET")
+    };
+    assert_eq!(requests.map(|get| get.key().unwrap().to_string()).collect::<String>(), r#""db0/$1""db0/b""#);
+    for line in ["$1\r\n", "POST / HTTP/1.1\r\n", "SET k \"a b\"\r\n", &"x".repeat(1_024)] {
+        assert!(parser.parse(line.as_bytes(), 2_000).is_err(), "{line}");
+    }
 }
 
 #[test]

@@ -27,6 +27,7 @@ mod protocol;
 mod recorder;
 mod redis;
 mod redis_access;
+mod redis_differential;
 mod regressions;
 mod settings;
 mod sim;

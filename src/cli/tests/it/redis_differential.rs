@@ -1,0 +1,316 @@
+//! Sends the same random commands to sloop and to `redis-server` (7.0 or later), and compares the replies.
+//!
+//! The replies do not depend on timing: each expiry is either in the past, or a whole number of [`TIME_STEP`]s after
+//! the start of the test. Commands are pipelined, so the test also checks their order.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::process::{Child, Command, Stdio};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use sloop_loadgen::workload::Rng;
+
+use crate::harness::{NodeBuilder, TIMEOUT, eventually, strings};
+use crate::machine::private_address;
+use crate::settings::{seeded_rng, setting};
+
+/// The resolution at which expiry times are compared, in seconds. The test takes far less than half of it.
+const TIME_STEP: i64 = 5_000;
+
+const KEYS: [&str; 20] = [
+    "", " ", "a", "A", "ab", "abc", "b", "c", "d", "e", "=f", "db1/a", "{t}1", "{t}2", "k*", "k?", "[k]", "\r\n", "\0",
+    "é",
+];
+
+const NUMBERS: [&str; 14] = [
+    "0",
+    "1",
+    "7",
+    "-3",
+    "1000",
+    "9223372036854775807",
+    "-9223372036854775808",
+    "9223372036854775808",
+    "01",
+    "+1",
+    "-0",
+    " 1",
+    "1.5",
+    "",
+];
+
+const GLOBS: [&str; 10] = ["*", "a*", "?", "*b*", "[a-c]", "[^a]*", "k\\*", "{t}*", "*?c", "\\[k]"];
+
+/// The commands, where the lower-case words stand for random arguments. Repetitions make a command more frequent.
+const TEMPLATES: [&str; 44] = [
+    "GET key",
+    "GET key",
+    "MGET keys",
+    "EXISTS keys",
+    "TOUCH keys",
+    "STRLEN key",
+    "TYPE key",
+    "TTL key",
+    "PTTL key",
+    "EXPIRETIME key",
+    "PEXPIRETIME key",
+    "SET key value",
+    "SET key value set-option",
+    "SET key value set-option set-option",
+    "SET key value set-option set-option set-option",
+    "SETEX key ex value",
+    "PSETEX key px value",
+    "MSET key value key value key value",
+    "SETNX key value",
+    "GETSET key value",
+    "GETDEL key",
+    "GETEX key getex-option",
+    "GETEX key getex-option getex-option",
+    "DEL keys",
+    "UNLINK key",
+    "EXPIRE key ex",
+    "EXPIRE key ex condition",
+    "PEXPIRE key px condition condition",
+    "EXPIREAT key exat condition",
+    "PEXPIREAT key pxat condition",
+    "PERSIST key",
+    "INCR key",
+    "DECR key",
+    "INCRBY key number",
+    "DECRBY key number",
+    "PING",
+    "ECHO value",
+    "CLIENT GETNAME",
+    "CLIENT SETNAME number",
+    "SELECT db",
+    "MULTI",
+    "EXEC",
+    "EXEC",
+    "DISCARD",
+];
+
+struct Generator {
+    rng: Rng,
+    /// When the test started, in seconds since 1970.
+    start: i64,
+    /// The number of the last relative expiry.
+    ttl_number: i64,
+}
+
+impl Generator {
+    fn one_in(&mut self, n: u64) -> bool {
+        self.rng.below(n) == 0
+    }
+
+    fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.rng.index(items.len())]
+    }
+
+    /// Returns a time that is invalid, past or distant. Relative times do not repeat, and differ from all absolute
+    /// ones, because comparing two that are equal with GT or LT would depend on timing.
+    fn time(&mut self, is_absolute: bool, per_second: i64) -> String {
+        if self.one_in(6) {
+            let overflow =
+                if is_absolute && per_second == 1_000 { "9223372036854775808" } else { "9223372036854775807" };
+            return self.pick(&["0", "-1", "-9223372036854775808", overflow, "x", "1.5"]).to_owned();
+        }
+        self.ttl_number = (self.ttl_number + 185_417) % 300_007;
+        let seconds = if is_absolute {
+            self.start + TIME_STEP * self.pick(&[-1_001, 1, 100_001, 300_001, 500_001])
+        } else {
+            TIME_STEP * 2 * (1 + self.ttl_number)
+        };
+        (seconds * per_second).to_string()
+    }
+
+    fn expand(&mut self, template: &str, args: &mut Vec<String>) {
+        for word in template.split(' ') {
+            let choices: &[&str] = match word {
+                "keys" => &["key", "key key", "key key key key key"],
+                "value" => &["number", "number", "key"],
+                "set-option" => &["NX", "XX", "GET", "GET", "KEEPTTL", "getex-option", "getex-option"],
+                "getex-option" => &["EX ex", "PX px", "EXAT exat", "PXAT pxat", "PERSIST"],
+                "condition" => &["NX", "XX", "GT", "LT"],
+                "db" => &["0", "0", "1", "15", "16", "-1"],
+                _ => {
+                    args.push(self.argument(word));
+                    continue;
+                }
+            };
+            let choice = self.pick(choices);
+            self.expand(choice, args);
+        }
+    }
+
+    fn argument(&mut self, word: &str) -> String {
+        match word {
+            "key" => self.pick(&KEYS).to_owned(),
+            "number" => self.pick(&NUMBERS).to_owned(),
+            "ex" | "exat" => self.time(word == "exat", 1),
+            "px" | "pxat" => self.time(word == "pxat", 1_000),
+            _ if self.one_in(4) => word.to_lowercase(),
+            _ => word.to_owned(),
+        }
+    }
+
+    /// Returns a pipeline of commands, which ends outside a MULTI.
+    fn pipeline(&mut self) -> Vec<Vec<String>> {
+        let mut commands = Vec::new();
+        for _ in 0..self.pick(&[1, 10, 100, 200]) {
+            let mut args = Vec::new();
+            let template = self.pick(&TEMPLATES);
+            self.expand(template, &mut args);
+            // Redis has an error of its own for an EXEC with arguments.
+            if template != "EXEC" && self.one_in(30) {
+                if args.len() > 1 && self.one_in(2) {
+                    args.pop();
+                } else {
+                    args.push("extra".to_owned());
+                }
+            }
+            commands.push(args);
+        }
+        commands.push(strings(&["EXEC"]));
+        // Redis counts an expired key until a command looks at it.
+        commands.push(strings(&[&["EXISTS"], &KEYS[..]].concat()));
+        let glob = self.pick(&GLOBS);
+        commands.push(match self.rng.below(16) {
+            0 => strings(&["FLUSHDB"]),
+            1 => strings(&["FLUSHALL", "async"]),
+            2 => strings(&["HELLO", "2"]),
+            3 => strings(&["HELLO", "3"]),
+            4..8 => strings(&["DBSIZE"]),
+            8..12 => strings(&["KEYS", glob]),
+            _ => strings(&["SCAN", "0", "MATCH", glob, "COUNT", "1000"]),
+        });
+        commands
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Reply {
+    Integer(i64),
+    Bulk(String),
+    /// An array or a map, with its header.
+    Aggregate(String, Vec<Reply>),
+    /// A simple string, an error or a null.
+    Line(String),
+}
+
+impl Reply {
+    /// Removes what may differ between the servers: the elapsed time, the order of listings, and the server's name.
+    fn normalize(&mut self, command: &[String], start: i64) {
+        let steps = |seconds: i64| (seconds + TIME_STEP / 2) / TIME_STEP;
+        match (&*command[0].to_uppercase(), self) {
+            ("TTL", Reply::Integer(time @ 0..)) => *time = steps(*time),
+            ("PTTL", Reply::Integer(time @ 0..)) => *time = steps(*time / 1_000),
+            ("EXPIRETIME", Reply::Integer(time @ 0..)) => *time = steps(*time - start),
+            ("PEXPIRETIME", Reply::Integer(time @ 0..)) => *time = steps(*time / 1_000 - start),
+            ("KEYS", Reply::Aggregate(_, keys)) => keys.sort(),
+            ("SCAN", Reply::Aggregate(_, parts)) => parts[1].normalize(&strings(&["KEYS"]), start),
+            ("HELLO", Reply::Aggregate(_, fields)) => fields.clear(),
+            _ => {}
+        }
+    }
+}
+
+struct Connection(BufReader<TcpStream>);
+
+impl Connection {
+    fn open(addr: SocketAddr) -> Connection {
+        eventually("the server accepts connections", || TcpStream::connect(addr).is_ok());
+        let stream = TcpStream::connect(addr).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        Connection(BufReader::new(stream))
+    }
+
+    /// Sends a pipeline, and returns its normalized replies.
+    fn run(&mut self, commands: &[Vec<String>], start: i64) -> Vec<Reply> {
+        let mut encoded = String::new();
+        for args in commands {
+            encoded += &format!("*{}\r\n", args.len());
+            encoded.extend(args.iter().map(|arg| format!("${}\r\n{arg}\r\n", arg.len())));
+        }
+        self.0.get_mut().write_all(encoded.as_bytes()).unwrap();
+        let mut queued = Vec::new();
+        let mut replies = Vec::new();
+        for command in commands {
+            let mut reply = self.read();
+            match &mut reply {
+                Reply::Line(line) if line == "+QUEUED" => queued.push(command),
+                Reply::Aggregate(_, results) if command[0].eq_ignore_ascii_case("EXEC") => {
+                    for (result, command) in results.iter_mut().rev().zip(queued.iter().rev()) {
+                        result.normalize(command, start);
+                    }
+                }
+                reply => reply.normalize(command, start),
+            }
+            replies.push(reply);
+        }
+        replies
+    }
+
+    fn read(&mut self) -> Reply {
+        let mut line = String::new();
+        self.0.read_line(&mut line).unwrap();
+        let line = line.strip_suffix("\r\n").expect("the server sends a reply").to_owned();
+        match (&line[..1], line[1..].parse::<i64>()) {
+            (":", Ok(number)) => Reply::Integer(number),
+            ("$", Ok(len @ 0..)) => {
+                let mut text = String::new();
+                self.0.by_ref().take(len as u64 + 2).read_to_string(&mut text).unwrap();
+                Reply::Bulk(text)
+            }
+            ("*", Ok(len)) => Reply::Aggregate(line, (0..len).map(|_| self.read()).collect()),
+            ("%", Ok(len)) => Reply::Aggregate(line, (0..2 * len).map(|_| self.read()).collect()),
+            _ => Reply::Line(line),
+        }
+    }
+}
+
+/// A `redis-server` without persistence. Dropping it kills the process.
+struct RedisServer(Child);
+
+impl RedisServer {
+    fn start(addr: SocketAddr) -> RedisServer {
+        let mut command = Command::new("redis-server");
+        command.args(["--bind", &addr.ip().to_string(), "--port", &addr.port().to_string()]);
+        command.args(["--save", "", "--protected-mode", "no"]).stdin(Stdio::null()).stdout(Stdio::null());
+        RedisServer(command.spawn().expect("this test needs redis-server"))
+    }
+}
+
+impl Drop for RedisServer {
+    fn drop(&mut self) {
+        // The server may have exited already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn random_commands_get_the_replies_of_redis() {
+    let redis_addr = private_address();
+    let _redis = RedisServer::start(redis_addr);
+    let node = NodeBuilder::new().start_with(&["--redis", "127.0.0.1:0", "--partitions", "16"]);
+    let (mut redis, mut sloop) = (Connection::open(redis_addr), Connection::open(node.redis()));
+    let start = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().cast_signed();
+    let mut generator = Generator { rng: seeded_rng(), start, ttl_number: 0 };
+    let mut sent = 0;
+    while sent < setting("SLOOP_TEST_REDIS_COMMANDS", 10_000) {
+        let commands = generator.pipeline();
+        let (expected, found) = (redis.run(&commands, start), sloop.run(&commands, start));
+        for (i, (expected, found)) in expected.iter().zip(&found).enumerate() {
+            assert_eq!(
+                found,
+                expected,
+                "command {} was {:?}, after {:?}",
+                sent + i as u64,
+                commands[i],
+                &commands[..i]
+            );
+        }
+        sent += commands.len() as u64;
+    }
+}

@@ -22,16 +22,16 @@ fn race(names: usize) {
         racers.into_iter().map(|racer| racer.join().unwrap()).collect::<Vec<_>>()
     });
 
-    let owners = connect(0).pipeline((0..names).map(|name| format!("GET name{name}")));
+    let winners = connect(0).pipeline((0..names).map(|name| format!("GET name{name}")));
     let mut sums = vec![];
     for (index, attempts) in replies.iter().enumerate() {
         for (name, attempt) in attempts.iter().enumerate() {
-            let expected = if owners[name] == index.to_string() { "OK" } else { "nil" };
-            assert_eq!(attempt[0], expected, "client {index} for name {name} of client {}", owners[name]);
+            let expected = if winners[name] == index.to_string() { "OK" } else { "nil" };
+            assert_eq!(attempt[0], expected, "client {index} for name {name} of client {}", winners[name]);
             sums.push(attempt[1][1..].parse::<usize>().unwrap_or_else(|_| panic!("INCR failed: {}", attempt[1])));
         }
     }
-    assert!(!owners.contains(&"nil".to_owned()));
+    assert!(!winners.contains(&"nil".to_owned()));
     sums.sort_unstable();
     assert!(sums.iter().copied().eq(1..=CLIENTS * names), "{sums:?}");
 }

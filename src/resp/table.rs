@@ -93,6 +93,19 @@ const COMMANDS: &[(&str, isize, Kind)] = &[
     ("fcall_ro", -1, SCRIPT),
     ("script", -1, SCRIPT),
     ("watch", -1, Kind::Unsupported("has no transactions")),
+    // The usual first commands of libraries that need other data types, so that the metrics show which one it is.
+    ("hset", -1, Kind::Unknown),
+    ("hget", -1, Kind::Unknown),
+    ("hgetall", -1, Kind::Unknown),
+    ("hmset", -1, Kind::Unknown),
+    ("hmget", -1, Kind::Unknown),
+    ("lpush", -1, Kind::Unknown),
+    ("rpush", -1, Kind::Unknown),
+    ("sadd", -1, Kind::Unknown),
+    ("zadd", -1, Kind::Unknown),
+    ("xadd", -1, Kind::Unknown),
+    ("publish", -1, Kind::Unknown),
+    ("subscribe", -1, Kind::Unknown),
     ("unknown", -1, Kind::Unknown),
 ];
 

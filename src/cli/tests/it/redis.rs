@@ -118,6 +118,7 @@ fn pipelined_commands_behave_as_if_sequential() {
     assert!(client.is_closed());
     assert_eq!([node.values("db0/a"), node.values("db3/a")], [["42"], ["other"]]);
     assert_eq!(node.metric("sloop_redis_rejected_total"), 2.0);
+    assert_eq!(node.metrics().sum_where("sloop_redis_rejected_total", "command=\"hset\""), 1.0);
     node.wait_for_log("unknown command 'HSET'");
 }
 

@@ -13,6 +13,7 @@ use sloop_cluster::addrs::probe;
 use crate::command::{Finished, Run, sloop};
 use crate::harness::{TIMEOUT, eventually, try_exchange};
 use crate::machine::{self, temp_dir};
+use crate::redis::RedisClient;
 
 /// A running `sloop dev`. Dropping it kills the process, which also stops its nodes.
 struct Dev {
@@ -134,6 +135,7 @@ fn dev_cluster_survives_node_failure_and_restart() {
 
     put(&n1, "greeting", "hello");
     assert_eq!(get(&n3, "greeting"), "hello");
+    assert_eq!(RedisClient::connect(([127, 0, 0, 1], base + 12).into()).call("INCR visits"), ":1");
 
     kill_process(pids[1], Signal::KILL).unwrap();
     let line = dev.wait_for_line("n2 has stopped");

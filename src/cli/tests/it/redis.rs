@@ -7,7 +7,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use crate::harness::{NodeBuilder, TIMEOUT, TestNode};
 
 /// A minimal Redis client, which renders replies as text: `OK`, `-ERR ..`, `:1`, `nil`, `value` or `[a b]`.
-pub(crate) struct RedisClient(BufReader<TcpStream>);
+pub(crate) struct RedisClient<T = TcpStream>(BufReader<T>);
 
 impl RedisClient {
     pub(crate) fn connect(address: SocketAddr) -> RedisClient {
@@ -15,7 +15,13 @@ impl RedisClient {
         socket.set_nodelay(true).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.set_write_timeout(Some(TIMEOUT)).unwrap();
-        RedisClient(BufReader::new(socket))
+        RedisClient::new(socket)
+    }
+}
+
+impl<T: Read + Write> RedisClient<T> {
+    pub(crate) fn new(stream: T) -> RedisClient<T> {
+        RedisClient(BufReader::new(stream))
     }
 
     /// Runs one command, whose arguments are separated by spaces.
@@ -49,7 +55,7 @@ impl RedisClient {
         self.0.get_mut().write_all(bytes).unwrap();
     }
 
-    fn reply(&mut self) -> String {
+    pub(crate) fn reply(&mut self) -> String {
         let mut line = String::new();
         assert_ne!(self.0.read_line(&mut line).unwrap(), 0, "the node closed the connection");
         let line = line.trim_end();
@@ -71,7 +77,7 @@ impl RedisClient {
     }
 
     /// Sends the commands as one pipeline, and checks their replies. `..` ends the expected start of a reply.
-    fn check(&mut self, script: &[(&str, &str)]) {
+    pub(crate) fn check(&mut self, script: &[(&str, &str)]) {
         let replies = self.pipeline(script.iter().map(|(command, _)| command));
         for ((command, expected), reply) in script.iter().zip(replies) {
             let is_match = expected.strip_suffix("..").map_or(reply == *expected, |start| reply.starts_with(start));
@@ -79,7 +85,7 @@ impl RedisClient {
         }
     }
 
-    fn is_closed(&mut self) -> bool {
+    pub(crate) fn is_closed(&mut self) -> bool {
         self.0.fill_buf().unwrap().is_empty()
     }
 }

@@ -1,13 +1,12 @@
 //! The Redis port: tokens, TLS and connection limits.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
 
 use rustix::process::Signal;
 
 use crate::command::{Run, sloop};
-use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
+use crate::harness::{NodeBuilder, TestNode, eventually};
+use crate::redis::RedisClient;
 use crate::tls::{Certificates, as_strs};
 
 const NO_AUTH: &str = "-NOAUTH Authentication required.";
@@ -17,55 +16,11 @@ fn start(builder: &NodeBuilder, flags: &[&str]) -> TestNode {
     builder.start_with(&[&["--cores", "1", "--memory", "96MiB", "--redis", "127.0.0.1:0"], flags].concat())
 }
 
-fn connect(address: SocketAddr) -> Connection<TcpStream> {
-    let socket = TcpStream::connect(address).unwrap();
-    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-    Connection(BufReader::new(socket))
-}
-
-struct Connection<S>(BufReader<S>);
-
-impl<S: Read + Write> Connection<S> {
-    /// Sends commands in one write. Spaces separate their arguments.
-    fn send(&mut self, commands: &[&str]) {
-        let mut text = String::new();
-        for command in commands {
-            text += &format!("*{}\r\n", command.split(' ').count());
-            for arg in command.split(' ') {
-                text += &format!("${}\r\n{arg}\r\n", arg.len());
-            }
-        }
-        self.0.get_mut().write_all(text.as_bytes()).unwrap();
-    }
-
-    /// Reads one line of a reply, which is empty if the node has closed the connection.
-    fn line(&mut self) -> String {
-        let mut line = String::new();
-        self.0.read_line(&mut line).unwrap();
-        line.trim_end().to_owned()
-    }
-
-    /// Runs a command, and returns the first line of its reply.
-    fn call(&mut self, command: &str) -> String {
-        self.send(&[command]);
-        self.line()
-    }
-
-    /// Pipelines commands, and checks the first line of each reply.
-    #[track_caller]
-    fn expect(&mut self, exchanges: &[(&str, &str)]) {
-        self.send(&exchanges.iter().map(|(command, _)| *command).collect::<Vec<_>>());
-        for (command, reply) in exchanges {
-            assert_eq!(self.line(), *reply, "{command:.40}");
-        }
-    }
-}
-
 #[test]
 fn commands_need_a_valid_token() {
     let node = start(&NodeBuilder::new(), &["--token", "sesame"]);
     let large = format!("SET large {}", "x".repeat(100_000));
-    connect(node.redis()).expect(&[
+    RedisClient::connect(node.redis()).check(&[
         ("CLIENT SETINFO lib-name test", NO_AUTH),
         ("PING", NO_AUTH),
         ("SELECT 1", NO_AUTH),
@@ -74,30 +29,42 @@ fn commands_need_a_valid_token() {
         ("HELLO 4 AUTH default sesame", "-NOPROTO unsupported protocol version"),
         ("AUTH Sesame", WRONG_PASSWORD),
         ("AUTH nobody sesame", WRONG_PASSWORD),
-        ("AUTH sesame", "+OK"),
+        ("AUTH sesame", "OK"),
         ("EXISTS k", ":0"),
-        (&large, "+OK"),
+        (&large, "OK"),
         ("STRLEN large", ":100000"),
     ]);
     node.wait_for_log("authentication failed: wrong token");
 
-    let mut client = connect(node.redis());
+    let mut client = RedisClient::connect(node.redis());
     assert!(client.call("HELLO 3").starts_with("-NOAUTH HELLO must be called"));
-    assert_eq!(client.call("HELLO 3 AUTH default sesame"), "%7");
+    assert!(client.call("HELLO 3 AUTH default sesame").contains(" proto :3 "));
+}
+
+#[test]
+fn node_without_tokens_reports_needless_password() {
+    let node = start(&NodeBuilder::new(), &[]);
+    RedisClient::connect(node.redis()).check(&[
+        ("AUTH sesame", "-ERR AUTH <password> called without any password configured.."),
+        ("AUTH default sesame", "OK"),
+        ("GET k", "nil"),
+    ]);
 }
 
 #[test]
 fn unauthenticated_clients_have_limits() {
     let node = start(&NodeBuilder::new(), &["--token", "sesame"]);
-    let mut client = connect(node.redis());
+    let mut client = RedisClient::connect(node.redis());
     assert!(client.call(&format!("AUTH {}", "x".repeat(20_000))).starts_with("-ERR Protocol error: "));
-    assert_eq!(client.line(), "");
+    assert!(client.is_closed());
 
-    let mut client = connect(node.redis());
-    client.expect(&[("PING", NO_AUTH); 257]);
-    assert_eq!(client.line(), "");
+    let mut client = RedisClient::connect(node.redis());
+    client.check(&[("PING", NO_AUTH); 257]);
+    assert!(client.is_closed());
 
-    connect(node.redis()).expect(&[("QUIT", "+OK"), ("AUTH sesame", "")]);
+    let mut client = RedisClient::connect(node.redis());
+    assert_eq!(client.call("QUIT"), "OK");
+    assert!(client.is_closed());
 }
 
 #[test]
@@ -112,22 +79,22 @@ fn token_owns_one_database_until_revoked() {
     let without_shop = fs::read(&acl).unwrap();
     let auth_shop = add("shop", "read,write");
     let node = start(&builder, &["--acl-file", acl.to_str().unwrap()]);
-    let (mut shop, mut reports) = (connect(node.redis()), connect(node.redis()));
+    let (mut shop, mut reports) = (RedisClient::connect(node.redis()), RedisClient::connect(node.redis()));
 
-    shop.expect(&[(&auth_shop, "+OK"), ("SELECT 3", "+OK"), ("SET k v", "+OK"), ("SELECT 4", "+OK")]);
+    shop.check(&[(&auth_shop, "OK"), ("SELECT 3", "OK"), ("SET k v", "OK"), ("SELECT 4", "OK")]);
     for command in ["GET k", "SET k v", "INCR k", "MGET a b", "KEYS *", "SCAN 0", "DBSIZE", "FLUSHDB"] {
         let reply = shop.call(command);
         assert!(reply.starts_with("-NOPERM ") && reply.contains("db3/"), "{command}: {reply}");
     }
-    reports.expect(&[(&auth_reports, "+OK"), ("SELECT 3", "+OK")]);
+    reports.check(&[(&auth_reports, "OK"), ("SELECT 3", "OK")]);
     for command in ["DEL k", "EXPIRE k 0", "GETDEL k", "FLUSHDB"] {
         assert!(reports.call(command).starts_with("-NOPERM "), "{command}");
     }
 
     fs::write(&acl, without_shop).unwrap();
     node.signal(Signal::HUP);
-    shop.0.read_to_end(&mut vec![]).expect("the node closes the connection");
-    assert_eq!(connect(node.redis()).call(&auth_shop), WRONG_PASSWORD);
+    assert!(shop.is_closed());
+    assert_eq!(RedisClient::connect(node.redis()).call(&auth_shop), WRONG_PASSWORD);
     assert_eq!(reports.call("EXISTS k"), ":1");
 }
 
@@ -135,10 +102,10 @@ fn token_owns_one_database_until_revoked() {
 fn one_port_serves_tls_and_plaintext() {
     let certificates = Certificates::new(&["n1"]);
     let node = start(&NodeBuilder::new(), &as_strs(&certificates.flags("n1")));
-    let mut idle = connect(node.redis());
+    let mut idle = RedisClient::connect(node.redis());
 
-    let mut encrypted = Connection(BufReader::new(certificates.connect(node.redis())));
-    encrypted.expect(&[("SET k v", "+OK"), ("STRLEN k", ":1")]);
+    let mut encrypted = RedisClient::new(certificates.connect(node.redis()));
+    encrypted.check(&[("SET k v", "OK"), ("STRLEN k", ":1")]);
 
     assert_eq!(idle.call("EXISTS k"), ":1");
 }
@@ -148,33 +115,38 @@ fn tls_required_rejects_plaintext() {
     let certificates = Certificates::new(&["n1"]);
     let flags = certificates.flags("n1");
     let node = start(&NodeBuilder::new(), &[as_strs(&flags), vec!["--tls-required", "--token", "sesame"]].concat());
-    let refusal = "-ERR this node accepts only TLS: use a rediss:// URL";
-    connect(node.redis()).expect(&[("AUTH sesame", refusal), ("PING", "")]);
+    let mut plain = RedisClient::connect(node.redis());
+    assert_eq!(plain.call("AUTH sesame"), "-ERR this node accepts only TLS: use a rediss:// URL");
+    assert!(plain.is_closed());
 
     // The TLS session holds most of this pipeline when the worker takes over.
     let set = format!("SET k {}", "x".repeat(5_000));
-    let mut encrypted = Connection(BufReader::new(certificates.connect(node.redis())));
-    encrypted.expect(&[("PING", NO_AUTH), ("AUTH sesame", "+OK"), (&set, "+OK"), ("STRLEN k", ":5000")]);
+    let mut encrypted = RedisClient::new(certificates.connect(node.redis()));
+    encrypted.check(&[("PING", NO_AUTH), ("AUTH sesame", "OK"), (&set, "OK"), ("STRLEN k", ":5000")]);
 }
 
 #[test]
 fn max_connections_covers_both_protocols() {
     let node = start(&NodeBuilder::new(), &["--max-connections", "1"]);
-    let mut first = connect(node.redis());
-    assert_eq!(first.call("PING"), "+PONG");
+    let mut first = RedisClient::connect(node.redis());
+    assert_eq!(first.call("PING"), "PONG");
 
-    let mut second = connect(node.redis());
-    assert_eq!([second.line(), second.line()], ["-ERR max number of clients reached", ""]);
+    let mut second = RedisClient::connect(node.redis());
+    assert_eq!(second.reply(), "-ERR max number of clients reached");
+    assert!(second.is_closed());
     assert!(node.run(&["get", "k", "--deadline", "200ms"]).error().contains("connections"));
 
     drop(first);
-    eventually("the slot is free", || connect(node.redis()).call("PING") == "+PONG");
+    eventually("the slot is free", || RedisClient::connect(node.redis()).call("PING") == "PONG");
 }
 
 #[test]
 fn other_ports_redirect_redis_clients() {
     let node = start(&NodeBuilder::new(), &[]);
     for address in [node.addr, node.http] {
-        assert!(connect(address).call("PING").starts_with("-ERR this is not sloop's Redis port"), "{address}");
+        assert!(
+            RedisClient::connect(address).call("PING").starts_with("-ERR this is not sloop's Redis port"),
+            "{address}"
+        );
     }
 }

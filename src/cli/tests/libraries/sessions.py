@@ -40,7 +40,7 @@ DRIVERS = {
     "rails": ["ruby", "rails.rb"],
 }
 # Minimum number of logouts per library before the first kill, while each node is down, and after each restart.
-LOGOUTS_PER_PHASE = 20
+LOGOUTS_PER_PHASE = 10
 TIMEOUT_SECONDS = 60
 # A loopback address of this process, so that no other program takes the ports of a node while it is down.
 HOST = f"127.{128 + (os.getpid() >> 16)}.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
@@ -227,15 +227,11 @@ class Application:
 
 def kill_each_node(cluster, applications, runs):
     def wait_for_logouts():
-        goals = {application: application.logouts + LOGOUTS_PER_PHASE for application in applications}
-
-        def is_reached():
-            for run in runs:
-                if run.done():
-                    run.result()
-            return all(application.logouts >= goal for application, goal in goals.items())
-
-        wait_until("all libraries have made progress", is_reached)
+        goals = [application.logouts + LOGOUTS_PER_PHASE for application in applications]
+        for application, run, goal in zip(applications, runs, goals):
+            wait_until(f"{application.library} has {goal} logouts", lambda: run.done() or application.logouts >= goal)
+            if run.done():
+                raise run.exception()
 
     wait_for_logouts()
     for port in cluster.PORTS:

@@ -91,7 +91,7 @@ impl<T: Read + Write> RedisClient<T> {
 }
 
 fn start() -> (TestNode, RedisClient) {
-    let node = NodeBuilder::new().start_with(&["--redis", "127.0.0.1:0"]);
+    let node = NodeBuilder::new().start_with(&["--redis", "127.0.0.1:0", "--partitions", "64"]);
     let client = RedisClient::connect(node.redis());
     (node, client)
 }

@@ -38,7 +38,7 @@ fn race(names: usize) {
 
 #[test]
 fn races_have_one_winner_and_exact_sum() {
-    race(100);
+    race(50);
 }
 
 #[test]

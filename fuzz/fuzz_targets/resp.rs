@@ -72,7 +72,9 @@ fn run(client: &mut Client, args: Args) {
     match client.command(id, args.clone(), NOW) {
         Ok(Command::Reply(reply)) => check_reply(reply),
         Ok(Command::Key(request, _)) => request.validate().expect("the request is valid"),
-        Ok(Command::Keys(requests, _)) => assert_eq!(requests.len(), requests.filter(|r| r.validate().is_ok()).count()),
+        Ok(Command::MultiKey(requests, _)) => {
+            assert_eq!(requests.len(), requests.filter(|r| r.validate().is_ok()).count())
+        }
         Ok(Command::Scan { pattern, .. } | Command::ListKeys(pattern)) => {
             for key in args.filter_map(|arg| Key::new([b"db0/", arg].concat()).ok()) {
                 assert!(!pattern.matches(&key) || key.as_bytes().starts_with(&pattern.prefix()));

@@ -9,7 +9,7 @@ use crate::error::{Error, quote};
 use crate::format::{Format, Gather};
 use crate::parser::{Args, keyword};
 use crate::reply::{OK, Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_map};
-use crate::strings::{Requests, integer, next_request};
+use crate::strings::{MultiKeyCommand, Requests, integer};
 use crate::table::{CommandId, Kind};
 
 /// The version of Redis whose commands sloop follows. Libraries compare it to decide which options they may send.
@@ -29,7 +29,7 @@ pub enum Command {
     /// Run one request.
     Key(Request, Format),
     /// Run one request for each key.
-    Keys(Requests, Gather),
+    MultiKey(Requests, Gather),
     /// List some of the keys that match, and reply with [`put_scan`].
     Scan {
         /// Where the previous call stopped, or 0 to start.
@@ -88,10 +88,12 @@ impl Client {
                 Ok(Command::Key(request, format))
             }
             // With one key, only MGET has a reply of its own.
-            Kind::Keys(format) if args.len() == 1 && format != Format::Value => {
-                Ok(Command::Key(next_request(self.db, format, &mut args)?, format))
+            Kind::MultiKey(command) if args.len() == 1 && command != MultiKeyCommand::Get => {
+                Ok(Command::Key(command.next_request(self.db, &mut args)?, command.format()))
             }
-            Kind::Keys(format) => Requests::new(self.db, format, args).map(|(all, gather)| Command::Keys(all, gather)),
+            Kind::MultiKey(command) => {
+                Requests::new(self.db, command, args).map(|(all, gather)| Command::MultiKey(all, gather))
+            }
             _ => self.other_command(id.name(), args, now),
         }
     }

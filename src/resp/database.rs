@@ -5,6 +5,7 @@ use sloop_wire::limits::MAX_KEY_BYTES;
 use sloop_wire::types::Key;
 
 use crate::error::Error;
+use crate::glob::Glob;
 use crate::reply::{put_array, put_bulk};
 
 const PREFIXES: [&str; 16] = [
@@ -12,7 +13,7 @@ const PREFIXES: [&str; 16] = [
     "db14/", "db15/",
 ];
 
-/// Maximum length of a pattern in bytes: the longest key with every byte escaped. It bounds the time of a match.
+/// Maximum length of a pattern in bytes: the longest key with every byte escaped.
 const MAX_PATTERN_BYTES: usize = 2 * MAX_KEY_BYTES;
 
 /// Keys up to this length, including the prefix, are assembled on the stack.
@@ -38,6 +39,7 @@ impl Database {
     /// Returns the sloop key for a key of this database.
     #[inline]
     pub(crate) fn key(self, name: &[u8]) -> Result<Key, Error> {
+        self.check_key(name)?;
         let prefix = self.prefix();
         let mut buffer = [0; MAX_STACK_KEY_BYTES];
         let key = match buffer.get_mut(..prefix.len() + name.len()) {
@@ -48,18 +50,24 @@ impl Database {
             }
             None => Key::new([prefix, name].concat()),
         };
-        key.map_err(|_| too_long("key", name.len(), MAX_KEY_BYTES - prefix.len()))
+        Ok(key.expect("the length was checked"))
+    }
+
+    #[inline]
+    pub(crate) fn check_key(self, name: &[u8]) -> Result<(), Error> {
+        let max = MAX_KEY_BYTES - self.prefix().len();
+        if name.len() > max { Err(too_long("key", name.len(), max)) } else { Ok(()) }
     }
 
     pub(crate) fn all_keys(self) -> Pattern {
-        Pattern { db: self, glob: Bytes::from_static(b"*") }
+        Pattern { db: self, text: Bytes::from_static(b"*"), glob: Glob::new(b"*") }
     }
 
     pub(crate) fn pattern(self, glob: &[u8]) -> Result<Pattern, Error> {
         if glob.len() > MAX_PATTERN_BYTES {
             return Err(too_long("pattern", glob.len(), MAX_PATTERN_BYTES));
         }
-        Ok(Pattern { db: self, glob: Bytes::copy_from_slice(glob) })
+        Ok(Pattern { db: self, text: Bytes::copy_from_slice(glob), glob: Glob::new(glob) })
     }
 }
 
@@ -86,14 +94,15 @@ pub fn put_scan(out: &mut BytesMut, cursor: u64, keys: &[Key]) {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pattern {
     db: Database,
-    glob: Bytes,
+    text: Bytes,
+    glob: Glob,
 }
 
 impl Pattern {
     /// Returns a prefix of all sloop keys that match, of at most [`MAX_KEY_BYTES`].
     pub fn prefix(&self) -> Bytes {
         let mut prefix = self.db.prefix().to_vec();
-        let mut glob = &self.glob[..];
+        let mut glob = &self.text[..];
         while let [b'\\', byte, rest @ ..] | [byte, rest @ ..] = glob
             && !matches!(glob[0], b'*' | b'?' | b'[')
             && prefix.len() < MAX_KEY_BYTES
@@ -106,55 +115,6 @@ impl Pattern {
 
     /// Whether a sloop key is in the database and matches the glob.
     pub fn matches(&self, key: &Key) -> bool {
-        key.as_bytes().strip_prefix(self.db.prefix()).is_some_and(|name| glob_matches(&self.glob, name))
-    }
-}
-
-/// Matches in O(glob × name) time. Only the last `*` ever needs to be retried, because it can absorb whatever an
-/// earlier one could (Russ Cox, "Glob Matching Can Be Simple And Fast Too").
-fn glob_matches(mut glob: &[u8], mut name: &[u8]) -> bool {
-    let mut last_star = None;
-    loop {
-        if let [b'*', rest @ ..] = glob {
-            if rest.is_empty() {
-                return true;
-            }
-            glob = rest;
-            last_star = Some((glob, name));
-            continue;
-        }
-        let Some((&byte, name_rest)) = name.split_first() else { return glob.is_empty() };
-        (glob, name) = match (match_byte(glob, byte), last_star) {
-            (Some(glob_rest), _) => (glob_rest, name_rest),
-            (None, Some((after_star, [_, retried @ ..]))) => *last_star.insert((after_star, retried)),
-            (None, _) => return false,
-        };
-    }
-}
-
-/// Returns the rest of the glob if its first element matches `byte`.
-fn match_byte(glob: &[u8], byte: u8) -> Option<&[u8]> {
-    match glob {
-        [] => None,
-        [b'?', rest @ ..] => Some(rest),
-        [b'[', b'^', class @ ..] => match_class(class, byte, false),
-        [b'[', class @ ..] => match_class(class, byte, true),
-        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte).then_some(rest),
-    }
-}
-
-/// Returns the glob after a character class if the membership of `byte` is as `wanted`. As in Redis, a range may be
-/// reversed, and the end of the glob closes the class.
-fn match_class(mut class: &[u8], byte: u8, wanted: bool) -> Option<&[u8]> {
-    let mut is_member = false;
-    loop {
-        let (from, to, rest) = match class {
-            [b'\\', literal, rest @ ..] => (literal, literal, rest),
-            [b']', rest @ ..] | rest @ [] => return (is_member == wanted).then_some(rest),
-            [from, b'-', to, rest @ ..] => (from, to, rest),
-            [literal, rest @ ..] => (literal, literal, rest),
-        };
-        is_member |= (from.min(to)..=from.max(to)).contains(&&byte);
-        class = rest;
+        key.as_bytes().strip_prefix(self.db.prefix()).is_some_and(|name| self.glob.matches(name))
     }
 }

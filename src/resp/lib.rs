@@ -9,6 +9,7 @@
 mod reply;
 mod error;
 mod parser;
+mod glob;
 mod database;
 mod format;
 mod strings;

@@ -22,38 +22,47 @@ const CLOCK_MARGIN_MS: u64 = 3_600_000;
 pub(crate) enum KeyCommand {
     Read(Format),
     Set,
-    SetEx(TimeUnit),
+    SetEx(ExpiryOption),
     SetNx,
     GetSet,
     GetDel,
     GetEx,
-    Expire(TimeUnit),
+    Expire(ExpiryOption),
     Persist,
     /// INCR and its relatives, with the sign of the amount.
     Add(i64),
 }
 
+/// A command with any number of keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MultiKeyCommand {
+    Get,
+    Exists,
+    Set,
+    Delete,
+}
+
 /// The ways to give an expiry, named after the options of SET.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TimeUnit {
+pub(crate) enum ExpiryOption {
     Ex,
     Px,
     ExAt,
     PxAt,
 }
 
-impl TimeUnit {
+impl ExpiryOption {
     /// Converts a time to an expiry of at most 100 years. Returns `None` if the time in milliseconds since 1970
     /// overflows an `i64`.
     fn expiry(self, time: i64, now: WallTime) -> Option<Expiry> {
-        let ms = if matches!(self, TimeUnit::Ex | TimeUnit::ExAt) { time.checked_mul(1_000)? } else { time };
+        let ms = if matches!(self, ExpiryOption::Ex | ExpiryOption::ExAt) { time.checked_mul(1_000)? } else { time };
         Some(match self {
             _ if ms <= 0 => Expiry::At(WallTime(1)),
-            TimeUnit::Ex | TimeUnit::Px => {
+            ExpiryOption::Ex | ExpiryOption::Px => {
                 ms.checked_add_unsigned(now.0)?;
                 Expiry::After(ms.unsigned_abs().min(MAX_TTL_MS))
             }
-            TimeUnit::ExAt | TimeUnit::PxAt => {
+            ExpiryOption::ExAt | ExpiryOption::PxAt => {
                 Expiry::At(WallTime(ms.unsigned_abs().min(now.0.saturating_add(MAX_TTL_MS - CLOCK_MARGIN_MS))))
             }
         })
@@ -82,7 +91,7 @@ impl KeyCommand {
             KeyCommand::Set => {
                 let value = value(args.required()?)?;
                 let options = SetOptions::parse(args, &["ex", "px", "nx", "xx", "get", "keepttl", "exat", "pxat"])?;
-                let expiry = options.time.map(|(unit, time)| unit.positive_expiry(time, name, now)).transpose()?;
+                let expiry = options.time.map(|(option, time)| option.positive_expiry(time, name, now)).transpose()?;
                 let format = if options.returns_previous { Format::Previous } else { Format::Ok };
                 match (options.condition.unwrap_or(SetCondition::Always), options.has_expiry_flag, format) {
                     (SetCondition::Always, false, Format::Ok) => (put(key, value, expiry), format),
@@ -91,18 +100,18 @@ impl KeyCommand {
                     }
                 }
             }
-            KeyCommand::SetEx(unit) => {
-                let expiry = unit.positive_expiry(args.required()?, name, now)?;
+            KeyCommand::SetEx(option) => {
+                let expiry = option.positive_expiry(args.required()?, name, now)?;
                 (put(key, value(args.required()?)?, Some(expiry)), Format::Ok)
             }
             KeyCommand::SetNx => edit(key, set(args.required()?, SetCondition::IfAbsent)?, None, Format::Applied),
             KeyCommand::GetSet => edit(key, set(args.required()?, SetCondition::Always)?, None, Format::Previous),
             KeyCommand::GetDel => edit(key, Change::Delete, None, Format::Previous),
             KeyCommand::GetEx => get_ex(key, args, now)?,
-            KeyCommand::Expire(unit) => {
+            KeyCommand::Expire(option) => {
                 let time = args.required()?;
                 let condition = touch_condition(args)?;
-                let expiry = unit.expiry(integer(time)?, now).ok_or_else(|| Error::expire_time(name))?;
+                let expiry = option.expiry(integer(time)?, now).ok_or_else(|| Error::expire_time(name))?;
                 edit(key, Change::Touch(condition), Some(expiry), Format::Applied)
             }
             KeyCommand::Persist => edit(key, Change::Touch(TouchCondition::IfExpiring), None, Format::Applied),
@@ -117,7 +126,7 @@ impl KeyCommand {
 
 fn get_ex(key: Key, args: Args, now: WallTime) -> Result<(Request, Format), Error> {
     let options = SetOptions::parse(args, &["ex", "px", "exat", "pxat", "persist"])?;
-    Ok(match options.time.map(|(unit, time)| unit.positive_expiry(time, "getex", now)) {
+    Ok(match options.time.map(|(option, time)| option.positive_expiry(time, "getex", now)) {
         Some(Ok(expiry)) => edit(key, Change::Touch(TouchCondition::Always), Some(expiry), Format::Previous),
         Some(Err(error)) => (get(key), Format::InvalidExpiry { is_integer: error != Error::NOT_AN_INTEGER }),
         None if options.has_expiry_flag => edit(key, Change::Touch(TouchCondition::IfExpiring), None, Format::Previous),
@@ -132,7 +141,7 @@ struct SetOptions<'a> {
     returns_previous: bool,
     /// KEEPTTL for SET, and PERSIST for GETEX.
     has_expiry_flag: bool,
-    time: Option<(TimeUnit, &'a [u8])>,
+    time: Option<(ExpiryOption, &'a [u8])>,
 }
 
 impl<'a> SetOptions<'a> {
@@ -148,19 +157,19 @@ impl<'a> SetOptions<'a> {
                 }
                 Some("get") => options.returns_previous = true,
                 Some("keepttl" | "persist") if options.time.is_none() => options.has_expiry_flag = true,
-                Some("ex") => options.set_time(TimeUnit::Ex, args.required()?)?,
-                Some("px") => options.set_time(TimeUnit::Px, args.required()?)?,
-                Some("exat") => options.set_time(TimeUnit::ExAt, args.required()?)?,
-                Some("pxat") => options.set_time(TimeUnit::PxAt, args.required()?)?,
+                Some("ex") => options.set_time(ExpiryOption::Ex, args.required()?)?,
+                Some("px") => options.set_time(ExpiryOption::Px, args.required()?)?,
+                Some("exat") => options.set_time(ExpiryOption::ExAt, args.required()?)?,
+                Some("pxat") => options.set_time(ExpiryOption::PxAt, args.required()?)?,
                 _ => return Err(Error::SYNTAX),
             }
         }
         Ok(options)
     }
 
-    fn set_time(&mut self, unit: TimeUnit, time: &'a [u8]) -> Result<(), Error> {
-        match self.time.replace((unit, time)) {
-            Some((earlier, _)) if earlier != unit => Err(Error::SYNTAX),
+    fn set_time(&mut self, option: ExpiryOption, time: &'a [u8]) -> Result<(), Error> {
+        match self.time.replace((option, time)) {
+            Some((earlier, _)) if earlier != option => Err(Error::SYNTAX),
             _ if self.has_expiry_flag => Err(Error::SYNTAX),
             _ => Ok(()),
         }
@@ -189,36 +198,47 @@ fn touch_condition(args: Args) -> Result<TouchCondition, Error> {
 #[derive(Debug)]
 pub struct Requests {
     db: Database,
-    /// Identifies the command: [`Format::Ok`] is MSET, [`Format::Applied`] is DEL, and all others read.
-    format: Format,
+    command: MultiKeyCommand,
     encoded: Bytes,
     args: usize,
 }
 
 impl Requests {
     /// Checks all keys and values first, so that an invalid command writes nothing.
-    pub(crate) fn new(db: Database, format: Format, args: Args) -> Result<(Requests, Gather), Error> {
+    pub(crate) fn new(db: Database, command: MultiKeyCommand, args: Args) -> Result<(Requests, Gather), Error> {
         let mut unchecked = args.clone();
         while let Some(key) = unchecked.next() {
-            db.key(key)?;
-            if format == Format::Ok {
+            db.check_key(key)?;
+            if command == MultiKeyCommand::Set {
                 check_value(unchecked.next().ok_or_else(|| Error::arity("mset"))?)?;
             }
         }
-        let requests = Requests { db, format, encoded: Bytes::copy_from_slice(args.encoded()), args: args.len() };
-        let gather = Gather::new(format, requests.len());
+        let requests = Requests { db, command, encoded: Bytes::copy_from_slice(args.encoded()), args: args.len() };
+        let gather = Gather::new(command.format(), requests.len());
         Ok((requests, gather))
     }
 }
 
-/// Returns the request for the next key of a command with any number of keys.
-pub(crate) fn next_request(db: Database, format: Format, args: &mut Args) -> Result<Request, Error> {
-    let key = db.key(args.required()?)?;
-    Ok(match format {
-        Format::Ok => put(key, value(args.required()?)?, None),
-        Format::Applied => edit(key, Change::Delete, None, format).0,
-        _ => get(key),
-    })
+impl MultiKeyCommand {
+    /// Returns the format of the result for one key.
+    pub(crate) fn format(self) -> Format {
+        match self {
+            MultiKeyCommand::Get => Format::Value,
+            MultiKeyCommand::Exists => Format::Exists,
+            MultiKeyCommand::Set => Format::Ok,
+            MultiKeyCommand::Delete => Format::Applied,
+        }
+    }
+
+    /// Returns the request for the next key in `args`.
+    pub(crate) fn next_request(self, db: Database, args: &mut Args) -> Result<Request, Error> {
+        let key = db.key(args.required()?)?;
+        Ok(match self {
+            MultiKeyCommand::Get | MultiKeyCommand::Exists => get(key),
+            MultiKeyCommand::Set => put(key, value(args.required()?)?, None),
+            MultiKeyCommand::Delete => edit(key, Change::Delete, None, self.format()).0,
+        })
+    }
 }
 
 impl Iterator for Requests {
@@ -226,14 +246,14 @@ impl Iterator for Requests {
 
     fn next(&mut self) -> Option<Request> {
         let mut args = Args::new(&self.encoded, self.args);
-        let request = next_request(self.db, self.format, &mut args).ok()?;
+        let request = self.command.next_request(self.db, &mut args).ok()?;
         self.args = args.len();
         self.encoded.advance(self.encoded.len() - args.encoded().len());
         Some(request)
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let len = if self.format == Format::Ok { self.args / 2 } else { self.args };
+        let len = if self.command == MultiKeyCommand::Set { self.args / 2 } else { self.args };
         (len, Some(len))
     }
 }

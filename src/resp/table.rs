@@ -3,14 +3,13 @@
 use crate::error::{Error, quote};
 use crate::format::Format;
 use crate::parser::Args;
-use crate::strings::{KeyCommand, TimeUnit};
+use crate::strings::{ExpiryOption, KeyCommand, MultiKeyCommand};
 
 /// What a command does.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Kind {
     Key(KeyCommand),
-    /// A command with any number of keys, and its format with one key.
-    Keys(Format),
+    MultiKey(MultiKeyCommand),
     /// Any other supported command. These are rare enough to be dispatched by name.
     Other,
     /// A command that only groups subcommands.
@@ -37,27 +36,27 @@ const COMMANDS: &[(&str, isize, Kind)] = &[
     ("multi", 1, Kind::Other),
     ("exec", 1, Kind::Other),
     ("discard", 1, Kind::Other),
-    ("setex", 4, Kind::Key(KeyCommand::SetEx(TimeUnit::Ex))),
-    ("psetex", 4, Kind::Key(KeyCommand::SetEx(TimeUnit::Px))),
+    ("setex", 4, Kind::Key(KeyCommand::SetEx(ExpiryOption::Ex))),
+    ("psetex", 4, Kind::Key(KeyCommand::SetEx(ExpiryOption::Px))),
     ("setnx", 3, Kind::Key(KeyCommand::SetNx)),
     ("getset", 3, Kind::Key(KeyCommand::GetSet)),
     ("getdel", 2, Kind::Key(KeyCommand::GetDel)),
     ("getex", -2, Kind::Key(KeyCommand::GetEx)),
-    ("expire", -3, Kind::Key(KeyCommand::Expire(TimeUnit::Ex))),
-    ("pexpire", -3, Kind::Key(KeyCommand::Expire(TimeUnit::Px))),
-    ("expireat", -3, Kind::Key(KeyCommand::Expire(TimeUnit::ExAt))),
-    ("pexpireat", -3, Kind::Key(KeyCommand::Expire(TimeUnit::PxAt))),
+    ("expire", -3, Kind::Key(KeyCommand::Expire(ExpiryOption::Ex))),
+    ("pexpire", -3, Kind::Key(KeyCommand::Expire(ExpiryOption::Px))),
+    ("expireat", -3, Kind::Key(KeyCommand::Expire(ExpiryOption::ExAt))),
+    ("pexpireat", -3, Kind::Key(KeyCommand::Expire(ExpiryOption::PxAt))),
     ("persist", 2, Kind::Key(KeyCommand::Persist)),
     ("incr", 2, Kind::Key(KeyCommand::Add(1))),
     ("decr", 2, Kind::Key(KeyCommand::Add(-1))),
     ("incrby", 3, Kind::Key(KeyCommand::Add(1))),
     ("decrby", 3, Kind::Key(KeyCommand::Add(-1))),
-    ("mget", -2, Kind::Keys(Format::Value)),
-    ("mset", -3, Kind::Keys(Format::Ok)),
-    ("del", -2, Kind::Keys(Format::Applied)),
-    ("unlink", -2, Kind::Keys(Format::Applied)),
-    ("exists", -2, Kind::Keys(Format::Exists)),
-    ("touch", -2, Kind::Keys(Format::Exists)),
+    ("mget", -2, Kind::MultiKey(MultiKeyCommand::Get)),
+    ("mset", -3, Kind::MultiKey(MultiKeyCommand::Set)),
+    ("del", -2, Kind::MultiKey(MultiKeyCommand::Delete)),
+    ("unlink", -2, Kind::MultiKey(MultiKeyCommand::Delete)),
+    ("exists", -2, Kind::MultiKey(MultiKeyCommand::Exists)),
+    ("touch", -2, Kind::MultiKey(MultiKeyCommand::Exists)),
     ("strlen", 2, read(Format::Length)),
     ("type", 2, read(Format::Type)),
     ("ttl", 2, read(Format::Expiry { unit_ms: 1_000, is_absolute: false })),

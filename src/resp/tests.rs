@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use bytes::{Bytes, BytesMut};
-use sloop_wire::limits::{MAX_KEY_BYTES, MAX_TTL, MAX_VALUE_BYTES};
+use sloop_wire::limits::{MAX_KEY_BYTES, MAX_PAGE_KEYS, MAX_TTL, MAX_VALUE_BYTES};
 use sloop_wire::message::{Expiry, Outcome, QuorumReport, ReadResult, Reply, Request, ServerError, Sibling};
 use sloop_wire::types::{Key, Value, WallTime};
 
@@ -121,7 +121,7 @@ fn other_inline_commands_must_follow_an_array() {
         panic!("no line")
     };
     assert_eq!(args.clone().collect::<Vec<_>>(), [&b"MGET"[..], b"$1", b"b"]);
-    let Ok(Command::Keys(requests, _)) = Client::new(1).command(CommandId::of(&args), args, NOW) else {
+    let Ok(Command::MultiKey(requests, _)) = Client::new(1).command(CommandId::of(&args), args, NOW) else {
         panic!("MGET")
     };
     assert_eq!(requests.map(|get| get.key().unwrap().to_string()).collect::<String>(), r#""db0/$1""db0/b""#);
@@ -222,7 +222,7 @@ fn server_errors_say_whether_to_retry() {
 }
 
 fn gathered(line: &str, outcomes: Vec<Outcome>) -> String {
-    let Ok(Command::Keys(requests, mut gather)) = run(&mut Client::new(1), line) else { panic!("{line}") };
+    let Ok(Command::MultiKey(requests, mut gather)) = run(&mut Client::new(1), line) else { panic!("{line}") };
     assert_eq!((requests.len(), requests.count()), (outcomes.len(), outcomes.len()));
     for (i, outcome) in outcomes.into_iter().enumerate().rev() {
         gather.add(i, outcome);
@@ -246,7 +246,7 @@ fn one_failure_fails_the_whole_command() {
 }
 
 #[test]
-fn globs_match_in_polynomial_time() {
+fn globs_match_as_in_redis() {
     let many = "a".repeat(200);
     let hostile = "a*".repeat(100) + "b";
     for (glob, name, prefix, is_match) in [
@@ -262,10 +262,23 @@ fn globs_match_in_polynomial_time() {
         ("[ab", "b", "", true),
         (r"a\", r"a\", r"a\", true),
         (&hostile, &many, "a", false),
+        (&hostile, &(many.clone() + "b"), "a", true),
+        (&"?".repeat(64), &many[..64], "", true),
+        (&"?".repeat(64), &many[..65], "", false),
     ] {
         let pattern = Database::default().pattern(glob.as_bytes()).unwrap();
         assert_eq!(pattern.matches(&Key::new(format!("db0/{name}")).unwrap()), is_match, "{glob}");
         assert_eq!(pattern.prefix(), format!("db0/{prefix}"), "{glob}");
     }
     assert!(!Database::default().all_keys().matches(&Key::new("db1/k").unwrap()));
+}
+
+/// A matcher that backtracks needs more than a billion steps for this page.
+#[test]
+fn hostile_globs_match_a_page_quickly() {
+    let key = Key::new(format!("db0/{}", "a".repeat(1_000))).unwrap();
+    for glob in [format!("*[{}]", "b".repeat(2_070)), format!("*{}b", "a".repeat(500))] {
+        let pattern = Database::default().pattern(glob.as_bytes()).unwrap();
+        assert!((0..MAX_PAGE_KEYS).all(|_| !pattern.matches(&key)));
+    }
 }

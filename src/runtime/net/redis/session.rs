@@ -222,7 +222,7 @@ impl Session {
         }
         match self.client.command(id, args, cx.cluster_time)? {
             Command::Key(request, format) => self.steps.push_request(request, Target::Reply(format)),
-            Command::Keys(requests, gather) => {
+            Command::MultiKey(requests, gather) => {
                 self.steps.gathers.push_back(gather);
                 self.requests = Some(requests.enumerate().peekable());
             }

@@ -19,6 +19,7 @@ pub(super) fn parse<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> R
         ["--version" | "-V"] => version(),
         ["__complete", ref words @ ..] => man::completions::<T>(words),
         ["__man"] => man::page::<T>(),
+        ["add", ..] => return T::from_args(&["sloop"], &escape_negative_number(words)),
         _ => return T::from_args(&["sloop"], &words),
     };
     Err(EarlyExit { output, status: Ok(()) })
@@ -59,6 +60,18 @@ fn split_values(words: Vec<String>) -> Vec<String> {
     words.into_iter().flat_map(split).collect()
 }
 
+/// Moves a negative number to the end, behind a `--`, because argh would take it for an option.
+fn escape_negative_number(mut words: Vec<&str>) -> Vec<&str> {
+    let is_negative = |word: &&str| word.starts_with('-') && word.parse::<i128>().is_ok();
+    if !words.contains(&"--")
+        && let Some(index) = words.iter().position(is_negative)
+    {
+        let number = words.remove(index);
+        words.extend(["--", number]);
+    }
+    words
+}
+
 fn is_option(word: &str) -> bool {
     let name = word.strip_prefix("--").unwrap_or("");
     name.starts_with(|c: char| c.is_ascii_lowercase()) && name.chars().all(|c| c.is_ascii_lowercase() || c == '-')
@@ -95,6 +108,15 @@ mod tests {
     fn double_dash_ends_the_options() {
         let Ok(greet) = greet(&["--", "--times=3"]) else { panic!("not read") };
         assert_eq!((greet.times, greet.whom.as_str()), (None, "--times=3"));
+    }
+
+    #[test]
+    fn add_accepts_a_negative_delta() {
+        for line in ["add k -5", "add k -5 --ttl 1m --addr a:1", "add --json k -5", "add -- k -5"] {
+            let words = std::iter::once("sloop").chain(line.split(' ')).map(OsString::from);
+            let parsed = format!("{:?}", parse::<crate::Sloop>(words).unwrap());
+            assert!(parsed.contains(r#"key: "k", delta: Some(-5)"#), "{line}: {parsed}");
+        }
     }
 
     #[test]

@@ -56,6 +56,8 @@ enum Command {
     Put(WithGlobalArgs<ClientArgs, data::Put>),
     Get(WithGlobalArgs<ClientArgs, data::Get>),
     Del(WithGlobalArgs<ClientArgs, data::Del>),
+    Touch(WithGlobalArgs<ClientArgs, data::Touch>),
+    Add(WithGlobalArgs<ClientArgs, data::Add>),
     Siblings(WithGlobalArgs<ClientArgs, data::Siblings>),
     Keys(WithGlobalArgs<ClientArgs, data::Keys>),
     Dump(WithGlobalArgs<ClientArgs, data::Dump>),
@@ -81,6 +83,8 @@ impl Command {
             Command::Put(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
             Command::Get(WithGlobalArgs { options, command }) => command.run(options),
             Command::Del(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
+            Command::Touch(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
+            Command::Add(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
             Command::Siblings(WithGlobalArgs { options, command }) => {
                 data::run(options, |client| command.execute(client))
             }

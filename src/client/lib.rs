@@ -24,7 +24,8 @@ mod scan;
 mod tests;
 
 pub use sloop_wire::message::{
-    NodeInfo, Precondition, QuorumReport, ServerError, Sibling, VersionInfo, VersionList, WriteMode, WriteResult,
+    EditError, EditResult, NodeInfo, Precondition, QuorumReport, ServerError, Sibling, VersionInfo, VersionList,
+    WriteMode, WriteResult,
 };
 pub use sloop_wire::pager::{Cursor, CursorError};
 pub use sloop_wire::quorum::LOCAL_QUORUM;
@@ -33,6 +34,6 @@ pub use sloop_wire::types::{Key, OperationId, Value};
 pub use self::client::{Client, ReplicaState};
 pub use self::config::{ClientConfig, IntoAddrs};
 pub use self::error::{Error, Result};
-pub use self::operation::{Entry, Operation};
+pub use self::operation::{Entry, Operation, Written};
 pub use self::scan::Listing;
 pub use self::update::{Change, Mergeable};

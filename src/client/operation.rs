@@ -5,15 +5,16 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use sloop_wire::message::{
-    Delete, Expiry, Get, Put, QuorumReport, ReadResult, Reply, Request, RequestOptions, Sibling, WriteMode, WriteResult,
+    Change, Delete, Edit, EditResult, Expiry, Get, Put, QuorumReport, ReadResult, Reply, Request, RequestOptions,
+    Sibling, TouchCondition, WriteMode, WriteResult,
 };
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 
 use super::client::Client;
 use super::error::{Error, Result};
 
-/// A get, put or delete of one key. Nothing is sent until it is awaited. A get returns an [`Entry`], and a put or
-/// delete returns a [`WriteResult`].
+/// A request for one key. Nothing is sent until it is awaited. A get returns an [`Entry`], a put or delete returns a
+/// [`WriteResult`], and a touch or add returns an [`EditResult`].
 ///
 /// # Errors
 /// Awaiting an operation fails with [`Error::Server`] if the request is invalid or the node rejects it (for example
@@ -52,6 +53,12 @@ pub struct Entry {
     result: ReadResult,
 }
 
+/// The result of an operation that writes, and so can have an expiry and an operation ID.
+pub trait Written {}
+
+impl Written for WriteResult {}
+impl Written for EditResult {}
+
 impl Client {
     /// Reads all live siblings of a key (1 to 1,040 bytes), along with the causal context for the next write.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Operation<Entry> {
@@ -76,6 +83,37 @@ impl Client {
         let delete = |key| Ok(Request::Delete(Delete { key, mode: WriteMode::Blind, operation: None, options }));
         Operation::new(self, key, delete, parse_write)
     }
+
+    /// Makes a key's value expire after `ttl` from now, or never if it is `None`. Unlike a put, a touch never brings
+    /// back a value that was deleted or replaced concurrently. [`EditResult::applied`] is false if the key has no
+    /// value.
+    ///
+    /// A touch of a key with siblings fails with [`EditError::Siblings`](super::EditError::Siblings), unless it uses
+    /// [`Operation::last_write_wins`].
+    pub fn touch(&self, key: impl AsRef<[u8]>, ttl: impl Into<Option<Duration>>) -> Operation<EditResult> {
+        let touch = self.edit(key, Change::Touch(TouchCondition::Always));
+        match ttl.into() {
+            Some(ttl) => touch.ttl(ttl),
+            None => touch,
+        }
+    }
+
+    /// Adds `delta` to a counter, which is an `i64` in decimal text, and returns the new count in [`EditResult::sum`].
+    /// An absent key counts as 0. The counter keeps its expiry: [`Operation::ttl`] applies only if the add creates it.
+    ///
+    /// An add is atomic while the key's first replica responds, and the client's retries do not apply it twice. While
+    /// that replica fails or recovers, two replicas may count separately. The last write then wins, and the adds of the
+    /// other are lost.
+    ///
+    /// It fails with [`ServerError::EditRejected`](super::ServerError::EditRejected) if the value is not an integer, or
+    /// if the sum would overflow.
+    pub fn add(&self, key: impl AsRef<[u8]>, delta: i64) -> Operation<EditResult> {
+        self.edit(key, Change::Add(delta)).last_write_wins()
+    }
+
+    fn edit(&self, key: impl AsRef<[u8]>, change: Change) -> Operation<EditResult> {
+        Operation::new(self, key, |key| Ok(Request::Edit(Edit::new(key, change))), parse_edit)
+    }
 }
 
 impl<T> Operation<T> {
@@ -98,6 +136,12 @@ impl<T> Operation<T> {
     /// Requires a strict quorum: fallback nodes that stand in for unavailable replicas do not count.
     pub fn strict(self) -> Operation<T> {
         self.with_options(|options| options.strict = true)
+    }
+
+    /// Treats the key as having a single value: that of its most recent write, or none if that was a delete or has
+    /// expired. **Any other siblings are discarded.**
+    pub fn last_write_wins(self) -> Operation<T> {
+        self.with_options(|options| options.last_write_wins = true)
     }
 
     /// Sets the timeout of this operation, including retries, overriding
@@ -226,26 +270,11 @@ impl Operation<WriteResult> {
         })
     }
 
-    /// Sets the value's time to live, from 1 ms to 100 years. By default a value never expires: a write does not
-    /// inherit the expiry of the value that it replaces.
-    pub fn ttl(self, ttl: Duration) -> Operation<WriteResult> {
-        let ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        self.with_options(|options| options.expiry = Some(Expiry::After(ms)))
-    }
-
-    /// Sets the time at which the value expires, by the nodes' clocks. If it is in the past, the put fails with
-    /// [`ServerError::AlreadyExpired`](super::ServerError::AlreadyExpired) and the key is unchanged.
-    pub fn expires_at(self, time: SystemTime) -> Operation<WriteResult> {
-        let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
-        let time = WallTime(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX));
-        self.with_options(|options| options.expiry = Some(Expiry::At(time)))
-    }
-
     /// Makes the write conditional on the key having no value. Otherwise it fails with
     /// [`ServerError::PreconditionFailed`](super::ServerError::PreconditionFailed) and nothing is written.
     ///
-    /// A precondition protects against stale writers, but it is not a lock: two concurrent writes may both succeed and
-    /// become siblings.
+    /// Of several concurrent attempts, one succeeds while the key's first replica responds. A precondition is still not
+    /// a lock: while that replica fails or recovers, two writes may both succeed and become siblings.
     pub fn if_absent(self) -> Operation<WriteResult> {
         self.context(WriteMode::Absent)
     }
@@ -258,11 +287,29 @@ impl Operation<WriteResult> {
     pub fn if_unchanged(self, entry: &Entry) -> Operation<WriteResult> {
         self.context(WriteMode::Unchanged(entry.context().clone()))
     }
+}
+
+impl<T: Written> Operation<T> {
+    /// Sets the value's time to live, from 1 ms to 100 years. By default a value never expires: a write does not
+    /// inherit the expiry of the value that it replaces.
+    pub fn ttl(self, ttl: Duration) -> Operation<T> {
+        let ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        self.with_options(|options| options.expiry = Some(Expiry::After(ms)))
+    }
+
+    /// Sets the time at which the value expires, by the nodes' clocks. If it is in the past, a put fails with
+    /// [`ServerError::AlreadyExpired`](super::ServerError::AlreadyExpired) and the key is unchanged, whereas a touch
+    /// deletes the value.
+    pub fn expires_at(self, time: SystemTime) -> Operation<T> {
+        let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
+        let time = WallTime(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX));
+        self.with_options(|options| options.expiry = Some(Expiry::At(time)))
+    }
 
     /// Sets the write's operation ID (an idempotency key). Writing the same key again with the same ID has no effect,
     /// even from another process. Nodes remember an ID for up to ten minutes after the value that it wrote is replaced.
     /// By default the client generates a unique ID for each write.
-    pub fn operation_id(self, id: OperationId) -> Operation<WriteResult> {
+    pub fn operation_id(self, id: OperationId) -> Operation<T> {
         self.with_request(|request| {
             if let Some(operation) = request.operation_mut() {
                 *operation = Some(id);
@@ -296,6 +343,13 @@ fn parse_write(_: Key, reply: Reply) -> Result<WriteResult> {
     match reply {
         Reply::Write(written) => Ok(written),
         other => Err(Error::unexpected("a write", &other)),
+    }
+}
+
+fn parse_edit(_: Key, reply: Reply) -> Result<EditResult> {
+    match reply {
+        Reply::Edit(edited) => Ok(edited),
+        other => Err(Error::unexpected("an edit", &other)),
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod batches;
 mod connections;
+mod edits;
 mod listings;
 mod python;
 mod retries;

@@ -34,6 +34,10 @@ VERSION = 1
 GET, PUT, DELETE, SIBLINGS, KEYS, BATCH, PING, INFO, RING = range(0x01, 0x0A)
 READ_RESULT, WRITE_RESULT, VERSION_LIST, PAGE, BATCH_RESULT, PONG = 0x81, 0x82, 0x84, 0x85, 0x86, 0x87
 NODE_INFO, RING_MAP, ERROR = 0x88, 0x89, 0xFF
+EDIT, EDIT_RESULT = 0x0B, 0x8B
+# A bit in the kind of a request.
+LAST_WRITE_WINS = 0x40
+APPLIED, DEDUPLICATED = 1, 2
 STRICT, RETRY, STALENESS, TTL, EXPIRY, AFTER, SEND_TIME, WANTS_NAMES = 1, 2, 4, 8, 16, 32, 64, 128
 HEDGED, DEGRADED, BEHIND_CONTEXT, SATURATED, HAS_NAMES = 1, 2, 4, 8, 16
 LOCAL_QUORUM = 0x80
@@ -201,6 +205,21 @@ class WriteResult:
 
 
 @dataclass(frozen=True)
+class EditResult:
+    """The result of `touch` or `add`. It is falsy if a touch found no value."""
+
+    quorum_report: QuorumReport
+    applied: bool
+    deduplicated: bool
+    # The counter after an add.
+    sum: int
+    expires_at: float | None
+
+    def __bool__(self):
+        return self.applied
+
+
+@dataclass(frozen=True)
 class VersionInfo:
     dot: Dot
     node: str
@@ -310,6 +329,14 @@ class Commands:
     def delete(self, key, **options) -> WriteResult:
         """Deletes a key, whether or not it has a value."""
         return self.execute(delete(key, **options))
+
+    def touch(self, key, ttl, **options) -> EditResult:
+        """Changes the expiry of a key's value, if it has one."""
+        return self.execute(touch(key, ttl, **options))
+
+    def add(self, key, delta=1, **options) -> EditResult:
+        """Adds to a counter atomically."""
+        return self.execute(add(key, delta, **options))
 
     def list(self, prefix=b"", limit=1000, **options) -> Iterator[bytes]:
         """Yields all keys with this prefix, ordered by partition and then by key. `limit` is the page size."""
@@ -738,6 +765,30 @@ def delete(key, context=BLIND, if_unchanged=None, operation=None, **options):
     return Request(DELETE, bytes16(to_bytes(key)), options, write_mode(context, if_unchanged) + bytes16(operation))
 
 
+def touch(key, ttl, last_write_wins=False, operation=None, **options):
+    """Builds a request that makes a key's value expire after `ttl`, or never if that is `math.inf`.
+
+    A touch never brings back a deleted value. It fails if the key has siblings, unless `last_write_wins` lets only the
+    most recent write count. `operation` is as in `put`.
+    """
+    return edit(key, b"\0\0", last_write_wins, operation, options | {"ttl": ttl})
+
+
+def add(key, delta=1, operation=None, **options):
+    """Builds a request that adds to a counter: a signed 64-bit integer in decimal text, or 0 if the key has no value.
+
+    The counter keeps its expiry, so `ttl` and `expires_at` apply only if the add creates it. Of several siblings, the
+    most recent one counts. `operation` is as in `put`.
+    """
+    return edit(key, b"\1" + delta.to_bytes(8, "little", signed=True), True, operation, options)
+
+
+def edit(key, change, last_write_wins, operation, options):
+    operation = os.urandom(8) if operation is None else operation
+    kind = EDIT | LAST_WRITE_WINS if last_write_wins else EDIT
+    return Request(kind, bytes16(to_bytes(key)), options, b"\0" + bytes16(operation) + change)
+
+
 def siblings(key):
     return Request(SIBLINGS, bytes16(to_bytes(key)))
 
@@ -885,6 +936,9 @@ class Reader:
     def u64(self):
         return int.from_bytes(self.take(8), "little")
 
+    def i64(self):
+        return int.from_bytes(self.take(8), "little", signed=True)
+
     def u128(self):
         return int.from_bytes(self.take(16), "little")
 
@@ -976,6 +1030,9 @@ class Reader:
             superseded = self.list(self.dot)
             known = [dot for dot in superseded if dot.counter != 0]
             return WriteResult(*fields, known, len(known) < len(superseded))
+        if kind == EDIT_RESULT:
+            report, flags = self.quorum_report(is_write=True), self.u8()
+            return EditResult(report, bool(flags & APPLIED), bool(flags & DEDUPLICATED), self.i64(), self.time())
         if kind == VERSION_LIST:
             return VersionList(self.bytes32(), self.list(self.version))
         if kind == PAGE:

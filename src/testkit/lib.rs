@@ -1,9 +1,9 @@
 //! An in-memory sloop node for testing applications. It speaks the real protocol over a real socket.
 //!
-//! A [`TestNode`] runs the same state machine as a real node, with one core and a replication factor of 1. It responds
-//! to pipelined requests in reverse order, because clients must not rely on the order. A [`TestCluster`] has several
-//! nodes that share their data, and records which node each request went to. Both can inject faults that are hard to
-//! provoke on a real node:
+//! A [`TestNode`] runs the same state machine as a real node, with one core and a replication factor of 1, so it
+//! supports every request, including `touch` and `add`. It responds to pipelined requests in reverse order, because
+//! clients must not rely on the order. A [`TestCluster`] has several nodes that share their data, and records which
+//! node each request went to. Both can inject faults that are hard to provoke on a real node:
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]

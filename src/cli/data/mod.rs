@@ -8,6 +8,7 @@ mod dump_format;
 mod read;
 mod keys;
 mod write;
+mod edit;
 mod retry;
 mod entries;
 mod dump;
@@ -19,6 +20,7 @@ mod tests;
 
 pub(crate) use self::backup::Backup;
 pub(crate) use self::dump::Dump;
+pub(crate) use self::edit::{Add, Touch};
 pub(crate) use self::keys::Keys;
 pub(crate) use self::load::Load;
 pub(crate) use self::read::{Get, Siblings};

@@ -41,6 +41,14 @@ impl Shell {
         Del::from_args(&["del"], words).unwrap().execute(self.client.clone()).await
     }
 
+    async fn touch(&self, words: &[&str]) -> RunResult {
+        Touch::from_args(&["touch"], words).unwrap().execute(self.client.clone()).await
+    }
+
+    async fn add(&self, words: &[&str]) -> RunResult {
+        Add::from_args(&["add"], words).unwrap().execute(self.client.clone()).await
+    }
+
     async fn siblings(&self, words: &[&str]) -> RunResult {
         Siblings::from_args(&["siblings"], words).unwrap().execute(self.client.clone()).await
     }
@@ -77,6 +85,26 @@ fn stdout(result: RunResult) -> String {
 
 fn json(result: RunResult) -> Json {
     serde_json::from_slice(&result.unwrap().output.0).unwrap()
+}
+
+#[tokio::test]
+async fn touch_sets_or_removes_the_expiry() {
+    let shell = Shell::start().await;
+    assert_eq!(shell.touch(&["a", "--ttl", "1h"]).await.unwrap_err(), CliError::failure("not found: \"a\""));
+    shell.put(&["a", "ann"]).await.unwrap();
+    assert!(json(shell.touch(&["a", "--ttl", "1h", "--json"]).await)["expiresAtMillis"].is_u64());
+    assert_eq!(stdout(shell.touch(&["a", "--ttl", "never"]).await), "");
+    assert_eq!(shell.client.get("a").await.unwrap().latest().unwrap().expires_at, None);
+    assert_eq!(shell.touch(&["a", "--ttl", "soon"]).await.unwrap_err().code, 2);
+}
+
+#[tokio::test]
+async fn add_prints_the_sum() {
+    let shell = Shell::start().await;
+    assert_eq!(stdout(shell.add(&["a", "--ttl", "1h"]).await), "1\n");
+    let added = json(shell.add(&["--json", "--", "a", "-3"]).await);
+    assert!(added["sum"] == -2 && added["expiresAtMillis"].is_u64(), "{added}");
+    assert_eq!(stdout(shell.get(&["a"]).await), "-2");
 }
 
 #[tokio::test]

@@ -1,37 +1,37 @@
-//! Counts the failed logins of a user. A successful login deletes the count.
+//! Limits the login attempts for an account to three in 15 minutes.
+//!
+//! Each attempt is counted with an atomic add *before* its password is checked, so concurrent attempts get different
+//! counts. Reading the count and writing it back would let all of them pass as one.
+//!
+//! The limit is exact while the counter's first replica responds. While that replica fails or recovers, another one may
+//! count separately, and admit up to the limit again. This slows down guessing, but it is not a hard bound
+//! (docs/concepts/guarantees.md, "Edits").
 //!
 //! Start a cluster with `sloop dev`, then run `cargo run --example logins`.
 
 use std::time::Duration;
 
-use sloop_client::{Change, Client, Entry, Result};
+use sloop_client::{Client, Result};
 
-const KEY: &str = "failed-logins:ada";
+const MAX_ATTEMPTS: i64 = 3;
+const WINDOW: Duration = Duration::from_secs(15 * 60);
 
-/// Returns the number of failed logins. The highest sibling wins, so concurrent logins do not help an attacker.
-fn failed_logins(entry: &Entry) -> u32 {
-    let count = |bytes| std::str::from_utf8(bytes).ok()?.parse().ok();
-    entry.siblings().iter().filter_map(|sibling| count(sibling.value.as_bytes())).max().unwrap_or(0)
-}
-
-async fn login(client: &Client, succeeded: bool) -> Result<()> {
-    let change = |entry: &Entry| match (succeeded, failed_logins(entry)) {
-        (false, count) => Change::Put((count + 1).to_string().into()),
-        (true, 0) => Change::Keep,
-        (true, _) => Change::Delete,
-    };
-    client.update(KEY, change).await?;
-
-    // One replica is enough to display the count, and the page should not wait longer than half a second.
-    let entry = client.get(KEY).quorum(1).deadline(Duration::from_millis(500)).await?;
-    println!("{} failed logins", failed_logins(&entry));
-    Ok(())
+/// Returns the response to a login attempt. If the attempt cannot be counted, it fails without checking the password.
+async fn login(client: &Client, user: &str, password: &str) -> Result<&'static str> {
+    let key = format!("login-attempts:{user}");
+    // Only the add that creates the counter sets its TTL, so the window starts with the first attempt.
+    if client.add(&key, 1).ttl(WINDOW).await?.sum > MAX_ATTEMPTS {
+        return Ok("too many attempts");
+    }
+    // A successful login does not reset the counter, because that would also forgive an attacker's attempts.
+    Ok(if password == "correct horse" { "welcome" } else { "wrong password" })
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let client = Client::connect("127.0.0.1:7600").await?;
-    login(&client, false).await?;
-    login(&client, false).await?;
-    login(&client, true).await
+    for password in ["123456", "correct horse", "password", "qwerty"] {
+        println!("{password}: {}", login(&client, "ada", password).await?);
+    }
+    Ok(())
 }

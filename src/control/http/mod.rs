@@ -9,6 +9,7 @@ mod access;
 mod conditional;
 mod request;
 mod kv;
+mod edit;
 mod replicas;
 mod admin;
 mod node_stats;
@@ -195,7 +196,7 @@ fn context_header(context: &[u8]) -> Option<HeaderValue> {
 /// Returns all routes with their policies. A key is the whole rest of the path. An empty key is rejected, except that
 /// `/kv/` lists keys.
 fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
-    let key = get(kv::get).put(kv::put).delete(kv::delete);
+    let key = get(kv::get).put(kv::put).delete(kv::delete).post(edit::post);
     let siblings = get(kv::siblings);
     let ring = get(cluster::ring);
     let replicas = get(replicas::replicas);

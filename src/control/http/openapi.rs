@@ -25,7 +25,7 @@ use super::node_stats::NodeStats;
 use super::overview::Overview;
 use super::replicas::KeyReplicas;
 use super::request::{VALUE_BYTES, WriteRequest};
-use super::response::{GetResponse, SiblingsResponse, WriteResponse};
+use super::response::{EditResponse, GetResponse, SiblingsResponse, WriteResponse};
 use super::topology::{EmptyRequest, NodeRequest, ReplaceRequest, ReplicasRequest, WeightRequest, ZoneRequest};
 use crate::node::BenchRequest;
 
@@ -41,6 +41,10 @@ const FORBIDDEN: ErrorResponse =
 const UNKNOWN_NODE: ErrorResponse = (404, "no node has this name");
 const TOO_SLOW: ErrorResponse = (408, "the body took more than 30 s, or stalled while other requests needed memory");
 const CONFLICT: ErrorResponse = (409, "the operation ID was reused, or the key has too many siblings or bytes");
+const EDIT_REJECTED: ErrorResponse =
+    (409, "the value is not an integer, the sum would overflow, the key has siblings, or the operation ID was reused");
+const RESULT_LOST: ErrorResponse =
+    (500, "an earlier attempt applied the edit, but its sum is no longer known; or the node cannot read its data");
 const BUSY: ErrorResponse = (409, "another Merkle tree is being built");
 const RUNNING: ErrorResponse = (409, "an experiment is running");
 const CHANGE_REJECTED: ErrorResponse = (409, "the change is not possible now; the error says why and what to do");
@@ -60,6 +64,9 @@ const TOPOLOGY_CHANGE: &[ErrorResponse] = &[MALFORMED, TOO_SLOW, CHANGE_REJECTED
 
 /// Matches base64, with or without padding.
 const BASE64: &str = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw](==?)?|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=?)?$";
+
+/// Matches an operation ID that survives as a header value.
+const OPERATION_ID: &str = "^[!-~]([ -~]{0,62}[!-~])?$";
 
 /// One method of one path.
 struct Operation {
@@ -166,10 +173,10 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
     let read_parameters = [vec![key.clone()], request_options("r"), read_options].concat();
     let write_options = vec![
         parameter("header", "X-Sloop-Context", "the same as context in the body", &nonempty),
-        parameter("header", "X-Sloop-Op-Id", "the same as opId in the body", &matching("^[!-~]([ -~]{0,62}[!-~])?$")),
+        parameter("header", "X-Sloop-Op-Id", "the same as opId in the body", &matching(OPERATION_ID)),
         parameter("header", "If-Match", "one ETag: write only if the key has not changed since", &string),
     ];
-    let write_parameters = [vec![writable_key], request_options("w"), write_options].concat();
+    let write_parameters = [vec![writable_key.clone()], request_options("w"), write_options].concat();
     let digits = matching("^[0-9]+$");
     let put_options = vec![
         parameter("header", "If-None-Match", "*: write only if the key has no value", &matching("^\\*$")),
@@ -233,6 +240,11 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .response(200, "the values were deleted", &written)
             .with_headers(200, &["X-Sloop-Context", "X-Sloop-Level"])
             .errors(WRITE),
+        Operation::new("post", "/kv/{key}", "edit", "keys", "Add to a counter, or change the expiry of a value.")
+            .parameters(&edit_parameters(writable_key))
+            .response(200, "the edit was applied", &json_of::<EditResponse>(responses))
+            .response(404, "the key has no value to touch", &absent)
+            .errors(&[MALFORMED, EDIT_REJECTED, RESULT_LOST, UNAVAILABLE, FULL]),
         Operation::new("get", "/debug/siblings/{key}", "siblings", "keys", "Show this node's versions of a key.")
             .parameters(&[key.clone(), parameter("query", VALUE_BYTES, "truncate values to this many bytes", &count)])
             .response(200, "the local versions, including tombstones", &json_of::<SiblingsResponse>(responses))
@@ -332,6 +344,25 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         command("commit", "Commit all staged changes.").body(&json_of::<EmptyRequest>(requests)),
         command("clear", "Discard all staged changes except joins.").body(&json_of::<EmptyRequest>(requests)),
     ]
+}
+
+/// Returns the parameters of an add or a touch.
+fn edit_parameters(key: Value) -> Vec<Value> {
+    let delta = json!({"type": "integer", "format": "int64", "minimum": i64::MIN, "maximum": i64::MAX});
+    let nonempty = json!({"type": "string", "minLength": 1});
+    let flag = json!({"type": "string", "enum": ["false", "true"], "default": "false"});
+    let id = json!({"type": "string", "pattern": OPERATION_ID});
+    let time = json!({"type": "string", "pattern": "^[0-9]+$"});
+    let own = vec![
+        key,
+        parameter("query", "add", "the number to add; send either this or touch", &delta),
+        parameter("query", "touch", "the new time to live, from 1ms to 100y, such as 30m, or never", &nonempty),
+        parameter("query", "last_write_wins", "touch the latest of several siblings; an add always does so", &flag),
+        parameter("header", "X-Sloop-Op-Id", "idempotency key: a retry with the same ID is deduplicated", &id),
+        parameter("header", "X-Sloop-Ttl", "time to live of a counter that this add creates", &nonempty),
+        parameter("header", "X-Sloop-Expires-At", "its expiry time, in milliseconds since the Unix epoch", &time),
+    ];
+    [own, request_options("w")].concat()
 }
 
 /// Returns the parameters of a key listing.

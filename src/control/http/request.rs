@@ -114,9 +114,19 @@ pub(super) fn key_or_hex(uri: &Uri, prefix: &str) -> Result<Key> {
 
 /// Parses the request options from the query and the headers. `quorum` names the quorum parameter: `r` or `w`.
 pub(super) fn options(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<RequestOptions> {
+    options_among(parameters(uri), headers, quorum, "")
+}
+
+/// Like [`options`], for the parameters that the caller has not parsed itself. `parsed` names those for error messages.
+pub(super) fn options_among<'a>(
+    parameters: impl IntoIterator<Item = (&'a str, &'a str)>,
+    headers: &HeaderMap,
+    quorum: &str,
+    parsed: &str,
+) -> Result<RequestOptions> {
     let mut options =
         RequestOptions { timeout_ms: deadline(headers)?, expiry: expiry(headers)?, ..RequestOptions::default() };
-    for (name, value) in parameters(uri) {
+    for (name, value) in parameters {
         match name {
             "deadline_ms" => options.timeout_ms = number(name, value, u32::MAX)?,
             "consistency" => options.strict = either_of(name, value, ["sloppy", "strict"])?,
@@ -126,7 +136,7 @@ pub(super) fn options(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<Re
             _ if name == quorum => options.quorum = parse_quorum(name, value)?,
             _ => {
                 let others = "deadline_ms, stale_ms, consistency and retry";
-                return Err(unknown_parameter(name, &format!("{quorum}, {others}")));
+                return Err(unknown_parameter(name, &format!("{parsed}{quorum}, {others}")));
             }
         }
     }
@@ -158,15 +168,17 @@ pub(super) fn parse_quorum(name: &str, value: &str) -> Result<u8> {
 fn expiry(headers: &HeaderMap) -> Result<Option<Expiry>> {
     match (header(headers, &TTL)?, header(headers, &EXPIRES_AT)?) {
         (None, None) => Ok(None),
-        (Some(text), None) => {
-            let ttl = parse_duration(text).map_err(|error| {
-                ApiError::malformed(format!("{TTL}: \"{text}\" is not a duration such as 30s or 12h: {error}"))
-            })?;
-            Ok(Some(Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))))
-        }
+        (Some(text), None) => ttl(TTL.as_str(), text).map(Some),
         (None, Some(text)) => Ok(Some(Expiry::At(WallTime(timestamp(EXPIRES_AT.as_str(), text)?)))),
         (Some(_), Some(_)) => Err(ApiError::malformed(format!("send either {TTL} or {EXPIRES_AT}, not both"))),
     }
+}
+
+pub(super) fn ttl(name: &str, text: &str) -> Result<Expiry> {
+    let ttl = parse_duration(text).map_err(|error| {
+        ApiError::malformed(format!("{name}: \"{text}\" is not a duration such as 30s or 12h: {error}"))
+    })?;
+    Ok(Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)))
 }
 
 fn timestamp(name: &str, text: &str) -> Result<u64> {
@@ -181,8 +193,8 @@ pub(super) fn token_range(uri: &Uri) -> Result<TokenRange> {
     let mut leaves = DEFAULT_LEAF_COUNT;
     for (name, value) in parameters(uri) {
         match name {
-            "startToken" => start = token(name, value)?,
-            "endToken" => end = token(name, value)?,
+            "startToken" => start = integer(name, value)?,
+            "endToken" => end = integer(name, value)?,
             "leafCount" => leaves = number(name, value, u32::MAX)? as usize,
             _ => return Err(unknown_parameter(name, "startToken, endToken and leafCount")),
         }
@@ -190,7 +202,7 @@ pub(super) fn token_range(uri: &Uri) -> Result<TokenRange> {
     TokenRange::new(start, end, leaves).map_err(|error| ApiError::malformed(error.to_string()))
 }
 
-fn token(name: &str, text: &str) -> Result<i64> {
+pub(super) fn integer(name: &str, text: &str) -> Result<i64> {
     let invalid = |_| ApiError::malformed(format!("{name}: \"{text}\" is not a signed 64-bit integer"));
     text.parse().map_err(invalid)
 }
@@ -243,7 +255,7 @@ pub(super) fn number(name: &str, text: &str, max: u32) -> Result<u32> {
 }
 
 /// Parses a parameter that must be either `first` or `second`. Returns true for `second`.
-fn either_of(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
+pub(super) fn either_of(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
     match text {
         _ if text == first => Ok(false),
         _ if text == second => Ok(true),
@@ -319,7 +331,7 @@ pub(super) fn put(headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteOptio
             validate_json(&body)?;
         }
         let value = Value::new(body).map_err(ServerError::from)?;
-        return Ok((value, write_options(headers, &WriteRequest::default())?));
+        return Ok((value, write_headers(headers)?));
     }
     let json: WriteRequest<'_> = parse_json_object(&body, PUT_FORM)?;
     let Some(base64) = json.value_base64.as_deref() else {
@@ -344,6 +356,11 @@ fn write_options(headers: &HeaderMap, json: &WriteRequest<'_>) -> Result<WriteOp
     let id = body_or_header("opId", json.op_id.as_deref(), headers, &OPERATION)?;
     let operation = id.map(OperationId::new).transpose().map_err(ServerError::from)?;
     Ok(WriteOptions { mode: write_mode(headers, context)?, operation })
+}
+
+/// Parses the headers of a write that has no body.
+pub(super) fn write_headers(headers: &HeaderMap) -> Result<WriteOptions> {
+    write_options(headers, &WriteRequest::default())
 }
 
 fn body_or_header<'a>(

@@ -14,7 +14,7 @@ use serde_json::ser::Formatter;
 use sloop_protocol::causality::Context;
 use sloop_runtime::fair::Permit;
 use sloop_wire::message;
-use sloop_wire::message::{QuorumReport, ReadResult, ServerError, Sibling, VersionList, WriteResult};
+use sloop_wire::message::{EditResult, QuorumReport, ReadResult, ServerError, Sibling, VersionList, WriteResult};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
 use super::budget::PermitBody;
@@ -129,6 +129,21 @@ pub(super) struct WriteResponse<'a> {
     deduplicated: bool,
     /// Whether the cluster may have created more than one version for this write, so that `superseded` may lack some.
     incomplete: bool,
+    #[serde(with = "QuorumReportJson")]
+    level: QuorumReport,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "camelCase")]
+pub(super) struct EditResponse {
+    ok: bool,
+    /// The counter after an add, or null for a touch.
+    sum: Option<i64>,
+    /// Expiry time in milliseconds since the Unix epoch, or null if the value never expires.
+    expires_at_millis: Option<u64>,
+    /// Whether an earlier attempt with the same operation ID had already applied the edit.
+    deduplicated: bool,
     #[serde(with = "QuorumReportJson")]
     level: QuorumReport,
 }
@@ -273,6 +288,20 @@ pub(super) fn write_response(
     Ok(response)
 }
 
+/// Builds the response to an add or a touch. A touch that finds no value gets a 404, like a GET.
+pub(super) fn edit_response(edited: &EditResult, is_add: bool) -> Response {
+    if !edited.applied {
+        return absent();
+    }
+    json(&EditResponse {
+        ok: true,
+        sum: is_add.then_some(edited.sum),
+        expires_at_millis: edited.expires_at.map(|expires_at| expires_at.0),
+        deduplicated: edited.deduplicated,
+        level: edited.quorum,
+    })
+}
+
 /// Builds the response to a siblings request. Each value is truncated to `value_bytes`.
 pub(super) async fn siblings(
     key: Key,
@@ -338,10 +367,15 @@ fn typed_response(body: Body, content_type: &'static str) -> Response {
     response
 }
 
-/// Builds the 404 response to a GET. Its headers still carry the context and the achieved quorum.
-fn not_found(result: &ReadResult) -> Result {
+fn absent() -> Response {
     let mut response = json(&BTreeMap::from([("found", false)]));
     *response.status_mut() = StatusCode::NOT_FOUND;
+    response
+}
+
+/// Builds the 404 response to a GET. Its headers still carry the context and the achieved quorum.
+fn not_found(result: &ReadResult) -> Result {
+    let mut response = absent();
     insert_headers(response.headers_mut(), &result.context, result.quorum);
     Ok(response)
 }

@@ -26,6 +26,7 @@ use crate::{member_rpc, testing};
 mod access;
 mod cluster;
 mod dashboard;
+mod edits;
 mod topology;
 mod openapi;
 
@@ -307,7 +308,7 @@ async fn unknown_paths_return_404() {
 async fn wrong_method_returns_405_with_allow() {
     let server = TestServer::start(None).await;
     let cases = [
-        (Method::POST, "/kv/a", "GET,HEAD,PUT,DELETE"),
+        (Method::PATCH, "/kv/a", "GET,HEAD,PUT,DELETE,POST"),
         (Method::PUT, "/admin/health", "GET,HEAD"),
         (Method::DELETE, "/debug/siblings/a", "GET,HEAD"),
         (Method::PUT, "/kv/", "GET,HEAD"),

@@ -21,7 +21,7 @@ CONFIG = Path(__file__).resolve().with_name("schemathesis.toml")
 
 # See schemathesis.toml.
 UNCHECKABLE = {"X-Sloop-Context", "X-Sloop-Op-Id", "If-Match", "If-None-Match", "X-Sloop-Ttl", "X-Sloop-Expires-At"}
-UNCHECKABLE |= {"cursor", "r", "w", "endToken", "deadline_ms", "X-Deadline-Ms"}
+UNCHECKABLE |= {"cursor", "r", "w", "endToken", "deadline_ms", "X-Deadline-Ms", "touch"}
 
 
 def run(tool, *arguments):
@@ -35,7 +35,7 @@ def check_generated_client():
     sys.path.insert(0, os.getcwd())
     from generated import Client
     from generated.api.cluster import cluster
-    from generated.api.keys import delete, get, list_, put
+    from generated.api.keys import delete, edit, get, list_, put
     from generated.models import WriteRequest
     from generated.types import File
 
@@ -53,6 +53,7 @@ def check_generated_client():
     assert [entry.key for page in pages for entry in page.keys] == ["a b/c"]
     assert delete.sync("a b/c", client=client).tombstone
     assert get.sync("a b/c", client=client).found is False
+    assert edit.sync("count", client=client, add=-2).sum_ == -2
     assert len(cluster.sync(client=client).nodes) == 1
 
 
@@ -64,6 +65,8 @@ def check_with_schemathesis():
     for path in document["paths"].values():
         for operation in path.values():
             operation["parameters"] = [one for one in operation["parameters"] if one["name"] not in UNCHECKABLE]
+    # An edit needs either `add` or `touch`.
+    next(one for one in document["paths"]["/kv/{key}"]["post"]["parameters"] if one["name"] == "add")["required"] = True
     schemas = document["components"]["schemas"]
     for envelope in [schemas["WriteRequest"]["dependentSchemas"]["valueBase64"], schemas["DeleteRequest"]]:
         envelope["properties"]["context"] = {"enum": [None]}

@@ -514,6 +514,25 @@ class ClientTest(unittest.TestCase):
         assert len({result.dot for result in written}) == 200
         assert [entry.value for entry in self.client.pipeline(map(sloop.get, self.client.list(prefix)))] == names
 
+    def test_touch_changes_only_the_expiry(self):
+        key = unique_key()
+        assert not self.client.touch(key, 60)
+        written = self.client.put(key, "ada", ttl=60)
+        assert self.client.touch(key, 3_600).expires_at == self.client.get(key).expires_at > written.expires_at
+        assert self.client.touch(key, math.inf) and self.client.get(key).expires_at is None
+        self.client.put(key, "bob", context=SIBLING)
+        fails(33, lambda: self.client.touch(key, 60))
+        assert self.client.touch(key, 60, last_write_wins=True)
+
+    def test_concurrent_adds_are_counted_once(self):
+        key = unique_key()
+        with ThreadPoolExecutor(8) as threads:
+            sums = list(threads.map(lambda _: self.client.add(key).sum, range(40)))
+        assert sorted(sums) == list(range(1, 41))
+        assert self.client.add(key, -42, operation=b"once").sum == -2
+        again = self.client.add(key, -42, operation=b"once", retry=True)
+        assert (again.sum, again.deduplicated, self.client.get(key).value) == (-2, True, b"-2")
+
     def test_failed_precondition_has_its_own_error(self):
         key = unique_key()
         self.client.put(key, "1", if_absent=True)

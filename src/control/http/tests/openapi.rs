@@ -181,6 +181,9 @@ async fn responses_conform_to_the_document() {
     let raw = server.send(Method::GET, "/kv/k", &[("accept", "application/octet-stream")], "").await;
     assert_conforms("/kv/{key}", "get", &raw);
     assert_conforms("/kv/{key}", "get", &server.get("/kv/k?r=9").await);
+    for query in ["k?touch=1h", "k?add=1", "count?add=1", "absent?touch=1h", "k"] {
+        assert_conforms("/kv/{key}", "post", &server.send(Method::POST, &format!("/kv/{query}"), &[], "").await);
+    }
     assert_conforms("/kv/{key}", "delete", &server.delete("/kv/k").await);
     assert_conforms("/kv/{key}", "get", &server.get("/kv/k").await);
     assert_conforms("/debug/siblings/{key}", "get", &server.get("/debug/siblings/k").await);

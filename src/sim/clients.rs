@@ -7,14 +7,16 @@ use bytes::{Bytes, BytesMut};
 use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::message::{
     ClientRequest, ClientResponse, Delete, Expiry, Get, ListKeys, Outcome, Page, Put, ReadResult, Reply, Request,
-    RequestOptions, SendTime, WriteMode, WriteResult,
+    RequestOptions, SendTime, SetCondition, WriteMode, WriteResult,
 };
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::types::{Key, OperationId, Value};
 use sloop_wire::{decode_response, encode_request};
 
+use crate::checker::counter;
 use crate::cluster::Env;
 use crate::coverage::CoveragePoint;
+use crate::edits::Edits;
 use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, NodeIndex};
 use crate::regions::LARGE_VALUE_BYTES;
 use crate::rng::SimRng;
@@ -32,6 +34,9 @@ const MAX_CONTEXTS: usize = 4;
 /// Number of recent writes with an operation id that a client retains for retries.
 const MAX_RETRYABLE: usize = 8;
 
+/// Requests for edited keys, per thousand requests.
+const EDITS_PER_MILLE: u64 = 200;
+
 pub(super) struct Clients {
     clients: Vec<Client>,
     /// A client that only lists keys. Its client index comes after those of all other clients.
@@ -39,6 +44,7 @@ pub(super) struct Clients {
     /// Number of requests that the clients may still start.
     remaining_calls: u64,
     last_value: u64,
+    edits: Edits,
     /// Number of finished requests.
     pub finished_calls: u64,
 }
@@ -63,6 +69,10 @@ enum Planned {
     Read(Key),
     /// Writes a key with the context of the preceding read.
     Replace(Key),
+    /// Writes a key on a precondition, at about the same time as another client.
+    Race(Key, WriteMode),
+    /// Sets an edited key if it is absent, at about the same time as another client.
+    Claim(Key),
 }
 
 impl Clients {
@@ -73,6 +83,7 @@ impl Clients {
             lister,
             remaining_calls: 0,
             last_value: 0,
+            edits: Edits::default(),
             finished_calls: 0,
         }
     }
@@ -157,6 +168,13 @@ impl Clients {
                 let newest = self.context(client, &key).cloned();
                 self.write_request(client, key, newest.map_or(WriteMode::Blind, WriteMode::Context), env)
             }
+            Some(Planned::Race(key, mode)) => self.write_request(client, key, mode, env),
+            Some(Planned::Claim(key)) => {
+                self.edits.set(key, SetCondition::IfAbsent, random_options(env, true), &mut env.rng)
+            }
+            None if env.rng.per_mille(EDITS_PER_MILLE) => {
+                self.edits.random_request(random_options(env, false), random_options(env, true), &mut env.rng)
+            }
             None => self.random_request(client, env),
         };
         self.send(client, node, request, env);
@@ -179,10 +197,31 @@ impl Clients {
         if retries {
             self.clients[client].planned.push_back(Planned::Retry(request.clone(), node));
         }
+        if request.options().last_write_wins {
+            return;
+        }
         if (retries || is_applied == Some(true) && request.options().retry) && env.rng.below(2) == 0 {
             let next_client = (client + 1) % self.clients.len();
             let key = request.key().expect("a write has a key").clone();
             self.clients[next_client].planned.push_back(Planned::Read(key));
+        }
+    }
+
+    /// Sometimes makes two clients race for a conditional write, based on what one of them has just read.
+    fn plan_race(&mut self, client: usize, get: &Get, result: &ReadResult, env: &mut Env) {
+        let is_absent = result.siblings.is_empty();
+        let is_session = get.options.last_write_wins && !counter::is_counter(&get.key);
+        let may_race = !get.options.last_write_wins || (is_session && is_absent);
+        if self.remaining_calls == 0 || !may_race || !env.rng.per_mille(if is_session { 400 } else { 50 }) {
+            return;
+        }
+        for racer in [client, (client + 1) % self.clients.len()] {
+            let key = get.key.clone();
+            self.clients[racer].planned.push_back(match (is_session, is_absent) {
+                (true, _) => Planned::Claim(key),
+                (false, true) => Planned::Race(key, WriteMode::Absent),
+                (false, false) => Planned::Race(key, WriteMode::Unchanged(result.context.clone())),
+            });
         }
     }
 
@@ -213,6 +252,9 @@ impl Clients {
             let contexts = state.contexts.entry(key).or_default();
             contexts.push_front(context.clone());
             contexts.truncate(MAX_CONTEXTS);
+        }
+        if let (Request::Get(get), Ok(Ok(Reply::Read(result)))) = (&request, &outcome) {
+            self.plan_race(client, get, result, env);
         }
         let is_applied = match &outcome {
             Ok(Ok(_)) => Some(true),

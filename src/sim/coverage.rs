@@ -110,6 +110,8 @@ points! {
         Siblings "siblings found",
         Written "written by replicas",
         WithFallbacks "written with fallbacks",
+        Edited "edit applied",
+        EditDeclined "edit declined",
         Deduplicated "deduplicated",
         Listed "listed",
     }
@@ -286,6 +288,9 @@ impl Coverage {
             Ok(Reply::Keys(_)) => CoveragePoint::Listed,
             Ok(Reply::Write(written)) if written.deduplicated => CoveragePoint::Deduplicated,
             Ok(Reply::Write(written)) if written.quorum.fallbacks > 0 => CoveragePoint::WithFallbacks,
+            Ok(Reply::Edit(edited)) if edited.deduplicated => CoveragePoint::Deduplicated,
+            Ok(Reply::Edit(edited)) if edited.applied => CoveragePoint::Edited,
+            Ok(Reply::Edit(_)) => CoveragePoint::EditDeclined,
             Ok(_) => CoveragePoint::Written,
             Err(ServerError::Context(_)) => CoveragePoint::ContextRejected,
             Err(ServerError::OperationReused) => CoveragePoint::OperationReused,

@@ -11,6 +11,7 @@
 //!   checker        the model and the invariants
 //!   trace_format   one-line descriptions of messages
 //!   cluster        nodes, disks and the network
+//!   edits          the part of the workload that edits keys
 //!   clients        the workload
 //!   operator       admin commands that change the membership
 //!   faults         fault injection
@@ -31,6 +32,7 @@ mod run_config;
 mod checker;
 mod trace_format;
 mod cluster;
+mod edits;
 mod clients;
 mod operator;
 mod faults;

@@ -205,6 +205,10 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
     if world.cluster.env.config.regions.is_some() {
         serve_without_faults(world)?;
     }
+    if world.cluster.env.config.fault_interval.is_zero() {
+        // Several invariants apply only to a cluster that has been healthy for a while.
+        world.run(QUIET_PERIOD);
+    }
     let has_process_faults = world.cluster.env.config.fault_mix.processes > 0;
     let has_single_node_phases = world.cluster.env.config.has_single_node_phases;
     if has_single_node_phases && has_process_faults && world.cluster.env.rng.per_mille(500) {

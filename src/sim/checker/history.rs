@@ -206,6 +206,12 @@ impl History {
         self.versions.get(&dot)
     }
 
+    /// Returns the version that the actor of `dot` had created before it.
+    pub(super) fn previous_from_same_actor(&self, dot: Dot) -> Option<&CreatedVersion> {
+        let (previous, created) = self.versions.range(..dot).next_back()?;
+        (previous.actor == dot.actor).then_some(created)
+    }
+
     /// Returns the versions in the causal history of `versions`, including those that were superseded.
     pub(super) fn covered_by(&self, versions: &VersionSet) -> BTreeSet<Dot> {
         self.versions.keys().copied().filter(|dot| versions.history().covers(*dot)).collect()

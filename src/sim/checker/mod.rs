@@ -1,6 +1,7 @@
 //! The checker observes everything that happens in a run, maintains the model, and passes each observation to the
 //! invariants.
 
+pub(crate) mod counter;
 mod history;
 pub(crate) mod model;
 pub(crate) mod observation;
@@ -83,6 +84,9 @@ impl Checker {
             self.observe(now, &Observation::Superseded { call: &call });
         } else if self.model.is_guaranteed(&call, outcome) {
             self.observe(now, &Observation::Replied { call: &call, outcome });
+            if let Some(written) = self.model.edit_as_write(&call, outcome) {
+                self.observe(now, &Observation::Replied { call: &call, outcome: &written });
+            }
         }
     }
 
@@ -94,6 +98,8 @@ impl Checker {
             self.model.key(key).history.on_reply(context_key, key, &call.request, outcome);
         }
         let outcome = outcome.filter(|outcome| !is_superseded(outcome) && self.model.is_guaranteed(&call, outcome));
+        let written = outcome.and_then(|outcome| self.model.edit_as_write(&call, outcome));
+        let outcome = written.as_ref().or(outcome);
         self.observe(now, &Observation::Received { call: &call, outcome });
         self.model.on_received(now, &call, outcome);
     }

@@ -1,5 +1,6 @@
 //! The model: the true state of the cluster, as an observer of all nodes and clients knows it.
 
+mod edits;
 mod regions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,6 +84,9 @@ impl Call {
 pub(crate) struct KeyModel {
     /// The causal history of the key.
     pub history: History,
+    /// Whether clients edit the key or let its last write win. Versions can then repeat a value, and disappear
+    /// without a successor.
+    pub is_edited: bool,
     /// Every version that was acknowledged to a client.
     pub acknowledged: BTreeMap<Dot, Acknowledged>,
     /// The acknowledged writes, grouped by the number of replicas that they required, with 0 for the default W. A
@@ -245,6 +249,7 @@ impl Model {
         let quorum = match outcome {
             Ok(Reply::Read(result)) => Some(result.quorum),
             Ok(Reply::Write(written)) => Some(written.quorum),
+            Ok(Reply::Edit(edited)) => Some(edited.quorum),
             Ok(Reply::Keys(page)) => Some(page.quorum),
             _ => None,
         };
@@ -268,6 +273,7 @@ impl Model {
         if let Some(key) = request.key() {
             let key_model = self.key(key);
             key_model.history.record_request(request);
+            key_model.is_edited |= matches!(request, Request::Edit(_)) || request.options().last_write_wins;
             let operation = request.operation().map(|id| (id.clone(), call.region.clone()));
             call.acked_attempt = operation.and_then(|operation| key_model.acked_operations.get(&operation)).copied();
         }

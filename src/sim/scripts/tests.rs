@@ -3,6 +3,7 @@
 
 mod changes;
 mod distance;
+mod edits;
 mod expiry;
 mod gateways;
 mod holders;

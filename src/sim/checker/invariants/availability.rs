@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
-use sloop_wire::message::{Request, RequestOptions, ServerError};
+use sloop_wire::message::{Change, Edit, Request, RequestOptions, ServerError};
 
 use super::retry::is_reused;
 use super::{Call, CheckResult, Instant, Model, Observation, fail_on_key};
@@ -86,6 +86,9 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
     let needed = if is_bounded { needed.max(view.layout.replication().r) } else { needed };
     let min_healthy = if is_read {
         needed
+    } else if matches!(request, Request::Edit(Edit { change: Change::Add(_), .. })) {
+        // A retried add asks all replicas.
+        replica_count
     } else {
         needed.max((replica_count + 1).saturating_sub(needed)).max(view.layout.replication().r)
     };

@@ -34,6 +34,8 @@ impl Invariant for Expiry {
                         self.unchecked.extend(stripped(incoming).map(|version| version.dot));
                         Ok(())
                     }
+                    // The timestamp of an edit is at least that of the version before it, whatever the time is.
+                    (Mutation::Merge { .. }, Some(_)) if *is_new && model.keys[key].is_edited => Ok(()),
                     (Mutation::Merge { incoming, .. }, Some(now)) if *is_new => {
                         check_write_time(now, *node, key, incoming)
                     }
@@ -54,6 +56,10 @@ impl Expiry {
         if let Some(sibling) = result.siblings.iter().find(|sibling| is_expired(sibling.expires_at)) {
             let (dot, expires_at) = (sibling.dot, sibling.expires_at);
             return fail_on_key(key, format!("a read at {now:?} returns {dot}, which expired at {expires_at:?}"));
+        }
+        // A last-write-wins read omits all values but one, which the invariant `one_value` checks.
+        if call.request.options().last_write_wins {
+            return Ok(());
         }
         let Ok(context) = Context::decode(&result.context, model.config.context_key, key) else { return Ok(()) };
         let mut data = model.nodes.iter().filter_map(|node| node.data.get(key));

@@ -9,6 +9,8 @@ mod hints;
 mod restart;
 mod superseded;
 mod precondition;
+mod edits;
+mod atomic;
 mod expiry;
 mod replaced;
 mod overwritten;
@@ -72,6 +74,14 @@ pub(super) fn all() -> Invariants {
         ("superseded", Box::new(superseded::observe)),
         ("precondition", Box::new(precondition::Preconditions::default())),
         ("deleted", Box::new(precondition::deleted)),
+        ("edit_durability", Box::new(edits::durability)),
+        ("edit_order", Box::new(edits::order)),
+        ("one_value", Box::new(edits::one_value)),
+        ("no_revival", Box::new(edits::no_revival)),
+        ("first_replica", Box::new(atomic::FirstReplica::default())),
+        ("atomic_edit", Box::new(atomic::edit)),
+        ("one_winner", Box::new(precondition::one_winner)),
+        ("add_once", Box::new(atomic::AddOnce::default())),
         ("expiry", Box::new(expiry::Expiry::default())),
         ("replaced", Box::new(replaced::observe)),
         ("overwritten", Box::new(overwritten::Overwritten::default())),

@@ -1,7 +1,7 @@
 //! Conditional writes (compare-and-set): if one succeeds, its author had seen every write that W replicas had
 //! acknowledged. If it is rejected, it has written nothing.
 //!
-//! Two concurrent conditional writes may both succeed, which is not a violation.
+//! Of two concurrent conditional writes, only one succeeds if they have the same coordinator.
 
 use std::collections::BTreeSet;
 
@@ -35,11 +35,7 @@ impl Invariant for Preconditions {
 }
 
 fn check_success(model: &Model, call: &Call, WriteResult { dot: write, quorum, .. }: &WriteResult) -> CheckResult {
-    let precondition = match mode(&call.request) {
-        Some(WriteMode::Absent) => Precondition::Absent,
-        Some(WriteMode::Unchanged(_)) => Precondition::Unchanged,
-        _ => return Ok(()),
-    };
+    let Some(precondition) = precondition_of(call) else { return Ok(()) };
     let (key, key_model) = model.key_of(call);
     let (n, r) = (quorum.n, min_replicas_read(model, call, quorum.n));
     // A removed node that was only paused may check the precondition against its own stale copy. With R = 2 it would
@@ -58,8 +54,35 @@ fn check_success(model: &Model, call: &Call, WriteResult { dot: write, quorum, .
     Ok(())
 }
 
+fn precondition_of(call: &Call) -> Option<Precondition> {
+    match mode(&call.request)? {
+        WriteMode::Absent => Some(Precondition::Absent),
+        WriteMode::Unchanged(_) => Some(Precondition::Unchanged),
+        _ => None,
+    }
+}
+
+/// Checks a precondition against the previous version from the same coordinator, even if that is not yet durable. On a
+/// healthy cluster, the invariant `first_replica` ensures that racing writes have the same coordinator.
+pub(super) fn one_winner(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    let Observation::Replied { call, outcome: Ok(Reply::Write(written)) } = observation else { return Ok(()) };
+    let Some(precondition) = precondition_of(call) else { return Ok(()) };
+    let (key, key_model) = model.key_of(call);
+    let Some(previous) = key_model.history.previous_from_same_actor(written.dot) else { return Ok(()) };
+    let (previous, dot) = (previous.version.dot, written.dot);
+    // A coordinator discards the late duplicate of a write that has been replaced.
+    let is_duplicate = key_model.history.duplicates(previous).next().is_some();
+    if is_duplicate || model.is_touch(call, previous) || is_allowed(key_model, precondition, previous, dot) {
+        return Ok(());
+    }
+    fail_on_key(
+        key,
+        format!("{dot} passed the precondition {precondition:?}, but its coordinator had written {previous}"),
+    )
+}
+
 /// Returns the fewest replicas that a write may have read before it created its version.
-fn min_replicas_read(model: &Model, call: &Call, n: u8) -> u8 {
+pub(super) fn min_replicas_read(model: &Model, call: &Call, n: u8) -> u8 {
     if call.is_local() { 1 } else { model.config.replication_with(n).r }
 }
 

@@ -48,6 +48,10 @@ impl UniqueDot {
         if let Some(other) = self.keys.insert(dot, key.clone()) {
             return fail_on_key(key, format!("{dot} already identifies a version of {other}"));
         }
+        // The values of edits are computed rather than requested, and the invariant `atomic_edit` checks them.
+        if model.keys[key].is_edited {
+            return Ok(());
+        }
         let Some(value) = &version.value else {
             let is_requested = history.was_requested(None);
             return if is_requested {

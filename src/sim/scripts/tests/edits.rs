@@ -1,0 +1,148 @@
+//! Edits and last write wins: atomicity at the first replica, durable replies, retries, and races with a touch.
+
+use super::check;
+
+#[test]
+fn concurrent_additions_through_all_nodes_count() {
+    check(
+        "cluster nodes=4
+         > add k 1 at replica2 async
+         > add k 10 at replica3 by ann async
+         > add k 100 at spare1 by bob async
+         > await client -> applied
+         > await ann -> applied
+         > await bob -> applied
+         > get k at replica1 -> found 111",
+    );
+}
+
+#[test]
+fn slow_first_replica_is_not_hedged() {
+    check(
+        "cluster nodes=3
+         > delay the fsyncs of replica1 by 400ms
+         > delay the fsyncs of replica2 by 400ms
+         > claim k a at replica2 async
+         > wait 5ms
+         > claim k b at replica3 by ann async
+         > await client -> applied
+         > await ann -> declined
+         > get k at replica3 -> found a",
+    );
+}
+
+#[test]
+fn next_replica_takes_over_with_current_value() {
+    check(
+        "cluster nodes=3 hints=off
+         > cut replica2 from replica1 replica3
+         > add k 5 at replica1 -> applied, sum 5
+         > heal
+         > kill replica1
+         > wait 100ms
+         > add k 1 at replica3 -> applied, sum 6",
+    );
+}
+
+#[test]
+fn refusal_waits_until_the_value_is_durable() {
+    check(
+        "cluster nodes=3
+         > delay the fsyncs of replica1 by 2s
+         > delay the fsyncs of replica2 by 2s
+         > delay the fsyncs of replica3 by 2s
+         > claim k a at replica1 async
+         > wait 50ms
+         > claim k b ms=500 at replica1 by ann -> quorum not met
+         > await client -> applied
+         > claim k b ms=500 at replica1 by ann -> declined",
+    );
+}
+
+#[test]
+fn retried_addition_counts_once() {
+    check(
+        "cluster nodes=3
+         > add k 1 op x at replica1 -> applied, sum 1
+         > add k 1 op x retry at replica2 -> deduplicated, sum 1
+         > add k 1 op y retry at replica2 -> applied, sum 2
+         > kill replica1
+         > wait 100ms
+         > add k 1 op x retry at replica2 -> its result is no longer known
+         > add k 1 op z retry at replica2 -> quorum not met
+         > get k at replica2 -> found 2",
+    );
+}
+
+#[test]
+fn touch_on_isolated_replica_revives_nothing() {
+    check(
+        "cluster nodes=3 anti-entropy=2s
+         > put k session ttl=60s at replica1
+         > delay the fsyncs of replica1 by 1s
+         > touch k ttl=600s at replica1 async
+         > wait 2ms
+         > cut replica1 from replica2 replica3
+         > wait 100ms
+         > delete k at replica2 by ann -> written
+         > heal
+         > wait 10s
+         > get k q=3 at replica1 by bob -> found nothing
+         > stored k at replica1 -> !",
+    );
+}
+
+#[test]
+fn delete_with_older_context_beats_a_touch() {
+    check(
+        "cluster nodes=3
+         > put k session ttl=60s at replica1
+         > get k at replica2 by ann -> found session
+         > touch k ttl=600s at replica3 -> applied
+         > delete k in context at replica2 by ann -> written
+         > get k at replica3 -> found nothing
+         > touch k ttl=600s at replica3 -> declined",
+    );
+}
+
+#[test]
+fn touch_extends_only_a_live_value() {
+    check(
+        "cluster nodes=3
+         > put k session ttl=3s at replica1
+         > touch k ttl=10s at replica2 -> applied
+         > wait 5s
+         > get k at replica3 -> found session
+         > wait 6s
+         > touch k ttl=10s at replica2 -> declined
+         > take k at replica2 -> declined",
+    );
+}
+
+#[test]
+fn siblings_are_discarded_only_on_request() {
+    check(
+        "cluster nodes=3
+         > put k 1 at replica3
+         > put k 2 as-sibling at replica2
+         > add k 10 at replica2 -> the key has siblings
+         > touch k ttl=60s at replica2 -> the key has siblings
+         > get k at replica1 -> found 1|2
+         > get k lww q=3 at replica1 -> found 2
+         > stored k at replica3 -> 2
+         > take k at replica3 -> applied, sum 0, was 2",
+    );
+}
+
+#[test]
+fn expired_winner_hides_an_older_value() {
+    check(
+        "cluster nodes=3
+         > put k old at replica1
+         > put k new as-sibling ttl=2s at replica2
+         > wait 3s
+         > get k at replica3 -> found old
+         > add k 1 lww at replica3 -> applied, sum 1
+         > get k at replica3 -> found 1",
+    );
+}

@@ -326,6 +326,9 @@ impl Shard {
             // The stored versions are lost, so the key starts out empty. They may have had dots of the current actor.
             Err(unreadable) if unreadable.is_undecodable => {
                 self.state.actor.record_key_removal(self.state.ring.partition(key));
+                for requester in tasks.iter().filter_map(KeyTask::requester) {
+                    self.coordinator.on_key_undecodable(requester);
+                }
                 None
             }
             Err(unreadable) => {

@@ -23,7 +23,7 @@ pub enum EditAction {
     Touch,
     /// Replace the value.
     Put(Value),
-    /// Delete the value.
+    /// Delete the value. This includes one that has expired, because a concurrent touch may have extended it.
     Delete,
 }
 
@@ -38,6 +38,7 @@ pub fn apply_edit(
     now: WallTime,
 ) -> Result<(EditAction, EditResult), ServerError> {
     let requested = edit.options.expiry.map(|expiry| expiry.resolve_even_if_past(now)).transpose()?;
+    let is_past = |expires_at: Option<WallTime>| expires_at.is_some_and(|expires_at| expires_at <= now);
     let kept = current.map_or(requested, |current| current.expires_at);
     let mut result = EditResult {
         previous: if edit.returns_previous { current.map(|current| current.value.clone()) } else { None },
@@ -58,13 +59,14 @@ pub fn apply_edit(
             (EditAction::Put(value.clone()), if *keeps_expiry { kept } else { requested })
         }
         (Change::Delete, Some(_)) => (EditAction::Delete, None),
+        (Change::Delete, None) => return Ok((EditAction::Delete, result)),
+        (Change::Touch(TouchCondition::Always), None) if is_past(requested) => return Ok((EditAction::Delete, result)),
         _ => return Ok((EditAction::Keep, result)),
     };
     result.applied = true;
     // A tombstone, unlike an expired value, is also absent on a node whose clock is behind.
-    if expires_at.is_some_and(|expires_at| expires_at <= now) {
-        let action = if current.is_some() { EditAction::Delete } else { EditAction::Keep };
-        return Ok((action, EditResult { expires_at: None, ..result }));
+    if is_past(expires_at) {
+        return Ok((EditAction::Delete, EditResult { expires_at: None, ..result }));
     }
     Ok((action, EditResult { expires_at, ..result }))
 }
@@ -142,6 +144,7 @@ mod tests {
         assert_eq!(touch(None, Some(("v", Some(200)))), (EditAction::Touch, true, None));
         assert_eq!(touch(Some(200), Some(("v", Some(200)))), (EditAction::Keep, true, Some(200)));
         assert_eq!(touch(Some(100), Some(("v", None))), (EditAction::Delete, true, None));
+        assert_eq!(touch(Some(100), None), (EditAction::Delete, false, None));
         assert_eq!(touch(Some(200), None), (EditAction::Keep, false, None));
     }
 
@@ -174,6 +177,6 @@ mod tests {
         assert_eq!(set(SetCondition::IfPresent, false, old), (put(), true, None));
         assert_eq!(set(SetCondition::Always, true, old), (put(), true, Some(200)));
         assert_eq!(effect(Change::Delete, None, old), (EditAction::Delete, true, None));
-        assert_eq!(effect(Change::Delete, None, None), (EditAction::Keep, false, None));
+        assert_eq!(effect(Change::Delete, None, None), (EditAction::Delete, false, None));
     }
 }

@@ -47,8 +47,10 @@ impl PendingWrite {
         let (touched, value, result) = match planned {
             Ok((current, (EditAction::Touch, result))) => (current, None, result),
             Ok((_, (EditAction::Put(value), result))) => (None, Some(value), result),
-            Ok((_, (EditAction::Delete, result))) => (None, None, result),
-            Ok((_, (EditAction::Keep, result))) => return Ok(self.unchanged(state, read, newest, Ok(result))),
+            Ok((_, (EditAction::Delete, result))) if self.needs_tombstone(before) => (None, None, result),
+            Ok((_, (EditAction::Delete | EditAction::Keep, result))) => {
+                return Ok(self.unchanged(state, read, newest, Ok(result)));
+            }
             Err(error) => return Ok(self.unchanged(state, read, newest, Err(error))),
         };
         state.actor.renew_if_keys_removed(self.spec.partition);
@@ -56,7 +58,8 @@ impl PendingWrite {
         let write = Write {
             value,
             supersedes: Supersedes::All,
-            operation: self.operation,
+            // A retry that finds its operation reports that the edit has applied.
+            operation: self.operation.filter(|_| result.applied),
             is_retry: self.is_retry,
             written_at: before.next_timestamp(now),
             expires_at: result.expires_at,
@@ -69,6 +72,12 @@ impl PendingWrite {
         write.edit = Some(Box::new(EditReply { outcome: Ok(result), confirmed_by: None }));
         *newest = Some(Arc::clone(&write.versions));
         Ok(write)
+    }
+
+    /// Returns whether some replica may hold a value, even an expired or undecodable one, that a delete has to replace.
+    fn needs_tombstone(&self, versions: &VersionSet) -> bool {
+        let is_put = |version: &Version| version.value.is_some() || version.expires_at().is_some();
+        self.is_undecodable || versions.as_slice().iter().any(is_put)
     }
 
     /// Returns a write that creates no version, and replies with `outcome` once `newest` is durable on a quorum.

@@ -492,6 +492,13 @@ impl Coordinator {
         }
     }
 
+    /// Tells a write that is waiting for its key that the stored versions cannot be decoded.
+    pub(super) fn on_key_undecodable(&mut self, requester: Requester) {
+        if let Some((_, ActiveRequest::PendingWrite(write))) = self.requests.get_mut(requester) {
+            write.is_undecodable = true;
+        }
+    }
+
     /// Continues a write whose key the store has loaded, and returns the key's versions after that write.
     pub(super) fn on_key_loaded(
         &mut self,

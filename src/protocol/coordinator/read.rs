@@ -482,6 +482,7 @@ impl Read {
                 if *pre_read == PreRead::Versions || write.needs_quorum_read() || has_found_earlier_attempt {
                     write.read_versions = self.responses.merge_complete();
                 }
+                write.is_undecodable = self.waits_for_all;
                 if !self.responses.replicas_differ() {
                     write.agreeing_replicas = self.fanout.quorum.report().replicas;
                 }

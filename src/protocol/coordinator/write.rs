@@ -43,6 +43,8 @@ pub(super) struct PendingWrite {
     pub(super) read_versions: KeyVersions,
     /// Number of replicas that responded to the [`PreRead`] if they all had the same versions, and otherwise 0.
     pub(super) agreeing_replicas: u8,
+    /// Whether a replica was counted as empty because it cannot decode its versions of the key.
+    pub(super) is_undecodable: bool,
 }
 
 /// Why a write reads from other replicas before it creates its version.
@@ -104,6 +106,7 @@ impl PendingWrite {
             expiry: options.expiry,
             read_versions: None,
             agreeing_replicas: 0,
+            is_undecodable: false,
         };
         // A coordinator that is not a replica acts as a fallback, and has to store a hint.
         if !write.is_on_replica(state) && (write.requires_replica() || !state.hints.has_capacity()) {
@@ -346,9 +349,12 @@ impl PendingWrite {
         self.value.is_some() && self.supersedes == Supersedes::All && !self.is_conditional()
     }
 
-    /// Returns whether this is a delete without a context, which deletes whatever a read quorum holds.
+    /// Returns whether this is a delete without a context, even as an edit. It deletes whatever a read quorum holds.
     pub(super) fn is_blind_delete(&self) -> bool {
-        self.value.is_none() && self.supersedes == Supersedes::All && self.edit.is_none()
+        match &self.edit {
+            Some(edit) => edit.change == Change::Delete,
+            None => self.value.is_none() && self.supersedes == Supersedes::All,
+        }
     }
 
     /// Returns whether the write depends on the key's current versions, and so needs a quorum read.

@@ -146,3 +146,20 @@ fn expired_winner_hides_an_older_value() {
          > get k at replica3 -> found 1",
     );
 }
+
+#[test]
+fn delete_of_expired_value_beats_a_touch() {
+    check(
+        "cluster nodes=3 anti-entropy=2s
+         > put k session ttl=3s at replica1
+         > delay the fsyncs of replica1 by 1s
+         > touch k ttl=600s at replica1 async
+         > wait 10ms
+         > cut replica1 from replica2 replica3
+         > wait 4s
+         > take k at replica2 by ann -> declined
+         > heal
+         > wait 10s
+         > get k q=3 at replica1 by bob -> found nothing",
+    );
+}

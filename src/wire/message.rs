@@ -87,7 +87,8 @@ pub struct RequestOptions {
 pub struct SendTime {
     /// The time in milliseconds, on a clock that all requests of a connection share. It may wrap around.
     pub sent_at_ms: u32,
-    /// The node rejects the request if it was in transit for longer than this. With 0, only the timeout applies.
+    /// The node rejects the request if it was in transit for longer than this, and an edit if it cannot be applied
+    /// within this time. With 0, only the timeout applies.
     pub max_delay_ms: u16,
 }
 
@@ -164,6 +165,29 @@ pub fn validate_batch(requests: &[Request], now: WallTime) -> Result<(), ServerE
 impl RequestOptions {
     /// The staleness bound that accepts the best result available before the timeout, however stale it is.
     pub const ANY_STALENESS: u32 = u32::MAX;
+
+    /// Returns the timeout: the default for 0, and at most [`MAX_TIMEOUT`].
+    #[inline]
+    pub fn timeout(&self) -> Duration {
+        match self.timeout_ms {
+            0 => DEFAULT_TIMEOUT,
+            ms => Duration::from_millis(ms.into()).min(MAX_TIMEOUT),
+        }
+    }
+
+    /// Returns the remaining timeout of a request that was sent `waited` ago.
+    ///
+    /// # Errors
+    /// [`ServerError::TooLate`] if the request has timed out, or has exceeded [`SendTime::max_delay_ms`].
+    #[inline]
+    pub fn time_left(&self, waited: Duration) -> Result<Duration, ServerError> {
+        let max_delay_ms = self.send_time.map_or(0, |sent| sent.max_delay_ms);
+        let is_abandoned = max_delay_ms != 0 && waited > Duration::from_millis(max_delay_ms.into());
+        match self.timeout().checked_sub(waited) {
+            Some(left) if !left.is_zero() && !is_abandoned => Ok(left),
+            _ => Err(ServerError::TooLate { waited_ms: u32::try_from(waited.as_millis()).unwrap_or(u32::MAX) }),
+        }
+    }
 }
 
 /// Read a key.
@@ -631,10 +655,7 @@ impl Request {
     /// Returns the effective timeout, measured from the arrival of the request.
     #[inline]
     pub fn timeout(&self) -> Duration {
-        match self.options().timeout_ms {
-            0 => DEFAULT_TIMEOUT,
-            ms => Duration::from_millis(ms.into()).min(MAX_TIMEOUT),
-        }
+        self.options().timeout()
     }
 
     /// Returns the remaining timeout of a request that has been in transit for `waited`.
@@ -643,12 +664,7 @@ impl Request {
     /// [`ServerError::TooLate`] if the request has timed out, or has exceeded [`SendTime::max_delay_ms`].
     #[inline]
     pub fn time_left(&self, waited: Duration) -> Result<Duration, ServerError> {
-        let max_delay_ms = self.options().send_time.map_or(0, |sent| sent.max_delay_ms);
-        let is_abandoned = max_delay_ms != 0 && waited > Duration::from_millis(max_delay_ms.into());
-        match self.timeout().checked_sub(waited) {
-            Some(left) if !left.is_zero() && !is_abandoned => Ok(left),
-            _ => Err(ServerError::TooLate { waited_ms: u32::try_from(waited.as_millis()).unwrap_or(u32::MAX) }),
-        }
+        self.options().time_left(waited)
     }
 
     /// Returns the value that a PUT or an edit carries.

@@ -148,7 +148,7 @@ impl Forward {
     }
 
     /// Relays a coordinator's outcome to the client, or fails over if another coordinator may succeed.
-    pub(super) fn on_response(&mut self, cx: &mut RequestContext, response: PeerResult) -> Progress {
+    pub(super) fn on_response(&mut self, cx: &mut RequestContext, from: NodeId, response: PeerResult) -> Progress {
         self.in_flight -= 1;
         let (error, may_have_written) = match response {
             Ok(PeerResponse::Outcome(outcome)) => match *outcome {
@@ -177,6 +177,10 @@ impl Forward {
         }
         if error.is_some() {
             self.last_error = error;
+        }
+        // The request has moved on from this node already, and the current one has its own timer.
+        if self.request.prefers_first_replica() && self.in_flight > 0 && self.tried_nodes.last() != Some(&from) {
+            return Progress::Pending;
         }
         self.send_to_next(cx)
     }
@@ -275,6 +279,8 @@ impl Forward {
         };
         if let Some(options) = request.options_mut() {
             options.retry |= is_retry;
+            // The client's limit was for reaching this node.
+            options.send_time = None;
         }
         request
     }

@@ -119,7 +119,7 @@ impl ActiveRequest {
     ) -> Progress {
         match (self, rpc) {
             (ActiveRequest::Forward(forward), RequestRpc::Forward { id }) if id == forward.id => {
-                forward.on_response(cx, response)
+                forward.on_response(cx, from, response)
             }
             (ActiveRequest::Read(read), RequestRpc::Read { attempt }) if attempt == read.fanout.attempt => {
                 read.on_response(cx, from, response)
@@ -323,7 +323,7 @@ impl Coordinator {
         newest: &mut KeyVersions,
     ) {
         let is_blind_put = write.is_blind_put();
-        let mut write = match write.apply(state, newest) {
+        let mut write = match write.apply(state, reply_to.deadline, newest) {
             Ok(write) => write,
             Err(error) => return state.reply(reply_to.requester, Err(error)),
         };

@@ -8,7 +8,7 @@ use sloop_wire::message::{
     WriteMode, WriteResult,
 };
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Dot, Key, OperationId, Value};
+use sloop_wire::types::{Dot, Instant, Key, OperationId, Value};
 use smallvec::SmallVec;
 
 use super::context::RequestContext;
@@ -186,7 +186,7 @@ impl PendingWrite {
 
     /// Creates the write's version on top of `newest` and appends it to the WAL. `newest` is kept up to date even if
     /// the write fails.
-    pub(super) fn apply(mut self, state: &mut ShardState, newest: &mut KeyVersions) -> Result<LocalWrite, ServerError> {
+    pub(super) fn apply(mut self, state: &mut ShardState, deadline: Instant, newest: &mut KeyVersions) -> Result<LocalWrite, ServerError> {
         let read_versions = state.fences.visible(&self.spec.key, self.read_versions.take());
         if let Some(read_versions) = &read_versions {
             *newest = state.merge(&self.spec.key, read_versions, newest.take()).0;
@@ -205,6 +205,9 @@ impl PendingWrite {
             return Ok(earlier_attempt);
         }
         if let Some(edit) = self.edit.take() {
+            // The sender may have a reply from another replica by now. If that one wrote nothing, there is no version to
+            // deduplicate against, and this attempt would apply to the client's later writes.
+            edit.options.time_left(edit.options.timeout().saturating_sub(deadline.since(state.now.instant)))?;
             return self.apply_edit(state, &edit, &read_versions, newest);
         }
         let PendingWrite {

@@ -1,6 +1,6 @@
 //! Edits and last write wins, with faults that the simulator's scripts cannot inject.
 
-use sloop_wire::message::{Change, Edit};
+use sloop_wire::message::{Change, Edit, SendTime};
 
 use super::peers::{UNDECODABLE, coordinate};
 use super::*;
@@ -25,4 +25,19 @@ fn delete_replaces_undecodable_versions() {
     only_replica.request(take("a"));
     only_replica.fail_loads_as_undecodable();
     assert_eq!(only_replica.wal.len(), 1);
+}
+
+#[test]
+fn edit_is_not_applied_after_its_failover() {
+    let mut harness = Harness::new();
+    harness.write(put("a", "1"));
+    harness.stalled_loads = Some(vec![]);
+    let mut request = take("a");
+    request.options_mut().unwrap().send_time = Some(SendTime { sent_at_ms: 0, max_delay_ms: 1_000 });
+    let id = harness.request(request);
+    harness.advance(Duration::from_millis(2_500));
+    harness.finish_loads();
+    harness.sync();
+    assert_eq!(harness.outcome(id), Err(ServerError::TooLate { waited_ms: 2_500 }));
+    assert_eq!(harness.values("a"), ["1"]);
 }

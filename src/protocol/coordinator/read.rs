@@ -479,7 +479,9 @@ impl Read {
                 Progress::Done
             }
             ReadPurpose::Write(write, pre_read) => {
-                if *pre_read == PreRead::Versions || write.needs_quorum_read() || has_found_earlier_attempt {
+                // If the last write wins, the new timestamp must not be below any that the read has found.
+                let needs_versions = *pre_read == PreRead::Versions || write.needs_quorum_read() || write.last_write_wins;
+                if needs_versions || has_found_earlier_attempt {
                     write.read_versions = self.responses.merge_complete();
                 }
                 write.is_undecodable = self.waits_for_all;

@@ -32,7 +32,7 @@ pub(super) struct PendingWrite {
     precondition: Option<Precondition>,
     pub(super) operation: Option<Operation>,
     pub(super) is_retry: bool,
-    last_write_wins: bool,
+    pub(super) last_write_wins: bool,
     /// For an edit: the request, from which the value and the expiry follow (`edit.rs`).
     pub(super) edit: Option<Box<Edit>>,
     /// The write's W at the time it arrived.
@@ -132,7 +132,7 @@ impl PendingWrite {
             return Some(PreRead::EarlierAttempt);
         }
         let must_read = if has_local_copy {
-            self.needs_quorum_read()
+            (self.needs_quorum_read() || self.may_get_stale_timestamp(state))
                 && (self.has_local_quorum(state.quorums)
                     || self.read_quorum(state.quorums, PreRead::Versions).needed() > 1)
         } else {
@@ -140,6 +140,12 @@ impl PendingWrite {
             self.needs_quorum_read() || self.supersedes == Supersedes::All
         };
         must_read.then_some(PreRead::Versions)
+    }
+
+    /// Returns whether the last write wins, and this replica may lack an acknowledged one. If that came from a faster
+    /// clock, it would outrank this write.
+    fn may_get_stale_timestamp(&self, state: &ShardState) -> bool {
+        self.last_write_wins && state.divergence_of(&self.spec.key).is_some_and(|divergence| divergence.may_be_stale)
     }
 
     /// Returns whether the write uses a local quorum, in which case the read before it does too.

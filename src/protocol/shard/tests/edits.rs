@@ -41,3 +41,18 @@ fn edit_is_not_applied_after_its_failover() {
     assert_eq!(harness.outcome(id), Err(ServerError::TooLate { waited_ms: 2_500 }));
     assert_eq!(harness.values("a"), ["1"]);
 }
+
+#[test]
+fn put_outranks_missed_write_from_faster_clock() {
+    let mut ahead = Harness { shard: Shard::new(Instant(0), config(2, vec![])), now: Instant(500), ..Harness::new() };
+    ahead.write(put("a", "old"));
+    let old = &ahead.durable[&key("a")];
+    // The coordinator has just started. A retry reads for another reason, and must use the result too.
+    for retry in [false, true] {
+        let mut request = put_as("a", "new", WriteMode::Blind, Some("op"));
+        *request.options_mut().unwrap() = RequestOptions { last_write_wins: true, retry, ..RequestOptions::default() };
+        let (_, appended) = coordinate(request, &PeerResponse::Versions(Some(Arc::clone(old))));
+        let merged = appended.unwrap().join(old);
+        assert_eq!(merged.newest().unwrap().value, Some(Value::new("new").unwrap()), "retry: {retry}");
+    }
+}

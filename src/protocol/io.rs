@@ -83,6 +83,8 @@ pub struct LoadSample {
     pub is_store_full: bool,
     /// Whether only the reserved disk space is left, so that only deletes may be stored.
     pub is_out_of_space: bool,
+    /// Whether the store rejects puts for lack of space, which it also does after a flush has hit a full disk.
+    pub is_disk_full: bool,
 }
 
 /// The result of looking up a key in memory.

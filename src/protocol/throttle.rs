@@ -93,6 +93,8 @@ pub(crate) struct Throttle {
     is_store_full: bool,
     /// Whether the disk is full except for its reserve.
     pub(crate) is_out_of_space: bool,
+    /// Whether the store rejects puts for lack of space.
+    pub(crate) is_disk_full: bool,
     adjusted_at: Instant,
 }
 
@@ -110,6 +112,7 @@ impl Throttle {
             sample: LoadSample::default(),
             is_store_full: false,
             is_out_of_space: false,
+            is_disk_full: false,
             adjusted_at: now,
         }
     }
@@ -186,6 +189,7 @@ impl Throttle {
     pub(crate) fn on_load_sample(&mut self, now: Instant, sample: LoadSample) {
         self.is_store_full = sample.is_store_full;
         self.is_out_of_space = sample.is_out_of_space;
+        self.is_disk_full = sample.is_disk_full;
         self.sample.replies += sample.replies;
         self.sample.slow += sample.slow;
         self.sample.is_disk_behind |= sample.is_disk_behind;

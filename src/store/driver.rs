@@ -14,6 +14,7 @@ use sloop_protocol::ids::{LoadId, RequestId, ScanId};
 use sloop_protocol::io::{Effects, Input, LoadMode, LoadSample, Scan, ScanPage, Unreadable};
 use sloop_protocol::merkle::MerkleTree;
 use sloop_protocol::peer::{PeerRequest, Rejection};
+use sloop_protocol::store::AdmissionError;
 use sloop_protocol::shard::Shard;
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{Outcome, Request, ServerError};
@@ -139,6 +140,7 @@ impl ShardDriver {
             is_disk_behind: !self.engine.write_delay().is_zero(),
             is_store_full: self.engine.admit().is_err(),
             is_out_of_space: self.engine.is_out_of_space(),
+            is_disk_full: self.engine.admit() == Err(AdmissionError::DiskFull),
             ..std::mem::take(&mut self.sample)
         };
         self.queue(Input::LoadSample(sample));

@@ -37,6 +37,8 @@ pub(super) struct Forward {
     candidates: VecDeque<NodeId>,
     /// The nodes that have been tried, in order.
     tried_nodes: SmallVec<[NodeId; 2]>,
+    /// The nodes that have passed a delete on because their disk is full, and get it again as a last resort.
+    full_nodes: Vec<NodeId>,
     /// Number of RPCs without a response.
     in_flight: usize,
     hedged: bool,
@@ -88,6 +90,7 @@ impl Forward {
             request,
             candidates: VecDeque::new(),
             tried_nodes: SmallVec::new(),
+            full_nodes: Vec::new(),
             in_flight: 0,
             hedged: false,
             may_have_written: false,
@@ -109,7 +112,10 @@ impl Forward {
             Some(node) if node == cx.state.view.me && cx.state.view.must_not_store(self.partition) => {
                 self.send_to_next(cx)
             }
-            Some(node) if node == cx.state.view.me => Progress::NextPhase,
+            Some(node) if node == cx.state.view.me => {
+                let is_postponed = passes_delete_on(cx.state, &self.request) && self.postpone(node);
+                if is_postponed { self.send_to_next(cx) } else { Progress::NextPhase }
+            }
             Some(node) => {
                 self.send(cx, node);
                 Progress::Pending
@@ -120,6 +126,16 @@ impl Forward {
                 Progress::Done
             }
         }
+    }
+
+    /// Makes a node with a full disk the last candidate. Returns false if it has been postponed before.
+    fn postpone(&mut self, node: NodeId) -> bool {
+        let is_new = !self.full_nodes.contains(&node);
+        if is_new {
+            self.full_nodes.push(node);
+            self.candidates.push_back(node);
+        }
+        is_new
     }
 
     fn send(&mut self, cx: &mut RequestContext, to: NodeId) {
@@ -138,6 +154,7 @@ impl Forward {
         let retry_delay = timeout.unwrap_or(FORWARD_RETRY_DELAY) + self.network_time;
         let max_delay_ms = if will_retry { u16::try_from(retry_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
+            options.retry |= self.full_nodes.contains(&to);
             options.timeout_ms = u32::try_from(cx.time_left().as_millis()).unwrap_or(u32::MAX).max(1);
             options.send_time = Some(SendTime { sent_at_ms: (cx.now().0 / 1_000) as u32, max_delay_ms });
         }
@@ -166,7 +183,12 @@ impl Forward {
                 return self.relay(cx, Err(ServerError::overloaded()));
             }
             Ok(PeerResponse::Rejected(Rejection::Overloaded)) => (Some(ServerError::overloaded()), false),
-            Ok(PeerResponse::Rejected(Rejection::DiskFull)) => (Some(ServerError::DiskFull), false),
+            Ok(PeerResponse::Rejected(Rejection::DiskFull)) => {
+                if self.request.is_delete() && self.request.prefers_first_replica() {
+                    self.postpone(from);
+                }
+                (Some(ServerError::DiskFull), false)
+            }
             // A relay also reports a timeout for a worker that got stuck after it had started the request.
             Err(RpcError::Lost) | Ok(PeerResponse::Rejected(Rejection::Timeout)) => (None, true),
             _ => (None, false),
@@ -405,6 +427,12 @@ pub(super) fn is_first_replica(state: &ShardState, request: &Request, partition:
         };
         is_eligible && view.has_data(&view.layout, node)
     })
+}
+
+/// Returns whether this node leaves a delete to the next replica, which gets the key's other edits while this disk is
+/// full. It accepts a retry, so that deletes can free space when all disks are full.
+pub(super) fn passes_delete_on(state: &ShardState, request: &Request) -> bool {
+    state.throttle.is_disk_full && request.is_delete() && request.prefers_first_replica() && !request.options().retry
 }
 
 /// Returns whether this node may coordinate a request that a peer has forwarded.

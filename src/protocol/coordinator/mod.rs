@@ -208,7 +208,7 @@ impl Coordinator {
         } else if state.wal_failed && request.is_write() {
             let error = ServerError::WalFailed { core: state.core };
             self.forward(state, reply_to, request, Some(error));
-        } else if request.prefers_first_replica() && !forward::is_first_replica(state, &request, partition) {
+        } else if request.prefers_first_replica() && (!forward::is_first_replica(state, &request, partition) || forward::passes_delete_on(state, &request)) {
             self.forward(state, reply_to, request, None);
         } else {
             self.coordinate(state, reply_to, request, partition, cached);
@@ -220,6 +220,8 @@ impl Coordinator {
         let partition = request.partition(state.ring);
         if matches!(request, Request::Siblings(_)) {
             state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
+        } else if forward::passes_delete_on(state, &request) {
+            state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::DiskFull));
         } else if forward::can_coordinate(&state.view, &request, partition) {
             self.coordinate(state, reply_to, request, partition, cached);
         } else {

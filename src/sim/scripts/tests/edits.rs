@@ -163,3 +163,34 @@ fn delete_of_expired_value_beats_a_touch() {
          > get k q=3 at replica1 by bob -> found nothing",
     );
 }
+
+#[test]
+fn full_replica_passes_deletes_on_too() {
+    for node in ["replica1", "replica3"] {
+        check(&format!(
+            "cluster nodes=3
+             > fill the disk of replica1
+             > put k 5 at replica1
+             > wait 3s
+             > delay the fsyncs of replica1 by 400ms
+             > take k lww at {node} by ann async
+             > wait 20ms
+             > add k 1 lww at replica2 -> applied, sum 1
+             > await ann -> was 5"
+        ));
+    }
+}
+
+#[test]
+fn delete_succeeds_when_all_disks_are_full() {
+    for node in ["replica1", "replica2", "spare1"] {
+        check(&format!(
+            "cluster nodes=4
+             > fill the disk of replica1 replica2 replica3
+             > put k 5 at replica1
+             > wait 3s
+             > add k 1 at {node} -> is full
+             > take k at {node} -> was 5"
+        ));
+    }
+}

@@ -369,6 +369,8 @@ pub enum Rejection {
     Overloaded,
     /// The peer's disk is full.
     DiskFull,
+    /// The peer is overloaded and completes no writes, so the next replica may take over from it.
+    DiskHung,
     /// The peer's WAL has failed, and its shard rejects writes until the node restarts.
     WalFailed,
     /// The peer's memory limit for hints is reached.

@@ -200,8 +200,9 @@ impl Shard {
             && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
         {
             let error = rejection.to_server_error(state.core);
+            let may_move_on = request.prefers_first_replica() && state.is_wal_stalled();
             return match (rejection, request.validate()) {
-                (AdmissionError::Overloaded { .. }, _) => state.reply(reply_to.requester, Err(error)),
+                (AdmissionError::Overloaded { .. }, _) if !may_move_on => state.reply(reply_to.requester, Err(error)),
                 (_, Err(invalid)) => state.reply(reply_to.requester, Err(invalid)),
                 (_, Ok(())) => coordinator.forward(state, reply_to, request, Some(error)),
             };
@@ -229,7 +230,12 @@ impl Shard {
         if request.is_write()
             && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
         {
-            return state.respond(reply_to.requester, PeerResponse::Rejected(rejection.into()));
+            let may_move_on = matches!(&request, PeerRequest::Forward(request) if request.prefers_first_replica());
+            let rejection = match rejection {
+                AdmissionError::Overloaded { .. } if may_move_on && state.is_wal_stalled() => Rejection::DiskHung,
+                rejection => rejection.into(),
+            };
+            return state.respond(reply_to.requester, PeerResponse::Rejected(rejection));
         }
         if let Some(rejection) = check_peer_request(state, sender, &request) {
             return state.respond(reply_to.requester, PeerResponse::Rejected(rejection));
@@ -408,6 +414,7 @@ impl Shard {
     /// Continues the writes and peer requests that were waiting for the fsync of the records up to `through`.
     fn on_synced(&mut self, through: Lsn) {
         let Shard { state, coordinator, repair, .. } = self;
+        state.keys.progress_at = state.now.instant;
         state.keys.on_durable(through);
         while let Some(requester) = state.keys.pop_durable_waiter() {
             match state.pending_responses.remove(requester) {

@@ -257,7 +257,7 @@ impl Coverage {
                 Rejection::LayoutMismatch(_) => CoveragePoint::RejectedLayout,
                 Rejection::StaleRound(_) => CoveragePoint::RejectedRound,
                 Rejection::NoData => CoveragePoint::RejectedLostData,
-                Rejection::Overloaded => CoveragePoint::RejectedOverloaded,
+                Rejection::Overloaded | Rejection::DiskHung => CoveragePoint::RejectedOverloaded,
                 Rejection::DiskFull => CoveragePoint::RejectedDiskFull,
                 Rejection::WalFailed => CoveragePoint::RejectedWalFailed,
                 Rejection::Timeout => CoveragePoint::RejectedTooLate,

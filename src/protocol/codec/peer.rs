@@ -486,7 +486,7 @@ fn get_optional_versions(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {
 }
 
 /// The reason codes of the rejections that carry no data.
-const REJECTION_CODES: [(u8, Rejection); 10] = [
+const REJECTION_CODES: [(u8, Rejection); 11] = [
     (1, Rejection::Overloaded),
     (2, Rejection::DiskFull),
     (3, Rejection::WalFailed),
@@ -497,6 +497,7 @@ const REJECTION_CODES: [(u8, Rejection); 10] = [
     (9, Rejection::NoData),
     (10, Rejection::Undecodable),
     (11, Rejection::NotHolder),
+    (12, Rejection::DiskHung),
 ];
 
 fn put_rejection(out: &mut BytesMut, rejection: Rejection) {

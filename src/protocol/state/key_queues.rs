@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use sloop_wire::ring::{Partition, Ring};
-use sloop_wire::types::Key;
+use sloop_wire::types::{Instant, Key};
 use smallvec::SmallVec;
 
 use super::ShardState;
@@ -20,6 +20,7 @@ use crate::gc_queue::Deletion;
 use crate::ids::{LoadId, Lsn};
 use crate::ingest::{Ingest, Run};
 use crate::io::{Append, Cached, Effect, LoadMode, Mutation};
+use crate::limits::FIRST_REPLICA_TIMEOUT;
 use crate::merkle::LeafDelta;
 use crate::table::Table;
 
@@ -49,6 +50,8 @@ pub(crate) struct KeyQueues {
     unsynced_deletions: VecDeque<(Lsn, Partition, Deletion)>,
     last_lsn: Lsn,
     durable_lsn: Lsn,
+    /// When the WAL last completed an fsync, or got a record after being idle.
+    pub(crate) progress_at: Instant,
     pub(crate) dedup: DedupTable,
 }
 
@@ -70,6 +73,7 @@ impl KeyQueues {
             unsynced_deletions: VecDeque::new(),
             last_lsn: Lsn::default(),
             durable_lsn: Lsn::default(),
+            progress_at: Instant::default(),
             dedup,
         }
     }
@@ -432,7 +436,16 @@ impl ShardState {
         lsn <= self.keys.durable_lsn
     }
 
+    /// Returns whether the WAL has made no progress for [`FIRST_REPLICA_TIMEOUT`]. If the store is overloaded too, its
+    /// disk is hung rather than busy.
+    pub(crate) fn is_wal_stalled(&self) -> bool {
+        self.now.instant.since(self.keys.progress_at) > FIRST_REPLICA_TIMEOUT
+    }
+
     fn next_lsn(&mut self, key: &Key) -> Lsn {
+        if self.keys.durable_lsn == self.keys.last_lsn {
+            self.keys.progress_at = self.now.instant;
+        }
         let ring = self.ring;
         self.fences.on_append(|| ring.partition(key));
         self.keys.last_lsn = self.keys.last_lsn.next();

@@ -557,6 +557,7 @@ fn rejection() -> BoxedStrategy<Rejection> {
         Just(Rejection::NotHolder),
         Just(Rejection::Overloaded),
         Just(Rejection::DiskFull),
+        Just(Rejection::DiskHung),
         Just(Rejection::WalFailed),
         Just(Rejection::HintsFull),
         prop_oneof![Just(Rejection::Unreadable), Just(Rejection::Undecodable)],

@@ -194,3 +194,17 @@ fn delete_succeeds_when_all_disks_are_full() {
         ));
     }
 }
+
+#[test]
+fn edits_move_on_from_a_hung_disk() {
+    check(
+        "cluster nodes=3
+         > delay the fsyncs of replica1 by 60s
+         > put a 1 kib=1024 at replica2
+         > put b 1 kib=1024 at replica2
+         > put c 1 kib=1024 at replica2
+         > put d 1 kib=1024 at replica2
+         > add k 1 at replica3 -> applied, sum 1
+         > add k 1 at replica1 -> applied, sum 2",
+    );
+}

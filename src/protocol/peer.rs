@@ -291,7 +291,7 @@ impl PeerRequest {
         match self {
             PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } => true,
             PeerRequest::Merge(merge) => !merge.versions.is_large(),
-            PeerRequest::Forward(request) => !is_large_put(request),
+            PeerRequest::Forward(request) => !has_large_value(request),
             PeerRequest::Offer(_) | PeerRequest::Sending(_) | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) => false,
         }
@@ -350,7 +350,7 @@ impl PeerRequest {
 }
 
 /// Returns whether a client's request carries a value of at least [`MIN_LARGE_SET_BYTES`].
-pub(crate) fn is_large_put(request: &Request) -> bool {
+pub(crate) fn has_large_value(request: &Request) -> bool {
     request.value().is_some_and(|value| value.len() >= MIN_LARGE_SET_BYTES)
 }
 

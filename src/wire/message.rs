@@ -689,7 +689,7 @@ impl Request {
 
     /// Whether the request is a conditional write or an edit, which both depend on the key's current value.
     #[inline]
-    pub fn is_conditional(&self) -> bool {
+    pub fn reads_before_write(&self) -> bool {
         let (Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. })) = self else {
             return matches!(self, Request::Edit(_));
         };
@@ -699,7 +699,7 @@ impl Request {
     /// Whether the request is a write that the key's first replica coordinates for as long as it responds.
     #[inline]
     pub fn prefers_first_replica(&self) -> bool {
-        self.is_conditional() || (self.is_write() && self.options().last_write_wins)
+        self.reads_before_write() || (self.is_write() && self.options().last_write_wins)
     }
 }
 

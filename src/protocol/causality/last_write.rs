@@ -7,16 +7,16 @@ use super::{Version, VersionSet};
 impl VersionSet {
     /// Returns the version of the most recent write, which may be a tombstone. A touch ranks like the write that it
     /// copies, so it never overtakes another one. All replicas agree on the order.
-    pub fn newest(&self) -> Option<&Version> {
+    pub fn winner(&self) -> Option<&Version> {
         match self.as_slice() {
             [only] => Some(only),
             versions => versions.iter().max_by_key(|version| (version.origin(), version.written_at, version.dot)),
         }
     }
 
-    /// Returns the [newest](VersionSet::newest) version if it has a value at `now`.
-    pub fn newest_live(&self, now: WallTime) -> Option<&Version> {
-        self.newest().filter(|version| version.is_live(now))
+    /// Returns the [winner](VersionSet::winner) if it has a value at `now`.
+    pub fn live_winner(&self, now: WallTime) -> Option<&Version> {
+        self.winner().filter(|version| version.is_live(now))
     }
 
     /// Returns the timestamp for a write at `now` that must outrank these versions, even if they come from a faster
@@ -28,12 +28,12 @@ impl VersionSet {
     /// Returns a copy without the versions that have lost to the newest write, or `None` if there are none. Merging the
     /// copy removes them from a replica. This needs no new version, because no replica ever removes the overall winner.
     pub fn without_losers(&self) -> Option<VersionSet> {
-        let newest = self.newest()?;
-        if self.versions.iter().all(|version| version.has_same_origin(newest)) {
+        let winner = self.winner()?;
+        if self.versions.iter().all(|version| version.has_same_origin(winner)) {
             return None;
         }
         let mut resolved = self.clone();
-        resolved.versions.retain(|version| version.has_same_origin(newest));
+        resolved.versions.retain(|version| version.has_same_origin(winner));
         Some(resolved)
     }
 }
@@ -64,11 +64,11 @@ mod tests {
     fn touch(on: &VersionSet, actor: u64, expires_at: u64) -> VersionSet {
         let expires_at = Some(WallTime(expires_at));
         let write = Write { written_at: NOW, expires_at, ..Write::for_test(None, Supersedes::All) };
-        on.touch(dot(actor), on.newest().unwrap(), write).unwrap().versions
+        on.touch(dot(actor), on.winner().unwrap(), write).unwrap().versions
     }
 
     fn winner(versions: &VersionSet) -> Option<&[u8]> {
-        Some(versions.newest_live(NOW)?.value.as_ref()?.as_bytes())
+        Some(versions.live_winner(NOW)?.value.as_ref()?.as_bytes())
     }
 
     #[test]
@@ -137,7 +137,7 @@ mod tests {
             }
             let [a, b, c] = &replicas;
             let merged = a.join(b).join(c);
-            prop_assert!(merged.newest().is_some());
+            prop_assert!(merged.winner().is_some());
             prop_assert_eq!(&merged, &c.join(b).join(a));
             prop_assert_eq!(&merged, &merged.join(a));
         }
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn touch_survives_a_rewrite_of_its_origin() {
         let original = put(1, "session", 1);
-        let rewritten = original.rewrite(dot(2), original.newest().unwrap(), &[]).unwrap().versions;
+        let rewritten = original.rewrite(dot(2), original.winner().unwrap(), &[]).unwrap().versions;
         let merged = touch(&original, 3, 500).join(&rewritten);
         assert!(merged.contains(dot(3)));
         assert_eq!(merged.visible(NOW).count(), 1);

@@ -100,13 +100,13 @@ impl Version {
     }
 
     /// Returns the origin of the value if a touch created the version.
-    pub fn touched(&self) -> Option<&Origin> {
+    pub fn copied_from(&self) -> Option<&Origin> {
         self.extras.as_ref()?.origin.as_deref()
     }
 
     /// Returns the version that introduced the value, which is this one unless a touch created it.
     pub fn origin(&self) -> Origin {
-        self.touched().copied().unwrap_or_else(|| Origin {
+        self.copied_from().copied().unwrap_or_else(|| Origin {
             written_at: self.written_at,
             logical_time: self.logical_time,
             dot: self.dot,
@@ -116,12 +116,12 @@ impl Version {
 
     /// Returns when the value was written, which a touch does not change.
     pub fn value_written_at(&self) -> WallTime {
-        self.touched().map_or(self.written_at, |origin| origin.written_at)
+        self.copied_from().map_or(self.written_at, |origin| origin.written_at)
     }
 
     /// Returns whether both versions hold the value of the same write, as duplicates or through a touch.
     pub fn has_same_origin(&self, other: &Version) -> bool {
-        let is_touch = self.touched().is_some() || other.touched().is_some();
+        let is_touch = self.copied_from().is_some() || other.copied_from().is_some();
         self.dot == other.dot
             || self.is_duplicate_of(other)
             || (is_touch && self.origin().operation == other.origin().operation)
@@ -132,7 +132,7 @@ impl Version {
         const FIXED: usize = 48;
         let value = self.value.as_ref().map_or(0, Value::len);
         let operation = self.operation().map_or(0, |operation| operation.id.as_bytes().len() + 8);
-        FIXED + value + operation + 8 * self.replaced().len() + self.touched().map_or(0, size_of_val)
+        FIXED + value + operation + 8 * self.replaced().len() + self.copied_from().map_or(0, size_of_val)
     }
 }
 

@@ -317,7 +317,7 @@ impl VersionSet {
 
     /// Returns whether `version` is a touch of a value that has been replaced here, other than by a touch or a rewrite.
     fn has_replaced_origin(&self, version: &Version) -> bool {
-        version.touched().is_some_and(|origin| {
+        version.copied_from().is_some_and(|origin| {
             self.history.covers(origin.dot) && !self.versions.iter().any(|ours| ours.has_same_origin(version))
         })
     }

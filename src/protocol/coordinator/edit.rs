@@ -69,7 +69,7 @@ impl PendingWrite {
             None => before.create(dot, write)?,
         };
         let mut write = LocalWrite::append(state, self.spec, newest.as_deref(), dot, created);
-        write.edit = Some(Box::new(EditReply { outcome: Ok(result), confirmed_by: None }));
+        write.edit = Some(Box::new(EditReply { outcome: Ok(result), read_quorum: None }));
         *newest = Some(Arc::clone(&write.versions));
         Ok(write)
     }
@@ -91,7 +91,7 @@ impl PendingWrite {
         let versions = state.fences.visible(&self.spec.key, newest.clone());
         let is_on_quorum =
             self.agreeing_replicas >= self.needed && are_in_sync(read, &versions) && state.view.change.is_none();
-        let confirmed_by = (versions.is_none() || is_on_quorum).then(|| QuorumReport {
+        let read_quorum = (versions.is_none() || is_on_quorum).then(|| QuorumReport {
             n: state.quorums.n,
             required: self.needed,
             replicas: self.agreeing_replicas.max(1),
@@ -106,7 +106,7 @@ impl PendingWrite {
             delta: Arc::clone(&versions),
             versions,
             replaced: Box::default(),
-            edit: Some(Box::new(EditReply { outcome, confirmed_by })),
+            edit: Some(Box::new(EditReply { outcome, read_quorum })),
         }
     }
 }
@@ -120,7 +120,7 @@ impl EditReply {
             _ => Some(0),
         };
         let previous = match version {
-            Some(version) if edit.returns_previous && version.touched().is_some() => version.value.clone(),
+            Some(version) if edit.returns_previous && version.copied_from().is_some() => version.value.clone(),
             _ => None,
         };
         let outcome = match sum {
@@ -130,7 +130,7 @@ impl EditReply {
             }
             _ => Err(ServerError::ResultLost),
         };
-        EditReply { outcome, confirmed_by: None }
+        EditReply { outcome, read_quorum: None }
     }
 }
 
@@ -141,7 +141,7 @@ fn current_version(
     now: WallTime,
 ) -> Result<Option<&Version>, ServerError> {
     if last_write_wins {
-        return Ok(versions.newest_live(now));
+        return Ok(versions.live_winner(now));
     }
     let mut visible = versions.visible(now).map(|(version, _)| version);
     match (visible.next(), visible.next()) {

@@ -19,7 +19,7 @@ use smallvec::SmallVec;
 
 use super::context::{Progress, RequestContext};
 use crate::limits::{FALLBACK_DELAY, FIRST_REPLICA_TIMEOUT, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
-use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, is_large_put};
+use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, has_large_value};
 use crate::quorum::FORWARDED_LOCAL_QUORUM;
 use crate::quorum::Quorums;
 use crate::ring::{Layout, View};
@@ -150,7 +150,7 @@ impl Forward {
         self.due_at = cx.now() + self.network_time + timeout.unwrap_or_default();
         // After this delay a small write is retried on the next candidate, so the receiver must not start it any later.
         // 0 means no limit.
-        let will_retry = request.is_write() && !is_large_put(&request) && !self.candidates.is_empty();
+        let will_retry = request.is_write() && !has_large_value(&request) && !self.candidates.is_empty();
         let retry_delay = timeout.unwrap_or(FORWARD_RETRY_DELAY) + self.network_time;
         let max_delay_ms = if will_retry { u16::try_from(retry_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
@@ -283,7 +283,7 @@ impl Forward {
         match &self.last_error {
             Some(error @ ServerError::QuorumNotMet { .. }) => error.clone(),
             Some(error) if !self.has_write_in_flight() => error.clone(),
-            None if self.request.is_conditional() && self.tried_nodes.is_empty() => {
+            None if self.request.reads_before_write() && self.tried_nodes.is_empty() => {
                 ServerError::PreconditionUnchecked { needed, got: 0 }
             }
             _ => ServerError::QuorumNotMet { needed, got: 0 },
@@ -320,7 +320,7 @@ impl Forward {
     /// Returns whether the request has a large value that may still be on its way to the coordinator or from there to
     /// the replicas. If a link stalls, its RPC fails, and the request then goes to the next candidate.
     fn may_be_moving(&self, state: &ShardState) -> bool {
-        is_large_put(&self.request)
+        has_large_value(&self.request)
             && self.tried_nodes.last().is_some_and(|node| state.can_reach(self.partition, *node))
     }
 
@@ -450,7 +450,7 @@ pub(super) fn can_coordinate(view: &View, request: &Request, partition: Partitio
 /// neither check a precondition nor delete without a context.
 fn requires_replica(request: &Request) -> bool {
     let is_blind_delete = matches!(request, Request::Delete(Delete { mode: WriteMode::Blind, .. }));
-    request.options().strict || request.is_conditional() || is_blind_delete
+    request.options().strict || request.reads_before_write() || is_blind_delete
 }
 
 /// Returns whether another coordinator may succeed after this error. For example, a node that has just started or is

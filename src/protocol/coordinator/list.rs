@@ -203,7 +203,7 @@ fn merge_pages(
     for group in entries.chunk_by(|(a, _), (b, _)| a == b) {
         let merged = merge_all(group.iter().map(|(_, versions)| versions));
         let has_value = merged.is_some_and(|merged| {
-            if last_write_wins { merged.newest_live(now).is_some() } else { merged.visible(now).next().is_some() }
+            if last_write_wins { merged.live_winner(now).is_some() } else { merged.visible(now).next().is_some() }
         });
         if !has_value {
             continue;

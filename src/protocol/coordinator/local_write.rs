@@ -51,7 +51,7 @@ pub(super) struct LocalWrite {
 pub(super) struct EditReply {
     pub(super) outcome: Result<EditResult, ServerError>,
     /// Set if the edit has written nothing, and its read has shown that a quorum has those versions already.
-    pub(super) confirmed_by: Option<QuorumReport>,
+    pub(super) read_quorum: Option<QuorumReport>,
 }
 
 impl LocalWrite {

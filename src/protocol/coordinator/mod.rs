@@ -329,7 +329,7 @@ impl Coordinator {
             Ok(write) => write,
             Err(error) => return state.reply(reply_to.requester, Err(error)),
         };
-        if let Some(quorum) = write.edit.as_ref().and_then(|edit| edit.confirmed_by) {
+        if let Some(quorum) = write.edit.as_ref().and_then(|edit| edit.read_quorum) {
             return write.acknowledge(&mut self.context(state, reply_to), quorum);
         }
         let is_only_replica = write.has_only_local_replica(state);

@@ -236,7 +236,7 @@ impl Overwrite {
             None => None,
         };
         // A touch may have replaced a reported version since, and keeps its value alive.
-        let is_reported = |version: &Version| match version.touched() {
+        let is_reported = |version: &Version| match version.copied_from() {
             Some(_) => reported.as_slice().iter().any(|other| other.has_same_origin(version)),
             None => reported.contains(version.dot),
         };

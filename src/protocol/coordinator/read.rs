@@ -498,7 +498,7 @@ impl Read {
         let now = state.cluster_time();
         let siblings = if self.options.last_write_wins {
             Vec::from_iter(
-                versions.newest_live(now).and_then(|version| Some(sibling(version, version.value.as_ref()?))),
+                versions.live_winner(now).and_then(|version| Some(sibling(version, version.value.as_ref()?))),
             )
         } else {
             versions.visible(now).map(|(version, value)| sibling(version, value)).collect()
@@ -544,7 +544,7 @@ impl Read {
     fn quorum_error(&self) -> ServerError {
         match self.fanout.quorum.unmet_error() {
             ServerError::QuorumNotMet { needed, got }
-                if self.pending_write().is_some_and(|write| write.is_conditional() && !write.is_retried_add()) =>
+                if self.pending_write().is_some_and(|write| write.reads_before_write() && !write.is_retried_add()) =>
             {
                 ServerError::PreconditionUnchecked { needed, got }
             }

@@ -162,7 +162,7 @@ impl PendingWrite {
 
     /// Returns how many replicas have to respond to the read before a write that does not use a local quorum.
     pub(super) fn read_quorum(&self, quorums: Quorums, pre_read: PreRead) -> Quorum {
-        let versions = if self.is_conditional() { quorums.precondition_read() } else { quorums.read_capped(0) };
+        let versions = if self.reads_before_write() { quorums.precondition_read() } else { quorums.read_capped(0) };
         let earlier_attempt = quorums.write_capped(self.spec.requested_quorum).min_intersecting();
         match pre_read {
             PreRead::Versions => versions,
@@ -328,7 +328,7 @@ impl PendingWrite {
 
     /// Returns the error for a write that times out or loses its quorum before its version is created.
     pub(super) fn quorum_error(&self) -> ServerError {
-        if self.is_conditional() && !self.is_retried_add() {
+        if self.reads_before_write() && !self.is_retried_add() {
             ServerError::PreconditionUnchecked { needed: self.needed, got: 0 }
         } else {
             ServerError::QuorumNotMet { needed: self.needed, got: 0 }
@@ -349,13 +349,13 @@ impl PendingWrite {
     }
 
     /// Returns whether the write has a precondition or is an edit.
-    pub(super) fn is_conditional(&self) -> bool {
+    pub(super) fn reads_before_write(&self) -> bool {
         self.precondition.is_some() || self.edit.is_some()
     }
 
     /// Returns whether this is an unconditional put without a context, which replaces all values (`overwrite.rs`).
     pub(super) fn is_blind_put(&self) -> bool {
-        self.value.is_some() && self.supersedes == Supersedes::All && !self.is_conditional()
+        self.value.is_some() && self.supersedes == Supersedes::All && !self.reads_before_write()
     }
 
     /// Returns whether this is a delete without a context, even as an edit. It deletes whatever a read quorum holds.
@@ -368,7 +368,7 @@ impl PendingWrite {
 
     /// Returns whether the write depends on the key's current versions, and so needs a quorum read.
     pub(super) fn needs_quorum_read(&self) -> bool {
-        self.is_conditional() || self.is_blind_delete()
+        self.reads_before_write() || self.is_blind_delete()
     }
 
     /// Returns whether only a replica may create the version. A fallback does not know what the replicas hold.

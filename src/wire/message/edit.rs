@@ -5,7 +5,7 @@ use crate::types::{Key, OperationId, Value, WallTime};
 
 /// Change a key according to its current value.
 ///
-/// An edit is atomic while the key's first replica responds (docs/concepts/consistency.md). It fails with
+/// An edit is atomic while the key's first replica responds (docs/concepts/edits.md). It fails with
 /// [`EditError::Siblings`] if the key has several values, unless [`RequestOptions::last_write_wins`] is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Edit {

@@ -53,6 +53,6 @@ fn put_outranks_missed_write_from_faster_clock() {
         *request.options_mut().unwrap() = RequestOptions { last_write_wins: true, retry, ..RequestOptions::default() };
         let (_, appended) = coordinate(request, &PeerResponse::Versions(Some(Arc::clone(old))));
         let merged = appended.unwrap().join(old);
-        assert_eq!(merged.newest().unwrap().value, Some(Value::new("new").unwrap()), "retry: {retry}");
+        assert_eq!(merged.winner().unwrap().value, Some(Value::new("new").unwrap()), "retry: {retry}");
     }
 }

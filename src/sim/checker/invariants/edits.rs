@@ -120,12 +120,12 @@ pub(super) fn no_revival(model: &Model, _: Instant, observation: &Observation<'_
 
 fn check_not_replaced(model: &Model, call: &Call, visible: &[(u8, &AckedWrites)], value: &Value) -> CheckResult {
     let (key, key_model) = model.key_of(call);
-    let mut originals = versions_with(key_model, value).filter(|version| version.touched().is_none());
+    let mut originals = versions_with(key_model, value).filter(|version| version.copied_from().is_none());
     // A value that was written twice, by a retry, is subject to the exceptions of the invariant `replaced`.
     let (Some(original), None) = (originals.next(), originals.next()) else { return Ok(()) };
     let replaces_value = |dot: &Dot| {
         let created = key_model.history.get(*dot);
-        created.is_some_and(|created| created.version.touched().is_none() && created.author.saw.contains(&original.dot))
+        created.is_some_and(|created| created.version.copied_from().is_none() && created.author.saw.contains(&original.dot))
     };
     match visible.iter().find_map(|(_, acked)| acked.dots_before(call).find(replaces_value)) {
         Some(dot) => fail_on_key(key, format!("{value:?} is returned, although the write {dot} had replaced it")),

@@ -27,6 +27,6 @@ impl Model {
 
     /// Whether a touch has created this version of a request's key.
     pub(crate) fn is_touch(&self, call: &Call, dot: Dot) -> bool {
-        self.keys[call.key()].history.get(dot).is_some_and(|created| created.version.touched().is_some())
+        self.keys[call.key()].history.get(dot).is_some_and(|created| created.version.copied_from().is_some())
     }
 }

@@ -88,7 +88,7 @@ pub struct SendTime {
     /// The time in milliseconds, on a clock that all requests of a connection share. It may wrap around.
     pub sent_at_ms: u32,
     /// The node rejects the request if it was in transit for longer than this, and an edit if it cannot be applied
-    /// within this time. With 0, only the timeout applies.
+    /// within this time or 250 ms, whichever is longer. With 0, only the timeout applies.
     pub max_delay_ms: u16,
 }
 

@@ -17,7 +17,7 @@ use crate::causality::{
     Context, ContextKey, Operation, Replacement, Supersedes, Version, VersionSet, Write, precondition_holds,
 };
 use crate::io::Cached;
-use crate::limits::MAX_PENDING_WRITE_BYTES;
+use crate::limits::{FORWARD_RETRY_DELAY, MAX_PENDING_WRITE_BYTES};
 use crate::quorum::{Quorum, Quorums};
 use crate::state::ShardState;
 use crate::state::key_queues::KeyVersions;
@@ -211,9 +211,12 @@ impl PendingWrite {
             return Ok(earlier_attempt);
         }
         if let Some(edit) = self.edit.take() {
-            // The sender may have a reply from another replica by now. If that one wrote nothing, there is no version to
-            // deduplicate against, and this attempt would apply to the client's later writes.
-            edit.options.time_left(edit.options.timeout().saturating_sub(deadline.since(state.now.instant)))?;
+            // After a failover, which takes at least this delay, the next replica may have replied without writing.
+            // There is then no version to deduplicate against, and this attempt would apply to later writes.
+            let waited = edit.options.timeout().saturating_sub(deadline.since(state.now.instant));
+            if waited > FORWARD_RETRY_DELAY {
+                edit.options.time_left(waited)?;
+            }
             return self.apply_edit(state, &edit, &read_versions, newest);
         }
         let PendingWrite {

@@ -4,6 +4,7 @@ use sloop_wire::message::{Change, Edit, SendTime};
 
 use super::peers::{UNDECODABLE, coordinate};
 use super::*;
+use crate::io::LoadSample;
 
 fn take(name: &str) -> Request {
     Request::Edit(Edit::new(key(name), Change::Delete))
@@ -55,4 +56,24 @@ fn put_outranks_missed_write_from_faster_clock() {
         let merged = appended.unwrap().join(old);
         assert_eq!(merged.winner().unwrap().value, Some(Value::new("new").unwrap()), "retry: {retry}");
     }
+}
+
+#[test]
+fn full_replica_deletes_as_a_last_resort() {
+    let mut harness = Harness::new();
+    harness.write(put("a", "1"));
+    harness.feed(Input::LoadSample(LoadSample { is_disk_full: true, ..LoadSample::default() }));
+    harness.receive_request(PeerRequest::Forward(Box::new(take("a"))));
+    assert!(harness.effects.last().unwrap().contains("Rejected(DiskFull)"), "{:?}", harness.effects);
+
+    let mut retry = take("a");
+    retry.options_mut().unwrap().retry = true;
+    harness.receive_request(PeerRequest::Forward(Box::new(retry)));
+    harness.sync();
+    assert!(harness.values("a").is_empty());
+
+    harness.write(put("b", "1"));
+    let id = harness.request(take("b"));
+    harness.sync();
+    assert!(matches!(harness.outcome(id), Ok(Reply::Edit(result)) if result.applied), "there is no other replica");
 }

@@ -16,7 +16,7 @@ pub(super) const UNDECODABLE: PeerResponse = PeerResponse::Rejected(Rejection::U
 
 impl Harness {
     /// Delivers a request from a peer with the same layout.
-    fn receive_request(&mut self, request: PeerRequest) {
+    pub(super) fn receive_request(&mut self, request: PeerRequest) {
         let sender = SenderState { layout: self.shard.state.view.newest_layout_id(), ..SenderState::default() };
         let deadline = self.now + DEFAULT_TIMEOUT;
         self.feed(Input::PeerRequest { ticket: TicketId(1), sender, request, deadline });

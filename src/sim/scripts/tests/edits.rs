@@ -152,9 +152,10 @@ fn delete_of_expired_value_beats_a_touch() {
     check(
         "cluster nodes=3 anti-entropy=2s
          > put k session ttl=3s at replica1
-         > delay the fsyncs of replica1 by 1s
+         > slow replica2 to replica1 by 100ms
+         > slow replica3 to replica1 by 100ms
          > touch k ttl=600s at replica1 async
-         > wait 10ms
+         > wait 50ms
          > cut replica1 from replica2 replica3
          > wait 4s
          > take k at replica2 by ann -> declined
@@ -165,45 +166,14 @@ fn delete_of_expired_value_beats_a_touch() {
 }
 
 #[test]
-fn full_replica_passes_deletes_on_too() {
-    for node in ["replica1", "replica3"] {
-        check(&format!(
-            "cluster nodes=3
-             > fill the disk of replica1
-             > put k 5 at replica1
-             > wait 3s
-             > delay the fsyncs of replica1 by 400ms
-             > take k lww at {node} by ann async
-             > wait 20ms
-             > add k 1 lww at replica2 -> applied, sum 1
-             > await ann -> was 5"
-        ));
-    }
-}
-
-#[test]
-fn delete_succeeds_when_all_disks_are_full() {
-    for node in ["replica1", "replica2", "spare1"] {
-        check(&format!(
-            "cluster nodes=4
-             > fill the disk of replica1 replica2 replica3
-             > put k 5 at replica1
-             > wait 3s
-             > add k 1 at {node} -> is full
-             > take k at {node} -> was 5"
-        ));
-    }
-}
-
-#[test]
 fn edits_move_on_from_a_hung_disk() {
     check(
         "cluster nodes=3
          > delay the fsyncs of replica1 by 60s
          > put a 1 kib=1024 at replica2
-         > put b 1 kib=1024 at replica2
-         > put c 1 kib=1024 at replica2
-         > put d 1 kib=1024 at replica2
+         > put b 2 kib=1024 at replica2
+         > put c 3 kib=1024 at replica2
+         > put d 4 kib=1024 at replica2
          > add k 1 at replica3 -> applied, sum 1
          > add k 1 at replica1 -> applied, sum 2",
     );

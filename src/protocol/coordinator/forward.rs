@@ -182,7 +182,9 @@ impl Forward {
             Ok(PeerResponse::Rejected(Rejection::Overloaded)) if self.request.prefers_first_replica() => {
                 return self.relay(cx, Err(ServerError::overloaded()));
             }
-            Ok(PeerResponse::Rejected(Rejection::Overloaded | Rejection::DiskHung)) => (Some(ServerError::overloaded()), false),
+            Ok(PeerResponse::Rejected(Rejection::Overloaded | Rejection::DiskHung)) => {
+                (Some(ServerError::overloaded()), false)
+            }
             Ok(PeerResponse::Rejected(Rejection::DiskFull)) => {
                 if self.request.is_delete() && self.request.prefers_first_replica() {
                     self.postpone(from);

@@ -208,7 +208,9 @@ impl Coordinator {
         } else if state.wal_failed && request.is_write() {
             let error = ServerError::WalFailed { core: state.core };
             self.forward(state, reply_to, request, Some(error));
-        } else if request.prefers_first_replica() && (!forward::is_first_replica(state, &request, partition) || forward::passes_delete_on(state, &request)) {
+        } else if request.prefers_first_replica()
+            && (!forward::is_first_replica(state, &request, partition) || forward::passes_delete_on(state, &request))
+        {
             self.forward(state, reply_to, request, None);
         } else {
             self.coordinate(state, reply_to, request, partition, cached);

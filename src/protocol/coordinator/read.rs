@@ -480,7 +480,8 @@ impl Read {
             }
             ReadPurpose::Write(write, pre_read) => {
                 // If the last write wins, the new timestamp must not be below any that the read has found.
-                let needs_versions = *pre_read == PreRead::Versions || write.needs_quorum_read() || write.last_write_wins;
+                let needs_versions =
+                    *pre_read == PreRead::Versions || write.needs_quorum_read() || write.last_write_wins;
                 if needs_versions || has_found_earlier_attempt {
                     write.read_versions = self.responses.merge_complete();
                 }

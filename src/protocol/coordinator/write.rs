@@ -192,7 +192,12 @@ impl PendingWrite {
 
     /// Creates the write's version on top of `newest` and appends it to the WAL. `newest` is kept up to date even if
     /// the write fails.
-    pub(super) fn apply(mut self, state: &mut ShardState, deadline: Instant, newest: &mut KeyVersions) -> Result<LocalWrite, ServerError> {
+    pub(super) fn apply(
+        mut self,
+        state: &mut ShardState,
+        deadline: Instant,
+        newest: &mut KeyVersions,
+    ) -> Result<LocalWrite, ServerError> {
         let read_versions = state.fences.visible(&self.spec.key, self.read_versions.take());
         if let Some(read_versions) = &read_versions {
             *newest = state.merge(&self.spec.key, read_versions, newest.take()).0;

@@ -125,7 +125,9 @@ fn check_not_replaced(model: &Model, call: &Call, visible: &[(u8, &AckedWrites)]
     let (Some(original), None) = (originals.next(), originals.next()) else { return Ok(()) };
     let replaces_value = |dot: &Dot| {
         let created = key_model.history.get(*dot);
-        created.is_some_and(|created| created.version.copied_from().is_none() && created.author.saw.contains(&original.dot))
+        created.is_some_and(|created| {
+            created.version.copied_from().is_none() && created.author.saw.contains(&original.dot)
+        })
     };
     match visible.iter().find_map(|(_, acked)| acked.dots_before(call).find(replaces_value)) {
         Some(dot) => fail_on_key(key, format!("{value:?} is returned, although the write {dot} had replaced it")),

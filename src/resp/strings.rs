@@ -195,7 +195,7 @@ fn touch_condition(args: Args) -> Result<TouchCondition, Error> {
 
 /// The requests of a command with any number of keys. They are created one at a time, because a request is much larger
 /// than a short key.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Requests {
     db: Database,
     command: MultiKeyCommand,

@@ -294,3 +294,15 @@ pub(super) fn versions(counter: u64, bytes: usize) -> VersionSet {
     };
     VersionSet::default().create(Dot { actor: ActorId(1), counter }, write).unwrap().versions
 }
+
+/// Encodes Redis commands, whose arguments are separated by spaces.
+pub(super) fn redis_commands(commands: &[&str]) -> BytesMut {
+    let mut out = BytesMut::new();
+    for command in commands {
+        out.extend_from_slice(format!("*{}\r\n", command.split(' ').count()).as_bytes());
+        for arg in command.split(' ') {
+            out.extend_from_slice(format!("${}\r\n{arg}\r\n", arg.len()).as_bytes());
+        }
+    }
+    out
+}

@@ -154,6 +154,11 @@ impl Access {
         self.tenant
     }
 
+    /// Returns whether the token may read and write all keys.
+    pub fn is_unrestricted(&self) -> bool {
+        self.is_unrestricted
+    }
+
     /// Checks that the token may write a key. This can be called before the value has been received.
     pub fn check_write(&self, key: &Key) -> Result<(), ServerError> {
         self.require(Permission::Write)?;

@@ -188,7 +188,7 @@ impl Connection {
             Caller::Client(_) => {}
             Caller::Redis(token_hash) => {
                 stream.disable_framing();
-                redis = Some(Box::new(RefCell::new(RedisSession::new(slot.id(), token_hash))));
+                redis = Some(Box::new(RefCell::new(RedisSession::new(slot.id(), peer, token_hash))));
             }
             Caller::Peer(_) => {
                 stream.configure_for_peer(version)?;

@@ -239,8 +239,9 @@ impl Connections {
     /// Closes connections that have hit the idle timeout, or the timeout for slow reads or writes.
     pub fn close_timed_out(&mut self, worker: &mut Worker, now: Instant, idle_timeout: Duration) {
         for connection in self.open.values() {
-            if let Some(mut session) = connection.redis() {
-                session.shrink();
+            if connection.redis().is_some_and(|mut session| session.sweep(now)) {
+                // The next read releases the memory.
+                connection.schedule();
             }
             if !connection.has_timed_out(now, idle_timeout, worker.is_response_memory_full(connection.account)) {
                 continue;

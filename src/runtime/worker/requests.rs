@@ -213,7 +213,7 @@ impl Worker {
         if !connection.is_redis() {
             return self.send(connection, id, &ClientResponse::Single(outcome));
         }
-        let must_shed = self.must_shed(connection, || batch::value_bytes(&outcome));
+        let must_shed = self.must_shed(connection, || batch::value_bytes(&outcome) + batch::key_bytes(&outcome));
         let bytes = connection.respond_to_redis(self.redis_context(), id, outcome, must_shed);
         self.on_buffered(connection, bytes);
     }
@@ -226,6 +226,7 @@ impl Worker {
             ring: self.parts.ring,
             metrics: &self.parts.metrics,
             is_throttled: false,
+            access: None,
         }
     }
 

@@ -7,7 +7,7 @@ use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{ClientRequest, Outcome};
 
 use super::{Connection, QueuedRequest, ReceivedRequest};
-use crate::net::batch::value_bytes;
+use crate::net::batch::{key_bytes, value_bytes};
 use crate::net::redis::{Context, Next, Session};
 
 impl Connection {
@@ -31,11 +31,13 @@ impl Connection {
     /// Calls [`Session::advance`] on an open connection. Also returns the bytes of the replies that it has buffered.
     pub fn advance_redis(self: &Rc<Self>, cx: Context) -> (Next, usize) {
         let Some(mut session) = self.redis() else { return (Next::Blocked, 0) };
+        let access = self.access.borrow();
+        let cx = Context { access: access.as_deref(), ..cx };
         let mut next = Next::Blocked;
         let bytes =
             self.stream.enqueue(|out| next = self.stream.read_incoming(|input| session.advance(cx, input, out)));
-        drop(session);
         self.track_partial_frame(cx.now, matches!(next, Next::NeedsInput));
+        drop((session, access));
         match &next {
             Next::Authenticated(access) => self.set_access(access.clone()),
             Next::Close => self.drain(),
@@ -45,10 +47,21 @@ impl Connection {
     }
 
     /// Passes an outcome to [`Session::on_outcome`], and returns the bytes of the replies that it has buffered.
-    pub fn respond_to_redis(&self, cx: Context, id: CorrelationId, outcome: Outcome, must_shed: bool) -> usize {
+    pub fn respond_to_redis(
+        self: &Rc<Self>,
+        cx: Context,
+        id: CorrelationId,
+        outcome: Outcome,
+        must_shed: bool,
+    ) -> usize {
         let Some(mut session) = self.redis() else { return 0 };
         self.in_flight.set(self.in_flight.get() - 1);
-        self.record_response_bytes(value_bytes(&outcome));
-        self.stream.enqueue(|out| session.on_outcome(cx, out, id.0, outcome, must_shed))
+        self.record_response_bytes(value_bytes(&outcome) + key_bytes(&outcome));
+        let bytes = self.stream.enqueue(|out| session.on_outcome(cx, out, id.0, outcome, must_shed));
+        if !self.is_closed() && (self.input_charge.get() > 0 || session.queued_bytes() > 0) {
+            // The next read updates the charge.
+            self.schedule();
+        }
+        bytes
     }
 }

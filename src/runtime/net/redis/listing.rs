@@ -9,6 +9,8 @@ use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
 
+use crate::net::batch::key_bytes;
+
 /// What a listing does with the keys that match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Goal {
@@ -17,7 +19,7 @@ pub(super) enum Goal {
         cursor: u64,
         count: usize,
     },
-    Return,
+    Keys,
     Count,
     Delete,
 }
@@ -35,6 +37,8 @@ pub(super) struct Listing {
     /// The keys that are yet to be returned or deleted.
     keys: Vec<Key>,
     key_bytes: usize,
+    /// Bytes of the keys in the pages that the pager holds.
+    prefetched_bytes: usize,
     /// Set when the listing stops before the last partition.
     end: Option<Result<(), Error>>,
 }
@@ -54,6 +58,7 @@ impl Listing {
             listed_keys: 0,
             keys: Vec::new(),
             key_bytes: 0,
+            prefetched_bytes: 0,
             end: None,
         }
     }
@@ -89,6 +94,7 @@ impl Listing {
     }
 
     pub(super) fn on_outcome(&mut self, request: &Request, outcome: Outcome) {
+        self.prefetched_bytes += key_bytes(&outcome);
         match (request, outcome) {
             (Request::ListKeys(list), Ok(Reply::Keys(page))) => self.pager.on_result(list.partition, Ok(page)),
             // This fails the listing only if the page turns out to be needed.
@@ -102,6 +108,7 @@ impl Listing {
 
     fn add(&mut self, page: Page) {
         self.taken_pages += 1;
+        self.prefetched_bytes -= page.keys.iter().map(|key| key.as_bytes().len()).sum::<usize>();
         if self.goal == Goal::Delete {
             // The keys of the previous page are in the pipeline by now.
             self.key_bytes = 0;
@@ -133,7 +140,7 @@ impl Listing {
 
     /// Returns the memory that the keys hold, in bytes.
     pub(super) fn key_bytes(&self) -> usize {
-        self.key_bytes
+        self.key_bytes + self.prefetched_bytes
     }
 
     /// Appends the reply of a complete listing.
@@ -145,7 +152,7 @@ impl Listing {
             Goal::Scan { .. } => {
                 put_scan(out, self.pager.cursor().partition().map_or(0, |next| next.0.into()), &self.keys);
             }
-            Goal::Return => put_keys(out, &self.keys),
+            Goal::Keys => put_keys(out, &self.keys),
             Goal::Count => put_integer(out, self.listed_keys as i64),
             Goal::Delete => out.extend_from_slice(OK),
         }

@@ -13,5 +13,8 @@ mod listing;
 mod pipeline;
 mod session;
 mod steps;
+#[cfg(test)]
+mod tests;
 
 pub use self::session::{Context, Next, Session};
+pub use self::steps::MAX_HELD_BYTES;

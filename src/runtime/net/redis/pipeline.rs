@@ -90,6 +90,12 @@ impl<T> Pipeline<T> {
         self.entries.push_back(Entry { item, successor: None, is_finished: true });
     }
 
+    /// Returns the item that would start next, with its position.
+    pub(super) fn peek(&self) -> Option<(u64, &T)> {
+        let Reverse(position) = *self.runnable.peek()?;
+        Some((position, &self.entries[(position - self.head) as usize].item))
+    }
+
     /// Starts the earliest item that may start, and returns its position.
     pub(super) fn start(&mut self) -> Option<u64> {
         let Reverse(position) = self.runnable.pop()?;

@@ -2,7 +2,9 @@
 
 use std::iter::{Enumerate, Peekable};
 use std::mem;
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use sloop_resp::{
@@ -21,6 +23,14 @@ use crate::net::auth::{Access, Authenticator, TokenHash};
 /// Maximum size of a MULTI queue, in bytes, while the tenant's input exceeds its share of memory.
 const MAX_THROTTLED_QUEUE_BYTES: usize = 64 * 1024;
 
+/// A MULTI that stays open for this long with more than [`MAX_IDLE_QUEUE_BYTES`] is aborted, because its queue counts
+/// against the memory of all the tenant's connections.
+const MULTI_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_IDLE_QUEUE_BYTES: usize = 4 * 1024;
+
+/// The number of wrong passwords after which the connection is closed.
+const MAX_WRONG_PASSWORDS: u8 = 3;
+
 /// What a session needs to know about its worker.
 #[derive(Clone, Copy)]
 pub struct Context<'a> {
@@ -30,6 +40,8 @@ pub struct Context<'a> {
     pub metrics: &'a WorkerMetrics,
     /// Whether the tenant's buffered input exceeds its share of memory.
     pub is_throttled: bool,
+    /// The authorization of the client, unless its token has been revoked.
+    pub access: Option<&'a Access>,
 }
 
 /// The result of [`Session::advance`].
@@ -50,7 +62,9 @@ pub enum Next {
 /// The state of one Redis connection.
 #[derive(Debug)]
 pub struct Session {
+    peer: SocketAddr,
     token: TokenHash,
+    wrong_passwords: u8,
     /// The valid access tokens, for AUTH and HELLO.
     authenticator: Option<Authenticator>,
     client: Client,
@@ -59,7 +73,7 @@ pub struct Session {
     partial_bytes: Option<usize>,
     multi: Option<Multi>,
     /// The rest of the commands of an EXEC. They run like any others, because their replies form its array.
-    replay: BytesMut,
+    exec_queue: BytesMut,
     /// The rest of the requests of a command with several keys.
     requests: Option<Peekable<Enumerate<Requests>>>,
     /// Whether no step may be added until all earlier ones are complete.
@@ -75,19 +89,22 @@ struct Multi {
     commands: BytesMut,
     count: usize,
     is_aborted: bool,
+    started_at: Instant,
 }
 
 impl Session {
     /// Creates the session of a client that has presented `token`. `id` is what CLIENT ID reports.
-    pub fn new(id: u64, token: TokenHash) -> Session {
+    pub fn new(id: u64, peer: SocketAddr, token: TokenHash) -> Session {
         Session {
+            peer,
             token,
+            wrong_passwords: 0,
             authenticator: None,
             client: Client::new(id),
             parser: Parser::default(),
             partial_bytes: None,
             multi: None,
-            replay: BytesMut::new(),
+            exec_queue: BytesMut::new(),
             requests: None,
             has_barrier: false,
             reserved_bytes: 0,
@@ -120,7 +137,7 @@ impl Session {
             self.steps.shed_collected();
         }
         self.has_barrier &= !self.steps.is_empty();
-        if self.has_barrier || self.steps.is_full() {
+        if self.has_barrier || self.steps.is_full(cx.is_throttled) {
             return Next::Blocked;
         }
         if let Some(requests) = &mut self.requests {
@@ -146,11 +163,11 @@ impl Session {
                 }
             };
         }
-        if !self.replay.is_empty() {
-            let mut replay = mem::take(&mut self.replay);
-            let next = self.read_command(cx, &mut replay, out);
-            if !replay.is_empty() {
-                self.replay = replay;
+        if !self.exec_queue.is_empty() {
+            let mut exec_queue = mem::take(&mut self.exec_queue);
+            let next = self.read_command(cx, &mut exec_queue, out);
+            if !exec_queue.is_empty() && !matches!(next, Next::Close) {
+                self.exec_queue = exec_queue;
             }
             return next;
         }
@@ -216,24 +233,32 @@ impl Session {
             if authenticator.is_open() && id == CommandId::AUTH && args.len() == 2 {
                 return Err(Error::NO_PASSWORD_SET);
             }
-            let access = authenticator.authenticate_user(credentials.user, &token);
-            next = Next::Authenticated(access.map_err(|_| Error::WRONG_PASSWORD)?);
+            let Ok(access) = authenticator.authenticate_user(credentials.user, &token) else {
+                return Ok(self.on_wrong_password(cx, out));
+            };
+            next = Next::Authenticated(access);
             self.token = token;
         }
         match self.client.command(id, args, cx.cluster_time)? {
             Command::Key(request, format) => self.steps.push_request(request, Target::Reply(format)),
             Command::MultiKey(requests, gather) => {
+                // A client takes NOPERM to mean that nothing has run.
+                if let Some(access) = cx.access.filter(|access| !access.is_unrestricted()) {
+                    for request in requests.clone() {
+                        access.check(&request).map_err(|error| Error::from_server(&error, false))?;
+                    }
+                }
                 self.steps.gathers.push_back(gather);
                 self.requests = Some(requests.enumerate().peekable());
             }
             Command::Reply(reply) => self.steps.push_reply(out, |out| out.extend_from_slice(&reply)),
             Command::Scan { cursor, count, pattern } => self.list(cx, Goal::Scan { cursor, count }, vec![pattern]),
-            Command::ListKeys(pattern) => self.list(cx, Goal::Return, vec![pattern]),
+            Command::ListKeys(pattern) => self.list(cx, Goal::Keys, vec![pattern]),
             Command::DbSize(pattern) => self.list(cx, Goal::Count, vec![pattern]),
             Command::Flush(patterns) => self.list(cx, Goal::Delete, patterns),
             Command::Multi if self.multi.is_some() => return Err(Error::NESTED_MULTI),
             Command::Multi => {
-                self.multi = Some(Multi::default());
+                self.multi = Some(Multi { started_at: cx.now, ..Multi::default() });
                 self.reply(out, OK);
             }
             Command::Exec => {
@@ -242,7 +267,7 @@ impl Session {
                     return Err(Error::EXEC_ABORT);
                 }
                 self.steps.push_reply(out, |out| put_array(out, multi.count));
-                self.replay = multi.commands;
+                self.exec_queue = multi.commands;
             }
             Command::Discard => {
                 self.multi.take().ok_or(Error::DISCARD_WITHOUT_MULTI)?;
@@ -254,6 +279,13 @@ impl Session {
             }
         }
         Ok(next)
+    }
+
+    fn on_wrong_password(&mut self, cx: Context, out: &mut BytesMut) -> Next {
+        cx.metrics.redis.log_wrong_password(cx.now, self.peer);
+        self.steps.push_reply(out, |out| Error::WRONG_PASSWORD.put(out));
+        self.wrong_passwords += 1;
+        if self.wrong_passwords < MAX_WRONG_PASSWORDS { Next::Continue } else { Next::Close }
     }
 
     fn reply(&mut self, out: &mut BytesMut, reply: &[u8]) -> Next {
@@ -271,9 +303,11 @@ impl Session {
         self.partial_bytes
     }
 
-    /// Returns the bytes of the commands that MULTI has queued, and of the reply that is being collected.
+    /// Returns the bytes that the session holds without a reservation: the commands that MULTI has queued, the
+    /// pipeline, and the reply that is being collected.
     pub fn queued_bytes(&self) -> usize {
-        self.replay.len() + self.multi.as_ref().map_or(0, |multi| multi.commands.len()) + self.steps.collected_bytes()
+        let commands = self.exec_queue.len() + self.multi.as_ref().map_or(0, |multi| multi.commands.len());
+        commands + self.steps.charged_bytes().saturating_sub(self.reserved_bytes) + self.steps.collected_bytes()
     }
 
     /// Sets the bytes that are reserved for the last command, and returns the previous number.
@@ -281,24 +315,35 @@ impl Session {
         mem::replace(&mut self.reserved_bytes, bytes)
     }
 
-    /// Returns whether the worker must come back even if no input arrives: to start a request that is waiting, or to
-    /// charge the memory of a reply that is being collected.
-    pub fn has_work(&self) -> bool {
-        self.steps.has_waiting() || !self.steps.gathers.is_empty()
+    /// Returns whether a request is waiting to be started.
+    pub fn has_waiting(&self) -> bool {
+        self.steps.has_waiting()
     }
 
     /// Returns whether every command that has begun is complete.
     pub fn is_idle(&self) -> bool {
-        self.steps.is_empty() && self.requests.is_none() && self.steps.listing.is_none() && self.replay.is_empty()
+        self.steps.is_empty() && self.requests.is_none() && self.steps.listing.is_none() && self.exec_queue.is_empty()
     }
 
-    /// Frees the memory that a burst of commands has left behind.
-    pub fn shrink(&mut self) {
+    /// Frees the memory that a burst of commands has left behind, and aborts a MULTI that has timed out. Returns true
+    /// if it has aborted one.
+    pub fn sweep(&mut self, now: Instant) -> bool {
         self.steps.shrink();
+        let Some(multi) = &mut self.multi else { return false };
+        let has_timed_out = multi.commands.len() > MAX_IDLE_QUEUE_BYTES && now.since(multi.started_at) > MULTI_TIMEOUT;
+        if has_timed_out {
+            multi.abort();
+        }
+        has_timed_out
     }
 }
 
 impl Multi {
+    fn abort(&mut self) {
+        self.commands = BytesMut::new();
+        self.is_aborted = true;
+    }
+
     /// Queues an `encoded` command. If it is rejected, EXEC will fail.
     fn push(&mut self, cx: Context, id: CommandId, args: &Args, encoded: &[u8]) -> Result<(), Error> {
         let bytes = self.commands.len() + encoded.len();
@@ -310,7 +355,7 @@ impl Multi {
             id.check(args)
         };
         if result.is_err() {
-            *self = Multi { is_aborted: true, ..Multi::default() };
+            self.abort();
         } else if !self.is_aborted {
             self.commands.extend_from_slice(encoded);
             self.count += 1;

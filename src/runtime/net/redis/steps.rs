@@ -12,10 +12,17 @@ use sloop_wire::types::{Instant, Key, WallTime};
 use super::listing::Listing;
 use super::pipeline::Pipeline;
 use crate::net::MAX_CLIENT_REQUESTS;
-use crate::net::batch::value_bytes;
+use crate::net::batch::{key_bytes, value_bytes};
 
 /// Limit on the bytes of requests and replies that one connection holds in its pipeline.
-const MAX_HELD_BYTES: usize = 1024 * 1024;
+pub const MAX_HELD_BYTES: usize = 1024 * 1024;
+
+/// The limit that applies instead while the tenant's input exceeds its share of memory.
+const MAX_THROTTLED_HELD_BYTES: usize = 4 * 1024;
+
+/// The size that is assumed for the value that an edit returns. It cannot be shed and read again, so few such edits may
+/// run at once.
+const MIN_PREVIOUS_BYTES: usize = 64 * 1024;
 
 /// The number of steps that an idle connection keeps memory for.
 const IDLE_STEPS: usize = 16;
@@ -67,8 +74,14 @@ impl Steps {
         self.pipeline.is_empty()
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.pipeline.len() >= MAX_CLIENT_REQUESTS || self.held_bytes > MAX_HELD_BYTES
+    pub(super) fn is_full(&self, is_throttled: bool) -> bool {
+        let max_bytes = if is_throttled { MAX_THROTTLED_HELD_BYTES } else { MAX_HELD_BYTES };
+        self.pipeline.len() >= MAX_CLIENT_REQUESTS || self.held_bytes > max_bytes
+    }
+
+    /// Returns the bytes of requests and replies to charge to the tenant. A few small commands need no accounting.
+    pub(super) fn charged_bytes(&self) -> usize {
+        self.held_bytes.saturating_sub(MAX_THROTTLED_HELD_BYTES)
     }
 
     /// Returns whether a request has yet to be started.
@@ -101,8 +114,15 @@ impl Steps {
 
     /// Returns the next request to run, with its position. Fewer run at once if each is expected to return
     /// `expected_bytes`, so that their values need not be shed.
-    pub(super) fn start(&mut self, now: Instant, expected_bytes: usize) -> Option<(u64, Request)> {
-        if now < self.backoff_until || self.pipeline.running().saturating_mul(expected_bytes) > MAX_HELD_BYTES {
+    pub(super) fn start(&mut self, now: Instant, mut expected_bytes: usize) -> Option<(u64, Request)> {
+        let (position, (step, _)) = self.pipeline.peek()?;
+        if matches!(step, Step::Request { request: Request::Edit(edit), .. } if edit.returns_previous) {
+            expected_bytes = expected_bytes.max(MIN_PREVIOUS_BYTES);
+        }
+        if now < self.backoff_until
+            || self.pipeline.running().saturating_mul(expected_bytes) > MAX_HELD_BYTES
+            || !self.may_hold(position, 0)
+        {
             return None;
         }
         let position = self.pipeline.start()?;
@@ -113,16 +133,27 @@ impl Steps {
         Some((position, request.clone()))
     }
 
+    /// Returns whether there is room for a result of `bytes`. That of the first step leaves at once.
+    fn may_hold(&self, position: u64, bytes: usize) -> bool {
+        self.pipeline.is_head(position) || self.held_bytes + bytes <= 2 * MAX_HELD_BYTES
+    }
+
     /// Finishes a request, or lets it run again. A value that was read is dropped if it would have to wait in a full
     /// pipeline, or if the worker `must_shed` it. Later requests for its key still wait, so it can be read again.
-    pub(super) fn on_outcome(&mut self, now: Instant, position: u64, result: Outcome, must_shed: bool) {
-        let result_bytes = value_bytes(&result);
-        let fits = self.pipeline.is_head(position) || self.held_bytes + result_bytes <= 2 * MAX_HELD_BYTES;
-        let (Step::Request { request, started_at, outcome, .. }, bytes) = self.pipeline.get_mut(position) else {
+    pub(super) fn on_outcome(&mut self, now: Instant, position: u64, mut result: Outcome, must_shed: bool) {
+        let mut result_bytes = value_bytes(&result) + key_bytes(&result);
+        let fits = self.may_hold(position, result_bytes);
+        let (Step::Request { request, target, started_at, outcome }, bytes) = self.pipeline.get_mut(position) else {
             unreachable!("only requests run");
         };
+        let is_sheddable = result_bytes > 0 && !request.is_write();
+        let is_sent = !matches!(*target, Target::Reply(format) if format != Format::Value);
+        if is_sheddable && is_sent && must_shed {
+            result = Err(ServerError::overloaded());
+            result_bytes = 0;
+        }
         let must_retry = match &result {
-            Ok(_) => result_bytes > 0 && !request.is_write() && (must_shed || !fits),
+            Ok(_) => is_sheddable && !fits,
             Err(error) => is_transient(error, request) && started_at.is_some_and(|at| now.since(at) < DEFAULT_TIMEOUT),
         };
         if must_retry {
@@ -195,7 +226,7 @@ fn is_transient(error: &ServerError, request: &Request) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::{Get, QuorumReport, ReadResult, Reply, Sibling};
+    use sloop_wire::message::{Change, Edit, EditResult, Get, QuorumReport, ReadResult, Reply, Sibling};
     use sloop_wire::types::Value;
 
     use super::*;
@@ -258,5 +289,35 @@ mod tests {
         assert_eq!(start_all(&mut steps, START + RETRY_AFTER), [1]);
         steps.on_outcome(START, 1, found(3_000_000), false);
         assert_eq!((replies(&mut steps).as_str(), steps.held_bytes), (":3000000\r\n:1\r\n", 0));
+    }
+
+    fn push_getdel(steps: &mut Steps, key: &str) {
+        let edit = Edit { returns_previous: true, ..Edit::new(Key::new(key).unwrap(), Change::Delete) };
+        steps.push_request(Request::Edit(edit), Target::Reply(Format::Previous));
+    }
+
+    #[test]
+    fn edits_that_return_values_hold_bounded_memory() {
+        let mut steps = gets(&["slow"]);
+        for key in 0..100 {
+            push_getdel(&mut steps, &key.to_string());
+        }
+        assert_eq!(start_all(&mut steps, START).len(), MAX_HELD_BYTES / MIN_PREVIOUS_BYTES + 1);
+        let previous = Some(Value::new(vec![0; 3_000_000]).unwrap());
+        steps.on_outcome(START, 1, Ok(Reply::Edit(EditResult { previous, ..EditResult::default() })), false);
+        assert!(start_all(&mut steps, START).is_empty() && steps.charged_bytes() > 2_900_000);
+    }
+
+    #[test]
+    fn shed_value_fails_after_the_timeout() {
+        let mut steps = gets(&["length"]);
+        steps.push_request(Request::Get(Get::new(Key::new("a").unwrap())), Target::Reply(Format::Value));
+        start_all(&mut steps, START);
+        steps.on_outcome(START, 0, found(100_000), true);
+        assert_eq!(replies(&mut steps), ":100000\r\n", "the reply does not contain the value");
+        steps.on_outcome(START, 1, found(100_000), true);
+        assert_eq!(start_all(&mut steps, START + DEFAULT_TIMEOUT), [1]);
+        steps.on_outcome(START + DEFAULT_TIMEOUT, 1, found(100_000), true);
+        assert!(replies(&mut steps).starts_with("-TRYAGAIN "));
     }
 }

@@ -12,7 +12,7 @@ use sloop_wire::types::{Instant, Key};
 use super::ReadStatus;
 use crate::fair::{FairShare, Tenant};
 use crate::net::inbound::{Caller, Connection, Disconnect, QueuedRequest, ReceivedRequest};
-use crate::net::redis::{Context, Next};
+use crate::net::redis::{Context, MAX_HELD_BYTES, Next};
 use crate::worker::{Phase, Worker};
 
 /// Maximum number of requests to read from one connection per iteration.
@@ -110,7 +110,7 @@ impl Intake {
                 self.received.push_back((Rc::clone(connection), Received::Disconnect(Box::new(disconnect))));
             }
         }
-        if connection.redis().is_some_and(|session| session.has_work()) {
+        if connection.redis().is_some_and(|session| session.has_waiting()) {
             // The next outcome or tick resumes the connection, even if no more input arrives.
             connection.pause();
         }
@@ -240,7 +240,11 @@ impl Intake {
         if connection.has_reservation()
             && let Some(mut session) = connection.redis().filter(|session| session.partial_bytes().is_none())
         {
-            session.set_reservation(connection.set_reservation(0));
+            // The command is complete. One that fits into the pipeline is charged as input from now on.
+            match connection.set_reservation(0) {
+                bytes @ ..=MAX_HELD_BYTES => release(&mut self.reservations, connection.account, bytes),
+                bytes => _ = session.set_reservation(bytes),
+            }
         }
         let request = connection.start_redis_request(cx);
         if reply_bytes > 0 {

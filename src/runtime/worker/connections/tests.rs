@@ -14,7 +14,9 @@ use super::intake::REQUESTS_PER_ITERATION;
 use super::*;
 use crate::disk::io_thread::{IoCompletion, IoJob};
 use crate::fair::Tenant;
-use crate::fixtures::{TestSocket, TestWorker, encode, grant, key_of, pings, pongs, put, versions, wait_for};
+use crate::fixtures::{
+    CORES, TestSocket, TestWorker, encode, grant, key_of, pings, pongs, put, redis_commands, ring, versions, wait_for,
+};
 use crate::net::auth::{Grant, TokenHash};
 use crate::worker::mailbox::WorkerMessage;
 
@@ -325,4 +327,19 @@ fn protocol_error_follows_earlier_responses() {
     assert_eq!(received[..2], pongs(1..=2));
     assert!(matches!(received[2], (0, ClientResponse::Single(Err(ServerError::Malformed { .. })))));
     node.run_until("the connection is closed", |node| node.connections.iter().count() == 0);
+}
+
+#[test]
+fn large_redis_writes_run_concurrently() {
+    let mut node = TestWorker::new();
+    let mut client = node.accept(Caller::Redis(TokenHash::default()));
+    let is_forwarded = |name: &u32| CORES.core_of(ring().partition(&Key::new(format!("db0/{name}")).unwrap())).0 == 1;
+    for (i, name) in (0..).filter(is_forwarded).take(2).enumerate() {
+        // The worker sees the header alone, so it reserves memory.
+        let command = redis_commands(&[&format!("SET {name} {}", "v".repeat(70_000))]);
+        client.write(&command[..100]);
+        node.run_until("memory is reserved", |node| node.connections.iter().any(|open| open.has_reservation()));
+        client.write(&command[100..]);
+        node.run_until("the write starts", |node| node.other.len() == i + 1);
+    }
 }

@@ -166,3 +166,25 @@ fn may_have_forgotten(model: &Model, key: &Key, delta: i64) -> bool {
     let first_applied_at = versions.filter(includes_add).map(|created| created.created_at).min();
     model.is_changing() || model.losses > 0 || first_applied_at <= Some(model.changed_at.max(model.disk_lost_at))
 }
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::message::WriteMode;
+
+    use super::super::fixture::{Fixture, append_of, dot, version_set};
+    use super::*;
+
+    #[test]
+    fn add_counts_twice_only_after_data_loss() {
+        for (sum, losses, is_ok) in [("5", 0, true), ("9", 0, false), ("9", 1, true)] {
+            let mut fixture = Fixture::new(3);
+            let version = fixture.create(dot(1, 1), &[], Some(sum));
+            let versions = version_set(&[(1, 1)], &[&version]);
+            fixture.model.key(&counter::key(0)).history.add_version(version, BTreeSet::new(), WriteMode::Blind);
+            fixture.model.losses = losses;
+            let append = append_of(counter::key(0), &versions, &versions);
+            let appended = Observation::Appended { node: 0, append: &append, is_new: true };
+            assert_eq!(AddOnce::default().observe(&fixture.model, Instant(12), &appended).is_ok(), is_ok, "{sum}");
+        }
+    }
+}

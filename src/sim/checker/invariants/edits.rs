@@ -139,3 +139,26 @@ fn versions_with<'a>(key_model: &'a KeyModel, value: &'a Value) -> impl Iterator
     let versions = key_model.history.versions().values().map(|created| &created.version);
     versions.filter(move |version| version.value.as_ref() == Some(value))
 }
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::message::WriteResult;
+
+    use super::super::fixture::{Fixture, dot, key, written};
+    use super::*;
+
+    #[test]
+    fn edit_must_replace_acknowledged_writes() {
+        for (seen, is_ok) in [(&[(1, 1)][..], true), (&[], false)] {
+            let mut fixture = Fixture::new(3);
+            fixture.create(dot(1, 1), &[], Some("a"));
+            fixture.acknowledge(dot(1, 1), 2);
+            fixture.create(dot(2, 1), seen, None);
+            let call = fixture.call(Request::Edit(Edit::new(key(), Change::Delete)));
+            let quorum = QuorumReport { n: 3, ..QuorumReport::default() };
+            let outcome = Ok(Reply::Write(WriteResult { quorum, ..written(dot(2, 1), &[], false) }));
+            let replied = Observation::Replied { call: &call, outcome: &outcome };
+            assert_eq!(order(&fixture.model, Instant(12), &replied).is_ok(), is_ok);
+        }
+    }
+}

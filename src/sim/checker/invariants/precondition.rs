@@ -202,6 +202,19 @@ mod tests {
     }
 
     #[test]
+    fn one_coordinator_admits_one_winner() {
+        for (previous, is_ok) in [(None, true), (Some("a"), false)] {
+            let mut fixture = Fixture::new(3);
+            fixture.create(dot(1, 1), &[], previous);
+            fixture.create(dot(1, 2), &[], Some("b"));
+            let call = fixture.call(put("b", WriteMode::Absent, None));
+            let outcome = Ok(Reply::Write(WriteResult { dot: dot(1, 2), ..WriteResult::default() }));
+            let replied = Observation::Replied { call: &call, outcome: &outcome };
+            assert_eq!(one_winner(&fixture.model, Instant(12), &replied).is_ok(), is_ok);
+        }
+    }
+
+    #[test]
     fn put_if_absent_requires_a_prior_delete() {
         let mut fixture = Fixture::new(3);
         fixture.create_from_put(dot(2, 1), put("b", WriteMode::Absent, None));

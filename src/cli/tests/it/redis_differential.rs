@@ -295,6 +295,7 @@ fn random_commands_get_the_replies_of_redis() {
     let _redis = RedisServer::start(redis_addr);
     let node = NodeBuilder::new().start_with(&["--redis", "127.0.0.1:0", "--partitions", "16"]);
     let (mut redis, mut sloop) = (Connection::open(redis_addr), Connection::open(node.redis()));
+    #[expect(clippy::disallowed_methods, reason = "absolute expiry times have to be in the future")]
     let start = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().cast_signed();
     let mut generator = Generator { rng: seeded_rng(), start, ttl_number: 0 };
     let mut sent = 0;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use sloop_protocol::codec::auth::Secret;
 use sloop_protocol::membership::{ClusterState, LastBoot, MemberRecord, MemberTable, NodeRejection, PersistedState};
 use sloop_protocol::ring::ReplicationConfig;
-use sloop_runtime::node::recovery::new_cluster;
+use sloop_runtime::node::config::new_cluster;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_runtime::storage::data_dir::{DataDir, DataDirError, NewIdentity, NodeIdentity};
 use sloop_tls::TlsConfig;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use sloop_protocol::membership::{
     BootInfo, Candidate, ClusterState, Decision, MemberRecord, NodeRejection, PersistedState, admit,
 };
-use sloop_runtime::node::recovery::new_cluster;
+use sloop_runtime::node::config::new_cluster;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_runtime::storage::data_dir::{DataDir, NewIdentity};
 use sloop_wire::backoff::Backoff;

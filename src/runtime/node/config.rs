@@ -4,20 +4,33 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sloop_protocol::causality::ContextKey;
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::repair::RepairOrder;
 use sloop_store::recovery::RecoveryError;
 use sloop_store::wal::{ReplayError, SegmentId};
-use sloop_wire::types::CoreId;
+use sloop_wire::types::{ClusterId, CoreId};
 use tokio::sync::watch;
 
 use super::memory::InsufficientMemory;
+use crate::entropy;
 use crate::io::IoBackend;
 use crate::io::probe::UringError;
 use crate::net::auth::Authenticator;
 use crate::storage::data_dir::{DataDirError, NewIdentity};
 use crate::storage::lsm::LsmError;
 use crate::storage::wal_writer::WalIoError;
+
+/// Generates the random identity of a new cluster.
+pub fn new_cluster(partitions: u16) -> NewIdentity {
+    NewIdentity {
+        cluster: ClusterId(entropy::random_u128()),
+        context_key: ContextKey::new(entropy::random_u128()),
+        data_dir_id: entropy::random_u128(),
+        partitions,
+        salt: entropy::random_u64(),
+    }
+}
 
 /// The settings that the runtime needs. docs/reference/configuration.md explains them.
 #[derive(Clone, Debug)]
@@ -62,7 +75,7 @@ impl NodeConfig {
         NodeConfig {
             name: name.to_owned(),
             data_dir: data_dir.to_owned(),
-            bootstrap: super::recovery::new_cluster(sloop_wire::limits::DEFAULT_PARTITIONS),
+            bootstrap: new_cluster(sloop_wire::limits::DEFAULT_PARTITIONS),
             cores,
             pin: false,
             io_backend: None,

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use bytes::Bytes;
-use sloop_protocol::causality::ContextKey;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Unreadable};
 use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
@@ -19,14 +18,14 @@ use sloop_store::wal::segment::{BLOCK, HeaderError, SegmentHeader};
 use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment, check_log_ends};
 use sloop_store::{Flush, FlushedPositions, PartitionKey};
 use sloop_wire::ring::{Ring, ShardMap};
-use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId, WallTime};
+use sloop_wire::types::{ActorId, CoreId, Key, NodeId, WallTime};
 
 use self::corruption::{open_store, read_merkle_trees, skip_reused_segments, suspend};
 use super::config::{Mismatch, NodeConfig, StartError};
 use super::memory::MemoryBudget;
 use crate::entropy;
 use crate::storage::data_dir::corruption::Corruption;
-use crate::storage::data_dir::{Boot, DataDir, NewIdentity};
+use crate::storage::data_dir::{Boot, DataDir};
 use crate::storage::lsm::{Ballast, Lsm, LsmError, Tree};
 
 /// The state of a node after recovery.
@@ -231,17 +230,6 @@ fn find_truncated_log(data_dir: &DataDir, log_ends: &FlushedPositions) -> Option
         }
     }
     None
-}
-
-/// Generates the random identity of a new cluster.
-pub fn new_cluster(partitions: u16) -> NewIdentity {
-    NewIdentity {
-        cluster: ClusterId(entropy::random_u128()),
-        context_key: ContextKey::new(entropy::random_u128()),
-        data_dir_id: entropy::random_u128(),
-        partitions,
-        salt: entropy::random_u64(),
-    }
 }
 
 struct SegmentScan {

@@ -178,7 +178,8 @@ impl History {
         };
         let mut author = author.cloned().unwrap_or_default();
         if author.mode.is_blind() {
-            author.saw.append(&mut self.covered_by(delta));
+            // The delta of a touch includes the siblings, which it does not replace.
+            author.saw.extend(self.covered_by(delta).into_iter().filter(|dot| !delta.contains(*dot)));
         }
         self.insert(CreatedVersion { version: version.clone(), created_at, author });
         true

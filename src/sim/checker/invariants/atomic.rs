@@ -74,14 +74,13 @@ pub(super) fn edit(model: &Model, _: Instant, observation: &Observation<'_>) -> 
         return Ok(());
     };
     let (key, key_model) = model.key_of(call);
-    let Some(&[dot]) = model.versions_of_edit(call) else { return Ok(()) };
+    let Some(dot) = model.acknowledged_version(call, edited) else { return Ok(()) };
     let Some(previous) = sole_predecessor(key_model, dot) else { return Ok(()) };
     let created = &key_model.history.versions()[&dot].version;
     let mut versions = key_model.history.versions().values().map(|created| &created.version);
     let may_have_expired = versions.any(|other| other.origin() == previous.origin() && other.expires_at().is_some());
     let follows = |input| is_result_of(edit, input, edited, created);
-    if !edited.applied || edited.deduplicated || follows(previous.value.as_ref()) || (may_have_expired && follows(None))
-    {
+    if edited.deduplicated || follows(previous.value.as_ref()) || (may_have_expired && follows(None)) {
         return Ok(());
     }
     fail_on_key(

@@ -27,7 +27,9 @@ impl Invariant for UniqueDot {
                 ..
             } => {
                 for version in incoming.as_slice() {
-                    if *is_new {
+                    // A touch is appended together with its siblings, which are not new.
+                    let is_sibling = incoming.as_slice().len() > 1 && self.keys.get(&version.dot) == Some(key);
+                    if *is_new && !is_sibling {
                         self.check_created(model, key, version)?;
                     } else {
                         check_matches_original(model, key, version)?;

@@ -1,7 +1,7 @@
 //! What the model knows about edits.
 
 use sloop_protocol::causality::Operation;
-use sloop_wire::message::{Outcome, Reply, Request, WriteResult};
+use sloop_wire::message::{EditResult, Outcome, Reply, Request, WriteResult};
 use sloop_wire::types::Dot;
 
 use super::{Call, Model};
@@ -14,15 +14,22 @@ impl Model {
         Some(self.keys[&edit.key].history.versions_of(&operation))
     }
 
-    /// Restates the reply to an applied edit as the acknowledgement of its version, so that the invariants of writes
-    /// cover it. The reply does not name the version, so this requires that the operation has created exactly one.
-    pub(crate) fn edit_as_write(&self, call: &Call, outcome: &Outcome) -> Option<Outcome> {
-        let (Ok(Reply::Edit(edited)), Some(&[dot])) = (outcome, self.versions_of_edit(call)) else { return None };
-        let written =
-            WriteResult { dot, quorum: edited.quorum, deduplicated: edited.deduplicated, ..WriteResult::default() };
+    /// Returns the version that the reply to an applied edit acknowledges. The reply does not name it, so this requires
+    /// that the operation has created exactly one.
+    pub(crate) fn acknowledged_version(&self, call: &Call, edited: &EditResult) -> Option<Dot> {
+        let &[dot] = self.versions_of_edit(call)? else { return None };
         // A retried touch can find that there is nothing left to change, without having met its first attempt.
         let is_ambiguous = call.request.options().retry && !edited.deduplicated && self.is_touch(call, dot);
-        (edited.applied && !is_ambiguous).then_some(Ok(Reply::Write(written)))
+        (edited.applied && !is_ambiguous).then_some(dot)
+    }
+
+    /// Restates the reply to an applied edit as the acknowledgement of its version, so that the invariants of writes
+    /// cover it.
+    pub(crate) fn edit_as_write(&self, call: &Call, outcome: &Outcome) -> Option<Outcome> {
+        let Ok(Reply::Edit(edited @ EditResult { quorum, deduplicated, .. })) = outcome else { return None };
+        let dot = self.acknowledged_version(call, edited)?;
+        let written = WriteResult { dot, quorum: *quorum, deduplicated: *deduplicated, ..WriteResult::default() };
+        Some(Ok(Reply::Write(written)))
     }
 
     /// Whether a touch has created this version of a request's key.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_protocol::causality::Version;
 use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::limits::FORWARD_RETRY_DELAY;
-use sloop_wire::message::{Change, Edit, EditResult, Reply, Request, SetCondition, parse_integer};
+use sloop_wire::message::{Change, Edit, EditResult, QuorumReport, Reply, Request, SetCondition, parse_integer};
 use sloop_wire::types::{ActorId, Dot, Key, Value};
 
 use super::availability::quiet_period;
@@ -15,7 +15,7 @@ use crate::checker::counter;
 use crate::checker::history::CreatedVersion;
 
 /// Checks that the first replica coordinates edits and conditional writes, whichever node receives them. Other nodes
-/// may be dead or paused, but those that are running must be healthy.
+/// may be dead or paused, but those that are running must be healthy, and enough replicas for the write's quorums.
 #[derive(Default)]
 pub(super) struct FirstReplica {
     /// The node that each actor belongs to.
@@ -36,14 +36,21 @@ impl Invariant for FirstReplica {
                 Ok(())
             }
             Observation::Replied { call, outcome: Ok(Reply::Write(written)) } => {
-                self.nodes.get(&written.dot.actor).map_or(Ok(()), |node| check_coordinator(model, now, call, *node))
+                let Some(coordinator) = self.nodes.get(&written.dot.actor) else { return Ok(()) };
+                check_coordinator(model, now, call, written.quorum, *coordinator)
             }
             _ => Ok(()),
         }
     }
 }
 
-fn check_coordinator(model: &Model, now: Instant, call: &Call, coordinator: NodeIndex) -> CheckResult {
+fn check_coordinator(
+    model: &Model,
+    now: Instant,
+    call: &Call,
+    quorum: QuorumReport,
+    coordinator: NodeIndex,
+) -> CheckResult {
     let quiet_period = quiet_period(model);
     let is_first_attempt = !call.request.options().retry && now.since(call.started_at) < FORWARD_RETRY_DELAY;
     let is_settled = model.changed_at + quiet_period < call.started_at && !model.is_changing();
@@ -54,7 +61,11 @@ fn check_coordinator(model: &Model, now: Instant, call: &Call, coordinator: Node
     let partition = model.ring.partition(key);
     let Some(first) = view.layout.replicas(partition).next().and_then(|id| model.index_of(id)) else { return Ok(()) };
     let is_healthy = |node: &NodeModel| node.is_healthy_since(call.started_at, quiet_period) && node.missing.is_empty();
+    // A replica that cannot reach its quorums passes the request on, to one that may still reach a paused node.
+    let replicas = view.layout.replicas(partition).filter_map(|id| model.index_of(id));
+    let needed = quorum.required.max(view.layout.replication().r);
     let responds = is_healthy(&model.nodes[first])
+        && replicas.filter(|replica| is_healthy(&model.nodes[*replica])).count() >= usize::from(needed)
         && view.has_data(&view.layout, model.nodes[first].id)
         && model.nodes.iter().filter(|node| node.is_alive && !node.is_paused).all(is_healthy);
     if !responds || coordinator == first {

@@ -37,7 +37,7 @@ impl Invariant for Expiry {
                     // The timestamp of an edit is at least that of the version before it, whatever the time is.
                     (Mutation::Merge { .. }, Some(_)) if *is_new && model.keys[key].is_edited => Ok(()),
                     (Mutation::Merge { incoming, .. }, Some(now)) if *is_new => {
-                        check_write_time(now, *node, key, incoming)
+                        check_write_time(model, now, *node, key, incoming)
                     }
                     (Mutation::Merge { incoming, .. }, Some(now)) => self.check_stripped(now, *node, key, incoming),
                     _ => Ok(()),
@@ -112,9 +112,16 @@ fn stripped(versions: &VersionSet) -> impl Iterator<Item = &Version> {
     versions.as_slice().iter().filter(|version| version.is_tombstone() && version.expires_at().is_some())
 }
 
-/// Checks that the coordinator of a write with a TTL used the cluster time.
-fn check_write_time(now: WallTime, node: NodeIndex, key: &Key, incoming: &VersionSet) -> CheckResult {
-    let is_skewed = |version: &&Version| version.written_at.0.abs_diff(now.0) > TOLERANCE_MS.unsigned_abs();
+/// Checks that the coordinator of a write with a TTL used the cluster time. The rewrite of a blind put instead keeps the
+/// timestamp of its first version, which is old if a late retry does the rewrite.
+fn check_write_time(model: &Model, now: WallTime, node: NodeIndex, key: &Key, incoming: &VersionSet) -> CheckResult {
+    let history = &model.keys[key].history;
+    let is_rewrite = |version: &Version| {
+        let mut duplicates = history.duplicates(version.dot).filter_map(|dot| history.get(dot));
+        duplicates.any(|first| first.version.written_at == version.written_at)
+    };
+    let is_skewed =
+        |version: &&Version| version.written_at.0.abs_diff(now.0) > TOLERANCE_MS.unsigned_abs() && !is_rewrite(version);
     let mut expiring = incoming.as_slice().iter().filter(|version| version.expires_at().is_some());
     match expiring.find(is_skewed) {
         Some(Version { dot, written_at, .. }) => {

@@ -37,8 +37,10 @@ async fn prefix_token_is_denied_everywhere_else() {
         }
         let path = path.replace("{*key}", "k");
         for method in [Method::GET, Method::PUT, Method::POST, Method::DELETE] {
+            let is_edit = method == Method::POST && path.starts_with("/kv/");
+            let (path, body) = if is_edit { (format!("{path}?add=1"), "") } else { (path.clone(), "{}") };
             let response =
-                server.send(method.clone(), &path, &[("content-type", "application/octet-stream")], "{}").await;
+                server.send(method.clone(), &path, &[("content-type", "application/octet-stream")], body).await;
             if response.status != StatusCode::METHOD_NOT_ALLOWED {
                 assert_eq!(response.status, StatusCode::FORBIDDEN, "{method} {path}");
                 assert!(response.error().starts_with("permission denied: the token \"shop\""), "{}", response.error());

@@ -275,17 +275,33 @@ fn writes_in_flight_start_no_repair() {
     assert_eq!(stats.map(|stats| stats.repairs_by_urgency.sessions), [0, 0]);
 }
 
+/// Writes a key that only node 1 stores, and returns a function that tells whether node 0 has it.
+fn lose_write(script: &mut Script) -> impl Fn(&Script) -> bool + use<> {
+    let lost = Key::new("{tag}lost").unwrap();
+    script.world.cluster.env.network.cut.insert((1, 0));
+    write_key(script, 1, &lost);
+    script.world.cluster.env.network.cut.clear();
+    move |script| script.world.cluster.env.checker.model.nodes[0].data.contains_key(&lost)
+}
+
 #[test]
 fn lost_write_in_a_hot_leaf_is_repaired() {
-    let (mut script, lost) = (slow_pair(), Key::new("{tag}lost").unwrap());
-    script.world.cluster.env.network.cut.insert((1, 0));
-    write_key(&mut script, 1, &lost);
-    script.world.cluster.env.network.cut.clear();
-    let is_repaired = |script: &Script| script.world.cluster.env.checker.model.nodes[0].data.contains_key(&lost);
+    let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off anti-entropy=1s");
+    let is_repaired = lose_write(&mut script);
+    script.world.cluster.nodes[1].store.fsync_delay = SECOND;
     write_constantly(&mut script, 10 * SECOND);
     assert!(!is_repaired(&script), "the writes in flight should hide the lost one at first");
 
     write_constantly(&mut script, LEAF_MISMATCH_TIMEOUT);
+    assert!(is_repaired(&script));
+}
+
+/// Distant replicas leave their latest writes out of a comparison.
+#[test]
+fn hot_leaf_hides_nothing_from_distant_replicas() {
+    let mut script = slow_pair();
+    let is_repaired = lose_write(&mut script);
+    write_constantly(&mut script, 10 * SECOND);
     assert!(is_repaired(&script));
 }
 

@@ -18,8 +18,10 @@ impl Model {
     /// that the operation has created exactly one.
     pub(crate) fn acknowledged_version(&self, call: &Call, edited: &EditResult) -> Option<Dot> {
         let &[dot] = self.versions_of_edit(call)? else { return None };
-        // A retried touch can find that there is nothing left to change, without having met its first attempt.
-        let is_ambiguous = call.request.options().retry && !edited.deduplicated && self.is_touch(call, dot);
+        // A touch can find that there is nothing to change, without having met its first attempt. That may have been
+        // the client's, or one before a failover if the touch removes the expiry.
+        let may_be_unchanged = call.request.options().retry || edited.expires_at.is_none();
+        let is_ambiguous = may_be_unchanged && !edited.deduplicated && self.is_touch(call, dot);
         (edited.applied && !is_ambiguous).then_some(dot)
     }
 

@@ -70,7 +70,9 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
         // Its bound depends on every region.
         return Ok(());
     }
-    if call.is_local() && (call.region.is_some() || node.region().is_none()) {
+    // A retried add asks all replicas, even those in other regions.
+    let needs_all_regions = is_add(call) && request.options().retry;
+    if call.is_local() && !needs_all_regions && (call.region.is_some() || node.region().is_none()) {
         return check_local_failure(model, call);
     }
     if request.timeout() < min_timeout(model, call) || !node.is_healthy_since(call.started_at, quiet_period) {
@@ -86,7 +88,7 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
     let needed = if is_bounded { needed.max(view.layout.replication().r) } else { needed };
     let min_healthy = if is_read {
         needed
-    } else if matches!(request, Request::Edit(Edit { change: Change::Add(_), .. })) {
+    } else if is_add(call) {
         // A retried add asks all replicas.
         replica_count
     } else {
@@ -112,11 +114,17 @@ fn check_local_failure(model: &Model, call: &Call) -> CheckResult {
     let replicas = model.local_replicas(call);
     let with_data = replicas.iter().filter(|replica| view.has_data(&view.layout, **replica));
     let healthy: Vec<usize> = with_data.filter_map(|replica| model.index_of(*replica)).filter(is_healthy).collect();
-    if call.request.timeout() < min_timeout || !is_healthy(&call.node) || healthy.len() <= replicas.len() / 2 {
+    // An add that fails over to a second replica is a retry.
+    let min_healthy = if is_add(call) { replicas.len().max(1) } else { replicas.len() / 2 + 1 };
+    if call.request.timeout() < min_timeout || !is_healthy(&call.node) || healthy.len() < min_healthy {
         return Ok(());
     }
     let message = format!("n{} misses its local quorum, although the replicas {healthy:?} are healthy", call.node);
     fail_on_key(call.request.key(), message)
+}
+
+fn is_add(call: &Call) -> bool {
+    matches!(call.request, Request::Edit(Edit { change: Change::Add(_), .. }))
 }
 
 fn is_large(call: &Call) -> bool {

@@ -299,7 +299,7 @@ class ProtocolTest(unittest.TestCase):
 
     def test_length_errors_report_the_limit(self):
         error = fails(2, lambda: self.conn.get(b""))
-        assert (error.first, error.second) == (0, 1024)
+        assert (error.first, error.second) == (0, 1040)
         error = fails(2, lambda: self.conn.put(b"k" * 1041, b""))
         assert (error.first, error.second) == (1041, 1040)
         error = fails(3, lambda: self.conn.put(b"k", bytes(10 * 1024 * 1024 + 1)))

@@ -112,7 +112,7 @@ fn stripped(versions: &VersionSet) -> impl Iterator<Item = &Version> {
     versions.as_slice().iter().filter(|version| version.is_tombstone() && version.expires_at().is_some())
 }
 
-/// Checks that the coordinator of a write with a TTL used the cluster time. The rewrite of a blind put instead keeps the
+/// Checks that the coordinator of a write with a TTL used the cluster time. The rewrite of a blind put keeps the
 /// timestamp of its first version, which is old if a late retry does the rewrite.
 fn check_write_time(model: &Model, now: WallTime, node: NodeIndex, key: &Key, incoming: &VersionSet) -> CheckResult {
     let history = &model.keys[key].history;

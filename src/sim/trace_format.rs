@@ -257,7 +257,8 @@ fn options(options: RequestOptions) -> String {
         Some(Expiry::After(ms)) => format!(" ttl={ms}"),
         Some(Expiry::At(time)) => format!(" until={}", time.0),
     };
-    format!("{quorum}{strict}{retry}{timeout}{expiry}")
+    let staleness = options.max_staleness_ms.map_or(String::new(), |ms| format!(" max-staleness={ms}"));
+    format!("{quorum}{strict}{retry}{timeout}{expiry}{staleness}")
 }
 
 /// Formats versions as their dots.

@@ -75,7 +75,8 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
     if call.is_local() && !needs_all_regions && (call.region.is_some() || node.region().is_none()) {
         return check_local_failure(model, call);
     }
-    if request.timeout() < min_timeout(model, call) || !node.is_healthy_since(call.started_at, quiet_period) {
+    let min_timeout = min_timeout(model, call) + slow_node_delay(model, call);
+    if request.timeout() < min_timeout || !node.is_healthy_since(call.started_at, quiet_period) {
         return Ok(());
     }
     let partition = request.partition(model.ring);
@@ -110,6 +111,7 @@ fn check_local_failure(model: &Model, call: &Call) -> CheckResult {
             && model.nodes[*index].is_locally_healthy_since(call.started_at, quiet_period(model))
     };
     let min_timeout = if is_large(call) { MIN_TIMEOUT + MAX_STALL } else { MIN_TIMEOUT };
+    let min_timeout = min_timeout + slow_node_delay(model, call);
     let Some(view) = &model.nodes[call.node].view else { return Ok(()) };
     let replicas = model.local_replicas(call);
     let with_data = replicas.iter().filter(|replica| view.has_data(&view.layout, **replica));
@@ -138,6 +140,17 @@ fn min_timeout(model: &Model, call: &Call) -> Duration {
     let large_bytes = if regions.large_values > 0 { 4 * LARGE_VALUE_BYTES } else { 0 };
     let stall = if is_large(call) { MAX_STALL } else { Duration::ZERO };
     MIN_TIMEOUT + TIMEOUT_RTTS * (regions.max_rtt() + regions.transmission_time(large_bytes)) + stall
+}
+
+/// Returns the additional time that a request for the first replica may take while a node is slow. Once all recent
+/// probes of that node were slow, it looks like a distant one, and failing over from those would break atomicity.
+fn slow_node_delay(model: &Model, call: &Call) -> Duration {
+    match (model.slow, &model.nodes[call.node].view) {
+        (Some((slow, _)), Some(view)) if call.request.prefers_first_replica() => {
+            TIMEOUT_RTTS * view.rtt(model.nodes[slow].id)
+        }
+        _ => Duration::ZERO,
+    }
 }
 
 /// Checks that a read with R responses succeeds, even if it was waiting for more.

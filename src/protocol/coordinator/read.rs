@@ -408,6 +408,8 @@ impl Read {
 
     /// Tries the remaining replicas one at a time, because the responses so far are staler than the client accepts.
     fn on_not_fresh(&mut self, cx: &mut RequestContext, error: ServerError) -> Progress {
+        // The responses to earlier hedges were not enough, so an unresponsive replica has to be replaced again.
+        self.unbudgeted_hedges = 0;
         if self.fanout.leave_region(cx.state) {
             self.set_timer(cx, true);
         }

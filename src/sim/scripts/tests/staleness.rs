@@ -114,6 +114,18 @@ fn read_with_limit(script: &mut Script, node: NodeIndex, quorum: u8) -> String {
 }
 
 #[test]
+fn stale_hedge_response_allows_another_hedge() {
+    for paused in ["replica2", "replica3", "replica4", "replica5"] {
+        let mut script = cluster("nodes=5 n=5 r=3 w=3 anti-entropy=60s");
+        perform(&mut script, &format!("put k 1 at replica1 / wait 1s / pause {paused}"));
+        let (node, started_at) = (script.node("replica1"), script.world.cluster.env.now);
+        let reply = read_with_limit(&mut script, node, 2);
+        let took = script.world.cluster.env.now.since(started_at);
+        assert!(reply.contains("found 1") && took < LIMIT, "{paused}: {reply} after {took:?}");
+    }
+}
+
+#[test]
 fn region_without_replica_reads_a_majority() {
     let mut script = cluster("nodes=3 n=2 r=2 w=2 rtt=80ms anti-entropy=5s");
     perform(&mut script, "put k 1 q=local at replica1");

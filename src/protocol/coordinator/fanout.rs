@@ -33,6 +33,8 @@ pub(super) struct Fanout {
     network_time: Duration,
     /// The time by which the network can have delivered the responses of all replicas that have been asked.
     due_at: Instant,
+    /// When the most recent timer of this attempt expires.
+    timer_at: Instant,
 }
 
 impl Fanout {
@@ -48,6 +50,7 @@ impl Fanout {
             hedged_to: None,
             network_time: Duration::ZERO,
             due_at: Instant::default(),
+            timer_at: Instant::default(),
         }
     }
 
@@ -120,6 +123,17 @@ impl Fanout {
     /// Returns when to consider the next hedge: `delay` after the round trip to the farthest replica that was asked.
     pub(super) fn hedge_at(&self, now: Instant, delay: Duration) -> Instant {
         if self.is_due(now) { now + self.network_time + delay } else { self.due_at + delay }
+    }
+
+    /// Sets this attempt's timer, which replaces the previous one.
+    pub(super) fn set_timer(&mut self, cx: &mut RequestContext, at: Instant) {
+        self.timer_at = at;
+        cx.set_timer(at.since(cx.now()));
+    }
+
+    /// Returns false for a timer that was replaced, or is left over from an earlier phase or attempt.
+    pub(super) fn has_timer_expired(&self, now: Instant) -> bool {
+        now >= self.timer_at
     }
 
     /// Records that the RPC to a replica has completed, whether or not it succeeded.

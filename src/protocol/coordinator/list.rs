@@ -74,8 +74,9 @@ impl Listing {
         self.check_quorum(cx)
     }
 
-    fn set_timer(&self, cx: &mut RequestContext) {
-        cx.set_timer(self.fanout.hedge_at(cx.now(), LIST_HEDGE_DELAY).since(cx.now()));
+    fn set_timer(&mut self, cx: &mut RequestContext) {
+        let hedge_at = self.fanout.hedge_at(cx.now(), LIST_HEDGE_DELAY);
+        self.fanout.set_timer(cx, hedge_at);
     }
 
     fn key_range(&self) -> List {
@@ -126,7 +127,9 @@ impl Listing {
 
     /// Hedges against a slow replica by asking an additional one. The hedge budget does not apply.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
-        if let Some(&next) = self.fanout.candidates.first() {
+        if self.fanout.has_timer_expired(cx.now())
+            && let Some(&next) = self.fanout.candidates.first()
+        {
             if self.fanout.is_due(cx.now()) {
                 self.fanout.hedged_to = Some(next);
                 cx.state.stats.hedges += 1;

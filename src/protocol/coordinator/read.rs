@@ -299,6 +299,9 @@ impl Read {
     /// Stops waiting for an extra replica, degrades the read, or hedges it, depending on which delay has passed.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
         let now = cx.now();
+        if !self.fanout.has_timer_expired(now) {
+            return Progress::Pending;
+        }
         if self.extra_replica_until.take_if(|until| now >= *until).is_some() {
             let progress = self.check_quorum(cx);
             if progress != Progress::Pending {
@@ -341,10 +344,10 @@ impl Read {
         }
     }
 
-    fn set_timer(&self, cx: &mut RequestContext, hedges: bool) {
+    fn set_timer(&mut self, cx: &mut RequestContext, hedges: bool) {
         let hedge_at = hedges.then(|| self.fanout.hedge_at(cx.now(), self.hedge_delay));
         if let Some(next) = [hedge_at, self.options.degrade_at, self.extra_replica_until].into_iter().flatten().min() {
-            cx.set_timer(next.since(cx.now()));
+            self.fanout.set_timer(cx, next);
         }
     }
 

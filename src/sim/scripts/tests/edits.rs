@@ -1,6 +1,7 @@
 //! Edits and last write wins: atomicity at the first replica, durable replies, retries, and races with a touch.
 
 use super::check;
+use super::repair::{cluster, perform, stats};
 
 #[test]
 fn concurrent_additions_through_all_nodes_count() {
@@ -42,6 +43,16 @@ fn next_replica_takes_over_with_current_value() {
          > wait 100ms
          > add k 1 at replica3 -> applied, sum 6",
     );
+}
+
+#[test]
+fn failover_timer_does_not_hedge_the_read() {
+    let mut script = cluster("nodes=3");
+    // The first replica's failure and the failover timer both wait for replica2 to resume.
+    perform(&mut script, "put k 1 at replica1 / slow replica1 to replica2 replica3 by 100ms");
+    perform(&mut script, "claim k a ms=40 at replica2 async / wait 10ms / pause replica2 / wait 300ms");
+    perform(&mut script, "resume replica2 / wait 5ms");
+    assert_eq!(stats(&script, script.node("replica2")).hedges, 0);
 }
 
 #[test]

@@ -37,6 +37,7 @@ use sloop_wire::types::{Dot, Key, Value};
 use crate::history::{
     AchievedLevel, Action, History, OpId, Operation, Outcome, Read, Replaces, Timestamp, VersionList,
 };
+use crate::linearizable;
 
 /// Maximum clock drift between nodes, in percent. A staleness bound is extended by this much.
 const MAX_CLOCK_DRIFT_PERCENT: u64 = 2;
@@ -58,7 +59,7 @@ pub struct Violation {
     pub key: Key,
     /// The guarantee that was violated.
     pub kind: ViolationKind,
-    /// The affected version.
+    /// The affected version, or [`Dot::NONE`] for a linearizable key.
     pub dot: Dot,
     /// The operation whose response reveals the violation.
     pub operation: OpId,
@@ -89,6 +90,8 @@ pub enum ViolationKind {
     QuorumNotMet,
     /// A read returns a version together with a write that should have replaced it. Single node only.
     StaleSibling,
+    /// No order of the operations on a linearizable key explains a reply.
+    NotLinearizable,
 }
 
 impl ViolationKind {
@@ -104,6 +107,7 @@ impl ViolationKind {
             ViolationKind::ReplacedUnseen => "replaced-unseen",
             ViolationKind::QuorumNotMet => "quorum-not-met",
             ViolationKind::StaleSibling => "stale-sibling",
+            ViolationKind::NotLinearizable => "not-linearizable",
         }
     }
 }
@@ -131,9 +135,31 @@ pub fn check(history: &History, mode: Mode) -> Vec<Violation> {
     quiescent_times.sort();
     let mut violations = vec![];
     for (key, operations) in history.keys() {
-        violations.extend(KeyChecker::new(key, mode, &quiescent_times).check(operations));
+        if !operations.iter().any(Operation::is_call) {
+            violations.extend(KeyChecker::new(key, mode, &quiescent_times).check(operations));
+        } else if key.as_bytes().starts_with(b"=") {
+            violations.extend(check_calls(key, operations));
+        }
     }
     violations
+}
+
+/// Checks the calls on a linearizable key, and returns the first violation.
+fn check_calls(key: &Key, operations: &[Operation]) -> Option<Violation> {
+    let (mut ids, mut calls) = (vec![], vec![]);
+    for Operation { id, action, start, end, outcome, .. } in operations {
+        let (request, reply) = match (action, outcome) {
+            (Action::Call(request), Outcome::Reply(reply)) => (request.clone(), Some(reply.clone())),
+            (Action::Call(request), Outcome::Unknown) => (request.clone(), None),
+            _ => continue,
+        };
+        ids.push(*id);
+        calls.push(linearizable::Operation { start: start.0, end: end.0, request, reply });
+    }
+    let linearizable::Unexplained { operation, related, message } = linearizable::check(&calls).err()?;
+    let related = related.into_iter().map(|i| ids[i]).collect();
+    let kind = ViolationKind::NotLinearizable;
+    Some(Violation { key: key.clone(), kind, dot: Dot::NONE, operation: ids[operation], related, message })
 }
 
 /// Checks the operations on one key. Writes are identified by their index in `writes`.
@@ -239,7 +265,7 @@ impl<'a> KeyChecker<'a> {
         match self.context_source(replaces).map(|source| &source.outcome) {
             Some(Outcome::Read { versions, .. }) => versions.iter().map(|version| version.dot).collect(),
             Some(Outcome::Written { dot, superseded, .. }) => superseded.iter().chain([dot]).copied().collect(),
-            Some(Outcome::Rejected | Outcome::Unknown) | None => BTreeSet::new(),
+            Some(Outcome::Reply(_) | Outcome::Rejected | Outcome::Unknown) | None => BTreeSet::new(),
         }
     }
 

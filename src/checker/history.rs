@@ -7,6 +7,8 @@ use sloop_wire::message;
 use sloop_wire::quorum::format_quorum;
 use sloop_wire::types::{Dot, Key, Value};
 
+use crate::linearizable::{Reply, Request};
+
 /// A point in time, in microseconds on one clock that all clients share. Events with equal timestamps are concurrent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timestamp(pub u64);
@@ -118,6 +120,8 @@ pub enum Action {
     },
     /// A read.
     Read,
+    /// A request to a key that is checked as a linearizable register.
+    Call(Request),
 }
 
 /// The versions that a write intends to replace.
@@ -157,6 +161,8 @@ pub enum Outcome {
         /// The nodes that responded.
         level: AchievedLevel,
     },
+    /// The reply to an [`Action::Call`].
+    Reply(Reply),
     /// The operation failed with an error which guarantees that nothing was written.
     Rejected,
     /// There was no response, or an error that leaves open whether the write took effect. See also
@@ -206,6 +212,11 @@ impl Operation {
         Some(Read { operation: self, versions, tombstones: *tombstones, level: *level })
     }
 
+    /// Returns whether this is an [`Action::Call`]. If so, all operations on its key are.
+    pub fn is_call(&self) -> bool {
+        matches!(self.action, Action::Call(_))
+    }
+
     /// Returns whether this is a delete that may have taken effect before `read` ended.
     pub(super) fn may_delete_before(&self, read: &Operation) -> bool {
         let is_delete = matches!(self.action, Action::Write { value: None, .. });
@@ -224,7 +235,11 @@ impl fmt::Display for Operation {
 
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Action::Write { value, replaces } = self else { return write!(f, "read") };
+        let (value, replaces) = match self {
+            Action::Write { value, replaces } => (value, replaces),
+            Action::Read => return write!(f, "read"),
+            Action::Call(request) => return write!(f, "{request:?}"),
+        };
         match value {
             Some(value) => write!(f, "put {value:?}")?,
             None => write!(f, "delete")?,
@@ -257,6 +272,7 @@ impl fmt::Display for Outcome {
                 write!(f, "{level}{}", if *retried { ", possibly retried" } else { "" })
             }
             Outcome::Read { versions, level, .. } => write!(f, "returned {}{level}", VersionList(versions)),
+            Outcome::Reply(reply) => write!(f, "{reply:?}"),
             Outcome::Rejected => write!(f, "rejected"),
             Outcome::Unknown => write!(f, "no response"),
         }
@@ -343,8 +359,11 @@ pub enum InvalidEvent {
     #[error("{0} ends a second time")]
     DuplicateEnd(OpId),
     /// A read ends as a write, or a write ends as a read.
-    #[error("{0} has the wrong kind of end: a write ends with `written`, a read with `read`")]
+    #[error("{0} has the wrong kind of end: a write ends with `written`, a read with `read`, a call with `reply`")]
     MismatchedEnd(OpId),
+    /// A key has both calls and other operations, which no check covers.
+    #[error("{0} mixes `call` and `begin` on key {1}")]
+    MixedKey(OpId, Key),
 }
 
 impl History {
@@ -382,6 +401,9 @@ impl History {
         if self.positions.contains_key(&id) {
             return Err(InvalidEvent::DuplicateBegin(id));
         }
+        if self.operations(&key).first().is_some_and(|first| first.is_call() != matches!(action, Action::Call(_))) {
+            return Err(InvalidEvent::MixedKey(id, key));
+        }
         if let Action::Write { replaces: Replaces::Context(source), .. } = &action
             && !self.has_context(*source, &key)
         {
@@ -412,10 +434,11 @@ impl History {
         match (&operation.action, &outcome) {
             _ if operation.end != Timestamp::NEVER => return Err(InvalidEvent::DuplicateEnd(id)),
             _ if time < operation.start => return Err(InvalidEvent::EndBeforeBegin(id)),
-            (Action::Read, Outcome::Written { .. }) | (Action::Write { .. }, Outcome::Read { .. }) => {
-                return Err(InvalidEvent::MismatchedEnd(id));
-            }
-            _ => {}
+            (Action::Read, Outcome::Read { .. })
+            | (Action::Write { .. }, Outcome::Written { .. })
+            | (Action::Call(_), Outcome::Reply(_))
+            | (_, Outcome::Rejected | Outcome::Unknown) => {}
+            _ => return Err(InvalidEvent::MismatchedEnd(id)),
         }
         operation.end = time;
         operation.outcome = outcome;
@@ -442,9 +465,9 @@ impl History {
         let mut counts = OutcomeCounts::default();
         for operation in self.keys.values().flatten() {
             match operation.outcome {
-                Outcome::Written { .. } => counts.written += 1,
-                Outcome::Read { .. } => counts.read += 1,
-                Outcome::Rejected => counts.rejected += 1,
+                Outcome::Written { .. } | Outcome::Reply(Reply::Written { .. }) => counts.written += 1,
+                Outcome::Read { .. } | Outcome::Reply(Reply::Read { .. }) => counts.read += 1,
+                Outcome::Rejected | Outcome::Reply(Reply::Refused { .. }) => counts.rejected += 1,
                 Outcome::Unknown => counts.unknown += 1,
             }
         }

@@ -13,6 +13,7 @@ use super::history::{
     AchievedLevel, Action, Event, History, InvalidEvent, ObservedVersion, OpId, Outcome, Replaces, RequestedLevel,
     Timestamp,
 };
+use super::linearizable::{Reply, Request};
 
 /// The version of the file format. No other version can be read.
 pub const FORMAT: u32 = 2;
@@ -113,6 +114,10 @@ struct EventJson {
     retried: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     level: Option<AchievedLevel>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    call: Option<Request>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reply: Option<Reply>,
 }
 
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq)]
@@ -178,6 +183,7 @@ fn begin_json(id: OpId, key: &Key, action: &Action, requested: RequestedLevel) -
     let json =
         EventJson { op, key, key_hex, quorum: requested.quorum, strict: requested.strict, ..EventJson::default() };
     match action {
+        Action::Call(request) => EventJson { call: Some(request.clone()), ..json },
         Action::Read => EventJson { begin: Some(BeginJson::Read), ..json },
         Action::Write { value, replaces } => {
             let replaces = Some(match replaces {
@@ -210,6 +216,7 @@ fn end_json(outcome: &Outcome) -> EventJson {
             level: Some(*level).filter(|level| !is_default(level)),
             ..json
         },
+        Outcome::Reply(reply) => EventJson { reply: Some(reply.clone()), ..json },
         Outcome::Rejected => EventJson { end: Some(EndJson::Rejected), ..json },
         Outcome::Unknown => EventJson { end: Some(EndJson::Unknown), ..json },
     }
@@ -277,14 +284,19 @@ fn record_line(history: &mut History, line: &[u8]) -> Result<(), ParseError> {
 /// # Errors
 /// Returns a [`ParseError`] if the line is not a valid event.
 pub fn decode_event(line: &[u8]) -> Result<(Timestamp, Event), ParseError> {
-    let json: EventJson = serde_json::from_slice(line)?;
+    let mut json: EventJson = serde_json::from_slice(line)?;
     let time = Timestamp(json.at.ok_or(ParseError::Expected("`at`, the time in microseconds"))?);
     let id = json.op.map(|(client, number)| OpId { client, number });
-    let event = match (json.begin, json.end, json.quiescent, id) {
-        (Some(begin), None, false, Some(id)) => decode_begin(id, begin, json)?,
-        (None, Some(end), false, Some(id)) => Event::End { id, outcome: decode_outcome(end, json)? },
-        (None, None, true, None) => Event::Quiescent,
-        _ => return Err(ParseError::Expected("`op` with either `begin` or `end`, or `quiescent`")),
+    let event = match (json.begin, json.end, json.call.take(), json.reply.take(), json.quiescent, id) {
+        (Some(begin), None, None, None, false, Some(id)) => decode_begin(id, begin, json)?,
+        (None, Some(end), None, None, false, Some(id)) => Event::End { id, outcome: decode_outcome(end, json)? },
+        (None, None, Some(request), None, false, Some(id)) => {
+            let key = Key::new(decode_bytes(json.key, json.key_hex, "one of `key` and `keyHex`")?)?;
+            Event::Begin { id, key, action: Action::Call(request), requested: RequestedLevel::default() }
+        }
+        (None, None, None, Some(reply), false, Some(id)) => Event::End { id, outcome: Outcome::Reply(reply) },
+        (None, None, None, None, true, None) => Event::Quiescent,
+        _ => return Err(ParseError::Expected("`op` with one of `begin`, `end`, `call` and `reply`, or `quiescent`")),
     };
     Ok((time, event))
 }

@@ -90,7 +90,7 @@ impl ClientRecorder {
                     *value = fingerprint(value.as_bytes());
                 }
             }
-            Outcome::Rejected | Outcome::Unknown => {}
+            Outcome::Reply(_) | Outcome::Rejected | Outcome::Unknown => {}
         }
         self.recorder.record(now, Event::End { id: pending.id, outcome });
     }

@@ -166,7 +166,7 @@ fn errors_name_the_line_and_the_reason() {
     let end_read = r#"{"at":2,"op":[1,1],"end":"read","versions":[]}"#;
     let cases: [(&[&str], &str); 14] = [
         (&["{}"], "a.jsonl:2: expected `at`, the time in microseconds"),
-        (&[r#"{"at":1}"#], "a.jsonl:2: expected `op` with either `begin` or `end`, or `quiescent`"),
+        (&[r#"{"at":1}"#], "a.jsonl:2: expected `op` with one of `begin`, `end`, `call` and `reply`, or `quiescent`"),
         (&["nonsense"], "a.jsonl:2: not an event: expected ident at line 1 column 2"),
         (&[r#"{"at":1,"of":2}"#], "a.jsonl:2: not an event: unknown field `of`"),
         (&[r#"{"at":1,"op":[1,1],"begin":"read"}"#], "a.jsonl:2: expected one of `key` and `keyHex`"),
@@ -218,4 +218,20 @@ fn incomplete_last_line_is_ignored() {
     let text = format!("{}\n{}\n{{\"at\":2,\"op\":[1,", header(), r#"{"at":1,"op":[1,1],"begin":"read","key":"k"}"#);
     assert_eq!(read("-", text.as_bytes()).unwrap().totals(), (1, 0));
     assert!(read("-", format!("{text}\n").as_bytes()).is_err());
+}
+
+#[test]
+fn calls_round_trip_and_are_checked() {
+    let document = include_str!("../../../docs/reference/history-format.md");
+    let example = document.split("### Linearizable keys").nth(1).unwrap().split("```").nth(1).unwrap();
+    for line in example.trim().lines() {
+        let (time, event) = decode_event(line.as_bytes()).unwrap();
+        assert_eq!(encode_event(time, &event), line);
+    }
+    let violations = |lines: &str| {
+        let history = read("a.jsonl", (header() + lines).as_bytes()).unwrap();
+        check(&history, Mode::Cluster).iter().map(|violation| violation.kind.name()).collect::<Vec<_>>()
+    };
+    assert!(violations(example).is_empty());
+    assert_eq!(violations(&example.replace(":17}", ":41}")), ["not-linearizable"]);
 }

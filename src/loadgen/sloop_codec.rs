@@ -320,7 +320,9 @@ fn request_error(error: &ServerError) -> RequestError {
     let kind = match error {
         ServerError::Malformed { .. } => "malformed request",
         ServerError::Length(_) => "length",
-        ServerError::ReservedKey => "reserved key",
+        ServerError::WrongKeyKind { .. } => "wrong kind of key",
+        ServerError::OperationAhead { .. } => "operation number ahead",
+        ServerError::OperationTooOld { .. } => "operation too old",
         ServerError::AlreadyExpired { .. } => "already expired",
         ServerError::Context(_) => "context",
         ServerError::VersionLimit(_) => "sibling limit",

@@ -218,7 +218,7 @@ fn server_errors_say_whether_to_retry() {
     assert_eq!(code(Format::Sum, ServerError::QuorumNotMet { needed: 2, got: 1 }), "-UNCERTAIN");
     assert_eq!(code(Format::Ok, ServerError::DiskFull), "-TRYAGAIN");
     assert_eq!(code(Format::Ok, ServerError::Forbidden { reason: String::new() }), "-NOPERM");
-    assert_eq!(code(Format::Ok, ServerError::ReservedKey), "-ERR");
+    assert_eq!(code(Format::Ok, ServerError::OperationReused), "-ERR");
 }
 
 fn gathered(line: &str, outcomes: Vec<Outcome>) -> String {

@@ -235,6 +235,8 @@ fn mode(mode: &WriteMode) -> &'static str {
         WriteMode::Context(_) => " in context",
         WriteMode::Unchanged(_) => " if unchanged",
         WriteMode::Absent => " if absent",
+        WriteMode::Revision(_) => " if revision",
+        WriteMode::WaitUntilAbsent => " when absent",
     }
 }
 

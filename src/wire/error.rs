@@ -40,6 +40,7 @@ pub fn put_error(out: &mut BytesMut, error: &ServerError) {
     match error {
         ServerError::Malformed { reason: text }
         | ServerError::Forbidden { reason: text }
+        | ServerError::WrongKeyKind { reason: text }
         | ServerError::Unreadable { reason: text }
         | ServerError::Other { text, .. } => put_text(out, text, MAX_TEXT_BYTES),
         other => put_text(out, &other.to_string(), MAX_TEXT_BYTES),
@@ -61,7 +62,6 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
             let known = LENGTH_ERRORS.iter().find(|(_, field, _)| *field == what);
             (known.map_or(1, |(code, ..)| *code), bytes as u64, max as u64)
         }
-        ServerError::ReservedKey => (5, 0, 0),
         ServerError::AlreadyExpired { expires_at, now } => (6, expires_at.0, now.0),
         ServerError::Context(ContextError::Corrupt { bytes }) => (10, bytes as u64, 0),
         ServerError::Context(ContextError::Format { format }) => (11, format.into(), 0),
@@ -78,6 +78,8 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
             (if is_retry { 204 } else { 32 }, u64::from(precondition == Precondition::Absent), 0)
         }
         ServerError::EditRejected(error) => (33, error as u64, 0),
+        ServerError::WrongKeyKind { .. } => (34, 0, 0),
+        ServerError::OperationAhead { number, now } => (35, number, now),
         ServerError::Unauthorized => (40, 0, 0),
         ServerError::UnsupportedVersion { min, max } => (41, min.into(), max.into()),
         ServerError::Forbidden { .. } => (42, 0, 0),
@@ -91,6 +93,7 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
             (106, max_staleness_ms.into(), staleness_ms.unwrap_or(UNKNOWN_STALENESS).into())
         }
         ServerError::BehindContext { responded, replicas } => (107, responded.into(), replicas.into()),
+        ServerError::OperationTooOld { forgotten, now, is_retry } => (if is_retry { 206 } else { 108 }, forgotten, now),
         ServerError::QuorumNotMet { needed, got } => (200, needed.into(), got.into()),
         ServerError::WalFailed { core } => (201, core.0.into(), 0),
         ServerError::Unreadable { .. } => (202, 0, 0),
@@ -114,7 +117,6 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
     }
     Ok(match code {
         1 => ServerError::Malformed { reason: text },
-        5 => ServerError::ReservedKey,
         6 => ServerError::AlreadyExpired { expires_at: WallTime(first), now: WallTime(second) },
         10 => ContextError::Corrupt { bytes: size(first) }.into(),
         11 => ContextError::Format { format: checked_narrow(first)? }.into(),
@@ -136,6 +138,8 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         33 if first == 0 => EditError::NotAnInteger.into(),
         33 if first == 1 => EditError::Overflow.into(),
         33 if first == 2 => EditError::Siblings.into(),
+        34 => ServerError::WrongKeyKind { reason: text },
+        35 => ServerError::OperationAhead { number: first, now: second },
         40 => ServerError::Unauthorized,
         41 => ServerError::UnsupportedVersion { min: checked_narrow(first)?, max: checked_narrow(second)? },
         42 => ServerError::Forbidden { reason: text },
@@ -150,6 +154,7 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
             staleness_ms: Some(checked_narrow(second)?).filter(|staleness_ms| *staleness_ms != UNKNOWN_STALENESS),
         },
         107 => ServerError::BehindContext { responded: checked_narrow(first)?, replicas: checked_narrow(second)? },
+        108 | 206 => ServerError::OperationTooOld { forgotten: first, now: second, is_retry: code == 206 },
         200 => ServerError::QuorumNotMet { needed: checked_narrow(first)?, got: checked_narrow(second)? },
         201 => ServerError::WalFailed { core: CoreId(checked_narrow(first)?) },
         202 => ServerError::Unreadable { reason: text },

@@ -2,6 +2,7 @@
 
 mod edit;
 mod error;
+mod linearizable;
 
 use core::net::SocketAddr;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition, parse_integer};
 pub use error::{ContextError, Precondition, ServerError, VersionLimit};
+pub use linearizable::{OperationNumber, context_revision, revision_context};
 use smallvec::SmallVec;
 
 use super::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap};
@@ -210,6 +212,8 @@ impl Get {
 }
 
 /// Selects which versions a write replaces, and whether it is conditional.
+///
+/// The context of a linearizable key stands for its revision, so both modes with a context mean compare-and-set there.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum WriteMode {
     /// No context: the write replaces every value that was acknowledged before it started.
@@ -223,6 +227,12 @@ pub enum WriteMode {
     Unchanged(Bytes),
     /// The write is rejected if the key has a value.
     Absent,
+    /// Compare-and-set on a linearizable key: the write is rejected unless the key has this revision. 0 means that it
+    /// has no value.
+    Revision(u64),
+    /// Like [`WriteMode::Absent`], but the put waits in line until the linearizable key has no value. It is rejected
+    /// only when its timeout ends.
+    WaitUntilAbsent,
 }
 
 impl WriteMode {
@@ -230,13 +240,13 @@ impl WriteMode {
     pub fn context(&self) -> Option<&Bytes> {
         match self {
             WriteMode::Context(token) | WriteMode::Unchanged(token) => Some(token),
-            WriteMode::Blind | WriteMode::Sibling | WriteMode::Absent => None,
+            _ => None,
         }
     }
 
     /// Whether the write replaces all values, including those that the client has not read.
     pub fn is_blind(&self) -> bool {
-        matches!(self, WriteMode::Blind | WriteMode::Absent)
+        matches!(self, WriteMode::Blind | WriteMode::Absent | WriteMode::WaitUntilAbsent)
     }
 }
 
@@ -549,7 +559,8 @@ impl Request {
     /// one.
     ///
     /// # Errors
-    /// [`ServerError::Malformed`], which names the option.
+    /// [`ServerError::Malformed`] or [`ServerError::WrongKeyKind`], which name the option. For a linearizable key also
+    /// [`ServerError::Length`] and [`ServerError::Context`].
     #[inline(always)]
     pub fn validate(&self) -> Result<(), ServerError> {
         let RequestOptions { max_staleness_ms, replica_names, expiry, .. } = self.options();
@@ -561,6 +572,17 @@ impl Request {
                 return Err(malformed("only a get can ask for the names of the replicas that responded"));
             }
         }
+        if let Some(key) = self.key()
+            && key.is_linearizable()
+        {
+            linearizable::validate(self, key)?;
+        } else if let Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. }) = self
+            && matches!(mode, WriteMode::Revision(_) | WriteMode::WaitUntilAbsent)
+        {
+            return Err(linearizable::wrong_key_kind(
+                "only a linearizable key has a revision, or can be waited for: use a key that starts with \"=\"",
+            ));
+        }
         match (self, expiry) {
             (Request::Edit(Edit { change: Change::Delete, .. }), Some(_)) => {
                 Err(malformed("an edit that deletes the value cannot have a time to live or an expiry time"))
@@ -571,7 +593,7 @@ impl Request {
             (Request::Delete(Delete { mode: WriteMode::Sibling, .. }), _) => {
                 Err(malformed("a delete that replaces nothing has no effect: give the context of a read, or omit it"))
             }
-            (Request::Delete(Delete { mode: WriteMode::Absent, .. }), _) => {
+            (Request::Delete(Delete { mode: WriteMode::Absent | WriteMode::WaitUntilAbsent, .. }), _) => {
                 Err(malformed("a delete on condition that the key is absent has no effect: omit the condition"))
             }
             (Request::ListKeys(ListKeys { limit, .. }), _) if !(1..=MAX_PAGE_KEYS).contains(&usize::from(*limit)) => {
@@ -582,6 +604,7 @@ impl Request {
     }
 
     /// Returns the key of the request, or `None` for a listing.
+    #[inline]
     pub fn key(&self) -> Option<&Key> {
         match self {
             Request::Get(get) => Some(&get.key),
@@ -693,7 +716,7 @@ impl Request {
         let (Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. })) = self else {
             return matches!(self, Request::Edit(_));
         };
-        matches!(mode, WriteMode::Unchanged(_) | WriteMode::Absent)
+        !matches!(mode, WriteMode::Blind | WriteMode::Sibling | WriteMode::Context(_))
     }
 
     /// Whether the request is a write that the key's first replica coordinates for as long as it responds.
@@ -744,6 +767,8 @@ pub fn write_digest(value: Option<&Value>, mode: &WriteMode, expiry: Option<Expi
         WriteMode::Context(token) => (2, token),
         WriteMode::Unchanged(token) => (3, token),
         WriteMode::Absent => (4, &[]),
+        WriteMode::Revision(revision) => (5, &revision.to_le_bytes()),
+        WriteMode::WaitUntilAbsent => (6, &[]),
     };
     let (expiry_tag, time) = match (value, expiry) {
         (Some(_), Some(Expiry::After(ms))) => (1, ms),

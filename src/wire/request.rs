@@ -21,6 +21,7 @@
 //!             64 send time, 128 names), timeout_ms u32, if 4: max_staleness_ms u32, if 8: ttl_ms u64,
 //!             if 16: expires_at u64, if 64: sent_at_ms u32, max_delay_ms u16
 //! mode      = 0 u8 (blind) | 1 u8 (sibling) | 2 u8, context | 3 u8 (if unchanged), context | 4 u8 (if absent)
+//!           | 5 u8 (if revision), revision u64 | 6 u8 (wait until absent)
 //! change    = 0 u8 (touch), condition u8 | 1 u8 (add), amount i64
 //!           | 2 u8 (set), condition u8, flags u8 (1 keep the expiry), value | 3 u8 (delete)
 //! context   = length u32, bytes
@@ -138,8 +139,11 @@ pub fn request_bytes(request: &Request) -> usize {
         + expiry.map_or(0, |_| 8)
         + send_time.map_or(0, |_| SEND_TIME_BYTES);
     let write_bytes = |mode: &WriteMode| {
-        let context = mode.context().map_or(0, |context| 4 + context.len());
-        1 + context + 2 + request.operation().map_or(0, |id| id.as_bytes().len())
+        let argument = match mode {
+            WriteMode::Revision(_) => 8,
+            _ => mode.context().map_or(0, |context| 4 + context.len()),
+        };
+        1 + argument + 2 + request.operation().map_or(0, |id| id.as_bytes().len())
     };
     1 + match request {
         Request::Get(get) => key + options + get.after.as_ref().map_or(0, |after| 4 + after.len()),
@@ -356,9 +360,13 @@ fn put_write_mode(out: &mut BytesMut, mode: &WriteMode) {
         WriteMode::Context(_) => 2,
         WriteMode::Unchanged(_) => 3,
         WriteMode::Absent => 4,
+        WriteMode::Revision(_) => 5,
+        WriteMode::WaitUntilAbsent => 6,
     });
     if let Some(context) = mode.context() {
         put_bytes32(out, context);
+    } else if let WriteMode::Revision(revision) = mode {
+        out.put_u64_le(*revision);
     }
 }
 
@@ -369,6 +377,8 @@ fn get_write_mode(from: &mut Reader) -> Result<WriteMode> {
         2 => Ok(WriteMode::Context(from.context()?)),
         3 => Ok(WriteMode::Unchanged(from.context()?)),
         4 => Ok(WriteMode::Absent),
+        5 => Ok(WriteMode::Revision(from.u64("revision")?)),
+        6 => Ok(WriteMode::WaitUntilAbsent),
         tag => Err(unknown_tag("write mode", tag)),
     }
 }

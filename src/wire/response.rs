@@ -14,7 +14,8 @@
 //! 0x88  info      name length u16, name, version length u16, version, cluster u128, cores u16, core u16, salt u64,
 //!                 partitions u16, uptime_ms u64
 //! 0x89  ring      see `ring_map`
-//! 0x8b  edit      quorum, flags u8 (1 applied, 2 deduplicated, 4 previous), sum i64, expires_at u64, if 4: value
+//! 0x8b  edit      quorum, flags u8 (1 applied, 2 deduplicated, 4 previous, 8 revision), sum i64, expires_at u64,
+//!                 if 4: value, if 8: revision u64
 //! 0xff  error     see `error`
 //!
 //! quorum  = n u8, required u8, replicas u8, fallbacks u8, flags u8 (1 hedged, 2 degraded, 4 behind context,
@@ -66,6 +67,7 @@ const NAMES: u8 = 16;
 const APPLIED: u8 = 1;
 const DEDUPLICATED: u8 = 2;
 const HAS_PREVIOUS: u8 = 4;
+const HAS_REVISION: u8 = 8;
 const NEVER: u64 = 0;
 const MIN_SIBLING_BYTES: usize = DOT_BYTES + 16 + 4;
 const MIN_VERSION_BYTES: usize = DOT_BYTES + 2 + 16 + 2 + 1;
@@ -131,7 +133,10 @@ fn outcome_bytes(outcome: &Outcome) -> usize {
             let superseded = DOT_BYTES * write.superseded.len();
             QUORUM_BYTES + 1 + DOT_BYTES + 16 + 4 + write.context.len() + 4 + superseded
         }
-        Ok(Reply::Edit(edit)) => QUORUM_BYTES + 1 + 16 + edit.previous.as_ref().map_or(0, |value| 4 + value.len()),
+        Ok(Reply::Edit(edit)) => {
+            let previous = edit.previous.as_ref().map_or(0, |value| 4 + value.len());
+            QUORUM_BYTES + 1 + 16 + previous + edit.revision.map_or(0, |_| 8)
+        }
         Ok(Reply::Siblings(list)) => {
             4 + list.context.len() + 4 + list.versions.iter().map(version_bytes).sum::<usize>()
         }
@@ -274,17 +279,20 @@ fn get_write(from: &mut Reader) -> Result<WriteResult> {
 fn put_edit(out: &mut BytesMut, edit: &EditResult) {
     out.put_u8(EDIT);
     put_write_quorum(out, edit.quorum);
-    let has_previous = edit.previous.is_some();
-    out.put_u8(flag(edit.applied, APPLIED) | flag(edit.deduplicated, DEDUPLICATED) | flag(has_previous, HAS_PREVIOUS));
+    let fields = flag(edit.previous.is_some(), HAS_PREVIOUS) | flag(edit.revision.is_some(), HAS_REVISION);
+    out.put_u8(flag(edit.applied, APPLIED) | flag(edit.deduplicated, DEDUPLICATED) | fields);
     put_u64s(out, &[edit.sum.cast_unsigned(), edit.expires_at.map_or(NEVER, |time| time.0)]);
     if let Some(previous) = &edit.previous {
         put_bytes32(out, previous.as_bytes());
+    }
+    if let Some(revision) = edit.revision {
+        out.put_u64_le(revision);
     }
 }
 
 fn get_edit(from: &mut Reader) -> Result<EditResult> {
     let quorum = get_write_quorum(from)?;
-    let flags = from.flags("edit flags", APPLIED | DEDUPLICATED | HAS_PREVIOUS)?;
+    let flags = from.flags("edit flags", APPLIED | DEDUPLICATED | HAS_PREVIOUS | HAS_REVISION)?;
     Ok(EditResult {
         quorum,
         applied: flags & APPLIED != 0,
@@ -292,6 +300,7 @@ fn get_edit(from: &mut Reader) -> Result<EditResult> {
         sum: from.u64("sum")?.cast_signed(),
         expires_at: Some(WallTime(from.u64("expires at")?)).filter(|time| time.0 != NEVER),
         previous: if flags & HAS_PREVIOUS == 0 { None } else { Some(from.value()?) },
+        revision: if flags & HAS_REVISION == 0 { None } else { Some(from.u64("revision")?) },
     })
 }
 

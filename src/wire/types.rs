@@ -130,9 +130,9 @@ impl Key {
         self.ring_hash
     }
 
-    /// Whether the key starts with `=`. That prefix is reserved for linearizable keys, and cannot be written yet.
+    /// Whether the key starts with `=`, which makes all its reads and writes linearizable.
     #[inline]
-    pub fn is_reserved(&self) -> bool {
+    pub fn is_linearizable(&self) -> bool {
         self.as_bytes().starts_with(b"=")
     }
 

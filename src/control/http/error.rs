@@ -121,16 +121,18 @@ fn status(error: &ServerError) -> StatusCode {
         ServerError::Length(length) if length.what == "value" => StatusCode::PAYLOAD_TOO_LARGE,
         ServerError::Malformed { .. }
         | ServerError::Length(_)
-        | ServerError::ReservedKey
+        | ServerError::WrongKeyKind { .. }
+        | ServerError::OperationAhead { .. }
         | ServerError::AlreadyExpired { .. }
         | ServerError::Context(_)
         | ServerError::QuorumImpossible { .. }
         | ServerError::UnsupportedVersion { .. } => StatusCode::BAD_REQUEST,
         ServerError::Unauthorized => StatusCode::UNAUTHORIZED,
         ServerError::Forbidden { .. } => StatusCode::FORBIDDEN,
-        ServerError::VersionLimit(_) | ServerError::OperationReused | ServerError::EditRejected(_) => {
-            StatusCode::CONFLICT
-        }
+        ServerError::VersionLimit(_)
+        | ServerError::OperationReused
+        | ServerError::OperationTooOld { .. }
+        | ServerError::EditRejected(_) => StatusCode::CONFLICT,
         ServerError::PreconditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
         ServerError::Unreadable { .. }
         | ServerError::ReplyTooLarge { .. }

@@ -68,8 +68,8 @@ impl PendingWrite {
         options: RequestOptions,
     ) -> Result<PendingWrite, ServerError> {
         let state = &mut *cx.state;
-        if key.is_reserved() {
-            return Err(ServerError::ReservedKey);
+        if key.is_linearizable() {
+            return Err(ServerError::WrongKeyKind { reason: "a linearizable key is written only by consensus".into() });
         }
         if state.wal_failed {
             return Err(ServerError::WalFailed { core: state.core });
@@ -82,12 +82,14 @@ impl PendingWrite {
         let expiry = if value.is_some() { options.expiry } else { None };
         let operation = Operation::from_request(operation_id, value.as_ref(), &mode, expiry);
         let precondition = match mode {
-            WriteMode::Unchanged(_) => Some(Precondition::Unchanged),
-            WriteMode::Absent => Some(Precondition::Absent),
+            WriteMode::Unchanged(_) | WriteMode::Revision(_) => Some(Precondition::Unchanged),
+            WriteMode::Absent | WriteMode::WaitUntilAbsent => Some(Precondition::Absent),
             WriteMode::Blind | WriteMode::Sibling | WriteMode::Context(_) => None,
         };
         let supersedes = match mode {
-            WriteMode::Blind | WriteMode::Absent => Supersedes::All,
+            WriteMode::Blind | WriteMode::Absent | WriteMode::Revision(_) | WriteMode::WaitUntilAbsent => {
+                Supersedes::All
+            }
             WriteMode::Sibling => Supersedes::Nothing,
             WriteMode::Context(token) | WriteMode::Unchanged(token) => {
                 Supersedes::Seen(decode_context(state, &token, &key, operation.as_ref())?)

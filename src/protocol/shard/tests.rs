@@ -567,15 +567,6 @@ fn retry_after_the_dedup_window_writes_again() {
 }
 
 #[test]
-fn reserved_keys_are_read_only() {
-    let mut harness = Harness::new();
-    for write in [put("=a", "1"), delete("=a")] {
-        assert_eq!(harness.call(write), Err(ServerError::ReservedKey));
-    }
-    assert!(harness.values("=a").is_empty());
-}
-
-#[test]
 fn quorum_above_replication_factor_is_rejected() {
     let mut harness = Harness::new();
     let options = RequestOptions { quorum: 2, ..RequestOptions::default() };

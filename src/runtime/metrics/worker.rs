@@ -349,7 +349,9 @@ fn outcome_label(outcome: &Outcome) -> usize {
             | ServerError::Length(_)
             | ServerError::Context(_)
             | ServerError::VersionLimit(_)
-            | ServerError::ReservedKey
+            | ServerError::WrongKeyKind { .. }
+            | ServerError::OperationAhead { .. }
+            | ServerError::OperationTooOld { .. }
             | ServerError::AlreadyExpired { .. }
             | ServerError::OperationReused
             | ServerError::QuorumImpossible { .. }

@@ -103,6 +103,8 @@ pub struct EditResult {
     pub sum: i64,
     /// When the key's value expires after the edit; `None` for never, or if it has no value.
     pub expires_at: Option<WallTime>,
+    /// The revision of a linearizable key after the edit, which is 0 if it has no value. `None` for an ordinary key.
+    pub revision: Option<u64>,
     /// Whether an earlier attempt with the same operation id applied the edit.
     pub deduplicated: bool,
     /// The quorum that the edit achieved.

@@ -17,9 +17,9 @@ pub enum ServerError {
     /// A key, value or operation id is too short or too long. Nothing was written.
     #[error(transparent)]
     Length(#[from] LengthError),
-    /// The key starts with the reserved prefix `=`. Nothing was written.
-    #[error("keys that begin with \"=\" are reserved for a later version of sloop: choose another key")]
-    ReservedKey,
+    /// An option applies only to ordinary keys, or only to linearizable ones. Nothing was written.
+    #[error("{reason}")]
+    WrongKeyKind { reason: String },
     /// The expiry time of a PUT is not after `now`, the cluster time. Nothing was written.
     #[error(
         "the expiry time {} is in the past (it is now {}): give a future time, in milliseconds since 1970",
@@ -36,6 +36,19 @@ pub enum ServerError {
     /// The client has already used this operation id for a different write to the key. Nothing was written.
     #[error("this operation id was used on this key for another operation: use a fresh id for each operation")]
     OperationReused,
+    /// The number of an operation on a linearizable key is more than
+    /// [`MAX_OPERATION_LEAD`](crate::limits::MAX_OPERATION_LEAD) ahead of `now`, the cluster time in microseconds.
+    /// Nothing was written.
+    #[error(
+        "the operation number {number} is too far ahead of the cluster time ({now} microseconds since 1970): check the \
+         client's clock"
+    )]
+    OperationAhead { number: u64, now: u64 },
+    /// The linearizable key no longer remembers the operations with numbers up to `forgotten`, so it cannot tell
+    /// whether it has applied this one. This attempt wrote nothing, but if it was a retry, an earlier one may have.
+    /// `now` is the cluster time in microseconds.
+    #[error("{}", too_old_message(*forgotten, *is_retry))]
+    OperationTooOld { forgotten: u64, now: u64, is_retry: bool },
     /// The requested R or W exceeds the replication factor. Nothing was written.
     #[error("the request needs a quorum of {requested}, but the replication factor is {replication_factor}")]
     QuorumImpossible { requested: u8, replication_factor: u8 },
@@ -143,7 +156,9 @@ impl ServerError {
             | ServerError::Unreadable { .. }
             | ServerError::ResultLost
             | ServerError::ReplyTooLarge { .. } => true,
-            ServerError::PreconditionFailed { is_retry, .. } => *is_retry,
+            ServerError::PreconditionFailed { is_retry, .. } | ServerError::OperationTooOld { is_retry, .. } => {
+                *is_retry
+            }
             ServerError::Other { code, .. } => *code >= 200,
             _ => false,
         }
@@ -156,6 +171,15 @@ fn too_stale_message(max_staleness_ms: u32, staleness_ms: Option<u32>) -> String
         None => "has no staleness bound".to_owned(),
     };
     format!("too stale: the data {age}, but the read allows only {max_staleness_ms} ms. Too few replicas responded")
+}
+
+fn too_old_message(forgotten: u64, is_retry: bool) -> String {
+    let outcome = if is_retry {
+        "it is unknown whether this one was applied: read the key to find out"
+    } else {
+        "nothing was written: use the current time in microseconds as the number"
+    };
+    format!("the key has forgotten the operations with numbers up to {forgotten}, so {outcome}")
 }
 
 fn precondition_message(precondition: Precondition, is_retry: bool) -> String {

@@ -47,7 +47,7 @@ async fn malformed_edits_change_nothing() {
         ("/kv/a?add=1", &[("if-none-match", "*")], "omit the context or precondition"),
         ("/kv/a?touch=soon", &[], "not a duration"),
         ("/kv/a?touch=1h", &[("x-sloop-ttl", "2h")], "no other expiry"),
-        ("/kv/=a?add=1", &[], "reserved"),
+        ("/kv/=a?add=1&w=1", &[], "majority"),
     ];
     for (path, headers, error) in cases {
         edit(&server, path, headers).await.assert_error(StatusCode::BAD_REQUEST, error);

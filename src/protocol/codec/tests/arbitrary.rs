@@ -185,6 +185,8 @@ fn write_mode() -> BoxedStrategy<WriteMode> {
         bytes(0..90).prop_map(WriteMode::Context),
         bytes(0..90).prop_map(WriteMode::Unchanged),
         Just(WriteMode::Absent),
+        any::<u64>().prop_map(WriteMode::Revision),
+        Just(WriteMode::WaitUntilAbsent),
     ]
     .boxed()
 }
@@ -396,7 +398,11 @@ fn precondition_failed() -> BoxedStrategy<ServerError> {
 fn simple_error() -> BoxedStrategy<ServerError> {
     let other = (300..u16::MAX, any::<(u64, u64)>(), ".{0,40}");
     prop_oneof![
-        Just(ServerError::ReservedKey),
+        any::<(u64, u64, bool)>().prop_map(|(forgotten, now, is_retry)| ServerError::OperationTooOld {
+            forgotten,
+            now,
+            is_retry
+        }),
         (wall_time(), wall_time()).prop_map(|(expires_at, now)| ServerError::AlreadyExpired { expires_at, now }),
         Just(ServerError::OperationReused),
         any::<(u8, u8)>().prop_map(|(requested, replication_factor)| ServerError::QuorumImpossible {

@@ -289,6 +289,8 @@ fn requests() -> Vec<Sample> {
         single("put-sibling", put(WriteMode::Sibling, operation_id())),
         single("put-if-unchanged", put(WriteMode::Unchanged(Bytes::from_static(b"token")), None)),
         single("put-if-absent", put(WriteMode::Absent, None)),
+        single("put-if-revision", put(WriteMode::Revision(7), None)),
+        single("put-wait-until-absent", put(WriteMode::WaitUntilAbsent, None)),
         single("put-ttl", expiring(Expiry::After(1_800_000))),
         single("put-expiry", expiring(Expiry::At(WallTime(1_728_001_800_000)))),
         single("delete-context", delete),
@@ -361,6 +363,7 @@ fn responses() -> Vec<Sample> {
         uptime_ms: 86_400_000,
     };
     let edited = Reply::Edit(EditResult {
+        revision: None,
         applied: true,
         previous: Some(text("1")),
         sum: -1,
@@ -398,7 +401,10 @@ fn errors() -> Vec<Sample> {
         ("key-length", length("key", 1_025, 1, 1_024)),
         ("value-length", length("value", 10_485_761, 0, 10_485_760)),
         ("operation-length", length("operation id", 65, 1, 64)),
-        ("key-reserved", ServerError::ReservedKey),
+        ("wrong-key-kind", ServerError::WrongKeyKind { reason: "no siblings".to_owned() }),
+        ("operation-ahead", ServerError::OperationAhead { number: 9, now: 7 }),
+        ("operation-too-old", ServerError::OperationTooOld { forgotten: 7, now: 9, is_retry: false }),
+        ("operation-too-old-retry", ServerError::OperationTooOld { forgotten: 7, now: 9, is_retry: true }),
         (
             "expired",
             ServerError::AlreadyExpired { expires_at: WallTime(1_728_001_800), now: WallTime(1_728_000_000_000) },

@@ -1,0 +1,248 @@
+//! What requests for linearizable keys add to the protocol: revisions, numbered operations, and their own validation.
+//!
+//! ```text
+//! context      = format u8 (0x3d), key u32 (the low bits of its ring hash), revision u64
+//! operation id = writer u64, number u64
+//! ```
+//! A revision travels in the context, so a read-modify-write loop is the same for both kinds of key. Unlike a causal
+//! context it needs no MAC: it is only compared, and never stored.
+
+use std::fmt;
+use std::str::FromStr;
+
+use bytes::Bytes;
+
+use super::{
+    ContextError, Delete, EditResult, Put, ReadResult, Request, ServerError, WriteMode, WriteResult, malformed,
+};
+use crate::limits::MAX_LINEARIZABLE_VALUE_BYTES;
+use crate::types::{Key, LengthError, OperationId, Value};
+
+const CONTEXT_FORMAT: u8 = b'=';
+const CONTEXT_BYTES: usize = 1 + 4 + 8;
+
+/// Returns the context of a linearizable key at `revision`, which is 0 if the key has no value.
+pub fn revision_context(key: &Key, revision: u64) -> Bytes {
+    Bytes::copy_from_slice(&encode_context(key, revision))
+}
+
+fn encode_context(key: &Key, revision: u64) -> [u8; CONTEXT_BYTES] {
+    let mut context = [CONTEXT_FORMAT; CONTEXT_BYTES];
+    context[1..5].copy_from_slice(&key.ring_hash().to_le_bytes()[..4]);
+    context[5..].copy_from_slice(&revision.to_le_bytes());
+    context
+}
+
+/// Returns the revision that a context stands for, or `None` if it is not the context of a linearizable key.
+pub fn context_revision(context: &[u8]) -> Option<u64> {
+    let [CONTEXT_FORMAT, _, _, _, _, revision @ ..] = context else { return None };
+    Some(u64::from_le_bytes(revision.try_into().ok()?))
+}
+
+impl ReadResult {
+    /// Returns the revision of a linearizable key, or 0 if it has no value or is an ordinary key.
+    pub fn revision(&self) -> u64 {
+        context_revision(&self.context).unwrap_or(0)
+    }
+}
+
+impl WriteResult {
+    /// Returns the revision that the write gave a linearizable key, or 0 for a delete or an ordinary key.
+    pub fn revision(&self) -> u64 {
+        context_revision(&self.context).unwrap_or(0)
+    }
+}
+
+impl EditResult {
+    /// Returns the revision of a linearizable key after the edit, or 0 if it has no value or is an ordinary key.
+    pub fn revision(&self) -> u64 {
+        self.revision.unwrap_or(0)
+    }
+}
+
+impl ServerError {
+    /// Returns the revision of the linearizable key whose precondition has failed, which is 0 if it has no value.
+    pub fn revision(&self) -> Option<u64> {
+        let ServerError::PreconditionFailed { context, .. } = self else { return None };
+        context_revision(context)
+    }
+}
+
+impl WriteMode {
+    /// Returns the revision that the linearizable `key` must have for the write to apply (0 means no value), or `None`
+    /// if the write is unconditional.
+    ///
+    /// # Errors
+    /// [`ContextError`] if the mode has a context that is not one of `key`.
+    pub fn expected_revision(&self, key: &Key) -> Result<Option<u64>, ContextError> {
+        match self {
+            WriteMode::Blind | WriteMode::Sibling => Ok(None),
+            WriteMode::Absent | WriteMode::WaitUntilAbsent => Ok(Some(0)),
+            WriteMode::Revision(revision) => Ok(Some(*revision)),
+            WriteMode::Context(context) | WriteMode::Unchanged(context) => match context_revision(context) {
+                Some(revision) if context[..] == encode_context(key, revision) => Ok(Some(revision)),
+                Some(_) => Err(ContextError::WrongKey),
+                None => Err(ContextError::Corrupt { bytes: context.len() }),
+            },
+        }
+    }
+}
+
+/// The operation id of a write to a linearizable key.
+///
+/// A key remembers the last number of each writer together with its reply. So a writer has at most one operation in
+/// flight, and its numbers ascend. They are close to the time in microseconds since 1970, which lets a key forget old
+/// writers and still tell their retries from new operations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct OperationNumber {
+    /// A random id of the writer.
+    pub writer: u64,
+    /// Higher than that of the writer's previous operation, and at most
+    /// [`MAX_OPERATION_LEAD`](crate::limits::MAX_OPERATION_LEAD) ahead of the cluster time.
+    pub number: u64,
+}
+
+impl OperationNumber {
+    /// Decodes an operation id, or returns `None` if it does not have 16 bytes.
+    pub fn from_id(id: &OperationId) -> Option<OperationNumber> {
+        let ([writer, number], []) = id.as_bytes().as_chunks() else { return None };
+        Some(OperationNumber { writer: u64::from_le_bytes(*writer), number: u64::from_le_bytes(*number) })
+    }
+
+    /// Each UUIDv7 (RFC 9562) is a writer of its own, whose only number is the UUID's timestamp.
+    fn from_uuid(text: &str) -> Option<OperationNumber> {
+        let digits = text.replace('-', "");
+        if digits.len() != 32 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) || &digits[12..13] != "7" {
+            return None;
+        }
+        let milliseconds = u64::from_str_radix(&digits[..12], 16).ok()?;
+        Some(OperationNumber { writer: seahash::hash(digits.to_lowercase().as_bytes()), number: milliseconds * 1_000 })
+    }
+}
+
+impl From<OperationNumber> for OperationId {
+    fn from(OperationNumber { writer, number }: OperationNumber) -> OperationId {
+        OperationId::new([writer, number].map(u64::to_le_bytes).as_flattened()).expect("an id may have 16 bytes")
+    }
+}
+
+/// Parses `WRITER:NUMBER` or a UUIDv7. A writer that is not a decimal number is hashed.
+impl FromStr for OperationNumber {
+    type Err = ServerError;
+
+    fn from_str(text: &str) -> Result<OperationNumber, ServerError> {
+        let parsed = match text.rsplit_once(':') {
+            Some((writer, number)) => number.parse().ok().map(|number| OperationNumber {
+                writer: writer.parse().unwrap_or_else(|_| seahash::hash(writer.as_bytes())),
+                number,
+            }),
+            None => OperationNumber::from_uuid(text),
+        };
+        parsed.ok_or_else(|| {
+            malformed(
+                "the operation id of a linearizable key must be a UUIDv7, or WRITER:NUMBER with the time in \
+                 microseconds since 1970 as NUMBER",
+            )
+        })
+    }
+}
+
+impl fmt::Display for OperationNumber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.writer, self.number)
+    }
+}
+
+/// The part of [`Request::validate`] that applies only to a linearizable `key`. Options that such a key always
+/// satisfies, like a strict quorum, are accepted.
+pub(super) fn validate(request: &Request, key: &Key) -> Result<(), ServerError> {
+    let options = request.options();
+    if options.quorum != 0 {
+        return Err(wrong_key_kind("a linearizable key always uses a majority of its replicas: omit the quorum"));
+    }
+    if options.max_staleness_ms.is_some() {
+        return Err(wrong_key_kind("a read of a linearizable key is never stale: omit the staleness bound"));
+    }
+    if let Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. }) = request {
+        if *mode == WriteMode::Sibling {
+            return Err(wrong_key_kind("a linearizable key has no siblings: replace its value instead"));
+        }
+        mode.expected_revision(key)?;
+    }
+    let bytes = request.value().map_or(0, Value::len);
+    if bytes > MAX_LINEARIZABLE_VALUE_BYTES {
+        return Err(LengthError { what: "value", bytes, min: 0, max: MAX_LINEARIZABLE_VALUE_BYTES }.into());
+    }
+    if request.operation().is_some_and(|id| OperationNumber::from_id(id).is_none()) {
+        return Err(wrong_key_kind("the operation id of a linearizable key has 16 bytes: a writer and a number"));
+    }
+    Ok(())
+}
+
+pub(super) fn wrong_key_kind(reason: &str) -> ServerError {
+    ServerError::WrongKeyKind { reason: reason.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::error_code;
+    use crate::message::{Get, RequestOptions};
+
+    fn key(name: &str) -> Key {
+        Key::new(name).unwrap()
+    }
+
+    fn put(name: &str, mode: WriteMode) -> Put {
+        Put { key: key(name), value: Value::default(), mode, operation: None, options: RequestOptions::default() }
+    }
+
+    fn code(put: Put) -> Option<u16> {
+        Request::Put(put).validate().err().as_ref().map(error_code)
+    }
+
+    #[test]
+    fn context_stands_for_one_revision_of_one_key() {
+        let context = revision_context(&key("=a"), 7);
+        assert_eq!(context_revision(&context), Some(7));
+        assert_eq!(WriteMode::Context(context.clone()).expected_revision(&key("=a")), Ok(Some(7)));
+        assert_eq!(code(put("=b", WriteMode::Unchanged(context.clone()))), Some(13));
+        assert_eq!(code(put("=a", WriteMode::Context(context.slice(..12)))), Some(10));
+    }
+
+    #[test]
+    fn options_must_suit_the_kind_of_key() {
+        for mode in [WriteMode::Revision(1), WriteMode::WaitUntilAbsent] {
+            assert_eq!(code(put("=a", mode.clone())), None);
+            assert_eq!(code(put("a", mode)), Some(34));
+        }
+        assert_eq!(code(put("=a", WriteMode::Sibling)), Some(34));
+        let (blind, none) = (put("=a", WriteMode::Blind), RequestOptions::default());
+        assert_eq!(code(Put { options: RequestOptions { quorum: 1, ..none }, ..blind.clone() }), Some(34));
+        assert_eq!(code(Put { operation: OperationId::new("short").ok(), ..blind }), Some(34));
+        let stale = Get { options: RequestOptions { max_staleness_ms: Some(5), ..none }, ..Get::new(key("=a")) };
+        assert!(matches!(Request::Get(stale).validate(), Err(ServerError::WrongKeyKind { .. })));
+    }
+
+    #[test]
+    fn values_have_at_most_one_mebibyte() {
+        let sized = |bytes| Put { value: Value::new(vec![0; bytes]).unwrap(), ..put("=a", WriteMode::Blind) };
+        assert_eq!(code(sized(1 << 20)), None);
+        assert_eq!(code(sized((1 << 20) + 1)), Some(3));
+    }
+
+    #[test]
+    fn operation_numbers_have_two_text_forms() {
+        let parse = |text: &str| text.parse::<OperationNumber>().ok();
+        let operation = OperationNumber { writer: 5, number: 9 };
+        assert_eq!(parse(&operation.to_string()), Some(operation));
+        assert_eq!(OperationNumber::from_id(&operation.into()), Some(operation));
+        assert_ne!(parse("host:a:9").unwrap().writer, parse("host:b:9").unwrap().writer);
+        let uuid = "017f22e2-79b0-7cc3-98c4-dc0c0c07398f";
+        assert_eq!(parse(uuid).unwrap().number, 1_645_557_742_000_000);
+        assert_eq!(parse(uuid), parse(&uuid.to_uppercase()));
+        for text in ["", "order-17", "a:", "a:-1", "017f22e2-79b0-4cc3-98c4-dc0c0c07398f"] {
+            assert_eq!(parse(text), None, "{text}");
+        }
+    }
+}

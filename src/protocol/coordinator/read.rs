@@ -183,10 +183,9 @@ impl Read {
             ReadPurpose::Get if quorums.is_local_read(self.options.quorum) => self.fanout.use_local_quorum(state),
             ReadPurpose::Get => self.fanout.quorum = quorums.read_capped(self.options.quorum),
             ReadPurpose::Siblings => self.fanout.quorum = quorums.read_capped(1),
-            ReadPurpose::Write(write, pre_read @ PreRead::EarlierAttempt) if write.is_retried_add() => {
-                self.fanout.quorum = write.read_quorum(quorums, *pre_read);
+            ReadPurpose::Write(write, PreRead::Versions | PreRead::EarlierAttempt) if write.has_local_quorum(quorums) => {
+                self.fanout.use_local_quorum(state);
             }
-            ReadPurpose::Write(write, _) if write.has_local_quorum(quorums) => self.fanout.use_local_quorum(state),
             ReadPurpose::Write(write, pre_read) => self.fanout.quorum = write.read_quorum(quorums, *pre_read),
         }
     }
@@ -401,7 +400,7 @@ impl Read {
             QuorumStatus::Impossible if self.may_reply_without_quorum(cx.state) => self.complete_degraded(cx),
             // One of the remaining replicas may still know the earlier attempt.
             QuorumStatus::Impossible
-                if self.pending_write().is_some_and(PendingWrite::is_retried_add) && self.has_outstanding(cx.state) =>
+                if matches!(self.purpose, ReadPurpose::Write(_, PreRead::EarlierAddition)) && self.has_outstanding(cx.state) =>
             {
                 Progress::Pending
             }
@@ -545,16 +544,11 @@ impl Read {
         self.quorum_error()
     }
 
-    /// Returns the error for a read that has not reached its quorum. For a conditional write, the error states that
-    /// nothing was written.
+    /// Returns the error for a read that has not reached its quorum.
     fn quorum_error(&self) -> ServerError {
-        match self.fanout.quorum.unmet_error() {
-            ServerError::QuorumNotMet { needed, got }
-                if self.pending_write().is_some_and(|write| write.reads_before_write() && !write.is_retried_add()) =>
-            {
-                ServerError::PreconditionUnchecked { needed, got }
-            }
-            error => error,
+        match (self.fanout.quorum.unmet_error(), self.pending_write()) {
+            (ServerError::QuorumNotMet { needed, got }, Some(write)) => write.unmet_quorum(needed, got),
+            (error, _) => error,
         }
     }
 
@@ -577,7 +571,7 @@ impl Read {
 
     fn retried_operation(&self) -> Option<&Operation> {
         match &self.purpose {
-            ReadPurpose::Write(write, PreRead::EarlierAttempt) => write.operation.as_ref(),
+            ReadPurpose::Write(write, PreRead::EarlierAttempt | PreRead::EarlierAddition) => write.operation.as_ref(),
             _ => None,
         }
     }

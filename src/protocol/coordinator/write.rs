@@ -54,6 +54,10 @@ pub(super) enum PreRead {
     Versions,
     /// The write is a retry, and must not create a second version if an earlier attempt succeeded.
     EarlierAttempt,
+    /// The write is a retry of an addition. A second version of any other write has the same effect as the first, but a
+    /// sum may include an earlier attempt that only its coordinator remembers. All replicas, in all regions, must
+    /// therefore confirm that there was none.
+    EarlierAddition,
 }
 
 impl PendingWrite {
@@ -131,7 +135,7 @@ impl PendingWrite {
             && let Some(operation) = &self.operation
             && !is_known_locally(state, &self.spec.key, operation, cached)
         {
-            return Some(PreRead::EarlierAttempt);
+            return Some(if self.is_retried_add() { PreRead::EarlierAddition } else { PreRead::EarlierAttempt });
         }
         let must_read = if has_local_copy {
             (self.needs_quorum_read() || self.may_get_stale_timestamp(state))
@@ -155,10 +159,7 @@ impl PendingWrite {
         quorums.is_local_write(self.spec.requested_quorum)
     }
 
-    /// Returns whether the write is a retry of an addition. A second version of any other write has the same effect as
-    /// the first, but a sum may include an earlier attempt that only its coordinator remembers. All replicas must
-    /// therefore confirm that there was none.
-    pub(super) fn is_retried_add(&self) -> bool {
+    fn is_retried_add(&self) -> bool {
         self.is_retry && self.edit.as_ref().is_some_and(|edit| matches!(edit.change, Change::Add(_)))
     }
 
@@ -168,7 +169,7 @@ impl PendingWrite {
         let earlier_attempt = quorums.write_capped(self.spec.requested_quorum).min_intersecting();
         match pre_read {
             PreRead::Versions => versions,
-            PreRead::EarlierAttempt if self.is_retried_add() => quorums.read_capped(quorums.n),
+            PreRead::EarlierAddition => quorums.read_capped(quorums.n),
             PreRead::EarlierAttempt if self.needs_quorum_read() => {
                 quorums.read_capped(earlier_attempt.max(versions.needed()))
             }
@@ -338,10 +339,16 @@ impl PendingWrite {
 
     /// Returns the error for a write that times out or loses its quorum before its version is created.
     pub(super) fn quorum_error(&self) -> ServerError {
+        self.unmet_quorum(self.needed, 0)
+    }
+
+    /// Returns the error for `got` of `needed` responses before the version is created. For a conditional write or an
+    /// edit, it states that nothing was written, unless an earlier attempt of an addition may have been.
+    pub(super) fn unmet_quorum(&self, needed: u8, got: u8) -> ServerError {
         if self.reads_before_write() && !self.is_retried_add() {
-            ServerError::PreconditionUnchecked { needed: self.needed, got: 0 }
+            ServerError::PreconditionUnchecked { needed, got }
         } else {
-            ServerError::QuorumNotMet { needed: self.needed, got: 0 }
+            ServerError::QuorumNotMet { needed, got }
         }
     }
 

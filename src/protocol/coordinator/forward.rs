@@ -4,9 +4,7 @@
 //! A local quorum refers to the region of the node that the client has asked, so such a request stays in that region.
 //! If the region has no replica, the request is forwarded with a majority of all replicas as its quorum.
 //!
-//! A request that [prefers the first replica](Request::prefers_first_replica) tries the replicas in the order of the
-//! preference list, including this node, and is never hedged. All nodes that use the same layout for reads and reach
-//! the same replicas thus choose the same coordinator, or the same one in each region for a local quorum.
+//! A request goes to the best-ranked replica and is hedged, unless it has a [`FirstReplicaRoute`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,7 +16,8 @@ use sloop_wire::types::{ActorId, Instant, NodeId, OperationId};
 use smallvec::SmallVec;
 
 use super::context::{Progress, RequestContext};
-use crate::limits::{FALLBACK_DELAY, FIRST_REPLICA_TIMEOUT, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
+use super::first_replica::{Failover, FirstReplicaRoute, passes_delete_on};
+use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, has_large_value};
 use crate::quorum::FORWARDED_LOCAL_QUORUM;
 use crate::quorum::Quorums;
@@ -37,8 +36,8 @@ pub(super) struct Forward {
     candidates: VecDeque<NodeId>,
     /// The nodes that have been tried, in order.
     tried_nodes: SmallVec<[NodeId; 2]>,
-    /// The nodes that have passed a delete on because their disk is full, and get it again as a last resort.
-    full_nodes: Vec<NodeId>,
+    /// Set if the request has to try the replicas in order.
+    route: Option<FirstReplicaRoute>,
     /// Number of RPCs without a response.
     in_flight: usize,
     hedged: bool,
@@ -87,10 +86,10 @@ impl Forward {
         let mut forward = Forward {
             id,
             partition,
+            route: FirstReplicaRoute::of(&request),
             request,
             candidates: VecDeque::new(),
             tried_nodes: SmallVec::new(),
-            full_nodes: Vec::new(),
             in_flight: 0,
             hedged: false,
             may_have_written: false,
@@ -113,8 +112,13 @@ impl Forward {
                 self.send_to_next(cx)
             }
             Some(node) if node == cx.state.view.me => {
-                let is_postponed = passes_delete_on(cx.state, &self.request) && self.postpone(node);
-                if is_postponed { self.send_to_next(cx) } else { Progress::NextPhase }
+                if let Some(route) = &mut self.route
+                    && passes_delete_on(cx.state, &self.request)
+                    && route.keep_as_last_resort(node, &mut self.candidates)
+                {
+                    return self.send_to_next(cx);
+                }
+                Progress::NextPhase
             }
             Some(node) => {
                 self.send(cx, node);
@@ -128,16 +132,6 @@ impl Forward {
         }
     }
 
-    /// Makes a node with a full disk the last candidate. Returns false if it has been postponed before.
-    fn postpone(&mut self, node: NodeId) -> bool {
-        let is_new = !self.full_nodes.contains(&node);
-        if is_new {
-            self.full_nodes.push(node);
-            self.candidates.push_back(node);
-        }
-        is_new
-    }
-
     fn send(&mut self, cx: &mut RequestContext, to: NodeId) {
         let mut request = Box::new(self.next_request());
         if let Destination::Majority(quorum) = self.destination(&cx.state.view)
@@ -146,7 +140,7 @@ impl Forward {
             options.quorum = if self.request.is_write() { quorum } else { FORWARDED_LOCAL_QUORUM };
         }
         self.network_time = cx.state.forward_network_time(to, self.partition, &request);
-        let timeout = self.first_replica_timeout(cx);
+        let timeout = self.route.is_some().then(|| FirstReplicaRoute::timeout(cx.time_left()));
         self.due_at = cx.now() + self.network_time + timeout.unwrap_or_default();
         // After this delay a small write is retried on the next candidate, so the receiver must not start it any later.
         // 0 means no limit.
@@ -154,7 +148,9 @@ impl Forward {
         let retry_delay = timeout.unwrap_or(FORWARD_RETRY_DELAY) + self.network_time;
         let max_delay_ms = if will_retry { u16::try_from(retry_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
-            options.retry |= self.full_nodes.contains(&to);
+            if let Some(route) = &self.route {
+                route.mark_last_resort(to, options);
+            }
             options.timeout_ms = u32::try_from(cx.time_left().as_millis()).unwrap_or(u32::MAX).max(1);
             options.send_time = Some(SendTime { sent_at_ms: (cx.now().0 / 1_000) as u32, max_delay_ms });
         }
@@ -167,6 +163,7 @@ impl Forward {
     /// Relays a coordinator's outcome to the client, or fails over if another coordinator may succeed.
     pub(super) fn on_response(&mut self, cx: &mut RequestContext, from: NodeId, response: PeerResult) -> Progress {
         self.in_flight -= 1;
+        let rejection = if let Ok(PeerResponse::Rejected(rejection)) = response { Some(rejection) } else { None };
         let (error, may_have_written) = match response {
             Ok(PeerResponse::Outcome(outcome)) => match *outcome {
                 Err(error) if may_succeed_elsewhere(&error) => {
@@ -178,19 +175,10 @@ impl Forward {
             Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(layout))) => {
                 return if cx.wait_for_layout(layout) { Progress::Pending } else { self.resume(cx) };
             }
-            // The first replica is still applying other writes, so no other node may take over.
-            Ok(PeerResponse::Rejected(Rejection::Overloaded)) if self.request.prefers_first_replica() => {
-                return self.relay(cx, Err(ServerError::overloaded()));
-            }
             Ok(PeerResponse::Rejected(Rejection::Overloaded | Rejection::DiskHung)) => {
                 (Some(ServerError::overloaded()), false)
             }
-            Ok(PeerResponse::Rejected(Rejection::DiskFull)) => {
-                if self.request.is_delete() && self.request.prefers_first_replica() {
-                    self.postpone(from);
-                }
-                (Some(ServerError::DiskFull), false)
-            }
+            Ok(PeerResponse::Rejected(Rejection::DiskFull)) => (Some(ServerError::DiskFull), false),
             // A relay also reports a timeout for a worker that got stuck after it had started the request.
             Err(RpcError::Lost) | Ok(PeerResponse::Rejected(Rejection::Timeout)) => (None, true),
             _ => (None, false),
@@ -202,11 +190,13 @@ impl Forward {
         if error.is_some() {
             self.last_error = error;
         }
-        // The request has moved on from this node already, and the current one has its own timer.
-        if self.request.prefers_first_replica() && self.in_flight > 0 && self.tried_nodes.last() != Some(&from) {
-            return Progress::Pending;
+        let Some(route) = &mut self.route else { return self.send_to_next(cx) };
+        let has_moved_on = self.in_flight > 0 && self.tried_nodes.last() != Some(&from);
+        match route.on_failure(from, rejection, has_moved_on, &mut self.candidates) {
+            Failover::Next => self.send_to_next(cx),
+            Failover::Wait => Progress::Pending,
+            Failover::Overloaded => self.relay(cx, Err(ServerError::overloaded())),
         }
-        self.send_to_next(cx)
     }
 
     fn relay(&self, cx: &mut RequestContext, mut outcome: Outcome) -> Progress {
@@ -248,7 +238,7 @@ impl Forward {
             None => false,
             Some(_) if self.may_be_moving(cx.state) => false,
             Some(&next) if elapsed < FALLBACK_DELAY && !cx.state.view.layout.is_replica(next, self.partition) => false,
-            Some(_) if self.request.prefers_first_replica() => return self.send_to_next(cx),
+            Some(_) if self.route.is_some() => return self.send_to_next(cx),
             Some(&next) => is_unresponsive || cx.state.may_hedge(self.partition, next),
         };
         if !may_hedge {
@@ -263,8 +253,7 @@ impl Forward {
 
     /// Chooses the coordinator again after a layout change.
     pub(super) fn resume(&mut self, cx: &mut RequestContext) -> Progress {
-        if self.may_run_locally && cx.state.is_readable_replica(self.partition) && !self.request.prefers_first_replica()
-        {
+        if self.may_run_locally && cx.state.is_readable_replica(self.partition) && self.route.is_none() {
             return Progress::NextPhase;
         }
         self.candidates = self.find_candidates(cx.state);
@@ -309,12 +298,6 @@ impl Forward {
         request
     }
 
-    /// Returns how long to wait for each replica, if the request has to try them in order.
-    fn first_replica_timeout(&self, cx: &RequestContext) -> Option<Duration> {
-        let timeout = || (cx.time_left() / 2).clamp(FORWARD_RETRY_DELAY, FIRST_REPLICA_TIMEOUT);
-        self.request.prefers_first_replica().then(timeout)
-    }
-
     fn hedge_delay(&self) -> Duration {
         if matches!(self.request, Request::ListKeys(_)) { LIST_HEDGE_DELAY } else { DEFAULT_HEDGE_DELAY }
     }
@@ -351,11 +334,11 @@ impl Forward {
             self.layouts(view).any(|layout| view.is_in_local_region(layout, node))
                 && state.has_live_link(self.partition, node)
         };
-        let mut candidates: Vec<NodeId> = view.layout.replicas(self.partition).collect();
-        if self.request.prefers_first_replica() {
-            // This node keeps its place while it rebuilds the partition, because the others cannot tell.
-            candidates.retain(|&node| view.has_data(&view.layout, node) && is_eligible(node));
+        let mut candidates = Vec::new();
+        if self.route.is_some() {
+            candidates.extend(FirstReplicaRoute::replicas(view, self.partition).filter(|&node| is_eligible(node)));
         } else {
+            candidates.extend(view.layout.replicas(self.partition));
             candidates.retain(|&node| node != view.me && self.has_data(state, node) && is_eligible(node));
             candidates.sort_by_key(|&node| state.rank(self.partition, node));
         }
@@ -414,27 +397,6 @@ impl Forward {
     fn is_available(&self, state: &ShardState, node: NodeId) -> bool {
         if node == state.view.me { self.may_run_locally } else { state.can_reach(self.partition, node) }
     }
-}
-
-/// Returns whether this node, which must be a replica, is the first candidate for a write that prefers the first one.
-pub(super) fn is_first_replica(state: &ShardState, request: &Request, partition: Partition) -> bool {
-    let view = &*state.view;
-    let is_local = state.quorums.is_local_write(request.options().quorum);
-    let mut earlier = view.layout.replicas(partition).take_while(|&node| node != view.me);
-    !earlier.any(|node| {
-        let is_eligible = if is_local {
-            view.is_in_local_region(&view.layout, node) && state.has_live_link(partition, node)
-        } else {
-            state.can_reach(partition, node)
-        };
-        is_eligible && view.has_data(&view.layout, node)
-    })
-}
-
-/// Returns whether this node leaves a delete to the next replica, which gets the key's other edits while this disk is
-/// full. It accepts a retry, so that deletes can free space when all disks are full.
-pub(super) fn passes_delete_on(state: &ShardState, request: &Request) -> bool {
-    state.throttle.is_disk_full && request.is_delete() && request.prefers_first_replica() && !request.options().retry
 }
 
 /// Returns whether this node may coordinate a request that a peer has forwarded.

@@ -18,6 +18,7 @@
 mod context;
 pub(super) mod fanout;
 mod forward;
+mod first_replica;
 mod read;
 mod responses;
 mod read_repair;
@@ -208,9 +209,7 @@ impl Coordinator {
         } else if state.wal_failed && request.is_write() {
             let error = ServerError::WalFailed { core: state.core };
             self.forward(state, reply_to, request, Some(error));
-        } else if request.prefers_first_replica()
-            && (!forward::is_first_replica(state, &request, partition) || forward::passes_delete_on(state, &request))
-        {
+        } else if first_replica::prefers_other_replica(state, &request, partition) {
             self.forward(state, reply_to, request, None);
         } else {
             self.coordinate(state, reply_to, request, partition, cached);
@@ -222,7 +221,7 @@ impl Coordinator {
         let partition = request.partition(state.ring);
         if matches!(request, Request::Siblings(_)) {
             state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
-        } else if forward::passes_delete_on(state, &request) {
+        } else if first_replica::passes_delete_on(state, &request) {
             state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::DiskFull));
         } else if forward::can_coordinate(&state.view, &request, partition) {
             self.coordinate(state, reply_to, request, partition, cached);

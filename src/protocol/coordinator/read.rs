@@ -183,7 +183,9 @@ impl Read {
             ReadPurpose::Get if quorums.is_local_read(self.options.quorum) => self.fanout.use_local_quorum(state),
             ReadPurpose::Get => self.fanout.quorum = quorums.read_capped(self.options.quorum),
             ReadPurpose::Siblings => self.fanout.quorum = quorums.read_capped(1),
-            ReadPurpose::Write(write, PreRead::Versions | PreRead::EarlierAttempt) if write.has_local_quorum(quorums) => {
+            ReadPurpose::Write(write, PreRead::Versions | PreRead::EarlierAttempt)
+                if write.has_local_quorum(quorums) =>
+            {
                 self.fanout.use_local_quorum(state);
             }
             ReadPurpose::Write(write, pre_read) => self.fanout.quorum = write.read_quorum(quorums, *pre_read),
@@ -400,7 +402,8 @@ impl Read {
             QuorumStatus::Impossible if self.may_reply_without_quorum(cx.state) => self.complete_degraded(cx),
             // One of the remaining replicas may still know the earlier attempt.
             QuorumStatus::Impossible
-                if matches!(self.purpose, ReadPurpose::Write(_, PreRead::EarlierAddition)) && self.has_outstanding(cx.state) =>
+                if matches!(self.purpose, ReadPurpose::Write(_, PreRead::EarlierAddition))
+                    && self.has_outstanding(cx.state) =>
             {
                 Progress::Pending
             }

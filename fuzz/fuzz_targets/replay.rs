@@ -13,7 +13,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use sloop_protocol::causality::{CreatedVersion, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write};
+use sloop_protocol::causality::{
+    AcceptorRecord, CreatedVersion, Floor, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write,
+};
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::{Append, Hint, Mutation};
 use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
@@ -25,11 +27,11 @@ use sloop_store::wal::record::{BatchHeader, Record};
 use sloop_store::wal::segment::{BLOCK, SegmentHeader, SegmentId, SegmentSalt, SpareSegment};
 use sloop_store::wal::{SegmentFile, replay};
 use sloop_store::{Flush, FlushedPositions, PartitionKey, TreeMap};
-use sloop_wire::ring::Ring;
+use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId, Value, WallTime};
 
 const LOG: LogId = LogId { start: 1, core: CoreId(0) };
-const MAX_APPENDS: u8 = 12;
+const MAX_APPENDS: u8 = 13;
 const MAX_EDITS: usize = 8;
 /// A 32-bit CRC detects every corrupt record that has at most this many flipped bits.
 const MAX_FLIPS: usize = 3;
@@ -95,6 +97,7 @@ fn matches_append(record: &Record, append: &Append) -> bool {
         (Record::Delivered { key, target }, Mutation::HintDelivered { target: node }) => {
             (key, target) == (&append.key, node)
         }
+        (Record::Acceptor(partition, record), Mutation::Acceptor(of, appended)) => (partition, record) == (of, appended),
         _ => false,
     }
 }
@@ -121,9 +124,7 @@ fn hints_of(appended: &[Append]) -> Hints {
         let (target, counted) = match append.mutation {
             Mutation::Hint(Hint { target, counted }) => (target, Some(counted)),
             Mutation::HintDelivered { target } => (target, None),
-            Mutation::Merge { .. } | Mutation::Remove { .. } | Mutation::Replaced(_) | Mutation::Ingest(_) => {
-                return None;
-            }
+            _ => return None,
         };
         Some((hint_key(&PartitionKey::of(ring(), &append.key), target), counted))
     };
@@ -168,6 +169,10 @@ fn append(number: u8, versions: &mut VersionSet) -> Append {
         }
         4 | 5 | 10 => Mutation::Hint(Hint { target, counted: number == 4 }),
         8 | 11 => Mutation::HintDelivered { target },
+        12 => {
+            let floor = Floor { revision: 300, operation: 7 };
+            Mutation::Acceptor(Partition(3), AcceptorRecord { floor, ..AcceptorRecord::default() })
+        }
         _ => local_write(&key, number, versions),
     };
     Append { lsn: Lsn(number.into()), key, mutation }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sloop_wire::message::{Outcome, Request};
-use sloop_wire::ring::{LayoutId, Partition};
+use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
-use super::causality::{Replacement, VersionSet};
+use super::causality::{AcceptorRecord, Replacement, VersionSet};
 use super::codec::entries::EncodedEntries;
 use super::event::{Event, FailureReason};
 use super::gc_queue::{QueuePage, QueueRange};
@@ -165,7 +165,7 @@ pub enum Effect {
 pub struct Append {
     /// The record's log sequence number.
     pub lsn: Lsn,
-    /// The key that the record changes, or the first of the keys that it ingests.
+    /// The key that the record changes, or the first of the keys that it ingests. A placeholder for an acceptor record.
     pub key: Key,
     /// The change.
     pub mutation: Mutation,
@@ -197,6 +197,8 @@ pub enum Mutation {
     Replaced(Vec<Replacement>),
     /// A hint is deleted, because its target has stored the key's versions.
     HintDelivered { target: NodeId },
+    /// The acceptor record of a partition is replaced.
+    Acceptor(Partition, AcceptorRecord),
 }
 
 /// The fencing information of an RPC. A replica rejects a request with an older layout or GC round than its own, and
@@ -316,7 +318,11 @@ impl Mutation {
         match self {
             Mutation::Merge { replaced, .. } => replaced,
             Mutation::Replaced(replaced) => replaced,
-            Mutation::Ingest(_) | Mutation::Remove { .. } | Mutation::Hint(_) | Mutation::HintDelivered { .. } => &[],
+            Mutation::Ingest(_)
+            | Mutation::Remove { .. }
+            | Mutation::Hint(_)
+            | Mutation::HintDelivered { .. }
+            | Mutation::Acceptor(..) => &[],
         }
     }
 
@@ -324,12 +330,24 @@ impl Mutation {
     pub fn leaf_delta(&self) -> Option<LeafDelta> {
         match self {
             Mutation::Merge { leaf_delta, .. } | Mutation::Remove { leaf_delta } => Some(*leaf_delta),
-            Mutation::Ingest(_) | Mutation::Replaced(_) | Mutation::Hint(_) | Mutation::HintDelivered { .. } => None,
+            Mutation::Ingest(_)
+            | Mutation::Replaced(_)
+            | Mutation::Hint(_)
+            | Mutation::HintDelivered { .. }
+            | Mutation::Acceptor(..) => None,
         }
     }
 }
 
 impl Append {
+    /// Returns the partition that the record changes.
+    pub fn partition(&self, ring: Ring) -> Partition {
+        match self.mutation {
+            Mutation::Acceptor(partition, _) => partition,
+            _ => ring.partition(&self.key),
+        }
+    }
+
     /// Returns whether the merge result depends on versions that are not in this record, so that recovery also needs
     /// earlier records.
     pub fn needs_earlier_records(&self) -> bool {

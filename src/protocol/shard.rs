@@ -116,7 +116,10 @@ impl Shard {
                 delivery::deliver(state);
             }
             Input::Suspended(partition) => repair.on_suspended(state, partition),
-            Input::Resumed { partition, is_missing } => repair.on_resumed(state, partition, is_missing),
+            Input::Resumed { partition, is_missing } => {
+                state.rewrite_acceptor(partition);
+                repair.on_resumed(state, partition, is_missing);
+            }
             Input::Saturated(is_saturated) => state.is_saturated = is_saturated,
             Input::PeerSaturated(request) => state.on_peer_saturated(request),
             Input::Timers => {

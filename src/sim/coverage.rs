@@ -325,7 +325,7 @@ impl Coverage {
             Mutation::Ingest(_) => CoveragePoint::Ingested,
             Mutation::Remove { .. } => CoveragePoint::KeyPurged,
             Mutation::Replaced(_) => CoveragePoint::OperationsLearned,
-            Mutation::Merge { .. } => return,
+            Mutation::Merge { .. } | Mutation::Acceptor(..) => return,
         };
         self.hit(point);
     }

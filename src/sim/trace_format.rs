@@ -158,6 +158,7 @@ pub(super) fn append(append: &Append) -> String {
         Mutation::Ingest(ingest) => format!("ingests {} keys", ingest.run.entries().len()),
         Mutation::Remove { .. } => format!("removes {key}"),
         Mutation::Replaced(replaced) => format!("records that {} operations on {key} were replaced", replaced.len()),
+        Mutation::Acceptor(partition, record) => format!("stores {record:?} for partition {partition}"),
         Mutation::Hint(hint) => format!("hint stored: {key} for {}", hint.target),
         Mutation::HintDelivered { target } => format!("hint delivered: {key} for {target}"),
     }

@@ -524,6 +524,7 @@ impl Engine {
             Mutation::Replaced(_) => {}
             Mutation::Hint(hint) => self.memtable.add_hint(key, *hint),
             Mutation::HintDelivered { target } => self.memtable.delete_hint(key, *target),
+            Mutation::Acceptor(partition, record) => self.memtable.put_acceptor(*partition, *record),
         }
     }
 

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::causality::{Operation, Supersedes, VersionSet, Write};
+use sloop_protocol::causality::{AcceptorRecord, Ballot, Floor, Operation, Supersedes, VersionSet, Write};
 use sloop_protocol::codec::entries::EncodedEntries;
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::ingest::IngestBuilder;
@@ -204,4 +204,10 @@ impl TestShard {
         self.appended += 1;
         Append { lsn: Lsn(self.appended), key: key(name), mutation }
     }
+}
+
+/// Returns an acceptor record whose fields all differ, and rise with `n`.
+pub fn acceptor(n: u64) -> AcceptorRecord {
+    let promise = Ballot { epoch: n, count: n + 1, proposer: ActorId(n + 2) };
+    AcceptorRecord { promise, floor: Floor { revision: n + 3, operation: n + 4 } }
 }

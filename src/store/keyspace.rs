@@ -12,6 +12,7 @@
 //!      "position", shard u16                                             boot u64, LSN u64
 //! 'o', boot u64, shard u16, LSN u64                                      dedup block, per operation: partition u16,
 //!                                                                        key hash u64, id u64, logical time u64, dot
+//! 'p', partition u16                                                     acceptor record (codec::versions)
 //! 't', partition u16                                                     keys u64, tombstones u64, expiring u64,
 //!                                                                        bytes u64, 64 x u64
 //! 'v', partition u16, leaf u8, key                                       versions, if the 'k' entry is a head
@@ -19,7 +20,8 @@
 //! ```
 //! Integers in keys are big-endian, so that the tree sorts them correctly. Integers in values are little-endian.
 
-use sloop_protocol::causality::{OperationHash, Replacement, VersionSet};
+use sloop_protocol::causality::{AcceptorRecord, OperationHash, Replacement, VersionSet};
+use sloop_protocol::codec::versions::{get_acceptor, put_acceptor};
 use sloop_protocol::gc_queue::{Deletion, GcQueue, QueuePosition};
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::Hint;
@@ -36,6 +38,7 @@ const HINT: u8 = b'h';
 const DATA: u8 = b'k';
 const META: u8 = b'm';
 const DEDUP: u8 = b'o';
+const ACCEPTOR: u8 = b'p';
 const MERKLE: u8 = b't';
 const VALUES: u8 = b'v';
 const QUEUE: u8 = b'x';
@@ -48,6 +51,8 @@ pub const DATA_PREFIX: [u8; 1] = [DATA];
 pub const META_PREFIX: [u8; 1] = [META];
 /// The prefix of all dedup blocks.
 pub const DEDUP_PREFIX: [u8; 1] = [DEDUP];
+/// The prefix of all acceptor records.
+pub const ACCEPTOR_PREFIX: [u8; 1] = [ACCEPTOR];
 /// The prefix of all Merkle trees.
 pub const MERKLE_PREFIX: [u8; 1] = [MERKLE];
 /// The prefix of the complete versions of all large keys, whose entries under [`DATA_PREFIX`] are only heads.
@@ -246,6 +251,29 @@ fn parse_block_id(key: &[u8]) -> Option<BlockId> {
     Some(BlockId { log, lsn: Lsn(u64::from_be_bytes(lsn.try_into().ok()?)) })
 }
 
+/// Returns the LSM key of a partition's acceptor record.
+pub fn acceptor_key(partition: Partition) -> Vec<u8> {
+    [&[ACCEPTOR][..], &partition.0.to_be_bytes()].concat()
+}
+
+/// Encodes an acceptor record as an LSM value.
+pub(crate) fn encode_acceptor(record: AcceptorRecord) -> Vec<u8> {
+    let mut value = Vec::new();
+    put_acceptor(&mut value, record);
+    value
+}
+
+/// Decodes an acceptor record and its partition.
+///
+/// # Errors
+/// Fails if the entry is not a valid acceptor record.
+pub fn decode_acceptor(key: &[u8], value: &[u8]) -> Result<(Partition, AcceptorRecord), KeyspaceError> {
+    let [ACCEPTOR, high, low] = key else {
+        return Err(KeyspaceError::Key(key.to_vec()));
+    };
+    Ok((Partition(u16::from_be_bytes([*high, *low])), decode_value(key, value, get_acceptor)?))
+}
+
 /// Encodes a partition's Merkle tree as an LSM key and value.
 pub fn merkle_entry(partition: Partition, tree: &MerkleTree) -> (Vec<u8>, Vec<u8>) {
     let summary = tree.summary();
@@ -288,10 +316,10 @@ pub fn queue_prefix(partition: Partition) -> [u8; 3] {
     [QUEUE, high, low]
 }
 
-/// Returns the prefixes of a partition's data, and of all entries that are derived from it.
-pub fn partition_prefixes(partition: Partition) -> [[u8; 3]; 4] {
+/// Returns the prefixes of a partition's data, its acceptor record, and all entries that are derived from its data.
+pub fn partition_prefixes(partition: Partition) -> [[u8; 3]; 5] {
     let [high, low] = partition.0.to_be_bytes();
-    [DATA, MERKLE, VALUES, QUEUE].map(|kind| [kind, high, low])
+    [DATA, ACCEPTOR, MERKLE, VALUES, QUEUE].map(|kind| [kind, high, low])
 }
 
 /// Returns the LSM key of a garbage collection queue entry.

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use hashbrown::HashTable;
 use hashbrown::hash_table::OccupiedEntry;
 use sloop_protocol::ReplacedOperation;
-use sloop_protocol::causality::{Replacement, VersionSet};
+use sloop_protocol::causality::{AcceptorRecord, Replacement, VersionSet};
 use sloop_protocol::codec::entries::EncodedEntry;
 use sloop_protocol::gc_queue::Deletion;
 use sloop_protocol::ids::{LogId, Lsn};
@@ -312,6 +312,11 @@ impl Memtable {
     /// Makes the next flush delete a key's hint for `target`.
     pub fn delete_hint(&mut self, key: &Key, target: NodeId) {
         self.unflushed.delete_hint(&PartitionKey::of(self.ring, key), target);
+    }
+
+    /// Makes the next flush replace a partition's acceptor record.
+    pub fn put_acceptor(&mut self, partition: Partition, record: AcceptorRecord) {
+        self.unflushed.put_acceptor(partition, record);
     }
 
     /// Returns the contents of the next flush.

@@ -154,6 +154,7 @@ where
             }
             Record::Hint { key, hint } => self.memtable.add_hint(&key, hint),
             Record::Delivered { key, target } => self.memtable.delete_hint(&key, target),
+            Record::Acceptor(partition, record) => self.memtable.put_acceptor(partition, record),
         }
         Ok(())
     }
@@ -216,7 +217,9 @@ mod tests {
     use sloop_wire::types::NodeId;
 
     use super::*;
-    use crate::fixtures::{TestShard, entries, entries_under, key, log_id, merge, recovery_config, ring, versions_of};
+    use crate::fixtures::{
+        TestShard, acceptor, entries, entries_under, key, log_id, merge, recovery_config, ring, versions_of,
+    };
     use crate::keyspace::PartitionKey;
     use crate::memtable::flush::StoredVersions;
     use crate::wal::record::{RawRecord, put_append};
@@ -301,6 +304,20 @@ mod tests {
         let hints = entries_under(&flush.unwrap(), keyspace::HINT_PREFIX);
         let key = |target| keyspace::hint_key(&PartitionKey::of(ring(), &key("a")), target);
         assert_eq!(hints, [(key(one), Some(vec![1])), (key(two), None)]);
+    }
+
+    #[test]
+    fn last_acceptor_record_of_each_partition_wins() {
+        let mut shard = TestShard::new();
+        let log = [(3, 1), (2, 2), (3, 4)];
+        let records =
+            log.map(|(partition, n)| shard.append("=", Mutation::Acceptor(Partition(partition), acceptor(n))));
+
+        let flush = recover_with(&records.each_ref(), |_| panic!("reads versions"), |_| panic!("reads a Merkle tree"));
+        let entries = entries_under(&flush.unwrap(), keyspace::ACCEPTOR_PREFIX).into_iter();
+        let found: Vec<_> =
+            entries.map(|(key, value)| keyspace::decode_acceptor(&key, &value.unwrap()).unwrap()).collect();
+        assert_eq!(found, [(Partition(2), acceptor(2)), (Partition(3), acceptor(4))]);
     }
 
     #[test]

@@ -52,6 +52,9 @@ pub enum InvalidVersionSet {
     /// A version is present although the causal history records its operation as replaced.
     #[error("version {0} belongs to an operation that was replaced, according to the key's causal history")]
     Replaced(Dot),
+    /// The version of a linearizable key is not the only one.
+    #[error("version {0} belongs to a linearizable key, and cannot have siblings")]
+    RegisterWithSiblings(Dot),
     /// The store has the versions of a large key, but not their values.
     #[error("their values are missing")]
     MissingValues,

@@ -16,6 +16,8 @@
 //! A touch copies a value into a new version with another expiry. The copy records its [`Origin`], and a merge drops it
 //! once any write has replaced the original, so that a touch never revives a value.
 //!
+//! Linearizable keys use the same type with a different merge: see [`Register`].
+//!
 //! Sources: Preguiça, Baquero, Almeida, Fonte and Gonçalves, "Dotted Version Vectors" (2012); Almeida, Shoker and
 //! Baquero, "Delta State Replicated Data Types" (2018), for the add-wins join; and Riak's kv679 bug, which shows how
 //! reusing an actor loses data.
@@ -27,6 +29,7 @@ mod write;
 mod precondition;
 mod last_write;
 mod edit;
+mod register;
 mod context;
 #[cfg(any(test, feature = "test-util"))]
 pub mod naive;
@@ -37,6 +40,7 @@ pub use context::{Context, ContextKey};
 pub use edit::{EditAction, Stored, apply_edit};
 pub use history::{CausalHistory, DotRange, ReplacedRetry};
 pub use precondition::precondition_holds;
+pub use register::{AcceptorRecord, Ballot, Floor, OperationResult, Register, Verdict};
 pub use version::{Operation, OperationHash, Origin, Version, VersionExtras};
 pub use version_set::{Replacement, VersionSet};
 pub use write::{CreatedVersion, Supersedes, Write};

@@ -4,6 +4,8 @@ use sloop_wire::message::{Expiry, WriteMode, write_digest};
 use sloop_wire::types::{Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
+use super::Register;
+
 /// A value or tombstone created by one write. A dot always identifies the same version.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
@@ -32,6 +34,8 @@ pub struct VersionExtras {
     pub replaced: SmallVec<[OperationHash; 1]>,
     /// For a version that a touch created: the version that first had its value.
     pub origin: Option<Box<Origin>>,
+    /// For the version of a linearizable key: its Paxos state.
+    pub register: Option<Box<Register>>,
 }
 
 /// The version that introduced a value. Origins are ordered from the oldest write to the most recent one.
@@ -132,7 +136,8 @@ impl Version {
         const FIXED: usize = 48;
         let value = self.value.as_ref().map_or(0, Value::len);
         let operation = self.operation().map_or(0, |operation| operation.id.as_bytes().len() + 8);
-        FIXED + value + operation + 8 * self.replaced().len() + self.copied_from().map_or(0, size_of_val)
+        let register = self.register().map_or(0, Register::bytes);
+        FIXED + value + operation + 8 * self.replaced().len() + self.copied_from().map_or(0, size_of_val) + register
     }
 }
 

@@ -16,7 +16,8 @@ use crate::limits::MIN_LARGE_SET_BYTES;
 /// the same type.
 ///
 /// Versions are sorted by dot, without duplicates. The history covers every version's dot, and does not list its
-/// operation as replaced. [`VersionSet::new`] checks these invariants.
+/// operation as replaced. A [register](VersionSet::register) has no siblings. [`VersionSet::new`] checks these
+/// invariants.
 ///
 /// The store can load just the [head](VersionSet::head) of a large set. A head is never stored or sent to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -54,6 +55,11 @@ impl VersionSet {
         }
         if let Some(version) = versions.iter().find(|version| !history.covers(version.dot)) {
             return Err(InvalidVersionSet::Uncovered(version.dot));
+        }
+        if versions.len() > 1
+            && let Some(version) = versions.iter().find(|version| version.register().is_some())
+        {
+            return Err(InvalidVersionSet::RegisterWithSiblings(version.dot));
         }
         match versions.iter().find(|version| is_replaced(&history, version)) {
             Some(version) => Err(InvalidVersionSet::Replaced(version.dot)),
@@ -180,6 +186,9 @@ impl VersionSet {
     /// Returns whether `self` replaces every version of `older`, as most writes do. If so, the join equals `self`; the
     /// converse does not hold.
     pub fn supersedes(&self, older: &VersionSet) -> bool {
+        if self.register().is_some() || older.register().is_some() {
+            return self.rank() > older.rank();
+        }
         self.history.covers_all(&older.history)
             && older.history.replaced().is_empty()
             && !self.versions.iter().any(|version| older.history.covers(version.dot))
@@ -198,8 +207,13 @@ impl VersionSet {
 
     /// Merges two version sets. The result has the union of both histories, and every version that neither side has
     /// replaced. The merge is commutative, associative and idempotent; it never fails or creates a version.
+    ///
+    /// Of two registers, the result is the one with the higher [rank](VersionSet::rank).
     #[must_use]
     pub fn join(&self, other: &VersionSet) -> VersionSet {
+        if self.register().is_some() || other.register().is_some() {
+            return std::cmp::max_by_key(self, other, |side| (side.rank(), !side.is_head())).clone();
+        }
         let mut history = self.history.clone();
         history.join(&other.history);
         let mut versions = self.surviving_versions(other);
@@ -247,6 +261,9 @@ impl VersionSet {
 
     /// Returns whether merging `self` into `stored` leaves none of the values of `stored`.
     pub fn replaces_values_of(&self, stored: &VersionSet) -> bool {
+        if stored.register().is_some() {
+            return self.supersedes(stored);
+        }
         stored.with_values().all(|(version, _)| self.history.covers(version.dot) && !self.contains(version.dot))
     }
 

@@ -139,7 +139,7 @@ impl VersionSet {
         }
         history.insert(DotRange { actor: dot.actor, after: self.history.max_counter(dot.actor), through: dot.counter });
         let is_retry = is_retry && operation.is_some();
-        let extras = VersionExtras { expires_at, operation, is_retry, replaced, origin }.boxed();
+        let extras = VersionExtras { expires_at, operation, is_retry, replaced, origin, register: None }.boxed();
         let is_put = value.is_some();
         let versions = smallvec![Version { dot, value, written_at, logical_time, extras }];
         let mut delta = VersionSet { history, versions, omitted_bytes: 0 };

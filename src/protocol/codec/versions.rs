@@ -7,26 +7,35 @@
 //!            count varint, replaced operations (operation u64, logical time varint)
 //! version  = dot, flags u8, written_at varint, logical time varint, [expires_at varint],
 //!            [id length u16, operation id, digest u64], [count u8, replaced operations (u64 each)],
-//!            [origin: dot, written_at varint, logical time varint, operation u64], [length varint, value]
-//!            flags: 1 value, 2 expiry, 4 operation, 8 written by a retry, 16 replaced operations, 32 origin
+//!            [origin: dot, written_at varint, logical time varint, operation u64], [register],
+//!            [length varint, value]
+//!            flags: 1 value, 2 expiry, 4 operation, 8 written by a retry, 16 replaced operations, 32 origin,
+//!            64 register
 //! versions = varint (twice the number of versions, plus 1 if a history follows), [history], versions in dot order
 //!            An omitted history consists of exactly these versions and all lower dots of their actors.
 //! head     = versions with empty values, total length of the omitted values varint; only in the LSM tree
+//!
+//! ballot   = epoch varint, count varint, proposer u64
+//! register = ballot, revision varint, forgotten varint, count varint, results in writer order
+//! result   = writer u64, number varint, digest u64, decided_at varint, verdict u8, revision varint,
+//!            expires_at varint (0 for never), sum varint, has previous u8, [length varint, previous value]
+//! acceptor = promised ballot, floor revision varint, floor operation varint
 //!
 //! replacements = count u32, entries (operation u64, logical time u64, actor u64, counter u64)
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_wire::codec::{
-    DOT_BYTES, Reader, Result, UNLIMITED, flag, get_dot, put_bytes16, put_list, put_u64s, put_varint,
+    DOT_BYTES, Reader, Result, UNLIMITED, flag, get_dot, put_bytes16, put_list, put_option, put_u64s, put_variant,
+    put_varint, unknown_tag,
 };
 use sloop_wire::limits::{MAX_OPERATION_ID_BYTES, MAX_VALUE_BYTES};
 use sloop_wire::types::{ActorId, Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
 use crate::causality::{
-    CausalHistory, DotRange, Operation, OperationHash, Origin, ReplacedRetry, Replacement, Version, VersionExtras,
-    VersionSet,
+    AcceptorRecord, Ballot, CausalHistory, DotRange, Floor, Operation, OperationHash, OperationResult, Origin,
+    Register, ReplacedRetry, Replacement, Verdict, Version, VersionExtras, VersionSet,
 };
 use crate::limits::{MAX_HINT_OPERATIONS, MAX_REPLACED_OPERATIONS};
 
@@ -36,9 +45,14 @@ const HAS_OPERATION: u8 = 4;
 const IS_RETRY: u8 = 8;
 const HAS_REPLACED: u8 = 16;
 const HAS_ORIGIN: u8 = 32;
+const HAS_REGISTER: u8 = 64;
+
+const VERDICTS: [Verdict; 5] =
+    [Verdict::Applied, Verdict::Rejected, Verdict::NotAnInteger, Verdict::Overflow, Verdict::Lost];
 
 const MIN_RANGE_BYTES: usize = 8 + 1 + 1;
 const MIN_REPLACED_BYTES: usize = 8 + 1;
+const MIN_RESULT_BYTES: usize = 2 * 8 + 7;
 const MIN_VERSION_BYTES: usize = 8 + 1 + 1 + 1 + 1;
 
 /// Encodes the versions of a key into a new buffer.
@@ -154,13 +168,15 @@ fn put_version(out: &mut impl BufMut, version: &Version) {
     let Version { dot, value, written_at, logical_time, extras } = version;
     out.put_u64_le(dot.actor.0);
     put_varint(out, dot.counter);
-    let flags = extras.as_deref().map_or(0, |VersionExtras { expires_at, operation, is_retry, replaced, origin }| {
-        flag(expires_at.is_some(), HAS_EXPIRY)
-            | flag(operation.is_some(), HAS_OPERATION)
-            | flag(*is_retry, IS_RETRY)
-            | flag(!replaced.is_empty(), HAS_REPLACED)
-            | flag(origin.is_some(), HAS_ORIGIN)
-    });
+    let flags =
+        extras.as_deref().map_or(0, |VersionExtras { expires_at, operation, is_retry, replaced, origin, register }| {
+            flag(expires_at.is_some(), HAS_EXPIRY)
+                | flag(operation.is_some(), HAS_OPERATION)
+                | flag(*is_retry, IS_RETRY)
+                | flag(!replaced.is_empty(), HAS_REPLACED)
+                | flag(origin.is_some(), HAS_ORIGIN)
+                | flag(register.is_some(), HAS_REGISTER)
+        });
     out.put_u8(flag(value.is_some(), HAS_VALUE) | flags);
     put_varint(out, written_at.0);
     put_varint(out, *logical_time);
@@ -168,12 +184,18 @@ fn put_version(out: &mut impl BufMut, version: &Version) {
         put_extras(out, extras);
     }
     if let Some(value) = value {
-        put_varint(out, value.len() as u64);
-        out.put_slice(value.as_bytes());
+        put_value(out, value);
     }
 }
 
-fn put_extras(out: &mut impl BufMut, VersionExtras { expires_at, operation, replaced, origin, .. }: &VersionExtras) {
+#[inline(always)]
+fn put_value(out: &mut impl BufMut, value: &Value) {
+    put_varint(out, value.len() as u64);
+    out.put_slice(value.as_bytes());
+}
+
+fn put_extras(out: &mut impl BufMut, extras: &VersionExtras) {
+    let VersionExtras { expires_at, operation, replaced, origin, register, .. } = extras;
     if let Some(expires_at) = expires_at {
         put_varint(out, expires_at.0);
     }
@@ -194,11 +216,90 @@ fn put_extras(out: &mut impl BufMut, VersionExtras { expires_at, operation, repl
         put_varint(out, *logical_time);
         out.put_u64_le(operation.0);
     }
+    if let Some(register) = register {
+        put_register(out, register);
+    }
+}
+
+/// Encodes a ballot.
+pub fn put_ballot(out: &mut impl BufMut, Ballot { epoch, count, proposer }: Ballot) {
+    put_varint(out, epoch);
+    put_varint(out, count);
+    out.put_u64_le(proposer.0);
+}
+
+/// Decodes a ballot.
+///
+/// # Errors
+/// A [`DecodeError`](sloop_wire::codec::DecodeError) if the input is truncated.
+pub fn get_ballot(from: &mut Reader) -> Result<Ballot> {
+    Ok(Ballot { epoch: from.varint("epoch")?, count: from.varint("count")?, proposer: ActorId(from.u64("proposer")?) })
+}
+
+/// Encodes an acceptor record.
+pub fn put_acceptor(out: &mut impl BufMut, AcceptorRecord { promise, floor }: AcceptorRecord) {
+    put_ballot(out, promise);
+    put_varint(out, floor.revision);
+    put_varint(out, floor.operation);
+}
+
+/// Decodes an acceptor record.
+///
+/// # Errors
+/// A [`DecodeError`](sloop_wire::codec::DecodeError) if the input is truncated.
+pub fn get_acceptor(from: &mut Reader) -> Result<AcceptorRecord> {
+    let promise = get_ballot(from)?;
+    let floor = Floor { revision: from.varint("floor revision")?, operation: from.varint("floor operation")? };
+    Ok(AcceptorRecord { promise, floor })
+}
+
+fn put_register(out: &mut impl BufMut, Register { ballot, revision, results, forgotten }: &Register) {
+    put_ballot(out, *ballot);
+    put_varint(out, *revision);
+    put_varint(out, *forgotten);
+    put_varint(out, results.len() as u64);
+    for result in results {
+        out.put_u64_le(result.writer);
+        put_varint(out, result.number);
+        out.put_u64_le(result.digest);
+        put_varint(out, result.decided_at.0);
+        put_variant(out, &VERDICTS, result.verdict);
+        put_varint(out, result.revision);
+        put_varint(out, result.expires_at.map_or(0, |time| time.0));
+        put_varint(out, result.sum.cast_unsigned());
+        put_option(out, result.previous.as_ref(), put_value);
+    }
+}
+
+fn get_register(from: &mut Reader) -> Result<Register> {
+    let ballot = get_ballot(from)?;
+    let revision = from.varint("revision")?;
+    let forgotten = from.varint("forgotten")?;
+    let count = from.varint_count("results", UNLIMITED, MIN_RESULT_BYTES)?;
+    let mut results: Vec<OperationResult> = Vec::with_capacity(count);
+    for _ in 0..count {
+        let writer = from.u64("writer")?;
+        if results.last().is_some_and(|last| last.writer >= writer) {
+            return Err(unknown_tag("order of the writer", writer));
+        }
+        results.push(OperationResult {
+            writer,
+            number: from.varint("operation number")?,
+            digest: from.u64("operation digest")?,
+            decided_at: WallTime(from.varint("decided at")?),
+            verdict: from.variant("verdict", &VERDICTS)?,
+            revision: from.varint("revision")?,
+            expires_at: Some(WallTime(from.varint("expires at")?)).filter(|time| time.0 != 0),
+            sum: from.varint("sum")?.cast_signed(),
+            previous: from.option("previous value", get_value)?,
+        });
+    }
+    Ok(Register { ballot, revision, results, forgotten })
 }
 
 fn get_version(from: &mut Reader) -> Result<Version> {
     let dot = Dot { actor: ActorId(from.u64("actor")?), counter: from.varint("counter")? };
-    let known = HAS_VALUE | HAS_EXPIRY | HAS_OPERATION | IS_RETRY | HAS_REPLACED | HAS_ORIGIN;
+    let known = HAS_VALUE | HAS_EXPIRY | HAS_OPERATION | IS_RETRY | HAS_REPLACED | HAS_ORIGIN | HAS_REGISTER;
     let flags = from.flags("version flags", known)?;
     Ok(Version {
         dot,
@@ -218,7 +319,8 @@ fn get_extras(from: &mut Reader, flags: u8) -> Result<VersionExtras> {
         replaced.push(OperationHash(from.u64("replaced operation")?));
     }
     let origin = if flags & HAS_ORIGIN == 0 { None } else { Some(Box::new(get_origin(from)?)) };
-    Ok(VersionExtras { expires_at, operation, is_retry: flags & IS_RETRY != 0, replaced, origin })
+    let register = if flags & HAS_REGISTER == 0 { None } else { Some(Box::new(get_register(from)?)) };
+    Ok(VersionExtras { expires_at, operation, is_retry: flags & IS_RETRY != 0, replaced, origin, register })
 }
 
 fn get_origin(from: &mut Reader) -> Result<Origin> {

@@ -7,6 +7,8 @@
 //!
 //! While rounds can run, a replica waits for a second grace period, so that a round can remove the whole key first.
 //!
+//! A register keeps its value, since it only expires by a write that its proposer makes.
+//!
 //! A node whose disk is full rejects puts, so it shortens the grace period for expired values to a few seconds.
 
 use std::sync::Arc;
@@ -73,6 +75,7 @@ impl GarbageCollector {
     /// Drops the values of a key if they are still expired, and returns the resulting versions.
     pub(crate) fn drop_values(&mut self, state: &mut ShardState, key: &Key, mut newest: KeyVersions) -> KeyVersions {
         if let Some(versions) = newest.as_deref()
+            && versions.register().is_none()
             && let Some(Deletion { queue: GcQueue::Expiring, time }) = Deletion::of(versions)
             && let Some(page) = self.value_drops.get(&state.ring.partition(key))
             && page.horizon.is_some_and(|horizon| time <= horizon)

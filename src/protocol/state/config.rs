@@ -1,13 +1,13 @@
 //! The settings and the recovered state with which a shard starts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, CoreId, Key, WallTime};
 
-use crate::causality::ContextKey;
+use crate::causality::{AcceptorRecord, ContextKey};
 use crate::dedup::ReplacedOperation;
 use crate::io::Hint;
 use crate::limits;
@@ -45,6 +45,8 @@ pub struct ShardConfig {
     pub dedup_capacity: u32,
     /// The stored hints.
     pub hints: Vec<(Key, Hint)>,
+    /// The stored acceptor records. Only partitions in which linearizable keys were used have one.
+    pub acceptors: BTreeMap<Partition, AcceptorRecord>,
     /// Partitions that were lost to corruption and have not been restored from the other replicas yet.
     pub missing: BTreeSet<Partition>,
     /// A random seed for the hash tables, which prevents hash flooding.
@@ -82,6 +84,7 @@ impl ShardConfig {
             dedup_entries: vec![],
             dedup_capacity: 65_536,
             hints: vec![],
+            acceptors: BTreeMap::new(),
             missing: BTreeSet::new(),
             seed: 1,
             background_rate: limits::BACKGROUND_BYTES_PER_SECOND,

@@ -443,11 +443,15 @@ impl ShardState {
     }
 
     fn next_lsn(&mut self, key: &Key) -> Lsn {
+        let ring = self.ring;
+        self.fences.on_append(|| ring.partition(key));
+        self.allocate_lsn()
+    }
+
+    pub(super) fn allocate_lsn(&mut self) -> Lsn {
         if self.keys.durable_lsn == self.keys.last_lsn {
             self.keys.progress_at = self.now.instant;
         }
-        let ring = self.ring;
-        self.fences.on_append(|| ring.partition(key));
         self.keys.last_lsn = self.keys.last_lsn.next();
         self.keys.last_lsn
     }

@@ -4,6 +4,7 @@
 //! This module does not depend on the logic of those components (coordinator, replica, hints, repair and garbage
 //! collection). It refers to them only through [`continuations`].
 
+mod acceptors;
 pub(crate) mod actor;
 pub(crate) mod rpc;
 mod gateway;
@@ -47,7 +48,7 @@ use sloop_wire::types::{CoreId, Key, NodeId, Now, WallTime};
 use store_reads::StoreReads;
 use watches::Watches;
 
-use super::causality::{ContextKey, VersionSet};
+use super::causality::{AcceptorRecord, ContextKey, VersionSet};
 use super::event::Event;
 use super::ids::Lsn;
 use super::io::{Effect, Effects, Hint, Mutation};
@@ -82,6 +83,8 @@ pub(crate) struct ShardState {
     /// saturated.
     pub(crate) is_saturated: bool,
     pub(crate) keys: KeyQueues,
+    /// The newest acceptor record of each partition that has one, and the LSN that makes it durable.
+    acceptor_records: BTreeMap<Partition, (AcceptorRecord, Lsn)>,
     pub(crate) watches: Watches,
     pub(crate) hints: HintTable,
     pub(crate) peers: PeerTracker,
@@ -135,6 +138,11 @@ impl ShardState {
             wal_failed: false,
             is_saturated: false,
             keys: KeyQueues::new(seed, DedupTable::new(now.instant, config.dedup_capacity, seed, &dedup_entries)),
+            acceptor_records: config
+                .acceptors
+                .into_iter()
+                .map(|(partition, record)| (partition, (record, Lsn(0))))
+                .collect(),
             watches: Watches::default(),
             hints,
             peers: PeerTracker::default(),

@@ -220,6 +220,8 @@ impl Rebuilder {
         let mut lost: BTreeSet<Partition> = reindexed.keys().copied().collect();
         lost.retain(|partition| {
             self.corruption.suspended.contains(partition) || self.settled.get(partition) != reindexed.get(partition)
+                // An acceptor that has lost its promise must not vote, even if it has all of its keys.
+                || rebuild.tree().acceptor(*partition).is_err()
         });
         let kept = if lost.is_empty() { None } else { self.prepare_for_loss(&rebuild, &lost)? };
         rebuild.finish()?;

@@ -2,11 +2,13 @@
 
 mod corruption;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
 use bytes::Bytes;
+use sloop_protocol::causality::AcceptorRecord;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Unreadable};
 use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
@@ -17,10 +19,10 @@ use sloop_store::recovery::{CorruptPartitions, RecoveryConfig};
 use sloop_store::wal::segment::{BLOCK, HeaderError, SegmentHeader};
 use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment, check_log_ends};
 use sloop_store::{Flush, FlushedPositions, PartitionKey};
-use sloop_wire::ring::{Ring, ShardMap};
+use sloop_wire::ring::{Partition, Ring, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Key, NodeId, WallTime};
 
-use self::corruption::{open_store, read_merkle_trees, skip_reused_segments, suspend};
+use self::corruption::{open_store, read_acceptors, read_merkle_trees, skip_reused_segments, suspend};
 use super::config::{Mismatch, NodeConfig, StartError};
 use super::memory::MemoryBudget;
 use crate::entropy;
@@ -112,6 +114,7 @@ fn find_unflushed(data_dir: &DataDir, lsm: &Lsm) -> Result<(FlushedPositions, Se
 
 /// The entries of the LSM trees other than user data.
 pub struct Metadata {
+    pub acceptors: BTreeMap<Partition, AcceptorRecord>,
     pub merkle_trees: MerkleTrees,
     pub operations: LoadedDedupEntries,
     pub hints: Vec<(Key, Hint)>,
@@ -135,6 +138,7 @@ impl Metadata {
             hints.extend(stored.into_iter().map(|(stored_key, hint)| (stored_key.key, hint)));
         }
         Ok(Metadata {
+            acceptors: read_acceptors(lsm, ring, corruption)?,
             merkle_trees: read_merkle_trees(lsm, ring, corruption)?,
             operations: lsm.load_dedup_blocks(cores, memory.max_dedup_operations, &mut corruption.trees)?,
             hints,

@@ -319,7 +319,7 @@ impl Model {
             }
             Mutation::Remove { .. } => node_model.drop_key(&append.key),
             Mutation::Ingest(_) => unreachable!("the worker splits an ingestion by key"),
-            Mutation::Replaced(_) => {}
+            Mutation::Replaced(_) | Mutation::Acceptor(..) => {}
             Mutation::Hint(hint) => {
                 node_model.hints.insert((append.key.clone(), hint.target), *hint);
             }

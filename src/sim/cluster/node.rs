@@ -238,6 +238,7 @@ impl SimNode {
     fn shard(&self, id: CoreId, replaced: Vec<ReplacedOperation>, hints: Vec<(Key, Hint)>, env: &mut Env) -> Shard {
         let saved = self.saved_actors.get(id.index()).copied();
         let (actor, counter) = saved.unwrap_or_else(|| (ActorId(env.rng.next_u64()), 0));
+        let acceptors = self.decode_entries(keyspace::ACCEPTOR_PREFIX, keyspace::decode_acceptor).into_iter();
         let shard_config = ShardConfig {
             context_key: env.config.context_key,
             core: id,
@@ -248,6 +249,7 @@ impl SimNode {
             dedup_entries: replaced,
             dedup_capacity: DEDUP_CAPACITY,
             hints,
+            acceptors: acceptors.filter(|(partition, _)| self.cores.core_of(*partition) == id).collect(),
             missing: self.store.missing.iter().copied().filter(|missing| self.cores.core_of(*missing) == id).collect(),
             seed: env.rng.next_u64(),
             background_rate: env.config.background_rate,

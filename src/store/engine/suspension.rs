@@ -58,7 +58,7 @@ impl Engine {
         let ring = self.config.ring;
         if let Stage::Draining = self.suspension.stage
             && !self.log.has_failed()
-            && !self.log.queued().any(|append| self.suspension.contains(ring.partition(&append.key)))
+            && !self.log.queued().any(|append| self.suspension.contains(append.partition(ring)))
         {
             self.suspension.stage = Stage::Flushing(self.checkpoint());
         }

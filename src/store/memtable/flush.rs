@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use sloop_protocol::ReplacedOperation;
+use sloop_protocol::causality::AcceptorRecord;
 use sloop_protocol::codec::entries::EncodedEntry;
 use sloop_protocol::codec::versions::{encode_head, encode_versions};
 use sloop_protocol::ids::{LogId, Lsn};
@@ -36,7 +37,7 @@ const KEY_OVERHEAD_BYTES: u64 = 48;
 /// Memory overhead per key of a run, in bytes: its share of fjall's buffers during the flush.
 const RUN_KEY_OVERHEAD_BYTES: usize = 16;
 
-/// Memory overhead per hint, dedup block or large key, in bytes.
+/// Memory overhead per hint, dedup block, acceptor record or large key, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 192;
 
 /// Size in bytes at which a dedup block is closed and a new one is started.
@@ -72,6 +73,7 @@ pub struct Flush {
     operations: BTreeMap<BlockId, BlockChange>,
     /// Hints by LSM key, each with whether it counted towards W. `None` deletes the hint.
     hints: BTreeMap<Vec<u8>, Option<bool>>,
+    acceptors: BTreeMap<Partition, AcceptorRecord>,
     /// The corresponding changes to the garbage collection queues.
     pub(crate) queues: QueueChanges,
     /// The time of the garbage collection clock.
@@ -208,6 +210,13 @@ impl Flush {
         self.put_hint(keyspace::hint_key(key, target), None);
     }
 
+    /// Replaces the acceptor record of a partition.
+    pub fn put_acceptor(&mut self, partition: Partition, record: AcceptorRecord) {
+        if self.acceptors.insert(partition, record).is_none() {
+            self.bytes += ENTRY_OVERHEAD_BYTES as u64;
+        }
+    }
+
     /// Records that this flush covers `log` up to and including `position`.
     pub fn set_position(&mut self, log: LogId, position: Lsn) {
         self.position = Some((log, position));
@@ -250,9 +259,9 @@ impl Flush {
         self.keys
     }
 
-    /// Returns the number of keys, hints and dedup blocks.
+    /// Returns the number of keys, hints, dedup blocks and acceptor records.
     pub fn len(&self) -> usize {
-        self.keys + self.operations.len() + self.hints.len()
+        self.keys + self.operations.len() + self.hints.len() + self.acceptors.len()
     }
 
     /// Returns the memory usage in bytes, which is also an upper bound on the encoded size.
@@ -301,7 +310,12 @@ impl Flush {
         let hinted = self.hints.keys().map(|key| keyspace::hint_partition(key));
         let deduplicated = self.operations.values().flat_map(|block| block.partitions.iter());
         let indexed = self.merkle_trees.keys().copied().chain(self.queues.partitions());
-        self.partitions().chain(hinted).chain(deduplicated).chain(indexed).collect()
+        self.partitions()
+            .chain(hinted)
+            .chain(deduplicated)
+            .chain(indexed)
+            .chain(self.acceptors.keys().copied())
+            .collect()
     }
 
     /// Calls `put` with the key and value of each entry of `part`, in strictly ascending key order. A value of `None`
@@ -329,6 +343,9 @@ impl Flush {
         for (id, block) in self.operations.iter().filter(|(_, block)| block.partitions.intersects(partitions)) {
             let piece = block.encoded.as_deref().map(|encoded| operations_in(encoded, partitions));
             put(&keyspace::dedup_block_key(*id), piece.as_deref())?;
+        }
+        for (partition, record) in self.acceptors.iter().filter(|(partition, _)| partitions.contains(**partition)) {
+            put(&keyspace::acceptor_key(*partition), Some(&keyspace::encode_acceptor(*record)))?;
         }
         for (partition, tree) in self.merkle_trees.iter().filter(|(partition, _)| partitions.contains(**partition)) {
             let (key, value) = keyspace::merkle_entry(*partition, tree);

@@ -21,6 +21,7 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
 use super::{CorruptPartitions, RecoveryConfig, RecoveryError, recover};
+use crate::wal::record::Record;
 use crate::wal::segment::SegmentHeader;
 use crate::wal::{LoggedRecord, Replay, ReplayError, SegmentFile, SegmentId, replay};
 use crate::{Flush, FlushedPositions, TreeId, TreeMap};
@@ -104,7 +105,7 @@ impl ReplayBatch {
                 for record in records.by_ref() {
                     let lsn = record.raw.lsn;
                     last = Some(lsn);
-                    if !is_in_its_tree(&record, &ahead, |key| map.tree_of(ring.partition(key))) {
+                    if !is_in_its_tree(&record, &ahead, |decoded| map.tree_of(decoded.partition(ring))) {
                         bytes += (RECORD_OVERHEAD_BYTES * record.raw.keys() + record.raw.bytes()) as u64;
                         batch.push(record);
                     }
@@ -140,8 +141,8 @@ impl ReplayBatch {
 
 /// Returns whether an incomplete flush has written a record to its tree. `ahead` holds the positions of such trees. An
 /// undecodable record counts as unflushed, so that [`recover`] reports it.
-fn is_in_its_tree(record: &LoggedRecord, ahead: &BTreeMap<TreeId, Lsn>, tree_of: impl Fn(&Key) -> TreeId) -> bool {
+fn is_in_its_tree(record: &LoggedRecord, ahead: &BTreeMap<TreeId, Lsn>, tree_of: impl Fn(&Record) -> TreeId) -> bool {
     let covers = |position: &Lsn| record.raw.lsn <= *position;
     ahead.values().any(covers)
-        && record.raw.decode().is_ok_and(|decoded| ahead.get(&tree_of(decoded.key())).is_some_and(covers))
+        && record.raw.decode().is_ok_and(|decoded| ahead.get(&tree_of(&decoded)).is_some_and(covers))
 }

@@ -389,7 +389,7 @@ fn memory_usage(append: &Append) -> u64 {
         }
         Mutation::Ingest(ingest) => ingest.bytes(),
         Mutation::Replaced(replaced) => REPLACED * replaced.len(),
-        Mutation::Remove { .. } | Mutation::Hint(_) | Mutation::HintDelivered { .. } => 0,
+        Mutation::Remove { .. } | Mutation::Hint(_) | Mutation::HintDelivered { .. } | Mutation::Acceptor(..) => 0,
     };
     (FIXED + append.key.as_bytes().len() + bytes) as u64
 }

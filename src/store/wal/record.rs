@@ -14,12 +14,13 @@
 //! kind 6, drop:         key length u16, key, leaf delta                  the key is removed, without a tombstone
 //! kind 7, replaced:     key length u16, key, replacements                these operations on the key were replaced
 //! kind 8, ingest:       key length u16, first key, entries               adds keys of one partition that were absent
+//! kind 9, acceptor:     partition u16, acceptor record                   replaces the partition's promise and floor
 //!
 //! leaf delta:           digest u64, contents u4, length u4, bytes,       the change to the partition's Merkle tree
 //!                       [queued at varint]                               and to its garbage collection queues
 //! ```
-//! Integers are little-endian. Versions, entries and replacements use the same encoding as on the network. `counted` is
-//! 1 if the hint counted towards W.
+//! Integers are little-endian. Versions, entries, replacements and acceptor records are encoded as on the network.
+//! `counted` is 1 if the hint counted towards W.
 //!
 //! In a leaf delta, `contents` describes the key before (2 bits) and after (the next 2 bits): 0 absent, 1 a value that
 //! never expires, 2 only expiring values, 3 only tombstones. The upper half of that byte is the length of `bytes`, the
@@ -30,7 +31,7 @@
 //! and the WAL's id, so that recovery can use it even if the segment header is corrupt.
 
 use bytes::{Buf, BufMut, Bytes};
-use sloop_protocol::causality::{Replacement, VersionSet};
+use sloop_protocol::causality::{AcceptorRecord, Replacement, VersionSet};
 use sloop_protocol::codec::entries::{EncodedEntry, get_entries, put_entries};
 use sloop_protocol::codec::versions;
 use sloop_protocol::ids::{LogId, Lsn};
@@ -38,6 +39,7 @@ use sloop_protocol::io::{Append, Hint, Mutation};
 use sloop_protocol::merkle::{KeyContent, LeafDelta};
 use sloop_wire::codec::{put_bytes16, put_varint};
 use sloop_wire::limits::MAX_KEY_BYTES;
+use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, WallTime};
 use sloop_wire::{DecodeError, Reader};
 
@@ -58,6 +60,7 @@ pub(crate) const DELIVERED: u8 = 5;
 pub(crate) const DROP: u8 = 6;
 const REPLACED: u8 = 7;
 const INGEST: u8 = 8;
+const ACCEPTOR: u8 = 9;
 
 /// A decoded WAL record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,18 +111,21 @@ pub enum Record {
         /// The node that received the versions.
         target: NodeId,
     },
+    /// The new acceptor record of a partition.
+    Acceptor(Partition, AcceptorRecord),
 }
 
 impl Record {
-    /// Returns the key that the record concerns, or the first of several in one partition.
-    pub fn key(&self) -> &Key {
+    /// Returns the partition that the record changes.
+    pub fn partition(&self, ring: Ring) -> Partition {
         match self {
             Record::Versions { key, .. }
             | Record::Ingest { key, .. }
             | Record::Drop { key, .. }
             | Record::Replaced { key, .. }
             | Record::Hint { key, .. }
-            | Record::Delivered { key, .. } => key,
+            | Record::Delivered { key, .. } => ring.partition(key),
+            Record::Acceptor(partition, _) => *partition,
         }
     }
 }
@@ -213,6 +219,10 @@ impl RawRecord {
     pub fn decode(&self) -> Result<Record, DecodeError> {
         // A large value keeps its whole segment in memory, but the segment stays there until it is flushed anyway.
         let mut reader = Reader::shared(&self.payload);
+        if self.kind == ACCEPTOR {
+            let record = Record::Acceptor(reader.partition()?, versions::get_acceptor(&mut reader)?);
+            return reader.finish().map(|()| record);
+        }
         let key = Key::new(reader.bytes16("key", MAX_KEY_BYTES)?)?;
         let record = match self.kind {
             FULL_STATE | DELTA => get_versions_record(&mut reader, key, self.kind == FULL_STATE)?,
@@ -286,7 +296,10 @@ fn put_leaf_delta(out: &mut Vec<u8>, LeafDelta { digest, before, after, bytes, q
 /// Appends an encoded record to `out`.
 pub fn put_append(out: &mut Vec<u8>, salt: SegmentSalt, append: &Append) {
     put_record(out, salt, append.lsn, kind(append), |out| {
-        put_bytes16(out, append.key.as_bytes());
+        match append.mutation {
+            Mutation::Acceptor(partition, _) => out.put_u16_le(partition.0),
+            _ => put_bytes16(out, append.key.as_bytes()),
+        }
         match &append.mutation {
             Mutation::Merge { incoming, leaf_delta, .. } => {
                 put_leaf_delta(out, *leaf_delta);
@@ -300,6 +313,7 @@ pub fn put_append(out: &mut Vec<u8>, salt: SegmentSalt, append: &Append) {
                 out.put_u8(u8::from(*counted));
             }
             Mutation::HintDelivered { target } => out.put_u64_le(target.0),
+            Mutation::Acceptor(_, record) => versions::put_acceptor(out, *record),
         }
     });
 }
@@ -313,6 +327,7 @@ fn kind(append: &Append) -> u8 {
         Mutation::Replaced(_) => REPLACED,
         Mutation::Hint(_) => HINT,
         Mutation::HintDelivered { .. } => DELIVERED,
+        Mutation::Acceptor(..) => ACCEPTOR,
     }
 }
 

@@ -101,7 +101,7 @@ prop_compose! {
         let origin = origin.map(|(written_at, logical_time, dot, operation)| {
             Box::new(Origin { written_at, logical_time, dot, operation })
         });
-        VersionExtras { expires_at, operation, is_retry, replaced: replaced.into(), origin }
+        VersionExtras { expires_at, operation, is_retry, replaced: replaced.into(), origin, register: None }
     }
 }
 

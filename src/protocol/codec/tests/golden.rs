@@ -569,6 +569,7 @@ fn stored() -> Vec<Sample> {
         is_retry: true,
         replaced: smallvec![OperationHash(0x1234), OperationHash(0x5678)],
         origin: None,
+        register: None,
     };
     let full = Version {
         dot: dot(0xa, 7),

@@ -1,8 +1,9 @@
 //! Lets a node start with a corrupt store. Recovery records what it cannot read, and the maintenance thread repairs it
 //! while the node serves (docs/internals/corruption.md).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use sloop_protocol::causality::AcceptorRecord;
 use sloop_protocol::ids::Lsn;
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_store::FlushedPositions;
@@ -45,6 +46,22 @@ pub(super) fn skip_reused_segments(flushed: &mut FlushedPositions, heads: &[Segm
         let position = flushed.position(log).max(Lsn(first_lsn.0.saturating_sub(1)));
         flushed.by_shard.insert(log.core, (log.start, position));
     }
+}
+
+/// Reads the acceptor records of all partitions, and suspends those whose record is unreadable.
+pub(super) fn read_acceptors(
+    lsm: &Lsm,
+    ring: Ring,
+    corruption: &mut Corruption,
+) -> Result<BTreeMap<Partition, AcceptorRecord>, LsmError> {
+    let mut acceptors = BTreeMap::new();
+    for partition in (0..ring.partitions()).map(Partition) {
+        match lsm.tree_of(partition).unless_corrupt(|tree| tree.acceptor(partition), &mut corruption.trees)? {
+            Some(record) => acceptors.extend(record.map(|record| (partition, record))),
+            None => suspend(corruption, lsm, [partition]),
+        }
+    }
+    Ok(acceptors)
 }
 
 /// Reads the Merkle trees of all partitions that are not suspended, and suspends those whose tree is unreadable.

@@ -21,7 +21,7 @@ use super::envelope::Envelope;
 use super::{DataDirError, NewIdentity};
 
 /// The format version of the data directory. A directory with any other version is rejected.
-pub const FORMAT: u32 = 9;
+pub const FORMAT: u32 = 10;
 
 const ENVELOPE: Envelope = Envelope { magic: b"SLOOPNOD", format: FORMAT };
 

@@ -302,7 +302,7 @@ fn healthy_mirror(mirror: &mut Option<Mirror>) -> Result<&mut Mirror, LsmError> 
     mirror.failure.take().map_or(Ok(mirror), Err)
 }
 
-/// Returns whether an inclusive key range may contain data or derived entries of a partition.
+/// Returns whether an inclusive key range may contain entries without which a partition is incomplete.
 fn overlaps((first, last): &(Slice, Slice), partition: Partition) -> bool {
     let overlaps_prefix = |prefix: &[u8; 3]| first[..first.len().min(3)] <= prefix[..] && prefix[..] <= last[..];
     keyspace::partition_prefixes(partition).iter().any(overlaps_prefix)

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use fjall::{Guard, Keyspace, KvPair, Readable};
-use sloop_protocol::causality::VersionSet;
+use sloop_protocol::causality::{AcceptorRecord, VersionSet};
 use sloop_protocol::codec::versions;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::io::{Hint, LoadMode};
@@ -127,6 +127,18 @@ impl Tree {
             merkle_trees.insert(partition, tree);
         }
         Ok(merkle_trees)
+    }
+
+    /// Reads the acceptor record of a partition, if it has one.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or a corrupt entry.
+    pub fn acceptor(&self, partition: Partition) -> Result<Option<AcceptorRecord>, LsmError> {
+        let key = keyspace::acceptor_key(partition);
+        let Some(value) = self.data.get(&key).map_err(|cause| self.read_error(cause))? else {
+            return Ok(None);
+        };
+        keyspace::decode_acceptor(&key, &value).map(|(_, record)| Some(record)).map_err(|cause| self.entry_error(cause))
     }
 
     /// Reads all hints with their keys, ordered by target node, partition, leaf and key.

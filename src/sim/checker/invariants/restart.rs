@@ -92,11 +92,11 @@ impl Invariant for Restart {
     fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
             Observation::Appended { node, append, .. } => {
-                self.pending_of(model, *node, &append.key).push_back(pending(append));
+                self.pending_of(model, *node, append).push_back(pending(append));
                 Ok(())
             }
             Observation::Durable { node, append } => {
-                let first = self.pending_of(model, *node, &append.key).pop_front();
+                let first = self.pending_of(model, *node, append).pop_front();
                 if first.is_none_or(|first| first.lsn != append.lsn) {
                     return fail_on_key(
                         &append.key,
@@ -122,7 +122,7 @@ fn pending(append: &Append) -> Pending {
         Mutation::Merge { merged, .. } => Some((Cell::Versions(key), Value::Versions(Some(Arc::clone(merged))))),
         Mutation::Remove { .. } => Some((Cell::Versions(key), Value::Versions(None))),
         Mutation::Ingest(_) => unreachable!("the worker splits an ingestion by key"),
-        Mutation::Replaced(_) => None,
+        Mutation::Replaced(_) | Mutation::Acceptor(..) => None,
         Mutation::Hint(hint) => Some((Cell::Hint(key, hint.target), Value::Hint(Some(*hint)))),
         Mutation::HintDelivered { target } => Some((Cell::Hint(key, *target), Value::Hint(None))),
     };
@@ -130,8 +130,8 @@ fn pending(append: &Append) -> Pending {
 }
 
 impl Restart {
-    fn pending_of(&mut self, model: &Model, node: NodeIndex, key: &Key) -> &mut VecDeque<Pending> {
-        let core = model.nodes[node].cores.core_of(model.ring.partition(key));
+    fn pending_of(&mut self, model: &Model, node: NodeIndex, append: &Append) -> &mut VecDeque<Pending> {
+        let core = model.nodes[node].cores.core_of(append.partition(model.ring));
         self.pending.entry((node, core)).or_default()
     }
 

@@ -100,7 +100,11 @@ impl Model {
                 Mutation::HintDelivered { target } => {
                     hints.remove(&(key.clone(), *target));
                 }
-                Mutation::Merge { .. } | Mutation::Ingest(_) | Mutation::Remove { .. } | Mutation::Replaced(_) => {}
+                Mutation::Merge { .. }
+                | Mutation::Ingest(_)
+                | Mutation::Remove { .. }
+                | Mutation::Replaced(_)
+                | Mutation::Acceptor(..) => {}
             }
         }
         hints

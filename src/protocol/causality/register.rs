@@ -1,0 +1,225 @@
+//! The state of a linearizable key (docs/internals/paxos.md; Rystsov, "CASPaxos: Replicated State Machines without
+//! logs", 2018).
+//!
+//! A *register* is stored as a [`VersionSet`] with a single version. Registers are totally ordered by their
+//! [rank](VersionSet::rank), and a merge keeps the higher one. That is also what a Paxos acceptor does, so hints,
+//! repair and transfers can spread registers like any other versions.
+
+use sloop_wire::types::{ActorId, Dot, Value, WallTime};
+use smallvec::smallvec;
+
+use super::{CausalHistory, DotRange, Version, VersionExtras, VersionSet};
+
+/// A Paxos ballot, which covers all keys of a partition. The default is lower than any ballot in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Ballot {
+    /// Increases with each layout change, so that a proposer with a newer layout outbids all older ones.
+    pub epoch: u64,
+    /// Orders the ballots of one epoch.
+    pub count: u64,
+    /// Breaks ties. It is random for each start of a shard, so no ballot is ever used twice.
+    pub proposer: ActorId,
+}
+
+/// What a partition remembers of the registers that garbage collection has removed. A key that is not stored continues
+/// from here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct Floor {
+    /// Their highest revision.
+    pub revision: u64,
+    /// Their highest operation number.
+    pub operation: u64,
+}
+
+/// The durable state of a partition's acceptor, apart from its registers. It only ever rises.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct AcceptorRecord {
+    /// The acceptor votes for no lower ballot.
+    pub promise: Ballot,
+    /// The starting point of keys that are not stored.
+    pub floor: Floor,
+}
+
+/// The state of a linearizable key, apart from the value and the expiry in its [`Version`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Register {
+    /// The ballot in which the register was proposed.
+    pub ballot: Ballot,
+    /// The revision of the last write, even if that was a delete.
+    pub revision: u64,
+    /// The last operation of each recent writer, sorted by writer.
+    pub results: Vec<OperationResult>,
+    /// The highest operation number that has been evicted from `results`.
+    pub forgotten: u64,
+}
+
+/// The result of a write. Together with the request, it determines the reply, so a retry gets the same one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OperationResult {
+    /// The first half of the operation id. A writer has one operation in flight per key.
+    pub writer: u64,
+    /// The second half, which increases with each operation of the writer.
+    pub number: u64,
+    /// Distinguishes a retry from a different write with the same id.
+    pub digest: u64,
+    /// When the proposer evaluated the write, in cluster time.
+    pub decided_at: WallTime,
+    /// Whether the write was applied.
+    pub verdict: Verdict,
+    /// The revision that the write created. After a rejection, the revision of the value, or 0 if there was none.
+    pub revision: u64,
+    /// When the key's value expires after the write.
+    pub expires_at: Option<WallTime>,
+    /// The number after an add.
+    pub sum: i64,
+    /// The value before an edit that asked for it.
+    pub previous: Option<Value>,
+}
+
+/// How a write ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    /// It created a revision.
+    Applied,
+    /// Its condition did not hold, or its expiry was invalid.
+    #[default]
+    Rejected,
+    /// It is an add, and the value was not an integer.
+    NotAnInteger,
+    /// It is an add, and the sum would have overflowed.
+    Overflow,
+    /// Its reply had a previous value that is too large to store.
+    Lost,
+}
+
+impl Default for Ballot {
+    fn default() -> Ballot {
+        Ballot { epoch: 0, count: 0, proposer: ActorId(0) }
+    }
+}
+
+impl AcceptorRecord {
+    /// Returns the lowest record that is at least as high as both.
+    #[must_use]
+    pub fn join(self, other: AcceptorRecord) -> AcceptorRecord {
+        let revision = self.floor.revision.max(other.floor.revision);
+        let operation = self.floor.operation.max(other.floor.operation);
+        AcceptorRecord { promise: self.promise.max(other.promise), floor: Floor { revision, operation } }
+    }
+}
+
+impl Register {
+    /// Returns the floor that a partition needs before this register may be removed.
+    pub fn floor(&self) -> Floor {
+        let operation = self.results.iter().map(|result| result.number).fold(self.forgotten, u64::max);
+        Floor { revision: self.revision, operation }
+    }
+
+    /// Returns the approximate size in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        let previous: usize = self.results.iter().flat_map(|result| &result.previous).map(Value::len).sum();
+        size_of::<Register>() + size_of_val(&self.results[..]) + previous
+    }
+
+    /// Builds the versions that store this register. `counter` numbers the proposals of the ballot's proposer, from 1.
+    pub fn into_versions(
+        self,
+        counter: u64,
+        value: Option<Value>,
+        written_at: WallTime,
+        expires_at: Option<WallTime>,
+    ) -> VersionSet {
+        let dot = Dot { actor: self.ballot.proposer, counter };
+        let extras = VersionExtras { expires_at, register: Some(Box::new(self)), ..VersionExtras::default() };
+        let version = Version { dot, value, written_at, logical_time: 0, extras: Some(Box::new(extras)) };
+        let history = CausalHistory::from_iter([DotRange::up_to(dot)]);
+        VersionSet { history, versions: smallvec![version], omitted_bytes: 0 }
+    }
+}
+
+impl Version {
+    /// Returns the register if this is the version of a linearizable key.
+    #[inline]
+    pub fn register(&self) -> Option<&Register> {
+        self.extras.as_ref()?.register.as_deref()
+    }
+}
+
+impl VersionSet {
+    /// Returns the register if these are the versions of a linearizable key.
+    #[inline]
+    pub fn register(&self) -> Option<&Register> {
+        self.versions.first()?.register()
+    }
+
+    /// Returns the position of a register in the order of proposals, or `None` for ordinary versions.
+    #[inline]
+    pub fn rank(&self) -> Option<(Ballot, Dot)> {
+        let version = self.versions.first()?;
+        Some((version.register()?.ballot, version.dot))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::codec::versions::{decode_versions, decode_versions_or_head, encode_head, encode_versions};
+
+    /// Generates registers in which, as in a cluster, the dot determines everything else.
+    fn register() -> impl Strategy<Value = VersionSet> {
+        (0..3u64, 1..7u64).prop_map(|(proposer, counter)| {
+            let ballot = Ballot { epoch: counter / 4, count: counter / 2, proposer: ActorId(proposer) };
+            let value = (counter != 3).then(|| Value::new(vec![7; counter as usize]).unwrap());
+            let result = |writer| OperationResult {
+                writer,
+                number: counter,
+                verdict: Verdict::Overflow,
+                sum: -1,
+                expires_at: (writer == 1).then_some(WallTime(5)),
+                previous: value.clone(),
+                ..OperationResult::default()
+            };
+            let results = (0..proposer).map(result).collect();
+            let register = Register { ballot, revision: 9 - counter, results, forgotten: 2 };
+            register.into_versions(counter, value, WallTime(1), None)
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn join_keeps_the_higher_register_whole(a in register(), b in register()) {
+            let higher = if a.rank() < b.rank() { &b } else { &a };
+            prop_assert_eq!(&a.join(&b), higher);
+            prop_assert_eq!(&b.join(&a), higher);
+            prop_assert_eq!(&VersionSet::default().join(&a), &a);
+            prop_assert_eq!(a.supersedes(&b), a.rank() > b.rank());
+            prop_assert_eq!(a.digest() == b.digest(), a == b);
+            prop_assert_eq!(a.is_in_sync(&b), a == b);
+            prop_assert!(higher.replacements(&a, Some(&b)).is_empty());
+        }
+
+        #[test]
+        fn head_survives_only_if_values_are_needed(stored in register(), incoming in register()) {
+            let is_head = stored.head().join(&incoming).is_head();
+            prop_assert_eq!(is_head, stored.has_value_bytes() && stored.rank() > incoming.rank());
+            prop_assert!(!is_head || !incoming.replaces_values_of(&stored.head()));
+        }
+
+        #[test]
+        fn registers_and_heads_round_trip(versions in register()) {
+            prop_assert_eq!(&decode_versions(&encode_versions(&versions)).unwrap(), &versions);
+            prop_assert_eq!(decode_versions_or_head(&encode_head(&versions)).unwrap(), versions.head());
+        }
+
+        #[test]
+        fn register_cannot_have_siblings(a in register(), b in register()) {
+            let mut history = a.history().clone();
+            history.join(b.history());
+            let mut versions = [a.as_slice(), b.as_slice()].concat();
+            versions.sort();
+            prop_assert!(VersionSet::new(history, versions).is_err());
+        }
+    }
+}

@@ -34,6 +34,7 @@ pub mod ingest;
 pub mod gc_queue;
 pub mod shard;
 pub mod coordinator;
+mod paxos;
 mod replica;
 pub mod repair;
 mod gc;

@@ -79,8 +79,10 @@ pub struct OperationResult {
 /// How a write ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// It created a revision.
-    Applied,
+    /// It created a revision with a value.
+    Written,
+    /// It created a revision without a value.
+    Deleted,
     /// Its condition did not hold, or its expiry was invalid.
     #[default]
     Rejected,

@@ -47,8 +47,8 @@ const HAS_REPLACED: u8 = 16;
 const HAS_ORIGIN: u8 = 32;
 const HAS_REGISTER: u8 = 64;
 
-const VERDICTS: [Verdict; 5] =
-    [Verdict::Applied, Verdict::Rejected, Verdict::NotAnInteger, Verdict::Overflow, Verdict::Lost];
+const VERDICTS: [Verdict; 6] =
+    [Verdict::Written, Verdict::Deleted, Verdict::Rejected, Verdict::NotAnInteger, Verdict::Overflow, Verdict::Lost];
 
 const MIN_RANGE_BYTES: usize = 8 + 1 + 1;
 const MIN_REPLACED_BYTES: usize = 8 + 1;

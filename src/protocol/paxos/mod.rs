@@ -1,0 +1,3 @@
+//! Linearizable keys.
+
+mod register;

@@ -1,0 +1,318 @@
+//! Applies a batch of requests to a register. In CASPaxos terms, this is the change function of a round.
+//!
+//! A write is applied at most once, because the register that reflects it also stores its result. A writer has one
+//! operation in flight and numbers its operations in ascending order, so one result per writer is enough (Ongaro,
+//! "Consensus: Bridging Theory and Practice", 2014, §6.3). Any result may be evicted at any time: the register then
+//! rejects all operations of unknown writers up to that number.
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use sloop_wire::limits::MAX_OPERATION_LEAD;
+use sloop_wire::message::{
+    Delete, Edit, EditError, EditResult, OperationNumber, Outcome, Precondition, Put, QuorumReport, ReadResult, Reply,
+    Request, RequestOptions, ServerError, Sibling, WriteMode, WriteResult, revision_context, write_digest,
+};
+use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
+use smallvec::SmallVec;
+
+use crate::causality::{Ballot, EditAction, Floor, OperationResult, Register, Stored, Verdict, VersionSet, apply_edit};
+use crate::limits::DEDUP_WINDOW;
+
+/// How many of the newest results a register keeps, and for how long. Every round sends and stores all of them, so only
+/// a key with many concurrent writers should have many.
+const RETENTION: [(usize, Duration); 3] =
+    [(16, DEDUP_WINDOW), (256, Duration::from_secs(60)), (1_024, Duration::from_secs(5))];
+
+/// Maximum size of a previous value that a result stores, in bytes. A retry cannot return a larger one.
+const MAX_PREVIOUS_BYTES: usize = 1_024;
+
+/// A register while the requests of one round are applied to it. The replies are valid only if the round succeeds.
+#[derive(Debug)]
+pub(crate) struct Batch<'a> {
+    /// Borrowed until something changes, so that reads copy no results.
+    register: Cow<'a, Register>,
+    value: Option<Value>,
+    written_at: WallTime,
+    expires_at: Option<WallTime>,
+    now: WallTime,
+    is_changed: bool,
+}
+
+impl<'a> Batch<'a> {
+    /// Starts from a key's newest versions, which must not be a head, or from the partition's `floor` if the key is not
+    /// stored. `now` is the cluster time.
+    ///
+    /// If the value has expired, the batch starts with a delete. Merely hiding the value would let a proposer with a
+    /// slower clock return it again.
+    pub(crate) fn new(newest: Option<&'a VersionSet>, floor: Floor, now: WallTime) -> Batch<'a> {
+        let absent = Register { revision: floor.revision, forgotten: floor.operation, ..Register::default() };
+        let register = Cow::Owned(absent);
+        let mut batch = Batch { register, value: None, written_at: now, expires_at: None, now, is_changed: false };
+        if let Some([version]) = newest.map(VersionSet::as_slice)
+            && let Some(register) = version.register()
+        {
+            batch.register = Cow::Borrowed(register);
+            batch.value = version.value.clone();
+            batch.written_at = version.written_at;
+            batch.expires_at = version.expires_at();
+        }
+        if let Some(expired_at) = batch.expires_at.filter(|expires_at| *expires_at <= now) {
+            batch.write(None, None);
+            // The grace period of the tombstone starts at the expiry, as for an ordinary key.
+            batch.written_at = expired_at;
+        }
+        batch
+    }
+
+    /// Returns whether the register differs from the one that the batch started with.
+    pub(crate) fn is_changed(&self) -> bool {
+        self.is_changed
+    }
+
+    /// Returns when the current value expires, or `None` if it has no TTL or there is none.
+    pub(crate) fn expires_at(&self) -> Option<WallTime> {
+        self.expires_at
+    }
+
+    /// Returns whether `request` is a waiting put-if-absent whose outcome depends on the current value going away.
+    pub(crate) fn must_wait(&self, request: &Request) -> bool {
+        self.value.is_some()
+            && matches!(request, Request::Put(Put { mode: WriteMode::WaitUntilAbsent, .. }))
+            && operation_of(request).is_ok_and(|operation| self.look_up(operation, false) == Ok(None))
+    }
+
+    /// Applies a valid get, put, delete or edit, and returns its outcome without a quorum report. A write must have an
+    /// operation id.
+    pub(crate) fn apply(&mut self, request: &Request) -> Outcome {
+        let digest = match request {
+            Request::Get(get) => return Ok(Reply::Read(self.read(&get.key))),
+            Request::Put(put) => write_digest(Some(&put.value), &put.mode, put.options.expiry),
+            Request::Delete(delete) => write_digest(None, &delete.mode, None),
+            Request::Edit(edit) => edit.digest(),
+            Request::Siblings(_) | Request::ListKeys(_) => return Err(not_a_numbered_write()),
+        };
+        let operation @ OperationNumber { writer, number } = operation_of(request)?;
+        let is_retry = request.options().retry;
+        if let Some(result) = self.look_up(operation, is_retry)? {
+            let is_same = result.digest == digest;
+            return if is_same { reply(request, result, is_retry) } else { Err(ServerError::OperationReused) };
+        }
+        let mut result = OperationResult { writer, number, digest, decided_at: self.now, ..OperationResult::default() };
+        match request {
+            Request::Put(Put { key, value, mode, options, .. }) => {
+                result.verdict = self.put(mode.expected_revision(key)?, Some(value), options);
+            }
+            Request::Delete(Delete { key, mode, options, .. }) => {
+                result.verdict = self.put(mode.expected_revision(key)?, None, options);
+            }
+            Request::Edit(edit) => self.edit(edit, &mut result),
+            _ => return Err(not_a_numbered_write()),
+        }
+        let is_applied = matches!(result.verdict, Verdict::Written | Verdict::Deleted);
+        result.revision = if is_applied { self.register.revision } else { self.visible_revision() };
+        result.expires_at = self.expires_at;
+        let outcome = reply(request, &result, false);
+        // The first attempt of a rejected retry may still be on its way, and must be rejected too.
+        if is_applied || is_retry {
+            self.record(result);
+        }
+        outcome
+    }
+
+    /// Returns the versions to propose. `counter` numbers the proposals of the ballot's proposer. If nothing has
+    /// changed, they differ from the previous ones only in their rank.
+    pub(crate) fn into_register(self, ballot: Ballot, counter: u64) -> VersionSet {
+        let mut register = Register { ballot, ..self.register.into_owned() };
+        if self.is_changed {
+            evict_results(&mut register, self.now);
+        }
+        register.into_versions(counter, self.value, self.written_at, self.expires_at)
+    }
+
+    /// Returns the revision that clients see, which is 0 without a value.
+    fn visible_revision(&self) -> u64 {
+        if self.value.is_some() { self.register.revision } else { 0 }
+    }
+
+    fn read(&self, key: &Key) -> ReadResult {
+        let Batch { written_at, expires_at, .. } = *self;
+        let revision = self.visible_revision();
+        let sibling = self.value.clone().map(|value| Sibling { dot: dot_of(revision), value, written_at, expires_at });
+        ReadResult {
+            siblings: sibling.into_iter().collect(),
+            context: revision_context(key, revision),
+            quorum: QuorumReport::default(),
+            replica_names: Vec::new(),
+        }
+    }
+
+    /// Returns the result of an operation, or `None` if the operation is new and may be applied.
+    fn look_up(&self, operation: OperationNumber, is_retry: bool) -> Result<Option<&OperationResult>, ServerError> {
+        let OperationNumber { writer, number } = operation;
+        let results = &self.register.results;
+        let highest = match results.binary_search_by_key(&writer, |result| result.writer) {
+            Ok(index) if results[index].number == number => return Ok(Some(&results[index])),
+            Ok(index) => results[index].number,
+            Err(_) => self.register.forgotten,
+        };
+        let now = micros(self.now);
+        let is_ahead = Duration::from_micros(number.saturating_sub(now)) > MAX_OPERATION_LEAD;
+        // A proposer with a faster clock may accept the first attempt, so the outcome of a retry is unknown.
+        if number <= highest || (is_ahead && is_retry) {
+            Err(ServerError::OperationTooOld { forgotten: highest, now, is_retry })
+        } else if is_ahead {
+            Err(ServerError::OperationAhead { number, now })
+        } else {
+            Ok(None)
+        }
+    }
+
+    /// Applies a put, or a delete if there is no `value`, unless the key's revision differs from `expected`.
+    fn put(&mut self, expected: Option<u64>, value: Option<&Value>, options: &RequestOptions) -> Verdict {
+        let Ok(expires_at) = resolve_expiry(options, options.last_write_wins, self.now) else {
+            return Verdict::Rejected;
+        };
+        if expected.is_some_and(|expected| expected != self.visible_revision()) {
+            return Verdict::Rejected;
+        }
+        match expires_at {
+            Some(expires_at) if expires_at <= self.now => self.write(None, None),
+            _ => self.write(value.cloned(), expires_at),
+        }
+    }
+
+    /// Applies an edit. One that succeeds is always a write, even if it leaves the value and the expiry as they are.
+    fn edit(&mut self, edit: &Edit, result: &mut OperationResult) {
+        let current = self.value.as_ref().map(|value| Stored { value, expires_at: self.expires_at });
+        match apply_edit(edit, current, self.now) {
+            Ok((action, EditResult { applied, previous, sum, expires_at, .. })) => {
+                result.previous = previous;
+                result.sum = sum;
+                if applied {
+                    let value = match action {
+                        EditAction::Keep | EditAction::Touch => self.value.take(),
+                        EditAction::Put(value) => Some(value),
+                        EditAction::Delete => None,
+                    };
+                    result.verdict = self.write(value, expires_at);
+                }
+            }
+            Err(ServerError::EditRejected(EditError::NotAnInteger)) => result.verdict = Verdict::NotAnInteger,
+            Err(ServerError::EditRejected(EditError::Overflow)) => result.verdict = Verdict::Overflow,
+            // The expiry is invalid, which `reply` finds out again.
+            Err(_) => {}
+        }
+    }
+
+    /// Creates the next revision. Revisions follow the clock if they can, so that they keep rising even after a cluster
+    /// has been restored from a backup.
+    fn write(&mut self, value: Option<Value>, expires_at: Option<WallTime>) -> Verdict {
+        let register = self.register.to_mut();
+        register.revision = register.revision.saturating_add(1).max(micros(self.now));
+        self.value = value;
+        self.written_at = self.now;
+        self.expires_at = expires_at;
+        self.is_changed = true;
+        if self.value.is_some() { Verdict::Written } else { Verdict::Deleted }
+    }
+
+    /// Stores a result in place of the writer's previous one.
+    fn record(&mut self, mut result: OperationResult) {
+        if result.previous.take_if(|previous| previous.len() > MAX_PREVIOUS_BYTES).is_some() {
+            result.verdict = Verdict::Lost;
+        }
+        let results = &mut self.register.to_mut().results;
+        match results.binary_search_by_key(&result.writer, |other| other.writer) {
+            Ok(index) => results[index] = result,
+            Err(index) => results.insert(index, result),
+        }
+        if self.value.is_none() {
+            // Garbage collection would remove the result along with an old tombstone.
+            self.written_at = self.now;
+        }
+        self.is_changed = true;
+    }
+}
+
+/// Builds the reply to a write from its result, in the same way for the first attempt and for a retry.
+fn reply(request: &Request, result: &OperationResult, is_repeated: bool) -> Outcome {
+    let OperationResult { decided_at, verdict, revision, expires_at, sum, .. } = *result;
+    let options = request.options();
+    let is_edit = matches!(request, Request::Edit(_));
+    resolve_expiry(&options, is_edit || options.last_write_wins, decided_at)?;
+    let applied = match verdict {
+        Verdict::Written | Verdict::Deleted => true,
+        Verdict::Rejected => false,
+        Verdict::NotAnInteger => return Err(EditError::NotAnInteger.into()),
+        Verdict::Overflow => return Err(EditError::Overflow.into()),
+        Verdict::Lost => return Err(ServerError::ResultLost),
+    };
+    let deduplicated = applied && is_repeated;
+    let visible = if verdict == Verdict::Deleted { 0 } else { revision };
+    let (Request::Put(Put { key, mode, .. }) | Request::Delete(Delete { key, mode, .. })) = request else {
+        return Ok(Reply::Edit(EditResult {
+            applied,
+            previous: result.previous.clone(),
+            sum,
+            expires_at,
+            revision: Some(visible),
+            deduplicated,
+            quorum: QuorumReport::default(),
+        }));
+    };
+    let context = revision_context(key, visible);
+    if !applied {
+        let precondition = if mode.is_blind() { Precondition::Absent } else { Precondition::Unchanged };
+        // The rejection of a retry is final too, because it is recorded.
+        return Err(ServerError::PreconditionFailed { precondition, is_retry: false, context });
+    }
+    let dot = dot_of(revision);
+    let written_at = decided_at;
+    Ok(Reply::Write(WriteResult { dot, context, written_at, expires_at, deduplicated, ..WriteResult::default() }))
+}
+
+/// Evicts the results that [`RETENTION`] does not cover.
+fn evict_results(register: &mut Register, now: WallTime) {
+    // A number that is ahead of the clock stays for longer, since evicting it would lock out other writers.
+    let recency = |result: &OperationResult| (micros(result.decided_at).max(result.number), result.writer);
+    let mut newest_first: SmallVec<[_; 16]> = register.results.iter().map(recency).collect();
+    newest_first.sort_unstable_by_key(|recency| Reverse(*recency));
+    let first_evicted = newest_first.into_iter().enumerate().find(|(index, (time, _))| {
+        let age = Duration::from_micros(micros(now).saturating_sub(*time));
+        !RETENTION.iter().any(|(count, max_age)| index < count && age < *max_age)
+    });
+    if let Some((_, cutoff)) = first_evicted {
+        for evicted in register.results.extract_if(.., |result| recency(result) <= cutoff) {
+            register.forgotten = register.forgotten.max(evicted.number);
+        }
+    }
+}
+
+fn resolve_expiry(options: &RequestOptions, may_be_past: bool, now: WallTime) -> Result<Option<WallTime>, ServerError> {
+    options
+        .expiry
+        .map(|expiry| if may_be_past { expiry.resolve_even_if_past(now) } else { expiry.resolve(now) })
+        .transpose()
+}
+
+fn operation_of(request: &Request) -> Result<OperationNumber, ServerError> {
+    request.operation().and_then(OperationNumber::from_id).ok_or_else(not_a_numbered_write)
+}
+
+fn not_a_numbered_write() -> ServerError {
+    ServerError::Malformed { reason: "a proposer accepts only gets, and writes with a writer and a number".to_owned() }
+}
+
+/// Returns the dot that clients see. The stored one changes whenever a new ballot rewrites the register.
+fn dot_of(revision: u64) -> Dot {
+    Dot { actor: ActorId(0), counter: revision }
+}
+
+fn micros(time: WallTime) -> u64 {
+    time.0.saturating_mul(1_000)
+}
+
+#[cfg(test)]
+mod tests;

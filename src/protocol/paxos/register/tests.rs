@@ -1,0 +1,310 @@
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+use sloop_wire::message::{Change, Expiry, Get, SetCondition, TouchCondition};
+
+use super::*;
+use crate::codec::versions::{decode_versions, encode_versions};
+
+const START: WallTime = WallTime(1_000_000);
+
+/// One key, on which every request runs in a round of its own.
+struct TestKey {
+    stored: Option<VersionSet>,
+    floor: Floor,
+    now: WallTime,
+    proposals: u64,
+}
+
+impl TestKey {
+    fn new() -> TestKey {
+        TestKey { stored: None, floor: Floor::default(), now: START, proposals: 0 }
+    }
+
+    fn batch(&self) -> Batch<'_> {
+        Batch::new(self.stored.as_ref(), self.floor, self.now)
+    }
+
+    fn run_batch(&mut self, requests: &[Request]) -> Vec<Outcome> {
+        let mut batch = self.batch();
+        let outcomes = requests.iter().map(|request| batch.apply(request)).collect();
+        if batch.is_changed() {
+            let proposal = batch.into_register(Ballot::default(), self.proposals + 1);
+            self.proposals += 1;
+            self.stored = Some(decode_versions(&encode_versions(&proposal)).unwrap());
+        }
+        outcomes
+    }
+
+    fn run(&mut self, request: &Request) -> Outcome {
+        self.run_batch(std::slice::from_ref(request)).remove(0)
+    }
+
+    /// Returns the value and the revision.
+    fn get(&mut self) -> (Option<Value>, u64) {
+        let Ok(Reply::Read(found)) = self.run(&Request::Get(Get::new(key()))) else { panic!("a get cannot fail") };
+        (found.siblings.first().map(|sibling| sibling.value.clone()), found.revision())
+    }
+
+    fn register(&self) -> &Register {
+        self.stored.as_ref().unwrap().register().unwrap()
+    }
+
+    fn sleep(&mut self, seconds: i64) {
+        self.now = self.now.offset_by(1_000 * seconds);
+    }
+
+    /// Removes the register, as garbage collection does.
+    fn collect(&mut self) {
+        self.floor = self.register().floor();
+        self.stored = None;
+    }
+}
+
+fn key() -> Key {
+    Key::new("=k").unwrap()
+}
+
+fn value(text: &str) -> Value {
+    Value::new(text.to_owned()).unwrap()
+}
+
+fn numbered(mut request: Request, writer: u64, number: u64) -> Request {
+    *request.operation_mut().unwrap() = Some(OperationNumber { writer, number }.into());
+    request
+}
+
+fn put(writer: u64, number: u64, text: &str, mode: WriteMode) -> Request {
+    let options = RequestOptions::default();
+    numbered(Request::Put(Put { key: key(), value: value(text), mode, operation: None, options }), writer, number)
+}
+
+fn delete(writer: u64, number: u64, mode: WriteMode) -> Request {
+    let options = RequestOptions::default();
+    numbered(Request::Delete(Delete { key: key(), mode, operation: None, options }), writer, number)
+}
+
+fn edit(writer: u64, number: u64, change: Change) -> Request {
+    numbered(Request::Edit(Edit { returns_previous: true, ..Edit::new(key(), change) }), writer, number)
+}
+
+fn retry(request: &Request) -> Request {
+    let mut request = request.clone();
+    request.options_mut().unwrap().retry = true;
+    request
+}
+
+fn expiring(mut request: Request, expiry: Expiry) -> Request {
+    request.options_mut().unwrap().expiry = Some(expiry);
+    request
+}
+
+fn revision(outcome: Outcome) -> u64 {
+    match outcome {
+        Ok(Reply::Write(written)) => written.dot.counter,
+        Ok(Reply::Edit(edited)) => edited.revision(),
+        other => panic!("not a successful write: {other:?}"),
+    }
+}
+
+fn is_applied(outcome: &Outcome) -> bool {
+    matches!(outcome, Ok(Reply::Write(_) | Reply::Edit(EditResult { applied: true, .. })))
+}
+
+fn without_deduplicated(mut outcome: Outcome) -> Outcome {
+    match &mut outcome {
+        Ok(Reply::Write(WriteResult { deduplicated, .. }) | Reply::Edit(EditResult { deduplicated, .. })) => {
+            *deduplicated = false;
+        }
+        _ => {}
+    }
+    outcome
+}
+
+#[test]
+fn compare_and_set_needs_the_current_revision() {
+    let mut k = TestKey::new();
+    let first = revision(k.run(&put(1, 1, "a", WriteMode::Revision(0))));
+    assert_eq!(first, micros(START));
+    for mode in [WriteMode::Absent, WriteMode::Revision(0), WriteMode::Revision(first + 1)] {
+        assert_eq!(k.run(&put(2, 1, "b", mode)).unwrap_err().revision(), Some(first));
+    }
+    assert_eq!(k.proposals, 1, "a rejected first attempt changes nothing");
+    let by_context = WriteMode::Context(revision_context(&key(), first));
+    assert_eq!(revision(k.run(&put(2, 2, "b", by_context.clone()))), first + 1);
+    assert_eq!(k.run(&delete(1, 2, by_context)).unwrap_err().revision(), Some(first + 1));
+    assert_eq!(k.get(), (Some(value("b")), first + 1));
+}
+
+#[test]
+fn revisions_rise_across_deletes_and_collection() {
+    let mut k = TestKey::new();
+    let first = revision(k.run(&put(1, 1, "a", WriteMode::Blind)));
+    k.sleep(-100);
+    let Ok(Reply::Write(deleted)) = k.run(&delete(1, 2, WriteMode::Revision(first))) else { panic!("rejected") };
+    assert_eq!((deleted.dot.counter, deleted.revision(), k.get()), (first + 1, 0, (None, 0)));
+    k.collect();
+    assert!(matches!(k.run(&retry(&put(1, 1, "a", WriteMode::Blind))), Err(error) if error.may_have_written()));
+    assert_eq!(revision(k.run(&put(1, 3, "b", WriteMode::Absent))), first + 2);
+}
+
+#[test]
+fn expired_value_stays_gone_on_slower_clocks() {
+    let mut k = TestKey::new();
+    let first = revision(k.run(&expiring(put(1, 1, "a", WriteMode::Absent), Expiry::After(2_000))));
+    k.sleep(1);
+    assert_eq!((k.get().1, k.batch().expires_at()), (first, Some(START.offset_by(2_000))));
+    k.sleep(4);
+    assert_eq!(k.get(), (None, 0));
+    assert_eq!(k.stored.as_ref().unwrap().as_slice()[0].written_at, START.offset_by(2_000));
+    k.sleep(-5);
+    assert_eq!(k.get(), (None, 0));
+    assert!(k.run(&put(1, 2, "renewed", WriteMode::Revision(first))).is_err());
+}
+
+#[test]
+fn rewrite_changes_only_the_rank() {
+    let mut k = TestKey::new();
+    k.run(&delete(1, 1, WriteMode::Blind)).unwrap();
+    k.sleep(1_000);
+    let ballot = Ballot { count: 5, ..Ballot::default() };
+    let expected = Register { ballot, ..k.register().clone() }.into_versions(9, None, START, None);
+    assert_eq!(k.batch().into_register(ballot, 9), expected);
+}
+
+#[test]
+fn rejected_retry_also_rejects_its_first_attempt() {
+    let mut k = TestKey::new();
+    k.run(&put(1, 1, "text", WriteMode::Blind)).unwrap();
+    let attempts = [
+        put(2, 1, "b", WriteMode::Absent),
+        edit(3, 1, Change::Add(1)),
+        edit(4, 1, Change::Set { value: value("c"), condition: SetCondition::IfAbsent, keeps_expiry: false }),
+        expiring(put(5, 1, "d", WriteMode::Blind), Expiry::At(START)),
+    ];
+    let rejections = k.run_batch(&attempts.each_ref().map(retry));
+    assert!(
+        !rejections
+            .iter()
+            .any(|outcome| is_applied(outcome) || outcome.as_ref().is_err_and(ServerError::may_have_written))
+    );
+    k.run(&delete(1, 2, WriteMode::Blind)).unwrap();
+    k.sleep(-1);
+    assert_eq!(k.run_batch(&attempts), rejections);
+    assert_eq!(k.get(), (None, 0));
+}
+
+#[test]
+fn retry_returns_only_small_previous_values() {
+    for (bytes, is_kept) in [(MAX_PREVIOUS_BYTES, true), (MAX_PREVIOUS_BYTES + 1, false)] {
+        let mut k = TestKey::new();
+        let text = "x".repeat(bytes);
+        k.run(&put(1, 1, &text, WriteMode::Blind)).unwrap();
+        let take = edit(1, 2, Change::Delete);
+        let Ok(Reply::Edit(first)) = k.run(&take) else { panic!("rejected") };
+        assert_eq!((first.previous.clone(), first.revision), (Some(value(&text)), Some(0)));
+        k.run(&put(2, 1, "new", WriteMode::Blind)).unwrap();
+        let repeated = Ok(Reply::Edit(EditResult { deduplicated: true, ..first }));
+        assert_eq!(k.run(&retry(&take)), if is_kept { repeated } else { Err(ServerError::ResultLost) });
+        assert_eq!(k.get().0, Some(value("new")));
+    }
+}
+
+#[test]
+fn ids_must_ascend_and_match_the_clock() {
+    let mut k = TestKey::new();
+    let now = micros(START);
+    k.run(&put(1, 5, "a", WriteMode::Blind)).unwrap();
+    assert_eq!(k.run(&put(1, 5, "other", WriteMode::Blind)), Err(ServerError::OperationReused));
+    let older = put(1, 4, "a", WriteMode::Blind);
+    assert_eq!(k.run(&older), Err(ServerError::OperationTooOld { forgotten: 5, now, is_retry: false }));
+    assert!(k.run(&retry(&older)).unwrap_err().may_have_written());
+    let number = now + 60_000_001;
+    let ahead = put(2, number, "a", WriteMode::Blind);
+    assert_eq!(k.run(&ahead), Err(ServerError::OperationAhead { number, now }));
+    assert!(k.run(&retry(&ahead)).unwrap_err().may_have_written(), "another clock may accept the first attempt");
+    assert!(k.run(&put(2, number - 1, "a", WriteMode::Blind)).is_ok());
+}
+
+#[test]
+fn only_an_undecided_waiter_must_wait() {
+    let mut k = TestKey::new();
+    let [holder, waiter] = [1, 2].map(|writer| put(writer, 1, "lock", WriteMode::WaitUntilAbsent));
+    assert!(!k.batch().must_wait(&holder));
+    k.run(&holder).unwrap();
+    assert!(k.batch().must_wait(&waiter) && !k.batch().must_wait(&retry(&holder)));
+    assert!(!k.batch().must_wait(&put(2, 1, "lock", WriteMode::Absent)));
+    k.run(&retry(&delete(2, 2, WriteMode::Revision(1)))).unwrap_err();
+    assert!(!k.batch().must_wait(&waiter), "a later operation withdraws it");
+}
+
+#[test]
+fn results_shrink_after_a_burst() {
+    let mut k = TestKey::new();
+    let adds: Vec<Request> = (1..=2_000).map(|writer| edit(writer, writer, Change::Add(1))).collect();
+    assert!(k.run_batch(&adds).iter().all(is_applied));
+    assert_eq!((k.register().results.len(), k.register().forgotten), (1_024, 976));
+    for (seconds, results) in [(5, 256), (55, 16), (540, 1)] {
+        k.sleep(seconds);
+        k.run(&edit(0, micros(k.now), Change::Add(1))).unwrap();
+        assert_eq!(k.register().results.len(), results);
+    }
+    assert!(adds.iter().all(|add| k.run(&retry(add)).is_err_and(|error| error.may_have_written())));
+    assert_eq!(k.get().0, Some(value("2003")));
+}
+
+fn any_write(writer: u64, number: u64, kind: u8) -> Request {
+    let set = |condition| Change::Set { value: value("7"), condition, keeps_expiry: true };
+    match kind {
+        0 => put(writer, number, "text", WriteMode::Blind),
+        1 => expiring(put(writer, number, "1", WriteMode::Absent), Expiry::After(5_000)),
+        2 => delete(writer, number, WriteMode::Blind),
+        3 => edit(writer, number, Change::Add(0)),
+        4 => edit(writer, number, Change::Add(i64::MAX)),
+        5 => edit(writer, number, Change::Delete),
+        6 => edit(writer, number, set(SetCondition::IfPresent)),
+        7 => expiring(edit(writer, number, Change::Touch(TouchCondition::Always)), Expiry::At(START.offset_by(9_000))),
+        _ => expiring(put(writer, number, "2", WriteMode::Blind), Expiry::At(START.offset_by(9_000))),
+    }
+}
+
+proptest! {
+    /// Attempts arrive in any order, on any clock, and with evictions and collections in between.
+    #[test]
+    fn each_operation_has_one_outcome(
+        kinds in prop::collection::vec(0..9u8, 12),
+        steps in prop::collection::vec((0..12usize, any::<bool>(), prop_oneof![9 => -3..5i64, 1 => Just(700)]), 0..60),
+    ) {
+        let mut k = TestKey::new();
+        let mut decided = BTreeMap::new();
+        let mut last_revision = 0;
+        for (index, is_retry, seconds) in steps {
+            k.sleep(seconds);
+            if seconds == 4 && k.stored.as_ref().is_some_and(|stored| stored.as_slice()[0].is_tombstone()) {
+                k.collect();
+            }
+            let before = k.get();
+            let request = any_write(index as u64 % 4, 1 + index as u64, kinds[index]);
+            let outcome = without_deduplicated(k.run(&if is_retry { retry(&request) } else { request }));
+            let is_too_old = matches!(outcome, Err(ServerError::OperationTooOld { .. }));
+            if is_too_old || decided.contains_key(&index) || !is_applied(&outcome) {
+                prop_assert_eq!(k.get(), before);
+            } else {
+                prop_assert!(k.register().revision > last_revision);
+                last_revision = k.register().revision;
+            }
+            if !is_too_old && (is_retry || is_applied(&outcome) || decided.contains_key(&index)) {
+                prop_assert_eq!(&*decided.entry(index).or_insert(outcome.clone()), &outcome);
+            }
+        }
+    }
+
+    #[test]
+    fn batch_equals_its_requests_in_order(steps in prop::collection::vec((0..4u64, 1..6u64, 0..9u8), 0..20)) {
+        let requests: Vec<Request> = steps.iter().map(|&(writer, n, kind)| retry(&any_write(writer, n, kind))).collect();
+        let (mut batched, mut single) = (TestKey::new(), TestKey::new());
+        let outcomes: Vec<Outcome> = requests.iter().map(|request| single.run(request)).collect();
+        prop_assert_eq!(batched.run_batch(&requests), outcomes);
+        prop_assert_eq!(batched.get(), single.get());
+    }
+}

@@ -6,15 +6,16 @@ use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use sloop_protocol::causality::ContextKey;
+use sloop_protocol::io::Input;
 use sloop_protocol::ring::{ClusterClock, Layout, Member, View};
 use sloop_protocol::shard::ShardConfig;
 use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{Features, Limits, SUPPORTED_VERSIONS, Welcome};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
-use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, RingMap, validate_batch};
+use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Outcome, RingMap, validate_batch};
 use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, oneshot};
 
 use super::{Fault, InMemoryShard};
 
@@ -33,6 +34,8 @@ pub(super) type SharedBackend = Arc<Mutex<Backend>>;
 /// What a connection does after a request.
 pub(super) enum Action {
     Respond(ClientResponse),
+    /// Respond when the request has stopped waiting for its key.
+    Wait(oneshot::Receiver<Outcome>),
     Ignore,
     Close,
 }
@@ -42,6 +45,8 @@ pub(super) struct Backend {
     store: InMemoryShard,
     cluster: ClusterId,
     started: tokio::time::Instant,
+    /// The wall clock time of `started`, since 1970.
+    started_wall: Duration,
     /// `None` for a standalone node.
     pub layout: Option<Arc<Layout>>,
     pub members: Vec<Member>,
@@ -53,6 +58,7 @@ pub(super) struct Backend {
 }
 
 impl Backend {
+    #[expect(clippy::disallowed_methods, reason = "the test node is the shard's runtime and supplies the time")]
     pub(super) fn shared() -> io::Result<SharedBackend> {
         let actor = getrandom::u64().map_err(io::Error::other)?;
         let cluster = ClusterId(u128::from(actor).rotate_left(64) | 1);
@@ -65,6 +71,7 @@ impl Backend {
             store: InMemoryShard::new(shard_config),
             cluster,
             started: tokio::time::Instant::now(),
+            started_wall: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(),
             layout: None,
             members: Vec::new(),
             received: Vec::new(),
@@ -92,14 +99,14 @@ impl Backend {
             return Action::Ignore;
         }
         if let ClientRequest::Ring { .. } = request {
-            return Action::Respond(self.respond(target, request));
+            return self.respond(target, request);
         }
         if self.layout.is_some() {
             let batched = matches!(request, ClientRequest::Batch(_));
             self.received.extend(request.keys().map(|key| (target, key.clone(), batched)));
         }
         match self.faults.pop_front() {
-            None => Action::Respond(self.respond(target, request)),
+            None | Some(Fault::None) => self.respond(target, request),
             Some(Fault::DropResponse) => {
                 self.respond(target, request);
                 Action::Close
@@ -110,10 +117,14 @@ impl Backend {
         }
     }
 
-    fn respond(&mut self, target: Target, request: ClientRequest) -> ClientResponse {
+    fn respond(&mut self, target: Target, request: ClientRequest) -> Action {
         let now = self.now();
-        match request {
-            ClientRequest::Single(request) => ClientResponse::Single(self.store.execute(now, request)),
+        Action::Respond(match request {
+            ClientRequest::Single(request) => {
+                let mut reply = self.store.submit(now, request);
+                let Ok(outcome) = reply.try_recv() else { return Action::Wait(reply) };
+                ClientResponse::Single(outcome)
+            }
             ClientRequest::Batch(requests) => match validate_batch(&requests, now.wall) {
                 Ok(()) => ClientResponse::Batch(
                     requests.into_iter().map(|request| self.store.execute(now, request)).collect(),
@@ -125,14 +136,19 @@ impl Backend {
             ClientRequest::Ring { known, wants_regions } => {
                 ClientResponse::Ring(self.ring_map(target.node, known, wants_regions))
             }
-        }
+        })
     }
 
-    #[expect(clippy::disallowed_methods, reason = "the test node is the shard's runtime and supplies the time")]
+    /// Runs the shard's timers.
+    pub(super) fn tick(&mut self) {
+        self.store.handle(self.now(), Input::Timers);
+        self.store.handle(self.now(), Input::Tick);
+    }
+
     fn now(&self) -> Now {
-        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let elapsed = self.started.elapsed();
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        Now { instant: Instant(micros(self.started.elapsed())), wall: WallTime(micros(since_epoch) / 1_000) }
+        Now { instant: Instant(micros(elapsed)), wall: WallTime(micros(self.started_wall + elapsed) / 1_000) }
     }
 
     fn info(&self) -> NodeInfo {

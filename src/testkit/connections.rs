@@ -7,14 +7,19 @@ use bytes::BytesMut;
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_wire::frame::MAX_REQUEST_FRAME_BYTES;
 use sloop_wire::handshake::{Handshake, HandshakeReply, SUPPORTED_VERSIONS, Token, Welcome, encode_handshake_reply};
-use sloop_wire::message::{ClientRequest, ClientResponse, ServerError};
+use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, ServerError};
 use sloop_wire::types::{CoreId, Instant, NodeId};
 use sloop_wire::{CorrelationId, decode_request, encode_response, next_frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::backend::{Action, SharedBackend, Target};
+
+/// Interval at which the shard's timers run while a request waits.
+const TICK: Duration = Duration::from_millis(10);
 
 /// Accepts and serves connections. Aborting this task closes them all.
 pub(super) async fn accept(listener: TcpListener, token: Token, welcome: Welcome, backend: SharedBackend) {
@@ -53,6 +58,7 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, backend: S
     let target = Target { node: NodeId::from_name(&welcome.node), core: welcome.core };
     let connected_at = tokio::time::Instant::now();
     let mut delay = QueueingDelay::default();
+    let mut waiting = JoinSet::new();
     loop {
         let mut requests = Vec::new();
         let frame_error = loop {
@@ -71,6 +77,10 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, backend: S
                 Err(error) => ClientResponse::Single(Err(error)),
                 Ok(request) => match backend.lock().await.handle(target, request) {
                     Action::Respond(response) => response,
+                    Action::Wait(reply) => {
+                        waiting.spawn(wait_for_reply(id, reply, backend.clone()));
+                        continue;
+                    }
                     Action::Ignore => continue,
                     Action::Close => return Ok(()),
                 },
@@ -85,8 +95,27 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, backend: S
             return stream.write_all_buf(&mut out).await;
         }
         stream.write_all_buf(&mut out).await?;
-        if stream.read_buf(&mut buffer).await? == 0 {
-            return Ok(());
+        tokio::select! {
+            read = stream.read_buf(&mut buffer) => if read? == 0 {
+                return Ok(());
+            },
+            Some(Ok((id, outcome))) = waiting.join_next() => {
+                encode_response(&mut out, id, &ClientResponse::Single(outcome));
+            }
+        }
+    }
+}
+
+/// Runs the shard's timers until it replies, because a lease or the request's timeout may end the wait.
+async fn wait_for_reply(
+    id: CorrelationId,
+    mut reply: oneshot::Receiver<Outcome>,
+    backend: SharedBackend,
+) -> (CorrelationId, Outcome) {
+    loop {
+        match timeout(TICK, &mut reply).await {
+            Ok(outcome) => return (id, outcome.unwrap_or(Err(ServerError::ShuttingDown))),
+            Err(_) => backend.lock().await.tick(),
         }
     }
 }

@@ -1,9 +1,10 @@
 //! An in-memory sloop node for testing applications. It speaks the real protocol over a real socket.
 //!
 //! A [`TestNode`] runs the same state machine as a real node, with one core and a replication factor of 1, so it
-//! supports every request, including `touch` and `add`. It responds to pipelined requests in reverse order, because
-//! clients must not rely on the order. A [`TestCluster`] has several nodes that share their data, and records which
-//! node each request went to. Both can inject faults that are hard to provoke on a real node:
+//! supports every request, including linearizable keys and locks. Its time follows Tokio's clock. It responds to
+//! pipelined requests in reverse order, because clients must not rely on the order. A [`TestCluster`] has several nodes
+//! that share their data, and records which node each request went to. Both can inject faults that are hard to provoke
+//! on a real node:
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -82,6 +83,8 @@ pub struct ReceivedRequest {
 /// A fault to inject into the next request. Several faults apply to consecutive requests, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
+    /// Handles the request normally, so that the next fault applies to a later request.
+    None,
     /// Executes the request, then closes the connection without responding.
     DropResponse,
     /// Closes the connection without executing the request.

@@ -10,10 +10,10 @@ use sloop_protocol::io::{Effect, Input};
 use sloop_protocol::scan::Scanner;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_protocol::store::Uncached;
-use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::{Outcome, Request};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, Key, Now};
+use tokio::sync::oneshot;
 
 /// A shard of a standalone node that stores its data in a map. The server's own tests use it too.
 #[doc(hidden)]
@@ -21,20 +21,35 @@ pub struct InMemoryShard {
     pub shard: Shard,
     data: BTreeMap<Key, Arc<VersionSet>>,
     requests: u64,
+    responders: BTreeMap<RequestId, oneshot::Sender<Outcome>>,
 }
 
 impl InMemoryShard {
     pub fn new(config: ShardConfig) -> InMemoryShard {
-        InMemoryShard { shard: Shard::new(Instant(0), config), data: BTreeMap::new(), requests: 0 }
+        let shard = Shard::new(Instant(0), config);
+        InMemoryShard { shard, data: BTreeMap::new(), requests: 0, responders: BTreeMap::new() }
     }
 
-    /// Passes a request to the shard and executes the resulting effects until it replies. Appends complete immediately.
+    /// Executes a request that does not wait for another.
     pub fn execute(&mut self, now: Now, request: Request) -> Outcome {
+        self.submit(now, request).try_recv().expect("the shard replies once its loads and appends have completed")
+    }
+
+    /// Passes a request to the shard. The reply is ready at once, unless the request waits for a key to become absent.
+    pub fn submit(&mut self, now: Now, request: Request) -> oneshot::Receiver<Outcome> {
         self.requests += 1;
-        let deadline = now.instant + DEFAULT_TIMEOUT;
-        let request = Input::Request { id: RequestId(self.requests), request, deadline };
-        let mut inputs = VecDeque::from([Input::Tick, request]);
-        let mut outcome = None;
+        let id = RequestId(self.requests);
+        let (responder, reply) = oneshot::channel();
+        self.responders.insert(id, responder);
+        let deadline = now.instant + request.options().timeout();
+        self.handle(now, Input::Tick);
+        self.handle(now, Input::Request { id, request, deadline });
+        reply
+    }
+
+    /// Passes an input to the shard and executes the resulting effects. Appends complete immediately.
+    pub fn handle(&mut self, now: Now, input: Input) {
+        let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
             let mut effects = Vec::new();
             self.shard.handle(now, input, &mut Uncached::default(), &mut effects);
@@ -69,10 +84,13 @@ impl InMemoryShard {
                         let page = Scanner::read(Ring::new(self.shard.view().layout.partitions()), &scan, &self.data);
                         inputs.push_back(Input::Scanned { scan: id, page: Ok(page) });
                     }
-                    Effect::Reply { outcome: reply, .. } => outcome = Some(reply),
+                    Effect::Reply { id, outcome } => {
+                        if let Some(responder) = self.responders.remove(&id) {
+                            let _ = responder.send(outcome);
+                        }
+                    }
                 }
             }
         }
-        outcome.expect("the shard replies once its loads and appends have completed")
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The client groups the keys by replica and splits each group into frames that a node accepts. If a key fails only
 //! because it was part of a batch (the node is overloaded, the batch arrived too late or the response is too large),
-//! the client retries that key on its own.
+//! the client retries that key on its own. Linearizable keys are always sent on their own, several at a time.
 
 use std::collections::BTreeMap;
 use std::iter::zip;
@@ -18,6 +18,18 @@ use tokio::task::JoinSet;
 use super::client::Client;
 use super::error::{Error, Result};
 use super::operation::{Entry, Operation};
+
+/// Maximum number of requests for linearizable keys that one batch has in flight.
+const LANES: u64 = 64;
+
+/// A part of a batch whose requests are sent in order. All requests for a key are in the same group.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Group {
+    /// The ordinary keys with this preferred replica.
+    Replica(Option<NodeId>),
+    /// The linearizable keys in one of the [`LANES`].
+    Lane(u64),
+}
 
 impl Client {
     /// Reads many keys and returns the results in the same order. Each read succeeds or fails independently.
@@ -52,7 +64,7 @@ impl Client {
         for operation in operations {
             match operation.request {
                 Ok((key, request)) => {
-                    requests.push(self.with_operation_id(request));
+                    requests.push(request);
                     prepared.push(Ok((key, operation.parse_reply)));
                 }
                 Err(error) => prepared.push(Err(error)),
@@ -66,38 +78,49 @@ impl Client {
         results.collect()
     }
 
-    /// Sends each replica its group of requests, concurrently. Returns the replies in request order.
+    /// Sends the groups of requests concurrently. Returns the replies in request order.
     async fn request_many(&self, requests: Vec<Request>) -> Vec<Result<Reply>> {
-        let mut groups = self.group_by_replica(requests);
+        let mut groups = self.group(requests);
         if groups.len() <= 1 {
-            let group = groups.pop_first().map(|(_, group)| group).unwrap_or_default();
-            return self.request_group(group.into_iter().map(|(_, request)| request).collect()).await;
+            let Some((group, requests)) = groups.pop_first() else { return Vec::new() };
+            return self.request_group(group, requests.into_iter().map(|(_, request)| request).collect()).await;
         }
         let mut tasks = JoinSet::new();
-        for group in groups.into_values() {
-            let (indexes, requests): (Vec<usize>, Vec<Request>) = group.into_iter().unzip();
+        for (group, requests) in groups {
+            let (indexes, requests): (Vec<usize>, Vec<Request>) = requests.into_iter().unzip();
             let client = self.clone();
-            tasks.spawn(async move { Vec::from_iter(zip(indexes, client.request_group(requests).await)) });
+            tasks.spawn(async move { Vec::from_iter(zip(indexes, client.request_group(group, requests).await)) });
         }
         let mut replies: Vec<(usize, Result<Reply>)> = tasks.join_all().await.into_iter().flatten().collect();
         replies.sort_unstable_by_key(|(index, _)| *index);
         replies.into_iter().map(|(_, reply)| reply).collect()
     }
 
-    /// Groups the requests by their preferred replica, and pairs each with its original index.
-    fn group_by_replica(&self, requests: Vec<Request>) -> BTreeMap<Option<NodeId>, Vec<(usize, Request)>> {
+    /// Groups the requests and pairs each with its original index.
+    fn group(&self, requests: Vec<Request>) -> BTreeMap<Group, Vec<(usize, Request)>> {
         let table = Arc::clone(&self.shared.table.borrow());
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (index, request) in requests.into_iter().enumerate() {
-            let replica = request.key().and_then(|key| table.preferred_replica(key));
-            groups.entry(replica).or_default().push((index, request));
+            let (group, request) = match request.key() {
+                Some(key) if key.is_linearizable() => (Group::Lane(key.ring_hash() % LANES), request),
+                key => {
+                    (Group::Replica(key.and_then(|key| table.preferred_replica(key))), self.with_operation_id(request))
+                }
+            };
+            groups.entry(group).or_default().push((index, request));
         }
         groups
     }
 
-    /// Sends the requests for one replica, and returns the replies in request order.
-    async fn request_group(&self, requests: Vec<Request>) -> Vec<Result<Reply>> {
+    /// Sends the requests of one group, and returns the replies in request order.
+    async fn request_group(&self, group: Group, requests: Vec<Request>) -> Vec<Result<Reply>> {
         let mut replies = Vec::with_capacity(requests.len());
+        if let Group::Lane(_) = group {
+            for request in requests {
+                replies.push(self.request(request).await);
+            }
+            return replies;
+        }
         for batch in split_into_batches(requests) {
             match self.request_batch(batch.clone()).await {
                 Ok(outcomes) => {

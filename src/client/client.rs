@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::SystemTime;
 
 use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Reply, Request, RingNode, VersionList};
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{Key, NodeId, OperationId};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::config::{ClientConfig, IntoAddrs};
@@ -16,6 +17,7 @@ use super::hedge::Hedger;
 use super::pool::Pool;
 use super::ring::{Topology, is_unroutable};
 use super::routing::{PoolCommand, RoutingTable};
+use super::writers::Writers;
 
 /// A connection pool to a cluster, which any number of tasks can share. Cloning is cheap, and the connections close
 /// when the last clone is dropped.
@@ -28,6 +30,9 @@ pub struct Client {
 pub(super) struct Shared {
     pub(super) config: ClientConfig,
     pub(super) ids: IdGenerator,
+    pub(super) writers: Writers,
+    /// Limits the requests that wait for a lock at a node, so that they leave room on the connection for its release.
+    pub(super) lock_waiters: Semaphore,
     pub(super) table: watch::Receiver<Arc<RoutingTable>>,
     pub(super) commands: mpsc::Sender<PoolCommand>,
     pub(super) hedger: Arc<Hedger>,
@@ -56,11 +61,14 @@ impl ClientConfig {
         }
         let connection = connection::connect(&self, 0, Vec::new()).await?;
         self.cluster = Some(connection.cluster());
+        #[expect(clippy::disallowed_methods, reason = "a first estimate of the cluster time")]
+        let writers = Writers::new(ids.prefix, SystemTime::now());
+        let lock_waiters = Semaphore::new(connection.max_in_flight() / 2);
         let (commands, command_receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let (published, table) = watch::channel(Arc::default());
         tokio::spawn(Pool::new(self.clone(), connection, command_receiver, published).run());
         let hedger = Arc::new(Hedger::new(self.hedge_percent));
-        Ok(Client { shared: Arc::new(Shared { config: self, ids, table, commands, hedger }) })
+        Ok(Client { shared: Arc::new(Shared { config: self, ids, writers, lock_waiters, table, commands, hedger }) })
     }
 }
 
@@ -175,24 +183,6 @@ impl Client {
         let client = config.connect().await?;
         let is_same_node = client.shared.table.borrow().default_target.is_some_and(|target| target.node == node.id);
         if is_same_node { Ok(client) } else { Err(failed("a different node is listening on its address")) }
-    }
-
-    /// Sends a single request and waits for its reply.
-    pub(super) async fn request(&self, request: Request) -> Result<Reply> {
-        match self.execute(ClientRequest::Single(self.with_operation_id(request))).await? {
-            ClientResponse::Single(outcome) => Ok(outcome?),
-            other => Err(Error::unexpected("a request", &other)),
-        }
-    }
-
-    /// Assigns an operation ID to a write, unless it already has one or IDs are disabled.
-    pub(super) fn with_operation_id(&self, mut request: Request) -> Request {
-        if self.shared.config.operation_ids
-            && let Some(operation @ None) = request.operation_mut()
-        {
-            *operation = Some(self.shared.ids.next());
-        }
-        request
     }
 }
 

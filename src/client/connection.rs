@@ -14,8 +14,8 @@ use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::{
     ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, SUPPORTED_VERSIONS, Welcome, decode_handshake_reply,
 };
-use sloop_wire::message::{ClientRequest, ClientResponse, ServerError};
-use sloop_wire::types::{ClusterId, CoreId, Instant as Micros, NodeId};
+use sloop_wire::message::{ClientRequest, ClientResponse, Put, Request, ServerError, WriteMode};
+use sloop_wire::types::{ClusterId, CoreId, Instant as Micros, Key, NodeId};
 use sloop_wire::{CorrelationId, DecodeError, Frame, decode_response, encode_request, next_frame, reserve_frame};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -47,6 +47,10 @@ const PING_TIMEOUT: Duration = Duration::from_millis(500);
 /// A connection becomes suspect if it has requests in flight and receives nothing for this long, plus the round trip.
 /// New requests then prefer other nodes. This is longer than a group commit on a busy disk.
 const SUSPECT_AFTER: Duration = Duration::from_millis(250);
+
+/// Requests for linearizable keys are not hedged. Instead, they fail over if a ping is unanswered for this long, plus
+/// the round trip.
+const FAIL_OVER_AFTER: Duration = Duration::from_millis(100);
 
 /// Interval between measurements of the round-trip time on a connection that is in use, once they agree.
 const SETTLED_SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
@@ -110,6 +114,8 @@ impl RttSampler {
 pub(super) struct Connection {
     pub remote: Arc<SharedConnectionState>,
     received_at: Instant,
+    /// When the node was pinged because it was silent. `None` once it has sent anything.
+    pinged_at: Option<Instant>,
     rtt: RttSampler,
     welcome: Welcome,
     reader: Reader,
@@ -127,7 +133,24 @@ pub(super) struct Connection {
 struct PendingRequest {
     /// The connection is closed if the node has not responded by this time.
     timeout_at: Instant,
-    responder: oneshot::Sender<Result<ClientResponse>>,
+    /// `None` for a ping, and for a request that has failed over.
+    responder: Option<oneshot::Sender<Result<ClientResponse>>>,
+    is_linearizable: bool,
+    /// Whether the request waits for a key to become absent, so that a healthy node may not respond for a long time.
+    is_waiting: bool,
+}
+
+impl PendingRequest {
+    fn respond(&mut self, response: Result<ClientResponse>) {
+        if let Some(responder) = self.responder.take() {
+            let _ = responder.send(response);
+        }
+    }
+}
+
+/// Returns whether a request is for a linearizable key. The client never puts such a request into a batch.
+pub(super) fn is_linearizable(request: &ClientRequest) -> bool {
+    matches!(request, ClientRequest::Single(request) if request.key().is_some_and(Key::is_linearizable))
 }
 
 /// Connects to the first node that accepts the handshake, trying the seed nodes from index `start` and then `others`.
@@ -196,6 +219,7 @@ pub(super) async fn connect_to(
     Ok(Connection {
         remote,
         received_at: now,
+        pinged_at: None,
         rtt,
         welcome,
         reader,
@@ -260,6 +284,11 @@ impl Connection {
         self.welcome.cluster
     }
 
+    /// Returns how many requests the node allows in flight.
+    pub(super) fn max_in_flight(&self) -> usize {
+        self.welcome.limits.in_flight as usize
+    }
+
     /// Returns the node and core at the other end.
     pub(super) fn target(&self) -> Target {
         Target { node: NodeId::from_name(&self.welcome.node), core: self.welcome.core }
@@ -276,8 +305,8 @@ impl Connection {
         let was_idle = self.pending.is_empty() && error.kind() == io::ErrorKind::UnexpectedEof;
         let reason = error.to_string();
         self.reject_queued(&mut requests, &reason);
-        for pending in self.pending.into_values() {
-            let _ = pending.responder.send(Err(Error::connection(&self.remote.address, &reason, true)));
+        for pending in self.pending.values_mut() {
+            pending.respond(Err(Error::connection(&self.remote.address, &reason, true)));
         }
         !was_idle
     }
@@ -329,8 +358,7 @@ impl Connection {
 
     /// Returns how many more requests the node allows in flight.
     fn free_slots(&self) -> usize {
-        (self.welcome.limits.in_flight as usize)
-            .saturating_sub(self.pending.len() + usize::from(self.rtt.ping.is_some()))
+        self.max_in_flight().saturating_sub(self.pending.len() + usize::from(self.rtt.ping.is_some()))
     }
 
     /// Encodes `first` and the requests queued behind it, so that they are sent in one write.
@@ -359,7 +387,16 @@ impl Connection {
         match encode_request(&mut self.write_buffer, id, &request) {
             Ok(()) => {
                 self.last_id = id;
-                self.pending.insert(id, PendingRequest { timeout_at: deadline + RESPONSE_GRACE_PERIOD, responder });
+                let pending = PendingRequest {
+                    timeout_at: deadline + RESPONSE_GRACE_PERIOD,
+                    responder: Some(responder),
+                    is_linearizable: is_linearizable(&request),
+                    is_waiting: matches!(
+                        request.requests(),
+                        [Request::Put(Put { mode: WriteMode::WaitUntilAbsent, .. })]
+                    ),
+                };
+                self.pending.insert(id, pending);
             }
             Err(error) => drop(responder.send(Err(error.into()))),
         }
@@ -367,6 +404,7 @@ impl Connection {
 
     fn read_responses(&mut self) -> io::Result<()> {
         self.received_at = Instant::now();
+        self.pinged_at = None;
         self.remote.is_suspect.store(false, Ordering::Relaxed);
         let decode = |frame: Frame<'_>| (frame.id, decode_response(frame));
         while let Some((id, response)) =
@@ -379,8 +417,8 @@ impl Connection {
                     return Err(io::Error::other(error.clone()));
                 }
             }
-            if let Some(pending) = self.pending.remove(&id) {
-                let _ = pending.responder.send(Ok(response));
+            if let Some(mut pending) = self.pending.remove(&id) {
+                pending.respond(Ok(response));
             } else if let Some((_, sent_at)) = self.rtt.ping.take_if(|(ping, _)| *ping == id) {
                 self.rtt.record(sent_at.elapsed(), &self.remote);
             }
@@ -388,14 +426,27 @@ impl Connection {
         Ok(())
     }
 
-    /// Pings a suspect node to find out whether it is slow or down. Fails if the ping or a request is overdue, so that
+    /// Pings a silent node to find out whether it is slow or down. Fails if the ping or a request is overdue, so that
     /// the requests can be retried on other nodes.
     fn check_liveness(&mut self, suspicion: &Notify) -> io::Result<()> {
         let now = Instant::now();
-        if self.received_at + SUSPECT_AFTER + self.rtt.network_time() < now
-            && !self.remote.is_suspect.swap(true, Ordering::Relaxed)
-        {
-            self.ping();
+        let network_time = self.rtt.network_time();
+        let is_suspect = match self.pinged_at {
+            None if self.received_at + SUSPECT_AFTER + network_time < now => {
+                let is_silence_expected = self.pending.values().all(|pending| pending.is_waiting);
+                self.pinged_at = Some(now);
+                self.ping();
+                !is_silence_expected
+            }
+            Some(pinged_at) if pinged_at + FAIL_OVER_AFTER + network_time < now => {
+                for pending in self.pending.values_mut().filter(|pending| pending.is_linearizable) {
+                    pending.respond(Err(Error::connection(&self.remote.address, "the node stopped responding", true)));
+                }
+                true
+            }
+            _ => false,
+        };
+        if is_suspect && !self.remote.is_suspect.swap(true, Ordering::Relaxed) {
             suspicion.notify_waiters();
         }
         if self.pending.values().any(|pending| pending.timeout_at < now) {
@@ -407,10 +458,10 @@ impl Connection {
     /// Sends a ping that the node must answer within [`PING_TIMEOUT`]. Does nothing if the connection is at capacity.
     fn ping(&mut self) {
         if self.has_capacity() {
-            let (responder, _) = oneshot::channel();
             let id = self.write_ping();
             let timeout_at = Instant::now() + PING_TIMEOUT + self.rtt.network_time();
-            self.pending.insert(id, PendingRequest { timeout_at, responder });
+            self.pending
+                .insert(id, PendingRequest { timeout_at, responder: None, is_linearizable: false, is_waiting: false });
         }
     }
 

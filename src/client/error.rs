@@ -60,6 +60,12 @@ pub enum Error {
         /// The error from [`Mergeable::from_bytes`](super::Mergeable::from_bytes).
         reason: String,
     },
+    /// The lease of a [`Lock`](super::Lock) ended before its release, so another client may have held the lock.
+    #[error("lost the lock {key}: its lease could not be renewed in time, or another client has changed the key")]
+    LockLost {
+        /// The lock's key.
+        key: Key,
+    },
     /// The operating system's random number generator, which seeds the operation IDs, failed. Nothing was sent.
     #[error("cannot generate operation ids: {reason}")]
     Random {
@@ -75,7 +81,7 @@ impl Error {
             Error::Server(error) => error.may_have_written(),
             Error::Connection { sent, .. } => *sent,
             Error::Deadline { .. } | Error::Unexpected { .. } => true,
-            Error::TooLarge(_) | Error::Undecodable { .. } | Error::Random { .. } => false,
+            Error::TooLarge(_) | Error::Undecodable { .. } | Error::LockLost { .. } | Error::Random { .. } => false,
             #[cfg(feature = "tls")]
             Error::Certificate(_) => false,
         }

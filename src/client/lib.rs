@@ -12,6 +12,8 @@ pub mod failover;
 mod connection;
 mod routing;
 mod pool;
+#[expect(clippy::disallowed_types, reason = "shared between threads, and nothing blocks while the lock is held")]
+mod writers;
 mod client;
 #[expect(clippy::disallowed_types, reason = "shared between threads, and nothing blocks while the lock is held")]
 mod hedge;
@@ -20,12 +22,13 @@ mod operation;
 mod update;
 mod batch;
 mod scan;
+mod lock;
 #[cfg(test)]
 mod tests;
 
 pub use sloop_wire::message::{
-    EditError, EditResult, NodeInfo, Precondition, QuorumReport, ServerError, Sibling, VersionInfo, VersionList,
-    WriteMode, WriteResult,
+    EditError, EditResult, NodeInfo, OperationNumber, Precondition, QuorumReport, ServerError, Sibling, VersionInfo,
+    VersionList, WriteMode, WriteResult,
 };
 pub use sloop_wire::pager::{Cursor, CursorError};
 pub use sloop_wire::quorum::LOCAL_QUORUM;
@@ -34,6 +37,7 @@ pub use sloop_wire::types::{Key, OperationId, Value};
 pub use self::client::{Client, ReplicaState};
 pub use self::config::{ClientConfig, IntoAddrs};
 pub use self::error::{Error, Result};
+pub use self::lock::Lock;
 pub use self::operation::{Entry, Operation, Written};
 pub use self::scan::Listing;
 pub use self::update::{Change, Mergeable};

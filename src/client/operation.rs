@@ -6,19 +6,20 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use sloop_wire::message::{
     Change, Delete, Edit, EditResult, Expiry, Get, Put, QuorumReport, ReadResult, Reply, Request, RequestOptions,
-    Sibling, TouchCondition, WriteMode, WriteResult,
+    ServerError, Sibling, TouchCondition, WriteMode, WriteResult,
 };
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 
 use super::client::Client;
 use super::error::{Error, Result};
+use super::writers::Writer;
 
 /// A request for one key. Nothing is sent until it is awaited. A get returns an [`Entry`], a put or delete returns a
 /// [`WriteResult`], and a touch or add returns an [`EditResult`].
 ///
 /// # Errors
 /// Awaiting an operation fails with [`Error::Server`] if the request is invalid or the node rejects it (for example
-/// with [`ServerError::QuorumNotMet`](super::ServerError::QuorumNotMet)), and with [`Error::Connection`] or
+/// with [`ServerError::QuorumNotMet`]), and with [`Error::Connection`] or
 /// [`Error::Deadline`] if no node responds in time.
 ///
 /// # Examples
@@ -101,11 +102,11 @@ impl Client {
     /// Adds `delta` to a counter, which is an `i64` in decimal text, and returns the new count in [`EditResult::sum`].
     /// An absent key counts as 0. The counter keeps its expiry: [`Operation::ttl`] applies only if the add creates it.
     ///
-    /// An add is atomic while the key's first replica responds, and the client's retries do not apply it twice. While
-    /// that replica fails or recovers, two replicas may count separately. The last write then wins, and the adds of the
-    /// other are lost.
+    /// The client's retries do not apply an add twice, and the count of a linearizable key is exact. On an ordinary
+    /// key, an add is atomic while the key's first replica responds. While that replica fails or recovers, two replicas
+    /// may count separately. The last write then wins, and the adds of the other are lost.
     ///
-    /// It fails with [`ServerError::EditRejected`](super::ServerError::EditRejected) if the value is not an integer, or
+    /// It fails with [`ServerError::EditRejected`] if the value is not an integer, or
     /// if the sum would overflow.
     pub fn add(&self, key: impl AsRef<[u8]>, delta: i64) -> Operation<EditResult> {
         self.edit(key, Change::Add(delta)).last_write_wins()
@@ -151,7 +152,7 @@ impl<T> Operation<T> {
         self.with_options(|options| options.timeout_ms = timeout_ms)
     }
 
-    fn with_options(self, change: impl FnOnce(&mut RequestOptions)) -> Operation<T> {
+    pub(super) fn with_options(self, change: impl FnOnce(&mut RequestOptions)) -> Operation<T> {
         self.with_request(|request| {
             if let Some(options) = request.options_mut() {
                 change(options);
@@ -208,6 +209,12 @@ impl Entry {
     /// Returns the causal context as opaque bytes, which can be stored between requests, for example in a web form.
     pub fn context(&self) -> &Bytes {
         &self.result.context
+    }
+
+    /// Returns the revision of a linearizable key, which is 0 if it has no value. Every write gives the key a higher
+    /// revision than it has ever had. For an ordinary key it is always 0.
+    pub fn revision(&self) -> u64 {
+        self.result.revision()
     }
 
     /// Returns how many replicas responded, and how stale the read may be.
@@ -271,21 +278,43 @@ impl Operation<WriteResult> {
     }
 
     /// Makes the write conditional on the key having no value. Otherwise it fails with
-    /// [`ServerError::PreconditionFailed`](super::ServerError::PreconditionFailed) and nothing is written.
+    /// [`ServerError::PreconditionFailed`] and nothing is written.
     ///
-    /// Of several concurrent attempts, one succeeds while the key's first replica responds. A precondition is still not
-    /// a lock: while that replica fails or recovers, two writes may both succeed and become siblings.
+    /// On a linearizable key, at most one of several concurrent attempts succeeds. On an ordinary key, this holds only
+    /// while the key's first replica responds: while it fails or recovers, two writes may succeed and become siblings.
     pub fn if_absent(self) -> Operation<WriteResult> {
         self.context(WriteMode::Absent)
     }
 
     /// Makes the write conditional on the key being unchanged since `entry` was read (compare-and-set). Otherwise it
-    /// fails with [`ServerError::PreconditionFailed`](super::ServerError::PreconditionFailed) and nothing is written.
+    /// fails with [`ServerError::PreconditionFailed`] and nothing is written.
     /// For a saved context, use [`WriteMode::Unchanged`].
     ///
-    /// Like [`Operation::if_absent`], this is not a lock.
+    /// Like [`Operation::if_absent`], this is exact only on a linearizable key.
     pub fn if_unchanged(self, entry: &Entry) -> Operation<WriteResult> {
         self.context(WriteMode::Unchanged(entry.context().clone()))
+    }
+
+    /// Makes the write conditional on a linearizable key having this [revision](Entry::revision), where 0 means that it
+    /// has no value (compare-and-set). Otherwise it fails with
+    /// [`ServerError::PreconditionFailed`] and nothing is written.
+    pub fn if_revision(self, revision: u64) -> Operation<WriteResult> {
+        self.context(WriteMode::Revision(revision))
+    }
+
+    /// Makes a put with [`Operation::if_absent`] wait until its linearizable key has no value. Waiting puts succeed in
+    /// the order of their arrival. The precondition fails when most of the [deadline](Operation::deadline) has passed,
+    /// which can be at most 60 s. Dropping the future does not withdraw the put: [`Client::lock`] takes care of that.
+    pub fn wait(mut self) -> Operation<WriteResult> {
+        match &mut self.request {
+            Ok((_, Request::Put(Put { mode: mode @ WriteMode::Absent, .. }))) => *mode = WriteMode::WaitUntilAbsent,
+            Ok(_) => {
+                let reason = "only a put-if-absent can wait: call `if_absent` before `wait`".to_owned();
+                self.request = Err(ServerError::Malformed { reason }.into());
+            }
+            Err(_) => {}
+        }
+        self
     }
 }
 
@@ -298,7 +327,7 @@ impl<T: Written> Operation<T> {
     }
 
     /// Sets the time at which the value expires, by the nodes' clocks. If it is in the past, a put fails with
-    /// [`ServerError::AlreadyExpired`](super::ServerError::AlreadyExpired) and the key is unchanged, whereas a touch
+    /// [`ServerError::AlreadyExpired`] and the key is unchanged, whereas a touch
     /// deletes the value.
     pub fn expires_at(self, time: SystemTime) -> Operation<T> {
         let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
@@ -309,12 +338,23 @@ impl<T: Written> Operation<T> {
     /// Sets the write's operation ID (an idempotency key). Writing the same key again with the same ID has no effect,
     /// even from another process. Nodes remember an ID for up to ten minutes after the value that it wrote is replaced.
     /// By default the client generates a unique ID for each write.
+    ///
+    /// The ID for a linearizable key must be an [`OperationNumber`](crate::OperationNumber).
     pub fn operation_id(self, id: OperationId) -> Operation<T> {
         self.with_request(|request| {
             if let Some(operation) = request.operation_mut() {
                 *operation = Some(id);
             }
         })
+    }
+}
+
+impl<T> Operation<T> {
+    /// Sends a write of a linearizable key as the next operation of `writer`.
+    pub(super) async fn send_as(self, writer: &Writer) -> Result<T> {
+        let (key, request) = self.request?;
+        request.validate()?;
+        (self.parse_reply)(key, self.client.write_as(writer, request).await?)
     }
 }
 

@@ -7,20 +7,24 @@ use std::time::Duration;
 
 use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_wire::limits::MAX_TIMEOUT;
-use sloop_wire::message::{ClientRequest, ClientResponse, Get, Request, SendTime, ServerError};
+use sloop_wire::message::{ClientRequest, ClientResponse, Get, Reply, Request, SendTime, ServerError};
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::client::Client;
-use super::connection::QueuedRequest;
+use super::connection::{QueuedRequest, is_linearizable};
 use super::error::{Error, Result, is_quorum_error};
 use super::hedge::{HedgePlan, PROBE_TIMEOUT, UNRESPONSIVE_AFTER};
 use super::routing::{PoolCommand, RoutingTable};
+use super::writers::Writer;
 
 /// Delay before the first retry. It doubles with each further retry, up to [`MAX_RETRY_DELAY`].
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Maximum delay between attempts on a linearizable key. Its next proposer is ready within a few round trips.
+const MAX_FAILOVER_DELAY: Duration = Duration::from_millis(40);
 
 /// Maximum number of other nodes on which a request is retried after a quorum error. If they fail too, the cause is not
 /// just one coordinator that is cut off from the cluster.
@@ -39,10 +43,71 @@ struct RetryState {
 }
 
 impl Client {
+    /// Sends a single request and waits for its reply.
+    pub(super) async fn request(&self, mut request: Request) -> Result<Reply> {
+        if let Some(key) = request.key().filter(|key| key.is_linearizable())
+            && request.is_write()
+        {
+            if request.operation().is_none() {
+                // Boxed, to keep the futures of all other requests small.
+                return Box::pin(self.write_as(&self.shared.writers.take(key), request)).await;
+            }
+            // The application may have sent its own ID before.
+            if let Some(options) = request.options_mut() {
+                options.retry = true;
+            }
+        }
+        into_reply(self.execute(ClientRequest::Single(self.with_operation_id(request))).await)
+    }
+
+    /// Assigns an operation ID to a write of an ordinary key, unless it already has one or IDs are disabled.
+    pub(super) fn with_operation_id(&self, mut request: Request) -> Request {
+        if self.shared.config.operation_ids
+            && let Some(operation @ None) = request.operation_mut()
+        {
+            *operation = Some(self.shared.ids.next());
+        }
+        request
+    }
+
+    /// Sends a write of a linearizable key as the next operation of `writer`. If the node rejects the operation's
+    /// number and nothing was written, this corrects the client's clock and starts again with a new number.
+    pub(super) async fn write_as(&self, writer: &Writer, mut request: Request) -> Result<Reply> {
+        let writers = &self.shared.writers;
+        let deadline = Instant::now() + self.timeout_for(Some(&request));
+        loop {
+            if let Some(operation) = request.operation_mut() {
+                *operation = Some(writer.next_id());
+            }
+            let sent_at = Instant::now();
+            let result = into_reply(self.execute(ClientRequest::Single(request.clone())).await);
+            match &result {
+                Err(Error::Server(ServerError::OperationAhead { now, .. })) => writers.on_cluster_time(*now),
+                Err(Error::Server(ServerError::OperationTooOld { forgotten, now, is_retry: false })) => {
+                    writers.on_forgotten(*forgotten.max(now), sent_at.elapsed().min(MAX_FAILOVER_DELAY));
+                }
+                _ => {
+                    if let Some(time) = result.as_ref().ok().and_then(cluster_time) {
+                        writers.on_cluster_time(time);
+                    }
+                    return result;
+                }
+            }
+            match (u32::try_from((deadline - Instant::now()).as_millis()), request.options_mut()) {
+                (Ok(left_ms @ 1..), Some(options)) => options.timeout_ms = left_ms,
+                _ => return result,
+            }
+        }
+    }
+
     /// Sends a request, and retries it while that is safe and its deadline has not passed.
     pub(super) async fn execute(&self, request: ClientRequest) -> Result<ClientResponse> {
-        let timeout = self.timeout_for(&request);
+        let timeout = self.timeout_for(request.requests().first());
         let deadline = Instant::now() + timeout;
+        let is_linearizable = is_linearizable(&request);
+        // An attempt with too little time would only turn "nothing was written" into an unknown outcome.
+        let retry_until = if is_linearizable { deadline - timeout / 10 } else { deadline };
+        let max_backoff = if is_linearizable { MAX_FAILOVER_DELAY } else { MAX_RETRY_DELAY };
         let mut state = RetryState { timeout, deadline, is_retry: false, has_send_time: true, tried_nodes: Vec::new() };
         let mut backoff = MIN_RETRY_DELAY;
         // The error of an earlier attempt that may have been applied.
@@ -58,7 +123,22 @@ impl Client {
             state.has_send_time &= !matches!(error, Error::Server(ServerError::TooLate { .. }));
             let is_quorum_failure = matches!(&error, Error::Server(error) if is_quorum_error(error));
             let mut delay = retry_delay(&error, &request, backoff);
-            if is_quorum_failure {
+            if is_linearizable {
+                // The register records the rejection of a retry, so no earlier attempt has applied or ever will.
+                if let Error::Server(
+                    ServerError::PreconditionFailed { .. }
+                    | ServerError::EditRejected(_)
+                    | ServerError::AlreadyExpired { .. },
+                ) = error
+                {
+                    return Err(error);
+                }
+                // Keep trying the nodes in turn, until one of them reaches a majority.
+                if delay.is_some() && self.needs_failover(&request, &state.tried_nodes) {
+                    state.tried_nodes.clear();
+                    delay = delay.max(Some(backoff));
+                }
+            } else if is_quorum_failure {
                 if self.needs_failover(&request, &state.tried_nodes) && delay.is_some() {
                     delay = Some(backoff);
                 }
@@ -74,7 +154,7 @@ impl Client {
                 return Err(error);
             };
             let retry_at = Instant::now() + self.with_jitter(delay);
-            if retry_at >= deadline {
+            if retry_at >= retry_until {
                 return Err(error);
             }
             state.is_retry |= error.may_have_written();
@@ -82,7 +162,7 @@ impl Client {
                 ambiguous_error = Some(error);
             }
             sleep_until(retry_at).await;
-            backoff = (backoff * 2).min(MAX_RETRY_DELAY);
+            backoff = (backoff * 2).min(max_backoff);
         }
     }
 
@@ -111,7 +191,10 @@ impl Client {
         let outside = table.outside_region(request);
         let network_time = table.network_time(request, &outside);
         let replicas = || table.replicas(request).filter(|replica| !outside.contains(replica));
-        let HedgePlan { avoided, probe, hedge_after } = hedger.plan(request, replicas(), network_time);
+        // A hedge could make a second node propose, and its ballot would end that of the first.
+        let is_linearizable = is_linearizable(request);
+        let HedgePlan { avoided, probe, hedge_after } =
+            if is_linearizable { HedgePlan::default() } else { hedger.plan(request, replicas(), network_time) };
         let tried_nodes = [&tried_nodes[..], &outside].concat();
         if let Some(node) = probe {
             self.probe(&table, request, node, hedge_after.unwrap_or(DEFAULT_HEDGE_DELAY + network_time));
@@ -141,8 +224,12 @@ impl Client {
             let (node, response) = self.send(&table, prepare(true, None), deadline, &excluded);
             Some((node?, response))
         };
-        let race = hedger.race(request.is_write(), hedge_after, network_time, node, first, second);
-        let raced = timeout_at(deadline, race).await;
+        let raced = if is_linearizable {
+            timeout_at(deadline, first).await.map(|response| (response, false))
+        } else {
+            let race = hedger.race(request.is_write(), hedge_after, network_time, node, first, second);
+            timeout_at(deadline, race).await
+        };
         let (response, is_hedged) = raced.unwrap_or((timed_out, true));
         let is_node_failure = match &response {
             Err(Error::Connection { .. }) | Ok(ClientResponse::Single(Err(ServerError::ShuttingDown))) => true,
@@ -207,8 +294,8 @@ impl Client {
     }
 
     /// Returns the request's own timeout, or else the configured default.
-    fn timeout_for(&self, request: &ClientRequest) -> Duration {
-        let timeout = match request.requests().first().map_or(0, |request| request.options().timeout_ms) {
+    fn timeout_for(&self, request: Option<&Request>) -> Duration {
+        let timeout = match request.map_or(0, |request| request.options().timeout_ms) {
             0 => self.shared.config.deadline,
             timeout_ms => Duration::from_millis(timeout_ms.into()),
         };
@@ -216,7 +303,7 @@ impl Client {
     }
 
     /// Adds up to 100% jitter to a delay, so that clients that failed together do not retry together.
-    fn with_jitter(&self, delay: Duration) -> Duration {
+    pub(super) fn with_jitter(&self, delay: Duration) -> Duration {
         delay + delay.mul_f64(self.shared.ids.random_fraction())
     }
 }
@@ -233,6 +320,23 @@ fn max_start_delay(
     match request {
         ClientRequest::Single(request) if request.is_write() => hedge_after,
         _ if has_other_replicas => hedge_after.map(|delay| delay.max(UNRESPONSIVE_AFTER)),
+        _ => None,
+    }
+}
+
+fn into_reply(response: Result<ClientResponse>) -> Result<Reply> {
+    match response? {
+        ClientResponse::Single(outcome) => Ok(outcome?),
+        other => Err(Error::unexpected("a request", &other)),
+    }
+}
+
+/// Returns the cluster time in microseconds at which a write was applied, if that happened just now.
+fn cluster_time(reply: &Reply) -> Option<u64> {
+    match reply {
+        Reply::Write(written) if !written.deduplicated => Some(written.written_at.0.saturating_mul(1_000)),
+        // A new revision is the cluster time, unless the key's previous revision was higher.
+        Reply::Edit(edited) if edited.applied && !edited.deduplicated => edited.revision.filter(|time| *time > 0),
         _ => None,
     }
 }

@@ -5,7 +5,7 @@ use core::net::SocketAddr;
 use sloop_wire::message::{Request, RingMap, RingNode, RingRegions};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, Ring};
-use sloop_wire::types::{CoreId, NodeId};
+use sloop_wire::types::{CoreId, Key, NodeId};
 
 /// The destination of a connection: one core of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,6 +60,7 @@ impl Topology {
     /// Returns whether a request uses a local quorum, by its own choice or by the cluster's default.
     pub(super) fn is_local(&self, request: &Request) -> bool {
         match (request.options().quorum, &self.regions) {
+            _ if request.key().is_some_and(Key::is_linearizable) => false,
             (0, Some(regions)) if request.is_write() => regions.has_local_writes,
             (0, Some(regions)) => regions.has_local_reads,
             (quorum, _) => quorum == LOCAL_QUORUM,

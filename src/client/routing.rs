@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::connection::{QueuedRequest, SharedConnectionState};
+use super::connection::{QueuedRequest, SharedConnectionState, is_linearizable};
 use super::ring::{Target, Topology};
 
 /// A handle to the task that runs an open connection.
@@ -55,7 +55,8 @@ impl RoutingTable {
     /// would improve the route for later requests.
     ///
     /// In order of preference, the connection goes to the right core of the nearest live replica, another core of that
-    /// replica, another replica, or any node, which forwards the request. Nodes in `tried` are a last resort.
+    /// replica, another replica, or any node, which forwards the request. Nodes in `tried` are a last resort. For a
+    /// linearizable key, the first live replica takes the place of the nearest, because it is the proposer.
     pub(super) fn route(
         &self,
         request: &ClientRequest,
@@ -64,7 +65,12 @@ impl RoutingTable {
         let mut command = None;
         let is_eligible = |node: NodeId| !tried.contains(&node) && !self.backoff_until.contains_key(&node);
         if let Some((topology, partition, is_single)) = self.routing_partition(request) {
-            for replica in self.nearest_replicas(topology, partition).filter(|replica| is_eligible(replica.node)) {
+            let replicas = if is_linearizable(request) {
+                topology.replicas(partition).filter(|replica| topology.is_up(replica.node)).collect()
+            } else {
+                self.nearest_replicas(topology, partition)
+            };
+            for replica in replicas.into_iter().filter(|replica| is_eligible(replica.node)) {
                 let exact = self.connections.get(&replica).filter(|handle| !handle.requests.is_closed());
                 if let Some(handle) = exact.filter(|handle| handle.is_usable()) {
                     return (Some((replica.node, handle)), command);
@@ -98,13 +104,13 @@ impl RoutingTable {
 
     /// Returns the available replicas of a partition, nearest first, and otherwise in preference list order. A replica
     /// without a connection counts as near, so that the client connects to it before it settles for a distant one.
-    fn nearest_replicas(&self, topology: &Topology, partition: Partition) -> impl Iterator<Item = Target> + use<> {
+    fn nearest_replicas(&self, topology: &Topology, partition: Partition) -> SmallVec<[Target; 3]> {
         let is_available = |node| !self.backoff_until.contains_key(&node) && topology.is_up(node);
         let available = topology.replicas(partition).filter(|replica| is_available(replica.node));
         let distance = |replica| Distance::new(self.rtt(replica).unwrap_or_default(), Proximity::default());
         let mut replicas: SmallVec<[_; 3]> = available.map(|replica| (distance(replica), replica)).collect();
         replicas.sort_by_key(|(distance, _)| *distance);
-        replicas.into_iter().map(|(_, replica)| replica)
+        replicas.into_iter().map(|(_, replica)| replica).collect()
     }
 
     /// Returns the round-trip time to a target's node, or `None` if there is no connection to it.
@@ -137,7 +143,7 @@ impl RoutingTable {
             // A region without a replica uses those of the others.
             let has_inside = topology.replicas(partition).any(|replica| !outside.contains(&replica.node));
             let takes_part = |replica: &Target| !has_inside || !outside.contains(&replica.node);
-            let replicas = self.nearest_replicas(topology, partition).filter(takes_part);
+            let replicas = self.nearest_replicas(topology, partition).into_iter().filter(takes_part);
             rtts.extend(replicas.filter_map(|replica| self.rtt(replica)));
         }
         let default = || self.default_target.and_then(|target| self.rtt(target));
@@ -188,7 +194,7 @@ impl RoutingTable {
     /// Returns the nearest available replica of a key. Batches group their keys by this replica.
     pub(super) fn preferred_replica(&self, key: &Key) -> Option<NodeId> {
         let topology = self.topology.as_ref()?;
-        self.nearest_replicas(topology, topology.ring.partition(key)).next().map(|replica| replica.node)
+        self.nearest_replicas(topology, topology.ring.partition(key)).first().map(|replica| replica.node)
     }
 
     /// Returns the open connections to a node.

@@ -3,7 +3,9 @@
 mod batches;
 mod connections;
 mod edits;
+mod linearizable;
 mod listings;
+mod locks;
 mod python;
 mod retries;
 mod routing;

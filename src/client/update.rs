@@ -3,11 +3,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use sloop_wire::backoff::Backoff;
 use sloop_wire::message::{ServerError, WriteResult};
+use sloop_wire::types::Key;
+use tokio::time::sleep;
 
 use super::client::Client;
 use super::error::{Error, Result};
 use super::operation::Entry;
+
+/// Backoff after an update of a linearizable key has lost to another write.
+const CONFLICT_BACKOFF: Backoff = Backoff { min: Duration::from_millis(1), max: Duration::from_millis(50) };
 
 /// The action that [`Client::update`] applies to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,11 +100,12 @@ impl Client {
     /// Reads a key, passes it to `change` and applies the result (read-modify-write). Returns `None` if nothing was
     /// written.
     ///
-    /// This is not a transaction: a concurrent write by another client remains as a sibling for the next reader to
-    /// merge.
+    /// On a linearizable key the update is atomic: it writes by compare-and-set, and starts again with a new read for
+    /// as long as other writes intervene, so `change` may run several times. On an ordinary key it runs once, and a
+    /// concurrent write by another client remains as a sibling for the next reader to merge.
     ///
-    /// [`Change::Put`] preserves the key's expiry. If the key expires between the read and the write, nothing is
-    /// written. The outcome is the same as if the write had arrived a moment earlier and then expired.
+    /// [`Change::Put`] preserves the key's expiry. If an ordinary key expires between the read and the write, nothing
+    /// is written. The outcome is the same as if the write had arrived a moment earlier and then expired.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -123,7 +130,7 @@ impl Client {
     pub async fn update(
         &self,
         key: impl AsRef<[u8]>,
-        change: impl FnOnce(&Entry) -> Change,
+        mut change: impl FnMut(&Entry) -> Change,
     ) -> Result<Option<WriteResult>> {
         self.try_update(key, |entry| Ok(change(entry))).await
     }
@@ -135,49 +142,51 @@ impl Client {
     pub async fn try_update<E: From<Error>>(
         &self,
         key: impl AsRef<[u8]>,
-        change: impl FnOnce(&Entry) -> std::result::Result<Change, E>,
+        mut change: impl FnMut(&Entry) -> std::result::Result<Change, E>,
     ) -> std::result::Result<Option<WriteResult>, E> {
-        let entry = self.get(key).await?;
-        let write = match change(&entry)? {
-            Change::Put(value) => return Ok(self.replace(&entry, value).await?),
-            Change::PutWithTtl(value, Some(ttl)) => self.put(entry.key(), value).ttl(ttl),
-            Change::PutWithTtl(value, None) => self.put(entry.key(), value),
-            Change::Delete => self.delete(entry.key()),
-            Change::Keep => return Ok(None),
-        };
-        Ok(Some(write.context(&entry).await?))
+        let key = Key::new(key).map_err(Error::from)?;
+        let mut conflicts = 0_u32;
+        loop {
+            let entry = self.get(&key).await?;
+            let put = |value| self.put(&key, value);
+            let write = match (change(&entry)?, entry.expires_at()) {
+                (Change::Put(value), Some(expires_at)) => put(value).expires_at(expires_at),
+                (Change::PutWithTtl(value, Some(ttl)), _) => put(value).ttl(ttl),
+                (Change::Put(value) | Change::PutWithTtl(value, None), _) => put(value),
+                (Change::Delete, _) => self.delete(&key),
+                (Change::Keep, _) => return Ok(None),
+            };
+            match write.context(&entry).await {
+                Err(Error::Server(ServerError::AlreadyExpired { .. })) if !key.is_linearizable() => return Ok(None),
+                Err(Error::Server(ServerError::AlreadyExpired { .. } | ServerError::PreconditionFailed { .. })) => {}
+                written => return Ok(Some(written?)),
+            }
+            conflicts = conflicts.saturating_add(1);
+            sleep(self.with_jitter(CONFLICT_BACKOFF.delay(conflicts))).await;
+        }
     }
 
     /// Reads a key, merges its siblings, applies `modify` and writes the result back if it has changed. An absent key
     /// starts from `T::default()`. Returns the new value.
     ///
-    /// As with [`Client::update`], a concurrent write remains as a sibling and the key's expiry is preserved.
+    /// As with [`Client::update`], this is atomic only on a linearizable key, and the key's expiry is preserved.
     ///
     /// # Errors
     /// [`Error::Undecodable`] if a sibling cannot be decoded as `T`, or the error of the read or the write.
     pub async fn modify<T: Mergeable + Default>(
         &self,
         key: impl AsRef<[u8]>,
-        modify: impl FnOnce(&mut T),
+        mut modify: impl FnMut(&mut T),
     ) -> Result<T> {
-        let entry = self.get(key).await?;
-        let mut value: T = entry.merged()?.unwrap_or_default();
-        modify(&mut value);
-        let bytes = value.to_bytes();
-        let is_unchanged = matches!(entry.siblings(), [only] if only.value.as_bytes() == bytes);
-        if !is_unchanged {
-            self.replace(&entry, bytes.into()).await?;
-        }
+        let mut value = T::default();
+        let change = |entry: &Entry| -> Result<Change> {
+            value = entry.merged()?.unwrap_or_default();
+            modify(&mut value);
+            let bytes = value.to_bytes();
+            let is_unchanged = matches!(entry.siblings(), [only] if only.value.as_bytes() == bytes);
+            Ok(if is_unchanged { Change::Keep } else { Change::Put(bytes.into()) })
+        };
+        self.try_update(key, change).await?;
         Ok(value)
-    }
-
-    /// Replaces the siblings of `entry`, preserving their expiry. Returns `None` if they have expired since the read.
-    pub(super) async fn replace(&self, entry: &Entry, value: Bytes) -> Result<Option<WriteResult>> {
-        let put = self.put(entry.key(), value).context(entry);
-        let Some(expires_at) = entry.expires_at() else { return put.await.map(Some) };
-        match put.expires_at(expires_at).await {
-            Err(Error::Server(ServerError::AlreadyExpired { .. })) => Ok(None),
-            outcome => outcome.map(Some),
-        }
     }
 }

@@ -3,9 +3,9 @@
 //! Each attempt is counted with an atomic add *before* its password is checked, so concurrent attempts get different
 //! counts. Reading the count and writing it back would let all of them pass as one.
 //!
-//! The limit is exact while the counter's first replica responds. While that replica fails or recovers, another one may
-//! count separately, and admit up to the limit again. This slows down guessing, but it is not a hard bound
-//! (docs/concepts/guarantees.md, "Edits").
+//! The counter's key starts with `=`, which makes it linearizable (docs/concepts/linearizable.md), so the limit is
+//! exact even while nodes fail. In exchange, nobody can log in while a majority of the counter's replicas is
+//! unreachable.
 //!
 //! Start a cluster with `sloop dev`, then run `cargo run --example logins`.
 
@@ -18,7 +18,7 @@ const WINDOW: Duration = Duration::from_secs(15 * 60);
 
 /// Returns the response to a login attempt. If the attempt cannot be counted, it fails without checking the password.
 async fn login(client: &Client, user: &str, password: &str) -> Result<&'static str> {
-    let key = format!("login-attempts:{user}");
+    let key = format!("=login-attempts:{user}");
     // Only the add that creates the counter sets its TTL, so the window starts with the first attempt.
     if client.add(&key, 1).ttl(WINDOW).await?.sum > MAX_ATTEMPTS {
         return Ok("too many attempts");

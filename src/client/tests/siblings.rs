@@ -157,7 +157,7 @@ async fn update_preserves_latest_expiry_by_default() {
 async fn update_of_expired_value_writes_nothing() {
     let (node, client) = start_node().await;
     let expires_at = client.put("a", "1").ttl(Duration::from_secs(3_600)).await.unwrap().expires_at.unwrap();
-    let entry = client.get("a").await.unwrap();
+    node.inject(Fault::None).await;
     node.inject(Fault::Reject(ServerError::AlreadyExpired { expires_at, now: expires_at })).await;
-    assert_eq!(client.replace(&entry, "2".into()).await, Ok(None));
+    assert_eq!(client.update("a", |_| Change::Put("2".into())).await, Ok(None));
 }

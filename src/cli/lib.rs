@@ -2,7 +2,8 @@
 //!
 //! The exit code is 0 for success, 1 if something was not found or failed, 2 for a usage error, and 3 if the node is no
 //! longer a member of its cluster. Results go to standard output and errors to standard error. A closed pipe, as in
-//! `sloop keys | head`, is not an error.
+//! `sloop keys | head`, is not an error. `sloop lock` exits with the code of its command, or with 4 if it loses the
+//! lock.
 
 mod terminal;
 mod command;
@@ -17,6 +18,7 @@ mod config;
 mod logging;
 mod reload;
 mod serve;
+mod supervisor;
 mod data;
 mod http;
 mod cluster;
@@ -58,6 +60,7 @@ enum Command {
     Del(WithGlobalArgs<ClientArgs, data::Del>),
     Touch(WithGlobalArgs<ClientArgs, data::Touch>),
     Add(WithGlobalArgs<ClientArgs, data::Add>),
+    Lock(WithGlobalArgs<ClientArgs, data::Lock>),
     Siblings(WithGlobalArgs<ClientArgs, data::Siblings>),
     Keys(WithGlobalArgs<ClientArgs, data::Keys>),
     Dump(WithGlobalArgs<ClientArgs, data::Dump>),
@@ -85,6 +88,7 @@ impl Command {
             Command::Del(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
             Command::Touch(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
             Command::Add(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
+            Command::Lock(WithGlobalArgs { options, command }) => command.run(&options),
             Command::Siblings(WithGlobalArgs { options, command }) => {
                 data::run(options, |client| command.execute(client))
             }
@@ -106,11 +110,20 @@ impl Command {
 
 /// Runs a command line that includes the program name, and returns the exit code.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    // Data directories, backups and dumps hold unencrypted values, so only this user may access them. A umask also
-    // covers the files that libraries create. The few public files get their permissions explicitly.
-    umask(Mode::RWXG | Mode::RWXO);
-    match arguments::parse::<Sloop>(arguments) {
-        Ok(sloop) => finish(sloop.command.run()),
+    let arguments = Vec::from_iter(arguments);
+    if arguments.get(1).is_some_and(|word| word == supervisor::SUBCOMMAND) {
+        return finish(supervisor::main(&arguments[2..]));
+    }
+    match arguments::parse::<Sloop>(arguments.into_iter()) {
+        Ok(Sloop { command }) => {
+            // Data directories, backups and dumps hold unencrypted values, so only this user may access them. A umask
+            // also covers the files that libraries create. The few public files get their permissions explicitly.
+            // `sloop lock` creates no files, and its command inherits the user's umask.
+            if !matches!(command, Command::Lock(_)) {
+                umask(Mode::RWXG | Mode::RWXO);
+            }
+            finish(command.run())
+        }
         Err(exit) if exit.status.is_ok() => finish(Ok(CommandOutput::from(exit.output))),
         Err(exit) => finish(Err(CliError::usage(exit.output))),
     }
@@ -122,6 +135,8 @@ fn finish(result: Result<CommandOutput, CliError>) -> ExitCode {
         Ok(Err(error)) => CliError::failure(format!("standard output: {error}")),
         Err(error) => error,
     };
-    logging::print_error(&error.message);
+    if !error.message.is_empty() {
+        logging::print_error(&error.message);
+    }
     ExitCode::from(error.code)
 }

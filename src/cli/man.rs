@@ -42,6 +42,9 @@ Invalid options or configuration.
 .TP
 .B 3
 The node has left its cluster and must not be restarted.
+.TP
+.B 4
+sloop lock has lost its lock. Once its command has started, it otherwise exits with the status of that command.
 .SH SEE ALSO
 .I /usr/share/doc/sloop
 ";

@@ -40,7 +40,7 @@ pub(crate) fn run<F: Future<Output = Result<CommandResult, CliError>>>(
     result.output.or_fail(result.error)
 }
 
-async fn connect(node: &ClientArgs) -> Result<Client, CliError> {
+pub(super) async fn connect(node: &ClientArgs) -> Result<Client, CliError> {
     let mut config = ClientConfig::new(node.addresses()?);
     if let Some(token) = token(node.token.clone())? {
         config.set_token(&token).map_err(CliError::usage)?;

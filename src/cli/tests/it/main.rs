@@ -21,6 +21,7 @@ mod http;
 mod http_caching;
 mod http_clients;
 mod lab;
+mod lock;
 mod logs;
 mod machine;
 mod protocol;

@@ -7,9 +7,9 @@ use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::membership::{CompletedStep, MembershipEvent};
 use sloop_protocol::peer::{GcStep, PeerRequest, PeerResponse, Rejection, RpcError, TreeLevel};
 use sloop_protocol::ring::Liveness;
-use sloop_wire::message::{Change, Expiry, Outcome, Reply, Request, RequestOptions, WriteMode};
+use sloop_wire::message::{Change, Expiry, Outcome, Reply, Request, RequestOptions, WriteMode, context_revision, OperationNumber};
 use sloop_wire::quorum::format_quorum;
-use sloop_wire::types::{Dot, NodeId, OperationId, Value};
+use sloop_wire::types::{Dot, Key, NodeId, OperationId, Value};
 
 pub(super) fn request(request: &Request) -> String {
     match request {
@@ -50,7 +50,12 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
     match outcome {
         Ok(Reply::Read(found)) => {
             let siblings = joined(found.siblings.iter().map(|sibling| value(Some(&sibling.value))));
-            format!("found {siblings} (R {} of {})", found.quorum.required, found.quorum.n)
+            let revision = revision(context_revision(&found.context));
+            format!("found {siblings}{revision} (R {} of {})", found.quorum.required, found.quorum.n)
+        }
+        Ok(Reply::Write(written)) if context_revision(&written.context).is_some() => {
+            let result = if written.deduplicated { "deduplicated" } else { "written" };
+            format!("{result}{}", revision(Some(written.revision())))
         }
         Ok(Reply::Write(written)) => {
             let quorum = written.quorum;
@@ -73,7 +78,7 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
                 (false, false) => "declined",
             };
             let previous = edited.previous.as_ref().map_or(String::new(), |old| format!(", was {}", value(Some(old))));
-            format!("{result}, sum {}{previous} (W {})", edited.sum, edited.quorum.required)
+            format!("{result}, sum {}{previous}{} (W {})", edited.sum, revision(edited.revision), edited.quorum.required)
         }
         Ok(Reply::Keys(page)) => {
             let keys = joined(page.keys.iter().map(ToString::to_string));
@@ -81,8 +86,13 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
             format!("listed {keys}{more} (R {} of {})", page.quorum.required, page.quorum.n)
         }
         Ok(other) => format!("{other:?}"),
-        Err(failure) => failure.to_string(),
+        Err(failure) => format!("{failure}{}", revision(failure.revision())),
     }
+}
+
+/// Formats the last ten digits of a linearizable key's revision.
+fn revision(revision: Option<u64>) -> String {
+    revision.map_or(String::new(), |revision| format!(" at revision {}", revision % 10_000_000_000))
 }
 
 fn nodes(nodes: &[NodeId]) -> String {
@@ -243,6 +253,12 @@ fn mode(mode: &WriteMode) -> &'static str {
 
 /// Formats the operation id. Ids that a forwarding node generated are random, so they are not printed.
 fn operation_id(request: &Request) -> String {
+    if request.key().is_some_and(Key::is_linearizable)
+        && let Some(OperationNumber { writer, number }) = request.operation().and_then(OperationNumber::from_id)
+        && u32::try_from(writer).is_ok()
+    {
+        return format!(" op {writer}.{}", number % 10_000_000_000);
+    }
     match request.operation().map(OperationId::as_bytes) {
         None => String::new(),
         Some(id) if id.iter().all(u8::is_ascii_graphic) => format!(" op {}", String::from_utf8_lossy(id)),

@@ -151,6 +151,11 @@ impl Env {
         self.endpoints[node].clock.now(self.now)
     }
 
+    /// Reads a wall clock that has no faults.
+    pub(crate) fn true_time(&self) -> WallTime {
+        Clock::default().now(self.now).wall
+    }
+
     /// Returns the median of all members' wall clocks, or `None` if the nodes may disagree on it. They may disagree
     /// shortly after a fault or a layout change, and also if the clocks of members that are down could change the
     /// median, because a node forgets those clocks when it restarts.

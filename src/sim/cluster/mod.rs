@@ -29,7 +29,7 @@ use self::env::Endpoint;
 pub(super) use self::env::{Env, NetworkFaults};
 use self::network::LINK_TIMEOUT;
 use self::node::Pause;
-pub(super) use self::node::{PauseScope, SimNode};
+pub(super) use self::node::{DiskImage, PauseScope, SimNode};
 use crate::checker::Observation;
 use crate::checker::model::NodeModel;
 use crate::coverage::CoveragePoint;

@@ -1,19 +1,17 @@
 //! Interprets the commands of a script on a cluster without random faults.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sloop_protocol::limits::TOMBSTONE_GRACE;
 use sloop_protocol::membership::{AdminCommand, CommandId};
 use sloop_protocol::ring::ReplicationConfig;
-use sloop_wire::message::{
-    Change, Delete, Edit, Expiry, Get, Put, Request, RequestOptions, SetCondition, TouchCondition, WriteMode,
-};
-use sloop_wire::quorum::parse_quorum;
 use sloop_wire::ring::Ring;
-use sloop_wire::types::{Key, OperationId, Value};
+use sloop_wire::types::{Key, WallTime};
 
+use super::parser::{argument, duration, key, request};
 use super::transcript::Transcript;
-use crate::cluster::{NetworkFaults, PauseScope};
+use crate::cluster::{DiskImage, NetworkFaults, PauseScope};
 use crate::event::{Event, MembersEvent, NodeIndex};
 use crate::regions::{MBIT, Regions};
 use crate::run::{form_cluster, has_cleaned_up, has_one_layout, pending_work};
@@ -36,9 +34,6 @@ const CLIENT_NAMES: [&str; 3] = ["client", "ann", "bob"];
 /// Number of clients. Scripts can refer to the first few by name.
 pub(super) const CLIENTS: usize = 32;
 
-/// The key whose messages appear in the transcript.
-const TRACED_KEY: &str = "k";
-
 /// The outcome of a command.
 pub(super) struct Output {
     /// The messages that the command caused, one per line.
@@ -53,6 +48,10 @@ pub(super) struct Script {
     /// The name of each node in the script.
     names: Vec<String>,
     admin_commands: u64,
+    /// The key whose messages appear in the transcript.
+    traced_key: Key,
+    started_at: WallTime,
+    images: BTreeMap<NodeIndex, DiskImage>,
 }
 
 impl Script {
@@ -60,12 +59,15 @@ impl Script {
     pub(super) fn start(settings: &[&str]) -> Script {
         let rng = SimRng::with_min_delays(1);
         let config = config(settings);
-        let partition = Ring::new(config.partitions).partition(&key(TRACED_KEY));
+        let traced_key = key(if settings.contains(&"linearizable") { "=k" } else { "k" });
+        let partition = Ring::new(config.partitions).partition(&traced_key);
         let mut world = World::new(rng, config, Trace::on());
         form_cluster(&mut world).unwrap_or_else(|(_, reason)| panic!("{reason}"));
         world.run(SETTLE_TIME + world.cluster.env.config.measuring_time());
-        let transcript = Transcript::new(world.cluster.env.trace.lines().len(), partition);
-        let mut script = Script { world, transcript, names: Vec::new(), admin_commands: 0 };
+        let transcript = Transcript::new(world.cluster.env.trace.lines().len(), &traced_key, partition);
+        let (started_at, images) = (world.cluster.env.true_time(), BTreeMap::new());
+        let mut script =
+            Script { world, transcript, names: Vec::new(), admin_commands: 0, traced_key, started_at, images };
         let replicas = script.replicas();
         let view = script.world.cluster.nodes[0].view().expect("the cluster has formed").clone();
         let mut spares: Vec<NodeIndex> = (0..view.members.len()).filter(|index| !replicas.contains(index)).collect();
@@ -91,20 +93,21 @@ impl Script {
     fn replicas(&self) -> Vec<NodeIndex> {
         let world = &self.world;
         let view = world.cluster.nodes.iter().find_map(|node| node.view()).expect("the cluster has been bootstrapped");
-        let replicas = view.layout.replicas(world.cluster.env.ring().partition(&key(TRACED_KEY)));
+        let replicas = view.layout.replicas(world.cluster.env.ring().partition(&self.traced_key));
         replicas.filter_map(|replica| world.cluster.env.index_of(replica)).collect()
     }
 
     pub(super) fn perform(&mut self, command: &[&str]) -> Output {
         let (command, settle_time) = match command {
             [command @ .., "at", "once"] => (command, Duration::ZERO),
-            [.., "async"] => (command, Duration::ZERO),
+            [.., "async"] | ["take", "an", "image", ..] => (command, Duration::ZERO),
             ["put" | "get" | "delete" | "add" | "touch" | "claim" | "take" | "admin", ..] => (command, SETTLE_TIME),
             command => (command, Duration::ZERO),
         };
         let mut listing = Vec::new();
         let mut result = String::new();
         match command {
+            ["take", "an", "image", ..] => self.inject_fault(command),
             [request @ .., "async"] => {
                 self.send(request);
             }
@@ -139,6 +142,16 @@ impl Script {
     fn inject_fault(&mut self, command: &[&str]) {
         match command {
             ["kill", nodes @ ..] => self.each(nodes, |world, index| world.cluster.kill(index, false)),
+            ["power", "off", nodes @ ..] => self.each(nodes, |world, index| world.cluster.kill(index, true)),
+            ["take", "an", "image", "of", node] => {
+                let (index, cluster) = (self.node(node), &mut self.world.cluster);
+                self.images.insert(index, cluster.nodes[index].take_image(&mut cluster.env));
+            }
+            ["restore", node] => {
+                let (index, cluster) = (self.node(node), &mut self.world.cluster);
+                cluster.kill(index, false);
+                cluster.nodes[index].restore(self.images.remove(&index).expect("an image"), &mut cluster.env);
+            }
             ["stop", nodes @ ..] => self.each(nodes, |world, index| world.cluster.stop(index)),
             ["start", nodes @ ..] => self.each(nodes, World::start),
             ["pause", "the", "membership", "of", node] => {
@@ -168,6 +181,10 @@ impl Script {
                 let links = world.cluster.links_of_region(index);
                 world.cluster.env.network.cut.extend(links);
             }),
+            ["drop", node, "to", others @ ..] => {
+                let links = self.links(node, others);
+                self.world.cluster.env.network.cut.extend(links);
+            }
             ["clog", node, "to", others @ ..] => {
                 let links = self.links(node, others);
                 self.world.cluster.env.network.congested.extend(links);
@@ -193,41 +210,9 @@ impl Script {
     }
 
     fn send(&mut self, words: &[&str]) -> usize {
-        assert_known_options(&words[if matches!(words[0], "put" | "add" | "claim") { 3 } else { 2 }..]);
-        let after = |word: &str| words.iter().position(|other| *other == word).map(|index| words[index + 1]);
-        let node = self.node(after("at").expect("a request names its node"));
-        let client = after("by").map_or(0, client);
-        let key = key(words[1]);
-        let options = options(words);
-        let operation = after("op").map(|id| OperationId::new(id).expect("a short id"));
-        let context = || self.world.clients.context(client, &key).expect("the client has a context of the key").clone();
-        let mode = if words.contains(&"context") {
-            WriteMode::Context(context())
-        } else if words.contains(&"if-unchanged") {
-            WriteMode::Unchanged(context())
-        } else if words.contains(&"if-absent") {
-            WriteMode::Absent
-        } else if words.contains(&"as-sibling") {
-            WriteMode::Sibling
-        } else {
-            WriteMode::Blind
-        };
-        let request = match words[0] {
-            "get" => Request::Get(Get { after: words.contains(&"context").then(context), key: key.clone(), options }),
-            "delete" => Request::Delete(Delete { key, mode, operation, options }),
-            "add" | "touch" | "claim" | "take" => {
-                let returns_previous = words[0] == "take";
-                Request::Edit(Edit { key, change: change(words), returns_previous, operation, options })
-            }
-            _ => {
-                let mut value = words[2].as_bytes().to_vec();
-                if let Some(kib) = words.iter().find_map(|word| word.strip_prefix("kib=")) {
-                    value.resize(1_024 * kib.parse::<usize>().expect("a number"), b'.');
-                }
-                let value = Value::new(value).expect("a valid size");
-                Request::Put(Put { key, value, mode, operation, options })
-            }
-        };
+        let node = self.node(argument(words, "at").expect("a request names its node"));
+        let client = argument(words, "by").map_or(0, client);
+        let request = request(words, self.world.clients.context(client, &key(words[1])), self.started_at);
         self.wait(|world| world.cluster.env.is_serving(node));
         self.world.clients.send(client, node, request, &mut self.world.cluster.env);
         client
@@ -267,7 +252,7 @@ impl Script {
 
     fn heal(&mut self) {
         let NetworkFaults { cut, .. } = std::mem::take(&mut self.world.cluster.env.network);
-        for (a, b) in cut.into_iter().filter(|(a, b)| a < b) {
+        for &(a, b) in cut.iter().filter(|&&(a, b)| a < b || !cut.contains(&(b, a))) {
             self.world.cluster.env.connect(a, b);
         }
     }
@@ -341,7 +326,7 @@ impl Script {
 
     /// Describes which nodes store the key and which hold hints for it.
     fn describe_replicas(&mut self) -> Vec<String> {
-        let key = key(TRACED_KEY);
+        let key = self.traced_key.clone();
         let mut statements = Vec::new();
         let mut hints = Vec::new();
         for (index, node) in self.world.cluster.env.checker.model.nodes.iter().enumerate() {
@@ -398,60 +383,6 @@ fn config(settings: &[&str]) -> RunConfig {
     }
 }
 
-fn key(name: &str) -> Key {
-    Key::new(name).expect("a short key")
-}
-
 fn client(name: &str) -> usize {
     CLIENT_NAMES.iter().position(|known| *known == name).unwrap_or_else(|| panic!("no client is called {name}"))
-}
-
-/// Panics on a misspelled option of a request, which would otherwise make a script test less than it claims.
-fn assert_known_options(mut words: &[&str]) {
-    loop {
-        words = match words {
-            [] => return,
-            ["at" | "by" | "op", _, rest @ ..] | ["in", "context", rest @ ..] => rest,
-            ["if-unchanged" | "if-absent" | "as-sibling" | "strict" | "retry" | "lww", rest @ ..] => rest,
-            [word, rest @ ..] if ["q=", "ms=", "ttl=", "kib="].iter().any(|name| word.starts_with(name)) => rest,
-            [word, ..] => panic!("unknown option: {word}"),
-        };
-    }
-}
-
-fn change(words: &[&str]) -> Change {
-    match words[0] {
-        "add" => Change::Add(words[2].parse().expect("a number")),
-        "touch" => Change::Touch(TouchCondition::Always),
-        "claim" => {
-            let value = Value::new(words[2].to_owned()).expect("a valid size");
-            Change::Set { value, condition: SetCondition::IfAbsent, keeps_expiry: false }
-        }
-        _ => Change::Delete,
-    }
-}
-
-fn options(words: &[&str]) -> RequestOptions {
-    let number = |name: &str| words.iter().find_map(|word| word.strip_prefix(name)?.parse().ok()).unwrap_or(0);
-    RequestOptions {
-        quorum: words
-            .iter()
-            .find_map(|word| word.strip_prefix("q="))
-            .map_or(0, |text| parse_quorum(text).expect("a quorum")),
-        strict: words.contains(&"strict"),
-        retry: words.contains(&"retry"),
-        last_write_wins: words.contains(&"lww"),
-        timeout_ms: number("ms="),
-        expiry: words
-            .iter()
-            .find_map(|word| word.strip_prefix("ttl="))
-            .map(|time| Expiry::After(u64::try_from(duration(time).as_millis()).expect("a short time"))),
-        ..RequestOptions::default()
-    }
-}
-
-fn duration(time: &str) -> Duration {
-    let (number, unit) = time.split_at(time.find(|c: char| !c.is_ascii_digit()).expect("a unit"));
-    let number = number.parse().expect("a number");
-    if unit == "ms" { Duration::from_millis(number) } else { Duration::from_secs(number) }
 }

@@ -7,6 +7,9 @@
 //! cluster nodes=4               first command; also n=3 r=2 w=2, grace=3s (for tombstones), anti-entropy=1s,
 //!                               hints=off (except for hints that count towards W), hint-bytes=N
 //! cluster rtt=80ms,180ms,240ms  regions a, b and c, with round trips a-b, a-c and b-c; also regions=2, mbit=50
+//! cluster linearizable          the script is about the key `=k` rather than `k`
+//! > put =k 1 at replica1        also: if-revision (the last one that the client saw), if-absent wait, op 1:5 (writer
+//!                               1, whose number is 5 ms after the start of the script)
 //! > add k 5 at replica1         other edits: touch k, claim k 1 (set if absent), take k (get and delete); option: lww
 //! > put k 1 at replica1         also: as-sibling / in context, if-absent / if-unchanged, ttl=8s, op ID,
 //!                               retry, strict, q=2, ms=50, kib=1024 (pads the value), by ann
@@ -17,7 +20,8 @@
 //! > kill replica2 replica3 / stop replica2 replica3 / start replica2 replica3
 //! > pause replica2 / pause the membership of replica2 / resume replica2
 //! > cut replica1 from replica2 replica3 / clog replica1 to replica2 / slow replica1 to replica2 by 1s / heal
-//! > cut the region of replica1
+//! > cut the region of replica1 / drop replica1 to replica2 replica3 (a cut in one direction)
+//! > power off replica2 / take an image of replica2 / restore replica2 (kills it, and puts the image on its disk)
 //! > lose the disk of replica2 / fill the disk of replica2 / corrupt k at replica2
 //! > clock of replica1 is 3600s ahead
 //! > join new1 by replica1       a node joins through a member
@@ -36,6 +40,7 @@
 //! several nodes share a line. Gossip, anti-entropy comparisons and timestamps are omitted, and all messages have the
 //! same latency, so a small change to the protocol changes few lines.
 
+mod parser;
 mod interpreter;
 mod transcript;
 #[cfg(test)]

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_wire::ring::Partition;
-use sloop_wire::types::NodeId;
+use sloop_wire::types::{Key, NodeId};
 
 #[derive(Default)]
 pub(super) struct Transcript {
     /// Maps the names of nodes and clients in the trace to those in the script.
     names: BTreeMap<String, String>,
     /// Maps the key and its partition in the trace to their names in the script.
-    topics: Vec<(String, &'static str)>,
+    topics: Vec<(String, String)>,
     /// Versions in the order of their first appearance.
     dots: Vec<String>,
     /// The selected peer requests that await a response, by sender and request number.
@@ -72,9 +72,10 @@ impl Message {
 }
 
 impl Transcript {
-    /// Creates a transcript that skips the first `consumed` lines of the trace. The key `k` is in `partition`.
-    pub(super) fn new(consumed: usize, partition: Partition) -> Transcript {
-        let topics = vec![("\"k\"".to_owned(), "k"), (format!("{partition:?}"), "its partition")];
+    /// Creates a transcript that skips the first `consumed` lines of the trace. The traced `key` is in `partition`.
+    pub(super) fn new(consumed: usize, key: &Key, partition: Partition) -> Transcript {
+        let name = String::from_utf8_lossy(key.as_bytes()).into_owned();
+        let topics = vec![(key.to_string(), name), (format!("{partition:?}"), "its partition".to_owned())];
         Transcript { topics, consumed, ..Transcript::default() }
     }
 

@@ -115,6 +115,13 @@ points! {
         Deduplicated "deduplicated",
         Listed "listed",
     }
+    Checked {
+        CheckedOperation "linearizable operation",
+        UnknownOperation "linearizable write, outcome unknown",
+        RepeatedReply "linearizable write, second reply",
+        RegisterChosen "register chosen",
+        RegisterNotChosen "register proposed but not chosen",
+    }
     PeerRequest {
         RequestMerge "merge",
         RequestGateway "merge to pass on",
@@ -196,6 +203,10 @@ impl Coverage {
     /// Counts one occurrence of a point.
     pub fn hit(&mut self, point: CoveragePoint) {
         self.counts[point as usize] += 1;
+    }
+
+    pub(super) fn add_hits(&mut self, point: CoveragePoint, hits: usize) {
+        self.counts[point as usize] += hits as u64;
     }
 
     /// Returns the number of occurrences of a point.

@@ -118,7 +118,9 @@ pub fn run(options: Options) -> Report {
         let now = world.cluster.env.now;
         world.cluster.env.checker.report(now, invariant, message);
     }
-    let violation = world.cluster.env.checker.violation.clone();
+    let env = &mut world.cluster.env;
+    env.checker.record_coverage(&mut env.coverage);
+    let violation = env.checker.violation.clone();
     let key = violation.as_ref().and_then(|violation| violation.key.as_ref());
     let trace_names = |key| vec![format!("{key}"), format!("{:?}", world.cluster.env.ring().partition(key))];
     Report {

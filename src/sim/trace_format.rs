@@ -7,7 +7,9 @@ use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::membership::{CompletedStep, MembershipEvent};
 use sloop_protocol::peer::{GcStep, PeerRequest, PeerResponse, Rejection, RpcError, TreeLevel};
 use sloop_protocol::ring::Liveness;
-use sloop_wire::message::{Change, Expiry, Outcome, Reply, Request, RequestOptions, WriteMode, context_revision, OperationNumber};
+use sloop_wire::message::{
+    Change, Expiry, OperationNumber, Outcome, Reply, Request, RequestOptions, WriteMode, context_revision,
+};
 use sloop_wire::quorum::format_quorum;
 use sloop_wire::types::{Dot, Key, NodeId, OperationId, Value};
 
@@ -78,7 +80,12 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
                 (false, false) => "declined",
             };
             let previous = edited.previous.as_ref().map_or(String::new(), |old| format!(", was {}", value(Some(old))));
-            format!("{result}, sum {}{previous}{} (W {})", edited.sum, revision(edited.revision), edited.quorum.required)
+            format!(
+                "{result}, sum {}{previous}{} (W {})",
+                edited.sum,
+                revision(edited.revision),
+                edited.quorum.required
+            )
         }
         Ok(Reply::Keys(page)) => {
             let keys = joined(page.keys.iter().map(ToString::to_string));

@@ -67,6 +67,8 @@ pub(super) fn summary(config: &SweepConfig, totals: &Totals, elapsed: Elapsed) -
     let faults = coverage.faults();
     let _ = writeln!(text, "faults {faults}, {:.0} per CPU second", rate(faults));
     rows(&mut text, coverage.by_kind(CoverageKind::Fault));
+    text += "checked\n";
+    rows(&mut text, coverage.by_kind(CoverageKind::Checked));
     let never: Vec<String> = coverage.unreached().map(|point| format!("  {}\n", qualified_name(point))).collect();
     if !never.is_empty() {
         let _ = write!(text, "never reached\n{}", never.concat());

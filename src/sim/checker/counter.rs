@@ -17,13 +17,23 @@ pub(crate) fn delta(add: u64) -> i64 {
     1 << (2 * (add % DIGITS))
 }
 
+/// Returns the linearizable key of the add with this number.
+pub(crate) fn linearizable_key(add: u64) -> Key {
+    Key::new(format!("={PREFIX}{}", add / DIGITS)).expect("a short key")
+}
+
 pub(crate) fn is_counter(key: &Key) -> bool {
-    key.as_bytes().starts_with(PREFIX.as_bytes())
+    key.as_bytes()[usize::from(key.is_linearizable())..].starts_with(PREFIX.as_bytes())
 }
 
 /// Returns how often `sum` includes the add of `delta`.
 pub(super) fn times_added(sum: i64, delta: i64) -> i64 {
     sum / delta % 4
+}
+
+/// Returns the amounts that `sum` includes.
+pub(super) fn adds(sum: i64) -> impl Iterator<Item = i64> {
+    (0..DIGITS).map(delta).filter(move |delta| times_added(sum, *delta) > 0)
 }
 
 /// Returns the amounts that `sum` includes more than once.

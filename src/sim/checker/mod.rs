@@ -3,6 +3,7 @@
 
 pub(crate) mod counter;
 mod history;
+mod operations;
 pub(crate) mod model;
 pub(crate) mod observation;
 mod invariants;
@@ -17,12 +18,13 @@ use sloop_wire::message::{Outcome, Reply, Request};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Dot, Instant, Key};
 
-use self::invariants::Invariants;
-use self::model::Model;
+use self::invariants::{Invariants, Keys};
+use self::model::{Model, Rank};
 pub(crate) use self::model::{PartitionAccess, RecoveredState};
 use self::observation::Failure;
 pub use self::observation::Violation;
 pub(crate) use self::observation::{Observation, QuiescentState};
+use crate::coverage::Coverage;
 use crate::event::{CallId, NodeIndex};
 use crate::run_config::RunConfig;
 
@@ -49,7 +51,11 @@ impl Checker {
         if self.violation.is_some() {
             return;
         }
-        for (name, invariant) in &mut self.invariants {
+        let kind = observation.key().map(|key| if key.is_linearizable() { Keys::Linearizable } else { Keys::Ordinary });
+        for (name, keys, invariant) in &mut self.invariants {
+            if *keys != Keys::All && kind.is_some_and(|kind| kind != *keys) {
+                continue;
+            }
             if let Err(Failure { message, key }) = invariant.observe(&self.model, now, observation) {
                 self.violation = Some(Violation { invariant: name, message, key, at: now });
                 return;
@@ -59,6 +65,9 @@ impl Checker {
 
     pub(super) fn on_invoked(&mut self, now: Instant, caller: CallId, node: NodeIndex, request: &Request) {
         let call = self.model.start_call(now, node, request);
+        if call.is_linearizable() {
+            self.model.key(call.key()).register.operations.on_invoked(now, caller, request);
+        }
         self.model.calls.insert(caller, call);
     }
 
@@ -80,7 +89,9 @@ impl Checker {
 
     pub(super) fn on_reply(&mut self, now: Instant, caller: CallId, outcome: &Outcome) {
         let Some(call) = self.model.calls.get(&caller).cloned() else { return };
-        if is_superseded(outcome) {
+        if call.is_linearizable() {
+            self.observe(now, &Observation::Replied { call: &call, outcome });
+        } else if is_superseded(outcome) {
             self.observe(now, &Observation::Superseded { call: &call });
         } else if self.model.is_guaranteed(&call, outcome) {
             self.observe(now, &Observation::Replied { call: &call, outcome });
@@ -93,6 +104,12 @@ impl Checker {
     /// Records that a client has received a reply, or has given up on it.
     pub(super) fn on_received(&mut self, now: Instant, caller: CallId, outcome: Option<&Outcome>) {
         let Some(call) = self.model.calls.remove(&caller) else { return };
+        if call.is_linearizable() {
+            if let Some(outcome) = outcome {
+                self.model.key(call.key()).register.operations.on_received(now, caller, outcome);
+            }
+            return self.observe(now, &Observation::Received { call: &call, outcome });
+        }
         if let (Some(outcome), Some(key)) = (outcome, call.request.key()) {
             let context_key = self.model.config.context_key;
             self.model.key(key).history.on_reply(context_key, key, &call.request, outcome);
@@ -108,6 +125,9 @@ impl Checker {
     pub(super) fn on_append(&mut self, now: Instant, node: NodeIndex, view: &View, append: &Append) {
         let mut is_new = false;
         match &append.mutation {
+            Mutation::Merge { incoming, .. } if append.key.is_linearizable() => {
+                is_new = self.model.on_register_appended(now, (node, view), &append.key, incoming);
+            }
             Mutation::Merge { incoming, .. } => {
                 let history = &mut self.model.key(&append.key).history;
                 for version in incoming.as_slice() {
@@ -123,6 +143,19 @@ impl Checker {
     pub(super) fn on_durable(&mut self, now: Instant, node: NodeIndex, append: &Append) {
         self.observe(now, &Observation::Durable { node, append });
         self.model.on_durable(node, append);
+        // Other nodes vote by responding to an accept request. Merely storing a register is not a vote.
+        if let Mutation::Merge { incoming, .. } = &append.mutation
+            && let Some(rank) = incoming.rank()
+            && self.model.keys[&append.key].register.proposals[&rank].proposer == node
+        {
+            self.on_accepted(now, node, &append.key, rank);
+        }
+    }
+
+    fn on_accepted(&mut self, now: Instant, node: NodeIndex, key: &Key, rank: Rank) {
+        if self.model.on_accepted(now, node, key, rank) {
+            self.observe(now, &Observation::Chosen { key, rank });
+        }
     }
 
     pub(super) fn on_view_change(&mut self, now: Instant, node: NodeIndex, view: &Arc<View>) {
@@ -138,6 +171,7 @@ impl Checker {
     pub(super) fn on_suspended(&mut self, now: Instant, node: NodeIndex, partition: Partition) {
         self.model.record_fault(now, node);
         self.model.nodes[node].suspended.insert(partition);
+        self.model.nodes[node].interrupted_at = now;
     }
 
     /// Records that a suspended partition has lost these keys, and is now being restored.
@@ -148,6 +182,7 @@ impl Checker {
         for key in lost {
             node_model.drop_key(key);
         }
+        node_model.lost_data_at = now;
         node_model.suspended.remove(&partition);
         node_model.missing.insert(partition);
     }
@@ -155,6 +190,7 @@ impl Checker {
     pub(super) fn on_exit(&mut self, now: Instant, node: NodeIndex) {
         self.model.record_fault(now, node);
         let node_model = &mut self.model.nodes[node];
+        node_model.interrupted_at = now;
         node_model.is_alive = false;
         node_model.is_paused = false;
         node_model.suspended.clear();
@@ -163,6 +199,13 @@ impl Checker {
     pub(super) fn on_quiescent(&mut self, now: Instant, quiescent: &QuiescentState) {
         self.observe(now, &Observation::Quiescent(quiescent));
         self.model.losses = 0;
+    }
+
+    /// Counts how much the invariants have checked.
+    pub(super) fn record_coverage(&self, coverage: &mut Coverage) {
+        for (_, _, invariant) in &self.invariants {
+            invariant.record_coverage(&self.model, coverage);
+        }
     }
 
     /// Reports a violation that was detected outside the invariants.

@@ -2,6 +2,7 @@
 
 mod edits;
 mod regions;
+mod registers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, Ring, ShardMap};
 use sloop_wire::types::{Dot, Instant, Key, NodeId, OperationId, WallTime};
 
+pub(crate) use self::registers::{Proposal, Rank, RegisterModel};
 use super::history::History;
 use crate::event::{CallId, NodeIndex};
 use crate::run_config::RunConfig;
@@ -73,6 +75,10 @@ impl Call {
         self.request.key().expect("only a listing has no key")
     }
 
+    pub(crate) fn is_linearizable(&self) -> bool {
+        self.request.key().is_some_and(Key::is_linearizable)
+    }
+
     /// Whether the request asks for a local quorum.
     pub(crate) fn is_local(&self) -> bool {
         self.request.options().quorum == LOCAL_QUORUM
@@ -84,6 +90,8 @@ impl Call {
 pub(crate) struct KeyModel {
     /// The causal history of the key.
     pub history: History,
+    /// What takes the place of the other fields if the key is linearizable.
+    pub register: RegisterModel,
     /// Whether clients edit the key or let its last write win. Versions can then repeat a value, and disappear
     /// without a successor.
     pub is_edited: bool,
@@ -164,6 +172,10 @@ pub(crate) struct NodeModel {
     pub is_removed: bool,
     /// Whether the node's disk was overwritten with an old image since its last start.
     pub is_restored: bool,
+    /// When the node last exited or suspended a partition, which ends its ballots.
+    pub interrupted_at: Instant,
+    /// When the node last lost data that it had stored durably.
+    pub lost_data_at: Instant,
     /// When a fault last affected the node.
     pub last_fault_at: Instant,
     /// The same, but without cuts between regions.
@@ -270,7 +282,7 @@ impl Model {
         if call.is_local() && !self.local_replicas(&call).is_empty() {
             call.region = self.nodes[node].region().map(str::to_owned);
         }
-        if let Some(key) = request.key() {
+        if let Some(key) = request.key().filter(|key| !key.is_linearizable()) {
             let key_model = self.key(key);
             key_model.history.record_request(request);
             key_model.is_edited |= matches!(request, Request::Edit(_)) || request.options().last_write_wins;
@@ -385,6 +397,7 @@ impl Model {
         for key in &keys {
             node_model.drop_key(key);
         }
+        node_model.lost_data_at = now;
         node_model.hints.clear();
         node_model.missing.clear();
     }
@@ -435,6 +448,8 @@ impl NodeModel {
             suspended: BTreeSet::new(),
             is_removed: false,
             is_restored: false,
+            interrupted_at: Instant(0),
+            lost_data_at: Instant(0),
             last_fault_at: Instant(0),
             last_local_fault_at: Instant(0),
             data: BTreeMap::new(),

@@ -14,7 +14,7 @@ use sloop_wire::message::Outcome;
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{CoreId, Instant, Key};
 
-use super::model::{Call, Model, PartitionAccess, RecoveredState};
+use super::model::{Call, Model, PartitionAccess, Rank, RecoveredState};
 use crate::event::{CallId, NodeIndex};
 
 /// An event in the cluster. The [`Model`] has already been updated with the event, except for [`Observation::Durable`],
@@ -47,6 +47,8 @@ pub(crate) enum Observation<'a> {
     PeerRequest { node: NodeIndex, request: &'a PeerRequest },
     /// A node responds to a peer request.
     PeerResponse { node: NodeIndex, access: PartitionAccess, response: &'a PeerResponse },
+    /// A quorum has accepted a register.
+    Chosen { key: &'a Key, rank: Rank },
     /// A node switches to a new view.
     ViewChanged { node: NodeIndex, view: &'a View },
     /// A shard reports that it has completed the transfer step of the change to this layout.
@@ -69,6 +71,21 @@ pub(crate) enum Observation<'a> {
     },
     /// All faults have ended and the cluster is quiescent.
     Quiescent(&'a QuiescentState),
+}
+
+impl Observation<'_> {
+    /// Returns the key of an event that concerns a client request or the data of one key.
+    pub(crate) fn key(&self) -> Option<&Key> {
+        match self {
+            Observation::Appended { append, .. } | Observation::Durable { append, .. } => Some(&append.key),
+            Observation::Arrived { call, .. }
+            | Observation::Replied { call, .. }
+            | Observation::Superseded { call }
+            | Observation::Received { call, .. } => call.request.key(),
+            Observation::Chosen { key, .. } => Some(key),
+            _ => None,
+        }
+    }
 }
 
 /// A quiescent cluster: no faults, requests, hints or repairs remain.

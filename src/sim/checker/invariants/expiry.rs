@@ -27,6 +27,7 @@ impl Invariant for Expiry {
             (Observation::Replied { call, outcome: Ok(Reply::Read(result)) }, Some(now)) => {
                 self.check_read(model, now, call, result)
             }
+            (Observation::Appended { append, .. }, _) if append.key.is_linearizable() => Ok(()),
             (Observation::Appended { node, append: Append { key, mutation, .. }, is_new }, now) => {
                 match (mutation, now) {
                     (Mutation::Remove { .. }, now) => check_purge(model, now, *node, key),
@@ -56,6 +57,9 @@ impl Expiry {
         if let Some(sibling) = result.siblings.iter().find(|sibling| is_expired(sibling.expires_at)) {
             let (dot, expires_at) = (sibling.dot, sibling.expires_at);
             return fail_on_key(key, format!("a read at {now:?} returns {dot}, which expired at {expires_at:?}"));
+        }
+        if key.is_linearizable() {
+            return Ok(());
         }
         // A last-write-wins read omits all values but one, which the invariant `one_value` checks.
         if call.request.options().last_write_wins {

@@ -10,7 +10,7 @@ use sloop_wire::message::{ListKeys, Page, Reply, Request};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Dot, Key};
 
-use super::{AckedWrites, Call, CheckResult, Instant, KeyModel, Model, Observation, fail, fail_on_key};
+use super::{AckedWrites, Call, CheckResult, Instant, KeyModel, Model, Observation, RegisterModel, fail, fail_on_key};
 
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied { call, outcome: Ok(Reply::Keys(page)) } = observation else { return Ok(()) };
@@ -25,6 +25,12 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
     for (key, key_model) in model.keys.iter().filter(|(key, _)| covers(model.ring, list, page, key)) {
         let (n, r) = (page.quorum.n, page.quorum.required);
         let is_listed = page.keys.binary_search(key).is_ok();
+        // An old image may lack registers. They are restored before its node votes, but not before it lists keys.
+        let overlaps_majority = !call.is_local() && r + n / 2 >= n && !model.overlaps_resize(call);
+        if overlaps_majority && model.losses == 0 && !may_be_listed(&key_model.register, call, is_listed) {
+            let verb = if is_listed { "returns" } else { "misses" };
+            return fail_on_key(key, format!("a listing with R = {r} {verb} the key, despite the chosen register"));
+        }
         for (w, acked) in model.visible_to(call, key_model, (r, n)) {
             if let Some(message) = find_error(key_model, call, acked, is_listed) {
                 return fail_on_key(
@@ -43,6 +49,13 @@ fn covers(ring: Ring, list: &ListKeys, page: &Page, key: &Key) -> bool {
         && key.as_bytes().starts_with(&list.prefix)
         && list.after.as_ref().is_none_or(|after| after < key)
         && page.next.as_ref().is_none_or(|next| key <= next)
+}
+
+/// Whether a listing reflects the register that had been chosen when it started, or a later proposal.
+fn may_be_listed(register: &RegisterModel, call: &Call, is_listed: bool) -> bool {
+    let Some(chosen) = register.chosen().rfind(|chosen| chosen.chosen_at < Some(call.started_at)) else { return true };
+    let mut candidates = register.proposals.range(chosen.rank()..).map(|(_, proposal)| proposal);
+    candidates.any(|proposal| if is_listed { !proposal.version().is_tombstone() } else { !proposal.is_permanent() })
 }
 
 fn find_error(key_model: &KeyModel, call: &Call, acked: &AckedWrites, is_listed: bool) -> Option<String> {

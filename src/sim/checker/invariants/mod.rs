@@ -32,13 +32,19 @@ mod availability;
 mod placement;
 mod transfer;
 mod bounds;
+mod chosen;
+mod once;
+mod linearizable;
 #[cfg(test)]
 mod fixture;
+#[cfg(test)]
+mod register_fixture;
 
 use sloop_wire::types::Instant;
 
-use crate::checker::model::{AckedWrites, Call, KeyModel, Model, NodeModel, RecoveredState};
+use crate::checker::model::{AckedWrites, Call, KeyModel, Model, NodeModel, Proposal, RecoveredState, RegisterModel};
 use crate::checker::observation::{CheckResult, Failure, Observation, QuiescentState, fail, fail_on_key};
+use crate::coverage::{Coverage, CoveragePoint};
 use crate::event::NodeIndex;
 use crate::run_config::RunConfig;
 
@@ -49,6 +55,9 @@ pub(super) trait Invariant {
     /// # Errors
     /// If the observation violates the guarantee.
     fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult;
+
+    /// Counts how often the invariant has applied, if its conditions could make it vacuous.
+    fn record_coverage(&self, _: &Model, _: &mut Coverage) {}
 }
 
 impl<F: FnMut(&Model, Instant, &Observation<'_>) -> CheckResult> Invariant for F {
@@ -57,60 +66,72 @@ impl<F: FnMut(&Model, Instant, &Observation<'_>) -> CheckResult> Invariant for F
     }
 }
 
+/// The keys whose events an invariant observes. Every invariant observes the events that have no key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Keys {
+    All,
+    Ordinary,
+    Linearizable,
+}
+
 /// Invariants with the names that docs/concepts/guarantees.md uses for them.
-pub(super) type Invariants = Vec<(&'static str, Box<dyn Invariant>)>;
+pub(super) type Invariants = Vec<(&'static str, Keys, Box<dyn Invariant>)>;
 
 /// All invariants.
 pub(super) fn all() -> Invariants {
+    use Keys::{All, Linearizable, Ordinary};
     vec![
-        ("durability", Box::new(durability::observe)),
-        ("write_quorum", Box::new(write_quorum::observe)),
-        ("local_quorum", Box::new(local_quorum::observe)),
-        ("zones", Box::new(zones::observe)),
-        ("hints", Box::new(hints::Hints::default())),
-        ("restart", Box::new(restart::Restart::default())),
-        ("readable", Box::new(restart::readable)),
-        ("corruption", Box::new(restart::corruption)),
-        ("superseded", Box::new(superseded::observe)),
-        ("precondition", Box::new(precondition::Preconditions::default())),
-        ("deleted", Box::new(precondition::deleted)),
-        ("edit_durability", Box::new(edits::durability)),
-        ("edit_order", Box::new(edits::order)),
-        ("one_value", Box::new(edits::one_value)),
-        ("no_revival", Box::new(edits::no_revival)),
-        ("first_replica", Box::new(atomic::FirstReplica::default())),
-        ("atomic_edit", Box::new(atomic::edit)),
-        ("one_winner", Box::new(precondition::one_winner)),
-        ("add_once", Box::new(atomic::AddOnce::default())),
-        ("expiry", Box::new(expiry::Expiry::default())),
-        ("replaced", Box::new(replaced::observe)),
-        ("overwritten", Box::new(overwritten::Overwritten::default())),
-        ("one_version", Box::new(retry::one_version_per_operation)),
-        ("resurrection", Box::new(resurrection::observe)),
-        ("holders", Box::new(holders::observe)),
-        ("unique_dot", Box::new(unique_dot::UniqueDot::default())),
-        ("nothing_written", Box::new(nothing_written::NothingWritten::default())),
-        ("quorum_read", Box::new(quorum_read::observe)),
-        ("listing", Box::new(listing::observe)),
-        ("staleness", Box::new(staleness::observe)),
-        ("session", Box::new(quorum_read::session)),
-        ("first_reads", Box::new(first_reads::FirstReads::default())),
-        ("repair_fairness", Box::new(repairs::RepairFairness::default())),
-        ("repair_isolation", Box::new(repairs::RepairIsolation::default())),
-        ("divergence_age", Box::new(repairs::DivergenceAge::default())),
-        ("throttle", Box::new(repairs::throttle)),
-        ("quorum_reached", Box::new(availability::on_reply)),
-        ("retry", Box::new(retry::Retry::default())),
-        ("convergence", Box::new(convergence::observe)),
-        ("merkle_trees", Box::new(merkle_trees::Trees::default())),
-        ("deadline", Box::new(deadline::observe)),
-        ("expired_request", Box::new(deadline::ExpiredRequests::default())),
-        ("hedges", Box::new(hedges::Hedges::default())),
-        ("slow_node_isolation", Box::new(hedges::SlowNodeIsolation::default())),
-        ("availability", Box::new(availability::observe)),
-        ("placement", Box::new(placement::Placement::default())),
-        ("transfer", Box::new(transfer::Transfers::default())),
-        ("bounds", Box::new(bounds::Bounds::default())),
+        ("durability", Ordinary, Box::new(durability::observe)),
+        ("write_quorum", Ordinary, Box::new(write_quorum::observe)),
+        ("local_quorum", Ordinary, Box::new(local_quorum::observe)),
+        ("zones", Ordinary, Box::new(zones::observe)),
+        ("hints", Ordinary, Box::new(hints::Hints::default())),
+        ("restart", All, Box::new(restart::Restart::default())),
+        ("readable", All, Box::new(restart::readable)),
+        ("corruption", All, Box::new(restart::corruption)),
+        ("superseded", Ordinary, Box::new(superseded::observe)),
+        ("precondition", Ordinary, Box::new(precondition::Preconditions::default())),
+        ("deleted", Ordinary, Box::new(precondition::deleted)),
+        ("edit_durability", Ordinary, Box::new(edits::durability)),
+        ("edit_order", Ordinary, Box::new(edits::order)),
+        ("one_value", Ordinary, Box::new(edits::one_value)),
+        ("no_revival", Ordinary, Box::new(edits::no_revival)),
+        ("first_replica", Ordinary, Box::new(atomic::FirstReplica::default())),
+        ("atomic_edit", Ordinary, Box::new(atomic::edit)),
+        ("one_winner", Ordinary, Box::new(precondition::one_winner)),
+        ("add_once", Ordinary, Box::new(atomic::AddOnce::default())),
+        ("expiry", All, Box::new(expiry::Expiry::default())),
+        ("replaced", Ordinary, Box::new(replaced::observe)),
+        ("overwritten", Ordinary, Box::new(overwritten::Overwritten::default())),
+        ("one_version", Ordinary, Box::new(retry::one_version_per_operation)),
+        ("resurrection", Ordinary, Box::new(resurrection::observe)),
+        ("holders", All, Box::new(holders::observe)),
+        ("unique_dot", Ordinary, Box::new(unique_dot::UniqueDot::default())),
+        ("nothing_written", Ordinary, Box::new(nothing_written::NothingWritten::default())),
+        ("quorum_read", Ordinary, Box::new(quorum_read::observe)),
+        ("listing", All, Box::new(listing::observe)),
+        ("staleness", Ordinary, Box::new(staleness::observe)),
+        ("session", Ordinary, Box::new(quorum_read::session)),
+        ("first_reads", Ordinary, Box::new(first_reads::FirstReads::default())),
+        ("repair_fairness", All, Box::new(repairs::RepairFairness::default())),
+        ("repair_isolation", All, Box::new(repairs::RepairIsolation::default())),
+        ("divergence_age", All, Box::new(repairs::DivergenceAge::default())),
+        ("throttle", All, Box::new(repairs::throttle)),
+        ("quorum_reached", Ordinary, Box::new(availability::on_reply)),
+        ("retry", Ordinary, Box::new(retry::Retry::default())),
+        ("convergence", All, Box::new(convergence::observe)),
+        ("merkle_trees", All, Box::new(merkle_trees::Trees::default())),
+        ("deadline", All, Box::new(deadline::observe)),
+        ("expired_request", All, Box::new(deadline::ExpiredRequests::default())),
+        ("hedges", All, Box::new(hedges::Hedges::default())),
+        ("slow_node_isolation", Ordinary, Box::new(hedges::SlowNodeIsolation::default())),
+        ("availability", Ordinary, Box::new(availability::observe)),
+        ("placement", All, Box::new(placement::Placement::default())),
+        ("transfer", All, Box::new(transfer::Transfers::default())),
+        ("bounds", All, Box::new(bounds::Bounds::default())),
+        ("chosen", Linearizable, Box::new(chosen::observe)),
+        ("once", Linearizable, Box::new(once::Once::default())),
+        ("linearizable", Linearizable, Box::new(linearizable::Histories)),
     ]
 }
 
@@ -121,7 +142,7 @@ mod tests {
     #[test]
     fn docs_list_every_invariant() {
         let guarantees = include_str!("../../../../docs/concepts/guarantees.md");
-        let undocumented = all().iter().map(|(name, _)| *name).find(|name| {
+        let undocumented = all().iter().map(|(name, ..)| *name).find(|name| {
             let name = format!("`{name}`");
             !guarantees.contains(&name)
         });

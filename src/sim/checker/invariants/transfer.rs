@@ -8,7 +8,7 @@ use sloop_protocol::ring::{ChangeStep, LayoutChange};
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{CoreId, Dot, Key};
 
-use super::{CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail_on_key};
+use super::{CheckResult, Instant, Invariant, Model, NodeIndex, NodeModel, Observation, fail_on_key};
 
 /// For each node, the layout of its latest transfer step and the values that it has to copy.
 #[derive(Default)]
@@ -74,7 +74,10 @@ fn check_copied(model: &Model, node: NodeIndex, core: CoreId, values: &[SourceVa
             && !replica.suspended.contains(&partition)
             && !replica.missing.contains(&partition)
             && replica.data.get(key).is_some_and(|versions| versions.contains(*dot));
-        if is_intact && receiver.cores.core_of(partition) == core && !receiver.has_seen(key, *dot) {
+        let rank_at = |node: &NodeModel| node.data.get(key).and_then(|versions| versions.rank());
+        let is_copied =
+            if key.is_linearizable() { rank_at(receiver) >= rank_at(replica) } else { receiver.has_seen(key, *dot) };
+        if is_intact && receiver.cores.core_of(partition) == core && !is_copied {
             return fail_on_key(key, format!("n{node} completes its transfers, but lacks {dot} of n{source}"));
         }
     }

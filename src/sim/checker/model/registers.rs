@@ -1,0 +1,107 @@
+//! What the model knows about linearizable keys: their operations, and every register that was proposed for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use sloop_protocol::causality::{Ballot, Register, Version, VersionSet};
+use sloop_protocol::ring::{ChangeStep, View};
+use sloop_wire::types::{Dot, Instant, Key, NodeId};
+
+use super::Model;
+use crate::checker::operations::Operations;
+use crate::event::NodeIndex;
+
+/// The position of a register in the order of proposals.
+pub(crate) type Rank = (Ballot, Dot);
+
+/// The model of one linearizable key.
+#[derive(Debug, Default)]
+pub(crate) struct RegisterModel {
+    pub operations: Operations,
+    pub proposals: BTreeMap<Rank, Proposal>,
+}
+
+impl RegisterModel {
+    /// Iterates over the proposals that have been chosen, in order.
+    pub(crate) fn chosen(&self) -> impl DoubleEndedIterator<Item = &Proposal> {
+        self.proposals.values().filter(|proposal| proposal.chosen_at.is_some())
+    }
+}
+
+/// A register, and the votes for it.
+#[derive(Clone, Debug)]
+pub(crate) struct Proposal {
+    pub versions: Arc<VersionSet>,
+    pub proposer: NodeIndex,
+    pub proposed_at: Instant,
+    /// The replicas of each layout in which it needs a majority.
+    pub acceptors: Vec<Vec<NodeId>>,
+    pub votes: BTreeSet<NodeId>,
+    /// When it had the votes of its proposer and of these majorities.
+    pub chosen_at: Option<Instant>,
+}
+
+impl Proposal {
+    pub(crate) fn version(&self) -> &Version {
+        &self.versions.as_slice()[0]
+    }
+
+    pub(crate) fn register(&self) -> &Register {
+        self.versions.register().expect("only registers are proposed")
+    }
+
+    pub(crate) fn rank(&self) -> Rank {
+        (self.register().ballot, self.version().dot)
+    }
+
+    /// Whether it has a value that never expires.
+    pub(crate) fn is_permanent(&self) -> bool {
+        !self.version().is_tombstone() && self.version().expires_at().is_none()
+    }
+}
+
+impl Model {
+    /// Records that a shard with this view has appended a register. Returns false if the register was already known.
+    pub(crate) fn on_register_appended(
+        &mut self,
+        now: Instant,
+        (proposer, view): (NodeIndex, &View),
+        key: &Key,
+        versions: &Arc<VersionSet>,
+    ) -> bool {
+        let partition = self.ring.partition(key);
+        let rank = versions.rank().expect("a linearizable key stores only registers");
+        let proposals = &mut self.key(key).register.proposals;
+        if proposals.contains_key(&rank) {
+            return false;
+        }
+        let layouts = match &view.change {
+            Some(change) if change.step < ChangeStep::Read => vec![&change.current, &change.pending],
+            _ => vec![&view.layout],
+        };
+        let acceptors = layouts.iter().map(|layout| layout.replicas(partition).collect()).collect();
+        let (versions, votes) = (Arc::clone(versions), BTreeSet::new());
+        proposals.insert(rank, Proposal { versions, proposer, proposed_at: now, acceptors, votes, chosen_at: None });
+        true
+    }
+
+    /// Records that a node has durably accepted a register. Returns whether the register is chosen by this vote.
+    ///
+    /// Votes count only while the proposer could act on them. Once it has restarted or lost the partition, it may have
+    /// forgotten its own vote, and no client has been told of the register.
+    pub(crate) fn on_accepted(&mut self, now: Instant, node: NodeIndex, key: &Key, rank: Rank) -> bool {
+        let proposals = &mut self.keys.get_mut(key).expect("a client has used the key").register.proposals;
+        let proposal = proposals.get_mut(&rank).expect("a proposer appends its register before others accept it");
+        let proposer = &self.nodes[proposal.proposer];
+        if proposal.chosen_at.is_some() || proposer.interrupted_at >= proposal.proposed_at {
+            return false;
+        }
+        let votes = &mut proposal.votes;
+        votes.insert(self.nodes[node].id);
+        let is_majority = |ids: &Vec<NodeId>| 2 * ids.iter().filter(|id| votes.contains(id)).count() > ids.len();
+        if votes.contains(&proposer.id) && proposal.acceptors.iter().all(is_majority) {
+            proposal.chosen_at = Some(now);
+        }
+        proposal.chosen_at.is_some()
+    }
+}

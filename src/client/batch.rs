@@ -39,13 +39,14 @@ impl Client {
         self.get_many_with_quorum(keys, 0).await
     }
 
-    /// Like [`Client::get_many`], with the given [quorum](Operation::quorum) for each read.
+    /// Like [`Client::get_many`], with the given [quorum](Operation::quorum) for each read of an ordinary key.
     pub async fn get_many_with_quorum<K: AsRef<[u8]>>(
         &self,
         keys: impl IntoIterator<Item = K>,
         quorum: u8,
     ) -> Vec<Result<Entry>> {
-        self.execute_all(keys.into_iter().map(|key| self.get(key).quorum(quorum)).collect()).await
+        let get = |key: K| if key.as_ref().starts_with(b"=") { self.get(key) } else { self.get(key).quorum(quorum) };
+        self.execute_all(keys.into_iter().map(get).collect()).await
     }
 
     /// Writes many keys like [`Client::put`] and returns the results in the same order. Each write succeeds or fails

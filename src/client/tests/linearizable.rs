@@ -95,7 +95,7 @@ async fn batch_mixes_both_kinds_of_keys() {
     let (_node, client) = start_node().await;
     let written = client.put_many([("=a", "1"), ("b", "2"), ("=c", "3"), ("=a", "4")]).await;
     assert!(written.iter().all(Result::is_ok), "{written:?}");
-    let read = client.get_many(["=c", "b", "=a"]).await;
+    let read = client.get_many_with_quorum(["=c", "b", "=a"], 1).await;
     let values = read.iter().map(|entry| entry.as_ref().unwrap().latest().unwrap().value.as_bytes());
     assert_eq!(values.collect::<Vec<_>>(), [b"3", b"2", b"4"]);
 }

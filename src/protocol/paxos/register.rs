@@ -158,7 +158,9 @@ impl<'a> Batch<'a> {
             Err(_) => self.register.forgotten,
         };
         let now = micros(self.now);
-        let is_ahead = Duration::from_micros(number.saturating_sub(now)) > MAX_OPERATION_LEAD;
+        // If a faulty clock has left `forgotten` in the future, some numbers must still be acceptable.
+        let lead = number.saturating_sub(now.max(self.register.forgotten));
+        let is_ahead = Duration::from_micros(lead) > MAX_OPERATION_LEAD;
         // A proposer with a faster clock may accept the first attempt, so the outcome of a retry is unknown.
         if number <= highest || (is_ahead && is_retry) {
             Err(ServerError::OperationTooOld { forgotten: highest, now, is_retry })

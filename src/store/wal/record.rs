@@ -372,7 +372,7 @@ mod tests {
     use sloop_wire::types::{ActorId, Dot};
 
     use super::*;
-    use crate::fixtures::{TestShard, key, log_id, merge, versions_of};
+    use crate::fixtures::{TestShard, acceptor, key, log_id, merge, versions_of};
 
     const SALT: SegmentSalt = SegmentSalt(0x0807_0605_0403_0201);
 
@@ -500,6 +500,8 @@ mod tests {
             let hint = Hint { target, counted };
             assert_eq!(read(Mutation::Hint(hint)), Record::Hint { key: key("k"), hint });
         }
+        let (partition, record) = (Partition(300), acceptor(1_000));
+        assert_eq!(read(Mutation::Acceptor(partition, record)), Record::Acceptor(partition, record));
         assert_eq!(read(Mutation::HintDelivered { target }), Record::Delivered { key: key("k"), target });
         let replaced = vec![replacement(); 2];
         assert_eq!(read(Mutation::Replaced(replaced.clone())), Record::Replaced { key: key("k"), replaced });

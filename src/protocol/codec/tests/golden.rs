@@ -19,7 +19,8 @@ use smallvec::smallvec;
 use super::*;
 use crate::background_work::BackgroundWork;
 use crate::causality::{
-    CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
+    Ballot, CausalHistory, DotRange, Operation, OperationHash, OperationResult, Register, ReplacedRetry, Replacement,
+    Verdict, Version, VersionExtras, VersionSet,
 };
 use crate::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, decode_peer_response, encode_peer_error,
@@ -580,10 +581,24 @@ fn stored() -> Vec<Sample> {
     };
     let tombstone = Version { dot: dot(0xb, 1), value: None, written_at: WallTime(1), logical_time: 2, extras: None };
     let all = VersionSet::new(history, vec![full, tombstone]).unwrap();
+    let result = OperationResult {
+        writer: 0xb,
+        number: 5,
+        digest: 0x1234,
+        decided_at: WallTime(1),
+        verdict: Verdict::Written,
+        revision: 1_000,
+        expires_at: Some(WallTime(9)),
+        sum: -1,
+        previous: Some(text("0")),
+    };
+    let ballot = Ballot { epoch: 2, count: 3, proposer: ActorId(0xa) };
+    let register = Register { ballot, revision: 1_000, results: vec![result], forgotten: 4 };
     vec![
         Sample::versions("empty", VersionSet::default()),
         Sample::versions("two", two_versions()),
         Sample::versions("all", all),
+        Sample::versions("register", register.into_versions(7, Some(text("-1")), WallTime(1), None)),
     ]
 }
 

@@ -227,6 +227,20 @@ fn ids_must_ascend_and_match_the_clock() {
 }
 
 #[test]
+fn corrected_clock_does_not_lock_writers_out() {
+    let mut k = TestKey::new();
+    k.sleep(3_600);
+    let forgotten = micros(k.now);
+    k.run(&delete(1, forgotten, WriteMode::Blind)).unwrap();
+    k.collect();
+    k.now = START;
+    let now = micros(START);
+    let too_old = ServerError::OperationTooOld { forgotten, now, is_retry: false };
+    assert_eq!(k.run(&put(2, now, "a", WriteMode::Blind)), Err(too_old));
+    assert!(k.run(&put(2, forgotten + 1, "a", WriteMode::Blind)).is_ok());
+}
+
+#[test]
 fn only_an_undecided_waiter_must_wait() {
     let mut k = TestKey::new();
     let [holder, waiter] = [1, 2].map(|writer| put(writer, 1, "lock", WriteMode::WaitUntilAbsent));

@@ -101,6 +101,23 @@ fn loses_one_block_and_resurrects_nothing() {
 }
 
 #[test]
+fn lost_acceptor_record_makes_its_partition_suspect() {
+    let (dir, lsm) = new_lsm();
+    let partitions: BTreeSet<Partition> = (0..ring().partitions()).map(Partition).collect();
+    let mut flush = sloop_store::Flush::default();
+    for partition in &partitions {
+        flush.put_acceptor(*partition, fixtures::acceptor(u64::from(partition.0) << 40));
+    }
+    lsm.write_flush(&flush).unwrap();
+    assert_eq!(only_tree(&lsm).acceptor(Partition(1)).unwrap(), Some(fixtures::acceptor(1 << 40)));
+    let lsm = corrupt(&dir, lsm, "tables");
+    assert!(only_tree(&lsm).acceptor(Partition(1)).unwrap_err().is_corruption());
+
+    assert_eq!(finish(only_tree(&lsm).start_rebuild(ring()).unwrap()), partitions);
+    assert_eq!(only_tree(&lsm).acceptor(Partition(1)).unwrap(), None);
+}
+
+#[test]
 fn overwritten_corrupt_block_loses_nothing() {
     let (dir, lsm) = new_lsm();
     write(&lsm, &entries(1_000, 100, 1));

@@ -14,7 +14,7 @@
 //!                                                                        key hash u64, id u64, logical time u64, dot
 //! 'p', partition u16                                                     acceptor record (codec::versions)
 //! 't', partition u16                                                     keys u64, tombstones u64, expiring u64,
-//!                                                                        bytes u64, 64 x u64
+//!                                                                        bytes u64, 64 x u64, leaves of the registers
 //! 'v', partition u16, leaf u8, key                                       versions, if the 'k' entry is a head
 //! 'x', partition u16, queue u8, deletion time u64, key                   digest of the key's versions u64
 //! ```
@@ -25,7 +25,7 @@ use sloop_protocol::codec::versions::{get_acceptor, put_acceptor};
 use sloop_protocol::gc_queue::{Deletion, GcQueue, QueuePosition};
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::Hint;
-use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafIndex, MerkleTree, PartitionSummary, key_digest};
+use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafIndex, MerkleTree, PartitionSummary, RegisterLeaves, key_digest};
 use sloop_protocol::{KeyHash, ReplacedOperation};
 use sloop_wire::codec::get_dot;
 use sloop_wire::ring::{Partition, Ring};
@@ -278,7 +278,7 @@ pub fn decode_acceptor(key: &[u8], value: &[u8]) -> Result<(Partition, AcceptorR
 pub fn merkle_entry(partition: Partition, tree: &MerkleTree) -> (Vec<u8>, Vec<u8>) {
     let summary = tree.summary();
     let parts = [summary.keys, summary.tombstones, summary.expiring, summary.bytes].into_iter().chain(*tree.leaves());
-    (merkle_key(partition), parts.flat_map(u64::to_le_bytes).collect())
+    (merkle_key(partition), parts.chain(tree.registers().encode()).flat_map(u64::to_le_bytes).collect())
 }
 
 /// Returns the LSM key of a partition's Merkle tree.
@@ -307,7 +307,7 @@ fn get_merkle_tree(from: &mut Reader) -> Result<MerkleTree, DecodeError> {
     for leaf in &mut leaves {
         *leaf = from.u64("leaf")?;
     }
-    Ok(MerkleTree::from_parts(PartitionSummary { root: 0, keys, tombstones, expiring, bytes }, leaves))
+    Ok(MerkleTree::from_parts(PartitionSummary { root: 0, keys, tombstones, expiring, bytes }, leaves, RegisterLeaves::decode(from)?))
 }
 
 /// Returns the prefix of a partition's garbage collection queues.
@@ -437,12 +437,15 @@ mod tests {
         let mut leaves = [0; LEAVES_PER_TREE];
         leaves[1] = 0x0102;
         let summary = PartitionSummary { root: 0, keys: 3, tombstones: 2, expiring: 1, bytes: 1 << 40 };
-        let tree = MerkleTree::from_parts(summary, leaves);
+        let mut registers = RegisterLeaves::default();
+        registers.toggle(LeafIndex(1), 0x0102);
+        let tree = MerkleTree::from_parts(summary, leaves, registers);
         let (key, value) = merkle_entry(Partition(258), &tree);
-        assert_eq!((&key[..], value.len()), (&b"t\x01\x02"[..], 32 + 8 * LEAVES_PER_TREE));
+        assert_eq!((&key[..], value.len()), (&b"t\x01\x02"[..], 32 + 8 * LEAVES_PER_TREE + 16));
         let counts = "0300000000000000 0200000000000000 0100000000000000 0000000000010000";
         assert_eq!(hex::encode(&value[..32]), counts.replace(' ', ""));
         assert_eq!(hex::encode(&value[32..48]), "00000000000000000201000000000000");
+        assert_eq!(hex::encode(&value[value.len() - 16..]), "02000000000000000201000000000000");
 
         assert_eq!(decode_merkle_tree(&key, &value), Ok((Partition(258), tree)));
         assert!(matches!(decode_merkle_tree(&key, &value[1..]), Err(KeyspaceError::Value { .. })));

@@ -10,6 +10,7 @@
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, TAG_BITS, WallTime, hash_tag};
 
+use super::register_leaves::RegisterLeaves;
 use crate::causality::VersionSet;
 use crate::digest::Digest;
 use crate::gc_queue::{Deletion, GcQueue};
@@ -78,6 +79,7 @@ pub struct PartitionSummary {
 pub struct MerkleTree {
     summary: PartitionSummary,
     leaves: [u64; LEAVES_PER_TREE],
+    registers: RegisterLeaves,
 }
 
 /// The trees of all partitions that ever held a key.
@@ -230,19 +232,22 @@ impl LeafDelta {
 
 impl Default for MerkleTree {
     fn default() -> MerkleTree {
-        MerkleTree { summary: PartitionSummary::default(), leaves: [0; LEAVES_PER_TREE] }
+        MerkleTree { summary: PartitionSummary::default(), leaves: [0; LEAVES_PER_TREE], registers: RegisterLeaves::default() }
     }
 }
 
 impl MerkleTree {
     /// Rebuilds a tree from its stored parts. The root is recomputed from the leaves.
-    pub fn from_parts(summary: PartitionSummary, leaves: [u64; LEAVES_PER_TREE]) -> MerkleTree {
+    pub fn from_parts(summary: PartitionSummary, leaves: [u64; LEAVES_PER_TREE], registers: RegisterLeaves) -> MerkleTree {
         let root = leaves.iter().fold(0, |root, leaf| root ^ leaf);
-        MerkleTree { summary: PartitionSummary { root, ..summary }, leaves }
+        MerkleTree { summary: PartitionSummary { root, ..summary }, leaves, registers }
     }
 
-    /// Applies the change that a write makes to its leaf.
-    pub fn apply(&mut self, leaf: LeafIndex, delta: LeafDelta) {
+    /// Applies the change that a write makes to its leaf. `is_register` says whether the key is linearizable.
+    pub fn apply(&mut self, leaf: LeafIndex, delta: LeafDelta, is_register: bool) {
+        if is_register {
+            self.registers.toggle(leaf, delta.digest);
+        }
         self.leaves[usize::from(leaf.0)] ^= delta.digest;
         self.summary.apply(delta);
     }
@@ -254,12 +259,17 @@ impl MerkleTree {
 
     /// Whether the partition holds no keys.
     pub fn is_empty(&self) -> bool {
-        self.summary == PartitionSummary::default() && self.leaves == [0; LEAVES_PER_TREE]
+        *self == MerkleTree::default()
     }
 
     /// Returns all leaves in order.
     pub fn leaves(&self) -> &[u64; LEAVES_PER_TREE] {
         &self.leaves
+    }
+
+    /// Returns the leaves of the linearizable keys alone.
+    pub fn registers(&self) -> &RegisterLeaves {
+        &self.registers
     }
 }
 
@@ -288,18 +298,14 @@ impl MerkleTrees {
     /// Applies the change that a write makes to the tree of its key.
     pub fn apply_delta(&mut self, ring: Ring, key: &Key, delta: LeafDelta) {
         let hash = key.ring_hash();
-        self.apply_to_leaf(ring.partition_of_hash(hash), LeafIndex::from_hash(ring, hash), delta);
+        let tree = self.slot(ring.partition_of_hash(hash)).get_or_insert_default();
+        tree.apply(LeafIndex::from_hash(ring, hash), delta, key.is_linearizable());
+        self.total.apply(delta);
     }
 
     /// Adds a key that the trees do not cover yet.
     pub fn add_key(&mut self, ring: Ring, key: &Key, versions: &VersionSet) {
         self.apply_delta(ring, key, LeafDelta::between(key, None, Some(versions)));
-    }
-
-    /// Applies a change to one leaf of a partition.
-    pub fn apply_to_leaf(&mut self, partition: Partition, leaf: LeafIndex, delta: LeafDelta) {
-        self.slot(partition).get_or_insert_default().apply(leaf, delta);
-        self.total.apply(delta);
     }
 
     /// Adds keys that the tree of their partition does not cover yet. `added` is the tree of these keys alone.
@@ -319,6 +325,8 @@ impl MerkleTrees {
         for (leaf, (stored, actual)) in tree.leaves.iter_mut().zip(stored.leaves.iter().zip(actual.leaves)) {
             *leaf ^= stored ^ actual;
         }
+        tree.registers.toggle_all(&stored.registers);
+        tree.registers.toggle_all(&actual.registers);
         tree.summary = tree.summary.replace(stored.summary, actual.summary);
         self.insert(partition, tree);
     }
@@ -381,13 +389,13 @@ mod tests {
         for partition in (0..16).map(Partition) {
             let Some(tree) = trees.tree(partition) else { continue };
             assert_eq!(trees.leaves(&[partition]).iter().fold(0, |all, leaf| all ^ leaf), tree.summary().root);
-            assert_eq!(MerkleTree::from_parts(PartitionSummary { root: 0, ..tree.summary() }, *tree.leaves()), *tree);
+            assert_eq!(MerkleTree::from_parts(PartitionSummary { root: 0, ..tree.summary() }, *tree.leaves(), RegisterLeaves::default()), *tree);
         }
 
         let mut emptied = trees;
         for n in 1..50 {
             let gone = LeafDelta::between(&key(n), Some(&versions(n + 100, None)), None);
-            emptied.apply_to_leaf(ring.partition(&key(n)), LeafIndex::of(ring, &key(n)), gone);
+            emptied.apply_delta(ring, &key(n), gone);
         }
         assert!((0..16).all(|n| emptied.summary(Partition(n)) == PartitionSummary::default()));
     }
@@ -409,5 +417,28 @@ mod tests {
             |set: LeafSet| (0..LEAVES_PER_TREE as u8).filter(|leaf| set.contains(LeafIndex(*leaf))).collect::<Vec<_>>();
         assert_eq!(leaves(some), [3, 40, 63]);
         assert!(leaves(LeafSet::ALL).len() == LEAVES_PER_TREE && LeafSet::default().is_empty());
+    }
+
+    #[test]
+    fn register_leaves_cover_only_linearizable_keys() {
+        let ring = Ring::new(1);
+        let register = Key::new("=lock").unwrap();
+        let tree = |keys: &[(&Key, u64)]| {
+            let mut trees = MerkleTrees::default();
+            for (key, counter) in keys {
+                trees.add_key(ring, key, &versions(*counter, Some("v")));
+            }
+            trees.tree(Partition(0)).unwrap().clone()
+        };
+        let [plain, old, new] = [tree(&[(&key(1), 1)]), tree(&[(&register, 1), (&key(2), 1)]), tree(&[(&register, 2)])];
+        let leaf = LeafSet::from_iter([LeafIndex::of(ring, &register)]);
+        assert_eq!([&plain, &old].map(|other| new.registers.not_in(&other.registers)), [leaf, leaf]);
+        assert!(plain.registers.not_in(&new.registers).is_empty());
+        assert!(old.registers.not_in(&tree(&[(&register, 1)]).registers).is_empty());
+
+        let mut trees = MerkleTrees::default();
+        trees.add_tree(Partition(0), &old);
+        trees.correct(Partition(0), &old, &plain);
+        assert_eq!(trees.tree(Partition(0)), Some(&plain));
     }
 }

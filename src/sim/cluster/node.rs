@@ -490,7 +490,7 @@ impl SimNode {
         let (partition, tree) = all[env.rng.index(all.len())];
         let mut tree = tree.clone();
         let leaf = LeafIndex(u8::try_from(env.rng.index(LEAVES_PER_TREE)).expect("a leaf"));
-        tree.apply(leaf, LeafDelta { digest: env.rng.next_u64() | 1, ..LeafDelta::default() });
+        tree.apply(leaf, LeafDelta { digest: env.rng.next_u64() | 1, ..LeafDelta::default() }, false);
         self.store.lsm.put_merkle_tree(partition, &tree);
         self.store.corrupt_tree = Some(partition);
     }

@@ -33,6 +33,8 @@ pub struct ChangePlan {
     pub estimated_bytes: Option<u64>,
     /// Time until the slowest node has its data, or null if no node reported its size.
     pub estimated_ms: Option<u64>,
+    /// Partitions that lose half of their replicas or more. Their linearizable keys may lose acknowledged writes.
+    pub partitions_without_majority: u32,
     /// Why a commit would be rejected, or null if it would be accepted.
     pub rejection: Option<String>,
 }

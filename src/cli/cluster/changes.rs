@@ -256,6 +256,13 @@ fn add_costs(output: &mut CommandOutput, plan: &ChangePlan) {
         plan.copies,
         if plan.copies == 1 { "replica" } else { "replicas" }
     ));
+    if plan.partitions_without_majority > 0 {
+        output.line(&format!(
+            "Warning: {} partitions lose half of their replicas or more. Their linearizable keys (=...) may return to \
+             an earlier value, and a lock may be granted twice (docs/operating/recover.md).",
+            plan.partitions_without_majority
+        ));
+    }
 }
 
 fn describe(plan: &ChangePlan, staged: &StagedChange) -> String {
@@ -309,7 +316,8 @@ mod tests {
         json!({"stored": {"number": 3, "hash": "a"}, "pending": null, "copies": 3, "rate": 64 << 20,
                "readQuorum": 2, "writeQuorum": 2,
                "staged": staged, "nodes": [load("n1", 16, 14, 0), load("n4", 0, 12, 12)],
-               "estimatedBytes": 12 << 20, "estimatedMs": 120, "rejection": rejection})
+               "estimatedBytes": 12 << 20, "estimatedMs": 120, "partitionsWithoutMajority": 0,
+               "rejection": rejection})
     }
 
     fn rendered(plan: Json) -> String {
@@ -338,6 +346,13 @@ mod tests {
         let output = rendered(pending);
         assert!(output.starts_with("A change from layout 3 to 4 is in progress"), "{output}");
         assert!(output.ends_with("No changes are staged.\n"), "{output}");
+    }
+
+    #[test]
+    fn plan_warns_of_a_lost_majority() {
+        let mut risky = plan(None);
+        risky["partitionsWithoutMajority"] = json!(7);
+        assert!(rendered(risky).contains("\nWarning: 7 partitions lose half of their replicas or more."));
     }
 
     #[test]

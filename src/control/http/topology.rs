@@ -234,6 +234,7 @@ fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
         // All nodes copy in parallel.
         estimated_ms: nodes.iter().map(|node| node.estimated_ms).max().flatten(),
         nodes,
+        partitions_without_majority: plan.without_majority,
         rejection: plan.error.as_ref().map(ToString::to_string),
     }
 }

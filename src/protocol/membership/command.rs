@@ -81,6 +81,9 @@ pub struct Plan {
     pub loads: Vec<PlannedLoad>,
     /// Number of replicas of each partition in the next layout.
     pub replication_factor: usize,
+    /// Number of partitions that have lost half of their replicas or more, counting those staged for removal or
+    /// replacement. Their linearizable keys may lack acknowledged writes, whatever W is.
+    pub without_majority: u32,
     /// Why a commit would fail, if it would.
     pub error: Option<CommandError>,
 }

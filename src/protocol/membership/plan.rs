@@ -86,6 +86,7 @@ impl<'a> Planner<'a> {
         let staged = self.staged();
         let nodes = self.next_nodes();
         let error = self.check_commit(&staged, &nodes).err();
+        let without_majority = self.count_without_majority(&staged);
         let next_replication = self.next_replication();
         let is_unchanged = staged.is_empty() && next_replication == base.replication();
         let next: &Layout = if nodes.is_empty() || is_unchanged { base } else { &base.next(nodes, next_replication) };
@@ -97,6 +98,7 @@ impl<'a> Planner<'a> {
             next_replication,
             loads: self.loads(base, next),
             replication_factor: next.replica_count(),
+            without_majority,
             error,
         }
     }
@@ -172,16 +174,29 @@ impl<'a> Planner<'a> {
 
     /// Checks that every partition keeps a replica to copy from if the `removed` nodes leave without a handoff.
     pub(super) fn check_data_survives(&self, removed: &BTreeSet<NodeId>) -> Result<(), CommandError> {
+        let partitions = self.count_with_survivors(removed, |survivors| survivors == 0);
+        if partitions == 0 { Ok(()) } else { Err(CommandError::LosesData { partitions }) }
+    }
+
+    /// Counts the partitions in which the staged changes leave no majority of the current replicas with their data.
+    fn count_without_majority(&self, staged: &[StagedChange]) -> u32 {
+        let is_lost = |change: &&StagedChange| matches!(change.kind, ChangeKind::Remove | ChangeKind::Replace { .. });
+        let lost = staged.iter().filter(is_lost).map(|change| change.node).collect();
+        self.count_with_survivors(&lost, |survivors| 2 * survivors <= self.layouts.current.replica_count())
+    }
+
+    /// Counts the partitions for which `predicate` holds, given how many of their current replicas keep their data if
+    /// the `removed` nodes leave without a handoff.
+    fn count_with_survivors(&self, removed: &BTreeSet<NodeId>, predicate: impl Fn(usize) -> bool) -> u32 {
         let current = &self.layouts.current;
         let is_source = |node: &LayoutNode| {
             let has_data = self.table.get(node.id).is_some_and(|record| record.data_dir_id == node.data_dir_id);
             has_data && self.remains_in_layout(node.id, removed)
         };
         let sources: Vec<bool> = current.nodes().iter().map(is_source).collect();
-        let partitions = count_partitions(current, |partition| {
-            !current.replica_indices(partition).iter().any(|&index| sources[usize::from(index)])
-        });
-        if partitions == 0 { Ok(()) } else { Err(CommandError::LosesData { partitions }) }
+        count_partitions(current, |partition| {
+            predicate(current.replica_indices(partition).iter().filter(|&&index| sources[usize::from(index)]).count())
+        })
     }
 
     /// Checks that the change in progress can finish without the `removed` nodes, and still leave every acknowledged

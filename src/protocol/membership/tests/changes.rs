@@ -211,6 +211,19 @@ fn commit_that_loses_data_is_rejected() {
 }
 
 #[test]
+fn plan_counts_partitions_that_lose_their_majority() {
+    let mut world = cluster(1, 3);
+    let mut replace = |index| {
+        crash(&mut world, index);
+        world.command(0, AdminCommand::Replace { node: world.id(index), by: None }).unwrap();
+        world.command(0, AdminCommand::Plan).unwrap()
+    };
+    assert_eq!(replace(2).without_majority, 0);
+    let plan = replace(1);
+    assert_eq!(plan.without_majority, plan.loads[0].before);
+}
+
+#[test]
 fn commit_is_rejected_while_member_is_down() {
     let mut world = cluster(1, 4);
     crash(&mut world, 3);

@@ -29,6 +29,8 @@ pub(crate) enum Problem {
     LogFailed(CoreId),
     #[error("the disk is full")]
     DiskFull,
+    #[error("the node is copying linearizable keys from the other replicas, and does not vote yet")]
+    Rejoining,
     #[error("a TLS certificate has expired or is not valid yet, and tls_required is set")]
     CertificateInvalid,
     /// Too few members are reachable for a quorum. `up` members of the layout respond to gossip, and `reachable` of
@@ -55,6 +57,7 @@ impl Problem {
             Problem::WorkerStalled(_) => "core_stalled",
             Problem::LogFailed(_) => "log_failed",
             Problem::DiskFull => "disk_full",
+            Problem::Rejoining => "rejoining",
             Problem::CertificateInvalid => "certificate_invalid",
             Problem::NoQuorum { .. } => "no_quorum",
             Problem::Unreachable => "unreachable",
@@ -70,6 +73,7 @@ impl Problem {
             Problem::WorkerStalled(_) => "Restart the node if this lasts. Acknowledged writes are safe in its log.",
             Problem::LogFailed(_) => "Check the disk, and restart the node.",
             Problem::DiskFull => "Delete keys or free some space, then writes resume.",
+            Problem::Rejoining => "Wait a few seconds before you restart another node.",
             Problem::CertificateInvalid => "Renew it (`sloop tls init`), or correct the clock. The log names it.",
             Problem::NoQuorum { reachable, up, .. } if reachable == up => {
                 "Start the members that are down, or restore the network to them."
@@ -108,6 +112,9 @@ pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
     problems.extend(node.heartbeats.first_failed_wal().map(Problem::LogFailed));
     if node.heartbeats.is_disk_full() {
         problems.push(Problem::DiskFull);
+    }
+    if node.heartbeats.is_rejoining() {
+        problems.push(Problem::Rejoining);
     }
     let tls = node.identity.tls.borrow();
     if tls.is_required && tls.server.as_ref().is_some_and(|identity| identity.problem().is_some()) {

@@ -13,6 +13,9 @@ pub enum Event {
     /// Another node has a version that this shard once created but no longer has, so the data directory was restored
     /// from an old image.
     DiskRollback,
+    /// This replica of a partition has recovered from damage, but so many others were damaged too that they form a
+    /// majority.
+    MajorityDamaged(Partition),
     /// A repair session has failed. The partition is retried after a backoff.
     SessionFailed {
         /// The purpose of the session.
@@ -39,6 +42,11 @@ impl fmt::Display for Event {
 Event::DiskRollback => f.write_str(
 "detected a rollback: the data directory is an old image. Deleted keys may return, so replace this node",
 ),
+            Event::MajorityDamaged(partition) => write!(
+                f,
+                "a majority of the replicas of partition {partition} have lost data, so its linearizable keys may lack \
+                 acknowledged writes (docs/operating/recover.md)"
+            ),
 Event::SessionFailed { kind, partition, reason } => {
                 let kind = match kind {
                     SessionKind::Transfer => "transfer",

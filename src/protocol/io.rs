@@ -261,6 +261,8 @@ pub struct ScanPage {
     pub next: Option<Key>,
     /// Size of the keys and values that were read from the LSM tree for this page, in bytes.
     pub read_bytes: u64,
+    /// Whether the page omits a key whose stored versions cannot be decoded.
+    pub has_undecodable: bool,
 }
 
 /// A key and a summary of its versions.

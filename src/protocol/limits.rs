@@ -212,6 +212,19 @@ pub const MAX_CONCURRENT_CLEANUPS: usize = 4;
 /// alert fires when it reaches a minute.
 pub const SESSION_BACKOFF: Backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(16) };
 
+/// Maximum number of partitions whose registers one request compares. Each takes up to 522 bytes.
+pub const MAX_RECOVERY_PARTITIONS: usize = 256;
+
+/// Backoff after a failure to copy registers from a replica.
+pub const RECOVERY_BACKOFF: Backoff = Backoff { min: Duration::from_millis(50), max: Duration::from_secs(1) };
+
+/// How long a restarted node that has recovered from a majority waits for a replica that is down. Right after a start,
+/// a member also counts as down until gossip has found it.
+pub const DOWN_SOURCE_WAIT: Duration = Duration::from_millis(500);
+
+/// Like [`DOWN_SOURCE_WAIT`], for a replica that is up but does not serve the recovery, for example with a hung disk.
+pub const UNRESPONSIVE_SOURCE_WAIT: Duration = Duration::from_secs(2);
+
 /// A node verifies its Merkle tree of a partition after this many consecutive repair sessions have found the same tree
 /// difference but nothing to copy.
 pub const MAX_EMPTY_SESSIONS: u32 = 3;

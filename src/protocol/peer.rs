@@ -11,10 +11,10 @@ use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{Key, NodeId, WallTime};
 
 use super::background_work::BackgroundWork;
-use super::causality::{OperationHash, Replacement, VersionSet};
+use super::causality::{AcceptorRecord, OperationHash, Replacement, VersionSet};
 use super::codec::entries::EncodedEntries;
 use super::limits::MIN_LARGE_SET_BYTES;
-use super::merkle::{LEAVES_PER_TREE, LeafSet};
+use super::merkle::{LEAVES_PER_TREE, LeafSet, RegisterLeaves};
 
 /// A request to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,6 +44,9 @@ pub enum PeerRequest {
     /// Return the keys under the given Merkle tree leaves whose versions the sender lacks. Answered by
     /// [`PeerResponse::Pulled`].
     Pull(Box<Pull>),
+    /// Once all earlier WAL records are durable, compare the registers of at least one partition with the sender's.
+    /// Answered by [`PeerResponse::Acceptors`].
+    Recover(Box<[(Partition, RegisterLeaves)]>),
     /// Return the versions of a key range, with empty values. Answered by [`PeerResponse::Page`].
     List(Box<List>),
     /// Run a step of garbage collection. Answered by [`PeerResponse::Gc`].
@@ -94,6 +97,8 @@ pub struct Pull {
     pub partition: Partition,
     /// Only keys under these leaves of the partition's tree.
     pub leaves: LeafSet,
+    /// The kind of keys.
+    pub scope: PullScope,
     /// Only keys after this one.
     pub after: Option<Key>,
     /// Only keys up to this one, inclusive.
@@ -104,6 +109,39 @@ pub struct Pull {
     pub skipped: Box<[u64]>,
     /// The purpose of the pull. Both nodes charge the page to their throttles.
     pub work: BackgroundWork,
+}
+
+/// Which keys a pull covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PullScope {
+    /// All keys.
+    All,
+    /// The linearizable keys, even if the receiver has lost some.
+    Registers,
+    /// The linearizable keys, provided that the receiver may vote and can read all of them. This counts as a prepare.
+    Votes,
+}
+
+/// A replica's response to [`PeerRequest::Recover`] for one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AcceptorState {
+    /// The replica's promise and floor.
+    pub record: AcceptorRecord,
+    /// Whether the replica may have forgotten votes itself.
+    pub standing: Standing,
+    /// The leaves under which the replica may have registers that the sender lacks.
+    pub leaves: LeafSet,
+}
+
+/// Whether an acceptor is known to remember all of its votes in a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// It does, and votes.
+    Recovered,
+    /// It has no sign of a loss, but does not vote yet.
+    Restarted,
+    /// It has lost data.
+    Damaged,
 }
 
 /// A request for one page of a partition's keys and versions, without values.
@@ -242,6 +280,8 @@ pub enum PeerResponse {
     Page(Box<Page>),
     /// One page of the versions that the sender of a pull lacks.
     Pulled(Box<PulledPage>),
+    /// For each partition of [`PeerRequest::Recover`], the receiver's state, or `None` if it is not a replica.
+    Acceptors(Box<[Option<AcceptorState>]>),
     /// For [`GcStep::Agree`], whether the receiver holds each key with the given digest. For every other step, one flag
     /// that says whether the step is complete.
     Gc(Vec<bool>),
@@ -272,6 +312,13 @@ pub fn skip_hash(key: &[u8]) -> u64 {
     seahash::hash(key)
 }
 
+impl PullScope {
+    /// Returns the prefix that the keys have in common.
+    pub fn prefix(self) -> Bytes {
+        Bytes::from_static(if self == PullScope::All { b"" } else { b"=" })
+    }
+}
+
 impl Pull {
     /// Returns whether the sender wants versions. If not, the response only says which `known` digests match.
     pub fn wants_versions(&self) -> bool {
@@ -291,6 +338,7 @@ impl PeerRequest {
         match self {
             PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } => true,
             PeerRequest::Merge(merge) => !merge.versions.is_large(),
+            PeerRequest::Recover(_) => false,
             PeerRequest::Forward(request) => !has_large_value(request),
             PeerRequest::Offer(_) | PeerRequest::Sending(_) | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) => false,
@@ -308,6 +356,7 @@ impl PeerRequest {
             PeerRequest::Merge(_) | PeerRequest::Offer(_) => true,
             PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) | PeerRequest::Sending(_) => false,
+            PeerRequest::Recover(_) => false,
             PeerRequest::Forward(request) => request.is_write(),
         }
     }
@@ -328,6 +377,7 @@ impl PeerRequest {
             PeerRequest::Sending(key) => Some(key),
             PeerRequest::Fetch { key, .. } | PeerRequest::FindOperation { key, .. } => Some(key),
             PeerRequest::Forward(request) => request.key(),
+            PeerRequest::Recover(_) => None,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_) => None,
         }
     }
@@ -343,6 +393,7 @@ impl PeerRequest {
             PeerRequest::Forward(request) => request.partition(ring),
             PeerRequest::Compare(compare) => compare.partitions[0],
             PeerRequest::Pull(pull) => pull.partition,
+            PeerRequest::Recover(partitions) => partitions[0].0,
             PeerRequest::List(list) => list.partition,
             PeerRequest::Gc(request) => request.partition,
         }

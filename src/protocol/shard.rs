@@ -36,7 +36,9 @@ use super::hints::delivery;
 use super::io::{Cached, Effect, Effects, Input, LoadResult, ScanResult, SenderState, Unreadable};
 use super::limits::MAX_CONCURRENT_SESSIONS;
 use super::merkle::MerkleTrees;
-use super::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection};
+use super::paxos::recovery::Recovery;
+use super::paxos::source::Barriers;
+use super::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection, Standing};
 use super::repair::{OutOfSync, Repair, SessionInput, serve};
 use super::replica;
 use super::ring::View;
@@ -57,6 +59,8 @@ pub struct Shard {
     state: ShardState,
     coordinator: Coordinator,
     repair: Repair,
+    recovery: Recovery,
+    barriers: Barriers,
     gc: GarbageCollector,
     progress: LayoutChangeProgress,
 }
@@ -67,11 +71,14 @@ impl Shard {
         let mut shard = Shard {
             coordinator: Coordinator::new(config.seed, config.spare_actor),
             repair: Repair::new(&config),
+            recovery: Recovery::default(),
+            barriers: Barriers::default(),
             gc: GarbageCollector::new(now, config.tombstone_grace, config.saved_clock),
             progress: LayoutChangeProgress::default(),
             state: ShardState::new(Now { instant: now, wall: WallTime(0) }, config),
         };
         shard.repair.on_view(&mut shard.state);
+        shard.recovery.on_view(&shard.state);
         shard
     }
 
@@ -83,8 +90,7 @@ impl Shard {
         self.dispatch(input, store);
         if self.repair.has_free_slot {
             self.repair.start_sessions(&mut self.state, store.merkle_trees());
-            let has_transferred_all = self.repair.transfers.is_complete(&self.state);
-            self.progress.report(&mut self.state, has_transferred_all);
+            self.report_progress();
         }
         self.run_local_gc_steps(store.merkle_trees());
         std::mem::swap(&mut self.state.effects, effects);
@@ -107,18 +113,30 @@ impl Shard {
             Input::Loaded { load, result } => self.on_loaded(load, result),
             Input::Scanned { scan, page } => self.on_scanned(scan, page),
             Input::QueueRead { partition, page } => gc.on_queue_read(state, partition, page),
-            Input::Synced { through } => self.on_synced(through),
+            Input::Synced { through } => {
+                self.on_synced(through);
+                self.barriers.respond(&mut self.state, store.merkle_trees());
+                self.recovery.run_copies(&mut self.state);
+            }
             Input::WalFailed { actor } => self.on_wal_failed(actor),
-            Input::View(view) => self.on_view(view),
+            Input::View(view) => {
+                self.on_view(view);
+                self.poll_recovery(store.merkle_trees());
+            }
             Input::Connected(node) => {
                 state.peers.on_connected(node);
                 repair.anti_entropy.on_connected(state, node);
                 delivery::deliver(state);
+                self.poll_recovery(store.merkle_trees());
             }
-            Input::Suspended(partition) => repair.on_suspended(state, partition),
+            Input::Suspended(partition) => {
+                repair.on_suspended(state, partition);
+                self.recovery.restart(state, partition, false);
+            }
             Input::Resumed { partition, is_missing } => {
                 state.rewrite_acceptor(partition);
                 repair.on_resumed(state, partition, is_missing);
+                self.recovery.restart(state, partition, is_missing);
             }
             Input::Saturated(is_saturated) => state.is_saturated = is_saturated,
             Input::PeerSaturated(request) => state.on_peer_saturated(request),
@@ -160,6 +178,7 @@ impl Shard {
             hints_bytes: hints.bytes() as u64,
             partitions_with_lost_hints: hints.incomplete_partitions.len() as u64,
             partitions_missing: self.state.missing.len() as u64,
+            partitions_recovering: self.recovery.recovering() as u64,
             dedup_operations: self.state.keys.dedup.len(),
             dedup_window: self.state.keys.dedup.window(self.state.now.instant),
 
@@ -169,6 +188,12 @@ impl Shard {
         };
         let stats = self.state.throttle.add_stats(self.repair.add_stats(stats));
         Stats { differing_since: stats.differing_since.into_iter().chain(hints.oldest()).min(), ..stats }
+    }
+
+    /// Returns whether the shard has restarted, and is about to vote on linearizable keys again. Until it does,
+    /// stopping another replica would leave them without a majority.
+    pub fn is_rejoining(&self) -> bool {
+        self.recovery.is_rejoining(&self.state)
     }
 
     /// Returns the health and p99 read latency of a peer's worst core.
@@ -260,6 +285,7 @@ impl Shard {
                 state.respond(reply_to.requester, response);
             }
             PeerRequest::Pull(pull) => serve::on_pull(state, reply_to, pull),
+            PeerRequest::Recover(peer) => self.barriers.on_request(state, reply_to, peer, store.merkle_trees()),
             PeerRequest::List(list) => replica::on_list(state, reply_to, *list),
             // Garbage collection requires that both nodes use the same layout and that no layout change is in progress.
             PeerRequest::Gc(_) if sender.layout != state.view.newest_layout_id() || state.view.change.is_some() => {
@@ -300,6 +326,11 @@ impl Shard {
             RpcPurpose::TransferCheck(layout) => {
                 repair.transfers.on_checked(state.now.instant, layout, (partition, to), response)
             }
+            RpcPurpose::Recover(jobs) => self.recovery.on_compared(state, &jobs, to, &response),
+            RpcPurpose::Copy(id) => {
+                self.recovery.copies.on_pulled(state, id, response);
+                self.recovery.run_copies(state);
+            }
             RpcPurpose::Session(id, _) => repair.on_session_input(state, id, SessionInput::Response(response)),
             RpcPurpose::Push(id, key) => repair.on_session_input(state, id, SessionInput::PushResponse(key, response)),
             RpcPurpose::Gc(round) => gc.on_round_response(state, partition, round, to, response),
@@ -315,7 +346,10 @@ impl Shard {
                 replica::on_fetch_loaded(state, requester, result)
             }
             LoadPurpose::Read(requester, attempt) => coordinator.on_local_read(state, requester, attempt, result),
-            LoadPurpose::KeyTasks(key) => self.on_key_loaded(load, &key, result),
+            LoadPurpose::KeyTasks(key) => {
+                self.on_key_loaded(load, &key, result);
+                self.recovery.run_copies(&mut self.state);
+            }
             LoadPurpose::Hint(hint) => delivery::on_loaded(state, hint, result),
             LoadPurpose::Push(id, key) => repair.on_session_input(state, id, SessionInput::Loaded(key, result)),
             LoadPurpose::Agree(partition, round, index) => {
@@ -335,6 +369,7 @@ impl Shard {
             // The stored versions are lost, so the key starts out empty. They may have had dots of the current actor.
             Err(unreadable) if unreadable.is_undecodable => {
                 self.state.actor.record_key_removal(self.state.ring.partition(key));
+                self.recovery.on_undecodable(&mut self.state, key);
                 for requester in tasks.iter().filter_map(KeyTask::requester) {
                     self.coordinator.on_key_undecodable(requester);
                 }
@@ -361,7 +396,9 @@ impl Shard {
         match task {
             KeyTask::Write(requester) => self.coordinator.needs_values(&self.state, *requester, head),
             KeyTask::Serve(requester) => replica::needs_values(&self.state, *requester, head),
-            KeyTask::Merge(versions) | KeyTask::Pulled(_, versions) => !versions.replaces_values_of(head),
+            KeyTask::Merge(versions) | KeyTask::Pulled(_, versions) | KeyTask::Copied(_, versions) => {
+                !versions.replaces_values_of(head)
+            }
             KeyTask::Purge(..) | KeyTask::DropValues => false,
         }
     }
@@ -375,6 +412,11 @@ impl Shard {
             KeyTask::Pulled(id, pulled) => {
                 let (merged, lsn) = state.merge(key, &pulled, newest);
                 repair.on_session_input(state, id, SessionInput::Merged { key, pulled: &pulled, merged: &merged, lsn });
+                merged
+            }
+            KeyTask::Copied(id, register) => {
+                let (merged, lsn) = state.merge(key, &register, newest);
+                self.recovery.copies.on_merged(id, Some(lsn));
                 merged
             }
             KeyTask::Purge(round, digest) => {
@@ -394,6 +436,7 @@ impl Shard {
                 state.respond_if_pending(*requester, PeerResponse::Rejected(Rejection::Unreadable))
             }
             KeyTask::Merge(_) => {}
+            KeyTask::Copied(id, _) => self.recovery.copies.on_merged(*id, None),
             KeyTask::DropValues => gc.on_drop_finished(state, key),
             KeyTask::Pulled(id, _) => repair.on_session_input(state, *id, SessionInput::ReadFailed(unreadable.clone())),
             KeyTask::Purge(round, _) => {
@@ -411,6 +454,10 @@ impl Shard {
             ScanPurpose::ServeList(requester) => replica::on_list_scanned(state, requester, page),
             ScanPurpose::Pull(requester, pull) => serve::on_scanned(state, requester, &pull, page),
             ScanPurpose::Session(id) => repair.on_session_input(state, id, SessionInput::Scanned(page)),
+            ScanPurpose::Copy(id) => {
+                self.recovery.copies.on_scanned(state, id, page);
+                self.recovery.run_copies(state);
+            }
         }
     }
 
@@ -446,7 +493,7 @@ impl Shard {
 
     /// Installs a new cluster view, and applies it to the requests in flight.
     fn on_view(&mut self, view: Arc<View>) {
-        let Shard { state, coordinator, repair, gc, progress } = self;
+        let Shard { state, coordinator, repair, gc, progress, .. } = self;
         if view.newest_layout_id() != state.view.newest_layout_id() || view.change.is_some() {
             gc.abort_rounds(state);
         }
@@ -454,6 +501,7 @@ impl Shard {
         // This visits every partition.
         if !state.view.has_same_topology(&previous) {
             repair.on_view(state);
+            self.recovery.on_view(state);
         }
         if state.view.newest_layout_id() != previous.newest_layout_id() {
             state.reject_outdated();
@@ -461,7 +509,19 @@ impl Shard {
         coordinator.on_view(state, &previous);
         delivery::deliver(state);
         progress.enter_step(state);
-        progress.report(state, repair.transfers.is_complete(state));
+    }
+
+    /// Continues to recover, transfer and catch up registers, which may complete the step of a layout change.
+    fn poll_recovery(&mut self, trees: &MerkleTrees) {
+        self.barriers.respond(&mut self.state, trees);
+        let has_streamed = self.repair.transfers.is_complete(&self.state);
+        self.recovery.poll(&mut self.state, trees, has_streamed);
+        self.report_progress();
+    }
+
+    fn report_progress(&mut self) {
+        let has_transferred_all = self.repair.transfers.is_complete(&self.state) && self.recovery.has_transferred_all();
+        self.progress.report(&mut self.state, has_transferred_all);
     }
 
     fn on_tick(&mut self, trees: &MerkleTrees) {
@@ -470,13 +530,14 @@ impl Shard {
         self.state.network_waits.retain(|id| self.coordinator.contains(&Requester::Client(id)));
         self.state.announce_large_merges();
         self.state.respond_without_slow_replicas();
-        let Shard { state, coordinator, repair, gc, progress } = self;
+        let Shard { state, coordinator, repair, .. } = self;
         coordinator.on_timers(state);
         delivery::deliver(state);
         repair.on_tick(state, trees);
-        state.missing.finish_restores(&state.view, &mut state.effects);
-        progress.report(state, repair.transfers.is_complete(state));
-        gc.on_tick(state);
+        let lacks_votes = |partition| state.standings.get(partition) == Standing::Damaged;
+        state.missing.finish_restores(&state.view, lacks_votes, &mut state.effects);
+        self.poll_recovery(trees);
+        self.gc.on_tick(&mut self.state);
         self.report_cleanup(trees);
         self.time_out_requests();
     }
@@ -519,14 +580,15 @@ impl Shard {
 
     /// Returns every operation that holds versions of a partition. Omitting one could resurrect deleted values.
     fn in_flight(&self, partition: Partition) -> BTreeSet<InFlight> {
-        let Shard { state, coordinator, repair, gc: _, progress: _ } = self;
+        let Shard { state, coordinator, repair, recovery, barriers: _, gc: _, progress: _ } = self;
         let mut requests = coordinator.requests_of(partition);
         requests.extend(state.pending_responses.matching(|pending| pending.partition(state.ring) == Some(partition)));
         let rpcs = state.rpcs.carrying_versions_of(partition).into_iter().map(InFlight::PeerRequest);
         let loads = state.store_reads.loads_of(partition).into_iter().map(InFlight::Load);
         let sessions = repair.sessions.iter().filter(|(_, session)| session.partition == partition);
         let sessions = sessions.map(|(id, _)| InFlight::Session(*id));
-        requests.into_iter().map(InFlight::Request).chain(rpcs).chain(loads).chain(sessions).collect()
+        let copies = recovery.copies.running(partition).map(InFlight::Copy);
+        requests.into_iter().map(InFlight::Request).chain(rpcs).chain(loads).chain(sessions).chain(copies).collect()
     }
 }
 
@@ -600,8 +662,8 @@ impl Shard {
     /// Returns the number of entries in all tables, which drops to 0 on an idle shard. Comparisons are excluded,
     /// because anti-entropy never stops.
     pub fn table_entries(&self) -> usize {
-        let Shard { state, coordinator, repair, gc, progress: _ } = self;
-        state.in_flight() + coordinator.in_flight() + repair.sessions.len() + gc.in_flight()
+        let Shard { state, coordinator, repair, recovery, barriers: _, gc, progress: _ } = self;
+        recovery.recovering() + state.in_flight() + coordinator.in_flight() + repair.sessions.len() + gc.in_flight()
     }
 }
 

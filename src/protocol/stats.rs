@@ -123,6 +123,8 @@ pub struct Stats {
     pub leaves_synced: u64,
     /// Partitions that were lost to corruption and have not been restored yet.
     pub partitions_missing: u64,
+    /// Partitions in which this shard does not vote until it has copied from the other replicas.
+    pub partitions_recovering: u64,
     /// Current rate limit for background work, in bytes per second.
     pub background_rate: u64,
     /// Bytes charged for each kind of background work, indexed by [`BackgroundWork`].

@@ -133,6 +133,7 @@ points! {
         RequestCompare "compare",
         RequestLeaves "leaves",
         RequestPull "pull",
+        RequestRecover "recover",
         RequestList "list",
         RoundAgree "gc round: agree",
         RoundDrain "gc round: drain",
@@ -251,6 +252,7 @@ impl Coverage {
                 TreeLevel::Leaves => CoveragePoint::RequestLeaves,
             },
             PeerRequest::Pull(_) => CoveragePoint::RequestPull,
+            PeerRequest::Recover(_) => CoveragePoint::RequestRecover,
             PeerRequest::List(_) => CoveragePoint::RequestList,
             PeerRequest::Gc(gc) => match gc.step {
                 GcStep::Agree(_) => CoveragePoint::RoundAgree,

@@ -124,6 +124,7 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
             TreeLevel::Leaves => format!("compare the leaves of {} partitions", compare.partitions.len()),
         },
         PeerRequest::Pull(pull) => format!("pull {:?}, {} known", pull.partition, pull.known.len()),
+        PeerRequest::Recover(partitions) => format!("compare the registers of {} partitions", partitions.len()),
         PeerRequest::List(list) => format!("list {:?}", list.partition),
         PeerRequest::Gc(gc) => {
             let step = match gc.step {
@@ -160,6 +161,7 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
         PeerResponse::Rejected(reason) => format!("rejected: {reason:?}"),
         PeerResponse::Rewound { by_ms, digests } => format!("{} digests as of {by_ms} ms ago", digests.len()),
         PeerResponse::Digests(digests) => format!("{} digests", digests.len()),
+        PeerResponse::Acceptors(states) => format!("{} acceptor records", states.iter().flatten().count()),
         PeerResponse::Page(page) => format!("{} keys", page.entries.len()),
         PeerResponse::Pulled(page) => format!("{} keys", page.entries.len()),
         PeerResponse::Gc(votes) => {

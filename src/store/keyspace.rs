@@ -307,7 +307,11 @@ fn get_merkle_tree(from: &mut Reader) -> Result<MerkleTree, DecodeError> {
     for leaf in &mut leaves {
         *leaf = from.u64("leaf")?;
     }
-    Ok(MerkleTree::from_parts(PartitionSummary { root: 0, keys, tombstones, expiring, bytes }, leaves, RegisterLeaves::decode(from)?))
+    Ok(MerkleTree::from_parts(
+        PartitionSummary { root: 0, keys, tombstones, expiring, bytes },
+        leaves,
+        RegisterLeaves::decode(from)?,
+    ))
 }
 
 /// Returns the prefix of a partition's garbage collection queues.

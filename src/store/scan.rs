@@ -46,7 +46,8 @@ pub fn read_page<T: ReadTree>(
     scan: &Scan,
     newer: Vec<UnflushedKey>,
 ) -> Result<ScanPage, T::Error> {
-    let reader = PageReader { tree, ring, scan, entries: Cell::new(0), bytes: Cell::new(0) };
+    let reader =
+        PageReader { tree, ring, scan, entries: Cell::new(0), bytes: Cell::new(0), has_undecodable: Cell::new(false) };
     let ranges: Vec<_> = scan.leaves.iter().filter_map(|leaf| leaf_range(ring, scan, leaf)).collect();
     let page = match scan.mode {
         ScanMode::WithoutValues { max_live, .. } if ranges.len() > 1 => {
@@ -58,7 +59,7 @@ pub fn read_page<T: ReadTree>(
             reader.build_page(entries.map(|entry| reader.decode_key(entry?)), newer)?
         }
     };
-    Ok(ScanPage { read_bytes: reader.bytes.get() as u64, ..page })
+    Ok(ScanPage { read_bytes: reader.bytes.get() as u64, has_undecodable: reader.has_undecodable.get(), ..page })
 }
 
 /// Returns the LSM keys of one leaf that a scan covers, or `None` if there can be none.
@@ -108,6 +109,7 @@ struct PageReader<'a, T> {
     scan: &'a Scan,
     entries: Cell<usize>,
     bytes: Cell<usize>,
+    has_undecodable: Cell<bool>,
 }
 
 impl<T: ReadTree> PageReader<'_, T> {
@@ -136,6 +138,7 @@ impl<T: ReadTree> PageReader<'_, T> {
         };
         let versions = versions.unwrap_or_else(|cause| {
             self.tree.on_skipped(key, cause);
+            self.has_undecodable.set(true);
             None
         });
         Ok(scanner.push(key.clone(), versions.map(Arc::new)))

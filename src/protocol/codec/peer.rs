@@ -11,12 +11,14 @@
 //! 0x25  compare   partitions, digest u64, flags u8 (1 cutoff), [cutoff u64]
 //! 0x26  leaves    as compare
 //! 0x27  pull      partition u16, leaves u64, flags u8 (1 after, 2 through), work u8 (0 repair, 1 transfer,
-//!                 2 restore, 3 cleanup), [key], [key], count u32, digests (u64 each), count u32, skipped (u64 each)
+//!                 2 restore, 3 cleanup), scope u8 (0 all, 1 registers, 2 votes), [key], [key], count u32,
+//!                 digests (u64 each), count u32, skipped (u64 each)
 //! 0x28  gc        partition u16, round u32, step u8 (0 agree, 1 drain, 2 fence, 3 hide, 4 purge), and then
 //!                 for agree: count u32, entries (key, digest u64); for hide and purge: bitmap
 //! 0x29  list      partition u16, prefix, after, limit u16 (as in client request 0x05)
 //! 0x2e  offer     as merge
 //! 0x2f  sending   key
+//! 0x32  recover   count u32, entries (partition u16, leaves u64, a digest u64 for each of these leaves)
 //!
 //! kind  response  body
 //! 0xa0  stored
@@ -31,6 +33,7 @@
 //! 0xa9  replaced  replacements, versions
 //! 0xaa  pulled    pause_ms u16, flags u8 (1 next), [key], bitmap (matched), entries
 //! 0xab  wanted    flags u8 (1 wanted)
+//! 0xac  acceptors count u32, entries (flags u8 (1 replica), [acceptor record, standing u8, leaves u64])
 //! 0xad  rewound   by_ms u32, count u32, digests (u64 each)
 //! 0xae  replicas  count u32, entries (nodes, kind u8, body of that response)
 //! 0xff  error     the request was not understood, and had no effect
@@ -53,20 +56,21 @@ use sloop_wire::limits::MAX_REPLICATION_FACTOR;
 use sloop_wire::message::ServerError;
 use sloop_wire::request::{get_range, get_request, put_range, put_request, request_bytes};
 use sloop_wire::response::{ERROR_KIND, get_outcome, limit_size, put_outcome};
-use sloop_wire::ring::LayoutId;
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::ring_map::{get_layout_id, put_layout_id};
 use sloop_wire::types::{NodeId, WallTime};
 
 use super::entries::{get_entries, put_entries};
 use super::sets::{get_bitmap, get_partitions, put_bitmap, put_partitions};
-use super::versions::{get_replacements, get_versions, put_replacements, put_versions};
+use super::versions::{get_acceptor, get_replacements, get_versions, put_acceptor, put_replacements, put_versions};
 use crate::background_work::BackgroundWork;
 use crate::causality::{OperationHash, VersionSet};
 use crate::io::SenderState;
-use crate::limits::MAX_PAGE_ENTRIES;
-use crate::merkle::LeafSet;
+use crate::limits::{MAX_PAGE_ENTRIES, MAX_RECOVERY_PARTITIONS};
+use crate::merkle::{LeafSet, RegisterLeaves};
 use crate::peer::{
-    Compare, GcRequest, GcStep, List, Merge, Page, PeerRequest, PeerResponse, Pull, PulledPage, Rejection, TreeLevel,
+    AcceptorState, Compare, GcRequest, GcStep, List, Merge, Page, PeerRequest, PeerResponse, Pull, PullScope,
+    PulledPage, Rejection, Standing, TreeLevel,
 };
 
 const MERGE: u8 = 0x21;
@@ -77,6 +81,7 @@ const COMPARE: u8 = 0x25;
 const LEAVES: u8 = 0x26;
 const PULL: u8 = 0x27;
 const GC_REQUEST: u8 = 0x28;
+const RECOVER: u8 = 0x32;
 const LIST: u8 = 0x29;
 const PROBE: u8 = 0x2a;
 const OFFER: u8 = 0x2e;
@@ -94,6 +99,7 @@ const REPORT: u8 = 0xa8;
 const REPLACED: u8 = 0xa9;
 const PULLED: u8 = 0xaa;
 const WANTED: u8 = 0xab;
+const ACCEPTORS: u8 = 0xac;
 const REWOUND: u8 = 0xad;
 const PER_REPLICA: u8 = 0xae;
 
@@ -114,6 +120,9 @@ const THROUGH: u8 = 2;
 /// The kinds of background work that pull versions, indexed by their tag.
 const PULL_PURPOSES: [BackgroundWork; 4] =
     [BackgroundWork::Repair, BackgroundWork::Transfer, BackgroundWork::Restore, BackgroundWork::Cleanup];
+
+const PULL_SCOPES: [PullScope; 3] = [PullScope::All, PullScope::Registers, PullScope::Votes];
+const STANDINGS: [Standing; 3] = [Standing::Recovered, Standing::Restarted, Standing::Damaged];
 
 /// Added to the kind of a response if the responding worker is saturated.
 const SATURATED: u8 = 0x10;
@@ -164,6 +173,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
         PeerRequest::Forward(request) => request_bytes(request),
         PeerRequest::Pull(pull) => 8 * (pull.known.len() + pull.skipped.len()),
         PeerRequest::List(list) => list.prefix.len(),
+        PeerRequest::Recover(partitions) => partitions.iter().map(|(_, leaves)| 2 + 8 * leaves.encode().count()).sum(),
         PeerRequest::Gc(gc) => match &gc.step {
             GcStep::Agree(keys) => keys.iter().map(|(key, _)| key.as_bytes().len() + 10).sum(),
             GcStep::Drain | GcStep::Fence | GcStep::Hide(_) | GcStep::Purge(_) => 0,
@@ -215,6 +225,7 @@ fn request_kind(request: &PeerRequest) -> u8 {
             TreeLevel::Leaves => LEAVES,
         },
         PeerRequest::Pull(_) => PULL,
+        PeerRequest::Recover(_) => RECOVER,
         PeerRequest::List(_) => LIST,
         PeerRequest::Gc(_) => GC_REQUEST,
     }
@@ -239,6 +250,12 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
             put_option(out, compare.cutoff, |out, cutoff| out.put_u64_le(cutoff.0));
         }
         PeerRequest::Pull(pull) => put_pull(out, pull),
+        PeerRequest::Recover(partitions) => put_list(out, partitions.iter(), |out, (partition, leaves)| {
+            out.put_u16_le(partition.0);
+            for word in leaves.encode() {
+                out.put_u64_le(word);
+            }
+        }),
         PeerRequest::List(list) => put_range(out, list.partition, &list.prefix, list.after.as_ref(), list.limit),
         PeerRequest::Gc(gc) => put_gc_request(out, gc),
     }
@@ -251,7 +268,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 /// read the next frame.
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
-    if !matches!(frame.kind, MERGE..=LIST | OFFER | SENDING) {
+    if !matches!(frame.kind, MERGE..=LIST | OFFER | SENDING | RECOVER) {
         return Err(unknown_tag("request kind", frame.kind));
     }
     let layout = get_layout_id(body)?;
@@ -278,6 +295,7 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
         COMPARE => PeerRequest::Compare(get_compare(body, TreeLevel::Root)?),
         LEAVES => PeerRequest::Compare(get_compare(body, TreeLevel::Leaves)?),
         PULL => PeerRequest::Pull(Box::new(get_pull(body)?)),
+        RECOVER => PeerRequest::Recover(get_recover(body)?),
         GC_REQUEST => PeerRequest::Gc(Box::new(get_gc_request(body)?)),
         _ => {
             let (partition, prefix, after, limit) = get_range(body)?;
@@ -424,6 +442,10 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
             out.put_u8(PULLED);
             put_pulled_page(out, page);
         }
+        PeerResponse::Acceptors(states) => {
+            out.put_u8(ACCEPTORS);
+            put_list(out, states.iter(), |out, state| put_option(out, *state, put_acceptor_state));
+        }
         PeerResponse::Gc(bits) => {
             out.put_u8(GC_RESPONSE);
             put_bitmap(out, bits);
@@ -451,6 +473,9 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
         REWOUND => Ok(PeerResponse::Rewound { by_ms: body.u32("by_ms")?, digests: get_digests(body)?.into() }),
         PAGE => Ok(PeerResponse::Page(Box::new(get_page(body)?))),
         PULLED => Ok(PeerResponse::Pulled(Box::new(get_pulled_page(body)?))),
+        ACCEPTORS => Ok(PeerResponse::Acceptors(
+            body.list("acceptors", MAX_RECOVERY_PARTITIONS, 1, |from| from.option("flags", get_acceptor_state))?,
+        )),
         GC_RESPONSE => Ok(PeerResponse::Gc(get_bitmap(body)?)),
         ERROR_KIND => Err(get_error(body)?),
         kind => Ok(get_merge_response(body, kind)?),
@@ -543,6 +568,7 @@ fn put_pull(out: &mut BytesMut, pull: &Pull) {
     out.put_u64_le(pull.leaves.0);
     out.put_u8(flag(pull.after.is_some(), AFTER) | flag(pull.through.is_some(), THROUGH));
     put_variant(out, &PULL_PURPOSES, pull.work);
+    put_variant(out, &PULL_SCOPES, pull.scope);
     for key in pull.after.iter().chain(&pull.through) {
         put_key(out, key);
     }
@@ -555,17 +581,36 @@ fn get_pull(from: &mut Reader) -> Result<Pull> {
     let leaves = LeafSet(from.u64("leaves")?);
     let flags = from.flags("pull flags", AFTER | THROUGH)?;
     let work = from.variant("pull purpose", &PULL_PURPOSES)?;
+    let scope = from.variant("pull scope", &PULL_SCOPES)?;
     let after = if flags & AFTER == 0 { None } else { Some(from.key()?) };
     let through = if flags & THROUGH == 0 { None } else { Some(from.key()?) };
     Ok(Pull {
         partition,
         leaves,
+        scope,
         after,
         through,
         known: get_digests(from)?.into(),
         skipped: get_digests(from)?.into(),
         work,
     })
+}
+
+fn get_recover(from: &mut Reader) -> Result<Box<[(Partition, RegisterLeaves)]>> {
+    let get = |from: &mut Reader| Ok((from.partition()?, RegisterLeaves::decode(from)?));
+    let partitions: Box<[_]> = from.list("partitions", MAX_RECOVERY_PARTITIONS, 2 + 8, get)?;
+    if partitions.is_empty() { Err(unknown_tag("number of partitions", 0_u8)) } else { Ok(partitions) }
+}
+
+fn put_acceptor_state(out: &mut BytesMut, state: AcceptorState) {
+    put_acceptor(out, state.record);
+    put_variant(out, &STANDINGS, state.standing);
+    out.put_u64_le(state.leaves.0);
+}
+
+fn get_acceptor_state(from: &mut Reader) -> Result<AcceptorState> {
+    let record = get_acceptor(from)?;
+    Ok(AcceptorState { record, standing: from.variant("standing", &STANDINGS)?, leaves: LeafSet(from.u64("leaves")?) })
 }
 
 fn put_pulled_page(out: &mut BytesMut, page: &PulledPage) {

@@ -1,14 +1,12 @@
 //! Merkle trees for anti-entropy (Dynamo, §4.7), and snapshots of them for the admin API.
 
 mod partition_tree;
-mod register_leaves;
 mod snapshot;
 
 pub use partition_tree::{
     KeyContent, LEAVES_PER_TREE, LeafDelta, LeafIndex, LeafSet, MerkleTree, MerkleTrees, PartitionSummary,
-    combine_digests, key_digest,
+    RegisterLeaves, combine_digests, key_digest,
 };
-pub use register_leaves::RegisterLeaves;
 pub use snapshot::{Digest, MAX_SNAPSHOT_LEAVES, MerkleSnapshot, SnapshotLeaf, TokenRange, TokenRangeError};
 
 #[cfg(test)]

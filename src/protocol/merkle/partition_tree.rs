@@ -7,10 +7,12 @@
 //! A write changes one leaf by the XOR of the key's old and new digests ([`LeafDelta`]). Maintaining a tree therefore
 //! needs no disk reads, and deltas can be applied in any order.
 
+use std::collections::BTreeMap;
+
+use sloop_wire::codec::{Reader, Result};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, TAG_BITS, WallTime, hash_tag};
 
-use super::register_leaves::RegisterLeaves;
 use crate::causality::VersionSet;
 use crate::digest::Digest;
 use crate::gc_queue::{Deletion, GcQueue};
@@ -81,6 +83,11 @@ pub struct MerkleTree {
     leaves: [u64; LEAVES_PER_TREE],
     registers: RegisterLeaves,
 }
+
+/// A second set of leaves that covers only the linearizable keys. Two replicas can therefore tell where those differ
+/// without reading a key, however many ordinary keys differ. Leaves without such keys take no space.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct RegisterLeaves(BTreeMap<LeafIndex, u64>);
 
 /// The trees of all partitions that ever held a key.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -230,15 +237,61 @@ impl LeafDelta {
     }
 }
 
+impl RegisterLeaves {
+    /// Adds a digest to a leaf, or removes it if it was added before.
+    pub fn toggle(&mut self, leaf: LeafIndex, digest: u64) {
+        let combined = self.0.entry(leaf).or_default();
+        *combined ^= digest;
+        if *combined == 0 {
+            self.0.remove(&leaf);
+        }
+    }
+
+    /// Toggles all digests of `other`.
+    fn toggle_all(&mut self, other: &RegisterLeaves) {
+        for (leaf, digest) in &other.0 {
+            self.toggle(*leaf, *digest);
+        }
+    }
+
+    /// Returns the leaves under which these keys may include one that `other` lacks, or has in another version.
+    pub(crate) fn not_in(&self, other: &RegisterLeaves) -> LeafSet {
+        self.0.iter().filter(|(leaf, digest)| other.0.get(leaf) != Some(digest)).map(|(leaf, _)| *leaf).collect()
+    }
+
+    /// Returns the encoding: a bitmap of the leaves that have keys, followed by their digests, as little-endian u64s.
+    pub fn encode(&self) -> impl Iterator<Item = u64> {
+        let leaves: LeafSet = self.0.keys().copied().collect();
+        std::iter::once(leaves.0).chain(self.0.values().copied())
+    }
+
+    /// Decodes the result of [`RegisterLeaves::encode`].
+    ///
+    /// # Errors
+    /// Fails if the input ends too early.
+    pub fn decode(from: &mut Reader) -> Result<RegisterLeaves> {
+        let leaves = LeafSet(from.u64("leaves with registers")?);
+        leaves.iter().map(|leaf| Ok((leaf, from.u64("leaf")?))).collect::<Result<_>>().map(RegisterLeaves)
+    }
+}
+
 impl Default for MerkleTree {
     fn default() -> MerkleTree {
-        MerkleTree { summary: PartitionSummary::default(), leaves: [0; LEAVES_PER_TREE], registers: RegisterLeaves::default() }
+        MerkleTree {
+            summary: PartitionSummary::default(),
+            leaves: [0; LEAVES_PER_TREE],
+            registers: RegisterLeaves::default(),
+        }
     }
 }
 
 impl MerkleTree {
     /// Rebuilds a tree from its stored parts. The root is recomputed from the leaves.
-    pub fn from_parts(summary: PartitionSummary, leaves: [u64; LEAVES_PER_TREE], registers: RegisterLeaves) -> MerkleTree {
+    pub fn from_parts(
+        summary: PartitionSummary,
+        leaves: [u64; LEAVES_PER_TREE],
+        registers: RegisterLeaves,
+    ) -> MerkleTree {
         let root = leaves.iter().fold(0, |root, leaf| root ^ leaf);
         MerkleTree { summary: PartitionSummary { root, ..summary }, leaves, registers }
     }
@@ -389,7 +442,14 @@ mod tests {
         for partition in (0..16).map(Partition) {
             let Some(tree) = trees.tree(partition) else { continue };
             assert_eq!(trees.leaves(&[partition]).iter().fold(0, |all, leaf| all ^ leaf), tree.summary().root);
-            assert_eq!(MerkleTree::from_parts(PartitionSummary { root: 0, ..tree.summary() }, *tree.leaves(), RegisterLeaves::default()), *tree);
+            assert_eq!(
+                MerkleTree::from_parts(
+                    PartitionSummary { root: 0, ..tree.summary() },
+                    *tree.leaves(),
+                    RegisterLeaves::default()
+                ),
+                *tree
+            );
         }
 
         let mut emptied = trees;

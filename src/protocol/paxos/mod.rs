@@ -1,3 +1,6 @@
 //! Linearizable keys.
 
 mod register;
+mod copy;
+pub(crate) mod recovery;
+pub(crate) mod source;

@@ -77,7 +77,14 @@ impl MissingPartitions {
 
     /// Finishes the restores that have copied from all sources. A source that is also corrupt is skipped, since it may
     /// be waiting for this node. Anti-entropy later reconciles the data that both can still read.
-    pub(crate) fn finish_restores(&mut self, view: &View, effects: &mut Effects) {
+    ///
+    /// A partition also stays missing while `lacks_votes`, because only that state survives a restart.
+    pub(crate) fn finish_restores(
+        &mut self,
+        view: &View,
+        lacks_votes: impl Fn(Partition) -> bool,
+        effects: &mut Effects,
+    ) {
         if self.0.is_empty() || view.epoch == 0 {
             return;
         }
@@ -86,12 +93,13 @@ impl MissingPartitions {
                 return false;
             }
             !view.is_write_replica(view.me, partition)
-                || view.layout.replicas(partition).all(|node| {
-                    node == view.me
-                        || view.member(node).is_none_or(|member| member.is_removed)
-                        || sources.copied_replicas.contains(&node)
-                        || sources.corrupt_replicas.contains(&node)
-                })
+                || (!lacks_votes(partition)
+                    && view.layout.replicas(partition).all(|node| {
+                        node == view.me
+                            || view.member(node).is_none_or(|member| member.is_removed)
+                            || sources.copied_replicas.contains(&node)
+                            || sources.corrupt_replicas.contains(&node)
+                    }))
         });
         for (partition, _) in restored {
             effects.push(Effect::Restored { partition });

@@ -1,13 +1,11 @@
 //! Serves the Merkle tree comparisons and pull requests of peers.
 
-use bytes::Bytes;
-
 use super::comparison::rewound_digests;
 use crate::codec::entries::EncodedEntry;
 use crate::io::{KeyDigest, Scan, ScanMode, ScanPage, ScanResult};
 use crate::limits::{DIGESTS_SERVED_PER_PAGE, MIN_LARGE_SET_BYTES, PAGE_BYTES};
 use crate::merkle::{MerkleTrees, combine_digests, key_digest};
-use crate::peer::{Compare, PeerResponse, Pull, PulledPage, Rejection, TreeLevel, skip_hash};
+use crate::peer::{Compare, PeerResponse, Pull, PullScope, PulledPage, Rejection, TreeLevel, skip_hash};
 use crate::scan::storage_position;
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester, ScanPurpose};
@@ -44,7 +42,7 @@ pub(crate) fn compare(state: &ShardState, compare: &Compare, trees: &MerkleTrees
 
 /// Starts the scan for a page that a peer pulls.
 pub(crate) fn on_pull(state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>) {
-    if state.missing.contains(pull.partition) {
+    if !state.serves(pull.partition, pull.scope) {
         return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
     }
     if !state.admit_scan(reply_to, PendingResponse::Scan) {
@@ -56,13 +54,17 @@ pub(crate) fn on_pull(state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>
         ScanMode::Digests { max: DIGESTS_SERVED_PER_PAGE }
     };
     let Pull { partition, leaves, .. } = *pull;
-    let scan = Scan { partition, prefix: Bytes::new(), leaves, after: pull.after.clone(), mode };
+    let scan = Scan { partition, prefix: pull.scope.prefix(), leaves, after: pull.after.clone(), mode };
     state.scan(ScanPurpose::Pull(reply_to.requester, pull), scan);
 }
 
 /// Responds to a pull with the result of its scan.
 pub(crate) fn on_scanned(state: &mut ShardState, requester: Requester, pull: &Pull, result: ScanResult) {
     let response = match result {
+        _ if !state.serves(pull.partition, pull.scope) => PeerResponse::Rejected(Rejection::NoData),
+        Ok(scanned) if scanned.has_undecodable && pull.scope == PullScope::Votes => {
+            PeerResponse::Rejected(Rejection::Undecodable)
+        }
         Ok(scanned) => PeerResponse::Pulled(Box::new(build_page(state, pull, scanned))),
         Err(error) if error.is_corrupt => PeerResponse::Rejected(Rejection::NoData),
         Err(_) => PeerResponse::Rejected(Rejection::Unreadable),

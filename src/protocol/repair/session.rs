@@ -30,7 +30,7 @@ use crate::ids::Lsn;
 use crate::io::{Cached, KeyDigest, LoadMode, Scan, ScanMode, ScanPage, ScanResult, Unreadable};
 use crate::limits::{DIGESTS_PER_PAGE, MAX_SESSION_KEYS_IN_FLIGHT, MIN_LARGE_SET_BYTES, PAGE_BYTES};
 use crate::merkle::{LeafIndex, LeafSet, MerkleTrees, key_digest};
-use crate::peer::{PeerRequest, PeerResponse, PeerResult, Pull, PulledPage, Traffic, TreeLevel, skip_hash};
+use crate::peer::{PeerRequest, PeerResponse, PeerResult, Pull, PullScope, PulledPage, Traffic, TreeLevel, skip_hash};
 use crate::scan::storage_position;
 use crate::state::ShardState;
 use crate::state::continuations::{KeyTask, LoadPurpose, RpcPurpose, ScanPurpose, SessionId};
@@ -359,6 +359,7 @@ impl Session {
         let pull = Pull {
             partition: self.partition,
             leaves,
+            scope: PullScope::All,
             after: self.exchange.cursor.clone(),
             through: self.window.through.clone(),
             known: self.window.keys_after(state.ring, self.exchange.cursor.as_ref()).map(KeyDigest::digest).collect(),

@@ -178,18 +178,14 @@ fn sources_of(partition: Partition) -> RangeInclusive<PeerReplica> {
 
 /// Returns the replicas that this node must copy a partition from.
 ///
-/// If the change affects N, R, W or a local quorum, the remaining replicas copy too. Otherwise a new read quorum might
-/// lack a write that W of the old replicas acknowledged. A replica that has lost its disk is still a source, for the
-/// writes that it has accepted since.
+/// A replica that has lost its disk is still a source, for the writes that it has accepted since.
 fn sources(state: &ShardState, change: &LayoutChange, partition: Partition) -> Vec<PeerReplica> {
-    let LayoutChange { current, pending, .. } = change;
-    let view = &state.view;
-    let has_data =
-        current.is_replica(view.me, partition) && view.has_data(current, view.me) && !state.missing.contains(partition);
-    if (has_data && !pending.needs_full_transfer(current, partition)) || !pending.is_replica(view.me, partition) {
+    if !state.must_transfer(partition) {
         return Vec::new();
     }
-    current
+    let view = &state.view;
+    change
+        .current
         .replicas(partition)
         .filter(|node| *node != view.me && view.member(*node).is_some_and(|member| !member.is_removed))
         .map(|node| (partition, node))

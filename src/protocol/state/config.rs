@@ -47,6 +47,9 @@ pub struct ShardConfig {
     pub hints: Vec<(Key, Hint)>,
     /// The stored acceptor records. Only partitions in which linearizable keys were used have one.
     pub acceptors: BTreeMap<Partition, AcceptorRecord>,
+    /// Whether the node boots from its data directory for the first time. If not, it may be an old image, and the shard
+    /// recovers its Paxos votes from the other replicas.
+    pub is_first_boot: bool,
     /// Partitions that were lost to corruption and have not been restored from the other replicas yet.
     pub missing: BTreeSet<Partition>,
     /// A random seed for the hash tables, which prevents hash flooding.
@@ -85,6 +88,7 @@ impl ShardConfig {
             dedup_capacity: 65_536,
             hints: vec![],
             acceptors: BTreeMap::new(),
+            is_first_boot: true,
             missing: BTreeSet::new(),
             seed: 1,
             background_rate: limits::BACKGROUND_BYTES_PER_SECOND,

@@ -34,6 +34,14 @@ pub(crate) struct ReplyTo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SessionId(pub(crate) u64);
 
+/// The id of one attempt to recover, transfer or catch up the registers of a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct JobId(pub(crate) u64);
+
+/// The id of a copy of a partition's registers from one replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct CopyId(pub(crate) u64);
+
 /// The id of a Merkle tree comparison with a shard of another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ComparisonId(pub(crate) PeerCore, pub(crate) u64);
@@ -77,6 +85,10 @@ pub(crate) enum RpcPurpose {
     Compare(ComparisonId),
     /// A comparison before a transfer, which finds the gained partitions that are already in sync.
     TransferCheck(LayoutId),
+    /// The comparison of registers for these jobs.
+    Recover(Box<[(Partition, JobId)]>),
+    /// A page of registers.
+    Copy(CopyId),
     /// A repair session's request for a page of keys or a part of a Merkle tree.
     Session(SessionId, Traffic),
     /// A repair session's push of a key that the peer lacks.
@@ -111,6 +123,8 @@ pub(crate) enum KeyTask {
     Merge(Arc<VersionSet>),
     /// Merge versions that a repair session has pulled.
     Pulled(SessionId, Arc<VersionSet>),
+    /// Merge a register that a copy has pulled.
+    Copied(CopyId, Arc<VersionSet>),
     /// Remove the key in the given garbage collection round, if it still has the given digest.
     Purge(u32, u64),
     /// Drop the key's values if they have expired and their grace period is over.
@@ -122,7 +136,8 @@ impl KeyTask {
     pub(crate) fn requester(&self) -> Option<Requester> {
         match self {
             KeyTask::Write(requester) | KeyTask::Serve(requester) => Some(*requester),
-            KeyTask::Merge(_) | KeyTask::Pulled(..) | KeyTask::Purge(..) | KeyTask::DropValues => None,
+            KeyTask::Merge(_) | KeyTask::Pulled(..) | KeyTask::Copied(..) => None,
+            KeyTask::Purge(..) | KeyTask::DropValues => None,
         }
     }
 }
@@ -138,6 +153,8 @@ pub(crate) enum ScanPurpose {
     Pull(Requester, Box<Pull>),
     /// A page for a repair session that this shard has started.
     Session(SessionId),
+    /// The local digests for a page of registers.
+    Copy(CopyId),
 }
 
 /// An operation that holds versions of a partition in memory, or is about to.
@@ -146,5 +163,6 @@ pub(crate) enum InFlight {
     Request(Requester),
     PeerRequest(PeerRequestId),
     Load(LoadId),
+    Copy(CopyId),
     Session(SessionId),
 }

@@ -6,6 +6,7 @@
 
 mod acceptors;
 pub(crate) mod actor;
+pub(crate) mod ballots;
 pub(crate) mod rpc;
 mod gateway;
 mod network_time;
@@ -15,6 +16,7 @@ pub(crate) mod key_queues;
 pub(crate) mod pending_responses;
 pub(crate) mod config;
 mod store_reads;
+mod standings;
 mod watches;
 pub(crate) mod continuations;
 pub(crate) mod request_table;
@@ -45,6 +47,7 @@ use sloop_hedging::peers::{Health, PeerCore, PeerTracker, Rank};
 use sloop_wire::message::{Outcome, Reply, ServerError};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, Now, WallTime};
+use standings::Standings;
 use store_reads::StoreReads;
 use watches::Watches;
 
@@ -55,7 +58,7 @@ use super::io::{Effect, Effects, Hint, Mutation};
 use super::limits::MAX_PENDING_REQUESTS;
 use super::peer::PeerResponse;
 use super::quorum::Quorums;
-use super::ring::{Liveness, View};
+use super::ring::{ChangeStep, Liveness, View};
 use super::stats::Stats;
 use super::throttle::Throttle;
 
@@ -91,6 +94,8 @@ pub(crate) struct ShardState {
     pub(crate) sync_proofs: SyncProofs,
     pub(crate) recent_changes: RecentChanges,
     pub(crate) missing: MissingPartitions,
+    pub(crate) standings: Standings,
+    pub(crate) ballots: ballots::Ballots,
     /// Partitions whose replicas have diverged, so that reads ask all replicas and repair them.
     pub(crate) divergence: DivergentKeys,
     pub(crate) hedge_budget: HedgeBudget,
@@ -148,6 +153,8 @@ impl ShardState {
             peers: PeerTracker::default(),
             sync_proofs: SyncProofs::default(),
             recent_changes: RecentChanges::default(),
+            ballots: ballots::Ballots::default(),
+            standings: Standings::new(config.is_first_boot, &missing),
             missing: MissingPartitions::new(missing),
             divergence: DivergentKeys::default(),
             hedge_budget: HedgeBudget::new(config.hedge_percent),
@@ -221,6 +228,21 @@ impl ShardState {
     /// Returns whether the local replica of a partition was lost to corruption, so that reads skip it.
     pub(crate) fn is_missing(&self, partition: Partition) -> bool {
         self.missing.contains(partition)
+    }
+
+    /// Returns whether a layout change is in its transfer step, and this node must copy the partition from the old
+    /// replicas.
+    ///
+    /// If the change affects N, R, W or a local quorum, the remaining replicas copy too. Otherwise a new read quorum
+    /// might lack a write that W of the old replicas acknowledged.
+    pub(crate) fn must_transfer(&self, partition: Partition) -> bool {
+        let view = &self.view;
+        let Some(change) = view.change.as_ref().filter(|change| change.step == ChangeStep::Transfer) else {
+            return false;
+        };
+        let has_data = self.is_readable_replica(partition);
+        change.pending.is_replica(view.me, partition)
+            && (!has_data || change.pending.needs_full_transfer(&change.current, partition))
     }
 
     /// Returns the divergence that may affect a key, unless a read has recently verified the key.

@@ -21,6 +21,8 @@ pub(crate) enum PendingResponse {
     Scan,
     /// The store has to scan this partition for a listing.
     Listing(Partition),
+    /// All earlier WAL records have to be fsynced before registers are compared.
+    Barrier,
     /// Garbage collection has to check or remove keys.
     Gc,
 }
@@ -55,7 +57,9 @@ impl PendingResponse {
         match self {
             PendingResponse::Load(request) => Some(ring.partition(request.key())),
             PendingResponse::Listing(partition) => Some(*partition),
-            PendingResponse::Durable(_) | PendingResponse::Scan | PendingResponse::Gc => None,
+            PendingResponse::Durable(_) | PendingResponse::Scan | PendingResponse::Barrier | PendingResponse::Gc => {
+                None
+            }
         }
     }
 }

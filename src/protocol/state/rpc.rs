@@ -59,6 +59,7 @@ impl PendingRpc {
                     | RpcPurpose::Gc(_)
                     | RpcPurpose::Compare(_)
                     | RpcPurpose::TransferCheck(_)
+                    | RpcPurpose::Recover(_)
             )
     }
 }
@@ -99,6 +100,8 @@ impl RpcPurpose {
             RpcPurpose::Coordinator(..) | RpcPurpose::ToGateway(..) | RpcPurpose::PassedOn(_) => Traffic::Request,
             RpcPurpose::Hint(_) => Traffic::Hint,
             RpcPurpose::Session(_, traffic) => *traffic,
+            RpcPurpose::Recover(_) => Traffic::Check,
+            RpcPurpose::Copy(_) => Traffic::Repair,
             RpcPurpose::Push(..) | RpcPurpose::ReadRepair => Traffic::Repair,
             RpcPurpose::Compare(_) | RpcPurpose::TransferCheck(_) | RpcPurpose::Gc(_) => Traffic::Check,
             RpcPurpose::Announcement => Traffic::Check,

@@ -34,6 +34,7 @@ struct Heartbeat {
     last_beat_ms: AtomicU64,
     wal_failed: AtomicBool,
     disk_full: AtomicBool,
+    is_rejoining: AtomicBool,
     /// Whether the worker has written to its WAL since [`Heartbeats::take_wal_activity`].
     has_appended: AtomicBool,
     /// The state of the links to each peer, sorted by node.
@@ -106,6 +107,11 @@ impl Heartbeats {
         self.heartbeats[core.index()].disk_full.store(is_full, Ordering::Relaxed);
     }
 
+    /// Records whether the worker's shard has yet to vote on linearizable keys again after a restart.
+    pub fn set_rejoining(&self, core: CoreId, is_rejoining: bool) {
+        self.heartbeats[core.index()].is_rejoining.store(is_rejoining, Ordering::Relaxed);
+    }
+
     /// Records the state of the worker's links to each peer, sorted by node.
     pub fn set_links(&self, core: CoreId, states: impl Iterator<Item = (NodeId, LinkState)> + Clone) {
         let links = &self.heartbeats[core.index()].links;
@@ -157,6 +163,11 @@ impl Heartbeats {
     /// Returns whether any worker rejects writes because the disk is full.
     pub fn is_disk_full(&self) -> bool {
         self.heartbeats.iter().any(|heartbeat| heartbeat.disk_full.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether any shard has yet to vote on linearizable keys again after a restart.
+    pub fn is_rejoining(&self) -> bool {
+        self.heartbeats.iter().any(|heartbeat| heartbeat.is_rejoining.load(Ordering::Relaxed))
     }
 
     fn beat_at(&self, core: CoreId, now_ms: u64) {

@@ -87,7 +87,7 @@ const LABELLED_COUNTERS: [(Family, &str, Getter<Stats>); 35] = [
     (ROUNDS, "abandoned", |stats| stats.rounds_failed),
 ];
 
-const GAUGES: [Metric<Stats>; 14] = [
+const GAUGES: [Metric<Stats>; 15] = [
     ("sloop_dedup_operations", "Operation ids in the deduplication table.", |stats| stats.dedup_operations),
     (
         "sloop_dedup_window_seconds",
@@ -101,6 +101,9 @@ const GAUGES: [Metric<Stats>; 14] = [
     }),
     ("sloop_partitions_missing", "Corrupt partitions being restored from other replicas.", |stats| {
         stats.partitions_missing
+    }),
+    ("sloop_paxos_partitions_recovering", "Partitions in which this node does not vote yet.", |stats| {
+        stats.partitions_recovering
     }),
     ("sloop_partitions_out_of_sync", "Partitions that differ from another replica.", |stats| {
         stats.partitions_differing

@@ -39,6 +39,7 @@ impl Lane {
     pub fn of_response(response: &PeerResponse) -> Lane {
         let other_bytes = match response {
             PeerResponse::Digests(digests) => size_of_val(&digests[..]),
+            PeerResponse::Acceptors(states) => size_of_val(&states[..]),
             PeerResponse::Rewound { digests, .. } => size_of_val(&digests[..]),
             PeerResponse::Page(page) => page.entries.iter().map(|(key, _)| key.as_bytes().len()).sum(),
             PeerResponse::Outcome(outcome) => batch::key_bytes(outcome),
@@ -66,6 +67,7 @@ pub fn value_bytes(response: &PeerResponse) -> usize {
         PeerResponse::Stored | PeerResponse::DigestMatch | PeerResponse::Rejected(_) => 0,
         PeerResponse::Digests(_) | PeerResponse::Rewound { .. } | PeerResponse::Gc(_) | PeerResponse::Wanted(_) => 0,
         PeerResponse::Page(page) => page.entries.iter().map(|(_, versions)| versions.bytes()).sum(),
+        PeerResponse::Acceptors(_) => 0,
         PeerResponse::Pulled(page) => page.entries.bytes(),
         PeerResponse::Versions(versions) | PeerResponse::Report(versions) => {
             versions.as_ref().map_or(0, |versions| versions.bytes())

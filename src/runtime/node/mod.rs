@@ -177,6 +177,7 @@ impl Node {
                 dedup_capacity: memory.max_dedup_operations,
                 hints: metadata.hints.iter().filter(|(key, _)| is_local(ring.partition(key))).cloned().collect(),
                 acceptors: metadata.acceptors.extract_if(.., |partition, _| is_local(*partition)).collect(),
+                is_first_boot: boot_count == 1,
                 missing: corruption.missing.iter().copied().filter(|partition| is_local(*partition)).collect(),
                 seed: entropy::random_u64(),
                 background_rate: (config.background_rate / u64::from(config.cores)).max(1),

@@ -74,6 +74,11 @@ impl Worker {
         self.parts.driver.engine.admit() == Err(AdmissionError::DiskFull)
     }
 
+    /// Returns whether the shard has yet to vote on linearizable keys again after a restart.
+    pub fn is_rejoining(&self) -> bool {
+        self.parts.driver.shard.is_rejoining()
+    }
+
     pub(super) fn on_io_completion(&mut self, completion: IoCompletion) {
         match completion {
             IoCompletion::Fetched { fetched, elapsed } => {

@@ -275,6 +275,7 @@ impl<B: Backend> EventLoop<B> {
             connections.tick(worker);
             worker.flush();
             self.heartbeats.set_disk_full(self.id, worker.is_disk_full());
+            self.heartbeats.set_rejoining(self.id, worker.is_rejoining());
             self.heartbeats.set_links(self.id, worker.links.states());
             for connection in connections.iter() {
                 connection.resume();

@@ -250,6 +250,7 @@ impl SimNode {
             dedup_capacity: DEDUP_CAPACITY,
             hints,
             acceptors: acceptors.filter(|(partition, _)| self.cores.core_of(*partition) == id).collect(),
+            is_first_boot: self.boot_count == 1,
             missing: self.store.missing.iter().copied().filter(|missing| self.cores.core_of(*missing) == id).collect(),
             seed: env.rng.next_u64(),
             background_rate: env.config.background_rate,

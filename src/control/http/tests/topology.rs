@@ -30,6 +30,7 @@ pub(super) fn plan() -> Plan {
         replication: ReplicationConfig::default(),
         next_replication: ReplicationConfig::default(),
         replication_factor: 2,
+        without_majority: 0,
         error: Some(CommandError::ReplacementMissing { name: "node-c".into() }),
     }
 }

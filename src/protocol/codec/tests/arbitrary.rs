@@ -28,8 +28,11 @@ use crate::causality::{
 };
 use crate::codec::peer::PeerEnvelope;
 use crate::io::SenderState;
-use crate::merkle::LeafSet;
-use crate::peer::{Compare, GcRequest, GcStep, List, Merge, PeerRequest, PeerResponse, Pull, Rejection, TreeLevel};
+use crate::merkle::{LeafIndex, LeafSet, RegisterLeaves};
+use crate::peer::{
+    AcceptorState, Compare, GcRequest, GcStep, List, Merge, PeerRequest, PeerResponse, Pull, PullScope, Rejection,
+    Standing, TreeLevel,
+};
 
 fn bytes(length: impl Into<prop::collection::SizeRange>) -> BoxedStrategy<Bytes> {
     vec(any::<u8>(), length).prop_map(Bytes::from).boxed()
@@ -466,8 +469,10 @@ fn repair_request() -> BoxedStrategy<PeerRequest> {
     let bounds = (option::of(key()), option::of(key()));
     let work =
         select(&[BackgroundWork::Repair, BackgroundWork::Transfer, BackgroundWork::Restore, BackgroundWork::Cleanup]);
-    let pull = (partition(), any::<u64>(), bounds, digests(), digests(), work).prop_map(
-        |(partition, leaves, (after, through), known, skipped, work)| Pull {
+    let scope = select(&[PullScope::All, PullScope::Registers, PullScope::Votes]);
+    let pull = (partition(), any::<u64>(), bounds, digests(), digests(), work, scope).prop_map(
+        |(partition, leaves, (after, through), known, skipped, work, scope)| Pull {
+            scope,
             partition,
             leaves: LeafSet(leaves),
             after,
@@ -488,9 +493,32 @@ fn repair_request() -> BoxedStrategy<PeerRequest> {
     prop_oneof![
         compare.prop_map(PeerRequest::Compare),
         pull.prop_map(|pull| PeerRequest::Pull(Box::new(pull))),
+        vec((partition(), register_leaves()), 1..4).prop_map(|partitions| PeerRequest::Recover(partitions.into())),
         gc.prop_map(|gc| PeerRequest::Gc(Box::new(gc))),
     ]
     .boxed()
+}
+
+fn register_leaves() -> BoxedStrategy<RegisterLeaves> {
+    let collect = |digests: Vec<(u8, u64)>| {
+        let mut leaves = RegisterLeaves::default();
+        for (leaf, digest) in digests {
+            leaves.toggle(LeafIndex(leaf), digest);
+        }
+        leaves
+    };
+    vec((0..64_u8, any::<u64>()), 0..4).prop_map(collect).boxed()
+}
+
+fn acceptor_state() -> BoxedStrategy<AcceptorState> {
+    let standing = select(&[Standing::Recovered, Standing::Restarted, Standing::Damaged]);
+    let state = |([epoch, count, proposer, revision, operation, leaves], standing): ([u64; 6], _)| {
+        let promise = crate::causality::Ballot { epoch, count, proposer: ActorId(proposer) };
+        let record =
+            crate::causality::AcceptorRecord { promise, floor: crate::causality::Floor { revision, operation } };
+        AcceptorState { record, standing, leaves: LeafSet(leaves) }
+    };
+    (any::<[u64; 6]>(), standing).prop_map(state).boxed()
 }
 
 fn repair_response() -> BoxedStrategy<PeerResponse> {
@@ -505,6 +533,7 @@ fn repair_response() -> BoxedStrategy<PeerResponse> {
         page.prop_map(|page| PeerResponse::Page(Box::new(page))),
         pulled.prop_map(|page| PeerResponse::Pulled(Box::new(page))),
         bits().prop_map(PeerResponse::Gc),
+        vec(option::of(acceptor_state()), 0..3).prop_map(|states| PeerResponse::Acceptors(states.into())),
     ]
     .boxed()
 }

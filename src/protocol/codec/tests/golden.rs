@@ -486,6 +486,7 @@ fn peer_requests() -> Vec<Sample> {
         PeerRequest::Pull(Box::new(Pull {
             partition: Partition(5),
             leaves,
+            scope: crate::peer::PullScope::All,
             after,
             through,
             known: known.into(),
@@ -493,6 +494,8 @@ fn peer_requests() -> Vec<Sample> {
             work,
         }))
     };
+    let mut registers = crate::merkle::RegisterLeaves::default();
+    registers.toggle(LeafIndex(1), 0x1234);
     let gc = |step| PeerRequest::Gc(Box::new(GcRequest { partition: Partition(5), round: 9, step }));
     let all = [
         ("merge", merge(None, &[])),
@@ -510,6 +513,7 @@ fn peer_requests() -> Vec<Sample> {
         ("compare-leaves", compare(TreeLevel::Leaves)),
         ("pull", pull(None, None, &[], BackgroundWork::Repair)),
         ("pull-range", pull(Some(key("cart:17")), Some(key("cart:18")), &[1, 2], BackgroundWork::Cleanup)),
+        ("recover", PeerRequest::Recover([(Partition(5), registers)].into())),
         ("gc-agree", gc(GcStep::Agree(vec![(key("cart:17"), 0x1234)]))),
         ("gc-drain", gc(GcStep::Drain)),
         ("gc-hide", gc(GcStep::Hide(vec![true, false, true]))),
@@ -525,6 +529,11 @@ fn peer_responses() -> Vec<Sample> {
     let entries = [(&key("cart:17"), &*versions)].into_iter().collect();
     let pulled =
         crate::peer::PulledPage { entries, matched: vec![true, false], next: Some(key("cart:17")), pause_ms: 250 };
+    let acceptor = crate::peer::AcceptorState {
+        record: crate::causality::AcceptorRecord::default(),
+        standing: crate::peer::Standing::Restarted,
+        leaves: LeafSet(2),
+    };
     let per_replica =
         vec![(vec![NodeId(0xd), NodeId(0xe)], PeerResponse::Stored), (vec![NodeId(0xf)], PeerResponse::Report(None))];
     let all = [
@@ -552,6 +561,7 @@ fn peer_responses() -> Vec<Sample> {
         ("page-empty", page(vec![], None)),
         ("page", page(vec![(key("cart:17"), versions)], Some(key("cart:17")))),
         ("pulled", Ok(PeerResponse::Pulled(Box::new(pulled)))),
+        ("acceptors", Ok(PeerResponse::Acceptors([Some(acceptor), None].into()))),
         ("gc", Ok(PeerResponse::Gc(vec![true]))),
         ("rejected-round", rejected(Rejection::StaleRound(7))),
         ("rejected-no-data", rejected(Rejection::NoData)),

@@ -1,0 +1,329 @@
+//! Copies a partition's registers and acceptor record from other replicas, for one of these [goals](Goal):
+//!
+//! - **Recovery.** An acceptor that has forgotten a vote would break Paxos, and a node cannot tell whether its disk is
+//!   an old image. So it neither votes nor proposes after a start, or after damage, until it has copied from the other
+//!   replicas. That is enough, because a proposer stores each promise and register before it asks for votes.
+//! - **Transfer.** A new replica copies from all old ones before a majority of the new layout may decide alone.
+//! - **Catch-up.** A proposer copies from a majority that has promised its ballot, which prepares all keys at once.
+//!
+//! One request to each peer core [compares](super::source) many partitions, and only the leaves that differ are then
+//! [copied](super::copy). A partition without linearizable keys needs no disk access on either side.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sloop_hedging::peers::PeerCore;
+use sloop_wire::ring::{LayoutId, Partition};
+use sloop_wire::types::{Instant, Key, NodeId};
+use smallvec::SmallVec;
+
+use super::copy::{Copies, Progress};
+use crate::causality::{AcceptorRecord, Ballot};
+use crate::event::Event;
+use crate::ids::Lsn;
+use crate::io::Effect;
+use crate::limits::{DOWN_SOURCE_WAIT, MAX_RECOVERY_PARTITIONS, RECOVERY_BACKOFF, UNRESPONSIVE_SOURCE_WAIT};
+use crate::merkle::{MerkleTrees, RegisterLeaves};
+use crate::peer::{AcceptorState, PeerRequest, PeerResponse, PeerResult, PullScope, Standing};
+use crate::ring::ChangeStep;
+use crate::state::ShardState;
+use crate::state::continuations::{JobId, RpcPurpose};
+
+/// The partitions whose registers this shard is copying.
+#[derive(Debug, Default)]
+pub(crate) struct Recovery {
+    jobs: BTreeMap<Partition, Job>,
+    jobs_started: u64,
+    pub(crate) copies: Copies,
+    /// The newest layout and the step of its change, for which the jobs have chosen their sources.
+    step: Option<(LayoutId, Option<ChangeStep>)>,
+    /// The partitions that this shard gains in the current step, and has not copied yet.
+    untransferred: BTreeSet<Partition>,
+    /// The keys that were undecodable. If no other replica has such a key, it counts as absent after one recovery.
+    undecodable: BTreeSet<Key>,
+}
+
+/// Why a partition is copied, which decides how many sources it needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Goal {
+    /// Recovery after a start. It needs all replicas that respond, and at least a majority.
+    Restart,
+    /// Recovery after a loss of data. It needs all replicas.
+    Damage,
+    /// Needs all replicas of the old layout.
+    Transfer,
+    /// Needs a majority that has promised this ballot.
+    CatchUp(Ballot),
+}
+
+/// The copy of one partition from all of its sources.
+#[derive(Debug)]
+struct Job {
+    id: JobId,
+    goal: Goal,
+    sources: BTreeMap<NodeId, Source>,
+    /// When the job last lacked a majority, or got a page.
+    waiting_since: Instant,
+    /// The WAL record that makes the acceptor record durable.
+    lsn: Lsn,
+}
+
+#[derive(Debug, Default)]
+struct Source {
+    stage: Stage,
+    failures: u32,
+    not_before: Instant,
+    is_damaged: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    Due,
+    Comparing,
+    Copying,
+    Copied,
+}
+
+impl Recovery {
+    /// Returns the number of partitions in which this shard does not vote yet.
+    pub(crate) fn recovering(&self) -> usize {
+        self.jobs.values().filter(|job| matches!(job.goal, Goal::Restart | Goal::Damage)).count()
+    }
+
+    /// Whether this shard has restarted, and is about to vote again in a partition that has used Paxos.
+    pub(crate) fn is_rejoining(&self, state: &ShardState) -> bool {
+        self.jobs.iter().any(|(&partition, job)| {
+            let up = || job.sources.keys().copied().filter(|node| state.can_reach(partition, *node));
+            job.goal == Goal::Restart
+                && state.acceptor(partition) != AcceptorRecord::default()
+                && state.is_readable_replica(partition)
+                && is_majority_with(state, partition, up())
+        })
+    }
+
+    /// Whether this shard has the registers of all partitions that it gains in the current step of a layout change.
+    pub(crate) fn has_transferred_all(&self) -> bool {
+        self.untransferred.is_empty()
+    }
+
+    /// Starts over in each step of a layout change, and at its end. A source that has been copied may have voted since,
+    /// for a proposer that is no longer a source.
+    pub(crate) fn on_view(&mut self, state: &ShardState) {
+        let view = &state.view;
+        let step = Some((view.newest_layout_id(), view.change.as_ref().map(|change| change.step)));
+        if view.epoch == 0 || self.step == step {
+            return;
+        }
+        self.step = step;
+        self.jobs.clear();
+        self.copies.clear();
+        self.untransferred.clear();
+        for partition in state.partitions() {
+            self.start_recovery(state, partition);
+            if state.must_transfer(partition) {
+                self.untransferred.insert(partition);
+            }
+        }
+    }
+
+    /// Starts over after the store has suspended or resumed a partition, or has lost a key of it.
+    pub(crate) fn restart(&mut self, state: &mut ShardState, partition: Partition, is_damaged: bool) {
+        if is_damaged {
+            state.standings.set(partition, Standing::Damaged);
+        }
+        state.end_ballot(partition);
+        self.jobs.remove(&partition);
+        self.copies.cancel(partition);
+        if state.view.epoch > 0 {
+            self.start_recovery(state, partition);
+        }
+    }
+
+    /// Treats an entry that cannot be decoded as damage, if it was a register.
+    pub(crate) fn on_undecodable(&mut self, state: &mut ShardState, key: &Key) {
+        if key.is_linearizable() && self.undecodable.insert(key.clone()) {
+            self.restart(state, state.ring.partition(key), true);
+        }
+    }
+
+    fn start_recovery(&mut self, state: &ShardState, partition: Partition) {
+        let goal = match state.standings.get(partition) {
+            Standing::Restarted => Goal::Restart,
+            Standing::Damaged => Goal::Damage,
+            Standing::Recovered => return,
+        };
+        if state.view.is_write_replica(state.view.me, partition) {
+            self.start(state, partition, goal);
+        }
+    }
+
+    /// Starts a job, unless the partition has one or is suspended.
+    fn start(&mut self, state: &ShardState, partition: Partition, goal: Goal) {
+        if self.jobs.contains_key(&partition) || state.missing.is_suspended(partition) {
+            return;
+        }
+        // The old replicas are sources of a recovery until the change is complete, even once they no longer vote.
+        let layouts = state.view.write_layouts().take(if goal == Goal::Transfer { 1 } else { 2 });
+        let nodes = layouts.flat_map(|layout| layout.replicas(partition)).filter(|node| *node != state.view.me);
+        let sources = nodes.map(|node| (node, Source::default())).collect();
+        self.jobs_started += 1;
+        let id = JobId(self.jobs_started);
+        self.jobs.insert(partition, Job { id, goal, sources, waiting_since: state.now.instant, lsn: Lsn::default() });
+    }
+
+    /// Starts, continues and finishes the jobs. A transfer waits until `has_streamed`, that is, until repair has
+    /// streamed the gained partitions in bulk, which leaves little to copy.
+    pub(crate) fn poll(&mut self, state: &mut ShardState, trees: &MerkleTrees, has_streamed: bool) {
+        if state.wal_failed {
+            self.jobs.clear();
+            return self.copies.clear();
+        }
+        if has_streamed {
+            for partition in self.untransferred.clone() {
+                self.start(state, partition, Goal::Transfer);
+            }
+        }
+        if state.view.change.is_none() {
+            for (partition, ballot) in state.ballots.wanting_catch_up() {
+                self.start(state, partition, Goal::CatchUp(ballot));
+            }
+        }
+        self.run_copies(state);
+        self.finish_jobs(state);
+        self.send_comparisons(state, trees);
+    }
+
+    fn send_comparisons(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
+        let mut batches: BTreeMap<PeerCore, Vec<_>> = BTreeMap::new();
+        // Until all members know the new layout, they may collect tombstones without this node.
+        for (&partition, job) in self.jobs.iter_mut().filter(|(other, _)| !state.view.must_not_store(**other)) {
+            for (&node, source) in &mut job.sources {
+                if source.stage == Stage::Due
+                    && state.now.instant >= source.not_before
+                    && state.can_reach(partition, node)
+                    && let Some(peer) = state.peer_core((partition, node))
+                {
+                    source.stage = Stage::Comparing;
+                    // After damage, the tree may cover keys that the store has lost.
+                    let tree = if job.goal == Goal::Damage { None } else { trees.tree(partition) };
+                    let leaves = tree.map_or_else(RegisterLeaves::default, |tree| tree.registers().clone());
+                    batches.entry(peer).or_default().push(((partition, job.id), (partition, leaves)));
+                }
+            }
+        }
+        for ((node, _), batch) in batches {
+            for chunk in batch.chunks(MAX_RECOVERY_PARTITIONS) {
+                let (jobs, leaves): (Vec<_>, Vec<_>) = chunk.iter().cloned().unzip();
+                state.send(node, jobs[0].0, PeerRequest::Recover(leaves.into()), RpcPurpose::Recover(jobs.into()));
+            }
+        }
+    }
+
+    /// Takes over the acceptor records in a source's response, and starts to copy the leaves that differ.
+    pub(crate) fn on_compared(
+        &mut self,
+        state: &mut ShardState,
+        jobs: &[(Partition, JobId)],
+        node: NodeId,
+        response: &PeerResult,
+    ) {
+        let states = match response {
+            Ok(PeerResponse::Acceptors(states)) if states.len() == jobs.len() => &states[..],
+            _ => &[],
+        };
+        for (i, &(partition, id)) in jobs.iter().enumerate() {
+            let Some(job) = self.jobs.get_mut(&partition).filter(|job| job.id == id) else { continue };
+            let Some(source) = job.sources.get_mut(&node) else { continue };
+            let Some(AcceptorState { record, standing, leaves }) = states.get(i).copied().flatten() else {
+                source.on_failure(state.now.instant);
+                continue;
+            };
+            job.lsn = state.raise_acceptor(partition, record);
+            if state.ballots.current(partition).is_some_and(|own| own < record.promise) {
+                state.end_ballot(partition);
+            }
+            source.is_damaged = standing == Standing::Damaged;
+            match job.goal {
+                Goal::CatchUp(ballot) if standing != Standing::Recovered || record.promise != ballot => {
+                    source.on_failure(state.now.instant);
+                }
+                _ if leaves.is_empty() => source.stage = Stage::Copied,
+                goal => {
+                    source.stage = Stage::Copying;
+                    let scope = if matches!(goal, Goal::CatchUp(_)) { PullScope::Votes } else { PullScope::Registers };
+                    self.copies.add(partition, node, leaves, scope);
+                }
+            }
+        }
+        self.run_copies(state);
+        self.finish_jobs(state);
+    }
+
+    /// Continues the copies after an input for one of them. This must not run among the tasks of a loaded key.
+    #[inline]
+    pub(crate) fn run_copies(&mut self, state: &mut ShardState) {
+        while let Some((partition, node, progress)) = self.copies.advance(state) {
+            let Some(job) = self.jobs.get_mut(&partition) else { continue };
+            let Some(source) = job.sources.get_mut(&node) else { continue };
+            match progress {
+                Progress::Page => job.waiting_since = state.now.instant,
+                Progress::Complete => source.stage = Stage::Copied,
+                Progress::Failed => source.on_failure(state.now.instant),
+            }
+        }
+    }
+
+    fn finish_jobs(&mut self, state: &mut ShardState) {
+        let finished: Vec<_> = self.jobs.extract_if(.., |partition, job| job.is_over(state, *partition)).collect();
+        for (partition, job) in finished {
+            self.copies.cancel(partition);
+            match job.goal {
+                Goal::Restart | Goal::Damage => state.standings.set(partition, Standing::Recovered),
+                Goal::Transfer => {
+                    self.untransferred.remove(&partition);
+                }
+                Goal::CatchUp(ballot) => state.ballots.on_caught_up(partition, ballot),
+            }
+            let damaged = job.sources.iter().filter(|(_, source)| source.is_damaged).map(|(node, _)| *node);
+            let has_voted = state.acceptor(partition) != AcceptorRecord::default();
+            if job.goal == Goal::Damage && has_voted && is_majority_with(state, partition, damaged) {
+                state.effects.push(Effect::Event(Event::MajorityDamaged(partition)));
+            }
+        }
+    }
+}
+
+impl Job {
+    /// Whether the job has all that it needs on disk, or has lost its purpose.
+    fn is_over(&mut self, state: &ShardState, partition: Partition) -> bool {
+        let copied = self.sources.iter().filter(|(_, source)| source.stage == Stage::Copied);
+        let has_majority = is_majority_with(state, partition, copied.map(|(node, _)| *node));
+        if let Goal::CatchUp(ballot) = self.goal {
+            return has_majority || state.ballots.current(partition) != Some(ballot);
+        }
+        if !has_majority {
+            self.waiting_since = state.now.instant;
+        }
+        let waited = state.now.instant.since(self.waiting_since);
+        let is_settled = |(&node, source): (&NodeId, &Source)| {
+            let max_wait = if state.view.is_up(node) { UNRESPONSIVE_SOURCE_WAIT } else { DOWN_SOURCE_WAIT };
+            source.stage == Stage::Copied
+                || state.view.member(node).is_none_or(|member| member.is_removed)
+                || (self.goal == Goal::Restart && source.stage != Stage::Copying && waited >= max_wait)
+        };
+        state.is_durable(self.lsn) && self.sources.iter().all(is_settled)
+    }
+}
+
+impl Source {
+    fn on_failure(&mut self, now: Instant) {
+        self.stage = Stage::Due;
+        self.failures += 1;
+        self.not_before = now + RECOVERY_BACKOFF.delay(self.failures);
+    }
+}
+
+/// Whether this node and `others` form a quorum.
+fn is_majority_with(state: &ShardState, partition: Partition, others: impl Iterator<Item = NodeId>) -> bool {
+    state.is_majority(partition, &others.chain([state.view.me]).collect::<SmallVec<[_; 8]>>())
+}

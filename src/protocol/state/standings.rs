@@ -1,0 +1,58 @@
+//! Whether this shard may vote in a partition. `paxos/recovery.rs` decides when it has recovered.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sloop_wire::ring::Partition;
+
+use super::ShardState;
+use crate::peer::{PullScope, Standing};
+
+/// The standing of this shard's acceptor in each partition.
+#[derive(Debug)]
+pub(crate) struct Standings {
+    at_start: Standing,
+    changed: BTreeMap<Partition, Standing>,
+}
+
+impl Standings {
+    /// Creates the standings at startup. In its first boot, a data directory has no votes that it could have forgotten.
+    pub(super) fn new(is_first_boot: bool, missing: &BTreeSet<Partition>) -> Standings {
+        let at_start = if is_first_boot { Standing::Recovered } else { Standing::Restarted };
+        Standings { at_start, changed: missing.iter().map(|partition| (*partition, Standing::Damaged)).collect() }
+    }
+
+    pub(crate) fn get(&self, partition: Partition) -> Standing {
+        self.changed.get(&partition).copied().unwrap_or(self.at_start)
+    }
+
+    pub(crate) fn set(&mut self, partition: Partition, standing: Standing) {
+        self.changed.insert(partition, standing);
+    }
+}
+
+impl ShardState {
+    /// Returns whether this shard may vote or propose in a partition: it has the data, and has forgotten no vote.
+    pub(crate) fn may_vote(&self, partition: Partition) -> bool {
+        self.view.epoch > 0
+            && !self.wal_failed
+            && self.standings.get(partition) == Standing::Recovered
+            && !self.is_missing(partition)
+            && self.view.serves_reads(partition)
+    }
+
+    /// Returns whether a peer may pull these keys of a partition. The partition may be outside the ring.
+    pub(crate) fn serves(&self, partition: Partition, scope: PullScope) -> bool {
+        // Anywhere else, the absence of a register proves nothing.
+        let is_replica = || {
+            self.view.epoch > 0
+                && partition.0 < self.ring.partitions()
+                && self.peer_core((partition, self.view.me)) == Some((self.view.me, self.core))
+                && self.view.is_write_replica(self.view.me, partition)
+        };
+        match scope {
+            PullScope::All => !self.is_missing(partition),
+            PullScope::Registers => is_replica(),
+            PullScope::Votes => is_replica() && self.may_vote(partition),
+        }
+    }
+}

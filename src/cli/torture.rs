@@ -35,6 +35,9 @@ pub(crate) struct Torture {
     /// file in which to record all operations for `sloop check`
     #[argh(option)]
     history: Option<PathBuf>,
+    /// also run the workload of the linearizable keys on ordinary keys, to show that a checker rejects those
+    #[argh(switch)]
+    control: bool,
     /// empty directory for data and logs (default: a temporary directory)
     #[argh(option)]
     data_dir: Option<PathBuf>,
@@ -61,6 +64,7 @@ impl Torture {
             nodes: self.nodes,
             // A 32-bit seed is short enough to type.
             seed: self.seed.unwrap_or_else(|| entropy::random_u64() >> 32),
+            has_control: self.control,
         };
         dir.is_kept = self.keep;
         let run = torture::run(&config, &print_stderr);

@@ -235,6 +235,7 @@ impl HistoryRecorder {
             let worker = self.group_worker(nodes, group);
             let workload = match &group.workload {
                 ClientWorkload::HotKeys => Builtin::HotKeys(hot_keys::Client { preloaded_keys: self.preloaded_keys }),
+                ClientWorkload::Registers(prefix) => Builtin::Registers(prefix),
                 ClientWorkload::Ycsb(config) => Builtin::Ycsb(ycsb::Client::new(config)),
                 ClientWorkload::Carts(config) => Builtin::Carts(cart::Client::new(config)),
                 ClientWorkload::Script(script) => {
@@ -329,14 +330,17 @@ impl HistoryRecorder {
     pub fn read_all(&mut self, nodes: &[SocketAddr]) -> impl Future<Output = Result<(), String>> + use<> {
         // The channel orders this event after all earlier operations.
         let _ = self.sender.send(Report::Event(now(), Event::Quiescent));
-        let keys: Arc<[Key]> = self.history.keys().map(|(key, _)| key.clone()).collect();
+        let keys: Arc<[(Key, bool)]> =
+            self.history.keys().map(|(key, operations)| (key.clone(), operations[0].is_call())).collect();
         let mut readers = vec![];
         for &node in nodes {
             for first in 0..READERS_PER_NODE {
                 let (mut worker, keys) = (self.worker(&[node]), Arc::clone(&keys));
                 readers.push(async move {
-                    for key in keys.iter().skip(first).step_by(READERS_PER_NODE) {
-                        worker.read(key).await.map_err(|error| format!("cannot read {key} from {node}: {error}"))?;
+                    for (key, is_register) in keys.iter().skip(first).step_by(READERS_PER_NODE) {
+                        let result =
+                            if *is_register { worker.get(key).await.map(drop) } else { worker.read(key).await.map(drop) };
+                        result.map_err(|error| format!("cannot read {key} from {node}: {error}"))?;
                     }
                     Ok(())
                 });

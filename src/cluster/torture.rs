@@ -4,6 +4,7 @@
 //! the processes. At the end, the cluster recovers, all keys are read through every node, and the history is checked.
 //!
 //! A node loses its disk only after all replicas have converged, so with W = 2 every write survives on some replica.
+//! Only one disk is lost at a time, so a majority of the replicas of each linearizable key keep theirs.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,11 +13,12 @@ use std::time::Duration;
 use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
-use crate::clients::{HistoryRecorder, OpCounts};
+use crate::clients::{GroupConfig, HistoryRecorder, OpCounts, RequestOptions};
 use crate::event_log::EventLog;
 use crate::faults::{FAULTS, TOPOLOGY_CHANGES};
 use crate::local::ClusterConfig;
 use crate::proxy::Delays;
+use crate::workloads::ClientWorkload;
 use crate::{Error, POLL_INTERVAL, Result, TestRun};
 
 /// The options of all nodes, which share one machine. Anti-entropy runs often, and tombstones are garbage-collected
@@ -24,7 +26,11 @@ use crate::{Error, POLL_INTERVAL, Result, TestRun};
 const NODE_FLAGS: &str = "--cores 1 --no-pin --memory 96MiB --anti-entropy-interval 1s --tombstone-grace 30s \
                           --log-level info --cluster-secret torture";
 
+/// Number of clients for ordinary keys.
 const CLIENTS: u32 = 12;
+
+/// Number of clients for linearizable keys. The cost of checking a key grows exponentially with its concurrency.
+const REGISTER_CLIENTS: u32 = 8;
 
 /// Number of keys that are written once, before the run, and the size of their values.
 const PRELOADED_KEYS: u64 = 300;
@@ -47,6 +53,8 @@ pub struct TortureConfig {
     pub nodes: usize,
     /// The seed of all random choices.
     pub seed: u64,
+    /// Whether to run the workload of the linearizable keys on ordinary keys too, where it is recorded but not checked.
+    pub has_control: bool,
 }
 
 #[derive(Debug)]
@@ -127,10 +135,17 @@ async fn start_nodes_and_clients(run: &TestRun<'_>, config: &TortureConfig) -> R
         let error = recorder.counts().first_error.clone().unwrap_or_default();
         return Err(Error::Failed(format!("a write failed before the first fault: {error}")));
     }
-    let clients = recorder.start_hot_keys(&run.addresses(), CLIENTS)?;
+    let mut groups = vec![recorder.start_hot_keys(&run.addresses(), CLIENTS)?];
+    let mut clients = CLIENTS;
+    for prefix in if config.has_control { &["=", "control-"][..] } else { &["="] } {
+        let (workload, options) = (ClientWorkload::Registers(prefix), RequestOptions::default());
+        let group = GroupConfig { id: 0, clients: REGISTER_CLIENTS, workload, options, schedule: None };
+        groups.push(recorder.start(&run.addresses(), &group)?);
+        clients += REGISTER_CLIENTS;
+    }
     run.recorder.replace(recorder);
-    run.client_groups.replace(vec![clients]);
-    Ok(run.log.progress(&format!("{} nodes are serving {CLIENTS} clients, injecting faults", config.nodes))?)
+    run.client_groups.replace(groups);
+    Ok(run.log.progress(&format!("{} nodes are serving {clients} clients, injecting faults", config.nodes))?)
 }
 
 /// Monitors clients and nodes for failures, and reports progress, until the run is over.

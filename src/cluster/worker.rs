@@ -1,6 +1,8 @@
 //! A [`Worker`] is one client of a test. It sends requests with the client library, and reports each of them to the
 //! [`HistoryRecorder`](crate::clients::HistoryRecorder).
 
+mod calls;
+
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -197,6 +199,11 @@ impl Worker {
     /// calls.
     pub fn unique_id(&self) -> String {
         format!("{}/{}", self.id, self.operations)
+    }
+
+    /// Returns the number of operations that the worker has started.
+    pub(crate) fn operations(&self) -> u32 {
+        self.operations
     }
 
     pub(crate) fn timeout(&self) -> Duration {

@@ -1,6 +1,7 @@
 //! The workloads that clients run.
 
 pub(crate) mod hot_keys;
+mod registers;
 pub(crate) mod ycsb;
 pub(crate) mod script;
 pub(crate) mod cart;
@@ -34,6 +35,8 @@ pub trait Workload: Send + 'static {
 pub enum ClientWorkload {
     /// Reads, writes and deletes a few hot keys, with and without contexts.
     HotKeys,
+    /// Treats the keys with this prefix as linearizable registers and counters.
+    Registers(&'static str),
     /// Reads and writes in the proportions of a YCSB workload.
     Ycsb(Arc<Ycsb>),
     /// Runs a fixed list of operations.
@@ -47,6 +50,7 @@ pub enum ClientWorkload {
 /// The state of one client with a built-in workload.
 pub(crate) enum Builtin {
     HotKeys(hot_keys::Client),
+    Registers(&'static str),
     Ycsb(ycsb::Client),
     Script(script::Client),
     Carts(cart::Client),
@@ -57,6 +61,7 @@ impl Workload for Builtin {
     async fn step(&mut self, worker: &mut Worker) -> ControlFlow<()> {
         match self {
             Builtin::HotKeys(client) => client.step(worker).await,
+            Builtin::Registers(prefix) => registers::step(worker, prefix).await,
             Builtin::Ycsb(client) => client.step(worker).await,
             Builtin::Carts(client) => client.step(worker).await,
             Builtin::Script(client) => return client.step(worker).await,

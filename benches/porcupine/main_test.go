@@ -1,0 +1,56 @@
+package main
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/anishathalye/porcupine"
+)
+
+// Each operation is a call and the field that ends it. They run one after the other.
+func checkSequence(t *testing.T, operations ...[2]string) error {
+	var lines strings.Builder
+	for i, operation := range operations {
+		fmt.Fprintf(&lines, `{"at":%d,"op":[1,%d],"key":"=k","call":%s}`+"\n", 2*i, i, operation[0])
+		fmt.Fprintf(&lines, `{"at":%d,"op":[1,%d],%s}`+"\n", 2*i+1, i, operation[1])
+	}
+	history, err := readHistory(strings.NewReader(lines.String()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return check(history, true, time.Minute).failure()
+}
+
+func TestLastOperationIsTheViolation(t *testing.T) {
+	const written, refused = `"reply":{"written":{"revision":1}}`, `"reply":{"refused":{"revision":1}}`
+	const putA, putB, addOne = `{"put":{"value":"a"}}`, `{"put":{"value":"b"}}`, `{"add":{"delta":1}}`
+	const swap = `{"put":{"value":"c","condition":{"revision":7}}}`
+	read := func(value string) [2]string {
+		return [2]string{`"get"`, `"reply":{"read":{"value":` + value + `,"revision":7}}`}
+	}
+	for name, operations := range map[string][][2]string{
+		"stale read":       {{putA, written}, {putB, written}, read(`"a"`)},
+		"deleted value":    {{putA, written}, {`{"delete":{}}`, written}, read("null"), read(`"a"`)},
+		"two winners":      {{putA, written}, read(`"a"`), {swap, written}, {swap, refused}, {swap, written}},
+		"needless refusal": {{putA, written}, read(`"a"`), {swap, refused}},
+		"rejected write":   {{putA, written}, {putB, `"end":"rejected"`}, read(`"b"`)},
+		"repeated add":     {{addOne, `"end":"unknown"`}, read("null"), read(`"1"`), read(`"2"`)},
+		"lost add":         {{`{"put":{"value":"5"}}`, written}, {addOne, `"reply":{"written":{"value":"5"}}`}},
+	} {
+		if err := checkSequence(t, operations[:len(operations)-1]...); err != nil {
+			t.Errorf("%s, without the last operation: %v", name, err)
+		}
+		if checkSequence(t, operations...) == nil {
+			t.Errorf("%s was accepted", name)
+		}
+	}
+}
+
+func TestTimeoutAndEmptyHistoryFail(t *testing.T) {
+	timedOut := summary{operations: 1, keys: map[porcupine.CheckResult][]string{porcupine.Unknown: {"=k"}}}
+	if timedOut.failure() == nil || checkSequence(t) == nil {
+		t.Error("success without a result")
+	}
+}

@@ -1,0 +1,52 @@
+//! The workload of `sloop torture` for linearizable keys: gets, puts, deletes, conditional writes and adds.
+//!
+//! A key never has the same value twice, so that a checker can verify a compare-and-set without trusting revisions.
+//! That is why counters are never deleted, and each put moves a counter to a range of its own.
+
+use std::time::Duration;
+
+use sloop_checker::linearizable::{Condition, Request};
+use sloop_client::{Key, WriteMode};
+use tokio::time::sleep;
+
+use crate::worker::Worker;
+
+/// Number of keys in each generation. Every other one is a counter.
+const KEYS: u64 = 6;
+
+/// The pause between two steps of a client.
+const THINK_TIME: Duration = Duration::from_millis(10);
+
+/// Performs one operation, or a get and a write that depends on it, on a key that starts with `prefix`.
+pub(super) async fn step(worker: &mut Worker, prefix: &str) {
+    sleep(THINK_TIME).await;
+    // Old keys have been through more ballots, transfers and garbage collections.
+    let generation = worker.generation();
+    let generation = if worker.rng.below(8) == 0 { worker.rng.below(generation + 1) } else { generation };
+    let index = generation * KEYS + worker.rng.below(KEYS);
+    let is_counter = index.is_multiple_of(2);
+    let name = if is_counter { "counter" } else { "register" };
+    let key = Key::new(format!("{prefix}{name}-{index}")).expect("the key is short");
+
+    let (condition, mode) = match worker.rng.below(10) {
+        0..2 => return drop(worker.get(&key).await),
+        2..7 if is_counter => {
+            let delta = 1 + worker.rng.below(2) as i64;
+            return worker.call(&key, Request::Add { delta, expires: false }, WriteMode::Blind).await;
+        }
+        2..4 => (Condition::Revision(0), WriteMode::Absent),
+        4 | 7 => (Condition::Always, WriteMode::Blind),
+        _ => match worker.get(&key).await {
+            Ok(unchanged) => unchanged,
+            Err(_) => return,
+        },
+    };
+    let request = if !is_counter && mode != WriteMode::Absent && worker.rng.below(3) == 0 {
+        Request::Delete { condition }
+    } else {
+        // The client's id with a fixed width keeps the numbers distinct, and the zeros leave room for adds.
+        let value = format!("{}{:04}000000", worker.operations() + 1, worker.id());
+        Request::Put { value, condition, expires: false }
+    };
+    worker.call(&key, request, mode).await;
+}

@@ -338,8 +338,11 @@ impl HistoryRecorder {
                 let (mut worker, keys) = (self.worker(&[node]), Arc::clone(&keys));
                 readers.push(async move {
                     for (key, is_register) in keys.iter().skip(first).step_by(READERS_PER_NODE) {
-                        let result =
-                            if *is_register { worker.get(key).await.map(drop) } else { worker.read(key).await.map(drop) };
+                        let result = if *is_register {
+                            worker.get(key).await.map(drop)
+                        } else {
+                            worker.read(key).await.map(drop)
+                        };
                         result.map_err(|error| format!("cannot read {key} from {node}: {error}"))?;
                     }
                     Ok(())

@@ -41,6 +41,30 @@ pub enum KeyRequest<'a> {
         /// The key.
         key: &'a [u8; KEY_BYTES],
     },
+    /// Writes a linearizable key if it has not changed since the previous write on this connection.
+    CompareAndSet {
+        /// The key.
+        key: &'a [u8; KEY_BYTES],
+        /// The new value.
+        value: &'a [u8],
+    },
+    /// Adds 1 to a linearizable key.
+    Add {
+        /// The key.
+        key: &'a [u8; KEY_BYTES],
+    },
+}
+
+impl<'a> KeyRequest<'a> {
+    /// Returns the key.
+    pub fn key(self) -> &'a [u8; KEY_BYTES] {
+        let (Self::Get { key }
+        | Self::Put { key, .. }
+        | Self::Delete { key }
+        | Self::CompareAndSet { key, .. }
+        | Self::Add { key }) = self;
+        key
+    }
 }
 
 /// A decoded message and its encoded size.

@@ -71,6 +71,9 @@ impl ClientRecorder {
             KeyRequest::Get { key } => (key, Action::Read),
             KeyRequest::Put { key, value, .. } => (key, Action::Write { value: Some(fingerprint(value)), replaces }),
             KeyRequest::Delete { key } => (key, Action::Write { value: None, replaces }),
+            KeyRequest::CompareAndSet { .. } | KeyRequest::Add { .. } => {
+                unreachable!("only ordinary keys are recorded")
+            }
         };
         self.operations += 1;
         let id = OpId { client: self.client, number: self.operations };

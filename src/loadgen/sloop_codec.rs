@@ -7,27 +7,34 @@
 //! To save CPU time, each kind of request is encoded once as a template. Sending a request copies the template and
 //! fills in the variable fields.
 
-use std::io;
+mod linearizable;
+
+use std::io::{self, Read, Write};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use sloop_checker::ObservedVersion;
+use sloop_tls::ClientTls;
+use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::{ConnectionKind, Features, Handshake, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
 use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_TIMEOUT};
 use sloop_wire::message::{
-    ClientRequest, ClientResponse, Delete, Expiry, Get, Put, Reply, Request, RequestOptions, SendTime, ServerError,
-    Sibling, WriteMode,
+    ClientRequest, ClientResponse, Delete, Expiry, Get, Put, Reply, Request, RequestOptions, RingMap, SendTime,
+    ServerError, Sibling, WriteMode,
 };
+use sloop_wire::ring::{LayoutId, Ring};
 use sloop_wire::types::{Dot, Key, OperationId, Value};
-use sloop_wire::{CorrelationId, Frame, Peek, decode_response, encode_request, peek};
+use sloop_wire::{CorrelationId, Frame, Peek, decode_response, encode_request, frame_len, peek};
 
+use self::linearizable::Writers;
 use super::codec::{Codec, Decoded, HandshakeState, KeyRequest, Message, Outcome, RequestError, Slot};
 use super::workload::{KEY_BYTES, write_digits};
 use crate::driver::{self, LoadConfig, LoadHandle};
 use crate::recorder::Recorder;
-use crate::workload::OpGenerator;
+use crate::workload::{OpGenerator, Workload};
 
 /// The protocol state of one connection to a node. Clones share a sequence of operation ids, like the connections of a
 /// client.
@@ -38,6 +45,7 @@ pub struct SloopCodec {
     /// The instant from which [`SendTime::sent_at_ms`] counts.
     epoch: Instant,
     operation_ids: Option<Arc<OperationIds>>,
+    writers: Writers,
     get: Template,
     put: Template,
     put_with_context: Template,
@@ -83,6 +91,7 @@ impl SloopCodec {
             is_ready: false,
             epoch: crate::now(),
             operation_ids,
+            writers: Writers::new(None),
             get: Template::new(Method::Get, read, Lengths::default()),
             put: Template::new(Method::Put, put, Lengths::default()),
             put_with_context: Template::new(Method::Put, put, Lengths::default()),
@@ -103,6 +112,51 @@ impl SloopCodec {
     ) -> io::Result<LoadHandle> {
         driver::start(config, generators, self, recorder)
     }
+
+    /// Asks the node at `address` for the ring, and returns the proposer of each key of a [`Workload::linearizable`].
+    /// As [`LoadConfig::addresses`], they route each request as the bundled clients would.
+    ///
+    /// # Errors
+    /// Fails if the node does not report the ring.
+    pub fn proposers(
+        &self,
+        address: SocketAddr,
+        tls: Option<&ClientTls>,
+        workload: &Workload,
+    ) -> io::Result<Vec<SocketAddr>> {
+        let mut socket = driver::connect(address, tls, self).map_err(io::Error::other)?;
+        let mut bytes = BytesMut::new();
+        let request = ClientRequest::Ring { known: LayoutId::default(), wants_regions: false };
+        encode_request(&mut bytes, CorrelationId(1), &request).map_err(io::Error::other)?;
+        socket.write_all(&bytes)?;
+        let mut frame = vec![0; ID_OFFSET];
+        socket.read_exact(&mut frame)?;
+        frame.resize(frame_len(&frame, MAX_RESPONSE_FRAME_BYTES).map_err(io::Error::other)?.unwrap_or(ID_OFFSET), 0);
+        socket.read_exact(&mut frame[ID_OFFSET..])?;
+        let Ok(ClientResponse::Ring(RingMap {
+            partitions, replication_factor, nodes, replicas: Some(replicas), ..
+        })) = decode_response(Frame::borrowed(&frame))
+        else {
+            return Err(io::Error::other(format!("{address} does not report the ring")));
+        };
+        let generator = workload.generators(0, 1).remove(0);
+        let proposer = |number| {
+            let key = Key::new(generator.key(number)).expect("the key length is valid");
+            let replicas =
+                replicas.chunks(replication_factor.into()).nth(Ring::new(partitions).partition(&key).0.into())?;
+            let node = replicas.iter().map(|index| &nodes[usize::from(*index)]).find(|node| node.is_up)?;
+            (nodes.len() > 1 && !node.address.ip().is_unspecified()).then_some(node.address)
+        };
+        Ok((0..workload.keys).map(|number| proposer(number).unwrap_or(address)).collect())
+    }
+
+    fn encode_linearizable(&mut self, slot: Slot, request: KeyRequest<'_>, sent_at_ms: u32, out: &mut Vec<u8>) {
+        let options = RequestOptions { send_time: Some(SendTime { sent_at_ms, max_delay_ms: 0 }), ..self.put.options };
+        let request = ClientRequest::Single(self.writers.request(slot, request, options));
+        let mut frame = BytesMut::new();
+        encode_request(&mut frame, CorrelationId(u64::from(slot.0) + 1), &request).expect("a value fits in a frame");
+        out.extend_from_slice(&frame);
+    }
 }
 
 impl Codec for SloopCodec {
@@ -110,6 +164,7 @@ impl Codec for SloopCodec {
 
     fn open(&mut self, out: &mut Vec<u8>) -> HandshakeState {
         self.is_ready = false;
+        self.writers = Writers::new(self.operation_ids.as_deref().map(OperationIds::next_writers));
         let handshake = Handshake {
             versions: SUPPORTED_VERSIONS,
             features: Features::default(),
@@ -124,7 +179,12 @@ impl Codec for SloopCodec {
     }
 
     fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, now: Instant, out: &mut Vec<u8>) {
+        // The protocol lets this clock wrap around.
+        let sent_ms = now.saturating_duration_since(self.epoch).as_millis() as u32;
         let (template, key, context, value) = match request {
+            KeyRequest::Put { key: [b'=', ..], .. } | KeyRequest::CompareAndSet { .. } | KeyRequest::Add { .. } => {
+                return self.encode_linearizable(slot, request, sent_ms, out);
+            }
             KeyRequest::Get { key } => (&mut self.get, key, None, &[][..]),
             KeyRequest::Put { key, value, context: None } => (&mut self.put, key, None, value),
             KeyRequest::Put { key, value, context } => (&mut self.put_with_context, key, context, value),
@@ -135,8 +195,6 @@ impl Codec for SloopCodec {
             Some(ids) if template.method != Method::Get => ids.next(&mut buffer),
             _ => &[],
         };
-        // The protocol lets this clock wrap around.
-        let sent_ms = now.saturating_duration_since(self.epoch).as_millis() as u32;
         template.write(&Fields { slot, key, sent_ms, context, operation, value }, out);
     }
 
@@ -155,6 +213,10 @@ impl Codec for SloopCodec {
         let outcome = match peek {
             Peek::Read { siblings: 0, .. } => Outcome::Absent,
             Peek::Read { context, .. } => Outcome::Found { context },
+            Peek::Write | Peek::Other { .. } if self.writers.have_written() => {
+                self.writers.on_written(&from[..bytes])?;
+                Outcome::Written
+            }
             Peek::Write => Outcome::Written,
             Peek::Error(error) if id == CorrelationId::NONE => return Err(request_error(&error)),
             Peek::Error(error) => Outcome::Failed(request_error(&error)),
@@ -196,6 +258,8 @@ impl Codec for SloopCodec {
 struct OperationIds {
     prefix: [u8; OPERATION_PREFIX_BYTES],
     count: AtomicU64,
+    /// The first writer of the next connection, for linearizable keys.
+    writer: AtomicU64,
 }
 
 const OPERATION_PREFIX_BYTES: usize = 16 + 1;
@@ -209,8 +273,14 @@ impl OperationIds {
     fn new() -> io::Result<OperationIds> {
         let failed = |error| io::Error::other(format!("no random numbers for operation ids: {error}"));
         let mut prefix = [b'-'; OPERATION_PREFIX_BYTES];
-        write_digits::<16>(&mut prefix[..16], getrandom::u64().map_err(failed)?);
-        Ok(OperationIds { prefix, count: AtomicU64::new(0) })
+        let random = getrandom::u64().map_err(failed)?;
+        write_digits::<16>(&mut prefix[..16], random);
+        Ok(OperationIds { prefix, count: AtomicU64::new(0), writer: AtomicU64::new(random) })
+    }
+
+    /// Reserves a writer for each slot of a connection, and returns the first.
+    fn next_writers(&self) -> u64 {
+        self.writer.fetch_add(1 << u16::BITS, Ordering::Relaxed)
     }
 
     /// Writes the next id to the start of `buffer`, and returns that part.

@@ -19,9 +19,9 @@ pub(crate) struct Case {
 impl Case {
     /// Creates the workload of this case.
     pub(crate) fn workload(&self, distribution: Distribution, keys: u64, value_bytes: usize) -> Workload {
-        let workload =
-            Workload::named(&self.workload, keys, value_bytes).expect("the name was validated when it was parsed");
-        Workload { distribution, ..workload }
+        let workload = Workload::named(&self.workload, keys, value_bytes)
+            .or_else(|| Workload::linearizable(&self.workload, self.connections, value_bytes));
+        Workload { distribution, ..workload.expect("the name was validated when it was parsed") }
     }
 }
 
@@ -32,7 +32,9 @@ impl FromStr for Case {
         let invalid =
             || format!("{text:?} is not a case such as put-64 or get-64-p16 (both numbers must be at least 1)");
         let mut parts = text.split('-');
-        let workload = parts.next().and_then(|name| Workload::named(name, 1, 0)).ok_or_else(invalid)?;
+        let name = parts.next().unwrap_or_default();
+        let workload =
+            Workload::named(name, 1, 0).or_else(|| Workload::linearizable(name, 1, 0)).ok_or_else(invalid)?;
         if workload.mix.has_deletes() {
             return Err(format!("{text:?}: workloads with deletes cannot be compared. Choose another, such as put"));
         }
@@ -41,7 +43,7 @@ impl FromStr for Case {
             None => 1,
             Some(depth) => depth.strip_prefix('p').and_then(|number| number.parse().ok()).ok_or_else(invalid)?,
         };
-        if connections == 0 || pipeline == 0 || parts.next().is_some() {
+        if connections == 0 || pipeline == 0 || parts.next().is_some() || (pipeline > 1 && workload.is_linearizable()) {
             return Err(invalid());
         }
         Ok(Case { workload: workload.name, connections, pipeline })
@@ -61,10 +63,12 @@ mod tests {
 
     #[test]
     fn case_names_round_trip() {
-        for text in ["put-1", "put-64", "get-64-p16", "a-256"] {
+        for text in ["put-1", "put-64", "get-64-p16", "a-256", "=cas-64"] {
             assert_eq!(text.parse::<Case>().map(|case| case.to_string()), Ok(text.to_owned()));
         }
-        for text in ["put", "put-0", "put-x", "put-1-16", "put-1-p0", "put-1-p2-3", "scan-1", "sessions-1", ""] {
+        for text in
+            ["put", "put-0", "put-x", "put-1-16", "put-1-p0", "put-1-p2-3", "scan-1", "sessions-1", "=cas-1-p2", ""]
+        {
             assert!(text.parse::<Case>().is_err(), "{text}");
         }
     }

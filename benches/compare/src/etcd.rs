@@ -1,7 +1,7 @@
-//! A minimal etcd client: gRPC over HTTP/2, with only Put and single-key Range.
+//! A minimal etcd client: gRPC over HTTP/2, with only Put, single-key Range and a Txn for compare-and-set.
 //!
 //! Each request is a call on its own stream, and several calls may be in flight. Reads are linearizable, which is the
-//! default of etcd's clients (`serializable` is false), so a majority confirms each one. Writes are unconditional.
+//! default of etcd's clients (`serializable` is false), so a majority confirms each one.
 //!
 //! A successful call has exactly one response message and a failed call has none, so the result is known when the
 //! stream ends. The reason for a failure is in the trailers, which are not decoded.
@@ -34,6 +34,7 @@ const METHOD_POST: HeaderField = HeaderField::Static(3);
 const SCHEME_HTTP: HeaderField = HeaderField::Static(6);
 const PATH_PUT: HeaderField = HeaderField::IndexedName(4, "/etcdserverpb.KV/Put");
 const PATH_RANGE: HeaderField = HeaderField::IndexedName(4, "/etcdserverpb.KV/Range");
+const PATH_TXN: HeaderField = HeaderField::IndexedName(4, "/etcdserverpb.KV/Txn");
 const AUTHORITY: HeaderField = HeaderField::IndexedName(1, "localhost");
 const CONTENT_TYPE: HeaderField = HeaderField::IndexedName(31, "application/grpc");
 const TRAILERS: HeaderField = HeaderField::Literal("te", "trailers");
@@ -52,6 +53,8 @@ pub(crate) struct EtcdCodec {
     send_window: usize,
     /// Messages that are waiting for the window to open, with their stream ids.
     unsent: VecDeque<(u32, Vec<u8>)>,
+    /// The revision that the last compare-and-set created, unless it has failed.
+    revision: Option<usize>,
 }
 
 /// An in-flight request.
@@ -59,7 +62,7 @@ pub(crate) struct EtcdCodec {
 struct Call {
     stream: u32,
     slot: Slot,
-    is_put: bool,
+    path: HeaderField,
     /// The first bytes of the response. `bytes` counts all of them.
     head: [u8; HEAD_BYTES],
     bytes: usize,
@@ -76,6 +79,7 @@ impl EtcdCodec {
             received: 0,
             send_window: INITIAL_WINDOW_BYTES as usize,
             unsent: VecDeque::new(),
+            revision: None,
         }
     }
 }
@@ -96,18 +100,25 @@ impl Codec for EtcdCodec {
 
     fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, _now: Instant, out: &mut Vec<u8>) {
         let stream = self.next_stream;
-        let is_put = matches!(request, KeyRequest::Put { .. });
+        let path = match request {
+            KeyRequest::Get { .. } => PATH_RANGE,
+            KeyRequest::CompareAndSet { .. } => PATH_TXN,
+            _ => PATH_PUT,
+        };
         self.next_stream += 2;
         assert!(self.next_stream < 1 << 31, "a connection does not last for a billion calls");
-        self.calls.push_back(Call { stream, slot, is_put, head: [0; HEAD_BYTES], bytes: 0 });
+        self.calls.push_back(Call { stream, slot, path, head: [0; HEAD_BYTES], bytes: 0 });
 
         let headers = http2::begin(out, kind::HEADERS, flag::END_HEADERS, stream);
-        let path = if is_put { PATH_PUT } else { PATH_RANGE };
         for field in [METHOD_POST, SCHEME_HTTP, path, AUTHORITY, CONTENT_TYPE, TRAILERS] {
             self.headers.write(field, out);
         }
         http2::end(out, headers);
 
+        if let KeyRequest::CompareAndSet { key, value } = request {
+            self.unsent.push_back((stream, txn_message(key, value, self.revision.take())));
+            return self.send(out);
+        }
         let bytes = PREFIX_BYTES + message_bytes(request);
         if self.unsent.is_empty() && bytes <= self.send_window && bytes <= MAX_PAYLOAD_BYTES {
             let data = http2::begin(out, kind::DATA, flag::END_STREAM, stream);
@@ -204,7 +215,14 @@ impl EtcdCodec {
     fn on_end<'a>(&mut self, frame: Frame<'_>) -> Result<Message<'a>, RequestError> {
         let i = self.find_call(frame.stream).ok_or_else(|| unknown_stream(frame))?;
         let call = self.calls.remove(i).expect("the index is valid");
-        Ok(Message::Response { slot: call.slot, outcome: call.outcome().unwrap_or_else(Outcome::Failed) })
+        let mut outcome = call.outcome().unwrap_or_else(Outcome::Failed);
+        if call.path == PATH_TXN && outcome == Outcome::Written {
+            self.revision = txn_revision(&call.head[PREFIX_BYTES..]);
+            if self.revision.is_none() {
+                outcome = Outcome::Failed(RequestError::permanent("precondition failed", "the comparison has failed"));
+            }
+        }
+        Ok(Message::Response { slot: call.slot, outcome })
     }
 
     /// Handles a reset. A reset after the end of a stream is ignored.
@@ -246,7 +264,10 @@ impl Call {
             return Err(invalid("not a single uncompressed message"));
         }
         let message = &self.head[PREFIX_BYTES..self.bytes.min(HEAD_BYTES)];
-        match (self.is_put, has_key_values(message, length).ok_or_else(|| invalid("not a Put or Range response"))?) {
+        match (
+            self.path != PATH_RANGE,
+            has_key_values(message, length).ok_or_else(|| invalid("not a Put or Range response"))?,
+        ) {
             (true, _) => Ok(Outcome::Written),
             (false, true) => Ok(Outcome::Found { context: &[] }),
             (false, false) => Ok(Outcome::Absent),
@@ -277,7 +298,7 @@ fn message_bytes(request: KeyRequest<'_>) -> usize {
     match request {
         KeyRequest::Get { .. } => KEY_FIELD_BYTES,
         KeyRequest::Put { value, .. } => KEY_FIELD_BYTES + 1 + varint_bytes(value.len()) + value.len(),
-        KeyRequest::Delete { .. } => unreachable!("no case has deletes"),
+        _ => unreachable!("this is not a get or a put"),
     }
 }
 
@@ -285,15 +306,49 @@ fn message_bytes(request: KeyRequest<'_>) -> usize {
 fn write_message(request: KeyRequest<'_>, out: &mut Vec<u8>) {
     out.push(0);
     out.extend_from_slice(&(message_bytes(request) as u32).to_be_bytes());
-    let (KeyRequest::Get { key } | KeyRequest::Put { key, .. } | KeyRequest::Delete { key }) = request;
     out.extend_from_slice(&[0x0a, KEY_BYTES as u8]);
-    out.extend_from_slice(key);
+    out.extend_from_slice(request.key());
     if let KeyRequest::Put { value, .. } = request {
         assert!(value.len() <= MAX_VALUE_BYTES, "the caller has checked the length");
         out.push(0x12);
         write_varint(value.len(), out);
         out.extend_from_slice(value);
     }
+}
+
+/// Encodes a TxnRequest that puts the value if the key was last modified at `revision`, or in any case for `None`.
+fn txn_message(key: &[u8], value: &[u8], revision: Option<usize>) -> Vec<u8> {
+    let field = |number: u8, bytes: &[u8]| {
+        let mut field = vec![number << 3 | 2];
+        write_varint(bytes.len(), &mut field);
+        field.extend_from_slice(bytes);
+        field
+    };
+    let mut txn = vec![];
+    if let Some(revision) = revision {
+        // The fields of a Compare: target = MOD, key, mod_revision.
+        let mut compare = [&[2 << 3, 2], &field(3, key)[..], &[6 << 3]].concat();
+        write_varint(revision, &mut compare);
+        txn = field(1, &compare);
+    }
+    txn.extend(field(2, &field(2, &[field(1, key), field(2, value)].concat())));
+    [&[0], &(txn.len() as u32).to_be_bytes()[..], &txn].concat()
+}
+
+/// Returns the revision in the header of a TxnResponse, or `None` if its comparison has failed.
+fn txn_revision(head: &[u8]) -> Option<usize> {
+    const REVISION: u8 = 3 << 3;
+    const SUCCEEDED: [u8; 2] = [2 << 3, 1];
+    let (mut header, rest) = head.get(2..)?.split_at_checked(head[1].into())?;
+    // All fields of the header are varints.
+    while let [tag, digits @ ..] = header {
+        let (digits, next) = digits.split_at(digits.iter().position(|digit| *digit < 0x80)? + 1);
+        if *tag == REVISION && rest.starts_with(&SUCCEEDED) {
+            return Some(digits.iter().rev().fold(0, |number, digit| number << 7 | usize::from(digit & 0x7f)));
+        }
+        header = next;
+    }
+    None
 }
 
 /// Encodes a protobuf varint.
@@ -439,6 +494,22 @@ mod tests {
         assert_eq!(*written, response(3, Outcome::Written));
         assert_eq!((error.kind, error.is_retryable), ("failed call", true));
         assert!(out.is_empty() && etcd.calls.is_empty());
+    }
+
+    #[test]
+    fn compare_and_set_uses_the_last_revision() {
+        let mut etcd = ready();
+        let mut swap = |stream, body: &[u8]| {
+            let mut out = vec![];
+            etcd.encode(Slot(0), KeyRequest::CompareAndSet { key: KEY, value: b"v" }, now(), &mut out);
+            (out, decode_all(&mut etcd, &reply(stream, body)).unwrap().0 == [response(0, Outcome::Written)])
+        };
+        let header = b"\x0a\x06\x08\x81\x01\x18\xac\x02";
+        assert!(swap(1, &[&header[..], b"\x10\x01"].concat()).1);
+        let (request, has_succeeded) = swap(3, header);
+        let compare = b"\x0a\x17\x10\x02\x1a\x10user000000000007\x30\xac\x02";
+        let put = b"\x12\x17\x12\x15\x0a\x10user000000000007\x12\x01v";
+        assert!(request.ends_with(&[&compare[..], put].concat()) && !has_succeeded, "{}", request.escape_ascii());
     }
 
     #[test]

@@ -37,8 +37,11 @@
 //! are distributed over the nodes, and `put-1` uses only the first one.
 //!
 //! By default, etcd fsyncs a write on a majority before it responds. **Its reads are linearizable**: a majority
-//! confirms each one. sloop's reads use a quorum, but are not linearizable. The benchmark uses etcd's gRPC API
-//! ([`etcd`]) rather than its JSON gateway. The Debian package is `etcd-server`.
+//! confirms each one. sloop's reads of ordinary keys use a quorum, but are not linearizable. The benchmark uses
+//! etcd's gRPC API ([`etcd`]) rather than its JSON gateway. The Debian package is `etcd-server`.
+//!
+//! The workloads `=get`, `=cas` and `=add` use sloop's linearizable keys, and connect to the proposer of each key or to
+//! etcd's leader. `--kills` and `--pauses` measure [`failover`] instead of throughput.
 //!
 //! Redis always has one node, and shows what a server without replication costs. It runs with `appendonly yes`,
 //! `appendfsync always` and `save ""`, so like sloop it fsyncs before it responds. The Debian package is
@@ -51,6 +54,7 @@ mod case;
 mod config;
 mod runner;
 mod etcd;
+mod failover;
 mod baseline_server;
 mod http;
 mod http2;
@@ -69,6 +73,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use argh::FromArgs;
+use rustix::process::Signal;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde_json::json;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -111,6 +116,12 @@ struct Options {
     /// rounds (5)
     #[argh(option, default = "5")]
     rounds: usize,
+    /// instead of the cases, kill the proposer or leader this many times, and print the gaps in service as JSON
+    #[argh(option, default = "0")]
+    kills: usize,
+    /// the same with SIGSTOP
+    #[argh(option, default = "0")]
+    pauses: usize,
     /// cpus of the servers, as 0 or 0,2 (all)
     #[argh(option)]
     server_cpus: Option<String>,
@@ -173,6 +184,9 @@ fn run(options: &Options) -> io::Result<Vec<String>> {
     sched_setaffinity(None, &parse_cpus(options.generator_cpus.as_deref())?)?;
 
     let mut targets = start_targets(options, &config)?;
+    if options.kills + options.pauses > 0 {
+        return measure_failovers(&mut targets, options, &config);
+    }
     let mut memories = vec![];
     for target in targets.iter_mut().filter(|target| target.server().is_some()) {
         note(&format!("loading {} keys into {}", config.keys, target.name));
@@ -202,6 +216,26 @@ fn run(options: &Options) -> io::Result<Vec<String>> {
         print!("{}", table(&results, &memories));
     }
     Ok(problems(&results))
+}
+
+/// Prints a line of JSON for each signal and server, and returns the problems.
+fn measure_failovers(targets: &mut [Target], options: &Options, config: &RunConfig) -> io::Result<Vec<String>> {
+    let mut problems = vec![];
+    for (fault, signal, tries) in [("kills", Signal::KILL, options.kills), ("pauses", Signal::STOP, options.pauses)] {
+        for target in targets.iter_mut().filter(|_| tries > 0) {
+            let name = target.name.clone();
+            let Some(server) = target.server_mut().filter(|server| server.has_consensus() && server.nodes() >= 3)
+            else {
+                return Err(io::Error::other(format!("{name} cannot fail over: use --nodes 3 --peer etcd")));
+            };
+            let (result, is_exact) = failover::measure(server, signal, tries, config)?;
+            println!("{}", json!({ "server": name, fault: tries, "result": result }));
+            if !is_exact {
+                problems.push(format!("{name}: adds have failed during the {fault}, or their sum is wrong"));
+            }
+        }
+    }
+    Ok(problems)
 }
 
 fn problems(results: &[CaseResult]) -> Vec<String> {

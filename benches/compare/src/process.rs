@@ -34,6 +34,11 @@ impl Process {
         self.child.try_wait()
     }
 
+    pub(crate) fn signal(&self, signal: Signal) {
+        // The server may already have exited.
+        let _ = kill_process_group(Pid::from_child(&self.child), signal);
+    }
+
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
@@ -41,8 +46,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // The server may already have exited.
-        let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
+        self.signal(Signal::KILL);
         let _ = self.child.wait();
     }
 }

@@ -34,7 +34,7 @@ impl Codec for RespCodec {
                 out.extend_from_slice(b"\r\n");
                 out.extend_from_slice(value);
             }
-            KeyRequest::Delete { .. } => unreachable!("no case has deletes"),
+            _ => unreachable!("the cases of Redis have only gets and puts"),
         }
         out.extend_from_slice(b"\r\n");
     }

@@ -65,9 +65,20 @@ impl Target {
         }
     }
 
-    /// Returns whether the target can run a case. The disk baseline can only write.
+    /// Returns whether the target can run a case. The disk baseline can only write, and etcd has no add.
     pub(crate) fn supports(&self, case: &Case) -> bool {
-        self.server().is_some() || case.workload == "put"
+        match (self.server(), case.workload.as_str()) {
+            (None, workload) => workload == "put",
+            (Some(server), "=add") => server.has_consensus() && !server.is_etcd(),
+            (Some(server), workload) => server.has_consensus() || !workload.starts_with('='),
+        }
+    }
+
+    pub(crate) fn server_mut(&mut self) -> Option<&mut Server> {
+        match &mut self.backend {
+            Backend::Server(server) => Some(server),
+            Backend::Disk(_) => None,
+        }
     }
 
     /// Returns the resident memory of all nodes in bytes, which is 0 for the disk baseline.
@@ -79,8 +90,7 @@ impl Target {
     pub(crate) fn preload(&mut self, config: &RunConfig) -> io::Result<()> {
         let Backend::Server(server) = &mut self.backend else { return Ok(()) };
         let workload = Workload::named("put", config.keys, config.value_bytes).expect("it is built in");
-        let stats = server.run_load(PRELOAD_CONCURRENCY, Limit::Exhaustion, workload.preload(0, 1), config)?;
-        stats.check_preload(config.keys).map_err(io::Error::other)
+        preload(server, &workload, config)
     }
 
     /// Runs a warm-up and one measurement. The same seed repeats the same keys.
@@ -95,11 +105,21 @@ impl Target {
         match &mut self.backend {
             Backend::Server(server) => {
                 let concurrency = (case.connections, case.pipeline);
-                server.run_load(concurrency, Limit::Time(config.warmup), workload.generators(!seed, 1), config)?;
+                if case.workload == "=get" {
+                    preload(server, &workload, config)?;
+                }
+                server.run_load(
+                    &workload,
+                    concurrency,
+                    Limit::Time(config.warmup),
+                    workload.generators(!seed, 1),
+                    config,
+                )?;
                 let server_before = server.usage().cpu;
                 let generator_before = own_cpu()?;
                 let generators = workload.generators(seed, 1);
-                let stats = server.run_load(concurrency, Limit::Time(config.duration), generators, config)?;
+                let stats =
+                    server.run_load(&workload, concurrency, Limit::Time(config.duration), generators, config)?;
                 let server_cpu_us = micros_per_operation(server.usage().cpu.saturating_sub(server_before), &stats);
                 let generator_cpu_us = micros_per_operation(own_cpu()? - generator_before, &stats);
                 Ok(Measurement { stats, server_cpu_us, generator_cpu_us })
@@ -116,6 +136,11 @@ impl Target {
             }
         }
     }
+}
+
+fn preload(server: &mut Server, workload: &Workload, config: &RunConfig) -> io::Result<()> {
+    let stats = server.run_load(workload, PRELOAD_CONCURRENCY, Limit::Exhaustion, workload.preload(0, 1), config)?;
+    stats.check_preload(workload.keys).map_err(io::Error::other)
 }
 
 fn micros_per_operation(cpu: Duration, stats: &RunStats) -> Option<f64> {

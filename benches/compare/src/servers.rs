@@ -6,14 +6,16 @@ use std::process::Command;
 use std::time::Duration;
 use std::{env, io, thread};
 
+use rustix::process::Signal;
 use serde_json::Value as Json;
+use sloop_admin::metrics::Metrics;
 use sloop_cluster::addrs::NodeAddrs;
 use sloop_cluster::local::{ClusterConfig, LocalCluster};
 use sloop_loadgen::driver::{self, Limit, LoadConfig};
 use sloop_loadgen::now;
 use sloop_loadgen::sloop_codec::{RequestConfig, SloopCodec};
 use sloop_loadgen::stats::RunStats;
-use sloop_loadgen::workload::OpGenerator;
+use sloop_loadgen::workload::{OpGenerator, Workload};
 use sloop_wire::handshake::Token;
 
 use crate::config::RunConfig;
@@ -26,6 +28,9 @@ use crate::resp::RespCodec;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Counts the rounds of consensus that a node of sloop has led.
+const ROUNDS_METRIC: &str = "sloop_paxos_rounds_total";
 
 /// Number of bytes to print from the end of the log when a sloop node exits.
 const LOG_TAIL_BYTES: u64 = 4_096;
@@ -58,6 +63,10 @@ pub(crate) struct Server {
     cluster: Option<LocalCluster>,
     /// The nodes of any other server.
     processes: Vec<Process>,
+    /// The working directory of `processes`.
+    directory: PathBuf,
+    /// The node that has been killed or paused, and the signal that it got.
+    failed: Option<(usize, Signal)>,
 }
 
 impl Server {
@@ -103,30 +112,97 @@ impl Server {
     }
 
     fn new(protocol: Protocol, addrs: Vec<NodeAddrs>) -> Server {
-        Server { protocol, addrs, cluster: None, processes: vec![] }
+        Server { protocol, addrs, cluster: None, processes: vec![], directory: PathBuf::new(), failed: None }
     }
 
     /// Runs the commands in `directory`, and waits until all nodes accept requests.
     fn spawn(mut self, commands: Vec<Command>, directory: &Path, config: &RunConfig) -> io::Result<Server> {
-        for mut command in commands {
-            command.current_dir(directory);
-            self.processes.push(on_cpus(&config.server_cpus, || Process::start(command))?);
+        directory.clone_into(&mut self.directory);
+        for command in commands {
+            self.processes.push(self.start_process(command, config)?);
         }
         self.wait_until_ready(config)?;
         Ok(self)
     }
 
+    fn start_process(&self, mut command: Command, config: &RunConfig) -> io::Result<Process> {
+        command.current_dir(&self.directory);
+        on_cpus(&config.server_cpus, || Process::start(command))
+    }
+
     fn wait_until_ready(&mut self, config: &RunConfig) -> io::Result<()> {
+        self.wait_until(config, |server| server.addrs.iter().try_for_each(|addrs| server.probe(*addrs)))
+    }
+
+    /// Polls until `check` succeeds.
+    pub(crate) fn wait_until<T>(
+        &mut self,
+        config: &RunConfig,
+        check: impl Fn(&Server) -> Result<T, String>,
+    ) -> io::Result<T> {
         let start = now();
-        while let Err(reason) = self.addrs.iter().try_for_each(|addrs| self.probe(*addrs)) {
+        loop {
+            let reason = match check(self) {
+                Ok(value) => return Ok(value),
+                Err(reason) => reason,
+            };
             config.check_interrupted()?;
-            self.check_running()?;
+            if self.failed.is_none() {
+                self.check_running()?;
+            }
             if start.elapsed() > STARTUP_TIMEOUT {
                 return Err(io::Error::other(format!("not ready after {STARTUP_TIMEOUT:?}: {reason}")));
             }
             pause();
         }
-        Ok(())
+    }
+
+    /// Returns the leader of etcd, or the only node of sloop that is proposing.
+    pub(crate) fn leader(&self) -> Result<usize, String> {
+        let scrape = |name: &str| -> Result<Vec<f64>, String> {
+            let addresses = self.addrs.iter().map(|addrs| if self.is_etcd() { addrs.listen } else { addrs.http });
+            addresses.map(|address| Ok(Metrics::new(http::get(address, "/metrics")?).sum(name))).collect()
+        };
+        let (before, after) = if self.is_etcd() {
+            (vec![0.0; self.nodes()], scrape("etcd_server_is_leader")?)
+        } else {
+            (scrape(ROUNDS_METRIC)?, scrape(ROUNDS_METRIC)?)
+        };
+        match (0..self.nodes()).filter(|node| after[*node] > before[*node]).collect::<Vec<_>>()[..] {
+            [leader] => Ok(leader),
+            ref leaders => Err(format!("the leaders are {leaders:?}")),
+        }
+    }
+
+    /// Kills or pauses a node of sloop or etcd.
+    pub(crate) fn fail(&mut self, node: usize, signal: Signal) {
+        self.failed = Some((node, signal));
+        self.signal(node, signal);
+    }
+
+    fn signal(&self, node: usize, signal: Signal) {
+        match &self.cluster {
+            Some(cluster) => cluster.nodes[node].signal(signal),
+            None => self.processes[node].signal(signal),
+        }
+    }
+
+    /// Restarts or resumes the node that has [failed](Server::fail), and waits until all nodes are ready.
+    pub(crate) fn recover(&mut self, config: &RunConfig) -> io::Result<()> {
+        match (self.failed.take(), &mut self.cluster) {
+            (None, _) => {}
+            (Some((node, Signal::STOP)), _) => self.signal(node, Signal::CONT),
+            (Some((node, _)), Some(cluster)) => {
+                // Dropping a process waits until it has released its ports.
+                cluster.nodes[node].process = None;
+                on_cpus(&config.server_cpus, || cluster.start(node).map(drop))?;
+            }
+            (Some((node, _)), None) => {
+                self.processes.remove(node);
+                self.processes.insert(node, self.start_process(etcd_command(&self.addrs, node), config)?);
+            }
+        }
+        self.wait_until_ready(config)
     }
 
     /// Checks that a node accepts requests and has found the other nodes.
@@ -165,15 +241,34 @@ impl Server {
         self.addrs.len()
     }
 
-    /// Runs a closed loop, with the connections distributed over the nodes.
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        self.addrs.iter().map(|addrs| addrs.listen).collect()
+    }
+
+    pub(crate) fn is_etcd(&self) -> bool {
+        matches!(self.protocol, Protocol::Etcd)
+    }
+
+    /// Returns whether this is sloop or etcd.
+    pub(crate) fn has_consensus(&self) -> bool {
+        self.cluster.is_some() || self.is_etcd()
+    }
+
+    /// Runs a closed loop. The connections of a linearizable workload go to the proposer of their key or to the leader,
+    /// and all others are distributed over the nodes.
     pub(crate) fn run_load(
         &mut self,
+        workload: &Workload,
         (connections, pipeline): (usize, u16),
         limit: Limit,
         generators: Vec<OpGenerator>,
         config: &RunConfig,
     ) -> io::Result<RunStats> {
-        let addresses = self.addrs.iter().map(|addrs| addrs.listen).collect();
+        let addresses = match &self.protocol {
+            _ if !workload.is_linearizable() => self.addresses(),
+            Protocol::Sloop(codec) => codec.proposers(self.addrs[0].listen, None, workload)?,
+            _ => vec![self.addresses()[self.wait_until(config, Server::leader)?]],
+        };
         let load = LoadConfig { pipeline, ..LoadConfig::new(addresses, connections, limit) };
         let handle = match &self.protocol {
             Protocol::Sloop(codec) => driver::start(&load, generators, &**codec, None)?,

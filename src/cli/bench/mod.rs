@@ -34,6 +34,10 @@ impl Bench {
         let codec = SloopCodec::new(self.token()?, config.requests)?;
         config.load.tls = self.client_args().client_tls()?;
         config.load.addresses = probe_nodes(&self.client_args().addresses()?, config.load.tls.as_ref(), &codec)?;
+        if config.workload.is_linearizable() {
+            let LoadConfig { addresses, tls, .. } = &config.load;
+            config.load.addresses = codec.proposers(addresses[0], tls.as_ref(), &config.workload)?;
+        }
         if !config.ignored.is_empty() {
             print_stderr(&format!("sloop: note: {}: ignored properties: {}", self.workload, config.ignored.join(", ")));
         }

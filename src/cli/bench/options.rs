@@ -30,7 +30,8 @@ const DEFAULT_WARMUP: Duration = Duration::from_secs(1);
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "bench", help_triggers("-h", "--help"))]
 pub(crate) struct Bench {
-    /// put, get, sessions, YCSB workload a, b, c, d or f, or a YCSB properties file (default: put)
+    /// put, get, sessions, YCSB workload a, b, c, d or f, a YCSB properties file, or =get, =cas or =add on linearizable
+    /// keys (default: put)
     #[argh(option, default = "String::from(\"put\")")]
     pub(super) workload: String,
     /// key distribution: uniform, zipfian, latest or recent (default: set by the workload)
@@ -111,7 +112,7 @@ impl Bench {
     /// Parses all options except the connection options. Command-line options override the workload file.
     pub(super) fn config(&self) -> Result<BenchConfig, CliError> {
         let named = Workload::named(&self.workload, self.keys.unwrap_or(DEFAULT_KEYS), DEFAULT_VALUE_BYTES);
-        let (workload, operations, rate, ignored) = match named {
+        let (workload, operations, rate, ignored) = match self.linearizable_workload()?.or(named) {
             Some(named) => (named, None, None, vec![]),
             None => {
                 let Properties { mix, distribution, keys, value_bytes, operations, rate, ignored } =
@@ -133,6 +134,24 @@ impl Bench {
             ..RequestConfig::default()
         };
         Ok(BenchConfig { workload, load, requests, ignored })
+    }
+
+    fn linearizable_workload(&self) -> Result<Option<Workload>, CliError> {
+        let name = &self.workload;
+        let workload = Workload::linearizable(name, self.connections.max(1), DEFAULT_VALUE_BYTES);
+        let conflicts = [
+            ("--keys", self.keys.is_some()),
+            ("--distribution", self.distribution.is_some()),
+            ("--pipeline", self.pipeline > 1),
+            ("--history", self.history.is_some()),
+            ("--preload", self.preload && name == "=add"),
+        ];
+        match conflicts.into_iter().find(|(_, is_set)| *is_set) {
+            Some((option, _)) if workload.is_some() => {
+                Err(CliError::usage(format!("{option} does not apply to --workload {name}: omit it")))
+            }
+            _ => Ok(workload),
+        }
     }
 
     fn ttl(&self) -> Result<Option<Duration>, CliError> {
@@ -218,7 +237,7 @@ impl Bench {
 
 fn properties(path: &str) -> Result<Properties, CliError> {
     let text = fs::read_to_string(path).map_err(|error| {
-        let names = Workload::names().collect::<Vec<_>>().join(", ");
+        let names = Workload::names().chain(["=get", "=cas", "=add"]).collect::<Vec<_>>().join(", ");
         CliError::usage(format!("--workload {path}: choose {names}, or a file with YCSB's properties: {error}"))
     })?;
     Properties::parse(&text).map_err(|error| CliError::usage(format!("--workload {path}: {error}")))
@@ -284,8 +303,9 @@ mod tests {
 
     #[test]
     fn invalid_options_are_usage_errors() {
-        let cases: [(&[&str], &str); 12] = [
-            (&["--workload", "e"], "--workload e: choose put, get, a, b, c, d, f, sessions, or a file with YCSB's"),
+        let cases: [(&[&str], &str); 13] = [
+            (&["--workload", "=cas", "--pipeline", "2"], "--pipeline does not apply to --workload =cas"),
+            (&["--workload", "e"], "--workload e: choose put, get, a, b, c, d, f, sessions, =get, =cas, =add, or"),
             (&["--distribution", "even"], "--distribution even: choose uniform, zipfian, latest"),
             (&["--ttl", "0ms"], "--ttl 0ms: choose 1 ms to 100 years"),
             (&["--ttl", "1m", "--history", "h"], "--ttl and --history: choose one"),

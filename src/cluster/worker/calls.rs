@@ -17,7 +17,9 @@ impl Worker {
             _ if entry.is_absent() => (0, WriteMode::Absent),
             revision if key.is_linearizable() => (revision, WriteMode::Revision(revision)),
             // An ordinary key has no revisions, so the id of this read identifies what it returned.
-            _ => (u64::from(op.id.client) << 32 | u64::from(op.id.number), WriteMode::Unchanged(entry.context().clone())),
+            _ => {
+                (u64::from(op.id.client) << 32 | u64::from(op.id.number), WriteMode::Unchanged(entry.context().clone()))
+            }
         };
         let value = entry.latest().map(|latest| String::from_utf8_lossy(latest.value.as_bytes()).into_owned());
         self.end_call(&op, Reply::Read { value, revision });

@@ -96,6 +96,7 @@ impl Client {
                 keys.write(worker, index, workload.value_bytes, WriteContext::BLIND).await;
             }
             (OpKind::Delete, _) => unreachable!("the lab runs workloads with deletes only on raw connections"),
+            (OpKind::CompareAndSet | OpKind::Add, _) => unreachable!("the lab has no linearizable workloads"),
             (OpKind::Put, Some(index)) => keys.write(worker, index, workload.value_bytes, WriteContext::BLIND).await,
             (OpKind::ReadModifyWrite, Some(index)) => {
                 let context = worker.read(&keys.key(index)).await.map_or(WriteContext::BLIND, |(_, context)| context);

@@ -27,6 +27,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct Connection<C> {
+    /// The position among all connections of the run.
+    index: usize,
     address: SocketAddr,
     tls: Option<ClientTls>,
     token: Token,
@@ -68,6 +70,7 @@ impl<C: Codec> Connection<C> {
     ) -> Connection<C> {
         let state = SlotState { operation: None, start: now, context: None, is_writing: false, recorded_op: None };
         Connection {
+            index,
             address: config.addresses[index % config.addresses.len()],
             tls: config.tls.clone(),
             token,
@@ -222,13 +225,15 @@ impl<C: Codec> Connection<C> {
         state.operation = Some(operation);
         state.start = start;
         state.is_writing = false;
-        let key = scheduler.generator.key(operation.key);
+        let key = scheduler.generator.key(scheduler.generator.key_of_connection(self.index).unwrap_or(operation.key));
         let request = match operation.kind {
             OpKind::Get | OpKind::ReadModifyWrite => KeyRequest::Get { key: &key },
             OpKind::Put | OpKind::Insert => {
                 KeyRequest::Put { key: &key, value: scheduler.generator.value(), context: None }
             }
             OpKind::Delete => KeyRequest::Delete { key: &key },
+            OpKind::CompareAndSet => KeyRequest::CompareAndSet { key: &key, value: scheduler.generator.value() },
+            OpKind::Add => KeyRequest::Add { key: &key },
         };
         state.recorded_op = self.recorder.as_mut().map(|recorder| recorder.begin(request, None, now));
         self.codec.encode(slot, request, now, &mut self.output.bytes);

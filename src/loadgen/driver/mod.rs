@@ -213,6 +213,15 @@ impl LoadHandle {
 /// # Errors
 /// Returns a description of what went wrong.
 pub fn probe<C: Codec>(address: SocketAddr, tls: Option<&ClientTls>, codec: &C) -> Result<(), String> {
+    connect(address, tls, codec).map(drop)
+}
+
+/// Opens a blocking connection, and completes the handshake.
+pub(crate) fn connect<C: Codec>(
+    address: SocketAddr,
+    tls: Option<&ClientTls>,
+    codec: &C,
+) -> Result<impl Read + Write + use<C>, String> {
     let failed = |error: io::Error| error.to_string();
     let socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).map_err(failed)?;
     socket.set_read_timeout(Some(CONNECT_TIMEOUT)).map_err(failed)?;
@@ -221,13 +230,13 @@ pub fn probe<C: Codec>(address: SocketAddr, tls: Option<&ClientTls>, codec: &C) 
     let mut out = vec![];
     let mut received = vec![];
     if codec.open(&mut out) == HandshakeState::Ready {
-        return Ok(());
+        return Ok(socket);
     }
     loop {
         socket.write_all(&out).map_err(failed)?;
         out.clear();
         match codec.decode(&received, &mut out).map_err(|error| error.message)? {
-            Some(Decoded { message: Message::Ready, .. }) => return Ok(()),
+            Some(Decoded { message: Message::Ready, .. }) => return Ok(socket),
             Some(Decoded { message: Message::Control, bytes }) => drop(received.drain(..bytes)),
             Some(_) => return Err("the server responded before the handshake".to_owned()),
             None => {

@@ -201,7 +201,7 @@ impl Scheduler {
             let result = match operation.kind {
                 OpKind::Get if is_found => OpResult::Found,
                 OpKind::Get => OpResult::Absent,
-                OpKind::Put | OpKind::Insert | OpKind::ReadModifyWrite | OpKind::Delete => OpResult::Written,
+                _ => OpResult::Written,
             };
             self.record_sample(operation, start, now, result);
         }

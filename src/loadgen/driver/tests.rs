@@ -35,6 +35,7 @@ impl Codec for TestCodec {
                 assert_eq!(context, b"seen");
                 PUT_WITH_CONTEXT
             }
+            KeyRequest::CompareAndSet { .. } | KeyRequest::Add { .. } => PUT,
         });
     }
 

@@ -52,23 +52,24 @@ impl Workload {
             inserted: 0,
             completed: VecDeque::new(),
         };
-        (0..threads)
-            .map(|thread| OpGenerator::new(Sequence::Mixed(mixed(thread)), self.value_bytes, seed, thread))
-            .collect()
+        (0..threads).map(|thread| OpGenerator::new(Sequence::Mixed(mixed(thread)), self, seed, thread)).collect()
     }
 
     /// Creates a generator for each thread, which together write every key once.
     pub fn preload(&self, seed: u64, threads: u64) -> Vec<OpGenerator> {
         let bound = |thread: u64| (u128::from(self.keys) * u128::from(thread) / u128::from(threads)) as u64;
         let load = |thread| Preload { next: bound(thread), end: bound(thread + 1), keys_to_retry: vec![] };
-        (0..threads)
-            .map(|thread| OpGenerator::new(Sequence::Preload(load(thread)), self.value_bytes, seed, thread))
-            .collect()
+        (0..threads).map(|thread| OpGenerator::new(Sequence::Preload(load(thread)), self, seed, thread)).collect()
     }
 }
 
 impl OpGenerator {
-    fn new(sequence: Sequence, value_bytes: usize, seed: u64, thread: u64) -> OpGenerator {
+    fn new(sequence: Sequence, workload: &Workload, seed: u64, thread: u64) -> OpGenerator {
+        let value_bytes = workload.value_bytes;
+        let prefix = match workload.name.as_bytes().try_into() {
+            Ok(name) if workload.is_linearizable() => name,
+            _ => PREFIX,
+        };
         // Derives a separate stream for each thread.
         let mut seeds = Rng::new(seed);
         for _ in 0..thread {
@@ -77,7 +78,7 @@ impl OpGenerator {
         let mut rng = seeds.split();
         let words = (POOL_BYTES + value_bytes).div_ceil(8);
         let pool = (0..words).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
-        OpGenerator { sequence, rng, pool, value_bytes, prefix: PREFIX, unique: None }
+        OpGenerator { sequence, rng, pool, value_bytes, prefix, unique: None }
     }
 
     /// Changes the key prefix, and makes the first 16 bytes of each value unique across all threads and all passes over
@@ -93,6 +94,14 @@ impl OpGenerator {
         let mut key = key_bytes(number);
         key[..PREFIX_BYTES].copy_from_slice(&self.prefix);
         key
+    }
+
+    /// Returns the number of the only key that a connection may use, if the workload is [`Workload::linearizable`].
+    pub(crate) fn key_of_connection(&self, connection: usize) -> Option<u64> {
+        match &self.sequence {
+            Sequence::Mixed(mixed) if self.prefix[0] == b'=' => Some(connection as u64 % mixed.keys),
+            _ => None,
+        }
     }
 
     /// Returns the next operation, or `None` at the end of a preload.

@@ -50,7 +50,25 @@ const BUILTIN: [(&str, Distribution, &[Proportion]); 8] = [
     ),
 ];
 
+/// The workloads on linearizable keys. Their names are also the prefixes of their keys.
+const LINEARIZABLE: [(&str, OpKind); 3] =
+    [("=get", OpKind::Get), ("=cas", OpKind::CompareAndSet), ("=add", OpKind::Add)];
+
 impl Workload {
+    /// Looks up a workload on linearizable keys by name. Each connection uses only one key and must not pipeline its
+    /// requests. The connections share that key in `=add`, and otherwise have their own.
+    pub fn linearizable(name: &str, connections: usize, value_bytes: usize) -> Option<Workload> {
+        let (name, kind) = LINEARIZABLE.into_iter().find(|(known, _)| *known == name)?;
+        let keys = if kind == OpKind::Add { 1 } else { connections as u64 };
+        let mix = Mix { proportions: vec![(kind, 1.0)] };
+        Some(Workload { name: name.to_owned(), mix, distribution: Distribution::Uniform, keys, value_bytes })
+    }
+
+    /// Returns whether this is a [`Workload::linearizable`].
+    pub fn is_linearizable(&self) -> bool {
+        LINEARIZABLE.iter().any(|(name, _)| *name == self.name)
+    }
+
     /// Returns the names of the built-in workloads.
     pub fn names() -> impl Iterator<Item = &'static str> {
         BUILTIN.iter().map(|(name, ..)| *name)

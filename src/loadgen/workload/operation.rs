@@ -24,11 +24,23 @@ pub enum OpKind {
     ReadModifyWrite,
     /// Deletes a key blindly.
     Delete,
+    /// Overwrites a linearizable key if it has not changed since the connection's previous write.
+    CompareAndSet,
+    /// Adds 1 to a linearizable key.
+    Add,
 }
 
 impl OpKind {
     /// All kinds.
-    pub const ALL: [OpKind; 5] = [OpKind::Get, OpKind::Put, OpKind::Insert, OpKind::ReadModifyWrite, OpKind::Delete];
+    pub const ALL: [OpKind; 7] = [
+        OpKind::Get,
+        OpKind::Put,
+        OpKind::Insert,
+        OpKind::ReadModifyWrite,
+        OpKind::Delete,
+        OpKind::CompareAndSet,
+        OpKind::Add,
+    ];
 
     /// Returns the name used in reports.
     pub fn name(self) -> &'static str {
@@ -38,6 +50,8 @@ impl OpKind {
             OpKind::Insert => "insert",
             OpKind::ReadModifyWrite => "read-modify-write",
             OpKind::Delete => "delete",
+            OpKind::CompareAndSet => "compare-and-set",
+            OpKind::Add => "add",
         }
     }
 }

@@ -70,6 +70,19 @@ fn reads_find_all_preloaded_keys() {
     }
 }
 
+#[test]
+fn linearizable_workloads_apply_every_write() {
+    let node = NodeBuilder::new().start();
+    let run = |arguments: &[&str]| {
+        let mut command = node.command(&["bench", "--json", "--connections", "8", "--operations", "200", "--workload"]);
+        command.args(arguments).run().expect_code(0).json()
+    };
+    assert_eq!(run(&["=get", "--preload"])["hits"], 200);
+    assert_eq!(run(&["=cas"])["latencies"]["compare-and-set"]["count"], 200);
+    run(&["=add"]);
+    assert_eq!(node.command(&["get", "=add000000000000"]).run().expect_code(0).stdout.trim(), "200");
+}
+
 /// Checks a history with `sloop check`.
 fn check(history: &Path) -> Finished {
     sloop(&["check", "--json"]).arg(history).run()

@@ -149,11 +149,15 @@ fn malformed(reason: impl Into<String>) -> ServerError {
 /// Validates a batch before any of its requests starts. `now` is the cluster time.
 ///
 /// # Errors
-/// The first error of [`Request::validate`] or [`Expiry::resolve`]. The expiry time of a retry is left for its
-/// coordinator to check, because it may have passed since the first attempt succeeded.
+/// The first error of [`Request::validate`] or [`Expiry::resolve`], or [`ServerError::Malformed`] for a put that waits.
+/// The expiry time of a retry is left for its coordinator to check, because it may have passed since the first attempt
+/// succeeded.
 pub fn validate_batch(requests: &[Request], now: WallTime) -> Result<(), ServerError> {
     for request in requests {
         request.validate()?;
+        if matches!(request, Request::Put(Put { mode: WriteMode::WaitUntilAbsent, .. })) {
+            return Err(malformed("a put that waits would hold up its whole batch: send it separately"));
+        }
         let options = request.options();
         if let Some(expiry) = options.expiry
             && !options.retry

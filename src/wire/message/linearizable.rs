@@ -187,7 +187,8 @@ pub(super) fn wrong_key_kind(reason: &str) -> ServerError {
 mod tests {
     use super::*;
     use crate::error::error_code;
-    use crate::message::{Get, RequestOptions};
+    use crate::message::{Get, RequestOptions, validate_batch};
+    use crate::types::WallTime;
 
     fn key(name: &str) -> Key {
         Key::new(name).unwrap()
@@ -216,6 +217,7 @@ mod tests {
             assert_eq!(code(put("=a", mode.clone())), None);
             assert_eq!(code(put("a", mode)), Some(34));
         }
+        assert!(validate_batch(&[Request::Put(put("=a", WriteMode::WaitUntilAbsent))], WallTime(0)).is_err());
         assert_eq!(code(put("=a", WriteMode::Sibling)), Some(34));
         let (blind, none) = (put("=a", WriteMode::Blind), RequestOptions::default());
         assert_eq!(code(Put { options: RequestOptions { quorum: 1, ..none }, ..blind.clone() }), Some(34));

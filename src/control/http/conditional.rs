@@ -1,6 +1,7 @@
 //! Entity tags, conditional requests and cache headers (RFC 9110, sections 8.8.3 and 13; RFC 9111).
 //!
 //! A key's entity tag starts with its causal context, so the tag from a read can serve as the precondition of a write.
+//! That of a linearizable key is its revision.
 
 use std::convert::identity;
 
@@ -12,7 +13,8 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use http_body_util::BodyExt as _;
-use sloop_wire::message::WriteMode;
+use sloop_wire::message::{WriteMode, context_revision};
+use sloop_wire::types::Key;
 
 use super::{ApiError, BASE64, Result};
 
@@ -33,6 +35,9 @@ pub(super) enum Representation {
 ///
 /// The tag includes the number of siblings because a sibling can expire without changing the context.
 pub(super) fn entity_tag(context: &[u8], siblings: usize, representation: Representation) -> Option<HeaderValue> {
+    if let Some(revision) = context_revision(context) {
+        return revision_tag(revision);
+    }
     if context.len() > MAX_ETAG_CONTEXT_BYTES {
         return None;
     }
@@ -43,6 +48,15 @@ pub(super) fn entity_tag(context: &[u8], siblings: usize, representation: Repres
         Representation::Raw => format!("\"{context}.{siblings}.raw\""),
     };
     Some(tag.try_into().expect("base64 is visible ASCII"))
+}
+
+/// Returns the entity tag of a linearizable key, or `None` if it has no value.
+pub(super) fn revision_tag(revision: u64) -> Option<HeaderValue> {
+    (revision != 0).then(|| format!("\"{revision}\"").try_into().expect("digits are visible ASCII"))
+}
+
+fn parse_revision_tag(tag: &str) -> Option<u64> {
+    tag.trim_matches('"').parse().ok()
 }
 
 /// Middleware that applies [`Preconditions::evaluate`].
@@ -79,8 +93,11 @@ impl Preconditions {
                 response = not_modified(response);
             }
         }
-        // Any node may change a key at any time, so a cache has to revalidate before each use.
-        let policy = if is_read && response.headers().contains_key(ETAG) { "no-cache" } else { "no-store" };
+        // Any node may change a key at any time, so a cache has to revalidate before each use. Both representations of a
+        // linearizable key have the same tag, so a cache could mix them up, and must not store them at all.
+        let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
+        let is_cacheable = is_read && tag.is_some_and(|tag| parse_revision_tag(tag).is_none());
+        let policy = if is_cacheable { "no-cache" } else { "no-store" };
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static(policy));
         response
     }
@@ -111,11 +128,14 @@ pub(super) fn check_supported(method: &Method, uri: &Uri, headers: &HeaderMap) -
 }
 
 /// Returns the precondition of a write to a key, if it has one.
-pub(super) fn precondition(headers: &HeaderMap) -> Result<Option<WriteMode>> {
+pub(super) fn precondition(key: &Key, headers: &HeaderMap) -> Result<Option<WriteMode>> {
     match (entity_tags(headers, IF_MATCH).as_deref(), entity_tags(headers, IF_NONE_MATCH).as_deref()) {
         (None, None) => Ok(None),
         (None, Some([tag])) if tag == "*" => Ok(Some(WriteMode::Absent)),
         (Some([tag]), None) if tag != "*" => {
+            if let Some(revision) = parse_revision_tag(tag).filter(|_| key.is_linearizable()) {
+                return Ok(Some(WriteMode::Revision(revision)));
+            }
             // A weak tag must never match. It fails to decode here, because the quote after `W/` is not base64.
             let context = tag.trim_matches('"').split('.').next().unwrap_or_default();
             let context = BASE64.decode(context).map_err(|_| ApiError::TagMismatch)?;

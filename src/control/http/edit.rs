@@ -7,7 +7,7 @@ use sloop_wire::message::{Change, Edit, Reply, Request, TouchCondition, WriteMod
 
 use super::access::AuthorizedRequest;
 use super::request::{self, WriteOptions};
-use super::{ApiError, Result, response};
+use super::{ApiError, Result, kv, response};
 
 /// The parameters that only an edit has.
 const PARAMETERS: [&str; 3] = ["add", "touch", "last_write_wins"];
@@ -21,7 +21,7 @@ pub(super) async fn post(
         return Err(ApiError::malformed("an edit has no body: to write a value, use PUT"));
     }
     let is_add = matches!(edit.change, Change::Add(_));
-    match state.request(&requester, Request::Edit(edit)).await? {
+    match kv::send_write(&state, &requester, Request::Edit(edit)).await? {
         Reply::Edit(edited) => Ok(response::edit_response(&edited, is_add)),
         other => unreachable!("unexpected reply to an edit: {other:?}"),
     }
@@ -29,7 +29,7 @@ pub(super) async fn post(
 
 fn parse(uri: &Uri, headers: &HeaderMap) -> Result<Edit> {
     let key = request::key(uri, "/kv/")?;
-    let WriteOptions { mode: WriteMode::Blind, operation } = request::write_headers(headers)? else {
+    let WriteOptions { mode: WriteMode::Blind, operation } = request::write_headers(&key, headers)? else {
         return Err(ApiError::malformed("an edit applies to the current value: omit the context or precondition"));
     };
     let (own, others): (Vec<_>, Vec<_>) = request::parameters(uri).partition(|(name, _)| PARAMETERS.contains(name));

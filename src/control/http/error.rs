@@ -1,6 +1,6 @@
 //! Error responses: an HTTP status and a JSON body of the form `{"error": message}`, plus any numeric details.
 
-use axum::http::header::{ACCEPT_ENCODING, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::header::{ACCEPT_ENCODING, ETAG, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
@@ -8,6 +8,7 @@ use serde_json::{Value as Json, json};
 use sloop_protocol::membership::CommandError;
 use sloop_wire::message::ServerError;
 
+use super::conditional::revision_tag;
 use super::{BASE64, CONTEXT, Phase, context_header};
 
 /// Why a request failed.
@@ -44,6 +45,8 @@ pub(super) enum ApiError {
     ExperimentRunning,
     #[error("there is no node \"{name}\": `sloop cluster status` lists the nodes")]
     NoSuchNode { name: String },
+    #[error("the write may or may not have been applied: {0}")]
+    UnknownOutcome(ServerError),
     #[error(transparent)]
     CommandRejected(#[from] CommandError),
     #[error(transparent)]
@@ -74,12 +77,13 @@ impl ApiError {
             }
             ApiError::Busy | ApiError::ExperimentRunning | ApiError::CommandRejected(_) => StatusCode::CONFLICT,
             ApiError::NotReady(_) => StatusCode::SERVICE_UNAVAILABLE,
+            ApiError::UnknownOutcome(_) => StatusCode::GATEWAY_TIMEOUT,
             ApiError::Failed(error) => status(error),
         }
     }
 
     fn details(&self) -> Json {
-        let ApiError::Failed(error) = self else { return json!({}) };
+        let (ApiError::Failed(error) | ApiError::UnknownOutcome(error)) = self else { return json!({}) };
         match error {
             ServerError::QuorumNotMet { needed, got } | ServerError::PreconditionUnchecked { needed, got } => {
                 json!({"needed": needed, "got": got})
@@ -155,8 +159,13 @@ impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut body = self.details();
         body["error"] = self.to_string().into();
+        let revision = if let ApiError::Failed(error) = &self { error.revision() } else { None };
+        if let Some(revision) = revision {
+            body["revision"] = revision.into();
+        }
         let mut response = (self.status(), axum::Json(body)).into_response();
         response.headers_mut().extend(self.header());
+        response.headers_mut().extend(revision.and_then(revision_tag).map(|tag| (ETAG, tag)));
         response
     }
 }

@@ -11,7 +11,7 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::message::{
-    Delete, Get, ListKeys, Page, Put, ReadResult, Reply, Request, RequestOptions, ServerError, VersionList,
+    Delete, Get, ListKeys, Page, Put, ReadResult, Reply, Request, RequestOptions, ServerError, VersionList, WriteMode,
 };
 use sloop_wire::pager::{Cursor, CursorError, Pager};
 use sloop_wire::request::MAX_PAGE_LIMIT;
@@ -78,11 +78,16 @@ async fn read(state: &AppState, requester: &Requester, get: Get) -> Result<ReadR
 pub(super) async fn put(AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest, body: Body) -> Result {
     let key = request::key(&uri, "/kv/")?;
     requester.check_write(&key)?;
-    let options = request::options(&uri, &headers, "w")?;
+    let (options, waits) = request::put_options(&uri, &headers)?;
     let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
-    let (parts, headers) =
-        response::offload_if_large(body.len(), move || (request::put(&headers, body), headers)).await;
+    let (parts, key, headers) =
+        response::offload_if_large(body.len(), move || (request::put(&key, &headers, body), key, headers)).await;
     let (value, WriteOptions { mode, operation }) = parts?;
+    let mode = match mode {
+        WriteMode::Absent if waits => WriteMode::WaitUntilAbsent,
+        _ if waits => return Err(ApiError::malformed("only a put-if-absent can wait: send If-None-Match: *")),
+        mode => mode,
+    };
     write(&state, &requester, &headers, Request::Put(Put { key, value, mode, operation, options })).await
 }
 
@@ -94,7 +99,7 @@ pub(super) async fn delete(
     requester.check_write(&key)?;
     let options = request::options(&uri, &headers, "w")?;
     let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
-    let WriteOptions { mode, operation } = request::delete(&headers, &body)?;
+    let WriteOptions { mode, operation } = request::delete(&key, &headers, &body)?;
     write(&state, &requester, &headers, Request::Delete(Delete { key, mode, operation, options })).await
 }
 
@@ -116,12 +121,27 @@ pub(super) async fn local_versions(state: &AppState, requester: &Requester, key:
 
 async fn write(state: &AppState, requester: &Requester, headers: &HeaderMap, request: Request) -> Result {
     let tombstone = matches!(request, Request::Delete(_));
-    match state.request(requester, request).await {
+    match send_write(state, requester, request).await {
         Ok(Reply::Write(written)) => response::write_response(&state.node, tombstone, &written, negotiate(headers)),
         Ok(other) => unreachable!("unexpected reply to a write: {other:?}"),
-        Err(ServerError::Context(_)) if headers.contains_key(IF_MATCH) => Err(ApiError::TagMismatch),
-        Err(error) => Err(error.into()),
+        Err(ApiError::Failed(ServerError::Context(_))) if headers.contains_key(IF_MATCH) => Err(ApiError::TagMismatch),
+        Err(error) => Err(error),
     }
+}
+
+/// Runs a put, a delete or an edit.
+pub(super) async fn send_write(state: &AppState, requester: &Requester, mut request: Request) -> Result<Reply> {
+    let is_linearizable = request.key().is_some_and(Key::is_linearizable);
+    // HTTP libraries and proxies resend requests unchanged, so any request with an ID may be a retry.
+    if is_linearizable
+        && request.operation().is_some()
+        && let Some(options) = request.options_mut()
+    {
+        options.retry = true;
+    }
+    state.request(requester, request).await.map_err(|error| {
+        if is_linearizable && error.may_have_written() { ApiError::UnknownOutcome(error) } else { error.into() }
+    })
 }
 
 /// Picks the representation: raw if `Accept` lists the raw media type and does not rank JSON higher, otherwise JSON.

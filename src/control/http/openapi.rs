@@ -25,7 +25,7 @@ use super::node_stats::NodeStats;
 use super::overview::Overview;
 use super::replicas::KeyReplicas;
 use super::request::{VALUE_BYTES, WriteRequest};
-use super::response::{EditResponse, GetResponse, SiblingsResponse, WriteResponse};
+use super::response::{AbsentResponse, EditResponse, GetResponse, SiblingsResponse, WriteResponse};
 use super::topology::{EmptyRequest, NodeRequest, ReplaceRequest, ReplicasRequest, WeightRequest, ZoneRequest};
 use crate::node::BenchRequest;
 
@@ -50,16 +50,17 @@ const RUNNING: ErrorResponse = (409, "an experiment is running");
 const CHANGE_REJECTED: ErrorResponse = (409, "the change is not possible now; the error says why and what to do");
 const CHANGED: ErrorResponse =
     (412, "the precondition failed: the key has a value (If-None-Match) or has changed (If-Match)");
-const TOO_LARGE: ErrorResponse = (413, "the value is larger than 10 MiB");
+const TOO_LARGE: ErrorResponse = (413, "the value is larger than 10 MiB, or 1 MiB for a linearizable key");
 const ENCODED: ErrorResponse = (415, "the body has a Content-Encoding");
 const UNREADABLE: ErrorResponse = (500, "the node cannot read its data");
 const UNAVAILABLE: ErrorResponse =
     (503, "no quorum before the deadline, overloaded, writes stopped, starting or stopping");
+const UNKNOWN: ErrorResponse = (504, "the write to a linearizable key may or may not have been applied");
 const FULL: ErrorResponse = (507, "the disk is full");
 
 const READ: &[ErrorResponse] = &[MALFORMED, UNREADABLE, UNAVAILABLE];
 const WRITE: &[ErrorResponse] =
-    &[MALFORMED, TOO_SLOW, CONFLICT, CHANGED, TOO_LARGE, ENCODED, UNREADABLE, UNAVAILABLE, FULL];
+    &[MALFORMED, TOO_SLOW, CONFLICT, CHANGED, TOO_LARGE, ENCODED, UNREADABLE, UNAVAILABLE, UNKNOWN, FULL];
 const TOPOLOGY_CHANGE: &[ErrorResponse] = &[MALFORMED, TOO_SLOW, CHANGE_REJECTED, TOO_LARGE, ENCODED, UNAVAILABLE];
 
 /// Matches base64, with or without padding.
@@ -133,6 +134,7 @@ fn error() -> Value {
         "asked": {"type": "integer", "description": "The requested R or W, if it exceeds the replication factor."},
         "copies": {"type": "integer", "description": "The effective replication factor."},
         "context": {"type": "string", "description": "The key's current context, if a precondition failed."},
+        "revision": {"type": "integer", "description": "The revision of a linearizable key, if a precondition failed."},
         "responded": {"type": "integer", "description": "Replicas that responded, if all are behind the context."},
         "acceptedMs": {"type": "integer", "description": "The staleness that the read allows, if it was exceeded."},
         "provenMs": {"type": ["integer", "null"], "description": "The staleness bound, or null if there is none."},
@@ -152,9 +154,8 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
     let matching = |pattern: &str| json!({"type": "string", "pattern": pattern});
     let nonempty = json!({"type": "string", "minLength": 1});
     let key_schema = json!({"type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES});
-    let key = parameter("path", "key", "1 to 1,040 bytes, percent-encoded; slashes need no encoding", &key_schema);
-    let mut writable_key = key.clone();
-    writable_key["schema"]["pattern"] = "^[^=]".into();
+    let key = "1 to 1,040 bytes, percent-encoded; slashes need no encoding. A key that starts with = is linearizable";
+    let key = parameter("path", "key", key, &key_schema);
     let hex = matching("^([0-9a-fA-F]{2}){1,1024}$");
     let mut hex = parameter("query", "hex", "the key in hexadecimal", &hex);
     hex["required"] = true.into();
@@ -176,9 +177,11 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         parameter("header", "X-Sloop-Op-Id", "the same as opId in the body", &matching(OPERATION_ID)),
         parameter("header", "If-Match", "one ETag: write only if the key has not changed since", &string),
     ];
-    let write_parameters = [vec![writable_key.clone()], request_options("w"), write_options].concat();
+    let write_parameters = [vec![key.clone()], request_options("w"), write_options].concat();
     let digits = matching("^[0-9]+$");
+    let flag = json!({"type": "string", "enum": ["false", "true"], "default": "false"});
     let put_options = vec![
+        parameter("query", "wait", "with If-None-Match, wait until a linearizable key has no value", &flag),
         parameter("header", "If-None-Match", "*: write only if the key has no value", &matching("^\\*$")),
         parameter("header", "X-Sloop-Ttl", "time to live, from 1ms to 100y, such as 30m", &nonempty),
         parameter("header", "X-Sloop-Expires-At", "expiry time, in milliseconds since the Unix epoch", &digits),
@@ -195,8 +198,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
     ];
 
     let found = json!({"application/json": schema::<GetResponse>(responses), "application/octet-stream": raw});
-    let absent = json!({"type": "object", "required": ["found"], "properties": {"found": {"type": "boolean"}}});
-    let absent = json!({"application/json": {"schema": absent}});
+    let absent = json_of::<AbsentResponse>(responses);
     let value = json!({"application/json": schema::<WriteRequest>(requests), "application/octet-stream": raw});
     let delete = json!({"application/json": {"schema": {"$ref": "#/components/schemas/DeleteRequest"}}});
     let written = json_of::<WriteResponse>(responses);
@@ -241,10 +243,11 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .with_headers(200, &["X-Sloop-Context", "X-Sloop-Level"])
             .errors(WRITE),
         Operation::new("post", "/kv/{key}", "edit", "keys", "Add to a counter, or change the expiry of a value.")
-            .parameters(&edit_parameters(writable_key))
+            .parameters(&edit_parameters(key.clone()))
             .response(200, "the edit was applied", &json_of::<EditResponse>(responses))
+            .with_headers(200, &["ETag"])
             .response(404, "the key has no value to touch", &absent)
-            .errors(&[MALFORMED, EDIT_REJECTED, RESULT_LOST, UNAVAILABLE, FULL]),
+            .errors(&[MALFORMED, EDIT_REJECTED, RESULT_LOST, UNAVAILABLE, UNKNOWN, FULL]),
         Operation::new("get", "/debug/siblings/{key}", "siblings", "keys", "Show this node's versions of a key.")
             .parameters(&[key.clone(), parameter("query", VALUE_BYTES, "truncate values to this many bytes", &count)])
             .response(200, "the local versions, including tombstones", &json_of::<SiblingsResponse>(responses))

@@ -17,7 +17,7 @@ use sloop_protocol::merkle::TokenRange;
 use sloop_runtime::fair::Permit;
 use sloop_wire::duration::parse_duration;
 use sloop_wire::limits::MAX_VALUE_BYTES;
-use sloop_wire::message::{Expiry, RequestOptions, ServerError, WriteMode};
+use sloop_wire::message::{Expiry, OperationNumber, RequestOptions, ServerError, WriteMode};
 use sloop_wire::quorum;
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 use tokio::time::timeout;
@@ -81,7 +81,8 @@ pub(super) struct WriteRequest<'a> {
     /// Has no effect.
     #[serde(borrow, rename = "nodeId")]
     _node_id: Option<Cow<'a, str>>,
-    /// Idempotency key: a retry with the same ID and key is deduplicated.
+    /// Idempotency key: a retry with the same ID and key is deduplicated. For a linearizable key, it must be a UUIDv7
+    /// or `WRITER:NUMBER`.
     #[serde(borrow)]
     #[cfg_attr(test, schemars(length(min = 1, max = 64)))]
     op_id: Option<Cow<'a, str>>,
@@ -115,6 +116,16 @@ pub(super) fn key_or_hex(uri: &Uri, prefix: &str) -> Result<Key> {
 /// Parses the request options from the query and the headers. `quorum` names the quorum parameter: `r` or `w`.
 pub(super) fn options(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<RequestOptions> {
     options_among(parameters(uri), headers, quorum, "")
+}
+
+/// Parses the options of a PUT, and whether it waits for its key to become absent.
+pub(super) fn put_options(uri: &Uri, headers: &HeaderMap) -> Result<(RequestOptions, bool)> {
+    let mut waits = false;
+    for (name, value) in parameters(uri).filter(|(name, _)| *name == "wait") {
+        waits = either_of(name, value, ["false", "true"])?;
+    }
+    let others = parameters(uri).filter(|(name, _)| *name != "wait");
+    Ok((options_among(others, headers, "w", "wait, ")?, waits))
 }
 
 /// Like [`options`], for the parameters that the caller has not parsed itself. `parsed` names those for error messages.
@@ -319,7 +330,7 @@ fn check_encoding(headers: &HeaderMap) -> Result<()> {
 }
 
 /// Parses the body of a PUT: either the raw value, or a JSON envelope.
-pub(super) fn put(headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteOptions)> {
+pub(super) fn put(key: &Key, headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteOptions)> {
     if !headers.contains_key(CONTENT_LENGTH) && !headers.contains_key(TRANSFER_ENCODING) {
         let reason = "the request has no body: send the value as the body (curl -d VALUE, curl -T FILE)";
         return Err(ApiError::malformed(reason));
@@ -331,36 +342,40 @@ pub(super) fn put(headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteOptio
             validate_json(&body)?;
         }
         let value = Value::new(body).map_err(ServerError::from)?;
-        return Ok((value, write_headers(headers)?));
+        return Ok((value, write_headers(key, headers)?));
     }
     let json: WriteRequest<'_> = parse_json_object(&body, PUT_FORM)?;
     let Some(base64) = json.value_base64.as_deref() else {
         return Err(ApiError::malformed(format!("valueBase64 is missing: the body has the form {PUT_FORM}")));
     };
     let value = Value::new(decode_base64("valueBase64", base64)?).map_err(ServerError::from)?;
-    Ok((value, write_options(headers, &json)?))
+    Ok((value, write_options(key, headers, &json)?))
 }
 
 /// Parses the body of a DELETE: empty, or JSON without a value.
-pub(super) fn delete(headers: &HeaderMap, body: &Bytes) -> Result<WriteOptions> {
+pub(super) fn delete(key: &Key, headers: &HeaderMap, body: &Bytes) -> Result<WriteOptions> {
     let json = if body.is_empty() { WriteRequest::default() } else { parse_json_object(body, DELETE_FORM)? };
     match json.value_base64 {
         Some(_) => Err(ApiError::malformed("a DELETE cannot have valueBase64")),
-        None => write_options(headers, &json),
+        None => write_options(key, headers, &json),
     }
 }
 
 /// Parses the context and the operation ID, each of which may be in the body or in a header.
-fn write_options(headers: &HeaderMap, json: &WriteRequest<'_>) -> Result<WriteOptions> {
+fn write_options(key: &Key, headers: &HeaderMap, json: &WriteRequest<'_>) -> Result<WriteOptions> {
     let context = body_or_header("context", json.context.as_deref(), headers, &CONTEXT)?;
     let id = body_or_header("opId", json.op_id.as_deref(), headers, &OPERATION)?;
-    let operation = id.map(OperationId::new).transpose().map_err(ServerError::from)?;
-    Ok(WriteOptions { mode: write_mode(headers, context)?, operation })
+    let operation = match id {
+        None => None,
+        Some(id) if key.is_linearizable() => Some(id.parse::<OperationNumber>()?.into()),
+        Some(id) => Some(OperationId::new(id).map_err(ServerError::from)?),
+    };
+    Ok(WriteOptions { mode: write_mode(key, headers, context)?, operation })
 }
 
 /// Parses the headers of a write that has no body.
-pub(super) fn write_headers(headers: &HeaderMap) -> Result<WriteOptions> {
-    write_options(headers, &WriteRequest::default())
+pub(super) fn write_headers(key: &Key, headers: &HeaderMap) -> Result<WriteOptions> {
+    write_options(key, headers, &WriteRequest::default())
 }
 
 fn body_or_header<'a>(
@@ -383,8 +398,8 @@ pub(super) fn causal_context(headers: &HeaderMap) -> Result<Option<Bytes>> {
     Ok(Some(decode_base64(CONTEXT.as_str(), text)?.into()))
 }
 
-fn write_mode(headers: &HeaderMap, context: Option<&str>) -> Result<WriteMode> {
-    match (conditional::precondition(headers)?, context) {
+fn write_mode(key: &Key, headers: &HeaderMap, context: Option<&str>) -> Result<WriteMode> {
+    match (conditional::precondition(key, headers)?, context) {
         (Some(precondition), None) => Ok(precondition),
         (Some(_), Some(_)) => Err(ApiError::malformed("a context cannot be combined with If-Match or If-None-Match")),
         (None, None) => Ok(WriteMode::Blind),

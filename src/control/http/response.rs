@@ -14,11 +14,11 @@ use serde_json::ser::Formatter;
 use sloop_protocol::causality::Context;
 use sloop_runtime::fair::Permit;
 use sloop_wire::message;
-use sloop_wire::message::{EditResult, QuorumReport, ReadResult, ServerError, Sibling, VersionList, WriteResult};
+use sloop_wire::message::{EditResult, QuorumReport, ReadResult, ServerError, Sibling, VersionList, WriteResult, context_revision};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
 use super::budget::PermitBody;
-use super::conditional::{Representation, entity_tag};
+use super::conditional::{Representation, entity_tag, revision_tag};
 use super::{BASE64, CONTEXT, EXPIRES_AT, JSON, RAW, Result, context_header};
 use crate::node::NodeContext;
 
@@ -85,12 +85,24 @@ pub(super) struct GetResponse<'a> {
     vector_clock: VectorClock,
     /// Causal context. A write that sends it replaces exactly these siblings.
     context: Base64<'a>,
+    /// Only for a linearizable key: its revision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<u64>,
     /// All concurrent values.
     siblings: Vec<SiblingJson<'a>>,
     #[serde(with = "QuorumReportJson")]
     level: QuorumReport,
     /// Names of the replicas that responded.
     answered_by: &'a [String],
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(super) struct AbsentResponse {
+    found: bool,
+    /// Only for a linearizable key: its revision, which is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -121,6 +133,9 @@ pub(super) struct WriteResponse<'a> {
     vector_clock: VectorClock,
     /// Causal context of the new version.
     context: Base64<'a>,
+    /// Only for a linearizable key: its revision after the write, or 0 after a delete.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<u64>,
     /// Unique ID of the new version, or null if another write has already replaced it.
     dot: Option<String>,
     /// The versions that this write replaced.
@@ -140,6 +155,9 @@ pub(super) struct EditResponse {
     ok: bool,
     /// The counter after an add, or null for a touch.
     sum: Option<i64>,
+    /// Only for a linearizable key: its revision after the edit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<u64>,
     /// Expiry time in milliseconds since the Unix epoch, or null if the value never expires.
     expires_at_millis: Option<u64>,
     /// Whether an earlier attempt with the same operation ID had already applied the edit.
@@ -234,6 +252,7 @@ pub(super) async fn get_json(node: &NodeContext, result: ReadResult, permit: Opt
             value_base64: Base64(result.siblings[i].value.as_bytes()),
             vector_clock,
             context: Base64(&result.context),
+            revision: context_revision(&result.context),
             siblings: result.siblings.iter().map(sibling).collect(),
             level: result.quorum,
             answered_by: &result.replica_names,
@@ -274,6 +293,7 @@ pub(super) fn write_response(
         expires_at_millis: written.expires_at.map(|expires_at| expires_at.0),
         vector_clock: vector_clock(node, &written.context)?,
         context: Base64(&written.context),
+        revision: context_revision(&written.context),
         dot: if written.dot == Dot::NONE { None } else { Some(written.dot.to_string()) },
         superseded: written.superseded.iter().map(ToString::to_string).collect(),
         deduplicated: written.deduplicated,
@@ -291,15 +311,18 @@ pub(super) fn write_response(
 /// Builds the response to an add or a touch. A touch that finds no value gets a 404, like a GET.
 pub(super) fn edit_response(edited: &EditResult, is_add: bool) -> Response {
     if !edited.applied {
-        return absent();
+        return absent(edited.revision);
     }
-    json(&EditResponse {
+    let mut response = json(&EditResponse {
         ok: true,
         sum: is_add.then_some(edited.sum),
+        revision: edited.revision,
         expires_at_millis: edited.expires_at.map(|expires_at| expires_at.0),
         deduplicated: edited.deduplicated,
         level: edited.quorum,
-    })
+    });
+    response.headers_mut().extend(revision_tag(edited.revision()).map(|tag| (ETAG, tag)));
+    response
 }
 
 /// Builds the response to a siblings request. Each value is truncated to `value_bytes`.
@@ -367,15 +390,15 @@ fn typed_response(body: Body, content_type: &'static str) -> Response {
     response
 }
 
-fn absent() -> Response {
-    let mut response = json(&BTreeMap::from([("found", false)]));
+fn absent(revision: Option<u64>) -> Response {
+    let mut response = json(&AbsentResponse { found: false, revision });
     *response.status_mut() = StatusCode::NOT_FOUND;
     response
 }
 
 /// Builds the 404 response to a GET. Its headers still carry the context and the achieved quorum.
 fn not_found(result: &ReadResult) -> Result {
-    let mut response = absent();
+    let mut response = absent(context_revision(&result.context));
     insert_headers(response.headers_mut(), &result.context, result.quorum);
     Ok(response)
 }
@@ -427,8 +450,12 @@ fn base64_bytes<'a>(values: impl Iterator<Item = &'a Value>) -> usize {
     values.map(|value| value.len().div_ceil(3) * 4).sum()
 }
 
-/// Converts a context token to a vector clock, by summing the counters of each node's actors.
+/// Converts a context token to a vector clock, by summing the counters of each node's actors. A linearizable key
+/// has none.
 fn vector_clock(node: &NodeContext, token: &[u8]) -> Result<VectorClock> {
+    if context_revision(token).is_some() {
+        return Ok(VectorClock::new());
+    }
     let context = Context::decode_unverified(token).map_err(ServerError::from)?;
     let mut by_actor: BTreeMap<ActorId, u64> = BTreeMap::new();
     for dot in context.history().dots() {

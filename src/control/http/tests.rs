@@ -27,6 +27,7 @@ mod access;
 mod cluster;
 mod dashboard;
 mod edits;
+mod linearizable;
 mod topology;
 mod openapi;
 

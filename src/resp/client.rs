@@ -91,6 +91,9 @@ impl Client {
             Kind::MultiKey(command) if args.len() == 1 && command != MultiKeyCommand::Get => {
                 Ok(Command::Key(command.next_request(self.db, &mut args)?, command.format()))
             }
+            Kind::MultiKey(MultiKeyCommand::Set) if self.db.is_linearizable && args.len() > 2 => {
+                Err(Error::no_transactions("MSET with several keys"))
+            }
             Kind::MultiKey(command) => {
                 Requests::new(self.db, command, args).map(|(all, gather)| Command::MultiKey(all, gather))
             }
@@ -112,7 +115,8 @@ impl Client {
                 return Err(Error::SYNTAX);
             }
             "flushdb" => Command::Flush(vec![self.db.all_keys()]),
-            "flushall" => Command::Flush(Database::all().map(Database::all_keys).collect()),
+            "flushall" => Command::Flush(self.db.all_of_its_kind().map(Database::all_keys).collect()),
+            "multi" if self.db.is_linearizable => return Err(Error::no_transactions("MULTI")),
             "multi" => Command::Multi,
             "exec" => Command::Exec,
             "discard" => Command::Discard,

@@ -282,3 +282,22 @@ fn hostile_globs_match_a_page_quickly() {
         assert!((0..MAX_PAGE_KEYS).all(|_| !pattern.matches(&key)));
     }
 }
+
+#[test]
+fn databases_from_100_hold_linearizable_keys() {
+    let client = &mut Client::new(1);
+    for (select, expected, flushed) in [("SELECT 0", "db0/=k", "db0/"), ("SELECT 115", "=db15/=k", "=db0/")] {
+        assert_eq!(reply(client, select), "+OK\r\n");
+        let Ok(Command::Key(request, _)) = run(client, "GET =k") else { panic!("not a request") };
+        assert_eq!(request.key(), Some(&Key::new(expected).unwrap()));
+        let Ok(Command::Flush(patterns)) = run(client, "FLUSHALL") else { panic!("not a flush") };
+        assert_eq!((patterns.len(), patterns[0].prefix()), (16, flushed.into()));
+    }
+    for line in ["MULTI", "MSET a 1 b 2"] {
+        assert!(reply(client, line).starts_with("-UNSUPPORTED sloop has no transactions"), "{line}");
+    }
+    assert!(run(client, "MSET a 1").is_ok());
+    for line in ["SELECT 16", "SELECT 99", "SELECT 116"] {
+        assert_eq!(reply(client, line), "-ERR DB index is out of range\r\n");
+    }
+}

@@ -1,4 +1,5 @@
-// The keys view: lists keys by prefix, shows the versions of a key on each replica, and resolves siblings.
+// The keys view: lists keys by prefix, shows the versions of a key on each replica, and resolves siblings. It also
+// edits linearizable keys, by compare-and-set.
 
 import { h, icon, setText } from '../dom.js'
 import { ago, bytes, clock, names, plural, duration, sentences } from '../format.js'
@@ -65,6 +66,13 @@ function finding(replicas, versions) {
   const all = replicas.length === 1 ? 'The key has a single replica.' : `All ${replicas.length} replicas agree.`
   const some = `${responded.length} of ${plural(replicas.length, 'replica')} responded, with no differences.`
   return { level: 'ok', title, text: responded.length === replicas.length ? all : some }
+}
+
+/** Summarizes a read of a linearizable key. Replicas that differ are not in conflict: the read is authoritative. */
+function revisionFinding({ found, revision, error }) {
+  if (error) return { level: 'warn', title: 'Revision unknown', text: sentences(error.message).join(' ') }
+  const text = 'The key is linearizable, so a majority of its replicas has confirmed this.'
+  return { level: 'ok', title: found ? `Revision ${revision}` : 'Not found', text }
 }
 
 /** Creates the list of keys. It loads only on request, because most prefixes require a scan of all partitions. */
@@ -167,7 +175,10 @@ export default function keys({ request }) {
     }
     const slow = setTimeout(() => setText(found, 'Querying the replicas …'), 300)
     try {
-      show(key, await request(`/admin/copies/${percentEncode(key)}`))
+      const path = percentEncode(key)
+      // The copies are worth showing even if there is no majority.
+      const read = key.startsWith('=') ? await request(`/kv/${path}`).catch(error => ({ error })) : null
+      show(key, await request(`/admin/copies/${path}`), read)
     } catch (error) {
       fail(error)
     }
@@ -241,10 +252,40 @@ export default function keys({ request }) {
     )
   }
 
-  function show(key, { replicas, versions, partition }) {
-    const { level, title, text } = finding(replicas, versions)
+  /** Creates a form that replaces the text of a linearizable key, unless the key has changed since `read`. */
+  function editForm(key, read) {
+    const { text, isText } = readable(read)
+    if (!isText) return ''
+    const draft = h('textarea', { id: 'draft', rows: 3, value: text })
+    const status = h('div', { role: 'status' })
+    async function submit(event) {
+      event.preventDefault()
+      const headers = { 'Content-Type': 'application/json', 'If-Match': `"${read.revision}"` }
+      const { expiresAtMillis } = read.siblings[0]
+      if (expiresAtMillis !== null) headers['X-Sloop-Expires-At'] = expiresAtMillis
+      const body = JSON.stringify({ valueBase64: encode(draft.value) })
+      try {
+        await request(`/kv/${percentEncode(key)}`, { method: 'PUT', headers, body })
+        await lookUp(key)
+      } catch (error) {
+        status.replaceChildren(problem(error.message))
+      }
+    }
+    return h(
+      'form',
+      { className: 'merge', onsubmit: submit },
+      h('label', { htmlFor: 'draft' }, 'Change the value, if it still has this revision:'),
+      draft,
+      h('button', { className: 'primary' }, 'Save'),
+      status,
+    )
+  }
+
+  /** Shows the copies of a key. `read` is the result of reading a linearizable key, and otherwise null. */
+  function show(key, { replicas, versions, partition }, read) {
+    const { level, title, text } = read ? revisionFinding(read) : finding(replicas, versions)
     const values = versions.filter(isLive)
-    const isOne = values.length < 2
+    const isOne = values.length < 2 || read !== null
     const heads = ['Value', 'Written'].map(name => h('th', {}, name))
     const replicaHeads = replicas.map(replica => h('th', { className: 'replica' }, replica.name))
     const table = h(
@@ -266,6 +307,7 @@ export default function keys({ request }) {
       ),
       versions.length ? table : '',
       isOne ? '' : mergeForm(key, values[0]),
+      read?.found ? editForm(key, read) : '',
       h(
         'p',
         { className: 'soft' },

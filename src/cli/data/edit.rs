@@ -5,13 +5,14 @@ use serde_json::json;
 use sloop_client::{Client, EditResult, Key};
 use sloop_wire::quorum::parse_quorum;
 
-use super::run::CommandResult;
+use super::run::{CommandResult, revision_fields, write_error};
 use crate::command::CliError;
 use crate::format::{key, key_fields, merge_json, quorum_fields};
 use crate::options::parse_duration_arg;
 use crate::terminal::escape;
 
-/// Change when a key's value expires, without writing the value again. Fails if the key has no value.
+/// Change when a key's value expires, without writing the value again. Fails if the key has no value. For a
+/// linearizable key, print its new revision.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "touch", help_triggers("-h", "--help"))]
 pub(crate) struct Touch {
@@ -43,11 +44,15 @@ impl Touch {
         if self.last_write_wins {
             touch = touch.last_write_wins();
         }
-        let touched = touch.await?;
+        let touched = touch.await.map_err(|error| write_error(&key, error))?;
         if !touched.applied {
             return Err(CliError::failure(format!("not found: \"{}\"", escape(key.as_bytes()))));
         }
-        Ok(if self.json { edit_json(&key, &touched, None) } else { CommandResult::default() })
+        if self.json {
+            return Ok(edit_json(&key, &touched, None));
+        }
+        let revision = touched.revision.map(|revision| format!("{revision}\n"));
+        Ok(CommandResult { output: revision.unwrap_or_default().into(), ..CommandResult::default() })
     }
 }
 
@@ -82,7 +87,7 @@ impl Add {
         if let Some(ttl) = self.ttl.filter(|ttl| ttl != "never") {
             add = add.ttl(parse_duration_arg("--ttl", &ttl)?);
         }
-        let added = add.await?;
+        let added = add.await.map_err(|error| write_error(&key, error))?;
         if self.json {
             return Ok(edit_json(&key, &added, Some(added.sum)));
         }
@@ -98,5 +103,5 @@ fn edit_json(key: &Key, edited: &EditResult, sum: Option<i64>) -> CommandResult 
         "deduplicated": edited.deduplicated,
         "level": quorum_fields(edited.quorum),
     });
-    CommandResult::json(&merge_json(fields, key_fields(key)))
+    CommandResult::json(&merge_json(merge_json(fields, key_fields(key)), revision_fields(edited.revision)))
 }

@@ -2,7 +2,8 @@
 //!
 //! After a load, each key in the dump has exactly the dump's unexpired values, and is absent if there are none. Other
 //! keys are untouched. Keys that already match are skipped, so an interrupted load can simply be repeated. Concurrent
-//! writes by other clients survive as siblings.
+//! writes by other clients survive as siblings. A linearizable key is written by compare-and-set, and gets a new
+//! revision.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +13,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use argh::FromArgs;
 use serde_json::json;
-use sloop_client::{Client, Key, OperationId, WriteMode};
+use sloop_client::{Client, Key, Operation, OperationId, WriteMode, WriteResult};
 use sloop_wire::message::{Expiry, ServerError, write_digest};
 use tokio::task::JoinSet;
 
@@ -173,8 +174,13 @@ impl Loader {
         let client = self.client.clone();
         let keep = self.keep;
         self.writes.spawn(async move {
-            let written = load_key(&client, &key, values, keep).await;
-            (key, written)
+            loop {
+                match load_key(&client, &key, values.clone(), keep).await {
+                    // A linearizable key has changed since the read, perhaps through an earlier attempt.
+                    Err(sloop_client::Error::Server(ServerError::PreconditionFailed { .. })) => {}
+                    written => return (key, written),
+                }
+            }
         });
         Ok(())
     }
@@ -235,10 +241,10 @@ async fn load_key(
             return Ok(KeyOutcome { is_written: false, expired });
         }
         let SavedValue { value, expires_at } = saved.clone();
-        let id = operation_id(i, write_digest(Some(&value), &context, expires_at.map(Expiry::At)));
+        let digest = write_digest(Some(&value), &context, expires_at.map(Expiry::At));
         let mode = if is_replaced { WriteMode::Sibling } else { context.clone() };
         let put = || {
-            let put = client.put(key, value.clone()).context(mode.clone()).operation_id(id.clone());
+            let put = with_id(client.put(key, value.clone()).context(mode.clone()), key, i, digest);
             match expires_at {
                 Some(time) => put.expires_at(UNIX_EPOCH + Duration::from_millis(time.0)),
                 None => put,
@@ -251,16 +257,20 @@ async fn load_key(
         }
     }
     if !is_replaced && !current.is_empty() {
-        let id = operation_id(0, write_digest(None, &context, None));
-        with_retries(|| client.delete(key).context(context.clone()).operation_id(id.clone())).await?;
+        let digest = write_digest(None, &context, None);
+        with_retries(|| with_id(client.delete(key).context(context.clone()), key, 0, digest)).await?;
     }
     Ok(KeyOutcome { is_written: is_replaced || !current.is_empty(), expired })
 }
 
 /// Derives an operation ID from a write and the state that it replaces. This makes it safe to repeat a killed load
-/// immediately, because a late write from the first run is deduplicated.
-fn operation_id(index: usize, digest: u64) -> OperationId {
-    OperationId::new(format!("load-{digest:016x}-{index}")).expect("it has fewer than 64 bytes")
+/// immediately, because a late write from the first run is deduplicated. On a linearizable key, the condition of
+/// the write does that.
+fn with_id(write: Operation<WriteResult>, key: &Key, index: usize, digest: u64) -> Operation<WriteResult> {
+    if key.is_linearizable() {
+        return write;
+    }
+    write.operation_id(OperationId::new(format!("load-{digest:016x}-{index}")).expect("it has fewer than 64 bytes"))
 }
 
 /// Reads the keys of a dump and validates its structure.

@@ -8,10 +8,11 @@ use base64::Engine as _;
 use serde_json::{Value as Json, json};
 use sloop_client::{Client, Entry, QuorumReport, ReplicaState, Sibling, VersionInfo};
 use sloop_runtime::clock::Clock;
+use sloop_wire::message::context_revision;
 use sloop_wire::quorum::parse_quorum;
 use sloop_wire::types::WallTime;
 
-use super::run::{CommandResult, run};
+use super::run::{CommandResult, revision_fields, run};
 use crate::command::{CliError, CommandOutput};
 use crate::format::{BASE64, context, key, key_fields, merge_json, quorum_fields};
 use crate::options;
@@ -34,6 +35,9 @@ pub(crate) struct Get {
     /// print the causal context instead of the value; pass it to put or del to replace only what you have read
     #[argh(switch)]
     context: bool,
+    /// print the revision of a linearizable key instead of its value, or 0 if it has none
+    #[argh(switch)]
+    revision: bool,
     /// number of replicas to wait for, or `local` (default: the cluster's R)
     #[argh(option, from_str_fn(parse_quorum))]
     quorum: Option<u8>,
@@ -64,6 +68,9 @@ impl Get {
 
     pub(super) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
+        if self.revision && !key.is_linearizable() {
+            return Err(CliError::usage("only a linearizable key, which starts with \"=\", has a revision"));
+        }
         let mut get = client.get(key).quorum(self.quorum.unwrap_or(0));
         if self.verbose {
             get = get.with_replica_names();
@@ -84,6 +91,10 @@ impl Get {
         let mut result = CommandResult::default();
         if self.context {
             result.output.bytes(BASE64.encode(entry.context()).as_bytes());
+            return result;
+        }
+        if let Some(revision) = context_revision(entry.context()).filter(|_| self.revision && !self.json) {
+            result.output.bytes(revision.to_string());
             return result;
         }
         if self.json {
@@ -138,7 +149,7 @@ fn entry_json(entry: &Entry) -> Json {
         "context": BASE64.encode(entry.context()),
         "level": quorum_fields(entry.quorum_report()),
     });
-    merge_json(fields, key_fields(entry.key()))
+    merge_json(merge_json(fields, key_fields(entry.key())), revision_fields(context_revision(entry.context())))
 }
 
 /// List the versions of a key on all replicas, with the time, node, id, size and a preview of each.

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
 
-use serde_json::Value as Json;
-use sloop_client::{Client, ClientConfig, Error, ServerError};
+use serde_json::{Value as Json, json};
+use sloop_client::{Client, ClientConfig, Error, Key, ServerError};
 
 use crate::command::{CliError, CommandOutput, block_on, print_stderr};
 use crate::options::{ClientArgs, TOKEN_HINT, connect_error, parse_duration_arg, token};
@@ -56,6 +56,23 @@ pub(super) async fn connect(node: &ClientArgs) -> Result<Client, CliError> {
         error @ Error::Server(ServerError::Unauthorized) => CliError::failure(format!("{error}; {TOKEN_HINT}")),
         other => other.into(),
     })
+}
+
+/// Converts the error of a write to `key`, and adds what is known about a linearizable key.
+pub(super) fn write_error(key: &Key, error: Error) -> CliError {
+    let revision = if let Error::Server(error) = &error { error.revision() } else { None };
+    let hint = match revision {
+        _ if key.is_linearizable() && error.may_have_written() => "The write may or may not have been applied".into(),
+        Some(0) => "The key has no value".into(),
+        Some(revision) => format!("The key's revision is {revision}"),
+        None => return error.into(),
+    };
+    CliError::from(error).with_hint(hint)
+}
+
+/// Returns the JSON fields that only a linearizable key has.
+pub(super) fn revision_fields(revision: Option<u64>) -> Json {
+    revision.map_or_else(|| json!({}), |revision| json!({ "revision": revision }))
 }
 
 /// Opens a file, or standard input for `None` and `-`.

@@ -436,3 +436,17 @@ fn unreachable_node_reports_address() {
     assert!(error.message.starts_with("no node responds at 127.0.0.1:1: "), "{}", error.message);
     assert_eq!(get(&["a", "--deadline", "soon"]).code, 2);
 }
+
+#[tokio::test]
+async fn revisions_are_printed_and_compared() {
+    let shell = Shell::start().await;
+    assert_eq!(stdout(shell.get(&["=a", "--revision"]).await), "0");
+    let created = stdout(shell.put(&["=a", "ann", "--if-absent", "--wait"]).await);
+    assert_eq!(stdout(shell.get(&["=a", "--revision"]).await), created.trim());
+    let touched = stdout(shell.touch(&["=a", "--ttl", "1h"]).await);
+    let refused = shell.put(&["=a", "bob", "--if-revision", created.trim()]).await.unwrap_err();
+    assert!(refused.message.ends_with(&format!("revision is {}", touched.trim())), "{refused:?}");
+    assert_eq!(stdout(shell.del(&["=a", "--if-revision", touched.trim()]).await), "");
+    assert_eq!(shell.put(&["=a", "ann", "--wait"]).await.unwrap_err().code, 2);
+    assert_eq!(shell.get(&["a", "--revision"]).await.unwrap_err().code, 2);
+}

@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use argh::FromArgs;
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
-use sloop_client::{Client, Error, Key, Operation, Value, WriteMode, WriteResult};
+use sloop_client::{Client, Error, Key, Operation, ServerError, Value, WriteMode, WriteResult};
 use sloop_wire::limits::MAX_VALUE_BYTES;
+use sloop_wire::message::context_revision;
 use sloop_wire::quorum::{LOCAL_QUORUM, parse_quorum};
 use sloop_wire::types::Dot;
 use tokio::task::JoinSet;
 
-use super::run::{CommandResult, input};
+use super::run::{CommandResult, input, revision_fields, write_error};
 use crate::command::{CliError, confirm};
 use crate::format::{BASE64, context, key, key_fields, merge_json, parse_prefix_option, quorum_fields};
 use crate::options;
@@ -22,6 +23,7 @@ use crate::terminal::escape;
 const DELETE_BATCH_KEYS: usize = 64;
 
 /// Write a value to a key, replacing all of its current values or, with --context, only those that you have read.
+/// For a linearizable key, print its new revision.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "put", help_triggers("-h", "--help"))]
 pub(crate) struct Put {
@@ -40,12 +42,18 @@ pub(crate) struct Put {
     /// replace only the values covered by this context from `sloop get --context`; `none` adds a sibling
     #[argh(option)]
     context: Option<String>,
-    /// time to live, such as 30m, or `never` (default: the key's current expiry if a context is given, otherwise never)
+    /// time to live, such as 30m, or `never` (default: the key's expiry if a context or revision is given, else never)
     #[argh(option)]
     ttl: Option<String>,
     /// write only if the key has no value
     #[argh(switch)]
     if_absent: bool,
+    /// with --if-absent, wait until the linearizable key has no value, for up to --deadline (at most 60s)
+    #[argh(switch)]
+    wait: bool,
+    /// write only if the linearizable key has this revision, from `sloop get --revision`; 0 means no value
+    #[argh(option)]
+    if_revision: Option<u64>,
     /// write only if the key has not changed since `sloop get --context` printed this context
     #[argh(option)]
     if_unchanged: Option<String>,
@@ -60,8 +68,12 @@ pub(crate) struct Put {
 impl Put {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
-        let mode = write_mode(self.context, self.if_unchanged, self.if_absent)?;
-        let has_read = matches!(mode, WriteMode::Context(_) | WriteMode::Unchanged(_));
+        let mode = match write_mode(self.context, self.if_unchanged, self.if_revision, self.if_absent)? {
+            WriteMode::Absent if self.wait => WriteMode::WaitUntilAbsent,
+            _ if self.wait => return Err(CliError::usage("--wait needs --if-absent")),
+            mode => mode,
+        };
+        let has_read = matches!(mode, WriteMode::Context(_) | WriteMode::Unchanged(_) | WriteMode::Revision(1..));
         let mut put = client.put(&key, value(self.value, self.file.as_deref())?).context(mode);
         match self.ttl.as_deref() {
             Some("never") => {}
@@ -103,15 +115,17 @@ fn value(text: Option<String>, file: Option<&Path>) -> Result<Value, CliError> {
 fn write_mode(
     context_arg: Option<String>,
     if_unchanged: Option<String>,
+    if_revision: Option<u64>,
     if_absent: bool,
 ) -> Result<WriteMode, CliError> {
-    match (context_arg.as_deref(), if_unchanged.as_deref(), if_absent) {
-        (None, None, false) => Ok(WriteMode::Blind),
-        (None, None, true) => Ok(WriteMode::Absent),
-        (None, Some(text), false) => context("--if-unchanged", text).map(WriteMode::Unchanged),
-        (Some("none"), None, false) => Ok(WriteMode::Sibling),
-        (Some(text), None, false) => context("--context", text).map(WriteMode::Context),
-        _ => Err(CliError::usage("pass only one of --context, --if-unchanged and --if-absent")),
+    match (context_arg.as_deref(), if_unchanged.as_deref(), if_revision, if_absent) {
+        (None, None, None, false) => Ok(WriteMode::Blind),
+        (None, None, None, true) => Ok(WriteMode::Absent),
+(None, None, Some(revision), false) => Ok(WriteMode::Revision(revision)),
+        (None, Some(text), None, false) => context("--if-unchanged", text).map(WriteMode::Unchanged),
+        (Some("none"), None, None, false) => Ok(WriteMode::Sibling),
+        (Some(text), None, None, false) => context("--context", text).map(WriteMode::Context),
+        _ => Err(CliError::usage("pass only one of --context, --if-unchanged, --if-revision and --if-absent")),
     }
 }
 
@@ -122,12 +136,15 @@ async fn write(
     write: Operation<WriteResult>,
     is_json: bool,
 ) -> Result<CommandResult, CliError> {
-    let written = write.await?;
+    let written = write.await.map_err(|error| write_error(key, error))?;
     let replaced = written.superseded.len();
     if is_json {
         return Ok(CommandResult::json(&written_json(key, tombstone, &written)));
     }
     let mut result = CommandResult::default();
+    if key.is_linearizable() && !tombstone {
+        result.output.line(&written.revision().to_string());
+    }
     if replaced > 1 {
         result.notes.push(format!("replaced {replaced} values from concurrent writes"));
     }
@@ -147,7 +164,7 @@ fn written_json(key: &Key, tombstone: bool, written: &WriteResult) -> Json {
         "context": BASE64.encode(&written.context),
         "level": quorum_fields(written.quorum),
     });
-    merge_json(fields, key_fields(key))
+    merge_json(merge_json(fields, key_fields(key)), revision_fields(context_revision(&written.context)))
 }
 
 /// Delete a key, or all keys with a prefix. With --context, delete only the values that you have read.
@@ -169,6 +186,9 @@ pub(crate) struct Del {
     /// delete only the values covered by this context from `sloop get --context`
     #[argh(option)]
     context: Option<String>,
+    /// delete only if the linearizable key has this revision, from `sloop get --revision`; 0 means no value
+    #[argh(option)]
+    if_revision: Option<u64>,
     /// delete only if the key has not changed since `sloop get --context` printed this context
     #[argh(option)]
     if_unchanged: Option<String>,
@@ -188,13 +208,14 @@ impl Del {
         match (&self.key, self.prefix.as_deref(), self.all) {
             (Some(name), None, false) => {
                 let key = key(name, self.hex)?;
-                let delete = client.delete(&key).context(write_mode(self.context, self.if_unchanged, false)?);
+                let mode = write_mode(self.context, self.if_unchanged, self.if_revision, false)?;
+let delete = client.delete(&key).context(mode);
                 write(&key, true, delete.quorum(self.quorum.unwrap_or(0)), self.json).await
             }
             (None, prefix @ Some(_), false) | (None, prefix @ None, true) => {
-                if self.context.is_some() || self.if_unchanged.is_some() {
+                if self.context.is_some() || self.if_unchanged.is_some() || self.if_revision.is_some() {
                     return Err(CliError::usage(
-                        "a context belongs to one key: it cannot be used with --prefix or --all",
+                        "a context or revision belongs to one key: it cannot be used with --prefix or --all",
                     ));
                 }
                 self.delete_all(&client, parse_prefix_option(prefix, self.hex, "use --all to delete all keys")?).await
@@ -251,12 +272,14 @@ impl Del {
         for entry in client.get_many_with_quorum(keys, self.read_quorum()).await {
             let entry = entry?;
             if !entry.is_absent() {
-                let delete = client.delete(entry.key()).context(&entry).quorum(self.quorum.unwrap_or(0));
-                deletes.spawn(delete.into_future());
+                let quorum = self.quorum.filter(|_| !entry.key().is_linearizable()).unwrap_or(0);
+ deletes.spawn(client.delete(entry.key()).context(&entry).quorum(quorum).into_future());
             }
         }
         let results = deletes.join_all().await;
         *deleted += results.iter().filter(|result| result.is_ok()).count() as u64;
-        results.into_iter().find_map(Result::err).map_or(Ok(()), Err)
+        // A linearizable key that has changed since the read keeps its new value, like an ordinary one.
+        let is_failure = |error: &Error| !matches!(error, Error::Server(ServerError::PreconditionFailed { .. }));
+        results.into_iter().filter_map(Result::err).find(is_failure).map_or(Ok(()), Err)
     }
 }

@@ -41,7 +41,15 @@ struct ReplicaPage {
 }
 
 impl Listing {
-    pub(super) fn new(request: ListKeys, quorums: Quorums, attempt: u32) -> Listing {
+    pub(super) fn new(mut request: ListKeys, quorums: Quorums, attempt: u32) -> Listing {
+        // A linearizable key is stored on a majority, which a low or local default R can miss.
+        let may_miss = match request.prefix.first() {
+            Some(first) => *first == b'=' && (quorums.has_local_reads || quorums.r < quorums.n.div_ceil(2)),
+            None => quorums.r < quorums.n.div_ceil(2),
+        };
+        if may_miss && request.options.quorum == 0 {
+            request.options.quorum = quorums.n / 2 + 1;
+        }
         let fanout = Fanout::new(request.partition, attempt, quorums.read_capped(request.options.quorum));
         Listing { request, fanout, pages: SmallVec::new(), last_error: None }
     }

@@ -21,6 +21,7 @@ mod join;
 mod large_cluster;
 mod large_values;
 mod late_retries;
+mod linearizable_interfaces;
 mod listing;
 mod local_quorums;
 mod logs;

@@ -121,7 +121,7 @@ fn write_mode(
     match (context_arg.as_deref(), if_unchanged.as_deref(), if_revision, if_absent) {
         (None, None, None, false) => Ok(WriteMode::Blind),
         (None, None, None, true) => Ok(WriteMode::Absent),
-(None, None, Some(revision), false) => Ok(WriteMode::Revision(revision)),
+        (None, None, Some(revision), false) => Ok(WriteMode::Revision(revision)),
         (None, Some(text), None, false) => context("--if-unchanged", text).map(WriteMode::Unchanged),
         (Some("none"), None, None, false) => Ok(WriteMode::Sibling),
         (Some(text), None, None, false) => context("--context", text).map(WriteMode::Context),
@@ -209,7 +209,7 @@ impl Del {
             (Some(name), None, false) => {
                 let key = key(name, self.hex)?;
                 let mode = write_mode(self.context, self.if_unchanged, self.if_revision, false)?;
-let delete = client.delete(&key).context(mode);
+                let delete = client.delete(&key).context(mode);
                 write(&key, true, delete.quorum(self.quorum.unwrap_or(0)), self.json).await
             }
             (None, prefix @ Some(_), false) | (None, prefix @ None, true) => {
@@ -273,7 +273,7 @@ let delete = client.delete(&key).context(mode);
             let entry = entry?;
             if !entry.is_absent() {
                 let quorum = self.quorum.filter(|_| !entry.key().is_linearizable()).unwrap_or(0);
- deletes.spawn(client.delete(entry.key()).context(&entry).quorum(quorum).into_future());
+                deletes.spawn(client.delete(entry.key()).context(&entry).quorum(quorum).into_future());
             }
         }
         let results = deletes.join_all().await;

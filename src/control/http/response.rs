@@ -14,7 +14,9 @@ use serde_json::ser::Formatter;
 use sloop_protocol::causality::Context;
 use sloop_runtime::fair::Permit;
 use sloop_wire::message;
-use sloop_wire::message::{EditResult, QuorumReport, ReadResult, ServerError, Sibling, VersionList, WriteResult, context_revision};
+use sloop_wire::message::{
+    EditResult, QuorumReport, ReadResult, ServerError, Sibling, VersionList, WriteResult, context_revision,
+};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
 use super::budget::PermitBody;

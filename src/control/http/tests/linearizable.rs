@@ -17,7 +17,10 @@ async fn entity_tag_is_the_revision() {
         let read = server.send(Method::GET, "/kv/=a", &[("accept", accept)], "").await;
         assert_eq!((read.header("etag"), read.header("cache-control")), (tag, "no-store"));
     }
-    assert_eq!(server.send(Method::GET, "/kv/=a", &[("if-none-match", tag)], "").await.status, StatusCode::NOT_MODIFIED);
+    assert_eq!(
+        server.send(Method::GET, "/kv/=a", &[("if-none-match", tag)], "").await.status,
+        StatusCode::NOT_MODIFIED
+    );
 
     let changed = put(&server, "/kv/=a", &[("if-match", tag)]).await;
     for condition in [("if-match", tag), ("if-none-match", "*"), ("x-sloop-context", &created.context())] {

@@ -93,8 +93,8 @@ impl Preconditions {
                 response = not_modified(response);
             }
         }
-        // Any node may change a key at any time, so a cache has to revalidate before each use. Both representations of a
-        // linearizable key have the same tag, so a cache could mix them up, and must not store them at all.
+        // Any node may change a key at any time, so a cache has to revalidate before each use. Both representations of
+        // a linearizable key have the same tag, so a cache could mix them up, and must not store them at all.
         let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
         let is_cacheable = is_read && tag.is_some_and(|tag| parse_revision_tag(tag).is_none());
         let policy = if is_cacheable { "no-cache" } else { "no-store" };

@@ -189,6 +189,29 @@ test('binary and hostile keys are escaped, and can be opened', async () => {
   await page.tab.close()
 })
 
+test('a linearizable key is edited by compare-and-set', async () => {
+  const page = await openPage(browser, `${url}/?state=siblings#keys`)
+  let key = { found: true, revision: 7, valueBase64: btoa('ann'), siblings: [{ expiresAtMillis: null }] }
+  await page.tab.route(`${url}/kv/%3Dleader`, route => {
+    const request = route.request()
+    if (request.method() === 'GET') return route.fulfill({ json: key })
+    if (request.headers()['if-match'] !== `"${key.revision}"`)
+      return route.fulfill({ status: 412, json: { error: 'the key has changed' } })
+    key = { ...key, ...request.postDataJSON(), revision: key.revision + 1 }
+    return route.fulfill({ json: { ok: true } })
+  })
+  await page.submit('.lookup', { key: '=leader' })
+  await page.until("$('.answer h2')?.innerText === 'Revision 7' && $('#draft').value === 'ann'")
+  await page.submit('.merge', { draft: 'bob' })
+  await page.until("$('.answer h2').innerText === 'Revision 8' && $('#draft').value === 'bob'")
+  assert.deepEqual(await page.problems(), [])
+
+  key.revision++
+  await page.submit('.merge', { draft: 'eve' })
+  await page.until("/has changed/.test($('.merge').innerText) && $('#draft').value === 'eve'")
+  await page.tab.close()
+})
+
 test('listing keys without permission explains what is needed', async () => {
   const initScript = `;sessionStorage.setItem('token', '${METRICS_TOKEN}')`
   const page = await openPage(browser, `${url}/?state=token#keys`, { initScript })

@@ -76,16 +76,16 @@ fn redis_races_have_one_winner_and_exact_sum() {
 fn restore_gives_saved_values_higher_revisions() {
     let cluster = TestCluster::new(3, &["--partitions", "16"]);
     let revision = |node, args: &[&str]| cluster.sloop(node, args).ok().trim().parse::<u64>().unwrap();
-    let saved = revision(0, &["put", "=owner", "ann", "--if-absent"]);
+    let saved = revision(0, &["put", "=leader", "ann", "--if-absent"]);
     cluster.sloop(1, &["add", "=count", "7"]).ok();
     let dir = cluster.path("backup");
     let dir = dir.to_str().unwrap();
     assert!(cluster.sloop(2, &["backup", "create", dir]).ok().contains("2 keys"));
 
-    let changed = revision(1, &["put", "=owner", "bob", "--if-revision", &saved.to_string()]);
+    let changed = revision(1, &["put", "=leader", "bob", "--if-revision", &saved.to_string()]);
     cluster.sloop(2, &["del", "--prefix", "=c", "--yes", "--quorum", "2"]).ok();
     assert_eq!(cluster.sloop(0, &["backup", "restore", dir, "--yes"]).ok(), "2 keys: 2 written, 0 unchanged\n");
-    assert!(saved < changed && changed < revision(2, &["get", "=owner", "--revision"]));
-    assert_eq!(cluster.sloop(1, &["get", "=owner"]).ok(), "ann");
+    assert!(saved < changed && changed < revision(2, &["get", "=leader", "--revision"]));
+    assert_eq!(cluster.sloop(1, &["get", "=leader"]).ok(), "ann");
     assert_eq!(cluster.sloop(1, &["add", "=count"]).ok(), "8\n");
 }

@@ -108,6 +108,30 @@ pub const FORWARD_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// write with a short deadline waits for half of it, but at least for [`FORWARD_RETRY_DELAY`].
 pub const FIRST_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a request for a linearizable key waits for a proposer or an acceptor before it pings that node, and the
+/// interval between further pings.
+pub const PING_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A node that has not answered a ping for this long is passed over. A ping needs no disk, so a slow one does not count.
+pub const PING_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Delay before a request for a linearizable key tries the replicas again, after none could propose it.
+pub const ROUTE_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// Minimum of the random delay between the end of a ballot and the same proposer's next one, which lets a rival finish.
+pub const MIN_BALLOT_DELAY: Duration = Duration::from_millis(5);
+/// Maximum of that delay.
+pub const MAX_BALLOT_DELAY: Duration = Duration::from_millis(50);
+
+/// How long a proposer passes its requests on after an earlier replica has outbid it.
+pub const YIELD_TIME: Duration = Duration::from_secs(2);
+
+/// How long a proposer assumes that an acceptor's disk is still full. Without room on a majority, it refuses puts.
+pub const FULL_ACCEPTOR_MEMORY: Duration = Duration::from_secs(1);
+
+/// A waiting put-if-absent gives up this long before its deadline, so that its refusal arrives in time.
+pub const WAIT_MARGIN: Duration = Duration::from_millis(100);
+
 /// How long a forwarded write waits for the replicas before it is sent to a fallback, which lacks their data.
 pub const FALLBACK_DELAY: Duration = Duration::from_secs(1);
 

@@ -11,7 +11,7 @@ use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{Key, NodeId, WallTime};
 
 use super::background_work::BackgroundWork;
-use super::causality::{AcceptorRecord, OperationHash, Replacement, VersionSet};
+use super::causality::{AcceptorRecord, Ballot, OperationHash, Replacement, VersionSet};
 use super::codec::entries::EncodedEntries;
 use super::limits::MIN_LARGE_SET_BYTES;
 use super::merkle::{LEAVES_PER_TREE, LeafSet, RegisterLeaves};
@@ -51,6 +51,54 @@ pub enum PeerRequest {
     List(Box<List>),
     /// Run a step of garbage collection. Answered by [`PeerResponse::Gc`].
     Gc(Box<GcRequest>),
+    /// Vote in a phase of a Paxos round. Refused with [`PeerResponse::Outbid`].
+    Vote(Vote),
+    /// Show that the shard of this partition is running. Answered by [`PeerResponse::Stored`].
+    Ping(Partition),
+}
+
+/// A proposer's request for a vote on a linearizable key. With its vote, an acceptor durably promises to refuse all
+/// lower ballots in the key's partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Vote {
+    /// The key.
+    pub key: Key,
+    /// The proposer's ballot.
+    pub ballot: Ballot,
+    /// The phase.
+    pub kind: VoteKind,
+}
+
+/// The two phases of Paxos.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum VoteKind {
+    /// Return the newest register. Answered like [`PeerRequest::Fetch`].
+    Prepare {
+        /// The digest of the proposer's register.
+        known: Option<u64>,
+    },
+    /// Merge a register and fsync it. Answered by [`PeerResponse::Stored`].
+    Accept {
+        /// The proposal.
+        register: Arc<VersionSet>,
+        /// Whether only its ballot is new. Reads depend on such a rewrite, so a full disk does not refuse it.
+        is_rewrite: bool,
+    },
+}
+
+impl Vote {
+    /// Returns whether this is the second phase.
+    pub fn is_accept(&self) -> bool {
+        matches!(self.kind, VoteKind::Accept { .. })
+    }
+
+    /// Returns the register of an accept.
+    pub fn register(&self) -> Option<&Arc<VersionSet>> {
+        match &self.kind {
+            VoteKind::Prepare { .. } => None,
+            VoteKind::Accept { register, .. } => Some(register),
+        }
+    }
 }
 
 /// The traffic class of an RPC.
@@ -285,6 +333,8 @@ pub enum PeerResponse {
     /// For [`GcStep::Agree`], whether the receiver holds each key with the given digest. For every other step, one flag
     /// that says whether the step is complete.
     Gc(Vec<bool>),
+    /// The receiver does not vote, because it has promised this higher ballot.
+    Outbid(Ballot),
     /// The receiver rejected the request.
     Rejected(Rejection),
 }
@@ -339,15 +389,20 @@ impl PeerRequest {
             PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } => true,
             PeerRequest::Merge(merge) => !merge.versions.is_large(),
             PeerRequest::Recover(_) => false,
-            PeerRequest::Forward(request) => !has_large_value(request),
+            PeerRequest::Forward(request) => !has_large_value(request) && !request.may_wait(),
+            PeerRequest::Vote(vote) => vote.register().is_none_or(|register| !register.is_large()),
+            PeerRequest::Ping(_) => true,
             PeerRequest::Offer(_) | PeerRequest::Sending(_) | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) => false,
         }
     }
 
-    /// Returns whether a client's read depends on the response, so that the receiver must have its data.
+    /// Returns whether a client's read or a Paxos round depends on the response, so that the receiver must have its data.
     pub fn is_read(&self) -> bool {
-        matches!(self, PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::List(_))
+        matches!(
+            self,
+            PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::List(_) | PeerRequest::Vote(_)
+        )
     }
 
     /// Returns whether the request writes data.
@@ -358,14 +413,19 @@ impl PeerRequest {
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) | PeerRequest::Sending(_) => false,
             PeerRequest::Recover(_) => false,
             PeerRequest::Forward(request) => request.is_write(),
+            PeerRequest::Vote(vote) => vote.is_accept(),
+            PeerRequest::Ping(_) => false,
         }
     }
 
-    /// Returns whether the request is a write without a value, which a node accepts even if its disk is full.
+    /// Returns whether the request is a write without a new value, which a node accepts even if its disk is full.
     pub fn is_delete(&self) -> bool {
         match self {
             PeerRequest::Merge(merge) => merge.versions.with_values().next().is_none(),
             PeerRequest::Forward(request) => request.is_delete(),
+            PeerRequest::Vote(Vote { kind: VoteKind::Accept { register, is_rewrite }, .. }) => {
+                *is_rewrite || register.with_values().next().is_none()
+            }
             _ => false,
         }
     }
@@ -374,10 +434,10 @@ impl PeerRequest {
     pub fn key(&self) -> Option<&Key> {
         match self {
             PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => Some(&merge.key),
-            PeerRequest::Sending(key) => Some(key),
+            PeerRequest::Sending(key) | PeerRequest::Vote(Vote { key, .. }) => Some(key),
             PeerRequest::Fetch { key, .. } | PeerRequest::FindOperation { key, .. } => Some(key),
             PeerRequest::Forward(request) => request.key(),
-            PeerRequest::Recover(_) => None,
+            PeerRequest::Recover(_) | PeerRequest::Ping(_) => None,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_) => None,
         }
     }
@@ -388,11 +448,13 @@ impl PeerRequest {
             PeerRequest::Merge(Merge { key, .. })
             | PeerRequest::Offer(Merge { key, .. })
             | PeerRequest::Sending(key)
+            | PeerRequest::Vote(Vote { key, .. })
             | PeerRequest::Fetch { key, .. }
             | PeerRequest::FindOperation { key, .. } => ring.partition(key),
             PeerRequest::Forward(request) => request.partition(ring),
             PeerRequest::Compare(compare) => compare.partitions[0],
             PeerRequest::Pull(pull) => pull.partition,
+            PeerRequest::Ping(partition) => *partition,
             PeerRequest::Recover(partitions) => partitions[0].0,
             PeerRequest::List(list) => list.partition,
             PeerRequest::Gc(request) => request.partition,

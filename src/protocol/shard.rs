@@ -3,6 +3,7 @@
 //! ```text
 //!   coordinator   client requests, including those that peers forward
 //!   replica       peer requests for the keys of this shard
+//!   paxos         requests for linearizable keys, and votes on them
 //!   hints         hinted handoff of the writes that replicas missed while they were down
 //!   repair        anti-entropy, cleanup, and the transfers of a layout change
 //!   gc            garbage collection of tombstones
@@ -38,6 +39,7 @@ use super::limits::MAX_CONCURRENT_SESSIONS;
 use super::merkle::MerkleTrees;
 use super::paxos::recovery::Recovery;
 use super::paxos::source::Barriers;
+use super::paxos::{Paxos, acceptor};
 use super::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection, Standing};
 use super::repair::{OutOfSync, Repair, SessionInput, serve};
 use super::replica;
@@ -58,6 +60,7 @@ use crate::ids::{LoadId, Lsn, RequestId, ScanId};
 pub struct Shard {
     state: ShardState,
     coordinator: Coordinator,
+    paxos: Paxos,
     repair: Repair,
     recovery: Recovery,
     barriers: Barriers,
@@ -70,6 +73,7 @@ impl Shard {
     pub fn new(now: Instant, config: ShardConfig) -> Shard {
         let mut shard = Shard {
             coordinator: Coordinator::new(config.seed, config.spare_actor),
+            paxos: Paxos::new(&config),
             repair: Repair::new(&config),
             recovery: Recovery::default(),
             barriers: Barriers::default(),
@@ -93,6 +97,9 @@ impl Shard {
             self.report_progress();
         }
         self.run_local_gc_steps(store.merkle_trees());
+        if self.paxos.has_work(&self.state) {
+            self.paxos.run(&mut self.state, store);
+        }
         std::mem::swap(&mut self.state.effects, effects);
     }
 
@@ -167,7 +174,7 @@ impl Shard {
 
     /// Returns when the shard next needs [`Input::Timers`], for example to hedge a request.
     pub fn next_timer(&mut self) -> Option<Instant> {
-        self.coordinator.next_timer()
+        self.coordinator.next_timer().into_iter().chain(self.paxos.next_timer()).min()
     }
 
     /// Returns the counters since startup and the current gauges.
@@ -223,7 +230,10 @@ impl Shard {
     /// Starts a client request. A write that the local store rejects is forwarded to another replica.
     #[inline]
     fn on_request(&mut self, reply_to: ReplyTo, request: Request, store: &mut impl LocalStore) {
-        let Shard { state, coordinator, .. } = self;
+        let Shard { state, coordinator, paxos, .. } = self;
+        if let Some(key) = linearizable_key(&request) {
+            return paxos.router.on_request(state, reply_to, key, request);
+        }
         if request.is_write()
             && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
         {
@@ -247,7 +257,7 @@ impl Shard {
         mut request: PeerRequest,
         store: &mut impl LocalStore,
     ) {
-        let Shard { state, coordinator, .. } = self;
+        let Shard { state, coordinator, paxos, .. } = self;
         // A gateway passes a write on even if it cannot store its own copy.
         if let PeerRequest::Merge(merge) = &mut request
             && !merge.pass_to.is_empty()
@@ -270,7 +280,12 @@ impl Shard {
         }
         let cached = request.key().map_or(Cached::Miss, |key| store.get(key));
         match request {
-            PeerRequest::Forward(request) => coordinator.on_forwarded(state, reply_to, *request, cached),
+            PeerRequest::Forward(request) => match linearizable_key(&request) {
+                Some(key) => paxos.router.on_request(state, reply_to, key, *request),
+                None => coordinator.on_forwarded(state, reply_to, *request, cached),
+            },
+            PeerRequest::Vote(vote) => acceptor::on_request(state, reply_to, vote, cached),
+            PeerRequest::Ping(_) => state.respond(reply_to.requester, PeerResponse::Stored),
             PeerRequest::Fetch { key, known } => replica::on_fetch(state, reply_to, key, known, cached),
             PeerRequest::Merge(merge) => replica::on_merge(state, reply_to, merge, cached),
             PeerRequest::Offer(offer) => {
@@ -312,7 +327,7 @@ impl Shard {
 
     /// Routes the response or failure of an RPC to its continuation.
     fn on_response(&mut self, request: PendingRpc, response: PeerResult) {
-        let Shard { state, coordinator, repair, gc, .. } = self;
+        let Shard { state, coordinator, paxos: Paxos { router, proposer }, repair, gc, .. } = self;
         let PendingRpc { to, partition, purpose, .. } = request;
         match purpose {
             RpcPurpose::Coordinator(requester, rpc) => coordinator.on_response(state, requester, rpc, to, response),
@@ -320,6 +335,11 @@ impl Shard {
                 coordinator.on_gateway_response(state, (requester, round), to, &others, &response)
             }
             RpcPurpose::PassedOn(ticket) => state.on_passed_on(ticket, to, response),
+            RpcPurpose::Propose(requester, attempt) => router.on_response(state, requester, attempt, response),
+            RpcPurpose::Vote(key, round, is_accept) => {
+                proposer.on_response(state, router, (&key, round, is_accept), to, response)
+            }
+            RpcPurpose::Ping(peer) => router.pings.on_response(state, partition, peer, &response),
             RpcPurpose::Hint(hint) => delivery::on_response(state, &hint, &response),
             RpcPurpose::ReadRepair | RpcPurpose::Announcement => {}
             RpcPurpose::Compare(id) => repair.anti_entropy.on_compared(state, id, response),
@@ -399,15 +419,18 @@ impl Shard {
             KeyTask::Merge(versions) | KeyTask::Pulled(_, versions) | KeyTask::Copied(_, versions) => {
                 !versions.replaces_values_of(head)
             }
+            KeyTask::Vote(_) | KeyTask::Propose(_) => true,
             KeyTask::Purge(..) | KeyTask::DropValues => false,
         }
     }
 
     fn run_task(&mut self, key: &Key, task: KeyTask, mut newest: KeyVersions) -> KeyVersions {
-        let Shard { state, coordinator, repair, gc, .. } = self;
+        let Shard { state, coordinator, paxos: Paxos { router, proposer }, repair, gc, .. } = self;
         match task {
             KeyTask::Write(requester) => coordinator.on_key_loaded(state, requester, newest),
             KeyTask::Serve(requester) => replica::on_key_loaded(state, requester, newest),
+            KeyTask::Vote(requester) => acceptor::on_key_loaded(state, requester, newest),
+            KeyTask::Propose(round) => proposer.on_key_loaded(state, router, (key, round), newest),
             KeyTask::Merge(versions) => state.merge(key, &versions, newest).0,
             KeyTask::Pulled(id, pulled) => {
                 let (merged, lsn) = state.merge(key, &pulled, newest);
@@ -429,10 +452,11 @@ impl Shard {
     }
 
     fn fail_task(&mut self, key: &Key, task: &KeyTask, unreadable: &Unreadable) {
-        let Shard { state, coordinator, repair, gc, .. } = self;
+        let Shard { state, coordinator, paxos: Paxos { router, proposer }, repair, gc, .. } = self;
         match task {
             KeyTask::Write(requester) => coordinator.on_key_unreadable(state, *requester, unreadable),
-            KeyTask::Serve(requester) => {
+            KeyTask::Propose(round) => proposer.on_key_unreadable(state, router, (key, *round), &unreadable.reason),
+            KeyTask::Serve(requester) | KeyTask::Vote(requester) => {
                 state.respond_if_pending(*requester, PeerResponse::Rejected(Rejection::Unreadable))
             }
             KeyTask::Merge(_) => {}
@@ -473,6 +497,7 @@ impl Shard {
                 None => coordinator.on_durable(state, requester),
             }
         }
+        self.paxos.proposer.on_durable(state, &mut self.paxos.router);
         repair.on_durable(state);
     }
 
@@ -482,6 +507,7 @@ impl Shard {
         let Shard { state, coordinator, .. } = self;
         state.wal_failed = true;
         state.actor.replace(actor);
+        state.end_all_ballots();
         for requester in state.keys.on_wal_failed() {
             if state.pending_responses.contains(&requester) {
                 state.respond_if_pending(requester, PeerResponse::Rejected(Rejection::WalFailed));
@@ -560,7 +586,8 @@ impl Shard {
 
     /// Times out the requests whose deadline has passed, and frees their resources.
     fn time_out_requests(&mut self) {
-        let Shard { state, coordinator, .. } = self;
+        let Shard { state, coordinator, paxos, .. } = self;
+        paxos.on_timers(state);
         let mut has_expired = coordinator.time_out(state);
         if let Some(expired) = state.pending_responses.expired(state.now.instant) {
             for requester in expired {
@@ -580,7 +607,7 @@ impl Shard {
 
     /// Returns every operation that holds versions of a partition. Omitting one could resurrect deleted values.
     fn in_flight(&self, partition: Partition) -> BTreeSet<InFlight> {
-        let Shard { state, coordinator, repair, recovery, barriers: _, gc: _, progress: _ } = self;
+        let Shard { state, coordinator, paxos, repair, recovery, barriers: _, gc: _, progress: _ } = self;
         let mut requests = coordinator.requests_of(partition);
         requests.extend(state.pending_responses.matching(|pending| pending.partition(state.ring) == Some(partition)));
         let rpcs = state.rpcs.carrying_versions_of(partition).into_iter().map(InFlight::PeerRequest);
@@ -588,7 +615,16 @@ impl Shard {
         let sessions = repair.sessions.iter().filter(|(_, session)| session.partition == partition);
         let sessions = sessions.map(|(id, _)| InFlight::Session(*id));
         let copies = recovery.copies.running(partition).map(InFlight::Copy);
-        requests.into_iter().map(InFlight::Request).chain(rpcs).chain(loads).chain(sessions).chain(copies).collect()
+        let rounds = paxos.proposer.rounds_of(partition).into_iter().map(InFlight::Round);
+        requests
+            .into_iter()
+            .map(InFlight::Request)
+            .chain(rpcs)
+            .chain(rounds)
+            .chain(loads)
+            .chain(sessions)
+            .chain(copies)
+            .collect()
     }
 }
 
@@ -662,9 +698,16 @@ impl Shard {
     /// Returns the number of entries in all tables, which drops to 0 on an idle shard. Comparisons are excluded,
     /// because anti-entropy never stops.
     pub fn table_entries(&self) -> usize {
-        let Shard { state, coordinator, repair, recovery, barriers: _, gc, progress: _ } = self;
-        recovery.recovering() + state.in_flight() + coordinator.in_flight() + repair.sessions.len() + gc.in_flight()
+        let Shard { state, coordinator, paxos, repair, recovery, barriers: _, gc, progress: _ } = self;
+        let requests = coordinator.in_flight() + paxos.in_flight();
+        recovery.recovering() + state.in_flight() + requests + repair.sessions.len() + gc.in_flight()
     }
+}
+
+/// Returns the key of a request that needs a Paxos round. [`Request::Siblings`] only inspects the local replica.
+#[inline]
+fn linearizable_key(request: &Request) -> Option<Key> {
+    request.key().filter(|key| key.is_linearizable() && !matches!(request, Request::Siblings(_))).cloned()
 }
 
 /// Returns the reason to reject a peer's request up front, if there is one.

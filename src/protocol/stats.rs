@@ -53,6 +53,18 @@ pub struct Stats {
     pub dedup_window: Duration,
     /// Blind puts that needed a second version because their coordinator had missed a value.
     pub rewrites: u64,
+    /// Ballots that this shard has begun.
+    pub paxos_ballots: u64,
+    /// Rounds that it has started, and the requests in their batches.
+    pub paxos_rounds: u64,
+    pub paxos_batched_requests: u64,
+    /// The phases of those rounds, each of which takes one round trip.
+    pub paxos_prepares: u64,
+    pub paxos_accepts: u64,
+    /// Accepts that only moved a register into the current ballot.
+    pub paxos_rewrites: u64,
+    /// Writes of linearizable keys whose client was told that they may or may not take effect.
+    pub paxos_unknown_outcomes: u64,
     /// Requests that this node forwarded to another coordinator.
     pub forwarded: u64,
     /// Hedged requests sent for reads, listings and forwarded requests.

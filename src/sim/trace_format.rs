@@ -2,7 +2,7 @@
 
 #[cfg(test)]
 use sloop_protocol::causality::Version;
-use sloop_protocol::causality::VersionSet;
+use sloop_protocol::causality::{Ballot, VersionSet};
 use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::membership::{CompletedStep, MembershipEvent};
 use sloop_protocol::peer::{GcStep, PeerRequest, PeerResponse, Rejection, RpcError, TreeLevel};
@@ -115,6 +115,11 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
             format!("merge {} {}{hint}{others}", merge.key, versions(&merge.versions))
         }
         PeerRequest::Offer(offer) => format!("offer {} {}", offer.key, versions(&offer.versions)),
+        PeerRequest::Vote(vote) => match vote.register() {
+            None => format!("prepare {} in ballot {}", vote.key, ballot(vote.ballot)),
+            Some(register) => format!("accept {} {} in ballot {}", vote.key, versions(register), ballot(vote.ballot)),
+        },
+        PeerRequest::Ping(_) => "ping".to_owned(),
         PeerRequest::Sending(key) => format!("still sending {key}"),
         PeerRequest::Fetch { key, .. } => format!("fetch {key}"),
         PeerRequest::FindOperation { key, operation } => format!("find operation {:x} on {key}", operation.0),
@@ -149,6 +154,7 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
         PeerResponse::PerReplica(responses) => joined(
             responses.iter().map(|(replicas, response)| format!("{} {}", nodes(replicas), peer_response(response))),
         ),
+        PeerResponse::Outbid(promise) => format!("has promised ballot {}", ballot(*promise)),
         PeerResponse::Wanted(true) => "wanted".to_owned(),
         PeerResponse::Wanted(false) => "already receiving it".to_owned(),
         PeerResponse::DigestMatch => "digest matches".to_owned(),
@@ -290,6 +296,10 @@ fn options(options: RequestOptions) -> String {
 }
 
 /// Formats versions as their dots.
+fn ballot(ballot: Ballot) -> String {
+    format!("{}.{}", ballot.epoch, ballot.count)
+}
+
 fn versions(versions: &VersionSet) -> String {
     joined(versions.as_slice().iter().map(|version| short_dot(version.dot)))
 }

@@ -68,11 +68,11 @@ pub fn peer_timeout_ms(now: Instant, deadline: Instant) -> u32 {
     u32::try_from(deadline.since(now).as_millis()).unwrap_or(u32::MAX).max(1)
 }
 
-/// Returns whether a request's latency counts in the load sample. Listings and debug reads are excluded, because their
-/// latency says little about the load.
+/// Returns whether a request's latency counts in the load sample. Listings, debug reads and puts that wait for their
+/// key are excluded, because their latency says little about the load.
 #[inline]
 pub fn is_load_sampled(request: &Request) -> bool {
-    matches!(request, Request::Get(_) | Request::Put(_) | Request::Delete(_))
+    matches!(request, Request::Get(_) | Request::Put(_) | Request::Delete(_)) && !request.may_wait()
 }
 
 /// A read from the LSM tree after a cache miss.

@@ -723,6 +723,12 @@ impl Request {
         !matches!(mode, WriteMode::Blind | WriteMode::Sibling | WriteMode::Context(_))
     }
 
+    /// Whether the request is a put that waits until its key has no value.
+    #[inline]
+    pub fn may_wait(&self) -> bool {
+        matches!(self, Request::Put(Put { mode: WriteMode::WaitUntilAbsent, .. }))
+    }
+
     /// Whether the request is a write that the key's first replica coordinates for as long as it responds.
     #[inline]
     pub fn prefers_first_replica(&self) -> bool {

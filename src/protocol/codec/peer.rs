@@ -18,7 +18,10 @@
 //! 0x29  list      partition u16, prefix, after, limit u16 (as in client request 0x05)
 //! 0x2e  offer     as merge
 //! 0x2f  sending   key
+//! 0x30  prepare   key, ballot, flags u8 (1 digest known), [digest u64]
+//! 0x31  accept    key, flags u8 (1 rewrite), versions (a register, which contains the ballot)
 //! 0x32  recover   count u32, entries (partition u16, leaves u64, a digest u64 for each of these leaves)
+//! 0x33  ping      partition u16
 //!
 //! kind  response  body
 //! 0xa0  stored
@@ -36,6 +39,7 @@
 //! 0xac  acceptors count u32, entries (flags u8 (1 replica), [acceptor record, standing u8, leaves u64])
 //! 0xad  rewound   by_ms u32, count u32, digests (u64 each)
 //! 0xae  replicas  count u32, entries (nodes, kind u8, body of that response)
+//! 0xaf  outbid    ballot
 //! 0xff  error     the request was not understood, and had no effect
 //!
 //! kind  both      body
@@ -62,7 +66,9 @@ use sloop_wire::types::{NodeId, WallTime};
 
 use super::entries::{get_entries, put_entries};
 use super::sets::{get_bitmap, get_partitions, put_bitmap, put_partitions};
-use super::versions::{get_acceptor, get_replacements, get_versions, put_acceptor, put_replacements, put_versions};
+use super::versions::{
+    get_acceptor, get_ballot, get_replacements, get_versions, put_acceptor, put_ballot, put_replacements, put_versions,
+};
 use crate::background_work::BackgroundWork;
 use crate::causality::{OperationHash, VersionSet};
 use crate::io::SenderState;
@@ -70,7 +76,7 @@ use crate::limits::{MAX_PAGE_ENTRIES, MAX_RECOVERY_PARTITIONS};
 use crate::merkle::{LeafSet, RegisterLeaves};
 use crate::peer::{
     AcceptorState, Compare, GcRequest, GcStep, List, Merge, Page, PeerRequest, PeerResponse, Pull, PullScope,
-    PulledPage, Rejection, Standing, TreeLevel,
+    PulledPage, Rejection, Standing, TreeLevel, Vote, VoteKind,
 };
 
 const MERGE: u8 = 0x21;
@@ -81,11 +87,14 @@ const COMPARE: u8 = 0x25;
 const LEAVES: u8 = 0x26;
 const PULL: u8 = 0x27;
 const GC_REQUEST: u8 = 0x28;
-const RECOVER: u8 = 0x32;
 const LIST: u8 = 0x29;
 const PROBE: u8 = 0x2a;
 const OFFER: u8 = 0x2e;
 const SENDING: u8 = 0x2f;
+const PREPARE: u8 = 0x30;
+const ACCEPT: u8 = 0x31;
+const RECOVER: u8 = 0x32;
+const PING: u8 = 0x33;
 
 const STORED: u8 = 0xa0;
 const DIGEST_MATCH: u8 = 0xa1;
@@ -102,6 +111,7 @@ const WANTED: u8 = 0xab;
 const ACCEPTORS: u8 = 0xac;
 const REWOUND: u8 = 0xad;
 const PER_REPLICA: u8 = 0xae;
+const OUTBID: u8 = 0xaf;
 
 const READS_USE_LAYOUT: u8 = 1;
 const IS_RESTRICTED: u8 = 2;
@@ -179,7 +189,8 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
             GcStep::Drain | GcStep::Fence | GcStep::Hide(_) | GcStep::Purge(_) => 0,
         },
         PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::Compare(_) => 0,
-        PeerRequest::Sending(_) => 0,
+        PeerRequest::Vote(vote) => vote.register().map_or(0, |register| register.bytes()),
+        PeerRequest::Sending(_) | PeerRequest::Ping(_) => 0,
     };
     OVERHEAD_BYTES + payload_bytes
 }
@@ -226,6 +237,9 @@ fn request_kind(request: &PeerRequest) -> u8 {
         },
         PeerRequest::Pull(_) => PULL,
         PeerRequest::Recover(_) => RECOVER,
+        PeerRequest::Vote(vote) if vote.is_accept() => ACCEPT,
+        PeerRequest::Vote(_) => PREPARE,
+        PeerRequest::Ping(_) => PING,
         PeerRequest::List(_) => LIST,
         PeerRequest::Gc(_) => GC_REQUEST,
     }
@@ -258,6 +272,8 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
         }),
         PeerRequest::List(list) => put_range(out, list.partition, &list.prefix, list.after.as_ref(), list.limit),
         PeerRequest::Gc(gc) => put_gc_request(out, gc),
+        PeerRequest::Vote(vote) => put_vote(out, vote),
+        PeerRequest::Ping(partition) => out.put_u16_le(partition.0),
     }
 }
 
@@ -268,7 +284,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 /// read the next frame.
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
-    if !matches!(frame.kind, MERGE..=LIST | OFFER | SENDING | RECOVER) {
+    if !matches!(frame.kind, MERGE..=LIST | OFFER..=PING) {
         return Err(unknown_tag("request kind", frame.kind));
     }
     let layout = get_layout_id(body)?;
@@ -295,6 +311,9 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
         COMPARE => PeerRequest::Compare(get_compare(body, TreeLevel::Root)?),
         LEAVES => PeerRequest::Compare(get_compare(body, TreeLevel::Leaves)?),
         PULL => PeerRequest::Pull(Box::new(get_pull(body)?)),
+        PREPARE => PeerRequest::Vote(get_prepare(body)?),
+        ACCEPT => PeerRequest::Vote(get_accept(body)?),
+        PING => PeerRequest::Ping(body.partition()?),
         RECOVER => PeerRequest::Recover(get_recover(body)?),
         GC_REQUEST => PeerRequest::Gc(Box::new(get_gc_request(body)?)),
         _ => {
@@ -334,6 +353,31 @@ fn get_merge(from: &mut Reader) -> Result<Merge> {
     let pass_to = if flags & HAS_PASS_TO == 0 { Box::default() } else { get_nodes(from)?.into() };
     let versions = Arc::new(get_versions(from)?);
     Ok(Merge { key, versions, hint_for, replaced, wants_report: flags & WANTS_REPORT != 0, pass_to })
+}
+
+fn put_vote(out: &mut BytesMut, Vote { key, ballot, kind }: &Vote) {
+    put_key(out, key);
+    match kind {
+        VoteKind::Prepare { known } => {
+            put_ballot(out, *ballot);
+            put_option(out, *known, |out, digest| out.put_u64_le(digest));
+        }
+        VoteKind::Accept { register, is_rewrite } => {
+            out.put_u8((*is_rewrite).into());
+            put_versions(out, register);
+        }
+    }
+}
+
+fn get_prepare(from: &mut Reader) -> Result<Vote> {
+    let (key, ballot) = (from.key()?, get_ballot(from)?);
+    Ok(Vote { key, ballot, kind: VoteKind::Prepare { known: from.option("flags", |from| from.u64("digest"))? } })
+}
+
+fn get_accept(from: &mut Reader) -> Result<Vote> {
+    let (key, is_rewrite, register) = (from.key()?, from.flag("flags")?, Arc::new(get_versions(from)?));
+    let ballot = register.register().ok_or(unknown_tag("number of registers", 0_u8))?.ballot;
+    Ok(Vote { key, ballot, kind: VoteKind::Accept { register, is_rewrite } })
 }
 
 fn put_nodes(out: &mut BytesMut, nodes: &[NodeId]) {
@@ -442,6 +486,10 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
             out.put_u8(PULLED);
             put_pulled_page(out, page);
         }
+        PeerResponse::Outbid(ballot) => {
+            out.put_u8(OUTBID);
+            put_ballot(out, *ballot);
+        }
         PeerResponse::Acceptors(states) => {
             out.put_u8(ACCEPTORS);
             put_list(out, states.iter(), |out, state| put_option(out, *state, put_acceptor_state));
@@ -473,6 +521,7 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
         REWOUND => Ok(PeerResponse::Rewound { by_ms: body.u32("by_ms")?, digests: get_digests(body)?.into() }),
         PAGE => Ok(PeerResponse::Page(Box::new(get_page(body)?))),
         PULLED => Ok(PeerResponse::Pulled(Box::new(get_pulled_page(body)?))),
+        OUTBID => Ok(PeerResponse::Outbid(get_ballot(body)?)),
         ACCEPTORS => Ok(PeerResponse::Acceptors(
             body.list("acceptors", MAX_RECOVERY_PARTITIONS, 1, |from| from.option("flags", get_acceptor_state))?,
         )),

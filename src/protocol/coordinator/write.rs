@@ -72,9 +72,7 @@ impl PendingWrite {
         options: RequestOptions,
     ) -> Result<PendingWrite, ServerError> {
         let state = &mut *cx.state;
-        if key.is_linearizable() {
-            return Err(ServerError::WrongKeyKind { reason: "a linearizable key is written only by consensus".into() });
-        }
+        debug_assert!(!key.is_linearizable(), "only a proposer writes a linearizable key");
         if state.wal_failed {
             return Err(ServerError::WalFailed { core: state.core });
         }

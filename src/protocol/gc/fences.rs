@@ -12,7 +12,7 @@ use sloop_wire::types::{Instant, Key};
 use crate::causality::VersionSet;
 use crate::io::{ScanPage, SenderState};
 use crate::merkle::key_digest;
-use crate::peer::PeerRequest;
+use crate::peer::{PeerRequest, Vote, VoteKind};
 
 /// The fences and hidden keys of one shard.
 #[derive(Debug, Default)]
@@ -100,7 +100,12 @@ impl Fences {
 
     /// Returns the partition's fenced round if the request is a write from an earlier round, and must be rejected.
     pub(crate) fn rejecting_fence(&self, ring: Ring, sender: SenderState, request: &PeerRequest) -> Option<u32> {
-        let (PeerRequest::Merge(_) | PeerRequest::Offer(_)) = request else { return None };
+        let (PeerRequest::Merge(_)
+        | PeerRequest::Offer(_)
+        | PeerRequest::Vote(Vote { kind: VoteKind::Accept { .. }, .. })) = request
+        else {
+            return None;
+        };
         if self.rounds.is_empty() {
             return None;
         }

@@ -1,6 +1,105 @@
-//! Linearizable keys.
+//! Linearizable keys (docs/internals/paxos.md): CASPaxos with one ballot for each partition (Rystsov, "CASPaxos:
+//! Replicated State Machines without logs", 2018).
+//!
+//! ```text
+//!   router     finds a proposer for each request, and retries it until it has an outcome
+//!   proposer   runs one round at a time for each key, with all requests that have arrived since the last one
+//!   poll       the messages and votes of a prepare or an accept
+//!   acceptor   votes for the rounds of other nodes
+//!   register   what a batch of requests does to a key
+//!   recovery   copies registers and promises after a start, after damage, in a layout change and in a new ballot
+//! ```
 
+pub(crate) mod acceptor;
+mod pings;
+mod proposer;
 mod register;
+mod poll;
 mod copy;
 pub(crate) mod recovery;
 pub(crate) mod source;
+mod router;
+mod writers;
+
+use proposer::Proposer;
+use router::Router;
+use sloop_wire::types::{ActorId, Instant};
+
+use crate::state::ShardState;
+use crate::state::config::ShardConfig;
+use crate::store::LocalStore;
+
+/// The requests for linearizable keys that a shard is handling.
+#[derive(Debug)]
+pub(crate) struct Paxos {
+    pub(crate) router: Router,
+    pub(crate) proposer: Proposer,
+}
+
+impl Paxos {
+    pub(crate) fn new(config: &ShardConfig) -> Paxos {
+        // The spare actor is random for each start, but may itself create dots later.
+        let random = seahash::hash([config.spare_actor.0, config.seed].map(u64::to_le_bytes).as_flattened());
+        Paxos {
+            router: Router::new(config.seed, random),
+            proposer: Proposer::new(config.seed, ActorId::new(config.view.me, random)),
+        }
+    }
+
+    /// Whether the last input has left something for [`Paxos::run`] to do.
+    #[inline]
+    pub(crate) fn has_work(&self, state: &ShardState) -> bool {
+        !self.router.unrouted.is_empty()
+            || !self.proposer.ready.is_empty()
+            || state.ballots.has_ended
+            || !state.ballots.rewrites.is_empty()
+    }
+
+    /// Routes requests and starts rounds. This follows each input, so that no round starts in the middle of the tasks
+    /// of a key.
+    pub(crate) fn run(&mut self, state: &mut ShardState, store: &mut impl LocalStore) {
+        let Paxos { router, proposer } = self;
+        loop {
+            if std::mem::take(&mut state.ballots.has_ended) {
+                proposer.abort_ended_rounds(state, router);
+            } else if let Some(key) = state.ballots.rewrites.pop() {
+                proposer.submit(state, key, None);
+            } else if let Some(requester) = router.unrouted.pop_front() {
+                if let Some(key) = router.route(state, store, requester) {
+                    proposer.submit(state, key, Some(requester));
+                }
+            } else if let Some(key) = proposer.ready.pop_front() {
+                proposer.advance(state, router, store, &key);
+            } else {
+                return;
+            }
+        }
+    }
+
+    /// Returns when [`Paxos::on_timers`] has to be called next.
+    #[inline]
+    pub(crate) fn next_timer(&mut self) -> Option<Instant> {
+        if self.in_flight() == 0 {
+            return None;
+        }
+        self.router.next_timer().into_iter().chain(self.proposer.next_timer()).min()
+    }
+
+    /// Fires the timers that have expired, and fails the requests whose deadline has passed.
+    pub(crate) fn on_timers(&mut self, state: &mut ShardState) {
+        let Paxos { router, proposer } = self;
+        if router.time_out(state) {
+            proposer.forget_finished(router);
+        }
+        while let Some((key, waiter)) = router.fire_timers(state) {
+            proposer.stop_waiting(&key, waiter);
+        }
+        proposer.fire_timers(state, router);
+    }
+
+    /// Returns the number of entries in all tables.
+    #[inline]
+    pub(crate) fn in_flight(&self) -> usize {
+        self.router.len() + self.proposer.len()
+    }
+}

@@ -42,6 +42,10 @@ pub(crate) struct JobId(pub(crate) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CopyId(pub(crate) u64);
 
+/// The id of a Paxos round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RoundId(pub(crate) u64);
+
 /// The id of a Merkle tree comparison with a shard of another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ComparisonId(pub(crate) PeerCore, pub(crate) u64);
@@ -75,6 +79,12 @@ pub(crate) enum RpcPurpose {
     ToGateway(Requester, u8, Box<[NodeId]>),
     /// A copy of the peer's write with this ticket, for which this node is the gateway.
     PassedOn(TicketId),
+    /// The given attempt of a request for a linearizable key, which the receiver is to propose.
+    Propose(Requester, u32),
+    /// The prepare or, if the flag is set, the accept of a Paxos round.
+    Vote(Key, RoundId, bool),
+    /// A ping of a proposer or an acceptor.
+    Ping(PeerCore),
     /// The delivery of a hint.
     Hint(HintDelivery),
     /// A read repair. The response is ignored.
@@ -119,6 +129,10 @@ pub(crate) enum KeyTask {
     Write(Requester),
     /// Serve a peer's request.
     Serve(Requester),
+    /// Vote on a peer's prepare or accept.
+    Vote(Requester),
+    /// Continue a Paxos round of this shard.
+    Propose(RoundId),
     /// Merge the result of a read repair.
     Merge(Arc<VersionSet>),
     /// Merge versions that a repair session has pulled.
@@ -135,9 +149,9 @@ impl KeyTask {
     /// Returns the client or peer that is waiting for the task, or `None` for background work.
     pub(crate) fn requester(&self) -> Option<Requester> {
         match self {
-            KeyTask::Write(requester) | KeyTask::Serve(requester) => Some(*requester),
+            KeyTask::Write(requester) | KeyTask::Serve(requester) | KeyTask::Vote(requester) => Some(*requester),
             KeyTask::Merge(_) | KeyTask::Pulled(..) | KeyTask::Copied(..) => None,
-            KeyTask::Purge(..) | KeyTask::DropValues => None,
+            KeyTask::Propose(_) | KeyTask::Purge(..) | KeyTask::DropValues => None,
         }
     }
 }
@@ -163,6 +177,7 @@ pub(crate) enum InFlight {
     Request(Requester),
     PeerRequest(PeerRequestId),
     Load(LoadId),
+    Round(RoundId),
     Copy(CopyId),
     Session(SessionId),
 }

@@ -107,7 +107,7 @@ pub(crate) struct ShardState {
     passed_writes: PassedWrites,
     pub(crate) store_reads: StoreReads,
     pub(crate) pending_responses: RequestTable<PendingResponse>,
-    /// Number of requests in the coordinator's table.
+    /// Number of requests in the tables of the coordinator and of Paxos.
     pub(crate) coordinated_requests: usize,
     /// Forwarded writes that another coordinator may have applied.
     maybe_written: BTreeMap<Requester, MaybeWritten>,
@@ -153,7 +153,7 @@ impl ShardState {
             peers: PeerTracker::default(),
             sync_proofs: SyncProofs::default(),
             recent_changes: RecentChanges::default(),
-            ballots: ballots::Ballots::default(),
+            ballots: ballots::Ballots::new(seed),
             standings: Standings::new(config.is_first_boot, &missing),
             missing: MissingPartitions::new(missing),
             divergence: DivergentKeys::default(),
@@ -194,6 +194,7 @@ impl ShardState {
             self.sync_proofs.clear(self.now.instant);
         }
         let previous = std::mem::replace(&mut self.view, view);
+        self.end_outdated_ballots(&previous);
         if !self.rewinds_trees() {
             self.recent_changes.clear();
         }

@@ -8,13 +8,15 @@ use super::continuations::{ReplyTo, Requester};
 use crate::causality::OperationHash;
 use crate::ids::Lsn;
 use crate::limits::MAX_SCANS_IN_FLIGHT;
-use crate::peer::{Merge, PeerResponse, Rejection};
+use crate::peer::{Merge, PeerResponse, Rejection, Vote};
 
 /// What the response to a peer's request is waiting for.
 #[derive(Debug)]
 pub(crate) enum PendingResponse {
     /// The store has to load the request's key.
     Load(Box<ReplicaRequest>),
+    /// The store has to load the key of a prepare or an accept.
+    Vote(Box<Vote>),
     /// A WAL record has to be fsynced before this response is sent.
     Durable(PeerResponse),
     /// The store has to scan a page of keys that a peer's repair session is pulling.
@@ -56,6 +58,7 @@ impl PendingResponse {
     pub(crate) fn partition(&self, ring: Ring) -> Option<Partition> {
         match self {
             PendingResponse::Load(request) => Some(ring.partition(request.key())),
+            PendingResponse::Vote(vote) => Some(ring.partition(&vote.key)),
             PendingResponse::Listing(partition) => Some(*partition),
             PendingResponse::Durable(_) | PendingResponse::Scan | PendingResponse::Barrier | PendingResponse::Gc => {
                 None

@@ -55,6 +55,8 @@ impl PendingRpc {
             && !matches!(
                 self.purpose,
                 RpcPurpose::Coordinator(_, RequestRpc::Forward { .. })
+                    | RpcPurpose::Propose(..)
+                    | RpcPurpose::Ping(_)
                     | RpcPurpose::Announcement
                     | RpcPurpose::Gc(_)
                     | RpcPurpose::Compare(_)
@@ -98,6 +100,7 @@ impl RpcPurpose {
     fn traffic(&self) -> Traffic {
         match self {
             RpcPurpose::Coordinator(..) | RpcPurpose::ToGateway(..) | RpcPurpose::PassedOn(_) => Traffic::Request,
+            RpcPurpose::Propose(..) | RpcPurpose::Vote(..) | RpcPurpose::Ping(_) => Traffic::Request,
             RpcPurpose::Hint(_) => Traffic::Hint,
             RpcPurpose::Session(_, traffic) => *traffic,
             RpcPurpose::Recover(_) => Traffic::Check,

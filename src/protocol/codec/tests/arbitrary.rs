@@ -22,6 +22,7 @@ use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, LengthError, NodeI
 use smallvec::SmallVec;
 
 use crate::background_work::BackgroundWork;
+use crate::causality::{Ballot, Register};
 use crate::causality::{
     CausalHistory, DotRange, Operation, OperationHash, Origin, ReplacedRetry, Replacement, Version, VersionExtras,
     VersionSet,
@@ -31,7 +32,7 @@ use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet, RegisterLeaves};
 use crate::peer::{
     AcceptorState, Compare, GcRequest, GcStep, List, Merge, PeerRequest, PeerResponse, Pull, PullScope, Rejection,
-    Standing, TreeLevel,
+    Standing, TreeLevel, Vote, VoteKind,
 };
 
 fn bytes(length: impl Into<prop::collection::SizeRange>) -> BoxedStrategy<Bytes> {
@@ -510,10 +511,30 @@ fn register_leaves() -> BoxedStrategy<RegisterLeaves> {
     vec((0..64_u8, any::<u64>()), 0..4).prop_map(collect).boxed()
 }
 
+fn ballot() -> BoxedStrategy<Ballot> {
+    any::<[u64; 3]>().prop_map(|[epoch, count, proposer]| Ballot { epoch, count, proposer: ActorId(proposer) }).boxed()
+}
+
+fn vote() -> BoxedStrategy<Vote> {
+    let accept = (key(), ballot(), option::of(value()), 1..1_000_u64, any::<bool>()).prop_map(
+        |(key, ballot, value, revision, is_rewrite)| {
+            let register = Register { ballot, revision, ..Register::default() };
+            let register = Arc::new(register.into_versions(revision, value, WallTime(1), None));
+            Vote { key, ballot, kind: VoteKind::Accept { register, is_rewrite } }
+        },
+    );
+    let prepare = (key(), ballot(), any::<Option<u64>>()).prop_map(|(key, ballot, known)| Vote {
+        key,
+        ballot,
+        kind: VoteKind::Prepare { known },
+    });
+    prop_oneof![prepare, accept].boxed()
+}
+
 fn acceptor_state() -> BoxedStrategy<AcceptorState> {
     let standing = select(&[Standing::Recovered, Standing::Restarted, Standing::Damaged]);
     let state = |([epoch, count, proposer, revision, operation, leaves], standing): ([u64; 6], _)| {
-        let promise = crate::causality::Ballot { epoch, count, proposer: ActorId(proposer) };
+        let promise = Ballot { epoch, count, proposer: ActorId(proposer) };
         let record =
             crate::causality::AcceptorRecord { promise, floor: crate::causality::Floor { revision, operation } };
         AcceptorState { record, standing, leaves: LeafSet(leaves) }
@@ -566,6 +587,8 @@ fn peer_request() -> BoxedStrategy<PeerRequest> {
             PeerRequest::Merge(merge)
         }),
         key().prop_map(PeerRequest::Sending),
+        vote().prop_map(PeerRequest::Vote),
+        partition().prop_map(PeerRequest::Ping),
         (key(), any::<Option<u64>>()).prop_map(|(key, known)| PeerRequest::Fetch { key, known }),
         (key(), operation_hash()).prop_map(|(key, operation)| PeerRequest::FindOperation { key, operation }),
         request().prop_map(|request| PeerRequest::Forward(Box::new(request))),
@@ -620,6 +643,7 @@ pub(super) fn peer_response() -> BoxedStrategy<PeerResponse> {
         vec((node_ids(), merge_response()), 0..3).prop_map(PeerResponse::PerReplica),
         any::<bool>().prop_map(PeerResponse::Wanted),
         Just(PeerResponse::DigestMatch),
+        ballot().prop_map(PeerResponse::Outbid),
         (any::<u32>(), digests()).prop_map(|(by_ms, digests)| PeerResponse::Rewound { by_ms, digests: digests.into() }),
         option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Versions),
         outcome().prop_map(|outcome| PeerResponse::Outcome(Box::new(outcome))),

@@ -30,7 +30,10 @@ use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::{
     Compare, GcRequest, GcStep, List, Merge, Page as PeerPage, PeerRequest, PeerResponse, Pull, Rejection, TreeLevel,
+    Vote, VoteKind,
 };
+
+const BALLOT: Ballot = Ballot { epoch: 2, count: 3, proposer: ActorId(0xa) };
 
 const SENDER: SenderState = SenderState {
     layout: LayoutId { number: 3, hash: 0x5eed },
@@ -472,6 +475,9 @@ fn peer_requests() -> Vec<Sample> {
         pass_to: [0xe, 0xf].map(NodeId).into(),
         ..Merge::new(&key("cart:17"), &Arc::new(two_versions()), None)
     };
+    let vote = |kind| PeerRequest::Vote(Vote { key: key("=lock"), ballot: BALLOT, kind });
+    let register = Register { ballot: BALLOT, revision: 1_000, ..Register::default() };
+    let register = Arc::new(register.into_versions(7, Some(text("ann")), WallTime(1), None));
     let fetch = |known| PeerRequest::Fetch { key: key("cart:17"), known };
     let get = Request::Get(Get { key: key("cart:17"), options: options(), after: None });
     let prefix = Bytes::from_static(b"cart:");
@@ -504,6 +510,9 @@ fn peer_requests() -> Vec<Sample> {
         ("merge-passed-on", PeerRequest::Merge(passed_on)),
         ("offer", PeerRequest::Offer(Merge::new(&key("cart:17"), &Arc::new(two_versions().with_empty_values()), None))),
         ("sending", PeerRequest::Sending(key("cart:17"))),
+        ("prepare", vote(VoteKind::Prepare { known: Some(0x1234) })),
+        ("accept", vote(VoteKind::Accept { register, is_rewrite: true })),
+        ("ping", PeerRequest::Ping(Partition(5))),
         ("fetch", fetch(None)),
         ("fetch-known", fetch(Some(0x1234))),
         ("find-operation", PeerRequest::FindOperation { key: key("cart:17"), operation: operation().hash() }),
@@ -540,6 +549,7 @@ fn peer_responses() -> Vec<Sample> {
         ("stored", Ok(PeerResponse::Stored)),
         ("per-replica", Ok(PeerResponse::PerReplica(per_replica))),
         ("wanted", Ok(PeerResponse::Wanted(true))),
+        ("outbid", Ok(PeerResponse::Outbid(BALLOT))),
         ("digest-match", Ok(PeerResponse::DigestMatch)),
         ("versions", Ok(PeerResponse::Versions(Some(Arc::clone(&versions))))),
         ("versions-none", Ok(PeerResponse::Versions(None))),
@@ -602,8 +612,7 @@ fn stored() -> Vec<Sample> {
         sum: -1,
         previous: Some(text("0")),
     };
-    let ballot = Ballot { epoch: 2, count: 3, proposer: ActorId(0xa) };
-    let register = Register { ballot, revision: 1_000, results: vec![result], forgotten: 4 };
+    let register = Register { ballot: BALLOT, revision: 1_000, results: vec![result], forgotten: 4 };
     vec![
         Sample::versions("empty", VersionSet::default()),
         Sample::versions("two", two_versions()),

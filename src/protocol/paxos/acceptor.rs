@@ -1,0 +1,61 @@
+//! The acceptor: votes for the prepares and accepts of other nodes.
+
+use crate::io::Cached;
+use crate::peer::{PeerResponse, Rejection, Vote, VoteKind};
+use crate::state::ShardState;
+use crate::state::continuations::{KeyTask, ReplyTo, Requester};
+use crate::state::key_queues::KeyVersions;
+use crate::state::pending_responses::PendingResponse;
+
+/// Votes as soon as the newest register of the key is in memory.
+pub(crate) fn on_request(state: &mut ShardState, reply_to: ReplyTo, request: Vote, cached: Cached) {
+    match state.newest(&request.key, cached) {
+        Cached::Hit(newest) => _ = vote(state, reply_to, request, newest),
+        Cached::Miss => {
+            state.enqueue(&request.key, KeyTask::Vote(reply_to.requester));
+            state.pending_responses.insert(reply_to, PendingResponse::Vote(Box::new(request)));
+        }
+    }
+}
+
+/// Votes on a key that the store has loaded, and returns the key's register afterwards.
+pub(crate) fn on_key_loaded(state: &mut ShardState, requester: Requester, newest: KeyVersions) -> KeyVersions {
+    match state.pending_responses.remove(requester) {
+        Some((reply_to, PendingResponse::Vote(request))) => vote(state, reply_to, *request, newest),
+        // The request has timed out.
+        _ => newest,
+    }
+}
+
+/// Checks the promise and reads or changes the register in one step. Responds once both are durable.
+fn vote(state: &mut ShardState, reply_to: ReplyTo, request: Vote, mut newest: KeyVersions) -> KeyVersions {
+    let Vote { key, ballot, kind } = request;
+    let partition = state.ring.partition(&key);
+    // The layout may have changed while the key was loaded.
+    let promised = if ballot.epoch < state.epoch() {
+        Err(PeerResponse::Rejected(Rejection::LayoutMismatch(state.view.newest_layout_id())))
+    } else if !state.may_vote(partition) {
+        Err(PeerResponse::Rejected(Rejection::NoData))
+    } else {
+        state.promise_to(partition, ballot).map_err(PeerResponse::Outbid)
+    };
+    let promise_lsn = match promised {
+        Ok(lsn) => lsn,
+        Err(refusal) => {
+            state.respond(reply_to.requester, refusal);
+            return newest;
+        }
+    };
+    let response = match kind {
+        VoteKind::Prepare { known } if newest.as_ref().is_some_and(|newest| Some(newest.digest()) == known) => {
+            PeerResponse::DigestMatch
+        }
+        VoteKind::Prepare { .. } => PeerResponse::Versions(newest.clone()),
+        VoteKind::Accept { register, .. } => {
+            newest = state.merge(&key, &register, newest).0;
+            PeerResponse::Stored
+        }
+    };
+    state.respond_once_durable(reply_to, response, promise_lsn.max(state.lsn_of(&key)));
+    newest
+}

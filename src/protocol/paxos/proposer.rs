@@ -1,0 +1,561 @@
+//! The proposer. A key has one round at a time, and the requests that arrive meanwhile form the batch of the next one.
+//!
+//! ```text
+//!   read the local register ─┬─▶ prepare ─▶ read it again ─┬─▶ reply, if nothing changes and the register is chosen
+//!                            │                             ▼
+//!                            └─ if it is up to date ────▶ accept ─▶ reply
+//! ```
+//! A local register of the current ballot is chosen whenever its key has no round, because a failed round ends the
+//! ballot. Any other register may not be chosen, however many replicas have it, so even a read has to rewrite it.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sloop_wire::message::{Outcome, QuorumReport, Reply, ServerError};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
+use smallvec::SmallVec;
+
+use super::poll::Poll;
+use super::register::Batch;
+use super::router::Router;
+use crate::causality::Ballot;
+use crate::ids::Lsn;
+use crate::io::Cached;
+use crate::limits::{FIRST_REPLICA_TIMEOUT, MAX_BALLOT_DELAY, MIN_BALLOT_DELAY, PING_INTERVAL};
+use crate::peer::{PeerResponse, PeerResult, Rejection, Vote, VoteKind};
+use crate::state::ShardState;
+use crate::state::continuations::{KeyTask, Requester, RoundId};
+use crate::state::key_queues::KeyVersions;
+use crate::store::LocalStore;
+use crate::table::Table;
+use crate::timers::Timers;
+
+/// The keys for which this shard has requests to propose.
+#[derive(Debug)]
+pub(crate) struct Proposer {
+    keys: Table<Key, ActiveKey>,
+    /// The keys that may be able to start a round, or to read their register.
+    pub(super) ready: VecDeque<Key>,
+    shared: Shared,
+}
+
+/// What the rounds of all keys use.
+#[derive(Debug)]
+struct Shared {
+    /// The proposer's id in its ballots and dots.
+    id: ActorId,
+    /// The counter of its last dot.
+    last_counter: u64,
+    last_round: RoundId,
+    /// Each timer is valid while its time is the key's `wake_at`.
+    timers: Timers<(Key, Instant)>,
+    /// The rounds whose local vote is not durable yet, by LSN.
+    unsynced_votes: VecDeque<(Lsn, Key, RoundId)>,
+}
+
+#[derive(Debug)]
+struct ActiveKey {
+    key: Key,
+    partition: Partition,
+    /// The ballot of the current or last round.
+    ballot: Option<Ballot>,
+    round: Option<Round>,
+    /// The batch of the next round.
+    queue: SmallVec<[Requester; 1]>,
+    /// Whether that round has to run even with an empty batch.
+    needs_round: bool,
+    /// The puts that wait until the key has no value, in order.
+    waiters: VecDeque<Requester>,
+    /// When that value expires.
+    expires_at: Option<WallTime>,
+    wake_at: Instant,
+}
+
+#[derive(Debug)]
+struct Round {
+    id: RoundId,
+    ballot: Ballot,
+    phase: Phase,
+    /// The batch, until it has been applied.
+    requests: SmallVec<[Requester; 1]>,
+    /// The replies that are sent if the round succeeds.
+    replies: Replies,
+    /// The votes of the prepare, once it has succeeded.
+    prepared: Option<QuorumReport>,
+    /// The highest register that the prepare has found.
+    highest: KeyVersions,
+}
+
+type Replies = SmallVec<[(Requester, Outcome); 1]>;
+
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "every round has a poll, and a box would allocate")]
+enum Phase {
+    /// The local register has to be read.
+    Ready,
+    Loading,
+    Voting(Poll),
+}
+
+/// Everything that a key can use while it handles an input.
+struct Context<'a> {
+    state: &'a mut ShardState,
+    router: &'a mut Router,
+    shared: &'a mut Shared,
+}
+
+impl Proposer {
+    pub(super) fn new(seed: u64, id: ActorId) -> Proposer {
+        let (timers, unsynced_votes) = Default::default();
+        let shared = Shared { id, last_counter: 0, last_round: RoundId(0), timers, unsynced_votes };
+        Proposer { keys: Table::new(seed), ready: VecDeque::new(), shared }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Returns the rounds in flight in a partition.
+    pub(crate) fn rounds_of(&self, partition: Partition) -> Vec<RoundId> {
+        let keys = self.keys.keys_where(|active| active.partition == partition);
+        keys.iter().filter_map(|key| Some(self.keys.get(key)?.round.as_ref()?.id)).collect()
+    }
+
+    /// Adds a request to the next batch of its key. Without a request, the key is read for its own sake.
+    pub(super) fn submit(&mut self, state: &ShardState, key: Key, requester: Option<Requester>) {
+        if !self.keys.contains(&key) {
+            self.keys.insert(key.clone(), ActiveKey::new(key.clone(), state.ring.partition(&key)));
+        }
+        let Some(active) = self.keys.get_mut(&key) else { return };
+        active.queue.extend(requester);
+        active.needs_round |= requester.is_none();
+        if active.round.is_none() {
+            self.ready.push_back(key);
+        }
+    }
+
+    /// Moves a waiter whose time is up into the next batch.
+    pub(super) fn stop_waiting(&mut self, key: &Key, waiter: Requester) {
+        let Some(active) = self.keys.get_mut(key) else { return };
+        if let Some(index) = active.waiters.iter().position(|other| *other == waiter) {
+            active.queue.extend(active.waiters.remove(index));
+            self.ready.push_back(key.clone());
+        }
+    }
+
+    /// Passes an input to a key, and then schedules or removes the key as necessary.
+    fn with_key(
+        &mut self,
+        state: &mut ShardState,
+        router: &mut Router,
+        key: &Key,
+        handle: impl FnOnce(&mut ActiveKey, &mut Context),
+    ) {
+        let Some(active) = self.keys.get_mut(key) else { return };
+        let had_round = active.round.is_some();
+        handle(active, &mut Context { state, router, shared: &mut self.shared });
+        match &active.round {
+            Some(Round { phase: Phase::Ready, .. }) => self.ready.push_back(key.clone()),
+            Some(_) => {}
+            None if active.is_idle() => _ = self.keys.remove(key),
+            None if had_round => self.ready.push_back(key.clone()),
+            None => {}
+        }
+    }
+
+    /// Starts the next round of a key if it can, and reads the local register if the round needs it.
+    pub(super) fn advance(
+        &mut self,
+        state: &mut ShardState,
+        router: &mut Router,
+        store: &mut impl LocalStore,
+        key: &Key,
+    ) {
+        self.with_key(state, router, key, |active, cx| {
+            if active.round.is_none() {
+                active.start_round(cx);
+            }
+            let Some(round @ Round { phase: Phase::Ready, .. }) = &mut active.round else { return };
+            match cx.state.newest(key, store.get(key)) {
+                Cached::Hit(newest) => _ = active.on_register(cx, newest),
+                Cached::Miss => {
+                    round.phase = Phase::Loading;
+                    cx.state.enqueue(key, KeyTask::Propose(round.id));
+                    active.set_timer(cx, FIRST_REPLICA_TIMEOUT);
+                }
+            }
+        });
+    }
+
+    /// Continues a round whose key the store has loaded, and returns the key's register afterwards.
+    pub(crate) fn on_key_loaded(
+        &mut self,
+        state: &mut ShardState,
+        router: &mut Router,
+        (key, round): (&Key, RoundId),
+        mut newest: KeyVersions,
+    ) -> KeyVersions {
+        self.with_key(state, router, key, |active, cx| {
+            if active.is_in(round) {
+                newest = active.on_register(cx, newest.take());
+            }
+        });
+        newest
+    }
+
+    /// Passes the requests of a key that the store cannot read to the next replica.
+    pub(crate) fn on_key_unreadable(
+        &mut self,
+        state: &mut ShardState,
+        router: &mut Router,
+        (key, round): (&Key, RoundId),
+        reason: &str,
+    ) {
+        self.with_key(state, router, key, |active, cx| {
+            if active.is_in(round) {
+                active.fail(cx, Some(&ServerError::Unreadable { reason: reason.to_owned() }));
+            }
+        });
+    }
+
+    /// Handles an acceptor's response to a prepare or an accept, or the failure of the RPC.
+    pub(crate) fn on_response(
+        &mut self,
+        state: &mut ShardState,
+        router: &mut Router,
+        (key, round, is_accept): (&Key, RoundId, bool),
+        from: NodeId,
+        response: PeerResult,
+    ) {
+        if is_accept && response != Ok(PeerResponse::Stored) {
+            state.store_hint(from, key.clone(), false);
+        }
+        let (is_vote, register) = match response {
+            Ok(PeerResponse::Stored) => (is_accept, None),
+            Ok(PeerResponse::DigestMatch) => (!is_accept, None),
+            Ok(PeerResponse::Versions(register)) => (!is_accept, register),
+            // Promising the higher ballot ends this one, and puts the next one above it.
+            Ok(PeerResponse::Outbid(ballot)) if !state.wal_failed => {
+                _ = state.promise_to(state.ring.partition(key), ballot);
+                (false, None)
+            }
+            Ok(PeerResponse::Rejected(Rejection::DiskFull)) => {
+                router.full_acceptors.insert(from, state.now.instant);
+                (false, None)
+            }
+            _ => (false, None),
+        };
+        self.with_key(state, router, key, |active, cx| {
+            if let Some(Round { id, phase: Phase::Voting(poll), highest, .. }) = &mut active.round
+                && *id == round
+                && poll.request.is_accept() == is_accept
+            {
+                *highest = higher(highest.take(), register);
+                poll.on_response(cx.state, from, is_vote);
+                active.count_votes(cx);
+            }
+        });
+    }
+
+    /// Counts the local votes that have become durable.
+    #[inline]
+    pub(crate) fn on_durable(&mut self, state: &mut ShardState, router: &mut Router) {
+        while let Some((_, key, round)) = self.shared.unsynced_votes.pop_front_if(|(lsn, ..)| state.is_durable(*lsn)) {
+            self.with_key(state, router, &key, |active, cx| {
+                if active.is_in(round) {
+                    active.on_own_vote(cx);
+                }
+            });
+        }
+    }
+
+    /// Reroutes the requests of all keys whose ballot has ended. That includes the waiters, since the next release of
+    /// their key may go to another proposer.
+    pub(super) fn abort_ended_rounds(&mut self, state: &mut ShardState, router: &mut Router) {
+        for key in self.keys.keys_where(|active| active.has_lost_ballot(state)) {
+            self.with_key(state, router, &key, |active, cx| {
+                active.take_requests(cx.state).into_iter().for_each(|requester| cx.router.reroute(requester));
+            });
+        }
+        self.shared
+            .unsynced_votes
+            .retain(|(_, key, round)| self.keys.get(key).is_some_and(|active| active.is_in(*round)));
+    }
+
+    /// Drops the requests that have timed out.
+    pub(super) fn forget_finished(&mut self, router: &Router) {
+        self.keys.retain(|active| {
+            active.queue.retain(|requester| router.get(*requester).is_some());
+            active.waiters.retain(|requester| router.get(*requester).is_some());
+            !active.is_idle()
+        });
+    }
+
+    pub(super) fn next_timer(&mut self) -> Option<Instant> {
+        self.shared.timers.next_wakeup(|(key, at)| self.keys.get(key).is_some_and(|active| active.wake_at == *at))
+    }
+
+    pub(super) fn fire_timers(&mut self, state: &mut ShardState, router: &mut Router) {
+        while let Some((key, at)) = self.shared.timers.pop_expired(state.now.instant) {
+            let Some(active) = self.keys.get_mut(&key).filter(|active| active.wake_at == at) else { continue };
+            if active.round.is_some() {
+                self.with_key(state, router, &key, ActiveKey::on_round_timer);
+            } else {
+                active.needs_round = true;
+                self.ready.push_back(key);
+            }
+        }
+    }
+}
+
+impl ActiveKey {
+    fn new(key: Key, partition: Partition) -> ActiveKey {
+        let (queue, waiters, wake_at) = Default::default();
+        ActiveKey {
+            key,
+            partition,
+            ballot: None,
+            round: None,
+            queue,
+            needs_round: false,
+            waiters,
+            expires_at: None,
+            wake_at,
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.round.is_none() && self.queue.is_empty() && !self.needs_round && self.waiters.is_empty()
+    }
+
+    fn is_in(&self, round: RoundId) -> bool {
+        self.round.as_ref().is_some_and(|current| current.id == round)
+    }
+
+    fn has_lost_ballot(&self, state: &ShardState) -> bool {
+        self.ballot.is_some() && self.ballot != state.ballots.current(self.partition)
+    }
+
+    fn set_timer(&mut self, cx: &mut Context, delay: Duration) {
+        self.wake_at = cx.state.now.instant + delay;
+        cx.shared.timers.set(cx.state.now.instant, self.wake_at, (self.key.clone(), self.wake_at));
+    }
+
+    /// Starts a round for the queued requests, in a new ballot if necessary.
+    fn start_round(&mut self, cx: &mut Context) {
+        if self.queue.is_empty() && !self.needs_round {
+            // Only waiters are left, and the expiry of the value frees the key.
+            self.wake_at = Instant::default();
+            if let Some(expires_at) = self.expires_at {
+                self.set_timer(cx, Duration::from_millis(expires_at.0.saturating_sub(cx.state.cluster_time().0)));
+            }
+            return;
+        }
+        if let Some(ended) = cx.state.ballots.ended(self.partition) {
+            let random = seahash::hash(&(cx.shared.id.0 ^ ended.at.0).to_le_bytes());
+            let spread = MAX_BALLOT_DELAY.saturating_sub(MIN_BALLOT_DELAY);
+            let delay =
+                (ended.at + MIN_BALLOT_DELAY + spread * (random % 256) as u32 / 256).since(cx.state.now.instant);
+            if !delay.is_zero() {
+                return self.set_timer(cx, delay);
+            }
+        }
+        if !cx.state.may_propose(self.partition) {
+            return self.fail(cx, None);
+        }
+        let current = cx.state.ballots.current(self.partition);
+        let Some(ballot) = current.or_else(|| cx.state.begin_ballot(self.partition, cx.shared.id)) else {
+            return self.fail(cx, None);
+        };
+        cx.shared.last_round.0 += 1;
+        cx.state.ballots.keys_in_rounds.insert(self.key.clone(), ());
+        cx.state.stats.paxos_rounds += 1;
+        cx.state.stats.paxos_batched_requests += self.queue.len() as u64;
+        (self.ballot, self.needs_round) = (Some(ballot), false);
+        self.round = Some(Round {
+            id: cx.shared.last_round,
+            ballot,
+            phase: Phase::Ready,
+            requests: std::mem::take(&mut self.queue),
+            replies: Replies::new(),
+            prepared: None,
+            highest: None,
+        });
+    }
+
+    /// Decides how the round continues, given the newest local register. Returns that register afterwards.
+    fn on_register(&mut self, cx: &mut Context, newest: KeyVersions) -> KeyVersions {
+        let Some(round) = &mut self.round else { return newest };
+        let (ballot, partition) = (round.ballot, self.partition);
+        let base = higher(newest.clone(), round.highest.take());
+        let base_ballot = base.as_ref().and_then(|base| base.register()).map(|register| register.ballot);
+        let record = cx.state.acceptor(partition);
+        if !cx.state.may_propose(partition) {
+            cx.state.end_ballot(partition);
+        } else if let Some(winner) = base_ballot.max(Some(record.promise)).filter(|other| *other > ballot) {
+            // Repair has brought a register that shows the ballot to be outbid.
+            _ = cx.state.promise_to(partition, winner);
+        }
+        if cx.state.ballots.current(partition) != Some(ballot) {
+            return newest;
+        }
+        let is_chosen = base.is_none() || base_ballot == Some(ballot);
+        let is_up_to_date = base_ballot == Some(ballot) || cx.state.ballots.is_caught_up(partition);
+        let is_write =
+            |requester: &Requester| cx.router.get(*requester).is_some_and(|pending| pending.request.is_write());
+        let may_accept =
+            round.prepared.is_some() || (is_up_to_date && (!is_chosen || round.requests.iter().any(is_write)));
+        if !may_accept {
+            self.prepare(cx, ballot, &newest);
+            return newest;
+        }
+        let mut batch = Batch::new(base.as_deref(), record.floor, cx.state.cluster_time());
+        let mut waiters = self.waiters.clone();
+        round.replies = apply(cx, &mut batch, &mut waiters, &round.requests);
+        let needs_accept = batch.is_changed() || !is_chosen;
+        if !needs_accept && round.prepared.is_none() {
+            // Another proposer may have changed the key, so even a refusal needs a majority.
+            round.replies.clear();
+            self.prepare(cx, ballot, &newest);
+            return newest;
+        }
+        round.requests.clear();
+        (self.waiters, self.expires_at) = (waiters, batch.expires_at());
+        if let Some(quorum) = round.prepared.filter(|_| !needs_accept) {
+            self.finish(cx, quorum);
+            return newest;
+        }
+        for (requester, _) in round.replies.iter().filter(|(_, outcome)| outcome.is_ok()) {
+            cx.router.on_proposed(*requester);
+        }
+        self.accept(cx, ballot, batch, newest)
+    }
+
+    fn prepare(&mut self, cx: &mut Context, ballot: Ballot, newest: &KeyVersions) {
+        cx.state.stats.paxos_prepares += 1;
+        let kind = VoteKind::Prepare { known: newest.as_ref().map(|newest| newest.digest()) };
+        let lsn = cx.state.promise_to(self.partition, ballot).expect("the ballot is current");
+        self.start_poll(cx, ballot, kind, lsn);
+    }
+
+    fn accept(&mut self, cx: &mut Context, ballot: Ballot, batch: Batch, newest: KeyVersions) -> KeyVersions {
+        let is_rewrite = !batch.is_changed();
+        cx.state.stats.paxos_accepts += 1;
+        cx.state.stats.paxos_rewrites += u64::from(is_rewrite);
+        cx.shared.last_counter += 1;
+        let register = Arc::new(batch.into_register(ballot, cx.shared.last_counter));
+        let (newest, lsn) = cx.state.merge(&self.key, &register, newest);
+        self.start_poll(cx, ballot, VoteKind::Accept { register, is_rewrite }, lsn);
+        newest
+    }
+
+    /// Asks for votes. The local one counts once the WAL is durable up to `lsn`.
+    fn start_poll(&mut self, cx: &mut Context, ballot: Ballot, kind: VoteKind, lsn: Lsn) {
+        let Some(round) = &mut self.round else { return };
+        let (id, request) = (round.id, Vote { key: self.key.clone(), ballot, kind });
+        let poll = Poll::start(cx.state, &cx.router.pings, id, self.partition, request);
+        let patience = poll.patience(cx.state);
+        round.phase = Phase::Voting(poll);
+        self.set_timer(cx, patience);
+        if cx.state.is_durable(lsn) {
+            return self.on_own_vote(cx);
+        }
+        let votes = &mut cx.shared.unsynced_votes;
+        votes.insert(votes.partition_point(|(other, ..)| *other <= lsn), (lsn, self.key.clone(), id));
+        self.count_votes(cx);
+    }
+
+    fn on_own_vote(&mut self, cx: &mut Context) {
+        if let Some(Round { phase: Phase::Voting(poll), .. }) = &mut self.round {
+            let me = cx.state.view.me;
+            poll.on_response(cx.state, me, true);
+            self.count_votes(cx);
+        }
+    }
+
+    fn on_round_timer(&mut self, cx: &mut Context) {
+        match self.round.as_mut().map(|round| &mut round.phase) {
+            Some(Phase::Voting(poll)) => poll.on_timer(cx.state, &mut cx.router.pings),
+            Some(Phase::Loading) => return self.fail(cx, None),
+            _ => return,
+        }
+        self.set_timer(cx, PING_INTERVAL);
+        self.count_votes(cx);
+    }
+
+    /// Ends the phase if it has succeeded, or no longer can.
+    fn count_votes(&mut self, cx: &mut Context) {
+        if self.has_lost_ballot(cx.state) {
+            return;
+        }
+        let Some(round) = &mut self.round else { return };
+        let Phase::Voting(poll) = &round.phase else { return };
+        if poll.has_won(cx.state) {
+            let quorum = poll.report(cx.state);
+            if poll.request.is_accept() {
+                return self.finish(cx, quorum);
+            }
+            cx.state.ballots.on_won(self.partition);
+            cx.state.hedge_budget.on_success();
+            (round.phase, round.prepared) = (Phase::Ready, Some(quorum));
+        } else if !poll.may_win(cx.state) {
+            cx.state.end_ballot(self.partition);
+            self.fail(cx, None);
+        }
+    }
+
+    /// Sends the replies of a round that has succeeded.
+    fn finish(&mut self, cx: &mut Context, quorum: QuorumReport) {
+        cx.state.ballots.keys_in_rounds.remove(&self.key);
+        for (requester, mut outcome) in self.round.take().into_iter().flat_map(|round| round.replies) {
+            match &mut outcome {
+                Ok(Reply::Read(read)) => read.quorum = QuorumReport { zones: 0, staleness_ms: Some(0), ..quorum },
+                Ok(Reply::Write(write)) => write.quorum = quorum,
+                Ok(Reply::Edit(edit)) => edit.quorum = quorum,
+                _ => {}
+            }
+            cx.router.reply(cx.state, requester, outcome);
+        }
+    }
+
+    /// Passes all requests to the next replica. If the round has proposed a register, its ballot must have ended.
+    fn fail(&mut self, cx: &mut Context, error: Option<&ServerError>) {
+        for requester in self.take_requests(cx.state) {
+            cx.router.try_next(requester, error.cloned());
+        }
+    }
+
+    /// Drops the round, and returns all requests in the order of their arrival.
+    fn take_requests(&mut self, state: &mut ShardState) -> Vec<Requester> {
+        state.ballots.keys_in_rounds.remove(&self.key);
+        let ActiveKey { round, waiters, queue, .. } =
+            std::mem::replace(self, ActiveKey::new(self.key.clone(), self.partition));
+        let (replies, requests) = round.map(|round| (round.replies, round.requests)).unwrap_or_default();
+        replies.into_iter().map(|(requester, _)| requester).chain(waiters).chain(requests).chain(queue).collect()
+    }
+}
+
+/// Applies requests in order. The first waiter goes ahead whenever the key has no value, so that a release and the next
+/// acquisition share one round.
+fn apply(cx: &Context, batch: &mut Batch, waiters: &mut VecDeque<Requester>, requests: &[Requester]) -> Replies {
+    let must_wait = |batch: &Batch, requester: Requester| {
+        let pending = cx.router.get(requester).filter(|pending| cx.state.now.instant < pending.waits_until);
+        pending.is_some_and(|pending| batch.must_wait(&pending.request))
+    };
+    let (mut requests, mut replies) = (requests.iter().copied(), Replies::new());
+    while let Some(requester) = waiters.pop_front_if(|waiter| !must_wait(batch, *waiter)).or_else(|| requests.next()) {
+        if must_wait(batch, requester) {
+            waiters.push_back(requester);
+        } else if let Some(pending) = cx.router.get(requester) {
+            replies.push((requester, batch.apply(&pending.request)));
+        }
+    }
+    replies
+}
+
+/// Returns the register with the higher ballot and dot.
+fn higher(a: KeyVersions, b: KeyVersions) -> KeyVersions {
+    std::cmp::max_by_key(b, a, |register| register.as_ref().and_then(|register| register.rank()))
+}

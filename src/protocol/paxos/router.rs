@@ -1,0 +1,443 @@
+//! Finds a proposer for each request: the first replica that responds and has recovered. Safety does not depend on this
+//! choice, but two proposers in one partition keep ending each other's ballots.
+//!
+//! The node that a client has asked tries the replicas in order, without hedges, and starts over until the deadline.
+//! A node that gets a forwarded request proposes it, or else returns it.
+//!
+//! Nodes may disagree about who responds. A replica that an earlier one has outbid therefore *yields* for a while: it
+//! forwards all requests to the earlier replicas, and those of its own clients also to the later ones, which may reach
+//! the winner. There are no cycles, because only the first hop can lead to a later replica.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use sloop_wire::message::{Outcome, Reply, Request, SendTime, ServerError};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, Key, NodeId};
+
+use super::pings::Pings;
+use super::writers::Writers;
+use crate::limits::{
+    FORWARD_RETRY_DELAY, FULL_ACCEPTOR_MEMORY, MAX_PENDING_WRITE_BYTES, PING_INTERVAL, ROUTE_RETRY_DELAY, WAIT_MARGIN,
+    YIELD_TIME,
+};
+use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
+use crate::state::ShardState;
+use crate::state::ballots::Nodes;
+use crate::state::continuations::{ReplyTo, Requester, RpcPurpose};
+use crate::state::request_table::RequestTable;
+use crate::store::{AdmissionError, LocalStore};
+use crate::timers::Timers;
+
+/// The requests without a reply.
+#[derive(Debug)]
+pub(crate) struct Router {
+    requests: RequestTable<Pending>,
+    /// The total size of their values in bytes.
+    bytes: usize,
+    /// The requests whose next proposer has to be chosen.
+    pub(super) unrouted: VecDeque<Requester>,
+    /// Each timer belongs to one attempt of a request.
+    timers: Timers<(Requester, u32)>,
+    writers: Writers,
+    pub(crate) pings: Pings,
+    /// When each node last refused an accept because its disk was full.
+    pub(super) full_acceptors: BTreeMap<NodeId, Instant>,
+}
+
+/// A request without a reply.
+#[derive(Debug)]
+pub(super) struct Pending {
+    /// The request as the next proposer gets it.
+    pub(super) request: Request,
+    key: Key,
+    partition: Partition,
+    arrived_at: Instant,
+    /// Until when a waiting put-if-absent may stay in line. The rest of its time is for the round that refuses it.
+    pub(super) waits_until: Instant,
+    /// The writer, if this shard has chosen the operation id.
+    writer: Option<u64>,
+    /// Whether the request was a retry when it arrived.
+    is_retry: bool,
+    /// Counts the changes of proposer. Outcomes of earlier attempts are ignored, because a refusal of the first attempt
+    /// is not recorded, and so does not bind a retry.
+    attempt: u32,
+    proposer: Option<NodeId>,
+    /// Whether the current attempt may take effect.
+    is_in_doubt: bool,
+    /// Whether an earlier attempt may take effect.
+    may_have_written: bool,
+    /// The replicas that were tried since the request last started over.
+    tried: Nodes,
+    /// Whether one of them has failed for a reason that may soon pass.
+    may_start_over: bool,
+    /// The last other reason for which one has failed.
+    error: Option<ServerError>,
+}
+
+impl Router {
+    pub(super) fn new(seed: u64, first_writer: u64) -> Router {
+        Router {
+            requests: RequestTable::new(seed),
+            bytes: 0,
+            unrouted: VecDeque::new(),
+            timers: Timers::default(),
+            writers: Writers::new(seed, first_writer),
+            pings: Pings::default(),
+            full_acceptors: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.requests.len()
+    }
+
+    pub(super) fn get(&self, requester: Requester) -> Option<&Pending> {
+        self.requests.get(requester)
+    }
+
+    /// Admits a request for a linearizable key, from a client or forwarded by a peer.
+    pub(crate) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, key: Key, mut request: Request) {
+        let bytes = value_bytes(&request);
+        if let Err(error) = request.validate() {
+            return state.reply(reply_to.requester, Err(error));
+        }
+        if !state.has_capacity() || self.bytes + bytes > MAX_PENDING_WRITE_BYTES {
+            return state.reply(reply_to.requester, Err(ServerError::overloaded()));
+        }
+        let writer = (request.is_write() && request.operation().is_none()).then(|| self.writers.acquire(&key));
+        if let Some(writer) = writer {
+            self.writers.assign_id(&mut request, writer, 0, state.cluster_time());
+        }
+        let now = state.now.instant;
+        let wait = || reply_to.deadline.since(now).saturating_sub(WAIT_MARGIN + 3 * state.view.max_rtt());
+        let pending = Pending {
+            partition: state.ring.partition(&key),
+            key,
+            arrived_at: now,
+            waits_until: if request.may_wait() { now + wait() } else { now },
+            writer,
+            is_retry: request.options().retry,
+            request,
+            attempt: 0,
+            proposer: None,
+            is_in_doubt: false,
+            may_have_written: false,
+            tried: Nodes::new(),
+            may_start_over: false,
+            error: None,
+        };
+        self.requests.insert(reply_to, pending);
+        self.unrouted.push_back(reply_to.requester);
+        self.bytes += bytes;
+        state.coordinated_requests += 1;
+    }
+
+    /// Sends a request to its next proposer. Returns its key if that is this shard.
+    pub(super) fn route(
+        &mut self,
+        state: &mut ShardState,
+        store: &impl LocalStore,
+        requester: Requester,
+    ) -> Option<Key> {
+        let now = state.now.instant;
+        let (reply_to, pending) = self.requests.get_mut(requester)?;
+        let partition = pending.partition;
+        for node in candidates(state, partition, requester) {
+            if pending.tried.contains(&node) || !self.pings.responds(state, partition, node) {
+                continue;
+            }
+            pending.tried.push(node);
+            if node != state.view.me {
+                pending.forward(state, reply_to, node);
+                self.timers.set(now, now + PING_INTERVAL + state.network_time(node), (requester, pending.attempt));
+                return None;
+            }
+            match admit(state, store, &self.pings, &self.full_acceptors, pending) {
+                Ok(()) => {
+                    pending.proposer = Some(node);
+                    if now < pending.waits_until {
+                        self.timers.set(now, pending.waits_until, (requester, pending.attempt));
+                    }
+                    return Some(pending.key.clone());
+                }
+                // This proposer is still making progress, so no other one may take over.
+                Err(Some(error @ ServerError::Overloaded { .. })) => {
+                    self.reply(state, requester, Err(error));
+                    return None;
+                }
+                Err(error) => pending.on_failed(error),
+            }
+        }
+        if matches!(requester, Requester::Client(_)) && pending.start_over(state) {
+            self.timers.set(now, now + ROUTE_RETRY_DELAY, (requester, pending.attempt));
+        } else {
+            self.fail(state, requester);
+        }
+        None
+    }
+
+    /// Handles the outcome of a forwarded request, or the failure of the RPC.
+    pub(crate) fn on_response(
+        &mut self,
+        state: &mut ShardState,
+        requester: Requester,
+        attempt: u32,
+        response: PeerResult,
+    ) {
+        let Some((_, pending)) = self.requests.get_mut(requester) else { return };
+        if pending.attempt != attempt {
+            return;
+        }
+        let (error, is_in_doubt) = match response {
+            Ok(PeerResponse::Outcome(outcome)) => match *outcome {
+                Err(ServerError::QuorumNotMet { .. }) => (None, true),
+                Err(ServerError::PreconditionUnchecked { .. }) => (None, false),
+                Err(
+                    error @ (ServerError::DiskFull | ServerError::WalFailed { .. } | ServerError::Unreadable { .. }),
+                ) => (Some(error), false),
+                outcome => return self.reply(state, requester, outcome),
+            },
+            Ok(PeerResponse::Rejected(Rejection::Overloaded)) => {
+                return self.reply(state, requester, Err(ServerError::overloaded()));
+            }
+            Ok(PeerResponse::Rejected(Rejection::DiskFull)) => (Some(ServerError::DiskFull), false),
+            Ok(PeerResponse::Rejected(Rejection::Timeout)) | Err(RpcError::Lost) => (None, true),
+            _ => (None, false),
+        };
+        pending.is_in_doubt = is_in_doubt;
+        self.try_next(requester, error);
+    }
+
+    /// Records that a request has changed a register that this shard proposes.
+    pub(super) fn on_proposed(&mut self, requester: Requester) {
+        if let Some((_, pending)) = self.requests.get_mut(requester) {
+            pending.is_in_doubt = true;
+        }
+    }
+
+    /// Passes a request to the next replica, because its proposer has failed. `error` is `None` if that may soon pass.
+    pub(super) fn try_next(&mut self, requester: Requester, error: Option<ServerError>) {
+        if let Some((_, pending)) = self.requests.get_mut(requester) {
+            pending.on_failed(error);
+            self.unrouted.push_back(requester);
+        }
+    }
+
+    /// Chooses the proposer of a request anew, because the ballot in which it was to run has ended.
+    pub(super) fn reroute(&mut self, requester: Requester) {
+        if let Some((_, pending)) = self.requests.get_mut(requester) {
+            pending.tried.clear();
+        }
+        self.try_next(requester, None);
+    }
+
+    /// Replies with the outcome of a request's current attempt, unless the request has timed out.
+    pub(super) fn reply(&mut self, state: &mut ShardState, requester: Requester, mut outcome: Outcome) {
+        // The client has not chosen this id, and could do nothing about the error.
+        if let Err(ServerError::OperationTooOld { forgotten, is_retry: false, .. }) = outcome
+            && let Some((_, pending)) = self.requests.get_mut(requester)
+            && let Some(writer) = pending.writer
+        {
+            self.writers.assign_id(&mut pending.request, writer, forgotten, state.cluster_time());
+            pending.is_in_doubt = false;
+            return self.reroute(requester);
+        }
+        let Some((_, pending)) = self.requests.remove(requester) else { return };
+        self.bytes -= value_bytes(&pending.request);
+        state.coordinated_requests -= 1;
+        if let Some(writer) = pending.writer {
+            self.writers.release(&pending.key, writer);
+        }
+        match &mut outcome {
+            Ok(Reply::Write(result)) => result.deduplicated &= pending.is_retry,
+            Ok(Reply::Edit(result)) => result.deduplicated &= pending.is_retry,
+            // The refusal of a retry is recorded, so that no earlier attempt can apply any more.
+            Ok(_) | Err(ServerError::PreconditionFailed { .. } | ServerError::EditRejected(_)) => {}
+            Err(error) if pending.may_have_written && !error.may_have_written() => *error = pending.no_majority(state),
+            Err(_) => {}
+        }
+        if let Requester::Client(id) = requester {
+            let is_unknown = pending.request.is_write() && outcome.as_ref().is_err_and(ServerError::may_have_written);
+            state.stats.paxos_unknown_outcomes += u64::from(is_unknown);
+            if state.has_distant_members {
+                let network_time = state.forward_network_time(
+                    pending.proposer.unwrap_or(state.view.me),
+                    pending.partition,
+                    &pending.request,
+                );
+                state.network_waits.record(
+                    id,
+                    pending.arrived_at,
+                    state.now.instant.min(pending.arrived_at + network_time),
+                );
+            }
+        }
+        state.reply(requester, outcome);
+    }
+
+    /// Replies to a request that has run out of time or of replicas.
+    fn fail(&mut self, state: &mut ShardState, requester: Requester) {
+        let Some((_, pending)) = self.requests.get_mut(requester) else { return };
+        pending.on_failed(None);
+        let error = pending.error.take().filter(|_| !pending.may_have_written);
+        let error = error.unwrap_or_else(|| pending.no_majority(state));
+        state.stats.quorum_failures += u64::from(matches!(requester, Requester::Client(_)));
+        self.reply(state, requester, Err(error));
+    }
+
+    pub(super) fn next_timer(&mut self) -> Option<Instant> {
+        let is_current =
+            |(requester, attempt): &_| self.requests.get(*requester).is_some_and(|p| p.attempt == *attempt);
+        self.timers.next_wakeup(is_current)
+    }
+
+    /// Fires expired timers until it finds a request that has waited long enough for its key, which it returns.
+    pub(super) fn fire_timers(&mut self, state: &mut ShardState) -> Option<(Key, Requester)> {
+        let now = state.now.instant;
+        while let Some((requester, attempt)) = self.timers.pop_expired(now) {
+            let Some(pending) = self.requests.get(requester).filter(|pending| pending.attempt == attempt) else {
+                continue;
+            };
+            match pending.proposer {
+                None => self.unrouted.push_back(requester),
+                Some(node) if node == state.view.me => return Some((pending.key.clone(), requester)),
+                Some(node) if self.pings.check(state, pending.partition, node) => {
+                    self.timers.set(now, now + PING_INTERVAL, (requester, attempt));
+                }
+                Some(_) => self.try_next(requester, None),
+            }
+        }
+        None
+    }
+
+    /// Fails the requests whose deadline has passed. Returns whether there were any.
+    pub(super) fn time_out(&mut self, state: &mut ShardState) -> bool {
+        let Some(expired) = self.requests.expired(state.now.instant) else { return false };
+        for &requester in &expired {
+            self.fail(state, requester);
+        }
+        self.requests.finish_expiry(state.now.instant);
+        self.timers.retain(|(requester, _)| self.requests.contains(requester));
+        !expired.is_empty()
+    }
+}
+
+impl Pending {
+    fn forward(&mut self, state: &mut ShardState, reply_to: ReplyTo, to: NodeId) {
+        let now = state.now.instant;
+        let mut request = Box::new(self.request.clone());
+        if let Some(options) = request.options_mut() {
+            options.timeout_ms = u32::try_from(reply_to.deadline.since(now).as_millis()).unwrap_or(u32::MAX).max(1);
+            options.send_time = Some(SendTime { sent_at_ms: (now.0 / 1_000) as u32, max_delay_ms: 0 });
+        }
+        (self.proposer, self.is_in_doubt) = (Some(to), true);
+        state.stats.forwarded += 1;
+        let purpose = RpcPurpose::Propose(reply_to.requester, self.attempt);
+        state.send(to, self.partition, PeerRequest::Forward(request), purpose);
+    }
+
+    /// Ends the current attempt. If it may take effect, the request continues as a retry.
+    fn on_failed(&mut self, error: Option<ServerError>) {
+        if std::mem::take(&mut self.is_in_doubt) && self.request.is_write() {
+            self.may_have_written = true;
+            self.mark_as_retry();
+        }
+        self.attempt += 1;
+        self.proposer = None;
+        self.may_start_over |= error.is_none();
+        self.error = error.or(self.error.take());
+    }
+
+    /// Prepares to try all replicas again. Returns false if that is pointless, so that the client can try another node.
+    fn start_over(&mut self, state: &ShardState) -> bool {
+        self.tried.clear();
+        if self.error == Some(ServerError::DiskFull) && !needs_space(&self.request) && !self.request.options().retry {
+            self.mark_as_retry();
+            return true;
+        }
+        let is_reachable = |node| node == state.view.me || state.can_reach(self.partition, node);
+        let has_hope = state.now.instant.since(self.arrived_at) < FORWARD_RETRY_DELAY
+            || state.is_majority_where(self.partition, is_reachable);
+        has_hope && (std::mem::take(&mut self.may_start_over) || self.error.is_none())
+    }
+
+    fn mark_as_retry(&mut self) {
+        if let Some(options) = self.request.options_mut() {
+            options.retry = true;
+        }
+    }
+
+    /// Returns the error that says whether anything may have been written.
+    fn no_majority(&self, state: &ShardState) -> ServerError {
+        let needed = state.quorums.n / 2 + 1;
+        let got = u8::from(needed > 1 && state.may_propose(self.partition));
+        if self.request.is_write() && !self.may_have_written {
+            ServerError::PreconditionUnchecked { needed, got }
+        } else {
+            ServerError::QuorumNotMet { needed, got }
+        }
+    }
+}
+
+/// Returns the replicas that may propose a request, in the order in which to try them.
+fn candidates(state: &ShardState, partition: Partition, requester: Requester) -> Nodes {
+    let view = &*state.view;
+    let mut replicas: Nodes =
+        view.layout.replicas(partition).filter(|node| view.has_data(&view.layout, *node)).collect();
+    let is_from_client = matches!(requester, Requester::Client(_));
+    let Some(position) = replicas.iter().position(|node| *node == view.me) else {
+        return if is_from_client { replicas } else { Nodes::new() };
+    };
+    let ended = state.ballots.ended(partition).filter(|ended| state.now.instant.since(ended.at) < YIELD_TIME);
+    let winner = ended.and_then(|ended| ended.outbid_by);
+    let yields = winner.is_some_and(|winner| replicas[..position].iter().any(|node| winner.belongs_to(*node)));
+    match (is_from_client, yields) {
+        (true, false) => {}
+        (true, true) => replicas[position..].rotate_left(1),
+        (false, true) => replicas.truncate(position + 1),
+        (false, false) => replicas = Nodes::from_slice(&[view.me]),
+    }
+    replicas
+}
+
+/// Checks whether this shard can propose a request. The error is `None` if the reason may soon pass.
+fn admit(
+    state: &ShardState,
+    store: &impl LocalStore,
+    pings: &Pings,
+    full_acceptors: &BTreeMap<NodeId, Instant>,
+    Pending { request, partition, .. }: &Pending,
+) -> Result<(), Option<ServerError>> {
+    let partition = *partition;
+    if state.wal_failed {
+        return Err(Some(AdmissionError::WalFailed.to_server_error(state.core)));
+    }
+    // A ballot that cannot win would only disturb the one that can.
+    let is_hung = !state.is_durable(state.keys.last_lsn()) && state.is_wal_stalled();
+    let responds = |node| pings.responds(state, partition, node);
+    if is_hung || !state.may_propose(partition) || !state.is_majority_where(partition, responds) {
+        return Err(None);
+    }
+    // With a full disk, this node leaves reads and deletes to the replica that gets the puts. It takes them as retries,
+    // so that they still work when all disks are full.
+    let age = |node| full_acceptors.get(&node).map_or(Duration::MAX, |at| state.now.instant.since(*at));
+    let has_space = |node| age(node) > FULL_ACCEPTOR_MEMORY;
+    if (state.throttle.is_disk_full && !request.options().retry)
+        || (!full_acceptors.is_empty() && needs_space(request) && !state.is_majority_where(partition, has_space))
+    {
+        return Err(Some(ServerError::DiskFull));
+    }
+    if request.is_write() {
+        store.admit_to(|| partition, || request.is_delete()).map_err(|error| error.to_server_error(state.core))?;
+    }
+    Ok(())
+}
+
+fn needs_space(request: &Request) -> bool {
+    request.is_write() && !request.is_delete()
+}
+
+fn value_bytes(request: &Request) -> usize {
+    request.value().map_or(0, |value| value.len())
+}

@@ -307,6 +307,9 @@ pub const MAX_GC_CREDIT: u32 = 65_536;
 /// Maximum number of keys in a garbage collection round. They are sent in one message, and each replica has to read
 /// them within [`PEER_REQUEST_TIMEOUT`].
 pub const MAX_ROUND_KEYS: usize = 512;
+
+/// Garbage collection asks for no more rewrites of linearizable keys while a shard has this many Paxos rounds.
+pub const MAX_ROUNDS_FOR_REWRITES: usize = 4 * MAX_ROUND_KEYS;
 /// Minimum size of a GC round in keys, which is also the increase after each successful round. The size halves when a
 /// replica fails.
 pub const ROUND_KEYS_STEP: usize = 8;

@@ -7,7 +7,7 @@
 //!
 //! While rounds can run, a replica waits for a second grace period, so that a round can remove the whole key first.
 //!
-//! A register keeps its value, since it only expires by a write that its proposer makes.
+//! The value of a linearizable key only expires by a write, which the partition's leader has its proposer make.
 //!
 //! A node whose disk is full rejects puts, so it shortens the grace period for expired values to a few seconds.
 
@@ -18,7 +18,8 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, WallTime};
 
 use super::clock::millis;
-use super::{GarbageCollector, is_stable};
+use super::sweep::is_round_leader;
+use super::{GarbageCollector, is_stable, registers};
 use crate::gc_queue::{Deletion, GcQueue};
 use crate::io::Mutation;
 use crate::merkle::LeafDelta;
@@ -60,7 +61,11 @@ impl GarbageCollector {
     ) {
         let mut pending = 0;
         for (key, _) in keys {
-            if !state.keys.is_busy(state.ring, &key) {
+            if key.is_linearizable() {
+                if is_round_leader(state, partition) {
+                    registers::request_rewrite(state, key);
+                }
+            } else if !state.keys.is_busy(state.ring, &key) {
                 state.enqueue(&key, KeyTask::DropValues);
                 pending += 1;
             }
@@ -75,7 +80,6 @@ impl GarbageCollector {
     /// Drops the values of a key if they are still expired, and returns the resulting versions.
     pub(crate) fn drop_values(&mut self, state: &mut ShardState, key: &Key, mut newest: KeyVersions) -> KeyVersions {
         if let Some(versions) = newest.as_deref()
-            && versions.register().is_none()
             && let Some(Deletion { queue: GcQueue::Expiring, time }) = Deletion::of(versions)
             && let Some(page) = self.value_drops.get(&state.ring.partition(key))
             && page.horizon.is_some_and(|horizon| time <= horizon)

@@ -6,7 +6,7 @@
 //! A *round* is one run of the protocol below, which removes a batch of keys from one partition. Its *leader* is the
 //! partition's primary replica. The leader takes the keys from a queue in its store ([`sweep`]) once their grace period
 //! is over ([`clock`]). A key whose values have all expired is collected like a tombstone, after each replica has
-//! checked the expiry itself.
+//! checked the expiry itself. Linearizable keys have further conditions ([`registers`]).
 //!
 //! ```text
 //!   leader: the partition's primary            every participant              every replica
@@ -69,6 +69,7 @@ mod expired;
 pub(crate) mod fences;
 mod participant;
 mod leader;
+mod registers;
 mod sweep;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -6,9 +6,9 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key};
 
-use super::GarbageCollector;
 use super::clock::millis;
-use crate::causality::VersionSet;
+use super::{GarbageCollector, registers};
+use crate::causality::{AcceptorRecord, VersionSet};
 use crate::ids::Lsn;
 use crate::io::{Cached, LoadMode, Mutation, Unreadable};
 use crate::limits::{HIDE_TIMEOUT, MAX_CLOCK_SKEW, MAX_ROUND_LOADS, MIN_ROUND_LOADS, PURGED_HIDE_TIME};
@@ -48,6 +48,8 @@ struct PendingStep {
     flags: Vec<bool>,
     next_index: usize,
     loads_in_flight: usize,
+    /// Has the floor for the linearizable keys that this shard has agreed to collect.
+    acceptor: AcceptorRecord,
     /// The response waits until this WAL record is durable.
     last_lsn: Lsn,
 }
@@ -169,9 +171,16 @@ impl Participant {
             StepInput::Loaded(index, Ok(Some(versions))) => {
                 let (key, digest) = &self.keys[index];
                 let is_leader = step.reply_to.is_none();
-                step.flags[index] = key_digest(key, &versions) == *digest
+                let mut agrees = key_digest(key, &versions) == *digest
                     && is_collectable(state, key, &versions)
                     && !(is_leader && has_recent_tombstone(state, &versions, grace));
+                if agrees && key.is_linearizable() {
+                    let floor = registers::agree(state, key, &versions, is_leader, grace);
+                    agrees = floor.is_some();
+                    step.acceptor =
+                        step.acceptor.join(AcceptorRecord { floor: floor.unwrap_or_default(), ..step.acceptor });
+                }
+                step.flags[index] = agrees;
             }
             StepInput::Purge { key, digest, current } => step.purge_if_unchanged(state, key, digest, current),
             StepInput::Loaded(..) | StepInput::ReadFailed => {}
@@ -212,7 +221,7 @@ impl Participant {
             // The keys stay hidden for a while, because reads in flight may still find them.
             self.keys.clear();
         }
-        step.finish(state)
+        step.finish(state, partition)
     }
 }
 
@@ -221,18 +230,20 @@ impl PendingStep {
         if let Some(reply_to) = reply_to {
             state.pending_responses.insert(reply_to, PendingResponse::Gc);
         }
-        PendingStep { reply_to, is_purge, flags, next_index: 0, loads_in_flight: 0, last_lsn: Lsn::default() }
+        let acceptor = AcceptorRecord::default();
+        PendingStep { reply_to, is_purge, flags, next_index: 0, loads_in_flight: 0, acceptor, last_lsn: Lsn::default() }
     }
 
     /// Sends the response to a remote leader, unless its request has timed out. If this shard is the leader, returns
-    /// the response instead.
-    fn finish(self, state: &mut ShardState) -> Option<PeerResponse> {
-        let response = if !self.is_purge {
-            PeerResponse::Gc(self.flags)
-        } else if state.wal_failed {
+    /// the response instead; its drain then waits until its floor is durable.
+    fn finish(mut self, state: &mut ShardState, partition: Partition) -> Option<PeerResponse> {
+        let response = if state.wal_failed {
             PeerResponse::Rejected(Rejection::WalFailed)
-        } else {
+        } else if self.is_purge {
             PeerResponse::Gc(vec![true])
+        } else {
+            self.last_lsn = state.raise_acceptor(partition, self.acceptor);
+            PeerResponse::Gc(self.flags)
         };
         let Some(reply_to) = self.reply_to else { return Some(response) };
         if state.pending_responses.remove(reply_to.requester).is_some() {

@@ -328,6 +328,6 @@ impl Action {
 }
 
 /// Whether this node leads the rounds of a partition: it is the primary replica, and has the data.
-fn is_round_leader(state: &ShardState, partition: Partition) -> bool {
+pub(super) fn is_round_leader(state: &ShardState, partition: Partition) -> bool {
     state.view.layout.replicas(partition).next() == Some(state.view.me) && !state.missing.contains(partition)
 }

@@ -11,6 +11,7 @@ mod conditional_writes;
 mod local_quorums;
 mod overwrites;
 mod regions;
+mod register_collection;
 mod repair;
 mod requests;
 mod staleness;

@@ -112,11 +112,10 @@ fn is_applied(outcome: &Outcome) -> bool {
 }
 
 fn without_deduplicated(mut outcome: Outcome) -> Outcome {
-    match &mut outcome {
-        Ok(Reply::Write(WriteResult { deduplicated, .. }) | Reply::Edit(EditResult { deduplicated, .. })) => {
-            *deduplicated = false;
-        }
-        _ => {}
+    if let Ok(Reply::Write(WriteResult { deduplicated, .. }) | Reply::Edit(EditResult { deduplicated, .. })) =
+        &mut outcome
+    {
+        *deduplicated = false;
     }
     outcome
 }

@@ -15,7 +15,7 @@ use sloop_protocol::limits::MAX_PENDING_WRITE_BYTES;
 use sloop_protocol::peer::{PeerRequest, PeerResponse, Rejection};
 use sloop_store::driver::peer_request_deadline;
 use sloop_wire::frame::CorrelationId;
-use sloop_wire::message::ServerError;
+use sloop_wire::message::{Reply, ServerError};
 use sloop_wire::types::{CoreId, Instant};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 
@@ -79,6 +79,11 @@ fn has_expired(now: Instant, request: &PeerRequest, deadline: Instant) -> bool {
         }
         _ => deadline <= now,
     }
+}
+
+/// Whether a response reports an edit, which a rejection would wrongly declare as not applied.
+fn is_edit_result(response: &PeerResponse) -> bool {
+    matches!(response, PeerResponse::Outcome(outcome) if matches!(**outcome, Ok(Reply::Edit(_))))
 }
 
 impl Worker {
@@ -179,7 +184,7 @@ impl Worker {
         let bulk_lane = match Lane::of_response(response) {
             Lane::Requests => None,
             Lane::Bulk
-                if value_bytes(response) > SMALL_RESPONSE_BYTES && self.is_response_memory_full(Tenant::PEERS) =>
+                if value_bytes(response) > SMALL_RESPONSE_BYTES && !is_edit_result(response) && self.is_response_memory_full(Tenant::PEERS) =>
             {
                 return self.reject((connection, id), Rejection::Overloaded);
             }

@@ -112,7 +112,7 @@ pub const FIRST_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
 /// interval between further pings.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A node that has not answered a ping for this long is passed over. A ping needs no disk, so a slow one does not count.
+/// A node that has not answered a ping for this long is passed over. A slow disk does not delay it.
 pub const PING_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Delay before a request for a linearizable key tries the replicas again, after none could propose it.

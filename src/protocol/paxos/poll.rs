@@ -85,7 +85,7 @@ impl Poll {
     }
 
     /// Returns the time until the first call of [`Poll::on_timer`].
-    pub(super) fn patience(&self, state: &ShardState) -> Duration {
+    pub(super) fn timer_delay(&self, state: &ShardState) -> Duration {
         let network_time = self.awaited.iter().map(|node| state.network_time(*node)).max().unwrap_or_default();
         if self.spare.is_empty() {
             return network_time + PING_INTERVAL;

@@ -456,9 +456,9 @@ impl ActiveKey {
         let Some(round) = &mut self.round else { return };
         let (id, request) = (round.id, Vote { key: self.key.clone(), ballot, kind });
         let poll = Poll::start(cx.state, &cx.router.pings, id, self.partition, request);
-        let patience = poll.patience(cx.state);
+        let timer_delay = poll.timer_delay(cx.state);
         round.phase = Phase::Voting(poll);
-        self.set_timer(cx, patience);
+        self.set_timer(cx, timer_delay);
         if cx.state.is_durable(lsn) {
             return self.on_own_vote(cx);
         }

@@ -64,7 +64,7 @@ pub(super) struct Pending {
     attempt: u32,
     proposer: Option<NodeId>,
     /// Whether the current attempt may take effect.
-    is_in_doubt: bool,
+    may_apply: bool,
     /// Whether an earlier attempt may take effect.
     may_have_written: bool,
     /// The replicas that were tried since the request last started over.
@@ -121,7 +121,7 @@ impl Router {
             request,
             attempt: 0,
             proposer: None,
-            is_in_doubt: false,
+            may_apply: false,
             may_have_written: false,
             tried: Nodes::new(),
             may_start_over: false,
@@ -189,7 +189,7 @@ impl Router {
         if pending.attempt != attempt {
             return;
         }
-        let (error, is_in_doubt) = match response {
+        let (error, may_apply) = match response {
             Ok(PeerResponse::Outcome(outcome)) => match *outcome {
                 Err(ServerError::QuorumNotMet { .. }) => (None, true),
                 Err(ServerError::PreconditionUnchecked { .. }) => (None, false),
@@ -205,14 +205,14 @@ impl Router {
             Ok(PeerResponse::Rejected(Rejection::Timeout)) | Err(RpcError::Lost) => (None, true),
             _ => (None, false),
         };
-        pending.is_in_doubt = is_in_doubt;
+        pending.may_apply = may_apply;
         self.try_next(requester, error);
     }
 
     /// Records that a request has changed a register that this shard proposes.
     pub(super) fn on_proposed(&mut self, requester: Requester) {
         if let Some((_, pending)) = self.requests.get_mut(requester) {
-            pending.is_in_doubt = true;
+            pending.may_apply = true;
         }
     }
 
@@ -240,7 +240,7 @@ impl Router {
             && let Some(writer) = pending.writer
         {
             self.writers.assign_id(&mut pending.request, writer, forgotten, state.cluster_time());
-            pending.is_in_doubt = false;
+            pending.may_apply = false;
             return self.reroute(requester);
         }
         let Some((_, pending)) = self.requests.remove(requester) else { return };
@@ -331,7 +331,7 @@ impl Pending {
             options.timeout_ms = u32::try_from(reply_to.deadline.since(now).as_millis()).unwrap_or(u32::MAX).max(1);
             options.send_time = Some(SendTime { sent_at_ms: (now.0 / 1_000) as u32, max_delay_ms: 0 });
         }
-        (self.proposer, self.is_in_doubt) = (Some(to), true);
+        (self.proposer, self.may_apply) = (Some(to), true);
         state.stats.forwarded += 1;
         let purpose = RpcPurpose::Propose(reply_to.requester, self.attempt);
         state.send(to, self.partition, PeerRequest::Forward(request), purpose);
@@ -339,7 +339,7 @@ impl Pending {
 
     /// Ends the current attempt. If it may take effect, the request continues as a retry.
     fn on_failed(&mut self, error: Option<ServerError>) {
-        if std::mem::take(&mut self.is_in_doubt) && self.request.is_write() {
+        if std::mem::take(&mut self.may_apply) && self.request.is_write() {
             self.may_have_written = true;
             self.mark_as_retry();
         }

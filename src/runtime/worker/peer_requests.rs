@@ -184,7 +184,9 @@ impl Worker {
         let bulk_lane = match Lane::of_response(response) {
             Lane::Requests => None,
             Lane::Bulk
-                if value_bytes(response) > SMALL_RESPONSE_BYTES && !is_edit_result(response) && self.is_response_memory_full(Tenant::PEERS) =>
+                if value_bytes(response) > SMALL_RESPONSE_BYTES
+                    && !is_edit_result(response)
+                    && self.is_response_memory_full(Tenant::PEERS) =>
             {
                 return self.reject((connection, id), Rejection::Overloaded);
             }

@@ -3,30 +3,25 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use sloop_wire::frame::{CorrelationId, Frame};
+use bytes::Bytes;
 use sloop_wire::message::{
-    ClientRequest, ClientResponse, Delete, Expiry, Get, ListKeys, Outcome, Page, Put, ReadResult, Reply, Request,
-    RequestOptions, SendTime, SetCondition, WriteMode, WriteResult,
+    Delete, Expiry, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, SendTime, SetCondition, WriteMode,
+    WriteResult,
 };
 use sloop_wire::quorum::LOCAL_QUORUM;
+use sloop_wire::ring::Ring;
 use sloop_wire::types::{Key, OperationId, Value};
-use sloop_wire::{decode_response, encode_request};
 
+use crate::call::{RECONNECT_DELAY, decode_reply, on_reply, send_to_node};
 use crate::checker::counter;
 use crate::cluster::Env;
 use crate::coverage::CoveragePoint;
 use crate::edits::Edits;
-use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, NodeIndex};
+use crate::event::{CallId, ClientEvent, Event, NodeIndex};
+use crate::lister::Lister;
 use crate::regions::LARGE_VALUE_BYTES;
+use crate::registers::{FollowUp, Registers};
 use crate::rng::SimRng;
-use crate::trace_format;
-
-/// How long a client waits for a reply beyond the request's deadline.
-const REPLY_GRACE: Duration = Duration::from_millis(500);
-
-/// Delay before a client reconnects if no node accepts connections.
-const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
 /// Number of contexts that a client retains per key. It usually sends the newest.
 const MAX_CONTEXTS: usize = 4;
@@ -45,6 +40,7 @@ pub(super) struct Clients {
     remaining_calls: u64,
     last_value: u64,
     edits: Edits,
+    registers: Registers,
     /// Number of finished requests.
     pub finished_calls: u64,
 }
@@ -73,10 +69,12 @@ enum Planned {
     Race(Key, WriteMode),
     /// Sets an edited key if it is absent, at about the same time as another client.
     Claim(Key),
+    /// Writes a linearizable key unless it has changed.
+    CompareAndSet(Key),
 }
 
 impl Clients {
-    pub(super) fn new(clients: usize, rng: &SimRng) -> Clients {
+    pub(super) fn new(clients: usize, ring: Ring, rng: &SimRng) -> Clients {
         let lister = Lister::new(clients, rng);
         Clients {
             clients: (0..clients).map(|_| Client::default()).collect(),
@@ -84,6 +82,7 @@ impl Clients {
             remaining_calls: 0,
             last_value: 0,
             edits: Edits::default(),
+            registers: Registers::new(clients, ring),
             finished_calls: 0,
         }
     }
@@ -172,6 +171,8 @@ impl Clients {
             Some(Planned::Claim(key)) => {
                 self.edits.set(key, SetCondition::IfAbsent, random_options(env, true), &mut env.rng)
             }
+            Some(Planned::CompareAndSet(key)) => self.registers.compare_and_set(client, key, env),
+            None if env.rng.per_mille(env.config.linearizable) => self.registers.random_request(client, env),
             None if env.rng.per_mille(EDITS_PER_MILLE) => {
                 self.edits.random_request(random_options(env, false), random_options(env, true), &mut env.rng)
             }
@@ -180,16 +181,24 @@ impl Clients {
         self.send(client, node, request, env);
     }
 
-    /// Schedules the follow-ups of a write. If its outcome is unknown, the client often retries at once, while another
-    /// client does a read-modify-write of the key, concurrently or afterwards.
+    /// Schedules the follow-ups of a request for an ordinary key. If the outcome of a write is unknown, the client often
+    /// retries at once, while another client does a read-modify-write of the key, concurrently or afterwards.
     fn plan_follow_ups(
         &mut self,
         client: usize,
         node: NodeIndex,
         request: &Request,
-        is_applied: Option<bool>,
+        outcome: Option<&Outcome>,
         env: &mut Env,
     ) {
+        if let (Request::Get(get), Some(Ok(Reply::Read(result)))) = (request, outcome) {
+            self.plan_race(client, get, result, env);
+        }
+        let is_applied = match outcome {
+            Some(Ok(_)) => Some(true),
+            Some(Err(failure)) if !failure.may_have_written() => Some(false),
+            Some(Err(_)) | None => None,
+        };
         if request.operation().is_none() {
             return;
         }
@@ -253,15 +262,15 @@ impl Clients {
             contexts.push_front(context.clone());
             contexts.truncate(MAX_CONTEXTS);
         }
-        if let (Request::Get(get), Ok(Ok(Reply::Read(result)))) = (&request, &outcome) {
-            self.plan_race(client, get, result, env);
+        if let Some(key) = request.key().filter(|key| key.is_linearizable()) {
+            match self.registers.on_reply(client, &request, outcome.as_ref().ok(), env) {
+                Some(FollowUp::Retry) => state.planned.push_front(Planned::Retry(request, node)),
+                Some(FollowUp::CompareAndSet) => state.planned.push_front(Planned::CompareAndSet(key.clone())),
+                None => {}
+            }
+        } else {
+            self.plan_follow_ups(client, node, &request, outcome.as_ref().ok(), env);
         }
-        let is_applied = match &outcome {
-            Ok(Ok(_)) => Some(true),
-            Ok(Err(failure)) if !failure.may_have_written() => Some(false),
-            Ok(Err(_)) | Err(_) => None,
-        };
-        self.plan_follow_ups(client, node, &request, is_applied, env);
         let think_time = env.config.think_time;
         let wait = env.rng.duration(Duration::from_micros(50), think_time);
         env.schedule(wait, Event::Client(client, ClientEvent::Next));
@@ -329,7 +338,7 @@ impl Clients {
             (15..50, Some(contexts)) => WriteMode::Context(contexts[0].clone()),
             (50..58, Some(contexts)) => WriteMode::Context(contexts[env.rng.index(contexts.len())].clone()),
             // Send a context that belongs to another key.
-            (58..60, _) => match contexts_by_key.iter().rfind(|(other, _)| *other != key) {
+            (58..60, _) => match contexts_by_key.iter().rfind(|(other, _)| *other != key && !other.is_linearizable()) {
                 Some((_, contexts)) => WriteMode::Context(contexts[0].clone()),
                 None => WriteMode::Blind,
             },
@@ -338,114 +347,6 @@ impl Clients {
             _ => WriteMode::Blind,
         }
     }
-}
-
-/// A client that lists the keys of partitions page by page. It has its own random generator, so it does not perturb the
-/// other clients.
-struct Lister {
-    /// Its index among the clients.
-    client: usize,
-    rng: SimRng,
-    calls: u64,
-    pending: Option<(u64, ListKeys)>,
-    /// The request for the next page, if the last page did not reach the end of its partition.
-    next: Option<ListKeys>,
-}
-
-impl Lister {
-    /// Creates a lister in half of the runs, and returns `None` in the others.
-    fn new(client: usize, rng: &SimRng) -> Option<Lister> {
-        let mut rng = SimRng::new(rng.clone().next_u64());
-        rng.per_mille(500).then(|| Lister { client, rng, calls: 0, pending: None, next: None })
-    }
-
-    fn start_request(&mut self, env: &mut Env) {
-        if self.pending.is_some() {
-            return;
-        }
-        let serving = env.serving();
-        if serving.is_empty() {
-            return env.schedule(RECONNECT_DELAY, Event::Client(self.client, ClientEvent::Next));
-        }
-        let node = serving[self.rng.index(serving.len())];
-        let list = self.next.take().unwrap_or_else(|| self.first_page(env));
-        self.calls += 1;
-        self.pending = Some((self.calls, list.clone()));
-        let latency = env.config.network_latency;
-        let delay = self.rng.duration(latency, 2 * latency);
-        let caller = CallId { client: self.client, number: self.calls };
-        send_to_node(env, caller, node, &Request::ListKeys(list), delay);
-    }
-
-    /// Returns a request for the first page of a non-empty partition.
-    fn first_page(&mut self, env: &Env) -> ListKeys {
-        let key = Key::new(format!("k{}", self.rng.below(env.config.keys))).expect("a short key");
-        let n = env.config.replication.n;
-        let quorum = if env.config.regions.is_some() && self.rng.per_mille(300) {
-            LOCAL_QUORUM
-        } else if self.rng.per_mille(600) {
-            0
-        } else {
-            self.rng.between(1, n.into()) as u8
-        };
-        ListKeys {
-            partition: env.ring().partition(&key),
-            prefix: Bytes::new(),
-            after: None,
-            limit: self.rng.between(1, 3) as u16,
-            options: RequestOptions { quorum, ..RequestOptions::default() },
-        }
-    }
-
-    fn finish_request(&mut self, number: u64, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {
-        let Some((_, list)) = self.pending.take_if(|(pending, _)| *pending == number) else { return };
-        on_reply(env, CallId { client: self.client, number }, &outcome);
-        if let Ok(Ok(Reply::Keys(Page { next: after @ Some(_), .. }))) = outcome {
-            self.next = Some(ListKeys { after, ..list });
-        }
-        let think_time = env.config.think_time;
-        env.schedule(self.rng.duration(think_time, 4 * think_time), Event::Client(self.client, ClientEvent::Next));
-    }
-}
-
-/// Sends a client request to the shard of its partition, where it arrives after `delay`.
-fn send_to_node(env: &mut Env, caller: CallId, node: NodeIndex, request: &Request, delay: Duration) {
-    let CallId { client, number } = caller;
-    env.log(|_| format!("c{client} request n{node}: {}", trace_format::request(request)));
-    env.checker.on_invoked(env.now, caller, node, request);
-    let mut frame = BytesMut::new();
-    encode_request(&mut frame, CorrelationId(number), &ClientRequest::Single(request.clone()))
-        .expect("small requests fit in a frame");
-    let partition = request.partition(env.ring());
-    let endpoint = &env.endpoints[node];
-    let pid = endpoint.pid.expect("clients only call running nodes");
-    let addr = CoreAddr { node, pid, core: endpoint.cores.core_of(partition) };
-    let delay = delay + endpoint.extra_latency;
-    env.schedule(delay, Event::Core(addr, CoreEvent::ClientRequest { caller, frame: frame.freeze() }));
-    env.schedule(request.timeout() + REPLY_GRACE, Event::Client(client, ClientEvent::Timeout(number)));
-}
-
-/// Decodes a reply. Fails if the connection was closed instead.
-fn decode_reply(frame: Option<Bytes>) -> Result<Outcome, CoveragePoint> {
-    match decode_response(Frame::owned(&frame.ok_or(CoveragePoint::ConnectionLost)?))
-        .expect("nodes encode valid replies")
-    {
-        ClientResponse::Single(outcome) => Ok(outcome),
-        other => panic!("expected a single response, got {other:?}"),
-    }
-}
-
-/// Records that a client has received a reply, or has given up on it.
-fn on_reply(env: &mut Env, caller: CallId, outcome: &Result<Outcome, CoveragePoint>) {
-    match outcome {
-        Ok(outcome) => env.coverage.record_outcome(outcome),
-        Err(point) => env.coverage.hit(*point),
-    }
-    env.log(|_| {
-        let description = outcome.as_ref().map_or_else(|point| point.name().to_owned(), trace_format::outcome);
-        format!("c{} reply: {description}", caller.client)
-    });
-    env.checker.on_received(env.now, caller, outcome.as_ref().ok());
 }
 
 /// Marks a write as a retry.

@@ -77,6 +77,7 @@ points! {
         BlockCorruption "LSM tree block corrupted",
         DiskLost "disk lost",
         OldImage "restart from an old image",
+        RecentImage "restart from a recent image",
         ClockJump "clock jumped",
         ClockDrift "clock drifts",
         Join "node joins",
@@ -121,6 +122,9 @@ points! {
         RepeatedReply "linearizable write, second reply",
         RegisterChosen "register chosen",
         RegisterNotChosen "register proposed but not chosen",
+        CheckedVote "vote of an acceptor",
+        CheckedFailover "linearizable request during a fault",
+        CheckedRoundTrips "linearizable request without faults",
     }
     PeerRequest {
         RequestMerge "merge",
@@ -181,6 +185,7 @@ points! {
         Corruption "corruption found at startup",
         TreeRebuilt "corrupt tree rebuilt",
         Bootstrap "requests during the bootstrap",
+        LossInChange "data lost during a layout change",
         ImageRejected "old image rejected",
         ImageStarted "recent image started",
         NodeLeft "node left",

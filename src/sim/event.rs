@@ -138,6 +138,8 @@ pub(super) enum WorldEvent {
     Reconnect(NodeIndex, NodeIndex),
     /// The links to a node fail if its workers are still paused.
     CheckLinks(NodeIndex),
+    /// A rollback of a node to an image takes its next step.
+    RollBack,
     /// The operator checks on its admin commands.
     Operate,
 }

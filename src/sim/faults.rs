@@ -1,11 +1,14 @@
 //! Fault injection: which faults start when, and how they end.
 
+mod rollback;
+
 use std::time::Duration;
 
 use sloop_protocol::membership::Decision;
 use sloop_wire::types::CoreId;
 
-use crate::cluster::{Cluster, NetworkFaults, PauseScope, SimNode};
+pub(super) use self::rollback::Rollback;
+use crate::cluster::{Cluster, Env, NetworkFaults, PauseScope, SimNode};
 use crate::coverage::CoveragePoint;
 use crate::event::{Event, FaultEnd, NodeIndex, WorldEvent};
 use crate::operator::Operator;
@@ -24,6 +27,7 @@ const OFFLINE_PER_MILLE: u64 = 250;
 pub(super) struct Faults<'a> {
     pub cluster: &'a mut Cluster,
     pub operator: &'a mut Operator,
+    pub rollback: &'a mut Option<Rollback>,
 }
 
 type InjectFault<'a> = fn(&mut Faults<'a>);
@@ -50,12 +54,17 @@ impl Faults<'_> {
     }
 
     fn inject_random_fault(&mut self) {
-        let FaultMix { processes, network, disks, losses, clocks, members } = self.cluster.env.config.fault_mix;
-        let kinds: [(u64, InjectFault); 6] = [
+        let mut mix = self.cluster.env.config.fault_mix;
+        if self.needs_healthy_peers() {
+            mix = FaultMix { members: mix.members, ..FaultMix::default() };
+        }
+        let FaultMix { processes, network, disks, losses, rollbacks, clocks, members } = mix;
+        let kinds: [(u64, InjectFault); 7] = [
             (processes, Self::inject_process_fault),
             (network, Self::inject_network_fault),
             (disks, Self::inject_disk_fault),
             (losses, Self::lose_data),
+            (rollbacks, Self::start_rollback),
             (clocks, Self::inject_clock_fault),
             (members, |faults| faults.operator.stage_random_change(faults.cluster)),
         ];
@@ -291,10 +300,32 @@ impl Faults<'_> {
         }
     }
 
-    /// Destroys one replica's data. The other replicas must be intact, so this happens at most once before the cluster
-    /// is next quiescent.
+    /// Whether a node may lose data now. The other replicas must be intact, so this happens at most once before the
+    /// cluster is next quiescent. A run that saves the loss for a layout change starts one instead.
+    fn may_lose_data(&mut self) -> bool {
+        let Env { checker, config, .. } = &self.cluster.env;
+        if checker.model.losses > 0 || self.operator.is_replacing() || self.rollback.is_some() {
+            return false;
+        }
+        let must_wait = config.loses_data_in_changes && !checker.model.is_changing();
+        if must_wait && self.operator.is_done() {
+            self.operator.stage_random_change(self.cluster);
+        }
+        !must_wait
+    }
+
+    /// Records that a node has lost data.
+    fn count_loss(&mut self) {
+        let env = &mut self.cluster.env;
+        env.checker.model.losses += 1;
+        if env.checker.model.is_changing() {
+            env.coverage.hit(CoveragePoint::LossInChange);
+        }
+    }
+
+    /// Destroys one replica's data.
     fn lose_data(&mut self) {
-        if self.cluster.env.checker.model.losses > 0 || self.operator.is_replacing() {
+        if !self.may_lose_data() {
             return;
         }
         let Some(index) = self.random_node() else { return };
@@ -322,7 +353,7 @@ impl Faults<'_> {
                 self.operator.remove(index);
             }
         }
-        self.cluster.env.checker.model.losses += 1;
+        self.count_loss();
     }
 
     /// Makes a node unresponsive so that the operator can remove it. The node may be paused rather than killed, and
@@ -369,7 +400,7 @@ impl Faults<'_> {
             FaultEnd::Restart(index) => self.restart(index),
             FaultEnd::RollingRestart(index) => {
                 self.restart(index);
-                if self.cluster.is_injecting_faults {
+                if self.cluster.is_injecting_faults && !self.needs_healthy_peers() {
                     self.restart_next(index + 1);
                 }
             }
@@ -450,19 +481,26 @@ impl Faults<'_> {
     /// Ends all faults and stops the schedule.
     pub(super) fn end_all(&mut self) {
         self.cluster.is_injecting_faults = false;
+        self.end_all_but(None);
+    }
+
+    /// Ends all faults, but does not restart the node `down`.
+    fn end_all_but(&mut self, down: Option<NodeIndex>) {
         for node in &mut self.cluster.nodes {
             node.cancel_wal_failure();
         }
         self.cluster.env.log(|_| "-- all faults end".to_owned());
         self.cluster.env.network = NetworkFaults::default();
         let nodes = self.cluster.nodes.len();
-        for index in 0..nodes {
+        for index in (0..nodes).filter(|index| Some(*index) != down) {
             self.end_fault(FaultEnd::FreeDisk(index));
             self.end_fault(FaultEnd::SpeedUp(index));
             self.end_fault(FaultEnd::Resume(index));
             self.end_fault(FaultEnd::Restart(index));
-            // A WAL write in flight may still fail.
-            self.cluster.end_fault_after(1_000, 3_000, FaultEnd::Restart(index));
+            if down.is_none() {
+                // A WAL write in flight may still fail.
+                self.cluster.end_fault_after(1_000, 3_000, FaultEnd::Restart(index));
+            }
         }
         for node in 0..nodes {
             for peer in 0..node {

@@ -12,6 +12,9 @@
 //!   trace_format   one-line descriptions of messages
 //!   cluster        nodes, disks and the network
 //!   edits          the part of the workload that edits keys
+//!   registers      the part of the workload that uses linearizable keys
+//!   call           sending a client request, and receiving its reply
+//!   lister         the client that lists keys
 //!   clients        the workload
 //!   operator       admin commands that change the membership
 //!   faults         fault injection
@@ -33,6 +36,9 @@ mod checker;
 mod trace_format;
 mod cluster;
 mod edits;
+mod registers;
+mod call;
+mod lister;
 mod clients;
 mod operator;
 mod faults;

@@ -196,7 +196,7 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
 type LivenessFailure = (&'static str, String);
 
 fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
-    if world.cluster.env.rng.per_mille(750) {
+    if world.cluster.env.rng.per_mille(if has_only_linearizable_keys(world) { 50 } else { 750 }) {
         bootstrap(world)?;
     } else {
         form_cluster(world)?;
@@ -231,7 +231,7 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
             return Ok(());
         }
     }
-    if has_process_faults && has_short_grace(world) {
+    if has_process_faults && has_short_grace(world) && (has_single_node_phases || !has_only_linearizable_keys(world)) {
         collect_without_one_node(world)?;
     }
     if !has_single_node_phases {
@@ -240,7 +240,7 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
     if world.cluster.env.config.fault_mix.losses > 0 && world.cluster.env.rng.per_mille(500) {
         restart_from_image(world)?;
     }
-    if has_process_faults && world.run(QUIET_PERIOD) { pause_one_node(world) } else { Ok(()) }
+    if has_process_faults && world.run(QUIET_PERIOD) { fail_one_node(world) } else { Ok(()) }
 }
 
 /// Checks that distance is not mistaken for failure: without faults, there is no hint, no fallback and no suspect.
@@ -270,12 +270,21 @@ fn slow_down_one_node(world: &mut World) -> Result<(), LivenessFailure> {
     quiesce(world)
 }
 
-/// Pauses one node in a healthy cluster. Only requests that need this node may fail.
-fn pause_one_node(world: &mut World) -> Result<(), LivenessFailure> {
+/// Pauses or kills one node in a healthy cluster. Only requests that need this node may fail.
+fn fail_one_node(world: &mut World) -> Result<(), LivenessFailure> {
+    if has_only_linearizable_keys(world) {
+        run_clients(world);
+    }
     let index = random_member(world);
-    world.cluster.pause(index, PauseScope::All);
+    if world.cluster.env.rng.per_mille(750) {
+        world.cluster.pause(index, PauseScope::All);
+    } else {
+        world.cluster.start_fault(index, CoveragePoint::Crash);
+        world.cluster.kill(index, false);
+    }
     run_clients(world);
     world.cluster.resume(index);
+    world.start(index);
     quiesce(world)
 }
 
@@ -310,6 +319,10 @@ fn collect_without_one_node(world: &mut World) -> Result<(), LivenessFailure> {
 pub(super) fn has_cleaned_up(world: &World) -> bool {
     let knows = |view: &Arc<View>| view.layout.nodes().iter().all(|node| view.has_cleaned_up(node.id));
     world.cluster.members().iter().all(|index| world.cluster.nodes[*index].view().is_some_and(knows))
+}
+
+fn has_only_linearizable_keys(world: &World) -> bool {
+    world.cluster.env.config.linearizable == 1_000
 }
 
 /// Whether tombstones become due for collection within a run.
@@ -482,15 +495,19 @@ fn describe_layouts(world: &World) -> String {
 /// Checks that every key can be read.
 fn read_all(world: &mut World) -> Result<(), LivenessFailure> {
     let keys: Vec<_> = world.cluster.env.checker.model.keys.keys().cloned().collect();
+    let failures = |world: &World| {
+        let coverage = &world.cluster.env.coverage;
+        coverage.hits(CoveragePoint::QuorumNotMet) + coverage.hits(CoveragePoint::PreconditionUnchecked)
+    };
     for key in keys {
         let node = random_member(world);
         let options = RequestOptions { strict: true, ..RequestOptions::default() };
         let request = Request::Get(Get { options, ..Get::new(key.clone()) });
-        let failures_before = world.cluster.env.coverage.hits(CoveragePoint::QuorumNotMet);
+        let failures_before = failures(world);
         world.clients.send(0, node, request, &mut world.cluster.env);
         let replied = world.wait(Duration::from_secs(6), |world| world.clients.are_done());
         require_finished(world, replied, || format!("a read of {key} at n{node} did not finish"))?;
-        if world.cluster.env.coverage.hits(CoveragePoint::QuorumNotMet) > failures_before {
+        if failures(world) > failures_before {
             return Err(("liveness", format!("a read of {key} at n{node} failed in a healthy cluster")));
         }
     }
@@ -519,6 +536,10 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
         }
         if !node.store.corrupt_keys.is_empty() {
             return Some(format!("n{index} has not rebuilt its corrupt tree"));
+        }
+        let recovering: u64 = node.stats().map(|stats| stats.partitions_recovering).sum();
+        if recovering > 0 {
+            return Some(format!("n{index} does not vote in {recovering} partitions"));
         }
         let missing: u64 = node.stats().map(|stats| stats.partitions_missing).sum();
         if missing > 0 {
@@ -553,6 +574,10 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
             return Some(format!("n{index} stores keys of {partition:?} but is not one of its replicas"));
         }
         is_disputed |= summaries.windows(2).any(|pair| pair[0].expiring != pair[1].expiring);
+        is_disputed |= replicas.iter().any(|index| {
+            let mut stored = world.cluster.env.checker.model.nodes[*index].data.values();
+            stored.any(|versions| has_future_operation(versions, cluster_time_at(world, *index)))
+        });
         if has_short_grace(world)
             && summaries.iter().any(|summary| summary.tombstones + summary.expiring > 0)
             && let Some(key) = key_to_collect(world, partition, &replicas)
@@ -561,7 +586,7 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
         }
     }
     // If a replica has dropped a value that others still store, garbage collection stays in flight until they drop it
-    // too.
+    // too. It also keeps trying to collect a register that has to stay.
     let busy = members.iter().find(|index| !is_disputed && world.cluster.nodes[**index].in_flight() > 0);
     busy.map(|index| format!("n{index} still has in-flight entries for finished requests"))
 }
@@ -580,13 +605,20 @@ fn key_to_collect(world: &World, partition: Partition, replicas: &[NodeIndex]) -
     let is_kept = |key: &Key| {
         replicas.iter().any(|index| {
             let now = now.or_else(|| cluster_time_at(world, *index));
-            model.nodes[*index].data.get(key).is_some_and(|versions| !is_expired(versions, now))
+            let versions = model.nodes[*index].data.get(key);
+            versions.is_some_and(|versions| !is_expired(versions, now) || has_future_operation(versions, now))
         })
     };
     let mut stored = replicas.iter().flat_map(|index| &model.nodes[*index].data);
     let found = stored
         .find(|(key, versions)| model.ring.partition(key) == partition && is_expired(versions, now) && !is_kept(key));
     found.map(|(key, _)| key.clone())
+}
+
+/// Whether a register has an operation number from a clock that was ahead. It stays until that time has passed, because
+/// its number would otherwise raise the partition's floor and lock out other writers.
+fn has_future_operation(versions: &VersionSet, now: Option<WallTime>) -> bool {
+    versions.register().is_some_and(|register| now.is_some_and(|now| register.floor().operation / 1_000 > now.0))
 }
 
 /// Returns the cluster time according to one node.

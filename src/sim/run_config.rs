@@ -45,15 +45,18 @@ pub enum Scenario {
     Regions,
     /// All kinds of faults in a cluster of 100 nodes in three zones.
     Large,
+    /// Only linearizable keys, in short runs that are dense in all kinds of faults.
+    Linearizable,
 }
 
 impl Scenario {
     /// All scenarios, in the order of the documentation.
     pub const ALL: &[Scenario] = {
         use Scenario::{
-            Calm, Changes, Default, Deletes, Disks, Five, Large, Network, Processes, Regions, Small, Twelve,
+            Calm, Changes, Default, Deletes, Disks, Five, Large, Linearizable, Network, Processes, Regions, Small,
+            Twelve,
         };
-        &[Default, Five, Twelve, Calm, Network, Disks, Processes, Changes, Deletes, Small, Regions, Large]
+        &[Default, Five, Twelve, Calm, Network, Disks, Processes, Changes, Deletes, Small, Regions, Large, Linearizable]
     };
 
     /// Returns the name of the scenario on the command line.
@@ -71,6 +74,7 @@ impl Scenario {
             Scenario::Small => "small",
             Scenario::Regions => "regions",
             Scenario::Large => "large",
+            Scenario::Linearizable => "linearizable",
         }
     }
 }
@@ -144,6 +148,8 @@ pub(crate) struct FaultMix {
     pub disks: u64,
     /// Lost disks, flipped bits and removed nodes.
     pub losses: u64,
+    /// Starts from a recent image, which only linearizable keys survive without a stale read.
+    pub rollbacks: u64,
     /// Clocks that jump or drift.
     pub clocks: u64,
     /// Layout changes by an operator.
@@ -193,6 +199,8 @@ pub(crate) struct RunConfig {
     pub deletes: u64,
     /// Puts with a TTL, per thousand puts.
     pub expiring: u64,
+    /// Requests for linearizable keys, per thousand requests.
+    pub linearizable: u64,
     /// Whether the run includes the phases that slow down, pause or roll back a single node.
     pub has_single_node_phases: bool,
     /// The smallest W that clients ask for.
@@ -202,6 +210,10 @@ pub(crate) struct RunConfig {
     /// Maximum number of concurrent faults.
     pub max_faults: usize,
     pub fault_mix: FaultMix,
+    /// Shortens the faults that would last longer than about this.
+    pub max_fault_time: Duration,
+    /// Whether data is lost only while the layout changes.
+    pub loses_data_in_changes: bool,
     /// Maximum rates per thousand at which messages are dropped, delayed and duplicated during a network fault.
     pub message_faults: (u64, u64, u64),
 }
@@ -257,11 +269,14 @@ impl RunConfig {
             min_w: 1,
             fault_interval: ms(rng.pick(&[20, 60, 200])),
             max_faults: rng.pick(&[1, 2, 3, 5]),
-            fault_mix: FaultMix { processes: 8, network: 8, disks: 4, losses: 1, clocks: 2, members: 3 },
+            fault_mix: FaultMix { processes: 8, network: 8, disks: 4, losses: 1, rollbacks: 0, clocks: 2, members: 3 },
             message_faults: (rng.below(20), rng.below(60), rng.below(20)),
+            max_fault_time: Duration::from_secs(60),
+            loses_data_in_changes: false,
+            linearizable: rng.pick(&[0, 100, 200]),
         };
         config.adapt_to(scenario, rng);
-        if config.fault_mix.losses > 0 {
+        if config.fault_mix.losses + config.fault_mix.rollbacks > 0 {
             // With W = 1, an acknowledged write could be lost with a single disk.
             config.min_w = 2;
         }
@@ -310,6 +325,7 @@ impl RunConfig {
             Scenario::Small => self.shrink(rng),
             Scenario::Regions => self.spread_over_regions(rng),
             Scenario::Large => self.enlarge(rng),
+            Scenario::Linearizable => self.focus_on_linearizable_keys(rng),
         }
     }
 
@@ -379,6 +395,33 @@ impl RunConfig {
             self.calls /= 3;
             self.fault_interval *= 3;
         }
+    }
+
+    /// Makes all keys linearizable. Idle virtual time is what a run costs most, so it is small and settles quickly.
+    fn focus_on_linearizable_keys(&mut self, rng: &mut SimRng) {
+        let ms = Duration::from_millis;
+        let n = rng.pick(&[3, 3, 3, 3, 3, 3, 1, 2, 4, 5]);
+        self.linearizable = 1_000;
+        self.replication = ReplicationConfig::majority(n);
+        self.nodes = usize::from(n) + rng.index(2);
+        self.spares = 1;
+        self.partitions = 4;
+        self.cores = rng.pick(&[1, 1, 1, 2]);
+        self.anti_entropy_interval = ms(rng.pick(&[500, 2_000]));
+        self.tombstone_grace = ms(rng.pick(&[200, 1_000, 3_600_000]));
+        self.clients = 4 + rng.index(5);
+        self.think_time = ms(rng.pick(&[10, 30, 60]));
+        self.calls = rng.between(200, 400);
+        self.rounds = 1;
+        self.has_single_node_phases = rng.per_mille(50);
+        self.fault_interval = ms(rng.pick(&[30, 100, 200]));
+        self.max_fault_time = ms(rng.pick(&[100, 400, 1_500]));
+        self.max_faults = rng.pick(&[2, 3, 5]);
+        // With a single replica, any loss is that of a majority.
+        let (losses, rollbacks) = if n == 1 { (0, 0) } else { rng.pick(&[(0, 0), (8, 0), (8, 0), (0, 8)]) };
+        let (clocks, members) = (rng.pick(&[0, 2]), rng.pick(&[0, 2, 6]));
+        self.fault_mix = FaultMix { processes: 8, network: 8, disks: 2, losses, rollbacks, clocks, members };
+        self.loses_data_in_changes = members > 0 && rng.per_mille(800);
     }
 
     /// Returns the longest round trip between two regions, or zero on one site.

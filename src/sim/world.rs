@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use sloop_wire::ring::Ring;
+
 use crate::clients::Clients;
 use crate::cluster::Cluster;
 use crate::event::{Event, NodeIndex, WorldEvent};
-use crate::faults::Faults;
+use crate::faults::{Faults, Rollback};
 use crate::operator::Operator;
 use crate::rng::SimRng;
 use crate::run_config::RunConfig;
@@ -19,12 +21,13 @@ pub(super) struct World {
     pub cluster: Cluster,
     pub clients: Clients,
     pub operator: Operator,
+    rollback: Option<Rollback>,
 }
 
 impl World {
     pub(super) fn new(rng: SimRng, config: RunConfig, trace: Trace) -> World {
-        let clients = Clients::new(config.clients, &rng);
-        World { cluster: Cluster::new(rng, config, trace), clients, operator: Operator::default() }
+        let clients = Clients::new(config.clients, Ring::new(config.partitions), &rng);
+        World { cluster: Cluster::new(rng, config, trace), clients, operator: Operator::default(), rollback: None }
     }
 
     /// Starts a stopped node.
@@ -33,7 +36,7 @@ impl World {
     }
 
     pub(super) fn faults(&mut self) -> Faults<'_> {
-        Faults { cluster: &mut self.cluster, operator: &mut self.operator }
+        Faults { cluster: &mut self.cluster, operator: &mut self.operator, rollback: &mut self.rollback }
     }
 
     /// Advances virtual time. Returns false at the first violation.
@@ -73,6 +76,7 @@ impl World {
             }
             Event::World(WorldEvent::Reconnect(from, to)) => self.cluster.env.connect(from, to),
             Event::World(WorldEvent::CheckLinks(index)) => self.cluster.check_links(index),
+            Event::World(WorldEvent::RollBack) => self.faults().continue_rollback(),
             Event::World(WorldEvent::Operate) => self.operator.poll(&mut self.cluster),
         }
     }

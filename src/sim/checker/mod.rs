@@ -20,7 +20,7 @@ use sloop_wire::types::{CoreId, Dot, Instant, Key};
 
 use self::invariants::{Invariants, Keys};
 use self::model::{Model, Rank};
-pub(crate) use self::model::{PartitionAccess, RecoveredState};
+pub(crate) use self::model::{PartitionAccess, RecoveredState, Vote};
 use self::observation::Failure;
 pub use self::observation::Violation;
 pub(crate) use self::observation::{Observation, QuiescentState};
@@ -149,6 +149,13 @@ impl Checker {
             && self.model.keys[&append.key].register.proposals[&rank].proposer == node
         {
             self.on_accepted(now, node, &append.key, rank);
+        }
+    }
+
+    pub(super) fn on_vote(&mut self, now: Instant, node: NodeIndex, vote: &Vote) {
+        self.observe(now, &Observation::Voted { node, vote });
+        if let Some(dot) = vote.dot {
+            self.on_accepted(now, node, &vote.key, (vote.ballot, dot));
         }
     }
 

@@ -18,7 +18,7 @@ use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, Ring, ShardMap};
 use sloop_wire::types::{Dot, Instant, Key, NodeId, OperationId, WallTime};
 
-pub(crate) use self::registers::{Proposal, Rank, RegisterModel};
+pub(crate) use self::registers::{Proposal, Rank, RegisterModel, Vote};
 use super::history::History;
 use crate::event::{CallId, NodeIndex};
 use crate::run_config::RunConfig;

@@ -12,9 +12,9 @@ use sloop_protocol::shard::Shard;
 use sloop_store::Engine;
 use sloop_wire::message::Outcome;
 use sloop_wire::ring::LayoutId;
-use sloop_wire::types::{CoreId, Instant, Key};
+use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 
-use super::model::{Call, Model, PartitionAccess, Rank, RecoveredState};
+use super::model::{Call, Model, PartitionAccess, Rank, RecoveredState, Vote};
 use crate::event::{CallId, NodeIndex};
 
 /// An event in the cluster. The [`Model`] has already been updated with the event, except for [`Observation::Durable`],
@@ -44,9 +44,11 @@ pub(crate) enum Observation<'a> {
     /// A client gets a reply. The outcome is `None` if the connection ended or the client gave up.
     Received { call: &'a Call, outcome: Option<&'a Outcome> },
     /// A node sends a request to a peer.
-    PeerRequest { node: NodeIndex, request: &'a PeerRequest },
+    PeerRequest { node: NodeIndex, to: NodeId, request: &'a PeerRequest },
     /// A node responds to a peer request.
     PeerResponse { node: NodeIndex, access: PartitionAccess, response: &'a PeerResponse },
+    /// A node votes for a prepare or an accept request of another.
+    Voted { node: NodeIndex, vote: &'a Vote },
     /// A quorum has accepted a register.
     Chosen { key: &'a Key, rank: Rank },
     /// A node switches to a new view.
@@ -83,6 +85,7 @@ impl Observation<'_> {
             | Observation::Superseded { call }
             | Observation::Received { call, .. } => call.request.key(),
             Observation::Chosen { key, .. } => Some(key),
+            Observation::Voted { vote, .. } => Some(&vote.key),
             _ => None,
         }
     }

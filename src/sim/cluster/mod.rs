@@ -181,7 +181,8 @@ impl Cluster {
     }
 
     pub(super) fn end_fault_after(&mut self, min_ms: u64, max_ms: u64, end: FaultEnd) {
-        let wait = self.env.rng.duration(Duration::from_millis(min_ms), Duration::from_millis(max_ms));
+        let (min, max) = (Duration::from_millis(min_ms), Duration::from_millis(max_ms));
+        let wait = self.env.rng.duration(min, max.min(2 * min + self.env.config.max_fault_time));
         self.active_faults += 1;
         self.env.schedule(wait, Event::World(WorldEvent::EndFault(end)));
     }

@@ -138,6 +138,14 @@ impl SimNode {
         DiskImage { store, persisted, last_boot }
     }
 
+    /// Whether the node is down, and no other member can know that the image is out of date.
+    pub(crate) fn may_start_from(&self, image: &DiskImage) -> bool {
+        let own = self.persisted.as_ref().and_then(|persisted| persisted.members.get(persisted.me));
+        !self.is_running()
+            && self.boot_id == image.last_boot.boot_id
+            && own.is_some_and(|own| own.watermark.current == image.last_boot.watermark)
+    }
+
     /// Overwrites the disk with an image taken while the last process was running. That process must have exited.
     pub(crate) fn restore(&mut self, image: DiskImage, env: &mut Env) {
         self.store = image.store;

@@ -31,7 +31,7 @@ use sloop_wire::{decode_request, encode_response};
 
 use super::disk::SimStorage;
 use super::env::Env;
-use crate::checker::{Observation, PartitionAccess};
+use crate::checker::{Observation, PartitionAccess, Vote};
 use crate::coverage::CoveragePoint;
 use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, MembersEvent, ReplyTo};
 use crate::trace_format;
@@ -69,7 +69,7 @@ pub(super) struct SimWorker {
     /// Partitions that have been restored from other replicas, but that the disk still lists as missing.
     restored: Vec<Partition>,
     last_request_id: u64,
-    peer_requests: BTreeMap<TicketId, (ReplyTo, PartitionAccess)>,
+    peer_requests: BTreeMap<TicketId, (ReplyTo, PartitionAccess, Option<Vote>)>,
     /// Estimates how long each sender's requests have been queued.
     delays: BTreeMap<RequestSource, QueueingDelay>,
     /// The sequence number of the next tick. Ticks with other numbers are stale.
@@ -247,7 +247,8 @@ impl SimWorker {
         let peer::PeerEnvelope { sender, timeout_ms, request } =
             peer::decode_peer_request(Frame::owned(frame)).expect("nodes encode valid requests");
         let access = env.checker.model.access_of(self.addr.node, &request);
-        self.peer_requests.insert(reply_to.ticket, (reply_to, access));
+        let vote = Vote::requested_by(&request, reply_to.addr.node, env.now);
+        self.peer_requests.insert(reply_to.ticket, (reply_to, access, vote));
         env.coverage.record_peer_request(&request);
         let (now, ticket) = (self.instant(env), reply_to.ticket);
         let delay = |request: &Request| self.queueing_delay(RequestSource::Peer(reply_to.addr), request, env);
@@ -418,7 +419,7 @@ impl SimWorker {
         request: &PeerRequest,
         env: &mut Env,
     ) {
-        env.checker.observe(env.now, &Observation::PeerRequest { node: self.addr.node, request });
+        env.checker.observe(env.now, &Observation::PeerRequest { node: self.addr.node, to, request });
         let timeout_ms = peer_timeout_ms(self.instant(env), deadline);
         let mut frame = BytesMut::new();
         let encoded = peer::encode_peer_request(&mut frame, CorrelationId(id.0 + 1), sender, timeout_ms, request);
@@ -444,10 +445,15 @@ impl SimWorker {
     }
 
     fn respond(&mut self, ticket: TicketId, response: &PeerResponse, env: &mut Env) {
-        let (reply_to, access) = self.peer_requests.remove(&ticket).expect("a request gets one response");
+        let (reply_to, access, vote) = self.peer_requests.remove(&ticket).expect("a request gets one response");
         env.checker.observe(env.now, &Observation::PeerResponse { node: self.addr.node, access, response });
         let (addr, number) = (reply_to.addr, reply_to.request.0);
         env.log(|_| format!("{} response {addr} #{number}: {}", self.addr, trace_format::peer_response(response)));
+        if let Some(vote) = vote
+            && !matches!(response, PeerResponse::Rejected(_) | PeerResponse::Outbid(_))
+        {
+            env.checker.on_vote(env.now, self.addr.node, &vote);
+        }
         let mut frame = BytesMut::new();
         peer::encode_peer_response(&mut frame, CorrelationId(number + 1), response, self.driver.is_saturated());
         env.send_response(self.addr.node, reply_to, frame.freeze());

@@ -134,7 +134,7 @@ fn is_large(call: &Call) -> bool {
 }
 
 /// Returns the shortest timeout within which a request must succeed.
-fn min_timeout(model: &Model, call: &Call) -> Duration {
+pub(super) fn min_timeout(model: &Model, call: &Call) -> Duration {
     let Some(regions) = model.config.regions else { return MIN_TIMEOUT };
     // Any message may carry a few large siblings. A large put is not hedged, and waits until a stalled link has failed.
     let large_bytes = if regions.large_values > 0 { 4 * LARGE_VALUE_BYTES } else { 0 };

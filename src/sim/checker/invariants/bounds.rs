@@ -7,6 +7,7 @@ use sloop_protocol::peer::PeerRequest;
 use sloop_protocol::shard::Shard;
 use sloop_store::{Engine, EngineStats};
 use sloop_wire::message::Request;
+use sloop_wire::types::Key;
 
 use super::{CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail, fail_on_key};
 use crate::regions::LARGE_VALUE_BYTES;
@@ -34,7 +35,10 @@ impl Invariant for Bounds {
         match observation {
             Observation::Tick { node, shard, engine, .. } => check(model, *node, shard, engine),
             // A node forwards only requests that came directly from a client.
-            Observation::PeerRequest { node, request: PeerRequest::Forward(request) } => {
+            // A replica that has been outbid also passes on those for linearizable keys.
+            Observation::PeerRequest { node, request: PeerRequest::Forward(request), .. }
+                if !request.key().is_some_and(Key::is_linearizable) =>
+            {
                 let in_flight = model.calls.values().map(|call| (call.node, &call.request));
                 let timed_out = self.timed_out.iter().map(|(node, request)| (*node, request));
                 if in_flight.chain(timed_out).any(|(sender, other)| sender == *node && is_same_request(request, other))
@@ -107,7 +111,13 @@ mod tests {
         fixture.model.calls.insert(CallId { client: 0, number: 1 }, call.clone());
         let may_forward = |fixture: &Fixture, bounds: &mut Bounds, node, value| {
             let request = PeerRequest::Forward(Box::new(put(value, WriteMode::Blind, None)));
-            bounds.observe(&fixture.model, Instant(1), &Observation::PeerRequest { node, request: &request }).is_ok()
+            bounds
+                .observe(
+                    &fixture.model,
+                    Instant(1),
+                    &Observation::PeerRequest { node, to: fixture.model.nodes[0].id, request: &request },
+                )
+                .is_ok()
         };
         assert!(may_forward(&fixture, &mut bounds, 0, "a"));
         assert!(!may_forward(&fixture, &mut bounds, 1, "a") && !may_forward(&fixture, &mut bounds, 0, "b"));

@@ -43,8 +43,11 @@ impl Hedges {
     }
 
     fn check(&mut self, now: Instant, node: NodeIndex, core: CoreId, stats: &Stats) -> CheckResult {
-        let finished =
-            stats.reads_by_replicas + stats.writes_by_replicas + stats.writes_with_fallbacks + stats.forwarded;
+        let finished = stats.reads_by_replicas
+            + stats.writes_by_replicas
+            + stats.writes_with_fallbacks
+            + stats.forwarded
+            + stats.paxos_prepares;
         if stats.hedges_for_slow * 100 > finished * u64::from(DEFAULT_HEDGE_PERCENT) {
             let sent = stats.hedges_for_slow;
             return fail(format!("n{node}/{core} has sent {sent} hedges to slow replicas for {finished} requests"));

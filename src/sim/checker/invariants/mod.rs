@@ -35,6 +35,9 @@ mod bounds;
 mod chosen;
 mod once;
 mod linearizable;
+mod promise;
+mod failover;
+mod round_trips;
 #[cfg(test)]
 mod fixture;
 #[cfg(test)]
@@ -132,6 +135,9 @@ pub(super) fn all() -> Invariants {
         ("chosen", Linearizable, Box::new(chosen::observe)),
         ("once", Linearizable, Box::new(once::Once::default())),
         ("linearizable", Linearizable, Box::new(linearizable::Histories)),
+        ("promise", Linearizable, Box::new(promise::Promises::default())),
+        ("failover", Linearizable, Box::new(failover::Failover::default())),
+        ("round_trips", Linearizable, Box::new(round_trips::RoundTrips::default())),
     ]
 }
 

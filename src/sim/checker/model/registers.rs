@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sloop_protocol::causality::{Ballot, Register, Version, VersionSet};
+use sloop_protocol::peer::{self, PeerRequest, VoteKind};
 use sloop_protocol::ring::{ChangeStep, View};
 use sloop_wire::types::{Dot, Instant, Key, NodeId};
 
@@ -57,6 +58,29 @@ impl Proposal {
     /// Whether it has a value that never expires.
     pub(crate) fn is_permanent(&self) -> bool {
         !self.version().is_tombstone() && self.version().expires_at().is_none()
+    }
+}
+
+/// The vote that a prepare or an accept request asks for.
+#[derive(Clone, Debug)]
+pub(crate) struct Vote {
+    pub key: Key,
+    pub ballot: Ballot,
+    /// The dot of the register to accept, or `None` for a prepare.
+    pub dot: Option<Dot>,
+    pub proposer: NodeIndex,
+    /// When the request arrived.
+    pub requested_at: Instant,
+}
+
+impl Vote {
+    pub(crate) fn requested_by(request: &PeerRequest, proposer: NodeIndex, requested_at: Instant) -> Option<Vote> {
+        let PeerRequest::Vote(peer::Vote { key, ballot, kind }) = request else { return None };
+        let dot = match kind {
+            VoteKind::Prepare { .. } => None,
+            VoteKind::Accept { register, .. } => Some(register.as_slice()[0].dot),
+        };
+        Some(Vote { key: key.clone(), ballot: *ballot, dot, proposer, requested_at })
     }
 }
 

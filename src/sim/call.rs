@@ -1,0 +1,59 @@
+//! The path of a client request to a node, and of its reply.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use sloop_wire::frame::{CorrelationId, Frame};
+use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Request};
+use sloop_wire::{decode_response, encode_request};
+
+use crate::cluster::Env;
+use crate::coverage::CoveragePoint;
+use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, NodeIndex};
+use crate::trace_format;
+
+/// How long a client waits for a reply beyond the request's deadline.
+const REPLY_GRACE: Duration = Duration::from_millis(500);
+
+/// Delay before a client reconnects if no node accepts connections.
+pub(super) const RECONNECT_DELAY: Duration = Duration::from_millis(20);
+
+/// Sends a client request to the shard of its partition, where it arrives after `delay`.
+pub(super) fn send_to_node(env: &mut Env, caller: CallId, node: NodeIndex, request: &Request, delay: Duration) {
+    let CallId { client, number } = caller;
+    env.log(|_| format!("c{client} request n{node}: {}", trace_format::request(request)));
+    env.checker.on_invoked(env.now, caller, node, request);
+    let mut frame = BytesMut::new();
+    encode_request(&mut frame, CorrelationId(number), &ClientRequest::Single(request.clone()))
+        .expect("small requests fit in a frame");
+    let partition = request.partition(env.ring());
+    let endpoint = &env.endpoints[node];
+    let pid = endpoint.pid.expect("clients only call running nodes");
+    let addr = CoreAddr { node, pid, core: endpoint.cores.core_of(partition) };
+    let delay = delay + endpoint.extra_latency;
+    env.schedule(delay, Event::Core(addr, CoreEvent::ClientRequest { caller, frame: frame.freeze() }));
+    env.schedule(request.timeout() + REPLY_GRACE, Event::Client(client, ClientEvent::Timeout(number)));
+}
+
+/// Decodes a reply. Fails if the connection was closed instead.
+pub(super) fn decode_reply(frame: Option<Bytes>) -> Result<Outcome, CoveragePoint> {
+    match decode_response(Frame::owned(&frame.ok_or(CoveragePoint::ConnectionLost)?))
+        .expect("nodes encode valid replies")
+    {
+        ClientResponse::Single(outcome) => Ok(outcome),
+        other => panic!("expected a single response, got {other:?}"),
+    }
+}
+
+/// Records that a client has received a reply, or has given up on it.
+pub(super) fn on_reply(env: &mut Env, caller: CallId, outcome: &Result<Outcome, CoveragePoint>) {
+    match outcome {
+        Ok(outcome) => env.coverage.record_outcome(outcome),
+        Err(point) => env.coverage.hit(*point),
+    }
+    env.log(|_| {
+        let description = outcome.as_ref().map_or_else(|point| point.name().to_owned(), trace_format::outcome);
+        format!("c{} reply: {description}", caller.client)
+    });
+    env.checker.on_received(env.now, caller, outcome.as_ref().ok());
+}

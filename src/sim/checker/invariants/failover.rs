@@ -1,0 +1,87 @@
+//! Failover: while a majority of a linearizable key's replicas is healthy, a request succeeds within a second, whatever
+//! happens to the others.
+
+use std::time::Duration;
+
+use sloop_wire::message::{Put, Request, ServerError, WriteMode};
+
+use super::availability::{min_timeout, quiet_period};
+use super::{
+    Call, CheckResult, Coverage, CoveragePoint, Instant, Invariant, Model, NodeModel, Observation, fail_on_key,
+};
+
+#[derive(Default)]
+pub(super) struct Failover {
+    /// Number of checked requests for which some replica was not healthy.
+    checked: usize,
+}
+
+impl Invariant for Failover {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+        let Observation::Received { call, outcome } = *observation else { return Ok(()) };
+        let waits = matches!(call.request, Request::Put(Put { mode: WriteMode::WaitUntilAbsent, .. }));
+        let limit = min_timeout(model, call);
+        if !call.is_linearizable() || waits || call.request.timeout() < limit {
+            return Ok(());
+        }
+        let Some(failed) = failed_minority(model, call, quiet_period(model)) else { return Ok(()) };
+        self.checked += usize::from(failed > 0);
+        let is_unavailable = matches!(
+            outcome,
+            None | Some(Err(ServerError::QuorumNotMet { .. } | ServerError::PreconditionUnchecked { .. }))
+        );
+        let latency = now.since(call.started_at);
+        if !is_unavailable && latency <= limit {
+            return Ok(());
+        }
+        let message = format!("n{} replies {outcome:?} after {latency:?}, although a majority is healthy", call.node);
+        fail_on_key(call.key(), message)
+    }
+
+    fn record_coverage(&self, _: &Model, coverage: &mut Coverage) {
+        coverage.add_hits(CoveragePoint::CheckedFailover, self.checked);
+    }
+}
+
+/// Returns the number of replicas that are not healthy, or `None` if the request need not succeed.
+fn failed_minority(model: &Model, call: &Call, quiet: Duration) -> Option<usize> {
+    let partition = model.ring.partition(call.key());
+    let is_healthy = |node: &NodeModel| {
+        node.is_healthy_since(call.started_at, quiet) && !node.is_removed && !node.missing.contains(&partition)
+    };
+    let node = &model.nodes[call.node];
+    if !is_healthy(node) || model.is_changing() || model.changed_at + quiet >= call.started_at {
+        return None;
+    }
+    let view = node.view.as_ref()?;
+    let is_voter =
+        |id| view.has_data(&view.layout, id) && model.index_of(id).is_some_and(|i| is_healthy(&model.nodes[i]));
+    let failed = view.layout.replicas(partition).filter(|id| !is_voter(*id)).count();
+    (2 * failed < view.layout.replica_count()).then_some(failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::register_fixture::{RegisterFixture, found, get};
+    use super::*;
+
+    fn check(dead: &[usize], latency_ms: u64, outcome: &sloop_wire::message::Outcome) -> bool {
+        let mut fixture = RegisterFixture::new();
+        for index in dead {
+            fixture.model.nodes[*index].is_alive = false;
+        }
+        let call = fixture.exchange(get(), outcome);
+        let now = call.started_at + Duration::from_millis(latency_ms);
+        let received = Observation::Received { call: &call, outcome: Some(outcome) };
+        Failover::default().observe(&fixture.model, now, &received).is_ok()
+    }
+
+    #[test]
+    fn healthy_majority_must_answer_in_time() {
+        let (found, failed) = (Ok(found("1", 1)), Err(ServerError::QuorumNotMet { needed: 2, got: 1 }));
+        assert!(check(&[1], 900, &found));
+        assert!(!check(&[1], 1_100, &found));
+        assert!(!check(&[1], 10, &failed));
+        assert!(check(&[1, 2], 10, &failed));
+    }
+}

@@ -1,0 +1,86 @@
+//! The simulated client that lists keys.
+
+use bytes::Bytes;
+use sloop_wire::message::{ListKeys, Outcome, Page, Reply, Request, RequestOptions};
+use sloop_wire::quorum::LOCAL_QUORUM;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::Key;
+
+use crate::call::{RECONNECT_DELAY, on_reply, send_to_node};
+use crate::cluster::Env;
+use crate::coverage::CoveragePoint;
+use crate::event::{CallId, ClientEvent, Event};
+use crate::registers;
+use crate::rng::SimRng;
+
+/// A client that lists the keys of partitions page by page. It has its own random generator, so it does not perturb the
+/// other clients.
+pub(super) struct Lister {
+    /// Its index among the clients.
+    pub client: usize,
+    rng: SimRng,
+    calls: u64,
+    pub pending: Option<(u64, ListKeys)>,
+    /// The request for the next page, if the last page did not reach the end of its partition.
+    next: Option<ListKeys>,
+}
+
+impl Lister {
+    /// Creates a lister in half of the runs, and returns `None` in the others.
+    pub(super) fn new(client: usize, rng: &SimRng) -> Option<Lister> {
+        let mut rng = SimRng::new(rng.clone().next_u64());
+        rng.per_mille(500).then(|| Lister { client, rng, calls: 0, pending: None, next: None })
+    }
+
+    pub(super) fn start_request(&mut self, env: &mut Env) {
+        if self.pending.is_some() {
+            return;
+        }
+        let serving = env.serving();
+        if serving.is_empty() {
+            return env.schedule(RECONNECT_DELAY, Event::Client(self.client, ClientEvent::Next));
+        }
+        let node = serving[self.rng.index(serving.len())];
+        let list = self.next.take().unwrap_or_else(|| self.first_page(env));
+        self.calls += 1;
+        self.pending = Some((self.calls, list.clone()));
+        let latency = env.config.network_latency;
+        let delay = self.rng.duration(latency, 2 * latency);
+        let caller = CallId { client: self.client, number: self.calls };
+        send_to_node(env, caller, node, &Request::ListKeys(list), delay);
+    }
+
+    /// Returns a request for the first page of a non-empty partition.
+    fn first_page(&mut self, env: &Env) -> ListKeys {
+        let partition = if self.rng.per_mille(env.config.linearizable) {
+            Partition(self.rng.below(registers::PARTITIONS.into()) as u16)
+        } else {
+            env.ring().partition(&Key::new(format!("k{}", self.rng.below(env.config.keys))).expect("a short key"))
+        };
+        let n = env.config.replication.n;
+        let quorum = if env.config.regions.is_some() && self.rng.per_mille(300) {
+            LOCAL_QUORUM
+        } else if self.rng.per_mille(600) {
+            0
+        } else {
+            self.rng.between(1, n.into()) as u8
+        };
+        ListKeys {
+            partition,
+            prefix: Bytes::new(),
+            after: None,
+            limit: self.rng.between(1, 3) as u16,
+            options: RequestOptions { quorum, ..RequestOptions::default() },
+        }
+    }
+
+    pub(super) fn finish_request(&mut self, number: u64, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {
+        let Some((_, list)) = self.pending.take_if(|(pending, _)| *pending == number) else { return };
+        on_reply(env, CallId { client: self.client, number }, &outcome);
+        if let Ok(Ok(Reply::Keys(Page { next: after @ Some(_), .. }))) = outcome {
+            self.next = Some(ListKeys { after, ..list });
+        }
+        let think_time = env.config.think_time;
+        env.schedule(self.rng.duration(think_time, 4 * think_time), Event::Client(self.client, ClientEvent::Next));
+    }
+}

@@ -10,6 +10,7 @@ mod holders;
 mod conditional_writes;
 mod local_quorums;
 mod overwrites;
+mod paxos_recovery;
 mod regions;
 mod register_collection;
 mod repair;

@@ -1,0 +1,929 @@
+//! An exhaustive model of linearizable keys (docs/internals/paxos.md): one key, three acceptors, two proposers.
+//!
+//! ```sh
+//! rustc --edition 2024 -O linearizable.rs
+//! ./linearizable scenarios    # the protocol: no scenario may break linearizability
+//! ./linearizable mutants      # each planted mistake must break it
+//! ./linearizable NAME         # one scenario, or one mutant with its shortest trace
+//! ```
+//! The check sees only what clients see. After each reply, it searches for an order of the operations that respects
+//! real time, explains all replies, applies each operation at most once, and has ascending revisions.
+//!
+//! The network. An acceptor handles a request at any time or never. The proposer acts on the votes at any later time or
+//! never. Each register that was ever proposed can reach each node at any time, any number of times: this stands for
+//! hints, anti-entropy, cleanup, and accepts that arrive late or lose their response.
+//!
+//! Reductions, which are argued and not checked. A register reaches a node just before a step looks at that node. A
+//! prepare is one step with its first vote. A round ends with the vote that completes its quorum, unless forgetting or
+//! garbage collection can come between; the catch-up stands for a prepare that ends late. A prepare whose response is
+//! lost can only prevent steps, and is left out. The scenario `unreduced` has only the first of these reductions.
+//!
+//! Left out: liveness and timing; several keys; five acceptors; two layout changes, or two rival layouts; the pages of
+//! a copy (it is one step here); the messages of garbage collection's drain and fence (one step here); a proposer's own
+//! promise that is not durable yet. States are compared by 64-bit hashes.
+
+use std::collections::{HashSet, VecDeque};
+use std::fmt::Arguments;
+use std::hash::{Hash, Hasher};
+
+use {Mutant::*, Op::*};
+
+/// A set of nodes, one bit each.
+type Nodes = u8;
+const A: Nodes = 1;
+const B: Nodes = 2;
+const C: Nodes = 4;
+const D: Nodes = 8;
+const NAME: [char; 4] = ['A', 'B', 'C', 'D'];
+
+/// The epoch times 64, and a number that is unique within the epoch. 0 is no ballot.
+type Ballot = u8;
+/// An index into `World::proposed`. It is also the register's sequence number. 0 is a key that is not stored.
+type Id = u8;
+
+/// The value 0 means that the key has no value. So `Cas(0, v)` is a put-if-absent, and `Lease(v)` is one with a ttl.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Op { Get, Add, Delete, Cas(u8, u8), Lease(u8) }
+
+/// `Found` and `Written` have a value and a revision.
+#[derive(Clone, Copy, PartialEq, Hash, Debug, Default)]
+enum Reply { #[default] Unknown, Found(u8, u8), Written(u8, u8), Refused }
+
+/// The state of the key. Operations are numbered from 1, in any order of arrival: the number stands for a wrong clock.
+#[derive(Clone, Copy, PartialEq, Hash, Default)]
+struct Register {
+    ballot: Ballot,
+    value: u8,
+    has_ttl: bool,
+    revision: u8,
+    /// The last operation of each writer with its reply, the newest first.
+    results: [(u8, Reply); 2],
+    /// The highest operation that was evicted from `results`.
+    forgotten: u8,
+}
+
+#[derive(Clone, Copy, PartialEq, Hash, Debug, Default)]
+enum Phase { #[default] Idle, Prepare, Accept }
+
+/// One try of an operation; `op` 0 is none.
+#[derive(Clone, Copy, PartialEq, Hash, Debug, Default)]
+struct Try { op: u8, is_retry: bool }
+
+#[derive(Clone, Copy, Hash, Default)]
+struct Round {
+    phase: Phase,
+    batch: [Try; 2],
+    replies: [Reply; 2],
+    votes: Nodes,
+    /// Prepare: the highest register of the votes. Accept: the proposal.
+    register: Id,
+    /// Whether the votes had different registers. Only mutants look at this.
+    differ: bool,
+    /// Whether garbage collection has to wait for this round.
+    is_old: bool,
+}
+
+#[derive(Clone, Copy, Hash, Default)]
+struct Node {
+    promise: Ballot,
+    /// The highest revision and operation of the tombstones that garbage collection may have dropped.
+    floor: (u8, u8),
+    held: Id,
+    /// What the disk has, while the node's own proposal is not durable.
+    on_disk: Option<Id>,
+    /// 0: the old layout. 1: steps Write and Transfer. 2: step Read and later. Only PrepareInOneLayout has 3: done.
+    stage: u8,
+    transfer_from: Nodes,
+    /// The node does not vote or propose until this is empty.
+    recover_from: Nodes,
+    ballot: Ballot,
+    /// Whether the own copy includes what a majority held when it promised `ballot`.
+    is_prepared: bool,
+    round: Round,
+}
+
+#[derive(Clone, Copy, Hash, Default)]
+struct World {
+    nodes: [Node; 4],
+    proposed: [Register; 7],
+    proposals: u8,
+    ballots: [Ballot; 4],
+    /// What clients have seen, by operation. `after` has the operations that were answered before this one began.
+    replies: [Reply; 5],
+    after: [u8; 5],
+    tried: u8,
+    retried: u8,
+    retries: u8,
+    crashes: u8,
+    has_forgotten: bool,
+    is_disk_lost: bool,
+    /// Garbage collection: the tombstone, who has agreed, and the registers that the fence keeps out.
+    tombstone: Id,
+    agreed: Nodes,
+    is_fenced: bool,
+    fenced_out: u8,
+    is_broken: bool,
+}
+
+/// The bounds of one search.
+#[derive(Clone, Copy)]
+struct Scenario {
+    name: &'static str,
+    ops: &'static [Op],
+    /// The first operations belong to one writer; each other one has a writer of its own.
+    of_one_writer: u8,
+    /// Whether the key begins with the value 1, which two of three acceptors hold.
+    has_value: bool,
+    proposers: Nodes,
+    ballots: usize,
+    retries: u8,
+    results: usize,
+    batches: bool,
+    is_unreduced: bool,
+    crashes: u8,
+    /// One of these nodes loses the partition, or starts from an old image.
+    may_forget: Nodes,
+    old: Nodes,
+    new: Nodes,
+    /// The change neither waits for this node nor copies from it. The node may go on, and never hears of the change.
+    removed: Nodes,
+    /// The removed node has lost its disk, and D is the same node with an empty disk.
+    loses_disk: bool,
+    collects: bool,
+    mutant: Mutant,
+}
+
+const PLAIN: Scenario = Scenario {
+    name: "", ops: &[Add, Cas(0, 5), Get], of_one_writer: 0, has_value: false, proposers: A | B, ballots: 3,
+    retries: 0, results: 2, batches: false, is_unreduced: false, crashes: 0, may_forget: 0, old: A | B | C,
+    new: A | B | C, removed: 0, loses_disk: false, collects: false, mutant: Correct,
+};
+const MOVE: Scenario = Scenario { new: B | C | D, proposers: A | C, ..PLAIN };
+const COLLECT: Scenario = Scenario { has_value: true, collects: true, ..PLAIN };
+
+const SCENARIOS: &[Scenario] = &[
+    Scenario { name: "crash", ops: &[Add, Cas(0, 5), Get, Get], crashes: 1, ..PLAIN },
+    Scenario { name: "unreduced", is_unreduced: true, crashes: 1, ..PLAIN },
+    Scenario { name: "batch", ops: &[Cas(0, 1), Cas(1, 5), Get], batches: true, retries: 1, ..PLAIN },
+    Scenario { name: "retry", ops: &[Add, Add, Get], retries: 1, results: 1, ..PLAIN },
+    Scenario { name: "writer", ops: &[Add, Add, Add], of_one_writer: 2, retries: 1, results: 1, ..PLAIN },
+    Scenario { name: "lock", ops: &[Cas(0, 2), Delete, Get], has_value: true, retries: 1, ..PLAIN },
+    Scenario { name: "lease", ops: &[Lease(1), Lease(2), Get, Get], ..PLAIN },
+    Scenario { name: "grow", old: A, ..PLAIN },
+    Scenario { name: "lost-disk", new: A | B | D, removed: C, loses_disk: true, ..PLAIN },
+    Scenario { name: "remove", removed: A, ..MOVE },
+    Scenario { name: "move", ballots: 2, ..MOVE },
+    Scenario { name: "move-epochs", ops: &[Add, Cas(0, 5)], ..MOVE },
+    Scenario { name: "forget", may_forget: A | B | C, crashes: 1, ..PLAIN },
+    Scenario { name: "collect", ops: &[Delete, Add, Get, Get], crashes: 1, ..COLLECT },
+    Scenario { name: "collect-retry", ops: &[Delete, Add, Get], retries: 1, ballots: 2, ..COLLECT },
+    Scenario { name: "collect-forget", ops: &[Delete, Add], may_forget: B | C, ..COLLECT },
+    Scenario { name: "collect-move", ops: &[Delete, Add], new: B | C | D, proposers: A | D, ..COLLECT },
+    Scenario { name: "move-forget-b", ops: &[Add, Add], may_forget: B, ballots: 2, ..MOVE },
+    Scenario { name: "move-forget-d", ops: &[Add, Add], may_forget: D, ballots: 2, ..MOVE },
+];
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Mutant {
+    Correct,
+    /// A crash forgets the promise.
+    PromiseNotDurable,
+    /// An accept is a merge: it does not look at the promise.
+    AcceptIsMerge,
+    /// The proposer answers a read from its own copy, without a round.
+    ReadOwnCopy,
+    /// A register counts as chosen if a majority holds it.
+    MajorityIsChosen,
+    /// A register counts as chosen if all replicas hold it.
+    AllIsChosen,
+    /// A refusal is sent without a rewrite of the register that it depends on.
+    RefusalNotRewritten,
+    /// A rewrite sends the register with its old ballot.
+    RewriteKeepsBallot,
+    /// A rewrite changes the revision.
+    RewriteNewRevision,
+    /// The ballot goes on after a round has timed out.
+    TimeoutKeepsBallot,
+    /// The proposer has promises for the partition, and so trusts its own copy of each key.
+    BaseUnprepared,
+    /// An operation that the register no longer lists counts as new.
+    EvictedIsNew,
+    /// The refusal of a retry is not recorded.
+    RefusalNotRecorded,
+    /// An expired value is hidden from readers, as with ordinary keys, and nothing is written.
+    ExpiryOnRead,
+    /// A prepare asks the layout of the reads, and ballots have the number of the newest layout.
+    PrepareInOneLayout,
+    /// During a change, a majority of the old layout is enough.
+    OldMajority,
+    /// An acceptor votes for a proposer that has an older layout.
+    StaleLayout,
+    /// A new replica copies from one old replica.
+    OneSource,
+    /// Ballots do not begin with the epoch.
+    BallotWithoutEpoch,
+    /// A node with a new disk votes in place of its old disk.
+    NewDiskVotes,
+    /// A node that has forgotten votes at once.
+    NoRecovery,
+    /// Recovery copies registers and no promises.
+    RecoveryWithoutPromise,
+    /// Recovery copies what is durable, and does not wait for what is appended.
+    RecoveryWithoutBarrier,
+    /// In step Read, recovery copies from the new replicas only.
+    RecoveryFromReadLayout,
+    /// Recovery does not start again when a layout change is complete.
+    RecoveryNotRestarted,
+    /// A majority counts without the proposer's own durable copy.
+    OwnVoteNotNeeded,
+    /// The fence of garbage collection refuses merges only.
+    AcceptNotFenced,
+    /// Garbage collection does not wait for the rounds of proposers.
+    RoundNotDrained,
+    /// Garbage collection drops a tombstone that may not be chosen.
+    CollectUnchosen,
+    /// Garbage collection leaves no floor.
+    NoFloor,
+    /// A transfer does not copy the floor.
+    TransferWithoutFloor,
+    /// A node starts from an image that is older than a garbage collection.
+    ImageBeforeCollection,
+}
+
+/// Each mutant, the scenario that catches it, and how many of its operations and ballots that takes.
+const MUTANTS: &[(Mutant, &str, usize, usize)] = &[
+    (PromiseNotDurable, "crash", 2, 2), (AcceptIsMerge, "crash", 2, 2), (ReadOwnCopy, "crash", 3, 2),
+    (MajorityIsChosen, "crash", 4, 3), (RewriteKeepsBallot, "crash", 4, 3), (RewriteNewRevision, "crash", 3, 2),
+    (TimeoutKeepsBallot, "crash", 4, 2), (BaseUnprepared, "crash", 2, 2), (RefusalNotRewritten, "crash", 3, 3),
+    (RefusalNotRecorded, "lock", 2, 2), (EvictedIsNew, "retry", 2, 1), (ExpiryOnRead, "lease", 4, 1),
+    (PrepareInOneLayout, "move", 2, 2), (OldMajority, "move", 2, 2), (OneSource, "move", 2, 2),
+    (BallotWithoutEpoch, "move", 3, 2), (StaleLayout, "remove", 2, 2), (NewDiskVotes, "lost-disk", 2, 2),
+    (NoRecovery, "forget", 2, 2), (RecoveryWithoutPromise, "forget", 2, 2), (RecoveryWithoutBarrier, "forget", 2, 2),
+    (OwnVoteNotNeeded, "forget", 2, 2), (RecoveryNotRestarted, "move-forget-d", 2, 2),
+    (AcceptNotFenced, "collect", 3, 1),
+    (RoundNotDrained, "collect", 3, 2), (CollectUnchosen, "collect", 4, 3), (NoFloor, "collect-retry", 2, 1),
+    (ImageBeforeCollection, "collect-forget", 2, 2), (TransferWithoutFloor, "collect-move", 2, 2),
+    (AllIsChosen, "crash", 4, 3), (RecoveryFromReadLayout, "move-forget-d", 2, 2),
+];
+
+/// Takes each next world, with the words for the step that leads there.
+type Next<'a> = &'a mut dyn FnMut(&World, Arguments);
+
+fn each(set: u8) -> impl Iterator<Item = usize> {
+    (0..8).filter(move |at| set >> at & 1 == 1)
+}
+
+// ---- Layouts and quorums ----
+
+impl Scenario {
+    fn is(&self, mutant: Mutant) -> bool {
+        self.mutant == mutant
+    }
+
+    fn epoch(&self, stage: u8) -> u8 {
+        match self.mutant {
+            BallotWithoutEpoch => 0,
+            PrepareInOneLayout => stage.min(1),
+            _ => stage,
+        }
+    }
+
+    /// The layouts in each of which a round needs a majority.
+    fn layouts(&self, stage: u8, phase: Phase) -> [Nodes; 2] {
+        match (self.mutant, stage, phase) {
+            (_, 0, _) | (OldMajority, 1, _) | (PrepareInOneLayout, 1, Phase::Prepare) => [self.old; 2],
+            (_, 1, _) | (PrepareInOneLayout, 2, Phase::Accept) => [self.old, self.new],
+            _ => [self.new; 2],
+        }
+    }
+
+    fn replicas(&self, stage: u8) -> Nodes {
+        let [one, other] = self.layouts(stage, Phase::Accept);
+        one | other
+    }
+
+    /// The nodes that a recovery copies from. The old replicas count until the change is complete.
+    fn sources(&self, stage: u8) -> Nodes {
+        self.replicas(if self.is(RecoveryFromReadLayout) { stage } else { stage.min(1) })
+    }
+
+    fn is_quorum(&self, node: &Node, votes: Nodes) -> bool {
+        let is_majority = |layout: &Nodes| layout.count_ones() < 2 * (votes & layout).count_ones();
+        self.layouts(node.stage, node.round.phase).iter().all(is_majority)
+    }
+}
+
+// ---- Acceptors ----
+
+impl World {
+    fn higher(&self, one: Id, other: Id) -> Id {
+        std::cmp::max_by_key(one, other, |id| (self.proposed[*id as usize].ballot, *id))
+    }
+
+    /// The join of two registers, durably. It neither reads nor changes the promise.
+    fn merge(&mut self, at: usize, id: Id) {
+        (self.nodes[at].held, self.nodes[at].on_disk) = (self.higher(self.nodes[at].held, id), None);
+    }
+
+    /// With PrepareInOneLayout, a node also promises the ballot of each register that reaches it.
+    fn promise(&self, s: &Scenario, at: usize) -> Ballot {
+        let Node { promise, held, .. } = self.nodes[at];
+        promise.max(if s.is(PrepareInOneLayout) { self.proposed[held as usize].ballot } else { 0 })
+    }
+
+    fn is_alive(&self, s: &Scenario, at: usize) -> bool {
+        !(self.is_disk_lost && s.removed >> at & 1 == 1)
+    }
+
+    /// An acceptor handles the prepare or accept of a round, and responds once all that it has appended is durable.
+    fn vote(&self, s: &Scenario, from: usize, at: usize, next: Next) {
+        let (Node { ballot, round, stage, .. }, acceptor) = (self.nodes[from], self.nodes[at]);
+        let is_stand_in = s.is(NewDiskVotes) && self.is_disk_lost && 1 << at == D;
+        let votes = 1 << at | if is_stand_in { s.removed } else { 0 };
+        let [one, other] = s.layouts(stage, round.phase);
+        let is_old_layout = stage == 0 && 0 < acceptor.stage && !s.is(StaleLayout) && !is_stand_in;
+        let is_checked = round.phase == Phase::Prepare || !s.is(PrepareInOneLayout);
+        let is_outdated = is_old_layout || (stage == 1 && 1 < acceptor.stage && is_checked);
+        let is_outbid = ballot < self.promise(s, at) && !(s.is(AcceptIsMerge) && round.phase == Phase::Accept);
+        if votes & (one | other) & !round.votes == 0 || acceptor.recover_from != 0 || is_outdated || is_outbid {
+            return;
+        }
+        let mut w = *self;
+        w.nodes[at].promise = acceptor.promise.max(ballot);
+        w.merge(at, if round.phase == Phase::Accept { round.register } else { 0 });
+        w.nodes[from].round.votes |= votes;
+        if round.phase == Phase::Prepare {
+            w.nodes[from].round.register = w.higher(round.register, acceptor.held);
+            let is_looked_at = s.is(MajorityIsChosen) || s.is(AllIsChosen);
+            w.nodes[from].round.differ |= is_looked_at && round.register != acceptor.held;
+        }
+        next(&w, format_args!("{} votes for the {:?} of {}", NAME[at], round.phase, NAME[from]));
+    }
+
+    /// Takes a step that looks at a node's copy: as the copy is, and after each register that repair can bring.
+    fn after_repair(&self, s: &Scenario, at: usize, next: Next, step: impl Fn(&World, Next)) {
+        step(self, next);
+        let node = &self.nodes[at];
+        for id in (1..=self.proposals).filter(|id| self.higher(node.held, *id) != node.held) {
+            let is_late_accept = s.is(AcceptNotFenced) && node.promise <= self.proposed[id as usize].ballot;
+            if self.fenced_out >> id & 1 == 0 || is_late_accept {
+                let mut w = *self;
+                w.merge(at, id);
+                step(&w, &mut |w, words| next(w, format_args!("register {id} reaches {}; {words}", NAME[at])));
+            }
+        }
+    }
+
+    fn promise_late(&self, at: usize, next: Next) {
+        for ballot in self.ballots.into_iter().filter(|ballot| self.nodes[at].promise < *ballot) {
+            let mut w = *self;
+            w.nodes[at].promise = ballot;
+            next(&w, format_args!("{} promises {ballot}, and the response is lost", NAME[at]));
+        }
+    }
+}
+
+// ---- Proposers ----
+
+impl Scenario {
+    /// Applies one try to a register.
+    fn apply(&self, register: &mut Register, Try { op, is_retry }: Try) -> Reply {
+        let kind = self.ops[op as usize - 1];
+        if kind == Get {
+            return Reply::Found(register.value, if register.value == 0 { 0 } else { register.revision });
+        }
+        let is_same_writer = |other: u8| other == op || (0 < other && other.max(op) <= self.of_one_writer);
+        let place = register.results.iter().position(|(other, _)| is_same_writer(*other));
+        match place.map(|place| register.results[place]) {
+            Some((last, reply)) if last == op => return reply,
+            Some((last, _)) if op < last => return Reply::Unknown,
+            None if op <= register.forgotten && !self.is(EvictedIsNew) => return Reply::Unknown,
+            _ => {}
+        }
+        let reply = match outcome(kind, register.value) {
+            None if !is_retry || self.is(RefusalNotRecorded) => return Reply::Refused,
+            None => Reply::Refused,
+            Some(value) => {
+                (register.value, register.has_ttl) = (value, matches!(kind, Lease(_)));
+                register.revision += 1;
+                Reply::Written(value, register.revision)
+            }
+        };
+        let last = place.unwrap_or(self.results - 1);
+        if place.is_none() {
+            register.forgotten = register.forgotten.max(register.results[last].0);
+        }
+        register.results[..=last].rotate_right(1);
+        register.results[0] = (op, reply);
+        reply
+    }
+}
+
+impl World {
+    fn end_ballot(&mut self, at: usize) {
+        let node = &mut self.nodes[at];
+        (node.ballot, node.is_prepared, node.round) = (0, false, Round::default());
+    }
+
+    /// The worlds in which one more try has reached a proposer. A retry can overtake its first try.
+    fn with_try(&self, s: &Scenario) -> Vec<(World, Try)> {
+        let (mut all, begun) = (Vec::new(), self.tried | self.retried);
+        for (op, kind) in (1..).zip(s.ops) {
+            let (bit, reply) = (1 << op, self.replies[op as usize]);
+            // Two gets are alike, so they begin in order. For the deepest mutant, all operations do: that saves time.
+            let is_ordered = 1 < op && (s.ops[op as usize - 2..][..2] == [Get, Get] || s.is(CollectUnchosen));
+            let is_early = is_ordered && begun & bit >> 1 == 0;
+            let is_closed = reply == Reply::Refused && self.retried & bit == 0;
+            let may_retry = *kind != Get && self.retries < s.retries && !is_closed;
+            for (is_retry, may) in [(false, self.tried & bit == 0 && !is_early), (true, may_retry)] {
+                let mut w = *self;
+                *(if is_retry { &mut w.retried } else { &mut w.tried }) |= bit;
+                w.retries += u8::from(is_retry);
+                if begun & bit == 0 {
+                    w.after[op as usize] = self.answered();
+                }
+                all.extend(may.then_some((w, Try { op, is_retry })));
+            }
+        }
+        all
+    }
+
+    /// A proposer begins a round: in its ballot, or in a new one of any rank above its own promise.
+    fn begin(&self, s: &Scenario, at: usize, next: Next) {
+        let node = self.nodes[at];
+        let read_layout = if node.stage < 2 { s.old } else { s.new };
+        let is_mirrored = s.old == s.new && !s.has_value && self.ballots[0] == 0 && 1 << at == B;
+        if (s.proposers & read_layout) >> at & 1 == 0 || node.recover_from != 0 || is_mirrored {
+            return;
+        }
+        let mut ballots = Vec::from_iter((node.ballot != 0 && node.round.phase == Phase::Idle).then_some(node.ballot));
+        let used = self.ballots.iter().filter(|ballot| **ballot != 0).count();
+        if used < s.ballots {
+            let (low, high) = (64 * s.epoch(node.stage) + 1, 64 * s.epoch(node.stage) + 63);
+            let mut ends = Vec::from_iter(self.ballots.into_iter().filter(|ballot| (low..high).contains(ballot)));
+            ends.extend([low, high]);
+            ends.sort();
+            ballots.extend(ends.windows(2).map(|gap| gap[0].midpoint(gap[1])).filter(|ballot| node.promise < *ballot));
+        }
+        if ballots.is_empty() {
+            return;
+        }
+        // The empty batch is the catch-up: a prepare long before the key is used.
+        let mut batches = vec![(*self, [Try::default(); 2])];
+        for (w, first) in self.with_try(s) {
+            batches.push((w, [first, Try::default()]));
+            batches.extend(if s.batches { w.with_try(s) } else { vec![] }.into_iter().map(|(w, t)| (w, [first, t])));
+        }
+        for (ballot, (mut w, batch)) in ballots.iter().flat_map(|b| batches.iter().map(|batch| (*b, *batch))) {
+            if ballot != node.ballot {
+                w.end_ballot(at);
+                (w.ballots[used], w.nodes[at].ballot, w.nodes[at].promise) = (ballot, ballot, ballot);
+                w.ballots[..=used].sort();
+            } else if batch[0].op == 0 || ballot < node.promise {
+                continue;
+            }
+            w.nodes[at].round = Round { phase: Phase::Prepare, batch, register: node.held, ..Round::default() };
+            let ops = Batch(s, batch);
+            let name = NAME[at];
+            let next_step: Next = &mut |w, words| next(w, format_args!("{name} has ballot {ballot} for{ops}; {words}"));
+            match s.is_unreduced {
+                true => next_step(&w, format_args!("it sends a prepare")),
+                false => w.advance(s, at, next_step),
+            }
+            if w.nodes[at].is_prepared && !s.is(PrepareInOneLayout) {
+                w.after_repair(s, at, next_step, |w, next| w.decide(s, at, false, next));
+            }
+        }
+    }
+
+    /// The next step of a round: a vote, or its end.
+    fn advance(&self, s: &Scenario, at: usize, next: Next) {
+        let has_quorum = |w: &World| s.is_quorum(&w.nodes[at], w.nodes[at].round.votes | 1 << at);
+        let Round { phase, batch: [first, _], .. } = self.nodes[at].round;
+        let (is_prepare, is_read) = (phase == Phase::Prepare, first.op != 0 && s.ops[first.op as usize - 1] == Get);
+        let wants_all =
+            s.is_unreduced || if is_prepare { is_read && s.is(AllIsChosen) } else { s.is(OwnVoteNotNeeded) };
+        let may_pause = wants_all || if is_prepare { s.collects } else { s.may_forget != 0 };
+        self.finish(s, at, next);
+        let next: Next = &mut |w, vote| match has_quorum(w) && !may_pause {
+            true => w.finish(s, at, &mut |w, end| next(w, format_args!("{vote}; {end}"))),
+            false => next(w, vote),
+        };
+        let voters = each(s.old | s.new).filter(|other| *other != at && self.is_alive(s, *other));
+        for other in voters.filter(|_| wants_all || !has_quorum(self)) {
+            match is_prepare && (wants_all || s.is(MajorityIsChosen)) {
+                true => self.after_repair(s, other, next, |w, next| w.vote(s, at, other, next)),
+                false => self.vote(s, at, other, next),
+            }
+        }
+    }
+
+    /// The proposer applies the batch to its own copy. `is_confirmed`: a prepare has succeeded for this batch.
+    fn decide(&self, s: &Scenario, at: usize, is_confirmed: bool, next: Next) {
+        let Node { held, floor, ballot, round, stage, .. } = self.nodes[at];
+        if ballot < self.promise(s, at) {
+            return;
+        }
+        let absent = Register { revision: floor.0, forgotten: floor.1, ..Register::default() };
+        let base = if held == 0 { absent } else { self.proposed[held as usize] };
+        // The proposer's clock may say anything.
+        for has_expired in [false, true].into_iter().filter(|has_expired| base.has_ttl || !has_expired) {
+            let expired = Register { value: 0, has_ttl: false, revision: base.revision + 1, ..base };
+            let (mut w, mut register) = (*self, if has_expired { expired } else { base });
+            let replies = round.batch.map(|one| if one.op == 0 { Reply::Unknown } else { s.apply(&mut register, one) });
+            if s.is(ExpiryOnRead) && register == expired {
+                register = base;
+            }
+            let is_chosen = held == 0 || base.ballot == ballot || match s.mutant {
+                MajorityIsChosen => is_confirmed && !round.differ && held == round.register,
+                AllIsChosen => !round.differ && held == round.register && round.votes | 1 << at == s.replicas(stage),
+                RefusalNotRewritten => replies[0] == Reply::Refused,
+                _ => false,
+            };
+            let (ops, note) = (Batch(s, round.batch), if has_expired { ", its clock says expired" } else { "" });
+            if round.batch[0].op == 0 || (register == base && is_chosen) {
+                if is_confirmed || s.is(ReadOwnCopy) {
+                    w.answer(s, at, replies);
+                    next(&w, format_args!("{} is prepared{note}, and answers{ops}: {:?}", NAME[at], replies[0]));
+                }
+                continue;
+            }
+            let mut id = held;
+            if !(s.is(RewriteKeepsBallot) && register == base) {
+                register.revision += u8::from(s.is(RewriteNewRevision) && register == base);
+                w.proposals += 1;
+                id = w.proposals;
+                w.proposed[id as usize] = Register { ballot, ..register };
+            }
+            let on_disk = (w.crashes < s.crashes || s.may_forget != 0).then(|| w.nodes[at].on_disk.unwrap_or(held));
+            (w.nodes[at].held, w.nodes[at].on_disk) = (w.higher(held, id), on_disk);
+            w.nodes[at].round = Round { phase: Phase::Accept, replies, votes: 0, register: id, differ: false, ..round };
+            let (name, value) = (NAME[at], register.value);
+            next(&w, format_args!("{name} proposes register {id} (value {value}, from {held}{note}) for{ops}"));
+        }
+    }
+
+    /// The proposer has a majority, with its own durable vote in it.
+    fn finish(&self, s: &Scenario, at: usize, next: Next) {
+        let (mut w, node) = (*self, self.nodes[at]);
+        if node.round.phase == Phase::Accept {
+            if !s.is_quorum(&node, node.round.votes | 1 << at) {
+                return;
+            }
+            if !(s.is(OwnVoteNotNeeded) && s.is_quorum(&node, node.round.votes)) {
+                w.nodes[at].on_disk = None;
+            }
+            w.answer(s, at, node.round.replies);
+            next(&w, format_args!("{} answers{}: {:?}", NAME[at], Batch(s, node.round.batch), node.round.replies[0]));
+        } else if s.is_quorum(&node, node.round.votes | 1 << at) && node.promise == node.ballot {
+            w.merge(at, if s.is(BaseUnprepared) { 0 } else { node.round.register });
+            w.nodes[at].is_prepared = true;
+            w.after_repair(s, at, next, |w, next| w.decide(s, at, true, next));
+        }
+    }
+
+    fn answer(&mut self, s: &Scenario, at: usize, replies: [Reply; 2]) {
+        for (Try { op, is_retry }, reply) in std::mem::take(&mut self.nodes[at].round).batch.into_iter().zip(replies) {
+            // A client that has sent a retry ignores a refusal of the first try.
+            let is_ignored = reply == Reply::Refused && !is_retry && self.retried >> op & 1 == 1;
+            if reply != Reply::Unknown && !is_ignored {
+                let earlier = std::mem::replace(&mut self.replies[op as usize], reply);
+                self.is_broken |= earlier != Reply::Unknown && earlier != reply;
+            }
+        }
+        let value = u8::from(s.has_value);
+        self.is_broken |= !self.is_explained(s, 0, Spec { value, has_ttl: false, revision: value, is_exact: true });
+    }
+}
+
+// ---- Faults, layout changes, garbage collection ----
+
+impl World {
+    fn fail(&self, s: &Scenario, at: usize, next: Next) {
+        let node = self.nodes[at];
+        if self.crashes < s.crashes && (node.on_disk.is_some() || s.is(PromiseNotDurable)) {
+            let mut w = *self;
+            w.restart(at);
+            w.crashes += 1;
+            w.nodes[at].held = node.on_disk.unwrap_or(node.held);
+            w.nodes[at].promise = if s.is(PromiseNotDurable) { 0 } else { node.promise };
+            next(&w, format_args!("{} crashes, and loses what was not durable", NAME[at]));
+        }
+        if s.is(TimeoutKeepsBallot) && node.round.phase != Phase::Idle {
+            let mut w = *self;
+            w.nodes[at].round = Round::default();
+            next(&w, format_args!("the round of {} times out", NAME[at]));
+        }
+        // Repair can bring any old register, so a node that forgets everything also stands for each old image.
+        if !self.has_forgotten && self.ballots[0] != 0 && (s.may_forget & s.replicas(node.stage)) >> at & 1 == 1 {
+            for stage in if s.old >> at & 1 == 1 { 0 } else { node.stage }..=node.stage {
+                let mut w = *self;
+                w.restart(at);
+                w.has_forgotten = true;
+                let recover_from = if s.is(NoRecovery) { 0 } else { s.sources(stage) & !(1 << at) };
+                let held = Id::from(s.is(ImageBeforeCollection));
+                w.nodes[at] = Node { stage, recover_from, held, transfer_from: node.transfer_from, ..Node::default() };
+                next(&w, format_args!("{} forgets: damage, or an old image", NAME[at]));
+            }
+        }
+        if node.stage == 2 && node.recover_from & !s.new != 0 {
+            let mut w = *self;
+            for other in each(s.old | s.new).filter(|other| self.nodes[*other].stage < 2) {
+                w.end_ballot(other);
+                (w.nodes[other].stage, w.nodes[other].on_disk) = (2, None);
+            }
+            w.nodes[at].recover_from = s.new & if s.is(RecoveryNotRestarted) { node.recover_from } else { !(1 << at) };
+            next(&w, format_args!("all reach step Read, and the change is complete"));
+        }
+        // A source refuses a node that has an older layout.
+        for from in each(node.recover_from).filter(|from| 0 < node.stage || self.nodes[*from].stage == 0) {
+            let (mut w, source) = (*self, self.nodes[from]);
+            w.copy(from, at, !s.is(RecoveryWithoutBarrier), true);
+            w.nodes[at].promise = node.promise.max(if s.is(RecoveryWithoutPromise) { 0 } else { source.promise });
+            w.nodes[at].recover_from &= !(1 << from);
+            next(&w, format_args!("{} recovers from {}", NAME[at], NAME[from]));
+        }
+    }
+
+    /// A member that restarts refuses the further steps of garbage collection.
+    fn restart(&mut self, at: usize) {
+        self.end_ballot(at);
+        self.nodes[at].on_disk = None;
+        self.agreed = if self.is_fenced { self.agreed & !(1 << at) } else { 0 };
+        self.tombstone = if self.is_fenced { self.tombstone } else { 0 };
+    }
+
+    fn copy(&mut self, from: usize, to: usize, has_barrier: bool, has_floor: bool) {
+        if has_barrier {
+            self.nodes[from].on_disk = None;
+        }
+        let Node { held, on_disk, floor, .. } = self.nodes[from];
+        self.merge(to, on_disk.unwrap_or(held));
+        if has_floor {
+            self.raise_floor(to, floor);
+        }
+    }
+
+    fn raise_floor(&mut self, at: usize, (revision, op): (u8, u8)) {
+        let floor = &mut self.nodes[at].floor;
+        *floor = (floor.0.max(revision), floor.1.max(op));
+    }
+
+    fn change_layout(&self, s: &Scenario, at: usize, next: Next) {
+        let (node, awaited) = (self.nodes[at], (s.old | s.new) & !s.removed);
+        if s.old == s.new || awaited >> at & 1 == 0 {
+            return;
+        }
+        if s.loses_disk && !self.is_disk_lost {
+            return next(&World { is_disk_lost: true, ..*self }, format_args!("C loses its disk, and returns as D"));
+        }
+        let all_reached = |nodes: Nodes, stage| each(nodes).all(|other| stage <= self.nodes[other].stage);
+        // A node that neither proposes nor recovers enters step Write as late as it can: with the first copy.
+        let recovering = each(awaited).filter(|at| self.nodes[*at].recover_from != 0);
+        let active = recovering.fold(s.proposers, |all, at| all | 1 << at);
+        let may_advance = active >> at & 1 == 1 && match node.stage {
+            0 => true,
+            1 => self.nodes.iter().all(|other| other.transfer_from == 0),
+            2 => s.is(PrepareInOneLayout) && all_reached(s.proposers, 2),
+            _ => false,
+        };
+        if may_advance {
+            let (mut w, stage) = (*self, node.stage + 1);
+            if !s.is(PrepareInOneLayout) || stage == 1 || node.round.phase != Phase::Accept {
+                w.end_ballot(at);
+            }
+            (w.nodes[at].stage, w.nodes[at].on_disk, w.agreed) = (stage, None, w.agreed & !(1 << at));
+            if node.recover_from != 0 {
+                w.nodes[at].recover_from = s.sources(stage) & !(1 << at);
+            }
+            let step = ["step Write", "step Read", "the new layout alone"][node.stage as usize];
+            next(&w, format_args!("{} enters {step}", NAME[at]));
+        }
+        for from in each(node.transfer_from).filter(|_| all_reached(active & awaited, 1)) {
+            let mut w = *self;
+            each(awaited).for_each(|other| w.nodes[other].stage = w.nodes[other].stage.max(1));
+            w.agreed = 0;
+            w.copy(from, at, false, !s.is(TransferWithoutFloor));
+            w.nodes[at].transfer_from &= if s.is(OneSource) { 0 } else { !(1 << from) };
+            next(&w, format_args!("{} copies the partition from {}", NAME[at], NAME[from]));
+        }
+    }
+
+    /// One round of garbage collection, before any layout change.
+    fn collect(&self, s: &Scenario, at: usize, next: Next) {
+        let (mut w, node, bit) = (*self, self.nodes[at], 1 << at);
+        let register = self.proposed[node.held as usize];
+        if node.stage != 0 || s.old & bit == 0 || node.recover_from != 0 {
+            return;
+        }
+        let is_chosen = register.ballot == node.ballot && node.round.phase == Phase::Idle;
+        if self.tombstone == 0 && node.held != 0 && register.value == 0 && (is_chosen || s.is(CollectUnchosen)) {
+            w.tombstone = node.held;
+        }
+        let holds_it = w.tombstone != 0 && node.held == w.tombstone;
+        if holds_it && !self.is_fenced && self.agreed & bit == 0 {
+            let last_op = register.results.iter().fold(register.forgotten, |last, (op, _)| last.max(*op));
+            w.raise_floor(at, if s.is(NoFloor) { (0, 0) } else { (register.revision, last_op) });
+            (w.nodes[at].on_disk, w.agreed) = (None, w.agreed | bit);
+            if w.agreed == s.old {
+                w.nodes.iter_mut().for_each(|node| node.round.is_old = node.round.phase != Phase::Idle);
+            }
+            next(&w, format_args!("{} agrees to collect register {}", NAME[at], node.held));
+        } else if !self.is_fenced && self.agreed == s.old {
+            for at in (0..4).filter(|at| self.nodes[*at].round.is_old && !s.is(RoundNotDrained)) {
+                w.end_ballot(at);
+            }
+            let held = self.nodes.iter().fold(1 << w.tombstone, |held, node| held | 1 << node.held);
+            (w.is_fenced, w.fenced_out) = (true, (1..=w.proposals).fold(0, |all, id| all | 1 << id) & !held);
+            next(&w, format_args!("all members drain and fence"));
+        } else if holds_it && self.is_fenced && self.agreed & bit != 0 {
+            (w.nodes[at].held, w.nodes[at].on_disk, w.agreed) = (0, None, w.agreed & !bit);
+            next(&w, format_args!("{} drops the tombstone", NAME[at]));
+        }
+    }
+}
+
+// ---- The specification: one copy of the key, one operation at a time ----
+
+/// The value after a write; `None` if the write is refused.
+fn outcome(op: Op, value: u8) -> Option<u8> {
+    match op {
+        Get => None,
+        Add => Some(value + 1),
+        Delete => Some(0),
+        Cas(from, to) => (value == from).then_some(to),
+        Lease(to) => (value == 0).then_some(to),
+    }
+}
+
+/// After a write without a reply, `revision` is only a lower bound.
+#[derive(Clone, Copy)]
+struct Spec { value: u8, has_ttl: bool, revision: u8, is_exact: bool }
+
+impl World {
+    fn answered(&self) -> u8 {
+        (1..5).filter(|op| self.replies[*op] != Reply::Unknown).fold(0, |all, op| all | 1 << op)
+    }
+
+    /// Whether the operations beyond `done` have an order that explains their replies.
+    fn is_explained(&self, s: &Scenario, done: u8, key: Spec) -> bool {
+        let continues_with = |op: usize| {
+            let (kind, reply) = (s.ops[op - 1], self.replies[op]);
+            let has_ttl = matches!(kind, Lease(_));
+            let after = match (reply, outcome(kind, key.value)) {
+                (Reply::Found(0, _), _) => (key.value == 0).then_some(key),
+                (Reply::Found(value, revision), _) => {
+                    let fits = revision == key.revision || (!key.is_exact && key.revision < revision);
+                    (value == key.value && fits).then_some(Spec { revision, is_exact: true, ..key })
+                }
+                (Reply::Written(value, revision), Some(expected)) => {
+                    let fits = value == expected && key.revision < revision;
+                    fits.then_some(Spec { value, has_ttl, revision, is_exact: true })
+                }
+                (Reply::Refused, None) => Some(key),
+                (Reply::Unknown, Some(value)) => {
+                    Some(Spec { value, has_ttl, revision: key.revision + 1, is_exact: false })
+                }
+                _ => None,
+            };
+            self.after[op] & !done == 0 && after.is_some_and(|after| self.is_explained(s, done | 1 << op, after))
+        };
+        self.answered() & !done == 0
+            || each((self.tried | self.retried) & !done).any(continues_with)
+            || (key.has_ttl && self.is_explained(s, done, Spec { value: 0, has_ttl: false, ..key }))
+    }
+}
+
+// ---- The search ----
+
+impl World {
+    fn first(s: &Scenario) -> World {
+        let mut w = World::default();
+        for at in each(s.new & !s.old) {
+            (w.nodes[at].stage, w.nodes[at].transfer_from) = (1, s.old & !s.removed);
+        }
+        if s.has_value {
+            (w.proposed[1], w.proposals) = (Register { ballot: 1, value: 1, revision: 1, ..Register::default() }, 1);
+            each(A | C).for_each(|at| (w.nodes[at].held, w.nodes[at].promise) = (1, 1));
+        }
+        w
+    }
+
+    fn steps(&self, s: &Scenario, next: Next) {
+        let has_tries = self.tried.count_ones() < s.ops.len() as u32 || self.retries < s.retries;
+        if !has_tries && self.nodes.iter().all(|node| node.round.batch[0].op == 0) {
+            return;
+        }
+        for at in each(s.old | s.new).filter(|at| self.is_alive(s, *at)) {
+            if has_tries {
+                self.begin(s, at, next);
+            }
+            if self.nodes[at].round.phase != Phase::Idle {
+                self.advance(s, at, next);
+            }
+            if s.is_unreduced {
+                self.promise_late(at, next);
+            }
+            self.fail(s, at, next);
+            self.change_layout(s, at, next);
+            if s.collects {
+                self.after_repair(s, at, next, |w, next| w.collect(s, at, next));
+            }
+        }
+    }
+}
+
+/// Visits every world. Returns their number, the number of those in which every operation has its reply, and the steps
+/// to a broken world if there is one. Breadth first, these steps are the fewest; depth first takes less memory.
+fn search(s: &Scenario, is_breadth_first: bool) -> (usize, usize, Option<Vec<String>>) {
+    let mut seen = HashSet::new();
+    let (mut parents, mut complete) = (vec![(0u32, 0u16)], 0);
+    let mut open = VecDeque::from([(World::first(s), 0u32)]);
+    while let Some((world, mut index)) = if is_breadth_first { open.pop_front() } else { open.pop_back() } {
+        if world.is_broken {
+            let (mut choices, mut world, mut trace) = (vec![], World::first(s), vec![]);
+            while index != 0 {
+                choices.push(parents[index as usize].1);
+                index = parents[index as usize].0;
+            }
+            for choice in choices.into_iter().rev() {
+                let mut all = vec![];
+                world.steps(s, &mut |next, words| all.push((*next, words.to_string())));
+                world = all[choice as usize].0;
+                trace.push(all.swap_remove(choice as usize).1);
+            }
+            return (parents.len(), complete, Some(trace));
+        }
+        complete += usize::from(world.answered().count_ones() as usize == s.ops.len());
+        let mut choice = 0;
+        world.steps(s, &mut |next, _| {
+            let mut hash = Bytes([0; 512], 0);
+            next.hash(&mut hash);
+            if seen.insert(hash.finish()) {
+                open.push_back((*next, parents.len() as u32));
+                parents.push((index, choice));
+            }
+            choice += 1;
+        });
+    }
+    (parents.len(), complete, None)
+}
+
+fn main() {
+    let wanted = std::env::args().nth(1).expect("scenarios, mutants, or the name of one");
+    let scenario = |name| *SCENARIOS.iter().find(|s| s.name == name).expect("a scenario of this name");
+    let mutants = MUTANTS.iter().map(|&(mutant, name, ops, ballots)| {
+        Scenario { mutant, ops: &scenario(name).ops[..ops], ballots, ..scenario(name) }
+    });
+    let (mut runs, mut failures) = (0, 0);
+    for s in SCENARIOS.iter().copied().chain(mutants) {
+        let (group, name) = match s.mutant {
+            Correct => ("scenarios", s.name.to_owned()),
+            mutant => ("mutants", format!("{mutant:?}")),
+        };
+        if wanted != group && wanted != name {
+            continue;
+        }
+        let (states, complete, trace) = search(&s, wanted == name && !s.is(Correct));
+        match &trace {
+            None => println!("{name:24} holds in {states} states; {complete} of them have all replies"),
+            Some(trace) => println!("{name:24} breaks after {} steps in {} ({states} states)", trace.len(), s.name),
+        }
+        trace.iter().flatten().filter(|_| wanted == name || s.is(Correct)).for_each(|step| println!("    {step}"));
+        (runs, failures) = (runs + 1, failures + usize::from(s.is(Correct) != trace.is_none()));
+    }
+    std::process::exit(i32::from(runs == 0 || 0 < failures));
+}
+
+/// The words for a batch in a trace.
+struct Batch<'a>(&'a Scenario, [Try; 2]);
+
+impl std::fmt::Display for Batch<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter) -> std::fmt::Result {
+        if self.1[0].op == 0 {
+            return write!(f, " the catch-up");
+        }
+        self.1.iter().filter(|one| one.op != 0).try_for_each(|Try { op, is_retry }| {
+            write!(f, " {:?}#{op}{}", self.0.ops[*op as usize - 1], if *is_retry { " (retry)" } else { "" })
+        })
+    }
+}
+
+/// A fast hash. Each field of a world fits into a byte.
+struct Bytes([u8; 512], usize);
+
+impl Hasher for Bytes {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0[self.1..][..bytes.len()].copy_from_slice(bytes);
+        self.1 += bytes.len();
+    }
+    fn write_usize(&mut self, small: usize) {
+        self.write_u8(small as u8);
+    }
+    fn finish(&self) -> u64 {
+        self.0.as_chunks::<8>().0[..self.1.div_ceil(8)].iter().fold(0, |hash, word| {
+            let product = u128::from(hash ^ u64::from_le_bytes(*word) ^ 0xa076_1d64_78bd_642f) * 0xe703_7ed1_a0b4_28db;
+            product as u64 ^ (product >> 64) as u64
+        })
+    }
+}

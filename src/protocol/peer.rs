@@ -186,7 +186,7 @@ pub struct AcceptorState {
 pub enum Standing {
     /// It does, and votes.
     Recovered,
-    /// It has no sign of a loss, but does not vote yet.
+    /// It has no sign of a loss, but cannot vote right now.
     Restarted,
     /// It has lost data.
     Damaged,

@@ -17,6 +17,11 @@ impl ShardState {
         self.acceptor_records.get(&partition).map_or_else(AcceptorRecord::default, |(record, _)| *record)
     }
 
+    /// Returns whether the newest acceptor record of a partition is durable.
+    pub(crate) fn is_acceptor_durable(&self, partition: Partition) -> bool {
+        self.acceptor_records.get(&partition).is_none_or(|(_, lsn)| self.is_durable(*lsn))
+    }
+
     /// Raises a partition's acceptor record to at least `record`. Returns the LSN that makes the result durable, even
     /// if it has not changed. After a WAL failure, a change never becomes durable.
     pub(crate) fn raise_acceptor(&mut self, partition: Partition, record: AcceptorRecord) -> Lsn {

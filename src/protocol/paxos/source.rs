@@ -53,7 +53,9 @@ fn compare(
     let standing = match state.standings.get(partition) {
         _ if !state.view.serves_reads(partition) => Standing::Damaged,
         // A catch-up counts this response as a vote, so a crash must not take back the promise.
-        Standing::Recovered if !state.may_vote(partition) || !state.is_acceptor_durable(partition) => Standing::Restarted,
+        Standing::Recovered if !state.may_vote(partition) || !state.is_acceptor_durable(partition) => {
+            Standing::Restarted
+        }
         standing => standing,
     };
     let leaves = trees.tree(partition).map_or_else(LeafSet::default, |tree| tree.registers().not_in(peer));

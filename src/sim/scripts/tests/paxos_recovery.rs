@@ -40,7 +40,7 @@ fn old_image_recovers_its_promise() {
          > cut replica1 from replica3
          > start replica2
          > wait 1s
-         > put =k 3 if-revision at replica1 by ann -> precondition
+         > put =k 3 if-revision at replica1 by ann -> the key has changed
          > get =k at replica1 -> found 2",
     );
 }
@@ -138,7 +138,7 @@ fn new_disk_votes_only_after_its_transfer() {
          > join replica3 by replica1
          > wait 1s
          > cut replica1 from replica2 replica3
-         > put =k 2 if-absent at replica2 -> nothing was written
+         > put =k 2 if-absent at replica2 -> 1 of 2 required
          > heal
          > wait 5s
          > admin commit at replica1
@@ -164,7 +164,7 @@ fn transfer_copies_the_floor_of_an_empty_partition() {
          > wait 1s
          > admin commit at replica2
          > wait until quiescent
-         > put =k 1 at replica1 op 1:5 retry -> too old
+         > put =k 1 at replica1 op 1:5 retry -> has forgotten the operations
          > get =k at replica1 -> found nothing",
     );
 }

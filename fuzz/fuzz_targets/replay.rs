@@ -97,7 +97,9 @@ fn matches_append(record: &Record, append: &Append) -> bool {
         (Record::Delivered { key, target }, Mutation::HintDelivered { target: node }) => {
             (key, target) == (&append.key, node)
         }
-        (Record::Acceptor(partition, record), Mutation::Acceptor(of, appended)) => (partition, record) == (of, appended),
+        (Record::Acceptor(partition, record), Mutation::Acceptor(of, appended)) => {
+            (partition, record) == (of, appended)
+        }
         _ => false,
     }
 }

@@ -314,7 +314,7 @@ proptest! {
 
     #[test]
     fn batch_equals_its_requests_in_order(steps in prop::collection::vec((0..4u64, 1..6u64, 0..9u8), 0..20)) {
-        let requests: Vec<Request> = steps.iter().map(|&(writer, n, kind)| retry(&any_write(writer, n, kind))).collect();
+        let requests: Vec<_> = steps.iter().map(|&(writer, n, kind)| retry(&any_write(writer, n, kind))).collect();
         let (mut batched, mut single) = (TestKey::new(), TestKey::new());
         let outcomes: Vec<Outcome> = requests.iter().map(|request| single.run(request)).collect();
         prop_assert_eq!(batched.run_batch(&requests), outcomes);

@@ -181,8 +181,8 @@ impl Clients {
         self.send(client, node, request, env);
     }
 
-    /// Schedules the follow-ups of a request for an ordinary key. If the outcome of a write is unknown, the client often
-    /// retries at once, while another client does a read-modify-write of the key, concurrently or afterwards.
+    /// Schedules the follow-ups of a request for an ordinary key. If the outcome of a write is unknown, the client
+    /// often retries at once, while another client does a read-modify-write of the key, concurrently or afterwards.
     fn plan_follow_ups(
         &mut self,
         client: usize,

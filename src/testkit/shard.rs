@@ -25,7 +25,9 @@ pub struct InMemoryShard {
 }
 
 impl InMemoryShard {
-    pub fn new(config: ShardConfig) -> InMemoryShard {
+    pub fn new(mut config: ShardConfig) -> InMemoryShard {
+        // A node that does not know its cluster yet, in epoch 0, serves no linearizable keys.
+        Arc::make_mut(&mut config.view).epoch = 1;
         let shard = Shard::new(Instant(0), config);
         InMemoryShard { shard, data: BTreeMap::new(), requests: 0, responders: BTreeMap::new() }
     }

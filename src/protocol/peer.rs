@@ -397,7 +397,7 @@ impl PeerRequest {
         }
     }
 
-    /// Returns whether a client's read or a Paxos round depends on the response, so that the receiver must have its data.
+    /// Returns whether a client's read or a Paxos round depends on the response, so that the receiver needs its data.
     pub fn is_read(&self) -> bool {
         matches!(
             self,

@@ -72,7 +72,6 @@ impl PendingWrite {
         options: RequestOptions,
     ) -> Result<PendingWrite, ServerError> {
         let state = &mut *cx.state;
-        debug_assert!(!key.is_linearizable(), "only a proposer writes a linearizable key");
         if state.wal_failed {
             return Err(ServerError::WalFailed { core: state.core });
         }

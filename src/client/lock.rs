@@ -22,6 +22,9 @@ const MIN_TTL: Duration = Duration::from_millis(100);
 /// Delay before a lock's request is repeated, if it has failed or could not wait at the node.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// How long a cancelled wait may take to leave the queue. After that, the attempt continues in the background.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A revision that no key has.
 const NO_REVISION: u64 = u64::MAX;
 
@@ -85,7 +88,7 @@ impl Client {
     /// pass [`tokio::time::sleep`].
     ///
     /// # Errors
-    /// As for [`Client::lock`].
+    /// As for [`Client::lock`], and [`Error::Deadline`] if leaving the queue takes more than 1 s.
     pub async fn lock_until(
         &self,
         key: impl AsRef<[u8]>,
@@ -206,7 +209,8 @@ impl Holder {
             }
             () = cancel => {
                 drop(stop);
-                join(task).await.map(|()| None)
+                let timed_out = Err(Error::Deadline { waited: WITHDRAWAL_TIMEOUT });
+                timeout(WITHDRAWAL_TIMEOUT, join(task)).await.unwrap_or(timed_out).map(|()| None)
             }
         }
     }

@@ -26,7 +26,9 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
         let (n, r) = (page.quorum.n, page.quorum.required);
         let is_listed = page.keys.binary_search(key).is_ok();
         // An old image may lack registers. They are restored before its node votes, but not before it lists keys.
-        let overlaps_majority = !call.is_local() && r + n / 2 >= n && !model.overlaps_resize(call);
+        // In a layout change, the new replicas choose registers while some nodes still list the old ones.
+        let is_settled = !model.is_changing() && model.changed_at < call.started_at;
+        let overlaps_majority = !call.is_local() && r + n / 2 >= n && is_settled;
         if overlaps_majority && model.losses == 0 && !may_be_listed(&key_model.register, call, is_listed) {
             let verb = if is_listed { "returns" } else { "misses" };
             return fail_on_key(key, format!("a listing with R = {r} {verb} the key, despite the chosen register"));

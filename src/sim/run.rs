@@ -15,7 +15,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, WallTime};
 
 use crate::checker::{QuiescentState, Violation};
-use crate::cluster::PauseScope;
+use crate::cluster::{Env, PauseScope};
 use crate::coverage::{Coverage, CoveragePoint};
 use crate::event::NodeIndex;
 use crate::rng::SimRng;
@@ -586,8 +586,10 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
         }
     }
     // If a replica has dropped a value that others still store, garbage collection stays in flight until they drop it
-    // too. It also keeps trying to collect a register that has to stay.
-    let busy = members.iter().find(|index| !is_disputed && world.cluster.nodes[**index].in_flight() > 0);
+    // too. It also keeps trying to collect a register that has to stay. Lost requests must still have time to fail.
+    let Env { checker, now, .. } = &world.cluster.env;
+    let is_excused = is_disputed && checker.model.nodes.iter().all(|node| node.last_fault_at + QUIET_PERIOD < *now);
+    let busy = members.iter().find(|index| !is_excused && world.cluster.nodes[**index].in_flight() > 0);
     busy.map(|index| format!("n{index} still has in-flight entries for finished requests"))
 }
 

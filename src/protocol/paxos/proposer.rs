@@ -232,6 +232,7 @@ impl Proposer {
         if is_accept && response != Ok(PeerResponse::Stored) {
             state.store_hint(from, key.clone(), false);
         }
+        let is_fenced = matches!(response, Ok(PeerResponse::Rejected(Rejection::StaleRound(_))));
         let (is_vote, register) = match response {
             Ok(PeerResponse::Stored) => (is_accept, None),
             Ok(PeerResponse::DigestMatch) => (!is_accept, None),
@@ -254,6 +255,10 @@ impl Proposer {
             {
                 *highest = higher(highest.take(), register);
                 poll.on_response(cx.state, from, is_vote);
+                if is_fenced && !poll.may_win(cx.state) {
+                    // This shard now knows the GC round that it had forgotten in a restart, so it can try again itself.
+                    cx.state.end_ballot(active.partition);
+                }
                 active.count_votes(cx);
             }
         });

@@ -4,7 +4,8 @@
     client.put("greeting", "hello", ttl=60)
     assert client.get("greeting").value == b"hello"
 
-Keys and values are bytes, and strings are encoded as UTF-8. All times are in seconds.
+Keys and values are bytes, and strings are encoded as UTF-8. All times are in seconds. Keys that start with "=" are
+linearizable: they have revisions, exact conditional writes and counters, and can serve as a `Lock`.
 
 A `Client` is thread-safe, and retries failed requests on other nodes. A `Connection` is a single connection to one
 node, without retries. This module was written from docs/reference/protocol.md alone.
@@ -12,9 +13,12 @@ node, without retries. This module was written from docs/reference/protocol.md a
 
 from __future__ import annotations
 
+import collections
+import contextlib
 import datetime
 import enum
 import ipaddress
+import itertools
 import math
 import os
 import queue
@@ -37,7 +41,7 @@ NODE_INFO, RING_MAP, ERROR = 0x88, 0x89, 0xFF
 EDIT, EDIT_RESULT = 0x0B, 0x8B
 # A bit in the kind of a request.
 LAST_WRITE_WINS = 0x40
-APPLIED, DEDUPLICATED = 1, 2
+APPLIED, DEDUPLICATED, HAS_REVISION = 1, 2, 8
 STRICT, RETRY, STALENESS, TTL, EXPIRY, AFTER, SEND_TIME, WANTS_NAMES = 1, 2, 4, 8, 16, 32, 64, 128
 HEDGED, DEGRADED, BEHIND_CONTEXT, SATURATED, HAS_NAMES = 1, 2, 4, 8, 16
 LOCAL_QUORUM = 0x80
@@ -51,13 +55,30 @@ BLIND, SIBLING = object(), object()
 
 # Error codes.
 PRECONDITION_FAILED, PRECONDITION_FAILED_ON_RETRY = 32, 204
-ALREADY_EXPIRED = 6
+ALREADY_EXPIRED, EDIT_REJECTED = 6, 33
 TOO_LATE = 105
+OPERATION_AHEAD, OPERATION_TOO_OLD, OPERATION_TOO_OLD_ON_RETRY = 35, 108, 206
+# A linearizable key records these rejections of a retry, so no earlier attempt has applied or ever will.
+FINAL_CODES = {ALREADY_EXPIRED, PRECONDITION_FAILED, EDIT_REJECTED}
 # Errors that a retry may fix, on another node or a little later.
 RETRYABLE_CODES = {100, 102, 103, 104, TOO_LATE, 106, 107, 200}
 
 # Bounds of the exponential backoff between attempts.
 MIN_BACKOFF, MAX_BACKOFF = 0.01, 0.5
+# The maximum for a linearizable key, whose next proposer is ready within a few round trips.
+MAX_LINEARIZABLE_BACKOFF = 0.04
+
+# The write mode of a put that waits until its key is absent, and the bounds of one such wait for a lock.
+WAIT_UNTIL_ABSENT = b"\6"
+MIN_WAIT, MAX_WAIT = 0.2, 60
+# The shortest lease. A shorter one would not survive an ordinary fsync.
+MIN_LOCK_TTL = 0.1
+# Delay before a lock's request is repeated, if it has failed or could not wait at the node.
+LOCK_RETRY_DELAY = 0.05
+# How long it may take to leave the queue for a lock, or to delete a lost one.
+WITHDRAWAL_TIMEOUT = 1
+# A revision that no key has.
+NO_REVISION = 2**64 - 1
 
 # Maximum size of the pipelined requests that are sent before a response is read.
 MAX_PIPELINED_BYTES = 64 * 1024
@@ -67,6 +88,8 @@ PROBE_DELAY = 0.25
 # A ping does no disk I/O. If nothing arrives within this time plus the time that connecting took, the node is paused or
 # the connection was dropped.
 PING_TIMEOUT = 0.5
+# A retry on a linearizable key is always safe, so it may start sooner. A waiter would lose its place in the queue.
+LINEARIZABLE_PING_TIMEOUT = 0.1
 # TCP keepalive probes start after this much idle time, and repeat at this interval.
 KEEPALIVE = 15
 
@@ -74,7 +97,7 @@ KEEPALIVE = 15
 class Error(Exception):
     """The base class of all errors in this module."""
 
-    # Whether a write that failed with this error definitely had no effect.
+    # Whether a write that failed with this error definitely had no effect. Otherwise its outcome is unknown.
     nothing_written = False
     # Whether a retry may succeed.
     retryable = False
@@ -107,13 +130,30 @@ class ServerError(Error):
         self.retryable = code in RETRYABLE_CODES
 
 
-class PreconditionFailed(ServerError):
+class HasRevision:
+    context: bytes
+
+    @property
+    def revision(self) -> int:
+        """The revision of a linearizable key, which rises with every write. 0 without a value, or for ordinary keys."""
+        return int.from_bytes(self.context[5:], "little") if len(self.context) == 13 else 0
+
+
+class PreconditionFailed(ServerError, HasRevision):
     """A conditional write was rejected, because the key has changed or already has a value."""
 
     def __init__(self, code, first, second, message, context):
         super().__init__(code, first, second, message)
         # The key's current context.
         self.context = context
+
+
+class LockError(Error):
+    """A `with` block could not acquire its lock in time, or a lock was released without being acquired."""
+
+
+class LockLost(LockError):
+    """The lease of a lock ended before its release, so another client may have held the lock."""
 
 
 @dataclass(frozen=True)
@@ -152,7 +192,7 @@ class Sibling:
 
 
 @dataclass(frozen=True)
-class Entry:
+class Entry(HasRevision):
     """The result of a read. It is falsy if the key has no value."""
 
     quorum_report: QuorumReport
@@ -192,7 +232,7 @@ class Entry:
 
 
 @dataclass(frozen=True)
-class WriteResult:
+class WriteResult(HasRevision):
     quorum_report: QuorumReport
     deduplicated: bool
     dot: Dot
@@ -214,6 +254,8 @@ class EditResult:
     # The counter after an add.
     sum: int
     expires_at: float | None
+    # As in `Entry`.
+    revision: int = 0
 
     def __bool__(self):
         return self.applied
@@ -335,7 +377,7 @@ class Commands:
         return self.execute(touch(key, ttl, **options))
 
     def add(self, key, delta=1, **options) -> EditResult:
-        """Adds to a counter atomically."""
+        """Adds to a counter atomically. On a linearizable key, the count is exact even while nodes fail."""
         return self.execute(add(key, delta, **options))
 
     def list(self, prefix=b"", limit=1000, **options) -> Iterator[bytes]:
@@ -388,6 +430,7 @@ class Client(Commands):
         self._idle = []
         # The cluster id from the first connection. A node at the same address may later belong to another cluster.
         self._cluster = None
+        self._writers = Writers()
 
     def __enter__(self):
         return self
@@ -405,62 +448,115 @@ class Client(Commands):
         """Reads a key, passes the entry to `change`, and replaces all of the entry's siblings with the returned value.
         `Change.DELETE` deletes them instead, and `Change.KEEP` writes nothing.
 
-        This is not a transaction: if another client writes the key in between, both values remain as siblings.
+        On a linearizable key this is atomic: it writes by compare-and-set, and starts again if another write came in
+        between, so `change` may run several times. On an ordinary key, both values then remain as siblings.
 
         The key keeps its expiry (`Entry.expires_at`) unless `ttl` or `expires_at` is given; `ttl=math.inf` removes it.
-        If the key expires between the read and the write, nothing is written and the result is None.
+        If an ordinary key expires between the read and the write, nothing is written and the result is None.
         """
-        entry = self.get(key)
-        value = change(entry)
-        if value is Change.KEEP:
-            return None
-        if value is Change.DELETE:
-            return self.delete(key, context=entry)
-        return self._replace(key, value, entry, ttl, expires_at)
+        keeps_expiry = ttl is None and expires_at is None
+        backoff = 0.001
+        while True:
+            entry = self.get(key)
+            value = change(entry)
+            if value is Change.KEEP:
+                return None
+            try:
+                if value is Change.DELETE:
+                    return self.delete(key, context=entry)
+                expiry = entry.expires_at if keeps_expiry else expires_at
+                return self.put(key, value, context=entry, ttl=ttl, expires_at=expiry)
+            except ServerError as error:
+                has_expired = keeps_expiry and error.code == ALREADY_EXPIRED
+                if not (error.nothing_written and (has_expired or error.code == PRECONDITION_FAILED)):
+                    raise
+            if not is_linearizable(key):
+                return None
+            time.sleep(backoff * random.uniform(1, 2))
+            backoff = min(2 * backoff, MAX_LINEARIZABLE_BACKOFF)
 
     def modify(self, key, cls, change: Callable[[Any], Any], ttl=None, expires_at=None) -> Any:
         """Reads a key as a value of type `cls`, lets `change` mutate the value, writes it back, and returns it.
 
         The type defines serialization with `cls.from_bytes(data)` and `value.to_bytes()`, and conflict resolution with
-        `value.merge(other)`. An absent key starts as `cls()`. Expiry is handled as in `update`.
+        `value.merge(other)`. An absent key starts as `cls()`. Concurrent writes and expiry are handled as in `update`.
         """
-        entry = self.get(key)
-        value = entry.merged(cls) if entry else cls()
-        change(value)
-        data = to_bytes(value.to_bytes())
-        if entry.values() != [data] or ttl is not None or expires_at is not None:
-            self._replace(key, data, entry, ttl, expires_at)
+        value = None
+
+        def apply(entry):
+            nonlocal value
+            value = entry.merged(cls) if entry else cls()
+            change(value)
+            data = to_bytes(value.to_bytes())
+            return Change.KEEP if entry.values() == [data] and ttl is None and expires_at is None else data
+
+        self.update(key, apply, ttl, expires_at)
         return value
 
-    def _replace(self, key, value, entry, ttl, expires_at):
-        """Replaces the entry's siblings. Returns None if their expiry was to be kept, but has passed."""
-        if ttl is not None or expires_at is not None:
-            return self.put(key, value, context=entry, ttl=ttl, expires_at=expires_at)
-        try:
-            return self.put(key, value, context=entry, expires_at=entry.expires_at)
-        except ServerError as error:
-            if error.code == ALREADY_EXPIRED and error.nothing_written:
-                return None
-            raise
+    def lock(self, key: str | bytes, ttl: float | datetime.timedelta = 10, **options) -> Lock:
+        """Returns the lock that a linearizable key represents, not yet acquired. See `Lock` for the options."""
+        return Lock(self, key, ttl, **options)
 
     def execute_all(self, requests: Iterable[Request]) -> list:
-        """Executes requests, with retries until the deadline. Returns a response or an `Error` for each of them."""
-        requests = list(requests)
-        responses = [None] * len(requests)
-        pending = list(range(len(requests)))
-        timeouts = [request.options.get("deadline") for request in requests if request.options]
+        """Executes requests, with retries until the deadline. Returns a response or an `Error` for each of them.
+        Requests for the same linearizable key are executed one after the other."""
+        rounds = collections.defaultdict(dict)
+        counts = collections.Counter()
+        for index, request in enumerate(requests):
+            rounds[counts[request.linearizable_key]][index] = request
+            if key := request.linearizable_key:
+                counts[key] += 1
+        responses = {}
+        for round in rounds.values():
+            writers = {i: self._take_writer(each.linearizable_key) for i, each in round.items() if each.needs_writer}
+            try:
+                responses |= self._execute_with_retries(round, writers)
+            finally:
+                for writer in writers.values():
+                    writer.close()
+        return [responses[index] for index in range(len(responses))]
+
+    def _take_writer(self, key: bytes) -> Writer:
+        # A forked process must not repeat the operation IDs of its parent.
+        if self._writers.pid != os.getpid():
+            self._writers = Writers()
+        return Writer(self._writers, key)
+
+    def _execute_with_retries(self, requests: dict[int, Request], writers: dict[int, Writer]) -> dict[int, Any]:
+        """Returns a response or an `Error` for each index. `writers` provide the operation IDs of their requests."""
+        responses = dict.fromkeys(requests)
+        pending = list(requests)
+        timeouts = [request.options.get("deadline") for request in requests.values() if request.options]
         timeout = max(filter(None, timeouts), default=self.deadline)
         deadline = time.monotonic() + timeout
+        waits = any(request.mode == WAIT_UNTIL_ABSENT for request in requests.values())
+        is_linearizable = all(request.linearizable_key for request in requests.values())
+        # An attempt with too little time would only turn "nothing was written" into an unknown outcome.
+        max_backoff, min_time = (MAX_LINEARIZABLE_BACKOFF, timeout / 10) if is_linearizable else (MAX_BACKOFF, 0)
+        ping_timeout = LINEARIZABLE_PING_TIMEOUT if is_linearizable and not waits else PING_TIMEOUT
         backoff = MIN_BACKOFF
         while pending:
-            # Leave half of the remaining time for another node.
-            attempt_timeout = max(deadline - time.monotonic(), MIN_BACKOFF) / min(len(self.nodes), 2)
+            for i in pending:
+                # An operation keeps its ID once an attempt may have applied. Until then, it gets an up-to-date one.
+                if i in writers and (responses[i] is None or responses[i].nothing_written):
+                    requests[i] = requests[i]._replace(operation=writers[i].next_id())
+            # Leave half of the remaining time for another node, unless the node is meant to use it for waiting.
+            attempt_timeout = max(deadline - time.monotonic(), MIN_BACKOFF) / (1 if waits else min(len(self.nodes), 2))
             attempts = ((i, requests[i].for_attempt(responses[i], attempt_timeout)) for i in pending)
-            node, received, error = self._attempt(self._current, attempts, attempt_timeout)
+            node, received, error = self._attempt(self._current, attempts, attempt_timeout, ping_timeout, waits)
             for i in pending:
                 response = received.get(i, error)
-                if isinstance(response, Error) and isinstance(responses[i], Error):
-                    response.nothing_written &= responses[i].nothing_written
+                code = getattr(response, "code", None)
+                is_final = requests[i].linearizable_key and code in FINAL_CODES
+                may_have_written = isinstance(responses[i], Error) and not responses[i].nothing_written
+                if may_have_written and getattr(response, "nothing_written", False) and not is_final:
+                    response.nothing_written = False
+                    if requests[i].operation is not None:
+                        response.args = (f"an earlier attempt may have been applied; the last one failed: {response}",)
+                if i in writers:
+                    writers[i].writers.learn_time(response)
+                    if code in (OPERATION_AHEAD, OPERATION_TOO_OLD):
+                        response.retryable = response.nothing_written
                 responses[i] = response
             attempted = len(pending)
             pending = [i for i in pending if getattr(responses[i], "retryable", False)]
@@ -468,21 +564,22 @@ class Client(Commands):
                 self._current = (node + 1) % len(self.nodes)
                 if len(pending) < attempted:
                     deadline = time.monotonic() + timeout
-                if time.monotonic() + backoff >= deadline:
+                if time.monotonic() + backoff + min_time >= deadline:
                     break
                 time.sleep(backoff)
-                backoff = min(2 * backoff, MAX_BACKOFF)
+                backoff = min(2 * backoff, max_backoff)
         return responses
 
-    def _attempt(self, node, requests, timeout):
+    def _attempt(self, node, requests, timeout, ping_timeout, waits):
         """Sends (index, request) pairs to the node with this index, or to the next one that responds. Returns the index
         of that node, the responses by request index, and the error that applies to the remaining requests."""
         responses = {}
         connection = None
         try:
             node, connection = self._connect(node, timeout)
+            connection.ping_timeout = ping_timeout
             # A new connection is known to work, so it is not pinged, and a retry may take as long as a slow link needs.
-            for index, response in connection.stream(requests, heartbeat=connection.last_id > 0):
+            for index, response in connection.stream(requests, heartbeat=waits or connection.last_id > 0):
                 responses[index] = response
             self._idle.append(((node, os.getpid()), connection))
             return node, responses, None
@@ -534,6 +631,289 @@ class Client(Commands):
             raise Unavailable(f"{node}: {cause}", nothing_written=True) from cause
 
 
+class Writers:
+    """The source of a client's operation IDs for linearizable keys, which consist of a writer and a number.
+
+    A key stores the last result of each writer, so a writer has one operation in flight per key. Its numbers ascend,
+    and stay close to the cluster time in microseconds, of which the local clock gives only the first estimate.
+    """
+
+    def __init__(self) -> None:
+        self.pid = os.getpid()
+        self.mutex = threading.Lock()
+        # The ID of the writer in slot 0, the (key, slot) pairs in use, and the last number of any writer.
+        self.first = random.SystemRandom().getrandbits(64)
+        self.busy: set[tuple[bytes, int]] = set()
+        self.last = 0
+        # The cluster time minus the monotonic clock.
+        self.offset = (time.time_ns() - time.monotonic_ns()) // 1000
+
+    def now(self) -> int:
+        return time.monotonic_ns() // 1000 + self.offset
+
+    def learn_time(self, response: Any) -> None:
+        """Corrects the estimate of the cluster time, if the response to a write reveals that it is wrong."""
+        code = getattr(response, "code", None)
+        if code in (OPERATION_AHEAD, OPERATION_TOO_OLD, OPERATION_TOO_OLD_ON_RETRY):
+            cluster_time = response.second
+        elif isinstance(response, WriteResult) and response.written_at and not response.deduplicated:
+            cluster_time = int(response.written_at * 1e6)
+        elif isinstance(response, EditResult) and response.applied and response.revision and not response.deduplicated:
+            # A new revision is the cluster time, unless the key's previous revision was higher.
+            cluster_time = response.revision
+        else:
+            return
+        with self.mutex:
+            if code == OPERATION_TOO_OLD:
+                self.offset += max(max(response.first, cluster_time) + 1 - self.now(), 0)
+            elif abs(cluster_time - self.now()) > 1_000_000:
+                self.offset += cluster_time - self.now()
+                if cluster_time < self.last:
+                    # A writer's numbers must not decrease, so new writers take over.
+                    self.first, self.last = random.SystemRandom().getrandbits(64), 0
+
+
+class Writer:
+    """The exclusive use of the lowest writer that is idle on a key, which keeps the key's list of results short."""
+
+    def __init__(self, writers: Writers, key: bytes) -> None:
+        self.writers, self.key = writers, key
+        with writers.mutex:
+            self.slot = next(slot for slot in itertools.count() if (key, slot) not in writers.busy)
+            writers.busy.add((key, self.slot))
+
+    def next_id(self) -> bytes:
+        """Returns the ID of a new operation. An earlier one with an unknown outcome applies before it, or never."""
+        writers = self.writers
+        with writers.mutex:
+            writers.last = max(writers.last + 1, writers.now())
+            return struct.pack("<QQ", writers.first ^ self.slot, writers.last)
+
+    def close(self) -> None:
+        with self.writers.mutex:
+            self.writers.busy.remove((self.key, self.slot))
+
+
+class Lock:
+    """A lock with a lease, which a background thread renews. It is not reentrant, and threads may share it.
+
+        with client.lock("=report", ttl=10) as lock:
+            write_report(lock.token)
+
+    `ttl` is how long the lock stays taken if this process dies. To survive the failure of a node, it should be 3 s or
+    more. `blocking` and `blocking_timeout` are the defaults for `acquire`. `on_lost` is called in a background thread
+    if `lost` is set before the release. docs/concepts/linearizable.md specifies the writes, which all clients share.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        key: str | bytes,
+        ttl: float | datetime.timedelta,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        on_lost: Callable[[], Any] | None = None,
+    ) -> None:
+        self.client, self.key, self.ttl = client, to_bytes(key), to_seconds(ttl)
+        self.blocking, self.blocking_timeout, self.on_lost = blocking, blocking_timeout, on_lost
+        if not is_linearizable(key):
+            raise ValueError(f'a lock needs a linearizable key, but {key!r} does not start with "="')
+        if not MIN_LOCK_TTL <= self.ttl < math.inf:
+            raise ValueError(f"the ttl of a lock must be finite and at least {MIN_LOCK_TTL} s, not {ttl}")
+        # The fencing token of the latest acquisition, which is higher than that of every earlier holder.
+        self.token: int | None = None
+        # Set when the lease ends before its release, even if no node is reachable.
+        self.lost = threading.Event()
+        # Held from `acquire` to `release`, so that one thread at a time uses the state below.
+        self._turn = threading.Lock()
+        self._renewer: threading.Thread | None = None
+        # The key's last known revision with our value: 0 if it cannot have the value, NO_REVISION if that is unknown.
+        self._revision = 0
+        # The time until which the lease is certain to last. The mutex ensures that nobody sees a lost one come back.
+        self._held_until = -math.inf
+        self._mutex = threading.RLock()
+        self._pid = os.getpid()
+
+    def __enter__(self) -> Lock:
+        if not self.acquire():
+            raise LockError(f"the lock {self.key!r} is taken")
+        return self
+
+    def __exit__(self, exception_type, *_) -> None:
+        try:
+            self.release()
+        except Error:
+            if exception_type is None:
+                raise
+
+    def acquire(self, blocking: bool | None = None, blocking_timeout: float | None = None) -> bool:
+        """Waits for the lock, in turn with other waiters. Returns False if it is still taken after `blocking_timeout`,
+        or at once without `blocking`. Raises an `Error` if a majority of the key's replicas stays unreachable."""
+        timeout = self.blocking_timeout if blocking_timeout is None else blocking_timeout
+        if not (self.blocking if blocking is None else blocking):
+            timeout = 0
+        timeout = threading.TIMEOUT_MAX if timeout is None else min(max(timeout, 0), threading.TIMEOUT_MAX)
+        give_up_at = time.monotonic() + timeout
+        if not self._turn.acquire(timeout=timeout):
+            return False
+        self._writer, self._pid = self.client._take_writer(self.key), os.getpid()
+        token = 0
+        try:
+            while True:
+                left = give_up_at - time.monotonic()
+                deadline = min(self.client.deadline, max(left, WITHDRAWAL_TIMEOUT)) if timeout else self.client.deadline
+                if token := self._put_if_absent(min(left, MAX_WAIT), deadline):
+                    self._start(token)
+                    return True
+                if time.monotonic() >= give_up_at:
+                    return False
+                if left < MIN_WAIT:
+                    time.sleep(LOCK_RETRY_DELAY)
+        finally:
+            if not token:
+                with contextlib.suppress(Error):
+                    self._give_back(WITHDRAWAL_TIMEOUT)
+
+    def owned(self) -> bool:
+        """Returns whether the lease is certain to be valid, without asking a node. It counts as lost 80% of `ttl` after
+        the last successful renewal was sent, or when a renewal finds that someone else has changed the key."""
+        if self._pid != os.getpid():
+            return False
+        with self._mutex:
+            return time.monotonic() < self._held_until
+
+    def locked(self) -> bool:
+        """Returns whether any client holds the lock."""
+        return bool(self.client.get(self.key))
+
+    def release(self) -> None:
+        """Releases the lock, but never that of another holder. Raises `LockLost` if the lease has ended before. After
+        any other error, the lock may stay taken until its lease expires."""
+        if self._renewer is None or self._pid != os.getpid():
+            raise LockError(f"the lock {self.key!r} was not acquired by this process")
+        lost, renewer = self.lost, self._renewer
+        with self._mutex:
+            if not self.owned():
+                lost.set()
+            self._ended.set()
+            held_until, self._held_until, self._renewer = self._held_until, -math.inf, None
+        renewer.join()
+        deadline = WITHDRAWAL_TIMEOUT if lost.is_set() else self.client.deadline
+        try:
+            if not self._give_back(deadline) and time.monotonic() < held_until:
+                lost.set()
+        except Error:
+            if not lost.is_set():
+                raise
+        if lost.is_set():
+            raise LockLost(f"lost the lock {self.key!r}: it was not renewed in time, or someone has changed the key")
+
+    def _put_if_absent(self, wait: float, deadline: float) -> int:
+        """Makes one attempt to acquire the lock. Returns the fencing token, or 0 if the attempt has failed."""
+        self._value, self._revision, self._leased_at = os.urandom(16).hex().encode(), NO_REVISION, time.monotonic()
+        waits = wait >= MIN_WAIT
+        options = {"if_absent": True, "wait": waits, "deadline": wait if waits else deadline}
+        try:
+            self._revision = self._write(put(self.key, self._value, ttl=self.ttl, **options)).revision
+        except Error as error:
+            if not error.nothing_written:
+                self._delete(deadline)
+                if not (waits or self._revision):
+                    raise
+            else:
+                self._revision = 0
+                if waits and error.retryable:
+                    # The outage may have begun only at the end of the wait. If it lasts, this read fails.
+                    self._read_revision(deadline)
+                elif not isinstance(error, PreconditionFailed):
+                    raise
+        token = self._revision
+        # The lease has started at an unknown point of the wait.
+        return token if time.monotonic() - self._leased_at < self.ttl / 4 or self._renew(deadline) else 0
+
+    def _start(self, token: int) -> None:
+        if self.lost.is_set():
+            self.lost = threading.Event()
+        self.token, self._held_until, self._ended = token, self._leased_at + 0.8 * self.ttl, threading.Event()
+        events = self.lost, self._ended
+        self._renewer = threading.Thread(target=self._keep, args=events, daemon=True)
+        self._renewer.start()
+        # A renewal can block for longer than the lease lasts, so a second thread reports its end.
+        threading.Thread(target=self._watch, args=events, daemon=True).start()
+
+    def _keep(self, lost: threading.Event, ended: threading.Event) -> None:
+        """Renews the lease until it is released or lost."""
+        while not ended.wait(self._leased_at + self.ttl / 4 - time.monotonic()) and self.owned():
+            left = max(self._held_until - time.monotonic(), MIN_BACKOFF)
+            try:
+                is_renewed = self._renew(min(left, self.client.deadline))
+            except Error:
+                ended.wait(LOCK_RETRY_DELAY)
+                continue
+            with self._mutex:
+                if self.owned() and is_renewed:
+                    self._held_until = self._leased_at + 0.8 * self.ttl
+                elif not ended.is_set():
+                    self._held_until = -math.inf
+                    lost.set()
+                    ended.set()
+
+    def _watch(self, lost: threading.Event, ended: threading.Event) -> None:
+        while not ended.wait(max(self._held_until - time.monotonic(), 0)):
+            with self._mutex:
+                if not (self.owned() or ended.is_set()):
+                    lost.set()
+                    ended.set()
+        if lost.is_set() and self.on_lost:
+            self.on_lost()
+
+    def _renew(self, deadline: float) -> bool:
+        """Starts a new lease. Returns False if the key no longer has our value."""
+        while self._revision:
+            sent_at = time.monotonic()
+            request = put(self.key, self._value, if_revision=self._revision, ttl=self.ttl, deadline=deadline)
+            try:
+                self._revision, self._leased_at = self._write(request).revision, sent_at
+                return True
+            except PreconditionFailed:
+                # An earlier renewal with an unknown outcome may have changed the revision.
+                self._read_revision(deadline)
+        return False
+
+    def _give_back(self, deadline: float) -> bool:
+        """Deletes the key if it has our value, returns whether it had, and lets the next thread use this object."""
+        try:
+            while self._revision:
+                if self._delete(deadline):
+                    return True
+            return False
+        finally:
+            self._writer.close()
+            self._turn.release()
+
+    def _delete(self, deadline: float) -> bool:
+        """Deletes our last known revision, or else finds out the current one. With NO_REVISION, this withdraws a put
+        that is still under way: the key records the rejection of a retry, and then ignores the writer's earlier IDs."""
+        is_unknown = self._revision == NO_REVISION
+        try:
+            self._write(delete(self.key, if_revision=self._revision, retry=is_unknown, deadline=deadline))
+            return True
+        except PreconditionFailed:
+            self._read_revision(deadline)
+            return False
+
+    def _read_revision(self, deadline: float) -> None:
+        entry = self.client.get(self.key, deadline=deadline)
+        self._revision = entry.revision if entry.value == self._value else 0
+
+    def _write(self, request: Request) -> WriteResult:
+        """All writes have the same writer, so that one with an unknown outcome cannot apply after a later one."""
+        response = self.client._execute_with_retries({0: request}, {0: self._writer})[0]
+        if isinstance(response, Error):
+            raise response
+        return response
+
+
 def race(attempts, timeout):
     """Returns the index and the connection of the first attempt that succeeds, and closes the other connections.
 
@@ -573,7 +953,7 @@ def race(attempts, timeout):
             continue
         if not isinstance(result, Exception):
             return index, result
-        if not getattr(result, "is_passing", False):
+        if not getattr(result, "retryable", False):
             finish_line.acquire(blocking=False)
             raise result
         errors.append(result)
@@ -595,6 +975,7 @@ class Connection(Commands):
         started_at = time.monotonic()
         self.socket = socket.create_connection((address or host, port), timeout)
         self.last_id = 0
+        self.ping_timeout = PING_TIMEOUT
         # The first byte of the next response, if `_has_input` has read it.
         self._peeked = b""
         try:
@@ -610,7 +991,7 @@ class Connection(Commands):
             if (magic := self._receive(4)) != MAGIC:
                 raise ProtocolError(f"not a sloop node: {magic!r}")
             self.welcome = Reader(self._receive(int.from_bytes(self._receive(2), "little"))).handshake_reply()
-            self._ping_timeout = PING_TIMEOUT + time.monotonic() - started_at
+            self._connect_time = time.monotonic() - started_at
         except BaseException:
             self.close()
             raise
@@ -649,7 +1030,7 @@ class Connection(Commands):
     def _check_alive(self):
         """Sends a ping, and raises `TimeoutError` unless something arrives soon."""
         self.send(ping())
-        if not self._has_input(self._ping_timeout):
+        if not self._has_input(self.ping_timeout + self._connect_time):
             raise TimeoutError("the node stopped responding")
 
     def send(self, request):
@@ -718,15 +1099,29 @@ class Connection(Commands):
 
 
 class Request(NamedTuple):
-    """A request: its kind, and a body that consists of `head`, the encoded `options` if any, and `tail`."""
+    """A request: its kind, and the parts of its body in order. Those that are None are omitted."""
 
     kind: int
     head: bytes = b""
     options: dict | None = None
+    mode: bytes = b""
+    operation: bytes | None = None
     tail: bytes = b""
 
+    @property
+    def linearizable_key(self) -> bytes | None:
+        key = self.head[2:] if self.kind & ~LAST_WRITE_WINS in (GET, PUT, DELETE, EDIT) else b""
+        return key if is_linearizable(key) else None
+
+    @property
+    def needs_writer(self) -> bool:
+        """Whether this is a write of a linearizable key without an operation ID, which a `Client` then provides."""
+        return self.operation == b"" and self.linearizable_key is not None
+
     def body(self):
-        return self.head + (b"" if self.options is None else request_options(**self.options)) + self.tail
+        options = b"" if self.options is None else request_options(**self.options)
+        operation = b"" if self.operation is None else bytes16(self.operation)
+        return self.head + options + self.mode + operation + self.tail
 
     def for_attempt(self, previous, timeout):
         """Returns the request for one attempt with this timeout. `previous` is the result of the last attempt."""
@@ -746,23 +1141,37 @@ def get(key, **options):
     return Request(GET, bytes16(to_bytes(key)), options)
 
 
-def put(key, value, context=BLIND, if_unchanged=None, if_absent=False, operation=None, **options):
+def put(
+    key,
+    value,
+    context=BLIND,
+    if_unchanged=None,
+    if_absent=False,
+    operation=None,
+    if_revision=None,
+    wait=False,
+    **options,
+):
     """Builds a request that writes a value. See `request_options` for the options.
 
     By default, the value replaces all versions that the coordinator has. With an `Entry` or `WriteResult` as `context`,
     it replaces only what that has seen, and with `SIBLING` it replaces nothing. `if_absent` and `if_unchanged=entry`
     make the write conditional; it then raises `PreconditionFailed` unless they hold. `operation` is the idempotency key
     that deduplicates retries. It is random by default, and b"" disables deduplication.
+
+    On a linearizable key, `if_revision` and `context` are conditions too, and revision 0 means that the key is absent.
+    `wait` makes an `if_absent` put wait for its turn, for most of its `deadline` (at most 60 s). `operation` must be a
+    writer and a number as in docs/reference/protocol.md; by default, a `Client` provides them.
     """
-    operation = os.urandom(8) if operation is None else operation
-    tail = write_mode(context, if_unchanged, if_absent) + bytes16(operation) + bytes32(to_bytes(value))
-    return Request(PUT, bytes16(to_bytes(key)), options, tail)
+    if wait and not if_absent:
+        raise ValueError("only a put with if_absent=True can wait")
+    mode = write_mode(context, if_unchanged, if_revision, if_absent)
+    return write(PUT, key, options, WAIT_UNTIL_ABSENT if wait else mode, operation, bytes32(to_bytes(value)))
 
 
-def delete(key, context=BLIND, if_unchanged=None, operation=None, **options):
+def delete(key, context=BLIND, if_unchanged=None, operation=None, if_revision=None, **options):
     """Builds a request that deletes a key. The arguments are those of `put`."""
-    operation = os.urandom(8) if operation is None else operation
-    return Request(DELETE, bytes16(to_bytes(key)), options, write_mode(context, if_unchanged) + bytes16(operation))
+    return write(DELETE, key, options, write_mode(context, if_unchanged, if_revision), operation)
 
 
 def touch(key, ttl, last_write_wins=False, operation=None, **options):
@@ -784,9 +1193,16 @@ def add(key, delta=1, operation=None, **options):
 
 
 def edit(key, change, last_write_wins, operation, options):
-    operation = os.urandom(8) if operation is None else operation
-    kind = EDIT | LAST_WRITE_WINS if last_write_wins else EDIT
-    return Request(kind, bytes16(to_bytes(key)), options, b"\0" + bytes16(operation) + change)
+    return write(EDIT | LAST_WRITE_WINS if last_write_wins else EDIT, key, options, b"\0", operation, change)
+
+
+def write(kind, key, options, mode, operation, tail=b""):
+    if operation is None:
+        operation = b"" if is_linearizable(key) else os.urandom(8)
+    elif operation and is_linearizable(key):
+        # The application may have sent its own ID before.
+        options = {"retry": True} | options
+    return Request(kind, bytes16(to_bytes(key)), options, mode, operation, tail)
 
 
 def siblings(key):
@@ -853,7 +1269,7 @@ def request_options(
         rest += struct.pack("<I", int(min(1000 * staleness, ANY_STALENESS)))
     if ttl not in (None, math.inf):
         flags |= TTL
-        rest += struct.pack("<Q", round(1000 * (ttl.total_seconds() if isinstance(ttl, datetime.timedelta) else ttl)))
+        rest += struct.pack("<Q", round(1000 * to_seconds(ttl)))
     if expires_at is not None:
         flags |= EXPIRY
         seconds = expires_at.timestamp() if isinstance(expires_at, datetime.datetime) else expires_at
@@ -867,9 +1283,11 @@ def request_options(
     return struct.pack("<BBI", quorum, flags, round(1000 * deadline)) + rest
 
 
-def write_mode(context, if_unchanged=None, if_absent=False):
-    if (context is not BLIND) + (if_unchanged is not None) + if_absent > 1:
-        raise ValueError("give only one of context, if_unchanged and if_absent")
+def write_mode(context, if_unchanged, if_revision, if_absent=False):
+    if (context is not BLIND) + (if_unchanged is not None) + (if_revision is not None) + if_absent > 1:
+        raise ValueError("give only one of context, if_unchanged, if_revision and if_absent")
+    if if_revision is not None:
+        return struct.pack("<BQ", 5, if_revision)
     if if_absent:
         return b"\4"
     if if_unchanged is not None:
@@ -884,6 +1302,14 @@ def write_mode(context, if_unchanged=None, if_absent=False):
 def context_of(source):
     """Returns the context of a result, or a context that was saved as bytes."""
     return source if isinstance(source, bytes) else source.context
+
+
+def is_linearizable(key: str | bytes) -> bool:
+    return to_bytes(key).startswith(b"=")
+
+
+def to_seconds(duration: float | datetime.timedelta) -> float:
+    return duration.total_seconds() if isinstance(duration, datetime.timedelta) else duration
 
 
 def to_bytes(data):
@@ -1032,7 +1458,8 @@ class Reader:
             return WriteResult(*fields, known, len(known) < len(superseded))
         if kind == EDIT_RESULT:
             report, flags = self.quorum_report(is_write=True), self.u8()
-            return EditResult(report, bool(flags & APPLIED), bool(flags & DEDUPLICATED), self.i64(), self.time())
+            fields = report, bool(flags & APPLIED), bool(flags & DEDUPLICATED), self.i64(), self.time()
+            return EditResult(*fields, self.u64() if flags & HAS_REVISION else 0)
         if kind == VERSION_LIST:
             return VersionList(self.bytes32(), self.list(self.version))
         if kind == PAGE:

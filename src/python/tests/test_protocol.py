@@ -5,15 +5,18 @@
 Every test uses new keys, so the script can run repeatedly on the same node.
 """
 
+import contextlib
 import math
 import os
 import socket
 import struct
 import sys
+import threading
 import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -541,6 +544,161 @@ class ClientTest(unittest.TestCase):
             self.client.pipeline([sloop.get(key), sloop.put(key, "2", if_absent=True)])
         assert raised.exception.context == entry.context
         self.client.put(key, "2", if_unchanged=entry)
+
+
+def too_old_to_tell():
+    return ServerError(206, 0, time.time_ns() // 1000, "the operation number is too old")
+
+
+@contextlib.contextmanager
+def replaced_responses(*errors):
+    """Lets the node execute the next requests, but replaces their responses. An `OSError` breaks the connection."""
+    errors, receive = list(errors), Connection.receive
+
+    def replace(connection):
+        id, response = receive(connection)
+        if response is None or not errors:
+            return id, response
+        if isinstance(errors[0], OSError):
+            raise errors.pop(0)
+        return id, errors.pop(0)
+
+    with mock.patch.object(Connection, "receive", replace):
+        yield
+    assert not errors
+
+
+class LinearizableTest(unittest.TestCase):
+    # A lease that outlasts every test.
+    LONG_TTL = 3_600
+
+    def setUp(self):
+        self.client = Client(NODE, token=TOKEN, deadline=30)
+        self.addCleanup(self.client.close)
+        self.key = unique_key("=key")
+
+    def test_compare_and_set_needs_the_current_revision(self):
+        client, key = self.client, self.key
+        assert client.get(key).revision == 0 == client.put(unique_key(), "ordinary").revision
+        first = client.put(key, "1", if_revision=0).revision
+        second = client.add(key).revision
+        error = fails(32, lambda: client.delete(key, if_revision=first))
+        assert 0 < first < second == error.revision == client.get(key).revision and error.nothing_written
+        assert client.delete(key, if_revision=second).revision == 0
+        assert client.put(key, "3", if_absent=True, wait=True).revision > second
+        fails(34, lambda: client.put(unique_key(), "1", if_revision=0))
+        self.assertRaises(ValueError, client.put, key, "4", wait=True)
+
+    def test_threads_and_pipelines_count_exactly(self):
+        with ThreadPoolExecutor(8) as threads:
+            assert sorted(threads.map(lambda _: self.client.add(self.key).sum, range(24))) == list(range(1, 25))
+        *added, entry = self.client.pipeline([sloop.add(self.key)] * 3 + [sloop.get(self.key)])
+        assert [result.sum for result in added] == [25, 26, 27] and entry.value == b"27"
+
+    def test_update_starts_again_after_a_conflict(self):
+        def double(entry):
+            if not entry:
+                self.client.put(self.key, "21")
+            return str(2 * int(entry.value or 0))
+
+        self.client.update(self.key, double)
+        assert self.client.get(self.key).value == b"42"
+
+    def test_retries_apply_at_most_once(self):
+        with replaced_responses(OSError(), ServerError(200, 2, 1, "quorum not met")):
+            added = self.client.add(self.key)
+        assert (added.sum, added.deduplicated) == (1, True)
+        with replaced_responses(OSError()):
+            assert fails(32, lambda: self.client.put(self.key, "0", if_absent=True)).nothing_written
+        for error in [too_old_to_tell(), ServerError(108, 0, 0, "too old"), ServerError(101, 0, 0, "disk full")]:
+            with replaced_responses(OSError(), error):
+                assert not fails(error.code, lambda: self.client.add(self.key)).nothing_written
+        assert self.client.get(self.key).value == b"4"
+
+    def test_wrong_clock_is_corrected(self):
+        for count, now in enumerate([0, 2 * time.time_ns()], 1):
+            with mock.patch("time.time_ns", return_value=now):
+                client = Client(NODE, token=TOKEN, deadline=30)
+            with client:
+                assert client.add(self.key).sum == count
+                assert abs(client._writers.now() / 1e6 - time.time()) < 600
+
+    def test_forked_process_has_its_own_writers(self):
+        with self.client.lock(self.key, self.LONG_TTL) as lock:
+            writer_of = lambda: self.client._take_writer(b"=" + os.urandom(8)).next_id()[:8]
+            parent = writer_of()
+            if (child := os.fork()) == 0:
+                os._exit(writer_of() == parent or lock.owned())
+            assert os.waitpid(child, 0)[1] == 0 and writer_of() == parent
+
+    def test_lock_excludes_others_with_increasing_tokens(self):
+        shared = self.client.lock(self.key, self.LONG_TTL)
+        tokens = []
+
+        def hold(lock):
+            with lock:
+                tokens.append(lock.token)
+                assert lock.owned() and self.client.get(self.key).revision == lock.token == tokens[-1]
+
+        with ThreadPoolExecutor(4) as threads:
+            list(threads.map(hold, [shared] * 4 + [self.client.lock(self.key, self.LONG_TTL) for _ in range(4)]))
+        assert tokens == sorted(set(tokens)) and not (shared.locked() or shared.owned() or shared.lost.is_set())
+        self.assertRaises(sloop.LockError, shared.release)
+        self.assertRaises(ValueError, self.client.lock, "ordinary")
+
+    def test_waiter_that_gives_up_leaves_the_queue(self):
+        def interrupt_once(connection, *arguments):
+            if not interrupted:
+                # The connection stays open, and with it the waiting put.
+                interrupted.append(connection)
+                self.addCleanup(connection.close)
+                raise KeyboardInterrupt
+            return next_response(connection, *arguments)
+
+        interrupted, next_response = [], Connection._next
+        other = self.client.lock(self.key, self.LONG_TTL, blocking=False)
+        with self.client.lock(self.key, self.LONG_TTL), mock.patch("sloop.WITHDRAWAL_TIMEOUT", 30):
+            self.assertRaises(sloop.LockError, other.__enter__)
+            assert not other.acquire(blocking=True, blocking_timeout=0.3)
+            with mock.patch.object(Connection, "_next", interrupt_once):
+                self.assertRaises(KeyboardInterrupt, other.acquire, blocking=True)
+        assert other.acquire()
+        other.release()
+
+    def test_unknown_acquisition_is_resolved(self):
+        lock = self.client.lock(self.key, self.LONG_TTL)
+        with replaced_responses(too_old_to_tell()):
+            assert lock.acquire(blocking=False)
+        assert lock.token == self.client.get(self.key).revision
+        lock.release()
+        assert not lock.locked()
+
+    def test_lease_is_renewed(self):
+        with self.client.lock(self.key, 5) as lock:
+            first = self.client.get(self.key)
+            while (entry := self.client.get(self.key)).revision == first.revision:
+                time.sleep(0.05)
+            assert entry.value == first.value and entry.expires_at > first.expires_at and lock.owned()
+
+    def test_overwritten_lock_is_lost(self):
+        called = threading.Event()
+        with self.assertRaises(sloop.LockLost), self.client.lock(self.key, self.LONG_TTL) as lock:
+            self.client.put(self.key, "other")
+        self.client.delete(self.key)
+        with self.assertRaises(sloop.LockLost), self.client.lock(self.key, 1, on_lost=called.set) as lock:
+            self.client.put(self.key, "other")
+            assert called.wait(30) and lock.lost.is_set() and not lock.owned()
+        assert self.client.get(self.key).value == b"other"
+
+    def test_loss_is_reported_while_a_renewal_hangs(self):
+        lock = self.client.lock(self.key, 0.4)
+        lock.acquire()
+        resume = threading.Event()
+        with mock.patch.object(lock, "_renew", lambda _: resume.wait()):
+            is_reported = lock.lost.wait(30)
+            resume.set()
+        assert is_reported
+        self.assertRaises(sloop.LockLost, lock.release)
 
 
 if __name__ == "__main__":

@@ -104,6 +104,9 @@ impl Script {
             ["put" | "get" | "delete" | "add" | "touch" | "claim" | "take" | "admin", ..] => (command, SETTLE_TIME),
             command => (command, Duration::ZERO),
         };
+        if self.traced_key.is_linearizable() {
+            self.record_link_faults();
+        }
         let mut listing = Vec::new();
         let mut result = String::new();
         match command {
@@ -248,6 +251,14 @@ impl Script {
     fn links(&self, node: &str, others: &[&str]) -> Vec<(NodeIndex, NodeIndex)> {
         let from = self.node(node);
         others.iter().map(|other| (from, self.node(other))).collect()
+    }
+
+    /// Tells the model which links are still faulty, so that `failover` does not take their nodes for healthy.
+    fn record_link_faults(&mut self) {
+        let env = &mut self.world.cluster.env;
+        for link in env.network.cut.iter().chain(&env.network.congested).chain(env.network.slow.keys()) {
+            env.checker.model.record_link_fault(env.now, *link);
+        }
     }
 
     fn heal(&mut self) {

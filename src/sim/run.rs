@@ -336,6 +336,7 @@ fn restart_from_image(world: &mut World) -> Result<(), LivenessFailure> {
     let index = random_member(world);
     let image = world.cluster.nodes[index].take_image(&mut world.cluster.env);
     let data_before = world.cluster.env.checker.model.nodes[index].data.clone();
+    let collections_before = world.cluster.env.coverage.hits(CoveragePoint::RoundAgree);
     run_clients(world);
     let has_written = world.cluster.env.checker.model.nodes[index].data != data_before;
     let is_old = world.cluster.env.rng.per_mille(500);
@@ -348,12 +349,15 @@ fn restart_from_image(world: &mut World) -> Result<(), LivenessFailure> {
     if !world.run(RESTORE_TIME + world.cluster.env.config.max_rtt()) || world.cluster.nodes[index].is_running() {
         return quiesce(world);
     }
+    // Linearizable keys do not survive an image from before a garbage collection (docs/concepts/guarantees.md).
+    let Env { config, coverage, .. } = &world.cluster.env;
+    let is_allowed = config.linearizable == 0 || coverage.hits(CoveragePoint::RoundAgree) == collections_before;
     let mut peers = world.cluster.nodes.iter().filter_map(|node| node.cluster_state());
     if peers.any(|state| image.last_boot.check_restart(&state).is_err()) {
         world.cluster.env.coverage.hit(CoveragePoint::ImageRejected);
     } else if is_old && has_written {
         return Err(("rollback", format!("n{index} can start from an image that is at least {IMAGE_AGE:?} stale")));
-    } else {
+    } else if is_allowed {
         world.cluster.env.coverage.hit(CoveragePoint::ImageStarted);
         world.cluster.nodes[index].restore(image, &mut world.cluster.env);
     }

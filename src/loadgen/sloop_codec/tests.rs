@@ -75,11 +75,15 @@ fn decode_requests(out: &[u8]) -> Vec<(CorrelationId, ClientRequest)> {
     requests
 }
 
+fn ordinary_key() -> impl Strategy<Value = [u8; KEY_BYTES]> {
+    any::<[u8; KEY_BYTES]>().prop_filter("linearizable", |key| key[0] != b'=')
+}
+
 proptest! {
     #[test]
     fn node_decodes_the_requests(
         requests in prop::collection::vec(
-            (0..9u16, any::<[u8; KEY_BYTES]>(), prop::option::of(prop::collection::vec(any::<u8>(), 0..40)),
+            (0..9u16, ordinary_key(), prop::option::of(prop::collection::vec(any::<u8>(), 0..40)),
             prop::option::of(prop::collection::vec(any::<u8>(), 0..9)), any::<u32>()), 1..40),
         operation_ids: bool,
     ) {

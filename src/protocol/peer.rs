@@ -176,14 +176,14 @@ pub struct AcceptorState {
     /// The replica's promise and floor.
     pub record: AcceptorRecord,
     /// Whether the replica may have forgotten votes itself.
-    pub standing: Standing,
+    pub status: AcceptorStatus,
     /// The leaves under which the replica may have registers that the sender lacks.
     pub leaves: LeafSet,
 }
 
 /// Whether an acceptor is known to remember all of its votes in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum AcceptorStatus {
     /// It does, and votes.
     Recovered,
     /// It has no sign of a loss, but cannot vote right now.

@@ -40,7 +40,7 @@ use super::merkle::MerkleTrees;
 use super::paxos::recovery::Recovery;
 use super::paxos::source::Barriers;
 use super::paxos::{Paxos, acceptor};
-use super::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection, Standing};
+use super::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection, AcceptorStatus};
 use super::repair::{OutOfSync, Repair, SessionInput, serve};
 use super::replica;
 use super::ring::View;
@@ -560,7 +560,7 @@ impl Shard {
         coordinator.on_timers(state);
         delivery::deliver(state);
         repair.on_tick(state, trees);
-        let lacks_votes = |partition| state.standings.get(partition) == Standing::Damaged;
+        let lacks_votes = |partition| state.acceptor_statuses.get(partition) == AcceptorStatus::Damaged;
         state.missing.finish_restores(&state.view, lacks_votes, &mut state.effects);
         self.poll_recovery(trees);
         self.gc.on_tick(&mut self.state);

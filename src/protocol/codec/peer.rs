@@ -36,7 +36,7 @@
 //! 0xa9  replaced  replacements, versions
 //! 0xaa  pulled    pause_ms u16, flags u8 (1 next), [key], bitmap (matched), entries
 //! 0xab  wanted    flags u8 (1 wanted)
-//! 0xac  acceptors count u32, entries (flags u8 (1 replica), [acceptor record, standing u8, leaves u64])
+//! 0xac  acceptors count u32, entries (flags u8 (1 replica), [acceptor record, status u8, leaves u64])
 //! 0xad  rewound   by_ms u32, count u32, digests (u64 each)
 //! 0xae  replicas  count u32, entries (nodes, kind u8, body of that response)
 //! 0xaf  outbid    ballot
@@ -76,7 +76,7 @@ use crate::limits::{MAX_PAGE_ENTRIES, MAX_RECOVERY_PARTITIONS};
 use crate::merkle::{LeafSet, RegisterLeaves};
 use crate::peer::{
     AcceptorState, Compare, GcRequest, GcStep, List, Merge, Page, PeerRequest, PeerResponse, Pull, PullScope,
-    PulledPage, Rejection, Standing, TreeLevel, Vote, VoteKind,
+    PulledPage, Rejection, AcceptorStatus, TreeLevel, Vote, VoteKind,
 };
 
 const MERGE: u8 = 0x21;
@@ -132,7 +132,7 @@ const PULL_PURPOSES: [BackgroundWork; 4] =
     [BackgroundWork::Repair, BackgroundWork::Transfer, BackgroundWork::Restore, BackgroundWork::Cleanup];
 
 const PULL_SCOPES: [PullScope; 3] = [PullScope::All, PullScope::Registers, PullScope::Votes];
-const STANDINGS: [Standing; 3] = [Standing::Recovered, Standing::Restarted, Standing::Damaged];
+const ACCEPTOR_STATUSES: [AcceptorStatus; 3] = [AcceptorStatus::Recovered, AcceptorStatus::Restarted, AcceptorStatus::Damaged];
 
 /// Added to the kind of a response if the responding worker is saturated.
 const SATURATED: u8 = 0x10;
@@ -653,13 +653,13 @@ fn get_recover(from: &mut Reader) -> Result<Box<[(Partition, RegisterLeaves)]>> 
 
 fn put_acceptor_state(out: &mut BytesMut, state: AcceptorState) {
     put_acceptor(out, state.record);
-    put_variant(out, &STANDINGS, state.standing);
+    put_variant(out, &ACCEPTOR_STATUSES, state.status);
     out.put_u64_le(state.leaves.0);
 }
 
 fn get_acceptor_state(from: &mut Reader) -> Result<AcceptorState> {
     let record = get_acceptor(from)?;
-    Ok(AcceptorState { record, standing: from.variant("standing", &STANDINGS)?, leaves: LeafSet(from.u64("leaves")?) })
+    Ok(AcceptorState { record, status: from.variant("status", &ACCEPTOR_STATUSES)?, leaves: LeafSet(from.u64("leaves")?) })
 }
 
 fn put_pulled_page(out: &mut BytesMut, page: &PulledPage) {

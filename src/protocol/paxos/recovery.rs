@@ -23,7 +23,7 @@ use crate::ids::Lsn;
 use crate::io::Effect;
 use crate::limits::{DOWN_SOURCE_WAIT, MAX_RECOVERY_PARTITIONS, RECOVERY_BACKOFF, UNRESPONSIVE_SOURCE_WAIT};
 use crate::merkle::{MerkleTrees, RegisterLeaves};
-use crate::peer::{AcceptorState, PeerRequest, PeerResponse, PeerResult, PullScope, Standing};
+use crate::peer::{AcceptorState, PeerRequest, PeerResponse, PeerResult, PullScope, AcceptorStatus};
 use crate::ring::ChangeStep;
 use crate::state::ShardState;
 use crate::state::continuations::{JobId, RpcPurpose};
@@ -129,7 +129,7 @@ impl Recovery {
     /// Starts over after the store has suspended or resumed a partition, or has lost a key of it.
     pub(crate) fn restart(&mut self, state: &mut ShardState, partition: Partition, is_damaged: bool) {
         if is_damaged {
-            state.standings.set(partition, Standing::Damaged);
+            state.acceptor_statuses.set(partition, AcceptorStatus::Damaged);
         }
         state.end_ballot(partition);
         self.jobs.remove(&partition);
@@ -147,10 +147,10 @@ impl Recovery {
     }
 
     fn start_recovery(&mut self, state: &ShardState, partition: Partition) {
-        let goal = match state.standings.get(partition) {
-            Standing::Restarted => Goal::Restart,
-            Standing::Damaged => Goal::Damage,
-            Standing::Recovered => return,
+        let goal = match state.acceptor_statuses.get(partition) {
+            AcceptorStatus::Restarted => Goal::Restart,
+            AcceptorStatus::Damaged => Goal::Damage,
+            AcceptorStatus::Recovered => return,
         };
         if state.view.is_write_replica(state.view.me, partition) {
             self.start(state, partition, goal);
@@ -234,7 +234,7 @@ impl Recovery {
         for (i, &(partition, id)) in jobs.iter().enumerate() {
             let Some(job) = self.jobs.get_mut(&partition).filter(|job| job.id == id) else { continue };
             let Some(source) = job.sources.get_mut(&node) else { continue };
-            let Some(AcceptorState { record, standing, leaves }) = states.get(i).copied().flatten() else {
+            let Some(AcceptorState { record, status, leaves }) = states.get(i).copied().flatten() else {
                 source.on_failure(state.now.instant);
                 continue;
             };
@@ -242,9 +242,9 @@ impl Recovery {
             if state.ballots.current(partition).is_some_and(|own| own < record.promise) {
                 state.end_ballot(partition);
             }
-            source.is_damaged = standing == Standing::Damaged;
+            source.is_damaged = status == AcceptorStatus::Damaged;
             match job.goal {
-                Goal::CatchUp(ballot) if standing != Standing::Recovered || record.promise != ballot => {
+                Goal::CatchUp(ballot) if status != AcceptorStatus::Recovered || record.promise != ballot => {
                     source.on_failure(state.now.instant);
                 }
                 _ if leaves.is_empty() => source.stage = Stage::Copied,
@@ -278,7 +278,7 @@ impl Recovery {
         for (partition, job) in finished {
             self.copies.cancel(partition);
             match job.goal {
-                Goal::Restart | Goal::Damage => state.standings.set(partition, Standing::Recovered),
+                Goal::Restart | Goal::Damage => state.acceptor_statuses.set(partition, AcceptorStatus::Recovered),
                 Goal::Transfer => {
                     self.untransferred.remove(&partition);
                 }

@@ -6,7 +6,7 @@ use sloop_wire::ring::Partition;
 
 use crate::ids::Lsn;
 use crate::merkle::{LeafSet, MerkleTrees, RegisterLeaves};
-use crate::peer::{AcceptorState, PeerResponse, PullScope, Standing};
+use crate::peer::{AcceptorState, PeerResponse, PullScope, AcceptorStatus};
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester};
 use crate::state::pending_responses::PendingResponse;
@@ -50,14 +50,14 @@ fn compare(
     if !state.serves(partition, PullScope::Registers) {
         return None;
     }
-    let standing = match state.standings.get(partition) {
-        _ if !state.view.serves_reads(partition) => Standing::Damaged,
+    let status = match state.acceptor_statuses.get(partition) {
+        _ if !state.view.serves_reads(partition) => AcceptorStatus::Damaged,
         // A catch-up counts this response as a vote, so a crash must not take back the promise.
-        Standing::Recovered if !state.may_vote(partition) || !state.is_acceptor_durable(partition) => {
-            Standing::Restarted
+        AcceptorStatus::Recovered if !state.may_vote(partition) || !state.is_acceptor_durable(partition) => {
+            AcceptorStatus::Restarted
         }
-        standing => standing,
+        status => status,
     };
     let leaves = trees.tree(partition).map_or_else(LeafSet::default, |tree| tree.registers().not_in(peer));
-    Some(AcceptorState { record: state.acceptor(partition), standing, leaves })
+    Some(AcceptorState { record: state.acceptor(partition), status, leaves })
 }

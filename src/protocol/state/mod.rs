@@ -16,7 +16,7 @@ pub(crate) mod key_queues;
 pub(crate) mod pending_responses;
 pub(crate) mod config;
 mod store_reads;
-mod standings;
+mod voting;
 mod watches;
 pub(crate) mod continuations;
 pub(crate) mod request_table;
@@ -47,7 +47,7 @@ use sloop_hedging::peers::{Health, PeerCore, PeerTracker, Rank};
 use sloop_wire::message::{Outcome, Reply, ServerError};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, Now, WallTime};
-use standings::Standings;
+use voting::AcceptorStatuses;
 use store_reads::StoreReads;
 use watches::Watches;
 
@@ -94,7 +94,7 @@ pub(crate) struct ShardState {
     pub(crate) sync_proofs: SyncProofs,
     pub(crate) recent_changes: RecentChanges,
     pub(crate) missing: MissingPartitions,
-    pub(crate) standings: Standings,
+    pub(crate) acceptor_statuses: AcceptorStatuses,
     pub(crate) ballots: ballots::Ballots,
     /// Partitions whose replicas have diverged, so that reads ask all replicas and repair them.
     pub(crate) divergence: DivergentKeys,
@@ -154,7 +154,7 @@ impl ShardState {
             sync_proofs: SyncProofs::default(),
             recent_changes: RecentChanges::default(),
             ballots: ballots::Ballots::new(seed),
-            standings: Standings::new(config.is_first_boot, &missing),
+            acceptor_statuses: AcceptorStatuses::new(config.is_first_boot, &missing),
             missing: MissingPartitions::new(missing),
             divergence: DivergentKeys::default(),
             hedge_budget: HedgeBudget::new(config.hedge_percent),

@@ -32,7 +32,7 @@ use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet, RegisterLeaves};
 use crate::peer::{
     AcceptorState, Compare, GcRequest, GcStep, List, Merge, PeerRequest, PeerResponse, Pull, PullScope, Rejection,
-    Standing, TreeLevel, Vote, VoteKind,
+    AcceptorStatus, TreeLevel, Vote, VoteKind,
 };
 
 fn bytes(length: impl Into<prop::collection::SizeRange>) -> BoxedStrategy<Bytes> {
@@ -532,14 +532,14 @@ fn vote() -> BoxedStrategy<Vote> {
 }
 
 fn acceptor_state() -> BoxedStrategy<AcceptorState> {
-    let standing = select(&[Standing::Recovered, Standing::Restarted, Standing::Damaged]);
-    let state = |([epoch, count, proposer, revision, operation, leaves], standing): ([u64; 6], _)| {
+    let status = select(&[AcceptorStatus::Recovered, AcceptorStatus::Restarted, AcceptorStatus::Damaged]);
+    let state = |([epoch, count, proposer, revision, operation, leaves], status): ([u64; 6], _)| {
         let promise = Ballot { epoch, count, proposer: ActorId(proposer) };
         let record =
             crate::causality::AcceptorRecord { promise, floor: crate::causality::Floor { revision, operation } };
-        AcceptorState { record, standing, leaves: LeafSet(leaves) }
+        AcceptorState { record, status, leaves: LeafSet(leaves) }
     };
-    (any::<[u64; 6]>(), standing).prop_map(state).boxed()
+    (any::<[u64; 6]>(), status).prop_map(state).boxed()
 }
 
 fn repair_response() -> BoxedStrategy<PeerResponse> {

@@ -540,7 +540,7 @@ fn peer_responses() -> Vec<Sample> {
         crate::peer::PulledPage { entries, matched: vec![true, false], next: Some(key("cart:17")), pause_ms: 250 };
     let acceptor = crate::peer::AcceptorState {
         record: crate::causality::AcceptorRecord::default(),
-        standing: crate::peer::Standing::Restarted,
+        status: crate::peer::AcceptorStatus::Restarted,
         leaves: LeafSet(2),
     };
     let per_replica =

@@ -5,28 +5,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_wire::ring::Partition;
 
 use super::ShardState;
-use crate::peer::{PullScope, Standing};
+use crate::peer::{PullScope, AcceptorStatus};
 
-/// The standing of this shard's acceptor in each partition.
+/// The status of this shard's acceptor in each partition.
 #[derive(Debug)]
-pub(crate) struct Standings {
-    at_start: Standing,
-    changed: BTreeMap<Partition, Standing>,
+pub(crate) struct AcceptorStatuses {
+    at_start: AcceptorStatus,
+    changed: BTreeMap<Partition, AcceptorStatus>,
 }
 
-impl Standings {
-    /// Creates the standings at startup. In its first boot, a data directory has no votes that it could have forgotten.
-    pub(super) fn new(is_first_boot: bool, missing: &BTreeSet<Partition>) -> Standings {
-        let at_start = if is_first_boot { Standing::Recovered } else { Standing::Restarted };
-        Standings { at_start, changed: missing.iter().map(|partition| (*partition, Standing::Damaged)).collect() }
+impl AcceptorStatuses {
+    /// Creates the statuses at startup. In its first boot, a data directory has no votes that it could have forgotten.
+    pub(super) fn new(is_first_boot: bool, missing: &BTreeSet<Partition>) -> AcceptorStatuses {
+        let at_start = if is_first_boot { AcceptorStatus::Recovered } else { AcceptorStatus::Restarted };
+        AcceptorStatuses { at_start, changed: missing.iter().map(|partition| (*partition, AcceptorStatus::Damaged)).collect() }
     }
 
-    pub(crate) fn get(&self, partition: Partition) -> Standing {
+    pub(crate) fn get(&self, partition: Partition) -> AcceptorStatus {
         self.changed.get(&partition).copied().unwrap_or(self.at_start)
     }
 
-    pub(crate) fn set(&mut self, partition: Partition, standing: Standing) {
-        self.changed.insert(partition, standing);
+    pub(crate) fn set(&mut self, partition: Partition, status: AcceptorStatus) {
+        self.changed.insert(partition, status);
     }
 }
 
@@ -35,7 +35,7 @@ impl ShardState {
     pub(crate) fn may_vote(&self, partition: Partition) -> bool {
         self.view.epoch > 0
             && !self.wal_failed
-            && self.standings.get(partition) == Standing::Recovered
+            && self.acceptor_statuses.get(partition) == AcceptorStatus::Recovered
             && !self.is_missing(partition)
             && self.view.serves_reads(partition)
     }

@@ -13,8 +13,7 @@ pub enum Event {
     /// Another node has a version that this shard once created but no longer has, so the data directory was restored
     /// from an old image.
     DiskRollback,
-    /// This replica of a partition has recovered from damage, but so many others were damaged too that they form a
-    /// majority.
+    /// A majority of a partition's replicas has lost data, so its linearizable keys wait for the operator.
     MajorityDamaged(Partition),
     /// A repair session has failed. The partition is retried after a backoff.
     SessionFailed {
@@ -44,8 +43,9 @@ Event::DiskRollback => f.write_str(
 ),
             Event::MajorityDamaged(partition) => write!(
                 f,
-                "a majority of the replicas of partition {partition} have lost data, so its linearizable keys may lack \
-                 acknowledged writes (docs/operating/recover.md)"
+                "a majority of the replicas of partition {partition} have lost data, so its linearizable keys are \
+                 unavailable: run `sloop cluster scrub --start` to continue without the writes that may be lost \
+                 (docs/operating/recover.md)"
             ),
 Event::SessionFailed { kind, partition, reason } => {
                 let kind = match kind {

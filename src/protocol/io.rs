@@ -55,6 +55,9 @@ pub enum Input {
     /// A suspended partition is usable again. If `is_missing`, it lacks keys, and the shard restores them from the
     /// other replicas before it serves reads. The restore ends with [`Effect::Restored`].
     Resumed { partition: Partition, is_missing: bool },
+    /// If a majority of the partition's replicas has lost data, the operator agrees that its linearizable keys continue
+    /// from what is left.
+    AcceptLoss(Partition),
     /// Whether this core is saturated, that is, has not been idle for
     /// [`SATURATION_THRESHOLD`](super::limits::SATURATION_THRESHOLD).
     Saturated(bool),

@@ -188,7 +188,7 @@ pub enum AcceptorStatus {
     Recovered,
     /// It has no sign of a loss, but cannot vote right now.
     Restarted,
-    /// It has lost data.
+    /// It has lost data or its whole disk, or is about to lose data.
     Damaged,
 }
 

@@ -40,7 +40,7 @@ use super::merkle::MerkleTrees;
 use super::paxos::recovery::Recovery;
 use super::paxos::source::Barriers;
 use super::paxos::{Paxos, acceptor};
-use super::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection, AcceptorStatus};
+use super::peer::{AcceptorStatus, GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection};
 use super::repair::{OutOfSync, Repair, SessionInput, serve};
 use super::replica;
 use super::ring::View;
@@ -145,6 +145,7 @@ impl Shard {
                 repair.on_resumed(state, partition, is_missing);
                 self.recovery.restart(state, partition, is_missing);
             }
+            Input::AcceptLoss(partition) => self.recovery.accept_loss(partition),
             Input::Saturated(is_saturated) => state.is_saturated = is_saturated,
             Input::PeerSaturated(request) => state.on_peer_saturated(request),
             Input::Timers => {

@@ -67,6 +67,9 @@ pub(super) enum CoreEvent {
     Copied(Partition),
     /// The rebuilt tree replaces the corrupt one, and this settled partition loses its corrupt keys.
     Rebuilt(Partition),
+    /// The operator accepts that a majority of this partition's replicas has lost data. Only scripts lose that much.
+    #[cfg(test)]
+    AcceptLoss(Partition),
     /// A scan of the LSM tree runs. It includes the unflushed entries that were in memory when the shard requested it.
     Scanned(ScanId, Box<Scan>, Vec<UnflushedKey>),
     /// A read of a garbage collection queue runs against the LSM tree.

@@ -258,6 +258,11 @@ impl ShardDriver {
         self.queue(Input::Resumed { partition, is_missing });
     }
 
+    /// Lets a partition's linearizable keys continue if they have lost their majority to corruption.
+    pub fn accept_loss(&mut self, partition: Partition) {
+        self.queue(Input::AcceptLoss(partition));
+    }
+
     /// Fails a group commit. The shard accepts no more writes, and switches to the actor id `actor`.
     pub fn on_write_failed(&mut self, actor: ActorId) {
         self.engine.on_write_failed();

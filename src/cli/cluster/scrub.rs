@@ -13,7 +13,7 @@ use crate::http::AdminClient;
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "scrub")]
 pub(super) struct Scrub {
-    /// start a scrub on all nodes now, and discard unreadable keys that have no other replica
+    /// start a scrub on all nodes now, and accept the loss of keys that the other replicas cannot restore
     #[argh(switch)]
     start: bool,
     /// print the JSON response from /admin/scrub

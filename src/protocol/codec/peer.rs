@@ -75,8 +75,8 @@ use crate::io::SenderState;
 use crate::limits::{MAX_PAGE_ENTRIES, MAX_RECOVERY_PARTITIONS};
 use crate::merkle::{LeafSet, RegisterLeaves};
 use crate::peer::{
-    AcceptorState, Compare, GcRequest, GcStep, List, Merge, Page, PeerRequest, PeerResponse, Pull, PullScope,
-    PulledPage, Rejection, AcceptorStatus, TreeLevel, Vote, VoteKind,
+    AcceptorState, AcceptorStatus, Compare, GcRequest, GcStep, List, Merge, Page, PeerRequest, PeerResponse, Pull,
+    PullScope, PulledPage, Rejection, TreeLevel, Vote, VoteKind,
 };
 
 const MERGE: u8 = 0x21;
@@ -132,7 +132,8 @@ const PULL_PURPOSES: [BackgroundWork; 4] =
     [BackgroundWork::Repair, BackgroundWork::Transfer, BackgroundWork::Restore, BackgroundWork::Cleanup];
 
 const PULL_SCOPES: [PullScope; 3] = [PullScope::All, PullScope::Registers, PullScope::Votes];
-const ACCEPTOR_STATUSES: [AcceptorStatus; 3] = [AcceptorStatus::Recovered, AcceptorStatus::Restarted, AcceptorStatus::Damaged];
+const ACCEPTOR_STATUSES: [AcceptorStatus; 3] =
+    [AcceptorStatus::Recovered, AcceptorStatus::Restarted, AcceptorStatus::Damaged];
 
 /// Added to the kind of a response if the responding worker is saturated.
 const SATURATED: u8 = 0x10;
@@ -659,7 +660,11 @@ fn put_acceptor_state(out: &mut BytesMut, state: AcceptorState) {
 
 fn get_acceptor_state(from: &mut Reader) -> Result<AcceptorState> {
     let record = get_acceptor(from)?;
-    Ok(AcceptorState { record, status: from.variant("status", &ACCEPTOR_STATUSES)?, leaves: LeafSet(from.u64("leaves")?) })
+    Ok(AcceptorState {
+        record,
+        status: from.variant("status", &ACCEPTOR_STATUSES)?,
+        leaves: LeafSet(from.u64("leaves")?),
+    })
 }
 
 fn put_pulled_page(out: &mut BytesMut, page: &PulledPage) {

@@ -6,6 +6,9 @@
 //! - **Transfer.** A new replica copies from all old ones before a majority of the new layout may decide alone.
 //! - **Catch-up.** A proposer copies from a majority that has promised its ballot, which prepares all keys at once.
 //!
+//! If a majority has lost data, no replica may be left that has a chosen register, and nobody can tell. A recovery or a
+//! transfer then does not finish until the operator accepts the loss, so requests fail rather than go back in time.
+//!
 //! One request to each peer core [compares](super::source) many partitions, and only the leaves that differ are then
 //! [copied](super::copy). A partition without linearizable keys needs no disk access on either side.
 
@@ -21,10 +24,12 @@ use crate::causality::{AcceptorRecord, Ballot};
 use crate::event::Event;
 use crate::ids::Lsn;
 use crate::io::Effect;
-use crate::limits::{DOWN_SOURCE_WAIT, MAX_RECOVERY_PARTITIONS, RECOVERY_BACKOFF, UNRESPONSIVE_SOURCE_WAIT};
+use crate::limits::{
+    DOWN_SOURCE_WAIT, MAX_RECOVERY_PARTITIONS, RECOVERY_BACKOFF, SESSION_BACKOFF, UNRESPONSIVE_SOURCE_WAIT,
+};
 use crate::merkle::{MerkleTrees, RegisterLeaves};
-use crate::peer::{AcceptorState, PeerRequest, PeerResponse, PeerResult, PullScope, AcceptorStatus};
-use crate::ring::ChangeStep;
+use crate::peer::{AcceptorState, AcceptorStatus, PeerRequest, PeerResponse, PeerResult, PullScope};
+use crate::ring::{ChangeStep, Layout};
 use crate::state::ShardState;
 use crate::state::continuations::{JobId, RpcPurpose};
 
@@ -65,6 +70,16 @@ struct Job {
     waiting_since: Instant,
     /// The WAL record that makes the acceptor record durable.
     lsn: Lsn,
+    loss: Loss,
+}
+
+/// Whether a job has found that a majority has lost data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Loss {
+    NotFound,
+    Reported,
+    /// The operator has agreed to continue from the registers that are left.
+    Accepted,
 }
 
 #[derive(Debug, Default)]
@@ -146,6 +161,14 @@ impl Recovery {
         }
     }
 
+    /// Lets a partition that has lost its majority continue. This does not apply to any loss that is found later.
+    pub(crate) fn accept_loss(&mut self, partition: Partition) {
+        if let Some(job) = self.jobs.get_mut(&partition).filter(|job| job.loss == Loss::Reported) {
+            job.loss = Loss::Accepted;
+            job.sources.values_mut().for_each(|source| source.not_before = Instant::default());
+        }
+    }
+
     fn start_recovery(&mut self, state: &ShardState, partition: Partition) {
         let goal = match state.acceptor_statuses.get(partition) {
             AcceptorStatus::Restarted => Goal::Restart,
@@ -168,7 +191,9 @@ impl Recovery {
         let sources = nodes.map(|node| (node, Source::default())).collect();
         self.jobs_started += 1;
         let id = JobId(self.jobs_started);
-        self.jobs.insert(partition, Job { id, goal, sources, waiting_since: state.now.instant, lsn: Lsn::default() });
+        let waiting_since = state.now.instant;
+        self.jobs
+            .insert(partition, Job { id, goal, sources, waiting_since, lsn: Lsn::default(), loss: Loss::NotFound });
     }
 
     /// Starts, continues and finishes the jobs. A transfer waits until `has_streamed`, that is, until repair has
@@ -275,19 +300,19 @@ impl Recovery {
 
     fn finish_jobs(&mut self, state: &mut ShardState) {
         let finished: Vec<_> = self.jobs.extract_if(.., |partition, job| job.is_over(state, *partition)).collect();
-        for (partition, job) in finished {
+        for (partition, mut job) in finished {
             self.copies.cancel(partition);
+            if job.loss != Loss::Accepted && job.has_lost_majority(state, partition) {
+                job.await_operator(state, partition);
+                self.jobs.insert(partition, job);
+                continue;
+            }
             match job.goal {
                 Goal::Restart | Goal::Damage => state.acceptor_statuses.set(partition, AcceptorStatus::Recovered),
                 Goal::Transfer => {
                     self.untransferred.remove(&partition);
                 }
                 Goal::CatchUp(ballot) => state.ballots.on_caught_up(partition, ballot),
-            }
-            let damaged = job.sources.iter().filter(|(_, source)| source.is_damaged).map(|(node, _)| *node);
-            let has_voted = state.acceptor(partition) != AcceptorRecord::default();
-            if job.goal == Goal::Damage && has_voted && is_majority_with(state, partition, damaged) {
-                state.effects.push(Effect::Event(Event::MajorityDamaged(partition)));
             }
         }
     }
@@ -308,10 +333,51 @@ impl Job {
         let is_settled = |(&node, source): (&NodeId, &Source)| {
             let max_wait = if state.view.is_up(node) { UNRESPONSIVE_SOURCE_WAIT } else { DOWN_SOURCE_WAIT };
             source.stage == Stage::Copied
-                || state.view.member(node).is_none_or(|member| member.is_removed)
+                || is_removed(state, node)
                 || (self.goal == Goal::Restart && source.stage != Stage::Copying && waited >= max_wait)
         };
         state.is_durable(self.lsn) && self.sources.iter().all(is_settled)
+    }
+
+    /// Whether a register may have been chosen by replicas that have all lost data since, some of them to corruption.
+    /// If they have all been removed or replaced instead, the operator has accepted the loss with the layout change.
+    fn has_lost_majority(&self, state: &ShardState, partition: Partition) -> bool {
+        let is_damaged = |node: NodeId| match self.sources.get(&node) {
+            Some(source) => source.is_damaged,
+            None => node == state.view.me && self.goal == Goal::Damage,
+        };
+        let has_found_corruption = match self.goal {
+            Goal::Damage => true,
+            Goal::Transfer => {
+                self.sources.keys().any(|&node| is_damaged(node) && state.view.has_data(&state.view.layout, node))
+            }
+            Goal::Restart | Goal::CatchUp(_) => false,
+        };
+        if !has_found_corruption || state.acceptor(partition) == AcceptorRecord::default() {
+            return false;
+        }
+        if state.view.layout.replica_count() == 1 {
+            // The store of an only replica has asked the operator before it dropped any keys.
+            return !state.is_missing(partition);
+        }
+        let is_lost_in = |layout: &Layout| {
+            let has_lost = |node| is_damaged(node) || is_removed(state, node) || !state.view.has_data(layout, node);
+            2 * layout.replicas(partition).filter(|node| has_lost(*node)).count() > layout.replica_count()
+        };
+        state.voting_layouts().any(|layout| layout.replica_count() > 1 && is_lost_in(layout))
+    }
+
+    /// Reports a lost majority, and asks the damaged sources again later. One may turn out to have lost nothing, or to
+    /// have recovered from this replica before it was damaged.
+    fn await_operator(&mut self, state: &mut ShardState, partition: Partition) {
+        if std::mem::replace(&mut self.loss, Loss::Reported) == Loss::NotFound {
+            state.effects.push(Effect::Event(Event::MajorityDamaged(partition)));
+            state.missing.await_operator(partition);
+        }
+        for source in self.sources.values_mut().filter(|source| source.is_damaged && source.stage == Stage::Copied) {
+            source.on_failure(state.now.instant);
+            source.not_before = state.now.instant + SESSION_BACKOFF.delay(source.failures);
+        }
     }
 }
 
@@ -321,6 +387,10 @@ impl Source {
         self.failures += 1;
         self.not_before = now + RECOVERY_BACKOFF.delay(self.failures);
     }
+}
+
+fn is_removed(state: &ShardState, node: NodeId) -> bool {
+    state.view.member(node).is_none_or(|member| member.is_removed)
 }
 
 /// Whether this node and `others` form a quorum.

@@ -6,7 +6,7 @@ use sloop_wire::ring::Partition;
 
 use crate::ids::Lsn;
 use crate::merkle::{LeafSet, MerkleTrees, RegisterLeaves};
-use crate::peer::{AcceptorState, PeerResponse, PullScope, AcceptorStatus};
+use crate::peer::{AcceptorState, AcceptorStatus, PeerResponse, PullScope};
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester};
 use crate::state::pending_responses::PendingResponse;
@@ -51,7 +51,10 @@ fn compare(
         return None;
     }
     let status = match state.acceptor_statuses.get(partition) {
+        // This is a new disk. The peer's view may not show that yet.
         _ if !state.view.serves_reads(partition) => AcceptorStatus::Damaged,
+        // The store has yet to find out what it has lost, and the Merkle tree may be gone already.
+        _ if state.missing.is_suspended(partition) => AcceptorStatus::Damaged,
         // A catch-up counts this response as a vote, so a crash must not take back the promise.
         AcceptorStatus::Recovered if !state.may_vote(partition) || !state.is_acceptor_durable(partition) => {
             AcceptorStatus::Restarted

@@ -19,6 +19,10 @@ pub(crate) struct MissingPartitions(BTreeMap<Partition, Sources>);
 #[derive(Debug, Default)]
 struct Sources {
     is_suspended: bool,
+    /// Whether the linearizable keys have lost their majority, so that the restore waits for the operator.
+    awaits_operator: bool,
+    /// Whether that is all that it waits for. The ordinary keys can be read meanwhile.
+    is_readable: bool,
     /// Replicas that have been copied completely.
     copied_replicas: BTreeSet<NodeId>,
     /// Replicas that are corrupt too, and are themselves being restored.
@@ -34,8 +38,9 @@ impl MissingPartitions {
         self.0.len()
     }
 
+    /// Whether the partition lacks ordinary keys, or may be about to lose some.
     pub(crate) fn contains(&self, partition: Partition) -> bool {
-        !self.0.is_empty() && self.0.contains_key(&partition)
+        !self.0.is_empty() && self.0.get(&partition).is_some_and(|sources| sources.is_suspended || !sources.is_readable)
     }
 
     pub(crate) fn is_suspended(&self, partition: Partition) -> bool {
@@ -44,6 +49,13 @@ impl MissingPartitions {
 
     pub(crate) fn suspend(&mut self, partition: Partition) {
         self.0.entry(partition).or_default().is_suspended = true;
+    }
+
+    /// Lets a partition serve ordinary keys as soon as it has them, since its votes will not be restored for a while.
+    pub(crate) fn await_operator(&mut self, partition: Partition) {
+        if let Some(sources) = self.0.get_mut(&partition) {
+            sources.awaits_operator = true;
+        }
     }
 
     /// Ends a suspension. A restore that was in progress starts over, since the keys that it has copied may be lost.
@@ -92,14 +104,14 @@ impl MissingPartitions {
             if sources.is_suspended {
                 return false;
             }
-            !view.is_write_replica(view.me, partition)
-                || (!lacks_votes(partition)
-                    && view.layout.replicas(partition).all(|node| {
-                        node == view.me
-                            || view.member(node).is_none_or(|member| member.is_removed)
-                            || sources.copied_replicas.contains(&node)
-                            || sources.corrupt_replicas.contains(&node)
-                    }))
+            let has_copied_all = view.layout.replicas(partition).all(|node| {
+                node == view.me
+                    || view.member(node).is_none_or(|member| member.is_removed)
+                    || sources.copied_replicas.contains(&node)
+                    || sources.corrupt_replicas.contains(&node)
+            });
+            sources.is_readable |= has_copied_all && sources.awaits_operator;
+            !view.is_write_replica(view.me, partition) || (has_copied_all && !lacks_votes(partition))
         });
         for (partition, _) in restored {
             effects.push(Effect::Restored { partition });

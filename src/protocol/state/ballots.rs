@@ -117,7 +117,8 @@ impl ShardState {
         self.view.newest_layout_id().number.saturating_mul(2).saturating_sub((!self.view.reads_use_newest()).into())
     }
 
-    fn voting_layouts(&self) -> impl Iterator<Item = &Arc<Layout>> {
+    /// Returns the layouts in each of which a round needs a majority.
+    pub(crate) fn voting_layouts(&self) -> impl Iterator<Item = &Arc<Layout>> {
         self.view.write_layouts().take(if self.view.reads_use_newest() { 1 } else { 2 })
     }
 

@@ -47,8 +47,8 @@ use sloop_hedging::peers::{Health, PeerCore, PeerTracker, Rank};
 use sloop_wire::message::{Outcome, Reply, ServerError};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, Now, WallTime};
-use voting::AcceptorStatuses;
 use store_reads::StoreReads;
+use voting::AcceptorStatuses;
 use watches::Watches;
 
 use super::causality::{AcceptorRecord, ContextKey, VersionSet};

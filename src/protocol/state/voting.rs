@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_wire::ring::Partition;
 
 use super::ShardState;
-use crate::peer::{PullScope, AcceptorStatus};
+use crate::peer::{AcceptorStatus, PullScope};
 
 /// The status of this shard's acceptor in each partition.
 #[derive(Debug)]
@@ -18,7 +18,10 @@ impl AcceptorStatuses {
     /// Creates the statuses at startup. In its first boot, a data directory has no votes that it could have forgotten.
     pub(super) fn new(is_first_boot: bool, missing: &BTreeSet<Partition>) -> AcceptorStatuses {
         let at_start = if is_first_boot { AcceptorStatus::Recovered } else { AcceptorStatus::Restarted };
-        AcceptorStatuses { at_start, changed: missing.iter().map(|partition| (*partition, AcceptorStatus::Damaged)).collect() }
+        AcceptorStatuses {
+            at_start,
+            changed: missing.iter().map(|partition| (*partition, AcceptorStatus::Damaged)).collect(),
+        }
     }
 
     pub(crate) fn get(&self, partition: Partition) -> AcceptorStatus {

@@ -28,7 +28,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A message to the maintenance thread. A path is that of a tree, or of one of its files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MaintenanceCommand {
-    /// Start a manual scrub. It also approves discarding the unreadable keys that have no other replica.
+    /// Start a manual scrub. It also approves discarding the unreadable keys that have no other replica, and the loss
+    /// of a majority.
     Scrub,
     /// A read from this partition has found corruption.
     Unreadable(Partition, PathBuf),
@@ -165,6 +166,9 @@ impl MaintenanceThread {
                 self.scrub.start(self.clock.now(), &self.lsm, self.ring, true);
                 for id in self.rebuilder.corruption.trees.clone() {
                     self.rebuilder.approve(id);
+                }
+                for partition in (0..self.ring.partitions()).map(Partition) {
+                    (self.rebuilder.send)(partition, PartitionCommand::AcceptLoss);
                 }
             }
             MaintenanceCommand::Unreadable(partition, path) => self.rebuilder.on_unreadable(partition, &path),

@@ -36,6 +36,8 @@ pub enum PartitionCommand {
     Suspend,
     /// Put the partition back into service with this Merkle tree, after restoring it if `is_missing`.
     Resume { merkle_tree: Box<MerkleTree>, is_missing: bool },
+    /// Let its linearizable keys continue if they have lost their majority.
+    AcceptLoss,
 }
 
 /// Sends a command to the worker that serves a partition.

@@ -103,6 +103,7 @@ impl Worker {
                     tracing::error!(%partition, "corrected a Merkle tree that did not match its partition");
                 }
             }
+            PartitionCommand::AcceptLoss => driver.accept_loss(partition),
             PartitionCommand::Suspend => driver.suspend(partition),
             PartitionCommand::Resume { merkle_tree, is_missing } => driver.resume(partition, *merkle_tree, is_missing),
         }

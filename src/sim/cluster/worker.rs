@@ -130,6 +130,8 @@ impl SimWorker {
             CoreEvent::Scrubbed(partition) => self.on_scrubbed(partition, store, env),
             CoreEvent::Copied(partition) => self.on_copied(partition, env),
             CoreEvent::Rebuilt(partition) => self.on_rebuilt(partition, store, env),
+            #[cfg(test)]
+            CoreEvent::AcceptLoss(partition) => self.feed(Input::AcceptLoss(partition), env),
             CoreEvent::Scanned(id, scan, unflushed) => self.on_scanned(id, *scan, unflushed, store, env),
             CoreEvent::QueueRead(read) => self.on_queue_read(*read, store, env),
             CoreEvent::View(view) => {

@@ -7,12 +7,12 @@ use sloop_protocol::limits::TOMBSTONE_GRACE;
 use sloop_protocol::membership::{AdminCommand, CommandId};
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_wire::ring::Ring;
-use sloop_wire::types::{Key, WallTime};
+use sloop_wire::types::{CoreId, Key, WallTime};
 
 use super::parser::{argument, duration, key, request};
 use super::transcript::Transcript;
 use crate::cluster::{DiskImage, NetworkFaults, PauseScope};
-use crate::event::{Event, MembersEvent, NodeIndex};
+use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex};
 use crate::regions::{MBIT, Regions};
 use crate::run::{form_cluster, has_cleaned_up, has_one_layout, pending_work};
 use crate::run_config::{RunConfig, StoreSizes};
@@ -170,6 +170,7 @@ impl Script {
                 self.each(&[node], |world, index| world.cluster.nodes[index].store.fsync_delay = duration(time))
             }
             ["corrupt", key, "at", node] => self.corrupt(key, node),
+            ["accept", "the", "loss", "at", node] => self.accept_loss(node),
             ["clock", "of", node, "is", time, "ahead"] => {
                 let ahead = i64::try_from(duration(time).as_millis()).expect("a short time");
                 self.each(&[node], |world, index| world.cluster.env.endpoints[index].clock.jump(ahead));
@@ -275,6 +276,14 @@ impl Script {
         self.world.cluster.kill(index, false);
         self.world.start(index);
         self.world.cluster.nodes[index].store.corrupt_keys.insert(key(name));
+    }
+
+    /// Lets the script's key continue after a majority has lost data, like `sloop cluster scrub --start`.
+    fn accept_loss(&mut self, node: &str) {
+        let (node, env) = (self.node(node), &mut self.world.cluster.env);
+        let addr = CoreAddr { node, pid: env.endpoints[node].pid.expect("the node runs"), core: CoreId(0) };
+        let partition = env.ring().partition(&self.traced_key);
+        env.schedule(Duration::ZERO, Event::Core(addr, CoreEvent::AcceptLoss(partition)));
     }
 
     fn join(&mut self, node: &str, member: &str) {

@@ -31,8 +31,8 @@ use crate::codec::peer::PeerEnvelope;
 use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet, RegisterLeaves};
 use crate::peer::{
-    AcceptorState, Compare, GcRequest, GcStep, List, Merge, PeerRequest, PeerResponse, Pull, PullScope, Rejection,
-    AcceptorStatus, TreeLevel, Vote, VoteKind,
+    AcceptorState, AcceptorStatus, Compare, GcRequest, GcStep, List, Merge, PeerRequest, PeerResponse, Pull, PullScope,
+    Rejection, TreeLevel, Vote, VoteKind,
 };
 
 fn bytes(length: impl Into<prop::collection::SizeRange>) -> BoxedStrategy<Bytes> {

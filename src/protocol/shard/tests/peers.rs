@@ -79,6 +79,19 @@ fn gateway_passes_on_the_coordinators_gc_round() {
     assert_eq!(*response, PeerResponse::PerReplica(vec![(vec![me, other], rejection)]));
 }
 
+/// A round keeps the register that its prepare has found, and could propose on top of it after a collection.
+#[test]
+fn drain_waits_for_a_paxos_round() {
+    let mut config = config(1, vec![]);
+    Arc::make_mut(&mut config.view).epoch = 1;
+    let mut harness = Harness { shard: Shard::new(Instant(0), config), is_cached: true, ..Harness::new() };
+    let partition = harness.shard.state.ring.partition(&key("=a"));
+    let id = harness.request(Request::Get(Get::new(key("=a"))));
+    assert!(matches!(harness.shard.in_flight(partition).first(), Some(InFlight::Round(_))));
+    harness.sync();
+    assert!(harness.outcome(id).is_ok() && harness.shard.in_flight(partition).is_empty());
+}
+
 #[test]
 fn timeout_does_not_make_a_core_healthy() {
     let mut state = ShardState::new(Now::default(), config(1, vec![]));

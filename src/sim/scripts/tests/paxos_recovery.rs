@@ -4,6 +4,7 @@
 //! Peers reject an image that is older than the node's last gossip, so the scripts pause the node's membership first.
 
 use super::check;
+use super::repair::{cluster, perform};
 
 /// [NoRecovery]
 #[test]
@@ -122,6 +123,114 @@ fn damaged_replica_waits_for_all_others() {
          > kill replica1
          > get =k at replica3 -> found 1",
     );
+}
+
+/// The third replica has missed the write, so continuing would report that the key does not exist.
+#[test]
+fn damaged_majority_fails_even_after_restarts() {
+    check(
+        "cluster linearizable hints=off
+         > cut replica3 from replica1 replica2
+         > put =k 1 at replica1 -> written
+         > corrupt =k at replica1
+         > corrupt =k at replica2
+         > wait 1s
+         > get =k at replica1
+         > get =k at replica2
+         > wait 5s
+         > heal
+         > wait 20s
+         > stored =k at replica1 -> nothing
+         > stored =k at replica2 -> nothing
+         > get =k at replica3 -> of 2 required
+         > kill replica1 replica2 replica3
+         > start replica1 replica2 replica3
+         > wait 20s
+         > get =k at replica1 -> of 2 required",
+    );
+}
+
+#[test]
+fn damaged_majority_blocks_only_linearizable_keys_until_accepted() {
+    check(
+        "cluster linearizable hints=off partitions=1
+         > put =k 1 at replica1 -> written
+         > put k 1 at replica1 -> written
+         > cut replica3 from replica1 replica2
+         > corrupt =k at replica1
+         > corrupt =k at replica2
+         > wait 1s
+         > get =k at replica1
+         > get =k at replica2
+         > wait 5s
+         > accept the loss at replica1
+         > heal
+         > wait 20s
+         > get =k at replica3 -> of 2 required
+         > kill replica2
+         > get k at replica1 -> found 1
+         > start replica2
+         > accept the loss at replica1
+         > wait 5s
+         > get =k at replica3 -> found 1
+         > wait until quiescent",
+    );
+}
+
+#[test]
+fn damaged_majority_without_linearizable_keys_restores_itself() {
+    check(
+        "cluster hints=off
+         > put k 1 at replica1 -> written
+         > cut replica3 from replica1 replica2
+         > corrupt k at replica1
+         > corrupt k at replica2
+         > get k at replica1
+         > get k at replica2
+         > wait 5s
+         > heal
+         > wait until quiescent
+         > kill replica3
+         > get k at replica1 -> found 1",
+    );
+}
+
+/// The new disk and the intact replica would form a majority that need not have seen the last write.
+#[test]
+fn transfer_waits_if_corruption_completes_a_lost_majority() {
+    check(
+        "cluster linearizable hints=off
+         > put =k 1 at replica1 -> written
+         > lose the disk of replica2
+         > corrupt =k at replica1
+         > wait 1s
+         > get =k at replica1
+         > wait 5s
+         > admin replace replica2 at replica3
+         > join replica2 by replica3
+         > wait 1s
+         > admin commit at replica3
+         > wait 30s
+         > step at replica2 -> transfer
+         > get =k at replica3 -> of 2 required
+         > accept the loss at replica1
+         > wait until quiescent
+         > get =k at replica2 -> found 1",
+    );
+}
+
+#[test]
+fn recovery_copies_all_pages_before_it_ends() {
+    let mut script = cluster("linearizable hints=off partitions=1");
+    perform(&mut script, "kill replica3");
+    for n in 0..40 {
+        perform(&mut script, &format!("put =k{n} {n} kib=16 at replica1 at once"));
+    }
+    perform(&mut script, "start replica3");
+    let node = script.node("replica3");
+    script.wait(|world| world.cluster.nodes[node].stats().any(|stats| stats.partitions_recovering == 1));
+    script.wait(|world| world.cluster.nodes[node].stats().all(|stats| stats.partitions_recovering == 0));
+    assert_eq!(script.world.cluster.env.checker.model.nodes[node].data.len(), 40);
 }
 
 /// [NewDiskVotes]

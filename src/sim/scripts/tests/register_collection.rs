@@ -1,6 +1,7 @@
 //! Garbage collection of linearizable keys.
 
 use super::check;
+use super::repair::{cluster, perform, stats};
 
 const COLLECTED: &str = "> stored =k at replica1 -> nothing
                          > stored =k at replica2 -> nothing
@@ -53,6 +54,27 @@ fn tombstone_of_another_ballot_is_collected() {
          > wait 25s
          {COLLECTED}"
     ));
+}
+
+/// That all replicas hold the tombstone does not tell the restarted leader that it was chosen.
+#[test]
+fn leader_rewrites_a_tombstone_before_collecting_it() {
+    let mut script = cluster("linearizable nodes=3 grace=2s");
+    perform(&mut script, "put =k 1 at replica1 / delete =k at replica1 / kill replica1 / start replica1");
+    perform(&mut script, "wait until replica2 has purged =k");
+    assert_eq!(stats(&script, script.node("replica1")).paxos_rewrites, 1);
+}
+
+/// Its floor would reject all current operations on absent keys.
+#[test]
+fn future_operation_number_delays_collection_with_backoff() {
+    let mut script = cluster("linearizable nodes=1 n=1 r=1 w=1 grace=16s");
+    perform(&mut script, "delete =k at replica1 op 1:59000 / wait 64s");
+    assert_eq!(script.perform(&["stored", "=k", "at", "replica1"]).result, "!");
+    // Without a backoff, each of the 12 visits since the grace period would have started a round.
+    let rounds = stats(&script, 0).rounds;
+    assert!((1..=8).contains(&rounds), "{rounds} rounds");
+    perform(&mut script, "wait until replica1 has purged =k");
 }
 
 #[test]

@@ -61,6 +61,9 @@ impl Connection {
         if !self.is_closed() && (self.input_charge.get() > 0 || session.queued_bytes() > 0) {
             // The next read updates the charge.
             self.schedule();
+        } else if session.has_waiting() {
+            // The request may have to run again, which the next tick starts even if no more input arrives.
+            self.pause();
         }
         bytes
     }

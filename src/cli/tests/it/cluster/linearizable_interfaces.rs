@@ -73,6 +73,15 @@ fn redis_races_have_one_winner_and_exact_sum() {
 }
 
 #[test]
+fn redis_command_fails_without_a_majority() {
+    let mut cluster = TestCluster::new(2, &["--redis", "127.0.0.1:0", "--partitions", "16"]);
+    let mut client = RedisClient::connect(cluster.node(0).redis());
+    client.check(&[("SELECT 100", "OK"), ("INCR n", ":1")]);
+    cluster.kill(1);
+    client.check(&[("GET n", "-TRYAGAIN ..")]);
+}
+
+#[test]
 fn restore_gives_saved_values_higher_revisions() {
     let cluster = TestCluster::new(3, &["--partitions", "16"]);
     let revision = |node, args: &[&str]| cluster.sloop(node, args).ok().trim().parse::<u64>().unwrap();

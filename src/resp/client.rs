@@ -101,6 +101,20 @@ impl Client {
         }
     }
 
+    /// Checks a command that a MULTI is about to queue.
+    ///
+    /// # Errors
+    /// As for [`CommandId::check`], and if the command would use a linearizable database. Refusing MULTI itself would
+    /// let the commands that are pipelined behind it run.
+    pub fn check_queued(&self, id: CommandId, args: &Args) -> Result<(), Error> {
+        id.check(args)?;
+        let selected = || Database::new(parse_integer(args.clone().nth(1)?)?);
+        if self.db.is_linearizable || (id.name() == "select" && selected().is_some_and(|db| db.is_linearizable)) {
+            return Err(Error::no_transactions("MULTI"));
+        }
+        Ok(())
+    }
+
     fn other_command(&mut self, name: &str, mut args: Args, now: WallTime) -> Result<Command, Error> {
         if name.contains('|') {
             args.next();
@@ -116,7 +130,6 @@ impl Client {
             }
             "flushdb" => Command::Flush(vec![self.db.all_keys()]),
             "flushall" => Command::Flush(self.db.all_of_its_kind().map(Database::all_keys).collect()),
-            "multi" if self.db.is_linearizable => return Err(Error::no_transactions("MULTI")),
             "multi" => Command::Multi,
             "exec" => Command::Exec,
             "discard" => Command::Discard,

@@ -293,9 +293,7 @@ fn databases_from_100_hold_linearizable_keys() {
         let Ok(Command::Flush(patterns)) = run(client, "FLUSHALL") else { panic!("not a flush") };
         assert_eq!((patterns.len(), patterns[0].prefix()), (16, flushed.into()));
     }
-    for line in ["MULTI", "MSET a 1 b 2"] {
-        assert!(reply(client, line).starts_with("-UNSUPPORTED sloop has no transactions"), "{line}");
-    }
+    assert!(reply(client, "MSET a 1 b 2").starts_with("-UNSUPPORTED sloop has no transactions"));
     assert!(run(client, "MSET a 1").is_ok());
     for line in ["SELECT 16", "SELECT 99", "SELECT 116"] {
         assert_eq!(reply(client, line), "-ERR DB index is out of range\r\n");

@@ -148,8 +148,16 @@ fn multi_runs_queued_commands_only_on_exec() {
         ("WATCH a", "-UNSUPPORTED .."),
         ("EXEC", "-EXECABORT .."),
         ("MULTI", "OK"),
+        ("SELECT 100", "-UNSUPPORTED sloop has no transactions .."),
+        ("EXEC", "-EXECABORT .."),
+        ("MULTI", "OK"),
         ("EXEC", "[]"),
         ("GET a", "x"),
+        ("SELECT 100", "OK"),
+        ("MULTI", "OK"),
+        ("INCR n", "-UNSUPPORTED sloop has no transactions .."),
+        ("EXEC", "-EXECABORT .."),
+        ("GET n", "nil"),
     ]);
 }
 

@@ -196,7 +196,7 @@ impl Session {
         let result = match &mut self.multi {
             _ if args.len() == 0 => Ok(Next::Continue),
             Some(multi) if !ends_queue || id.check(&args).is_err() => {
-                multi.push(cx, id, &args, &input[..bytes]).map(|()| self.reply(out, QUEUED))
+                multi.push(cx, self.client.check_queued(id, &args), &input[..bytes]).map(|()| self.reply(out, QUEUED))
             }
             // Earlier commands must complete with the old token and protocol version.
             _ if matches!(id, CommandId::AUTH | CommandId::HELLO) && !self.steps.is_empty() => {
@@ -344,15 +344,15 @@ impl Multi {
         self.is_aborted = true;
     }
 
-    /// Queues an `encoded` command. If it is rejected, EXEC will fail.
-    fn push(&mut self, cx: Context, id: CommandId, args: &Args, encoded: &[u8]) -> Result<(), Error> {
+    /// Queues an `encoded` command that has been `checked`. If it is rejected, EXEC will fail.
+    fn push(&mut self, cx: Context, checked: Result<(), Error>, encoded: &[u8]) -> Result<(), Error> {
         let bytes = self.commands.len() + encoded.len();
         let result = if bytes > MAX_REQUEST_FRAME_BYTES {
             Err(Error::new(format!("ERR MULTI can queue at most {MAX_REQUEST_FRAME_BYTES} bytes: send fewer commands")))
         } else if cx.is_throttled && bytes > MAX_THROTTLED_QUEUE_BYTES {
             Err(Error::from_server(&ServerError::overloaded(), false))
         } else {
-            id.check(args)
+            checked
         };
         if result.is_err() {
             self.abort();

@@ -315,7 +315,13 @@ impl Holder {
             let delete = self.client.delete(&self.key).with_options(|options| options.retry = revision == NO_REVISION);
             self.revision = match delete.if_revision(revision).send_as(&self.writer).await {
                 Ok(_) => None,
-                Err(Error::Server(ServerError::PreconditionFailed { .. })) => self.read_revision().await?,
+                Err(Error::Server(ServerError::PreconditionFailed { .. })) => match self.read_revision().await? {
+                    // The lease cannot have expired, so another client has changed the key since the last renewal.
+                    None if revision != NO_REVISION && Instant::now() < self.held_until() => {
+                        return Err(Error::LockLost { key: self.key.clone() });
+                    }
+                    revision => revision,
+                },
                 Err(error) => return Err(error),
             };
         }

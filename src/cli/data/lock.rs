@@ -70,7 +70,7 @@ impl Lock {
         let was_held = lock.is_held();
         // If no node responds, the lease expires anyway.
         let released = timeout(if was_held { ttl } else { grace }, lock.release()).await;
-        if !was_held {
+        if !was_held || matches!(released, Ok(Err(Error::LockLost { .. }))) {
             let message = format!(
                 "lost the lock \"{}\" while the command ran: its lease could not be renewed in time, or another client \
                  has changed the key",
@@ -114,7 +114,10 @@ async fn acquire(
     match (acquired, interruption) {
         (_, Some(signal)) => Err(CliError::silent(signal_exit_code(signal.as_raw()))),
         (Ok(Some(lock)), None) => Ok(lock),
-        (Ok(None), None) => Err(CliError::failure(format!("timed out: another client holds the lock {key}"))),
+        (Ok(None), None) if timeout == Some(Duration::ZERO) => {
+            Err(CliError::failure(format!("another client holds the lock {key}")))
+        }
+        (Ok(None), None) => Err(CliError::failure(format!("timed out waiting for the lock {key}"))),
         (Err(Error::Server(ServerError::Malformed { reason })), None) => {
             Err(CliError::usage(format!("--ttl: {reason}")))
         }

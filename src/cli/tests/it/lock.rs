@@ -76,6 +76,16 @@ fn losing_the_lease_kills_the_command() {
 }
 
 #[test]
+fn release_notices_a_broken_lock() {
+    let node = NodeBuilder::new().start();
+    let (mut holder, _) = start(&node, "1h", "echo started; read line");
+    node.run(&["put", "=job", "other"]).ok();
+    writeln!(holder.stdin.as_mut().unwrap()).unwrap();
+    Finished::wait(holder).expect_error(4, "lost the lock \"=job\"");
+    assert_eq!(node.run(&["get", "=job"]).ok(), "other");
+}
+
+#[test]
 fn usage_errors_need_no_node() {
     sloop(&["lock", "job", "--", "true"]).run().expect_error(2, "use \"=job\"");
     sloop(&["lock", "=job"]).run().expect_error(2, "the command is missing");

@@ -42,6 +42,7 @@ tests:
       - {series: 'sloop_in_sync_age_seconds{job="sloop"}', values: "9x4500"}
       - {series: 'sloop_replication_lag_seconds{job="sloop", region="eu"}', values: "+Inf 5x4499"}
       - {series: 'sloop_hints{job="sloop"}', values: "50x10 0x4489"}
+      - {series: 'sloop_paxos_partitions_recovering{job="sloop", core="0"}', values: "512x10 0x4489"}
       - {series: 'sloop_layout_change_step{job="sloop"}', values: "2x30 0x4469"}
       - {series: 'sloop_transfer_bytes_total{job="sloop"}', values: "0+900x30 27000x4469"}
       - {series: 'sloop_cleanup_partitions{job="sloop"}', values: "9x50 0x4449"}
@@ -245,6 +246,14 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 40m
         exp_samples: [{labels: '{alertname="SloopChangeStuck"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'sloop_paxos_partitions_recovering{job="sloop", core="0"}', values: "512 3x30"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="SloopPaxosRecoveryStuck"}', value: 1}]
 
   - interval: 1m
     input_series:

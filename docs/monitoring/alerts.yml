@@ -158,6 +158,12 @@ groups:
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.instance }} cannot deliver {{ $value }} hints, although all nodes are up."}
 
+      - alert: SloopPaxosRecoveryStuck
+        expr: sum by (job, instance) (sloop_paxos_partitions_recovering) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $labels.instance }} does not vote on linearizable keys in {{ $value }} partitions."}
+
       - alert: SloopChangeStuck
         expr: >
           max by (job) (sloop_layout_change_step) > 0

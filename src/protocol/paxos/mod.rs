@@ -4,7 +4,7 @@
 //! ```text
 //!   router     finds a proposer for each request, and retries it until it has an outcome
 //!   proposer   runs one round at a time for each key, with all requests that have arrived since the last one
-//!   poll       the messages and votes of a prepare or an accept
+//!   tracker    sends a prepare or an accept, and counts the votes
 //!   acceptor   votes for the rounds of other nodes
 //!   register   what a batch of requests does to a key
 //!   recovery   copies registers and promises after a start, after damage, in a layout change and in a new ballot
@@ -14,7 +14,7 @@ pub(crate) mod acceptor;
 mod pings;
 mod proposer;
 mod register;
-mod poll;
+mod tracker;
 mod copy;
 pub(crate) mod recovery;
 pub(crate) mod source;

@@ -17,7 +17,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
-use super::poll::Poll;
+use super::tracker::QuorumTracker;
 use super::register::Batch;
 use super::router::Router;
 use crate::causality::Ballot;
@@ -91,12 +91,12 @@ struct Round {
 type Replies = SmallVec<[(Requester, Outcome); 1]>;
 
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "every round has a poll, and a box would allocate")]
+#[expect(clippy::large_enum_variant, reason = "every round has a tracker, and a box would allocate")]
 enum Phase {
     /// The local register has to be read.
     Ready,
     Loading,
-    Voting(Poll),
+    Voting(QuorumTracker),
 }
 
 /// Everything that a key can use while it handles an input.
@@ -249,13 +249,13 @@ impl Proposer {
             _ => (false, None),
         };
         self.with_key(state, router, key, |active, cx| {
-            if let Some(Round { id, phase: Phase::Voting(poll), highest, .. }) = &mut active.round
+            if let Some(Round { id, phase: Phase::Voting(tracker), highest, .. }) = &mut active.round
                 && *id == round
-                && poll.request.is_accept() == is_accept
+                && tracker.request.is_accept() == is_accept
             {
                 *highest = higher(highest.take(), register);
-                poll.on_response(cx.state, from, is_vote);
-                if is_fenced && !poll.may_win(cx.state) {
+                tracker.on_response(cx.state, from, is_vote);
+                if is_fenced && !tracker.may_reach_quorum(cx.state) {
                     // This shard now knows the GC round that it had forgotten in a restart, so it can try again itself.
                     cx.state.end_ballot(active.partition);
                 }
@@ -399,9 +399,9 @@ impl ActiveKey {
         let record = cx.state.acceptor(partition);
         if !cx.state.may_propose(partition) {
             cx.state.end_ballot(partition);
-        } else if let Some(winner) = base_ballot.max(Some(record.promise)).filter(|other| *other > ballot) {
+        } else if let Some(highest) = base_ballot.max(Some(record.promise)).filter(|other| *other > ballot) {
             // Repair has brought a register that shows the ballot to be outbid.
-            _ = cx.state.promise_to(partition, winner);
+            _ = cx.state.promise_to(partition, highest);
         }
         if cx.state.ballots.current(partition) != Some(ballot) {
             return newest;
@@ -442,7 +442,7 @@ impl ActiveKey {
         cx.state.stats.paxos_prepares += 1;
         let kind = VoteKind::Prepare { known: newest.as_ref().map(|newest| newest.digest()) };
         let lsn = cx.state.promise_to(self.partition, ballot).expect("the ballot is current");
-        self.start_poll(cx, ballot, kind, lsn);
+        self.request_votes(cx, ballot, kind, lsn);
     }
 
     fn accept(&mut self, cx: &mut Context, ballot: Ballot, batch: Batch, newest: KeyVersions) -> KeyVersions {
@@ -452,17 +452,17 @@ impl ActiveKey {
         cx.shared.last_counter += 1;
         let register = Arc::new(batch.into_register(ballot, cx.shared.last_counter));
         let (newest, lsn) = cx.state.merge(&self.key, &register, newest);
-        self.start_poll(cx, ballot, VoteKind::Accept { register, is_rewrite }, lsn);
+        self.request_votes(cx, ballot, VoteKind::Accept { register, is_rewrite }, lsn);
         newest
     }
 
     /// Asks for votes. The local one counts once the WAL is durable up to `lsn`.
-    fn start_poll(&mut self, cx: &mut Context, ballot: Ballot, kind: VoteKind, lsn: Lsn) {
+    fn request_votes(&mut self, cx: &mut Context, ballot: Ballot, kind: VoteKind, lsn: Lsn) {
         let Some(round) = &mut self.round else { return };
         let (id, request) = (round.id, Vote { key: self.key.clone(), ballot, kind });
-        let poll = Poll::start(cx.state, &cx.router.pings, id, self.partition, request);
-        let timer_delay = poll.timer_delay(cx.state);
-        round.phase = Phase::Voting(poll);
+        let tracker = QuorumTracker::start(cx.state, &cx.router.pings, id, self.partition, request);
+        let timer_delay = tracker.timer_delay(cx.state);
+        round.phase = Phase::Voting(tracker);
         self.set_timer(cx, timer_delay);
         if cx.state.is_durable(lsn) {
             return self.on_own_vote(cx);
@@ -473,16 +473,16 @@ impl ActiveKey {
     }
 
     fn on_own_vote(&mut self, cx: &mut Context) {
-        if let Some(Round { phase: Phase::Voting(poll), .. }) = &mut self.round {
+        if let Some(Round { phase: Phase::Voting(tracker), .. }) = &mut self.round {
             let me = cx.state.view.me;
-            poll.on_response(cx.state, me, true);
+            tracker.on_response(cx.state, me, true);
             self.count_votes(cx);
         }
     }
 
     fn on_round_timer(&mut self, cx: &mut Context) {
         match self.round.as_mut().map(|round| &mut round.phase) {
-            Some(Phase::Voting(poll)) => poll.on_timer(cx.state, &mut cx.router.pings),
+            Some(Phase::Voting(tracker)) => tracker.on_timer(cx.state, &mut cx.router.pings),
             Some(Phase::Loading) => return self.fail(cx, None),
             _ => return,
         }
@@ -496,16 +496,16 @@ impl ActiveKey {
             return;
         }
         let Some(round) = &mut self.round else { return };
-        let Phase::Voting(poll) = &round.phase else { return };
-        if poll.has_won(cx.state) {
-            let quorum = poll.report(cx.state);
-            if poll.request.is_accept() {
+        let Phase::Voting(tracker) = &round.phase else { return };
+        if tracker.has_quorum(cx.state) {
+            let quorum = tracker.report(cx.state);
+            if tracker.request.is_accept() {
                 return self.finish(cx, quorum);
             }
-            cx.state.ballots.on_won(self.partition);
+            cx.state.ballots.on_prepared(self.partition);
             cx.state.hedge_budget.on_success();
             (round.phase, round.prepared) = (Phase::Ready, Some(quorum));
-        } else if !poll.may_win(cx.state) {
+        } else if !tracker.may_reach_quorum(cx.state) {
             cx.state.end_ballot(self.partition);
             self.fail(cx, None);
         }

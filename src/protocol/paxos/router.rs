@@ -53,7 +53,7 @@ pub(super) struct Pending {
     key: Key,
     partition: Partition,
     arrived_at: Instant,
-    /// Until when a waiting put-if-absent may stay in line. The rest of its time is for the round that refuses it.
+    /// Until when a waiting put-if-absent may stay in the queue. The rest of its time is for the round that refuses it.
     pub(super) waits_until: Instant,
     /// The writer, if this shard has chosen the operation id.
     writer: Option<u64>,
@@ -357,9 +357,9 @@ impl Pending {
             return true;
         }
         let is_reachable = |node| node == state.view.me || state.can_reach(self.partition, node);
-        let has_hope = state.now.instant.since(self.arrived_at) < FORWARD_RETRY_DELAY
+        let may_succeed = state.now.instant.since(self.arrived_at) < FORWARD_RETRY_DELAY
             || state.is_majority_where(self.partition, is_reachable);
-        has_hope && (std::mem::take(&mut self.may_start_over) || self.error.is_none())
+        may_succeed && (std::mem::take(&mut self.may_start_over) || self.error.is_none())
     }
 
     fn mark_as_retry(&mut self) {

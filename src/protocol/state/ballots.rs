@@ -33,7 +33,7 @@ pub(crate) struct Ballots {
 struct Current {
     ballot: Ballot,
     /// Whether a majority has promised the ballot.
-    has_won: bool,
+    is_prepared: bool,
     /// Whether the local replica includes all that a majority held when it promised the ballot.
     is_caught_up: bool,
 }
@@ -84,7 +84,7 @@ impl Ballots {
 
     /// Returns the ballots that a majority has promised, and that have not caught up yet.
     pub(crate) fn wanting_catch_up(&self) -> Vec<(Partition, Ballot)> {
-        let wanting = self.current.iter().filter(|(_, current)| current.has_won && !current.is_caught_up);
+        let wanting = self.current.iter().filter(|(_, current)| current.is_prepared && !current.is_caught_up);
         wanting.map(|(partition, current)| (*partition, current.ballot)).collect()
     }
 
@@ -96,9 +96,9 @@ impl Ballots {
     }
 
     /// Records that a prepare of the current ballot has succeeded.
-    pub(crate) fn on_won(&mut self, partition: Partition) {
+    pub(crate) fn on_prepared(&mut self, partition: Partition) {
         if let Some(current) = self.current.get_mut(&partition) {
-            current.has_won = true;
+            current.is_prepared = true;
         }
     }
 
@@ -171,7 +171,7 @@ impl ShardState {
         let count = self.acceptor(partition).promise.count.checked_add(1)?;
         let ballot = Ballot { epoch: self.epoch(), count, proposer };
         self.promise_to(partition, ballot).ok()?;
-        self.ballots.current.insert(partition, Current { ballot, has_won: false, is_caught_up: false });
+        self.ballots.current.insert(partition, Current { ballot, is_prepared: false, is_caught_up: false });
         self.ballots.ended.remove(&partition);
         self.stats.paxos_ballots += 1;
         Some(ballot)

@@ -1,4 +1,4 @@
-//! The messages and votes of one phase of a round: a prepare or an accept.
+//! Sends a prepare or an accept, and tracks the responses until they form a quorum.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::state::continuations::{RoundId, RpcPurpose};
 
 /// A request for votes, and who has given them.
 #[derive(Debug)]
-pub(super) struct Poll {
+pub(super) struct QuorumTracker {
     pub(super) request: Vote,
     round: RoundId,
     partition: Partition,
@@ -23,11 +23,11 @@ pub(super) struct Poll {
     /// The acceptors that have been asked and may still vote. This node votes when its own records are durable.
     awaited: Nodes,
     /// The acceptors that have not been asked, best last.
-    spare: Nodes,
+    unasked: Nodes,
     is_late: bool,
 }
 
-impl Poll {
+impl QuorumTracker {
     /// Sends an accept to all acceptors that respond, with hints for the others. A prepare goes only to the nearest
     /// ones that complete a majority.
     pub(super) fn start(
@@ -36,22 +36,22 @@ impl Poll {
         round: RoundId,
         partition: Partition,
         request: Vote,
-    ) -> Poll {
+    ) -> QuorumTracker {
         let me = state.view.me;
         let awaited = Nodes::from_slice(&[me]);
-        let mut poll =
-            Poll { request, round, partition, voted: Nodes::new(), awaited, spare: Nodes::new(), is_late: false };
+        let mut tracker =
+            QuorumTracker { request, round, partition, voted: Nodes::new(), awaited, unasked: Nodes::new(), is_late: false };
         for node in state.acceptors_of(partition).into_iter().filter(|node| *node != me) {
-            match (pings.responds(state, partition, node), poll.request.is_accept()) {
-                (true, true) => poll.ask(state, node),
-                (true, false) => poll.spare.push(node),
-                (false, true) => _ = state.store_hint(node, poll.request.key.clone(), false),
+            match (pings.responds(state, partition, node), tracker.request.is_accept()) {
+                (true, true) => tracker.ask(state, node),
+                (true, false) => tracker.unasked.push(node),
+                (false, true) => _ = state.store_hint(node, tracker.request.key.clone(), false),
                 (false, false) => {}
             }
         }
-        poll.spare.sort_by_key(|node| std::cmp::Reverse(state.rank(partition, *node)));
-        poll.ask_enough(state);
-        poll
+        tracker.unasked.sort_by_key(|node| std::cmp::Reverse(state.rank(partition, *node)));
+        tracker.ask_for_quorum(state);
+        tracker
     }
 
     fn ask(&mut self, state: &mut ShardState, node: NodeId) {
@@ -60,9 +60,9 @@ impl Poll {
         state.send(node, self.partition, PeerRequest::Vote(self.request.clone()), purpose);
     }
 
-    fn ask_enough(&mut self, state: &mut ShardState) {
-        while !self.may_win(state)
-            && let Some(node) = self.spare.pop()
+    fn ask_for_quorum(&mut self, state: &mut ShardState) {
+        while !self.may_reach_quorum(state)
+            && let Some(node) = self.unasked.pop()
         {
             self.ask(state, node);
         }
@@ -71,42 +71,42 @@ impl Poll {
     /// Counts a vote, or replaces an acceptor that will not give one.
     pub(super) fn on_response(&mut self, state: &mut ShardState, from: NodeId, is_vote: bool) {
         self.awaited.retain(|node| *node != from);
-        if is_vote { self.voted.push(from) } else { self.ask_enough(state) }
+        if is_vote { self.voted.push(from) } else { self.ask_for_quorum(state) }
     }
 
     /// Whether a majority has voted. It must include this node, whose copy is the base of the next round.
-    pub(super) fn has_won(&self, state: &ShardState) -> bool {
+    pub(super) fn has_quorum(&self, state: &ShardState) -> bool {
         self.voted.contains(&state.view.me) && state.is_majority(self.partition, &self.voted)
     }
 
-    pub(super) fn may_win(&self, state: &ShardState) -> bool {
+    pub(super) fn may_reach_quorum(&self, state: &ShardState) -> bool {
         let is_counted = |node| self.voted.contains(&node) || self.awaited.contains(&node);
         is_counted(state.view.me) && state.is_majority_where(self.partition, is_counted)
     }
 
-    /// Returns the time until the first call of [`Poll::on_timer`].
+    /// Returns the time until the first call of [`QuorumTracker::on_timer`].
     pub(super) fn timer_delay(&self, state: &ShardState) -> Duration {
         let network_time = self.awaited.iter().map(|node| state.network_time(*node)).max().unwrap_or_default();
-        if self.spare.is_empty() {
+        if self.unasked.is_empty() {
             return network_time + PING_INTERVAL;
         }
-        let others = self.awaited[1..].iter().chain(&self.spare);
+        let others = self.awaited[1..].iter().chain(&self.unasked);
         network_time + state.peers.hedge_delay(others.filter_map(|node| state.peer_core((self.partition, *node))))
     }
 
     /// Hedges a prepare, and gives up on the acceptors that have stopped responding. Only the first hedge needs budget.
     pub(super) fn on_timer(&mut self, state: &mut ShardState, pings: &mut Pings) {
         let was_late = std::mem::replace(&mut self.is_late, true);
-        let is_hedge_timer = !was_late && !self.spare.is_empty();
+        let is_hedge_timer = !was_late && !self.unasked.is_empty();
         let mut late = self.awaited.iter().copied().filter(|node| *node != state.view.me).peekable();
         if late.peek().is_some()
-            && let Some(&next) = self.spare.last()
+            && let Some(&next) = self.unasked.last()
         {
             let is_unresponsive = was_late || late.any(|node| state.is_unresponsive(self.partition, node));
             if is_unresponsive || state.may_hedge(self.partition, next) {
                 state.stats.hedges += 1;
                 state.stats.hedges_for_slow += u64::from(!is_unresponsive);
-                self.spare.pop();
+                self.unasked.pop();
                 self.ask(state, next);
             }
         }
@@ -115,7 +115,7 @@ impl Poll {
             let me = state.view.me;
             self.awaited
                 .retain(|node| if *node == me { has_working_wal } else { pings.check(state, self.partition, *node) });
-            self.ask_enough(state);
+            self.ask_for_quorum(state);
         }
     }
 

@@ -111,12 +111,19 @@ impl QuorumTracker {
             }
         }
         if !is_hedge_timer {
-            let has_working_wal = !state.is_wal_stalled();
-            let me = state.view.me;
-            self.awaited
-                .retain(|node| if *node == me { has_working_wal } else { pings.check(state, self.partition, *node) });
+            let (me, is_hung) = (state.view.me, self.is_own_disk_hung(state));
+            self.awaited.retain(|node| if *node == me { !is_hung } else { pings.check(state, self.partition, *node) });
             self.ask_for_quorum(state);
         }
+    }
+
+    /// Whether only this node's stalled WAL holds up the quorum, and the other replicas can do without it. If their
+    /// disks are just as slow, giving up would keep every round from finishing.
+    fn is_own_disk_hung(&self, state: &ShardState) -> bool {
+        let me = state.view.me;
+        state.is_wal_stalled()
+            && state.is_majority_where(self.partition, |node| node == me || self.voted.contains(&node))
+            && state.is_majority_where(self.partition, |node| node != me)
     }
 
     /// Describes the majority that has voted.

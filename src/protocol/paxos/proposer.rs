@@ -552,12 +552,21 @@ fn apply(cx: &Context, batch: &mut Batch, waiters: &mut VecDeque<Requester>, req
     let (mut requests, mut replies) = (requests.iter().copied(), Replies::new());
     while let Some(requester) = waiters.pop_front_if(|waiter| !must_wait(batch, *waiter)).or_else(|| requests.next()) {
         if must_wait(batch, requester) {
-            waiters.push_back(requester);
+            waiters.insert(queue_position(cx.router, waiters, requester), requester);
         } else if let Some(pending) = cx.router.get(requester) {
             replies.push((requester, batch.apply(&pending.request)));
         }
     }
     replies
+}
+
+/// Returns where a new waiter goes. A retry follows its earlier attempt, so that it gets its reply in the round in
+/// which that attempt takes the key, rather than after all other waiters.
+fn queue_position(router: &Router, waiters: &VecDeque<Requester>, requester: Requester) -> usize {
+    let request = |requester| router.get(requester).map(|pending| &pending.request);
+    let Some(retry) = request(requester).filter(|request| request.options().retry) else { return waiters.len() };
+    let is_same = |waiter: &Requester| request(*waiter).is_some_and(|other| other.operation() == retry.operation());
+    waiters.iter().position(is_same).map_or(waiters.len(), |index| index + 1)
 }
 
 /// Returns the register with the higher ballot and dot.

@@ -69,6 +69,8 @@ pub enum Input {
     /// The foreground load since the previous sample. The throttle slows down background work while client latency is
     /// too high. This input produces no effects.
     LoadSample(LoadSample),
+    /// The node is shutting down, and passes on no further requests. Puts that wait for their key fail at once.
+    Draining,
     /// The periodic tick, on which the shard times out requests and starts background work.
     Tick,
 }

@@ -153,6 +153,7 @@ impl Shard {
                 self.time_out_requests();
             }
             Input::LoadSample(sample) => state.throttle.on_load_sample(state.now.instant, sample),
+            Input::Draining => self.paxos.on_draining(state),
             Input::Tick => self.on_tick(store.merkle_trees()),
         }
     }

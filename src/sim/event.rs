@@ -50,6 +50,9 @@ pub(super) enum CoreEvent {
     Tick(u64),
     /// A timer of the shard has expired.
     Timers(Instant),
+    /// A graceful shutdown begins.
+    #[cfg(test)]
+    Drain,
     /// A write to the WAL has completed.
     Written {
         /// False if the write failed.

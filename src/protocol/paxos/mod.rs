@@ -97,6 +97,12 @@ impl Paxos {
         proposer.fire_timers(state, router);
     }
 
+    /// Fails the waiting puts, which could otherwise hold up a shutdown for a minute.
+    pub(crate) fn on_draining(&mut self, state: &mut ShardState) {
+        self.router.fail_waiters(state);
+        self.proposer.forget_finished(&self.router);
+    }
+
     /// Returns the number of entries in all tables.
     #[inline]
     pub(crate) fn in_flight(&self) -> usize {

@@ -289,7 +289,7 @@ impl Proposer {
             .retain(|(_, key, round)| self.keys.get(key).is_some_and(|active| active.is_in(*round)));
     }
 
-    /// Drops the requests that have timed out.
+    /// Drops the requests that the router has failed.
     pub(super) fn forget_finished(&mut self, router: &Router) {
         self.keys.retain(|active| {
             active.queue.retain(|requester| router.get(*requester).is_some());

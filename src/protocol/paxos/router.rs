@@ -192,7 +192,7 @@ impl Router {
         let (error, may_apply) = match response {
             Ok(PeerResponse::Outcome(outcome)) => match *outcome {
                 Err(ServerError::QuorumNotMet { .. }) => (None, true),
-                Err(ServerError::PreconditionUnchecked { .. }) => (None, false),
+                Err(ServerError::PreconditionUnchecked { .. } | ServerError::ShuttingDown) => (None, false),
                 Err(
                     error @ (ServerError::DiskFull | ServerError::WalFailed { .. } | ServerError::Unreadable { .. }),
                 ) => (Some(error), false),
@@ -284,6 +284,17 @@ impl Router {
         let error = error.unwrap_or_else(|| pending.no_majority(state));
         state.stats.quorum_failures += u64::from(matches!(requester, Requester::Client(_)));
         self.reply(state, requester, Err(error));
+    }
+
+    /// Fails the waiting puts because the node is shutting down, so that their senders try another node.
+    pub(super) fn fail_waiters(&mut self, state: &mut ShardState) {
+        let now = state.now.instant;
+        for requester in self.requests.matching(|pending| now < pending.waits_until) {
+            if let Some((_, pending)) = self.requests.get_mut(requester) {
+                pending.on_failed(None);
+            }
+            self.reply(state, requester, Err(ServerError::ShuttingDown));
+        }
     }
 
     pub(super) fn next_timer(&mut self) -> Option<Instant> {

@@ -225,7 +225,10 @@ impl Worker {
             }
             WorkerMessage::IoCompleted(completion) => self.on_io_completion(completion),
             WorkerMessage::Repair(partition, command) => self.on_partition_command(partition, command),
-            WorkerMessage::Drain => self.phase = Phase::Draining,
+            WorkerMessage::Drain => {
+                self.phase = Phase::Draining;
+                self.feed_shard(Input::Draining);
+            }
             WorkerMessage::Exit => self.phase = Phase::Stopped,
         }
     }

@@ -114,6 +114,8 @@ impl SimWorker {
                 self.feed(Input::Timers, env);
             }
             CoreEvent::Timers(_) => {}
+            #[cfg(test)]
+            CoreEvent::Drain => self.feed(Input::Draining, env),
             CoreEvent::Written { is_durable } => self.on_written(is_durable, store, env),
             CoreEvent::SegmentAllocated(spare) => {
                 store.wal.sync_segment(spare.id);

@@ -155,6 +155,12 @@ impl Script {
                 cluster.kill(index, false);
                 cluster.nodes[index].restore(self.images.remove(&index).expect("an image"), &mut cluster.env);
             }
+            ["drain", node] => self.each(&[node], |world, node| {
+                let pid = world.cluster.env.endpoints[node].pid.expect("the node runs");
+                let addr = CoreAddr { node, pid, core: CoreId(0) };
+                world.cluster.env.schedule(Duration::ZERO, Event::Core(addr, CoreEvent::Drain));
+                world.cluster.record_fault(node);
+            }),
             ["stop", nodes @ ..] => self.each(nodes, |world, index| world.cluster.stop(index)),
             ["start", nodes @ ..] => self.each(nodes, World::start),
             ["pause", "the", "membership", "of", node] => {

@@ -18,6 +18,7 @@
 //! > put k 1 at replica1 async   the script does not wait for the reply
 //! > await client -> written
 //! > kill replica2 replica3 / stop replica2 replica3 / start replica2 replica3
+//! > drain replica2              the first step of a shutdown, which fails the waiting puts
 //! > pause replica2 / pause the membership of replica2 / resume replica2
 //! > cut replica1 from replica2 replica3 / clog replica1 to replica2 / slow replica1 to replica2 by 1s / heal
 //! > cut the region of replica1 / drop replica1 to replica2 replica3 (a cut in one direction)

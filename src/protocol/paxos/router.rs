@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use sloop_wire::message::{Outcome, Reply, Request, SendTime, ServerError};
+use sloop_wire::message::{OperationNumber, Outcome, Reply, Request, SendTime, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
@@ -107,7 +107,7 @@ impl Router {
         }
         let writer = (request.is_write() && request.operation().is_none()).then(|| self.writers.acquire(&key));
         if let Some(writer) = writer {
-            self.writers.assign_id(&mut request, writer, 0, state.cluster_time());
+            set_id(&mut request, self.writers.next_id(writer, state.cluster_time()));
         }
         let now = state.now.instant;
         let wait = || reply_to.deadline.since(now).saturating_sub(WAIT_MARGIN + 3 * state.view.max_rtt());
@@ -235,11 +235,12 @@ impl Router {
     /// Replies with the outcome of a request's current attempt, unless the request has timed out.
     pub(super) fn reply(&mut self, state: &mut ShardState, requester: Requester, mut outcome: Outcome) {
         // The client has not chosen this id, and could do nothing about the error.
-        if let Err(ServerError::OperationTooOld { forgotten, is_retry: false, .. }) = outcome
+        if let Err(error) = &outcome
             && let Some((_, pending)) = self.requests.get_mut(requester)
-            && let Some(writer) = pending.writer
+            && pending.writer.is_some()
+            && let Some(id) = self.writers.replacement_id(error)
         {
-            self.writers.assign_id(&mut pending.request, writer, forgotten, state.cluster_time());
+            set_id(&mut pending.request, id);
             pending.may_apply = false;
             return self.reroute(requester);
         }
@@ -443,6 +444,12 @@ fn admit(
         store.admit_to(|| partition, || request.is_delete()).map_err(|error| error.to_server_error(state.core))?;
     }
     Ok(())
+}
+
+fn set_id(request: &mut Request, id: OperationNumber) {
+    if let Some(operation) = request.operation_mut() {
+        *operation = Some(id.into());
+    }
 }
 
 fn needs_space(request: &Request) -> bool {

@@ -3,16 +3,17 @@
 //! A register keeps one result for each writer, and a writer may have one write in flight on a key. Each key therefore
 //! uses only as many writers as it has concurrent writes.
 
-use sloop_wire::message::{OperationNumber, Request};
+use sloop_wire::message::{OperationNumber, ServerError};
 use sloop_wire::types::{Key, WallTime};
 use smallvec::SmallVec;
 
 use crate::table::Table;
 
-/// The writers of one shard, which are numbered from `first`.
+/// The writers of one shard. The reusable ones count up from `first`, and the single-use ones count down.
 #[derive(Debug)]
 pub(super) struct Writers {
     first: u64,
+    last_single_use: u64,
     last_number: u64,
     keys: Table<Key, KeyWriters>,
 }
@@ -26,7 +27,7 @@ struct KeyWriters {
 
 impl Writers {
     pub(super) fn new(seed: u64, first: u64) -> Writers {
-        Writers { first, last_number: 0, keys: Table::new(seed) }
+        Writers { first, last_single_use: first, last_number: 0, keys: Table::new(seed) }
     }
 
     /// Returns a writer that has no write in flight on the key.
@@ -49,11 +50,41 @@ impl Writers {
         }
     }
 
-    /// Gives a write a new id, whose number is above `after` and at least the cluster time in microseconds.
-    pub(super) fn assign_id(&mut self, request: &mut Request, writer: u64, after: u64, now: WallTime) {
-        self.last_number = self.last_number.max(after).saturating_add(1).max(now.0.saturating_mul(1_000));
-        if let Some(operation) = request.operation_mut() {
-            *operation = Some(OperationNumber { writer, number: self.last_number }.into());
-        }
+    /// Returns a new id, whose number is at least the cluster time in microseconds.
+    pub(super) fn next_id(&mut self, writer: u64, now: WallTime) -> OperationNumber {
+        self.last_number = self.last_number.saturating_add(1).max(now.0.saturating_mul(1_000));
+        OperationNumber { writer, number: self.last_number }
+    }
+
+    /// Returns another id for a write that has had no effect because the key rejected its number, or `None` for any
+    /// other error.
+    ///
+    /// The id has a writer of its own, because its number suits only this key. If it raised `last_number`, one key that
+    /// has forgotten numbers in the future would make all other keys reject this shard's ids.
+    pub(super) fn replacement_id(&mut self, error: &ServerError) -> Option<OperationNumber> {
+        let number = match *error {
+            ServerError::OperationTooOld { forgotten, now, is_retry: false } => now.max(forgotten.saturating_add(1)),
+            ServerError::OperationAhead { now, .. } => now,
+            _ => return None,
+        };
+        self.last_single_use = self.last_single_use.wrapping_sub(1);
+        Some(OperationNumber { writer: self.last_single_use, number })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replacement_ids_are_unique_and_affect_no_others() {
+        let mut writers = Writers::new(0, 100);
+        let too_old = |is_retry| ServerError::OperationTooOld { forgotten: 9_000_000_000, now: 1_000, is_retry };
+        let id = |writer, number| OperationNumber { writer, number };
+        assert_eq!(writers.replacement_id(&too_old(false)), Some(id(99, 9_000_000_001)));
+        assert_eq!(writers.replacement_id(&too_old(false)), Some(id(98, 9_000_000_001)));
+        assert_eq!(writers.replacement_id(&too_old(true)), None, "an earlier attempt may have been applied");
+        assert_eq!(writers.replacement_id(&ServerError::OperationAhead { number: 9, now: 7 }), Some(id(97, 7)));
+        assert_eq!(writers.next_id(100, WallTime(1)), id(100, 1_000));
     }
 }

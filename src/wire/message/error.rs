@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::edit::EditError;
-use crate::limits::RETRY_AFTER;
+use crate::limits::{MAX_OPERATION_LEAD, RETRY_AFTER};
 use crate::types::{CoreId, LengthError, WallTime};
 
 /// Why a request failed. The comment of each variant says whether anything was written.
@@ -36,9 +36,8 @@ pub enum ServerError {
     /// The client has already used this operation id for a different write to the key. Nothing was written.
     #[error("this operation id was used on this key for another operation: use a fresh id for each operation")]
     OperationReused,
-    /// The number of an operation on a linearizable key is more than
-    /// [`MAX_OPERATION_LEAD`](crate::limits::MAX_OPERATION_LEAD) ahead of `now`, the cluster time in microseconds.
-    /// Nothing was written.
+    /// The number of an operation on a linearizable key is more than [`MAX_OPERATION_LEAD`] ahead of `now`, the cluster
+    /// time in microseconds. Nothing was written.
     #[error(
         "the operation number {number} is too far ahead of the cluster time ({now} microseconds since 1970): check the \
          client's clock"
@@ -46,7 +45,8 @@ pub enum ServerError {
     OperationAhead { number: u64, now: u64 },
     /// The linearizable key no longer remembers the operations with numbers up to `forgotten`, so it cannot tell
     /// whether it has applied this one. This attempt wrote nothing, but if it was a retry, an earlier one may have.
-    /// `now` is the cluster time in microseconds.
+    /// `now` is the cluster time in microseconds. A retry also gets this error instead of
+    /// [`ServerError::OperationAhead`], since a node with a faster clock may have accepted an earlier attempt.
     #[error("{}", too_old_message(*forgotten, *is_retry))]
     OperationTooOld { forgotten: u64, now: u64, is_retry: bool },
     /// The requested R or W exceeds the replication factor. Nothing was written.
@@ -63,8 +63,9 @@ pub enum ServerError {
     /// An earlier attempt has applied the edit, but its sum or the value that it replaced is no longer stored.
     #[error("an earlier attempt has applied this edit, but its result is no longer known: read the key")]
     ResultLost,
-    /// Too few replicas responded to check the precondition of a conditional write or an edit. Nothing was written.
-    #[error("nothing was written: the precondition must be checked on {needed} replicas, and {got} responded")]
+    /// Too few replicas responded to check the precondition of a conditional write or an edit, or no majority responded
+    /// before a write of a linearizable key was proposed. Nothing was written.
+    #[error("nothing was written, because too few replicas responded for a quorum: {got} of {needed}")]
     PreconditionUnchecked { needed: u8, got: u8 },
     /// Too few replicas responded before the deadline. A write may still become visible later.
     #[error("quorum not met: {got} of {needed} required replicas responded before the deadline")]
@@ -174,12 +175,18 @@ fn too_stale_message(max_staleness_ms: u32, staleness_ms: Option<u32>) -> String
 }
 
 fn too_old_message(forgotten: u64, is_retry: bool) -> String {
-    let outcome = if is_retry {
-        "it is unknown whether this one was applied: read the key to find out"
+    if is_retry {
+        format!(
+            "it is unknown whether this operation was applied, because its number is either too old (up to \
+             {forgotten}) or more than {} s ahead of the cluster time: read the key, and check the client's clock",
+            MAX_OPERATION_LEAD.as_secs()
+        )
     } else {
-        "nothing was written: use the current time in microseconds as the number"
-    };
-    format!("the key has forgotten the operations with numbers up to {forgotten}, so {outcome}")
+        format!(
+            "the key has forgotten the operations with numbers up to {forgotten}, so nothing was written: use the \
+             current time in microseconds as the number"
+        )
+    }
 }
 
 fn precondition_message(precondition: Precondition, is_retry: bool) -> String {

@@ -27,13 +27,13 @@ fn precondition_without_quorum_writes_nothing() {
     check(
         "cluster nodes=5
          > kill replica2 replica3
-         > put k 1 if-absent at replica1 -> the precondition must be checked on 2 replicas, and 1 responded
-         > put k 1 if-absent at spare1 -> the precondition must be checked on 2 replicas
+         > put k 1 if-absent at replica1 -> nothing was written, because too few replicas responded for a quorum: 1 of 2
+         > put k 1 if-absent at spare1 -> nothing was written, because too few replicas responded
          > start replica2 replica3
          > wait until quiescent
          > stored k at replica1 -> nothing
          > pause replica2 replica3
-         > put k 1 if-absent ms=300 at replica1 -> 1 responded
+         > put k 1 if-absent ms=300 at replica1 -> for a quorum: 1 of 2
          > resume replica2 replica3
          > wait 3s
          > stored k at replica1 -> nothing",

@@ -273,7 +273,7 @@ fn transfer_copies_the_floor_of_an_empty_partition() {
          > wait 1s
          > admin commit at replica2
          > wait until quiescent
-         > put =k 1 at replica1 op 1:5 retry -> has forgotten the operations
+         > put =k 1 at replica1 op 1:5 retry -> unknown whether this operation was applied
          > get =k at replica1 -> found nothing",
     );
 }

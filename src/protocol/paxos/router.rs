@@ -425,20 +425,20 @@ fn admit(
     if state.wal_failed {
         return Err(Some(AdmissionError::WalFailed.to_server_error(state.core)));
     }
+    // With a full disk, this node leaves reads and deletes to the replica that gets the puts. It takes them as retries,
+    // so that they still work when all disks are full.
+    let age = |node| full_acceptors.get(&node).map_or(Duration::MAX, |at| state.now.instant.since(*at));
+    let has_space = |node| age(node) > FULL_ACCEPTOR_MEMORY;
+    if (state.throttle.is_disk_full && (needs_space(request) || !request.options().retry))
+        || (!full_acceptors.is_empty() && needs_space(request) && !state.is_majority_where(partition, has_space))
+    {
+        return Err(Some(ServerError::DiskFull));
+    }
     // A ballot that cannot win would only disturb the one that can.
     let is_hung = !state.is_durable(state.keys.last_lsn()) && state.is_wal_stalled();
     let responds = |node| pings.responds(state, partition, node);
     if is_hung || !state.may_propose(partition) || !state.is_majority_where(partition, responds) {
         return Err(None);
-    }
-    // With a full disk, this node leaves reads and deletes to the replica that gets the puts. It takes them as retries,
-    // so that they still work when all disks are full.
-    let age = |node| full_acceptors.get(&node).map_or(Duration::MAX, |at| state.now.instant.since(*at));
-    let has_space = |node| age(node) > FULL_ACCEPTOR_MEMORY;
-    if (state.throttle.is_disk_full && !request.options().retry)
-        || (!full_acceptors.is_empty() && needs_space(request) && !state.is_majority_where(partition, has_space))
-    {
-        return Err(Some(ServerError::DiskFull));
     }
     if request.is_write() {
         store.admit_to(|| partition, || request.is_delete()).map_err(|error| error.to_server_error(state.core))?;

@@ -92,6 +92,8 @@ fn append_line(output: &mut String, line: &str) {
 /// Strips punctuation, sorts siblings and surrounds each word with spaces, so that only whole words match.
 fn normalize(text: &str) -> String {
     let mut normalized = " ".to_owned();
+    // An error must not pass for "written".
+    let text = text.replace("nothing was written", "nothing-was-written");
     for word in text.replace(['(', ')', ',', ':'], "").split(' ') {
         let mut siblings: Vec<&str> = word.split('|').collect();
         siblings.sort_unstable();

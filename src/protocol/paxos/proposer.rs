@@ -17,9 +17,9 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
-use super::tracker::QuorumTracker;
 use super::register::Batch;
 use super::router::Router;
+use super::tracker::QuorumTracker;
 use crate::causality::Ballot;
 use crate::ids::Lsn;
 use crate::io::Cached;

@@ -39,8 +39,15 @@ impl QuorumTracker {
     ) -> QuorumTracker {
         let me = state.view.me;
         let awaited = Nodes::from_slice(&[me]);
-        let mut tracker =
-            QuorumTracker { request, round, partition, voted: Nodes::new(), awaited, unasked: Nodes::new(), is_late: false };
+        let mut tracker = QuorumTracker {
+            request,
+            round,
+            partition,
+            voted: Nodes::new(),
+            awaited,
+            unasked: Nodes::new(),
+            is_late: false,
+        };
         for node in state.acceptors_of(partition).into_iter().filter(|node| *node != me) {
             match (pings.responds(state, partition, node), tracker.request.is_accept()) {
                 (true, true) => tracker.ask(state, node),

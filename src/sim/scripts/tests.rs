@@ -11,6 +11,7 @@ mod conditional_writes;
 mod local_quorums;
 mod overwrites;
 mod paxos_recovery;
+mod paxos_rounds;
 mod regions;
 mod register_collection;
 mod repair;

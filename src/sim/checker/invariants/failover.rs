@@ -1,5 +1,5 @@
-//! Failover: while a majority of a linearizable key's replicas is healthy, a request succeeds within a second, whatever
-//! happens to the others.
+//! Failover: while a majority of a linearizable key's replicas is healthy, a request succeeds within a second if the
+//! others have crashed or are paused, and within four seconds whatever happens to them.
 
 use std::time::Duration;
 
@@ -9,6 +9,10 @@ use super::availability::{min_timeout, quiet_period};
 use super::{
     Call, CheckResult, Coverage, CoveragePoint, Instant, Invariant, Model, NodeModel, Observation, fail_on_key,
 };
+
+/// The additional time for a request while an unhealthy replica is running. A proposer that is merely slow keeps its
+/// role, and one whose disk hangs gives it up only after a second, and may be asked again by the next replica.
+const SLOW_PROPOSER_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(super) struct Failover {
@@ -20,12 +24,16 @@ impl Invariant for Failover {
     fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         let Observation::Received { call, outcome } = *observation else { return Ok(()) };
         let waits = matches!(call.request, Request::Put(Put { mode: WriteMode::WaitUntilAbsent, .. }));
-        let limit = min_timeout(model, call);
-        if !call.is_linearizable() || waits || call.request.timeout() < limit {
+        if !call.is_linearizable() || waits {
             return Ok(());
         }
         let Some(failed) = failed_minority(model, call, quiet_period(model)) else { return Ok(()) };
-        self.checked += usize::from(failed > 0);
+        let may_be_slow = failed.iter().any(|node| node.is_alive && !node.is_paused);
+        let limit = min_timeout(model, call) + if may_be_slow { SLOW_PROPOSER_DELAY } else { Duration::ZERO };
+        if call.request.timeout() < limit {
+            return Ok(());
+        }
+        self.checked += usize::from(!failed.is_empty());
         let is_unavailable = matches!(
             outcome,
             None | Some(Err(ServerError::QuorumNotMet { .. } | ServerError::PreconditionUnchecked { .. }))
@@ -43,8 +51,8 @@ impl Invariant for Failover {
     }
 }
 
-/// Returns the number of replicas that are not healthy, or `None` if the request need not succeed.
-fn failed_minority(model: &Model, call: &Call, quiet: Duration) -> Option<usize> {
+/// Returns the replicas that are not healthy, or `None` if the request need not succeed.
+fn failed_minority<'a>(model: &'a Model, call: &Call, quiet: Duration) -> Option<Vec<&'a NodeModel>> {
     let partition = model.ring.partition(call.key());
     let is_healthy = |node: &NodeModel| {
         node.is_healthy_since(call.started_at, quiet) && !node.is_removed && !node.missing.contains(&partition)
@@ -56,8 +64,9 @@ fn failed_minority(model: &Model, call: &Call, quiet: Duration) -> Option<usize>
     let view = node.view.as_ref()?;
     let is_voter =
         |id| view.has_data(&view.layout, id) && model.index_of(id).is_some_and(|i| is_healthy(&model.nodes[i]));
-    let failed = view.layout.replicas(partition).filter(|id| !is_voter(*id)).count();
-    (2 * failed < view.layout.replica_count()).then_some(failed)
+    let failed: Vec<_> = view.layout.replicas(partition).filter(|id| !is_voter(*id)).collect();
+    let nodes = failed.iter().filter_map(|id| Some(&model.nodes[model.index_of(*id)?]));
+    (2 * failed.len() < view.layout.replica_count()).then(|| nodes.collect())
 }
 
 #[cfg(test)]

@@ -504,6 +504,10 @@ fn read_all(world: &mut World) -> Result<(), LivenessFailure> {
         coverage.hits(CoveragePoint::QuorumNotMet) + coverage.hits(CoveragePoint::PreconditionUnchecked)
     };
     for key in keys {
+        // A violation stops the run, perhaps while a node is down.
+        if world.cluster.env.checker.violation.is_some() {
+            break;
+        }
         let node = random_member(world);
         let options = RequestOptions { strict: true, ..RequestOptions::default() };
         let request = Request::Get(Get { options, ..Get::new(key.clone()) });

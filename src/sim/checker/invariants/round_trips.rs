@@ -89,7 +89,10 @@ impl RoundTrips {
         self.checked += 1;
         let is_current = base.is_some_and(|base| is_healthy_since(model, base.proposed_at));
         let is_cheap_read = !call.request.is_write() && (is_current || base.is_none());
-        if prepares + accepts <= if is_current { 1 } else { 2 } && !(is_cheap_read && accepts > 0) {
+        // The key may reject the operation number that the node has chosen, for example after a clock has jumped.
+        let may_renumber = call.request.is_write() && call.request.operation().is_none();
+        let max_rounds = 1 + usize::from(!is_current) + usize::from(may_renumber);
+        if prepares + accepts <= max_rounds && !(is_cheap_read && accepts > 0) {
             return Ok(());
         }
         fail_on_key(key, format!("a request takes {prepares} rounds of prepares and {accepts} of accepts"))

@@ -109,11 +109,13 @@ impl SlowNodeIsolation {
         let (Request::Get(get), Some(view)) = (&call.request, &model.nodes[call.node].view) else { return };
         let partition = model.ring.partition(&get.key);
         let is_replica = view.layout.is_replica(view.me, partition);
-        // A read from all replicas needs the slow one.
+        // A read from all replicas needs the slow one. So may a staleness bound that covers all regions.
+        let may_need_all_regions = model.config.regions.is_some() && get.options.max_staleness_ms.is_some();
         let needs_all = if call.is_local() {
             model.local_replicas(call).len() <= 2 || get.options.max_staleness_ms.is_some()
         } else {
-            usize::from(get.options.quorum.max(view.layout.replication().r)) == view.layout.replica_count()
+            may_need_all_regions
+                || usize::from(get.options.quorum.max(view.layout.replication().r)) == view.layout.replica_count()
         };
         let latency = now.since(call.started_at);
         let detected_at = since + DETECTION_TIME + 2 * model.config.max_rtt();

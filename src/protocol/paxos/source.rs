@@ -47,7 +47,7 @@ fn compare(
     peer: &RegisterLeaves,
     trees: &MerkleTrees,
 ) -> Option<AcceptorState> {
-    if !state.serves(partition, PullScope::Registers) {
+    if !state.serves(partition, PullScope::Registers) || state.is_on_other_shard(partition) {
         return None;
     }
     let status = match state.acceptor_statuses.get(partition) {

@@ -23,7 +23,7 @@ pub(crate) fn compare(state: &ShardState, compare: &Compare, trees: &MerkleTrees
         // The peer is about to copy the partition, and must not mistake an incomplete replica for a complete one.
         TreeLevel::Leaves => matches!(*compare.partitions, [partition] if state.missing.contains(partition)),
     };
-    if lacks_data {
+    if lacks_data || compare.partitions.iter().any(|partition| state.is_on_other_shard(*partition)) {
         return PeerResponse::Rejected(Rejection::NoData);
     }
     let (mut local, rewound_by) = rewound_digests(state, trees, &compare.partitions, compare.level, compare.cutoff);

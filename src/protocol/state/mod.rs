@@ -318,6 +318,12 @@ impl ShardState {
         all.filter(move |partition| cores.is_some_and(|cores| cores.core_of(*partition) == self.core))
     }
 
+    /// Returns whether a partition maps to another shard of this node. A peer groups its comparisons by the wrong
+    /// shards until it learns that this node has restarted with another number of cores.
+    pub(crate) fn is_on_other_shard(&self, partition: Partition) -> bool {
+        self.peer_core((partition, self.view.me)).is_some_and(|(_, core)| core != self.core)
+    }
+
     /// Returns the core that serves a partition on another node, or `None` if the node is not a member.
     pub(crate) fn peer_core(&self, (partition, node): (Partition, NodeId)) -> Option<PeerCore> {
         self.view.member(node).map(|member| (node, member.cores.core_of(partition)))

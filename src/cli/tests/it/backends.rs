@@ -80,7 +80,7 @@ fn falls_back_if_memlock_is_exhausted() {
 #[test]
 #[ignore = "needs io_uring"]
 fn container_profile_allows_both_backends() {
-    let mut profile: Value = serde_json::from_str(include_str!("../../../../docs/container/seccomp.json")).unwrap();
+    let mut profile: Value = serde_json::from_str(include_str!("../../../../docs/deploy/seccomp.json")).unwrap();
     let names: Vec<String> = serde_json::from_value(profile["syscalls"][0]["names"].take()).unwrap();
     let architecture = std::env::consts::ARCH.try_into().unwrap();
     let compile = |names: &[&String]| {

@@ -50,6 +50,7 @@ HAPROXY = f"""
 global
     maxconn 256
 listen sloop
+    mode tcp
     bind {HOST}:{BALANCER_PORT}
     option httpchk GET /health/ready
     option redispatch 1

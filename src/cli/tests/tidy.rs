@@ -440,9 +440,12 @@ fn collect(root: &Path, dir: &Path, found: &mut Vec<File>) {
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("a readable directory").path()).collect();
     paths.sort();
     for path in paths {
+        let name = path.file_name().expect("a directory entry").to_string_lossy();
         match path.is_dir() {
-            true if path.ends_with("__pycache__") || path.ends_with("target") => {}
+            // Hidden directories hold virtual environments and the caches of tools.
+            true if name == "__pycache__" || name == "target" || name.starts_with('.') => {}
             true => collect(root, &path, found),
+            false if name.starts_with("LICENSE-") => {}
             false => read(root, &path, found),
         }
     }

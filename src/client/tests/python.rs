@@ -1,4 +1,4 @@
-//! Tests of the Python client against the in-memory node.
+//! Checks the in-memory node with the Python tests of the protocol.
 
 use super::*;
 
@@ -18,25 +18,6 @@ async fn python(script: &str, arguments: &[&str]) {
 async fn test_node_passes_python_protocol_checks() {
     for token in ["", "secret"] {
         let node = TestNode::start_with_token(token).await.unwrap();
-        python("test_protocol.py", &[node.addr(), token]).await;
+        python("conformance.py", &[node.addr(), token]).await;
     }
-}
-
-#[tokio::test]
-#[ignore = "needs python3"]
-async fn python_client_retries_are_idempotent() {
-    let cluster = TestCluster::start(2, 1).await.unwrap();
-    let nodes = [cluster.addr(0), cluster.addr(1)].join(",");
-    for fault in [
-        Fault::DropResponse,
-        Fault::DropRequest,
-        Fault::Reject(ServerError::ShuttingDown),
-        Fault::Reject(ServerError::TooLate { waited_ms: 9_000 }),
-        Fault::Reject(ServerError::QuorumNotMet { needed: 2, got: 1 }),
-        Fault::Ignore,
-    ] {
-        cluster.inject(fault).await;
-    }
-    python("retries.py", &[&nodes]).await;
-    assert_eq!(cluster.pending_faults().await, 0);
 }

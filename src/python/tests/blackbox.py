@@ -22,8 +22,9 @@ import tempfile
 import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
 
+import raw
 import sloop
 from checker import Violation
 from clients import MAX_OVERRUN, Client, Recorder, format_writes
@@ -78,7 +79,7 @@ class BlackBoxTest:
     def wait_for_cluster(self):
         """Waits until all nodes report the same ring, which contains all of them, and returns it."""
         while self.cluster.now() < SETTLE_SECONDS:
-            rings = [self.query(node, [sloop.ring()]) for node in self.cluster.nodes]
+            rings = [self.query(node, [raw.ring()]) for node in self.cluster.nodes]
             hashes = {responses and responses[0].hash for responses in rings}
             if None not in rings and len(hashes) == 1 and all(len(ring.nodes) == NODES for [ring] in rings):
                 # Fail early if the scheduler statistics that the deadline check needs are unavailable.
@@ -91,7 +92,7 @@ class BlackBoxTest:
     def query(self, node, requests):
         """Returns a node's responses to these requests in order, or None if any of them fails."""
         try:
-            with sloop.Connection(f"{node.address}:{PORT}") as connection:
+            with raw.Connection(f"{node.address}:{PORT}") as connection:
                 return connection.pipeline(requests)
         except (OSError, sloop.Error):
             return None
@@ -164,8 +165,8 @@ class BlackBoxTest:
         """Returns the keys whose replicas differ, as {key: {node: versions}}."""
         stored = {key: {} for key in keys}
         for node in self.cluster.nodes:
-            responses = self.query(node, [sloop.siblings(key) for key in keys]) or [None] * len(keys)
-            for key, response in zip(keys, responses):
+            responses = self.query(node, [raw.siblings(key) for key in keys]) or [None] * len(keys)
+            for key, response in zip(keys, responses, strict=True):
                 # A node that is not a replica stores a key only until it has handed it off.
                 if response is None or response.versions or node.name in recorder.replicas[key]:
                     versions = response and frozenset((v.dot, v.operation, v.value) for v in response.versions)
@@ -176,9 +177,9 @@ class BlackBoxTest:
         """Reads every key from all of its replicas. Returns {key: entry}, or None if that keeps failing."""
         limit = self.cluster.now() + SETTLE_SECONDS
         while self.cluster.now() < limit and self.cluster.find_exited() is None:
-            responses = self.query(self.cluster.nodes[-1], [sloop.get(key, quorum=3, strict=True) for key in keys])
+            responses = self.query(self.cluster.nodes[-1], [raw.get(key, quorum=3, strict=True) for key in keys])
             if responses is not None:
-                return dict(zip(keys, responses))
+                return dict(zip(keys, responses, strict=True))
             time.sleep(0.2)
         return None
 

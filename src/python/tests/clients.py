@@ -5,9 +5,11 @@ import collections
 import os
 import random
 
+import raw
 import sloop
 from checker import BLIND, CONTEXT, DONE, REJECTED, SIBLING, Attempt, KeyHistory, Read, Violation, Write
 from nodes import PORT, run_queue_delay
+from sloop._protocol import ANY_CORE, handshake
 
 HOT_KEYS, COLD_KEYS = 50, 500
 MAX_ATTEMPTS = 4
@@ -41,9 +43,9 @@ class Connection:
 
     async def open(self):
         reader, self.writer = await asyncio.open_connection(self.node.address, PORT)
-        self.writer.write(sloop.handshake())
+        self.writer.write(handshake(b"", ANY_CORE))
         head = await reader.readexactly(6)
-        sloop.Reader(await reader.readexactly(int.from_bytes(head[4:], "little"))).handshake_reply()
+        raw.Reader(await reader.readexactly(int.from_bytes(head[4:], "little"))).handshake_reply()
         self.schedstat = self.node.open_schedstat()
         self.reading = asyncio.create_task(self._read(reader))
 
@@ -51,7 +53,7 @@ class Connection:
         try:
             while True:
                 frame = await reader.readexactly(int.from_bytes(await reader.readexactly(4), "little"))
-                self._on_frame(sloop.Reader(frame))
+                self._on_frame(raw.Reader(frame))
         except (OSError, asyncio.IncompleteReadError) as error:
             self._fail(f"the connection broke: {error}")
         except sloop.ProtocolError as error:
@@ -59,9 +61,7 @@ class Connection:
             self._fail(f"protocol violation: {error}")
 
     def _on_frame(self, fields):
-        id = fields.u64()
-        response = fields.response()
-        fields.end()
+        id, response = fields.frame()
         if id == 0:
             raise ConnectionError(f"closed by the node: {response}")
         if id not in self.requests:
@@ -104,7 +104,7 @@ class Connection:
         # Mark an exception as retrieved, because the client may have stopped waiting when the connection breaks.
         future.add_done_callback(lambda done: done.cancelled() or done.exception())
         self.requests[self.last_id] = self.recorder.now(), deadline_ms, run_queue_delay(self.schedstat), future
-        self.writer.write(sloop.frame(self.last_id, request))
+        self.writer.write(raw.frame(self.last_id, request))
         return future
 
 
@@ -260,7 +260,7 @@ class Client:
             (20 * is_blind, lambda: self._write(key, BLIND)),
             (4 * is_blind, lambda: self._write(key, BLIND, is_delete=True)),
         ]
-        weights, actions = zip(*steps)
+        weights, actions = zip(*steps, strict=True)
         await self.random.choices(actions, weights)[0]()
 
     async def _read(self, key):
@@ -270,7 +270,7 @@ class Client:
             sent = self.recorder.now()
             deadline_ms = self._draw_deadline()
             try:
-                future = await self.connections.send(node, sloop.get(key, deadline=deadline_ms / 1000), deadline_ms)
+                future = await self.connections.send(node, raw.get(key, deadline=deadline_ms / 1000), deadline_ms)
                 response = await self._wait(future, deadline_ms)
             except (NoResponse, NotSent):
                 continue
@@ -301,7 +301,7 @@ class Client:
     async def _write(self, key, mode, context=None, seen=(), source="", is_delete=False):
         """Performs one operation, and retries it while that is safe. Returns (write, its response or None)."""
         write = self.recorder.begin_write(key, is_delete, mode, seen, source)
-        context = {BLIND: sloop.BLIND, SIBLING: sloop.SIBLING, CONTEXT: context}[mode]
+        context = {BLIND: sloop.WriteMode.BLIND, SIBLING: sloop.WriteMode.SIBLING, CONTEXT: context}[mode]
         operation = os.urandom(8) if self.random.random() < 0.8 else b""
         self.recorder.counts["writes"] += 1
         nodes = self.nodes
@@ -332,9 +332,9 @@ class Client:
         deadline_ms = self._draw_deadline()
         options = {"operation": operation, "retry": is_retry, "deadline": deadline_ms / 1000}
         if write.is_delete:
-            request = sloop.delete(write.key, context, **options)
+            request = raw.delete(write.key, context, **options)
         else:
-            request = sloop.put(write.key, write.value(), context, **options)
+            request = raw.put(write.key, write.value(), context, **options)
         try:
             future = await self.connections.send(node, request, deadline_ms)
         except NotSent as error:

@@ -1,4 +1,4 @@
-"""Tests that the checker finds exactly the violations in small histories. Run `python3 -m unittest test_checker`."""
+"""Tests that the checker finds exactly the violations in small histories."""
 
 import unittest
 
@@ -125,7 +125,3 @@ class CheckerTest(unittest.TestCase):
         first = builder.write(SIBLING, outcomes=(UNKNOWN, DONE))
         builder.write(CONTEXT, first)
         self.assertEqual(builder.read(first), [])
-
-
-if __name__ == "__main__":
-    unittest.main()

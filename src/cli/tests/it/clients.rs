@@ -5,13 +5,16 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::command::Run;
-use crate::harness::NodeBuilder;
+use crate::harness::{NodeBuilder, SLOOP};
+
+/// The interpreter for which `.ci/run setup` installs the Python packages.
+const PYTHON_WITH_TOOLS: &str = "/var/tmp/sloop-pip-tools/bin/python";
 
 #[test]
 #[ignore = "needs python3"]
 fn node_passes_python_protocol_checks() {
     let node = NodeBuilder::new().start();
-    run_script("python3", "test_protocol.py", &node.addr.to_string());
+    run_script("python3", "conformance.py", &node.addr.to_string());
 }
 
 /// Runs a script from `src/python/tests` with this interpreter, and asserts that it succeeds.
@@ -20,25 +23,20 @@ fn run_script(python: &str, script: &str, argument: &str) {
     Command::new(python).arg("-B").arg(script).arg(argument).run().ok();
 }
 
+/// Runs the tests of the Python client, which start their own nodes, and those of the black-box test's checker.
 #[test]
-#[ignore = "needs python3"]
-fn python_client_fails_over_and_reconnects() {
-    let node = NodeBuilder::new().start();
-    run_script("python3", "reconnects.py", &node.addr.to_string());
+#[ignore = "needs pytest"]
+fn python_tests_pass() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../python");
+    let arguments = ["-B", "-m", "pytest", "--quiet", "-p", "no:cacheprovider"];
+    Command::new(PYTHON_WITH_TOOLS).args(arguments).env("SLOOP", SLOOP).current_dir(dir).run().ok();
 }
 
 #[test]
 #[ignore = "needs schemathesis and openapi-python-client"]
 fn openapi_tools_work_against_a_node() {
     let node = NodeBuilder::new().start();
-    run_script("/var/tmp/sloop-pip-tools/bin/python", "openapi.py", &format!("http://{}", node.http));
-}
-
-#[test]
-#[ignore = "needs python3"]
-fn python_checker_finds_known_violations() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../python/tests");
-    Command::new("python3").args(["-B", "-m", "unittest", "test_checker"]).current_dir(dir).run().ok();
+    run_script(PYTHON_WITH_TOOLS, "openapi.py", &format!("http://{}", node.http));
 }
 
 #[test]

@@ -1,0 +1,87 @@
+"""A client for sloop, an always-writable key-value store.
+
+    import sloop
+
+    with sloop.Client("localhost") as client:
+        client.put("greeting", "hello", ttl=60)
+        assert client.get("greeting").value == b"hello"
+
+`AsyncClient` has the same methods for asyncio. Keys and values are bytes, and strings are encoded as UTF-8. All times
+are in seconds. Keys that start with "=" are linearizable: they have revisions, exact conditional writes and counters,
+and can serve as locks.
+"""
+
+from ._config import DEFAULT_PORT
+from ._types import (
+    Change,
+    Dot,
+    EditResult,
+    Entry,
+    Mergeable,
+    NodeInfo,
+    QuorumReport,
+    Ring,
+    RingNode,
+    Sibling,
+    VersionInfo,
+    VersionList,
+    WriteMode,
+    WriteResult,
+)
+from .aio import AsyncClient, AsyncLock, AsyncPipeline
+from .client import Client, Lock, Pipeline
+from .errors import (
+    ArgumentError,
+    ArgumentTypeError,
+    AuthenticationError,
+    ClientClosed,
+    Error,
+    LockError,
+    LockLost,
+    PermissionDenied,
+    PreconditionFailed,
+    ProtocolError,
+    ServerError,
+    TLSError,
+    Unavailable,
+)
+
+__version__ = "0.1.0"
+
+__all__ = [
+    "DEFAULT_PORT",
+    "ArgumentError",
+    "ArgumentTypeError",
+    "AsyncClient",
+    "AsyncLock",
+    "AsyncPipeline",
+    "AuthenticationError",
+    "Change",
+    "Client",
+    "ClientClosed",
+    "Dot",
+    "EditResult",
+    "Entry",
+    "Error",
+    "Lock",
+    "LockError",
+    "LockLost",
+    "Mergeable",
+    "NodeInfo",
+    "PermissionDenied",
+    "Pipeline",
+    "PreconditionFailed",
+    "ProtocolError",
+    "QuorumReport",
+    "Ring",
+    "RingNode",
+    "ServerError",
+    "Sibling",
+    "TLSError",
+    "Unavailable",
+    "VersionInfo",
+    "VersionList",
+    "WriteMode",
+    "WriteResult",
+    "__version__",
+]

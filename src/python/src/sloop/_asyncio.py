@@ -1,0 +1,229 @@
+"""The backend of `AsyncClient`: asyncio transports that all tasks share."""
+
+import asyncio
+import inspect
+import math
+import socket
+import ssl
+from collections.abc import Callable, Coroutine
+from functools import partial
+from time import monotonic
+from typing import Any, TypeVar, cast
+
+from ._backend import Backend, Connection, Endpoint, configure_socket
+from ._config import Address
+from ._session import PROBE_DELAY, Exchange, Session
+from .errors import Error
+
+T = TypeVar("T")
+
+READ_BYTES = 64 * 1024
+
+
+def _wake(future: "asyncio.Future[None]") -> None:
+    if not future.done():
+        future.set_result(None)
+
+
+class TransportConnection(Connection, asyncio.BufferedProtocol):
+    """A multiplexed connection. Only callbacks of the event loop touch it, so a cancelled task cannot corrupt it."""
+
+    def __init__(self, endpoint: Endpoint, backend: "AsyncioBackend") -> None:
+        super().__init__(endpoint, Session(endpoint.address, monotonic()))
+        self._loop = backend.loop
+        self._backend = backend
+        self._transport: asyncio.Transport | None = None
+        self._is_flush_scheduled = False
+        # One timer serves all requests, because a timer for each would cost about as much as the request itself.
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due = math.inf
+        self.handshake_done: asyncio.Future[None] = self._loop.create_future()
+        self.handshake_error: Exception | None = None
+        self.closed: asyncio.Future[None] = self._loop.create_future()
+
+    def is_usable(self) -> bool:
+        return not self.session.is_closed
+
+    def interrupt(self) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self.session.close("the client is closed")
+        if self._timer:
+            self._timer.cancel()
+        if self._transport:
+            self._transport.abort()
+            self._transport = None
+
+    def submit(self, exchange: Exchange) -> "asyncio.Future[None]":
+        """Starts an exchange, and returns a future for its end."""
+        future = self._loop.create_future()
+        exchange.on_done = partial(_wake, future)
+        self.session.submit(exchange)
+        if not self.session.is_waiting:
+            self._flush()
+        elif not self._is_flush_scheduled:
+            # Other tasks are using the connection, so their requests can probably share a system call.
+            self._is_flush_scheduled = True
+            self._loop.call_soon(self._flush)
+        if exchange.deadline < self._timer_due:
+            self._set_timer(min(exchange.deadline, monotonic() + PROBE_DELAY))
+        return future
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._backend.buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        data = self._backend.buffer[:nbytes].tobytes()
+        if not self.session.is_ready:
+            self._continue_handshake(data)
+            return
+        self.session.receive(data, monotonic())
+        if self.session.is_closed:
+            self.close()
+        elif self.session.has_unsent:
+            self._flush()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self.session.is_ready:
+            self._continue_handshake(b"")
+        self.session.close(str(exc or "the node closed the connection"))
+        if self._transport:
+            # Python 3.10 warns about a TLS transport that only the other side has closed.
+            self._transport.close()
+            self._transport = None
+        self.close()
+        _wake(self.closed)
+
+    def _continue_handshake(self, data: bytes) -> None:
+        try:
+            self.session.receive_handshake(data, monotonic())
+        except Error as error:
+            self.handshake_error = self.handshake_error or error
+        if self.session.is_ready or self.handshake_error:
+            _wake(self.handshake_done)
+
+    def _flush(self) -> None:
+        self._is_flush_scheduled = False
+        # A transport logs a warning about writes between a failure and `connection_lost`.
+        if self._transport and not self._transport.is_closing() and (data := self.session.data_to_send(monotonic())):
+            self._transport.write(data)
+
+    def _set_timer(self, due: float) -> None:
+        if self._timer:
+            self._timer.cancel()
+        self._timer_due = due
+        self._timer = self._loop.call_later(max(due - monotonic(), 0.001), self._on_timer)
+
+    def _on_timer(self) -> None:
+        # Input was last polled at about this time. If other callbacks have blocked since, the node is not to blame.
+        polled_at, self._timer_due = self._timer_due, math.inf
+        self._flush()
+        due = self.session.check_timeouts(polled_at)
+        if self.session.is_closed:
+            self.close()
+        elif self.session.is_waiting or self.session.has_unsent:
+            self._set_timer(due)
+
+
+class AsyncioBackend(Backend):
+    multiplexes = True
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        # All connections read into this buffer, and copy their input out of it at once.
+        self.buffer = memoryview(bytearray(READ_BYTES))
+        self._background: set[asyncio.Future[Any]] = set()
+        self._shielded: set[asyncio.Future[Any]] = set()
+        self._transports: set[asyncio.Future[Any]] = set()
+
+    async def resolve(self, address: Address) -> list[str]:
+        return list({str(info[4][0]) for info in await self.loop.getaddrinfo(*address, type=socket.SOCK_STREAM)})
+
+    async def connect(self, endpoint: Endpoint, tls: ssl.SSLContext | None, hello: bytes, timeout: float) -> Connection:
+        connection = TransportConnection(endpoint, self)
+
+        async def open_and_shake_hands() -> None:
+            name = endpoint.tls_name if tls else None
+            transport, _ = await self.loop.create_connection(
+                lambda: connection, endpoint.ip, endpoint.address.port, ssl=tls, server_hostname=name
+            )
+            _track(connection.closed, self._transports)
+            if not transport.is_closing():
+                configure_socket(transport.get_extra_info("socket"))
+                transport.write(hello)
+            await connection.handshake_done
+            if connection.handshake_error:
+                raise connection.handshake_error
+
+        try:
+            await asyncio.wait_for(open_and_shake_hands(), timeout)
+        except BaseException as error:
+            connection.close()
+            # The two are different classes before Python 3.11.
+            if isinstance(error, asyncio.TimeoutError):
+                raise TimeoutError from None
+            raise
+        return connection
+
+    async def exchange(self, exchanges: dict[TransportConnection, Exchange]) -> None:
+        futures = [connection.submit(exchange) for connection, exchange in exchanges.items()]
+        try:
+            for future in futures:
+                await future
+        except asyncio.CancelledError:
+            for connection, exchange in exchanges.items():
+                connection.session.cancel(exchange, "cancelled")
+            raise
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    @staticmethod
+    def event() -> asyncio.Event:
+        return asyncio.Event()
+
+    async def wait(self, event: asyncio.Event, timeout: float) -> bool:
+        if not event.is_set():
+            # Before Python 3.12, `asyncio.wait_for` can swallow a cancellation.
+            waiter = self.loop.create_task(event.wait())
+            try:
+                await asyncio.wait([waiter], timeout=None if timeout == math.inf else max(timeout, 0))
+            finally:
+                waiter.cancel()
+        return event.is_set()
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        _track(self.loop.create_task(work), self._background)
+
+    async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+        task = self.loop.create_task(work)
+        _track(task, self._shielded)
+        return await asyncio.shield(task)
+
+    async def call(self, function: Callable[..., Any], *arguments: object) -> Any:
+        result = function(*arguments)
+        return await result if inspect.isawaitable(result) else result
+
+    async def close(self, close_pool: Callable[[], None]) -> None:
+        """Lets the releases of locks finish, closes the pool, and waits for the end of all tasks and transports."""
+        try:
+            if self._shielded:
+                await asyncio.wait(self._shielded)
+        finally:
+            close_pool()
+            # The caller may be the `on_lost` callback of a lock.
+            tasks = self._background - {asyncio.current_task()}
+            for task in tasks:
+                # A task that is cancelled before its first step would skip its `finally` blocks.
+                self.loop.call_soon(task.cancel)
+        if tasks or self._transports:
+            await asyncio.wait(tasks | self._transports)
+
+
+def _track(future: "asyncio.Future[Any]", pending: "set[asyncio.Future[Any]]") -> None:
+    pending.add(future)
+    future.add_done_callback(pending.discard)

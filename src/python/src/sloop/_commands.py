@@ -1,0 +1,316 @@
+"""Builds requests from their arguments.
+
+Each public function defines the signature and the documentation of a method of both clients and their pipelines.
+"""
+
+import inspect
+import math
+import struct
+from collections.abc import Callable
+from datetime import datetime
+from typing import Any, Literal, TypeAlias, TypeVar, get_args
+
+from . import _protocol as wire
+from ._arguments import to_bytes, to_int, to_key, to_seconds, to_timeout, wrong_type
+from ._protocol import Page, Request, bytes16, bytes32
+from ._types import Data, Duration, EditResult, Entry, NodeInfo, Ring, VersionList, WriteMode, WriteResult
+from .errors import ArgumentError, ArgumentTypeError, PreconditionFailed
+
+Context: TypeAlias = Entry | WriteResult | VersionList | PreconditionFailed | bytes
+Quorum: TypeAlias = int | Literal["local"]
+
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+
+MAX_VALUE_BYTES = 10 * 1024 * 1024
+MAX_LINEARIZABLE_VALUE_BYTES = 1024 * 1024
+MAX_CONTEXT_BYTES = 512 * 1024
+MAX_OPERATION_BYTES = 64
+MAX_TTL = 100 * 365 * 86_400
+
+
+def get(
+    key: Data,
+    *,
+    quorum: Quorum | None = None,
+    staleness: Duration | None = None,
+    after: Context | None = None,
+    replica_names: bool = False,
+    timeout: Duration | None = None,
+) -> Request[Entry]:
+    """Reads a key. The result is falsy, and its `value` is None, if the key has no value.
+
+    Args:
+        key: 1 to 1,040 bytes. A str is encoded as UTF-8.
+        quorum: The number of replicas to wait for, or "local" for a majority of those in the client's region. The
+            default is the cluster's R.
+        staleness: How old the data may be if too few replicas respond, or `math.inf` for any age.
+        after: An earlier result for this key, which the read must not be older than.
+        replica_names: Whether to return the names of the replicas that responded.
+        timeout: Overrides the client's timeout.
+    """
+    request: Request[Entry] = _for_key(wire.GET, key, quorum, timeout)
+    if staleness is not None:
+        request.flags |= wire.STALENESS
+        milliseconds = 1000 * to_seconds("staleness", staleness, allow_zero=True)
+        request.bound = wire.U32.pack(int(min(milliseconds, wire.ANY_STALENESS)))
+    if after is not None:
+        request.flags |= wire.AFTER
+        request.mode = _context("after", after)
+    if replica_names:
+        request.flags |= wire.WANTS_NAMES
+    return request
+
+
+def put(
+    key: Data,
+    value: Data,
+    *,
+    ttl: Duration | None = None,
+    expires_at: float | datetime | None = None,
+    context: Context | WriteMode = WriteMode.BLIND,
+    if_absent: bool = False,
+    if_unchanged: Context | None = None,
+    if_revision: int | None = None,
+    wait: bool = False,
+    quorum: Quorum | None = None,
+    strict: bool = False,
+    operation: Data | None = None,
+    retry: bool = False,
+    timeout: Duration | None = None,
+) -> Request[WriteResult]:
+    """Writes a value. By default, it replaces all values of the key and never expires.
+
+    Args:
+        key: 1 to 1,040 bytes. A str is encoded as UTF-8.
+        value: At most 10 MiB, or 1 MiB for a linearizable key. A str is encoded as UTF-8.
+        ttl: The value's time to live, of at most 100 years, or `math.inf` for no expiry.
+        expires_at: The value's expiry time, as a `datetime` or like `time.time()`. It must be in the future.
+        context: An earlier result for this key, to replace only the values that it has seen, or `WriteMode.SIBLING`
+            to replace nothing. On a linearizable key, a context is a precondition.
+        if_absent: Writes only if the key has no value.
+        if_unchanged: Writes only if the key has not changed since this result.
+        if_revision: Writes only if a linearizable key has this revision. 0 means that it has no value.
+        wait: With `if_absent`, queues until a linearizable key has no value, for most of the timeout (up to 60 s).
+        quorum: The number of replicas to wait for, or "local" for a majority of those in the client's region. The
+            default is the cluster's W.
+        strict: Disables the sloppy quorum, so that fallback nodes do not count.
+        operation: The operation ID, of at most 64 bytes, by which nodes deduplicate retries. By default, the client
+            chooses one. An empty ID disables deduplication, and with it the retries after an unknown outcome.
+        retry: Whether you have sent this `operation` before.
+        timeout: Overrides the client's timeout.
+
+    Raises:
+        PreconditionFailed: If a condition does not hold.
+    """
+    request: Request[WriteResult] = _for_write(wire.PUT, key, quorum, strict, operation, retry, timeout)
+    limit = MAX_LINEARIZABLE_VALUE_BYTES if request.is_linearizable else MAX_VALUE_BYTES
+    request.tail = bytes32(to_bytes("value", value, limit))
+    request.mode = _write_mode(context, if_absent, if_unchanged, if_revision)
+    if wait:
+        if not if_absent:
+            raise ArgumentError("wait=True needs if_absent=True")
+        request.mode = wire.WAIT_UNTIL_ABSENT
+    _set_expiry(request, ttl, expires_at)
+    return request
+
+
+def delete(
+    key: Data,
+    *,
+    context: Context | Literal[WriteMode.BLIND] = WriteMode.BLIND,
+    if_unchanged: Context | None = None,
+    if_revision: int | None = None,
+    quorum: Quorum | None = None,
+    strict: bool = False,
+    operation: Data | None = None,
+    retry: bool = False,
+    timeout: Duration | None = None,
+) -> Request[WriteResult]:
+    """Deletes a key, whether or not it has a value. The arguments and errors are those of `put`."""
+    request: Request[WriteResult] = _for_write(wire.DELETE, key, quorum, strict, operation, retry, timeout)
+    request.mode = _write_mode(context, False, if_unchanged, if_revision)
+    if request.mode == wire.SIBLING:
+        raise ArgumentError("a delete with WriteMode.SIBLING would delete nothing")
+    return request
+
+
+def touch(
+    key: Data,
+    ttl: Duration,
+    *,
+    last_write_wins: bool = False,
+    quorum: Quorum | None = None,
+    strict: bool = False,
+    operation: Data | None = None,
+    retry: bool = False,
+    timeout: Duration | None = None,
+) -> Request[EditResult]:
+    """Makes a key's value expire after `ttl`, or never if that is `math.inf`. The result is falsy if there is no value.
+
+    A touch never brings back a deleted value. It fails if the key has siblings, unless `last_write_wins` lets only the
+    most recent one count. The other arguments are those of `put`.
+    """
+    kind = wire.EDIT | wire.LAST_WRITE_WINS if last_write_wins else wire.EDIT
+    request: Request[EditResult] = _for_write(kind, key, quorum, strict, operation, retry, timeout)
+    request.mode = b"\0"
+    request.tail = wire.TOUCH + b"\0"
+    _set_expiry(request, to_seconds("ttl", ttl), None)
+    return request
+
+
+def add(
+    key: Data,
+    delta: int = 1,
+    *,
+    ttl: Duration | None = None,
+    expires_at: float | datetime | None = None,
+    quorum: Quorum | None = None,
+    strict: bool = False,
+    operation: Data | None = None,
+    retry: bool = False,
+    timeout: Duration | None = None,
+) -> Request[EditResult]:
+    """Adds to a counter atomically, and returns the new `sum`. On a linearizable key, it is exact while nodes fail.
+
+    A counter is a signed 64-bit integer in decimal text, or 0 if the key has no value. Of several siblings, the most
+    recent one counts. The counter keeps its expiry, so `ttl` and `expires_at` apply only if the add creates it. The
+    other arguments are those of `put`.
+    """
+    kind = wire.EDIT | wire.LAST_WRITE_WINS
+    request: Request[EditResult] = _for_write(kind, key, quorum, strict, operation, retry, timeout)
+    request.mode = b"\0"
+    request.tail = wire.ADD + struct.pack("<q", to_int("delta", delta, -(2**63), 2**63 - 1))
+    _set_expiry(request, ttl, expires_at)
+    return request
+
+
+def siblings(key: Data) -> Request[VersionList]:
+    """Returns the versions of a key that one node stores, including tombstones. `routing=False` selects the node."""
+    key = to_key(key)
+    return Request(wire.SIBLINGS, bytes16(key), key)
+
+
+def ping() -> Request[None]:
+    """Checks that a node responds, and raises an `Error` if none does."""
+    return Request(wire.PING)
+
+
+def info() -> Request[NodeInfo]:
+    """Describes one of the nodes to which the client is connected."""
+    return Request(wire.INFO)
+
+
+def ring() -> Request[Ring]:
+    """Returns the nodes of the cluster, and the replicas of each partition."""
+    return ring_since(None)
+
+
+def ring_since(known: Ring | None) -> Request[Ring]:
+    """Asks for the ring. The response omits the replicas if they are those of `known`."""
+    return Request(wire.RING, struct.pack("<QQ", known.number, known.hash) if known else bytes(16))
+
+
+def page(
+    partition: int, prefix: bytes, after: bytes, limit: int, quorum: Quorum | None, timeout: Duration | None
+) -> Request[Page]:
+    """Asks for the keys of a partition that follow `after`."""
+    head = wire.U16.pack(partition) + bytes16(prefix) + bytes16(after) + wire.U16.pack(limit)
+    seconds = None if timeout is None else to_timeout(timeout)
+    return Request(wire.KEYS, head, b"", _quorum(quorum), wire.SEND_TIME, seconds, partition=partition)
+
+
+def method_of(command: Callable[..., Any], method: F, returns: str | None = None) -> F:
+    """Gives a method the name, documentation and parameters of a command, for `help` and `inspect`."""
+    signature = inspect.signature(command)
+    parameters = [inspect.Parameter("self", inspect.Parameter.POSITIONAL_ONLY), *signature.parameters.values()]
+    result = returns or get_args(signature.return_annotation)[0]
+    method.__name__ = method.__qualname__ = command.__name__
+    method.__doc__ = command.__doc__
+    method.__dict__["__signature__"] = inspect.Signature(parameters, return_annotation=result)
+    return method
+
+
+def _for_key(kind: int, key: Data, quorum: Quorum | None, timeout: Duration | None) -> Request[T]:
+    key = to_key(key)
+    seconds = None if timeout is None else to_timeout(timeout)
+    return Request(kind, bytes16(key), key, _quorum(quorum), wire.SEND_TIME, seconds)
+
+
+def _for_write(
+    kind: int,
+    key: Data,
+    quorum: Quorum | None,
+    strict: bool,
+    operation: Data | None,
+    retry: bool,
+    timeout: Duration | None,
+) -> Request[T]:
+    request: Request[T] = _for_key(kind, key, quorum, timeout)
+    if strict:
+        request.flags |= wire.STRICT
+    if operation is not None:
+        request.operation = to_bytes("operation", operation, MAX_OPERATION_BYTES)
+    # A linearizable key deduplicates only retries, and the application may have sent its own ID before.
+    if retry or (request.operation and request.is_linearizable):
+        request.flags |= wire.RETRY
+    return request
+
+
+def _quorum(quorum: object) -> int:
+    if quorum is None:
+        return 0
+    if quorum == "local":
+        return wire.LOCAL_QUORUM
+    if isinstance(quorum, str):
+        raise ArgumentError(f'quorum must be a number of replicas or "local", not {quorum!r}')
+    return to_int("quorum", quorum, 1, wire.LOCAL_QUORUM - 1)
+
+
+def _set_expiry(request: Request[Any], ttl: Duration | None, expires_at: object) -> None:
+    if ttl is not None:
+        if expires_at is not None:
+            raise ArgumentError("pass only one of ttl and expires_at")
+        seconds = to_seconds("ttl", ttl)
+        if seconds == math.inf:
+            return
+        if seconds > MAX_TTL:
+            raise ArgumentError(f"ttl must be at most 100 years, not {seconds:g} seconds: use math.inf for no expiry")
+        request.flags |= wire.TTL
+        request.bound = wire.U64.pack(round(1000 * seconds) or 1)
+    elif expires_at is not None:
+        if isinstance(expires_at, datetime):
+            # The year 1 or 9999 can be out of range in the local time zone.
+            expires_at = expires_at.timestamp() if 1970 <= expires_at.year < 9999 else math.inf
+        if not isinstance(expires_at, (int, float)) or isinstance(expires_at, bool):
+            raise wrong_type("expires_at", "a datetime or a number of seconds since 1970", expires_at)
+        if not 1 <= expires_at < 10**11:
+            raise ArgumentError("expires_at must be within the next 100 years, as a datetime or in seconds since 1970")
+        request.flags |= wire.EXPIRY
+        request.bound = wire.U64.pack(round(1000 * expires_at))
+
+
+def _write_mode(context: object, if_absent: bool, if_unchanged: object, if_revision: object) -> bytes:
+    if context is None:
+        raise ArgumentTypeError("context must not be None: pass the result of a get, or omit it to replace all values")
+    if (context is not WriteMode.BLIND) + bool(if_absent) + (if_unchanged is not None) + (if_revision is not None) > 1:
+        raise ArgumentError("pass only one of context, if_absent, if_unchanged and if_revision")
+    if if_absent:
+        return wire.IF_ABSENT
+    if if_unchanged is not None:
+        return wire.IF_UNCHANGED + _context("if_unchanged", if_unchanged)
+    if if_revision is not None:
+        return wire.IF_REVISION + wire.U64.pack(to_int("if_revision", if_revision, 0, 2**64 - 1))
+    if context is WriteMode.BLIND:
+        return wire.BLIND
+    if context is WriteMode.SIBLING:
+        return wire.SIBLING
+    return wire.CONTEXT + _context("context", context)
+
+
+def _context(name: str, source: object) -> bytes:
+    if isinstance(source, (Entry, WriteResult, VersionList, PreconditionFailed)):
+        return bytes32(source.context)
+    if isinstance(source, (bytes, bytearray, memoryview)):
+        return bytes32(to_bytes(name, source, MAX_CONTEXT_BYTES))
+    raise wrong_type(name, "an Entry, a WriteResult or the bytes of their context", source)

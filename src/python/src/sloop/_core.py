@@ -1,0 +1,300 @@
+"""What both clients do with a request: retries, operation IDs, pipelines, listings and read-modify-write."""
+
+import copy
+import os
+import random
+from collections import Counter, defaultdict, deque
+from collections.abc import Awaitable, Callable
+from datetime import datetime
+from time import monotonic
+from typing import Any, TypeVar
+
+from . import _commands
+from . import _protocol as wire
+from ._arguments import MAX_KEY_BYTES, check_callable, to_bytes, to_int, to_key, wrong_type
+from ._backend import Backend, Connection
+from ._commands import MAX_VALUE_BYTES, Quorum
+from ._config import Config
+from ._hashing import hash_tag, partition_of
+from ._pool import Pool, target_of
+from ._protocol import Page, Request
+from ._routing import Target
+from ._session import PING_TIMEOUT, Exchange
+from ._types import Change, Data, Duration, Entry, M, WriteResult
+from ._writers import Writers
+from .errors import Error, ServerError
+
+T = TypeVar("T")
+
+# Bounds of the exponential backoff between attempts.
+MIN_BACKOFF, MAX_BACKOFF = 0.01, 0.5
+# The maximum for a linearizable key, whose next proposer is ready within a few round trips.
+MAX_LINEARIZABLE_BACKOFF = 0.04
+# A retry on a linearizable key is always safe, so it may start sooner. A waiter would lose its place in the queue.
+LINEARIZABLE_PING_TIMEOUT = 0.1
+# A request of this size may need all of its timeout for the upload.
+LARGE_REQUEST_BYTES = 64 * 1024
+# A listing pipelines the requests for this many partitions, because even an empty one costs a round trip.
+PARTITIONS_IN_FLIGHT = 64
+# A linearizable key records these rejections of a retry, so no earlier attempt has applied or ever will.
+FINAL_CODES = frozenset({wire.ALREADY_EXPIRED, wire.PRECONDITION_FAILED, wire.EDIT_REJECTED})
+
+
+class _Call:
+    """A request, and what is known about its attempts."""
+
+    __slots__ = ("connection", "may_have_written", "request", "response", "tried", "writer")
+
+    def __init__(self, request: Request[Any], writer: int | None = None) -> None:
+        self.request = request
+        # The slot of the writer that provides the operation IDs for a linearizable key.
+        self.writer = writer
+        self.connection: Connection | None = None
+        self.response: Any = None
+        self.tried: tuple[str, ...] = ()
+        self.may_have_written = False
+
+    def prepare_retry(self, error: Error) -> bool:
+        """Records a failed attempt, and returns whether to make another."""
+        request = self.request
+        code = error.code if isinstance(error, ServerError) else None
+        if request.kind not in wire.WRITES:
+            error.nothing_written = True
+        elif not error.nothing_written:
+            self.may_have_written = True
+            request.flags |= wire.RETRY
+        elif self.may_have_written and not (request.is_linearizable and code in FINAL_CODES):
+            error.nothing_written = False
+            error.args = (f"an earlier attempt may have been applied; the last one failed: {error}",)
+        if code in (wire.OPERATION_AHEAD, wire.OPERATION_TOO_OLD):
+            # The next attempt gets an ID with the corrected time, unless this one has to be kept.
+            error.retryable = self.writer is not None and not self.may_have_written
+        if code == wire.TOO_LATE:
+            # The monotonic clock stops while a machine is suspended. Afterwards, every send time seems too old.
+            request.flags &= ~wire.SEND_TIME
+        if self.connection:
+            # Once every node has been tried, they take turns again.
+            node = target_of(self.connection).node
+            self.tried = (node,) if node in self.tried else (*self.tried, node)
+        return error.retryable and (bool(request.operation) or not self.may_have_written)
+
+
+class Core:
+    """The state of a client in one process or event loop."""
+
+    def __init__(self, config: Config, backend: Backend) -> None:
+        self.timeout = config.timeout
+        self.backend = backend
+        self.pool = Pool(config, backend)
+        self.writers = Writers()
+
+    async def execute(self, request: Request[T], writer: int | None = None) -> T:
+        """Executes a request with retries. `writer` is a slot that the caller has reserved for a linearizable key."""
+        call = _Call(request, writer)
+        await self._run([call])
+        if isinstance(call.response, Error):
+            raise call.response
+        response: T = call.response
+        return response
+
+    async def execute_all(self, requests: list[Request[Any]], raise_on_error: bool) -> list[Any]:
+        """Executes requests concurrently, except that those for the same key run one after the other."""
+        calls = [_Call(request) for request in requests]
+        rounds: defaultdict[int, list[_Call]] = defaultdict(list)
+        counts: Counter[bytes] = Counter()
+        for call in calls:
+            rounds[counts[call.request.key]].append(call)
+            if call.request.key:
+                counts[call.request.key] += 1
+        for concurrent in rounds.values():
+            await self._run(concurrent)
+        for call in calls:
+            if raise_on_error and isinstance(call.response, Error):
+                raise call.response
+        return [call.response for call in calls]
+
+    async def _run(self, calls: list[_Call]) -> None:
+        """Gives each call an operation ID if it needs one, and then a response or an `Error`."""
+        reserved = []
+        try:
+            for call in calls:
+                request = call.request
+                if request.kind in wire.WRITES and request.operation is None and call.writer is None:
+                    if request.is_linearizable:
+                        call.writer = self.writers.take(request.key)
+                        reserved.append((request.key, call.writer))
+                    else:
+                        request.operation = os.urandom(8)
+            await self._retry(calls)
+        finally:
+            for key, writer in reserved:
+                self.writers.give_back(key, writer)
+
+    async def _retry(self, calls: list[_Call]) -> None:
+        timeout, is_linearizable, waits, is_large = 0.0, True, False, False
+        for call in calls:
+            request = call.request
+            timeout = max(timeout, request.timeout or self.timeout)
+            is_linearizable = is_linearizable and request.is_linearizable
+            waits = waits or request.mode == wire.WAIT_UNTIL_ABSENT
+            is_large = is_large or len(request.tail) > LARGE_REQUEST_BYTES
+        ping_timeout = LINEARIZABLE_PING_TIMEOUT if is_linearizable and not waits else PING_TIMEOUT
+        deadline = monotonic() + timeout
+        backoff = MIN_BACKOFF
+        while True:
+            await self._attempt(calls, deadline, waits or is_large, ping_timeout)
+            pending = []
+            for call in calls:
+                if call.writer is not None:
+                    self.writers.learn_time(call.response)
+                if isinstance(call.response, Error) and call.prepare_retry(call.response):
+                    pending.append(call)
+                    if call.connection:
+                        self.pool.on_rejection(call.connection)
+            if not pending:
+                return
+            if len(pending) < len(calls):
+                deadline = monotonic() + timeout
+            calls = pending
+            # An attempt with too little time would only turn "nothing was written" into an unknown outcome.
+            if monotonic() + backoff + timeout / 10 >= deadline and not self.pool.is_closed:
+                return
+            await self.backend.sleep(backoff * random.uniform(0.5, 1))
+            backoff = min(2 * backoff, MAX_LINEARIZABLE_BACKOFF if is_linearizable else MAX_BACKOFF)
+
+    async def _attempt(self, calls: list[_Call], deadline: float, needs_all_time: bool, ping_timeout: float) -> None:
+        """Sends each call to the best node for it, and stores the response or an `Error`."""
+        pool = self.pool
+        held: dict[Target, Connection] = {}
+        is_interrupted = True
+        try:
+            groups: dict[Connection, list[_Call]] = {}
+            try:
+                for call in calls:
+                    call.connection = await pool.checkout(call.request, call.tried, deadline, held)
+                    groups.setdefault(call.connection, []).append(call)
+                    # An operation keeps its ID once an attempt may have applied. Until then, it gets a current one.
+                    if call.writer is not None and not call.may_have_written:
+                        call.request.operation = self.writers.next_id(call.writer)
+            except Error as error:
+                for call in calls:
+                    call.connection = None
+                    call.response = copy.copy(error)
+            else:
+                now = monotonic()
+                timeout = max(deadline - now, MIN_BACKOFF)
+                if not needs_all_time and pool.router.has_several_nodes:
+                    # Leave half of the remaining time for another node.
+                    timeout /= 2
+                exchanges = {
+                    connection: Exchange([call.request for call in group], timeout, ping_timeout, now)
+                    for connection, group in groups.items()
+                }
+                await self.backend.exchange(exchanges)
+                for connection, group in groups.items():
+                    responses = exchanges[connection].responses
+                    for index, call in enumerate(group):
+                        call.response = responses[index]
+            is_interrupted = False
+        finally:
+            for connection in held.values():
+                pool.release(connection, is_interrupted)
+
+    async def update(
+        self, key: Data, change: Callable[[Entry], Any], ttl: Duration | None, expires_at: float | datetime | None
+    ) -> WriteResult | None:
+        check_callable("change", change)
+        return await self._update(to_key(key), lambda entry: self.backend.call(change, entry), ttl, expires_at)
+
+    async def modify(
+        self,
+        key: Data,
+        cls: type[M],
+        change: Callable[[M], object],
+        ttl: Duration | None,
+        expires_at: float | datetime | None,
+    ) -> M:
+        check_callable("change", change)
+        if not all(hasattr(cls, method) for method in ("from_bytes", "to_bytes", "merge")):
+            raise wrong_type("cls", "a class with the methods from_bytes, to_bytes and merge", cls)
+        value: M
+
+        async def apply(entry: Entry) -> bytes | Change:
+            nonlocal value
+            merged = entry.merged(cls)
+            value = cls() if merged is None else merged
+            await self.backend.call(change, value)
+            data = to_bytes("the result of to_bytes()", value.to_bytes(), MAX_VALUE_BYTES)
+            return Change.KEEP if entry.values() == [data] and ttl is None and expires_at is None else data
+
+        await self._update(to_key(key), apply, ttl, expires_at)
+        return value
+
+    async def _update(
+        self,
+        key: bytes,
+        change: Callable[[Entry], Awaitable[Any]],
+        ttl: Duration | None,
+        expires_at: float | datetime | None,
+    ) -> WriteResult | None:
+        keeps_expiry = ttl is None and expires_at is None
+        backoff = 0.001
+        while True:
+            entry = await self.execute(_commands.get(key))
+            value = await change(entry)
+            if value is Change.KEEP:
+                return None
+            if value is Change.DELETE:
+                request = _commands.delete(key, context=entry)
+            elif isinstance(value, (str, bytes, bytearray, memoryview)):
+                expiry = entry.expires_at if keeps_expiry else expires_at
+                request = _commands.put(key, value, context=entry, ttl=ttl, expires_at=expiry)
+            else:
+                raise wrong_type("the result of change", "str, bytes, Change.KEEP or Change.DELETE", value)
+            try:
+                return await self.execute(request)
+            except ServerError as error:
+                has_expired = keeps_expiry and error.code == wire.ALREADY_EXPIRED
+                if not (error.nothing_written and (has_expired or error.code == wire.PRECONDITION_FAILED)):
+                    raise
+            if not request.is_linearizable:
+                return None
+            await self.backend.sleep(backoff * random.uniform(1, 2))
+            backoff = min(2 * backoff, MAX_LINEARIZABLE_BACKOFF)
+
+
+class Listing:
+    """A cursor over the keys with a prefix, ordered by partition and then by key."""
+
+    def __init__(self, prefix: Data, page_size: int, quorum: Quorum | None, timeout: Duration | None) -> None:
+        self._prefix = to_bytes("prefix", prefix, MAX_KEY_BYTES)
+        self._options = to_int("page_size", page_size, 1, 1000), quorum, timeout
+        self._partitions: range | None = None
+        self._pages: deque[tuple[int, Page]] = deque()
+        # The partition and position at which the page that was returned last continues.
+        self._next: tuple[int, bytes] | None = None
+
+    async def next_page(self, core: Core) -> list[bytes] | None:
+        """Returns the next keys, of which there may be none, or None at the end of the listing."""
+        if self._partitions is None:
+            request = _commands.info()
+            request.timeout = self._request(0, b"").timeout
+            self._partitions = range((await core.execute(request)).partitions)
+            if hash_tag(self._prefix):
+                partition = partition_of(self._prefix, len(self._partitions))
+                self._partitions = range(partition, partition + 1)
+        if self._next:
+            self._pages.appendleft((self._next[0], await core.execute(self._request(*self._next))))
+        elif not self._pages:
+            chunk = self._partitions[:PARTITIONS_IN_FLIGHT]
+            if not chunk:
+                return None
+            pages = await core.execute_all([self._request(partition, b"") for partition in chunk], raise_on_error=True)
+            self._pages.extend(zip(chunk, pages, strict=True))
+            self._partitions = self._partitions[PARTITIONS_IN_FLIGHT:]
+        partition, page = self._pages.popleft()
+        self._next = (partition, page.next) if page.next else None
+        return page.keys
+
+    def _request(self, partition: int, after: bytes) -> Request[Page]:
+        return _commands.page(partition, self._prefix, after, *self._options)

@@ -1,0 +1,378 @@
+"""The connection pool: finds the cluster, keeps the ring up to date, and opens the connections that routing wants."""
+
+import contextlib
+import copy
+import logging
+import math
+import os
+import random
+import ssl
+import threading
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
+from functools import partial
+from time import monotonic
+from typing import Any
+
+from . import _commands
+from ._backend import Backend, Connection, Endpoint, Event
+from ._config import Address, Config
+from ._protocol import ANY_CORE, Request, handshake
+from ._routing import Router, Target
+from ._session import PING_TIMEOUT, PORT_HINT, PROBE_DELAY, Exchange
+from ._types import Ring
+from .errors import AuthenticationError, ClientClosed, Error, TLSError, Unavailable
+
+log = logging.getLogger("sloop")
+
+# The ring is refreshed at this interval while the client is in use.
+REFRESH_INTERVAL = 3.0
+# How long to wait for a handshake before giving other nodes another chance. It may still finish in the background.
+HANDSHAKE_WAIT = 2.0
+# The timeout of a connection attempt in the background, which does not depend on that of any request.
+CONNECT_TIMEOUT = 10.0
+# Minimum interval between searches for a better seed node while there is a connection.
+FAILOVER_INTERVAL = 1.0
+# The additional connections of a burst of threads are closed after this much idle time.
+SPARE_IDLE_TIMEOUT = 60.0
+# OpenSSL's verification codes for a certificate that is not valid for the host name or the IP address.
+NAME_MISMATCH = (62, 64)
+
+
+def target_of(connection: Connection) -> Target:
+    return Target(connection.session.welcome.node, connection.session.welcome.core)
+
+
+@dataclass
+class _Discovery:
+    """A search for a node that responds, which all callers that need a connection share."""
+
+    addresses: list[Address]
+    finished: Event
+    error: Error | None = None
+
+
+class Pool:
+    """The connections of a client. It is thread-safe, and never holds its mutex while it waits."""
+
+    def __init__(self, config: Config, backend: Backend) -> None:
+        self.is_closed = False
+        self.router = Router(config.seeds)
+        self._config = config
+        self._backend = backend
+        self._mutex = threading.RLock()
+        self._connections: dict[Target, list[Connection]] = {}
+        self._discovery: _Discovery | None = None
+        self._next_failover = -math.inf
+        self._next_refresh = monotonic() + REFRESH_INTERVAL
+        # The cluster ID from the first connection. A node at the same address may later belong to another cluster.
+        self._cluster: int | None = None
+
+    async def checkout(
+        self, request: Request[Any], tried: Collection[str], deadline: float, held: dict[Target, Connection]
+    ) -> Connection:
+        """Returns the connection for a request. It is one of `held`, or is added to it, and needs a `release`."""
+        may_fail_over = True
+        while True:
+            now = monotonic()
+            with self._mutex:
+                if self.is_closed:
+                    raise ClientClosed("the client is closed")
+                target, is_last_resort = self.router.route(request, tried, now)
+                discovery = self._discover(now) if target is None or (is_last_resort and may_fail_over) else None
+                if self.router.wanted or now >= self._next_refresh:
+                    self._start_background_work(now)
+            if discovery and target:
+                may_fail_over = False
+                await self._backend.wait(discovery.finished, min(PROBE_DELAY, (deadline - now) / 2))
+            elif discovery:
+                await self._wait_for(discovery, deadline)
+            elif target and (connection := held.get(target) or await self._take(target, deadline)):
+                held[target] = connection
+                return connection
+
+    def release(self, connection: Connection, is_interrupted: bool) -> None:
+        """Returns a connection to the pool. `is_interrupted` means that an exception has ended its use."""
+        with self._mutex:
+            connection.users -= 1
+            if self.is_closed or (is_interrupted and not self._backend.multiplexes):
+                self._discard(connection)
+            elif connection.session.is_closed:
+                self._discard(connection)
+                self._on_failure(target_of(connection).node)
+
+    def on_rejection(self, connection: Connection) -> None:
+        with self._mutex:
+            self.router.on_rejection(target_of(connection))
+
+    def close(self) -> None:
+        with self._mutex:
+            self.is_closed = True
+            for connection in self._all():
+                if connection.users:
+                    connection.interrupt()
+                else:
+                    self._discard(connection)
+            if self._discovery:
+                self._discovery.finished.set()
+
+    def close_inherited(self) -> None:
+        """Closes a forked child's copies of the sockets. The mutex may be held by a thread that no longer exists."""
+        for connection in self._all():
+            connection.close()
+
+    def _all(self) -> list[Connection]:
+        return [connection for connections in self._connections.values() for connection in connections]
+
+    async def _take(self, target: Target, deadline: float) -> Connection | None:
+        """Checks out a connection to a target. Returns None if it turns out to be closed."""
+        with self._mutex:
+            if target not in self._connections:
+                return None
+            for connection in self._connections[target]:
+                if is_free := connection.users == 0 or self._backend.multiplexes:
+                    connection.users += 1
+                    break
+        if not is_free:
+            return await self._open_another(connection, deadline)
+        is_usable = False
+        try:
+            is_usable = connection.is_usable()
+        finally:
+            if not is_usable:
+                with self._mutex:
+                    connection.users -= 1
+                    self._discard(connection)
+        return connection if is_usable else None
+
+    def _add(self, connection: Connection) -> None:
+        target = target_of(connection)
+        with self._mutex:
+            if self.is_closed:
+                connection.close()
+                raise ClientClosed("the client is closed")
+            self.router.on_open(target, connection.endpoint.address)
+            connections = self._connections.setdefault(target, [])
+            if connection.users or not connections:
+                connections.append(connection)
+            else:
+                connection.close()
+
+    def _discard(self, connection: Connection) -> None:
+        target = target_of(connection)
+        connections = self._connections.get(target, [])
+        if connection in connections:
+            connections.remove(connection)
+            if not connections:
+                del self._connections[target]
+                self.router.on_close(target)
+        connection.close()
+
+    def _on_failure(self, node: str) -> None:
+        log.info("lost a connection to node %s", node)
+        now = monotonic()
+        self.router.on_failure(node, now)
+        self._next_refresh = now
+        # Other idle connections are probably broken too, if they lead to this node or a firewall has forgotten them.
+        for other in self._all():
+            if not other.users and (target_of(other).node == node or now - other.session.active_at > REFRESH_INTERVAL):
+                self._discard(other)
+
+    def _start_background_work(self, now: float) -> None:
+        while self.router.wanted:
+            self._backend.spawn_or_run(self._open_wanted(*self.router.wanted.pop()))
+        if now >= self._next_refresh:
+            self._next_refresh = now + REFRESH_INTERVAL
+            for _, *spares in list(self._connections.values()):
+                for spare in spares:
+                    if not spare.users and now - spare.session.active_at > SPARE_IDLE_TIMEOUT:
+                        self._discard(spare)
+            if self._config.routing and self._connections:
+                self._backend.spawn_or_run(self._refresh(random.choice(list(self._connections))))
+
+    def _discover(self, now: float) -> _Discovery | None:
+        """Starts a discovery or returns the current one. Returns None if the open connections have to do."""
+        if self._discovery is None and (not self._connections or now >= self._next_failover):
+            if self._connections:
+                self._next_failover = now + FAILOVER_INTERVAL
+            if addresses := self.router.addresses():
+                discovery = self._discovery = _Discovery(addresses, self._backend.event())
+                self._backend.spawn_or_run(self._run_discovery(discovery))
+                return discovery
+        return self._discovery
+
+    async def _run_discovery(self, discovery: _Discovery) -> None:
+        try:
+            errors = await self._race([partial(self._open, address, ANY_CORE) for address in discovery.addresses])
+            if errors:
+                reasons = [f"{address}: {error}" for address, error in zip(discovery.addresses, errors, strict=False)]
+                error = discovery.error = copy.copy(_most_relevant(errors))
+                error.args = ("cannot connect to " + "; ".join(reasons),)
+                error.retryable = not isinstance(error, AuthenticationError) and any(each.retryable for each in errors)
+        finally:
+            with self._mutex:
+                self._discovery = None
+            discovery.finished.set()
+
+    async def _wait_for(self, discovery: _Discovery, deadline: float) -> None:
+        is_finished = await self._backend.wait(discovery.finished, deadline - monotonic())
+        if self._connections or self.is_closed:
+            return
+        if discovery.error:
+            raise discovery.error
+        if not is_finished or monotonic() >= deadline:
+            raise Unavailable(f"cannot connect to {', '.join(map(str, discovery.addresses))}: {_no_response()}")
+
+    async def _race(self, attempts: list[Callable[[], Awaitable[object]]]) -> list[Error]:
+        """Waits until one of the attempts succeeds. If none does, returns the errors of those that were started.
+
+        Each starts 250 ms after the previous one, or as soon as that fails (RFC 8305, §5). A wrong token ends the race.
+        """
+        outcomes: dict[int, Error | None] = {}
+        changed = self._backend.event()
+
+        async def run(index: int) -> None:
+            try:
+                await attempts[index]()
+                outcomes[index] = None
+            except Error as error:
+                outcomes[index] = error
+            changed.set()
+
+        for index in range(len(attempts)):
+            is_last = index == len(attempts) - 1
+            self._backend.spawn_or_run(run(index))
+            until = monotonic() + (HANDSHAKE_WAIT if is_last else PROBE_DELAY)
+            while await self._backend.wait(changed, until - monotonic()):
+                changed.clear()
+                known = outcomes.copy()
+                if None in known.values() or self.is_closed:
+                    return []
+                if any(isinstance(error, AuthenticationError) for error in known.values()):
+                    return [known.get(i) or _no_response() for i in range(index + 1)]
+                if len(known) == len(attempts) or (index in known and not is_last):
+                    break
+        return [outcomes.get(i) or _no_response() for i in range(len(attempts))]
+
+    async def _open(self, address: Address, core: int) -> None:
+        """Adds a connection to the first IP address of a host that responds."""
+        try:
+            ips = await self._backend.resolve(address)
+        except OSError as error:
+            raise Unavailable(f"cannot resolve the host name: {_describe(error)}") from error
+        random.shuffle(ips)
+        if len(ips) == 1:
+            await self._open_at(address, ips[0], core)
+        elif errors := await self._race([partial(self._open_at, address, ip, core) for ip in ips]):
+            raise _most_relevant(errors)
+
+    async def _open_wanted(self, wanted: Target, address: Address) -> None:
+        reached = None
+        try:
+            ip = address.host
+            with self._mutex:
+                # The address is that of an open connection if the node advertises none, and may then be a host name.
+                ip = next((each.endpoint.ip for each in self._all() if each.endpoint.address == address), ip)
+            reached = await self._open_at(address, ip, wanted.core)
+        except Error as error:
+            log.info("cannot connect to node %s at %s: %s", wanted.node, address, error)
+        finally:
+            with self._mutex:
+                self.router.on_connect_finished(wanted, reached, monotonic())
+
+    async def _open_at(self, address: Address, ip: str, core: int) -> Target:
+        # Certificates need not cover the addresses in the ring, so that of any seed node is accepted there as well.
+        seeds = self._config.seeds
+        names = [address.host] if address in seeds else [address.host, *dict.fromkeys(seed.host for seed in seeds)]
+        while True:
+            try:
+                connection = await self._connect(Endpoint(address, ip, names.pop(0)), core, CONNECT_TIMEOUT)
+                break
+            except TLSError as error:
+                if not names or getattr(error.__cause__, "verify_code", None) not in NAME_MISMATCH:
+                    raise
+        try:
+            if self._config.routing:
+                await self._fetch_ring(connection)
+            if connection.session.is_closed:
+                raise Unavailable("the connection broke after the handshake")
+        except BaseException:
+            connection.close()
+            raise
+        self._add(connection)
+        return target_of(connection)
+
+    async def _open_another(self, busy: Connection, deadline: float) -> Connection:
+        """Returns a new connection to a target whose connections are all in use by other threads."""
+        timeout = min(2 * PING_TIMEOUT + 4 * busy.session.connect_time, max(deadline - monotonic(), 0.001))
+        target = target_of(busy)
+        try:
+            connection = await self._connect(busy.endpoint, target.core, timeout)
+        except Error as error:
+            with self._mutex:
+                self._on_failure(target.node)
+            error.args = (f"cannot connect to {busy.endpoint.address}: {error}",)
+            raise
+        connection.users = 1
+        self._add(connection)
+        return connection
+
+    async def _connect(self, endpoint: Endpoint, core: int, timeout: float) -> Connection:
+        hello = handshake(self._config.token, core)
+        try:
+            connection = await self._backend.connect(endpoint, self._config.tls, hello, timeout)
+        except ssl.SSLCertVerificationError as error:
+            raise TLSError(f"the node's certificate was rejected: {error.verify_message}") from error
+        except TimeoutError as error:
+            raise _no_response() from error
+        except OSError as error:
+            if type(error) is ssl.SSLError:
+                hint = f"check that the node has a certificate, and that {PORT_HINT}"
+                raise TLSError(f"the TLS handshake failed ({error.reason}): {hint}") from error
+            raise Unavailable(_describe(error)) from error
+        if self._cluster not in (None, connection.session.welcome.cluster):
+            connection.close()
+            raise Unavailable("the node now belongs to another cluster: create a new client to use it")
+        self._cluster = connection.session.welcome.cluster
+        return connection
+
+    async def _refresh(self, target: Target) -> None:
+        with contextlib.suppress(Error):
+            if connection := await self._take(target, math.inf):
+                try:
+                    await self._fetch_ring(connection)
+                finally:
+                    self.release(connection, is_interrupted=False)
+
+    async def _fetch_ring(self, connection: Connection) -> None:
+        """Updates the ring. If that fails, routing continues with the previous one, or without any."""
+        sent_at = monotonic()
+        exchange = Exchange([_commands.ring_since(self.router.ring)], HANDSHAKE_WAIT, PING_TIMEOUT, sent_at)
+        await self._backend.exchange({connection: exchange})
+        rtt = min(monotonic() - sent_at, connection.session.connect_time)
+        if isinstance(ring := exchange.responses[0], Ring):
+            with self._mutex:
+                self.router.on_ring(ring, target_of(connection).node, rtt)
+
+
+def _no_response() -> Unavailable:
+    return Unavailable(f"no response to the handshake: check that the node is running, and that {PORT_HINT}")
+
+
+def _describe(error: OSError) -> str:
+    if isinstance(error, ConnectionError) and error.errno:
+        return os.strerror(error.errno)
+    return error.strerror or str(error) or "the connection was closed"
+
+
+def _most_relevant(errors: list[Error]) -> Error:
+    """Chooses the error that stands for several failed attempts."""
+    # A host name often has an IPv6 address on which nothing listens, so any other error is more informative.
+    return min(
+        errors,
+        key=lambda error: (
+            not isinstance(error, AuthenticationError),
+            isinstance(error.__cause__, OSError) and not isinstance(error.__cause__, (ssl.SSLError, TimeoutError)),
+            not error.retryable,
+        ),
+    )

@@ -1,0 +1,348 @@
+"""Encodes requests and decodes responses, without I/O. It follows docs/reference/protocol.md."""
+
+import functools
+import ipaddress
+import struct
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from ._types import (
+    Dot,
+    EditResult,
+    Entry,
+    NodeInfo,
+    QuorumReport,
+    Ring,
+    RingNode,
+    Sibling,
+    VersionInfo,
+    VersionList,
+    WriteResult,
+    revision_of,
+)
+from .errors import AuthenticationError, PermissionDenied, PreconditionFailed, ProtocolError, ServerError
+
+T = TypeVar("T")
+
+MAGIC = b"SLOP"
+VERSION = 1
+ANY_CORE = 0xFFFF
+
+# Kinds of requests.
+GET, PUT, DELETE, SIBLINGS, KEYS, PING, INFO, RING, EDIT = 0x01, 0x02, 0x03, 0x04, 0x05, 0x07, 0x08, 0x0A, 0x0B
+LAST_WRITE_WINS = 0x40
+WRITES = frozenset({PUT, DELETE, EDIT, EDIT | LAST_WRITE_WINS})
+_WITH_OPTIONS = WRITES | {GET, KEYS}
+
+# Kinds of responses.
+READ_RESULT, WRITE_RESULT, VERSION_LIST, PAGE, PONG = 0x81, 0x82, 0x84, 0x85, 0x87
+NODE_INFO, RING_MAP, EDIT_RESULT, ERROR = 0x88, 0x89, 0x8B, 0xFF
+
+# Request options.
+STRICT, RETRY, STALENESS, TTL, EXPIRY, AFTER, SEND_TIME, WANTS_NAMES = 1, 2, 4, 8, 16, 32, 64, 128
+LOCAL_QUORUM = 0x80
+ANY_STALENESS = 0xFFFFFFFF
+MAX_DEADLINE = 60.0
+
+# The tags of write modes and of edits.
+BLIND, SIBLING, CONTEXT, IF_UNCHANGED, IF_ABSENT, IF_REVISION, WAIT_UNTIL_ABSENT = (bytes([tag]) for tag in range(7))
+TOUCH, ADD = b"\0", b"\1"
+
+# Flags in responses.
+_HEDGED, _DEGRADED, _BEHIND_CONTEXT, _SATURATED, _HAS_NAMES = 1, 2, 4, 8, 16
+_APPLIED, _DEDUPLICATED, _HAS_REVISION = 1, 2, 8
+_HAS_REPLICAS, _HAS_REGIONS = 1, 2
+_LOCAL_READS, _LOCAL_WRITES = 1, 2
+
+# Error codes.
+ALREADY_EXPIRED = 6
+PRECONDITION_FAILED = 32
+EDIT_REJECTED = 33
+OPERATION_AHEAD = 35
+UNAUTHORIZED = 40
+PERMISSION_DENIED = 42
+TOO_LATE = 105
+OPERATION_TOO_OLD = 108
+PRECONDITION_FAILED_ON_RETRY = 204
+OPERATION_TOO_OLD_ON_RETRY = 206
+
+U16, U32, U64 = struct.Struct("<H"), struct.Struct("<I"), struct.Struct("<Q")
+_HEADER = struct.Struct("<IQB")
+_OPTIONS = struct.Struct("<BBI")
+_SEND_TIME = struct.Struct("<IH")
+_DOT = struct.Struct("<QQ")
+_READ = struct.Struct("<9sI")
+_SIBLING = struct.Struct("<QQQQI")
+_WRITE = struct.Struct("<9s?QQQQI")
+_EDIT = struct.Struct("<9sBqQ")
+_ERROR = struct.Struct("<HQQ")
+_WELCOME = struct.Struct("<HQ16sHHQHIII")
+_INFO = struct.Struct("<16sHHQHQ")
+_RING = struct.Struct("<QQHB")
+_NODE = struct.Struct("<HHQ?")
+
+
+def bytes16(data: bytes) -> bytes:
+    return U16.pack(len(data)) + data
+
+
+def bytes32(data: bytes) -> bytes:
+    return U32.pack(len(data)) + data
+
+
+def handshake(token: bytes, core: int) -> bytes:
+    """Encodes the first message of a connection."""
+    return MAGIC + bytes16(struct.pack("<HHQBH", VERSION, VERSION, 0, 0, core) + bytes16(token))
+
+
+@dataclass(slots=True)
+class Request(Generic[T]):
+    """A request whose response is a `T`. It holds the encoded parts of the body that are the same in every attempt."""
+
+    kind: int
+    head: bytes = b""
+    """The fields before the options."""
+    key: bytes = b""
+    """The key by which the request is routed, if any."""
+    quorum: int = 0
+    flags: int = 0
+    timeout: float | None = None
+    bound: bytes = b""
+    """The staleness bound of a read, or the expiry of a write."""
+    mode: bytes = b""
+    """The context of a read, the mode of a write, or the flags of an edit."""
+    operation: bytes | None = None
+    """The operation ID of a write. None until the client has chosen one."""
+    tail: bytes = b""
+    """The value of a put, or the change of an edit."""
+    partition: int | None = None
+    """The partition by which a listing is routed."""
+
+    @property
+    def is_linearizable(self) -> bool:
+        return self.key[:1] == b"="
+
+    def encode(self, request_id: int, deadline: float, now: float) -> bytes:
+        """Returns the frame for one attempt, which the node must answer within `deadline` seconds."""
+        body = self.head
+        if self.kind in _WITH_OPTIONS:
+            deadline_ms = int(1000 * min(deadline, MAX_DEADLINE)) or 1
+            body += _OPTIONS.pack(self.quorum, self.flags, deadline_ms) + self.bound
+            if self.flags & SEND_TIME:
+                body += _SEND_TIME.pack(int(1000 * now) & 0xFFFFFFFF, 0)
+            body += self.mode
+            if self.operation is not None:
+                body += bytes16(self.operation)
+        return _HEADER.pack(9 + len(body) + len(self.tail), request_id, self.kind) + body + self.tail
+
+
+class Welcome(NamedTuple):
+    """A node's reply to the handshake."""
+
+    version: int
+    features: int
+    cluster: int
+    core: int
+    cores: int
+    salt: int
+    partitions: int
+    request_bytes: int
+    response_bytes: int
+    in_flight: int
+    node: str
+
+
+class Page(NamedTuple):
+    """A part of the listing of one partition."""
+
+    quorum_report: QuorumReport
+    next: bytes
+    """The key after which the next page starts, or empty on the partition's last page."""
+    keys: list[bytes]
+
+
+@functools.lru_cache(maxsize=256)
+def _quorum_report(data: bytes, is_write: bool) -> QuorumReport:
+    """Decodes a report. Most responses have one of a few reports, so they share the objects."""
+    n, required, replicas, fallbacks, flags, staleness_ms = struct.unpack("<5BI", data)
+    is_known = staleness_ms != ANY_STALENESS
+    return QuorumReport(
+        n,
+        required,
+        replicas,
+        fallbacks,
+        hedged=bool(flags & _HEDGED),
+        degraded=bool(flags & _DEGRADED),
+        behind_context=bool(flags & _BEHIND_CONTEXT),
+        saturated=bool(flags & _SATURATED),
+        staleness=staleness_ms / 1000 if is_known and not is_write else None,
+        # A write reports its zones in place of a staleness bound.
+        zones=(staleness_ms if is_known else 1) if is_write else 0,
+    )
+
+
+class Reader:
+    """A cursor that decodes the fields of a message. Its methods raise `ProtocolError` if the message is malformed."""
+
+    __slots__ = ("_data", "_offset")
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._offset = 0
+
+    def frame(self) -> tuple[int, Any]:
+        """Reads what follows the length of a frame. Returns the request ID, and the response or `ServerError`."""
+        (request_id,) = self.unpack(U64)
+        response = self.response(self.u8())
+        if self._offset != len(self._data):
+            raise ProtocolError(f"a response has {len(self._data) - self._offset} trailing bytes")
+        return request_id, response
+
+    def handshake_reply(self) -> Welcome:
+        """Reads what follows `SLOP` and the length. Returns the node's welcome, or raises its error."""
+        if self.u8() != 0:
+            raise self.error()
+        version, features, cluster, *numbers = self.unpack(_WELCOME)
+        return Welcome._make([version, features, int.from_bytes(cluster, "little"), *numbers, self.text16()])
+
+    def response(self, kind: int) -> Any:
+        if kind == READ_RESULT:
+            return self.entry()
+        if kind == WRITE_RESULT:
+            return self.write_result()
+        if kind == EDIT_RESULT:
+            return self.edit_result()
+        if kind == ERROR:
+            return self.error()
+        if kind == PONG:
+            return None
+        if kind == PAGE:
+            return Page(_quorum_report(self.take(9), False), self.bytes16(), self.list_of(self.bytes16))
+        if kind == VERSION_LIST:
+            return VersionList(self.bytes32(), self.list_of(self.version))
+        if kind == NODE_INFO:
+            name, version = self.text16(), self.text16()
+            cluster, *numbers = self.unpack(_INFO)
+            return NodeInfo(name, version, int.from_bytes(cluster, "little"), *numbers)
+        if kind == RING_MAP:
+            return self.ring()
+        raise ProtocolError(f"a response has the unknown kind {kind:#x}")
+
+    def entry(self) -> Entry:
+        report, length = self.unpack(_READ)
+        context = self.take(length)
+        siblings = self.list_of(self.sibling)
+        names = self.list_of(self.text16) if report[4] & _HAS_NAMES else []
+        return Entry(siblings, context, _quorum_report(report, False), names)
+
+    def sibling(self) -> Sibling:
+        actor, counter, written_ms, expires_ms, length = self.unpack(_SIBLING)
+        return Sibling(self.take(length), Dot(actor, counter), written_ms / 1000, expires_ms / 1000 or None)
+
+    def write_result(self) -> WriteResult:
+        report, deduplicated, actor, counter, written_ms, expires_ms, length = self.unpack(_WRITE)
+        context = self.take(length)
+        superseded = self.list_of(self.dot)
+        incomplete = bool(superseded) and superseded[-1].counter == 0
+        if incomplete:
+            superseded.pop()
+        return WriteResult(
+            Dot(actor, counter),
+            written_ms / 1000 or None,
+            expires_ms / 1000 or None,
+            deduplicated,
+            superseded,
+            incomplete,
+            context,
+            _quorum_report(report, True),
+        )
+
+    def edit_result(self) -> EditResult:
+        report, flags, total, expires_ms = self.unpack(_EDIT)
+        revision = self.u64() if flags & _HAS_REVISION else 0
+        applied, deduplicated = bool(flags & _APPLIED), bool(flags & _DEDUPLICATED)
+        expires_at = expires_ms / 1000 or None
+        return EditResult(applied, deduplicated, total, expires_at, revision, _quorum_report(report, True))
+
+    def error(self) -> ServerError:
+        code, first, second = self.unpack(_ERROR)
+        message = self.text16()
+        if code in (PRECONDITION_FAILED, PRECONDITION_FAILED_ON_RETRY):
+            context = self.bytes32()
+            return PreconditionFailed(code, first, second, message, context, revision_of(context))
+        cls = {UNAUTHORIZED: AuthenticationError, PERMISSION_DENIED: PermissionDenied}.get(code, ServerError)
+        return cls(code, first, second, message)
+
+    def version(self) -> VersionInfo:
+        fields = self.dot(), self.text16(), self.u64() / 1000 or None, self.u64() / 1000 or None, self.bytes16()
+        return VersionInfo(*fields, value=self.bytes32() if self.u8() else None)
+
+    def ring(self) -> Ring:
+        """Reads a ring. Its `replicas` are empty if the request has named the same layout."""
+        number, layout_hash, partitions, n = self.unpack(_RING)
+        nodes = self.list_of(self.node)
+        flags = self.u8()
+        replicas: tuple[int, ...] = ()
+        if flags & _HAS_REPLICAS:
+            replicas = self.unpack(struct.Struct(f"<{self.u32()}H"))
+            if len(replicas) != partitions * n or max(replicas, default=0) >= len(nodes):
+                raise ProtocolError("the replicas in a ring do not match its nodes and partitions")
+        defaults = 0
+        if flags & _HAS_REGIONS:
+            defaults = self.u8()
+            nodes = [replace(node, region=self.text16()) for node in nodes]
+        local_reads, local_writes = bool(defaults & _LOCAL_READS), bool(defaults & _LOCAL_WRITES)
+        return Ring(number, layout_hash, partitions, n, nodes, replicas, local_reads, local_writes)
+
+    def node(self) -> RingNode:
+        node_id, name, family = self.u64(), self.text16(), self.u8()
+        if family not in (4, 6):
+            raise ProtocolError(f"a ring has the unknown address family {family}")
+        ip = ipaddress.ip_address(self.take(4 if family == 4 else 16))
+        port, cores, salt, up = self.unpack(_NODE)
+        return RingNode(node_id, name, (str(ip), port), cores, salt, up)
+
+    def dot(self) -> Dot:
+        return Dot(*self.unpack(_DOT))
+
+    def list_of(self, read: Callable[[], T]) -> list[T]:
+        return [read() for _ in range(self.u32())]
+
+    def text16(self) -> str:
+        return self.bytes16().decode(errors="replace")
+
+    def bytes16(self) -> bytes:
+        return self.take(self.unpack(U16)[0])
+
+    def bytes32(self) -> bytes:
+        return self.take(self.u32())
+
+    def u8(self) -> int:
+        return self.take(1)[0]
+
+    def u32(self) -> int:
+        number: int = self.unpack(U32)[0]
+        return number
+
+    def u64(self) -> int:
+        number: int = self.unpack(U64)[0]
+        return number
+
+    def unpack(self, layout: struct.Struct) -> tuple[Any, ...]:
+        try:
+            fields = layout.unpack_from(self._data, self._offset)
+        except struct.error:
+            raise self._truncated(layout.size) from None
+        self._offset += layout.size
+        return fields
+
+    def take(self, length: int) -> bytes:
+        data = self._data[self._offset : self._offset + length]
+        if len(data) < length:
+            raise self._truncated(length)
+        self._offset += length
+        return data
+
+    def _truncated(self, length: int) -> ProtocolError:
+        return ProtocolError(f"a response is truncated: it has {len(self._data) - self._offset} of {length} bytes")

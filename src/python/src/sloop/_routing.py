@@ -1,0 +1,239 @@
+"""Token-aware routing, without I/O: chooses the node and core for a request, and which connections to open."""
+
+import ipaddress
+import math
+import random
+from collections import defaultdict
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+from ._config import Address
+from ._hashing import core_of, partition_of
+from ._protocol import LOCAL_QUORUM, WRITES, Request
+from ._types import Ring, RingNode
+
+# Maximum number of cores with connections. Requests for other cores share the open connections.
+MAX_TARGETS = 256
+# Bounds of the exponential backoff before reconnecting to a failed node.
+MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY = 0.1, 5.0
+# How long to wait before requesting a core again, after the connection ended up at another one.
+MISASSIGNED_DELAY = 30.0
+# How many nodes from the ring to try, if no seed node responds.
+MAX_FALLBACK_ADDRESSES = 8
+# Shorter round trips occur within one site, and count as equal.
+MIN_RTT_MS = 4
+
+
+class Target(NamedTuple):
+    """The destination of a connection: one core of one node."""
+
+    node: str
+    core: int
+
+
+class Route(NamedTuple):
+    target: Target | None
+    """The best open connection, if there is any."""
+    is_last_resort: bool
+    """The target has failed, has already been tried, or is in the wrong region."""
+
+
+@dataclass(slots=True)
+class _Health:
+    failures: int = 0
+    connect_after: float = -math.inf
+    avoid_until: float = -math.inf
+    is_connecting: bool = False
+    rtt: float = math.inf
+    """The lowest sample since the last failure. Queueing only adds to a sample, so this part is due to distance."""
+
+
+class Router:
+    """A client's view of the cluster. It is not thread-safe."""
+
+    def __init__(self, seeds: list[Address]) -> None:
+        self.ring: Ring | None = None
+        # Connections that would improve a route. The caller opens them, and then calls `on_connect_finished`.
+        self.wanted: list[tuple[Target, Address]] = []
+        # The random order spreads clients over the nodes.
+        self._seeds = random.sample(seeds, len(seeds))
+        self._nodes: dict[str, RingNode] = {}
+        # The open targets with their addresses. Requests without a key use the first healthy one.
+        self._open: dict[Target, Address] = {}
+        self._names: dict[Address, str] = {}
+        self._health: defaultdict[str, _Health] = defaultdict(_Health)
+        self._misassigned: dict[Target, float] = {}
+        # The region of the first node, in which requests with a local quorum stay.
+        self._region: str | None = None
+        self._routes: dict[tuple[int | None, bool, bool], Route] = {}
+
+    @property
+    def has_several_nodes(self) -> bool:
+        return len(self._seeds) > 1 or len(self._nodes) > 1
+
+    def route(self, request: Request[Any], tried: Collection[str], now: float) -> Route:
+        """Returns the best open connection for a request, and adds a better one to `wanted`.
+
+        In order of preference, that is the right core of the nearest live replica, another core of that replica,
+        another replica, or any node, which forwards the request. For a linearizable key, the first live replica takes
+        the place of the nearest, because it is the proposer.
+        """
+        partition, is_linearizable, is_local = None, False, False
+        if ring := self.ring:
+            partition = partition_of(request.key, ring.partitions) if request.key else request.partition
+            is_linearizable = request.is_linearizable
+            if request.quorum:
+                is_local = request.quorum == LOCAL_QUORUM
+            elif not is_linearizable:
+                is_local = ring.local_writes if request.kind in WRITES else ring.local_reads
+        kind = partition, is_linearizable, is_local
+        if tried:
+            return self._choose(*kind, tried, now)
+        route = self._routes.get(kind)
+        if route is None:
+            route = self._choose(*kind, tried, now)
+            if not route.is_last_resort:
+                self._routes[kind] = route
+        return route
+
+    def addresses(self) -> list[Address]:
+        """Returns the addresses at which to look for a node, in order of preference.
+
+        These are the seed nodes without a connection, and other members if there is no connection at all.
+        """
+        connected = {target.node for target in self._open}
+        addresses = [seed for seed in self._seeds if self._names.get(seed) not in connected]
+        addresses.sort(key=lambda seed: self._health[self._names[seed]].failures if seed in self._names else 0)
+        if not connected:
+            nodes = sorted(self._nodes.values(), key=lambda node: (not node.up, node.region != self._region))
+            others = [address for address in map(_advertised, nodes) if address and address not in addresses]
+            addresses += others[:MAX_FALLBACK_ADDRESSES]
+        return addresses
+
+    def on_open(self, target: Target, address: Address) -> None:
+        self._open.setdefault(target, address)
+        self._names[address] = target.node
+        health = self._health[target.node]
+        health.failures = 0
+        health.avoid_until = -math.inf
+        self._routes.clear()
+
+    def on_close(self, target: Target) -> None:
+        """Records that the last connection to a target has closed."""
+        del self._open[target]
+        self._routes.clear()
+
+    def on_connect_finished(self, wanted: Target, reached: Target | None, now: float) -> None:
+        """Records the outcome of opening a wanted connection. A failure does not affect the open ones."""
+        self._health[wanted.node].is_connecting = False
+        if reached is None:
+            self._back_off(wanted.node, now)
+        elif reached != wanted:
+            self._misassigned[wanted] = now + MISASSIGNED_DELAY
+        else:
+            self._misassigned.pop(wanted, None)
+        self._routes.clear()
+
+    def on_failure(self, node: str, now: float) -> None:
+        """Records that a connection has broken, so that requests avoid its node for a while."""
+        health = self._back_off(node, now)
+        health.avoid_until = health.connect_after
+        health.rtt = math.inf
+        self._routes.clear()
+
+    def on_rejection(self, target: Target) -> None:
+        """Records that a node could not serve a request, so that it is no longer the default."""
+        if target in self._open:
+            self._open[target] = self._open.pop(target)
+            self._routes.clear()
+
+    def on_ring(self, ring: Ring, source: str, rtt: float) -> None:
+        """Adopts the ring that a node has reported after `rtt` seconds."""
+        health = self._health[source]
+        distance = _distance(health.rtt)
+        health.rtt = min(health.rtt, rtt)
+        # Routes also change when a backoff ends, which is checked only here.
+        has_backoffs = self._misassigned or any(self._health[name].failures for name in self._nodes)
+        if has_backoffs or _distance(health.rtt) != distance:
+            self._routes.clear()
+        if not ring.replicas:
+            if self.ring is None or (self.ring.number, self.ring.hash) != (ring.number, ring.hash):
+                return
+            ring = replace(ring, replicas=self.ring.replicas)
+        nodes = {node.name: node for node in ring.nodes}
+        # A node that sees most nodes as down is probably cut off itself, so its view of liveness is ignored. If it
+        # sees exactly half as down, either side may be at fault.
+        up = sum(node.up for node in ring.nodes)
+        if 2 * up <= len(nodes):
+            for name, node in nodes.items():
+                was_up = name not in self._nodes or self._nodes[name].up
+                nodes[name] = replace(node, up=2 * up == len(nodes) if name == source else was_up)
+        ring = replace(ring, nodes=list(nodes.values()))
+        region = nodes[source].region if self._region is None and source in nodes else self._region
+        if (ring, region) != (self.ring, self._region):
+            self.ring, self._nodes, self._region = ring, nodes, region
+            self._routes.clear()
+
+    def _choose(
+        self, partition: int | None, is_linearizable: bool, is_local: bool, tried: Collection[str], now: float
+    ) -> Route:
+        def objections(name: str) -> tuple[bool, bool, bool]:
+            # The local quorums of another region do not intersect those of this client's other requests.
+            node = self._nodes.get(name)
+            is_abroad = is_local and node is not None and node.region != self._region
+            has_failed = now < self._health[name].avoid_until or (node is not None and not node.up)
+            return is_abroad, name in tried, has_failed
+
+        if self.ring and partition is not None:
+            replicas = [node for node in self.ring.preference_list(partition) if not any(objections(node.name))]
+            if not is_linearizable:
+                replicas.sort(key=lambda node: _distance(self._health[node.name].rtt))
+            is_improving = False
+            for node in replicas:
+                exact = Target(node.name, core_of(partition, node.salt, node.cores) if node.cores > 1 else 0)
+                if exact in self._open:
+                    return Route(exact, False)
+                other = next((target for target in self._open if target.node == node.name), None)
+                is_improving = is_improving or self._want(
+                    exact, _advertised(node) or (other and self._open[other]), now
+                )
+                if other:
+                    return Route(other, False)
+        best = min(self._open, key=lambda target: objections(target.node), default=None)
+        return Route(best, best is None or any(objections(best.node)))
+
+    def _want(self, target: Target, address: Address | None, now: float) -> bool:
+        """Asks for a connection, one at a time for each node. Returns whether one is being opened."""
+        health = self._health[target.node]
+        is_allowed = now >= max(health.connect_after, self._misassigned.get(target, -math.inf))
+        if address and is_allowed and not health.is_connecting and 0 < len(self._open) < MAX_TARGETS:
+            health.is_connecting = True
+            self.wanted.append((target, address))
+        # A node that has failed before may not respond, so the next replica is connected too.
+        return health.is_connecting and not health.failures
+
+    def _back_off(self, node: str, now: float) -> _Health:
+        health = self._health[node]
+        if now >= health.connect_after:
+            health.connect_after = now + min(MIN_RECONNECT_DELAY * 2 ** min(health.failures, 10), MAX_RECONNECT_DELAY)
+            health.failures += 1
+        return health
+
+
+def _advertised(node: RingNode) -> Address | None:
+    """Returns the address of a node, or None if it cannot be dialed."""
+    host, port = node.address
+    return Address(host, port) if port and not ipaddress.ip_address(host).is_unspecified else None
+
+
+def _distance(rtt: float) -> int:
+    """Rounds a round-trip time to three significant bits, so that nodes that are about equally near share the load.
+
+    A node without a sample counts as near, so that the client connects to it before it settles for a distant one.
+    """
+    milliseconds = 0 if rtt == math.inf else int(1000 * rtt)
+    if milliseconds < MIN_RTT_MS:
+        return 0
+    dropped_bits = milliseconds.bit_length() - 3
+    return milliseconds >> dropped_bits << dropped_bits

@@ -1,0 +1,220 @@
+"""The state of one connection, without I/O: framing, multiplexing, timeouts and failure detection."""
+
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from . import _commands
+from ._config import DEFAULT_PORT, Address
+from ._protocol import MAGIC, U16, U32, WRITES, Reader, Request, Welcome
+from .errors import PermissionDenied, ProtocolError, TLSError, Unavailable
+
+# How long a client waits for a response before it pings, and for a connection before it also tries the next address.
+PROBE_DELAY = 0.25
+# A ping does no disk I/O. If nothing arrives within this time, the node is paused or the connection was dropped.
+PING_TIMEOUT = 0.5
+# A ping has to wait for the requests before it, so its timeout allows for uploading them at this many bytes per second.
+MIN_BANDWIDTH = 16_000
+# An upload of this size starts with a ping, which reveals a dead connection without that allowance.
+LARGE_UPLOAD_BYTES = 8192
+
+PORT_HINT = f"this is the port of the binary protocol ({DEFAULT_PORT} by default)"
+
+_UNANSWERED = object()
+
+
+class Exchange:
+    """Requests that are pipelined on one connection. It times out if none of them is answered for `timeout` seconds."""
+
+    __slots__ = ("deadline", "on_done", "ping_timeout", "remaining", "requests", "responses", "sent", "timeout")
+
+    def __init__(self, requests: list[Request[Any]], timeout: float, ping_timeout: float, now: float) -> None:
+        self.requests = requests
+        self.timeout = timeout
+        self.ping_timeout = ping_timeout
+        self.deadline = now + timeout
+        self.sent = 0
+        # Once `remaining` is 0, there is a response or an `Error` for each request.
+        self.responses: list[Any] = [_UNANSWERED] * len(requests)
+        self.remaining = len(requests)
+        self.on_done: Callable[[], object] | None = None
+
+
+class Session:
+    """The protocol state of a connection. Its driver moves the bytes, and calls `check_timeouts` when that is due."""
+
+    welcome: Welcome
+
+    def __init__(self, address: Address, now: float) -> None:
+        self.address = address
+        self.is_ready = False
+        self.is_closed = False
+        # The duration of the handshakes, which is an upper bound of the round-trip time.
+        self.connect_time = 0.0
+        # When input last arrived, or a request ended a period in which none was expected.
+        self.active_at = now
+        self._input = bytearray()
+        self._exchanges: set[Exchange] = set()
+        self._unsent: deque[Exchange] = deque()
+        self._last_id = 0
+        # For each request ID: the exchange, the index in it, and the bytes sent up to the end of the request.
+        self._in_flight: dict[int, tuple[Exchange, int, int]] = {}
+        self._sent_bytes = 0
+        # The node has read at least this much, because it has answered the request that ends there.
+        self._delivered_bytes = 0
+        # The unanswered ping, if any: its ID, its send time, and the bytes sent before it.
+        self._ping: tuple[int, float, int] | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a request has been sent, but not answered yet."""
+        return bool(self._in_flight)
+
+    @property
+    def has_unsent(self) -> bool:
+        return bool(self._unsent)
+
+    def submit(self, exchange: Exchange) -> None:
+        self._exchanges.add(exchange)
+        self._unsent.append(exchange)
+        if self.is_closed:
+            self.cancel(exchange, "the connection is closed")
+
+    def cancel(self, exchange: Exchange, reason: str) -> None:
+        """Fails the unanswered requests of an exchange. Those that are still queued will not be sent."""
+        if exchange not in self._exchanges:
+            return
+        for index, request in enumerate(exchange.requests):
+            if exchange.responses[index] is _UNANSWERED:
+                error = exchange.responses[index] = Unavailable(f"{self.address}: {reason}")
+                error.nothing_written = index >= exchange.sent or request.kind not in WRITES
+        self._finish(exchange)
+
+    def close(self, reason: str) -> None:
+        self.is_closed = True
+        for exchange in list(self._exchanges):
+            self.cancel(exchange, reason)
+
+    def data_to_send(self, now: float) -> bytes:
+        """Encodes as many queued requests as the node accepts, and a ping if one is due."""
+        if not self._in_flight and not self._ping:
+            self.active_at = now
+        frames = []
+        if self._in_flight and not self._ping and now >= self.active_at + PROBE_DELAY:
+            frames.append(self._encode_ping(now))
+        # The node stops reading at its limit, so one slot is left for a ping.
+        limit = max(self.welcome.in_flight - 1, 1)
+        while self._unsent and len(self._in_flight) < limit:
+            exchange = self._unsent[0]
+            index = exchange.sent
+            if now >= exchange.deadline:
+                self.cancel(exchange, f"could not send the request within {exchange.timeout:.3g} s")
+            if exchange.remaining:
+                self._last_id += 1
+                request_id = self._last_id
+                # The node gives up a little earlier than the client, so that its more precise error arrives in time.
+                frame = exchange.requests[index].encode(request_id, 0.9 * (exchange.deadline - now), now)
+                if self._sent_bytes + len(frame) - self._delivered_bytes > LARGE_UPLOAD_BYTES and not self._ping:
+                    frames.append(self._encode_ping(now))
+                frames.append(frame)
+                self._sent_bytes += len(frame)
+                self._in_flight[request_id] = exchange, index, self._sent_bytes
+                exchange.sent += 1
+            if not exchange.remaining or exchange.sent == len(exchange.requests):
+                self._unsent.popleft()
+        return b"".join(frames)
+
+    def check_timeouts(self, now: float) -> float:
+        """Fails the exchanges that have timed out, and closes the session if a ping has.
+
+        Returns the time at which to call this method and `data_to_send` again.
+        """
+        if self._ping:
+            _, sent_at, position = self._ping
+            timeout = max((exchange.ping_timeout for exchange in self._exchanges), default=PING_TIMEOUT)
+            timeout += self.connect_time + max(position - self._delivered_bytes, 0) / MIN_BANDWIDTH
+            due = max(sent_at, self.active_at) + timeout
+            if now >= due:
+                self.close("the node stopped responding")
+        else:
+            due = self.active_at + PROBE_DELAY if self._in_flight else math.inf
+        for exchange in list(self._exchanges):
+            if now >= exchange.deadline:
+                self.cancel(exchange, f"no response within {exchange.timeout:.3g} s")
+            else:
+                due = min(due, exchange.deadline)
+        return min(due, now + PROBE_DELAY)
+
+    def receive_handshake(self, data: bytes, now: float) -> None:
+        """Processes input until `is_ready`, where empty `data` is its end. Raises an `Error` if the handshake fails."""
+        if not data:
+            raise Unavailable(f"the connection was closed during the handshake: check that {PORT_HINT}")
+        reply = self._input
+        reply += data
+        if not MAGIC.startswith(reply[:4]):
+            if reply.startswith(b"HTTP"):
+                raise ProtocolError(f"this port speaks HTTP: check that {PORT_HINT}")
+            if reply.startswith(b"-"):
+                raise ProtocolError(f"this port speaks the Redis protocol: check that {PORT_HINT}")
+            raise ProtocolError(f"the reply {bytes(reply[:20])!r} is not from a sloop node: check that {PORT_HINT}")
+        if len(reply) < 6 or len(reply) < (end := 6 + U16.unpack_from(reply, 4)[0]):
+            return
+        try:
+            self.welcome = Reader(bytes(reply[6:end])).handshake_reply()
+        except PermissionDenied:
+            raise TLSError("the node requires TLS: pass the path of the cluster's CA certificate as tls_ca") from None
+        del reply[:end]
+        self.is_ready = True
+        self.connect_time = now - self.active_at
+        self.active_at = now
+
+    def receive(self, data: bytes, now: float) -> None:
+        """Processes input. A violation of the protocol closes the session."""
+        self.active_at = now
+        buffer = self._input
+        buffer += data
+        start = 0
+        try:
+            while len(buffer) - start >= 4:
+                (length,) = U32.unpack_from(buffer, start)
+                if length > self.welcome.response_bytes:
+                    raise ProtocolError(f"a response has the invalid length {length}")
+                end = start + 4 + length
+                if end > len(buffer):
+                    break
+                request_id, response = Reader(bytes(buffer[start + 4 : end])).frame()
+                self._on_response(request_id, response, now)
+                start = end
+        except ProtocolError as error:
+            self.close(str(error))
+        del buffer[:start]
+
+    def _on_response(self, request_id: int, response: object, now: float) -> None:
+        if entry := self._in_flight.pop(request_id, None):
+            exchange, index, position = entry
+            if exchange.remaining:
+                exchange.responses[index] = response
+                exchange.remaining -= 1
+                exchange.deadline = now + exchange.timeout
+                if not exchange.remaining:
+                    self._finish(exchange)
+        elif self._ping and self._ping[0] == request_id:
+            position = self._ping[2]
+            self._ping = None
+        elif request_id == 0:
+            raise ProtocolError(f"the node closed the connection: {response}")
+        else:
+            raise ProtocolError(f"a response has the unknown ID {request_id}")
+        self._delivered_bytes = max(self._delivered_bytes, position)
+
+    def _encode_ping(self, now: float) -> bytes:
+        self._last_id += 1
+        self._ping = self._last_id, now, self._sent_bytes
+        return _commands.ping().encode(self._last_id, 0, now)
+
+    def _finish(self, exchange: Exchange) -> None:
+        exchange.remaining = 0
+        self._exchanges.remove(exchange)
+        if exchange.on_done:
+            exchange.on_done()

@@ -1,0 +1,169 @@
+"""The backend of `Client`: blocking I/O, and threads for background work."""
+
+import contextlib
+import inspect
+import math
+import select
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from time import monotonic
+from typing import Any, TypeVar
+
+from ._backend import Backend, Connection, Endpoint, configure_socket
+from ._config import Address
+from ._session import Exchange, Session
+from .errors import ArgumentTypeError
+
+T = TypeVar("T")
+
+# This is more than a TLS record, so a read leaves no decrypted data behind, which polling would miss.
+READ_BYTES = 64 * 1024
+WRITE_BYTES = 256 * 1024
+_WOULD_BLOCK = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
+
+
+def run(work: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine of the shared code, which never suspends with this backend."""
+    try:
+        work.send(None)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    raise AssertionError("a coroutine of the blocking client has suspended")
+
+
+class SocketConnection(Connection):
+    """A non-blocking socket that one thread uses at a time."""
+
+    def __init__(self, endpoint: Endpoint, session: Session, sock: socket.socket) -> None:
+        super().__init__(endpoint, session)
+        self.socket = sock
+        self.output = memoryview(b"")
+
+    def is_usable(self) -> bool:
+        # The node may have closed an idle connection. Noticing that now spares a write an unknown outcome.
+        read_at = monotonic()
+        self.read()
+        if self.session.is_waiting:
+            self.session.check_timeouts(read_at)
+        return not self.session.is_closed and not self.output
+
+    def interrupt(self) -> None:
+        with contextlib.suppress(OSError):
+            # The method of `SSLSocket` would also discard the TLS state, which the other thread is using.
+            socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        self.socket.close()
+
+    def read(self) -> None:
+        """Passes the available input to the session."""
+        try:
+            while data := self.socket.recv(READ_BYTES):
+                self.session.receive(data, monotonic())
+                if not self.session.is_waiting or self.session.is_closed:
+                    return
+            self.session.close("the node closed the connection")
+        except _WOULD_BLOCK:
+            pass
+        except OSError as error:
+            self.session.close(str(error))
+
+    def write(self, now: float) -> None:
+        """Sends as much of the session's output as the socket accepts."""
+        try:
+            while output := self.output or memoryview(self.session.data_to_send(now)):
+                self.output = output
+                self.output = output[self.socket.send(output[:WRITE_BYTES]) :]
+                if not self.output and not self.session.has_unsent:
+                    return
+        except _WOULD_BLOCK:
+            pass
+        except OSError as error:
+            self.session.close(str(error))
+
+
+def _wait_for_io(connections: list[SocketConnection], timeout: float) -> None:
+    # `select` cannot handle high file descriptors, but Windows has nothing else.
+    if hasattr(select, "poll"):
+        poll = select.poll()
+        for connection in connections:
+            poll.register(connection.socket, select.POLLIN | select.POLLOUT if connection.output else select.POLLIN)
+        poll.poll(1000 * timeout)
+    else:
+        writers = [connection.socket for connection in connections if connection.output]
+        select.select([connection.socket for connection in connections], writers, [], timeout)
+
+
+class ThreadBackend(Backend):
+    multiplexes = False
+
+    async def resolve(self, address: Address) -> list[str]:
+        return list({str(info[4][0]) for info in socket.getaddrinfo(*address, type=socket.SOCK_STREAM)})
+
+    async def connect(self, endpoint: Endpoint, tls: ssl.SSLContext | None, hello: bytes, timeout: float) -> Connection:
+        session = Session(endpoint.address, monotonic())
+        sock = socket.create_connection((endpoint.ip, endpoint.address.port), timeout)
+        try:
+            configure_socket(sock)
+            if tls:
+                sock = tls.wrap_socket(sock, server_hostname=endpoint.tls_name)
+            sock.sendall(hello)
+            while not session.is_ready:
+                session.receive_handshake(sock.recv(READ_BYTES), monotonic())
+            sock.setblocking(False)
+        except BaseException:
+            sock.close()
+            raise
+        return SocketConnection(endpoint, session, sock)
+
+    async def exchange(self, exchanges: dict[SocketConnection, Exchange]) -> None:
+        for connection, exchange in exchanges.items():
+            connection.session.submit(exchange)
+        active = [connection for connection, exchange in exchanges.items() if exchange.remaining]
+        # Timeouts go by the time of the last read, so that the node is not blamed while this thread waits for the GIL.
+        read_at = monotonic()
+        while active:
+            due = math.inf
+            for connection in active:
+                connection.write(monotonic())
+                due = min(due, connection.session.check_timeouts(read_at))
+            if all(exchanges[connection].remaining for connection in active):
+                _wait_for_io(active, max(due - monotonic(), 0.001))
+            read_at = monotonic()
+            for connection in active:
+                connection.read()
+            active = [connection for connection in active if exchanges[connection].remaining]
+
+    async def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    @staticmethod
+    def event() -> threading.Event:
+        return threading.Event()
+
+    async def wait(self, event: threading.Event, timeout: float) -> bool:
+        return event.wait(min(timeout, threading.TIMEOUT_MAX))
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        threading.Thread(target=run, args=[work], name="sloop", daemon=True).start()
+
+    def spawn_or_run(self, work: Coroutine[Any, Any, None]) -> None:
+        try:
+            self.spawn(work)
+        except RuntimeError:
+            # The process has too many threads, or is exiting: Python 3.12 starts none in an `atexit` handler.
+            run(work)
+
+    async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+        return await work
+
+    async def call(self, function: Callable[..., Any], *arguments: object) -> Any:
+        result = function(*arguments)
+        if inspect.iscoroutine(result):
+            result.close()
+            raise ArgumentTypeError("Client cannot call an async function: use AsyncClient")
+        return result

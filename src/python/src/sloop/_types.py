@@ -1,0 +1,256 @@
+"""The results of requests, and the other types in the signatures of the clients."""
+
+import enum
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar
+
+from ._hashing import partition_of
+
+Data: TypeAlias = str | bytes | bytearray | memoryview
+Duration: TypeAlias = float | timedelta
+
+M = TypeVar("M", bound="Mergeable")
+
+
+class Mergeable(Protocol):
+    """A value that can resolve its own conflicts, for `Entry.merged` and `Client.modify`."""
+
+    @classmethod
+    def from_bytes(cls: type[M], data: bytes, /) -> M:
+        """Deserializes a value."""
+
+    def to_bytes(self) -> Data:
+        """Serializes the value."""
+
+    def merge(self: M, other: M, /) -> object:
+        """Merges a concurrently written value into this one, in place."""
+
+
+class WriteMode(enum.Enum):
+    """What a write replaces if it has no context."""
+
+    BLIND = "blind"
+    """All values that were acknowledged before."""
+    SIBLING = "sibling"
+    """Nothing: the value is added as a sibling."""
+
+
+class Change(enum.Enum):
+    """What the callback of `Client.update` can return instead of a new value."""
+
+    DELETE = "delete"
+    KEEP = "keep"
+
+
+class Dot(NamedTuple):
+    """The unique ID of a version."""
+
+    actor: int
+    counter: int
+
+
+@dataclass(frozen=True, slots=True)
+class QuorumReport:
+    """Describes the replicas that took part in a request."""
+
+    n: int
+    """The replication factor."""
+    required: int
+    """The R or W that was used."""
+    replicas: int
+    """The number of replicas that responded."""
+    fallbacks: int
+    """The number of fallback nodes that stood in for replicas."""
+    hedged: bool
+    """An extra node was queried because the first was slow."""
+    degraded: bool
+    """Fewer than R replicas responded, which the read's staleness bound allows."""
+    behind_context: bool
+    """The result lacks a write that the read's `after` context includes."""
+    saturated: bool
+    """The node receives more requests than it can handle."""
+    staleness: float | None
+    """The read reflects every write that W replicas had acknowledged this many seconds ago. None if that is unknown."""
+    zones: int
+    """The number of zones in which a write is durable, or 0 for a read."""
+
+
+def revision_of(context: bytes) -> int:
+    """Returns the revision in the context of a linearizable key, or 0 for an ordinary key."""
+    return int.from_bytes(context[5:], "little") if len(context) == 13 else 0
+
+
+# The results of reads and writes are not frozen, because that would triple the cost of creating them.
+@dataclass(slots=True)
+class Sibling:
+    """One of the values of a key. Times are in seconds since 1970, like `time.time()`."""
+
+    value: bytes
+    dot: Dot
+    written_at: float
+    expires_at: float | None
+    """None if the value never expires."""
+
+
+@dataclass(slots=True)
+class Entry:
+    """The result of a read. It is falsy if the key has no value."""
+
+    siblings: list[Sibling]
+    context: bytes = field(repr=False)
+    """An opaque description of the versions that were read. It can be saved, and passed to a later write."""
+    quorum_report: QuorumReport = field(repr=False)
+    replica_names: list[str] = field(repr=False)
+    """The replicas that responded, if the read asked for `replica_names`."""
+
+    def __bool__(self) -> bool:
+        return bool(self.siblings)
+
+    @property
+    def value(self) -> bytes | None:
+        """The most recently written value (last write wins), or None if the key has none."""
+        if len(self.siblings) > 1:
+            return max(self.siblings, key=lambda sibling: (sibling.written_at, sibling.dot)).value
+        return self.siblings[0].value if self.siblings else None
+
+    @property
+    def expires_at(self) -> float | None:
+        """When the last sibling expires. None if one of them never does, or if the key has no value."""
+        times = [sibling.expires_at for sibling in self.siblings if sibling.expires_at is not None]
+        return max(times, default=None) if len(times) == len(self.siblings) else None
+
+    @property
+    def revision(self) -> int:
+        """The revision of a linearizable key, which rises with every write. 0 without a value, or for ordinary keys."""
+        return revision_of(self.context)
+
+    def values(self) -> list[bytes]:
+        """Returns the values of all siblings. There are several after concurrent writes."""
+        return [sibling.value for sibling in self.siblings]
+
+    def merged(self, cls: type[M]) -> M | None:
+        """Merges all siblings into one value of type `cls`, or returns None if there are none."""
+        if not self.siblings:
+            return None
+        merged, *others = map(cls.from_bytes, self.values())
+        for other in others:
+            merged.merge(other)
+        return merged
+
+
+@dataclass(slots=True)
+class WriteResult:
+    """The result of a put or a delete."""
+
+    dot: Dot
+    written_at: float | None
+    """None if the write was deduplicated or is incomplete, and has already been replaced."""
+    expires_at: float | None
+    deduplicated: bool
+    """An earlier attempt with the same operation ID had already applied the write."""
+    superseded: list[Dot]
+    """The versions that the write replaced."""
+    incomplete: bool
+    """The cluster may have created several versions for this write, in which case `superseded` is partial."""
+    context: bytes = field(repr=False)
+    quorum_report: QuorumReport = field(repr=False)
+
+    @property
+    def revision(self) -> int:
+        """The new revision of a linearizable key, as in `Entry`."""
+        return revision_of(self.context)
+
+
+@dataclass(slots=True)
+class EditResult:
+    """The result of `touch` or `add`. It is falsy if a touch found no value."""
+
+    applied: bool
+    deduplicated: bool
+    sum: int
+    """The counter after an add."""
+    expires_at: float | None
+    revision: int
+    """The new revision of a linearizable key, as in `Entry`."""
+    quorum_report: QuorumReport = field(repr=False)
+
+    def __bool__(self) -> bool:
+        return self.applied
+
+
+@dataclass(frozen=True, slots=True)
+class VersionInfo:
+    """A version as one node stores it."""
+
+    dot: Dot
+    node: str
+    """The node that wrote the version."""
+    written_at: float | None
+    expires_at: float | None
+    operation: bytes
+    value: bytes | None
+    """None for a tombstone."""
+
+
+@dataclass(frozen=True, slots=True)
+class VersionList:
+    """All versions of a key that one node stores."""
+
+    context: bytes = field(repr=False)
+    versions: list[VersionInfo]
+
+
+@dataclass(frozen=True, slots=True)
+class NodeInfo:
+    """Describes a node, and the core that responded."""
+
+    name: str
+    version: str
+    cluster: int
+    cores: int
+    core: int
+    salt: int
+    partitions: int
+    uptime_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class RingNode:
+    """A member of the cluster."""
+
+    id: int
+    name: str
+    address: tuple[str, int]
+    """The IP address and port that the node advertises."""
+    cores: int
+    salt: int
+    up: bool
+    region: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Ring:
+    """The layout of the cluster: its nodes, and the replicas of each partition."""
+
+    number: int
+    hash: int
+    partitions: int
+    replication_factor: int
+    nodes: list[RingNode]
+    replicas: tuple[int, ...] = field(repr=False)
+    """Indexes into `nodes`: `replication_factor` consecutive entries for each partition."""
+    local_reads: bool
+    """The cluster's default R is a local quorum."""
+    local_writes: bool
+    """The cluster's default W is a local quorum."""
+
+    def replicas_of(self, key: str | bytes) -> list[str]:
+        """Returns the names of a key's replicas, in the order of its preference list."""
+        partition = partition_of(key.encode() if isinstance(key, str) else key, self.partitions)
+        return [node.name for node in self.preference_list(partition)]
+
+    def preference_list(self, partition: int) -> list[RingNode]:
+        """Returns the replicas of a partition, starting with the one that usually coordinates."""
+        start = partition * self.replication_factor
+        return [self.nodes[index] for index in self.replicas[start : start + self.replication_factor]]

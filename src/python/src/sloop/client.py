@@ -1,0 +1,244 @@
+"""The blocking client."""
+
+from __future__ import annotations
+
+import os
+import ssl
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from . import _commands
+from ._commands import Quorum
+from ._config import DEFAULT_TIMEOUT, Config
+from ._core import Core, Listing
+from ._lock import BaseLock
+from ._pipeline import BasePipeline
+from ._protocol import Request
+from ._threads import ThreadBackend, run
+from ._types import Change, Data, Duration, Entry, M, WriteResult
+from .errors import ClientClosed
+
+__all__ = ["Client", "Lock", "Pipeline"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+C = TypeVar("C", bound="Client")
+
+
+def _blocking(command: Callable[P, Request[T]]) -> Callable[Concatenate[Client, P], T]:
+    """Turns a command into a method that executes it."""
+
+    def method(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        request = command(*args, **kwargs)
+        return run(self._get_core().execute(request))
+
+    return _commands.method_of(command, method)
+
+
+class Client:
+    """A client for a sloop cluster. Threads can share it, and it stays usable in a forked process.
+
+    It connects on first use, sends each request to a replica of its key, and retries on other nodes until the timeout.
+
+    Args:
+        nodes: The addresses of some nodes, as a list or separated by commas. Each is "HOST" or "HOST:PORT".
+        token: The authentication token.
+        timeout: The time limit of a request in seconds, including its retries.
+        tls_ca: The path of the CA certificate that signed the nodes' certificates. It enables TLS.
+        ssl_context: Enables TLS with your own settings, instead of `tls_ca`.
+        routing: Whether to connect to the replicas of each key. If false, the client uses one of `nodes` at a time.
+
+    Raises:
+        ArgumentError: If an argument is invalid, or `tls_ca` cannot be loaded.
+    """
+
+    def __init__(
+        self,
+        nodes: str | Iterable[str] = "localhost",
+        *,
+        token: str | bytes | None = None,
+        timeout: Duration = DEFAULT_TIMEOUT,
+        tls_ca: str | os.PathLike[str] | None = None,
+        ssl_context: ssl.SSLContext | None = None,
+        routing: bool = True,
+    ) -> None:
+        self._config = Config(nodes, token, timeout, tls_ca, ssl_context, routing)
+        # The state for each process ID. A forked child must use neither its parent's sockets nor its operation IDs.
+        self._cores: dict[int, Core] = {}
+        self._is_closed = False
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({str(self._config)!r})"
+
+    def __enter__(self: C) -> C:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` has been called."""
+        return self._is_closed
+
+    def close(self) -> None:
+        """Closes all connections. Requests in flight and later ones raise `ClientClosed`, and held locks are lost."""
+        if not self._is_closed:
+            core = self._get_core()
+            self._is_closed = True
+            core.pool.close()
+
+    get = _blocking(_commands.get)
+    put = _blocking(_commands.put)
+    delete = _blocking(_commands.delete)
+    touch = _blocking(_commands.touch)
+    add = _blocking(_commands.add)
+    siblings = _blocking(_commands.siblings)
+    ping = _blocking(_commands.ping)
+    info = _blocking(_commands.info)
+    ring = _blocking(_commands.ring)
+
+    def update(
+        self,
+        key: Data,
+        change: Callable[[Entry], Data | Change],
+        *,
+        ttl: Duration | None = None,
+        expires_at: float | datetime | None = None,
+    ) -> WriteResult | None:
+        """Reads a key, passes the entry to `change`, and replaces all of the entry's siblings with the returned value.
+
+        `Change.DELETE` deletes them instead, and `Change.KEEP` writes nothing, in which case the result is None.
+
+        On a linearizable key this is atomic: it writes by compare-and-set, and starts again if another write came in
+        between, so `change` may run several times. On an ordinary key, both values then remain as siblings.
+
+        The key keeps its expiry (`Entry.expires_at`) unless `ttl` or `expires_at` is given; `ttl=math.inf` removes it.
+        If an ordinary key expires between the read and the write, nothing is written and the result is None.
+        """
+        return run(self._get_core().update(key, change, ttl, expires_at))
+
+    def modify(
+        self,
+        key: Data,
+        cls: type[M],
+        change: Callable[[M], object],
+        *,
+        ttl: Duration | None = None,
+        expires_at: float | datetime | None = None,
+    ) -> M:
+        """Reads a key as a `Mergeable` of type `cls`, lets `change` mutate the value, writes it back, and returns it.
+
+        An absent key starts as `cls()`. Concurrent writes and expiry are handled as in `update`.
+        """
+        return run(self._get_core().modify(key, cls, change, ttl, expires_at))
+
+    def list(
+        self,
+        prefix: Data = b"",
+        *,
+        page_size: int = 1000,
+        quorum: Quorum | None = None,
+        timeout: Duration | None = None,
+    ) -> Iterator[bytes]:
+        """Yields all keys that start with `prefix`, ordered by partition and then by key.
+
+        They are fetched in pages of 1 to 1,000 keys, to each of which `quorum` and `timeout` apply as in `get`.
+        """
+        listing = Listing(prefix, page_size, quorum, timeout)
+        while (keys := run(listing.next_page(self._get_core()))) is not None:
+            yield from keys
+
+    def pipeline(self) -> Pipeline:
+        """Returns an empty pipeline, which sends many requests without waiting for each response."""
+        return Pipeline(self._get_core)
+
+    def lock(
+        self,
+        key: Data,
+        ttl: Duration = 10,
+        *,
+        blocking: bool = True,
+        blocking_timeout: Duration | None = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> Lock:
+        """Returns the lock that a linearizable key represents, not yet acquired.
+
+        Args:
+            key: A key that starts with "=".
+            ttl: How long the lock stays taken if this process dies. To survive the failure of a node, use 3 s or more.
+            blocking: The default for `Lock.acquire`.
+            blocking_timeout: The default for `Lock.acquire`.
+            on_lost: Is called in a background thread if the lease ends before its release.
+        """
+        return Lock(self._get_core, threading.Event, key, ttl, blocking, blocking_timeout, on_lost)
+
+    def _get_core(self) -> Core:
+        if self._is_closed:
+            raise ClientClosed("the client is closed")
+        pid = os.getpid()
+        core = self._cores.get(pid)
+        if core is None:
+            # These steps are atomic without a mutex, which another thread might hold during a fork.
+            core = self._cores.setdefault(pid, Core(self._config, ThreadBackend()))
+            for parent in self._cores.copy():
+                if parent != pid and (inherited := self._cores.pop(parent, None)):
+                    inherited.pool.close_inherited()
+        return core
+
+
+class Pipeline(BasePipeline):
+    """Queues requests until `execute`. Its commands are those of `Client`, but return the pipeline.
+
+    It is not a transaction. Requests for the same key run in order, and all others concurrently.
+    """
+
+    def __enter__(self) -> Pipeline:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.reset()
+
+    def execute(self, *, raise_on_error: bool = True) -> list[Any]:
+        """Executes the queued requests, empties the pipeline, and returns the results in order.
+
+        If requests fail, the first error is raised once all have finished. Without `raise_on_error`, each error takes
+        the place of its result instead.
+        """
+        return run(self._execute(raise_on_error))
+
+
+class Lock(BaseLock[threading.Event]):
+    """A lock with a lease, which a background thread renews. Threads can share it, but it is not reentrant.
+
+    As a context manager, it raises `LockError` if it cannot be acquired, and `LockLost` at the end if it was lost.
+    """
+
+    def __enter__(self) -> Lock:
+        run(self._enter())
+        return self
+
+    def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> None:
+        run(self._exit(error))
+
+    def acquire(self, blocking: bool | None = None, blocking_timeout: Duration | None = None) -> bool:
+        """Waits for the lock, in turn with other waiters.
+
+        Returns False if it is still taken after `blocking_timeout`, or at once without `blocking`. Raises an `Error` if
+        a majority of the key's replicas stays unreachable.
+        """
+        return run(self._acquire(blocking, blocking_timeout))
+
+    def release(self) -> None:
+        """Releases the lock, but never that of another holder.
+
+        Raises `LockLost` if the lease has ended before. After any other error, the lock may stay taken until its lease
+        expires.
+        """
+        run(self._release())
+
+    def locked(self) -> bool:
+        """Returns whether any client holds the lock."""
+        return run(self._locked())

@@ -1,0 +1,116 @@
+"""The exceptions of this package, which all derive from `Error`."""
+
+from typing import Any
+
+__all__ = [
+    "ArgumentError",
+    "ArgumentTypeError",
+    "AuthenticationError",
+    "ClientClosed",
+    "Error",
+    "LockError",
+    "LockLost",
+    "PermissionDenied",
+    "PreconditionFailed",
+    "ProtocolError",
+    "ServerError",
+    "TLSError",
+    "Unavailable",
+]
+
+
+class Error(Exception):
+    """The base class of all errors.
+
+    Attributes:
+        nothing_written: Whether the request definitely had no effect. Otherwise the outcome of a write is unknown.
+        retryable: Whether the same request may succeed later. The client has already retried it until its timeout.
+    """
+
+    nothing_written: bool = True
+    retryable: bool = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The default would call the constructor with only the message.
+        return _restore, (type(self), self.args), self.__dict__
+
+
+def _restore(cls: type[Error], args: tuple[Any, ...]) -> Error:
+    return cls.__new__(cls, *args)
+
+
+class ArgumentError(Error, ValueError):
+    """An argument has an invalid value, or conflicts with another one."""
+
+
+class ArgumentTypeError(Error, TypeError):
+    """An argument has the wrong type."""
+
+
+class ClientClosed(Error, RuntimeError):
+    """The client was used after it was closed, or was closed while the request was in flight."""
+
+
+class Unavailable(Error):
+    """No node responded before the timeout."""
+
+    retryable = True
+
+
+class ProtocolError(Error):
+    """The other side does not speak sloop's binary protocol, usually because the port is wrong."""
+
+
+class TLSError(Error):
+    """The node's certificate was rejected, or only one side uses TLS."""
+
+
+class ServerError(Error):
+    """An error response from a node.
+
+    Attributes:
+        code: The error code. Section 6 of the protocol reference lists the codes.
+        first: The first detail of the error, such as a size. Its meaning depends on the code.
+        second: The second detail, such as a limit.
+        message: The node's description of the error.
+    """
+
+    def __init__(self, code: int, first: int, second: int, message: str) -> None:
+        super().__init__(f"{message} (code {code})")
+        self.code = code
+        self.first = first
+        self.second = second
+        self.message = message
+        self.nothing_written = code < 200
+        # Code 101 is a full disk, which takes an operator to fix. Code 200 is a missed quorum.
+        self.retryable = 100 <= code <= 200 and code != 101
+
+
+class AuthenticationError(ServerError):
+    """The token is missing or wrong."""
+
+
+class PermissionDenied(ServerError):
+    """The token does not permit the request."""
+
+
+class PreconditionFailed(ServerError):
+    """A conditional write was rejected, because the key has changed or already has a value.
+
+    Attributes:
+        context: The key's current context.
+        revision: The current revision of a linearizable key, as in `Entry`.
+    """
+
+    def __init__(self, code: int, first: int, second: int, message: str, context: bytes, revision: int) -> None:
+        super().__init__(code, first, second, message)
+        self.context = context
+        self.revision = revision
+
+
+class LockError(Error):
+    """A `with` block could not acquire its lock in time, or a lock was released without being acquired."""
+
+
+class LockLost(LockError):
+    """The lease of a lock ended before its release, so another client may have held the lock."""

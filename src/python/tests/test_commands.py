@@ -1,0 +1,253 @@
+"""The commands of both clients, against one node."""
+
+import inspect
+import math
+import os
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timedelta, timezone
+
+import pytest
+
+import raw
+import sloop
+from harness import wait_until
+from sloop import Change, PreconditionFailed, ServerError, WriteMode
+
+
+class Tags(set):
+    @classmethod
+    def from_bytes(cls, data):
+        return cls(data.decode().split())
+
+    def to_bytes(self):
+        return " ".join(sorted(self))
+
+    def merge(self, other):
+        self.update(other)
+
+
+def test_put_get_delete(client, key):
+    assert not client.get(key) and client.get(key).value is None
+    first = client.put(key, "häh?")
+    entry = client.get(key.encode())
+    assert entry.siblings == [sloop.Sibling("häh?".encode(), first.dot, first.written_at, None)]
+    assert (entry.quorum_report.replicas, first.quorum_report.zones, entry.revision) == (1, 1, 0)
+    assert client.put(bytearray(key.encode()), memoryview(b"")).superseded == [first.dot]
+    assert client.get(key) and client.get(key).value == b""
+    client.delete(key)
+    assert not client.get(key)
+    assert [version.value for version in client.siblings(key).versions] == [None]
+
+
+def test_largest_key_and_value(client, key):
+    key, value = key.ljust(1040, "k"), os.urandom(1024) * 10 * 1024
+    client.put(key, value)
+    assert client.get(key).value == value
+    client.delete(key)
+
+
+def test_node_commands(client):
+    assert client.ping() is None
+    assert (client.info().name, client.info().cores) == ("n1", 2)
+    assert client.ring().replicas_of("key") == ["n1"]
+
+
+def test_request_options(client, key):
+    written = client.put(key, "1", quorum="local", strict=True, timeout=timedelta(days=1))
+    entry = client.get(key, quorum=1, staleness=math.inf, after=written, replica_names=True)
+    assert (entry.value, entry.replica_names) == (b"1", ["n1"])
+    with pytest.raises(ServerError) as raised:
+        client.get(key, quorum=5)
+    assert (raised.value.code, raised.value.first, raised.value.retryable) == (31, 5, False)
+    with pytest.raises(ServerError, match="code 13"):
+        client.get("another key", after=written)
+
+
+def test_expiry(client, key):
+    for ttl in [60, timedelta(minutes=1)]:
+        written = client.put(key, "1", ttl=ttl)
+        assert round(written.expires_at - written.written_at) == 60
+    later = round(written.written_at) + 600
+    for expires_at in [later, datetime.fromtimestamp(later, timezone.utc)]:
+        assert client.put(key, "1", expires_at=expires_at).expires_at == later == client.get(key).expires_at
+    assert client.put(key, "1", ttl=math.inf).expires_at is None
+    client.put(key, "1", ttl=1e-9)
+    wait_until(lambda: not client.get(key))
+
+
+def test_contexts_replace_what_they_have_seen(client, key):
+    absent = client.get(key)
+    first = client.put(key, "a", context=absent)
+    wait_until(lambda: client.put(f"{key}:clock", "").written_at > first.written_at)
+    client.put(key, "b", context=absent.context)
+    both = client.get(key)
+    assert (sorted(both.values()), both.value) == ([b"a", b"b"], b"b")
+    client.put(key, "c", context=WriteMode.SIBLING)
+    client.delete(key, context=both)
+    assert client.get(key).values() == [b"c"]
+
+
+def test_failed_precondition_has_the_context(client, key):
+    stale = client.put(key, "1", if_absent=True)
+    client.put(key, "2", if_unchanged=stale)
+    with pytest.raises(PreconditionFailed):
+        client.delete(key, if_unchanged=stale)
+    with pytest.raises(PreconditionFailed) as raised:
+        client.put(key, "3", if_absent=True)
+    error = pickle.loads(pickle.dumps(raised.value))
+    assert (error.context, error.nothing_written, str(error)) == (client.get(key).context, True, str(raised.value))
+    client.put(key, "3", if_unchanged=error)
+
+
+def test_touch_changes_only_the_expiry(client, key):
+    assert not client.touch(key, 60)
+    written = client.put(key, "ada", ttl=60)
+    assert client.touch(key, 3600).expires_at == client.get(key).expires_at > written.expires_at
+    assert client.touch(key, math.inf) and client.get(key).expires_at is None
+    client.put(key, "bob", context=WriteMode.SIBLING)
+    with pytest.raises(ServerError, match="code 33"):
+        client.touch(key, 60)
+    assert client.touch(key, 60, last_write_wins=True)
+
+
+@pytest.mark.parametrize("prefix", ["", "="])
+def test_concurrent_adds_are_counted_once(client, key, prefix):
+    with ThreadPoolExecutor(8) as threads:
+        assert sorted(threads.map(lambda _: client.add(prefix + key).sum, range(40))) == list(range(1, 41))
+
+
+def test_own_operation_id_deduplicates(client, key):
+    assert client.add(key, -2, operation=b"once", ttl=60).expires_at
+    again = client.add(key, -2, operation=b"once", ttl=60, retry=True)
+    assert (again.sum, again.deduplicated, client.get(key).value) == (-2, True, b"-2")
+
+
+def test_compare_and_set_needs_the_current_revision(client, key):
+    key = f"={key}"
+    first = client.put(key, "1", if_revision=0).revision
+    second = client.add(key).revision
+    with pytest.raises(PreconditionFailed) as raised:
+        client.delete(key, if_revision=first)
+    assert 0 < first < second == raised.value.revision == client.get(key).revision
+    assert client.delete(key, if_revision=second).revision == 0
+    assert client.put(key, "3", if_absent=True, wait=True).revision > second
+
+
+def test_update_puts_deletes_or_keeps(client, other, key):
+    def add_sibling_and_delete(entry):
+        other.put(key, "concurrent", context=WriteMode.SIBLING)
+        return Change.DELETE
+
+    for _ in range(2):
+        assert client.update(key, lambda entry: str(int(entry.value or 0) + 1))
+    assert client.update(key, lambda entry: Change.KEEP) is None
+    assert client.get(key).value == b"2"
+    client.update(key, add_sibling_and_delete)
+    assert client.get(key).values() == [b"concurrent"]
+
+
+def test_linearizable_update_restarts_after_a_conflict(client, other, key):
+    def double(entry):
+        if not entry:
+            other.put(f"={key}", "21")
+        return str(2 * int(entry.value or 0))
+
+    client.update(f"={key}", double)
+    assert client.get(f"={key}").value == b"42"
+
+
+def test_modify_merges_siblings(client, key):
+    assert client.get(key).merged(Tags) is None
+    assert client.modify(key, Tags, lambda tags: tags.add("red")) == {"red"}
+    client.put(key, "blue green", context=WriteMode.SIBLING)
+    assert client.modify(key, Tags, lambda tags: tags.remove("red")) == {"blue", "green"}
+    entry = client.get(key)
+    assert entry.values() == [b"blue green"]
+    client.modify(key, Tags, lambda tags: tags.add("blue"))
+    assert client.get(key).siblings == entry.siblings, "nothing has changed, so nothing is written"
+
+
+def test_update_keeps_the_latest_expiry(client, key):
+    later = client.put(key, "red", ttl=7200).expires_at
+    client.put(key, "blue", ttl=3600, context=WriteMode.SIBLING)
+    assert client.update(key, lambda entry: "red").expires_at == later
+    client.modify(key, Tags, lambda tags: None, ttl=9000)
+    assert client.get(key).expires_at > later, "a new expiry is written although the value is the same"
+    assert client.update(key, lambda entry: "red", ttl=math.inf).expires_at is None
+    client.put(key, "blue", ttl=3600, context=WriteMode.SIBLING)
+    assert client.update(key, lambda entry: "red").expires_at is None, "one sibling never expired"
+
+
+def test_update_does_not_revive_an_expired_value(client, other, key):
+    seen = []
+
+    def wait_for_expiry(entry):
+        seen.append(entry.value)
+        wait_until(lambda: not other.get(key))
+        return "new" if entry else Change.KEEP
+
+    # On a busy machine, the value may expire even before the update reads it.
+    while b"old" not in seen:
+        client.put(key, "old", ttl=0.1 * (1 + len(seen)))
+        assert client.update(key, wait_for_expiry) is None
+    assert not client.get(key)
+
+
+def test_listing_returns_every_key_once(client, key):
+    plain = [f"{key}/{n}".encode() for n in range(200)]
+    tagged = [f"{{{key}}}/{n}".encode() for n in range(100, 120)]
+    with client.pipeline() as pipeline:
+        for name in plain + tagged:
+            pipeline.put(name, "1")
+        pipeline.execute()
+    assert sorted(client.list(key, page_size=2)) == sorted(plain)
+    assert list(client.list(f"{{{key}}}", page_size=7, quorum=1)) == tagged
+
+
+def test_pipeline_orders_requests_for_one_key(client, key):
+    pipeline = client.pipeline()
+    for name in [key, f"={key}"]:
+        pipeline.put(name, "5").add(name).touch(name, 60).add(name).get(name).delete(name).get(name)
+    results = pipeline.execute()
+    for _, first, _, second, entry, _, absent in [results[:7], results[7:]]:
+        assert (first.sum, second.sum, entry.value, absent.value) == (6, 7, b"7", None)
+    assert pipeline.execute() == []
+
+
+def test_pipeline_finishes_despite_errors(client, key):
+    client.put(key, "1")
+    with pytest.raises(PreconditionFailed):
+        client.pipeline().put(key, "2", if_absent=True).put(key, "3").execute()
+    error, entry = client.pipeline().put(key, "2", if_absent=True).get(key).execute(raise_on_error=False)
+    assert isinstance(error, PreconditionFailed) and entry.value == b"3"
+
+
+def test_pipeline_exceeds_the_window(connect, node, key):
+    with raw.Connection(node.ip) as connection:
+        count = connection.welcome.in_flight + 100
+    client = connect(node.ip, routing=False)
+    client.put(f"{key}:{count - 1}", "last")
+    pipeline = client.pipeline()
+    for n in range(count):
+        pipeline.get(f"{key}:{n}")
+    assert [entry.value for entry in pipeline.execute()] == [None] * (count - 1) + [b"last"]
+
+
+@pytest.mark.parametrize(
+    ("blocking", "asynchronous"),
+    [(sloop.Client, sloop.AsyncClient), (sloop.Lock, sloop.AsyncLock), (sloop.Pipeline, sloop.AsyncPipeline)],
+)
+def test_clients_have_the_same_documented_interface(blocking, asynchronous):
+    def interface(cls):
+        methods = [(name, method) for name, method in inspect.getmembers(cls, callable) if name[0] != "_"]
+        assert all(method.__doc__ for _, method in methods)
+        return {
+            name.replace("aclose", "close"): [
+                (p.name, p.kind, p.default) for p in inspect.signature(m).parameters.values()
+            ]
+            for name, m in [*methods, ("constructor", cls)]
+        }
+
+    assert interface(blocking) == interface(asynchronous)
+    assert list(inspect.signature(sloop.Client().put).parameters)[:3] == ["key", "value", "ttl"]

@@ -1,0 +1,171 @@
+"""The parts without I/O, in virtual time."""
+
+import struct
+
+import pytest
+
+from sloop import Ring, RingNode, Unavailable, _commands
+from sloop import _protocol as wire
+from sloop._config import Address
+from sloop._hashing import core_of, partition_of, seahash
+from sloop._routing import Router, Target
+from sloop._session import PING_TIMEOUT, Exchange, Session
+
+
+def test_hashes_match_the_specification():
+    long = b"a key of more than thirty-two bytes: cart:17"
+    assert [seahash(key) for key in [b"cart:17", long]] == [0x79202BF24FA69069, 0x8146C84C6B237749]
+    assert [partition_of(key, 1024) for key in [b"cart:17", long, b"{cart:17}/apples", b"{}{17}"]] == [
+        484,
+        517,
+        484,
+        934,
+    ]
+    assert core_of(900, 42, 7) == 0
+
+
+def open_session(in_flight=100):
+    session = Session(Address("node", 7600), 0)
+    welcome = struct.pack("<BHQ16sHHQHIII", 0, 1, 0, b"", 0, 1, 0, 16, 1000, 1000, in_flight) + wire.bytes16(b"n1")
+    for byte in wire.MAGIC + wire.bytes16(welcome):
+        assert not session.is_ready
+        session.receive_handshake(bytes([byte]), 0)
+    return session
+
+
+def submit(session, *requests):
+    exchange = Exchange(list(requests), 1000, PING_TIMEOUT, 0)
+    session.submit(exchange)
+    return exchange
+
+
+def pong(request_id):
+    return struct.pack("<IQB", 9, request_id, wire.PONG)
+
+
+def time_of_failure(session):
+    now = 0
+    while True:
+        session.data_to_send(now)
+        due = session.check_timeouts(now)
+        if session.is_closed:
+            return now
+        now = due
+
+
+def test_responses_may_be_fragmented_and_reordered():
+    session = open_session()
+    first, second = submit(session, _commands.ping()), submit(session, _commands.ping())
+    session.data_to_send(0)
+    for byte in pong(2) + pong(1)[:-1]:
+        session.receive(bytes([byte]), 0)
+    assert (first.remaining, second.remaining, second.responses) == (1, 0, [None])
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        pong(7),
+        pong(0),
+        b"\xff" * 4,
+        bytes(4),
+        wire.bytes32(pong(1)[4:] + b"\0"),
+        pong(1)[:-1] + b"\x81",
+        pong(1)[:-1] + b"?",
+    ],
+)
+def test_malformed_response_closes_the_session(data):
+    session = open_session()
+    exchange = submit(session, _commands.ping())
+    session.data_to_send(0)
+    session.receive(data, 0)
+    assert session.is_closed and isinstance(exchange.responses[0], Unavailable)
+
+
+def test_only_sent_writes_have_unknown_outcomes():
+    session = open_session(in_flight=3)
+    exchange = submit(session, _commands.get("a"), _commands.put("b", ""), _commands.put("c", ""))
+    session.data_to_send(0)
+    session.close("broken")
+    assert [error.nothing_written for error in exchange.responses] == [True, False, True]
+
+
+def test_cancelled_request_is_not_sent():
+    session = open_session()
+    session.cancel(submit(session, _commands.put("a", "")), "cancelled")
+    assert session.data_to_send(0) == b""
+
+
+@pytest.mark.parametrize(("size", "seconds"), [(1, 0.75), (1_000_000, 0.5)])
+def test_dead_connection_is_detected_quickly(size, seconds):
+    session = open_session()
+    submit(session, _commands.put("a", bytes(size)))
+    assert time_of_failure(session) == pytest.approx(seconds, abs=0.01)
+
+
+def test_slow_upload_is_not_a_failure():
+    session = open_session()
+    submit(session, _commands.put("a", bytes(1_000_000)))
+    session.data_to_send(0)
+    session.receive(pong(2), 0)
+    assert 60 < time_of_failure(session) < 70
+
+
+def new_router(down="", local_reads=False):
+    """Returns a router with connections to a and b in the east, and c and d in the west. d is not a replica."""
+    router = Router([Address("a", 7600)])
+    for name in "adcb":
+        router.on_open(Target(name, 0), Address(name, 7600))
+    router.on_ring(new_ring(down, local_reads), "a", 0)
+    return router
+
+
+def new_ring(down="", local_reads=False):
+    nodes = [
+        RingNode(i, name, (f"10.0.0.{i + 1}", 7600), 1, 0, name not in down, "east" if name in "ab" else "west")
+        for i, name in enumerate("abcd")
+    ]
+    return Ring(1, 1, 16, 3, nodes, (2, 0, 1) * 16, local_reads, False)
+
+
+def node_for(router, key="key", tried=(), now=0, **options):
+    return router.route(_commands.get(key, **options), tried, now).target.node
+
+
+def test_replicas_come_before_other_nodes():
+    router = new_router()
+    assert [node_for(router, tried=tried) for tried in ["", "c", "ca", "cab"]] == list("cabd")
+    assert router.route(_commands.get("key"), "abcd", 0).is_last_resort
+    assert node_for(new_router(down="c")) == "a"
+
+
+def test_only_linearizable_keys_ignore_distance():
+    router = new_router()
+    router.on_ring(new_ring(), "c", 0.05)
+    assert (node_for(router), node_for(router, "=key")) == ("a", "c")
+    router.on_ring(new_ring(), "c", 0.003)
+    assert node_for(router) == "c"
+
+
+def test_local_quorums_stay_in_the_region():
+    assert node_for(new_router(), quorum="local") == "a"
+    router = new_router(local_reads=True)
+    assert (node_for(router), node_for(router, quorum=2), node_for(router, "=key")) == ("a", "c", "c")
+    assert node_for(router, tried="ab") == "a"
+
+
+def test_liveness_from_an_isolated_node_is_ignored():
+    router = new_router()
+    router.on_ring(new_ring(down="abc"), "d", 0)
+    assert node_for(router) == "c"
+
+
+def test_failed_node_is_reconnected_after_a_backoff():
+    router = new_router()
+    router.on_close(Target("c", 0))
+    router.on_failure("c", 0)
+    assert (node_for(router, now=0.05), router.wanted) == ("a", [])
+    router.on_ring(new_ring(), "a", 0)
+    assert (node_for(router, now=0.2), router.wanted) == ("a", [(Target("c", 0), Address("10.0.0.3", 7600))])
+    router.on_open(*router.wanted.pop())
+    assert node_for(router, now=0.2) == "c"

@@ -1,0 +1,146 @@
+"""Retries and reconnects, with a proxy that injects faults between the client and a node."""
+
+import contextlib
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import sloop
+from harness import DROP_REQUEST, DROP_RESPONSE, LIMIT, Fault, Proxy, local_cluster, wait_until
+from sloop import WriteMode
+from sloop import _protocol as wire
+
+
+def flags_of(frame):
+    return frame[16 + int.from_bytes(frame[13:15], "little")]
+
+
+@pytest.mark.parametrize("prefix", ["", "="])
+def test_retries_apply_once(proxied, proxy, key, prefix):
+    key = prefix + key
+    faults = [DROP_REQUEST, DROP_RESPONSE, Fault(False, 100), Fault(False, 102), Fault(True, 200)]
+    for count, fault in enumerate(faults, 1):
+        proxy.faults.append(fault)
+        added = proxied.add(key)
+        assert (added.sum, added.deduplicated) == (count, fault.is_forwarded)
+    assert len(proxy.writes) == 2 * len(faults)
+
+
+def test_pipeline_retries_apply_once(proxied, proxy, key):
+    proxy.faults += [Fault(True, 200), Fault(False, 100), DROP_RESPONSE]
+    names = [f"{key}:{n}" for n in range(10)]
+    pipeline = proxied.pipeline()
+    for name in names:
+        pipeline.put(name, name, context=WriteMode.SIBLING).get(name)
+    assert [entry.values() for entry in pipeline.execute()[1::2]] == [[name.encode()] for name in names]
+    assert not proxy.faults
+
+
+def test_flags_of_retries(proxied, proxy, key):
+    proxy.faults += [Fault(False, 100), Fault(False, wire.TOO_LATE), DROP_REQUEST]
+    proxied.put(key, "1")
+    assert list(map(flags_of, proxy.writes)) == [wire.SEND_TIME, wire.SEND_TIME, 0, wire.RETRY]
+
+
+def test_write_without_operation_id_is_not_repeated(proxied, proxy, key):
+    proxy.faults.append(DROP_RESPONSE)
+    with pytest.raises(sloop.Unavailable) as raised:
+        proxied.add(key, operation=b"")
+    assert not raised.value.nothing_written and proxied.get(key).value == b"1"
+
+
+@pytest.mark.parametrize("code", [101, wire.OPERATION_TOO_OLD, wire.OPERATION_TOO_OLD_ON_RETRY])
+def test_outcome_stays_unknown(proxied, proxy, key, code):
+    proxy.faults += [DROP_RESPONSE, Fault(False, code)]
+    with pytest.raises(sloop.ServerError, match=f"code {code}") as raised:
+        proxied.add(f"={key}")
+    assert not raised.value.nothing_written and proxied.get(f"={key}").value == b"1"
+
+
+def test_rejected_linearizable_retry_is_final(proxied, proxy, key):
+    proxied.put(f"={key}", "1")
+    proxy.faults.append(DROP_RESPONSE)
+    with pytest.raises(sloop.PreconditionFailed) as raised:
+        proxied.put(f"={key}", "2", if_absent=True)
+    assert raised.value.nothing_written
+
+
+def test_retries_end_at_the_timeout(proxied, proxy, key):
+    proxy.faults += [Fault(False, 100)] * 1000
+    with pytest.raises(sloop.Error) as raised:
+        proxied.put(key, "1", timeout=0.1)
+    assert raised.value.retryable and not proxied.get(key)
+
+
+@pytest.mark.parametrize("factor", [0, 2])
+def test_wrong_clock_is_corrected(connect, node, key, monkeypatch, factor):
+    now = time.time_ns()
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda: factor * now)
+        client = connect(node.ip)
+        client.ping()
+    assert [client.add(f"={key}").sum for _ in range(2)] == [1, 2]
+
+
+@pytest.mark.parametrize("size", [1, 2 * 1024 * 1024])
+@pytest.mark.detects_failures
+def test_silently_dropped_connection(proxied, proxy, key, size):
+    proxied.ping()
+    proxy.silence()
+    # A client that only waits for its timeout would fail.
+    proxied.put(key, bytes(size), context=WriteMode.SIBLING)
+    assert proxied.get(key).values() == [bytes(size)]
+
+
+def test_paused_seed_is_skipped(connect, node, in_order):
+    # The kernel completes connections to a listener that never accepts them, as it does for a paused node.
+    with socket.create_server(("127.0.0.1", 0)) as paused:
+        connect([f"127.0.0.1:{paused.getsockname()[1]}", node.ip], timeout=9).ping()
+
+
+def test_paused_address_of_a_name_is_skipped(connect, node, in_order, hosts):
+    hosts["nodes"] = ["127.0.0.1", "127.0.0.2"]
+    with socket.create_server(("127.0.0.1", 0)) as paused:
+        port = paused.getsockname()[1]
+        with contextlib.closing(Proxy(node, "127.0.0.2", port)):
+            connect(f"nodes:{port}", timeout=9, routing=False).ping()
+
+
+@pytest.fixture(scope="module")
+def foreign_node(new_directory):
+    with local_cluster(new_directory(), 1, "--cores", "1") as [node]:
+        wait_until(lambda: node.sees(1))
+        yield node
+
+
+def test_node_of_another_cluster_is_rejected(proxied, proxy, foreign_node):
+    def is_rejected():
+        with pytest.raises(sloop.Unavailable) as raised:
+            proxied.get("key", timeout=0.1)
+        return "belongs to another cluster" in str(raised.value)
+
+    proxied.ping()
+    proxy.node = foreign_node
+    proxy.disconnect()
+    wait_until(is_rejected)
+
+
+def test_close_ends_requests_in_flight(proxied, proxy, key):
+    proxied.put(f"={key}", "taken")
+    with ThreadPoolExecutor(1) as thread:
+        waiting = thread.submit(proxied.put, f"={key}", "next", if_absent=True, wait=True)
+        wait_until(lambda: len(proxy.writes) == 2)
+        proxied.close()
+        error = waiting.exception(LIMIT / 2)
+    assert isinstance(error, sloop.ClientClosed) and not error.nothing_written
+
+
+def test_connections_use_keepalive(connect, node, monkeypatch):
+    options = {}
+    monkeypatch.setattr(
+        socket.socket, "setsockopt", lambda _, level, name, value: options.update({(level, name): value})
+    )
+    connect(node.ip).ping()
+    assert options[socket.SOL_SOCKET, socket.SO_KEEPALIVE] and options[socket.IPPROTO_TCP, socket.TCP_KEEPIDLE] < 60

@@ -1,0 +1,35 @@
+"""What a type checker must infer and reject in an application. mypy checks this file, and nothing runs it."""
+
+from typing_extensions import assert_type
+
+import sloop
+
+
+class Cart(set[str]):
+    @classmethod
+    def from_bytes(cls, data: bytes) -> "Cart":
+        return cls(data.decode().split())
+
+    def to_bytes(self) -> str:
+        return " ".join(self)
+
+    def merge(self, other: "Cart") -> None:
+        self.update(other)
+
+
+def blocking(client: sloop.Client) -> None:
+    assert_type(client.get("key", quorum="local").value, bytes | None)
+    assert_type(client.modify("key", Cart, lambda cart: cart.add("plums")), Cart)
+    assert_type(client.pipeline().put("key", b"value", ttl=1).get("key"), sloop.Pipeline)
+    # In strict mode, an unnecessary `ignore` is an error.
+    client.put("key", 1)  # type: ignore[arg-type]
+    client.put("key", "value", ex=60)  # type: ignore[call-arg]
+    client.put("key", "value", context=None)  # type: ignore[arg-type]
+
+
+async def asynchronous(client: sloop.AsyncClient) -> None:
+    assert_type(await client.add("key"), sloop.EditResult)
+    assert_type([key async for key in client.list()], list[bytes])
+    async with client.lock("=key") as lock:
+        await lock.lost.wait()
+    client.ping()  # type: ignore[unused-coroutine]

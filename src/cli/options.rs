@@ -131,7 +131,9 @@ fn merge_help(own: &str, shared: &str, name: &str) -> Option<String> {
     let (shared_usage, shared_rest) = shared.split_once('\n')?;
     let shared_usage = shared_usage.strip_prefix("Usage: ")?.strip_prefix(name)?;
     let (_, shared_options) = shared_rest[..end(shared_rest)?].split_once("Options:")?;
-    let (begin, end) = (usage.find(['[', '<']).map_or(usage.len(), |index| index - 1), end(rest)?);
+    // Required options come first, and their values also start with `<`.
+    let begin = [" --", " [", " <"].iter().filter_map(|start| usage.find(start)).min().unwrap_or(usage.len());
+    let end = end(rest)?;
     let usage = format!("{}{shared_usage}{}", &usage[..begin], &usage[begin..]);
     Some(format!("{usage}\n{}{shared_options}{}", &rest[..end], &rest[end..]))
 }
@@ -292,6 +294,12 @@ mod tests {
             lines.iter().skip_while(|line| **line != "Options:").filter_map(|line| line.split_whitespace().next());
         let names: Vec<&str> = options.filter(|word| word.starts_with("--")).collect();
         assert_eq!(names, ["--times", "--addr", "--token", "--tls-ca", "--deadline", "--help,"]);
+    }
+
+    #[test]
+    fn usage_keeps_a_required_option_next_to_its_value() {
+        let help = crate::Sloop::from_args(&["sloop"], &["wait", "--help"]).unwrap_err().output;
+        assert!(help.contains("[--tls-ca <tls-ca>] --for <for> [--timeout"), "{help}");
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Argument parsing on top of argh. Adds `--version`, `--option=value`, exit code 2 for usage errors, an error for
-//! arguments that are not UTF-8, and the hidden subcommands for shell completions and the man page.
+//! arguments that are not UTF-8, and the hidden subcommand for shell completions.
 
 use std::ffi::OsString;
 
@@ -7,7 +7,7 @@ use argh::{EarlyExit, FromArgs};
 use sloop_runtime::storage::data_dir;
 use sloop_wire::handshake::{SUPPORTED_VERSIONS, VersionRange};
 
-use super::man;
+use super::help;
 
 /// Parses a command line that includes the program name. Returns an [`EarlyExit`] if it is invalid, or if it only asks
 /// for text such as the help.
@@ -17,8 +17,7 @@ pub(super) fn parse<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> R
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let output = match words[..] {
         ["--version" | "-V"] => version(),
-        ["__complete", ref words @ ..] => man::completions::<T>(words),
-        ["__man"] => man::page::<T>(),
+        ["__complete", ref words @ ..] => help::completions::<T>(words),
         ["add", ..] => return T::from_args(&["sloop"], &escape_negative_number(words)),
         _ => return T::from_args(&["sloop"], &words),
     };

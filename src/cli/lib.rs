@@ -8,6 +8,8 @@
 mod terminal;
 mod command;
 mod arguments;
+mod help;
+#[cfg(test)]
 mod man;
 mod secret;
 mod token;

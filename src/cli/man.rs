@@ -1,33 +1,51 @@
-//! Shell completions and the man page, both generated from the help texts of the commands.
-//!
-//! The completions in `systemd/package/` call `sloop __complete WORDS`. `systemd/package/sloop.1` is the output of
-//! `sloop __man`, which a test keeps up to date.
+//! Generates the man pages in `systemd/package/` from the help texts of the commands and settings, and checks that they
+//! are up to date. `SLOOP_GOLDEN=write cargo test man_page` rewrites them.
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use argh::FromArgs;
+use crate::Sloop;
+use crate::config::{SETTINGS, Value};
+use crate::help::{Help, Row};
 
-/// The column at which descriptions start in argh's help output.
-const DESCRIPTION_COLUMN: usize = 20;
+/// The sections of sloop(1) before the commands.
+const COMMANDS_HEADER: &str = r#".SH NAME
+sloop \- a Dynamo\-style, always\-writable key\-value store
+.SH SYNOPSIS
+.B sloop
+.I command
+.RI [ options "] [" arguments ]
+.br
+.B sloop
+.RI [ command ]
+.B \-\-help
+.br
+.B sloop \-\-version
+.SH DESCRIPTION
+sloop is a leaderless, eventually consistent key\-value store that stays writable when nodes, disks and network links
+fail. Keys that start with = are linearizable instead. The same binary is the server, the client and the administration
+tool.
+.PP
+Commands print results to standard output, and diagnostics to standard error. Durations require a unit, as in 500ms or
+5m.
+.SH COMMANDS
+"#;
 
-/// The sections of the man page that follow the commands.
-const FOOTER: &str = "\
-.SH ENVIRONMENT
+/// The sections of sloop(1) after the commands.
+const COMMANDS_FOOTER: &str = r".SH ENVIRONMENT
 .TP
 .B SLOOP_ADDR, SLOOP_HTTP_ADDR
-Default node addresses for \\-\\-addr and \\-\\-http.
+Default node addresses for \-\-addr and \-\-http.
 .TP
 .B SLOOP_TOKEN, SLOOP_TOKEN_FILE
 The authentication token, or the path of a file containing it.
 .TP
 .B SLOOP_TLS_CA
-Default CA certificate file for \\-\\-tls\\-ca.
+Default CA certificate file for \-\-tls\-ca.
 .TP
 .B SLOOP_CONFIG
 Path of the node's configuration file.
 .TP
-.B SLOOP_\\fISETTING\\fP
+.B SLOOP_\fISETTING\fP
 Any node setting, such as SLOOP_DATA_DIR. Overrides the configuration file.
 .SH EXIT STATUS
 .TP
@@ -45,126 +63,132 @@ The node has left its cluster and must not be restarted.
 .TP
 .B 4
 sloop lock has lost its lock. Once its command has started, it otherwise exits with the status of that command.
+.SH FILES
+.TP
+.I /etc/sloop/sloop.toml
+Configuration of the systemd service. See
+.BR sloop.toml (5).
+.TP
+.IR /etc/sloop/token ,\  /etc/sloop/cluster_secret
+The service's token, which has all permissions, and the secret that its nodes share.
+.TP
+.I /var/lib/sloop
+The service's data directory.
+.SH EXAMPLES
+Start three nodes on this machine, then write through one and read through another:
+.PP
+.RS
+.EX
+sloop dev &
+sloop wait \-\-for ready
+sloop put greeting hello \-\-addr 127.0.0.1:7600
+sloop get greeting \-\-addr 127.0.0.1:7620
+.EE
+.RE
+.PP
+Check the health of the systemd service:
+.PP
+.RS
+.EX
+sudo SLOOP_TOKEN_FILE=/etc/sloop/token sloop cluster status
+.EE
+.RE
 .SH SEE ALSO
-.I /usr/share/doc/sloop
+.BR sloop.toml (5)
+.PP
+The manual is installed in
+.IR /usr/share/doc/sloop/docs .
 ";
 
-/// The parsed help text of a command.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Help {
-    usage: String,
-    about: String,
-    arguments: Vec<Row>,
-    options: Vec<Row>,
-    commands: Vec<Row>,
+/// The sections of sloop.toml(5) before the settings.
+const SETTINGS_HEADER: &str = r#".SH NAME
+sloop.toml \- configuration file of a sloop node
+.SH SYNOPSIS
+.I /etc/sloop/sloop.toml
+.SH DESCRIPTION
+The file is in TOML format, without tables. A node reads it only if it is named by
+.B \-\-config
+or
+.BR SLOOP_CONFIG ,
+as it is in the systemd units. An unknown setting is an error.
+.PP
+Every setting can be given as an option of
+.B sloop serve
+(\-\-data\-dir), as an environment variable (SLOOP_DATA_DIR) or in the file (data_dir), in that order of precedence.
+Durations and sizes are strings with a unit, such as "90s" and "64MiB". Lists are comma\-separated strings, or arrays of
+strings.
+.PP
+.B sloop config check
+validates the file, and
+.B sloop config show
+prints the effective value of each setting. On SIGHUP
+.RB ( "systemctl reload sloop" ),
+a node reloads log_level, its tokens, its cluster secrets and its certificates. Other settings require a restart.
+.SH SETTINGS
+"#;
+
+/// The sections of sloop.toml(5) after the settings.
+const SETTINGS_FOOTER: &str = r#".SH EXAMPLES
+The first node of a three\-node cluster:
+.PP
+.RS
+.EX
+listen = "10.0.0.1:7600"
+http = "10.0.0.1:7601"
+join = ["10.0.0.1:7600", "10.0.0.2:7600", "10.0.0.3:7600"]
+token_file = "/etc/sloop/token"
+cluster_secret_file = "/etc/sloop/cluster_secret"
+.EE
+.RE
+.SH SEE ALSO
+.BR sloop (1)
+.PP
+Each setting is described in more detail in
+.IR /usr/share/doc/sloop/docs/reference/configuration.md .
+"#;
+
+/// Returns the title line of a page. Hyphenation is turned off, because it would split the names of options.
+fn title(name: &str, section: u8, manual: &str) -> String {
+    format!(".TH {name} {section} \"\" \"sloop {}\" \"{manual}\"\n.nh\n.ad l\n", env!("CARGO_PKG_VERSION"))
 }
 
-/// A row of a help text.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Row {
-    name: String,
-    about: String,
+fn commands_page() -> String {
+    let mut page = title("SLOOP", 1, "User Commands") + COMMANDS_HEADER;
+    for row in Help::of::<Sloop>(&[]).unwrap().commands {
+        write_command(&mut page, &[&row.name]);
+    }
+    page + COMMANDS_FOOTER
 }
 
-impl Help {
-    /// Returns the help of a command such as `["cluster", "status"]`, if it exists.
-    fn of<T: FromArgs>(command: &[&str]) -> Option<Help> {
-        let exit = T::from_args(&["sloop"], &[command, &["--help"]].concat()).err()?;
-        exit.status.is_ok().then(|| Help::read(&exit.output))
-    }
-
-    fn read(text: &str) -> Help {
-        let (mut usage, mut about, mut section) = ("", String::new(), "");
-        let mut sections: BTreeMap<&str, Vec<Row>> = BTreeMap::new();
-        for line in text.lines() {
-            if let Some(rest) = line.strip_prefix("Usage: ") {
-                usage = rest;
-            } else if !line.starts_with(' ') && line.ends_with(':') {
-                section = line;
-            } else if section.is_empty() {
-                about = format!("{about}\n{line}").trim().to_owned();
-            } else {
-                add(sections.entry(section).or_default(), line);
-            }
-        }
-        let mut rows = |section| sections.remove(section).unwrap_or_default();
-        let (arguments, options, commands) = (rows("Positional Arguments:"), rows("Options:"), rows("Commands:"));
-        Help { usage: usage.to_owned(), about, arguments, options, commands }
-    }
-}
-
-/// Parses a line of a table: a new row, or the continuation of the last description.
-fn add(rows: &mut Vec<Row>, line: &str) {
-    let (name, about) = match line.char_indices().nth(DESCRIPTION_COLUMN) {
-        Some((index, _)) => line.split_at(index),
-        None => (line, ""),
-    };
-    let (name, about) = match name.trim().is_empty() {
-        true => ("", about),
-        // A long name extends into the column of descriptions.
-        false if !name.ends_with(' ') => line.trim_start().split_once(' ').unwrap_or((line, "")),
-        false => (name, about),
-    };
-    match rows.last_mut() {
-        Some(last) if name.is_empty() => last.about = format!("{} {}", last.about, about.trim()).trim().to_owned(),
-        _ if name.trim().is_empty() => {}
-        _ => rows.push(Row { name: name.trim().to_owned(), about: about.trim().to_owned() }),
-    }
-}
-
-/// Returns the completions of the last word, one per line, each followed by a tab and its description.
-pub(super) fn completions<T: FromArgs>(words: &[&str]) -> String {
-    let (last, before) = words.split_last().unwrap_or((&"", &[]));
-    let mut help = Help::of::<T>(&[]).unwrap_or_default();
-    let mut command = vec![];
-    for word in before.iter().filter(|word| !word.starts_with('-')) {
-        if help.commands.iter().any(|row| row.name == *word) {
-            command.push(*word);
-            help = Help::of::<T>(&command).unwrap_or_default();
-        }
-    }
-    // There are no completions for the value of an option. The usage line shows a switch as `[--name]`.
-    let takes_value =
-        |word: &&str| word.starts_with("--") && *word != "--" && !help.usage.contains(&format!("[{word}]"));
-    if before.last().is_some_and(takes_value) {
-        return String::new();
-    }
-    let names = |row: &Row| {
-        let about = row.about.split(". ").next().unwrap_or_default().trim_end_matches('.').to_owned();
-        let names: Vec<String> = row.name.split(", ").map(str::to_owned).collect();
-        names.into_iter().map(move |name| (name, about.clone()))
-    };
-    let rows = help.commands.iter().chain(help.options.iter().filter(|_| last.starts_with('-')));
-    let matches = rows.flat_map(names).filter(|(name, _)| name.starts_with(last));
-    matches.fold(String::new(), |text, (name, about)| text + &format!("{name}\t{about}\n"))
-}
-
-/// Renders the man page in roff.
-pub(super) fn page<T: FromArgs>() -> String {
-    let root = Help::of::<T>(&[]).unwrap_or_default();
-    let mut page = format!(
-        ".TH SLOOP 1 \"\" \"sloop {}\" \"User Commands\"\n.SH NAME\nsloop \\- {}\n.SH SYNOPSIS\n{}\n.SH COMMANDS\n",
-        env!("CARGO_PKG_VERSION"),
-        escape(root.about.trim_start_matches("sloop: ").trim_end_matches('.')),
-        escape(&root.usage),
-    );
-    for row in &root.commands {
-        write_command::<T>(&mut page, &[&row.name]);
-    }
-    page + FOOTER
-}
-
-fn write_command<T: FromArgs>(page: &mut String, command: &[&str]) {
-    let help = Help::of::<T>(command).unwrap_or_default();
-    let (name, about) = (escape(&format!("sloop {}", command.join(" "))), escape(&help.about));
-    // Writing to a string cannot fail.
-    let _ = write!(page, ".SS {name}\n{about}\n.PP\n{}\n", escape(&help.usage));
+fn write_command(page: &mut String, command: &[&str]) {
+    let help = Help::of::<Sloop>(command).unwrap();
+    let name = escape(&format!("sloop {}", command.join(" ")));
+    write!(page, ".SS {name}\n{}\n.PP\n{}\n", escape(&help.about), escape(&help.usage)).unwrap();
     for Row { name, about } in help.arguments.iter().chain(&help.options).filter(|row| !row.name.contains("help")) {
-        let _ = write!(page, ".TP\n.B {}\n{}\n", escape(name), escape(about));
+        write!(page, ".TP\n.B {}\n{}\n", escape(name), escape(about)).unwrap();
     }
     for row in &help.commands {
-        write_command::<T>(page, &[command, &[&row.name]].concat());
+        write_command(page, &[command, &[&row.name]].concat());
     }
+}
+
+fn settings_page() -> String {
+    let mut page = title("SLOOP.TOML", 5, "File Formats") + SETTINGS_HEADER;
+    for setting in &SETTINGS {
+        let kind = match setting.value {
+            Value::Text(_) | Value::Secret => "string",
+            Value::Number(_) => "integer",
+            Value::Quorum(_) => "integer or string",
+            Value::Flag(_) => "boolean",
+        };
+        // The help texts refer to other settings as options.
+        let mut help = setting.help.to_owned();
+        for other in SETTINGS.iter().rev() {
+            help = help.replace(&other.option(), other.name);
+        }
+        write!(page, ".TP\n\\fB{}\\fP ({kind})\n{}\n", setting.name, escape(&help)).unwrap();
+    }
+    page + SETTINGS_FOOTER
 }
 
 /// Escapes backslashes, dashes and leading dots for roff.
@@ -174,49 +198,14 @@ fn escape(text: &str) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Sloop;
-
-    fn names(words: &[&str]) -> Vec<String> {
-        completions::<Sloop>(words).lines().map(|line| line.split('\t').next().unwrap().to_owned()).collect()
-    }
-
-    #[test]
-    fn help_with_long_option_names_is_parsed() {
-        let help = Help::of::<Sloop>(&["serve"]).unwrap();
-        let row = |name: &str| help.options.iter().find(|row| row.name == name).unwrap().about.clone();
-        assert_eq!(row("--data-dir"), "data directory (default: ./sloop-data)");
-        assert_eq!(
-            row("--anti-entropy-interval"),
-            "how often to compare Merkle trees with the other replicas (default: 5s)"
-        );
-        assert!(row("--accepted-secret").starts_with("second cluster secret to accept"));
-        assert!(help.about.starts_with("Run a node.") && help.usage.starts_with("sloop serve "));
-        assert_eq!(Help::of::<Sloop>(&["fly"]), None);
-    }
-
-    #[test]
-    fn completes_commands_and_options_but_not_values() {
-        assert_eq!(names(&["ba"]), ["backup"]);
-        assert_eq!(names(&["backup", ""]), ["create", "verify", "restore"]);
-        assert_eq!(names(&["cluster", "--http", "a:1", "leave", "--y"]), ["--yes"]);
-        assert_eq!(names(&["get", "--context", "--js"]), ["--json"]);
-        assert!(names(&["get", "--token", "--"]).is_empty(), "the next word is a value");
-        assert!(names(&["get", ""]).is_empty(), "the next word is a key");
-        assert!(completions::<Sloop>(&["de"]).starts_with("dev\tRun a cluster on this machine"));
-        assert!(names(&[]).contains(&"serve".to_owned()));
-    }
-
-    #[test]
-    fn packaged_man_page_is_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../systemd/package/sloop.1");
-        let page = page::<Sloop>();
+#[test]
+fn man_pages_are_up_to_date() {
+    for (name, page) in [("sloop.1", commands_page()), ("sloop.toml.5", settings_page())] {
+        let path = format!("{}/../../systemd/package/{name}", env!("CARGO_MANIFEST_DIR"));
         if std::env::var("SLOOP_GOLDEN").is_ok_and(|mode| mode == "write") {
-            return std::fs::write(path, page).unwrap();
+            std::fs::write(&path, &page).unwrap();
         }
         let packaged = std::fs::read_to_string(path).unwrap();
-        assert!(packaged == page, "commands or options have changed: run `SLOOP_GOLDEN=write cargo test man_page`");
+        assert!(packaged == page, "{name} is out of date: run `SLOOP_GOLDEN=write cargo test man_page`");
     }
 }

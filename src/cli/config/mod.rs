@@ -27,6 +27,8 @@ pub(crate) use self::flags::Serve;
 pub(crate) use self::host::{Host, try_claim_cpus};
 pub(crate) use self::layers::Layers;
 pub(crate) use self::settings::Setting;
+#[cfg(test)]
+pub(crate) use self::settings::{SETTINGS, Value};
 pub(crate) use self::snapshot::FileSnapshot;
 use super::command::{CliError, CommandOutput};
 

@@ -16,12 +16,12 @@ pub(crate) struct Setting {
     pub(crate) name: &'static str,
     /// The help text, with the default in parentheses.
     pub(crate) help: &'static str,
-    pub(super) value: Value,
+    pub(crate) value: Value,
 }
 
 /// The type of a setting, with a function that reads it from a configuration.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Value {
+pub(crate) enum Value {
     Text(fn(&Config) -> Option<String>),
     Number(fn(&Config) -> Option<u64>),
     /// A number of replicas, or `local`.
@@ -142,7 +142,7 @@ impl Setting {
     }
 
     /// Returns the command-line option, such as `--data-dir`.
-    pub(super) fn option(&self) -> String {
+    pub(crate) fn option(&self) -> String {
         format!("--{}", self.name.replace('_', "-"))
     }
 

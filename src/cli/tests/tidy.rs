@@ -394,8 +394,8 @@ fn line_format(file: &File) -> Vec<String> {
         violations.push(file.violation(file.text.lines().count(), "no newline at the end of the file"));
     }
     for (line_number, line) in file.lines() {
-        // gofmt indents with tabs.
-        if line.contains('\t') && !file.path.ends_with(".go") {
+        // gofmt indents with tabs, and make requires them.
+        if line.contains('\t') && !file.path.ends_with(".go") && file.path != "systemd/debian/rules" {
             violations.push(file.violation(line_number, "a tab"));
         }
         if line.ends_with(' ') {

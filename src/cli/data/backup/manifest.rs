@@ -14,7 +14,7 @@ use crate::command::CliError;
 use crate::data::load::{DumpReader, MAX_LINE_BYTES};
 use crate::terminal::escape;
 
-const MANIFEST_NAME: &str = "manifest.json";
+pub(super) const MANIFEST_NAME: &str = "manifest.json";
 const FORMAT: u32 = 1;
 
 /// Maximum size of a manifest, which is enough for a backup of 20 TiB.

@@ -6,10 +6,13 @@
 mod directory;
 mod files;
 mod manifest;
+mod rotation;
 #[cfg(test)]
 mod tests;
 
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use argh::FromArgs;
 use sloop_client::{Client, Listing};
@@ -17,6 +20,7 @@ use tokio::task::JoinSet;
 
 use self::files::BackupWriter;
 use self::manifest::{BackupFile, Manifest};
+use self::rotation::Rotation;
 use super::entries::Entries;
 use super::load::{LoadStats, Loader};
 use super::run::{CommandResult, run};
@@ -52,9 +56,12 @@ enum Subcommand {
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "create")]
 struct Create {
-    /// new or empty directory for the backup
+    /// new or empty directory for the backup; with --retain, the directory for all backups
     #[argh(positional, from_str_fn(parse_directory))]
     dir: PathBuf,
+    /// write to a subdirectory named after the current time, verify it, and then delete all but this many backups
+    #[argh(option, from_str_fn(parse_count))]
+    retain: Option<NonZeroUsize>,
     /// back up only keys with this prefix
     #[argh(option)]
     prefix: Option<String>,
@@ -105,6 +112,10 @@ fn parse_directory(text: &str) -> Result<PathBuf, String> {
     if text.is_empty() { Err("it is empty: name the directory of the backup".to_owned()) } else { Ok(text.into()) }
 }
 
+fn parse_count(text: &str) -> Result<NonZeroUsize, String> {
+    text.parse().map_err(|_| "give the number of backups to retain, at least 1".to_owned())
+}
+
 impl Backup {
     pub(crate) fn run(self) -> Result<CommandOutput, CliError> {
         match self.subcommand {
@@ -118,19 +129,39 @@ impl Backup {
 impl Create {
     async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let prefix = format::parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to back up all keys")?;
-        directory::create_empty(&self.dir)?;
-        let manifest = self.write(&client, prefix).await.map_err(|error| {
-            error.with_hint(format!("The backup is incomplete: empty {}, and run this again", self.dir.display()))
-        })?;
-        Ok(CommandResult { output: render_summary(&self.dir, &manifest), ..CommandResult::default() })
+        let output = match self.retain {
+            Some(count) => self.rotate(&client, prefix, count).await?,
+            None => {
+                directory::create_empty(&self.dir)?;
+                let hint = format!("The backup is incomplete: empty {}, and run this again", self.dir.display());
+                let manifest = self.write(&client, &self.dir, prefix).await.map_err(|error| error.with_hint(hint))?;
+                render_summary(&self.dir, &manifest)
+            }
+        };
+        Ok(CommandResult { output, ..CommandResult::default() })
     }
 
-    async fn write(&self, client: &Client, prefix: Vec<u8>) -> Result<Manifest, CliError> {
+    /// Adds a backup to the directory, and deletes old ones only after it has been verified.
+    async fn rotate(&self, client: &Client, prefix: Vec<u8>, count: NonZeroUsize) -> Result<CommandOutput, CliError> {
+        let rotation = Rotation::open(&self.dir)?;
+        #[expect(clippy::disallowed_methods, reason = "a backup is named after the wall clock time")]
+        let dir = rotation.path(SystemTime::now());
+        directory::create_empty(&dir)?;
+        let hint = "The backup is incomplete, and the earlier ones are unchanged: run this again";
+        self.write(client, &dir, prefix).await.map_err(|error| error.with_hint(hint))?;
+        let mut output = render_summary(&dir, &Manifest::verify(&dir)?);
+        for deleted in rotation.retain(count)? {
+            output.line(&format!("deleted {}", deleted.display()));
+        }
+        Ok(output)
+    }
+
+    async fn write(&self, client: &Client, dir: &Path, prefix: Vec<u8>) -> Result<Manifest, CliError> {
         let parts = client.list(prefix.clone()).split(PARTS).await?;
-        let write = |part| write_part(client.clone(), part, BackupWriter::new(&self.dir, TARGET_FILE_BYTES));
+        let write = |part| write_part(client.clone(), part, BackupWriter::new(dir, TARGET_FILE_BYTES));
         let files = run_concurrently(self.jobs, parts.into_iter().map(write)).await?;
         let manifest = Manifest::new(prefix, files.concat());
-        manifest.write(&self.dir).await?;
+        manifest.write(dir).await?;
         Ok(manifest)
     }
 }

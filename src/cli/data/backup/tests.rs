@@ -37,7 +37,7 @@ async fn start_node() -> (TestNode, Client) {
 }
 
 async fn create(client: &Client, dir: &Path) -> Result<CommandResult, CliError> {
-    Create { dir: dir.to_owned(), prefix: None, hex: false, jobs: 3 }.execute(client.clone()).await
+    Create { dir: dir.to_owned(), retain: None, prefix: None, hex: false, jobs: 3 }.execute(client.clone()).await
 }
 
 async fn restore(client: &Client, dir: &Path, options: &[&str]) -> Result<String, CliError> {
@@ -106,4 +106,68 @@ async fn rejects_corrupt_or_incomplete_backup() {
     assert!(error().contains("bytes, but should have"), "{}", error());
     fs::remove_file(&manifest).unwrap();
     assert!(restore(&client, dir.path(), &["--yes"]).await.unwrap_err().message.contains("an interrupted one"));
+}
+
+async fn rotate(client: &Client, dir: &Path, count: &str) -> Result<String, CliError> {
+    let create = Create::from_args(&["create"], &[dir.to_str().unwrap(), "--retain", count]).unwrap();
+    Ok(String::from_utf8(create.execute(client.clone()).await?.output.0).unwrap())
+}
+
+fn names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).unwrap();
+    let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    names.sort();
+    names
+}
+
+#[tokio::test]
+async fn rotation_deletes_only_old_and_interrupted_backups() {
+    let (_node, client) = start_node().await;
+    client.put("a", "1").await.unwrap();
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    for name in ["2001-01-02T000000Z", "2001-01-01T235959Z", "2001-01-03T000000Z", "before-upgrade"] {
+        create(&client, &dir.join(name)).await.unwrap();
+    }
+    fs::create_dir(dir.join("2001-01-04T000000Z")).unwrap();
+    fs::create_dir(dir.join("lost+found")).unwrap();
+    std::os::unix::fs::symlink("before-upgrade", dir.join("2000-01-01T000000Z")).unwrap();
+
+    let output = rotate(&client, dir, "3").await.unwrap();
+    let mut left = names(dir);
+    let new = dir.join(left.remove(3));
+    let kept = ["2000-01-01T000000Z", "2001-01-02T000000Z", "2001-01-03T000000Z", "before-upgrade", "lost+found"];
+    assert_eq!(left, kept);
+    assert_eq!(Manifest::verify(&new).unwrap().keys, 1);
+    assert!(output.starts_with(&format!("{} is complete", new.display())), "{output}");
+    assert!(output.ends_with(&format!("\ndeleted {}/2001-01-01T235959Z\n", dir.display())), "{output}");
+    assert_eq!(Rotation::open(dir).unwrap().retain(NonZeroUsize::MIN).unwrap()[0], new, "it is the newest");
+}
+
+#[tokio::test]
+async fn rotation_keeps_new_backup_if_clock_went_back() {
+    let (_node, client) = start_node().await;
+    let dir = tempfile::tempdir().unwrap();
+    create(&client, &dir.path().join("9999-01-01T000000Z")).await.unwrap();
+    rotate(&client, dir.path(), "1").await.unwrap();
+    let left = names(dir.path());
+    assert!(left.len() == 1 && left[0] != "9999-01-01T000000Z", "{left:?}");
+}
+
+#[tokio::test]
+async fn failed_or_concurrent_rotation_deletes_no_backup() {
+    let (node, client) = start_node().await;
+    let dir = tempfile::tempdir().unwrap();
+    let old = dir.path().join("2001-01-01T000000Z");
+    create(&client, &old).await.unwrap();
+
+    let running = Rotation::open(dir.path()).unwrap();
+    let error = rotate(&client, dir.path(), "1").await.unwrap_err().message;
+    assert!(error.contains("another backup is being written"), "{error}");
+    drop(running);
+
+    node.inject(Fault::Reject(ServerError::Forbidden { reason: "the token was revoked".into() })).await;
+    let error = rotate(&client, dir.path(), "1").await.unwrap_err().message;
+    assert!(error.contains("the earlier ones are unchanged"), "{error}");
+    Manifest::verify(&old).unwrap();
 }

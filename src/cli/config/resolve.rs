@@ -72,7 +72,7 @@ impl Config {
             advertise: layers.parse("advertise", host_and_port)?,
             join: layers.parse("join", addresses)?.unwrap_or_default(),
             bootstrap_alone: layers.parse("found", boolean)?.unwrap_or(false),
-            zone: layers.parse("zone", zone)?,
+            zone: layers.parse("zone", zone)?.flatten(),
             weight: layers.parse("weight", |text| integer(text, 1..=MAX_WEIGHT))?,
             partitions: layers.parse("partitions", partitions)?.unwrap_or(DEFAULT_PARTITIONS),
             replication: replication(layers)?,

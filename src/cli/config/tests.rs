@@ -104,6 +104,16 @@ fn flags_override_environment_overrides_file() {
     assert_eq!(origin("pin"), "s.toml line 3");
 }
 
+/// Otherwise every restart would stage the empty zone, and undo `sloop cluster zone` at the next commit.
+#[test]
+fn zone_from_unset_variables_is_no_zone() {
+    for (text, expected) in [("", None), ("/", None), ("/a", Some("/a")), ("eu/a", Some("eu/a"))] {
+        let mut layers = Layers::default();
+        layers.add_environment([("SLOOP_ZONE".to_owned(), text.to_owned())]);
+        assert_eq!(Config::resolve(&layers, &host()).unwrap().zone.as_deref(), expected);
+    }
+}
+
 #[test]
 fn variables_of_a_kubernetes_service_are_ignored() {
     let warnings = |variables: &[(&str, &str)]| {

@@ -58,9 +58,11 @@ pub(super) fn addresses(text: &str) -> Result<Vec<String>, String> {
     text.split(',').map(str::trim).filter(|address| !address.is_empty()).map(host_and_port).collect()
 }
 
-pub(super) fn zone(text: &str) -> Result<String, String> {
+/// Parses a zone. `REGION/RACK` with both parts empty, as a template produces from unset variables, is no zone.
+pub(super) fn zone(text: &str) -> Result<Option<String>, String> {
     match text.len() {
-        0..=MAX_ZONE_BYTES => Ok(text.to_owned()),
+        _ if text.is_empty() || text == "/" => Ok(None),
+        0..=MAX_ZONE_BYTES => Ok(Some(text.to_owned())),
         bytes => Err(format!("a zone has at most {MAX_ZONE_BYTES} bytes, not {bytes}")),
     }
 }

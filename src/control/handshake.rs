@@ -209,7 +209,8 @@ pub(crate) async fn accept(
     let is_authenticated = request.verify(&secret, transcript)
         || (handshake.kind != ConnectionKind::Peer && request.verify(&secret, any_acceptor));
     if !is_authenticated {
-        auth_failures::log_and_delay(peer, "cluster secret").await;
+        // The proof covers the name of the expected node, so it also fails after an address was reassigned.
+        auth_failures::log_and_delay(peer, "cluster secret, or the peer expects another node at this address").await;
         encode_auth_response(&mut out, &Err(ServerError::Unauthorized));
         send(&mut socket, &out).await?;
         return Err(ConnectionError::AuthenticationFailed);

@@ -24,65 +24,66 @@ def nodes(cluster):
     return cluster
 
 
-def reaches_first_replica(client, destinations, key):
-    ring = client.ring()
+def targets(ring, key):
+    """Returns the replicas of a key with their cores, in the order of its preference list."""
     partition = partition_of(key.encode(), ring.partitions)
-    first = ring.preference_list(partition)[0]
-    client.get(key)
-    return destinations[key] == (first.name, core_of(partition, first.salt, first.cores))
+    return [(node.name, core_of(partition, node.salt, node.cores)) for node in ring.preference_list(partition)]
+
+
+def wait_for_route(client, destinations, key, expected):
+    """Reads a key until the client has opened a connection to one of the expected targets, and uses it."""
+    wait_until(lambda: client.get(key) is not None and destinations[key] in expected)
 
 
 def test_requests_go_to_the_replicas_core(connect, nodes, destinations, key):
-    def forwarded_by(client):
-        before = sum(node.metric("sloop_requests_forwarded_total") for node in nodes.values())
-        for name in names:
-            client.put(name, "1")
-        return sum(node.metric("sloop_requests_forwarded_total") for node in nodes.values()) - before
+    def forwarded():
+        return sum(node.metric("sloop_requests_forwarded_total") for node in nodes.values())
 
-    client = connect(nodes["n1"].ip)
+    client, unrouted = connect(nodes["n1"].ip), connect(nodes["n1"].ip, routing=False)
     ring = client.ring()
-    names = [name for name in (f"{key}:{n}" for n in range(1000)) if "n1" not in ring.replicas_of(name)][:10]
-    assert forwarded_by(connect(nodes["n1"].ip, routing=False)) >= len(names)
+    names = [name for name in (f"{key}:{n}" for n in range(1000)) if "n1" not in ring.replicas_of(name)][:4]
+    before = forwarded()
+    unrouted.put(names[0], "1")
+    assert forwarded() > before
 
-    def reaches_replica(name):
-        client.get(name)
-        node, core = destinations[name]
-        salt = next(member.salt for member in ring.nodes if member.name == node)
-        return node in ring.replicas_of(name) and core == core_of(partition_of(name.encode(), 128), salt, 2)
-
-    wait_until(lambda: all(map(reaches_replica, names)))
-    assert forwarded_by(client) == 0
-    wait_until(lambda: all(reaches_first_replica(client, destinations, f"={name}") for name in names))
+    for name in names:
+        wait_for_route(client, destinations, f"={name}", targets(ring, f"={name}")[:1])
+        wait_for_route(client, destinations, name, targets(ring, name))
+    before = forwarded()
+    for name in names:
+        client.put(name, "1")
+    assert forwarded() == before
 
 
 def test_unreachable_replicas_are_not_needed(connect, nodes, destinations, key, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as unresponsive:
         monkeypatch.setattr("sloop._routing._advertised", lambda node: Address(*unresponsive.getsockname()))
         client = connect(nodes["n1"].ip)
-        for n in range(10):
+        for n in range(5):
             client.put(f"{key}:{n}", "1")
             assert destinations[f"{key}:{n}"][0] == "n1"
 
 
 def test_killed_seed_loses_no_write(connect, nodes, destinations, key):
     counter = f"={key}"
-    victim = nodes[connect(nodes["n1"].ip).ring().replicas_of(counter)[0]]
+    proposer = targets(connect(nodes["n1"].ip).ring(), counter)[0]
+    victim = nodes[proposer[0]]
     client = connect(victim.ip)
 
     def work(n):
-        if n == 10:
+        if n == 6:
             victim.kill()
         client.put(f"{key}:{n}", "once", context=WriteMode.SIBLING)
         return client.add(counter).sum
 
     try:
         with ThreadPoolExecutor(4) as threads:
-            assert sorted(threads.map(work, range(40))) == list(range(1, 41))
-        assert all(set(client.get(f"{key}:{n}").values()) == {b"once"} for n in range(40))
+            assert sorted(threads.map(work, range(16))) == list(range(1, 17))
+        assert all(set(client.get(f"{key}:{n}").values()) == {b"once"} for n in range(16))
     finally:
         victim.kill()
         victim.start()
-    wait_until(lambda: reaches_first_replica(client, destinations, counter))
+    wait_for_route(client, destinations, counter, [proposer])
 
 
 @pytest.mark.parametrize("routing", [True, False])

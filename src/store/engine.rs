@@ -27,6 +27,7 @@ use sloop_protocol::store::{AdmissionError, LocalStore};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, WallTime};
 
+use self::idle::IdleTimer;
 use self::suspension::Suspension;
 use super::dedup::{BlockId, DedupBlockTracker, InheritedBlocks};
 use super::gc_queue::QueueRead;
@@ -37,6 +38,7 @@ use crate::DiskError;
 use crate::memtable::flush::{Flush, StoredVersions, UnflushedKey};
 
 mod admission;
+mod idle;
 mod suspension;
 
 /// Age at which the memtable is flushed while the disk is full. It is short, because compaction cannot reclaim the
@@ -149,6 +151,7 @@ pub struct Engine {
     /// Whether a flush is due in order to persist `clock`, even if there is nothing else to flush.
     needs_clock_flush: bool,
     suspension: Suspension,
+    idle: IdleTimer,
     /// This shard's share of the disk space that puts may still use, in bytes.
     headroom: u64,
     /// How far compaction is behind, from 0 to 100.
@@ -201,6 +204,7 @@ impl Engine {
             merkle_trees,
             corrected_trees: BTreeMap::new(),
             suspension: Suspension::default(),
+            idle: IdleTimer::default(),
             unflushed_trees: BTreeSet::new(),
             clock: None,
             needs_clock_flush: false,

@@ -96,6 +96,18 @@ impl<B: Backend> WalWriter<B> {
         };
         write_all(&self.backend, file, &path, &write.bytes, write.offset).await
     }
+
+    /// Deletes a spare segment, after closing it so that its disk space is freed.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be removed, in which case the next boot reuses or removes it.
+    pub(crate) async fn remove(&mut self, segment: SegmentId) -> Result<()> {
+        if let Some(file) = self.open.remove(&segment) {
+            self.backend.close(file).await;
+        }
+        let path = self.directory.join(segment.to_string());
+        self.backend.remove(&path).await.map_err(|cause| WalIoError::new("removing", &path, cause))
+    }
 }
 
 /// Creates a zero-filled segment of `bytes`, and fsyncs both the file and its directory.
@@ -222,6 +234,7 @@ mod tests {
     fn check_backend<B: Backend>() {
         run::<B>(written_records_are_replayed);
         run::<B>(missing_file_error_has_its_path);
+        run::<B>(removed_segment_is_closed);
         run::<B>(new_segment_never_overwrites_another);
     }
 
@@ -277,6 +290,21 @@ mod tests {
         let error = WalWriter::new(backend.clone(), directory).write(&write).await.unwrap_err();
         let path = directory.join("00000003.seg");
         assert_eq!(error.to_string(), format!("opening {}: No such file or directory (os error 2)", path.display()));
+    }
+
+    async fn removed_segment_is_closed(backend: impl Backend, directory: &Path) {
+        let is_open = || {
+            let descriptors = fs::read_dir("/proc/self/fd").unwrap();
+            descriptors.filter_map(|fd| fs::read_link(fd.ok()?.path()).ok()).any(|path| path.starts_with(directory))
+        };
+        let segment = create_segment(&backend, directory, SegmentId(1), 8_192).await.unwrap().id;
+        let mut writer = WalWriter::new(backend, directory);
+        let write = WalWrite { segment, offset: 0, bytes: vec![0; BLOCK], starts_segment: true, records: 1 };
+        writer.write(&write).await.unwrap();
+        assert!(is_open());
+
+        writer.remove(segment).await.unwrap();
+        assert!(files(directory).is_empty() && !is_open());
     }
 
     async fn new_segment_never_overwrites_another(backend: impl Backend, directory: &Path) {

@@ -52,6 +52,15 @@ impl Worker {
         }
     }
 
+    /// Lets the engine flush an idle WAL, and wakes the WAL writer if it has segments to delete.
+    pub(super) fn shrink_idle_wal(&mut self) {
+        let engine = &mut self.parts.driver.engine;
+        engine.poll_idle(self.now.instant);
+        if engine.has_surplus_segment() {
+            self.wal_signal.raise();
+        }
+    }
+
     /// Handles the result of a segment allocation.
     pub fn on_segment(&mut self, result: Result<SpareSegment, DiskError>) {
         match result {

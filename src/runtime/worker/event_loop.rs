@@ -104,7 +104,7 @@ struct EventLoop<B> {
     heartbeats: Arc<Heartbeats>,
     /// Raised when a connection is ready or has responses to send, and when the WAL writer becomes idle.
     ready: Rc<Signal>,
-    /// Raised when there may be records to write to the WAL.
+    /// Raised when there may be records to write to the WAL, or segments to delete.
     wal_signal: Rc<Signal>,
     /// Set when a WAL write has completed and the next one follows immediately.
     has_next_write: Rc<Cell<bool>>,
@@ -294,7 +294,7 @@ impl<B: Backend> EventLoop<B> {
 
     /// Runs group commit without a timer: each write starts when the previous one has completed, and takes all queued
     /// records. Segments are opened with `O_DSYNC`, so a write includes its fsync. The responses for one write are sent
-    /// while the disk is busy with the next.
+    /// while the disk is busy with the next. An idle writer deletes the segments that the WAL no longer needs.
     async fn run_wal_writer(self, mut writer: WalWriter<B>, disk_delay: Option<PathBuf>) {
         loop {
             let delay = self.worker.borrow_mut().engine().write_delay();
@@ -311,7 +311,15 @@ impl<B: Backend> EventLoop<B> {
                     worker.request_segment();
                 }
                 self.ready.raise();
-                self.wal_signal.wait().await;
+                let surplus = self.worker.borrow_mut().engine().take_surplus_segment();
+                match surplus {
+                    Some(segment) => {
+                        if let Err(error) = writer.remove(segment).await {
+                            tracing::warn!(core = %self.id, %error, "cannot delete a spare WAL segment");
+                        }
+                    }
+                    None => self.wal_signal.wait().await,
+                }
                 continue;
             };
             if self.worker.borrow().has_pending_output() {

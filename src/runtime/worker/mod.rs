@@ -243,6 +243,7 @@ impl Worker {
         self.expire_pages();
         let shard = &self.parts.driver.shard;
         self.links.on_tick(self.now.instant, |peer| shard.health_of(peer));
+        self.shrink_idle_wal();
         self.start_flush();
         self.request_segment();
         self.publish_metrics();

@@ -4,6 +4,7 @@ use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, LeafSet, Par
 use sloop_wire::types::NodeId;
 
 use super::admission::{MAX_DELAY_PER_MIB, MAX_STARVED_FLUSH_DELAY, MAX_WRITE_DELAY};
+use super::idle::{IDLE_FLUSH_DELAY, IDLE_TRIM_DELAY};
 use super::*;
 use crate::fixtures::{
     MIN_LARGE_SET_BYTES, TestShard, entries, entries_under, key, log_id, merge, ring, unflushed_key, versions_of,
@@ -194,6 +195,33 @@ fn flush_triggers_on_size_age_wal_and_checkpoint() {
     assert!(engine.flushed_lsn() < requested && engine.next_flush(NOW).is_some(), "it was requested");
     engine.on_flushed();
     assert_eq!((engine.flushed_lsn(), engine.stats().log_bytes), (requested, 0));
+}
+
+#[test]
+fn idle_wal_is_flushed_and_then_trimmed() {
+    let (mut engine, mut shard) = setup();
+    engine.config.max_log_bytes = u64::MAX;
+    engine.config.flush_age = Duration::MAX;
+    let flushes_at = |engine: &mut Engine, now| {
+        engine.poll_idle(now);
+        engine.next_flush(now).is_some()
+    };
+    write(&mut engine, shard.insert("a", b"1"));
+    assert!(!flushes_at(&mut engine, NOW));
+    assert!(!flushes_at(&mut engine, NOW + IDLE_TRIM_DELAY), "a flush would not free a segment");
+
+    engine.on_segment_ready(SpareSegment { id: SegmentId(2), bytes: 64 * 1024 });
+    for _ in 0..20 {
+        write(&mut engine, shard.insert("a", b"1"));
+    }
+    let last_write = NOW + IDLE_TRIM_DELAY + SECOND;
+    assert!(!flushes_at(&mut engine, last_write), "writes restart the timer");
+    assert!(flushes_at(&mut engine, last_write + IDLE_FLUSH_DELAY));
+    engine.on_flushed();
+    assert_eq!((engine.stats().segments_spare, engine.take_surplus_segment()), (2, None));
+
+    assert!(!flushes_at(&mut engine, last_write + IDLE_TRIM_DELAY));
+    assert_eq!([engine.take_surplus_segment(), engine.take_surplus_segment()], [Some(SegmentId(2)), None]);
 }
 
 #[test]

@@ -17,6 +17,8 @@ pub struct SimDisk {
     durable: BTreeMap<SegmentId, Vec<u8>>,
     /// Writes in flight, in order.
     pending: Vec<PendingWrite>,
+    /// Files whose deletion is not durable yet.
+    removed: Vec<SegmentId>,
 }
 
 #[derive(Clone, Debug)]
@@ -40,8 +42,16 @@ impl SimDisk {
         self.start_write(spare.id, 0, vec![0; bytes]);
     }
 
-    /// Completes all writes in flight, like an fsync of every file.
+    /// Starts deleting a segment. If the disk crashes before [`SimDisk::sync`], the file may still exist.
+    pub fn remove_segment(&mut self, segment: SegmentId) {
+        self.removed.push(segment);
+    }
+
+    /// Completes all writes and deletions in flight, like an fsync of every file and of their directory.
     pub fn sync(&mut self) {
+        for segment in self.removed.drain(..) {
+            self.durable.remove(&segment);
+        }
         for pending in std::mem::take(&mut self.pending) {
             let file = self.durable.entry(pending.segment).or_default();
             write_at(file, pending.offset, &pending.bytes);
@@ -61,6 +71,11 @@ impl SimDisk {
     pub fn crash(&mut self, rng: &mut Rng) {
         for pending in std::mem::take(&mut self.pending) {
             self.apply_torn_write(&pending, rng);
+        }
+        for segment in self.removed.drain(..) {
+            if rng.percent(50) {
+                self.durable.remove(&segment);
+            }
         }
     }
 

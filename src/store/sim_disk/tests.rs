@@ -39,6 +39,7 @@ struct Coverage {
     drops_replayed: usize,
     flushed: usize,
     segments_reused: usize,
+    segments_deleted: usize,
     fetches_overtaken: usize,
     failed: usize,
     bit_flips: usize,
@@ -71,6 +72,26 @@ fn crash_preserves_exactly_the_durable_data() {
     assert!(coverage.tails > 60 && coverage.replayed > 12_000 && coverage.flushed > 1_250, "{coverage:?}");
     assert!(coverage.segments_reused > 60 && coverage.fetches_overtaken > 3, "{coverage:?}");
     assert!(coverage.failed > 20 && coverage.incomplete_flushes > 100, "{coverage:?}");
+}
+
+#[test]
+fn deleting_surplus_segments_loses_nothing() {
+    let coverage = run_seeds(0..40, |world, seed| {
+        for round in 0..4 {
+            for _ in 0..200 {
+                world.step();
+            }
+            world.idle();
+            if round % 2 == 0 {
+                world.crash();
+            } else {
+                world.run_and_crash();
+            }
+            world.recover().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        }
+    });
+
+    assert!(coverage.segments_deleted > 100 && coverage.replayed > 500, "{coverage:?}");
 }
 
 #[test]

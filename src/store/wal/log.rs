@@ -10,7 +10,7 @@
 //! ```
 //!
 //! No byte of a segment is written twice until the segment is recycled, which happens only after all of its records
-//! have been flushed to the LSM tree.
+//! have been flushed to the LSM tree. Only spare segments are ever deleted.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -235,6 +235,16 @@ impl Wal {
         while let Some((file, _)) = self.sealed_segments.pop_front_if(|(_, last)| *last <= position) {
             self.spares.push_back(file);
         }
+    }
+
+    /// Returns whether the WAL has more than one spare segment, and no records that are waiting for one.
+    pub fn has_surplus_segment(&self) -> bool {
+        self.spares.len() > 1 && self.queued_records() == 0 && !self.failed
+    }
+
+    /// Removes the oldest spare segment if there is a surplus, and returns it so that its file can be deleted.
+    pub fn take_surplus_segment(&mut self) -> Option<SegmentId> {
+        if self.has_surplus_segment() { self.spares.pop_front().map(|spare| spare.id) } else { None }
     }
 
     /// Returns whether a write has failed, which stops the WAL permanently.
@@ -494,6 +504,24 @@ mod tests {
         assert_eq!(next(&mut log), None);
         log.recycle(Lsn(1));
         assert_eq!(next(&mut log), Some((0, 0, 2, 1)));
+    }
+
+    #[test]
+    fn only_flushed_segments_are_surplus() {
+        let mut log = log(&[2, 2, 2, 2]);
+        let mut shard = TestShard::new();
+        for _ in 0..3 {
+            append(&mut log, &mut shard, 10);
+            assert_eq!(log.take_surplus_segment(), None, "a record is waiting");
+            next(&mut log).unwrap();
+        }
+        assert_eq!(log.take_surplus_segment(), None, "only one segment is spare");
+
+        log.recycle(Lsn(1));
+        assert_eq!([log.take_surplus_segment(), log.take_surplus_segment()], [Some(SegmentId(3)), None]);
+        log.recycle(Lsn(3));
+        assert_eq!([log.take_surplus_segment(), log.take_surplus_segment()], [Some(SegmentId(0)), None]);
+        assert_eq!((log.segments(), log.next_segment(NOW)), ((1, 1), None));
     }
 
     #[test]

@@ -474,6 +474,23 @@ impl World {
         shard.preparing = Some(spare);
     }
 
+    /// Lets a minute pass without writes, in which the shards flush and delete their surplus segments.
+    pub(super) fn idle(&mut self) {
+        for _ in 0..6 {
+            self.now = self.now + Duration::from_secs(10);
+            self.finish_writes();
+            for index in 0..self.shards.len() {
+                self.start_write(index);
+                self.shards[index].engine.poll_idle(self.now);
+                self.step_flush(index);
+                while let Some(segment) = self.shards[index].engine.take_surplus_segment() {
+                    self.disk.remove_segment(segment);
+                    self.coverage.segments_deleted += 1;
+                }
+            }
+        }
+    }
+
     fn step_flush(&mut self, index: usize) {
         let shard = &mut self.shards[index];
         if shard.flushing && self.rng.percent(20) {

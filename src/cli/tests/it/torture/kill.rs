@@ -11,7 +11,7 @@ use std::time::Duration;
 use sloop_checker::{Mode, ViolationKind, check};
 
 use super::workload::{read_all, start_clients, verify};
-use crate::harness::{NodeBuilder, list_files};
+use crate::harness::{NodeBuilder, eventually_within, list_files};
 use crate::machine::private_listen;
 use crate::recorder::Recorder;
 use crate::settings::{seeded_rng, setting};
@@ -75,6 +75,31 @@ fn kill_repeatedly(builder: &NodeBuilder, rounds: u32) {
         read_all(&mut recorder, node.addr, generation);
     }
     verify(&recorder);
+}
+
+#[test]
+#[ignore = "slow"]
+fn idle_node_shrinks_its_wal_and_survives_kill_9() {
+    let builder = NodeBuilder::new();
+    let value = |n: usize| format!("{n:04}").repeat(256 * 1024).into_bytes();
+    let raw = [("Content-Type", "application/octet-stream"), ("Accept", "application/octet-stream")];
+    let node = builder.start_with(&["--cores", "1", "--memory", "2GiB"]);
+    let put = |n| assert_eq!(node.request("PUT", &format!("/kv/{n}"), &raw[..1], &value(n)).status, 200);
+    let segments = || list_files(&builder.data_dir().join("wal")).len();
+    for n in 0..40 {
+        put(n);
+    }
+    assert!(segments() > 3);
+    eventually_within(Duration::from_secs(120), "spare segments are deleted", || segments() <= 3);
+    for n in 40..70 {
+        put(n);
+    }
+    node.kill();
+
+    let node = builder.start();
+    for n in 0..70 {
+        assert!(node.request("GET", &format!("/kv/{n}"), &raw[1..], b"").body == value(n), "key {n}");
+    }
 }
 
 #[test]

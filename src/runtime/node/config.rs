@@ -102,7 +102,7 @@ pub enum StartError {
     DataDir(#[from] DataDirError),
     #[error(transparent)]
     Lsm(#[from] LsmError),
-    #[error("cannot read {path}: {cause}")]
+    #[error("cannot access {path}: {cause}")]
     Segment { path: PathBuf, cause: io::Error },
     #[error("{dir}: {cause}. Put the named file back, or treat the disk as lost (docs/operating/recover.md)")]
     Replay { dir: PathBuf, cause: ReplayError },

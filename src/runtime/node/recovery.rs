@@ -56,7 +56,7 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     let mut data_dir = DataDir::open(&config.data_dir, config.bootstrap)?;
     data_dir.mark_first_boot(config.cores)?;
     let ballast = Ballast::new(data_dir.ballast_path(), data_dir.wal_dir(), config.cores);
-    ballast.release_for_recovery();
+    let is_short_of_space = ballast.release_for_recovery();
     let lsm = open_store(&data_dir, memory.block_cache_bytes)?;
     let ring = Ring::new(data_dir.identity.partitions);
     let (flushed, mut scan) = find_unflushed(&data_dir, &lsm)?;
@@ -76,7 +76,13 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     for id in lsm.incomplete_trees() {
         suspend(&mut corruption, &lsm, lsm.tree_map().partitions_of(*id, ring));
     }
-    wals.flush(flushed, &mut corruption)?;
+    wals.flush(flushed, &mut corruption, |segment| {
+        if is_short_of_space && segment.is_sealed {
+            scan.spares.retain(|spare| spare.id != segment.segment);
+            remove_segment(&data_dir.wal_dir(), segment.segment)?;
+        }
+        Ok(())
+    })?;
     let cores = ShardMap { count: config.cores, salt: data_dir.identity.salt };
     let metadata = Metadata::read(&lsm, ring, cores, memory, &mut corruption)?;
     if !corruption.trees.is_empty() {
@@ -169,8 +175,14 @@ impl WalReplayer<'_> {
         Ok(flushed)
     }
 
-    /// Flushes the records to the LSM trees in batches. Suspends the partitions whose records need unreadable data.
-    fn flush(&self, mut flushed: FlushedPositions, corruption: &mut Corruption) -> Result<(), StartError> {
+    /// Flushes the records to the LSM trees in batches, and calls `on_flushed` after each segment. Suspends the
+    /// partitions whose records need unreadable data.
+    fn flush(
+        &self,
+        mut flushed: FlushedPositions,
+        corruption: &mut Corruption,
+        mut on_flushed: impl FnMut(&ReplaySegment) -> Result<(), StartError>,
+    ) -> Result<(), StartError> {
         let corrupt = &mut CorruptPartitions {
             corruption_detected: !corruption.trees.is_empty(),
             partitions: corruption.suspended.clone(),
@@ -208,6 +220,7 @@ impl WalReplayer<'_> {
                 keys += flush.keys();
                 bytes += flush.bytes();
             }
+            on_flushed(segment)?;
         }
         if keys != 0 {
             tracing::info!(keys, bytes, "replayed the WAL");
@@ -323,8 +336,15 @@ fn trim_spares(wal_dir: &Path, spares: &mut Vec<SpareSegment>, cores: u16, max_b
     let fitting = spares.partition_point(|spare| spare.bytes <= max_bytes);
     let kept = (SPARES_PER_CORE * usize::from(cores)).min(fitting).max(1).min(spares.len());
     for spare in spares.drain(kept..) {
-        let path = wal_dir.join(spare.id.to_string());
-        fs::remove_file(&path).map_err(|cause| StartError::Segment { path, cause })?;
+        remove_segment(wal_dir, spare.id)?;
     }
     Ok(())
+}
+
+/// Deletes a segment whose records have all been flushed. The directory is fsynced, because some file systems reuse the
+/// space only then.
+fn remove_segment(wal_dir: &Path, segment: SegmentId) -> Result<(), StartError> {
+    let path = wal_dir.join(segment.to_string());
+    let removed = fs::remove_file(&path).and_then(|()| fs::File::open(wal_dir)?.sync_all());
+    removed.map_err(|cause| StartError::Segment { path, cause })
 }

@@ -34,6 +34,9 @@ const RECORD_OVERHEAD_BYTES: usize = 400;
 pub struct ReplaySegment {
     /// The segment to replay.
     pub segment: SegmentId,
+    /// Whether its WAL continues in a later segment. If so, it may be deleted once its records have been flushed, just
+    /// as a running shard would recycle it.
+    pub is_sealed: bool,
     /// The first block of the WAL's next segment, and of every segment whose header is unreadable.
     heads: Vec<SegmentFile>,
 }
@@ -62,11 +65,12 @@ impl ReplaySegment {
         let readable = segments.iter().enumerate().map(|(index, ((log, _), head))| {
             let next = segments.get(index + 1).filter(|((other, _), _)| other == log);
             let heads = next.map(|(_, head)| head).into_iter().chain(&unreadable).cloned().collect();
-            ReplaySegment { segment: head.id, heads }
+            ReplaySegment { segment: head.id, is_sealed: next.is_some(), heads }
         });
         // Segments with an unreadable header come last, because every record that their batch headers mark as durable
         // must have been replayed by then.
-        let last = unreadable.iter().map(|head| ReplaySegment { segment: head.id, heads: Vec::new() });
+        let last =
+            unreadable.iter().map(|head| ReplaySegment { segment: head.id, is_sealed: false, heads: Vec::new() });
         readable.chain(last).collect()
     }
 

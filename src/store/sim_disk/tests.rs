@@ -95,6 +95,19 @@ fn deleting_surplus_segments_loses_nothing() {
 }
 
 #[test]
+fn deleting_segments_during_recovery_loses_nothing() {
+    let coverage = run_seeds(0..60, |world, seed| {
+        world.is_short_of_space = true;
+        for _ in 0..4 {
+            world.run_and_crash();
+            world.recover().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        }
+    });
+
+    assert!(coverage.segments_deleted > 100 && coverage.crashes_in_recovery > 50, "{coverage:?}");
+}
+
+#[test]
 fn bit_flip_never_loses_data_silently() {
     let coverage = run_seeds(0..250, |world, seed| {
         for _ in 0..4 {

@@ -37,8 +37,8 @@ const METADATA_BYTES: u64 = MIB;
 /// The reserve includes this fraction of the store's size for the tombstones of deletes.
 const TOMBSTONE_DIVISOR: u64 = 16;
 
-/// With at least this much free space, the ballast covers only the unflushed data. Otherwise it covers all WAL
-/// segments, which a burst of writes could fill before the ballast has grown.
+/// With at least this much free space, the ballast covers only what crash recovery needs. Otherwise it covers all WAL
+/// segments, so that a running node can also flush them if another process fills the disk.
 const AMPLE_FREE_BYTES: u64 = 4096 * MIB;
 
 /// The ballast file of a data directory.
@@ -61,11 +61,24 @@ impl Ballast {
         Ballast { path, wal, cores, reserved_bytes, max_bytes: disk / 8 }
     }
 
-    /// Frees the whole ballast if the disk may be too full for crash recovery.
-    pub fn release_for_recovery(&self) {
-        if free_bytes(&self.wal) < self.target_bytes(u64::MAX) + self.reserved_bytes {
+    /// Frees the whole ballast if the disk may be too full for crash recovery, and returns whether it may be. Recovery
+    /// must then delete each sealed segment as soon as it has flushed it.
+    #[must_use]
+    pub fn release_for_recovery(&self) -> bool {
+        let is_short_of_space = free_bytes(&self.wal) < self.target_bytes(u64::MAX) + self.reserved_bytes;
+        if is_short_of_space {
             self.truncate(0);
         }
+        is_short_of_space
+    }
+
+    /// Returns the space that recovery needs if each shard has recently had up to `peak` unflushed bytes. A flushed
+    /// segment makes room for the next one, except for the last segment of each shard, which recovery keeps.
+    fn recovery_bytes(&self, peak: u64) -> u64 {
+        let mut sizes: Vec<u64> = self.segment_sizes().collect();
+        sizes.sort_unstable();
+        let largest_segments = sizes.iter().rev().take(usize::from(self.cores) + 1).sum();
+        (u64::from(self.cores) * (2 * peak).max(FLOOR_BYTES_PER_CORE).next_power_of_two()).min(largest_segments)
     }
 
     /// Returns the size below which a running node never shrinks the ballast, so that it can always restart.
@@ -75,9 +88,12 @@ impl Ballast {
 
     /// Returns the size that leaves recovery enough space to flush the WAL, or at most `max_wal_bytes` of it.
     fn target_bytes(&self, max_wal_bytes: u64) -> u64 {
+        (self.min_bytes() + self.segment_sizes().sum::<u64>().min(max_wal_bytes)).min(self.max_bytes)
+    }
+
+    fn segment_sizes(&self) -> impl Iterator<Item = u64> {
         let segments = fs::read_dir(&self.wal).into_iter().flatten().flatten();
-        let logs: u64 = segments.filter_map(|segment| Some(segment.metadata().ok()?.len())).sum();
-        (self.min_bytes() + logs.min(max_wal_bytes)).min(self.max_bytes)
+        segments.filter_map(|segment| Some(segment.metadata().ok()?.len()))
     }
 
     /// Returns the allocated size, which is less than the length if the file is a sparse copy.
@@ -319,7 +335,7 @@ impl Lsm {
         let peak = self.space.peak_unflushed_bytes.load(Relaxed);
         self.space.peak_unflushed_bytes.fetch_sub(peak / 8, Relaxed);
         let result = if free_bytes(&self.path) >= AMPLE_FREE_BYTES {
-            ballast.adjust(u64::from(ballast.cores) * (2 * peak).max(FLOOR_BYTES_PER_CORE).next_power_of_two())
+            ballast.adjust(ballast.recovery_bytes(peak))
         } else if let Ok(_no_flushes) = self.space.flushes.try_write()
             && self.space.ledger().claims.is_empty()
         {

@@ -38,6 +38,8 @@ pub(super) struct World {
     rng: Rng,
     pub(super) disk: SimDisk,
     pub(super) disk_ignores_fsync: bool,
+    /// Whether recovery deletes the segments that it has flushed.
+    pub(super) is_short_of_space: bool,
     pub(super) tree: SimLsm,
     pub(super) now: Instant,
     start: u64,
@@ -137,6 +139,7 @@ impl World {
             rng: Rng::new(seed),
             disk: SimDisk::default(),
             disk_ignores_fsync: false,
+            is_short_of_space: false,
             tree: SimLsm::new(TreeMap { count: [1, 3, 8, 8][(seed % 4) as usize], salt: seed }),
             now: Instant(0),
             start: 0,
@@ -178,8 +181,9 @@ impl World {
                 break;
             }
             self.coverage.crashes_in_recovery += 1;
-            self.tree.crash(&mut self.rng);
+            self.crash();
         }
+        self.disk.sync();
         self.check_against_model();
         self.start_engines();
         Ok(())
@@ -207,6 +211,10 @@ impl World {
                     return false;
                 }
                 self.tree.finish_flushes();
+            }
+            if self.is_short_of_space && segment.is_sealed {
+                self.disk.remove_segment(segment.segment);
+                self.coverage.segments_deleted += 1;
             }
         }
         let mut closing = Flush::default();

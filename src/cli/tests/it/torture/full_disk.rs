@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 use std::fs;
 
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use sloop_client::{Client, Error, ServerError};
 
 use super::mount::Mount;
 use crate::harness::{NodeBuilder, TestNode, eventually};
 use crate::machine::runtime;
+use crate::settings::seeded_rng;
 
 /// Large enough for an empty LSM tree, several WAL segments and a few flushes.
 const DISK_MIB: u64 = 96;
@@ -133,4 +135,39 @@ fn crash_on_full_disk_loses_no_write() {
         node.kill();
     }
     println!("{} acknowledged writes on {DISK_MIB} MiB of ext4", writer.acknowledged.len());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn small_ballast_is_enough_to_recover_a_long_wal() {
+    const MIB: u64 = 1024 * 1024;
+    const VALUES: u64 = 56;
+    // With this much free space, the ballast is smaller than the WAL. The image is sparse.
+    let disk = Mount::small(5 * 1024);
+    let builder = NodeBuilder::at(disk.path().join("data"));
+    let flags = ["--cores", "1", "--memory", "2GiB"];
+    let raw = [("Content-Type", "application/octet-stream"), ("Accept", "application/octet-stream")];
+    let noise: Vec<u8> = {
+        let mut rng = seeded_rng();
+        (0..MIB + VALUES).map(|_| u8::try_from(rng.below(256)).unwrap()).collect()
+    };
+    let values = || (0..VALUES).zip(noise.windows(usize::try_from(MIB).unwrap()));
+    let ballast_bytes = || fs::metadata(builder.data_dir().join("ballast")).unwrap().len();
+
+    let node = builder.start_with(&flags);
+    for (n, value) in values() {
+        assert_eq!(node.request("PUT", &format!("/kv/{n}"), &raw[..1], value).status, 200);
+    }
+    eventually("the ballast has grown", || ballast_bytes() >= 36 * MIB);
+    node.kill();
+    assert_eq!(ballast_bytes(), 36 * MIB);
+
+    let free = statvfs(disk.path()).map(|disk| disk.f_bavail * disk.f_frsize).unwrap();
+    let filler = fs::File::create(disk.path().join("unwritten")).unwrap();
+    fallocate(&filler, FallocateFlags::empty(), 0, free - MIB).unwrap();
+    disk.fill();
+    let node = builder.start_with(&flags);
+    for (n, value) in values() {
+        assert!(node.request("GET", &format!("/kv/{n}"), &raw[1..], b"").body == value, "key {n}");
+    }
 }

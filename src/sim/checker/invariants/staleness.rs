@@ -3,6 +3,7 @@
 //! writes of every region. Only clients that accept staleness get replies from fewer than R replicas. The invariant
 //! also checks every bound that a shard could report for its local copy, and its replication lag.
 
+use std::cell::LazyCell;
 use std::time::Duration;
 
 use sloop_protocol::causality::Context;
@@ -111,23 +112,28 @@ fn check_local_staleness(model: &Model, now: Instant, (node, core): (NodeIndex, 
     if !has_joined || !views.all(is_settled) {
         return Ok(());
     }
-    let lags = shard.replication_lag();
+    let lags = LazyCell::new(|| shard.replication_lag());
     for (key, key_model) in &model.keys {
         let partition = model.ring.partition(key);
         if node_model.cores.core_of(partition) != core || !shard.view().layout.is_replica(node_model.id, partition) {
             continue;
         }
-        // `find_missed_write` calls `has_seen` for every acknowledged write, so both lookups are hoisted out of it.
+        // `has_seen` is called for every acknowledged write, so both lookups are hoisted out of it.
         let stored = node_model.data.get(key).map(|versions| versions.history());
         let dropped = node_model.dropped.get(key);
         let has_seen = |dot| stored.into_iter().chain(dropped).any(|history| history.covers(dot));
+        // Computing the bounds is expensive, and none of them can be wrong about a replica that has every write.
+        let mut acked = covered_writes(model, key_model, n, true).flat_map(|acked| acked.dots.keys());
+        if acked.all(|dot| has_seen(*dot) || key_model.purged.contains(dot)) {
+            continue;
+        }
         let writes = covered_writes(model, key_model, n, shard.view().layout.has_several_regions());
         if let Some(bound) = shard.local_staleness(partition)
             && let Some(dot) = find_missed_write(key_model, writes, (now, bound), has_seen)
         {
             return fail_on_key(key, format!("n{node} reports a staleness bound of {bound:?}, but lacks {dot}"));
         }
-        for RegionLag { region, lag } in &lags {
+        for RegionLag { region, lag } in &*lags {
             // After a layout change, a region may no longer replicate the keys that it has written.
             if let Some(lag) = *lag
                 && shard.view().layout.replicas_in(region, partition).next().is_some()

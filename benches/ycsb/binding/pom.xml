@@ -1,0 +1,19 @@
+<!-- The dependencies of the bindings, which compare.py fetches. -->
+<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>sloop</groupId>
+  <artifactId>ycsb-binding</artifactId>
+  <version>0</version>
+  <dependencies>
+    <dependency>
+      <groupId>site.ycsb</groupId>
+      <artifactId>core</artifactId>
+      <version>0.17.0</version>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.cassandra</groupId>
+      <artifactId>java-driver-core</artifactId>
+      <version>4.19.4</version>
+    </dependency>
+  </dependencies>
+</project>

@@ -52,6 +52,9 @@ pub struct ClientConfig {
     /// Default timeout of an operation, including retries. [`Operation::deadline`](super::Operation::deadline)
     /// overrides it. The node is given 90% of the remaining time, so that its more detailed error arrives before the
     /// client times out.
+    ///
+    /// The timeout does not run while the operation's connection is making progress on a large request or response, so
+    /// a slow link can make an operation take longer. For a limit on the total time, use [`tokio::time::timeout`].
     pub deadline: Duration,
     /// Timeout for connecting to a node, including the handshake.
     pub connect_timeout: Duration,

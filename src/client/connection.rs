@@ -1,4 +1,6 @@
 //! A single connection to a node: the handshake, pipelined requests, liveness checks and the round-trip time.
+//!
+//! The liveness checks use the connection's [`TransferClock`], so a large frame on a slow link does not trip them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,6 +17,7 @@ use sloop_wire::handshake::{
     ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, SUPPORTED_VERSIONS, Welcome, decode_handshake_reply,
 };
 use sloop_wire::message::{ClientRequest, ClientResponse, Put, Request, ServerError, WriteMode};
+use sloop_wire::transfer::{is_progress, partial_frame};
 use sloop_wire::types::{ClusterId, CoreId, Instant as Micros, Key, NodeId};
 use sloop_wire::{CorrelationId, DecodeError, Frame, decode_response, encode_request, next_frame, reserve_frame};
 use socket2::{SockRef, TcpKeepalive};
@@ -23,6 +26,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
+use super::clock::{LARGE_FRAME_BYTES, TransferClock};
 use super::config::ClientConfig;
 use super::error::{Error, Result};
 use super::failover::{is_unreachable, race};
@@ -63,7 +67,8 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub(super) struct QueuedRequest {
     pub request: ClientRequest,
-    pub deadline: Instant,
+    /// How long the caller waits for the response.
+    pub timeout: Duration,
     /// Delivers the response to the caller, which may already have timed out.
     pub responder: oneshot::Sender<Result<ClientResponse>>,
 }
@@ -79,6 +84,7 @@ pub(super) struct SharedConnectionState {
     pub is_suspect: AtomicBool,
     /// The round-trip time in milliseconds, which is 0 within one site.
     pub rtt_ms: AtomicU32,
+    pub clock: Arc<TransferClock>,
 }
 
 /// Measures a connection's round-trip time: first from the TCP handshake, and then from pings that precede requests.
@@ -87,8 +93,8 @@ struct RttSampler {
     estimator: RttEstimator,
     opened_at: Instant,
     sampled_at: Instant,
-    /// The ping in flight, and when it was sent.
-    ping: Option<(CorrelationId, Instant)>,
+    /// The ping in flight, and when it was sent. The time is `None` if a transfer has held up the ping.
+    ping: Option<(CorrelationId, Option<Instant>)>,
 }
 
 impl RttSampler {
@@ -257,7 +263,7 @@ async fn perform_handshake(
     let mut stream = transport::open(config, node, socket).await?;
     let handshake = Handshake {
         versions: SUPPORTED_VERSIONS,
-        features: Features::default(),
+        features: Features::PROGRESS,
         kind: ConnectionKind::Client,
         core,
         token: config.token.clone(),
@@ -343,13 +349,17 @@ impl Connection {
                 _ = liveness_timer.tick(), if !self.pending.is_empty() => self.check_liveness(suspicion)?,
                 () = &mut suspected => {
                     suspected.set(suspicion.notified());
-                    if self.pending.is_empty() && self.received_at.elapsed() > SUSPECT_AFTER {
-                        self.received_at = Instant::now();
+                    if self.pending.is_empty() && self.now() > self.received_at + SUSPECT_AFTER {
+                        self.received_at = self.now();
                         self.ping();
                     }
                 }
             }
         }
+    }
+
+    fn now(&self) -> Instant {
+        self.remote.clock.now()
     }
 
     fn has_capacity(&self) -> bool {
@@ -365,7 +375,7 @@ impl Connection {
     fn write_queued(&mut self, first: QueuedRequest, requests: &mut mpsc::Receiver<QueuedRequest>) {
         let now = Instant::now();
         if self.rtt.is_due(now) && self.free_slots() > 1 {
-            self.rtt.ping = Some((self.write_ping(), now));
+            self.rtt.ping = Some((self.write_ping(), Some(now)));
         }
         self.write_request(first);
         while self.has_capacity()
@@ -376,19 +386,20 @@ impl Connection {
     }
 
     fn write_request(&mut self, queued: QueuedRequest) {
-        let QueuedRequest { request, deadline, responder } = queued;
+        let QueuedRequest { request, timeout, responder } = queued;
         if responder.is_closed() {
             return;
         }
+        let now = self.now();
         if self.pending.is_empty() {
-            self.received_at = Instant::now();
+            self.received_at = now;
         }
         let id = CorrelationId(self.last_id.0 + 1);
         match encode_request(&mut self.write_buffer, id, &request) {
             Ok(()) => {
                 self.last_id = id;
                 let pending = PendingRequest {
-                    timeout_at: deadline + RESPONSE_GRACE_PERIOD,
+                    timeout_at: now + timeout + RESPONSE_GRACE_PERIOD,
                     responder: Some(responder),
                     is_linearizable: is_linearizable(&request),
                     is_waiting: matches!(
@@ -403,14 +414,18 @@ impl Connection {
     }
 
     fn read_responses(&mut self) -> io::Result<()> {
-        self.received_at = Instant::now();
+        self.received_at = self.now();
         self.pinged_at = None;
         self.remote.is_suspect.store(false, Ordering::Relaxed);
-        let decode = |frame: Frame<'_>| (frame.id, decode_response(frame));
+        let decode = |frame: Frame<'_>| (frame.id, (!is_progress(&frame)).then(|| decode_response(frame)));
         while let Some((id, response)) =
             next_frame(&mut self.read_buffer, MAX_RESPONSE_FRAME_BYTES, decode).map_err(invalid)?
         {
-            let response = response.map_err(invalid)?;
+            let Some(response) = response.transpose().map_err(invalid)? else {
+                self.on_progress(id);
+                continue;
+            };
+            self.remote.clock.on_response(id);
             if let ClientResponse::Single(Err(error)) = &response {
                 self.is_draining |= *error == ServerError::ShuttingDown;
                 if id == CorrelationId::NONE {
@@ -419,17 +434,29 @@ impl Connection {
             }
             if let Some(mut pending) = self.pending.remove(&id) {
                 pending.respond(Ok(response));
-            } else if let Some((_, sent_at)) = self.rtt.ping.take_if(|(ping, _)| *ping == id) {
+            } else if let Some((_, Some(sent_at))) = self.rtt.ping.take_if(|(ping, _)| *ping == id) {
                 self.rtt.record(sent_at.elapsed(), &self.remote);
             }
         }
+        if let Some((id, bytes)) = partial_frame(&self.read_buffer)
+            && bytes > LARGE_FRAME_BYTES
+        {
+            self.on_progress(id);
+        }
         Ok(())
+    }
+
+    fn on_progress(&mut self, id: CorrelationId) {
+        self.remote.clock.on_progress(id);
+        if let Some((_, sent_at)) = &mut self.rtt.ping {
+            *sent_at = None;
+        }
     }
 
     /// Pings a silent node to find out whether it is slow or down. Fails if the ping or a request is overdue, so that
     /// the requests can be retried on other nodes.
     fn check_liveness(&mut self, suspicion: &Notify) -> io::Result<()> {
-        let now = Instant::now();
+        let now = self.now();
         let network_time = self.rtt.network_time();
         let is_suspect = match self.pinged_at {
             None if self.received_at + SUSPECT_AFTER + network_time < now => {
@@ -459,7 +486,7 @@ impl Connection {
     fn ping(&mut self) {
         if self.has_capacity() {
             let id = self.write_ping();
-            let timeout_at = Instant::now() + PING_TIMEOUT + self.rtt.network_time();
+            let timeout_at = self.now() + PING_TIMEOUT + self.rtt.network_time();
             self.pending
                 .insert(id, PendingRequest { timeout_at, responder: None, is_linearizable: false, is_waiting: false });
         }

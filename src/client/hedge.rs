@@ -21,11 +21,16 @@ use sloop_wire::types::{CoreId, Instant as Micros, NodeId};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout};
 
+use super::clock::{LARGE_FRAME_BYTES, timeout_excluding};
 use super::error::{Error, Result, is_quorum_error};
 
 /// Minimum hedge delay for a write. Hedging one is expensive: the second node must first ask the replicas for the
 /// operation ID.
 const WRITE_HEDGE_AFTER: Duration = Duration::from_millis(50);
+
+/// Minimum hedge delay for a write of a large value. It leaves time for the node's first progress report, even if other
+/// transfers have filled the queues of a slow link.
+const LARGE_WRITE_HEDGE_AFTER: Duration = Duration::from_millis(500);
 
 /// A node counts as unresponsive if it has not responded to any request for this long. With only one request in flight,
 /// a client cannot distinguish it from a busy node any sooner, and hedging would add load to a busy cluster.
@@ -92,24 +97,27 @@ impl Hedger {
     /// Returns the first successful response and whether the request was hedged.
     ///
     /// `second` picks the node for the hedged request. The future that it returns must not send anything until it is
-    /// polled.
+    /// polled. The time that `transfer_time` returns counts neither towards the hedge delay nor as latency.
     pub(super) async fn race<F: Future<Output = Result<ClientResponse>>>(
         &self,
         is_write: bool,
         hedge_after: Option<Duration>,
         network_time: Duration,
-        node: NodeId,
-        first: impl Future<Output = Result<ClientResponse>>,
+        transfer_time: impl Fn() -> Duration,
+        (node, first): (NodeId, impl Future<Output = Result<ClientResponse>>),
         second: impl Fn() -> Option<(NodeId, F)>,
     ) -> (Result<ClientResponse>, bool) {
         let due_at = Instant::now() + network_time;
+        let on_response = |node, result, due_at| self.on_response(node, result, due_at + transfer_time());
         let mut first = pin!(first);
+        let mut hedge_at = Instant::now();
         self.state().nodes.on_request(peer(node), self.now() + network_time);
         let second = match hedge_after {
             None => None,
             Some(mut delay) => loop {
-                if let Ok(result) = timeout(delay, &mut first).await {
-                    return (self.on_response(node, result, due_at), false);
+                hedge_at += delay;
+                if let Some(result) = timeout_excluding(hedge_at, &transfer_time, &mut first).await {
+                    return (on_response(node, result, due_at), false);
                 }
                 self.state().nodes.on_late(peer(node));
                 match second() {
@@ -119,19 +127,19 @@ impl Hedger {
             },
         };
         let Some((other, second)) = second else {
-            return (self.on_response(node, first.await, due_at), false);
+            return (on_response(node, first.await, due_at), false);
         };
         let hedge_due_at = Instant::now() + network_time;
         let mut second = pin!(second);
         let result = tokio::select! {
             biased;
-            result = &mut first => match self.on_response(node, result, due_at) {
+            result = &mut first => match on_response(node, result, due_at) {
                 result if is_final(&result) => result,
-                result => combine_responses(is_write, result, self.on_response(other, second.await, hedge_due_at)),
+                result => combine_responses(is_write, result, on_response(other, second.await, hedge_due_at)),
             },
-            result = &mut second => match self.on_response(other, result, hedge_due_at) {
+            result = &mut second => match on_response(other, result, hedge_due_at) {
                 result if is_final(&result) => result,
-                result => combine_responses(is_write, result, self.on_response(node, first.await, due_at)),
+                result => combine_responses(is_write, result, on_response(node, first.await, due_at)),
             },
         };
         (mark_hedged(result), true)
@@ -242,6 +250,12 @@ impl HedgeState {
                 Some((timeout / 2).min(network_time + 2 * delay))
             }
             ClientRequest::Single(Request::Get(_)) => Some(network_time + 2 * delay),
+            ClientRequest::Single(request)
+                if request.operation().is_some()
+                    && request.value().is_some_and(|value| value.len() > LARGE_FRAME_BYTES) =>
+            {
+                Some(network_time + LARGE_WRITE_HEDGE_AFTER.max(4 * delay))
+            }
             // Any other node would forward the request to the same replica, so a hedge only helps if a node has failed.
             ClientRequest::Single(request) if request.operation().is_some() && request.prefers_first_replica() => {
                 Some(network_time + UNRESPONSIVE_AFTER.max(4 * delay))
@@ -355,7 +369,8 @@ mod tests {
             };
             let second = Cell::new(Some((B, second)));
             let second = || second.take();
-            let (result, is_hedged) = hedger.race(true, Some(Duration::ZERO), Duration::ZERO, A, first, second).await;
+            let (result, is_hedged) =
+                hedger.race(true, Some(Duration::ZERO), Duration::ZERO, Duration::default, (A, first), second).await;
             assert!(is_hedged && result.unwrap_err().may_have_written());
         }
     }
@@ -373,7 +388,8 @@ mod tests {
                 Ok(ClientResponse::Pong)
             };
             let second = || Some((B, std::future::pending()));
-            let (_, is_hedged) = hedger.race(false, plan().hedge_after, network_time, A, first, second).await;
+            let (_, is_hedged) =
+                hedger.race(false, plan().hedge_after, network_time, Duration::default, (A, first), second).await;
             assert!(!is_hedged);
         }
     }

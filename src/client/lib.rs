@@ -9,6 +9,8 @@ mod ring;
 mod transport;
 #[doc(hidden)]
 pub mod failover;
+#[expect(clippy::disallowed_types, reason = "shared between threads, and nothing blocks while the lock is held")]
+mod clock;
 mod connection;
 mod routing;
 mod pool;

@@ -146,7 +146,8 @@ impl<T> Operation<T> {
     }
 
     /// Sets the timeout of this operation, including retries, overriding
-    /// [`ClientConfig::deadline`](super::ClientConfig::deadline). The minimum is 1 ms.
+    /// [`ClientConfig::deadline`](super::ClientConfig::deadline). The minimum is 1 ms. Like the default, it excludes
+    /// the time that large values take to cross the network.
     pub fn deadline(self, timeout: Duration) -> Operation<T> {
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
         self.with_options(|options| options.timeout_ms = timeout_ms)

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::config::ClientConfig;
 use super::connection::{Connection, MAX_QUEUED_REQUESTS, QueuedRequest, SharedConnectionState, connect, connect_to};
-use super::error::{Error, Result};
+use super::error::Result;
 use super::ring::{Target, Topology, is_unroutable};
 use super::routing::{ConnectionHandle, PoolCommand, RoutingTable};
 
@@ -51,7 +51,7 @@ pub(super) struct Pool {
     /// Targets for which the node assigned a different core, and when they may be requested again.
     misassigned_cores: BTreeMap<Target, Instant>,
     /// Requests that are waiting for any connection to open.
-    waiting_requests: Vec<QueuedRequest>,
+    waiting_requests: Vec<oneshot::Sender<Result<ConnectionHandle>>>,
     is_discovering: bool,
     /// The node of the first connection, whose region becomes the client's.
     first_node: NodeId,
@@ -120,8 +120,8 @@ impl Pool {
             PoolCommand::Connect(to) => self.open(to),
             PoolCommand::RefreshRing => self.schedule_refresh(),
             PoolCommand::FailOver(node) => self.fail_over(node),
-            PoolCommand::Send(queued) => {
-                self.waiting_requests.push(queued);
+            PoolCommand::ConnectAny(responder) => {
+                self.waiting_requests.push(responder);
                 self.dispatch_waiting();
                 if !self.waiting_requests.is_empty() && !self.is_discovering {
                     self.discover();
@@ -165,8 +165,8 @@ impl Pool {
                     Ok(connection) => self.add_connection(connection),
                     // Each caller retries until its own deadline.
                     Err(error) => {
-                        for queued in self.waiting_requests.drain(..) {
-                            let _ = queued.responder.send(Err(error.clone()));
+                        for responder in self.waiting_requests.drain(..) {
+                            let _ = responder.send(Err(error.clone()));
                         }
                     }
                 }
@@ -225,15 +225,13 @@ impl Pool {
         self.tasks.spawn(async move { TaskResult::Discovered(connect(&config, start, others).await) });
     }
 
-    /// Hands the waiting requests to an open connection.
+    /// Hands an open connection to the waiting requests.
     fn dispatch_waiting(&mut self) {
-        let Some(requests) = self.usable_connections().next().map(|(_, handle)| handle.requests.clone()) else {
+        let Some(handle) = self.usable_connections().next().map(|(_, handle)| handle.clone()) else {
             return;
         };
-        for queued in self.waiting_requests.drain(..) {
-            if let Err(rejected) = requests.try_send(queued) {
-                let _ = rejected.into_inner().responder.send(Err(Error::disconnected(false)));
-            }
+        for responder in self.waiting_requests.drain(..) {
+            let _ = responder.send(Ok(handle.clone()));
         }
     }
 
@@ -302,7 +300,7 @@ impl Pool {
         let next = healthy().find(|(target, _)| self.ring_source.as_ref() < Some(*target)).or_else(|| healthy().next());
         let Some((from, handle)) = next else { return };
         let requests = handle.requests.clone();
-        let deadline = now + RING_REQUEST_TIMEOUT + handle.rtt();
+        let timeout = RING_REQUEST_TIMEOUT + handle.rtt();
         let known = self.table.topology.as_ref().map_or(Default::default(), |topology| topology.layout_id);
         self.ring_source = Some(*from);
         self.is_refreshing = true;
@@ -310,13 +308,13 @@ impl Pool {
             let fetch = async {
                 let (responder, received) = oneshot::channel();
                 let request = ClientRequest::Ring { known, wants_regions: true };
-                requests.send(QueuedRequest { request, deadline, responder }).await.ok()?;
+                requests.send(QueuedRequest { request, timeout, responder }).await.ok()?;
                 match received.await {
                     Ok(Ok(ClientResponse::Ring(report))) => Some(report),
                     _ => None,
                 }
             };
-            TaskResult::Ring(timeout_at(deadline, fetch).await.ok().flatten())
+            TaskResult::Ring(timeout_at(now + timeout, fetch).await.ok().flatten())
         });
     }
 

@@ -1,8 +1,8 @@
 //! The life of a request in the client: attempts, retries with exponential backoff, and the timeout. A request is
 //! retried until it succeeds, its deadline passes or another attempt would be unsafe.
 
-use std::future::Future;
-use std::sync::Arc;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use sloop_hedging::DEFAULT_HEDGE_DELAY;
@@ -13,10 +13,11 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::client::Client;
+use super::clock::{TransferTimer, timeout_excluding};
 use super::connection::{QueuedRequest, is_linearizable};
 use super::error::{Error, Result, is_quorum_error};
 use super::hedge::{HedgePlan, PROBE_TIMEOUT, UNRESPONSIVE_AFTER};
-use super::routing::{PoolCommand, RoutingTable};
+use super::routing::{ConnectionHandle, PoolCommand, RoutingTable};
 use super::writers::Writer;
 
 /// Delay before the first retry. It doubles with each further retry, up to [`MAX_RETRY_DELAY`].
@@ -33,6 +34,7 @@ const MAX_QUORUM_RETRIES: usize = 2;
 /// The state of a request across its attempts.
 struct RetryState {
     timeout: Duration,
+    /// The end of the timeout. Each attempt postpones it by the time that its connection has spent on transfers.
     deadline: Instant,
     /// Whether an earlier attempt may have been applied.
     is_retry: bool,
@@ -106,7 +108,7 @@ impl Client {
         let deadline = Instant::now() + timeout;
         let is_linearizable = is_linearizable(&request);
         // An attempt with too little time would only turn "nothing was written" into an unknown outcome.
-        let retry_until = if is_linearizable { deadline - timeout / 10 } else { deadline };
+        let min_attempt_time = if is_linearizable { timeout / 10 } else { Duration::ZERO };
         let max_backoff = if is_linearizable { MAX_FAILOVER_DELAY } else { MAX_RETRY_DELAY };
         let mut state = RetryState { timeout, deadline, is_retry: false, has_send_time: true, tried_nodes: Vec::new() };
         let mut backoff = MIN_RETRY_DELAY;
@@ -154,7 +156,7 @@ impl Client {
                 return Err(error);
             };
             let retry_at = Instant::now() + self.with_jitter(delay);
-            if retry_at >= retry_until {
+            if retry_at + min_attempt_time >= state.deadline {
                 return Err(error);
             }
             state.is_retry |= error.may_have_written();
@@ -200,16 +202,25 @@ impl Client {
             self.probe(&table, request, node, hedge_after.unwrap_or(DEFAULT_HEDGE_DELAY + network_time));
         }
         let max_delay = max_start_delay(request, hedge_after, replicas().nth(1).is_some());
-        let prepare = |is_retry, max_delay: Option<Duration>| {
+        let prepare = |is_retry, max_delay: Option<Duration>, remaining| {
             let max_delay_ms = max_delay.map_or(0, millis);
             let send_time = has_send_time.then(|| SendTime { sent_at_ms: hedger.clock_ms(), max_delay_ms });
-            prepare_attempt(request.clone(), deadline - Instant::now(), is_retry, send_time)
+            (prepare_attempt(request.clone(), remaining, is_retry, send_time), remaining)
         };
-        let (node, first) =
-            self.send(&table, prepare(is_retry, max_delay), deadline, &[&tried_nodes[..], &avoided].concat());
-        let Some(node) = node else {
-            return timeout_at(deadline, first).await.unwrap_or(timed_out);
+        let Some((node, handle)) = self.route(&table, request, &[&tried_nodes[..], &avoided].concat()) else {
+            let Ok(handle) = timeout_at(deadline, self.connect_any()).await else { return timed_out };
+            let handle = handle?;
+            let timer = handle.remote.clock.start_timer();
+            let response = pin!(send(&handle, prepare(is_retry, max_delay, deadline - Instant::now())));
+            let response = timeout_excluding(deadline, || timer.elapsed(), response).await;
+            state.deadline += timer.elapsed();
+            return response.unwrap_or(timed_out);
         };
+        let first_timer = handle.remote.clock.start_timer();
+        let second_timer = OnceLock::new();
+        let transfer_time =
+            || first_timer.elapsed().max(second_timer.get().map_or(Duration::ZERO, TransferTimer::elapsed));
+        let first = send(handle, prepare(is_retry, max_delay, deadline - Instant::now()));
         let second = || {
             let mut excluded = [&tried_nodes[..], &avoided, &[node]].concat();
             if !table.has_other_than(&excluded) {
@@ -221,15 +232,21 @@ impl Client {
                 self.send_pool_command(PoolCommand::FailOver(node));
                 return None;
             }
-            let (node, response) = self.send(&table, prepare(true, None), deadline, &excluded);
-            Some((node?, response))
+            let (node, handle) = self.route(&table, request, &excluded)?;
+            let response = send(handle, prepare(true, None, deadline + transfer_time() - Instant::now()));
+            let second_timer = &second_timer;
+            Some((node, async move {
+                second_timer.get_or_init(|| handle.remote.clock.start_timer());
+                response.await
+            }))
         };
         let raced = if is_linearizable {
-            timeout_at(deadline, first).await.map(|response| (response, false))
+            timeout_excluding(deadline, transfer_time, pin!(first)).await.map(|response| (response, false))
         } else {
-            let race = hedger.race(request.is_write(), hedge_after, network_time, node, first, second);
-            timeout_at(deadline, race).await
+            let race = hedger.race(request.is_write(), hedge_after, network_time, transfer_time, (node, first), second);
+            timeout_excluding(deadline, transfer_time, pin!(race)).await
         };
+        state.deadline += transfer_time();
         let (response, is_hedged) = raced.unwrap_or((timed_out, true));
         let is_node_failure = match &response {
             Err(Error::Connection { .. }) | Ok(ClientResponse::Single(Err(ServerError::ShuttingDown))) => true,
@@ -251,11 +268,12 @@ impl Client {
         let get = ClientRequest::Single(Request::Get(Get::new(key.clone())));
         let (responder, received) = oneshot::channel();
         let network_time = table.network_time(&get, &table.outside_region(&get));
-        let deadline = Instant::now() + PROBE_TIMEOUT + network_time;
+        let timeout = PROBE_TIMEOUT + network_time;
+        let deadline = Instant::now() + timeout;
         let send_time =
             SendTime { sent_at_ms: self.shared.hedger.clock_ms(), max_delay_ms: millis(UNRESPONSIVE_AFTER) };
         let queued =
-            QueuedRequest { request: prepare_attempt(get, PROBE_TIMEOUT, false, Some(send_time)), deadline, responder };
+            QueuedRequest { request: prepare_attempt(get, PROBE_TIMEOUT, false, Some(send_time)), timeout, responder };
         if handle.requests.try_send(queued).is_err() {
             // The queue is full. The next probe comes soon.
             return;
@@ -265,32 +283,26 @@ impl Client {
         tokio::spawn(async move { timeout_at(deadline, hedger.probe(node, slow_after, network_time, response)).await });
     }
 
-    /// Routes a request to a connection, and returns the chosen node and a future for the response. If the caller gives
-    /// up while the request is still queued, it is never sent.
-    fn send(
+    /// Picks the node and the connection for a request. Returns `None` if no connection is open.
+    fn route<'a>(
         &self,
-        table: &RoutingTable,
-        request: ClientRequest,
-        deadline: Instant,
+        table: &'a RoutingTable,
+        request: &ClientRequest,
         avoided: &[NodeId],
-    ) -> (Option<NodeId>, impl Future<Output = Result<ClientResponse>> + use<>) {
-        let (handle, command) = table.route(&request, avoided);
+    ) -> Option<(NodeId, &'a ConnectionHandle)> {
+        let (route, command) = table.route(request, avoided);
         if let Some(command) = command {
             self.send_pool_command(command);
         }
-        let node = handle.map(|(node, _)| node);
-        let requests = handle.map(|(_, handle)| handle.requests.clone());
-        let commands = self.shared.commands.clone();
-        let response = async move {
-            let (responder, received) = oneshot::channel();
-            let queued = QueuedRequest { request, deadline, responder };
-            let is_sent = match requests {
-                Some(requests) => requests.send(queued).await.is_ok(),
-                None => commands.send(PoolCommand::Send(queued)).await.is_ok(),
-            };
-            received.await.unwrap_or_else(|_| Err(Error::disconnected(is_sent)))
-        };
-        (node, response)
+        route
+    }
+
+    /// Waits until the pool has a connection to any node.
+    async fn connect_any(&self) -> Result<ConnectionHandle> {
+        let (responder, connected) = oneshot::channel();
+        // If the pool has ended, this drops the responder.
+        let _ = self.shared.commands.send(PoolCommand::ConnectAny(responder)).await;
+        connected.await.unwrap_or_else(|_| Err(Error::disconnected(false)))
     }
 
     /// Returns the request's own timeout, or else the configured default.
@@ -306,6 +318,14 @@ impl Client {
     pub(super) fn with_jitter(&self, delay: Duration) -> Duration {
         delay + delay.mul_f64(self.shared.ids.random_fraction())
     }
+}
+
+/// Sends a request with its timeout, and waits for the response. If the caller gives up while the request is still
+/// queued, it is never sent.
+async fn send(handle: &ConnectionHandle, (request, timeout): (ClientRequest, Duration)) -> Result<ClientResponse> {
+    let (responder, received) = oneshot::channel();
+    let is_sent = handle.requests.send(QueuedRequest { request, timeout, responder }).await.is_ok();
+    received.await.unwrap_or_else(|_| Err(Error::disconnected(is_sent)))
 }
 
 /// Returns how long the first node may take to start executing the request, or `None` if there is no limit.

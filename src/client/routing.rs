@@ -11,10 +11,11 @@ use sloop_wire::message::{ClientRequest, Request};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Key, NodeId};
 use smallvec::SmallVec;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::connection::{QueuedRequest, SharedConnectionState, is_linearizable};
+use super::error::Result;
 use super::ring::{Target, Topology};
 
 /// A handle to the task that runs an open connection.
@@ -44,8 +45,8 @@ pub(super) enum PoolCommand {
     Connect(Target),
     /// Refresh the ring, because a node is suspect.
     RefreshRing,
-    /// Connect to any node and send it this request.
-    Send(QueuedRequest),
+    /// Connect to any node, and return the connection.
+    ConnectAny(oneshot::Sender<Result<ConnectionHandle>>),
     /// Connect to another node if the client is connected only to this one, which is slow or cannot reach a quorum.
     FailOver(NodeId),
 }
@@ -282,7 +283,7 @@ mod tests {
         let (handle, command) = table.route(request, &tried);
         let command = command.and_then(|command| match command {
             PoolCommand::Connect(target) => Some(target),
-            PoolCommand::RefreshRing | PoolCommand::Send(_) | PoolCommand::FailOver(_) => None,
+            PoolCommand::RefreshRing | PoolCommand::ConnectAny(_) | PoolCommand::FailOver(_) => None,
         });
         (handle.map(|(node, _)| node.0), command)
     }

@@ -10,6 +10,7 @@ mod python;
 mod retries;
 mod routing;
 mod siblings;
+mod slow_links;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

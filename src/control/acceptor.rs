@@ -208,11 +208,11 @@ impl Acceptor {
         peer: SocketAddr,
     ) -> Result<(), AcceptError> {
         let welcome = self.welcome(handshake, slot.core());
-        let version = welcome.version;
+        let negotiated = (welcome.version, welcome.features);
         timeout(STARTUP_WAIT_TIMEOUT, self.node.wait_until_serving()).await.map_err(|_| AcceptError::Timeout)?;
         handshake::send(&mut socket, &encode_reply(&Ok(welcome))).await?;
         let caller = Caller::Client(TokenHash::of(handshake.token.as_bytes()));
-        self.pass_to_worker(socket, buffer, (peer, slot, caller), version)
+        self.pass_to_worker(socket, buffer, (peer, slot, caller), negotiated)
     }
 
     /// Authenticates another node, and dispatches its connection by kind. Only then does the connection take a slot, so
@@ -228,7 +228,7 @@ impl Acceptor {
         let Transport::Plain(socket) = socket else { unreachable!("`authenticate` rejects peers that start with TLS") };
         let core = handshake.core.filter(|core| core.0 < self.node.cores.count).unwrap_or(CoreId(0));
         let welcome = self.welcome(handshake, core);
-        let version = welcome.version;
+        let negotiated = (welcome.version, welcome.features);
         let mut slot = None;
         let admit = |node| {
             // A membership exchange is short and ends within this function, so it counts as a handshake.
@@ -256,7 +256,7 @@ impl Acceptor {
         if remote.cluster.is_none() {
             return Err(malformed("a node without a cluster cannot send requests").into());
         }
-        self.pass_to_worker(socket, buffer, (peer, slot, Caller::Peer(remote.node)), version)
+        self.pass_to_worker(socket, buffer, (peer, slot, Caller::Peer(remote.node)), negotiated)
     }
 
     /// Hands a connection over to the worker that its slot belongs to.
@@ -265,7 +265,7 @@ impl Acceptor {
         socket: Socket,
         buffer: BytesMut,
         (peer, slot, caller): (SocketAddr, Slot, Caller),
-        version: u16,
+        (version, features): (u16, Features),
     ) -> Result<(), AcceptError> {
         let (socket, tls) = socket.into_parts();
         let socket = socket.into_std()?;
@@ -279,13 +279,16 @@ impl Acceptor {
             slot,
             caller,
             version,
+            features,
         })?)
     }
 
     fn welcome(&self, handshake: &Handshake, core: CoreId) -> Welcome {
         let bytes = |max: usize| u32::try_from(max).expect("a frame is far below 4 GiB");
         let (features, request_bytes, in_flight) = match handshake.kind {
-            ConnectionKind::Client => (Features::default(), MAX_REQUEST_FRAME_BYTES, MAX_CLIENT_REQUESTS),
+            ConnectionKind::Client => {
+                (handshake.features.intersection(Features::PROGRESS), MAX_REQUEST_FRAME_BYTES, MAX_CLIENT_REQUESTS)
+            }
             ConnectionKind::Peer | ConnectionKind::Membership | ConnectionKind::Gossip => (
                 handshake.features.intersection(self.node.identity.features()),
                 MAX_PEER_FRAME_BYTES,
@@ -400,7 +403,7 @@ mod tests {
         let welcome = reply.unwrap();
         assert_eq!((welcome.core, welcome.cores, welcome.version), (CoreId(1), 2, 1));
         assert_eq!((welcome.cluster, welcome.node.as_str()), (testing::CLUSTER, "node-a"));
-        assert_eq!(welcome.features, Features::default(), "only features that both sides support");
+        assert_eq!(welcome.features, Features::PROGRESS, "only features that both sides support");
         let accepted = acceptor.accepted.recv_async().await.unwrap();
         assert_eq!(&accepted.leftover[..], b"frames");
         assert_eq!(accepted.peer, socket.local_addr().unwrap());

@@ -16,6 +16,7 @@ use sloop_runtime::fair::Tenant;
 use sloop_runtime::net::auth::TokenHash;
 use sloop_runtime::net::inbound::Caller;
 use sloop_tls::{Socket, Transport};
+use sloop_wire::handshake::Features;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
@@ -98,7 +99,7 @@ async fn admit(
     let Ok(slot) = acceptor.client_slots.take(tenant, None) else {
         return Err(client.reject(Error::MAX_CLIENTS).await);
     };
-    acceptor.pass_to_worker(client.socket, client.input, (peer, slot, Caller::Redis(token)), 0)
+    acceptor.pass_to_worker(client.socket, client.input, (peer, slot, Caller::Redis(token)), (0, Features::default()))
 }
 
 /// A connection that has no worker yet.

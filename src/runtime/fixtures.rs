@@ -18,6 +18,7 @@ use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, R
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::{Engine, ShardDriver};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
+use sloop_wire::handshake::Features;
 use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Put, RequestOptions, WriteMode};
 use sloop_wire::ring::{Ring, ShardMap};
@@ -241,7 +242,8 @@ pub(super) fn accepted() -> (TestSocket, Accepted) {
     let slot = ConnectionSlots::new(1, 1).take(Tenant::SOLE, None).unwrap();
     let caller = Caller::Client(TokenHash::default());
     let version = SUPPORTED_VERSIONS.max;
-    let accepted = Accepted { socket, tls: None, leftover: Bytes::new(), peer, slot, caller, version };
+    let features = Features::default();
+    let accepted = Accepted { socket, tls: None, leftover: Bytes::new(), peer, slot, caller, version, features };
     (TestSocket { socket: client, buffer: BytesMut::new() }, accepted)
 }
 

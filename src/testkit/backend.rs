@@ -167,7 +167,7 @@ impl Backend {
     pub(super) fn welcome(&self, name: &str, cores: ShardMap) -> Welcome {
         Welcome {
             version: SUPPORTED_VERSIONS.max,
-            features: Features::default(),
+            features: Features::PROGRESS,
             cluster: self.cluster,
             core: CoreId(0),
             cores: cores.count,

@@ -1,13 +1,17 @@
 //! The client connections of a test node.
 
 use std::io;
+use std::mem::take;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_wire::frame::MAX_REQUEST_FRAME_BYTES;
-use sloop_wire::handshake::{Handshake, HandshakeReply, SUPPORTED_VERSIONS, Token, Welcome, encode_handshake_reply};
+use sloop_wire::handshake::{
+    Features, Handshake, HandshakeReply, SUPPORTED_VERSIONS, Token, Welcome, encode_handshake_reply,
+};
 use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, ServerError};
+use sloop_wire::transfer::{UploadTracker, encode_progress, partial_frame};
 use sloop_wire::types::{CoreId, Instant, NodeId};
 use sloop_wire::{CorrelationId, decode_request, encode_response, next_frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -58,8 +62,11 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, backend: S
     let target = Target { node: NodeId::from_name(&welcome.node), core: welcome.core };
     let connected_at = tokio::time::Instant::now();
     let mut delay = QueueingDelay::default();
+    let mut uploads = UploadTracker::default();
+    let mut has_new_input = true;
     let mut waiting = JoinSet::new();
     loop {
+        let now = Instant(0) + connected_at.elapsed();
         let mut requests = Vec::new();
         let frame_error = loop {
             match next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, |frame| (frame.id, decode_request(frame))) {
@@ -68,11 +75,21 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, backend: S
                 Err(error) => break Some(error),
             }
         };
+        if !requests.is_empty() {
+            uploads.on_complete_frame(now);
+        }
+        if take(&mut has_new_input)
+            && welcome.features.contains(Features::PROGRESS)
+            && let Some((id, _)) = partial_frame(&buffer)
+            && uploads.on_partial_frame(now)
+        {
+            encode_progress(&mut out, id);
+        }
         let mut responses = Vec::new();
         for (id, request) in requests {
             let request = request
                 .map_err(ServerError::from)
-                .and_then(|request| check_queueing_delay(request, connected_at.elapsed(), &mut delay));
+                .and_then(|request| check_queueing_delay(request, now, &mut delay, &uploads));
             let response = match request {
                 Err(error) => ClientResponse::Single(Err(error)),
                 Ok(request) => match backend.lock().await.handle(target, request) {
@@ -96,8 +113,9 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, backend: S
         }
         stream.write_all_buf(&mut out).await?;
         tokio::select! {
-            read = stream.read_buf(&mut buffer) => if read? == 0 {
-                return Ok(());
+            read = stream.read_buf(&mut buffer) => match read? {
+                0 => return Ok(()),
+                _ => has_new_input = true,
             },
             Some(Ok((id, outcome))) = waiting.join_next() => {
                 encode_response(&mut out, id, &ClientResponse::Single(outcome));
@@ -123,13 +141,14 @@ async fn wait_for_reply(
 /// Rejects a request that was in transit for too long, as a real node does. `now` is the age of the connection.
 fn check_queueing_delay(
     request: ClientRequest,
-    now: Duration,
+    now: Instant,
     delay: &mut QueueingDelay,
+    uploads: &UploadTracker,
 ) -> Result<ClientRequest, ServerError> {
     if let ClientRequest::Single(request) = &request
         && let Some(send_time) = request.options().send_time
     {
-        request.time_left(delay.measure(Instant(0) + now, send_time.sent_at_ms))?;
+        request.time_left(uploads.exclude_transfers(now, delay.measure(now, send_time.sent_at_ms)))?;
     }
     Ok(request)
 }
@@ -140,7 +159,7 @@ fn answer_handshake(handshake: &Handshake, token: &Token, welcome: Welcome) -> H
         Some(_) if handshake.token != *token => Err(ServerError::Unauthorized),
         Some(version) => {
             let core = handshake.core.filter(|core| core.0 < welcome.cores).unwrap_or(CoreId(0));
-            Ok(Welcome { version, core, ..welcome })
+            Ok(Welcome { version, core, features: welcome.features.intersection(handshake.features), ..welcome })
         }
     }
 }

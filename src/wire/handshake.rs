@@ -76,6 +76,9 @@ impl Features {
     /// TLS between nodes, started after the challenge. Clients start TLS before the handshake instead.
     pub const TLS: Features = Features(1);
 
+    /// Progress reports for a client's requests that are slow to arrive (see [`transfer`](crate::transfer)).
+    pub const PROGRESS: Features = Features(2);
+
     /// Returns the features that both sides have.
     #[must_use]
     pub fn intersection(self, other: Features) -> Features {

@@ -16,6 +16,7 @@ pub mod message;
 pub mod pager;
 pub mod codec;
 pub mod frame;
+pub mod transfer;
 pub mod handshake;
 pub mod request;
 pub mod response;

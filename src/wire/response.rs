@@ -16,6 +16,7 @@
 //! 0x89  ring      see `ring_map`
 //! 0x8b  edit      quorum, flags u8 (1 applied, 2 deduplicated, 4 previous, 8 revision), sum i64, expires_at u64,
 //!                 if 4: value, if 8: revision u64
+//! 0x8c  progress  not a response: see `transfer`
 //! 0xff  error     see `error`
 //!
 //! quorum  = n u8, required u8, replicas u8, fallbacks u8, flags u8 (1 hedged, 2 degraded, 4 behind context,

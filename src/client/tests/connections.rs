@@ -158,7 +158,7 @@ async fn connection_to_unresponsive_node_is_closed() {
 /// Returns an info request with a long deadline, and the receiver that keeps it from being cancelled.
 fn info_request() -> (QueuedRequest, oneshot::Receiver<Result<ClientResponse>>) {
     let (responder, response) = oneshot::channel();
-    (QueuedRequest { request: ClientRequest::Info, deadline: Instant::now() + TIMEOUT, responder }, response)
+    (QueuedRequest { request: ClientRequest::Info, timeout: TIMEOUT, responder }, response)
 }
 
 #[tokio::test]

@@ -19,9 +19,11 @@ use sloop_protocol::codec::peer::{
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_tls::Session;
 use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
+use sloop_wire::handshake::Features;
 use sloop_wire::message::{ClientRequest, ClientResponse, Request, ServerError};
 use sloop_wire::request::decode_request;
 use sloop_wire::response::encode_response;
+use sloop_wire::transfer::{UploadTracker, encode_progress, partial_frame};
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::auth::{Access, Authenticator, TokenHash};
@@ -37,8 +39,13 @@ use crate::net::{MAX_CLIENT_REQUESTS, MAX_PEER_REQUESTS};
 const MAX_UNSENT_CLIENT_BYTES: usize = 1024 * 1024;
 const MAX_UNSENT_PEER_BYTES: usize = 8 * 1024 * 1024;
 
-/// Timeout for a client to finish sending a frame, and for it to make progress reading its responses.
+/// Timeout for a client to send the rest of a frame or `MIN_UPLOAD_BYTES` of it, and for it to make progress reading
+/// its responses.
 pub const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Each time this much of a frame has arrived, its timeout starts again. That allows links down to 280 kbit/s, but does
+/// not let a client hold a memory reservation by sending a byte now and then.
+const MIN_UPLOAD_BYTES: usize = 1024 * 1024;
 
 /// Timeout for a peer that stops sending in the middle of a frame, or stops reading while the response memory is full.
 /// Other requests may be waiting for that memory. A frame may take any time as long as its bytes keep arriving.
@@ -66,6 +73,8 @@ pub struct Accepted {
     pub caller: Caller,
     /// The negotiated protocol version.
     pub version: u16,
+    /// The negotiated optional features.
+    pub features: Features,
 }
 
 /// The remote end of an inbound connection.
@@ -113,12 +122,14 @@ pub struct Connection {
     dirty: Cell<bool>,
     is_draining: Cell<bool>,
     delay: Cell<QueueingDelay>,
+    /// `None` unless the client has asked for progress reports.
+    uploads: Option<Box<RefCell<UploadTracker>>>,
     /// Whether reading is paused until memory is available (backpressure).
     is_paused: Cell<bool>,
     is_scheduled: Cell<bool>,
     ready_queue: Rc<ReadyQueue<Connection>>,
-    /// When the first bytes of an incomplete frame arrived.
-    partial_frame_since: Cell<Option<Instant>>,
+    /// When the timeout of an incomplete frame started, and how many of its bytes had arrived by then.
+    partial_frame_since: Cell<Option<(Instant, usize)>>,
     /// When the client last made progress reading its responses, or `None` if all of them have been sent.
     unsent_since: Cell<Option<Instant>>,
     _slot: Slot,
@@ -174,7 +185,7 @@ impl Connection {
         accepted: Accepted,
         ready_queue: Rc<ReadyQueue<Self>>,
     ) -> io::Result<Rc<Connection>> {
-        let Accepted { socket, tls, leftover, peer, slot, caller, version } = accepted;
+        let Accepted { socket, tls, leftover, peer, slot, caller, version, features } = accepted;
         let (max_frame_bytes, max_unsent_bytes, max_in_flight) = match caller {
             Caller::Client(_) | Caller::Redis(_) => {
                 (MAX_REQUEST_FRAME_BYTES, MAX_UNSENT_CLIENT_BYTES, MAX_CLIENT_REQUESTS)
@@ -217,6 +228,7 @@ impl Connection {
             dirty: Cell::new(false),
             is_draining: Cell::new(false),
             delay: Cell::default(),
+            uploads: features.contains(Features::PROGRESS).then(Box::default),
             is_paused: Cell::new(false),
             is_scheduled: Cell::new(false),
             ready_queue,
@@ -389,8 +401,24 @@ impl Connection {
         if id == CorrelationId::NONE {
             return Err(Disconnect::Malformed(ServerError::Malformed { reason: "id 0 is not a request".to_owned() }));
         }
+        if let Some(uploads) = &self.uploads {
+            uploads.borrow_mut().on_complete_frame(now);
+        }
         self.in_flight.set(self.in_flight.get() + 1);
         Ok(Some((id, request)))
+    }
+
+    /// Buffers a progress report if a request is arriving slowly, and returns its size in bytes, or 0 if none is due.
+    #[inline]
+    pub fn report_upload_progress(&self, now: Instant) -> usize {
+        if let Some(uploads) = &self.uploads
+            && self.read_bytes.get() > 0
+            && let Some((id, _)) = self.stream.read_incoming(|input| partial_frame(input))
+            && uploads.borrow_mut().on_partial_frame(now)
+        {
+            return self.stream.enqueue(|out| encode_progress(out, id));
+        }
+        0
     }
 
     /// Starts the timeout of a partial frame if the worker `needs_input` to complete it, or else cancels it.
@@ -398,8 +426,11 @@ impl Connection {
     fn track_partial_frame(&self, now: Instant, needs_input: bool) {
         if !needs_input || self.stream.buffered_bytes() == 0 {
             self.partial_frame_since.set(None);
-        } else if self.partial_frame_since.get().is_none() {
-            self.partial_frame_since.set(Some(now));
+            return;
+        }
+        let arrived = self.stream.buffered_bytes();
+        if self.partial_frame_since.get().is_none_or(|(_, earlier)| arrived >= earlier + MIN_UPLOAD_BYTES) {
+            self.partial_frame_since.set(Some((now, arrived)));
         }
     }
 
@@ -409,7 +440,7 @@ impl Connection {
         let mut estimator = self.delay.get();
         let delay = estimator.measure(now, sent.sent_at_ms);
         self.delay.set(estimator);
-        delay
+        self.uploads.as_ref().map_or(delay, |uploads| uploads.borrow().exclude_transfers(now, delay))
     }
 
     /// Appends a response to the send buffer, and returns its size in bytes, or 0 if the connection is closed.
@@ -511,7 +542,7 @@ impl Connection {
     pub fn has_timed_out(&self, now: Instant, idle_timeout: Duration, overloaded: bool) -> bool {
         let exceeds = |since: Option<Instant>, timeout| since.is_some_and(|since| now.since(since) > timeout);
         let idle_for = now.since(self.stream.read_at());
-        let partial_frame_since = self.partial_frame_since.get();
+        let partial_frame_since = self.partial_frame_since.get().map(|(since, _)| since);
         let read_timed_out = match self.caller {
             Caller::Client(_) => {
                 exceeds(partial_frame_since, CLIENT_STALL_TIMEOUT) || (self.is_idle() && idle_for > idle_timeout)

@@ -32,6 +32,7 @@ mod redis_differential;
 mod regressions;
 mod settings;
 mod sim;
+mod slow_link;
 mod start;
 mod systemd;
 mod timing;

@@ -166,6 +166,30 @@ fn partial_frame_times_out_unless_paused() {
 }
 
 #[test]
+fn each_mebibyte_restarts_a_frames_timeout() {
+    let (mut client, connection, _ready) = pair();
+    let mut deliver = |bytes: &[u8], now| {
+        for piece in bytes.chunks(4_096) {
+            let expected = connection.buffered_bytes() + piece.len();
+            client.write(piece);
+            while connection.buffered_bytes() < expected {
+                wait_for(&[(connection.socket(), PollFlags::IN)]);
+                connection.on_readable(false);
+                receive_requests(&connection, now);
+            }
+        }
+    };
+    deliver(&u32::try_from(4 * MIN_UPLOAD_BYTES).unwrap().to_le_bytes(), START);
+    let almost_late = START + CLIENT_STALL_TIMEOUT;
+    let late = almost_late + Duration::from_millis(1);
+    deliver(&vec![0; MIN_UPLOAD_BYTES - 1], almost_late);
+    assert!(connection.has_timed_out(late, IDLE_TIMEOUT, false));
+    deliver(&[0], almost_late);
+    assert!(!connection.has_timed_out(late, IDLE_TIMEOUT, false));
+    assert!(connection.has_timed_out(late + CLIENT_STALL_TIMEOUT, IDLE_TIMEOUT, false));
+}
+
+#[test]
 fn send_detects_reset_and_discards_responses() {
     let (mut client, connection, ready) = pair();
     client.send(pings(1..=2));

@@ -110,6 +110,9 @@ impl Intake {
                 self.received.push_back((Rc::clone(connection), Received::Disconnect(Box::new(disconnect))));
             }
         }
+        if let bytes @ 1.. = connection.report_upload_progress(worker.instant()) {
+            worker.on_buffered(connection, bytes);
+        }
         if connection.redis().is_some_and(|session| session.has_waiting()) {
             // The next outcome or tick resumes the connection, even if no more input arrives.
             connection.pause();

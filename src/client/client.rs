@@ -40,6 +40,7 @@ pub(super) struct Shared {
 
 /// The versions of a key on one of its replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ReplicaState {
     /// The replica's node name.
     pub name: String,

@@ -10,7 +10,7 @@ use sloop_wire::handshake::Token;
 use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::types::{ClusterId, CoreId};
 
-use super::error::Result;
+use super::error::{Error, Result};
 
 /// Client configuration. [`ClientConfig::new`] sets the defaults.
 ///
@@ -35,7 +35,8 @@ pub struct ClientConfig {
     /// Seed nodes, as `host:port`. The client tries them in order, 250 ms apart, and discovers the other nodes from the
     /// first one that responds.
     pub nodes: Vec<String>,
-    /// The access token, or empty if the cluster requires none.
+    /// The access token, or empty if the cluster requires none. Applications use [`ClientConfig::set_token`].
+    #[doc(hidden)]
     pub token: Token,
     /// The CAs that sign the nodes' certificates. `None` connects without TLS.
     #[cfg(feature = "tls")]
@@ -89,9 +90,9 @@ impl ClientConfig {
     /// Sets the access token.
     ///
     /// # Errors
-    /// [`Error::Server`](super::Error::Server) if the token is longer than 256 bytes.
+    /// [`Error::Server`] if the token is longer than 256 bytes.
     pub fn set_token(&mut self, token: &str) -> Result<()> {
-        self.token = Token::new(token.to_owned())?;
+        self.token = Token::new(token.to_owned()).map_err(Error::from)?;
         Ok(())
     }
 
@@ -108,15 +109,16 @@ impl ClientConfig {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Certificate`](super::Error::Certificate) if the file cannot be read or contains no certificates.
+    /// [`Error::Certificate`] if the file cannot be read or contains no certificates.
     #[cfg(feature = "tls")]
     pub fn set_tls_ca(&mut self, ca: impl AsRef<Path>) -> Result<()> {
-        self.set_tls(ClientTls::load(ca.as_ref())?);
+        self.set_tls(ClientTls::load(ca.as_ref()).map_err(|error| Error::Certificate { reason: error.to_string() })?);
         Ok(())
     }
 
     /// Enables TLS like [`ClientConfig::set_tls_ca`], with certificates that are already loaded.
     #[cfg(feature = "tls")]
+    #[doc(hidden)]
     pub fn set_tls(&mut self, tls: ClientTls) {
         self.tls = Some(tls);
     }

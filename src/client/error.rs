@@ -3,8 +3,6 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-#[cfg(feature = "tls")]
-use sloop_tls::FileError;
 use sloop_wire::message::ServerError;
 use sloop_wire::request::RequestTooLarge;
 use sloop_wire::types::{Key, LengthError};
@@ -30,10 +28,12 @@ pub enum Error {
         /// Whether the request may have reached the node.
         sent: bool,
     },
-    /// The CA certificate file cannot be loaded.
-    #[cfg(feature = "tls")]
-    #[error(transparent)]
-    Certificate(#[from] FileError),
+    /// The CA certificates cannot be loaded.
+    #[error("cannot load the CA certificates: {reason}")]
+    Certificate {
+        /// What is wrong with them, and the path if they come from a file.
+        reason: String,
+    },
     /// The operation timed out. A write may have been applied, or may still be applied later.
     #[error("no response within {} ms", .waited.as_millis())]
     Deadline {
@@ -81,9 +81,11 @@ impl Error {
             Error::Server(error) => error.may_have_written(),
             Error::Connection { sent, .. } => *sent,
             Error::Deadline { .. } | Error::Unexpected { .. } => true,
-            Error::TooLarge(_) | Error::Undecodable { .. } | Error::LockLost { .. } | Error::Random { .. } => false,
-            #[cfg(feature = "tls")]
-            Error::Certificate(_) => false,
+            Error::Certificate { .. }
+            | Error::TooLarge(_)
+            | Error::Undecodable { .. }
+            | Error::LockLost { .. }
+            | Error::Random { .. } => false,
         }
     }
 

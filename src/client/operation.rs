@@ -37,7 +37,7 @@ use super::writers::Writer;
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[must_use = "an operation is sent when it is awaited"]
 pub struct Operation<T> {
     client: Client,
@@ -54,11 +54,18 @@ pub struct Entry {
     result: ReadResult,
 }
 
-/// The result of an operation that writes, and so can have an expiry and an operation ID.
-pub trait Written {}
+/// The result of an operation that writes, and so can have an expiry and an operation ID. This trait is sealed.
+pub trait Written: sealed::Sealed {}
 
 impl Written for WriteResult {}
 impl Written for EditResult {}
+
+mod sealed {
+    pub trait Sealed {}
+
+    impl Sealed for super::WriteResult {}
+    impl Sealed for super::EditResult {}
+}
 
 impl Client {
     /// Reads all live siblings of a key (1 to 1,040 bytes), along with the causal context for the next write.

@@ -17,6 +17,7 @@ const CONFLICT_BACKOFF: Backoff = Backoff { min: Duration::from_millis(1), max: 
 
 /// The action that [`Client::update`] applies to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Change {
     /// Replace all siblings with this value, preserving their expiry ([`Entry::expires_at`]).
     Put(Bytes),

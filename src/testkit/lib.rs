@@ -69,6 +69,7 @@ pub struct TestCluster {
 
 /// A request that a node of a [`TestCluster`] has received.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ReceivedRequest {
     /// The node's index, starting at 0.
     pub node: usize,
@@ -82,6 +83,7 @@ pub struct ReceivedRequest {
 
 /// A fault to inject into the next request. Several faults apply to consecutive requests, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Fault {
     /// Handles the request normally, so that the next fault applies to a later request.
     None,

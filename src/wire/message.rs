@@ -11,10 +11,9 @@ use bytes::Bytes;
 pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition, parse_integer};
 pub use error::{ContextError, Precondition, ServerError, VersionLimit};
 pub use linearizable::{OperationNumber, context_revision, revision_context};
-use smallvec::SmallVec;
 
 use super::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap};
-use super::types::{ClusterId, CoreId, Dot, Key, NodeId, OperationId, Value, WallTime};
+use super::types::{ClusterId, CoreId, Dot, DotList, Key, NodeId, OperationId, Value, WallTime};
 use crate::limits::{DEFAULT_TIMEOUT, MAX_NODES, MAX_PAGE_KEYS, MAX_TIMEOUT, MAX_TTL, MIN_TTL};
 
 /// A message from a client to a node.
@@ -219,6 +218,7 @@ impl Get {
 ///
 /// The context of a linearizable key stands for its revision, so both modes with a context mean compare-and-set there.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub enum WriteMode {
     /// No context: the write replaces every value that was acknowledged before it started.
     #[default]
@@ -340,6 +340,7 @@ pub enum Reply {
 
 /// The quorum that a request achieved, and the consistency that follows from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub struct QuorumReport {
     /// N, the replication factor.
     pub n: u8,
@@ -404,7 +405,7 @@ pub struct WriteResult {
     /// The causal context after the write, for use in the next write of the key.
     pub context: Bytes,
     /// The versions that the write replaced. Empty if `deduplicated` is set.
-    pub superseded: SmallVec<[Dot; 1]>,
+    pub superseded: DotList,
     /// When the coordinator created the version, in cluster time. 0 if `dot` is [`Dot::NONE`].
     pub written_at: WallTime,
     /// When the value expires; `None` for never.
@@ -421,6 +422,7 @@ pub struct WriteResult {
 
 /// The result of [`Request::Siblings`]: the versions of a key that one node stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub struct VersionList {
     /// All versions, including tombstones, sorted by dot.
     pub versions: Vec<VersionInfo>,

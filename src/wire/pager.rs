@@ -35,10 +35,12 @@ pub struct Cursor {
 /// The text is not a valid [`Cursor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid cursor: pass the text that an earlier listing returned, unchanged")]
+#[non_exhaustive]
 pub struct CursorError;
 
 impl Cursor {
     /// Returns the start of a listing. If the prefix contains a complete hash tag, only that tag's partition is listed.
+    #[doc(hidden)]
     pub fn start(ring: Ring, prefix: &[u8]) -> Cursor {
         let tagged = hash_tag(prefix).and_then(|_| Key::new(prefix).ok());
         let (partition, end) = match tagged.map(|key| ring.partition(&key).0) {
@@ -49,11 +51,13 @@ impl Cursor {
     }
 
     /// Returns the ring that the cursor belongs to.
+    #[doc(hidden)]
     pub fn ring(&self) -> Ring {
         self.ring
     }
 
     /// Returns the partition at which the listing resumes, or `None` if it is finished.
+    #[doc(hidden)]
     pub fn partition(&self) -> Option<Partition> {
         (self.partition < self.end).then_some(Partition(self.partition))
     }
@@ -66,6 +70,7 @@ impl Cursor {
 
     /// Returns the position at the start of `partition`, or this position if it is later.
     #[must_use]
+    #[doc(hidden)]
     pub fn skip_to(self, partition: u16) -> Cursor {
         if partition <= self.partition {
             return self;

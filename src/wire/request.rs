@@ -88,6 +88,7 @@ const _: () = assert!(MAX_PAGE_KEYS <= u16::MAX as usize);
     "the request has {bytes} bytes, but the maximum frame size is {MAX_REQUEST_FRAME_BYTES}: put fewer requests into a \
      batch"
 )]
+#[non_exhaustive]
 pub struct RequestTooLarge {
     /// The size that the frame would have, in bytes.
     pub bytes: usize,

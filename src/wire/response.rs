@@ -30,7 +30,6 @@
 use std::borrow::Cow;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use smallvec::SmallVec;
 
 use super::codec::{
     Reader, Result, UNKNOWN_STALENESS, UNLIMITED, flag, put_bytes32, put_key, put_key_or_none, put_list, put_operation,
@@ -45,7 +44,7 @@ use crate::message::{
     VersionInfo, VersionList, WriteResult,
 };
 use crate::ring_map::{get_ring_map, put_ring_map};
-use crate::types::{ClusterId, CoreId, Dot, WallTime};
+use crate::types::{ClusterId, CoreId, Dot, DotList, WallTime};
 
 const READ: u8 = 0x81;
 const WRITE: u8 = 0x82;
@@ -268,7 +267,7 @@ fn get_write(from: &mut Reader) -> Result<WriteResult> {
     let dot = get_dot(from)?;
     let (written_at, expires_at) = get_times(from)?;
     let context = from.context()?;
-    let mut superseded: SmallVec<[Dot; 1]> = from.list("dots", UNLIMITED, DOT_BYTES, get_dot)?;
+    let mut superseded: DotList = from.list("dots", UNLIMITED, DOT_BYTES, get_dot)?;
     // A trailing zero dot marks the list as incomplete.
     let incomplete = superseded.last() == Some(&Dot::NONE);
     if incomplete {

@@ -3,11 +3,12 @@
 use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
-use std::ops::Add;
+use std::ops::{Add, Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::limits::{MAX_KEY_BYTES, MAX_OPERATION_ID_BYTES, MAX_PARTITIONS, MAX_VALUE_BYTES};
 
@@ -61,6 +62,7 @@ pub struct Now {
 /// A field is too short or too long. Nothing was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what} has {bytes} bytes, but must have {min} to {max}")]
+#[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub struct LengthError {
     /// The name of the field, such as "key", "value" or "operation id".
     pub what: &'static str,
@@ -237,6 +239,12 @@ impl Value {
     }
 }
 
+impl AsRef<[u8]> for Value {
+    fn as_ref(&self) -> &[u8] {
+        self.as_bytes()
+    }
+}
+
 impl From<Value> for Bytes {
     fn from(value: Value) -> Bytes {
         value.0
@@ -290,11 +298,13 @@ impl ActorId {
     const NODE_BITS: u64 = 0xfffff << 44;
 
     /// Creates an actor of `node`, taking the remaining bits from `random`.
+    #[doc(hidden)]
     pub fn new(node: NodeId, random: u64) -> ActorId {
         ActorId((node.0 & ActorId::NODE_BITS) | (random & !ActorId::NODE_BITS))
     }
 
     /// Whether the actor may belong to `node`. False positives occur with a probability of about one in a million.
+    #[doc(hidden)]
     pub fn belongs_to(self, node: NodeId) -> bool {
         (self.0 ^ node.0) & ActorId::NODE_BITS == 0
     }
@@ -331,6 +341,76 @@ impl Default for Dot {
 impl fmt::Debug for Dot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}:{}", self.actor, self.counter)
+    }
+}
+
+/// A list of version ids, which dereferences to a slice. A list of one needs no allocation.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct DotList(SmallVec<[Dot; 1]>);
+
+impl DotList {
+    /// Removes all ids.
+    pub fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    /// Removes the last id and returns it.
+    pub fn pop(&mut self) -> Option<Dot> {
+        self.0.pop()
+    }
+
+    /// Keeps only the ids for which `keep` returns true.
+    pub fn retain(&mut self, mut keep: impl FnMut(&Dot) -> bool) {
+        self.0.retain(|dot| keep(dot));
+    }
+}
+
+impl Deref for DotList {
+    type Target = [Dot];
+
+    #[inline]
+    fn deref(&self) -> &[Dot] {
+        &self.0
+    }
+}
+
+impl DerefMut for DotList {
+    fn deref_mut(&mut self) -> &mut [Dot] {
+        &mut self.0
+    }
+}
+
+impl<const N: usize> From<[Dot; N]> for DotList {
+    fn from(dots: [Dot; N]) -> DotList {
+        dots.into_iter().collect()
+    }
+}
+
+impl FromIterator<Dot> for DotList {
+    #[inline]
+    fn from_iter<I: IntoIterator<Item = Dot>>(dots: I) -> DotList {
+        DotList(SmallVec::from_iter(dots))
+    }
+}
+
+impl<'a> Extend<&'a Dot> for DotList {
+    fn extend<I: IntoIterator<Item = &'a Dot>>(&mut self, dots: I) {
+        self.0.extend(dots.into_iter().copied());
+    }
+}
+
+impl<'a> IntoIterator for &'a DotList {
+    type Item = &'a Dot;
+    type IntoIter = std::slice::Iter<'a, Dot>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
+}
+
+impl fmt::Debug for DotList {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
     }
 }
 

@@ -185,7 +185,7 @@ impl Siblings {
                 result.output.line(&version_line(version, now));
             }
         }
-        for ReplicaState { name, versions: response } in &replicas {
+        for ReplicaState { name, versions: response, .. } in &replicas {
             match response {
                 Ok(list) if list.versions.len() == versions.len() => {}
                 Ok(list) => result.notes.push(format!(

@@ -2,7 +2,7 @@
 
 use sloop_wire::limits::{MAX_CLOCK_ENTRIES, MAX_SIBLINGS, MAX_VERSION_SET_BYTES};
 use sloop_wire::message::VersionLimit;
-use sloop_wire::types::{Dot, Value, WallTime};
+use sloop_wire::types::{Dot, DotList, Value, WallTime};
 use smallvec::{SmallVec, smallvec};
 
 use super::version_set::is_replaced;
@@ -52,7 +52,7 @@ pub struct CreatedVersion {
     /// The delta that other replicas merge. `None` if `versions` is the delta, as for a version without siblings.
     pub delta: Option<VersionSet>,
     /// The dots of the versions that the write replaced at the coordinator, sorted.
-    pub superseded: SmallVec<[Dot; 1]>,
+    pub superseded: DotList,
 }
 
 impl VersionSet {

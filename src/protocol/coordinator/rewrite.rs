@@ -81,7 +81,7 @@ fn rewrite(state: &mut ShardState, write: LocalWrite, first: &Version, missed: &
         result.superseded.clear();
     } else {
         result.superseded.retain(|dot| missed.iter().any(|version| version.dot == *dot));
-        result.superseded.extend(write.result.superseded);
+        result.superseded.extend(&write.result.superseded);
         result.superseded.sort_unstable();
     }
     result.written_at = first.written_at;

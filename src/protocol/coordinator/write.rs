@@ -8,8 +8,7 @@ use sloop_wire::message::{
     WriteMode, WriteResult,
 };
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Dot, Instant, Key, OperationId, Value};
-use smallvec::SmallVec;
+use sloop_wire::types::{Dot, DotList, Instant, Key, OperationId, Value};
 
 use super::context::RequestContext;
 use super::local_write::{EditReply, LocalWrite, WriteSpec};
@@ -285,7 +284,7 @@ impl PendingWrite {
         let result = WriteResult {
             dot: version.map_or(Dot::NONE, |version| version.dot),
             context: context.encode(state.context_key, key),
-            superseded: SmallVec::new(),
+            superseded: DotList::default(),
             written_at: version.map(|version| version.written_at).unwrap_or_default(),
             expires_at: version.and_then(Version::expires_at),
             deduplicated: true,

@@ -94,6 +94,7 @@ pub enum SetCondition {
 
 /// The result of an [`Edit`]. It reflects only versions that are durable on W nodes, even if nothing has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub struct EditResult {
     /// False if the condition did not hold, or if a touch or delete found no value.
     pub applied: bool,
@@ -113,6 +114,7 @@ pub struct EditResult {
 
 /// Why an [`Edit`] cannot be applied to the key's current value. Nothing was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub enum EditError {
     /// [`parse_integer`] rejects the value.
     #[error("the value is not a decimal 64-bit integer: replace it with one, or delete the key")]

@@ -206,6 +206,7 @@ fn precondition_message(precondition: Precondition, is_retry: bool) -> String {
 /// Why a context token cannot be used. Nothing was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the fields")]
+#[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub enum ContextError {
     /// The context is malformed, or its MAC is invalid.
     #[error("the context is corrupt or forged ({bytes} bytes): send it exactly as you received it")]
@@ -225,6 +226,7 @@ pub enum ContextError {
 /// and write with the context of that read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the fields")]
+#[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub enum VersionLimit {
     /// The key would have more than [`MAX_SIBLINGS`](crate::limits::MAX_SIBLINGS) siblings.
     #[error(
@@ -247,6 +249,7 @@ pub enum VersionLimit {
 
 /// The condition under which the coordinator accepts a conditional write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub enum Precondition {
     /// The key has no value, or its value has expired.
     Absent,

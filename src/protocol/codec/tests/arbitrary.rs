@@ -19,7 +19,6 @@ use sloop_wire::message::{
 use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, LengthError, NodeId, OperationId, Value, WallTime};
-use smallvec::SmallVec;
 
 use crate::background_work::BackgroundWork;
 use crate::causality::{Ballot, Register};
@@ -58,8 +57,8 @@ fn dot() -> BoxedStrategy<Dot> {
         .boxed()
 }
 
-fn dots() -> BoxedStrategy<SmallVec<[Dot; 1]>> {
-    vec(dot(), 0..4).prop_map(SmallVec::from).boxed()
+fn dots() -> BoxedStrategy<Vec<Dot>> {
+    vec(dot(), 0..4).boxed()
 }
 
 fn wall_time() -> BoxedStrategy<WallTime> {
@@ -296,6 +295,7 @@ prop_compose! {
         (quorum, zones) in (quorum_report(), any::<u8>()),
     ) -> WriteResult {
         let quorum = QuorumReport { zones, staleness_ms: None, ..quorum };
+        let superseded = superseded.into_iter().collect();
         WriteResult { dot, context, superseded, written_at, expires_at, deduplicated, incomplete, quorum }
     }
 }

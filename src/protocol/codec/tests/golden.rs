@@ -336,7 +336,7 @@ fn responses() -> Vec<Sample> {
     let written = Reply::Write(WriteResult {
         dot: dot(0xa, 8),
         context: context.clone(),
-        superseded: smallvec![dot(0xa, 7), dot(0xb, 1)],
+        superseded: [dot(0xa, 7), dot(0xb, 1)].into(),
         written_at: WallTime(1_728_000_000_001),
         expires_at: None,
         deduplicated: true,

@@ -51,6 +51,14 @@ pub enum Error {
         /// The first 80 bytes of the response's debug representation.
         response: String,
     },
+    /// [`Entry::value`](super::Entry::value) was called for a key that has several values.
+    #[error("key {key} has {count} siblings: merge them, or use `Entry::latest` to take the most recent one")]
+    Siblings {
+        /// The key.
+        key: Key,
+        /// The number of siblings.
+        count: usize,
+    },
     /// A sibling of the key cannot be decoded as the requested [`Mergeable`](super::Mergeable) type. Nothing was
     /// written.
     #[error("a value of key {key} cannot be decoded: {reason}")]
@@ -83,6 +91,7 @@ impl Error {
             Error::Deadline { .. } | Error::Unexpected { .. } => true,
             Error::Certificate { .. }
             | Error::TooLarge(_)
+            | Error::Siblings { .. }
             | Error::Undecodable { .. }
             | Error::LockLost { .. }
             | Error::Random { .. } => false,

@@ -188,6 +188,39 @@ impl Entry {
         &self.key
     }
 
+    /// Returns the key's only value, or `None` if it is absent.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let node = sloop_testkit::TestNode::start().await?;
+    /// # let client = sloop_client::Client::connect(node.addr()).await?;
+    /// use sloop_client::{Error, WriteMode};
+    ///
+    /// assert_eq!(client.get("colour").await?.value()?, None);
+    ///
+    /// client.put("colour", "red").await?;
+    /// assert_eq!(client.get("colour").await?.value()?.unwrap(), "red");
+    ///
+    /// client.put("colour", "blue").context(WriteMode::Sibling).await?;
+    /// assert!(matches!(client.get("colour").await?.value(), Err(Error::Siblings { count: 2, .. })));
+    /// assert!(client.get("colour").last_write_wins().await?.value()?.is_some());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Siblings`] if concurrent writes have left several values, so that none is ignored by accident. Resolve
+    /// them with [`Entry::merged`] or [`Entry::latest`]. A linearizable key never has siblings, and neither does the
+    /// result of a read with [`Operation::last_write_wins`].
+    pub fn value(&self) -> Result<Option<&Bytes>> {
+        match self.siblings() {
+            [] => Ok(None),
+            [only] => Ok(Some(only.value.bytes())),
+            siblings => Err(Error::Siblings { key: self.key.clone(), count: siblings.len() }),
+        }
+    }
+
     /// Returns all live siblings. There is more than one if the key was written concurrently.
     pub fn siblings(&self) -> &[Sibling] {
         &self.result.siblings

@@ -52,9 +52,7 @@ async fn start_cluster(nodes: usize, cores: u16, configure: impl FnOnce(&mut Cli
 }
 
 async fn value(client: &Client, key: &str) -> Option<Vec<u8>> {
-    let entry = client.get(key).await.unwrap();
-    assert!(entry.siblings().len() <= 1, "{key} has siblings: {:?}", entry.siblings());
-    entry.latest().map(|sibling| sibling.value.as_bytes().to_vec())
+    client.get(key).await.unwrap().value().unwrap().map(|value| value.to_vec())
 }
 
 #[tokio::test]

@@ -63,7 +63,7 @@ pub enum Change {
 /// assert_eq!(client.get("best").await?.merged()?, Some(Best(900)));
 ///
 /// client.modify("best", |best: &mut Best| best.0 += 50).await?;
-/// assert_eq!(client.get("best").await?.latest().map(|only| only.value.as_bytes()), Some(&b"950"[..]));
+/// assert_eq!(client.get("best").await?.value()?.unwrap(), "950");
 /// # Ok(())
 /// # }
 /// ```

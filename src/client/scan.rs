@@ -3,6 +3,7 @@
 use std::panic::resume_unwind;
 
 use bytes::Bytes;
+use futures_util::stream::{self, Stream, TryStreamExt};
 use sloop_wire::message::{ListKeys, Page, Reply, Request, RequestOptions, ServerError};
 use sloop_wire::pager::{Cursor, Pager};
 use sloop_wire::request::MAX_PAGE_LIMIT;
@@ -27,7 +28,7 @@ const PAGE_KEYS: u16 = 64;
 /// Keys are ordered by partition and then by their bytes. The order is stable, but only keys with the same hash tag are
 /// sorted lexicographically.
 #[derive(Debug)]
-#[must_use = "a listing does nothing until `next_page` is called"]
+#[must_use = "a listing does nothing until its keys or pages are read"]
 pub struct Listing {
     client: Client,
     prefix: Bytes,
@@ -107,6 +108,33 @@ impl Listing {
         let limit = if hash_tag(&prefix).is_some() { MAX_PAGE_LIMIT } else { PAGE_KEYS };
         let request = ListKeys { partition: Partition(0), prefix, after: None, limit, options };
         pages.next(&self.client, &request).await
+    }
+
+    /// Turns the listing into a [`Stream`] of keys, which ends after its first error. To resume after an error or from
+    /// a cursor, use [`Listing::next_page`] instead.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let node = sloop_testkit::TestNode::start().await?;
+    /// # let client = sloop_client::Client::connect(node.addr()).await?;
+    /// use futures_util::TryStreamExt;
+    ///
+    /// client.put("session:1", "Ada").await?;
+    /// let mut keys = client.list("session:").into_stream();
+    /// while let Some(key) = keys.try_next().await? {
+    ///     client.delete(&key).await?;
+    /// }
+    /// assert!(client.get("session:1").await?.is_absent());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn into_stream(self) -> impl Stream<Item = Result<Key>> + Send + Unpin + 'static {
+        let pages = stream::try_unfold(self, |mut listing| async move {
+            let page = listing.next_page().await?;
+            Ok::<_, Error>(page.map(|keys| (stream::iter(keys.into_iter().map(Ok)), listing)))
+        });
+        Box::pin(pages.try_flatten())
     }
 
     /// Splits the rest of the listing into at most `parts` disjoint listings, which can be read in parallel.

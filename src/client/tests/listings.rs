@@ -1,5 +1,7 @@
 //! Tests of key listings and their cursors.
 
+use futures_util::{StreamExt, TryStreamExt};
+
 use super::*;
 
 #[tokio::test]
@@ -53,4 +55,18 @@ async fn listing_resumes_from_cursor_after_error() {
 
     let foreign = client.list("").after("16-0-16-".parse().unwrap()).next_page().await;
     assert!(matches!(foreign, Err(Error::Server(ServerError::Malformed { .. }))));
+}
+
+#[tokio::test]
+async fn stream_returns_every_key_or_an_error() {
+    let (node, client) = start_node().await;
+    let written: BTreeSet<Key> = (0..200).map(|n| Key::new(format!("key {n}")).unwrap()).collect();
+    assert!(client.put_many(written.iter().map(|key| (key, "1"))).await.iter().all(Result::is_ok));
+    let mut listed: Vec<Key> = client.list("key").into_stream().try_collect().await.unwrap();
+    listed.sort();
+    assert_eq!(listed, Vec::from_iter(written));
+
+    node.inject(Fault::Reject(ServerError::Unauthorized)).await;
+    let results: Vec<Result<Key>> = client.list("key").into_stream().collect().await;
+    assert_eq!(results, [Err(ServerError::Unauthorized.into())]);
 }

@@ -116,6 +116,17 @@ impl ClientConfig {
         Ok(())
     }
 
+    /// Enables TLS like [`ClientConfig::set_tls_ca`], with the contents of the PEM file, for example from a secret
+    /// manager or `include_bytes!`.
+    ///
+    /// # Errors
+    /// [`Error::Certificate`] if the text contains no valid certificates.
+    #[cfg(feature = "tls")]
+    pub fn set_tls_ca_pem(&mut self, pem: impl AsRef<[u8]>) -> Result<()> {
+        self.set_tls(ClientTls::from_pem(pem.as_ref()).map_err(|reason| Error::Certificate { reason })?);
+        Ok(())
+    }
+
     /// Enables TLS like [`ClientConfig::set_tls_ca`], with certificates that are already loaded.
     #[cfg(feature = "tls")]
     #[doc(hidden)]

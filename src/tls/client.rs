@@ -12,6 +12,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::error::{FileError, with_prefix};
+use super::pem::parse_certificates;
 use super::roots::Roots;
 use super::session::Session;
 use super::socket::{MeteredStream, Socket};
@@ -31,8 +32,20 @@ impl ClientTls {
     /// # Errors
     /// [`FileError`] if the file cannot be read, or has no valid certificates.
     pub fn load(ca: &Path) -> Result<ClientTls, FileError> {
-        let roots = Arc::new(Roots::load(ca)?);
-        Ok(ClientTls { names: vec![], config: config(&roots, vec![]), roots })
+        Roots::load(ca).map(ClientTls::new)
+    }
+
+    /// Creates a configuration that trusts the CAs in the contents of a PEM file.
+    ///
+    /// # Errors
+    /// Returns an explanation if the text has no valid certificates.
+    pub fn from_pem(pem: &[u8]) -> Result<ClientTls, String> {
+        Roots::new(parse_certificates(pem)?).map(ClientTls::new)
+    }
+
+    fn new(roots: Roots) -> ClientTls {
+        let roots = Arc::new(roots);
+        ClientTls { names: vec![], config: config(&roots, vec![]), roots }
     }
 
     /// Wraps the configuration with which a node connects to other nodes.

@@ -36,13 +36,18 @@ const CONTENTS: [(&str, &str); 11] = [
 
 /// Reads all certificates in a file, in order. Fails if there is none.
 pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
-    let bytes = read(path)?;
-    let error = match CertificateDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>() {
+    parse_certificates(&read(path)?).map_err(|reason| FileError::new(path, reason))
+}
+
+/// Parses all certificates in PEM text, in order. Fails with an explanation if there is none.
+pub(super) fn parse_certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    let bytes = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
+    let error = match CertificateDer::pem_slice_iter(bytes).collect::<Result<Vec<_>, _>>() {
         Ok(found) if !found.is_empty() => return Ok(found),
         Ok(_) => pem::Error::NoItemsFound,
         Err(error) => error,
     };
-    Err(FileError::new(path, explain("certificate", &bytes, &error)))
+    Err(explain("certificate", bytes, &error))
 }
 
 /// Reads the private key from a file.

@@ -27,11 +27,14 @@ impl Roots {
 
     /// Reads a CA file.
     pub(super) fn load(path: &Path) -> Result<Roots, FileError> {
+        Roots::new(pem::read_certificates(path)?).map_err(|reason| FileError::new(path, reason))
+    }
+
+    /// Trusts these certificates. Fails with an explanation if one is corrupt.
+    pub(super) fn new(certificates: Vec<CertificateDer<'_>>) -> Result<Roots, String> {
         let mut roots = Roots::empty();
-        for (index, der) in pem::read_certificates(path)?.into_iter().enumerate() {
-            let corrupt =
-                |error| FileError::new(path, format!("its certificate number {} is corrupt: {error}", index + 1));
-            roots.add(der).map_err(corrupt)?;
+        for (index, der) in certificates.into_iter().enumerate() {
+            roots.add(der).map_err(|error| format!("its certificate number {} is corrupt: {error}", index + 1))?;
         }
         Ok(roots)
     }

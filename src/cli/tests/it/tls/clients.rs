@@ -92,3 +92,21 @@ fn tls_init_reuses_ca_and_reports_errors() {
     fs::remove_file(certificates.file("ca-key.pem")).unwrap();
     assert!(sloop(&["tls", "init", &dir, "n4"]).run().error().contains("has no key next to it"));
 }
+
+#[test]
+fn rust_client_takes_its_ca_from_memory() {
+    let certificates = Certificates::new(&["n1,127.0.0.1"]);
+    let node = NodeBuilder::new().start_with(&as_strs(&certificates.flags("n1")));
+    let connect = |pem_file: String| {
+        let mut config = sloop_client::ClientConfig::new(node.addr.to_string());
+        config.set_tls_ca_pem(fs::read(pem_file).unwrap())?;
+        crate::machine::runtime().block_on(async { config.connect().await?.ping().await })
+    };
+    connect(certificates.file("ca.pem")).unwrap();
+
+    let other = Certificates::new(&["n2"]);
+    let error = connect(other.file("ca.pem")).unwrap_err().to_string();
+    assert!(error.contains("is not signed by the given CA"), "{error}");
+    let error = connect(certificates.file("n1-key.pem")).unwrap_err().to_string();
+    assert!(error.starts_with("cannot load the CA certificates: it has no certificate in PEM format"), "{error}");
+}

@@ -25,6 +25,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tracing::{debug, warn};
 
 use super::clock::{LARGE_FRAME_BYTES, TransferClock};
 use super::config::ClientConfig;
@@ -217,6 +218,7 @@ pub(super) async fn connect_to(
         None => failed("the host name does not resolve".to_owned()),
     });
     let (stream, welcome, read_buffer, connect_time) = outcome??;
+    debug!(node = address, name = welcome.node, core = welcome.core.0, "connected");
     let (reader, writer) = stream.into_split();
     let remote = Arc::new(SharedConnectionState { seed_index, address, ..SharedConnectionState::default() });
     let now = Instant::now();
@@ -310,6 +312,11 @@ impl Connection {
         let Err(error) = self.event_loop(&mut requests, &suspicion).await else { return false };
         let was_idle = self.pending.is_empty() && error.kind() == io::ErrorKind::UnexpectedEof;
         let reason = error.to_string();
+        if was_idle {
+            debug!(node = self.remote.address, "the node closed an idle connection");
+        } else {
+            warn!(node = self.remote.address, %error, in_flight = self.pending.len(), "connection lost");
+        }
         self.reject_queued(&mut requests, &reason);
         for pending in self.pending.values_mut() {
             pending.respond(Err(Error::connection(&self.remote.address, &reason, true)));
@@ -474,6 +481,7 @@ impl Connection {
             _ => false,
         };
         if is_suspect && !self.remote.is_suspect.swap(true, Ordering::Relaxed) {
+            debug!(node = self.remote.address, "the node is not responding");
             suspicion.notify_waiters();
         }
         if self.pending.values().any(|pending| pending.timeout_at < now) {

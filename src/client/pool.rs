@@ -10,6 +10,7 @@ use sloop_wire::types::NodeId;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
+use tracing::debug;
 
 use super::config::ClientConfig;
 use super::connection::{Connection, MAX_QUEUED_REQUESTS, QueuedRequest, SharedConnectionState, connect, connect_to};
@@ -156,7 +157,10 @@ impl Pool {
                         }
                         self.add_connection(connection);
                     }
-                    Err(_) => self.back_off(to.node),
+                    Err(error) => {
+                        debug!(%error, "cannot connect");
+                        self.back_off(to.node);
+                    }
                 }
             }
             TaskResult::Discovered(connection) => {
@@ -323,6 +327,9 @@ impl Pool {
         let previous = self.table.topology.as_deref();
         let (Some(report), Some(source)) = (report, self.ring_source) else { return };
         let Some(topology) = Topology::from_report(report, source.node, previous) else { return };
+        if previous.is_none_or(|previous| previous.layout_id != topology.layout_id) {
+            debug!(nodes = topology.nodes.len(), "received a new ring");
+        }
         self.failures.retain(|node, _| topology.node(*node).is_some());
         if let Some(region) = topology.region(self.first_node) {
             self.table.region = Some(region.to_owned());

@@ -11,6 +11,7 @@ use sloop_wire::message::{ClientRequest, ClientResponse, Get, Reply, Request, Se
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
+use tracing::{Instrument, debug, debug_span, trace};
 
 use super::client::Client;
 use super::clock::{TransferTimer, timeout_excluding};
@@ -104,9 +105,15 @@ impl Client {
 
     /// Sends a request, and retries it while that is safe and its deadline has not passed.
     pub(super) async fn execute(&self, request: ClientRequest) -> Result<ClientResponse> {
+        // Keys stay out of the span, because they may be secrets such as session IDs.
+        let span = debug_span!("request", kind = kind(&request));
+        pin!(self.execute_with_retries(&request)).instrument(span).await
+    }
+
+    async fn execute_with_retries(&self, request: &ClientRequest) -> Result<ClientResponse> {
         let timeout = self.timeout_for(request.requests().first());
         let deadline = Instant::now() + timeout;
-        let is_linearizable = is_linearizable(&request);
+        let is_linearizable = is_linearizable(request);
         // An attempt with too little time would only turn "nothing was written" into an unknown outcome.
         let min_attempt_time = if is_linearizable { timeout / 10 } else { Duration::ZERO };
         let max_backoff = if is_linearizable { MAX_FAILOVER_DELAY } else { MAX_RETRY_DELAY };
@@ -115,16 +122,17 @@ impl Client {
         // The error of an earlier attempt that may have been applied.
         let mut ambiguous_error = None;
         loop {
-            let error = match self.attempt(&request, &mut state).await {
+            let error = match self.attempt(request, &mut state).await {
                 Ok(ClientResponse::Single(Err(error))) => Error::Server(error),
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
+            debug!(%error, "attempt failed");
             // The client's clock stops while its machine is suspended, after which nodes would reject every request as
             // late.
             state.has_send_time &= !matches!(error, Error::Server(ServerError::TooLate { .. }));
             let is_quorum_failure = matches!(&error, Error::Server(error) if is_quorum_error(error));
-            let mut delay = retry_delay(&error, &request, backoff);
+            let mut delay = retry_delay(&error, request, backoff);
             if is_linearizable {
                 // The register records the rejection of a retry, so no earlier attempt has applied or ever will.
                 if let Error::Server(
@@ -136,12 +144,12 @@ impl Client {
                     return Err(error);
                 }
                 // Keep trying the nodes in turn, until one of them reaches a majority.
-                if delay.is_some() && self.needs_failover(&request, &state.tried_nodes) {
+                if delay.is_some() && self.needs_failover(request, &state.tried_nodes) {
                     state.tried_nodes.clear();
                     delay = delay.max(Some(backoff));
                 }
             } else if is_quorum_failure {
-                if self.needs_failover(&request, &state.tried_nodes) && delay.is_some() {
+                if self.needs_failover(request, &state.tried_nodes) && delay.is_some() {
                     delay = Some(backoff);
                 }
                 if state.tried_nodes.len() > MAX_QUORUM_RETRIES {
@@ -163,6 +171,7 @@ impl Client {
             if request.is_write() && error.may_have_written() {
                 ambiguous_error = Some(error);
             }
+            debug!(delay = ?retry_at - Instant::now(), "retrying");
             sleep_until(retry_at).await;
             backoff = (backoff * 2).min(max_backoff);
         }
@@ -236,6 +245,7 @@ impl Client {
             let response = send(handle, prepare(true, None, deadline + transfer_time() - Instant::now()));
             let second_timer = &second_timer;
             Some((node, async move {
+                debug!(node = handle.remote.address, "hedging");
                 second_timer.get_or_init(|| handle.remote.clock.start_timer());
                 response.await
             }))
@@ -323,6 +333,7 @@ impl Client {
 /// Sends a request with its timeout, and waits for the response. If the caller gives up while the request is still
 /// queued, it is never sent.
 async fn send(handle: &ConnectionHandle, (request, timeout): (ClientRequest, Duration)) -> Result<ClientResponse> {
+    trace!(node = handle.remote.address, "sending");
     let (responder, received) = oneshot::channel();
     let is_sent = handle.requests.send(QueuedRequest { request, timeout, responder }).await.is_ok();
     received.await.unwrap_or_else(|_| Err(Error::disconnected(is_sent)))
@@ -341,6 +352,21 @@ fn max_start_delay(
         ClientRequest::Single(request) if request.is_write() => hedge_after,
         _ if has_other_replicas => hedge_after.map(|delay| delay.max(UNRESPONSIVE_AFTER)),
         _ => None,
+    }
+}
+
+fn kind(request: &ClientRequest) -> &'static str {
+    match request {
+        ClientRequest::Single(Request::Get(_)) => "get",
+        ClientRequest::Single(Request::Put(_)) => "put",
+        ClientRequest::Single(Request::Delete(_)) => "delete",
+        ClientRequest::Single(Request::Edit(_)) => "edit",
+        ClientRequest::Single(Request::Siblings(_)) => "siblings",
+        ClientRequest::Single(Request::ListKeys(_)) => "list",
+        ClientRequest::Batch(_) => "batch",
+        ClientRequest::Ping => "ping",
+        ClientRequest::Info => "info",
+        ClientRequest::Ring { .. } => "ring",
     }
 }
 

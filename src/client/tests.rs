@@ -6,6 +6,7 @@ mod edits;
 mod linearizable;
 mod listings;
 mod locks;
+mod logging;
 mod python;
 mod retries;
 mod routing;

@@ -59,8 +59,8 @@ pub struct ClientConfig {
     pub deadline: Duration,
     /// Timeout for connecting to a node, including the handshake.
     pub connect_timeout: Duration,
-    /// Whether every write gets a unique operation ID, which makes retries idempotent. The crate documentation
-    /// describes the cost. Writes of linearizable keys always get one.
+    /// Whether every write gets a unique operation ID, which makes retries idempotent. An ID adds about 28 bytes
+    /// to the stored version. Writes of linearizable keys always get one.
     pub operation_ids: bool,
     /// Maximum percentage of requests that may be hedged because a node is slow. One further hedge per second is always
     /// allowed, and requests to an unresponsive node are always hedged. 0 disables hedging altogether.

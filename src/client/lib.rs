@@ -1,6 +1,4 @@
-//! The async Rust client for sloop, built on Tokio, with pipelining, token-aware routing, hedging and safe retries.
-//!
-#![doc = include_str!("../../docs/clients/rust.md")]
+#![doc = include_str!("README.md")]
 
 mod error;
 mod config;
@@ -27,6 +25,11 @@ mod scan;
 mod lock;
 #[cfg(test)]
 mod tests;
+
+/// Compiles and runs the examples in the manual.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/clients/rust.md")]
+struct Manual;
 
 pub use sloop_wire::message::{
     ContextError, EditError, EditResult, NodeInfo, OperationNumber, Precondition, QuorumReport, ServerError, Sibling,

@@ -1,29 +1,4 @@
-//! An in-memory sloop node for testing applications. It speaks the real protocol over a real socket.
-//!
-//! A [`TestNode`] runs the same state machine as a real node, with one core and a replication factor of 1, so it
-//! supports every request, including linearizable keys and locks. Its time follows Tokio's clock. It responds to
-//! pipelined requests in reverse order, because clients must not rely on the order. A [`TestCluster`] has several nodes
-//! that share their data, and records which node each request went to. Both can inject faults that are hard to provoke
-//! on a real node:
-//!
-//! ```
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! use sloop_client::Client;
-//! use sloop_testkit::{Fault, TestNode};
-//!
-//! let node = TestNode::start().await?;
-//! let client = Client::connect(node.addr()).await?;
-//!
-//! // The write is applied, but the connection breaks before the response. The client retries with the same
-//! // operation ID, so the node deduplicates the write.
-//! node.inject(Fault::DropResponse).await;
-//! let written = client.put("counter", "1").await?;
-//! assert!(written.deduplicated);
-//! assert_eq!(client.local_versions("counter").await?.versions.len(), 1);
-//! # Ok(())
-//! # }
-//! ```
+#![doc = include_str!("README.md")]
 
 #[cfg(feature = "test-clock")]
 mod clock;

@@ -197,6 +197,10 @@ pub(super) async fn connect_to(
     core: Option<CoreId>,
 ) -> Result<Connection> {
     let failed = |reason: String| Error::connection(&address, reason, false);
+    if address.contains('/') || address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
+        let reason = "not of the form HOST:PORT, such as 127.0.0.1:7600";
+        return Err(Error::connection(&format!("{address:?}"), reason, false));
+    }
     let resolved = with_timeout(config.connect_timeout, lookup_host(&address)).await;
     let mut attempts = Vec::new();
     for socket_address in resolved.map_err(|error| failed(error.to_string()))? {

@@ -38,6 +38,14 @@ async fn connection_error_names_the_address() {
 }
 
 #[tokio::test]
+async fn malformed_address_is_explained() {
+    for address in ["", "localhost", "http://localhost:7600"] {
+        let error = Client::connect(address).await.unwrap_err();
+        assert_eq!(error.to_string(), format!("\"{address}\": not of the form HOST:PORT, such as 127.0.0.1:7600"));
+    }
+}
+
+#[tokio::test]
 async fn wrong_token_is_rejected() {
     ignore_stalls();
     let node = TestNode::start_with_token("secret").await.unwrap();

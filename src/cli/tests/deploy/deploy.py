@@ -245,7 +245,7 @@ def upgrade(machine):
             assert requests.result() > 0
         assert all(container.is_removed for container in old)
         assert members(operator.node(0), "zone") == {"sloop-0": "eu/a", "sloop-1": "eu/b", "sloop-2": "eu/c"}
-        assert json.loads(operator.node(0).output("sloop", "cluster", "plan", "--json"))["changes"] == []
+        assert json.loads(operator.node(0).output("sloop", "cluster", "plan", "--json"))["staged"] == []
         check_keys(client)
 
 
@@ -271,7 +271,7 @@ def lost_volume(machine):
             for name in cluster.wanted_pods():
                 cluster.delete_pod(name, is_graceful=False)
             cluster.kubectl(["delete", "pvc", "data-sloop-0"], operator.directory)
-        operator.wait_for_log(0, "waiting for sloop-1")
+        operator.wait_for_log(0, "sloop-2.sloop-peers:7600 (failed to lookup")
         cluster.pending.clear()
         operator.wait_for_log(0, "sloop cluster replace sloop-0")
         assert "is ready" not in operator.node(0).log()

@@ -7,8 +7,8 @@ It needs Python 3.11 with matplotlib, Java 17, Maven, jemalloc and 12 GiB of mem
 Maven Central. Both systems store three replicas, wait for two, and fsync a write before they acknowledge it. The
 comparison has three parts:
 
-  space      Loads the records, runs a fixed number of operations of workload A, and measures the data directories
-             along the way. This part always runs, because it also warms up Cassandra's JVMs.
+  space      Loads the records, runs the same number of operations of workload A on both, and measures the data
+             directories. This part always runs, because it also warms up Cassandra's JVMs.
   workloads  Runs workloads A, B and C as fast as 64 threads can.
   stalls     Runs workload B at a fixed rate through one node, while the other two take turns to stall.
 
@@ -43,7 +43,9 @@ WORKLOAD_NAMES = {"A": "A: 50% updates", "B": "B: 5% updates", "C": "C: reads on
 PERCENTILES = [50, 75, 90, 95, 98, 99, 99.5, 99.8, 99.9]
 # After the load, the data directories are measured this many times, each time after half as many operations as records.
 SPACE_STEPS = 5
-# They are measured once more after this long without requests.
+# On a slow machine there are fewer steps, because none starts once Cassandra has been busy for this long.
+SPACE_SECONDS = 450
+# The directories are measured once more after at least this long without requests.
 IDLE_SECONDS = 60
 # sloop flushes and compacts a few seconds after its last write, which must not slow down Cassandra's next measurement.
 PAUSE_SECONDS = 10
@@ -58,10 +60,10 @@ CLIENT_JVM_OPTIONS = (
 STALL_SECONDS = 0.2
 # So many threads that each has longer than a stall between two operations. A slow operation then delays no other one.
 STALL_THREADS = 256
-STALL_RATE = 1000
-# Cassandra's default `speculative_retry`, and two settings that suit this experiment better.
+MAX_STALL_RATE = 1000
+# Cassandra's default `speculative_retry`, and a setting that suits this experiment better.
 DEFAULT_POLICY = "99p"
-TUNED_POLICIES = ["MIN(99p,3ms)", "ALWAYS"]
+TUNED_POLICY = "MIN(99p,3ms)"
 
 
 def check_tools(options):
@@ -156,8 +158,7 @@ class Ycsb:
         reads = READ_PROPORTIONS[name]
         return self.run(cluster, "-t", "READ", {"readproportion": reads, "updateproportion": 1 - reads} | properties)
 
-    def timed(self, cluster, name, properties=None):
-        seconds = self.options.seconds
+    def timed(self, cluster, name, seconds, properties=None):
         warmup = min(WARMUP_SECONDS, seconds)
         timing = {"operationcount": 10**9, "maxexecutiontime": seconds, "warmup.seconds": warmup}
         return self.workload(cluster, name, timing | (properties or {}))
@@ -233,25 +234,40 @@ def stalling(pids):
         thread.join()
 
 
-def measure_space(ycsb, cluster, options, results):
-    writes = 0
-    for step in range(2 if options.quick else 1 + SPACE_STEPS):
-        if step == 0:
-            case, figures = "load", ycsb.load(cluster)
-        else:
-            case, figures = f"step {step}", ycsb.workload(cluster, "A", {"operationcount": options.records // 2})
-        writes += figures["writes"]
-        results.add("space", case, cluster.name, 1, figures | {"total_writes": writes} | disk_usage(cluster))
+def measure_space(ycsb, clusters, options, results):
+    steps, writes = 1 if options.quick else SPACE_STEPS, {}
+    # Cassandra comes first, because the time that it takes may limit the number of steps.
+    for cluster in reversed(clusters):
+        started = time.monotonic()
+        figures = ycsb.load(cluster)
+        writes[cluster.name] = figures["total_writes"] = figures["writes"]
+        results.add("space", "load", cluster.name, 1, figures | disk_usage(cluster))
+        for step in range(1, steps + 1):
+            figures = ycsb.workload(cluster, "A", {"operationcount": options.records // 2})
+            writes[cluster.name] += figures["writes"]
+            figures |= {"total_writes": writes[cluster.name]} | disk_usage(cluster)
+            results.add("space", f"step {step}", cluster.name, 1, figures)
+            if cluster.name == "Cassandra" and time.monotonic() - started > SPACE_SECONDS:
+                steps = step
+                break
     time.sleep(1 if options.quick else IDLE_SECONDS)
-    results.add("space", "idle", cluster.name, 1, {"total_writes": writes} | disk_usage(cluster))
+    for cluster in clusters:
+        results.add("space", "idle", cluster.name, 1, {"total_writes": writes[cluster.name]} | disk_usage(cluster))
 
 
 def measure_workloads(ycsb, clusters, options, results):
-    for name, case in WORKLOAD_NAMES.items():
-        for number, cluster in harness.alternate(options.rounds, clusters):
-            results.add("workloads", case, cluster.name, number, ycsb.timed(cluster, name))
-            if cluster.name == "sloop" and name != "C" and len(clusters) > 1 and not options.quick:
-                time.sleep(PAUSE_SECONDS)
+    for number, (name, cluster) in harness.alternate(options.rounds, list(itertools.product(WORKLOAD_NAMES, clusters))):
+        results.add("workloads", WORKLOAD_NAMES[name], cluster.name, number, ycsb.timed(cluster, name, options.seconds))
+        if cluster.name == "sloop" and name != "C" and len(clusters) > 1 and not options.quick:
+            time.sleep(PAUSE_SECONDS)
+
+
+def stall_rate(clusters, results):
+    """Returns a rate that saturates neither system: at most half of the slower one's throughput under workload A."""
+    warm = [run for run in results.runs if run["case"].startswith("step") or run["case"] == WORKLOAD_NAMES["A"]]
+    best = [max(run["ops_per_second"] for run in warm if run["system"] == cluster.name) for cluster in clusters]
+    # YCSB cannot pace a thread to less than one operation in 2 s.
+    return max(STALL_THREADS // 2, min(MAX_STALL_RATE, int(min(best) / 2) // 50 * 50))
 
 
 def measure_stalls(ycsb, clusters, options, results):
@@ -259,19 +275,20 @@ def measure_stalls(ycsb, clusters, options, results):
     for cluster in clusters:
         series += [(cluster, "undisturbed", DEFAULT_POLICY), (cluster, "stalling", DEFAULT_POLICY)]
         if cluster.name == "Cassandra":
-            series += [(cluster, f"stalling, speculative_retry = {policy}", policy) for policy in TUNED_POLICIES]
+            series.append((cluster, f"stalling, speculative_retry = {TUNED_POLICY}", TUNED_POLICY))
+    rate = results.setup["settings"]["stall_rate"] = stall_rate(clusters, results)
     # Latency counts from the time at which an operation was due.
-    paced = {"target": STALL_RATE, "threadcount": STALL_THREADS, "measurement.interval": "intended", "routing": "false"}
+    paced = {"target": rate, "threadcount": STALL_THREADS, "measurement.interval": "intended", "routing": "false"}
     for number, (cluster, case, policy) in harness.alternate(options.rounds, series):
         with nullcontext() if case == "undisturbed" else stalling(cluster.pids[1:]):
-            figures = ycsb.timed(cluster, "B", paced | {"cassandra.speculative_retry": policy})
+            figures = ycsb.timed(cluster, "B", options.stall_seconds, paced | {"cassandra.speculative_retry": policy})
         results.add("stalls", case, cluster.name, number, figures)
 
 
 def measure(workspace, options, results):
     versions, settings = results.setup["versions"], results.setup["settings"]
     versions["java"] = check_tools(options)
-    settings |= {"value_bytes": VALUE_BYTES, "threads": THREADS, "stall_rate": STALL_RATE}
+    settings |= {"value_bytes": VALUE_BYTES, "threads": THREADS}
     print("fetching and compiling", flush=True)
     jars = fetch(workspace, "binding")
     versions["ycsb"] = find_jar(jars, "core").parent.name
@@ -282,8 +299,7 @@ def measure(workspace, options, results):
         jars = fetch(workspace, "cassandra")
         versions["cassandra"] = find_jar(jars, "cassandra-all").parent.name
         clusters.append(start_cassandra(workspace, options, jars))
-    for cluster in clusters:
-        measure_space(ycsb, cluster, options, results)
+    measure_space(ycsb, clusters, options, results)
     if "workloads" not in options.skip:
         measure_workloads(ycsb, clusters, options, results)
     if "stalls" not in options.skip:
@@ -293,7 +309,7 @@ def measure(workspace, options, results):
 def plot_space(results):
     with harness.plot(results.path.with_name("ycsb-space.svg"), "Data directories of three nodes", 3) as figure:
         axes = figure.subplots()
-        for system in results.distinct("system", "space"):
+        for system in reversed(results.distinct("system", "space")):
             where = {"part": "space", "system": system}
             writes = results.values("total_writes", **where)
             total, log = results.values("disk_mib", **where), results.values("log_mib", **where)
@@ -313,13 +329,14 @@ def plot_stalls(results):
         axes = figure.subplots()
         tail = [100 / (100 - percentile) for percentile in PERCENTILES]
         for system in results.distinct("system", "stalls"):
-            for case, style in zip(results.distinct("case", "stalls"), [":", "o-", "s--", "^-."]):
+            for case, style in zip(results.distinct("case", "stalls"), [":", "o-", "s--"]):
                 where = {"part": "stalls", "system": system, "case": case}
                 if results.values("round", **where):
                     latencies = [median(results.values(f"p{p}_ms", **where)) for p in PERCENTILES]
                     label = f"{system}, {case}".replace(", speculative", ",\nspeculative")
                     axes.plot(tail, latencies, style, color=harness.color_of(system), markersize=4, label=label)
-        axes.set(xscale="log", yscale="log", xlabel="Percentile", ylabel="ms")
+        rate = results.setup["settings"]["stall_rate"]
+        axes.set(xscale="log", yscale="log", xlabel=f"Percentile, at {rate:,} operations per second", ylabel="ms")
         axes.set_xticks(tail, map(str, PERCENTILES))
         axes.minorticks_off()
         axes.yaxis.set_major_formatter("{x:g}")
@@ -343,14 +360,16 @@ def main():
     parser = harness.option_parser(__doc__, port=18700)
     add, positive = parser.add_argument, harness.positive
     add("--records", type=positive, help="number of records (default: 200000)")
-    add("--seconds", type=positive, help="duration of each measurement (default: 20)")
+    add("--seconds", type=positive, help="duration of each measurement of a workload (default: 15)")
+    add("--stall-seconds", type=positive, help="duration of each measurement of stalls (default: 20)")
     cores = max(1, len(os.sched_getaffinity(0)) // NODES)
     add("--cores", type=positive, default=cores, help="cores of each sloop node (default: a third of the CPUs)")
     add("--skip", action="append", default=[], choices=["workloads", "stalls"], help="leave out a part; repeatable")
     add("--sloop-only", action="store_true", help="leave out Cassandra")
     options = parser.parse_args()
     options.records = options.records or (2000 if options.quick else 200_000)
-    options.seconds = options.seconds or (2 if options.quick else 20)
+    options.seconds = options.seconds or (2 if options.quick else 15)
+    options.stall_seconds = options.stall_seconds or (2 if options.quick else 20)
     if options.records < 2 * THREADS:
         parser.error(f"--records must be at least {2 * THREADS}")
     harness.main("ycsb", options, measure, report)

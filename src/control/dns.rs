@@ -23,6 +23,24 @@ pub(crate) struct Lookup {
     is_done: bool,
 }
 
+impl Lookup {
+    /// Explains why the addresses may have passed to another host, as happens when pods restart: the name has stopped
+    /// resolving, or another name in `all` resolves to the same addresses.
+    pub(crate) fn describe_staleness(&self, all: &[Lookup]) -> Option<String> {
+        if self.error.is_some() {
+            return self.error.clone();
+        }
+        let is_resolved_name =
+            |lookup: &Lookup| !lookup.addresses.is_empty() && lookup.name.parse::<SocketAddr>().is_err();
+        if !is_resolved_name(self) {
+            return None;
+        }
+        let mut others = all.iter().filter(|other| other.name != self.name && is_resolved_name(other));
+        let twin = others.find(|other| other.addresses == self.addresses)?;
+        Some(format!("same address as {}: a DNS record is outdated, or a node is listed twice", twin.name))
+    }
+}
+
 impl From<SocketAddr> for Lookup {
     fn from(address: SocketAddr) -> Lookup {
         Lookup { name: address.to_string(), addresses: vec![address], error: None, is_done: true }
@@ -116,6 +134,21 @@ impl Entry {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reused_address_is_stale() {
+        let address: SocketAddr = ([10, 0, 0, 1], 7_600).into();
+        let named = |name: &str| Lookup { name: name.to_owned(), ..Lookup::from(address) };
+        let (n1, n2, literal) = (named("n1:7600"), named("n2:7600"), Lookup::from(address));
+        assert_eq!(n1.describe_staleness(&[n1.clone(), literal.clone()]), None);
+
+        let all = [n1.clone(), n2, literal.clone()];
+        assert!(n1.describe_staleness(&all).unwrap().starts_with("same address as n2:7600"));
+        assert_eq!(literal.describe_staleness(&all), None);
+
+        let gone = Lookup { error: Some("no such host".to_owned()), ..n1 };
+        assert_eq!(gone.describe_staleness(&[]).as_deref(), Some("no such host"));
+    }
 
     #[tokio::test]
     async fn resolves_addresses_immediately_and_names_later() {

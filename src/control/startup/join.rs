@@ -125,7 +125,7 @@ impl JoiningNode<'_> {
                 Discovery::Candidates(candidates) => candidates,
             };
             let unreachable: Vec<String> =
-                seeds.iter().filter_map(|seed| self.describe_unreachable(seed, &candidates)).collect();
+                seeds.iter().filter_map(|seed| self.describe_unreachable(seed, &seeds, &candidates)).collect();
             // Deduplicate nodes that have several addresses.
             let others = candidates.into_values().flatten().map(|other| (other.record.data_dir_id, other));
             let mut others: BTreeMap<u128, Candidate> = others.collect();
@@ -187,8 +187,13 @@ impl JoiningNode<'_> {
     fn describe_unreachable(
         &self,
         seed: &Lookup,
+        seeds: &[Lookup],
         candidates: &BTreeMap<SocketAddr, Result<Candidate, String>>,
     ) -> Option<String> {
+        // A response from a stale address does not show that the seed has no data.
+        if let Some(reason) = seed.describe_staleness(seeds) {
+            return Some(format!("{} ({reason})", seed.name));
+        }
         let has_responded =
             |address: &&SocketAddr| self.is_own(**address) || candidates.get(*address).is_some_and(Result::is_ok);
         // A node may have addresses of both families, and listen on only one.
@@ -198,7 +203,7 @@ impl JoiningNode<'_> {
             return None;
         }
         let mut errors = seed.addresses.iter().filter_map(|address| candidates.get(address)?.as_ref().err());
-        let error = seed.error.as_ref().or(errors.next_back()).map_or("its address is not known yet", String::as_str);
+        let error = errors.next_back().map_or("its address is not known yet", String::as_str);
         Some(format!("{} ({error})", seed.name))
     }
 

@@ -271,7 +271,7 @@ def lost_volume(machine):
             for name in cluster.wanted_pods():
                 cluster.delete_pod(name, is_graceful=False)
             cluster.kubectl(["delete", "pvc", "data-sloop-0"], operator.directory)
-        operator.wait_for_log(0, "sloop-2.sloop-peers:7600 (failed to lookup")
+        operator.wait_for_log(0, "sloop-1.sloop-peers:7600 (failed to lookup")
         cluster.pending.clear()
         operator.wait_for_log(0, "sloop cluster replace sloop-0")
         assert "is ready" not in operator.node(0).log()

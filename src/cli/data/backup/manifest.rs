@@ -96,7 +96,7 @@ impl Manifest {
         Err(CliError::failure(format!("{}\n{} is corrupt: use another backup", errors.join("\n"), dir.display())))
     }
 
-    fn read(dir: &Path) -> Result<Manifest, CliError> {
+    pub(super) fn read(dir: &Path) -> Result<Manifest, CliError> {
         let path = dir.join(MANIFEST_NAME);
         let invalid = CliError::for_path::<String>(&path);
         let mut text = Vec::new();

@@ -19,7 +19,7 @@ use sloop_client::{Client, Listing};
 use tokio::task::JoinSet;
 
 use self::files::BackupWriter;
-use self::manifest::{BackupFile, Manifest};
+use self::manifest::{BackupFile, MANIFEST_NAME, Manifest};
 use self::rotation::Rotation;
 use super::entries::Entries;
 use super::load::{LoadStats, Loader};
@@ -143,13 +143,16 @@ impl Create {
 
     /// Adds a backup to the directory, and deletes old ones only after it has been verified.
     async fn rotate(&self, client: &Client, prefix: Vec<u8>, count: NonZeroUsize) -> Result<CommandOutput, CliError> {
-        let rotation = Rotation::open(&self.dir)?;
+        let mut rotation = Rotation::open(&self.dir)?;
         #[expect(clippy::disallowed_methods, reason = "a backup is named after the wall clock time")]
         let dir = rotation.path(SystemTime::now());
         directory::create_empty(&dir)?;
         let hint = "The backup is incomplete, and the earlier ones are unchanged: run this again";
         self.write(client, &dir, prefix).await.map_err(|error| error.with_hint(hint))?;
-        let mut output = render_summary(&dir, &Manifest::verify(&dir)?);
+        // Without its manifest, a corrupt backup counts as interrupted, and never takes the place of a good one.
+        let manifest = Manifest::verify(&dir).inspect_err(|_| _ = std::fs::remove_file(dir.join(MANIFEST_NAME)))?;
+        let mut output = render_summary(&dir, &manifest);
+        rotation.exempt_unless_replaced_by(&manifest);
         for deleted in rotation.retain(count)? {
             output.line(&format!("deleted {}", deleted.display()));
         }

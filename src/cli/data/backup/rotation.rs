@@ -5,7 +5,8 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::manifest::MANIFEST_NAME;
+use super::directory::is_file_name;
+use super::manifest::{MANIFEST_NAME, Manifest};
 use crate::command::CliError;
 
 /// The form of a backup's name, with `0` for any digit. It has no colons, which `scp` and `kubectl cp` would misread.
@@ -39,7 +40,7 @@ impl Rotation {
             }
             if path.join(MANIFEST_NAME).try_exists().map_err(CliError::for_path(&path))? {
                 earlier.push(path);
-            } else {
+            } else if has_only_backup_files(&path) {
                 fs::remove_dir_all(&path).map_err(CliError::for_path(&path))?;
             }
         }
@@ -53,6 +54,13 @@ impl Rotation {
         self.dir.join(humantime::format_rfc3339_seconds(start).to_string().replace(':', ""))
     }
 
+    /// Neither counts nor deletes the backups that `new` cannot replace: those of another prefix, those with an
+    /// unreadable manifest and, if `new` is empty, those that have keys.
+    pub(super) fn exempt_unless_replaced_by(&mut self, new: &Manifest) {
+        let is_replaced = |old: Manifest| old.prefix == new.prefix && (new.keys > 0 || old.keys == 0);
+        self.earlier.retain(|path| Manifest::read(path).is_ok_and(is_replaced));
+    }
+
     /// Deletes the oldest of the earlier backups, so that `count` remain including the new one. Returns their paths.
     pub(super) fn retain(&self, count: NonZeroUsize) -> Result<&[PathBuf], CliError> {
         let expired = self.earlier.get(count.get() - 1..).unwrap_or_default();
@@ -63,6 +71,16 @@ impl Rotation {
         }
         Ok(expired)
     }
+}
+
+/// Returns whether a directory is readable, and holds nothing but what an interrupted backup leaves behind.
+fn has_only_backup_files(dir: &Path) -> bool {
+    let is_own = |entry: fs::DirEntry| {
+        let name = entry.file_name();
+        let name = name.to_str().unwrap_or_default().trim_end_matches(".tmp");
+        name == MANIFEST_NAME || is_file_name(name)
+    };
+    fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_own)))
 }
 
 fn is_backup_name(name: &str) -> bool {

@@ -171,3 +171,23 @@ async fn failed_or_concurrent_rotation_deletes_no_backup() {
     assert!(error.contains("the earlier ones are unchanged"), "{error}");
     Manifest::verify(&old).unwrap();
 }
+
+#[tokio::test]
+async fn rotation_keeps_what_the_new_backup_cannot_replace() {
+    let (_node, client) = start_node().await;
+    client.put("a", "1").await.unwrap();
+    let temp = tempfile::tempdir().unwrap();
+    let [full, foreign] = ["2001-01-01T000000Z", "2001-01-02T000000Z"].map(|name| temp.path().join(name));
+    create(&client, &full).await.unwrap();
+    fs::create_dir(&foreign).unwrap();
+    fs::write(foreign.join("backup.tar"), "").unwrap();
+
+    let (_empty_node, empty) = start_node().await;
+    rotate(&empty, temp.path(), "1").await.unwrap();
+    assert_eq!(Manifest::verify(&full).unwrap().keys, 1);
+    assert!(foreign.join("backup.tar").exists());
+
+    let mut rotation = Rotation::open(temp.path()).unwrap();
+    rotation.exempt_unless_replaced_by(&Manifest::new(b"cart:".to_vec(), vec![]));
+    assert!(rotation.retain(NonZeroUsize::MIN).unwrap().is_empty(), "the other backups have another prefix");
+}

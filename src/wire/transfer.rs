@@ -88,6 +88,8 @@ pub struct UploadTracker {
     busy_until: Instant,
     /// The total of the stalls in that period.
     stalled: Duration,
+    /// When the last of those stalls ended.
+    stalled_until: Instant,
     /// When a request was last seen to take longer than [`REPORT_INTERVAL`].
     slow_at: Option<Instant>,
 }
@@ -137,7 +139,10 @@ impl UploadTracker {
     }
 
     fn advance(&mut self, now: Instant, mut transfer: Transfer) -> Transfer {
-        self.stalled += now.since(transfer.progress_at) - transfer.time_since_progress(now);
+        if transfer.is_stalled(now) {
+            self.stalled += now.since(transfer.progress_at) - transfer.time_since_progress(now);
+            self.stalled_until = now;
+        }
         self.busy_until = now;
         if now.since(transfer.started_at) >= REPORT_INTERVAL {
             self.slow_at = Some(now);
@@ -153,8 +158,11 @@ impl UploadTracker {
         if self.slow_at.is_none() {
             return in_transit;
         }
-        let overlap = self.busy_until.since(self.busy_from.max(now.saturating_sub(in_transit)));
-        in_transit.saturating_sub(overlap.saturating_sub(self.stalled))
+        let sent_at = now.saturating_sub(in_transit);
+        let overlap = self.busy_until.since(self.busy_from.max(sent_at));
+        // Stalls that ended before the request was sent have not delayed it.
+        let stalled = self.stalled.min(self.stalled_until.since(sent_at));
+        in_transit.saturating_sub(overlap.saturating_sub(stalled))
     }
 }
 
@@ -211,6 +219,17 @@ mod tests {
         receive(&mut tracker, 3_000, 9_000);
         tracker.on_complete_frame(at(9_000));
         assert_eq!(delay_ms(&tracker, 0, 9_000), 3_020);
+    }
+
+    #[test]
+    fn stall_does_not_delay_later_requests() {
+        let mut tracker = UploadTracker::default();
+        receive(&mut tracker, 0, 100);
+        receive(&mut tracker, 3_000, 4_000);
+        tracker.on_complete_frame(at(4_000));
+        receive(&mut tracker, 4_010, 9_000);
+        tracker.on_complete_frame(at(9_000));
+        assert_eq!(delay_ms(&tracker, 4_000, 9_000), 0);
     }
 
     #[test]

@@ -102,16 +102,18 @@ impl Intake {
             worker.record_tenant(connection.tenant());
         }
         match self.read_requests(worker, connection, scratch) {
-            Ok(ReadStatus::Drained) => {}
+            // A request is slow to arrive only if the socket is empty. Otherwise it is waiting for this worker.
+            Ok(ReadStatus::Drained) => {
+                if let bytes @ 1.. = connection.report_upload_progress(worker.instant()) {
+                    worker.on_buffered(connection, bytes);
+                }
+            }
             Ok(ReadStatus::Blocked) => connection.pause(),
             Ok(ReadStatus::More) => connection.schedule(),
             Err(disconnect) => {
                 self.release_reservation(connection);
                 self.received.push_back((Rc::clone(connection), Received::Disconnect(Box::new(disconnect))));
             }
-        }
-        if let bytes @ 1.. = connection.report_upload_progress(worker.instant()) {
-            worker.on_buffered(connection, bytes);
         }
         if connection.redis().is_some_and(|session| session.has_waiting()) {
             // The next outcome or tick resumes the connection, even if no more input arrives.

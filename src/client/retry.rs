@@ -32,11 +32,17 @@ const MAX_FAILOVER_DELAY: Duration = Duration::from_millis(40);
 /// just one coordinator that is cut off from the cluster.
 const MAX_QUORUM_RETRIES: usize = 2;
 
+/// Limit on how far transfers can postpone a deadline. With [`MAX_TIMEOUT`], it keeps every attempt within the nodes'
+/// deduplication window of 10 minutes.
+const MAX_TRANSFER_TIME: Duration = Duration::from_secs(480);
+
 /// The state of a request across its attempts.
 struct RetryState {
     timeout: Duration,
     /// The end of the timeout. Each attempt postpones it by the time that its connection has spent on transfers.
     deadline: Instant,
+    /// The time beyond which `deadline` is never postponed.
+    limit: Instant,
     /// Whether an earlier attempt may have been applied.
     is_retry: bool,
     /// Whether attempts include their send time, which lets a node drop requests that were delayed for too long.
@@ -117,7 +123,9 @@ impl Client {
         // An attempt with too little time would only turn "nothing was written" into an unknown outcome.
         let min_attempt_time = if is_linearizable { timeout / 10 } else { Duration::ZERO };
         let max_backoff = if is_linearizable { MAX_FAILOVER_DELAY } else { MAX_RETRY_DELAY };
-        let mut state = RetryState { timeout, deadline, is_retry: false, has_send_time: true, tried_nodes: Vec::new() };
+        let limit = deadline + MAX_TRANSFER_TIME;
+        let mut state =
+            RetryState { timeout, deadline, limit, is_retry: false, has_send_time: true, tried_nodes: Vec::new() };
         let mut backoff = MIN_RETRY_DELAY;
         // The error of an earlier attempt that may have been applied.
         let mut ambiguous_error = None;
@@ -195,7 +203,7 @@ impl Client {
 
     /// Makes one attempt: sends the request to the best node, and hedges it if that node is slow.
     async fn attempt(&self, request: &ClientRequest, state: &mut RetryState) -> Result<ClientResponse> {
-        let RetryState { timeout, deadline, is_retry, has_send_time, ref tried_nodes } = *state;
+        let RetryState { timeout, deadline, limit, is_retry, has_send_time, ref tried_nodes } = *state;
         let timed_out = Err(Error::Deadline { waited: timeout });
         let table = Arc::clone(&self.shared.table.borrow());
         let hedger = &self.shared.hedger;
@@ -220,15 +228,18 @@ impl Client {
             let Ok(handle) = timeout_at(deadline, self.connect_any()).await else { return timed_out };
             let handle = handle?;
             let timer = handle.remote.clock.start_timer();
+            let transfer_time = || timer.elapsed().min(limit - deadline);
             let response = pin!(send(&handle, prepare(is_retry, max_delay, deadline - Instant::now())));
-            let response = timeout_excluding(deadline, || timer.elapsed(), response).await;
-            state.deadline += timer.elapsed();
+            let response = timeout_excluding(deadline, transfer_time, response).await;
+            state.deadline += transfer_time();
             return response.unwrap_or(timed_out);
         };
         let first_timer = handle.remote.clock.start_timer();
         let second_timer = OnceLock::new();
-        let transfer_time =
-            || first_timer.elapsed().max(second_timer.get().map_or(Duration::ZERO, TransferTimer::elapsed));
+        let transfer_time = || {
+            let second = second_timer.get().map_or(Duration::ZERO, TransferTimer::elapsed);
+            first_timer.elapsed().max(second).min(limit - deadline)
+        };
         let first = send(handle, prepare(is_retry, max_delay, deadline - Instant::now()));
         let second = || {
             let mut excluded = [&tried_nodes[..], &avoided, &[node]].concat();
@@ -256,8 +267,11 @@ impl Client {
             let race = hedger.race(request.is_write(), hedge_after, network_time, transfer_time, (node, first), second);
             timeout_excluding(deadline, transfer_time, pin!(race)).await
         };
-        state.deadline += transfer_time();
         let (response, is_hedged) = raced.unwrap_or((timed_out, true));
+        // The node's wait for a quorum counts, even if the connection was transferring other frames meanwhile.
+        if !matches!(&response, Ok(ClientResponse::Single(Err(error))) if is_quorum_error(error)) {
+            state.deadline += transfer_time();
+        }
         let is_node_failure = match &response {
             Err(Error::Connection { .. }) | Ok(ClientResponse::Single(Err(ServerError::ShuttingDown))) => true,
             Ok(ClientResponse::Single(Err(error))) => is_quorum_error(error),

@@ -213,7 +213,7 @@ async fn run_concurrently<T: Send + 'static>(
 ) -> Result<Vec<T>, CliError> {
     let mut running = JoinSet::new();
     let mut results = vec![];
-    for task in tasks {
+    for task in tasks.map(Box::pin) {
         if running.len() >= jobs.max(1) {
             results.extend(running.join_next().await.transpose()?.transpose()?);
         }

@@ -135,7 +135,9 @@ class Proxy:
         self.faults = collections.deque()
         # The frames of all writes.
         self.writes = []
-        self.bytes_per_second = float("inf")
+        # If cleared, each write trickles to the node until that has reported its progress.
+        self.has_progress = threading.Event()
+        self.has_progress.set()
         self.sockets = []
         self._silenced = set()
         self._listener = socket.create_server((host, port))
@@ -184,7 +186,6 @@ class Proxy:
 
     def _forward_requests(self, client, node, replaced):
         for frame in self._frames(client, node):
-            time.sleep(len(frame) / self.bytes_per_second)
             if frame[12] in wire.WRITES:
                 self.writes.append(frame)
                 if self.faults:
@@ -194,11 +195,16 @@ class Proxy:
                     replaced[frame[4:12]] = fault.code
                     if not fault.is_forwarded:
                         frame = struct.pack("<I8sB", 9, frame[4:12], wire.PING)
+                while len(frame) > 1 and not self.has_progress.wait(0.005):
+                    node.sendall(frame[:1])
+                    frame = frame[1:]
             node.sendall(frame)
 
     def _forward_responses(self, node, client, replaced):
         for frame in self._frames(node, client):
-            if frame[4:12] in replaced:
+            if frame[12] == wire.PROGRESS:
+                self.has_progress.set()
+            elif frame[4:12] in replaced:
                 if (code := replaced.pop(frame[4:12])) is None:
                     return
                 error = struct.pack("<BHQQ", wire.ERROR, code, 0, time.time_ns() // 1000) + wire.bytes16(b"injected")

@@ -26,15 +26,15 @@ def test_hashes_match_the_specification():
 
 def open_session(in_flight=100):
     session = Session(Address("node", 7600), 0)
-    welcome = struct.pack("<BHQ16sHHQHIII", 0, 1, 0, b"", 0, 1, 0, 16, 1000, 1000, in_flight) + wire.bytes16(b"n1")
+    welcome = struct.pack("<BHQ16sHHQHIII", 0, 1, 0, b"", 0, 1, 0, 16, 10**6, 10**6, in_flight) + wire.bytes16(b"n1")
     for byte in wire.MAGIC + wire.bytes16(welcome):
         assert not session.is_ready
         session.receive_handshake(bytes([byte]), 0)
     return session
 
 
-def submit(session, *requests):
-    exchange = Exchange(list(requests), 1000, PING_TIMEOUT, 0)
+def submit(session, *requests, timeout=1000):
+    exchange = Exchange(list(requests), timeout, PING_TIMEOUT, 0)
     session.submit(exchange)
     return exchange
 
@@ -43,8 +43,21 @@ def pong(request_id):
     return struct.pack("<IQB", 9, request_id, wire.PONG)
 
 
-def time_of_failure(session):
-    now = 0
+def progress(request_id):
+    return struct.pack("<IQB", 9, request_id, wire.PROGRESS)
+
+
+def trickle(session, chunks):
+    """Delivers a chunk every 100 ms, and returns the time of the last one."""
+    for index, chunk in enumerate(chunks):
+        now = index / 10
+        session.data_to_send(now)
+        session.check_timeouts(now)
+        session.receive(chunk, now)
+    return now
+
+
+def time_of_failure(session, now=0):
     while True:
         session.data_to_send(now)
         due = session.check_timeouts(now)
@@ -105,10 +118,27 @@ def test_dead_connection_is_detected_quickly(size, seconds):
 
 def test_slow_upload_is_not_a_failure():
     session = open_session()
-    submit(session, _commands.put("a", bytes(1_000_000)))
-    session.data_to_send(0)
-    session.receive(pong(2), 0)
-    assert 60 < time_of_failure(session) < 70
+    upload = submit(session, _commands.put("a", bytes(1_000_000)), timeout=1)
+    behind = submit(session, _commands.ping(), timeout=1)
+    trickle(session, [pong(2), *[progress(1)] * 100, pong(1), pong(3)])
+    assert upload.responses == behind.responses == [None]
+    assert upload.transfer_time == pytest.approx(10)
+
+
+def test_slow_download_is_not_a_failure():
+    session = open_session()
+    exchange = submit(session, _commands.get("a"), timeout=1)
+    frame = wire.bytes32(struct.pack("<QBHQQ", 1, wire.ERROR, 1, 0, 0) + wire.bytes16(bytes(50_000)))
+    trickle(session, [frame[start : start + 500] for start in range(0, len(frame), 500)])
+    assert exchange.responses[0].code == 1
+
+
+@pytest.mark.parametrize(("reports", "seconds"), [(0, 2.8), (100, 5)])
+def test_stalled_upload_is_a_failure(reports, seconds):
+    session = open_session()
+    submit(session, _commands.put("a", bytes(10_000_000)))
+    stalled_at = trickle(session, [pong(2), *[progress(1)] * reports])
+    assert time_of_failure(session, stalled_at) - stalled_at == pytest.approx(seconds, abs=0.01)
 
 
 def new_router(down="", local_reads=False):

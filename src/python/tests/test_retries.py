@@ -94,6 +94,12 @@ def test_silently_dropped_connection(proxied, proxy, key, size):
     assert proxied.get(key).values() == [bytes(size)]
 
 
+def test_node_reports_the_progress_of_an_upload(proxied, proxy, key):
+    proxy.has_progress.clear()
+    proxied.put(key, bytes(5000))
+    assert proxy.has_progress.is_set() and len(proxy.writes) == 1
+
+
 def test_paused_seed_is_skipped(connect, node, in_order):
     # The kernel completes connections to a listener that never accepts them, as it does for a paused node.
     with socket.create_server(("127.0.0.1", 0)) as paused:

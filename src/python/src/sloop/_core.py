@@ -32,8 +32,6 @@ MIN_BACKOFF, MAX_BACKOFF = 0.01, 0.5
 MAX_LINEARIZABLE_BACKOFF = 0.04
 # A retry on a linearizable key is always safe, so it may start sooner. A waiter would lose its place in the queue.
 LINEARIZABLE_PING_TIMEOUT = 0.1
-# A request of this size may need all of its timeout for the upload.
-LARGE_REQUEST_BYTES = 64 * 1024
 # A listing pipelines the requests for this many partitions, because even an empty one costs a round trip.
 PARTITIONS_IN_FLIGHT = 64
 # A linearizable key records these rejections of a retry, so no earlier attempt has applied or ever will.
@@ -131,18 +129,17 @@ class Core:
                 self.writers.give_back(key, writer)
 
     async def _retry(self, calls: list[_Call]) -> None:
-        timeout, is_linearizable, waits, is_large = 0.0, True, False, False
+        timeout, is_linearizable, waits = 0.0, True, False
         for call in calls:
             request = call.request
             timeout = max(timeout, request.timeout or self.timeout)
             is_linearizable = is_linearizable and request.is_linearizable
             waits = waits or request.mode == wire.WAIT_UNTIL_ABSENT
-            is_large = is_large or len(request.tail) > LARGE_REQUEST_BYTES
         ping_timeout = LINEARIZABLE_PING_TIMEOUT if is_linearizable and not waits else PING_TIMEOUT
         deadline = monotonic() + timeout
         backoff = MIN_BACKOFF
         while True:
-            await self._attempt(calls, deadline, waits or is_large, ping_timeout)
+            deadline += await self._attempt(calls, deadline, waits, ping_timeout)
             pending = []
             for call in calls:
                 if call.writer is not None:
@@ -162,10 +159,14 @@ class Core:
             await self.backend.sleep(backoff * random.uniform(0.5, 1))
             backoff = min(2 * backoff, MAX_LINEARIZABLE_BACKOFF if is_linearizable else MAX_BACKOFF)
 
-    async def _attempt(self, calls: list[_Call], deadline: float, needs_all_time: bool, ping_timeout: float) -> None:
-        """Sends each call to the best node for it, and stores the response or an `Error`."""
+    async def _attempt(self, calls: list[_Call], deadline: float, waits: bool, ping_timeout: float) -> float:
+        """Sends each call to the best node for it, and stores the response or an `Error`.
+
+        Returns the time spent on transferring large frames, which does not count towards the timeout.
+        """
         pool = self.pool
         held: dict[Target, Connection] = {}
+        transfer_time = 0.0
         is_interrupted = True
         try:
             groups: dict[Connection, list[_Call]] = {}
@@ -183,7 +184,7 @@ class Core:
             else:
                 now = monotonic()
                 timeout = max(deadline - now, MIN_BACKOFF)
-                if not needs_all_time and pool.router.has_several_nodes:
+                if not waits and pool.router.has_several_nodes:
                     # Leave half of the remaining time for another node.
                     timeout /= 2
                 exchanges = {
@@ -192,10 +193,12 @@ class Core:
                 }
                 await self.backend.exchange(exchanges)
                 for connection, group in groups.items():
-                    responses = exchanges[connection].responses
+                    exchange = exchanges[connection]
+                    transfer_time = max(transfer_time, exchange.transfer_time)
                     for index, call in enumerate(group):
-                        call.response = responses[index]
+                        call.response = exchange.responses[index]
             is_interrupted = False
+            return transfer_time
         finally:
             for connection in held.values():
                 pool.release(connection, is_interrupted)

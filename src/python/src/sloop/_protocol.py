@@ -28,6 +28,8 @@ T = TypeVar("T")
 MAGIC = b"SLOP"
 VERSION = 1
 ANY_CORE = 0xFFFF
+# The feature with which a node reports that a request is still arriving.
+PROGRESS_REPORTS = 2
 
 # Kinds of requests.
 GET, PUT, DELETE, SIBLINGS, KEYS, PING, INFO, RING, EDIT = 0x01, 0x02, 0x03, 0x04, 0x05, 0x07, 0x08, 0x0A, 0x0B
@@ -37,7 +39,7 @@ _WITH_OPTIONS = WRITES | {GET, KEYS}
 
 # Kinds of responses.
 READ_RESULT, WRITE_RESULT, VERSION_LIST, PAGE, PONG = 0x81, 0x82, 0x84, 0x85, 0x87
-NODE_INFO, RING_MAP, EDIT_RESULT, ERROR = 0x88, 0x89, 0x8B, 0xFF
+NODE_INFO, RING_MAP, EDIT_RESULT, PROGRESS, ERROR = 0x88, 0x89, 0x8B, 0x8C, 0xFF
 
 # Request options.
 STRICT, RETRY, STALENESS, TTL, EXPIRY, AFTER, SEND_TIME, WANTS_NAMES = 1, 2, 4, 8, 16, 32, 64, 128
@@ -91,9 +93,9 @@ def bytes32(data: bytes) -> bytes:
     return U32.pack(len(data)) + data
 
 
-def handshake(token: bytes, core: int) -> bytes:
+def handshake(token: bytes, core: int, features: int = 0) -> bytes:
     """Encodes the first message of a connection."""
-    return MAGIC + bytes16(struct.pack("<HHQBH", VERSION, VERSION, 0, 0, core) + bytes16(token))
+    return MAGIC + bytes16(struct.pack("<HHQBH", VERSION, VERSION, features, 0, core) + bytes16(token))
 
 
 @dataclass(slots=True)
@@ -215,7 +217,7 @@ class Reader:
             return self.edit_result()
         if kind == ERROR:
             return self.error()
-        if kind == PONG:
+        if kind in (PONG, PROGRESS):
             return None
         if kind == PAGE:
             return Page(_quorum_report(self.take(9), False), self.bytes16(), self.list_of(self.bytes16))

@@ -3,11 +3,11 @@
 import math
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from . import _commands
 from ._config import DEFAULT_PORT, Address
-from ._protocol import MAGIC, U16, U32, WRITES, Reader, Request, Welcome
+from ._protocol import MAGIC, PROGRESS, U16, U32, U64, WRITES, Reader, Request, Welcome
 from .errors import PermissionDenied, ProtocolError, TLSError, Unavailable
 
 # How long a client waits for a response before it pings, and for a connection before it also tries the next address.
@@ -16,8 +16,14 @@ PROBE_DELAY = 0.25
 PING_TIMEOUT = 0.5
 # A ping has to wait for the requests before it, so its timeout allows for uploading them at this many bytes per second.
 MIN_BANDWIDTH = 16_000
+# The allowance covers at most this much, because the node reports the progress of a longer upload.
+MAX_UNREPORTED_BYTES = 32 * 1024
 # An upload of this size starts with a ping, which reveals a dead connection without that allowance.
 LARGE_UPLOAD_BYTES = 8192
+# A response above this size may need noticeable time to cross a slow link.
+LARGE_RESPONSE_BYTES = 16 * 1024
+# A transfer may pause for the minimum plus the time that it has already taken, up to the maximum.
+MIN_PAUSE, MAX_PAUSE = 0.2, 5.0
 
 PORT_HINT = f"this is the port of the binary protocol ({DEFAULT_PORT} by default)"
 
@@ -27,18 +33,46 @@ _UNANSWERED = object()
 class Exchange:
     """Requests that are pipelined on one connection. It times out if none of them is answered for `timeout` seconds."""
 
-    __slots__ = ("deadline", "on_done", "ping_timeout", "remaining", "requests", "responses", "sent", "timeout")
+    __slots__ = (
+        "deadline",
+        "on_done",
+        "ping_timeout",
+        "remaining",
+        "requests",
+        "responses",
+        "sent",
+        "timeout",
+        "transfer_time",
+    )
 
     def __init__(self, requests: list[Request[Any]], timeout: float, ping_timeout: float, now: float) -> None:
         self.requests = requests
         self.timeout = timeout
         self.ping_timeout = ping_timeout
         self.deadline = now + timeout
+        # For how long the timeout has stood still, because the connection was transferring a large frame.
+        self.transfer_time = 0.0
         self.sent = 0
         # Once `remaining` is 0, there is a response or an `Error` for each request.
         self.responses: list[Any] = [_UNANSWERED] * len(requests)
         self.remaining = len(requests)
         self.on_done: Callable[[], object] | None = None
+
+
+class _Transfer(NamedTuple):
+    """A request or response that is crossing the network ("Progress reports" in the protocol reference)."""
+
+    request_id: int
+    started_at: float
+    progress_at: float
+
+    @property
+    def stalls_at(self) -> float:
+        return self.progress_at + min(MIN_PAUSE + self.progress_at - self.started_at, MAX_PAUSE)
+
+    def time_since_progress(self, now: float) -> float:
+        """Returns how much of the time since the last progress counts as part of the transfer."""
+        return min(now, self.stalls_at) - self.progress_at
 
 
 class Session:
@@ -65,6 +99,8 @@ class Session:
         self._delivered_bytes = 0
         # The unanswered ping, if any: its ID, its send time, and the bytes sent before it.
         self._ping: tuple[int, float, int] | None = None
+        # Timeouts stand still during a transfer.
+        self._transfer: _Transfer | None = None
 
     @property
     def is_waiting(self) -> bool:
@@ -108,13 +144,14 @@ class Session:
         while self._unsent and len(self._in_flight) < limit:
             exchange = self._unsent[0]
             index = exchange.sent
-            if now >= exchange.deadline:
+            left = exchange.deadline - now + (self._transfer.time_since_progress(now) if self._transfer else 0)
+            if left <= 0:
                 self.cancel(exchange, f"could not send the request within {exchange.timeout:.3g} s")
             if exchange.remaining:
                 self._last_id += 1
                 request_id = self._last_id
                 # The node gives up a little earlier than the client, so that its more precise error arrives in time.
-                frame = exchange.requests[index].encode(request_id, 0.9 * (exchange.deadline - now), now)
+                frame = exchange.requests[index].encode(request_id, 0.9 * left, now)
                 if self._sent_bytes + len(frame) - self._delivered_bytes > LARGE_UPLOAD_BYTES and not self._ping:
                     frames.append(self._encode_ping(now))
                 frames.append(frame)
@@ -130,10 +167,14 @@ class Session:
 
         Returns the time at which to call this method and `data_to_send` again.
         """
+        if self._transfer and now < self._transfer.stalls_at:
+            return min(self._transfer.stalls_at, now + PROBE_DELAY)
+        self._end_transfer(now)
         if self._ping:
             _, sent_at, position = self._ping
             timeout = max((exchange.ping_timeout for exchange in self._exchanges), default=PING_TIMEOUT)
-            timeout += self.connect_time + max(position - self._delivered_bytes, 0) / MIN_BANDWIDTH
+            undelivered = min(max(position - self._delivered_bytes, 0), MAX_UNREPORTED_BYTES)
+            timeout += self.connect_time + undelivered / MIN_BANDWIDTH
             due = max(sent_at, self.active_at) + timeout
             if now >= due:
                 self.close("the node stopped responding")
@@ -182,15 +223,36 @@ class Session:
                     raise ProtocolError(f"a response has the invalid length {length}")
                 end = start + 4 + length
                 if end > len(buffer):
+                    if length > LARGE_RESPONSE_BYTES and len(buffer) - start >= 12:
+                        self._on_progress(U64.unpack_from(buffer, start + 4)[0], now)
                     break
                 request_id, response = Reader(bytes(buffer[start + 4 : end])).frame()
-                self._on_response(request_id, response, now)
+                if buffer[start + 12] == PROGRESS:
+                    self._on_progress(request_id, now)
+                else:
+                    self._on_response(request_id, response, now)
                 start = end
         except ProtocolError as error:
             self.close(str(error))
         del buffer[:start]
 
+    def _on_progress(self, request_id: int, now: float) -> None:
+        started_at = self._transfer.started_at if self._transfer and now < self._transfer.stalls_at else now
+        self._end_transfer(now)
+        self._transfer = _Transfer(request_id, started_at, now)
+
+    def _end_transfer(self, now: float) -> None:
+        """Postpones all deadlines by the time for which they have stood still since the last progress."""
+        if self._transfer:
+            elapsed = self._transfer.time_since_progress(now)
+            self._transfer = None
+            for exchange in self._exchanges:
+                exchange.deadline += elapsed
+                exchange.transfer_time += elapsed
+
     def _on_response(self, request_id: int, response: object, now: float) -> None:
+        if self._transfer and self._transfer.request_id == request_id:
+            self._end_transfer(now)
         if entry := self._in_flight.pop(request_id, None):
             exchange, index, position = entry
             if exchange.remaining:

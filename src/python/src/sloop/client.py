@@ -45,7 +45,8 @@ class Client:
     Args:
         nodes: The addresses of some nodes, as a list or separated by commas. Each is "HOST" or "HOST:PORT".
         token: The authentication token.
-        timeout: The time limit of a request in seconds, including its retries.
+        timeout: The time limit of a request in seconds, including its retries. It stands still while a large value
+            keeps moving over a slow link.
         tls_ca: The path of the CA certificate that signed the nodes' certificates. It enables TLS.
         ssl_context: Enables TLS with your own settings, instead of `tls_ca`.
         routing: Whether to connect to the replicas of each key. If false, the client uses one of `nodes` at a time.

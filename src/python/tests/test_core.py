@@ -33,8 +33,8 @@ def open_session(in_flight=100):
     return session
 
 
-def submit(session, *requests, timeout=1000):
-    exchange = Exchange(list(requests), timeout, PING_TIMEOUT, 0)
+def submit(session, *requests, timeout=1000, waits=False):
+    exchange = Exchange(list(requests), timeout, PING_TIMEOUT, 0, waits)
     session.submit(exchange)
     return exchange
 
@@ -101,6 +101,17 @@ def test_only_sent_writes_have_unknown_outcomes():
     session.data_to_send(0)
     session.close("broken")
     assert [error.nothing_written for error in exchange.responses] == [True, False, True]
+
+
+def test_waiters_leave_room_for_other_requests():
+    session = open_session(in_flight=5)
+    waiters = [submit(session, _commands.put("=a", "", if_absent=True, wait=True), waits=True) for _ in range(4)]
+    release = submit(session, _commands.delete("=a"))
+    session.data_to_send(0)
+    assert [exchange.sent for exchange in [*waiters, release]] == [1, 1, 0, 0, 1]
+    session.receive(pong(1), 0)
+    session.data_to_send(0)
+    assert [exchange.sent for exchange in waiters] == [1, 1, 1, 0]
 
 
 def test_cancelled_request_is_not_sent():

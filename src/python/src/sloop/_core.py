@@ -188,7 +188,7 @@ class Core:
                     # Leave half of the remaining time for another node.
                     timeout /= 2
                 exchanges = {
-                    connection: Exchange([call.request for call in group], timeout, ping_timeout, now)
+                    connection: Exchange([call.request for call in group], timeout, ping_timeout, now, waits)
                     for connection, group in groups.items()
                 }
                 await self.backend.exchange(exchanges)

@@ -43,10 +43,15 @@ class Exchange:
         "sent",
         "timeout",
         "transfer_time",
+        "waits",
     )
 
-    def __init__(self, requests: list[Request[Any]], timeout: float, ping_timeout: float, now: float) -> None:
+    def __init__(
+        self, requests: list[Request[Any]], timeout: float, ping_timeout: float, now: float, waits: bool = False
+    ) -> None:
         self.requests = requests
+        # Whether a request may stay in the node's queue for a key until the timeout.
+        self.waits = waits
         self.timeout = timeout
         self.ping_timeout = ping_timeout
         self.deadline = now + timeout
@@ -91,6 +96,9 @@ class Session:
         self._input = bytearray()
         self._exchanges: set[Exchange] = set()
         self._unsent: deque[Exchange] = deque()
+        # Waiters get only half of the window, because the request for which they wait may need the same connection.
+        self._unsent_waiters: deque[Exchange] = deque()
+        self._waiters_in_flight = 0
         self._last_id = 0
         # For each request ID: the exchange, the index in it, and the bytes sent up to the end of the request.
         self._in_flight: dict[int, tuple[Exchange, int, int]] = {}
@@ -109,11 +117,11 @@ class Session:
 
     @property
     def has_unsent(self) -> bool:
-        return bool(self._unsent)
+        return bool(self._unsent or self._unsent_waiters)
 
     def submit(self, exchange: Exchange) -> None:
         self._exchanges.add(exchange)
-        self._unsent.append(exchange)
+        (self._unsent_waiters if exchange.waits else self._unsent).append(exchange)
         if self.is_closed:
             self.cancel(exchange, "the connection is closed")
 
@@ -141,8 +149,12 @@ class Session:
             frames.append(self._encode_ping(now))
         # The node stops reading at its limit, so one slot is left for a ping.
         limit = max(self.welcome.in_flight - 1, 1)
-        while self._unsent and len(self._in_flight) < limit:
-            exchange = self._unsent[0]
+        while len(self._in_flight) < limit:
+            may_wait = self._unsent_waiters and 2 * self._waiters_in_flight < limit
+            unsent = self._unsent_waiters if may_wait else self._unsent
+            if not unsent:
+                break
+            exchange = unsent[0]
             index = exchange.sent
             left = exchange.deadline - now + (self._transfer.time_since_progress(now) if self._transfer else 0)
             if left <= 0:
@@ -157,9 +169,10 @@ class Session:
                 frames.append(frame)
                 self._sent_bytes += len(frame)
                 self._in_flight[request_id] = exchange, index, self._sent_bytes
+                self._waiters_in_flight += exchange.waits
                 exchange.sent += 1
             if not exchange.remaining or exchange.sent == len(exchange.requests):
-                self._unsent.popleft()
+                unsent.popleft()
         return b"".join(frames)
 
     def check_timeouts(self, now: float) -> float:
@@ -255,6 +268,7 @@ class Session:
             self._end_transfer(now)
         if entry := self._in_flight.pop(request_id, None):
             exchange, index, position = entry
+            self._waiters_in_flight -= exchange.waits
             if exchange.remaining:
                 exchange.responses[index] = response
                 exchange.remaining -= 1

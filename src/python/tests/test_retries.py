@@ -38,6 +38,30 @@ def test_pipeline_retries_apply_once(proxied, proxy, key):
     assert not proxy.faults
 
 
+def test_pipeline_error_covers_all_writes(client, key):
+    client.put(key, "1")
+    with pytest.raises(sloop.PreconditionFailed) as raised:
+        client.pipeline().put(key, "2", if_absent=True).get(key).execute()
+    assert raised.value.nothing_written
+    with pytest.raises(sloop.PreconditionFailed, match="other writes") as raised:
+        client.pipeline().put(key, "2", if_absent=True).add(f"{key}:count").execute()
+    assert not raised.value.nothing_written
+
+
+def test_pipeline_stops_for_a_key_after_an_unknown_outcome(proxied, proxy, key):
+    proxy.faults.append(Fault(False, 201))
+    pipeline = proxied.pipeline().put(key, "1").put(key, "2").add(f"{key}:count").add(f"{key}:count")
+    unknown, skipped, _, added = pipeline.execute(raise_on_error=False)
+    assert not unknown.nothing_written and skipped.nothing_written and added.sum == 2
+    assert not proxied.get(key)
+
+
+def test_pipeline_times_out_only_once(connect, node):
+    pipeline = connect(f"{node.ip}:1", timeout=0.05).pipeline().add("key").add("key")
+    first, second = map(str, pipeline.execute(raise_on_error=False))
+    assert first.startswith("cannot connect") and second.startswith("not sent")
+
+
 def test_flags_of_retries(proxied, proxy, key):
     proxy.faults += [Fault(False, 100), Fault(False, wire.TOO_LATE), DROP_REQUEST]
     proxied.put(key, "1")

@@ -22,7 +22,7 @@ from ._routing import Target
 from ._session import PING_TIMEOUT, Exchange
 from ._types import Change, Data, Duration, Entry, M, WriteResult
 from ._writers import Writers
-from .errors import Error, ServerError
+from .errors import Error, ServerError, Unavailable
 
 T = TypeVar("T")
 
@@ -51,6 +51,13 @@ class _Call:
         self.response: Any = None
         self.tried: tuple[str, ...] = ()
         self.may_have_written = False
+
+    @property
+    def may_have_had_effect(self) -> bool:
+        """Whether a call that has finished was a write, and may have been applied."""
+        if isinstance(self.response, Error):
+            return not self.response.nothing_written
+        return self.request.kind in wire.WRITES
 
     def prepare_retry(self, error: Error) -> bool:
         """Records a failed attempt, and returns whether to make another."""
@@ -104,11 +111,24 @@ class Core:
             rounds[counts[call.request.key]].append(call)
             if call.request.key:
                 counts[call.request.key] += 1
+        # A write with an unknown outcome could overtake the key's next request, and an outage would cost each of them
+        # another timeout.
+        failures: dict[bytes, Error] = {}
         for concurrent in rounds.values():
-            await self._run(concurrent)
+            for call in concurrent:
+                if failure := failures.get(call.request.key):
+                    call.response = Unavailable(f"not sent, because an earlier request for the key failed: {failure}")
+            if to_send := [call for call in concurrent if call.request.key not in failures]:
+                await self._run(to_send)
+            for call in to_send:
+                if isinstance(call.response, Error) and (call.response.retryable or not call.response.nothing_written):
+                    failures[call.request.key] = call.response
         for call in calls:
-            if raise_on_error and isinstance(call.response, Error):
-                raise call.response
+            if raise_on_error and isinstance(error := call.response, Error):
+                if error.nothing_written and any(each.may_have_had_effect for each in calls):
+                    error.nothing_written = False
+                    error.args = (f"{error}; other writes of the pipeline may have been applied",)
+                raise error
         return [call.response for call in calls]
 
     async def _run(self, calls: list[_Call]) -> None:

@@ -206,7 +206,9 @@ class Pipeline(BasePipeline):
         """Executes the queued requests, empties the pipeline, and returns the results in order.
 
         If requests fail, the first error is raised once all have finished. Without `raise_on_error`, each error takes
-        the place of its result instead.
+        the place of its result instead. The `nothing_written` of a raised error covers the whole pipeline.
+
+        After a timeout or an unknown outcome, the later requests for the same key fail without being sent.
         """
         return run(self._execute(raise_on_error))
 

@@ -58,6 +58,14 @@ def test_unknown_acquisition_is_resolved(proxied, proxy, key):
     assert not lock.locked()
 
 
+def test_block_does_not_start_with_a_lost_lease(client, key, monkeypatch):
+    # Every response arrives too late to be trusted.
+    monkeypatch.setattr("sloop._lock.TRUSTED_FRACTION", 0)
+    with pytest.raises(sloop.LockLost, match="while acquiring"), client.lock(key, LONG_TTL):
+        pytest.fail("the block has run without the lock")
+    assert not client.get(key)
+
+
 def test_lease_is_renewed(client, key, monkeypatch):
     monkeypatch.setattr("sloop._lock.RENEWAL_FRACTION", 0.05 / LONG_TTL)
     with client.lock(key, LONG_TTL) as lock:

@@ -49,6 +49,10 @@ class _Claim:
         # When the write that started the current lease was sent.
         self.leased_at = -math.inf
 
+    @property
+    def held_until(self) -> float:
+        return self.leased_at + TRUSTED_FRACTION * self.ttl
+
     async def put_if_absent(self, wait: float, timeout: float) -> int:
         """Makes one attempt to acquire the lock. Returns the fencing token, or 0 if the attempt has failed."""
         self.value = os.urandom(16).hex().encode()
@@ -132,7 +136,7 @@ class _Lease:
         self._not_renewing = self.backend.event()
         self._not_renewing.set()
         # The time until which the lease is certain to last. The mutex ensures that nobody sees a lost one come back.
-        self._held_until = claim.leased_at + TRUSTED_FRACTION * claim.ttl
+        self._held_until = claim.held_until
         self._mutex = threading.RLock()
         self.backend.spawn(self._keep())
         # A renewal can block for longer than the lease lasts, so its end is watched separately.
@@ -184,7 +188,7 @@ class _Lease:
                     self._not_renewing.set()
                 with self._mutex:
                     if self.is_valid():
-                        self._held_until = claim.leased_at + TRUSTED_FRACTION * claim.ttl
+                        self._held_until = claim.held_until
         finally:
             self._lose()
 
@@ -279,6 +283,8 @@ class BaseLock(Generic[E]):
                 left = give_up_at - monotonic()
                 timeout = min(core.timeout, max(left, WITHDRAWAL_TIMEOUT)) if wait else core.timeout
                 if token := await claim.put_if_absent(min(left, MAX_DEADLINE), timeout):
+                    if monotonic() >= claim.held_until:
+                        raise LockLost(f"lost the lock {self.key!r} while acquiring it: use a ttl above {self.ttl:g} s")
                     if self.lost.is_set():
                         self.lost = self._new_event()
                     self.token = token

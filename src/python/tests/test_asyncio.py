@@ -126,3 +126,20 @@ def test_client_belongs_to_one_loop(node):
     asyncio.run(use_in_two_loops())
     asyncio.run(use_and_close())
     gc.collect()
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_lock_is_lost_with_its_loop(node, other, key):
+    async def release_and_acquire():
+        async with client:
+            with pytest.raises(sloop.LockLost, match="event loop"):
+                await lock.release()
+            other.delete(f"={key}")
+            async with lock:
+                pass
+
+    client = sloop.AsyncClient(node.ip, timeout=LIMIT)
+    lock = client.lock(f"={key}", 3600, blocking=False)
+    assert asyncio.run(lock.acquire())
+    asyncio.run(release_and_acquire())
+    gc.collect()

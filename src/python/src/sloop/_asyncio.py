@@ -140,6 +140,10 @@ class AsyncioBackend(Backend):
         self._shielded: set[asyncio.Future[Any]] = set()
         self._transports: set[asyncio.Future[Any]] = set()
 
+    @property
+    def has_stopped(self) -> bool:
+        return self.loop.is_closed()
+
     async def resolve(self, address: Address) -> list[str]:
         return list({str(info[4][0]) for info in await self.loop.getaddrinfo(*address, type=socket.SOCK_STREAM)})
 

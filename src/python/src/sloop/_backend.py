@@ -67,6 +67,11 @@ class Backend(ABC):
     multiplexes: ClassVar[bool]
     """Whether a connection can have several users at once."""
 
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the backend can no longer do I/O, because its event loop is closed."""
+        return False
+
     @abstractmethod
     async def resolve(self, address: Address) -> list[str]:
         """Returns the IP addresses of a host, or raises `OSError`."""

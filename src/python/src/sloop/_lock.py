@@ -314,6 +314,9 @@ class BaseLock(Generic[E]):
             lease, self._lease = self._lease, None
         if lease is None:
             raise LockError(f"cannot release the lock {self.key!r}, because this process has not acquired it")
+        if lease.backend.has_stopped:
+            self._pass_turn(self._turns[0])
+            raise LockLost(f"lost the lock {self.key!r}: the event loop that acquired it has been closed")
         lease.end()
         await lease.backend.shield(self._give_back(lease))
 

@@ -48,6 +48,19 @@ def test_cancellation_while_connecting(run):
     run(main)
 
 
+@pytest.mark.parametrize("steps", range(4))
+def test_closing_while_connecting_leaves_no_task(run, steps):
+    async def main(client):
+        ping = asyncio.create_task(client.ping())
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        ping.cancel()
+        await client.aclose()
+        await asyncio.wait([ping])
+
+    run(main)
+
+
 def test_slow_request_does_not_block_others(run, proxy, key):
     async def main(client):
         await client.put(f"={key}", "first")

@@ -240,6 +240,8 @@ class Pool:
             changed.set()
 
         for index in range(len(attempts)):
+            if self.is_closed:
+                return []
             is_last = index == len(attempts) - 1
             self._backend.spawn_or_run(run(index))
             until = monotonic() + (HANDSHAKE_WAIT if is_last else PROBE_DELAY)

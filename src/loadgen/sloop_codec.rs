@@ -26,6 +26,7 @@ use sloop_wire::message::{
     ServerError, Sibling, WriteMode,
 };
 use sloop_wire::ring::{LayoutId, Ring};
+use sloop_wire::transfer::is_progress;
 use sloop_wire::types::{Dot, Key, OperationId, Value};
 use sloop_wire::{CorrelationId, Frame, Peek, decode_response, encode_request, frame_len, peek};
 
@@ -167,7 +168,7 @@ impl Codec for SloopCodec {
         self.writers = Writers::new(self.operation_ids.as_deref().map(OperationIds::next_writers));
         let handshake = Handshake {
             versions: SUPPORTED_VERSIONS,
-            features: Features::default(),
+            features: Features::PROGRESS,
             kind: ConnectionKind::Client,
             core: None,
             token: self.token.clone(),
@@ -211,6 +212,9 @@ impl Codec for SloopCodec {
         }
         let Some((id, peek, bytes)) = peek(from).map_err(RequestError::malformed)? else { return Ok(None) };
         let outcome = match peek {
+            Peek::Other { .. } if is_progress(&Frame::borrowed(&from[..bytes])) => {
+                return Ok(Some(Decoded { bytes, message: Message::Control }));
+            }
             Peek::Read { siblings: 0, .. } => Outcome::Absent,
             Peek::Read { context, .. } => Outcome::Found { context },
             Peek::Write | Peek::Other { .. } if self.writers.have_written() => {

@@ -75,6 +75,14 @@ fn decode_requests(out: &[u8]) -> Vec<(CorrelationId, ClientRequest)> {
     requests
 }
 
+#[test]
+fn progress_report_is_not_a_response() {
+    let mut report = BytesMut::new();
+    sloop_wire::transfer::encode_progress(&mut report, CorrelationId(1));
+    let skipped = Decoded { bytes: report.len(), message: Message::Control };
+    assert_eq!(connected().decode(&report, &mut vec![]), Ok(Some(skipped)));
+}
+
 fn ordinary_key() -> impl Strategy<Value = [u8; KEY_BYTES]> {
     any::<[u8; KEY_BYTES]>().prop_filter("linearizable", |key| key[0] != b'=')
 }

@@ -142,6 +142,12 @@ impl Router {
     ) -> Option<Key> {
         let now = state.now.instant;
         let (reply_to, pending) = self.requests.get_mut(requester)?;
+        // A proposer that has run out of time has not failed, and the next one would only end its ballot. Timeouts are
+        // forwarded in whole milliseconds, so it may give up slightly before this node does.
+        if pending.attempt > 0 && reply_to.deadline.since(now) < Duration::from_millis(1) {
+            self.fail(state, requester);
+            return None;
+        }
         let partition = pending.partition;
         for node in candidates(state, partition, requester) {
             if pending.tried.contains(&node) || !self.pings.responds(state, partition, node) {

@@ -1,7 +1,7 @@
 //! The rounds, failover and waiters of linearizable keys. A name in brackets is the mutant of the Paxos model whose
 //! trace the script follows. Hints are off, so that only a round can bring a register to a replica.
 
-use super::check;
+use super::{check, run};
 
 /// [BaseUnprepared]
 #[test]
@@ -236,4 +236,17 @@ fn draining_forwarder_reports_an_unknown_outcome() {
          > delete =k at replica1 -> written
          > get =k at replica1 -> found 2",
     );
+}
+
+#[test]
+fn timeout_causes_no_failover() {
+    let mut script = "cluster linearizable nodes=4\n> put =k 0 at replica1 -> written\n".to_owned();
+    script += "> slow replica1 to replica2 by 60ms\n> slow replica1 to replica3 by 60ms\n";
+    // Nodes notice a deadline on their next tick, so it varies whether the proposer or the forwarder is first.
+    for ms in 20..30 {
+        script += &format!("> put =k {ms} ms={ms} at spare1 -> 2 required\n> wait 3ms\n");
+    }
+    let transcript = run(&script);
+    assert!(transcript.contains("spare1 -> replica1: forward"), "{transcript}");
+    assert!(!transcript.contains("spare1 -> replica2: forward"), "{transcript}");
 }

@@ -1,11 +1,13 @@
 //! The cost of linearizable keys in a healthy cluster. A request that has its key to itself takes one round of messages
 //! if the key was last written in the current ballot, and at most two otherwise. A get in the current ballot writes
-//! nothing. The ballot must not change without a fault, so any write since the cluster became healthy is in it.
+//! nothing. The ballot must not change without a fault, so any write since the cluster became healthy is in it. The
+//! exception is a higher promise that an earlier fault has left on a minority, where it may go unnoticed for long.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sloop_protocol::peer::{PeerRequest, Vote, VoteKind};
+use sloop_protocol::causality::Ballot;
+use sloop_protocol::peer::{PeerRequest, PeerResponse, Vote, VoteKind};
 use sloop_wire::message::{Put, Request, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId};
@@ -21,6 +23,10 @@ pub(super) struct RoundTrips {
     keys: BTreeMap<Key, Activity>,
     /// When each partition last chose a register.
     chosen_at: BTreeMap<Partition, Instant>,
+    /// When each ballot was first sent to an acceptor.
+    begun_at: BTreeMap<(Partition, Ballot), Instant>,
+    /// When a proposer of each partition was last outbid by a ballot from the time of a fault.
+    outbid_at: BTreeMap<Partition, Instant>,
     checked: usize,
 }
 
@@ -39,28 +45,35 @@ impl Invariant for RoundTrips {
         match *observation {
             Observation::Arrived { call, .. } if call.is_linearizable() => {
                 let chosen_at = self.chosen_at.get(&model.ring.partition(call.key()));
+                let had_ballot = chosen_at.is_some_and(|at| self.is_steady_since(model, call.key(), *at));
                 let activity = self.keys.entry(call.key().clone()).or_default();
                 activity.prepares.clear();
-                activity.had_ballot = chosen_at.is_some_and(|chosen_at| is_healthy_since(model, *chosen_at));
+                activity.had_ballot = had_ballot;
             }
-            Observation::PeerRequest {
-                to,
-                request: PeerRequest::Vote(Vote { key, kind: VoteKind::Prepare { .. }, .. }),
-                ..
-            } => {
-                *self.keys.entry(key.clone()).or_default().prepares.entry(to).or_default() += 1;
+            Observation::PeerRequest { to, request: PeerRequest::Vote(Vote { key, ballot, kind }), .. } => {
+                self.begun_at.entry((model.ring.partition(key), *ballot)).or_insert(now);
+                if matches!(kind, VoteKind::Prepare { .. }) {
+                    *self.keys.entry(key.clone()).or_default().prepares.entry(to).or_default() += 1;
+                }
+            }
+            Observation::PeerResponse { access, response: PeerResponse::Outbid(ballot), .. } => {
+                let begun_at = self.begun_at.get(&(access.partition, *ballot));
+                if !begun_at.is_some_and(|begun_at| is_healthy_since(model, *begun_at)) {
+                    self.outbid_at.insert(access.partition, now);
+                }
             }
             Observation::Chosen { key, .. } => {
                 self.chosen_at.insert(model.ring.partition(key), now);
             }
             Observation::Received { call, outcome } if call.is_linearizable() => {
+                let is_steady = self.is_steady_since(model, call.key(), call.started_at);
                 let activity = self.keys.entry(call.key().clone()).or_default();
                 let is_alone = activity.busy_until < call.started_at
                     && model.calls.values().all(|other| other.request.key() != Some(call.key()));
                 let is_definite =
                     outcome.is_some_and(|outcome| outcome.as_ref().err().is_none_or(|e| e.revision().is_some()));
                 activity.busy_until = activity.busy_until.max(if is_definite { now } else { now + LINGER });
-                if is_alone && is_definite && activity.had_ballot && is_healthy_since(model, call.started_at) {
+                if is_alone && is_definite && activity.had_ballot && is_steady {
                     let prepares = activity.prepares.values().copied().max().unwrap_or(0);
                     return self.check(model, call, prepares);
                 }
@@ -76,6 +89,12 @@ impl Invariant for RoundTrips {
 }
 
 impl RoundTrips {
+    /// Whether the ballot of a key's partition has had no reason to change since `time`.
+    fn is_steady_since(&self, model: &Model, key: &Key, time: Instant) -> bool {
+        let outbid_at = self.outbid_at.get(&model.ring.partition(key));
+        is_healthy_since(model, time) && outbid_at.is_none_or(|outbid_at| *outbid_at + LINGER < time)
+    }
+
     fn check(&mut self, model: &Model, call: &Call, prepares: usize) -> CheckResult {
         let (key, key_model) = model.key_of(call);
         let mut proposals = key_model.register.proposals.values().rev().peekable();
@@ -87,7 +106,7 @@ impl RoundTrips {
             return Ok(());
         }
         self.checked += 1;
-        let is_current = base.is_some_and(|base| is_healthy_since(model, base.proposed_at));
+        let is_current = base.is_some_and(|base| self.is_steady_since(model, key, base.proposed_at));
         let is_cheap_read = !call.request.is_write() && (is_current || base.is_none());
         // The key may reject the operation number that the node has chosen, for example after a clock has jumped.
         let may_renumber = call.request.is_write() && call.request.operation().is_none();

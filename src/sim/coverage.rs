@@ -157,6 +157,7 @@ points! {
         RejectedWalFailed "rejected: writes stopped",
         RejectedTooLate "rejected: too late",
         OfferDeclined "offer declined",
+        Outbid "outbid",
         NotSent "not sent",
         NotTaken "not taken",
         RequestLost "lost",
@@ -294,6 +295,7 @@ impl Coverage {
                 }
             },
             Ok(PeerResponse::Wanted(false)) => CoveragePoint::OfferDeclined,
+            Ok(PeerResponse::Outbid(_)) => CoveragePoint::Outbid,
             Err(RpcError::NotConnected) => CoveragePoint::NotSent,
             Err(RpcError::NotAccepted) => CoveragePoint::NotTaken,
             Err(RpcError::Lost) => CoveragePoint::RequestLost,

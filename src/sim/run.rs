@@ -245,14 +245,17 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
 
 /// Checks that distance is not mistaken for failure: without faults, there is no hint, no fallback and no suspect.
 fn serve_without_faults(world: &mut World) -> Result<(), LivenessFailure> {
-    use CoveragePoint::{CountedHint, HintKept, MemberSuspect, WithFallbacks};
+    use CoveragePoint::{CountedHint, HintKept, MemberSuspect, Outbid, WithFallbacks};
     world.run(world.cluster.env.config.measuring_time());
     let before = world.cluster.env.coverage.clone();
     run_clients(world);
     quiesce(world)?;
-    for point in [HintKept, CountedHint, WithFallbacks, MemberSuspect] {
-        let count = world.cluster.env.coverage.hits(point) - before.hits(point);
-        if count > 0 {
+    let hits = |point| world.cluster.env.coverage.hits(point) - before.hits(point);
+    // An acceptor gets a hint if it refuses an accept because of a promise from the time when the cluster started.
+    // `round_trips` checks that there is no other reason to refuse one.
+    for (point, allowed) in [(HintKept, hits(Outbid)), (CountedHint, 0), (WithFallbacks, 0), (MemberSuspect, 0)] {
+        let count = hits(point);
+        if count > allowed {
             return Err(("healthy_regions", format!("{} {count} times without any fault", point.name())));
         }
     }

@@ -12,7 +12,6 @@ import struct
 import subprocess
 import threading
 import time
-import urllib.request
 from pathlib import Path
 
 import sloop
@@ -67,12 +66,10 @@ class Node:
         ):
             return sum(node.up for node in client.ring().nodes) == count
 
-    def metric(self, name):
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(f"http://{self.ip}:{HTTP_PORT}/metrics") as response:
-            values = re.findall(rf"^{name}{{.*}} (\d+)$", response.read().decode(), re.MULTILINE)
-        assert values, f"there is no metric {name}"
-        return sum(map(int, values))
+    def replicas_of(self, key):
+        """Returns the nodes and cores that replicate a key, as this node reports them."""
+        output = run_sloop("cluster", "ring", key, "--http", f"{self.ip}:{HTTP_PORT}", cwd=self.directory)
+        return [(name, int(core)) for name, core in re.findall(r"^replica +(\S+) .* core (\d+)", output, re.MULTILINE)]
 
 
 @contextlib.contextmanager

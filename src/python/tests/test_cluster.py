@@ -1,5 +1,6 @@
 """Routing and failover, against four nodes of which three replicate each key."""
 
+import os
 import signal
 import socket
 from concurrent.futures import ThreadPoolExecutor
@@ -36,23 +37,19 @@ def wait_for_route(client, destinations, key, expected):
 
 
 def test_requests_go_to_the_replicas_core(connect, nodes, destinations, key):
-    def forwarded():
-        return sum(node.metric("sloop_requests_forwarded_total") for node in nodes.values())
-
     client, unrouted = connect(nodes["n1"].ip), connect(nodes["n1"].ip, routing=False)
     ring = client.ring()
     names = [name for name in (f"{key}:{n}" for n in range(1000)) if "n1" not in ring.replicas_of(name)][:4]
-    before = forwarded()
     unrouted.put(names[0], "1")
-    assert forwarded() > before
+    assert destinations[names[0]][0] == "n1"
 
     for name in names:
-        wait_for_route(client, destinations, f"={name}", targets(ring, f"={name}")[:1])
-        wait_for_route(client, destinations, name, targets(ring, name))
-    before = forwarded()
-    for name in names:
+        wait_for_route(client, destinations, f"={name}", nodes["n1"].replicas_of(f"={name}")[:1])
+        replicas = nodes["n1"].replicas_of(name)
+        assert targets(ring, name) == replicas
+        wait_for_route(client, destinations, name, replicas)
         client.put(name, "1")
-    assert forwarded() == before
+        assert destinations[name] in replicas
 
 
 def test_unreachable_replicas_are_not_needed(connect, nodes, destinations, key, monkeypatch):
@@ -93,6 +90,7 @@ def test_paused_node_is_avoided(connect, nodes, destinations, key, routing):
     client.put(key, "1", quorum=3)
     victim = nodes[destinations[key][0]]
     victim.process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, victim.process.pid, os.WSTOPPED)
     try:
         # A client that only waits for its timeout would need half of it.
         with ThreadPoolExecutor(1) as thread:

@@ -238,15 +238,19 @@ fn draining_forwarder_reports_an_unknown_outcome() {
     );
 }
 
+/// The pause makes the forwarder see the proposer's error before it notices its own deadline.
 #[test]
 fn timeout_causes_no_failover() {
-    let mut script = "cluster linearizable nodes=4\n> put =k 0 at replica1 -> written\n".to_owned();
-    script += "> slow replica1 to replica2 by 60ms\n> slow replica1 to replica3 by 60ms\n";
-    // Nodes notice a deadline on their next tick, so it varies whether the proposer or the forwarder is first.
-    for ms in 20..30 {
-        script += &format!("> put =k {ms} ms={ms} at spare1 -> 2 required\n> wait 3ms\n");
-    }
-    let transcript = run(&script);
-    assert!(transcript.contains("spare1 -> replica1: forward"), "{transcript}");
+    let transcript = run("cluster linearizable nodes=4
+> put =k 0 at replica1 -> written
+> slow replica1 to replica2 by 60ms
+> slow replica1 to replica3 by 60ms
+> put =k 1 ms=20 at spare1 async
+> wait 5ms
+> pause spare1
+> wait 35ms
+> resume spare1
+> await client -> 2 required");
+    assert!(transcript.contains("replica1 -> spare1: quorum not met"), "{transcript}");
     assert!(!transcript.contains("spare1 -> replica2: forward"), "{transcript}");
 }

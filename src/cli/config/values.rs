@@ -58,7 +58,7 @@ pub(super) fn addresses(text: &str) -> Result<Vec<String>, String> {
     text.split(',').map(str::trim).filter(|address| !address.is_empty()).map(host_and_port).collect()
 }
 
-/// Parses a zone. `REGION/RACK` with both parts empty, as a template produces from unset variables, is no zone.
+/// Parses a zone. `REGION/RACK` with both parts empty, as a template produces from unset variables, means no zone.
 pub(super) fn zone(text: &str) -> Result<Option<String>, String> {
     match text.len() {
         _ if text.is_empty() || text == "/" => Ok(None),

@@ -102,13 +102,14 @@ type Peer = (NodeId, CoreId);
 pub(super) struct RepairIsolation(BTreeMap<ShardId, BTreeMap<Peer, Instant>>);
 
 impl Invariant for RepairIsolation {
-    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+    fn observe(&mut self, _: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         let Observation::Tick { node, core, shard, divergences, .. } = observation else {
             return clear_on_restart(&mut self.0, observation);
         };
+        // The shard schedules by its own view, which may not know yet that a peer restarted with more or fewer cores.
         let peers = |(partition, peers): (Partition, &[NodeId])| {
-            let cores = peers.iter().filter_map(|peer| Some((*peer, model.nodes[model.index_of(*peer)?].cores)));
-            (partition, cores.map(|(peer, cores)| (peer, cores.core_of(partition))).collect())
+            let core_of = |peer| Some(shard.view().member(peer)?.cores.core_of(partition));
+            (partition, peers.iter().filter_map(|&peer| Some((peer, core_of(peer)?))).collect())
         };
         let sessions = shard.sessions().map(|sessions| sessions.into_iter().map(peers).collect::<Vec<_>>());
         self.check((*node, *core), now, divergences, sessions.as_deref())

@@ -1,4 +1,4 @@
-//! No resurrection: once a key has been garbage-collected, no node stores its old data, no read returns it, and no
+//! No resurrection: once a key has been garbage-collected, no member stores its old data, no read returns it, and no
 //! replica holds it in a quiescent cluster.
 
 use sloop_protocol::io::{Append, Mutation};
@@ -10,6 +10,9 @@ use super::{Call, CheckResult, Instant, Model, NodeIndex, Observation, fail_on_k
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     match observation {
         Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => check_read(model, call, result),
+        // Rounds run without a removed node. If it was only paused, it finishes its writes when it resumes, but no
+        // member accepts them from it.
+        Observation::Durable { node, .. } if model.nodes[*node].is_removed => Ok(()),
         Observation::Durable { node, append } => check_append(model, *node, append),
         Observation::Quiescent(quiescent) => {
             for (key, replica, versions) in quiescent.stored_versions(model) {

@@ -122,3 +122,29 @@ fn response_delayed_past_collection_resurrects_nothing() {
          > stored k at replica3 -> nothing",
     );
 }
+
+/// The removed member finishes a write that predates the delete, and still has the value when it serves a read.
+#[test]
+fn removed_member_that_resumes_resurrects_nothing() {
+    check(
+        "cluster nodes=4 grace=2s
+         > delay the fsyncs of replica3 by 2s
+         > put k 1 at replica1 -> written
+         > pause replica3
+         > wait 5s
+         > delete k at replica1
+         > admin remove replica3 at replica1
+         > admin commit at replica1
+         > wait until replica1 has purged k
+         > cut replica3 from replica1 replica2 spare1
+         > resume replica3
+         > wait 3s
+         > stored k at replica3 -> 1
+         > heal
+         > get k at replica3
+         > wait 10s
+         > stored k at replica1 -> nothing
+         > stored k at replica2 -> nothing
+         > stored k at spare1 -> nothing",
+    );
+}

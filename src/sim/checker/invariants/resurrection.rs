@@ -2,7 +2,7 @@
 //! replica holds it in a quiescent cluster.
 
 use sloop_protocol::io::{Append, Mutation};
-use sloop_wire::message::{ReadResult, Reply};
+use sloop_wire::message::{ReadResult, Reply, Sibling};
 use sloop_wire::types::{Dot, Key};
 
 use super::{Call, CheckResult, Instant, Model, NodeIndex, Observation, fail_on_key};
@@ -17,7 +17,8 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
         Observation::Quiescent(quiescent) => {
             for (key, replica, versions) in quiescent.stored_versions(model) {
                 let dots: Vec<Dot> = versions.with_values().map(|(version, _)| version.dot).collect();
-                check_quiescent(model, key, replica, &dots)?;
+                let is_live = model.cluster_time.is_some_and(|now| versions.visible(now).next().is_some());
+                check_quiescent(model, key, replica, &dots, is_live)?;
             }
             Ok(())
         }
@@ -27,20 +28,25 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
 
 /// Checks the values that a replica stores in a quiescent cluster. An expired value that has come back (see
 /// [`check_append`]) cannot be collected again while the key has a newer value, and remains as its invisible sibling.
-fn check_quiescent(model: &Model, key: &Key, replica: NodeIndex, values: &[Dot]) -> CheckResult {
+/// It also remains if the cluster time has gone back so far that the key `is_live` again.
+fn check_quiescent(model: &Model, key: &Key, replica: NodeIndex, values: &[Dot], is_live: bool) -> CheckResult {
     let key_model = &model.keys[key];
     let has_newer_value = values.iter().any(|dot| !key_model.purged.contains(dot));
     for dot in values {
-        if key_model.purged.contains(dot) && !(has_newer_value && key_model.collected.contains(dot)) {
+        if key_model.purged.contains(dot) && !((has_newer_value || is_live) && key_model.collected.contains(dot)) {
             return fail_on_key(key, format!("n{replica} stores {dot}, which was garbage-collected"));
         }
     }
     Ok(())
 }
 
+/// Checks that a read returns no garbage-collected value. An expired value that has come back (see [`check_append`]) is
+/// invisible only because of its expiry time, so a node whose cluster time is behind returns it just as it would have
+/// before the collection. The invariant `expiry` checks those reads.
 fn check_read(model: &Model, call: &Call, result: &ReadResult) -> CheckResult {
     let (key, key_model) = model.key_of(call);
-    match result.siblings.iter().find(|sibling| key_model.purged.contains(&sibling.dot)) {
+    let has_expired = |sibling: &Sibling| sibling.expires_at.is_some() && key_model.collected.contains(&sibling.dot);
+    match result.siblings.iter().find(|sibling| key_model.purged.contains(&sibling.dot) && !has_expired(sibling)) {
         Some(sibling) => fail_on_key(key, format!("a read returns {}, which was garbage-collected", sibling.dot)),
         None => Ok(()),
     }
@@ -62,6 +68,8 @@ fn check_append(model: &Model, node: NodeIndex, Append { key, mutation, .. }: &A
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::types::WallTime;
+
     use super::super::fixture::{Fixture, append_merge, dot, found, get, key, version_set};
     use super::*;
 
@@ -95,9 +103,23 @@ mod tests {
         let (superseded, expired, newer) = (dot(1, 1), dot(1, 2), dot(2, 1));
         fixture.model.key(&key()).purged.extend([superseded, expired]);
         fixture.model.key(&key()).collected.insert(expired);
-        let is_allowed = |values: &[Dot]| check_quiescent(&fixture.model, &key(), 0, values).is_ok();
+        let is_allowed = |values: &[Dot]| check_quiescent(&fixture.model, &key(), 0, values, false).is_ok();
         assert!(is_allowed(&[expired, newer]));
         assert!(!is_allowed(&[expired]));
         assert!(!is_allowed(&[superseded, newer]));
+    }
+
+    #[test]
+    fn slow_clock_excuses_only_the_expired_value() {
+        let mut fixture = Fixture::new(1);
+        let (superseded, expired) = (dot(1, 1), dot(1, 2));
+        fixture.model.key(&key()).purged.extend([superseded, expired]);
+        fixture.model.key(&key()).collected.insert(expired);
+        for (returned, is_allowed) in [(expired, true), (superseded, false)] {
+            let mut result = found(fixture.context_key, &[(returned, "a")], 1);
+            result.siblings[0].expires_at = Some(WallTime(10_000));
+            assert_eq!(check_read(&fixture.model, &fixture.call(get()), &result).is_ok(), is_allowed);
+            assert_eq!(check_quiescent(&fixture.model, &key(), 0, &[returned], true).is_ok(), is_allowed);
+        }
     }
 }

@@ -108,6 +108,10 @@ pub const FORWARD_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// write with a short deadline waits for half of it, but at least for [`FORWARD_RETRY_DELAY`].
 pub const FIRST_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long before its deadline a forwarded request may time out at the receiver. Its timeout is rounded down to whole
+/// milliseconds, and its queueing delay may be overestimated by up to another one.
+pub const FORWARD_DEADLINE_MARGIN: Duration = Duration::from_millis(2);
+
 /// How long a request for a linearizable key waits for a proposer or an acceptor before it pings that node, and the
 /// interval between further pings.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);

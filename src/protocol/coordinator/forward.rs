@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 
 use super::context::{Progress, RequestContext};
 use super::first_replica::{Failover, FirstReplicaRoute, passes_delete_on};
-use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
+use crate::limits::{FALLBACK_DELAY, FORWARD_DEADLINE_MARGIN, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, has_large_value};
 use crate::quorum::FORWARDED_LOCAL_QUORUM;
 use crate::quorum::Quorums;
@@ -106,6 +106,10 @@ impl Forward {
 
     /// Sends the request to the next candidate. The request fails if none is left and no response is outstanding.
     pub(super) fn send_to_next(&mut self, cx: &mut RequestContext) -> Progress {
+        // A first replica that has run out of time has not failed, and the next one would race with its other writes.
+        if self.route.is_some() && !self.tried_nodes.is_empty() && cx.time_left() < FORWARD_DEADLINE_MARGIN {
+            self.candidates.clear();
+        }
         match self.candidates.pop_front() {
             // This node was a fallback when the candidates were chosen, but the layout has changed since.
             Some(node) if node == cx.state.view.me && cx.state.view.must_not_store(self.partition) => {

@@ -18,8 +18,8 @@ use sloop_wire::types::{Instant, Key, NodeId};
 use super::pings::Pings;
 use super::writers::Writers;
 use crate::limits::{
-    FORWARD_RETRY_DELAY, FULL_ACCEPTOR_MEMORY, MAX_PENDING_WRITE_BYTES, PING_INTERVAL, ROUTE_RETRY_DELAY, WAIT_MARGIN,
-    YIELD_TIME,
+    FORWARD_DEADLINE_MARGIN, FORWARD_RETRY_DELAY, FULL_ACCEPTOR_MEMORY, MAX_PENDING_WRITE_BYTES, PING_INTERVAL,
+    ROUTE_RETRY_DELAY, WAIT_MARGIN, YIELD_TIME,
 };
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
 use crate::state::ShardState;
@@ -142,9 +142,8 @@ impl Router {
     ) -> Option<Key> {
         let now = state.now.instant;
         let (reply_to, pending) = self.requests.get_mut(requester)?;
-        // A proposer that has run out of time has not failed, and the next one would only end its ballot. Timeouts are
-        // forwarded in whole milliseconds, so it may give up slightly before this node does.
-        if pending.attempt > 0 && reply_to.deadline.since(now) < Duration::from_millis(1) {
+        // A proposer that has run out of time has not failed, and the next one would only end its ballot.
+        if pending.attempt > 0 && reply_to.deadline.since(now) < FORWARD_DEADLINE_MARGIN {
             self.fail(state, requester);
             return None;
         }

@@ -1,7 +1,7 @@
 //! Edits and last write wins: atomicity at the first replica, durable replies, retries, and races with a touch.
 
-use super::check;
 use super::repair::{cluster, perform, stats};
+use super::{check, run};
 
 #[test]
 fn concurrent_additions_through_all_nodes_count() {
@@ -46,12 +46,28 @@ fn next_replica_takes_over_with_current_value() {
 }
 
 #[test]
+fn timeout_at_the_first_replica_causes_no_failover() {
+    let transcript = run("cluster nodes=4
+> slow replica1 to replica2 replica3 by 60ms
+> claim k a ms=20 at spare1 async
+> wait 5ms
+> pause spare1
+> wait 35ms
+> resume spare1
+> await client");
+    assert!(transcript.contains("replica1 -> spare1: "), "{transcript}");
+    assert!(!transcript.contains("spare1 -> replica2: forward"), "{transcript}");
+}
+
+#[test]
 fn failover_timer_does_not_hedge_the_read() {
     let mut script = cluster("nodes=3");
     // The first replica's failure and the failover timer both wait for replica2 to resume.
-    perform(&mut script, "put k 1 at replica1 / slow replica1 to replica2 replica3 by 100ms");
-    perform(&mut script, "claim k a ms=40 at replica2 async / wait 10ms / pause replica2 / wait 300ms");
-    perform(&mut script, "resume replica2 / wait 5ms");
+    perform(&mut script, "claim k a at replica2 / pause replica1");
+    perform(&mut script, "claim k b ms=500 at replica2 async / wait 10ms / pause replica2 / wait 280ms");
+    perform(&mut script, "resume replica1 / wait 10ms / resume replica2");
+    let result = script.perform(&["await", "client"]).result;
+    assert!(result.contains("declined"), "{result}");
     assert_eq!(stats(&script, script.node("replica2")).hedges, 0);
 }
 

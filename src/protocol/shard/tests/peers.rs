@@ -105,6 +105,25 @@ fn timeout_does_not_make_a_core_healthy() {
 }
 
 #[test]
+fn forwarded_request_leaves_time_for_further_rounds() {
+    let (distant, rtt) = (NodeId(7), Duration::from_millis(200));
+    let health_after = |name, round_trips: u32| {
+        let mut config = config(1, vec![]);
+        let members = &mut Arc::make_mut(&mut config.view).members;
+        members.push(ring::Member { node: distant, rtt, ..members[0].clone() });
+        members.sort_by_key(|member| member.node);
+        let mut state = ShardState::new(Now::default(), config);
+        let request = PeerRequest::Forward(Box::new(Request::Get(Get::new(key(name)))));
+        let purpose = RpcPurpose::Coordinator(Requester::Client(RequestId(1)), RequestRpc::Forward { id: 1 });
+        state.send(distant, Partition(0), request, purpose);
+        state.peers.worst(distant, state.now.instant + rtt * round_trips).0
+    };
+    assert_eq!(health_after("a", 3), Health::Healthy, "the coordinator may need a second round");
+    assert_eq!(health_after("a", 5), Health::Unresponsive);
+    assert_eq!(health_after("=a", 10), Health::Healthy, "only a ping tells whether a proposer responds");
+}
+
+#[test]
 fn replica_checks_expiry_against_its_own_clock() {
     let mut harness = Harness::new();
     let options = RequestOptions { expiry: Some(Expiry::After(1_000)), ..RequestOptions::default() };

@@ -97,6 +97,11 @@ impl History {
         self.requests.get(&WriteId::Value(value.clone())).is_some_and(|author| author.is_retried)
     }
 
+    /// Whether a client has sent a delete with this operation id more than once.
+    pub(super) fn is_delete_retried(&self, id: &OperationId) -> bool {
+        self.requests.get(&WriteId::Delete(Some(id.clone()))).is_some_and(|author| author.is_retried)
+    }
+
     /// Whether a client has requested a put of `value`, or a delete if it is `None`.
     pub(super) fn was_requested(&self, value: Option<&Value>) -> bool {
         match value {

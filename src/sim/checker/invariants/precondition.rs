@@ -22,7 +22,9 @@ pub(super) struct Preconditions {
 impl Invariant for Preconditions {
     fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
-            Observation::Replied { call, outcome: Ok(Reply::Write(written)) } if !written.deduplicated => {
+            Observation::Replied { call, outcome: Ok(Reply::Write(written)) }
+                if !may_be_earlier_attempt(model, call, written) =>
+            {
                 check_success(model, call, written)
             }
             Observation::Replied { call, outcome: Err(ServerError::PreconditionFailed { is_retry: false, .. }) } => {
@@ -32,6 +34,20 @@ impl Invariant for Preconditions {
             _ => Ok(()),
         }
     }
+}
+
+/// Whether the reply may describe an earlier request, which cannot have seen the writes that were acknowledged since.
+///
+/// A client that reuses an operation id for an identical delete repeats the operation without the `retry` flag. A node
+/// that forwards such a request twice attributes the duplicate to its own first attempt, and reports `incomplete`.
+fn may_be_earlier_attempt(model: &Model, call: &Call, written: &WriteResult) -> bool {
+    let is_unflagged_retry = match &call.request {
+        Request::Delete(Delete { operation: Some(id), options, .. }) => {
+            !options.retry && model.key_of(call).1.history.is_delete_retried(id)
+        }
+        _ => false,
+    };
+    written.deduplicated || (written.incomplete && is_unflagged_retry)
 }
 
 fn check_success(model: &Model, call: &Call, WriteResult { dot: write, quorum, .. }: &WriteResult) -> CheckResult {
@@ -88,16 +104,12 @@ pub(super) fn min_replicas_read(model: &Model, call: &Call, n: u8) -> u8 {
 
 /// Checks that a delete without a context removes every value that W replicas had acknowledged before it started.
 pub(super) fn deleted(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
-    let Observation::Replied {
-        call,
-        outcome: Ok(Reply::Write(WriteResult { dot: write, quorum, deduplicated: false, .. })),
-    } = observation
-    else {
-        return Ok(());
-    };
-    if !matches!(&call.request, Request::Delete(Delete { mode: WriteMode::Blind, .. })) {
+    let Observation::Replied { call, outcome: Ok(Reply::Write(written)) } = observation else { return Ok(()) };
+    let is_blind_delete = matches!(&call.request, Request::Delete(Delete { mode: WriteMode::Blind, .. }));
+    if !is_blind_delete || may_be_earlier_attempt(model, call, written) {
         return Ok(());
     }
+    let WriteResult { dot: write, quorum, .. } = written;
     let (key, key_model) = model.key_of(call);
     let history = &key_model.history;
     let r = min_replicas_read(model, call, quorum.n);
@@ -176,9 +188,10 @@ fn is_allowed(key_model: &KeyModel, precondition: Precondition, dot: Dot, write:
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use sloop_wire::message::{Outcome, QuorumReport};
+    use sloop_wire::message::{Outcome, QuorumReport, RequestOptions};
+    use sloop_wire::types::OperationId;
 
-    use super::super::fixture::{Fixture, append_version, dot, put, written};
+    use super::super::fixture::{Fixture, append_version, dot, key, put, written};
     use super::*;
 
     fn check_reply(
@@ -227,6 +240,26 @@ mod tests {
         assert!(check_put_if_absent(&fixture).is_err());
         fixture.create(dot(1, 2), &[(1, 1)], None);
         assert_eq!(check_put_if_absent(&fixture), Ok(()));
+    }
+
+    #[test]
+    fn repeated_delete_need_not_remove_later_values() {
+        let mut fixture = Fixture::new(3);
+        fixture.create(dot(1, 1), &[], None);
+        fixture.create(dot(2, 1), &[], Some("a"));
+        fixture.acknowledge(dot(2, 1), 2);
+        let operation = Some(OperationId::new("id").unwrap());
+        let options = RequestOptions::default();
+        let request = Request::Delete(Delete { key: key(), mode: WriteMode::Blind, operation, options });
+        let mut send = |incomplete| {
+            let call = fixture.model.start_call(Instant(11), 0, &request);
+            let quorum = QuorumReport { n: 3, required: 2, replicas: 2, ..QuorumReport::default() };
+            let outcome = Ok(Reply::Write(WriteResult { quorum, incomplete, ..written(dot(1, 1), &[], false) }));
+            deleted(&fixture.model, Instant(12), &Observation::Replied { call: &call, outcome: &outcome })
+        };
+        assert!(send(true).is_err(), "there is no earlier request");
+        assert_eq!(send(true), Ok(()));
+        assert!(send(false).is_err(), "the reply says that this request wrote the tombstone");
     }
 
     #[test]

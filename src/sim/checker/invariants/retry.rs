@@ -85,8 +85,8 @@ fn check_operation_of_reply(model: &Model, call: &Call, requested: &Operation, w
     }
 }
 
-/// Checks that a retry of an acknowledged write is deduplicated, provided that the replica set has not changed. If the
-/// key was deleted and garbage-collected, the reply contains no version.
+/// Checks that a retry of an acknowledged write is deduplicated, provided that the replicas have neither changed nor
+/// lost the write. If the key was deleted and garbage-collected, the reply contains no version.
 fn check_deduplicated(
     model: &Model,
     now: Instant,
@@ -106,6 +106,7 @@ fn check_deduplicated(
     let is_checked = model.changed_at < acknowledged.acked_at
         && now.since(acknowledged.acked_at) < MIN_DEDUP_WINDOW
         && !model.is_changing()
+        && !is_lost_by_a_replica(model, key, acked)
         && !is_purged(key_model, requested)
         && !is_id_reused_for_key(key_model, requested);
     if !is_checked || (written.deduplicated && is_match) {
@@ -115,6 +116,15 @@ fn check_deduplicated(
         key,
         format!("{} was written for {requested:?}, which was already acknowledged as {acked}", written.dot),
     )
+}
+
+/// Whether a node has lost the key after it had stored this version. Repair restores the key's current versions, but
+/// not the operations that they replaced, so the N - W + 1 replicas that a retry reads may all be unaware of it.
+fn is_lost_by_a_replica(model: &Model, key: &Key, dot: Dot) -> bool {
+    let Some(created) = model.keys[key].history.get(dot) else { return false };
+    model.nodes.iter().any(|node| {
+        node.lost_data_at >= created.created_at && node.dropped.get(key).is_some_and(|history| history.covers(dot))
+    })
 }
 
 /// Whether a version of the operation was deleted and garbage-collected.
@@ -157,7 +167,7 @@ pub(super) fn one_version_per_operation(model: &Model, _: Instant, observation: 
 mod tests {
     use sloop_wire::message::WriteMode;
 
-    use super::super::fixture::{Fixture, dot, found, get, put, written};
+    use super::super::fixture::{Fixture, dot, found, get, put, version_set, written};
     use super::*;
 
     /// Whether the invariant accepts this reply to a retry of the put of "a" with the operation id "id", which was
@@ -192,6 +202,17 @@ mod tests {
         assert!(!check(&fixture, "id", written(dot(2, 1), &[], false)), "the write was done a second time");
         fixture.model.changed_at = Instant(19);
         assert!(check(&fixture, "id", written(dot(2, 1), &[], false)), "replicas have changed since");
+    }
+
+    #[test]
+    fn retry_may_be_applied_again_after_a_replica_lost_the_write() {
+        let mut fixture = with_acked_write();
+        let duplicate = fixture.create_from_put(dot(2, 1), put("a", WriteMode::Blind, Some("id")));
+        fixture.store(0, &version_set(&[(1, 1), (2, 1)], &[&duplicate]));
+        fixture.model.lose_disk(Instant(15), 1);
+        assert!(!check(&fixture, "id", written(dot(2, 1), &[], false)), "that node never had the write");
+        fixture.model.lose_disk(Instant(15), 0);
+        assert!(check(&fixture, "id", written(dot(2, 1), &[], false)));
     }
 
     #[test]

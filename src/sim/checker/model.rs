@@ -67,6 +67,8 @@ pub(crate) struct Call {
     pub acked_attempt: Option<Dot>,
     /// For a request with a local quorum: the node's region at the time, if it had a replica of the key.
     pub region: Option<String>,
+    /// The largest estimate of the RTT to the [slow node](Model::slow) that the node has had during the request.
+    pub slow_node_rtt: Duration,
 }
 
 impl Call {
@@ -278,6 +280,7 @@ impl Model {
             acknowledged,
             acked_attempt: None,
             region: None,
+            slow_node_rtt: self.slow_node_rtt(node),
         };
         if call.is_local() && !self.local_replicas(&call).is_empty() {
             call.region = self.nodes[node].region().map(str::to_owned);
@@ -382,6 +385,18 @@ impl Model {
             }
         }
         node_model.view = Some(Arc::clone(view));
+        let rtt = self.slow_node_rtt(node);
+        for call in self.calls.values_mut().filter(|call| call.node == node) {
+            call.slow_node_rtt = call.slow_node_rtt.max(rtt);
+        }
+    }
+
+    /// Returns a node's estimate of the RTT to the slow node, or 0 if no node is slow.
+    fn slow_node_rtt(&self, node: NodeIndex) -> Duration {
+        match (self.slow, &self.nodes[node].view) {
+            (Some((slow, _)), Some(view)) => view.rtt(self.nodes[slow].id),
+            _ => Duration::ZERO,
+        }
     }
 
     pub(crate) fn access_of(&self, node: NodeIndex, request: &PeerRequest) -> PartitionAccess {

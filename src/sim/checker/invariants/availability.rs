@@ -75,7 +75,7 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
     if call.is_local() && !needs_all_regions && (call.region.is_some() || node.region().is_none()) {
         return check_local_failure(model, call);
     }
-    let min_timeout = min_timeout(model, call) + slow_node_delay(model, call);
+    let min_timeout = min_timeout(model, call) + slow_node_delay(call);
     if request.timeout() < min_timeout || !node.is_healthy_since(call.started_at, quiet_period) {
         return Ok(());
     }
@@ -111,7 +111,7 @@ fn check_local_failure(model: &Model, call: &Call) -> CheckResult {
             && model.nodes[*index].is_locally_healthy_since(call.started_at, quiet_period(model))
     };
     let min_timeout = if is_large(call) { MIN_TIMEOUT + MAX_STALL } else { MIN_TIMEOUT };
-    let min_timeout = min_timeout + slow_node_delay(model, call);
+    let min_timeout = min_timeout + slow_node_delay(call);
     let Some(view) = &model.nodes[call.node].view else { return Ok(()) };
     let replicas = model.local_replicas(call);
     let with_data = replicas.iter().filter(|replica| view.has_data(&view.layout, **replica));
@@ -144,13 +144,9 @@ pub(super) fn min_timeout(model: &Model, call: &Call) -> Duration {
 
 /// Returns the additional time that a request for the first replica may take while a node is slow. Once all recent
 /// probes of that node were slow, it looks like a distant one, and failing over from those would break atomicity.
-fn slow_node_delay(model: &Model, call: &Call) -> Duration {
-    match (model.slow, &model.nodes[call.node].view) {
-        (Some((slow, _)), Some(view)) if call.request.prefers_first_replica() => {
-            TIMEOUT_RTTS * view.rtt(model.nodes[slow].id)
-        }
-        _ => Duration::ZERO,
-    }
+/// The failover timer is set when the request is forwarded, so the delay applies even if the node has recovered since.
+fn slow_node_delay(call: &Call) -> Duration {
+    if call.request.prefers_first_replica() { TIMEOUT_RTTS * call.slow_node_rtt } else { Duration::ZERO }
 }
 
 /// Checks that a read with R responses succeeds, even if it was waiting for more.
@@ -170,10 +166,14 @@ pub(super) fn on_reply(_: &Model, _: Instant, observation: &Observation<'_>) -> 
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use sloop_protocol::ring::{Member, View};
     use sloop_wire::message::WriteMode;
 
     use super::super::fixture::{Fixture, dot, get, put};
     use super::*;
+    use crate::event::CallId;
 
     const STARTED_AT: Instant = Instant(60_000_000);
 
@@ -218,6 +218,29 @@ mod tests {
         let mut fixture = Fixture::new(3);
         fixture.model.changed_at = STARTED_AT;
         assert!(check(&fixture));
+    }
+
+    #[test]
+    fn slow_node_delay_lasts_until_the_reply() {
+        let Fixture { mut model, .. } = Fixture::new(3);
+        let set_rtt = |model: &mut Model, rtt| {
+            let view = View::clone(model.nodes[0].view.as_ref().unwrap());
+            let members = vec![Member { node: model.nodes[2].id, rtt, ..view.members[0].clone() }];
+            model.set_view(0, STARTED_AT, &Arc::new(View { members, ..view }));
+        };
+        let (rtt, write) = (Duration::from_millis(400), put("a", WriteMode::Absent, None));
+        model.slow = Some((2, Instant(0)));
+        let caller = CallId { client: 0, number: 1 };
+        let before_estimate = model.start_call(STARTED_AT, 0, &write);
+        model.calls.insert(caller, before_estimate);
+        set_rtt(&mut model, rtt);
+        let after_estimate = model.start_call(STARTED_AT, 0, &write);
+        assert_eq!(slow_node_delay(&model.start_call(STARTED_AT, 0, &get())), Duration::ZERO);
+
+        model.slow = None;
+        set_rtt(&mut model, Duration::ZERO);
+        assert_eq!([&model.calls[&caller], &after_estimate].map(slow_node_delay), [TIMEOUT_RTTS * rtt; 2]);
+        assert_eq!(slow_node_delay(&model.start_call(STARTED_AT, 0, &write)), Duration::ZERO);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sloop_protocol::causality::{
     CausalHistory, Context, ContextKey, DotRange, Operation, Version, VersionExtras, VersionSet,
@@ -98,6 +99,7 @@ impl Fixture {
             acknowledged,
             acked_attempt: None,
             region: None,
+            slow_node_rtt: Duration::ZERO,
         }
     }
 

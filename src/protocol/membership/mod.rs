@@ -206,7 +206,7 @@ impl Membership {
             Input::Response { exchange, result } => self.push_pull.on_response(state, exchange, result, env)?,
             Input::PeerLayout(layout_id) => self.push_pull.on_peer_layout(state, layout_id, env),
             Input::Persisted(is_durable) => self.on_persisted(now, is_durable, effects),
-            Input::HasData(has_data) => self.decommission.on_data_report(&mut state.table, has_data),
+            Input::HasData(has_data) => self.decommission.on_data_report(state, has_data),
             Input::Appended => state.persister.watermark.on_append(),
             Input::Command { id, command } => admin::on_command(state, id, command, env),
             Input::StepCompleted { core, layout_id, step } => {
@@ -268,7 +268,6 @@ impl Membership {
         let env = &mut Env { now, effects, timers: &mut self.timers };
         state.layouts.promote_staged(&mut state.table);
         state.layouts.advance(&state.table);
-        self.decommission.advance(state);
         self.auto_commit.schedule(state, env);
         state.persister.write_if_dirty(&mut state.table, &mut state.layouts, env);
         self.views.publish(state, env);

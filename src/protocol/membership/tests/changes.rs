@@ -10,7 +10,9 @@ use sloop_wire::types::NodeId;
 
 use super::world::World;
 use super::{SEEDS, seconds};
-use crate::membership::{AdminCommand, ChangeKind, CommandError, MemberState, MembershipEvent, NodeRejection};
+use crate::membership::{
+    AdminCommand, ChangeKind, CommandError, CompletedStep, MemberState, MembershipEvent, NodeRejection,
+};
 use crate::ring::{ChangeStep, Liveness, View};
 
 /// Creates an idle cluster whose members store data.
@@ -127,6 +129,35 @@ fn leaving_node_stops_once_it_is_empty() {
         world.until("it has left all views", 10, |world| {
             (0..3).all(|index| view(world, index).member(leaving).is_none())
         });
+    }
+}
+
+#[test]
+fn leaving_node_hands_off_a_late_write() {
+    for seed in SEEDS {
+        let mut world = cluster(seed, 4);
+        let progress = |world: &World| world.cluster_state(3).members.get(world.id(0)).unwrap().progress;
+        let state = |world: &World| world.cluster_state(3).members.get(world.id(3)).unwrap().state;
+        world.nodes[1].stuck_at = Some(ChangeStep::Read);
+        world.command(1, AdminCommand::Leave(world.id(3))).unwrap();
+        world.command(1, AdminCommand::Commit).unwrap();
+        world.until("n0 reads from the new layout", 10, |world| progress(world).completed == CompletedStep::Read);
+
+        // The change finishes without n0, which therefore still writes to both layouts.
+        world.isolated.insert(0);
+        world.nodes[1].stuck_at = None;
+        world.nodes[3].has_data = false;
+        world.until("n3 is leaving", 10, |world| state(world) == MemberState::Leaving);
+        world.run(seconds(3));
+        world.isolated.clear();
+        world.until("n0 has switched", 30, |world| progress(world).completed == CompletedStep::Switched);
+
+        // The last write of n0 has arrived since the last report.
+        world.nodes[3].has_data = true;
+        world.run(seconds(5));
+        assert!(world.nodes[3].rejection.is_none(), "it stores data");
+        world.nodes[3].has_data = false;
+        assert!(matches!(world.until_stopped(3, 10), NodeRejection::Left { .. }));
     }
 }
 

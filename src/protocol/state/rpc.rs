@@ -146,7 +146,11 @@ impl ShardState {
                 (_, PeerRequest::Forward(_)) if !self.rtt(to).is_zero() => self.write_network_time(to, partition),
                 _ => Duration::ZERO,
             };
-            self.peers.on_request(peer, due_at + allowance);
+            if matches!(request, PeerRequest::Forward(_)) {
+                self.peers.on_forward(peer, due_at + allowance);
+            } else {
+                self.peers.on_request(peer, due_at + allowance);
+            }
         }
         self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at: self.now.instant, due_at, purpose });
         let sender = options.sender.unwrap_or_else(|| SenderState {

@@ -27,6 +27,26 @@ fn write_waits_for_a_second_zone() {
 }
 
 #[test]
+fn slow_forwarded_request_does_not_excuse_a_zone() {
+    // replica3 is alone in its zone. It is healthy, but the read that it coordinates for spare1 waits for replica2.
+    for timeout in [1_000, 5_000] {
+        for name in ["a", "b", "c", "d"] {
+            check(&format!(
+                "cluster nodes=4
+                 > admin zone replica3 b at replica1
+                 > admin commit at replica1
+                 > wait until quiescent
+                 > pause replica2
+                 > get k q=3 strict ms={timeout} by ann at spare1 async
+                 > wait 2s
+                 > slow spare1 to replica3 by 10ms
+                 > put {name} 1 at spare1 -> 2 zones"
+            ));
+        }
+    }
+}
+
+#[test]
 fn write_succeeds_without_a_second_zone() {
     for fault in ["kill replica3", "pause replica3"] {
         check(&format!(

@@ -730,6 +730,11 @@ fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &Pee
             return Some(Rejection::NoData);
         }
     }
+    // A replacement cannot confirm a round on behalf of the lost disk, which may have had a newer layout.
+    let view = &*state.view;
+    if matches!(request, PeerRequest::Gc(_)) && view.layout.contains(view.me) && !view.has_data(&view.layout, view.me) {
+        return Some(Rejection::NoData);
+    }
     // Garbage collection does not ask this node about the partitions that it must not store. A sender with a newer
     // layout may still store them here unless it is restricted, since no round of the old layout succeeds without it.
     let stops_rounds = sender.layout.is_newer_than(state.view.layout.id()) && !sender.is_restricted;

@@ -39,7 +39,8 @@
 //!   only when all holders have the new layout, and a holder with a newer layout confirms no more steps.
 //! - Such a member does accept writes from a *holder* with a newer layout: either that holder was fenced before and has
 //!   no stale copy to send, or the round fails. The same is not true of other senders, which may take no part either,
-//!   or may be removed without a layout change. Their writes are [marked](crate::io::SenderState::is_restricted).
+//!   or may be removed without a layout change. Their writes are [marked](crate::io::SenderState::is_restricted). If
+//!   the holder loses the newer layout along with its disk, its replacement confirms no step until the next layout.
 //!
 //! A gateway that passes a write on in its region (`state/gateway.rs`) keeps the coordinator's round number instead of
 //! using its own. Each copy is therefore one of these messages, however long the detour takes.

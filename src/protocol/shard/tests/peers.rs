@@ -145,6 +145,18 @@ fn replica_checks_expiry_against_its_own_clock() {
 }
 
 #[test]
+fn replacement_takes_no_part_in_a_round() {
+    let mut config = config(1, vec![]);
+    let view = Arc::make_mut(&mut config.view);
+    view.epoch = 1;
+    view.members[0].data_dir_id += 1;
+    let mut harness = Harness { shard: Shard::new(Instant(0), config), ..Harness::new() };
+    let step = GcStep::Agree(Vec::new());
+    harness.receive_request(PeerRequest::Gc(Box::new(GcRequest { partition: Partition(0), round: 1, step })));
+    assert!(harness.effects.last().is_some_and(|effect| effect.contains("NoData")), "{:?}", harness.effects);
+}
+
+#[test]
 fn local_write_waits_for_a_joining_replica() {
     let mut harness = Harness::new();
     let id = harness.request(put("a", "1"));

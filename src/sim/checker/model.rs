@@ -39,6 +39,8 @@ pub(crate) struct Model {
     pub disk_lost_at: Instant,
     /// When a node last switched to another layout, or to another step of a layout change.
     pub changed_at: Instant,
+    /// The highest number of a layout that any node has used, even if the layout was since lost with its disk.
+    pub highest_layout: u64,
     /// The replication factor of the run, and those that the operator has asked for since.
     pub replication_factors: BTreeSet<u8>,
     /// When a node last switched to or from a view whose layouts have different quorums.
@@ -230,6 +232,7 @@ impl Model {
             losses: 0,
             disk_lost_at: Instant(0),
             changed_at: Instant(0),
+            highest_layout: 0,
             replication_factors: BTreeSet::from([config.replication.n]),
             resized_at: None,
             rezoned_at: None,
@@ -385,6 +388,7 @@ impl Model {
             }
         }
         node_model.view = Some(Arc::clone(view));
+        self.highest_layout = self.highest_layout.max(view.newest_layout_id().number);
         let rtt = self.slow_node_rtt(node);
         for call in self.calls.values_mut().filter(|call| call.node == node) {
             call.slow_node_rtt = call.slow_node_rtt.max(rtt);

@@ -23,9 +23,9 @@ fn check_key(model: &Model, node: NodeIndex, key: &Key) -> CheckResult {
     if !view.has_cleaned_up(view.me) || view.layout.is_holder(view.me, model.ring.partition(key)) {
         return Ok(());
     }
-    // A node accepts writes from a peer that is ahead of it.
-    let mut views = model.nodes.iter().filter_map(|other| other.view.as_ref());
-    if views.any(|other| other.newest_layout_id().is_newer_than(view.layout.id())) {
+    // A node accepts writes from a holder that is ahead of it. That holder confirms no more rounds of this layout, even
+    // if it loses the newer one along with its disk, because rounds need the data directory that the layout names.
+    if model.highest_layout > view.layout.id().number {
         return Ok(());
     }
     fail_on_key(key, format!("n{node} stores the key, but is not one of its holders and has announced its cleanup"))
@@ -50,5 +50,7 @@ mod tests {
             node.view = Some(Arc::new(View { cleaned_up: Some(vec![node.id]), ..view }));
         }
         assert_eq!(violations(&model), 2);
+        model.highest_layout = model.nodes[0].view.as_ref().unwrap().layout.id().number + 1;
+        assert_eq!(violations(&model), 0, "the writes may have come from a node with a newer layout");
     }
 }

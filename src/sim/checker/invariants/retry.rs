@@ -184,7 +184,7 @@ mod tests {
     }
 
     fn with_acked_write() -> Fixture {
-        let mut fixture = Fixture::new(1);
+        let mut fixture = Fixture::new(2);
         fixture.create_from_put(dot(1, 1), put("a", WriteMode::Blind, Some("id")));
         fixture.create(dot(1, 2), &[(1, 1)], Some("a"));
         fixture.acknowledge(dot(1, 1), 1);

@@ -44,9 +44,7 @@ struct Peer {
     is_disconnected: bool,
     /// The earliest time at which a response could arrive, counting only requests since the core's last response.
     waiting_since: Option<Instant>,
-    /// Like `waiting_since`, but without forwarded requests.
-    silent_since: Option<Instant>,
-    /// When `waiting_since` and `silent_since` expire, if the last event was a timeout.
+    /// When `waiting_since` expires, if the last event was a timeout.
     forget_at: Option<Instant>,
     slowness: u8,
     is_slow: bool,
@@ -98,14 +96,8 @@ impl PeerTracker {
     /// Records a request to a peer core. `due_at` is the time of sending plus the round trips that the request needs.
     pub fn on_request(&mut self, peer: PeerCore, due_at: Instant) {
         let peer = self.cores.entry(peer).or_default();
-        peer.start_waiting(due_at);
-        peer.silent_since = Some(peer.silent_since.map_or(due_at, |since| since.min(due_at)));
-    }
-
-    /// Like [`PeerTracker::on_request`], for a request that the core coordinates. It may have to wait for other nodes,
-    /// so the request does not count towards [`PeerTracker::silent_for`].
-    pub fn on_forward(&mut self, peer: PeerCore, due_at: Instant) {
-        self.cores.entry(peer).or_default().start_waiting(due_at);
+        peer.waiting_since = Some(peer.waiting_since(due_at).map_or(due_at, |since| since.min(due_at)));
+        peer.forget_at = None;
     }
 
     /// Records that a request was rejected as timed out. An unresponsive core stays so, because another core of its
@@ -120,7 +112,7 @@ impl PeerTracker {
     /// Records a response. `latency` is given for reads only, and excludes the round trips.
     pub fn on_response(&mut self, peer: PeerCore, latency: Option<Duration>) {
         let peer = self.cores.entry(peer).or_default();
-        peer.stop_waiting();
+        peer.waiting_since = None;
         peer.is_disconnected = false;
         if let Some(latency) = latency {
             peer.latency.on_response(latency);
@@ -139,14 +131,14 @@ impl PeerTracker {
     /// Records that the connection to a peer core was lost.
     pub fn on_disconnected(&mut self, peer: PeerCore) {
         let peer = self.cores.entry(peer).or_default();
-        peer.stop_waiting();
+        peer.waiting_since = None;
         peer.is_disconnected = true;
     }
 
     /// Records a new connection to a node.
     pub fn on_connected(&mut self, node: NodeId) {
         for (_, peer) in self.cores.iter_mut().filter(|((other, _), _)| *other == node) {
-            peer.stop_waiting();
+            peer.waiting_since = None;
             peer.is_disconnected = false;
         }
     }
@@ -181,12 +173,6 @@ impl PeerTracker {
     /// Returns how long a peer core has had requests outstanding without responding to any.
     pub fn unresponsive_for(&self, peer: PeerCore, now: Instant) -> Duration {
         let since = self.cores.get(&peer).and_then(|peer| peer.waiting_since(now));
-        since.map_or(Duration::ZERO, |since| now.since(since))
-    }
-
-    /// Like [`PeerTracker::unresponsive_for`], but counts only the requests that the core can answer on its own.
-    pub fn silent_for(&self, peer: PeerCore, now: Instant) -> Duration {
-        let since = self.cores.get(&peer).and_then(|peer| peer.waiting_since(now).and(peer.silent_since));
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
@@ -247,18 +233,6 @@ impl Peer {
     /// Returns how long the core may go without any response before it counts as unresponsive.
     fn timeout(&self) -> Duration {
         (2 * self.latency.p99()).clamp(DEFAULT_HEDGE_DELAY, 2 * MAX_HEDGE_DELAY)
-    }
-
-    fn start_waiting(&mut self, due_at: Instant) {
-        if self.forget_at.take().is_some_and(|forget_at| due_at >= forget_at) {
-            self.stop_waiting();
-        }
-        self.waiting_since = Some(self.waiting_since.map_or(due_at, |since| since.min(due_at)));
-    }
-
-    fn stop_waiting(&mut self) {
-        self.waiting_since = None;
-        self.silent_since = None;
     }
 
     fn waiting_since(&self, now: Instant) -> Option<Instant> {

@@ -383,16 +383,13 @@ impl PeerRequest {
     }
 
     /// Returns whether a healthy node responds to this request promptly. Background work may have to wait for the disk,
-    /// and a large write for the network. A request for a linearizable key may wait for any number of Paxos rounds, so
-    /// its proposer is pinged instead.
+    /// and a large write for the network. A forwarded request waits for other nodes, so its coordinator is pinged
+    /// instead.
     pub(super) fn expects_prompt_response(&self) -> bool {
         match self {
             PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } => true,
             PeerRequest::Merge(merge) => !merge.versions.is_large(),
-            PeerRequest::Recover(_) => false,
-            PeerRequest::Forward(request) => {
-                !has_large_value(request) && !request.key().is_some_and(Key::is_linearizable)
-            }
+            PeerRequest::Forward(_) | PeerRequest::Recover(_) => false,
             PeerRequest::Vote(vote) => vote.register().is_none_or(|register| !register.is_large()),
             PeerRequest::Ping(_) => true,
             PeerRequest::Offer(_) | PeerRequest::Sending(_) | PeerRequest::List(_) => false,

@@ -341,7 +341,7 @@ impl Shard {
             RpcPurpose::Vote(key, round, is_accept) => {
                 proposer.on_response(state, router, (&key, round, is_accept), to, response)
             }
-            RpcPurpose::Ping(peer) => router.pings.on_response(state, partition, peer, &response),
+            RpcPurpose::Ping(peer) => state.on_ping_response(partition, peer, &response),
             RpcPurpose::Hint(hint) => delivery::on_response(state, &hint, &response),
             RpcPurpose::ReadRepair | RpcPurpose::Announcement => {}
             RpcPurpose::Compare(id) => repair.anti_entropy.on_compared(state, id, response),

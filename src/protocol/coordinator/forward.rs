@@ -235,6 +235,7 @@ impl Forward {
             // The timer belongs to an earlier coordinator.
             return Progress::Pending;
         }
+        self.ping_coordinator(cx.state);
         let elapsed = cx.now().since(self.started_at + self.network_time);
         let is_unresponsive = elapsed > FORWARD_RETRY_DELAY
             || self.tried_nodes.last().is_none_or(|node| cx.state.is_unresponsive(self.partition, *node));
@@ -253,6 +254,13 @@ impl Forward {
         cx.state.stats.hedges += 1;
         cx.state.stats.hedges_for_slow += u64::from(!is_unresponsive);
         self.send_to_next(cx)
+    }
+
+    /// Pings the coordinator that was tried last, so that further requests avoid it if it is unresponsive.
+    pub(super) fn ping_coordinator(&self, state: &mut ShardState) {
+        if let Some(&node) = self.tried_nodes.last() {
+            state.ping(self.partition, node);
+        }
     }
 
     /// Chooses the coordinator again after a layout change.

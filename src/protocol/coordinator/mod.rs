@@ -163,7 +163,10 @@ impl ActiveRequest {
 
     fn on_deadline(&mut self, cx: &mut RequestContext) -> Progress {
         let error = match self {
-            ActiveRequest::Forward(forward) => forward.error(),
+            ActiveRequest::Forward(forward) => {
+                forward.ping_coordinator(cx.state);
+                forward.error()
+            }
             ActiveRequest::Read(read) => read.timeout_error(cx.state),
             ActiveRequest::List(listing) => listing.error(),
             ActiveRequest::PendingWrite(write) => write.quorum_error(),

@@ -126,7 +126,7 @@ impl ZoneSpread {
         }
         let is_slow = |to| {
             let peer = state.peer_core((self.partition, to));
-            peer.is_some_and(|peer| state.peers.silent_for(peer, now) < SILENT_ZONE_TIMEOUT + state.view.rtt(to))
+            peer.is_some_and(|peer| state.peers.unresponsive_for(peer, now) < SILENT_ZONE_TIMEOUT + state.view.rtt(to))
         };
         SecondZone::Missing { may_arrive: awaited.any(is_slow) }
     }

@@ -11,7 +11,6 @@
 //! ```
 
 pub(crate) mod acceptor;
-mod pings;
 mod proposer;
 mod register;
 mod tracker;

@@ -460,7 +460,7 @@ impl ActiveKey {
     fn request_votes(&mut self, cx: &mut Context, ballot: Ballot, kind: VoteKind, lsn: Lsn) {
         let Some(round) = &mut self.round else { return };
         let (id, request) = (round.id, Vote { key: self.key.clone(), ballot, kind });
-        let tracker = QuorumTracker::start(cx.state, &cx.router.pings, id, self.partition, request);
+        let tracker = QuorumTracker::start(cx.state, id, self.partition, request);
         let timer_delay = tracker.timer_delay(cx.state);
         round.phase = Phase::Voting(tracker);
         self.set_timer(cx, timer_delay);
@@ -482,7 +482,7 @@ impl ActiveKey {
 
     fn on_round_timer(&mut self, cx: &mut Context) {
         match self.round.as_mut().map(|round| &mut round.phase) {
-            Some(Phase::Voting(tracker)) => tracker.on_timer(cx.state, &mut cx.router.pings),
+            Some(Phase::Voting(tracker)) => tracker.on_timer(cx.state),
             Some(Phase::Loading) => return self.fail(cx, None),
             _ => return,
         }

@@ -15,7 +15,6 @@ use sloop_wire::message::{OperationNumber, Outcome, Reply, Request, SendTime, Se
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
-use super::pings::Pings;
 use super::writers::Writers;
 use crate::limits::{
     FORWARD_DEADLINE_MARGIN, FORWARD_RETRY_DELAY, FULL_ACCEPTOR_MEMORY, MAX_PENDING_WRITE_BYTES, PING_INTERVAL,
@@ -40,7 +39,6 @@ pub(crate) struct Router {
     /// Each timer belongs to one attempt of a request.
     timers: Timers<(Requester, u32)>,
     writers: Writers,
-    pub(crate) pings: Pings,
     /// When each node last refused an accept because its disk was full.
     pub(super) full_acceptors: BTreeMap<NodeId, Instant>,
 }
@@ -83,7 +81,6 @@ impl Router {
             unrouted: VecDeque::new(),
             timers: Timers::default(),
             writers: Writers::new(seed, first_writer),
-            pings: Pings::default(),
             full_acceptors: BTreeMap::new(),
         }
     }
@@ -149,7 +146,7 @@ impl Router {
         }
         let partition = pending.partition;
         for node in candidates(state, partition, requester) {
-            if pending.tried.contains(&node) || !self.pings.responds(state, partition, node) {
+            if pending.tried.contains(&node) || !state.answers_pings(partition, node) {
                 continue;
             }
             pending.tried.push(node);
@@ -158,7 +155,7 @@ impl Router {
                 self.timers.set(now, now + PING_INTERVAL + state.network_time(node), (requester, pending.attempt));
                 return None;
             }
-            match admit(state, store, &self.pings, &self.full_acceptors, pending) {
+            match admit(state, store, &self.full_acceptors, pending) {
                 Ok(()) => {
                     pending.proposer = Some(node);
                     if now < pending.waits_until {
@@ -319,7 +316,8 @@ impl Router {
             match pending.proposer {
                 None => self.unrouted.push_back(requester),
                 Some(node) if node == state.view.me => return Some((pending.key.clone(), requester)),
-                Some(node) if self.pings.check(state, pending.partition, node) => {
+                Some(node) if state.answers_pings(pending.partition, node) => {
+                    state.ping(pending.partition, node);
                     self.timers.set(now, now + PING_INTERVAL, (requester, attempt));
                 }
                 Some(_) => self.try_next(requester, None),
@@ -422,7 +420,6 @@ fn candidates(state: &ShardState, partition: Partition, requester: Requester) ->
 fn admit(
     state: &ShardState,
     store: &impl LocalStore,
-    pings: &Pings,
     full_acceptors: &BTreeMap<NodeId, Instant>,
     Pending { request, partition, .. }: &Pending,
 ) -> Result<(), Option<ServerError>> {
@@ -441,7 +438,7 @@ fn admit(
     }
     // A ballot that cannot win would only disturb the one that can.
     let is_hung = !state.is_durable(state.keys.last_lsn()) && state.is_wal_stalled();
-    let responds = |node| pings.responds(state, partition, node);
+    let responds = |node| state.answers_pings(partition, node);
     if is_hung || !state.may_propose(partition) || !state.is_majority_where(partition, responds) {
         return Err(None);
     }

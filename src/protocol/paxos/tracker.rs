@@ -6,7 +6,6 @@ use sloop_wire::message::QuorumReport;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
-use super::pings::Pings;
 use crate::limits::PING_INTERVAL;
 use crate::peer::{PeerRequest, Vote};
 use crate::state::ShardState;
@@ -30,13 +29,7 @@ pub(super) struct QuorumTracker {
 impl QuorumTracker {
     /// Sends an accept to all acceptors that respond, with hints for the others. A prepare goes only to the nearest
     /// ones that complete a majority.
-    pub(super) fn start(
-        state: &mut ShardState,
-        pings: &Pings,
-        round: RoundId,
-        partition: Partition,
-        request: Vote,
-    ) -> QuorumTracker {
+    pub(super) fn start(state: &mut ShardState, round: RoundId, partition: Partition, request: Vote) -> QuorumTracker {
         let me = state.view.me;
         let awaited = Nodes::from_slice(&[me]);
         let mut tracker = QuorumTracker {
@@ -49,7 +42,7 @@ impl QuorumTracker {
             is_late: false,
         };
         for node in state.acceptors_of(partition).into_iter().filter(|node| *node != me) {
-            match (pings.responds(state, partition, node), tracker.request.is_accept()) {
+            match (state.answers_pings(partition, node), tracker.request.is_accept()) {
                 (true, true) => tracker.ask(state, node),
                 (true, false) => tracker.unasked.push(node),
                 (false, true) => _ = state.store_hint(node, tracker.request.key.clone(), false),
@@ -102,7 +95,7 @@ impl QuorumTracker {
     }
 
     /// Hedges a prepare, and gives up on the acceptors that have stopped responding. Only the first hedge needs budget.
-    pub(super) fn on_timer(&mut self, state: &mut ShardState, pings: &mut Pings) {
+    pub(super) fn on_timer(&mut self, state: &mut ShardState) {
         let was_late = std::mem::replace(&mut self.is_late, true);
         let is_hedge_timer = !was_late && !self.unasked.is_empty();
         let mut late = self.awaited.iter().copied().filter(|node| *node != state.view.me).peekable();
@@ -119,7 +112,10 @@ impl QuorumTracker {
         }
         if !is_hedge_timer {
             let (me, is_hung) = (state.view.me, self.is_own_disk_hung(state));
-            self.awaited.retain(|node| if *node == me { !is_hung } else { pings.check(state, self.partition, *node) });
+            for &node in &self.awaited {
+                state.ping(self.partition, node);
+            }
+            self.awaited.retain(|node| if *node == me { !is_hung } else { state.answers_pings(self.partition, *node) });
             self.ask_for_quorum(state);
         }
     }

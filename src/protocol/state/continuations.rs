@@ -83,7 +83,7 @@ pub(crate) enum RpcPurpose {
     Propose(Requester, u32),
     /// The prepare or, if the flag is set, the accept of a Paxos round.
     Vote(Key, RoundId, bool),
-    /// A ping of a proposer or an acceptor.
+    /// A ping of a coordinator, proposer or acceptor whose response is late.
     Ping(PeerCore),
     /// The delivery of a hint.
     Hint(HintDelivery),

@@ -11,6 +11,7 @@ pub(crate) mod rpc;
 mod gateway;
 mod network_time;
 mod offers;
+mod pings;
 mod recent_changes;
 pub(crate) mod key_queues;
 pub(crate) mod pending_responses;
@@ -39,6 +40,7 @@ use key_queues::KeyQueues;
 use network_time::NetworkWaits;
 use offers::Offers;
 use pending_responses::PendingResponse;
+use pings::Pings;
 use recent_changes::RecentChanges;
 use request_table::RequestTable;
 use rpc::Rpcs;
@@ -104,6 +106,7 @@ pub(crate) struct ShardState {
     pub(crate) rpcs: Rpcs,
     pub(crate) network_waits: NetworkWaits,
     pub(crate) offers: Offers,
+    pings: Pings,
     passed_writes: PassedWrites,
     pub(crate) store_reads: StoreReads,
     pub(crate) pending_responses: RequestTable<PendingResponse>,
@@ -162,6 +165,7 @@ impl ShardState {
             rpcs: Rpcs::new(seed),
             network_waits: NetworkWaits::default(),
             offers: Offers::default(),
+            pings: Pings::default(),
             passed_writes: PassedWrites::default(),
             store_reads: StoreReads::new(seed),
             pending_responses: RequestTable::new(seed),

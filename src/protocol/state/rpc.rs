@@ -138,19 +138,8 @@ impl ShardState {
         let due_at = self.now.instant + network_time;
         let traffic = purpose.traffic();
         if traffic == Traffic::Request && request.expects_prompt_response() {
-            // The time for which a healthy peer may be waiting for other replicas.
-            let allowance = match (&purpose, &request) {
-                (RpcPurpose::ToGateway(..), _) => REGION_STRAGGLER_WAIT,
-                // A coordinator may need an extra round, for example if a read's quorum is behind its context. A nearby
-                // one that is mistaken for unresponsive responds to the next write before that goes to a fallback.
-                (_, PeerRequest::Forward(_)) if !self.rtt(to).is_zero() => self.write_network_time(to, partition),
-                _ => Duration::ZERO,
-            };
-            if matches!(request, PeerRequest::Forward(_)) {
-                self.peers.on_forward(peer, due_at + allowance);
-            } else {
-                self.peers.on_request(peer, due_at + allowance);
-            }
+            let is_gateway = matches!(purpose, RpcPurpose::ToGateway(..));
+            self.peers.on_request(peer, if is_gateway { due_at + REGION_STRAGGLER_WAIT } else { due_at });
         }
         self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at: self.now.instant, due_at, purpose });
         let sender = options.sender.unwrap_or_else(|| SenderState {

@@ -105,22 +105,21 @@ fn timeout_does_not_make_a_core_healthy() {
 }
 
 #[test]
-fn forwarded_request_leaves_time_for_further_rounds() {
-    let (distant, rtt) = (NodeId(7), Duration::from_millis(200));
-    let health_after = |name, round_trips: u32| {
-        let mut config = config(1, vec![]);
-        let members = &mut Arc::make_mut(&mut config.view).members;
-        members.push(ring::Member { node: distant, rtt, ..members[0].clone() });
-        members.sort_by_key(|member| member.node);
-        let mut state = ShardState::new(Now::default(), config);
-        let request = PeerRequest::Forward(Box::new(Request::Get(Get::new(key(name)))));
-        let purpose = RpcPurpose::Coordinator(Requester::Client(RequestId(1)), RequestRpc::Forward { id: 1 });
-        state.send(distant, Partition(0), request, purpose);
-        state.peers.worst(distant, state.now.instant + rtt * round_trips).0
-    };
-    assert_eq!(health_after("a", 3), Health::Healthy, "the coordinator may need a second round");
-    assert_eq!(health_after("a", 5), Health::Unresponsive);
-    assert_eq!(health_after("=a", 10), Health::Healthy, "only a ping tells whether a proposer responds");
+fn coordinator_is_judged_by_pings() {
+    let coordinator = NodeId(7);
+    let mut config = config(1, vec![]);
+    let members = &mut Arc::make_mut(&mut config.view).members;
+    members.push(ring::Member { node: coordinator, ..members[0].clone() });
+    members.sort_by_key(|member| member.node);
+    let mut state = ShardState::new(Now::default(), config);
+    let health = |state: &ShardState| state.peers.worst(coordinator, state.now.instant + Duration::from_secs(1)).0;
+
+    let request = PeerRequest::Forward(Box::new(Request::Get(Get::new(key("a")))));
+    let purpose = RpcPurpose::Coordinator(Requester::Client(RequestId(1)), RequestRpc::Forward { id: 1 });
+    state.send(coordinator, Partition(0), request, purpose);
+    assert_eq!(health(&state), Health::Healthy, "it may be waiting for another replica");
+    state.ping(Partition(0), coordinator);
+    assert_eq!(health(&state), Health::Unresponsive);
 }
 
 #[test]

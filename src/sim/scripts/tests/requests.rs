@@ -39,6 +39,20 @@ fn forwarder_waits_only_once_for_unresponsive_replica() {
 }
 
 #[test]
+fn forwarder_notices_unresponsive_replica_despite_short_deadlines() {
+    for paused in ["replica1", "replica2", "replica3"] {
+        check(&format!(
+            "cluster nodes=4
+             > put k 1 q=3 at replica1
+             > pause {paused}
+             > get k q=1 ms=10 by ann at spare1 async
+             > wait 100ms
+             > get k q=1 ms=10 at spare1 at once -> found 1"
+        ));
+    }
+}
+
+#[test]
 fn requests_do_not_wait_for_down_nodes() {
     check(
         "cluster nodes=3

@@ -1,0 +1,59 @@
+//! Tells a paused or partitioned peer from a busy one.
+//!
+//! A late response to a forwarded request says nothing about its coordinator, which may be waiting for other nodes. A
+//! ping depends on nothing but the peer's core, so it counts towards the peer's health in place of that request. Paxos
+//! also fails over by pings, because replacing a proposer that is merely slow would start a ballot and slow it further.
+
+use std::collections::BTreeMap;
+
+use sloop_hedging::peers::PeerCore;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, NodeId};
+
+use super::ShardState;
+use super::continuations::RpcPurpose;
+use crate::limits::{PING_INTERVAL, PING_TIMEOUT};
+use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
+
+/// The last ping of each peer core.
+#[derive(Debug, Default)]
+pub(super) struct Pings(BTreeMap<PeerCore, Ping>);
+
+#[derive(Clone, Copy, Debug)]
+enum Ping {
+    Sent(Instant),
+    Answered(Instant),
+}
+
+impl ShardState {
+    /// Whether a node is this one, or is reachable and has not left a ping unanswered for [`PING_TIMEOUT`].
+    pub(crate) fn answers_pings(&self, partition: Partition, node: NodeId) -> bool {
+        let is_silent = || match self.peer_core((partition, node)).and_then(|peer| self.pings.0.get(&peer)) {
+            Some(Ping::Sent(at)) => self.now.instant.since(*at) >= PING_TIMEOUT + self.network_time(node),
+            _ => false,
+        };
+        node == self.view.me || (self.can_reach(partition, node) && !is_silent())
+    }
+
+    /// Pings a node whose response is late, unless another request has just done so.
+    pub(crate) fn ping(&mut self, partition: Partition, node: NodeId) {
+        let now = self.now.instant;
+        let is_due = |ping: &Ping| matches!(ping, Ping::Answered(at) if now.since(*at) > PING_INTERVAL / 2);
+        if let Some(peer) = self.peer_core((partition, node))
+            && node != self.view.me
+            && self.pings.0.get(&peer).is_none_or(is_due)
+        {
+            self.pings.0.insert(peer, Ping::Sent(now));
+            self.send(node, partition, PeerRequest::Ping(partition), RpcPurpose::Ping(peer));
+        }
+    }
+
+    /// Handles the response to a ping, or the failure of the RPC.
+    pub(crate) fn on_ping_response(&mut self, partition: Partition, peer: PeerCore, response: &PeerResult) {
+        // Another core has responded on behalf of one that is stuck.
+        if *response == Ok(PeerResponse::Rejected(Rejection::Timeout)) {
+            return self.send(peer.0, partition, PeerRequest::Ping(partition), RpcPurpose::Ping(peer));
+        }
+        self.pings.0.insert(peer, Ping::Answered(self.now.instant));
+    }
+}

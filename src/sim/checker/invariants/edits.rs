@@ -1,7 +1,7 @@
 //! What holds for edited keys under any fault: replies are durable, an edit replaces what was acknowledged before it,
 //! a key shows one value, and a touch never revives a value.
 
-use sloop_protocol::causality::{Context, Version};
+use sloop_protocol::causality::{Context, Version, VersionSet};
 use sloop_wire::message::{Change, Edit, EditResult, QuorumReport, Reply, Request};
 use sloop_wire::types::{Dot, Value};
 
@@ -70,7 +70,8 @@ fn visible_to_edit<'a>(model: &'a Model, call: &'a Call, quorum: QuorumReport) -
 }
 
 /// Checks that a last-write-wins read shows the most recent of the versions that it has seen, and nothing else. A node
-/// that stores the same causal history as the reply tells which versions those were.
+/// that stores the same causal history as the reply tells which versions those were. Such nodes may differ, because
+/// a replica drops a duplicate that it knows to be replaced before the others do.
 pub(super) fn one_value(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied { call, outcome: Ok(Reply::Read(result)) } = observation else { return Ok(()) };
     let key = call.key();
@@ -78,24 +79,21 @@ pub(super) fn one_value(model: &Model, _: Instant, observation: &Observation<'_>
         return Ok(());
     }
     let Ok(context) = Context::decode(&result.context, model.config.context_key, key) else { return Ok(()) };
-    let mut stored = model.nodes.iter().filter_map(|node| node.data.get(key));
-    let seen = stored.find(|versions| versions.history() == context.history());
-    let newest = seen.and_then(|versions| versions.as_slice().iter().max_by_key(|version| version.origin()));
-    let is_correct = match (&result.siblings[..], newest) {
-        ([_, _, ..], _) => false,
+    let stored = model.nodes.iter().filter_map(|node| node.data.get(key));
+    let mut candidates = stored.filter(|versions| versions.history() == context.history());
+    let newest_of = |versions: &VersionSet| versions.as_slice().iter().map(Version::origin).max();
+    let is_shown = |versions: &VersionSet| match (&result.siblings[..], newest_of(versions)) {
         (_, None) => true,
-        ([sibling], Some(newest)) => {
-            let returned = model.keys[key].history.get(sibling.dot);
-            returned.is_some_and(|returned| returned.version.origin() == newest.origin())
+        ([sibling, ..], Some(newest)) => {
+            model.keys[key].history.get(sibling.dot).is_some_and(|returned| returned.version.origin() == newest)
         }
         ([], Some(newest)) => {
-            let mut versions = seen.into_iter().flat_map(|versions| versions.as_slice());
-            versions.any(|other| {
-                other.origin() == newest.origin() && (other.is_tombstone() || other.expires_at().is_some())
-            })
+            let mut versions = versions.as_slice().iter();
+            versions.any(|other| other.origin() == newest && (other.is_tombstone() || other.expires_at().is_some()))
         }
     };
-    if is_correct {
+    let newest = candidates.clone().find_map(|versions| newest_of(versions));
+    if result.siblings.len() <= 1 && (newest.is_none() || candidates.any(|versions| is_shown(versions))) {
         return Ok(());
     }
     fail_on_key(key, format!("a read returns {:?}, but the most recent write is {newest:?}", result.siblings))

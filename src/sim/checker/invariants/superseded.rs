@@ -30,10 +30,9 @@ fn on_reply(model: &Model, call: &Call, WriteResult { dot, superseded, .. }: &Wr
     let seen = || history.get(*dot).into_iter().flat_map(|created| created.author.saw.iter().copied());
     // A touch goes with the value that it extends.
     let origin = |other: Dot| history.get(other).map_or(other, |created| created.version.origin().dot);
-    match superseded
-        .iter()
-        .find(|other| ![**other, origin(**other)].iter().any(|dot| history.descends_from(seen(), *dot)))
-    {
+    let was_seen = |other: Dot| [other, origin(other)].iter().any(|dot| history.descends_from(seen(), *dot));
+    // The replicas that the author read from may already have dropped a late retry.
+    match superseded.iter().find(|other| !was_seen(**other) && !is_late_retry(key_model, **other)) {
         Some(other) => fail_on_key(key, format!("{dot} replaced {other}, which its writer had not seen")),
         None => Ok(()),
     }
@@ -74,17 +73,20 @@ fn is_replaced(key_model: &KeyModel, removed: &Version, after: &VersionSet) -> b
     let is_collected = removed.is_tombstone() || removed.expires_at().is_some();
     let is_purged = is_collected && key_model.purged.contains(&removed.dot);
     let history = &key_model.history;
-    // The retry arrived after the write that superseded its first attempt had been garbage-collected.
-    let is_late_retry = history.duplicates(removed.dot).any(|duplicate| key_model.purged.contains(&duplicate));
     let duplicates: Vec<Dot> = history.duplicates(removed.dot).chain([removed.dot]).collect();
     let saw_version =
         |created: &CreatedVersion| duplicates.iter().any(|duplicate| created.author.saw.contains(duplicate));
     let supersedes_version = |dot: &Dot| after.history().covers(*dot) && history.get(*dot).is_some_and(saw_version);
     is_purged
-        || is_late_retry
+        || is_late_retry(key_model, removed.dot)
         // The superseding version is usually still there, so check the stored versions first.
         || after.as_slice().iter().any(|version| supersedes_version(&version.dot))
         || history.versions().keys().any(supersedes_version)
+}
+
+/// Whether a version is a retry that arrived after the write that superseded its first attempt was garbage-collected.
+fn is_late_retry(key_model: &KeyModel, dot: Dot) -> bool {
+    key_model.history.duplicates(dot).any(|duplicate| key_model.purged.contains(&duplicate))
 }
 
 #[cfg(test)]

@@ -34,7 +34,10 @@ pub(super) struct Hedges {
 impl Hedges {
     fn on_resume(&mut self, model: &Model, now: Instant, node: NodeIndex, core: CoreId, stats: Stats) {
         let paused_at = model.nodes[node].last_fault_at;
-        let mut others = model.nodes.iter().enumerate().filter(|(index, other)| *index != node && !other.is_removed);
+        // A node that is about to be removed still gets requests.
+        let is_in_layout = |id| model.nodes[node].view.as_ref().is_some_and(|view| view.layout.contains(id));
+        let others = model.nodes.iter().enumerate().filter(|(index, _)| *index != node);
+        let mut others = others.filter(|(_, other)| !other.is_removed || is_in_layout(other.id));
         let is_quiet = others.all(|(_, other)| other.is_healthy_since(paused_at, QUIET_PERIOD));
         if now.since(paused_at) > MIN_PAUSE + FORWARD_RTTS * model.config.max_rtt() && is_quiet && !model.is_changing()
         {

@@ -15,7 +15,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, WallTime};
 
 use crate::checker::{QuiescentState, Violation};
-use crate::cluster::{Env, PauseScope};
+use crate::cluster::{Env, PauseScope, SimNode};
 use crate::coverage::{Coverage, CoveragePoint};
 use crate::event::NodeIndex;
 use crate::rng::SimRng;
@@ -580,8 +580,10 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
         if summaries.windows(2).any(|pair| pair[0].root != pair[1].root) {
             return Some(format!("the replicas {replicas:?} of {partition:?} are out of sync: {summaries:?}"));
         }
-        let mut others = members.iter().filter(|index| !replicas.contains(index));
-        if let Some(index) = others.find(|index| world.cluster.nodes[**index].summary(partition).keys > 0) {
+        // This includes a leaving node, which hands off its last writes after it is no longer in the layout.
+        let has_keys = |node: &SimNode| node.is_running() && !node.is_removed && node.summary(partition).keys > 0;
+        let mut others = (0..world.cluster.nodes.len()).filter(|index| !replicas.contains(index));
+        if let Some(index) = others.find(|index| has_keys(&world.cluster.nodes[*index])) {
             return Some(format!("n{index} stores keys of {partition:?} but is not one of its replicas"));
         }
         is_disputed |= summaries.windows(2).any(|pair| pair[0].expiring != pair[1].expiring);

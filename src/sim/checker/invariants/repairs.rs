@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sloop_protocol::Stats;
+use sloop_protocol::io::Mutation;
+use sloop_protocol::limits::RECENT_CHANGE_RETENTION;
 use sloop_protocol::repair::{OLDEST_ONE_IN, OutOfSync, RepairState};
 use sloop_protocol::throttle::{KEY_COST, ingest_cost};
 use sloop_wire::ring::Partition;
@@ -175,6 +177,11 @@ type Leaf = (usize, u64, u64);
 
 impl Invariant for DivergenceAge {
     fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+        if let Observation::Durable { append, .. } = observation
+            && matches!(append.mutation, Mutation::Remove { .. })
+        {
+            self.forget(model.ring.partition(&append.key));
+        }
         let Observation::Tick { node, core, shard, divergences, .. } = observation else {
             return clear_on_restart(&mut self.0, observation);
         };
@@ -187,6 +194,14 @@ impl Invariant for DivergenceAge {
 }
 
 impl DivergenceAge {
+    /// Forgets the leaves of a partition in which a key was removed. That can undo a repair between two checks, and
+    /// leave the same digests as before.
+    fn forget(&mut self, partition: Partition) {
+        for last in self.0.values_mut() {
+            last.leaves.retain(|(other, _), _| *other != partition);
+        }
+    }
+
     fn check(
         &mut self,
         model: &Model,
@@ -196,7 +211,8 @@ impl DivergenceAge {
         has_compared: impl Fn(Partition, NodeId) -> bool,
     ) -> CheckResult {
         let before = self.0.remove(&shard_id).filter(|last| model.nodes[shard_id.0].view_changed_at < last.checked_at);
-        let before = before.map_or_else(BTreeMap::new, |last| last.leaves);
+        let (checked_at, before) = before.map_or((now, BTreeMap::new()), |last| (last.checked_at, last.leaves));
+        let max_rewind = if model.config.regions.is_some() { RECENT_CHANGE_RETENTION } else { Duration::ZERO };
         let reported: BTreeMap<_, _> =
             reported.iter().map(|divergence| ((divergence.partition, divergence.replica), divergence.age)).collect();
         let pairs: BTreeSet<_> = reported.keys().chain(before.keys()).copied().collect();
@@ -204,8 +220,13 @@ impl DivergenceAge {
         for pair in pairs {
             let known = before.get(&pair);
             let is_known = reported.contains_key(&pair) && has_compared(pair.0, pair.1);
+            // A comparison that is rewound to before a leaf differed can match, and rightly ends an older divergence.
+            let was_compared = |since: &Instant| {
+                checked_at.since(*since) >= max_rewind
+                    || reported.get(&pair).is_some_and(|age| *age >= now.since(*since))
+            };
             let since = |leaf: Leaf| {
-                let since = known.and_then(|known| known.get(&leaf)).copied();
+                let since = known.and_then(|known| known.get(&leaf)).copied().filter(was_compared);
                 Some((leaf, since.or(is_known.then_some(now))?))
             };
             let differing: BTreeMap<Leaf, Instant> =

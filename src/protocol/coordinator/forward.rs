@@ -106,8 +106,9 @@ impl Forward {
 
     /// Sends the request to the next candidate. The request fails if none is left and no response is outstanding.
     pub(super) fn send_to_next(&mut self, cx: &mut RequestContext) -> Progress {
-        // A first replica that has run out of time has not failed, and the next one would race with its other writes.
-        if self.route.is_some() && !self.tried_nodes.is_empty() && cx.time_left() < FORWARD_DEADLINE_MARGIN {
+        // A coordinator that has run out of time has not failed. The next one could only add a duplicate or a hint, or
+        // race with the other writes of a first replica.
+        if !self.tried_nodes.is_empty() && cx.time_left() < FORWARD_DEADLINE_MARGIN {
             self.candidates.clear();
         }
         match self.candidates.pop_front() {

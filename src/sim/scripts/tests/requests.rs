@@ -2,7 +2,7 @@
 
 use sloop_protocol::limits::MAX_REPLACED_OPERATIONS;
 
-use super::check;
+use super::{check, run};
 
 #[test]
 fn reads_stay_fast_with_one_replica_down() {
@@ -50,6 +50,22 @@ fn forwarder_notices_unresponsive_replica_despite_short_deadlines() {
              > get k q=1 ms=10 at spare1 at once -> found 1"
         ));
     }
+}
+
+#[test]
+fn forwarded_write_does_not_fail_over_at_its_deadline() {
+    // The coordinator's timeout reaches spare1 together with spare1's own.
+    let transcript = run("cluster nodes=4
+> slow replica1 to replica2 replica3 by 60ms
+> slow replica2 to replica3 by 60ms
+> put k 1 q=3 ms=20 at spare1 async
+> wait 5ms
+> pause spare1
+> wait 35ms
+> resume spare1
+> await client");
+    let forwards = transcript.lines().filter(|line| line.contains("spare1 -> ") && line.contains(": forward"));
+    assert_eq!(forwards.count(), 1, "{transcript}");
 }
 
 #[test]

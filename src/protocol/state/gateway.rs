@@ -28,7 +28,8 @@ struct PassedWrite {
     /// Each distinct response, with the replicas that have sent it.
     responses: Vec<(Vec<NodeId>, PeerResponse)>,
     arrived_at: Instant,
-    /// How far a healthy replica may lag behind the first one, apart from the speed of its disk.
+    /// How far a healthy replica may lag behind the first one, apart from the speed of its disk. It has no allowance
+    /// for distance, because within a region that only means that a replica is slow.
     max_lag: Duration,
     /// When to respond without the outstanding replicas.
     respond_at: Instant,
@@ -63,13 +64,12 @@ impl ShardState {
         for &to in &others {
             self.send_with(to, partition, PeerRequest::Merge(merge.clone()), RpcPurpose::PassedOn(ticket), options);
         }
-        let network_time = others.iter().map(|other| self.network_time(*other)).max().unwrap_or_default();
         let transfer_time = Duration::from_millis(1_000 * merge.versions.bytes() as u64 / MIN_REGION_BYTES_PER_SECOND);
         let write = PassedWrite {
             outstanding: others.len() + 1,
             responses: Vec::new(),
             arrived_at: now,
-            max_lag: REGION_STRAGGLER_WAIT + network_time + transfer_time,
+            max_lag: REGION_STRAGGLER_WAIT + transfer_time,
             respond_at: deadline,
         };
         self.passed_writes.0.insert(ticket, write);

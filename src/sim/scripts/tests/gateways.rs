@@ -81,6 +81,21 @@ fn faulty_replica_does_not_hold_up_its_region() {
 }
 
 #[test]
+fn gateway_does_not_wait_for_a_replica_that_is_always_slow() {
+    for index in 0..3 {
+        let mut script = cluster(TWO_REGIONS);
+        let mut remote = remote_replicas(&script);
+        let slow = remote.remove(index);
+        // After enough slow probes, the replica looks like a distant one.
+        perform(&mut script, &format!("slow {} to {slow} by 200ms / slow {} to {slow} by 200ms", remote[0], remote[1]));
+        perform(&mut script, "wait 60s");
+        let latency = put(&mut script, "1 q=5");
+        // If the slow replica is the gateway, the others need a second round trip.
+        assert!(latency < Duration::from_millis(250), "with {slow} slow, the put takes {latency:?}");
+    }
+}
+
+#[test]
 fn large_write_bypasses_a_paused_gateway() {
     for index in 0..3 {
         let mut script = cluster(TWO_REGIONS);

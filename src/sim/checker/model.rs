@@ -270,7 +270,17 @@ impl Model {
             Ok(Reply::Keys(page)) => Some(page.quorum),
             _ => None,
         };
-        !self.nodes[call.node].is_removed || quorum.is_some_and(|quorum| quorum.required.min(quorum.replicas) > 1)
+        !self.may_run_on_removed_node(call) || quorum.is_some_and(|quorum| quorum.required.min(quorum.replicas) > 1)
+    }
+
+    /// Whether a removed node that is still running may coordinate a request. Members know of the removal, but a node
+    /// that has joined through the removed one does not, and forwards requests to it.
+    pub(crate) fn may_run_on_removed_node(&self, call: &Call) -> bool {
+        let node = &self.nodes[call.node];
+        let outside = node.view.as_deref().filter(|view| !view.layout.contains(node.id));
+        let is_removed = |replica| self.index_of(replica).is_some_and(|index| self.nodes[index].is_removed);
+        let partition = call.request.partition(self.ring);
+        node.is_removed || outside.is_some_and(|view| view.layout.replicas(partition).any(is_removed))
     }
 
     pub(crate) fn start_call(&mut self, now: Instant, node: NodeIndex, request: &Request) -> Call {

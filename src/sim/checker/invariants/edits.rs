@@ -63,7 +63,7 @@ pub(super) fn order(model: &Model, _: Instant, observation: &Observation<'_>) ->
 fn visible_to_edit<'a>(model: &'a Model, call: &'a Call, quorum: QuorumReport) -> Vec<(u8, &'a AckedWrites)> {
     let r = min_replicas_read(model, call, quorum.n);
     // As for conditional writes, a removed node may still read its own stale copy.
-    if (r == 1 && model.nodes[call.node].is_removed) || model.overlaps_resize(call) {
+    if (r == 1 && model.may_run_on_removed_node(call)) || model.overlaps_resize(call) {
         return Vec::new();
     }
     model.visible_to(call, model.key_of(call).1, (r, quorum.n))

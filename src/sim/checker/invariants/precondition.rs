@@ -56,7 +56,7 @@ fn check_success(model: &Model, call: &Call, WriteResult { dot: write, quorum, .
     let (n, r) = (quorum.n, min_replicas_read(model, call, quorum.n));
     // A removed node that was only paused may check the precondition against its own stale copy. With R = 2 it would
     // need another replica, and those reject its reads.
-    if (r == 1 && model.nodes[call.node].is_removed) || model.overlaps_resize(call) {
+    if (r == 1 && model.may_run_on_removed_node(call)) || model.overlaps_resize(call) {
         return Ok(());
     }
     for (w, acked) in model.visible_to(call, key_model, (r, n)) {
@@ -115,7 +115,7 @@ pub(super) fn deleted(model: &Model, _: Instant, observation: &Observation<'_>) 
     let r = min_replicas_read(model, call, quorum.n);
     let is_purged = |dot: &Dot| key_model.purged.contains(dot);
     // As for conditional writes, a removed node may still read its own stale copy.
-    if (r == 1 && model.nodes[call.node].is_removed) || model.overlaps_resize(call) {
+    if (r == 1 && model.may_run_on_removed_node(call)) || model.overlaps_resize(call) {
         return Ok(());
     }
     for (w, acked) in model.visible_to(call, key_model, (r, quorum.n)) {

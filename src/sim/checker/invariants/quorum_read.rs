@@ -206,6 +206,16 @@ mod tests {
     }
 
     #[test]
+    fn only_a_node_outside_the_layout_forwards_to_a_removed_one() {
+        let mut fixture = Fixture::new(3);
+        let call = fixture.call(get());
+        fixture.model.nodes[1].is_removed = true;
+        assert!(!fixture.model.may_run_on_removed_node(&call));
+        fixture.model.nodes[0].id.0 ^= u64::MAX;
+        assert!(fixture.model.may_run_on_removed_node(&call));
+    }
+
+    #[test]
     fn every_read_quorum_sees_an_acknowledged_write() {
         let mut fixture = Fixture::new(3);
         let version = fixture.create(dot(1, 1), &[], Some("a"));

@@ -46,6 +46,9 @@ pub const EXPECTATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of large values that a shard expects. Further ones may arrive more than once.
 pub const MAX_EXPECTED_KEYS: usize = 4_096;
 
+/// Number of large writes that a shard remembers, so that a repair does not pull what has arrived since its last scan.
+pub const RECENT_LARGE_WRITES: usize = 256;
+
 /// Delay before a hint is offered again to a target that was already receiving the key.
 pub const OFFER_RETRY_DELAY: Duration = Duration::from_secs(1);
 

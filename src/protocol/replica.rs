@@ -65,7 +65,6 @@ pub(super) fn on_list_scanned(state: &mut ShardState, requester: Requester, page
 
 /// Serves a replicated write, a hint or a repair.
 pub(super) fn on_merge(state: &mut ShardState, reply_to: ReplyTo, merge: Merge, cached: Cached) {
-    state.offers.on_merge(&merge);
     if state.wal_failed {
         return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WalFailed));
     }
@@ -120,6 +119,7 @@ pub(super) fn on_key_loaded(state: &mut ShardState, requester: Requester, newest
 fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, newest: KeyVersions) -> KeyVersions {
     match request {
         ReplicaRequest::Merge(Merge { key, versions, hint_for, replaced, wants_report, .. }) => {
+            state.offers.on_merge(&key, &versions);
             state.record_peer_replacements(&key, &versions, &replaced);
             let (newest, lsn) = state.merge(&key, &versions, newest);
             let response =

@@ -246,7 +246,8 @@ impl Session {
         }
         self.stage = Stage::Scan;
         let leaves = self.leaves.unwrap_or(LeafSet::ALL);
-        self.window = Window { after: after.clone(), leaves, ..Window::default() };
+        self.window =
+            Window { after: after.clone(), leaves, scanned_lsn: state.keys.durable_lsn(), ..Window::default() };
         if self.kind == SessionKind::Cleanup || self.is_filling(state) {
             state.watch(self.partition);
         } else {
@@ -376,13 +377,16 @@ impl Session {
         if self.kind != SessionKind::Repair || self.is_filling(state) {
             return Box::default();
         }
-        let expected = state.offers.expected_keys().filter(|key| state.ring.partition(key) == self.partition);
+        let is_in_partition = |key: &&Key| state.ring.partition(key) == self.partition;
+        let expected = state.offers.expected_keys().filter(is_in_partition);
         let mut skipped: Vec<u64> = expected.map(|key| skip_hash(key.as_bytes())).collect();
         self.has_copied |= !skipped.is_empty();
         let local = self.window.keys_after(state.ring, self.exchange.cursor.as_ref());
         let large = local.filter(|entry| entry.bytes() >= MIN_LARGE_SET_BYTES);
-        skipped.extend(large.map(|entry| skip_hash(entry.key.as_bytes())));
+        let unscanned = state.offers.large_writes_after(self.window.scanned_lsn).filter(is_in_partition);
+        skipped.extend(large.map(|entry| &entry.key).chain(unscanned).map(|key| skip_hash(key.as_bytes())));
         skipped.sort_unstable();
+        skipped.dedup();
         skipped.into()
     }
 

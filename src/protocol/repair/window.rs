@@ -7,6 +7,7 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
 use crate::causality::VersionSet;
+use crate::ids::Lsn;
 use crate::ingest::{Ingest, IngestBuilder};
 use crate::io::KeyDigest;
 use crate::merkle::{LeafIndex, LeafSet};
@@ -26,6 +27,8 @@ pub(super) struct Window {
     pub(super) leaves: LeafSet,
     /// The local keys in the window, in storage order.
     pub(super) keys: VecDeque<KeyDigest>,
+    /// The last WAL record that `keys` is sure to reflect.
+    pub(super) scanned_lsn: Lsn,
     /// Keys that a replica may still lack, because they changed during the exchange, are being garbage-collected, or
     /// were declined.
     pub(super) skipped_keys: BTreeSet<Key>,

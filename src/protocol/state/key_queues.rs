@@ -368,6 +368,9 @@ impl ShardState {
             }
         }
         self.watches.on_changed(self.ring, &key);
+        if versions.as_deref().is_some_and(VersionSet::is_large) {
+            self.offers.on_large_write(lsn, key.clone());
+        }
         let previous = self.keys.busy_keys.insert(key.clone(), BusyKey::Appended(versions, lsn));
         assert!(!matches!(previous, Some(BusyKey::Loading(_))), "a key must not change while it is being loaded");
         self.keys.unsynced_keys.push_back((lsn, key.clone()));

@@ -8,19 +8,23 @@
 //!   someone else, or is pulling the partition. Otherwise it now *expects* the key.
 //! - A client's write is sent at once, unless it repeats a copy that went through a gateway. The sender of any large
 //!   merge announces it to all of its receivers until the response arrives, which starts or prolongs the expectation.
-//! - A repair session does not pull the keys that its shard expects.
+//! - A repair session does not pull the keys that its shard expects, nor the large ones that were written too recently
+//!   for its scan to have found them.
 //!
 //! None of this is needed for safety. If an announcement is lost, the value merely arrives twice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::types::{Instant, Key, NodeId};
 
-use crate::ids::PeerRequestId;
+use crate::causality::VersionSet;
+use crate::ids::{Lsn, PeerRequestId};
 use crate::io::SenderState;
-use crate::limits::{ANNOUNCEMENT_INTERVAL, EXPECTATION_TIMEOUT, FIRST_ANNOUNCEMENT_DELAY, MAX_EXPECTED_KEYS};
+use crate::limits::{
+    ANNOUNCEMENT_INTERVAL, EXPECTATION_TIMEOUT, FIRST_ANNOUNCEMENT_DELAY, MAX_EXPECTED_KEYS, RECENT_LARGE_WRITES,
+};
 use crate::peer::{Merge, PeerRequest, Traffic};
 
 /// The large merges on their way from and to this shard.
@@ -30,6 +34,8 @@ pub(crate) struct Offers {
     sending: BTreeMap<PeerRequestId, Sending>,
     /// The keys that this shard expects, and until when.
     expected: BTreeMap<Key, Instant>,
+    /// The last [`RECENT_LARGE_WRITES`] WAL records that left a key with large versions, oldest first.
+    written: VecDeque<(Lsn, Key)>,
 }
 
 /// A merge that waits for the response to its offer.
@@ -99,10 +105,23 @@ impl Offers {
         self.expected.keys()
     }
 
-    /// Ends the expectation of a key if this is the large merge.
-    pub(crate) fn on_merge(&mut self, merge: &Merge) {
-        if !self.expected.is_empty() && merge.versions.is_large() {
-            self.expected.remove(&merge.key);
+    /// Ends the expectation of a key if these are the large versions.
+    pub(crate) fn on_merge(&mut self, key: &Key, versions: &VersionSet) {
+        if !self.expected.is_empty() && versions.is_large() {
+            self.expected.remove(key);
         }
+    }
+
+    /// Records a WAL record that leaves a key with large versions.
+    pub(super) fn on_large_write(&mut self, lsn: Lsn, key: Key) {
+        if self.written.len() == RECENT_LARGE_WRITES {
+            self.written.pop_front();
+        }
+        self.written.push_back((lsn, key));
+    }
+
+    /// Returns the keys of the recent large writes that follow `lsn`, possibly with duplicates.
+    pub(crate) fn large_writes_after(&self, lsn: Lsn) -> impl Iterator<Item = &Key> {
+        self.written.iter().rev().take_while(move |(other, _)| *other > lsn).map(|(_, key)| key)
     }
 }

@@ -43,6 +43,16 @@ fn large_write_crosses_each_link_once() {
 }
 
 #[test]
+fn repair_does_not_pull_a_large_value_that_has_just_arrived() {
+    // Until its fsync, the value is missing from the keys that a repair session reads.
+    for fsync in ["100ms", "2s", "8s"] {
+        let mut script = cluster(THIN);
+        perform(&mut script, &format!("delay the fsyncs of replica3 by {fsync}"));
+        assert_copies(&mut script, "put k 1 kib=384 ms=30000 at replica1", 2);
+    }
+}
+
+#[test]
 fn large_forwarded_write_is_not_hedged() {
     let mut script = cluster(&format!("nodes=6 {THIN}"));
     assert!(result(&mut script, "put k 1 kib=384 ms=30000 at spare1").starts_with("written"));

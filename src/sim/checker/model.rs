@@ -278,9 +278,12 @@ impl Model {
     pub(crate) fn may_run_on_removed_node(&self, call: &Call) -> bool {
         let node = &self.nodes[call.node];
         let outside = node.view.as_deref().filter(|view| !view.layout.contains(node.id));
-        let is_removed = |replica| self.index_of(replica).is_some_and(|index| self.nodes[index].is_removed);
+        let is_removed_but_running = |replica| {
+            let replica = self.index_of(replica).map(|index| &self.nodes[index]);
+            replica.is_some_and(|node| node.is_removed && (node.is_alive || node.interrupted_at >= call.started_at))
+        };
         let partition = call.request.partition(self.ring);
-        node.is_removed || outside.is_some_and(|view| view.layout.replicas(partition).any(is_removed))
+        node.is_removed || outside.is_some_and(|view| view.layout.replicas(partition).any(is_removed_but_running))
     }
 
     pub(crate) fn start_call(&mut self, now: Instant, node: NodeIndex, request: &Request) -> Call {

@@ -116,7 +116,8 @@ pub const FIRST_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
 pub const FORWARD_DEADLINE_MARGIN: Duration = Duration::from_millis(2);
 
 /// How long a request for a linearizable key waits for a proposer or an acceptor before it pings that node, and the
-/// interval between further pings.
+/// interval between further pings. A peer core gets at most two pings per interval, however many requests, including
+/// forwarded ones, are waiting for it.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A node that has not answered a ping for this long is passed over. A slow disk does not delay it.

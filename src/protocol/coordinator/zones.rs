@@ -124,10 +124,7 @@ impl ZoneSpread {
         if awaits_fsync || awaited.clone().any(|to| !state.is_unresponsive(self.partition, to)) {
             return SecondZone::Expected;
         }
-        let is_slow = |to| {
-            let peer = state.peer_core((self.partition, to));
-            peer.is_some_and(|peer| state.peers.unresponsive_for(peer, now) < SILENT_ZONE_TIMEOUT + state.view.rtt(to))
-        };
+        let is_slow = |to| state.unresponsive_for(self.partition, to) < SILENT_ZONE_TIMEOUT + state.view.rtt(to);
         SecondZone::Missing { may_arrive: awaited.any(is_slow) }
     }
 

@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 
 use super::context::{Progress, RequestContext};
 use super::first_replica::{Failover, FirstReplicaRoute, passes_delete_on};
-use crate::limits::{FALLBACK_DELAY, FORWARD_DEADLINE_MARGIN, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
+use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, has_large_value};
 use crate::quorum::FORWARDED_LOCAL_QUORUM;
 use crate::quorum::Quorums;
@@ -106,9 +106,7 @@ impl Forward {
 
     /// Sends the request to the next candidate. The request fails if none is left and no response is outstanding.
     pub(super) fn send_to_next(&mut self, cx: &mut RequestContext) -> Progress {
-        // A coordinator that has run out of time has not failed. The next one could only add a duplicate or a hint, or
-        // race with the other writes of a first replica.
-        if !self.tried_nodes.is_empty() && cx.time_left() < FORWARD_DEADLINE_MARGIN {
+        if !self.tried_nodes.is_empty() && !cx.reply_to.has_time_to_fail_over(cx.now()) {
             self.candidates.clear();
         }
         match self.candidates.pop_front() {
@@ -242,7 +240,7 @@ impl Forward {
             || self.tried_nodes.last().is_none_or(|node| cx.state.is_unresponsive(self.partition, *node));
         let may_hedge = match self.candidates.front() {
             None => false,
-            Some(_) if self.may_be_moving(cx.state) => false,
+            Some(_) if !cx.reply_to.has_time_to_fail_over(cx.now()) || self.may_be_moving(cx.state) => false,
             Some(&next) if elapsed < FALLBACK_DELAY && !cx.state.view.layout.is_replica(next, self.partition) => false,
             Some(_) if self.route.is_some() => return self.send_to_next(cx),
             Some(&next) => is_unresponsive || cx.state.may_hedge(self.partition, next),

@@ -17,8 +17,8 @@ use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::writers::Writers;
 use crate::limits::{
-    FORWARD_DEADLINE_MARGIN, FORWARD_RETRY_DELAY, FULL_ACCEPTOR_MEMORY, MAX_PENDING_WRITE_BYTES, PING_INTERVAL,
-    ROUTE_RETRY_DELAY, WAIT_MARGIN, YIELD_TIME,
+    FORWARD_RETRY_DELAY, FULL_ACCEPTOR_MEMORY, MAX_PENDING_WRITE_BYTES, PING_INTERVAL, ROUTE_RETRY_DELAY, WAIT_MARGIN,
+    YIELD_TIME,
 };
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
 use crate::state::ShardState;
@@ -139,8 +139,7 @@ impl Router {
     ) -> Option<Key> {
         let now = state.now.instant;
         let (reply_to, pending) = self.requests.get_mut(requester)?;
-        // A proposer that has run out of time has not failed, and the next one would only end its ballot.
-        if pending.attempt > 0 && reply_to.deadline.since(now) < FORWARD_DEADLINE_MARGIN {
+        if pending.attempt > 0 && !reply_to.has_time_to_fail_over(now) {
             self.fail(state, requester);
             return None;
         }

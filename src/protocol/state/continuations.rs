@@ -10,6 +10,7 @@ use sloop_wire::types::{Instant, Key, NodeId};
 use crate::causality::VersionSet;
 use crate::hints::table::HintDelivery;
 use crate::ids::{LoadId, PeerRequestId, RequestId, TicketId};
+use crate::limits::FORWARD_DEADLINE_MARGIN;
 use crate::peer::{Pull, Traffic};
 
 /// The sender of a request.
@@ -28,6 +29,16 @@ pub(crate) enum Requester {
 pub(crate) struct ReplyTo {
     pub(crate) requester: Requester,
     pub(crate) deadline: Instant,
+}
+
+impl ReplyTo {
+    /// Returns whether there is time to forward the request to another node.
+    ///
+    /// If the request times out at the node that it was forwarded to, that node has not failed. The next one could only
+    /// add a duplicate or a hint, race with the other writes of a first replica, or end a proposer's ballot.
+    pub(crate) fn has_time_to_fail_over(&self, now: Instant) -> bool {
+        self.deadline.since(now) >= FORWARD_DEADLINE_MARGIN
+    }
 }
 
 /// The id of a repair session, which synchronizes one partition.

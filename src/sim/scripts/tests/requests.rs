@@ -1,7 +1,9 @@
 //! Replies to clients, and their latency, while nodes are down, unresponsive or out of disk space.
 
+use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_protocol::limits::MAX_REPLACED_OPERATIONS;
 
+use super::repair::{cluster, perform, stats};
 use super::{check, run};
 
 #[test]
@@ -66,6 +68,18 @@ fn forwarded_write_does_not_fail_over_at_its_deadline() {
 > await client");
     let forwards = transcript.lines().filter(|line| line.contains("spare1 -> ") && line.contains(": forward"));
     assert_eq!(forwards.count(), 1, "{transcript}");
+}
+
+#[test]
+fn forwarded_request_is_not_hedged_at_its_deadline() {
+    for (margin_ms, hedges) in [(1, 0), (5, 1)] {
+        let deadline_ms = DEFAULT_HEDGE_DELAY.as_millis() + margin_ms;
+        let mut script = cluster("nodes=4");
+        // Successful requests fill the hedge budget.
+        perform(&mut script, &["get k at spare1"; 20].join(" / "));
+        perform(&mut script, &format!("pause replica1 replica2 replica3 / get k ms={deadline_ms} at spare1"));
+        assert_eq!(stats(&script, script.node("spare1")).hedges, hedges);
+    }
 }
 
 #[test]

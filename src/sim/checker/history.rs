@@ -241,6 +241,11 @@ impl History {
         duplicates.iter().copied().filter(move |duplicate| *duplicate != dot)
     }
 
+    /// Returns the version that introduced the value of `dot`, which is another one only if a touch created `dot`.
+    pub(super) fn origin(&self, dot: Dot) -> Dot {
+        self.get(dot).map_or(dot, |created| created.version.origin().dot)
+    }
+
     /// Whether one of the versions in `from` is `to` or a duplicate of `to`, or has one of these in its causal past.
     pub(super) fn descends_from(&self, from: impl IntoIterator<Item = Dot>, to: Dot) -> bool {
         self.first_non_ancestor(from, [to]).is_none()

@@ -29,8 +29,7 @@ fn on_reply(model: &Model, call: &Call, WriteResult { dot, superseded, .. }: &Wr
     let history = &key_model.history;
     let seen = || history.get(*dot).into_iter().flat_map(|created| created.author.saw.iter().copied());
     // A touch goes with the value that it extends.
-    let origin = |other: Dot| history.get(other).map_or(other, |created| created.version.origin().dot);
-    let was_seen = |other: Dot| [other, origin(other)].iter().any(|dot| history.descends_from(seen(), *dot));
+    let was_seen = |other: Dot| [other, history.origin(other)].iter().any(|dot| history.descends_from(seen(), *dot));
     // The replicas that the author read from may already have dropped a late retry.
     match superseded.iter().find(|other| !was_seen(**other) && !is_late_retry(key_model, **other)) {
         Some(other) => fail_on_key(key, format!("{dot} replaced {other}, which its writer had not seen")),

@@ -140,10 +140,35 @@ fn versions_with<'a>(key_model: &'a KeyModel, value: &'a Value) -> impl Iterator
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::WriteResult;
+    use std::ops::Range;
 
-    use super::super::fixture::{Fixture, dot, key, written};
+    use sloop_wire::message::{Get, RequestOptions, WriteResult};
+
+    use super::super::fixture::{Fixture, dot, found, key, version_set, written};
     use super::*;
+
+    #[test]
+    fn read_shows_the_newest_version_of_some_node_with_its_history() {
+        for has_dropped_newest in [true, false] {
+            let mut fixture = Fixture::new(2);
+            let (old, new) = (fixture.create(dot(1, 1), &[], Some("a")), fixture.create(dot(2, 1), &[], Some("b")));
+            let history = [(1, 1), (2, 1)];
+            fixture.store(0, &version_set(&history, &[&old, &new]));
+            if has_dropped_newest {
+                fixture.store(1, &version_set(&history, &[&old]));
+            }
+            let options = RequestOptions { last_write_wins: true, ..RequestOptions::default() };
+            let call = fixture.call(Request::Get(Get { options, ..Get::new(key()) }));
+            let is_valid = |shown: Range<usize>| {
+                let mut reply = found(fixture.context_key, &[(old.dot, "a"), (new.dot, "b")], 1);
+                reply.siblings = reply.siblings[shown].to_vec();
+                let outcome = Ok(Reply::Read(reply));
+                one_value(&fixture.model, Instant(1), &Observation::Replied { call: &call, outcome: &outcome }).is_ok()
+            };
+            assert!(is_valid(1..2) && !is_valid(0..2) && !is_valid(0..0));
+            assert_eq!(is_valid(0..1), has_dropped_newest);
+        }
+    }
 
     #[test]
     fn edit_must_replace_acknowledged_writes() {

@@ -194,6 +194,8 @@ mod tests {
     fn resumed_shard_does_not_hedge_healthy_peers() {
         let may_hedge = |has_peer_fault: bool| {
             let mut fixture = Fixture::new(3);
+            // The peer is about to be removed, but still gets requests.
+            fixture.model.nodes[1].is_removed = true;
             let (paused_at, now) = (Instant(60_000_000), Instant(61_000_000));
             fixture.model.record_fault(paused_at, 0);
             if has_peer_fault {

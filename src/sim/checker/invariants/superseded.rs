@@ -130,6 +130,22 @@ mod tests {
     }
 
     #[test]
+    fn write_may_supersede_a_retry_whose_first_attempt_was_purged() {
+        for is_purged in [true, false] {
+            let mut fixture = Fixture::new(1);
+            for attempt in [dot(1, 1), dot(2, 1)] {
+                fixture.create_from_put(attempt, put("a", WriteMode::Sibling, Some("op")));
+            }
+            fixture.model.key(&key()).purged.extend(is_purged.then_some(dot(1, 1)));
+            fixture.create(dot(3, 1), &[], Some("v"));
+            let token = Context::default().encode(fixture.context_key, &key());
+            let call = fixture.call(put("v", WriteMode::Context(token), None));
+            let outcome = Ok(Reply::Write(written(dot(3, 1), &[dot(2, 1)], false)));
+            assert_eq!(check(&fixture, &Observation::Replied { call: &call, outcome: &outcome }).is_ok(), is_purged);
+        }
+    }
+
+    #[test]
     fn write_supersedes_only_its_context() {
         let mut fixture = Fixture::new(1);
         fixture.create(dot(1, 1), &[], Some("a"));

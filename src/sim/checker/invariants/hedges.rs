@@ -192,10 +192,9 @@ mod tests {
 
     #[test]
     fn resumed_shard_does_not_hedge_healthy_peers() {
-        let may_hedge = |has_peer_fault: bool| {
+        let may_hedge = |has_peer_fault: bool, is_peer_removed: bool| {
             let mut fixture = Fixture::new(3);
-            // The peer is about to be removed, but still gets requests.
-            fixture.model.nodes[1].is_removed = true;
+            fixture.model.nodes[1].is_removed = is_peer_removed;
             let (paused_at, now) = (Instant(60_000_000), Instant(61_000_000));
             fixture.model.record_fault(paused_at, 0);
             if has_peer_fault {
@@ -206,7 +205,8 @@ mod tests {
             assert!(hedges.check(now, 0, CORE, &Stats::default()).is_ok(), "the hedge may come with a later event");
             hedges.check(now, 0, CORE, &Stats { hedges: 1, ..Stats::default() }).is_ok()
         };
-        assert!(!may_hedge(false) && may_hedge(true));
+        assert!(!may_hedge(false, false) && may_hedge(true, false));
+        assert!(!may_hedge(false, true) && may_hedge(true, true), "a removed peer in the layout still gets requests");
     }
 
     #[test]

@@ -2,16 +2,17 @@
 //! a hint is at least what the reply reports. A fallback deletes its hint only when the hint's target has the data, or
 //! when the current replicas have the data or hints for it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_protocol::causality::{CausalHistory, VersionSet};
 use sloop_protocol::io::{Append, Mutation};
+use sloop_protocol::ring::View;
 use sloop_wire::message::{Reply, WriteResult};
 use sloop_wire::types::{Dot, Key, NodeId};
 
-use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail_on_key};
+use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, NodeModel, Observation, fail_on_key};
 
 /// Time for which a node may still act on the previous layout after switching to a new one.
 const SETTLING_TIME: Duration = Duration::from_secs(1);
@@ -22,16 +23,26 @@ pub(super) struct Hints {
     hinted: BTreeMap<(NodeIndex, Key, NodeId), CausalHistory>,
     /// For each node and key, all targets for which the node has ever stored a counted hint.
     all_targets: BTreeMap<(NodeIndex, Key), BTreeSet<NodeId>>,
+    /// The [`settled_view`] at each deletion that is not durable yet. On a slow disk, the layout may change meanwhile.
+    deletions: BTreeMap<(NodeIndex, Key, NodeId), VecDeque<Option<Arc<View>>>>,
 }
 
 impl Invariant for Hints {
     fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
+            Observation::Appended { node, append: Append { key, mutation, .. }, .. } => {
+                if let Mutation::HintDelivered { target } = mutation {
+                    let view = settled_view(&model.nodes[*node], now);
+                    self.deletions.entry((*node, key.clone(), *target)).or_default().push_back(view);
+                }
+            }
             Observation::Durable { node, append: Append { key, mutation, .. } } => match mutation {
                 Mutation::Hint(hint) if hint.counted => self.store(*node, key, hint.target, &model.nodes[*node].data),
                 Mutation::HintDelivered { target } => {
-                    if let Some(hinted) = self.hinted.remove(&(*node, key.clone(), *target)) {
-                        return check_delivery(model, now, (*node, key, *target), &hinted);
+                    let hint = (*node, key.clone(), *target);
+                    let view = self.deletions.get_mut(&hint).and_then(VecDeque::pop_front).flatten();
+                    if let (Some(hinted), Some(view)) = (self.hinted.remove(&hint), view) {
+                        return check_delivery(model, &view, (*node, key, *target), &hinted);
                     }
                 }
                 _ => {}
@@ -50,6 +61,7 @@ impl Invariant for Hints {
             // Counted hints that are recovered at startup must still be delivered.
             Observation::Restarted { node, recovered } => {
                 self.hinted.retain(|(holder, ..), _| holder != node);
+                self.deletions.retain(|(holder, ..), _| holder != node);
                 for (key, hint) in recovered.hints.iter().filter(|(_, hint)| hint.counted) {
                     self.store(*node, key, hint.target, &recovered.data);
                 }
@@ -92,23 +104,23 @@ impl Hints {
     }
 }
 
+/// Returns a node's view, unless one of its shards may still use another layout. A shard that resumes from a pause
+/// first processes the cluster views that it missed.
+fn settled_view(node: &NodeModel, now: Instant) -> Option<Arc<View>> {
+    let is_settled = !node.is_paused && now.since(node.view_changed_at.max(node.resumed_at)) >= SETTLING_TIME;
+    node.view.clone().filter(|_| is_settled)
+}
+
 /// Checks that a hint may be deleted: either its target has the data, or the target is no longer a replica and the
 /// current replicas have the data or hints for it.
 fn check_delivery(
     model: &Model,
-    now: Instant,
+    view: &View,
     (node, key, target): (NodeIndex, &Key, NodeId),
     hinted: &CausalHistory,
 ) -> CheckResult {
-    let Some(view) = &model.nodes[node].view else { return Ok(()) };
     let first_missing = |index: NodeIndex| hinted.dots().find(|dot| !model.nodes[index].has_seen(key, *dot));
     let partition = model.ring.partition(key);
-    // A shard that resumes from a pause first processes the cluster views that it missed, so its layout may be
-    // outdated.
-    let holder = &model.nodes[node];
-    if holder.is_paused || now.since(holder.view_changed_at.max(holder.resumed_at)) < SETTLING_TIME {
-        return Ok(());
-    }
     let Some(missing) = model.index_of(target).and_then(first_missing) else { return Ok(()) };
     if view.is_write_replica(target, partition) {
         return fail_on_key(key, format!("n{node} deletes its hint for {target}, which has not seen {missing}"));
@@ -157,6 +169,10 @@ mod tests {
                 fixture.store(2, &fixture.model.nodes[0].data[&key()].clone());
             }
             let deletion = append(Mutation::HintDelivered { target });
+            let appended = Observation::Appended { node: 0, append: &deletion, is_new: false };
+            assert_eq!(hints.observe(&fixture.model, LATER, &appended), Ok(()));
+            // A layout change after the deletion does not excuse it.
+            fixture.model.nodes[0].view_changed_at = LATER;
             let verdict = hints.observe(&fixture.model, LATER, &Observation::Durable { node: 0, append: &deletion });
             assert_eq!(verdict.is_ok(), has_arrived);
         }

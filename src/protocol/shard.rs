@@ -691,6 +691,11 @@ impl Shard {
         Some(repair.sessions.values().map(|session| (session.partition, &session.peers[..])).collect())
     }
 
+    /// Returns whether this shard compares Merkle trees as of an earlier time, because some replicas are distant.
+    pub fn rewinds_trees(&self) -> bool {
+        self.state.rewinds_trees()
+    }
+
     /// Returns whether this shard has compared Merkle trees with the shard of `node` that serves a partition.
     pub fn has_compared(&self, partition: Partition, node: NodeId) -> bool {
         let group = self.state.peer_core((partition, node)).and_then(|peer| self.repair.anti_entropy.groups.get(&peer));

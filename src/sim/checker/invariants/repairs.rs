@@ -169,6 +169,8 @@ pub(super) struct DivergenceAge(BTreeMap<ShardId, LastCheck>);
 /// divergence.
 struct LastCheck {
     checked_at: Instant,
+    /// Whether the shard has used rewound Merkle trees since that check, as it does over a congested link too.
+    may_have_rewound: bool,
     leaves: BTreeMap<(Partition, NodeId), BTreeMap<Leaf, Instant>>,
 }
 
@@ -186,10 +188,11 @@ impl Invariant for DivergenceAge {
             return clear_on_restart(&mut self.0, observation);
         };
         let shard_id = (*node, *core);
-        if self.0.get(&shard_id).is_some_and(|last| now.since(last.checked_at) < INTERVAL) {
-            return Ok(());
+        if self.0.get(&shard_id).is_none_or(|last| now.since(last.checked_at) >= INTERVAL) {
+            self.check(model, shard_id, now, divergences, |partition, replica| shard.has_compared(partition, replica))?;
         }
-        self.check(model, shard_id, now, divergences, |partition, replica| shard.has_compared(partition, replica))
+        self.0.entry(shard_id).and_modify(|last| last.may_have_rewound |= shard.rewinds_trees());
+        Ok(())
     }
 }
 
@@ -211,8 +214,9 @@ impl DivergenceAge {
         has_compared: impl Fn(Partition, NodeId) -> bool,
     ) -> CheckResult {
         let before = self.0.remove(&shard_id).filter(|last| model.nodes[shard_id.0].view_changed_at < last.checked_at);
+        let may_have_rewound = before.as_ref().is_some_and(|last| last.may_have_rewound);
+        let max_rewind = if may_have_rewound { RECENT_CHANGE_RETENTION } else { Duration::ZERO };
         let (checked_at, before) = before.map_or((now, BTreeMap::new()), |last| (last.checked_at, last.leaves));
-        let max_rewind = if model.config.regions.is_some() { RECENT_CHANGE_RETENTION } else { Duration::ZERO };
         let reported: BTreeMap<_, _> =
             reported.iter().map(|divergence| ((divergence.partition, divergence.replica), divergence.age)).collect();
         let pairs: BTreeSet<_> = reported.keys().chain(before.keys()).copied().collect();
@@ -244,7 +248,7 @@ impl DivergenceAge {
                 leaves.insert(pair, differing);
             }
         }
-        self.0.insert(shard_id, LastCheck { checked_at: now, leaves });
+        self.0.insert(shard_id, LastCheck { checked_at: now, may_have_rewound: false, leaves });
         Ok(())
     }
 }

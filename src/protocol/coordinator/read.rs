@@ -429,6 +429,8 @@ impl Read {
             Progress::Pending
         } else if !self.fanout.candidates.is_empty() {
             self.send_to_next(cx);
+            // The running timer is for replicas that have responded, and would mark this one as slow prematurely.
+            self.set_timer(cx, true);
             Progress::Pending
         } else if self.may_reply_without_quorum(cx.state) {
             self.complete_degraded(cx)

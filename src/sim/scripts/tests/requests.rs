@@ -287,3 +287,13 @@ fn retry_is_deduplicated_despite_a_full_history() {
         retries.collect::<String>().trim_end()
     ));
 }
+
+#[test]
+fn replica_that_is_asked_late_gets_the_full_hedge_delay() {
+    let mut script = cluster("nodes=5 n=5 r=2 w=1");
+    perform(&mut script, "cut replica5 from replica1 replica2 replica3 replica4 / put k a at replica5");
+    // The first response lacks the client's write, and is processed together with the hedge timer.
+    perform(&mut script, "get k in context ms=1000 at replica1 async / wait 3ms / pause replica1 / wait 600ms");
+    perform(&mut script, "resume replica1 / wait 1ms");
+    assert_eq!(stats(&script, script.node("replica1")).hedges, 0);
+}

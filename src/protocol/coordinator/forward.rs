@@ -196,6 +196,8 @@ impl Forward {
         let Some(route) = &mut self.route else { return self.send_to_next(cx) };
         let has_moved_on = self.in_flight > 0 && self.tried_nodes.last() != Some(&from);
         match route.on_failure(from, rejection, has_moved_on, &mut self.candidates) {
+            // The request cannot have expired yet, so the replica has misjudged its queueing delay and has not failed.
+            Failover::Next if rejection == Some(Rejection::Timeout) && cx.now() < self.due_at => Progress::Pending,
             Failover::Next => self.send_to_next(cx),
             Failover::Wait => Progress::Pending,
             Failover::Overloaded => self.relay(cx, Err(ServerError::overloaded())),

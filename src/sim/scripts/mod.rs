@@ -25,7 +25,7 @@
 //! > power off replica2 / take an image of replica2 / restore replica2 (kills it, and puts the image on its disk)
 //! > lose the disk of replica2 / fill the disk of replica2 / corrupt k at replica2
 //! > accept the loss at replica2  lets `=k` continue after corruption on a majority
-//! > clock of replica1 is 3600s ahead
+//! > clock of replica1 is 3600s ahead / clock of replica1 drifts by -500 ppm
 //! > join new1 by replica1       a node joins through a member
 //! > admin leave replica2 at replica1 / admin remove .. / admin replace .. / admin weight replica2 3 at ..
 //! > admin zone replica2 eu/a at replica1 / admin replicas 5 at replica1

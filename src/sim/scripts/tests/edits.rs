@@ -60,6 +60,19 @@ fn timeout_at_the_first_replica_causes_no_failover() {
 }
 
 #[test]
+fn misjudged_queueing_delay_causes_no_failover() {
+    let mut script = cluster("nodes=4");
+    // On a busy connection, the drift between two clocks looks like a growing queue.
+    perform(&mut script, "clock of replica1 drifts by 10000 ppm / clock of spare1 drifts by -10000 ppm");
+    for _ in 0..50 {
+        perform(&mut script, "add k 1 at spare1 async / await client / wait 20ms");
+    }
+    perform(&mut script, "claim k a ms=15 at spare1 async");
+    let result = script.perform(&["await", "client"]).result;
+    assert!(result.contains("quorum not met"), "{result}");
+}
+
+#[test]
 fn failover_timer_does_not_hedge_the_read() {
     let mut script = cluster("nodes=3");
     // The first replica's failure and the failover timer both wait for replica2 to resume.

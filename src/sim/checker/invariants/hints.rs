@@ -17,24 +17,29 @@ use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, NodeModel, 
 /// Time for which a node may still act on the previous layout after switching to a new one.
 const SETTLING_TIME: Duration = Duration::from_secs(1);
 
+/// Identifies a hint by its fallback, key and target.
+type HintId = (NodeIndex, Key, NodeId);
+
 #[derive(Default)]
 pub(super) struct Hints {
-    /// The key's causal history when a fallback last stored a counted hint for it, by fallback, key and target.
-    hinted: BTreeMap<(NodeIndex, Key, NodeId), CausalHistory>,
+    /// The key's causal history when a fallback last stored a counted hint for it.
+    hinted: BTreeMap<HintId, CausalHistory>,
     /// For each node and key, all targets for which the node has ever stored a counted hint.
     all_targets: BTreeMap<(NodeIndex, Key), BTreeSet<NodeId>>,
     /// The [`settled_view`] at each deletion that is not durable yet. On a slow disk, the layout may change meanwhile.
-    deletions: BTreeMap<(NodeIndex, Key, NodeId), VecDeque<Option<Arc<View>>>>,
+    deletions: BTreeMap<HintId, VecDeque<Option<Arc<View>>>>,
 }
 
 impl Invariant for Hints {
     fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
-            Observation::Appended { node, append: Append { key, mutation, .. }, .. } => {
-                if let Mutation::HintDelivered { target } = mutation {
-                    let view = settled_view(&model.nodes[*node], now);
-                    self.deletions.entry((*node, key.clone(), *target)).or_default().push_back(view);
-                }
+            Observation::Appended {
+                node,
+                append: Append { key, mutation: Mutation::HintDelivered { target }, .. },
+                ..
+            } => {
+                let view = settled_view(&model.nodes[*node], now);
+                self.deletions.entry((*node, key.clone(), *target)).or_default().push_back(view);
             }
             Observation::Durable { node, append: Append { key, mutation, .. } } => match mutation {
                 Mutation::Hint(hint) if hint.counted => self.store(*node, key, hint.target, &model.nodes[*node].data),

@@ -167,6 +167,8 @@ pub(crate) struct NodeModel {
     pub is_paused: bool,
     /// Whether the threads that read the node's LSM tree are hung.
     pub has_hung_store: bool,
+    /// Whether a write to one of the node's logs has failed since its last start.
+    pub has_failed_wal: bool,
     /// A partition whose Merkle tree has been corrupted by an injected fault.
     pub corrupt_tree: Option<Partition>,
     /// Partitions that the node lost to corruption and is restoring from other replicas.
@@ -379,6 +381,7 @@ impl Model {
         let node_model = &mut self.nodes[node];
         node_model.is_alive = true;
         node_model.is_restored = false;
+        node_model.has_failed_wal = false;
         let dropped: Vec<Key> =
             node_model.data.keys().filter(|key| !recovered.data.contains_key(*key)).cloned().collect();
         for key in &dropped {
@@ -476,6 +479,7 @@ impl NodeModel {
             is_alive: false,
             is_paused: false,
             has_hung_store: false,
+            has_failed_wal: false,
             corrupt_tree: None,
             missing: BTreeSet::new(),
             suspended: BTreeSet::new(),
@@ -504,7 +508,11 @@ impl NodeModel {
 
     /// Whether the node is running, and no fault has affected it since `started_at - quiet`.
     pub(crate) fn is_healthy_since(&self, started_at: Instant, quiet: Duration) -> bool {
-        self.is_alive && !self.is_paused && !self.has_hung_store && self.last_fault_at + quiet < started_at
+        self.is_working() && self.last_fault_at + quiet < started_at
+    }
+
+    fn is_working(&self) -> bool {
+        self.is_alive && !self.is_paused && !self.has_hung_store && !self.has_failed_wal
     }
 
     /// Whether the node has ever stored a version or a successor of it.

@@ -197,8 +197,9 @@ impl SimWorker {
         let wait = if self.is_idle { IDLE_TICK } else { BUSY_TICK };
         self.schedule_tick(wait, env);
         env.checker.model.cluster_time = env.cluster_time();
-        let latest = &mut env.checker.model.nodes[self.addr.node].latest_time;
-        *latest = self.driver.shard.cluster_time().max(*latest);
+        let node_model = &mut env.checker.model.nodes[self.addr.node];
+        node_model.latest_time = self.driver.shard.cluster_time().max(node_model.latest_time);
+        node_model.has_failed_wal |= self.driver.engine.wal_failed();
         let (CoreAddr { node, core, .. }, shard, engine) = (self.addr, &self.driver.shard, &self.driver.engine);
         let (stats, divergences) = (&shard.stats(), &shard.out_of_sync());
         env.checker.observe(env.now, &Observation::Tick { node, core, shard, engine, stats, divergences });

@@ -68,7 +68,7 @@ impl NodeModel {
 
     /// Like [`NodeModel::is_healthy_since`], but ignores cuts between regions.
     pub(crate) fn is_locally_healthy_since(&self, started_at: Instant, quiet: Duration) -> bool {
-        self.is_alive && !self.is_paused && !self.has_hung_store && self.last_local_fault_at + quiet < started_at
+        self.is_working() && self.last_local_fault_at + quiet < started_at
     }
 }
 

@@ -43,11 +43,13 @@ pub(super) struct Overwrite {
     is_deduplicated: bool,
     reports: SmallVec<[(NodeId, Report); 3]>,
     /// The merged versions from all replicas that had versions unknown to the put.
-    pub(super) reported: KeyVersions,
+    reported: KeyVersions,
     /// The highest logical time at which, according to a replica, the put's operation was replaced, or 0 if no replica
     /// has reported that.
     replaced_at: u64,
     phase: Phase,
+    /// Whether the layouts have changed during this round.
+    has_layout_changed: bool,
     started: Instant,
     /// When the put stops waiting for reports: halfway to its deadline.
     report_deadline: Instant,
@@ -102,11 +104,15 @@ impl Overwrite {
             reported: None,
             replaced_at: 0,
             phase: Phase::Tentative,
+            has_layout_changed: false,
             started: now,
             report_deadline: now + deadline.since(now) / 2,
         };
-        // The first attempt may have failed before it could rewrite its value.
-        if deduplicated && !overwrite.missed_versions(&write.versions, &write.versions).is_empty() {
+        // Replicas report only what the coordinator lacks. It may hold a missed value itself, if an earlier attempt
+        // failed before its rewrite, or if the value arrived during an earlier round.
+        if write.versions.as_slice().len() > 1
+            && !overwrite.missed_versions(&write.versions, &write.versions).is_empty()
+        {
             overwrite.reported = Some(Arc::clone(&write.versions));
             overwrite.phase = Phase::Preliminary;
         }
@@ -134,6 +140,21 @@ impl Overwrite {
     /// Returns whether replicas should report versions that the put does not replace.
     pub(super) fn wants_reports(&self) -> bool {
         self.phase != Phase::Deferred
+    }
+
+    pub(super) fn on_layout_change(&mut self) {
+        self.has_layout_changed = true;
+    }
+
+    /// Returns whether the round after `round` has to ask for reports again, because nodes that have not reported would
+    /// count towards W. A new replica can only report once it has received the partition.
+    pub(super) fn needs_more_reports(&self, state: &ShardState, partition: Partition, needed: u8, round: u8) -> bool {
+        self.has_layout_changed || (round == 0 && !self.has_quorum_of_reports(state, partition, needed))
+    }
+
+    /// Returns the versions that the put has to be reconciled with.
+    pub(super) fn reported(&self) -> &Arc<VersionSet> {
+        self.reported.as_ref().unwrap_or(&self.first)
     }
 
     /// Records that the put was sent to a node.
@@ -196,7 +217,8 @@ impl Overwrite {
         if state.now.instant < wait_until && self.replicas(state, partition).any(is_expected) {
             return Decision::Wait;
         }
-        if self.reported.is_some() { Decision::Reconcile } else { Decision::Acknowledge }
+        // After a layout change, the quorum may include a replica that responded before it had received the partition.
+        if self.reported.is_some() || self.has_layout_changed { Decision::Reconcile } else { Decision::Acknowledge }
     }
 
     /// Returns the reports of the replicas that serve reads, excluding fallbacks.
@@ -204,7 +226,7 @@ impl Overwrite {
         self.reports.iter().copied().filter(move |(node, _)| state.view.layout.is_replica(*node, partition))
     }
 
-    pub(super) fn has_quorum_of_reports(&self, state: &ShardState, partition: Partition, needed: u8) -> bool {
+    fn has_quorum_of_reports(&self, state: &ShardState, partition: Partition, needed: u8) -> bool {
         let has_reported = |(_, report): &(NodeId, Report)| matches!(report, Report::Covered | Report::Uncovered);
         self.replicas(state, partition).filter(has_reported).count() >= usize::from(needed)
     }
@@ -270,6 +292,7 @@ mod tests {
             reported: None,
             replaced_at: 0,
             phase: Phase::Tentative,
+            has_layout_changed: false,
             started: Instant(0),
             report_deadline: Instant(0),
         };

@@ -352,6 +352,9 @@ impl Replication {
     pub(super) fn on_layout_change(&mut self, cx: &mut RequestContext) -> Progress {
         self.quorum.rebase(&cx.state.view, self.write.spec.partition, self.write.spec.requested_quorum);
         self.fallbacks = None;
+        if let Some(overwrite) = &mut self.overwrite {
+            overwrite.on_layout_change();
+        }
         self.resume(cx);
         self.check_quorum(cx)
     }

@@ -25,7 +25,7 @@ impl Replication {
         let error = self.reconcile_error();
         let Replication { mut write, quorum, round, overwrite, .. } = self;
         let overwrite = overwrite.expect("only a blind put has another round");
-        let reported = overwrite.reported.clone().expect("only a put with a report is reconciled");
+        let reported = Arc::clone(overwrite.reported());
         let partition = write.spec.partition;
         let (merged, lsn) = state.merge(&write.spec.key, &reported, newest.take());
         newest.clone_from(&merged);
@@ -50,9 +50,7 @@ impl Replication {
 
         let overwrite = if defers {
             Some(overwrite.defer_rewrite())
-        } else if round == 0 && !overwrite.has_quorum_of_reports(state, partition, quorum.needed()) {
-            // The next round may reach replicas that have not reported yet. They would count towards W, so ask them for
-            // reports too.
+        } else if overwrite.needs_more_reports(state, partition, quorum.needed(), round) {
             Overwrite::new(state, &write, deadline).map(|next| next.after(&overwrite))
         } else {
             None

@@ -59,6 +59,32 @@ fn put_replaces_a_value_reported_after_rewrite() {
 }
 
 #[test]
+fn put_asks_a_new_replica_again_after_its_transfer() {
+    // spare1 acknowledges the put before it has received the value 1, and then completes the quorum of the new layout.
+    // In the second case, a retry brings that value to the coordinator before the second round.
+    for meanwhile in ["wait 1ms", "put k 1 op x strict retry at replica1 by bob async"] {
+        check(&format!(
+            "cluster nodes=4 hints=off partitions=1
+             > admin leave replica2 at replica1
+             > cut replica3 from replica1 replica2
+             > put k 1 op x strict at replica1 by bob -> written
+             > heal
+             > wait 100ms
+             > slow replica3 to replica1 replica2 by 1500ms
+             > put k 2 strict at replica3 by ann async
+             > wait 5ms
+             > admin commit at spare1 at once
+             > wait 50ms
+             > {meanwhile}
+             > await ann -> 2 replicas
+             > heal
+             > wait 3s
+             > get k at replica1 -> found 2"
+        ));
+    }
+}
+
+#[test]
 fn retry_finishes_a_put_whose_coordinator_crashed() {
     check(&format!(
         "cluster nodes=3 hints=off

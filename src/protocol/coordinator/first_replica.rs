@@ -34,7 +34,7 @@ pub(super) enum Failover {
     Next,
     /// Wait for the current candidate, which has its own timer.
     Wait,
-    /// Reject the request as overloaded.
+    /// Reject the request as overloaded, unless another candidate still has it.
     Overloaded,
 }
 

@@ -200,6 +200,8 @@ impl Forward {
             Failover::Next if rejection == Some(Rejection::Timeout) && cx.now() < self.due_at => Progress::Pending,
             Failover::Next => self.send_to_next(cx),
             Failover::Wait => Progress::Pending,
+            // Another replica still has the request, and may complete it.
+            Failover::Overloaded if self.in_flight > 0 => Progress::Pending,
             Failover::Overloaded => self.relay(cx, Err(ServerError::overloaded())),
         }
     }

@@ -1,6 +1,6 @@
 //! Edits and last write wins: atomicity at the first replica, durable replies, retries, and races with a touch.
 
-use super::repair::{cluster, perform, stats};
+use super::repair::{cluster, perform, stats, write};
 use super::{check, run};
 
 #[test]
@@ -70,6 +70,19 @@ fn misjudged_queueing_delay_causes_no_failover() {
     perform(&mut script, "claim k a ms=15 at spare1 async");
     let result = script.perform(&["await", "client"]).result;
     assert!(result.contains("quorum not met"), "{result}");
+}
+
+#[test]
+fn overloaded_next_replica_does_not_fail_a_running_write() {
+    let mut script = cluster("nodes=4 partitions=1");
+    // Fill the WAL queue of replica2.
+    perform(&mut script, "delay the fsyncs of replica2 by 2s");
+    let replica3 = script.node("replica3");
+    write(&mut script, replica3, 0..96, 32 * 1024);
+    perform(&mut script, "slow replica1 to spare1 by 400ms");
+    let output = script.perform(&["put", "k", "a", "if-absent", "ms=600", "at", "spare1"]);
+    assert!(output.messages.contains(&"replica2 -> spare1: rejected: Overloaded".into()), "{:#?}", output.messages);
+    assert!(output.result.contains("written as"), "{}", output.result);
 }
 
 #[test]

@@ -58,7 +58,7 @@ pub(super) struct Overwrite {
 /// The role of the current round of replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// This is the last round, unless replicas report missed values.
+    /// This is the last round, unless replicas report missed values or the layouts change.
     Tentative,
     /// Missed values are already known, so another round follows regardless of the reports.
     Preliminary,

@@ -50,6 +50,8 @@ pub(crate) struct PartitionGroup {
     partitions: Arc<[Partition]>,
     /// When the roots are next compared.
     compare_at: Instant,
+    /// Whether `compare_at` has been offset from that of the other groups.
+    is_staggered: bool,
     /// When the leaves of the divergent partitions are next compared.
     recheck_at: Option<Instant>,
     in_flight: Option<Comparison>,
@@ -107,7 +109,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Regroups the partitions by peer core. A group whose partitions are unchanged keeps its state.
+    /// Regroups the partitions by peer core. A group whose partitions are unchanged keeps its state. A new group keeps
+    /// what earlier comparisons have shown about all of its partitions, so that divergences keep their age.
     pub(super) fn on_view(&mut self, state: &mut ShardState) {
         let mut shared = BTreeMap::<PeerCore, Vec<Partition>>::new();
         for partition in state.partitions().filter(|partition| state.is_replica(*partition)) {
@@ -117,11 +120,23 @@ impl AntiEntropy {
                 }
             }
         }
-        self.groups.retain(|peer, group| shared.get(peer).is_some_and(|partitions| *group.partitions == **partitions));
+        let has_changed = |peer: &PeerCore, group: &mut PartitionGroup| {
+            shared.get(peer).is_none_or(|partitions| *group.partitions != **partitions)
+        };
+        let dropped: Vec<_> = self.groups.extract_if(.., has_changed).collect();
+        let mut previous = BTreeMap::<PeerReplica, &PartitionGroup>::new();
+        for ((node, _), group) in &dropped {
+            previous.extend(group.partitions.iter().map(|partition| ((*partition, *node), group)));
+        }
         let all: BTreeSet<Partition> = shared.values().flatten().copied().collect();
-        for (peer, partitions) in shared {
+        for (peer @ (node, _), partitions) in shared {
+            let earliest = |time: fn(&PartitionGroup) -> Option<Instant>| {
+                partitions.iter().map(|partition| time(previous.get(&(*partition, node))?)).min().flatten()
+            };
             self.groups.entry(peer).or_insert_with(|| PartitionGroup {
-                partitions: partitions.into(),
+                partitions: partitions.as_slice().into(),
+                compared_at: earliest(|group| group.compared_at),
+                in_sync_at: earliest(|group| group.in_sync_at),
                 compare_at: state.now.instant,
                 ..PartitionGroup::default()
             });
@@ -171,8 +186,8 @@ impl AntiEntropy {
         if comparison.level == TreeLevel::Root {
             let delay = if response == Err(RpcError::NotConnected) || state.sync_proofs.has_recent_weak_read(now) {
                 FAST_COMPARE_INTERVAL
-            } else if group.compared_at.is_none() {
-                // After startup, all peers are compared at once. Spread the later comparisons over the interval.
+            } else if !group.is_staggered {
+                // All new groups are compared at once. Spread the later comparisons over the interval.
                 jitter(self.interval, self.seed, state.view.me, peer)
             } else {
                 self.interval
@@ -187,6 +202,7 @@ impl AntiEntropy {
         comparison.record_result(state, &remote_digests, group.compared_at, &mut self.divergences);
         if comparison.level == TreeLevel::Root {
             group.compared_at = group.compared_at.max(Some(comparison.as_of()));
+            group.is_staggered = true;
             group.margin.adapt(is_match);
             state.stats.comparisons += 1;
             state.stats.comparisons_equal += u64::from(is_match);

@@ -214,6 +214,23 @@ fn divergence_keeps_its_age_until_repaired() {
 }
 
 #[test]
+fn divergence_age_includes_the_downtime_of_a_peer_that_returns_with_more_cores() {
+    let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off anti-entropy=1s");
+    perform(&mut script, "wait 3s");
+    script.world.cluster.kill(1, false);
+    let in_sync_at = stats(&script, 0).in_sync_at;
+    assert!(in_sync_at.is_some());
+    write(&mut script, 0, 7..8, 10);
+    perform(&mut script, "wait 10s");
+    script.world.cluster.nodes[1].set_cores(2);
+    script.world.cluster.env.checker.model.nodes[1].cores = script.world.cluster.nodes[1].cores;
+    script.world.start(1);
+    script.wait(|world| world.cluster.nodes[0].stats().any(|stats| stats.partitions_differing > 0));
+    let stats = stats(&script, 0);
+    assert_eq!((stats.differing_since, stats.in_sync_at), (in_sync_at, in_sync_at));
+}
+
+#[test]
 fn hot_key_raises_no_divergence_alert() {
     let (alert_threshold, pause) = (60 * SECOND, Duration::from_millis(700));
     let mut script = cluster("nodes=2 n=2 r=1 w=1 anti-entropy=300ms");

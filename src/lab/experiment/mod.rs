@@ -112,6 +112,16 @@ impl Experiment {
         asserted.chain(plotted).map(String::as_str).collect()
     }
 
+    /// Whether any case delays, cuts or measures the links between nodes. Only then do the nodes run behind proxies,
+    /// which take CPU time away from them.
+    pub(crate) fn needs_proxies(&self) -> bool {
+        let affects_links =
+            |fault: &FaultSpec| fault.isolate.is_some() || fault.cut.is_some() || fault.slow.is_some() || fault.random;
+        !self.cluster.zones.is_empty()
+            || self.cluster.links.0.iter().any(|delay| *delay != Delay::default())
+            || self.faults.iter().any(|fault| affects_links(fault.get_ref()))
+    }
+
     /// Adapts the experiment to an existing cluster by removing the faults, and the assertions that depend on faults or
     /// node settings. Also returns the descriptions of the removed assertions.
     pub fn for_existing_cluster(mut self) -> (Experiment, Vec<String>) {

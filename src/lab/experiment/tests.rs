@@ -35,6 +35,23 @@ fn existing_cluster_skips_faults_and_dependent_assertions() {
 }
 
 #[test]
+fn only_experiments_that_affect_links_need_proxies() {
+    let needs_proxies =
+        |text: &str| Experiment::parse("my.toml", &format!("{MINIMAL}{text}")).unwrap().experiment.needs_proxies();
+    let fault = |fields: &str| format!("[[faults]]\nat = \"1s\"\n{fields}");
+    assert!(!needs_proxies(""));
+    for fields in ["kill = 1", "stop = 1", "pause = 1", "join = 1", "slow_disk = 1\ndelay = \"5ms\""] {
+        assert!(!needs_proxies(&fault(fields)), "{fields}");
+    }
+    for fields in ["isolate = 1", "cut = 1", "random = true", "slow = 1\ndelay = \"5ms\""] {
+        assert!(needs_proxies(&fault(fields)), "{fields}");
+    }
+    for fields in ["links = [\"0ms\", \"5ms\"]", "zones = [\"eu\", \"us\"]"] {
+        assert!(needs_proxies(&format!("[cluster]\n{fields}")), "{fields}");
+    }
+}
+
+#[test]
 fn quick_soak_overrides_times_and_assertions() {
     let experiment = Builtin::named("soak").unwrap().parse().unwrap().experiment;
     let summary = |experiment: &Experiment| {

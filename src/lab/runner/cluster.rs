@@ -47,7 +47,7 @@ impl<'a> ExperimentCluster<'a> {
         let config = ClusterConfig {
             zones: experiment.cluster.zones.clone(),
             region_rtt: experiment.cluster.region_rtt.0,
-            link_delays: Some(delays(case.cluster.links, 100.0)),
+            link_delays: experiment.needs_proxies().then(|| delays(case.cluster.links, 100.0)),
             seed: experiment.run.seed,
             has_slow_disks: experiment
                 .faults

@@ -27,14 +27,27 @@ pub(super) struct FirstReplicaRoute {
     last_resorts: Vec<NodeId>,
 }
 
+/// A coordinator's failure to execute a forwarded request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Failure {
+    pub(super) node: NodeId,
+    pub(super) rejection: Option<Rejection>,
+    /// Whether `node` is the candidate that was tried last.
+    pub(super) is_latest: bool,
+    /// Whether the latest candidate's [timeout](FirstReplicaRoute::timeout) has yet to expire.
+    pub(super) is_early: bool,
+    /// Whether another candidate still has the request.
+    pub(super) has_other_attempts: bool,
+}
+
 /// What a forwarded request does after a coordinator has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Failover {
     /// Try the next candidate.
     Next,
-    /// Wait for the current candidate, which has its own timer.
+    /// Wait for a response, and try the next candidate only when the timer fires.
     Wait,
-    /// Reject the request as overloaded, unless another candidate still has it.
+    /// Reject the request as overloaded.
     Overloaded,
 }
 
@@ -56,21 +69,20 @@ impl FirstReplicaRoute {
         (time_left / 2).clamp(FORWARD_RETRY_DELAY, FIRST_REPLICA_TIMEOUT)
     }
 
-    /// Decides how to continue after `node` has failed. `has_moved_on` is whether a later candidate has the request.
-    pub(super) fn on_failure(
-        &mut self,
-        node: NodeId,
-        rejection: Option<Rejection>,
-        has_moved_on: bool,
-        candidates: &mut VecDeque<NodeId>,
-    ) -> Failover {
-        match rejection {
-            // The replica is still applying other writes, so no other node may take over.
-            Some(Rejection::Overloaded) => return Failover::Overloaded,
-            Some(Rejection::DiskFull) if self.is_delete => _ = self.keep_as_last_resort(node, candidates),
-            _ => {}
+    /// Decides how to continue after a coordinator has failed.
+    pub(super) fn on_failure(&mut self, failure: Failure, candidates: &mut VecDeque<NodeId>) -> Failover {
+        if failure.rejection == Some(Rejection::DiskFull) && self.is_delete {
+            self.keep_as_last_resort(failure.node, candidates);
         }
-        if has_moved_on { Failover::Wait } else { Failover::Next }
+        match failure.rejection {
+            // An overloaded replica is still applying other writes, so its rejection causes no failover.
+            Some(Rejection::Overloaded) if failure.has_other_attempts => Failover::Wait,
+            Some(Rejection::Overloaded) => Failover::Overloaded,
+            // The request cannot have expired yet, so the replica has misjudged its queueing delay and has not failed.
+            Some(Rejection::Timeout) if failure.is_early => Failover::Wait,
+            _ if failure.has_other_attempts && !failure.is_latest => Failover::Wait,
+            _ => Failover::Next,
+        }
     }
 
     /// Makes a node with a full disk the last candidate. Returns false if it is a last resort already.

@@ -16,7 +16,7 @@ use sloop_wire::types::{ActorId, Instant, NodeId, OperationId};
 use smallvec::SmallVec;
 
 use super::context::{Progress, RequestContext};
-use super::first_replica::{Failover, FirstReplicaRoute, passes_delete_on};
+use super::first_replica::{Failover, Failure, FirstReplicaRoute, passes_delete_on};
 use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, has_large_value};
 use crate::quorum::FORWARDED_LOCAL_QUORUM;
@@ -194,14 +194,16 @@ impl Forward {
             self.last_error = error;
         }
         let Some(route) = &mut self.route else { return self.send_to_next(cx) };
-        let has_moved_on = self.in_flight > 0 && self.tried_nodes.last() != Some(&from);
-        match route.on_failure(from, rejection, has_moved_on, &mut self.candidates) {
-            // The request cannot have expired yet, so the replica has misjudged its queueing delay and has not failed.
-            Failover::Next if rejection == Some(Rejection::Timeout) && cx.now() < self.due_at => Progress::Pending,
+        let failure = Failure {
+            node: from,
+            rejection,
+            is_latest: self.tried_nodes.last() == Some(&from),
+            is_early: cx.now() < self.due_at,
+            has_other_attempts: self.in_flight > 0,
+        };
+        match route.on_failure(failure, &mut self.candidates) {
             Failover::Next => self.send_to_next(cx),
             Failover::Wait => Progress::Pending,
-            // Another replica still has the request, and may complete it.
-            Failover::Overloaded if self.in_flight > 0 => Progress::Pending,
             Failover::Overloaded => self.relay(cx, Err(ServerError::overloaded())),
         }
     }

@@ -696,7 +696,8 @@ impl Shard {
         self.state.rewinds_trees()
     }
 
-    /// Returns whether this shard has compared Merkle trees with the shard of `node` that serves a partition.
+    /// Returns whether this shard has compared all the partitions that it shares with the core of `node` that serves
+    /// `partition`.
     pub fn has_compared(&self, partition: Partition, node: NodeId) -> bool {
         let group = self.state.peer_core((partition, node)).and_then(|peer| self.repair.anti_entropy.groups.get(&peer));
         group.is_some_and(|group| group.compared_at.is_some())

@@ -45,7 +45,7 @@ pub(super) struct Failure {
 pub(super) enum Failover {
     /// Try the next candidate.
     Next,
-    /// Wait for a response, and try the next candidate only when the timer fires.
+    /// Wait for any outstanding response, and try the next candidate only when the timer fires.
     Wait,
     /// Reject the request as overloaded.
     Overloaded,
@@ -75,8 +75,9 @@ impl FirstReplicaRoute {
             self.keep_as_last_resort(failure.node, candidates);
         }
         match failure.rejection {
-            // An overloaded replica is still applying other writes, so its rejection causes no failover.
+            // Another replica still has the request, and may complete it.
             Some(Rejection::Overloaded) if failure.has_other_attempts => Failover::Wait,
+            // The replica is still applying other writes, with which another coordinator would race.
             Some(Rejection::Overloaded) => Failover::Overloaded,
             // The request cannot have expired yet, so the replica has misjudged its queueing delay and has not failed.
             Some(Rejection::Timeout) if failure.is_early => Failover::Wait,

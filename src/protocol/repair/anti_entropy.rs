@@ -50,8 +50,8 @@ pub(crate) struct PartitionGroup {
     partitions: Arc<[Partition]>,
     /// When the roots are next compared.
     compare_at: Instant,
-    /// Whether `compare_at` has been offset from that of the other groups.
-    is_staggered: bool,
+    /// Whether this group has completed a comparison of all roots. Until then, `compared_at` is inherited.
+    has_compared_roots: bool,
     /// When the leaves of the divergent partitions are next compared.
     recheck_at: Option<Instant>,
     in_flight: Option<Comparison>,
@@ -109,8 +109,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Regroups the partitions by peer core. A group whose partitions are unchanged keeps its state. A new group keeps
-    /// what earlier comparisons have shown about all of its partitions, so that divergences keep their age.
+    /// Regroups the partitions by peer core. A group whose partitions are unchanged keeps its state. A new group
+    /// inherits the times of earlier comparisons, which date its divergences, if all of its partitions have had one.
     pub(super) fn on_view(&mut self, state: &mut ShardState) {
         let mut shared = BTreeMap::<PeerCore, Vec<Partition>>::new();
         for partition in state.partitions().filter(|partition| state.is_replica(*partition)) {
@@ -186,7 +186,7 @@ impl AntiEntropy {
         if comparison.level == TreeLevel::Root {
             let delay = if response == Err(RpcError::NotConnected) || state.sync_proofs.has_recent_weak_read(now) {
                 FAST_COMPARE_INTERVAL
-            } else if !group.is_staggered {
+            } else if !group.has_compared_roots {
                 // All new groups are compared at once. Spread the later comparisons over the interval.
                 jitter(self.interval, self.seed, state.view.me, peer)
             } else {
@@ -202,7 +202,7 @@ impl AntiEntropy {
         comparison.record_result(state, &remote_digests, group.compared_at, &mut self.divergences);
         if comparison.level == TreeLevel::Root {
             group.compared_at = group.compared_at.max(Some(comparison.as_of()));
-            group.is_staggered = true;
+            group.has_compared_roots = true;
             group.margin.adapt(is_match);
             state.stats.comparisons += 1;
             state.stats.comparisons_equal += u64::from(is_match);

@@ -12,6 +12,8 @@ mod tests;
 
 use std::collections::BTreeSet;
 
+use sloop_wire::ring::region_of;
+
 pub(crate) use self::case::{CASE_DIMENSIONS, Case, ClientCase, ClusterCase, Setting, is_one_of};
 pub use self::error::{ExperimentError, closest_name};
 pub use self::format::Experiment;
@@ -112,12 +114,17 @@ impl Experiment {
         asserted.chain(plotted).map(String::as_str).collect()
     }
 
+    fn has_several_regions(&self) -> bool {
+        let zones = &self.cluster.zones;
+        zones.iter().any(|zone| region_of(zone) != region_of(&zones[0]))
+    }
+
     /// Whether any case delays, cuts or measures the links between nodes. Only then do the nodes run behind proxies,
     /// which take CPU time away from them.
     pub(crate) fn needs_proxies(&self) -> bool {
         let affects_links =
             |fault: &FaultSpec| fault.isolate.is_some() || fault.cut.is_some() || fault.slow.is_some() || fault.random;
-        !self.cluster.zones.is_empty()
+        self.has_several_regions()
             || self.cluster.links.0.iter().any(|delay| *delay != Delay::default())
             || self.faults.iter().any(|fault| affects_links(fault.get_ref()))
     }

@@ -4,12 +4,11 @@ use std::ops::Range;
 
 use sloop_cluster::MAX_NODES;
 use sloop_wire::limits::{MAX_REPLICATION_FACTOR, MAX_TTL, MIN_TTL};
-use sloop_wire::ring::region_of;
 use toml::Spanned;
 
 use super::case::{ClusterCase, workload};
 use super::error::closest_name;
-use super::format::{Assertion, ClientSpec, ClusterSpec, Dimension, Experiment, FaultSpec, Filter, Plot, PlotKind};
+use super::format::{Assertion, ClientSpec, Dimension, Experiment, FaultSpec, Filter, Plot, PlotKind};
 use super::values::{NodeSelector, Rate, Text, Time};
 use super::workloads::parse_script;
 
@@ -38,8 +37,7 @@ fn validate_variant(experiment: &Experiment) -> Result<(), ValidationError> {
             return Err(located(format!("name = {:?}: two groups of clients have this name", names[i])));
         }
     }
-    let ClusterSpec { zones, region_rtt, .. } = &experiment.cluster;
-    if !region_rtt.0.is_zero() && zones.iter().all(|zone| region_of(zone) == region_of(&zones[0])) {
+    if !experiment.cluster.region_rtt.0.is_zero() && !experiment.has_several_regions() {
         return Err(unlocated("region_rtt needs zones in several regions: zones = [\"eu\", \"us\"]".to_owned()));
     }
     if experiment.run.one_partition && experiment.clients.iter().any(|clients| clients.get_ref().raw) {

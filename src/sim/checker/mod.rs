@@ -190,6 +190,7 @@ impl Checker {
             node_model.drop_key(key);
         }
         node_model.lost_data_at = now;
+        node_model.rebuilt_at = now;
         node_model.suspended.remove(&partition);
         node_model.missing.insert(partition);
     }

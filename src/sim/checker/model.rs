@@ -182,6 +182,8 @@ pub(crate) struct NodeModel {
     pub interrupted_at: Instant,
     /// When the node last lost data that it had stored durably.
     pub lost_data_at: Instant,
+    /// When the node last dropped corrupt keys.
+    pub rebuilt_at: Instant,
     /// When a fault last affected the node.
     pub last_fault_at: Instant,
     /// The same, but without cuts between regions.
@@ -313,9 +315,21 @@ impl Model {
         call
     }
 
+    /// Whether W replicas have acknowledged a write, not counting those that lost it to corruption while it was in
+    /// flight. Such a replica may have been restored from others that had not stored the write yet. The same cannot
+    /// happen after the loss of a disk, because the layout change waits for the writes in flight.
+    pub(crate) fn is_replica_acknowledged(&self, call: &Call, WriteResult { dot, quorum, .. }: &WriteResult) -> bool {
+        let has_lost_write = |node: &&NodeModel| {
+            node.rebuilt_at > call.started_at
+                && node.dropped.get(call.key()).is_some_and(|history| history.covers(*dot))
+                && node.data.get(call.key()).is_none_or(|versions| !versions.history().covers(*dot))
+        };
+        usize::from(quorum.replicas) >= usize::from(quorum.required) + self.nodes.iter().filter(has_lost_write).count()
+    }
+
     /// Records that a client has received a reply, or has given up on it.
     pub(crate) fn on_received(&mut self, now: Instant, call: &Call, outcome: Option<&Outcome>) {
-        let Some(Ok(Reply::Write(WriteResult { dot, quorum, .. }))) = outcome else { return };
+        let Some(Ok(Reply::Write(written @ WriteResult { dot, quorum, .. }))) = outcome else { return };
         self.acknowledged += 1;
         let number = self.acknowledged;
         let requested = call.request.options().quorum;
@@ -326,8 +340,8 @@ impl Model {
             _ => requested.max(quorum.required),
         };
         let region = self.region_of(call).map(str::to_owned);
+        let by_replicas = self.is_replica_acknowledged(call, written);
         let key_model = self.key(call.key());
-        let by_replicas = quorum.replicas >= quorum.required;
         key_model.acknowledged.entry(*dot).or_insert(Acknowledged { acked_at: now, by_replicas });
         if !by_replicas {
             return;
@@ -487,6 +501,7 @@ impl NodeModel {
             is_restored: false,
             interrupted_at: Instant(0),
             lost_data_at: Instant(0),
+            rebuilt_at: Instant(0),
             last_fault_at: Instant(0),
             last_local_fault_at: Instant(0),
             data: BTreeMap::new(),

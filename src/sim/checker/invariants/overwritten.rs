@@ -72,7 +72,11 @@ impl Overwritten {
         let mut others = history.versions().iter().filter(|(dot, _)| !duplicates.contains(dot));
         let is_replaced =
             others.any(|(_, other)| duplicates.iter().any(|duplicate| other.author.saw.contains(duplicate)));
-        if quorum.replicas < quorum.required || model.losses > 0 || is_replaced || model.overlaps_resize(call) {
+        if !model.is_replica_acknowledged(call, written)
+            || model.losses > 0
+            || is_replaced
+            || model.overlaps_resize(call)
+        {
             return;
         }
         // A retried put only has to replace values whose timestamps are older than its first attempt.

@@ -23,8 +23,8 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
 }
 
 /// Checks that every later read would see this write, whichever node coordinates it.
-fn check_write(model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &WriteResult) -> CheckResult {
-    if quorum.replicas < quorum.required {
+fn check_write(model: &Model, call: &Call, written @ WriteResult { dot, quorum, .. }: &WriteResult) -> CheckResult {
+    if !model.is_replica_acknowledged(call, written) {
         return Ok(());
     }
     let mut views = model.nodes.iter().filter_map(view_for_reads);
@@ -184,9 +184,9 @@ pub(super) fn session(model: &Model, _: Instant, observation: &Observation<'_>) 
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::Get;
+    use sloop_wire::message::{Get, QuorumReport, WriteMode};
 
-    use super::super::fixture::{Fixture, dot, found, get, key, version_set};
+    use super::super::fixture::{Fixture, dot, found, get, key, put, version_set, written};
     use super::*;
 
     fn check_reply(fixture: &Fixture, returned: &[(Dot, &'static str)], r: u8) -> CheckResult {
@@ -230,6 +230,26 @@ mod tests {
         fixture.model.nodes[2].is_alive = true;
         fixture.store(1, &version_set(&[(1, 1)], &[&version]));
         assert_eq!(check(&fixture), Ok(()), "one of any two replicas has it");
+    }
+
+    #[test]
+    fn replica_that_loses_a_write_in_flight_to_corruption_does_not_count() {
+        let mut fixture = Fixture::new(3);
+        let version = fixture.create(dot(1, 1), &[], Some("a"));
+        for node in 0..2 {
+            fixture.store(node, &version_set(&[(1, 1)], &[&version]));
+        }
+        let call = fixture.call(put("a", WriteMode::Blind, None));
+        let quorum = QuorumReport { n: 3, required: 2, replicas: 2, ..QuorumReport::default() };
+        let result = WriteResult { quorum, ..written(dot(1, 1), &[], false) };
+        let after_start = Instant(call.started_at.0 + 1);
+        fixture.model.nodes[1].rebuilt_at = after_start;
+        assert!(fixture.model.is_replica_acknowledged(&call, &result), "the node has lost other keys");
+        fixture.model.nodes[1].drop_key(&key());
+        assert_eq!(check_write(&fixture.model, &call, &result), Ok(()));
+        fixture.model.nodes[1].rebuilt_at = Instant(0);
+        fixture.model.nodes[1].lost_data_at = after_start;
+        assert!(check_write(&fixture.model, &call, &result).is_err(), "a lost disk is no excuse");
     }
 
     #[test]

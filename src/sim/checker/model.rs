@@ -182,6 +182,8 @@ pub(crate) struct NodeModel {
     pub interrupted_at: Instant,
     /// When the node last lost data that it had stored durably.
     pub lost_data_at: Instant,
+    /// Whether the node has lost its disk since it last published `view`, which therefore no longer applies.
+    pub is_view_lost: bool,
     /// When the node last dropped corrupt keys.
     pub rebuilt_at: Instant,
     /// When a fault last affected the node.
@@ -418,6 +420,7 @@ impl Model {
             }
         }
         node_model.view = Some(Arc::clone(view));
+        node_model.is_view_lost = false;
         self.highest_layout = self.highest_layout.max(view.newest_layout_id().number);
         let rtt = self.slow_node_rtt(node);
         for call in self.calls.values_mut().filter(|call| call.node == node) {
@@ -448,6 +451,7 @@ impl Model {
             node_model.drop_key(key);
         }
         node_model.lost_data_at = now;
+        node_model.is_view_lost = true;
         node_model.hints.clear();
         node_model.missing.clear();
     }
@@ -501,6 +505,7 @@ impl NodeModel {
             is_restored: false,
             interrupted_at: Instant(0),
             lost_data_at: Instant(0),
+            is_view_lost: false,
             rebuilt_at: Instant(0),
             last_fault_at: Instant(0),
             last_local_fault_at: Instant(0),

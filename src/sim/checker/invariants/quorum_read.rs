@@ -103,7 +103,8 @@ fn check_visible_on(
 ) -> CheckResult {
     let partition = model.ring.partition(key);
     let responds = |node: &NodeModel| {
-        let node_view = if node.id == view.me { Some(view) } else { node.view.as_deref() };
+        let node_view =
+            if node.id == view.me { Some(view) } else { node.view.as_deref().filter(|_| !node.is_view_lost) };
         // A replica with a newer layout rejects requests that use an older one.
         let is_available = node.is_alive && !node.missing.contains(&partition);
         is_available
@@ -228,6 +229,11 @@ mod tests {
         fixture.model.nodes[2].is_alive = false;
         assert_eq!(check(&fixture), Ok(()), "a dead replica serves no reads");
         fixture.model.nodes[2].is_alive = true;
+        fixture.model.lose_disk(Instant(20), 2);
+        assert_eq!(check(&fixture), Ok(()), "nor does one that has restarted with an empty disk");
+        let view = fixture.model.nodes[2].view.clone().unwrap();
+        fixture.model.set_view(2, Instant(30), &view);
+        assert!(check(&fixture).is_err(), "the replica claims to have its data");
         fixture.store(1, &version_set(&[(1, 1)], &[&version]));
         assert_eq!(check(&fixture), Ok(()), "one of any two replicas has it");
     }

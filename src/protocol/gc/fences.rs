@@ -13,13 +13,14 @@ use crate::causality::VersionSet;
 use crate::io::{ScanPage, SenderState};
 use crate::merkle::key_digest;
 use crate::peer::{PeerRequest, Vote, VoteKind};
+use crate::table::Table;
 
 /// The fences and hidden keys of one shard.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Fences {
     rounds: BTreeMap<Partition, RoundNumbers>,
     /// Keys that are about to be purged or were just purged, each with the digest on which all replicas agreed.
-    hidden_keys: BTreeMap<Key, HiddenKey>,
+    hidden_keys: Table<Key, HiddenKey>,
     /// Partitions that this node does not replicate, and that have had no WAL append since this shard began to drain.
     unwritten_partitions: BTreeSet<Partition>,
 }
@@ -40,6 +41,10 @@ struct HiddenKey {
 }
 
 impl Fences {
+    pub(crate) fn new(seed: u64) -> Fences {
+        Fences { rounds: BTreeMap::new(), hidden_keys: Table::new(seed), unwritten_partitions: BTreeSet::new() }
+    }
+
     /// Returns the last round for which this shard has drained. Its RPCs for the partition carry this number.
     pub(crate) fn drained_round(&self, partition: Partition) -> u32 {
         self.rounds.get(&partition).map_or(0, |rounds| rounds.drained)
@@ -91,7 +96,7 @@ impl Fences {
 
     /// Unhides the keys whose timeout has passed.
     pub(crate) fn unhide_expired(&mut self, now: Instant) {
-        self.hidden_keys.retain(|_, hidden| now < hidden.until);
+        self.hidden_keys.retain(|hidden| now < hidden.until);
     }
 
     pub(crate) fn hidden_count(&self) -> usize {

@@ -171,7 +171,7 @@ impl ShardState {
             pending_responses: RequestTable::new(seed),
             coordinated_requests: 0,
             maybe_written: BTreeMap::new(),
-            fences: Fences::default(),
+            fences: Fences::new(seed),
             stats: Stats::default(),
         }
     }

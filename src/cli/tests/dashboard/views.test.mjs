@@ -3,7 +3,7 @@
 
 import assert from 'node:assert/strict'
 import { readFileSync } from 'node:fs'
-import { after, test } from 'node:test'
+import { after, describe, test } from 'node:test'
 
 import { FAILURES } from '../../../control/dashboard/queries.js'
 import { launchBrowser, openPage } from './browser.mjs'
@@ -53,24 +53,27 @@ after(async () => {
   server.close()
 })
 
-for (const [state, view, options = {}] of [...CLUSTER, ...CLUSTER_VARIANTS, ...OTHER_VIEWS]) {
-  const name = [state, view, ...Object.entries(options).map(([option, value]) => `${option}=${value}`)].join(' ')
-  test(name, async () => {
-    const page = await openPage(browser, `${url}/?state=${state}#${view}`, options)
-    await page.untilRendered()
-    if (state === 'gone') await page.until("$('.old')")
-    if (process.env.SCREENSHOTS) {
-      const path = `${process.env.SCREENSHOTS}/${name.replace(/[^\w=]+/g, '-')}.png`
-      await page.tab.screenshot({ path, fullPage: options.isPhone })
-    }
-    const problems = await page.problems()
-    await page.tab.close()
-    assert.deepEqual(
-      problems.filter(problem => !EXPECTED[state]?.test(problem)),
-      [],
-    )
-  })
-}
+// Each test mostly waits for the page's animation to settle.
+describe('views', { concurrency: 3 }, () => {
+  for (const [state, view, options = {}] of [...CLUSTER, ...CLUSTER_VARIANTS, ...OTHER_VIEWS]) {
+    const name = [state, view, ...Object.entries(options).map(([option, value]) => `${option}=${value}`)].join(' ')
+    test(name, async () => {
+      const page = await openPage(browser, `${url}/?state=${state}#${view}`, options)
+      await page.untilRendered()
+      if (state === 'gone') await page.until("$('.old')")
+      if (process.env.SCREENSHOTS) {
+        const path = `${process.env.SCREENSHOTS}/${name.replace(/[^\w=]+/g, '-')}.png`
+        await page.tab.screenshot({ path, fullPage: options.isPhone })
+      }
+      const problems = await page.problems()
+      await page.tab.close()
+      assert.deepEqual(
+        problems.filter(problem => !EXPECTED[state]?.test(problem)),
+        [],
+      )
+    })
+  }
+})
 
 test('hot keys that the token may not read are redacted', async () => {
   const page = await openPage(browser, `${url}/?state=healthy#requests`)

@@ -1,27 +1,40 @@
 //! A pool of threads for blocking point reads, which uses as many threads as the reads need.
 //!
-//! Most reads take a microsecond or two: every write of a new key reads the LSM tree, and stops at its Bloom filters.
-//! Waking a thread costs more than that, so one thread serves all reads and returns their results in batches. Only
-//! while reads are slow does each thread wake another before it blocks, until the disk has as many reads in flight as
-//! the pool has threads. Threads start on demand and exit when idle.
+//! Most reads take a few microseconds: every write of a new key reads the LSM tree, and stops at its Bloom filters.
+//! Waking a thread costs about as much, so one thread serves all reads and returns their results in batches, with help
+//! only if it falls behind. While reads wait for the disk, each thread wakes another before it blocks, until the disk
+//! has as many reads in flight as the pool has threads. Threads start on demand and exit when idle.
+//!
+//! Elapsed time alone cannot tell a slow disk from a busy CPU, on which more threads would only add context switches.
+//! A read therefore counts as slow only if its thread has blocked, rather than been preempted.
 
 #![expect(clippy::disallowed_types, reason = "a worker takes the lock once per batch of misses, and no I/O holds it")]
 
 use std::collections::VecDeque;
+use std::ffi::c_long;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Builder, Scope, Thread};
 use std::time::Duration;
 
+use nix::sys::resource::{UsageWho, getrusage};
 use sloop_wire::types::Instant;
 
 use crate::clock::Clock;
 
-/// Read latency above which reads run in parallel. A read from the page cache takes about 10 µs, and one from a fast
-/// disk 40 to 100 µs.
-const SLOW_READ: Duration = Duration::from_micros(25);
+/// A read that takes less than this has not waited for the disk. Even a fast disk needs 40 to 100 µs.
+const MIN_DISK_LATENCY: Duration = Duration::from_micros(25);
 
-/// Number of reads over which the latency is averaged.
-const LATENCY_WINDOW: u32 = 16;
+/// Average I/O wait per read above which reads run in parallel, because waking a thread costs less.
+const SLOW_IO_WAIT: Duration = Duration::from_micros(10);
+
+/// Number of queued reads per active thread at which another thread is worth waking even if no read blocks.
+const BACKLOG_PER_THREAD: usize = 16;
+
+/// If no read has started for this long, queued reads get another thread even though reads are fast on average.
+const STALL_TIMEOUT: Duration = Duration::from_millis(1);
+
+/// Number of reads over which the I/O wait is averaged.
+const IO_WAIT_WINDOW: u32 = 16;
 
 /// Time for which a thread may collect the results of fast reads before it delivers them.
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(1);
@@ -67,44 +80,77 @@ struct State<T> {
     is_closed: bool,
 }
 
+impl<T> State<T> {
+    /// Decides whether a thread that is between batches takes another. `last_start` is when it started its last read.
+    fn keeps_reading(&mut self, last_start: Option<Instant>, now: Instant) -> bool {
+        // This thread's own progress says nothing about the others, which may all be stuck.
+        self.load.last_progress.take_if(|progress| Some(*progress) == last_start);
+        let others = self.threads - self.idle.len() - 1;
+        let is_needed = self.load.needs_thread(self.queue.len(), others, now);
+        if is_needed {
+            self.load.last_progress = Some(now);
+        }
+        is_needed
+    }
+}
+
 /// Decides from recent reads how many threads should be reading.
 #[derive(Clone, Copy, Debug)]
 struct Load {
-    /// Exponential moving average of the read latency.
-    latency: Duration,
-    /// When the most recent read started.
-    last_start: Instant,
+    /// Exponential moving average of the time that a read waits for the disk.
+    io_wait: Duration,
+    /// When a thread last started a read or was woken, or `None` if that thread has since finished its batch.
+    last_progress: Option<Instant>,
     /// Maximum number of concurrent reads. The size of a value is unknown until it has been read, so this limit drops
     /// after a large value, and rises by one after each small one.
     max_depth: usize,
 }
 
 impl Load {
-    fn new(now: Instant) -> Load {
-        Load { latency: Duration::ZERO, last_start: now, max_depth: 1 }
+    fn new() -> Load {
+        Load { io_wait: Duration::ZERO, last_progress: None, max_depth: 1 }
     }
 
-    fn record(&mut self, latency: Duration, bytes: usize) {
-        self.latency = (self.latency * (LATENCY_WINDOW - 1) + latency) / LATENCY_WINDOW;
+    fn record(&mut self, io_wait: Duration, bytes: usize) {
+        self.io_wait = (self.io_wait * (IO_WAIT_WINDOW - 1) + io_wait) / IO_WAIT_WINDOW;
         self.max_depth = (TARGET_BYTES / bytes.max(1)).clamp(1, self.max_depth + 1);
     }
 
     fn is_slow(&self) -> bool {
-        self.latency >= SLOW_READ
+        self.io_wait >= SLOW_IO_WAIT
     }
 
-    /// Returns whether queued reads need a thread in addition to the `active` ones.
-    fn needs_thread(&self, active: usize, now: Instant) -> bool {
-        let is_blocked = now.since(self.last_start) >= SLOW_READ;
-        active == 0 || (active < self.max_depth && (self.is_slow() || is_blocked))
+    /// Returns whether `queued` reads need a thread in addition to the `active` ones.
+    fn needs_thread(&self, queued: usize, active: usize, now: Instant) -> bool {
+        let is_backlogged = queued > active * BACKLOG_PER_THREAD;
+        let is_stalled = self.last_progress.is_none_or(|progress| now.since(progress) >= STALL_TIMEOUT);
+        queued > 0 && active < self.max_depth && (self.is_slow() || is_backlogged || is_stalled)
+    }
+}
+
+/// Detects that the calling thread has blocked, by counting its voluntary context switches.
+struct BlockDetector {
+    switches: Option<c_long>,
+}
+
+impl BlockDetector {
+    fn start() -> BlockDetector {
+        BlockDetector {
+            switches: getrusage(UsageWho::RUSAGE_THREAD).ok().map(|usage| usage.voluntary_context_switches()),
+        }
+    }
+
+    /// Returns whether the thread has blocked since the last call, or true if the kernel does not tell.
+    fn has_blocked(&mut self) -> bool {
+        let before = std::mem::replace(self, BlockDetector::start()).switches;
+        before.is_none() || before != self.switches
     }
 }
 
 impl<R: Reader> ReaderPool<R> {
     /// Creates a pool of up to `max_threads` threads. It serves no reads until a thread calls [`ReaderPool::run`].
     pub(super) fn new(thread_name: String, max_threads: usize, clock: Clock) -> ReaderPool<R> {
-        let load = Load::new(clock.instant());
-        let state = State { queue: VecDeque::new(), threads: 1, idle: Vec::new(), load, is_closed: false };
+        let state = State { queue: VecDeque::new(), threads: 1, idle: Vec::new(), load: Load::new(), is_closed: false };
         ReaderPool { thread_name, max_threads, clock, state: Mutex::new(state) }
     }
 
@@ -132,9 +178,10 @@ impl<R: Reader> ReaderPool<R> {
     }
 
     fn serve<'scope>(&'scope self, reader: &'scope R, scope: &'scope Scope<'scope, '_>, is_first: bool) {
-        while self.wait_for_reads(is_first) {
+        let mut last_start = None;
+        while self.wait_for_reads(is_first, last_start) {
             self.start_spare(reader, scope);
-            self.read_batch(reader);
+            last_start = self.read_batch(reader);
         }
     }
 
@@ -156,14 +203,13 @@ impl<R: Reader> ReaderPool<R> {
     }
 
     /// Blocks until this thread is needed. Returns false if it should exit instead.
-    fn wait_for_reads(&self, is_first: bool) -> bool {
+    fn wait_for_reads(&self, is_first: bool, last_start: Option<Instant>) -> bool {
         let mut state = self.lock();
         if state.is_closed {
             return false;
         }
         let now = self.clock.instant();
-        let others = state.threads - state.idle.len() - 1;
-        if !state.queue.is_empty() && state.load.needs_thread(others, now) {
+        if state.keeps_reading(last_start, now) {
             return true;
         }
         let me = thread::current();
@@ -183,23 +229,28 @@ impl<R: Reader> ReaderPool<R> {
         }
     }
 
-    /// Performs queued reads until their results are due, and delivers them.
-    fn read_batch(&self, reader: &R) {
+    /// Performs queued reads until their results are due, and delivers them. Returns when the last one started.
+    fn read_batch(&self, reader: &R) -> Option<Instant> {
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         let mut oldest = None;
+        let mut last_start = None;
+        let mut detector = BlockDetector::start();
         let mut state = self.lock();
         let batch_start = self.clock.instant();
         let mut now = batch_start;
         while let Some((request, submitted_at)) = state.queue.pop_front() {
             oldest.get_or_insert(submitted_at);
-            state.load.last_start = now;
+            last_start = Some(now);
+            state.load.last_progress = last_start;
             Self::unlock_and_wake(state, now);
             let bytes = reader.read(request, &mut batch);
             let started_at = std::mem::replace(&mut now, self.clock.instant());
+            let latency = now.since(started_at);
+            let io_wait = if latency >= MIN_DISK_LATENCY && detector.has_blocked() { latency } else { Duration::ZERO };
             batch_bytes += bytes;
             state = self.lock();
-            state.load.record(now.since(started_at), bytes);
+            state.load.record(io_wait, bytes);
             if state.load.is_slow() || batch_bytes >= TARGET_BYTES || now.since(batch_start) >= MAX_BATCH_DELAY {
                 break;
             }
@@ -210,14 +261,15 @@ impl<R: Reader> ReaderPool<R> {
         {
             reader.deliver(batch, now.since(submitted_at));
         }
+        last_start
     }
 
     /// Releases the lock, and then wakes an idle thread if the queued reads need one.
     fn unlock_and_wake(mut state: MutexGuard<'_, State<R::Request>>, now: Instant) {
-        if !state.queue.is_empty()
-            && state.load.needs_thread(state.threads - state.idle.len(), now)
+        if state.load.needs_thread(state.queue.len(), state.threads - state.idle.len(), now)
             && let Some(thread) = state.idle.pop()
         {
+            state.load.last_progress = Some(now);
             drop(state);
             thread.unpark();
         }
@@ -233,19 +285,19 @@ mod tests {
     use super::*;
     use crate::fixtures::TIMEOUT;
 
-    const FAST: Duration = Duration::from_micros(2);
+    const FAST: Duration = Duration::ZERO;
     const COLD: Duration = Duration::from_micros(100);
 
     fn load_after(reads: impl IntoIterator<Item = (Duration, usize)>) -> Load {
-        let mut load = Load::new(Instant(0));
-        for (latency, bytes) in reads {
-            load.record(latency, bytes);
+        let mut load = Load { last_progress: Some(Instant(0)), ..Load::new() };
+        for (io_wait, bytes) in reads {
+            load.record(io_wait, bytes);
         }
         load
     }
 
     fn depth(load: Load) -> usize {
-        (0..).find(|active| !load.needs_thread(*active, load.last_start)).unwrap()
+        (0..).find(|active| !load.needs_thread(1, *active, Instant(0))).unwrap()
     }
 
     #[test]
@@ -253,7 +305,7 @@ mod tests {
         assert_eq!(depth(load_after([(FAST, 100); 100])), 1);
         assert_eq!(depth(load_after([(FAST, 100); 100].into_iter().chain([(COLD, 100)]))), 1);
         assert!(depth(load_after([(COLD, 100); 16])) >= 16);
-        assert_eq!(depth(load_after([(COLD, 100); 100].into_iter().chain([(FAST, 100); 32]))), 1);
+        assert_eq!(depth(load_after([(COLD, 100); 100].into_iter().chain([(FAST, 100); 48]))), 1);
     }
 
     #[test]
@@ -263,9 +315,62 @@ mod tests {
     }
 
     #[test]
+    fn backlog_of_fast_reads_uses_several_threads() {
+        let load = load_after([(FAST, 100); 100]);
+        let threads = |queued| (0..).find(|active| !load.needs_thread(queued, *active, Instant(0))).unwrap();
+        assert_eq!([0, 1, 16, 17, 64].map(threads), [0, 1, 1, 2, 4]);
+    }
+
+    #[test]
     fn blocked_reader_gets_help() {
         let load = load_after([(FAST, 100); 100]);
-        assert!(load.needs_thread(1, load.last_start + SLOW_READ));
+        assert!(!load.needs_thread(1, 1, Instant(0) + STALL_TIMEOUT / 2));
+        assert!(load.needs_thread(1, 1, Instant(0) + STALL_TIMEOUT));
+    }
+
+    /// Runs each request, which is a function.
+    struct Caller;
+
+    impl Reader for Caller {
+        type Request = fn();
+        type Output = ();
+
+        fn read(&self, request: fn(), _: &mut Vec<()>) -> usize {
+            request();
+            0
+        }
+
+        fn deliver(&self, _: Vec<()>, _: Duration) {}
+    }
+
+    #[test]
+    fn reads_are_slow_only_if_they_block() {
+        let is_slow_after = |read: fn()| {
+            let pool = ReaderPool::<Caller>::new("read".to_owned(), 1, Clock::start());
+            pool.submit([read; 100]);
+            while pool.read_batch(&Caller).is_some() {}
+            pool.lock().load.is_slow()
+        };
+        assert!(is_slow_after(|| thread::park_timeout(COLD)));
+        assert!(!is_slow_after(|| {
+            let clock = Clock::start();
+            let end = clock.instant() + COLD;
+            while clock.instant() < end {
+                std::hint::spin_loop();
+            }
+        }));
+    }
+
+    #[test]
+    fn helper_of_blocked_reader_drains_the_queue() {
+        let pool = ReaderPool::<Caller>::new("read".to_owned(), 2, Clock::start());
+        // The other thread is blocked in a read.
+        pool.lock().threads = 2;
+        let read: fn() = || {};
+        pool.submit([read]);
+        let last_start = pool.read_batch(&Caller);
+        pool.submit([read]);
+        assert!(pool.lock().keeps_reading(last_start, last_start.unwrap()));
     }
 
     /// A read reports that it has started, and then blocks until the test drops the sender of its gate.

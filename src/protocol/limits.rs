@@ -291,8 +291,9 @@ pub const HINT_RETRY_DELAY: Duration = Duration::from_millis(500);
 pub const TOMBSTONE_GRACE: Duration = Duration::from_secs(3_600);
 
 /// Maximum interval at which a shard checks each partition for collectable keys; a quarter of the grace period if that
-/// is shorter. Keys that become collectable within one interval share a round.
-pub const MAX_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// is shorter. Keys that become collectable within one interval share a round, with its messages and the LSM blocks
+/// that it reads.
+pub const MAX_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of partitions in which a shard concurrently leads a GC round or drops expired values. A round spends
 /// most of its time waiting for five round trips and one fsync.
@@ -309,7 +310,7 @@ pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 pub const MIN_CLOCK_FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum credit for unthrottled garbage collection, in keys. A shard earns one credit for each tombstone or expiring
-/// value that it stores. The limit is enough for the writes between two sweeps.
+/// value that it stores. Sweeps are spread evenly over their interval, so they use up the credit continuously.
 pub const MAX_GC_CREDIT: u32 = 65_536;
 
 /// Maximum number of keys in a garbage collection round. They are sent in one message, and each replica has to read

@@ -6,7 +6,7 @@
 //! has as many reads in flight as the pool has threads. Threads start on demand and exit when idle.
 //!
 //! Elapsed time alone cannot tell a slow disk from a busy CPU, on which more threads would only add context switches.
-//! A read therefore counts as slow only if its thread has blocked, rather than been preempted.
+//! A read therefore counts as slow only if its thread blocked; preemption does not count.
 
 #![expect(clippy::disallowed_types, reason = "a worker takes the lock once per batch of misses, and no I/O holds it")]
 
@@ -82,7 +82,7 @@ struct State<T> {
 
 impl<T> State<T> {
     /// Decides whether a thread that is between batches takes another. `last_start` is when it started its last read.
-    fn keeps_reading(&mut self, last_start: Option<Instant>, now: Instant) -> bool {
+    fn try_continue(&mut self, last_start: Option<Instant>, now: Instant) -> bool {
         // This thread's own progress says nothing about the others, which may all be stuck.
         self.load.last_progress.take_if(|progress| Some(*progress) == last_start);
         let others = self.threads - self.idle.len() - 1;
@@ -140,7 +140,7 @@ impl BlockDetector {
         }
     }
 
-    /// Returns whether the thread has blocked since the last call, or true if the kernel does not tell.
+    /// Returns whether the thread has blocked since the last call, or true if `getrusage` fails.
     fn has_blocked(&mut self) -> bool {
         let before = std::mem::replace(self, BlockDetector::start()).switches;
         before.is_none() || before != self.switches
@@ -209,7 +209,7 @@ impl<R: Reader> ReaderPool<R> {
             return false;
         }
         let now = self.clock.instant();
-        if state.keeps_reading(last_start, now) {
+        if state.try_continue(last_start, now) {
             return true;
         }
         let me = thread::current();
@@ -244,8 +244,10 @@ impl<R: Reader> ReaderPool<R> {
             last_start = Some(now);
             state.load.last_progress = last_start;
             Self::unlock_and_wake(state, now);
+            // Waiting for the lock is not waiting for the disk.
+            let started_at = self.clock.instant();
             let bytes = reader.read(request, &mut batch);
-            let started_at = std::mem::replace(&mut now, self.clock.instant());
+            now = self.clock.instant();
             let latency = now.since(started_at);
             let io_wait = if latency >= MIN_DISK_LATENCY && detector.has_blocked() { latency } else { Duration::ZERO };
             batch_bytes += bytes;
@@ -362,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn helper_of_blocked_reader_drains_the_queue() {
+    fn own_progress_does_not_hide_a_blocked_reader() {
         let pool = ReaderPool::<Caller>::new("read".to_owned(), 2, Clock::start());
         // The other thread is blocked in a read.
         pool.lock().threads = 2;
@@ -370,7 +372,7 @@ mod tests {
         pool.submit([read]);
         let last_start = pool.read_batch(&Caller);
         pool.submit([read]);
-        assert!(pool.lock().keeps_reading(last_start, last_start.unwrap()));
+        assert!(pool.lock().try_continue(last_start, last_start.unwrap()));
     }
 
     /// A read reports that it has started, and then blocks until the test drops the sender of its gate.

@@ -310,8 +310,8 @@ pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 pub const MIN_CLOCK_FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum credit for unthrottled garbage collection, in keys. A shard earns one credit for each tombstone or expiring
-/// value that it stores. Sweeps are spread evenly over their interval, so they use up the credit continuously.
-pub const MAX_GC_CREDIT: u32 = 65_536;
+/// value that it stores. The limit is enough for the writes between two sweeps of a busy partition.
+pub const MAX_GC_CREDIT: u32 = 400_000;
 
 /// Maximum number of keys in a garbage collection round. They are sent in one message, and each replica has to read
 /// them within [`PEER_REQUEST_TIMEOUT`].

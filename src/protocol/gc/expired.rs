@@ -19,16 +19,13 @@ use sloop_wire::types::{Key, WallTime};
 
 use super::clock::millis;
 use super::sweep::is_round_leader;
-use super::{GarbageCollector, is_stable, registers};
+use super::{GRACE_WHEN_FULL, GarbageCollector, is_stable, registers};
 use crate::gc_queue::{Deletion, GcQueue};
 use crate::io::Mutation;
 use crate::merkle::LeafDelta;
 use crate::state::ShardState;
 use crate::state::continuations::KeyTask;
 use crate::state::key_queues::KeyVersions;
-
-/// The grace period for expired values while the disk is full.
-const GRACE_WHEN_FULL: Duration = Duration::from_secs(10);
 
 /// A page of keys whose expired values are being dropped.
 #[derive(Debug)]

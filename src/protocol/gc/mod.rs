@@ -95,6 +95,9 @@ use super::state::ShardState;
 /// How often a shard discards the state of abandoned rounds and saves the GC clock.
 const HOUSEKEEPING_PERIOD: Duration = Duration::from_secs(1);
 
+/// The grace period for expired values while the disk is full, and the longest interval at which they are looked for.
+const GRACE_WHEN_FULL: Duration = Duration::from_secs(10);
+
 /// The garbage collector of one shard, which leads some rounds and participates in others. The state that other
 /// components must consult is in [`fences`].
 #[derive(Debug, Default)]
@@ -111,7 +114,9 @@ pub(super) struct GarbageCollector {
     /// Partitions that have not been checked for collectable keys in the current period.
     unvisited_partitions: Vec<Partition>,
     next_visit: Instant,
-    visit_interval: Duration,
+    /// The length of the current period, and the number of partitions to visit in it.
+    visit_period: Duration,
+    visits_per_period: u32,
     /// The earliest deletion time in the partitions that this shard leads, as of the last housekeeping.
     earliest_deletion: Option<WallTime>,
     /// Partitions that are waiting to read the next page of a GC queue, in round-robin order.

@@ -16,7 +16,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, WallTime};
 
 use super::clock::millis;
-use super::{GarbageCollector, is_stable};
+use super::{GRACE_WHEN_FULL, GarbageCollector, is_stable};
 use crate::background_work::BackgroundWork;
 use crate::gc_queue::{GcQueue, QueuePage, QueuePosition, QueueRange};
 use crate::io::{Effect, Unreadable};
@@ -199,18 +199,20 @@ impl GarbageCollector {
         }
         if self.unvisited_partitions.is_empty() {
             // The first periods are short, so that a node that restarts often still reaches all of its partitions.
-            let period = MAX_SWEEP_INTERVAL.min(self.grace / 4).min(now.since(self.started_at) / 2);
+            self.visit_period = MAX_SWEEP_INTERVAL.min(self.grace / 4).min(now.since(self.started_at) / 2);
             self.unvisited_partitions = state.partitions().collect();
-            self.visit_interval = period / u32::try_from(self.unvisited_partitions.len().max(1)).unwrap_or(u32::MAX);
+            self.visits_per_period = u32::try_from(self.unvisited_partitions.len().max(1)).unwrap_or(u32::MAX);
             // After a pause, do not catch up on the missed visits.
-            if now.since(self.next_visit) > period {
+            if now.since(self.next_visit) > self.visit_period {
                 self.next_visit = now;
             }
         }
+        let max_period = if state.throttle.is_out_of_space { GRACE_WHEN_FULL } else { Duration::MAX };
+        let interval = self.visit_period.min(max_period) / self.visits_per_period;
         while now >= self.next_visit
             && let Some(partition) = self.unvisited_partitions.pop()
         {
-            self.next_visit = self.next_visit + self.visit_interval;
+            self.next_visit = self.next_visit + interval;
             self.visit(state, partition);
         }
     }

@@ -452,6 +452,14 @@ impl SimNode {
         self.workers().any(|worker| worker.driver.engine.wal_failed())
     }
 
+    /// Tells the workers that only the disk's reserve is left, so that they reject puts but can still free space.
+    #[cfg(test)]
+    pub(crate) fn exhaust_headroom(&mut self) {
+        for worker in self.process.iter_mut().flat_map(|process| &mut process.workers) {
+            worker.driver.engine.set_headroom(0);
+        }
+    }
+
     /// Flips a bit in the WAL, but not in the last write, where it would look like a torn write. Returns false if there
     /// is no earlier write.
     pub(crate) fn flip_bit(&mut self, env: &mut Env) -> bool {

@@ -70,6 +70,20 @@ fn expired_values_are_dropped_after_grace_period() {
     );
 }
 
+/// With the default grace period, a node that has been up for a while visits each partition only once a minute.
+#[test]
+fn full_node_drops_expired_values_promptly() {
+    for uptime in ["200s", "230s"] {
+        let mut script = Script::start(&["nodes=1", "n=1", "r=1", "w=1"]);
+        script.perform(&["wait", uptime]);
+        script.perform(&["put", "k", "1", "ttl=1s", "at", "replica1"]);
+        script.world.cluster.nodes[0].exhaust_headroom();
+        script.perform(&["wait", "25s"]);
+        let data = &script.world.cluster.env.checker.model.nodes[0].data;
+        assert!(data.values().map(|versions| versions.with_values().count()).eq([0]), "after {uptime}");
+    }
+}
+
 #[test]
 fn expired_values_are_dropped_while_rounds_fail() {
     let mut script = Script::start(&["nodes=3", "grace=20s"]);

@@ -209,7 +209,7 @@ test('a change can be staged and discarded', SLOW, async () => {
 
 test('an experiment puts a load on the cluster', SLOW, async () => {
   await page.tab.keyboard.press('5')
-  await page.until("$('.stage')")
+  await page.until("$('#speed')")
   await page.submit('.stage', { speed: 100, seconds: 5 })
   await page.until("$('.runs li')?.dataset.state === 'running'")
   await page.until("/no errors/.test($('.runs li').innerText)", 60000)

@@ -142,7 +142,9 @@ fn versions_with<'a>(key_model: &'a KeyModel, value: &'a Value) -> impl Iterator
 mod tests {
     use std::ops::Range;
 
-    use sloop_wire::message::{Get, RequestOptions, WriteResult};
+    use sloop_protocol::causality::{Operation, VersionExtras};
+    use sloop_wire::message::{Get, RequestOptions, TouchCondition, WriteMode, WriteResult};
+    use sloop_wire::types::{OperationId, WallTime};
 
     use super::super::fixture::{Fixture, dot, found, key, version_set, written};
     use super::*;
@@ -168,6 +170,32 @@ mod tests {
             assert!(is_valid(1..2) && !is_valid(0..2) && !is_valid(0..0));
             assert_eq!(is_valid(0..1), has_dropped_newest);
         }
+    }
+
+    #[test]
+    fn touch_acknowledges_its_version_unless_another_has_the_same_expiry() {
+        let mut fixture = Fixture::new(3);
+        let original = fixture.create(dot(1, 1), &[], Some("a"));
+        let mut add_version = |dot, extras: VersionExtras| {
+            let version = Version { dot, extras: extras.boxed(), ..original.clone() };
+            fixture.model.key(&key()).history.add_version(version, [original.dot].into(), WriteMode::Blind);
+        };
+        let id = OperationId::new("touch").unwrap();
+        let touch = Edit { operation: Some(id.clone()), ..Edit::new(key(), Change::Touch(TouchCondition::Always)) };
+        let expiring_at = |time| VersionExtras { expires_at: Some(WallTime(time)), ..VersionExtras::default() };
+        let (operation, origin) = (Some(Operation::new(id, touch.digest())), Some(Box::new(original.origin())));
+        add_version(dot(1, 2), VersionExtras { operation, origin, ..expiring_at(1_000) });
+        add_version(dot(2, 1), expiring_at(2_000));
+
+        let call = fixture.call(Request::Edit(touch));
+        let acknowledged = |time, deduplicated| {
+            let expires_at = Some(WallTime(time));
+            let edited = EditResult { applied: true, deduplicated, expires_at, ..EditResult::default() };
+            fixture.model.acknowledged_version(&call, &edited)
+        };
+        assert_eq!(acknowledged(1_000, false), Some(dot(1, 2)));
+        assert_eq!(acknowledged(2_000, false), None, "an attempt after a failover may have found nothing to change");
+        assert_eq!(acknowledged(2_000, true), Some(dot(1, 2)));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! What the model knows about edits.
 
-use sloop_protocol::causality::Operation;
+use sloop_protocol::causality::{Operation, Version};
 use sloop_wire::message::{EditResult, Outcome, Reply, Request, WriteResult};
 use sloop_wire::types::Dot;
 
@@ -18,10 +18,12 @@ impl Model {
     /// that the operation has created exactly one.
     pub(crate) fn acknowledged_version(&self, call: &Call, edited: &EditResult) -> Option<Dot> {
         let &[dot] = self.versions_of_edit(call)? else { return None };
-        // A touch can find that there is nothing to change, without having met its first attempt. That may have been
-        // the client's, or one before a failover if the touch removes the expiry.
-        let may_be_unchanged = call.request.options().retry || edited.expires_at.is_none();
-        let is_ambiguous = may_be_unchanged && !edited.deduplicated && self.is_touch(call, dot);
+        // A touch writes nothing if it finds a value that already has the requested expiry. After a retry or a
+        // failover, the reply may come from such an attempt, which has not seen the version of the first one.
+        let has_same_expiry =
+            |other: &Version| other.dot != dot && other.value.is_some() && other.expires_at() == edited.expires_at;
+        let mut versions = self.keys[call.key()].history.versions().values().map(|created| &created.version);
+        let is_ambiguous = !edited.deduplicated && self.is_touch(call, dot) && versions.any(has_same_expiry);
         (edited.applied && !is_ambiguous).then_some(dot)
     }
 

@@ -23,7 +23,7 @@ use crate::limits::MAX_REPLACED_OPERATIONS;
 
 /// The causal history of one key: the dots that have been seen, and the retried operations that have been replaced.
 /// Ranges are sorted and neither overlap nor touch. Operations are sorted by hash.
-#[derive(PartialEq, Eq, Default, Hash)]
+#[derive(PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct CausalHistory {
     /// A key with three replicas usually has three ranges.
     ranges: SmallVec<[DotRange; 3]>,
@@ -31,7 +31,7 @@ pub struct CausalHistory {
 }
 
 /// Records that a write has replaced all duplicates of a retried operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplacedRetry {
     /// The operation that was replaced.
     pub operation: OperationHash,
@@ -40,7 +40,7 @@ pub struct ReplacedRetry {
 }
 
 /// A non-empty range of one actor's dots, with counters in `(after, through]`.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DotRange {
     /// The actor that created the dots.
     pub actor: ActorId,

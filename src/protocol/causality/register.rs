@@ -189,6 +189,13 @@ mod tests {
         })
     }
 
+    #[test]
+    fn join_of_inconsistent_copies_is_commutative() {
+        let [a, b] = [1, 2].map(|at| Register::default().into_versions(1, None, WallTime(at), None));
+        assert_eq!(a.rank(), b.rank());
+        assert_eq!(a.join(&b), b.join(&a));
+    }
+
     proptest! {
         #[test]
         fn join_keeps_the_higher_register_whole(a in register(), b in register()) {

@@ -210,9 +210,11 @@ impl VersionSet {
     ///
     /// Of two registers, the result is the one with the higher [rank](VersionSet::rank).
     #[must_use]
-    pub fn join(&self, other: &VersionSet) -> VersionSet {
+    pub fn join<'a>(&'a self, other: &'a VersionSet) -> VersionSet {
         if self.register().is_some() || other.register().is_some() {
-            return std::cmp::max_by_key(self, other, |side| (side.rank(), !side.is_head())).clone();
+            // A rank identifies one register. The contents only break ties between inconsistent copies.
+            let order = |&side: &&'a VersionSet| (side.rank(), !side.is_head(), &side.versions, &side.history);
+            return std::cmp::max_by_key(self, other, order).clone();
         }
         let mut history = self.history.clone();
         history.join(&other.history);

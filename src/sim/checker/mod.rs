@@ -199,6 +199,9 @@ impl Checker {
         self.model.record_fault(now, node);
         let node_model = &mut self.model.nodes[node];
         node_model.interrupted_at = now;
+        if node_model.has_hung_store {
+            node_model.hung_until = now;
+        }
         node_model.is_alive = false;
         node_model.is_paused = false;
         node_model.suspended.clear();

@@ -180,6 +180,8 @@ pub(crate) struct NodeModel {
     pub is_restored: bool,
     /// When the node last exited or suspended a partition, which ends its ballots.
     pub interrupted_at: Instant,
+    /// When the node last exited while its store was hung.
+    pub hung_until: Instant,
     /// When the node last lost data that it had stored durably.
     pub lost_data_at: Instant,
     /// Whether the node has lost its disk since it last published `view`, which therefore no longer applies.
@@ -504,6 +506,7 @@ impl NodeModel {
             is_removed: false,
             is_restored: false,
             interrupted_at: Instant(0),
+            hung_until: Instant(0),
             lost_data_at: Instant(0),
             is_view_lost: false,
             rebuilt_at: Instant(0),

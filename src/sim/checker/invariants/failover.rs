@@ -28,8 +28,15 @@ impl Invariant for Failover {
             return Ok(());
         }
         let Some(failed) = failed_minority(model, call, quiet_period(model)) else { return Ok(()) };
-        let may_be_slow = failed.iter().any(|node| node.is_alive && !node.is_paused);
-        let limit = min_timeout(model, call) + if may_be_slow { SLOW_PROPOSER_DELAY } else { Duration::ZERO };
+        let delay_from = |node: &&NodeModel| {
+            let is_running = node.is_alive && !node.is_paused;
+            if is_running {
+                SLOW_PROPOSER_DELAY
+            } else {
+                node.hung_until.since(call.started_at).min(SLOW_PROPOSER_DELAY)
+            }
+        };
+        let limit = min_timeout(model, call) + failed.iter().map(delay_from).max().unwrap_or_default();
         if call.request.timeout() < limit {
             return Ok(());
         }
@@ -92,5 +99,18 @@ mod tests {
         assert!(!check(&[1], 1_100, &found));
         assert!(!check(&[1], 10, &failed));
         assert!(check(&[1, 2], 10, &failed));
+    }
+
+    #[test]
+    fn replica_that_hangs_before_it_crashes_may_delay_a_request() {
+        for (hung_ms, is_valid) in [(0, false), (100, false), (2_900, true)] {
+            let (mut fixture, outcome) = (RegisterFixture::new(), Ok(found("1", 1)));
+            let call = fixture.exchange(get(), &outcome);
+            let after = |ms| call.started_at + Duration::from_millis(ms);
+            fixture.model.nodes[1].is_alive = false;
+            fixture.model.nodes[1].hung_until = after(hung_ms);
+            let received = Observation::Received { call: &call, outcome: Some(&outcome) };
+            assert_eq!(Failover::default().observe(&fixture.model, after(3_000), &received).is_ok(), is_valid);
+        }
     }
 }

@@ -84,7 +84,8 @@ impl Hints {
         self.all_targets.entry((node, key.clone())).or_default().insert(target);
     }
 
-    /// Checks that each fallback that the reply reports is backed by a node that holds or has delivered a hint.
+    /// Checks that each fallback that the reply reports is backed by a node that holds or has delivered a hint, or
+    /// that has held a hint for the key and lost its disk during the request.
     fn check_fallbacks(
         &self,
         model: &Model,
@@ -92,8 +93,12 @@ impl Hints {
         WriteResult { dot, quorum, .. }: &WriteResult,
     ) -> CheckResult {
         let (expected, key) = (usize::from(quorum.fallbacks), call.key());
-        let is_fallback =
-            |index: &NodeIndex| model.nodes[*index].has_seen(key, *dot) && self.has_hint(model, *index, key, *dot);
+        let is_fallback = |&index: &NodeIndex| {
+            let node = &model.nodes[index];
+            let has_lost_disk = node.lost_data_at.min(model.disk_lost_at) >= call.started_at;
+            let has_lost_hint = has_lost_disk && self.all_targets.contains_key(&(index, key.clone()));
+            node.has_seen(key, *dot) && (has_lost_hint || self.has_hint(model, index, key, *dot))
+        };
         let found = (0..model.nodes.len()).filter(is_fallback).count();
         if found >= expected {
             return Ok(());
@@ -180,6 +185,19 @@ mod tests {
             fixture.model.nodes[0].view_changed_at = LATER;
             let verdict = hints.observe(&fixture.model, LATER, &Observation::Durable { node: 0, append: &deletion });
             assert_eq!(verdict.is_ok(), has_arrived);
+        }
+    }
+
+    #[test]
+    fn fallback_counts_if_it_loses_its_disk_during_the_request() {
+        for (lost_at, is_valid) in [(Instant(10), false), (Instant(12), true)] {
+            let (mut fixture, mut hints, _) = with_hint();
+            fixture.model.lose_disk(lost_at, 0);
+            hints.hinted.clear();
+            let call = fixture.call(put("a", WriteMode::Blind, None));
+            let quorum = QuorumReport { fallbacks: 1, ..QuorumReport::default() };
+            let result = WriteResult { quorum, ..written(dot(1, 1), &[], false) };
+            assert_eq!(hints.check_fallbacks(&fixture.model, &call, &result).is_ok(), is_valid);
         }
     }
 

@@ -158,11 +158,13 @@ impl View {
     }
 
     /// Returns whether layout `id` is outdated: it has a lower number than this node's newest layout, or was superseded
-    /// by a concurrent layout with the same number. A layout that reads already use takes precedence regardless of its
-    /// hash.
+    /// by a concurrent layout with the same number. From the `Transfer` step on, this node's layout takes precedence
+    /// regardless of its hash, because a write under the other layout would miss replicas that have already copied
+    /// their data. If the other layout wins after all, gossip brings it here.
     pub fn is_outdated(&self, id: LayoutId) -> bool {
         let newest = self.newest_layout_id();
-        newest.is_newer_than(id) || (self.reads_use_newest() && newest.number == id.number && newest != id)
+        let is_accepted = self.change.as_ref().is_none_or(|change| change.step >= ChangeStep::Transfer);
+        newest.is_newer_than(id) || (is_accepted && newest.number == id.number && newest != id)
     }
 
     /// Returns whether peers may read a partition from this node. The node must still have its data for the first write
@@ -389,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn competing_layout_is_outdated_once_reads_switch() {
+    fn competing_layout_is_outdated_once_transfers_start() {
         let [current, pending] = [layout(1, 1, true), layout(2, 1, true)];
         let LayoutId { number, hash } = pending.id();
         let [lower, higher] = [hash - 1, hash + 1].map(|hash| LayoutId { number, hash });
@@ -411,7 +413,7 @@ mod tests {
             [current.id(), lower, pending.id(), higher].map(|id| view.is_outdated(id))
         };
         assert_eq!(outdated(Some(ChangeStep::Write)), [true, false, false, true], "the lower hash may win yet");
-        assert_eq!(outdated(Some(ChangeStep::Transfer)), [true, false, false, true]);
+        assert_eq!(outdated(Some(ChangeStep::Transfer)), [true, true, false, true]);
         assert_eq!(outdated(Some(ChangeStep::Read)), [true, true, false, true]);
         assert_eq!(outdated(None), [true, true, false, true]);
     }

@@ -25,6 +25,10 @@ const ETCD_CLIENTS: usize = 4;
 /// How long a client of etcd waits for a member before it tries the next.
 const ETCD_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// How long all nodes are healthy before each failure. Otherwise a node could fail while clients and peers still avoid
+/// the previous one, which sloop's bound on failover excludes (docs/concepts/guarantees.md).
+const HEALTHY_PERIOD: Duration = Duration::from_secs(5);
+
 /// What the clients have seen so far.
 #[derive(Default)]
 struct Progress {
@@ -86,7 +90,8 @@ pub(crate) fn measure(
         }
         runtime.block_on(add_to_sloop(addresses, shared)).map_err(io::Error::other)
     })?;
-    let gaps: io::Result<Vec<u64>> = (0..tries).map(|_| fail_over(server, signal, &progress, config)).collect();
+    let gaps: io::Result<Vec<u64>> = settle(server, &progress, config)
+        .and_then(|()| (0..tries).map(|_| fail_over(server, signal, &progress, config)).collect());
     progress.stop.store(true, Relaxed);
     let mut gaps = gaps?;
     let sum = load.join().expect("the clients do not panic")?;
@@ -100,17 +105,25 @@ pub(crate) fn measure(
     Ok((result, is_etcd || (failed == 0 && sum == Some(acknowledged))))
 }
 
-/// Fails the proposer or leader until the others have taken over, and brings it back. Returns the longest gap in that
-/// time, in milliseconds.
+/// Fails the proposer or leader until the others have taken over, brings it back, and lets the cluster settle. Returns
+/// the longest gap of any client in that time, in milliseconds.
 fn fail_over(server: &mut Server, signal: Signal, progress: &Progress, config: &RunConfig) -> io::Result<u64> {
-    progress.wait_for_clients(server, config)?;
     let leader = server.wait_until(config, Server::leader)?;
     progress.longest_gap.store(0, Relaxed);
     server.fail(leader, signal);
     progress.wait_for_clients(server, config)?;
     server.recover(config)?;
-    progress.wait_for_clients(server, config)?;
+    settle(server, progress, config)?;
     Ok(progress.longest_gap.load(Relaxed))
+}
+
+/// Waits for [`HEALTHY_PERIOD`], and then until every client is served.
+fn settle(server: &mut Server, progress: &Progress, config: &RunConfig) -> io::Result<()> {
+    let start = now();
+    server.wait_until(config, |_| {
+        if start.elapsed() >= HEALTHY_PERIOD { Ok(()) } else { Err("the cluster has not settled".to_owned()) }
+    })?;
+    progress.wait_for_clients(server, config)
 }
 
 /// Returns the value of the counter at the end.

@@ -203,6 +203,8 @@ pub(crate) struct NodeModel {
     pub view_changed_at: Instant,
     /// When the node last resumed from a pause.
     pub resumed_at: Instant,
+    /// The node's current estimate of the cluster time.
+    pub time: WallTime,
     /// The latest cluster time that one of the node's shards has used.
     pub latest_time: WallTime,
     pub cores: ShardMap,
@@ -518,6 +520,7 @@ impl NodeModel {
             view: None,
             view_changed_at: Instant(0),
             resumed_at: Instant(0),
+            time: WallTime(0),
             latest_time: WallTime(0),
             cores,
         }

@@ -198,7 +198,8 @@ impl SimWorker {
         self.schedule_tick(wait, env);
         env.checker.model.cluster_time = env.cluster_time();
         let node_model = &mut env.checker.model.nodes[self.addr.node];
-        node_model.latest_time = self.driver.shard.cluster_time().max(node_model.latest_time);
+        node_model.time = self.driver.shard.cluster_time();
+        node_model.latest_time = node_model.time.max(node_model.latest_time);
         node_model.has_failed_wal |= self.driver.engine.wal_failed();
         let (CoreAddr { node, core, .. }, shard, engine) = (self.addr, &self.driver.shard, &self.driver.engine);
         let (stats, divergences) = (&shard.stats(), &shard.out_of_sync());

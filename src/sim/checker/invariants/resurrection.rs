@@ -17,7 +17,8 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
         Observation::Quiescent(quiescent) => {
             for (key, replica, versions) in quiescent.stored_versions(model) {
                 let dots: Vec<Dot> = versions.with_values().map(|(version, _)| version.dot).collect();
-                let is_live = model.cluster_time.is_some_and(|now| versions.visible(now).next().is_some());
+                let now = model.cluster_time.unwrap_or(model.nodes[replica].time);
+                let is_live = versions.visible(now).next().is_some();
                 check_quiescent(model, key, replica, &dots, is_live)?;
             }
             Ok(())
@@ -68,8 +69,10 @@ fn check_append(model: &Model, node: NodeIndex, Append { key, mutation, .. }: &A
 
 #[cfg(test)]
 mod tests {
+    use sloop_protocol::causality::{Version, VersionExtras};
     use sloop_wire::types::WallTime;
 
+    use super::super::QuiescentState;
     use super::super::fixture::{Fixture, append_merge, dot, found, get, key, version_set};
     use super::*;
 
@@ -107,6 +110,25 @@ mod tests {
         assert!(is_allowed(&[expired, newer]));
         assert!(!is_allowed(&[expired]));
         assert!(!is_allowed(&[superseded, newer]));
+    }
+
+    #[test]
+    fn replica_time_decides_expiry_while_cluster_time_is_unknown() {
+        let mut fixture = Fixture::new(1);
+        let extras = VersionExtras { expires_at: Some(WallTime(10_000)), ..VersionExtras::default() }.boxed();
+        let version = Version { extras, ..fixture.create(dot(1, 1), &[], Some("a")) };
+        fixture.store(0, &version_set(&[(1, 1)], &[&version]));
+        fixture.model.key(&key()).purged.insert(version.dot);
+        fixture.model.key(&key()).collected.insert(version.dot);
+        let quiescent = QuiescentState { members: vec![0], replicas: [(key(), vec![0])].into() };
+        let mut is_allowed = |cluster_time: Option<u64>, replica_time| {
+            fixture.model.cluster_time = cluster_time.map(WallTime);
+            fixture.model.nodes[0].time = WallTime(replica_time);
+            check(&fixture, &Observation::Quiescent(&quiescent)).is_ok()
+        };
+        assert!(is_allowed(None, 1_000));
+        assert!(!is_allowed(None, 20_000));
+        assert!(!is_allowed(Some(20_000), 1_000));
     }
 
     #[test]

@@ -336,6 +336,9 @@ fn has_short_grace(world: &World) -> bool {
 /// Kills a node and restarts it from a disk image taken while it was running. The cluster must reject the image unless
 /// it is very recent, in which case the other replicas must restore the few writes that it lacks.
 fn restart_from_image(world: &mut World) -> Result<(), LivenessFailure> {
+    // Quorum reads may miss what the image lacks until it is restored, which a layout change would expose as a
+    // violation. In a quiescent cluster, only an automatic join starts one.
+    let is_layout_final = has_one_layout(world) && !awaits_automatic_join(world);
     let index = random_member(world);
     let image = world.cluster.nodes[index].take_image(&mut world.cluster.env);
     let data_before = world.cluster.env.checker.model.nodes[index].data.clone();
@@ -360,12 +363,19 @@ fn restart_from_image(world: &mut World) -> Result<(), LivenessFailure> {
         world.cluster.env.coverage.hit(CoveragePoint::ImageRejected);
     } else if is_old && has_written {
         return Err(("rollback", format!("n{index} can start from an image that is at least {IMAGE_AGE:?} stale")));
-    } else if is_allowed {
+    } else if is_allowed && is_layout_final {
         world.cluster.env.coverage.hit(CoveragePoint::ImageStarted);
         world.cluster.nodes[index].restore(image, &mut world.cluster.env);
     }
     world.start(index);
     quiesce(world)
+}
+
+/// Whether the cluster is about to add a member to the layout on its own.
+fn awaits_automatic_join(world: &World) -> bool {
+    let has_new_member =
+        |view: &Arc<View>| view.members.iter().any(|member| !member.is_removed && !view.layout.contains(member.node));
+    world.cluster.env.config.auto_join && world.cluster.nodes.iter().filter_map(SimNode::view).any(has_new_member)
 }
 
 fn random_member(world: &mut World) -> NodeIndex {

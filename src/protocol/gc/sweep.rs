@@ -200,7 +200,7 @@ impl GarbageCollector {
         if self.unvisited_partitions.is_empty() {
             // The first periods are short, so that a node that restarts often still reaches all of its partitions.
             self.visit_period = MAX_SWEEP_INTERVAL.min(self.grace / 4).min(now.since(self.started_at) / 2);
-            self.unvisited_partitions = state.partitions().collect();
+            self.unvisited_partitions = visit_order(state.partitions());
             self.visits_per_period = u32::try_from(self.unvisited_partitions.len().max(1)).unwrap_or(u32::MAX);
             // After a pause, do not catch up on the missed visits.
             if now.since(self.next_visit) > self.visit_period {
@@ -332,4 +332,34 @@ impl Action {
 /// Whether this node leads the rounds of a partition: it is the primary replica, and has the data.
 pub(super) fn is_round_leader(state: &ShardState, partition: Partition) -> bool {
     state.view.layout.replicas(partition).next() == Some(state.view.me) && !state.missing.contains(partition)
+}
+
+/// Returns the order in which a shard visits its partitions.
+///
+/// A node is often the leader of long runs of consecutive partitions, so in numerical order all its rounds would fall
+/// into a part of the period. Fibonacci hashing (Knuth, TAOCP vol. 3, section 6.4) spreads every such run evenly.
+fn visit_order(partitions: impl Iterator<Item = Partition>) -> Vec<Partition> {
+    /// 2^16 divided by the golden ratio.
+    const MULTIPLIER: u16 = 40_503;
+    let mut order: Vec<Partition> = partitions.collect();
+    order.sort_unstable_by_key(|partition| partition.0.wrapping_mul(MULTIPLIER));
+    order
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounds_of_each_leader_are_spread_over_the_period() {
+        let order = visit_order((0..1_024).map(Partition));
+        assert_eq!(order.len(), 1_024);
+        let leaders: [fn(u16) -> u16; 2] = [|partition| partition / 256, |partition| partition % 4];
+        for leader_of in leaders {
+            for (leader, visits) in (0..4).flat_map(|leader| order.chunks(128).map(move |visits| (leader, visits))) {
+                let rounds = visits.iter().filter(|partition| leader_of(partition.0) == leader).count();
+                assert!(rounds.abs_diff(32) <= 4, "leader {leader} starts {rounds} of its 256 rounds in one eighth");
+            }
+        }
+    }
 }

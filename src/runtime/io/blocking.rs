@@ -179,6 +179,8 @@ impl BlockingThread {
             while outcome.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted) {
                 outcome = call();
             }
+            // The closure may hold a file, which must close as soon as the caller drops its own handle.
+            drop(call);
             // The worker may have exited in the meantime.
             let _ = sender.send(outcome);
         };
@@ -206,7 +208,36 @@ impl AlignedBuffer {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+    use std::sync::Barrier;
+
+    use futures_lite::future::{block_on, poll_once};
+
     use super::*;
+
+    #[test]
+    fn call_releases_what_it_holds_before_it_returns() {
+        /// Makes the thread wait twice while it drops the closure.
+        struct Pause(Arc<Barrier>);
+        impl Drop for Pause {
+            fn drop(&mut self) {
+                self.0.wait();
+                self.0.wait();
+            }
+        }
+        let thread = BlockingThread::start("test".to_owned()).unwrap();
+        let barrier = Arc::new(Barrier::new(2));
+        let held = Pause(Arc::clone(&barrier));
+        let mut call = pin!(thread.call(move || {
+            let _held = &held;
+            Ok(())
+        }));
+        assert!(block_on(poll_once(&mut call)).is_none());
+        barrier.wait();
+        assert!(block_on(poll_once(&mut call)).is_none());
+        barrier.wait();
+        block_on(call).unwrap();
+    }
 
     #[test]
     fn log_files_are_opened_with_o_dsync() {

@@ -1,6 +1,6 @@
-//! Stores all metrics of a node, and renders them in the Prometheus text format.
+//! Stores all metrics of a node, and renders them with `metrics-exporter-prometheus`.
 //!
-//! `metrics-exporter-prometheus` does not fit: it only exposes text, while the dashboard needs numbers, and its
+//! The exporter's own recorder is not used, because the dashboard needs numbers rather than text, and because its
 //! histograms buffer every sample until another thread drains them.
 #![expect(clippy::disallowed_types, reason = "the lock is taken to describe and render metrics, never to update them")]
 
@@ -11,10 +11,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use metrics::{Counter, Gauge, Key, KeyName, Metadata, SharedString, Unit};
+use metrics_exporter_prometheus::LabelSet;
+use metrics_exporter_prometheus::formatting::{write_help_line, write_metric_line, write_type_line};
 use metrics_util::registry::{Registry, Storage};
 use sloop_runtime::metrics::worker::{MAX_GAUGES, RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
 
 use crate::histogram::Histogram;
+
+const NO_EXTRA_LABEL: Option<(&str, &str)> = None;
 
 /// The metrics backend of a node.
 pub struct Recorder {
@@ -34,11 +38,11 @@ impl Recorder {
         let mut families = BTreeMap::<(String, &str), Vec<String>>::new();
         let mut add = |key: &Key, kind, text| families.entry((key.name().to_owned(), kind)).or_default().push(text);
         for (key, count) in self.counters() {
-            add(&key, "counter", sample_line(key.name(), &labels(&key), count));
+            add(&key, "counter", sample_line(&key, count));
         }
         for (key, value) in self.gauges() {
             let value: &dyn Display = if value == f64::INFINITY { &"+Inf" } else { &value };
-            add(&key, "gauge", sample_line(key.name(), &labels(&key), value));
+            add(&key, "gauge", sample_line(&key, value));
         }
         for (key, histogram) in self.registry.get_histogram_handles() {
             add(&key, "histogram", histogram_lines(&key, &histogram));
@@ -47,10 +51,12 @@ impl Recorder {
         let mut text = String::new();
         for ((name, kind), mut series) in families {
             if let Some(help) = help.get(&name) {
-                text += &format!("# HELP {name} {}\n", escape(help));
+                write_help_line(&mut text, &name, None, None, help);
             }
+            write_type_line(&mut text, &name, None, None, kind);
             series.sort_unstable();
-            text += &format!("# TYPE {name} {kind}\n{}\n", series.concat());
+            text.extend(series);
+            text.push('\n');
         }
         text
     }
@@ -98,29 +104,25 @@ fn exported_key(key: Key) -> Key {
 fn histogram_lines(key: &Key, histogram: &Histogram) -> String {
     let name = key.name();
     let labels = labels(key);
-    let separator = if labels.is_empty() { "" } else { "," };
     let (buckets, count) = histogram.cumulative_counts();
     let mut text = String::new();
     for (bound, count) in buckets {
-        text += &format!("{name}_bucket{{{labels}{separator}le=\"{bound}\"}} {count}\n");
+        write_metric_line(&mut text, name, Some("bucket"), &labels, Some(("le", bound)), count, None);
     }
-    text += &format!("{name}_bucket{{{labels}{separator}le=\"+Inf\"}} {count}\n");
-    text += &sample_line(&format!("{name}_sum"), &labels, histogram.sum());
-    text + &sample_line(&format!("{name}_count"), &labels, count)
+    write_metric_line(&mut text, name, Some("bucket"), &labels, Some(("le", "+Inf")), count, None);
+    write_metric_line(&mut text, name, Some("sum"), &labels, NO_EXTRA_LABEL, histogram.sum(), None);
+    write_metric_line(&mut text, name, Some("count"), &labels, NO_EXTRA_LABEL, count, None);
+    text
 }
 
-fn sample_line(name: &str, labels: &str, value: impl Display) -> String {
-    if labels.is_empty() { format!("{name} {value}\n") } else { format!("{name}{{{labels}}} {value}\n") }
+fn sample_line(key: &Key, value: impl Display) -> String {
+    let mut text = String::new();
+    write_metric_line(&mut text, key.name(), None, &labels(key), NO_EXTRA_LABEL, value, None);
+    text
 }
 
-fn labels(key: &Key) -> String {
-    let labels =
-        key.labels().map(|label| format!("{}=\"{}\"", label.key(), escape(label.value()).replace('"', "\\\"")));
-    labels.collect::<Vec<_>>().join(",")
-}
-
-fn escape(text: &str) -> String {
-    text.replace('\\', "\\\\").replace('\n', "\\n")
+fn labels(key: &Key) -> LabelSet {
+    LabelSet::from_key_and_global(key, &Default::default())
 }
 
 impl metrics::Recorder for Recorder {
@@ -179,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_matches_the_reference_exporter() {
+    fn series_match_those_of_the_exporters_own_recorder() {
         let record = || {
             counter!(description: "A\ncounter.", "a_total", "core" => "0").increment(7);
             gauge!(description: "A gauge.", "b").set(1.5);

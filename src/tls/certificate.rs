@@ -4,29 +4,15 @@
 use std::fmt;
 
 use rustls::pki_types::CertificateDer;
+use x509_cert::certificate::{CertificateInner, Raw, Version};
+use x509_cert::der::Decode;
+use x509_cert::der::asn1::{ObjectIdentifier, UintRef};
+use x509_cert::der::oid::db::{rfc4519, rfc5280, rfc5912, rfc8410};
+use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage};
+use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
-use super::der::{BOOLEAN, Element, OBJECT_IDENTIFIER, sequence};
-
-// The tags of two optional fields of a certificate.
-const VERSION: u8 = 0xa0;
-const EXTENSIONS: u8 = 0xa3;
-
-// Object identifiers, in their DER encoding.
-const COMMON_NAME: &[u8] = b"\x55\x04\x03";
-const SUBJECT_ALT_NAME: &[u8] = b"\x55\x1d\x11";
-const BASIC_CONSTRAINTS: &[u8] = b"\x55\x1d\x13";
-const EXTENDED_KEY_USAGE: &[u8] = b"\x55\x1d\x25";
-const SERVER_AUTH: &[u8] = b"\x2b\x06\x01\x05\x05\x07\x03\x01";
-const RSA: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x01";
-const RSA_PSS: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0a";
-const DSA: &[u8] = b"\x2a\x86\x48\xce\x38\x04\x01";
-const ED25519: &[u8] = b"\x2b\x65\x70";
-const ED448: &[u8] = b"\x2b\x65\x71";
-const ELLIPTIC_CURVE: &[u8] = b"\x2a\x86\x48\xce\x3d\x02\x01";
-const P256: &[u8] = b"\x2a\x86\x48\xce\x3d\x03\x01\x07";
-const P384: &[u8] = b"\x2b\x81\x04\x00\x22";
-const P521: &[u8] = b"\x2b\x81\x04\x00\x23";
-const SECP256K1: &[u8] = b"\x2b\x81\x04\x00\x0a";
+/// The curve secp256k1 (SEC 2, §A.2.1).
+const SECP_256_K_1: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.10");
 
 /// The types of keys that a node can use, for error messages.
 pub(super) const SUPPORTED_KEYS: &str = "ECDSA P-256 or P-384, Ed25519, or RSA with 2048, 3072 or 4096 bits";
@@ -50,10 +36,7 @@ pub(super) struct Certificate {
 
 /// A distinguished name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Name {
-    der: Vec<u8>,
-    pub common_name: Option<String>,
-}
+pub(super) struct Name(x509_cert::name::Name);
 
 /// The algorithm of a public key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,48 +49,23 @@ pub(super) enum KeyType {
 impl Certificate {
     /// Parses a certificate in DER encoding. Returns `None` if it is malformed.
     pub(super) fn parse(der: &[u8]) -> Option<Certificate> {
-        let fields = sequence(der)?.first()?.children()?;
-        // Version 1 has no version field.
-        let is_version_1 = fields.first()?.tag != VERSION;
-        let [_serial, _signature, issuer, validity, subject, key, optional @ ..] =
-            &fields[usize::from(!is_version_1)..]
-        else {
-            return None;
-        };
-        let validity = validity.children()?;
-        let mut certificate = Certificate {
+        let certificate = CertificateInner::<Raw>::from_der(der).ok()?;
+        let fields = certificate.tbs_certificate();
+        let constraints = fields.get_extension::<BasicConstraints>().ok()?;
+        let usages = fields.get_extension::<ExtendedKeyUsage>().ok()?;
+        let mut extensions = fields.extensions().into_iter().flatten();
+        Some(Certificate {
             der: der.to_vec().into(),
-            issuer: Name::parse(issuer)?,
-            subject: Name::parse(subject)?,
-            not_before: validity.first()?.time()?,
-            not_after: validity.get(1)?.time()?,
-            key: KeyType::parse(key)?,
-            is_ca: false,
-            has_alt_names: false,
-            is_version_1,
-            allows_server_auth: true,
-        };
-        if let Some(extensions) = optional.iter().find(|field| field.tag == EXTENSIONS) {
-            for extension in sequence(extensions.content)? {
-                certificate.read_extension(&extension)?;
-            }
-        }
-        Some(certificate)
-    }
-
-    fn read_extension(&mut self, extension: &Element<'_>) -> Option<()> {
-        let [id, .., value] = extension.children()?[..] else { return None };
-        match id.content {
-            SUBJECT_ALT_NAME => self.has_alt_names = true,
-            BASIC_CONSTRAINTS => {
-                self.is_ca = matches!(sequence(value.content)?[..], [Element { tag: BOOLEAN, content: [0xff] }, ..]);
-            }
-            EXTENDED_KEY_USAGE => {
-                self.allows_server_auth = sequence(value.content)?.iter().any(|usage| usage.content == SERVER_AUTH);
-            }
-            _ => {}
-        }
-        Some(())
+            issuer: Name(fields.issuer().clone()),
+            subject: Name(fields.subject().clone()),
+            not_before: fields.validity().not_before.to_unix_duration().as_secs(),
+            not_after: fields.validity().not_after.to_unix_duration().as_secs(),
+            key: KeyType::of(fields.subject_public_key_info())?,
+            is_ca: constraints.is_some_and(|(_, constraints)| constraints.ca),
+            has_alt_names: extensions.any(|extension| extension.extn_id == rfc5280::ID_CE_SUBJECT_ALT_NAME),
+            is_version_1: fields.version() == Version::V1,
+            allows_server_auth: usages.is_none_or(|(_, usages)| usages.0.contains(&rfc5280::ID_KP_SERVER_AUTH)),
+        })
     }
 
     /// Returns whether the certificate names itself as its issuer.
@@ -138,22 +96,16 @@ impl Certificate {
 }
 
 impl Name {
-    fn parse(name: &Element<'_>) -> Option<Name> {
-        let mut common_name = None;
-        for set in name.children()? {
-            for attribute in set.children()? {
-                if let [Element { content: COMMON_NAME, .. }, value] = attribute.children()?[..] {
-                    common_name = Some(String::from_utf8_lossy(value.content).into_owned());
-                }
-            }
-        }
-        Some(Name { der: name.content.to_vec(), common_name })
+    /// Returns the most specific common name, which is the last one.
+    pub(super) fn common_name(&self) -> Option<String> {
+        let attribute = self.0.iter().filter(|attribute| attribute.oid == rfc4519::COMMON_NAME).last()?;
+        Some(String::from_utf8_lossy(attribute.value.value()).into_owned())
     }
 }
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.common_name {
+        match self.common_name() {
             Some(name) => write!(f, "{name:?}"),
             None => f.write_str("(no common name)"),
         }
@@ -161,28 +113,26 @@ impl fmt::Display for Name {
 }
 
 impl KeyType {
-    /// Parses a `SubjectPublicKeyInfo`.
-    fn parse(info: &Element<'_>) -> Option<KeyType> {
-        let [algorithm, key] = info.children()?[..] else { return None };
-        let algorithm = algorithm.children()?;
-        Some(match algorithm.first()?.content {
-            RSA => {
-                // The first byte of a bit string counts its unused bits.
-                let modulus = sequence(key.content.get(1..)?)?.first()?.content;
-                KeyType::Rsa { bits: 8 * modulus.iter().skip_while(|byte| **byte == 0).count() }
+    /// Returns the type of a public key, or `None` if the key is malformed.
+    fn of(key: &SubjectPublicKeyInfoOwned) -> Option<KeyType> {
+        Some(match key.algorithm.oid {
+            rfc5912::RSA_ENCRYPTION => {
+                // The modulus comes first (RFC 8017, §A.1.1).
+                let numbers = Vec::<UintRef<'_>>::from_der(key.subject_public_key.as_bytes()?).ok()?;
+                KeyType::Rsa { bits: 8 * numbers.first()?.as_bytes().len() }
             }
-            ELLIPTIC_CURVE => match *algorithm.get(1)? {
-                Element { content: P256, .. } => KeyType::Supported("an ECDSA key on the curve P-256"),
-                Element { content: P384, .. } => KeyType::Supported("an ECDSA key on the curve P-384"),
-                Element { content: P521, .. } => KeyType::Unsupported("an ECDSA key on the curve P-521"),
-                Element { content: SECP256K1, .. } => KeyType::Unsupported("an ECDSA key on the curve secp256k1"),
-                Element { tag: OBJECT_IDENTIFIER, .. } => KeyType::Unsupported("an ECDSA key on an uncommon curve"),
-                _ => KeyType::Unsupported("an ECDSA key with explicit curve parameters"),
+            rfc5912::ID_EC_PUBLIC_KEY => match key.algorithm.parameters.as_ref()?.decode_as::<ObjectIdentifier>() {
+                Ok(rfc5912::SECP_256_R_1) => KeyType::Supported("an ECDSA key on the curve P-256"),
+                Ok(rfc5912::SECP_384_R_1) => KeyType::Supported("an ECDSA key on the curve P-384"),
+                Ok(rfc5912::SECP_521_R_1) => KeyType::Unsupported("an ECDSA key on the curve P-521"),
+                Ok(SECP_256_K_1) => KeyType::Unsupported("an ECDSA key on the curve secp256k1"),
+                Ok(_) => KeyType::Unsupported("an ECDSA key on an uncommon curve"),
+                Err(_) => KeyType::Unsupported("an ECDSA key with explicit curve parameters"),
             },
-            ED25519 => KeyType::Supported("an Ed25519 key"),
-            ED448 => KeyType::Unsupported("an Ed448 key"),
-            RSA_PSS => KeyType::Unsupported("an RSA-PSS key"),
-            DSA => KeyType::Unsupported("a DSA key"),
+            rfc8410::ID_ED_25519 => KeyType::Supported("an Ed25519 key"),
+            rfc8410::ID_ED_448 => KeyType::Unsupported("an Ed448 key"),
+            rfc5912::ID_RSASSA_PSS => KeyType::Unsupported("an RSA-PSS key"),
+            rfc5912::ID_DSA => KeyType::Unsupported("a DSA key"),
             _ => KeyType::Unsupported("a key of an unknown algorithm"),
         })
     }

@@ -5,7 +5,6 @@
 //! does its own I/O can continue with a sans-I/O [`Session`].
 
 mod certificate;
-mod der;
 mod error;
 mod pem;
 mod server;

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use x509_cert::der::{AnyRef, Decode};
 
 use super::certificate::Certificate;
-use super::der::{Element, INTEGER, sequence};
 use super::error::FileError;
 
 /// Maximum size of a file in bytes. The bundle of all public CAs is about a quarter of this.
@@ -89,18 +89,14 @@ fn identify_contents(bytes: &[u8], text: &str) -> Option<&'static str> {
     if Certificate::parse(bytes).is_some() {
         return Some("a certificate in binary DER format: convert it with `openssl x509 -inform DER -in FILE`");
     }
-    let Some(elements) = sequence(bytes) else {
+    let Ok(elements) = Vec::<AnyRef<'_>>::from_der(bytes) else {
         return CONTENTS.iter().find(|(marker, _)| text.contains(marker)).map(|(_, contents)| *contents);
     };
     // The first element is the version: 3 for PKCS#12, and 0 or 1 for private keys.
-    Some(match elements.first()? {
-        Element { tag: INTEGER, content: [3] } => {
-            "a PKCS#12 archive: extract the certificate and the key with `openssl pkcs12 -nodes -in FILE`"
-        }
-        Element { tag: INTEGER, .. } => {
-            "a private key in binary DER format: convert it with `openssl pkey -inform DER -in FILE`"
-        }
-        _ => "binary DER data, such as an encrypted key or a signing request: convert it to unencrypted PEM",
+    Some(match elements.first()?.decode_as::<u8>() {
+        Ok(3) => "a PKCS#12 archive: extract the certificate and the key with `openssl pkcs12 -nodes -in FILE`",
+        Ok(_) => "a private key in binary DER format: convert it with `openssl pkey -inform DER -in FILE`",
+        Err(_) => "binary DER data, such as an encrypted key or a signing request: convert it to unencrypted PEM",
     })
 }
 

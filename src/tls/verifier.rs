@@ -53,7 +53,7 @@ impl Verifier {
             return Err(error);
         };
         let is_pinned = self.roots.as_ref().is_some_and(|roots| roots.pinned(der).is_some());
-        match certificate.subject.common_name {
+        match certificate.subject.common_name() {
             Some(common_name) if is_pinned && matches_host(&common_name, name) => Ok(()),
             Some(common_name) if is_pinned => Err(CertificateError::NotValidForNameContext {
                 expected: name.to_owned(),

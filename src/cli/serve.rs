@@ -458,7 +458,7 @@ fn startup_config(config: &Config, address: SocketAddr, bound: SocketAddr, reloa
         name: config.name.clone(),
         data_dir: config.data_dir.clone(),
         join: config.join.clone(),
-        bootstrap_alone: config.bootstrap_alone,
+        bootstrap: config.bootstrap,
         address,
         has_ephemeral_port: config.listen.port() == 0,
         http,
@@ -505,11 +505,11 @@ fn membership_config(
     }
 }
 
-fn node_config(config: &Config, founding: NewIdentity, guard: watch::Receiver<Authenticator>) -> NodeConfig {
+fn node_config(config: &Config, identity: NewIdentity, guard: watch::Receiver<Authenticator>) -> NodeConfig {
     NodeConfig {
         name: config.name.clone(),
         data_dir: config.data_dir.clone(),
-        bootstrap: founding,
+        bootstrap: identity,
         cores: config.cores,
         pin: config.pin,
         io_backend: config.io_backend,

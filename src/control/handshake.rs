@@ -41,7 +41,7 @@ pub struct LocalIdentity {
     /// The TLS settings, which a configuration reload can change.
     pub tls: watch::Receiver<TlsConfig>,
     pub versions: VersionRange,
-    /// Whether the node runs with `found = true`, in which case no other node may join it.
+    /// Whether the node runs with `bootstrap = true`, in which case no other node may join it.
     pub is_standalone: bool,
 }
 
@@ -95,7 +95,7 @@ pub(crate) enum ConnectionError {
     AuthenticationFailed,
     #[error("it belongs to cluster {theirs}, but this node belongs to {ours}")]
     ClusterMismatch { ours: ClusterId, theirs: ClusterId },
-    #[error("it wants to join, but this node runs with found = true")]
+    #[error("it wants to join, but this node runs with bootstrap = true")]
     Standalone,
     #[error("a different node is listening there: \"{0}\"")]
     UnexpectedNode(String),
@@ -216,8 +216,8 @@ pub(crate) async fn accept(
         return Err(ConnectionError::AuthenticationFailed);
     }
     if local.is_standalone && request.cluster.is_none() {
-        let reason = "the node there runs with found = true, so no other node can join it. Replace found by join in \
-                      its configuration, with the addresses of all nodes, and restart it";
+        let reason = "the node there runs with bootstrap = true, so no other node can join it. Replace bootstrap \
+                      with join in its configuration, with the addresses of all nodes, and restart it";
         encode_auth_response(&mut out, &Err(ServerError::Forbidden { reason: reason.to_owned() }));
         send(&mut socket, &out).await?;
         return Err(ConnectionError::Standalone);
@@ -337,7 +337,7 @@ mod tests {
         let standalone = || LocalIdentity { is_standalone: true, ..identity("node-a", Some(OURS), "secret") };
         let (dialed, accepted) = run_handshake(identity("node-b", None, "secret"), standalone()).await;
         let error = dialed.unwrap_err().to_string();
-        assert!(error.contains("Replace found by join"), "{error}");
+        assert!(error.contains("Replace bootstrap with join"), "{error}");
         assert!(matches!(accepted, Err(ConnectionError::Standalone)));
 
         let (dialed, _) = run_handshake(identity("node-b", Some(OURS), "secret"), standalone()).await;

@@ -56,7 +56,7 @@ pub struct StartupConfig {
     /// Seed nodes, as `HOST:PORT`.
     pub join: Vec<String>,
     /// Whether the node may bootstrap a cluster alone even though it is reachable from other machines.
-    pub bootstrap_alone: bool,
+    pub bootstrap: bool,
     /// The advertised address.
     pub address: SocketAddr,
     /// Whether the node listens on an ephemeral port, in which case no other node can know its address.
@@ -111,12 +111,12 @@ pub enum StartupError {
     #[error(
         "{path} is empty, and join has no other node. If this node had data, mount its disk there. To start a \
          cluster of several nodes, give all of them the same list of addresses with --join. To start one with this \
-         node alone, add --found"
+         node alone, add --bootstrap"
     )]
     NoSeeds { path: PathBuf },
     #[error(
-        "found is set, but this node's cluster has {nodes} nodes: replace found by join, with the addresses of all \
-         nodes. With found, the node could bootstrap a second cluster if it lost its disk"
+        "bootstrap is set, but this node's cluster has {nodes} nodes: replace bootstrap with join, with the \
+         addresses of all nodes. Otherwise, the node could create a second cluster if it lost its disk"
     )]
     NotStandalone { nodes: usize },
     #[error(
@@ -204,7 +204,7 @@ pub fn stored_node_name(data_dir: &Path) -> Result<Option<String>, DataDirError>
     Ok(state.and_then(|state| Some(state.members.get(state.me)?.name.to_string())))
 }
 
-/// Checks that the data directory belongs to this node, and that `found` is only set for a single-node cluster.
+/// Checks that the data directory belongs to this node, and that `bootstrap` is only set for a single-node cluster.
 fn check_data_dir(
     config: &StartupConfig,
     state: &PersistedState,
@@ -220,7 +220,7 @@ fn check_data_dir(
         });
     }
     let nodes = state.members.iter().filter(|member| !member.is_removed()).count();
-    if config.bootstrap_alone && nodes > 1 {
+    if config.bootstrap && nodes > 1 {
         return Err(StartupError::NotStandalone { nodes });
     }
     let is_mismatched = |identity: &NodeIdentity| {
@@ -232,14 +232,14 @@ fn check_data_dir(
 
 /// Builds the identity that the node presents in handshakes.
 pub fn local_identity(config: &StartupConfig, cluster: Option<ClusterId>) -> LocalIdentity {
-    let StartupConfig { name, secret, tls, versions, bootstrap_alone, .. } = config;
+    let StartupConfig { name, secret, tls, versions, bootstrap, .. } = config;
     LocalIdentity {
         node: NodeId::from_name(name),
         cluster,
         secret: secret.clone(),
         tls: tls.clone(),
         versions: *versions,
-        is_standalone: *bootstrap_alone,
+        is_standalone: *bootstrap,
     }
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct Config {
     pub(crate) hosts: Vec<String>,
     pub(crate) advertise: Option<String>,
     pub(crate) join: Vec<String>,
-    pub(crate) bootstrap_alone: bool,
+    pub(crate) bootstrap: bool,
     pub(crate) zone: Option<String>,
     pub(crate) weight: Option<u32>,
     /// The number of partitions, if this node takes part in bootstrapping the cluster.

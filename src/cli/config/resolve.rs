@@ -71,7 +71,7 @@ impl Config {
             hosts: hosts(layers, host),
             advertise: layers.parse("advertise", host_and_port)?,
             join: layers.parse("join", addresses)?.unwrap_or_default(),
-            bootstrap_alone: layers.parse("found", boolean)?.unwrap_or(false),
+            bootstrap: layers.parse("bootstrap", boolean)?.unwrap_or(false),
             zone: layers.parse("zone", zone)?.flatten(),
             weight: layers.parse("weight", |text| integer(text, 1..=MAX_WEIGHT))?,
             partitions: layers.parse("partitions", partitions)?.unwrap_or(DEFAULT_PARTITIONS),
@@ -131,16 +131,16 @@ impl Config {
 
     /// Rejects an empty `--join`, which usually comes from an unset shell variable and would bootstrap a second
     /// cluster. An empty value in a file is allowed, because `config show` prints one. Also rejects `join` together
-    /// with `found`.
+    /// with `bootstrap`.
     fn check_join_or_bootstrap(&self, layers: &Layers) -> Result<(), CliError> {
         match self.origins.get("join") {
             Some(Origin::Flag { .. }) if self.join.is_empty() => {
                 let reason = "it is empty: give the addresses of other nodes, or omit it to bootstrap a cluster";
                 Err(layers.invalid("join", reason))
             }
-            _ if self.bootstrap_alone && !self.join.is_empty() => {
+            _ if self.bootstrap && !self.join.is_empty() => {
                 let reason = "join is also set: a node either joins a cluster or bootstraps one alone";
-                Err(layers.invalid("found", reason))
+                Err(layers.invalid("bootstrap", reason))
             }
             _ => Ok(()),
         }

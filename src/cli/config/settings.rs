@@ -46,7 +46,7 @@ pub(crate) const SETTINGS: [Setting; 44] = [
         .help("address at which other nodes reach this node (default: same as --listen)"),
     setting("join", Text(|config| Some(config.join.join(","))))
         .help("comma-separated addresses of all nodes in the cluster; use the same list on every node"),
-    setting("found", Flag(|config| config.bootstrap_alone))
+    setting("bootstrap", Flag(|config| config.bootstrap))
         .help("bootstrap a single-node cluster if the data directory is empty"),
     setting("zone", Text(|config| config.zone.clone()))
         .help("failure domain, such as a rack or an availability zone; replicas are spread across zones"),

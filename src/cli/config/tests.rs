@@ -138,10 +138,10 @@ fn variables_of_a_kubernetes_service_are_ignored() {
 }
 
 #[test]
-fn join_and_found_are_mutually_exclusive() {
-    let error = error_message("found = true\njoin = '10.0.0.5:7600'");
-    assert!(error.contains("found") && error.contains("join is also set"), "{error}");
-    assert!(from_file("found = true\njoin = ''").unwrap().bootstrap_alone, "`config show` prints an empty join");
+fn join_and_bootstrap_are_mutually_exclusive() {
+    let error = error_message("bootstrap = true\njoin = '10.0.0.5:7600'");
+    assert!(error.contains("bootstrap") && error.contains("join is also set"), "{error}");
+    assert!(from_file("bootstrap = true\njoin = ''").unwrap().bootstrap, "`config show` prints an empty join");
 }
 
 #[test]

@@ -28,8 +28,15 @@ const PORT_STRIDE: u16 = 10;
 const DEFAULT_MEMORY_MIB: u64 = 256;
 
 /// Environment variables that the nodes do not inherit, because `sloop dev` determines these settings.
-const REMOVED_VARIABLES: [&str; 7] =
-    ["SLOOP_CONFIG", "SLOOP_JOIN", "SLOOP_FOUND", "SLOOP_ADVERTISE", "SLOOP_TLS_CERT", "SLOOP_TLS_KEY", "SLOOP_TLS_CA"];
+const REMOVED_VARIABLES: [&str; 7] = [
+    "SLOOP_CONFIG",
+    "SLOOP_JOIN",
+    "SLOOP_BOOTSTRAP",
+    "SLOOP_ADVERTISE",
+    "SLOOP_TLS_CERT",
+    "SLOOP_TLS_KEY",
+    "SLOOP_TLS_CA",
+];
 
 /// Run a cluster on this machine for development. Press Ctrl-C to stop it, and repeat the command to restart it with
 /// its data.

@@ -38,7 +38,7 @@ pub(super) async fn first_start(
     resolver: &mut Resolver,
     sockets: (&TcpListener, &UdpSocket),
 ) -> Result<StartupPlan, StartupError> {
-    if config.join.is_empty() && !config.bootstrap_alone && !config.address.ip().is_loopback() {
+    if config.join.is_empty() && !config.bootstrap && !config.address.ip().is_loopback() {
         return Err(StartupError::NoSeeds { path: config.data_dir.clone() });
     }
     let (state_sender, cluster_state) = watch::channel(ClusterState::default());
@@ -230,7 +230,7 @@ impl JoiningNode<'_> {
                 self.config.partitions
             ),
             Decision::Alone => "cannot bootstrap a cluster: join has only this node. List all nodes, or \
-                                use --found instead of --join for a single node"
+                                use --bootstrap instead of --join for a single node"
                 .to_owned(),
         };
         if self.last_log.as_ref().is_none_or(|(logged, time)| *logged != message || time.elapsed() >= LOG_INTERVAL) {
@@ -329,7 +329,7 @@ mod tests {
             name: name.to_owned(),
             data_dir: dir.join(name),
             join: vec![],
-            bootstrap_alone: false,
+            bootstrap: false,
             address,
             has_ephemeral_port: true,
             http: address,
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reachable_node_needs_found_to_bootstrap_alone() {
+    async fn reachable_node_bootstraps_alone_only_if_configured_to() {
         let dir = tempfile::tempdir().unwrap();
         let mut node = new_node("n1", dir.path());
         node.config.address = ([198, 18, 0, 1], 7_600).into();
@@ -387,7 +387,7 @@ mod tests {
         assert!(matches!(error, StartupError::NoSeeds { .. }), "{error}");
         assert!(!node.config.data_dir.exists(), "nothing was changed");
 
-        node.config.bootstrap_alone = true;
+        node.config.bootstrap = true;
         assert!(node.plan().await.unwrap().state.is_none());
     }
 
@@ -410,8 +410,8 @@ mod tests {
         cluster_file::write(&node.config.data_dir, &admit("n1", 1, boot, state).unwrap()).unwrap();
         assert!(node.plan().await.unwrap().state.is_some());
 
-        node.config.bootstrap_alone = true;
+        node.config.bootstrap = true;
         let error = node.plan().await.unwrap_err().to_string();
-        assert!(error.contains("has 2 nodes: replace found by join"), "{error}");
+        assert!(error.contains("has 2 nodes: replace bootstrap with join"), "{error}");
     }
 }

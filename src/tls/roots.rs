@@ -40,11 +40,13 @@ impl Roots {
     }
 
     fn add(&mut self, der: CertificateDer<'_>) -> Result<(), Error> {
-        let certificate = Certificate::parse(&der);
+        let certificate = Certificate::parse(&der).ok_or(CertificateError::BadEncoding)?;
         // rustls ignores the basic constraints of a trust anchor, so a pinned leaf could sign for any host.
-        let is_leaf = certificate.as_ref().is_some_and(|certificate| !certificate.can_issue());
-        self.certificates.extend(certificate);
-        if is_leaf { Ok(()) } else { self.store.add(der) }
+        if certificate.can_issue() {
+            self.store.add(der)?;
+        }
+        self.certificates.push(certificate);
+        Ok(())
     }
 
     pub(super) fn count(&self) -> usize {

@@ -1,5 +1,6 @@
 //! Argument parsing on top of argh. Adds `--version`, `--option=value`, exit code 2 for usage errors, an error for
-//! arguments that are not UTF-8, and the hidden subcommand for shell completions.
+//! arguments that are not UTF-8, short lists of commands, suggestions for mistyped ones, and the hidden subcommand for
+//! shell completions.
 
 use std::ffi::OsString;
 
@@ -7,7 +8,10 @@ use argh::{EarlyExit, FromArgs};
 use sloop_runtime::storage::data_dir;
 use sloop_wire::handshake::{SUPPORTED_VERSIONS, VersionRange};
 
-use super::help;
+use super::help::{self, Help};
+
+/// Maximum number of typing errors in a command for which the right one is suggested.
+const MAX_TYPOS: usize = 2;
 
 /// Parses a command line that includes the program name. Returns an [`EarlyExit`] if it is invalid, or if it only asks
 /// for text such as the help.
@@ -19,9 +23,43 @@ pub(super) fn parse<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> R
         ["--version" | "-V"] => version(),
         ["__complete", ref words @ ..] => help::completions::<T>(words),
         ["add", ..] => return T::from_args(&["sloop"], &escape_negative_number(words)),
-        _ => return T::from_args(&["sloop"], &words),
+        _ => return T::from_args(&["sloop"], &resolve_command::<T>(words)?),
     };
     Err(EarlyExit { output, status: Ok(()) })
+}
+
+/// Follows the command names at the start of `words`, and returns the words that argh should parse. Exits early if a
+/// name is unknown, or if the words name only a group of commands.
+fn resolve_command<T: FromArgs>(words: Vec<&str>) -> Result<Vec<&str>, EarlyExit> {
+    let mut command = vec![];
+    let mut wants_help = false;
+    let mut rest = words.iter().copied();
+    while let Some(group) = Help::of::<T>(&command).filter(|help| !help.commands.is_empty()) {
+        let name = [&["sloop"], &command[..]].concat().join(" ");
+        match rest.next() {
+            None if wants_help => return Err(EarlyExit { output: group.overview(&name), status: Ok(()) }),
+            None => return Err(format!("a command is missing\n\n{}", group.overview(&name)).into()),
+            Some("help" | "-h" | "--help") => wants_help = true,
+            Some(word) if group.commands.iter().any(|row| row.name == word) => command.push(word),
+            // Every option of a group takes a value.
+            Some(word) if group.options.iter().any(|row| row.name == word) => _ = rest.next(),
+            Some(word) => return Err(unknown_command(word, &name, &group).into()),
+        }
+    }
+    // argh would pass the word `help` on to the command, so that `sloop help del` deleted a key of that name.
+    Ok(if wants_help { [&command[..], &["--help"]].concat() } else { words })
+}
+
+fn unknown_command(word: &str, name: &str, group: &Help) -> String {
+    if word.starts_with('-') {
+        return format!("unexpected option {word}: options follow the command, and `{name} --help` lists the commands");
+    }
+    let typos = |known: &str| strsim::osa_distance(&word.to_lowercase(), known);
+    let is_similar = |known: &&str| typos(known) <= MAX_TYPOS || word.starts_with(known) || known.starts_with(word);
+    match group.commands.iter().map(|row| &*row.name).filter(is_similar).min_by_key(|known| typos(known)) {
+        Some(closest) => format!("unknown command {word:?}: did you mean `{name} {closest}`?"),
+        None => format!("unknown command {word:?}: `{name} --help` lists the commands"),
+    }
 }
 
 /// Returns the version of the binary, its protocol and its data format (docs/operating/upgrade.md).
@@ -126,6 +164,42 @@ mod tests {
         assert!(exit(&["--help"]).status.is_ok() && exit(&["--help"]).output.contains("--times"));
         assert!(exit(&["--nonsense"]).status.is_err() && exit(&["--nonsense"]).output.contains("--nonsense"));
         assert!(exit(&[]).status.is_err());
+    }
+
+    fn exit_of(line: &str) -> EarlyExit {
+        parse::<crate::Sloop>(format!("sloop {line}").split_whitespace().map(OsString::from)).unwrap_err()
+    }
+
+    #[test]
+    fn every_command_has_help_in_all_spellings() {
+        let mut commands = vec![String::new()];
+        while let Some(command) = commands.pop() {
+            let help = exit_of(&format!("{command} --help"));
+            assert!(help.status.is_ok(), "{command}: {}", help.output);
+            for line in [format!("{command} -h"), format!("-h {command}"), format!("help {command}")] {
+                assert_eq!(exit_of(&line), help, "{line}");
+            }
+            let subcommands = Help::of::<crate::Sloop>(&Vec::from_iter(command.split_whitespace())).unwrap().commands;
+            for line in help.output.lines().rev().take(subcommands.len()) {
+                assert!(line.len() <= 80, "shorten the first sentence of this description: {line}");
+            }
+            commands.extend(subcommands.iter().map(|row| format!("{command} {}", row.name)));
+        }
+    }
+
+    #[test]
+    fn mistyped_command_gets_a_suggestion() {
+        for (line, advice) in [
+            ("gte a", "did you mean `sloop get`?"),
+            ("delete a", "did you mean `sloop del`?"),
+            ("cluster --http a:1 stat", "did you mean `sloop cluster status`?"),
+            ("frobnicate", "`sloop --help` lists the commands"),
+            ("--addr a:1 get a", "options follow the command"),
+            ("backup", "a command is missing"),
+        ] {
+            let exit = exit_of(line);
+            assert!(exit.status.is_err() && exit.output.contains(advice), "{line}: {}", exit.output);
+        }
     }
 
     #[test]

@@ -20,8 +20,8 @@ const STANDARD_INPUT: &str = "/dev/stdin";
 #[derive(Debug)]
 pub(super) struct Check(Options);
 
-/// Check a recorded history, such as one from `sloop bench --history`, for consistency violations. Exits with 1 if it
-/// finds any, and with 2 if the file is not a valid history.
+/// Check a recorded history for consistency violations. `sloop bench --history` records one. Exits with 1 if there are
+/// violations, and with 2 if the file is not a valid history.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "check", help_triggers("-h", "--help"))]
 struct Options {

@@ -1,4 +1,5 @@
-//! Parses the help texts of the commands, from which the shell completions and the man pages are generated.
+//! Parses the help texts of the commands, from which the lists of commands, the shell completions and the man pages are
+//! generated.
 //!
 //! The completions in `systemd/package/` call `sloop __complete WORDS`.
 
@@ -26,11 +27,28 @@ pub(super) struct Row {
     pub(super) about: String,
 }
 
+impl Row {
+    /// Returns the first sentence of the description, without its full stop.
+    fn summary(&self) -> &str {
+        self.about.split(". ").next().unwrap_or_default().trim_end_matches('.')
+    }
+}
+
 impl Help {
     /// Returns the help of a command such as `["cluster", "status"]`, if it exists.
     pub(super) fn of<T: FromArgs>(command: &[&str]) -> Option<Help> {
         let exit = T::from_args(&["sloop"], &[command, &["--help"]].concat()).err()?;
         exit.status.is_ok().then(|| Help::read(&exit.output))
+    }
+
+    /// Formats the help of a group of commands, with one line for each. Options are left to the help of each command.
+    pub(super) fn overview(&self, name: &str) -> String {
+        let mut text = format!("{}\n", self.about);
+        text += &format!("Usage: {name} <command> [<args>]  (add -h for a command's help)\n\n");
+        for row in &self.commands {
+            text += &format!("  {:<9} {}\n", row.name, row.summary());
+        }
+        text
     }
 
     fn read(text: &str) -> Help {
@@ -90,7 +108,7 @@ pub(super) fn completions<T: FromArgs>(words: &[&str]) -> String {
         return String::new();
     }
     let names = |row: &Row| {
-        let about = row.about.split(". ").next().unwrap_or_default().trim_end_matches('.').to_owned();
+        let about = row.summary().to_owned();
         let names: Vec<String> = row.name.split(", ").map(str::to_owned).collect();
         names.into_iter().map(move |name| (name, about.clone()))
     };

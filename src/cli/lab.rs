@@ -19,7 +19,7 @@ use super::signals::until_signal;
 
 /// Run experiments on clusters of real processes. Each experiment checks its assertions and writes a report with plots.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "lab")]
+#[argh(subcommand, name = "lab", help_triggers("-h", "--help"))]
 pub(crate) struct Lab {
     #[argh(subcommand)]
     command: Subcommand,
@@ -36,7 +36,7 @@ enum Subcommand {
 
 /// Run an experiment, or all built-in ones.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "run")]
+#[argh(subcommand, name = "run", help_triggers("-h", "--help"))]
 struct Run {
     /// name of a built-in experiment, path of a TOML file, or "all"
     #[argh(positional)]
@@ -60,21 +60,21 @@ struct Run {
 
 /// List the built-in experiments.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "list")]
+#[argh(subcommand, name = "list", help_triggers("-h", "--help"))]
 struct List {}
 
-/// Print the definition of an experiment, as a starting point for your own.
+/// Print the definition of an experiment. Use it as a starting point for your own.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "show")]
+#[argh(subcommand, name = "show", help_triggers("-h", "--help"))]
 struct Show {
     /// name of the experiment
     #[argh(positional)]
     name: String,
 }
 
-/// Compare the measurements of two runs, for the cases that they have in common.
+/// Compare the measurements of two runs. Only the cases that they have in common are shown.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "compare")]
+#[argh(subcommand, name = "compare", help_triggers("-h", "--help"))]
 struct Compare {
     /// result directory of the first run
     #[argh(positional)]

@@ -45,6 +45,7 @@ use self::options::{AdminArgs, ClientArgs, WithGlobalArgs};
 
 /// sloop: a Dynamo-style, always-writable key-value store.
 #[derive(FromArgs, Debug)]
+#[argh(help_triggers("-h", "--help"))]
 struct Sloop {
     #[argh(subcommand)]
     command: Command,

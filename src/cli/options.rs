@@ -257,7 +257,7 @@ mod tests {
 
     /// Read a key.
     #[derive(FromArgs, Debug)]
-    #[argh(subcommand, name = "read")]
+    #[argh(subcommand, name = "read", help_triggers("-h", "--help"))]
     struct Read {
         /// the key
         #[argh(positional)]
@@ -293,7 +293,7 @@ mod tests {
         let options =
             lines.iter().skip_while(|line| **line != "Options:").filter_map(|line| line.split_whitespace().next());
         let names: Vec<&str> = options.filter(|word| word.starts_with("--")).collect();
-        assert_eq!(names, ["--times", "--addr", "--token", "--tls-ca", "--deadline", "--help,"]);
+        assert_eq!(names, ["--times", "--addr", "--token", "--tls-ca", "--deadline",]);
     }
 
     #[test]

@@ -20,7 +20,7 @@ const MAX_VALIDITY: Duration = Duration::from_secs(3_650 * 86_400);
 
 /// Create TLS certificates.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "tls")]
+#[argh(subcommand, name = "tls", help_triggers("-h", "--help"))]
 pub(super) struct Command {
     #[argh(subcommand)]
     init: Init,
@@ -29,7 +29,7 @@ pub(super) struct Command {
 /// Create a CA and a certificate for each node. If the directory already contains a CA, it is reused, so the same
 /// command adds nodes and renews certificates.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "init")]
+#[argh(subcommand, name = "init", help_triggers("-h", "--help"))]
 struct Init {
     /// directory for the certificates and keys
     #[argh(positional)]

@@ -25,15 +25,15 @@ const HEADER: &str = "\
 
 /// Create client tokens.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "token")]
+#[argh(subcommand, name = "token", help_triggers("-h", "--help"))]
 pub(super) struct Command {
     #[argh(subcommand)]
     add: Add,
 }
 
-/// Generate a token, print it once, and append its hash and permissions to the ACL file.
+/// Generate a token and print it once. Its hash and permissions are appended to the ACL file.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "add")]
+#[argh(subcommand, name = "add", help_triggers("-h", "--help"))]
 struct Add {
     /// name that identifies the token in logs and metrics; several tokens can share a name
     #[argh(positional)]

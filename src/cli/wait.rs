@@ -24,7 +24,7 @@ const MAX_STATS_AGE: Duration = Duration::from_millis(250);
 
 /// Wait until the cluster meets a condition. Exits with 1 on a timeout.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "wait")]
+#[argh(subcommand, name = "wait", help_triggers("-h", "--help"))]
 pub(super) struct Wait {
     /// condition to wait for: ready (the node is serving and sees all members up), no-transfers (no layout change is in
     /// progress) or converged (all replicas are in sync)

@@ -10,9 +10,9 @@ use crate::command::{CliError, CommandOutput, confirm};
 use crate::format::{age, bytes, format_or_unknown, table};
 use crate::http::AdminClient;
 
-/// Stage the decommissioning of a node, which hands off its data and leaves. Takes effect on `commit`.
+/// Stage the decommissioning of a node. It hands off its data and leaves. Takes effect on `commit`.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "leave")]
+#[argh(subcommand, name = "leave", help_triggers("-h", "--help"))]
 pub(super) struct Leave {
     /// name of the node
     #[argh(positional)]
@@ -25,9 +25,9 @@ pub(super) struct Leave {
     json: bool,
 }
 
-/// Stage the removal of a dead node, whose data the other nodes re-replicate. Takes effect on `commit`.
+/// Stage the removal of a dead node. The other nodes re-replicate its data. Takes effect on `commit`.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "remove")]
+#[argh(subcommand, name = "remove", help_triggers("-h", "--help"))]
 pub(super) struct Remove {
     /// name of the node
     #[argh(positional)]
@@ -40,10 +40,10 @@ pub(super) struct Remove {
     json: bool,
 }
 
-/// Stage the replacement of a dead node, either by a node that has joined (--by) or by a new node with the same name
-/// and an empty data directory. Takes effect on `commit`.
+/// Stage the replacement of a dead node. Its successor is either a node that has joined (--by), or a new node with the
+/// same name and an empty data directory. Takes effect on `commit`.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "replace")]
+#[argh(subcommand, name = "replace", help_triggers("-h", "--help"))]
 pub(super) struct Replace {
     /// name of the dead node
     #[argh(positional)]
@@ -59,9 +59,10 @@ pub(super) struct Replace {
     json: bool,
 }
 
-/// Stage a new weight, which sets a node's share of the data relative to the other nodes. Takes effect on `commit`.
+/// Stage a new weight for a node. This sets its share of the data relative to the other nodes. Takes effect on
+/// `commit`.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "weight")]
+#[argh(subcommand, name = "weight", help_triggers("-h", "--help"))]
 pub(super) struct Weight {
     /// name of the node
     #[argh(positional)]
@@ -77,7 +78,7 @@ pub(super) struct Weight {
 /// Stage a new zone (failure domain) for a node. The replicas of a key are spread evenly over the zones. Takes effect
 /// on `commit`.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "zone")]
+#[argh(subcommand, name = "zone", help_triggers("-h", "--help"))]
 pub(super) struct Zone {
     /// name of the node
     #[argh(positional)]
@@ -93,7 +94,7 @@ pub(super) struct Zone {
 /// Stage a new replication factor. A quorum that is a majority stays one, and any other keeps its value unless you give
 /// a new one. Takes effect on `commit`.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "replicas")]
+#[argh(subcommand, name = "replicas", help_triggers("-h", "--help"))]
 pub(super) struct Replicas {
     /// new number of replicas of each key
     #[argh(positional)]
@@ -111,7 +112,7 @@ pub(super) struct Replicas {
 
 /// Apply all staged changes by starting a layout change.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "commit")]
+#[argh(subcommand, name = "commit", help_triggers("-h", "--help"))]
 pub(super) struct Commit {
     /// do not ask for confirmation
     #[argh(switch)]
@@ -123,7 +124,7 @@ pub(super) struct Commit {
 
 /// Discard all staged changes, except for pending joins.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "clear")]
+#[argh(subcommand, name = "clear", help_triggers("-h", "--help"))]
 pub(super) struct Clear {
     /// print the remaining plan as JSON
     #[argh(switch)]
@@ -132,7 +133,7 @@ pub(super) struct Clear {
 
 /// Show the staged changes and how much data they would move.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "plan")]
+#[argh(subcommand, name = "plan", help_triggers("-h", "--help"))]
 pub(super) struct ShowPlan {
     /// print the JSON response from /admin/cluster/plan
     #[argh(switch)]

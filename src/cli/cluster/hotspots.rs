@@ -12,9 +12,9 @@ use crate::terminal::escape;
 /// The path of the report in the HTTP API.
 pub(super) const PATH: &str = "/admin/hotspots";
 
-/// Show the most requested keys of the last minute, and the largest partition.
+/// Show the most requested keys and the largest partition. Requests are counted over the last minute.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "hotspots")]
+#[argh(subcommand, name = "hotspots", help_triggers("-h", "--help"))]
 pub(super) struct Show {
     /// print the JSON response from /admin/hotspots
     #[argh(switch)]

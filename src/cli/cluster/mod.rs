@@ -19,7 +19,7 @@ use super::options::AdminArgs;
 
 /// Inspect a cluster and change its topology.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "cluster")]
+#[argh(subcommand, name = "cluster", help_triggers("-h", "--help"))]
 pub(crate) struct Command {
     #[argh(subcommand)]
     subcommand: Subcommand,

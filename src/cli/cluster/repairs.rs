@@ -7,9 +7,9 @@ use super::list_unresponsive;
 use crate::command::CommandOutput;
 use crate::format::{age, bytes, format_or_unknown, table};
 
-/// Show which replicas have diverged, for how long and by how much, and the state of their repair.
+/// Show which replicas have diverged, and the state of their repair. Includes the age and size of each divergence.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "repairs")]
+#[argh(subcommand, name = "repairs", help_triggers("-h", "--help"))]
 pub(super) struct Show {
     /// list the partitions that have been out of sync the longest, instead of totals per pair of nodes
     #[argh(switch)]

@@ -10,7 +10,7 @@ use crate::http::AdminClient;
 
 /// Show the replicas and fallback nodes of a key.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "ring")]
+#[argh(subcommand, name = "ring", help_triggers("-h", "--help"))]
 pub(super) struct Show {
     /// the key
     #[argh(positional)]

@@ -11,7 +11,7 @@ use crate::http::AdminClient;
 
 /// Show whether any node has corrupt data. By default, each node scrubs its entire store once a week.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "scrub")]
+#[argh(subcommand, name = "scrub", help_triggers("-h", "--help"))]
 pub(super) struct Scrub {
     /// start a scrub on all nodes now, and accept the loss of keys that the other replicas cannot restore
     #[argh(switch)]

@@ -15,9 +15,9 @@ const MAX_CLOCK_OFFSET_MS: u64 = 1_000;
 /// Certificates that expire within 14 days are reported, as in the `SloopCertificateExpires` alert.
 const CERTIFICATE_WARNING_MS: u64 = 14 * 86_400_000;
 
-/// Show the state, data size and repair status of every node, and recommend an action for each problem.
+/// Show the state, data size and repair status of every node. Recommends an action for each problem.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "status")]
+#[argh(subcommand, name = "status", help_triggers("-h", "--help"))]
 pub(super) struct Show {
     /// print the JSON response from /admin/cluster
     #[argh(switch)]

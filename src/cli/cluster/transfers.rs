@@ -9,7 +9,7 @@ use crate::format::{age, bytes, format_or_unknown, number, table};
 
 /// Show the progress of the current layout change.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "transfers")]
+#[argh(subcommand, name = "transfers", help_triggers("-h", "--help"))]
 pub(super) struct Show {
     /// print the JSON response from /admin/cluster/transfers
     #[argh(switch)]

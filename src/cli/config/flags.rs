@@ -33,7 +33,7 @@ impl FromArgs for Serve {
         while let Some(word) = words.next() {
             let mut value = || words.next().map(str::to_owned).ok_or_else(|| format!("{word} needs a value\n"));
             match word {
-                "--help" | "help" => return Err(EarlyExit { output: help(name), status: Ok(()) }),
+                "-h" | "--help" => return Err(EarlyExit { output: help(name), status: Ok(()) }),
                 "--config" => serve.file = Some(value()?.into()),
                 "--end-with-stdin" => serve.exit_on_stdin_eof = true,
                 "--protocol" if cfg!(debug_assertions) => {

@@ -34,7 +34,7 @@ use super::command::{CliError, CommandOutput};
 
 /// Validate or print a node's configuration.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "config")]
+#[argh(subcommand, name = "config", help_triggers("-h", "--help"))]
 pub(crate) struct Command {
     #[argh(subcommand)]
     subcommand: Subcommand,
@@ -49,7 +49,7 @@ enum Subcommand {
 
 /// Validate the configuration.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "check")]
+#[argh(subcommand, name = "check", help_triggers("-h", "--help"))]
 struct Check {
     /// configuration file in TOML format (default: $SLOOP_CONFIG)
     #[argh(option)]
@@ -58,7 +58,7 @@ struct Check {
 
 /// Print the effective value and the source of every setting.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "show")]
+#[argh(subcommand, name = "show", help_triggers("-h", "--help"))]
 struct Show {
     /// configuration file in TOML format (default: $SLOOP_CONFIG)
     #[argh(option)]

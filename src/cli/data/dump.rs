@@ -14,7 +14,7 @@ use crate::command::{CliError, CommandOutput};
 use crate::format::prefix;
 use crate::options::ClientArgs;
 
-/// Export all keys and their values as JSON lines, which `sloop load` can import.
+/// Export all keys and their values as JSON lines. `sloop load` imports them.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "dump", help_triggers("-h", "--help"))]
 pub(crate) struct Dump {

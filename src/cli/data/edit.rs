@@ -11,7 +11,7 @@ use crate::format::{key, key_fields, merge_json, quorum_fields};
 use crate::options::parse_duration_arg;
 use crate::terminal::escape;
 
-/// Change when a key's value expires, without writing the value again. Fails if the key has no value. For a
+/// Change when a key's value expires. The value itself is not sent again. Fails if the key has no value. For a
 /// linearizable key, print its new revision.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "touch", help_triggers("-h", "--help"))]

@@ -34,7 +34,7 @@ const MAX_REPORTED_KEYS: usize = 20;
 /// Maximum length of a line, which fits the largest possible key with all its siblings.
 pub(super) const MAX_LINE_BYTES: u64 = 128 * 1024 * 1024;
 
-/// Import a dump, setting each key in it to exactly the values listed there.
+/// Import a dump. Each key in it is set to exactly the values listed there.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "load", help_triggers("-h", "--help"))]
 pub(crate) struct Load {

@@ -152,7 +152,7 @@ fn entry_json(entry: &Entry) -> Json {
     merge_json(merge_json(fields, key_fields(entry.key())), revision_fields(context_revision(entry.context())))
 }
 
-/// List the versions of a key on all replicas, with the time, node, id, size and a preview of each.
+/// List the versions of a key on all replicas. Shows the time, node, id, size and a preview of each.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "siblings", help_triggers("-h", "--help"))]
 pub(crate) struct Siblings {

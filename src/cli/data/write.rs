@@ -22,7 +22,7 @@ use crate::terminal::escape;
 /// Number of keys that are read and deleted concurrently.
 const DELETE_BATCH_KEYS: usize = 64;
 
-/// Write a value to a key, replacing all of its current values or, with --context, only those that you have read.
+/// Write a value to a key. This replaces all of its current values or, with --context, only those that you have read.
 /// For a linearizable key, print its new revision.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "put", help_triggers("-h", "--help"))]

@@ -41,7 +41,7 @@ const REMOVED_VARIABLES: [&str; 7] = [
 /// Run a cluster on this machine for development. Press Ctrl-C to stop it, and repeat the command to restart it with
 /// its data.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "dev")]
+#[argh(subcommand, name = "dev", help_triggers("-h", "--help"))]
 pub(crate) struct Dev {
     /// number of nodes (default: the existing number, or 3)
     #[argh(option)]

@@ -17,8 +17,8 @@ const MAX_RANDOM_SEED: u64 = 1_000_000_000;
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
 const MAX_THREADS: usize = 256;
 
-/// Run deterministic simulations of a cluster under random faults, and check every guarantee. Runs 100 random seeds by
-/// default.
+/// Simulate a cluster under random faults, and check its guarantees. Each seed is deterministic. Runs 100 random seeds
+/// by default.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "sim", help_triggers("-h", "--help"))]
 pub(crate) struct Sim {

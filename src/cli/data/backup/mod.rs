@@ -38,7 +38,7 @@ const TARGET_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Create, verify and restore backups.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "backup")]
+#[argh(subcommand, name = "backup", help_triggers("-h", "--help"))]
 pub(crate) struct Backup {
     #[argh(subcommand)]
     subcommand: Subcommand,
@@ -54,7 +54,7 @@ enum Subcommand {
 
 /// Back up all keys in the cluster to a directory.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "create")]
+#[argh(subcommand, name = "create", help_triggers("-h", "--help"))]
 struct Create {
     /// new or empty directory for the backup; with --retain, the directory for all backups
     #[argh(positional, from_str_fn(parse_directory))]
@@ -75,7 +75,7 @@ struct Create {
 
 /// Check that a backup is complete and not corrupt.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "verify")]
+#[argh(subcommand, name = "verify", help_triggers("-h", "--help"))]
 struct Verify {
     /// backup directory
     #[argh(positional, from_str_fn(parse_directory))]
@@ -85,7 +85,7 @@ struct Verify {
 /// Restore a backup into a running cluster. Each key in the backup is set to exactly its saved values, and other keys
 /// are left unchanged.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "restore")]
+#[argh(subcommand, name = "restore", help_triggers("-h", "--help"))]
 struct Restore {
     /// backup directory
     #[argh(positional, from_str_fn(parse_directory))]

@@ -12,19 +12,36 @@ permissions:
 
 jobs:
   gate:
+    name: ${{ matrix.tier }}
     if: github.event_name != 'schedule'
     runs-on: ubuntu-latest
     timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        tier: [lint, fast, slow, sim, system, fuzz]
     steps:
       - uses: actions/checkout@v4
       - run: rustup update stable
-      - run: .ci/run
+      - run: .ci/run setup ${{ matrix.tier }}
+
+  msrv:
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+      - run: .ci/run msrv
 
   nightly:
+    name: ${{ matrix.tier }}
     if: github.event_name == 'schedule'
     runs-on: ubuntu-latest
-    timeout-minutes: 240
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        tier: [timing, interop, stress, mutants, explore, release, models, arm64, distributions]
     steps:
       - uses: actions/checkout@v4
       - run: rustup update stable
-      - run: .ci/run setup nightly
+      - run: .ci/run setup ${{ matrix.tier }}

@@ -6,7 +6,8 @@
 It needs `redis-server`, `redis-cli`, `redis-benchmark` and matplotlib. One node with one core is compared with
 `redis-server --appendfsync always`, so both fsync a write before they acknowledge it. Both run on one CPU, and the load
 generator on another. On three nodes, which share all CPUs with the generator, the Redis port is then compared with the
-binary protocol under `sloop bench`. All keys exist and have 100 bytes, and there are 64 connections.
+binary protocol under `sloop bench`, which uses ordinary keys rather than linearizable ones. All keys exist and have
+100 bytes, and there are 64 connections.
 
 The two sides are measured in alternating rounds. CPU time includes all threads and children, and the background work
 that follows a measurement. The exit status is 1 if any operation fails.

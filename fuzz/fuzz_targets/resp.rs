@@ -76,7 +76,7 @@ fn run(client: &mut Client, args: Args) {
             assert_eq!(requests.len(), requests.filter(|r| r.validate().is_ok()).count())
         }
         Ok(Command::Scan { pattern, .. } | Command::ListKeys(pattern)) => {
-            for key in args.filter_map(|arg| Key::new([b"db0/", arg].concat()).ok()) {
+            for key in args.filter_map(|arg| Key::new([b"=db0/", arg].concat()).ok()) {
                 assert!(!pattern.matches(&key) || key.as_bytes().starts_with(&pattern.prefix()));
             }
         }

@@ -35,7 +35,7 @@ pub(crate) struct Torture {
     /// file in which to record all operations for `sloop check`
     #[argh(option)]
     history: Option<PathBuf>,
-    /// also run the workload of the linearizable keys on ordinary keys, to show that a checker rejects those
+    /// also use ordinary keys as registers, to show that a linearizability checker rejects those
     #[argh(switch)]
     control: bool,
     /// empty directory for data and logs (default: a temporary directory)

@@ -126,7 +126,7 @@ pub(super) fn is_quorum_error(error: &ServerError) -> bool {
     matches!(
         error,
         ServerError::QuorumNotMet { .. }
-            | ServerError::PreconditionUnchecked { .. }
+            | ServerError::NoMajority { .. }
             | ServerError::TooStale { .. }
             | ServerError::BehindContext { .. }
     )

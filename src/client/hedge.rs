@@ -16,7 +16,7 @@ use std::time::Duration;
 use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::PeerTracker;
-use sloop_wire::message::{ClientRequest, ClientResponse, Reply, Request, ServerError};
+use sloop_wire::message::{ClientRequest, ClientResponse, Reply, Request};
 use sloop_wire::types::{CoreId, Instant as Micros, NodeId};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout};
@@ -256,10 +256,6 @@ impl HedgeState {
             {
                 Some(network_time + LARGE_WRITE_HEDGE_AFTER.max(4 * delay))
             }
-            // Any other node would forward the request to the same replica, so a hedge only helps if a node has failed.
-            ClientRequest::Single(request) if request.operation().is_some() && request.prefers_first_replica() => {
-                Some(network_time + UNRESPONSIVE_AFTER.max(4 * delay))
-            }
             ClientRequest::Single(request) if request.operation().is_some() => {
                 Some(network_time + WRITE_HEDGE_AFTER.max(4 * delay))
             }
@@ -284,17 +280,12 @@ fn peer(node: NodeId) -> (NodeId, CoreId) {
     (node, CoreId(0))
 }
 
-/// Marks a response as hedged. A failed precondition becomes ambiguous, because the other node may have applied the
-/// write.
+/// Marks a response as hedged.
 fn mark_hedged(mut result: Result<ClientResponse>) -> Result<ClientResponse> {
-    match &mut result {
-        Ok(ClientResponse::Single(Err(ServerError::PreconditionFailed { is_retry, .. }))) => *is_retry = true,
-        Ok(ClientResponse::Single(Ok(reply))) => {
-            if let Some(report) = reply.quorum_mut() {
-                report.hedged = true;
-            }
-        }
-        _ => {}
+    if let Ok(ClientResponse::Single(Ok(reply))) = &mut result
+        && let Some(report) = reply.quorum_mut()
+    {
+        report.hedged = true;
     }
     result
 }
@@ -315,7 +306,6 @@ fn combine_responses(
     earlier: Result<ClientResponse>,
     later: Result<ClientResponse>,
 ) -> Result<ClientResponse> {
-    let later = mark_hedged(later);
     let may_have_written = |result: &Result<ClientResponse>| match result {
         Err(error) => Some(error.may_have_written()),
         Ok(ClientResponse::Single(Err(error))) => Some(error.may_have_written()),
@@ -329,7 +319,7 @@ fn combine_responses(
 mod tests {
     use std::cell::Cell;
 
-    use sloop_wire::message::Get;
+    use sloop_wire::message::{Get, ServerError};
     use sloop_wire::types::Key;
     use tokio::sync::Notify;
 

@@ -20,7 +20,8 @@ use super::writers::Writer;
 /// # Errors
 /// Awaiting an operation fails with [`Error::Server`] if the request is invalid or the node rejects it (for example
 /// with [`ServerError::QuorumNotMet`]), and with [`Error::Connection`] or
-/// [`Error::Deadline`] if no node responds in time.
+/// [`Error::Deadline`] if no node responds in time. A touch, an add or a conditional write depends on the current
+/// value, so it fails with [`ServerError::WrongKeyKind`] unless its key is linearizable (starts with `=`).
 ///
 /// # Examples
 ///
@@ -92,12 +93,9 @@ impl Client {
         Operation::new(self, key, delete, parse_write)
     }
 
-    /// Makes a key's value expire after `ttl` from now, or never if it is `None`. Unlike a put, a touch never brings
-    /// back a value that was deleted or replaced concurrently. [`EditResult::applied`] is false if the key has no
-    /// value.
-    ///
-    /// A touch of a key with siblings fails with [`EditError::Siblings`](super::EditError::Siblings), unless it uses
-    /// [`Operation::last_write_wins`].
+    /// Makes a linearizable key's value expire after `ttl` from now, or never if it is `None`. Unlike a put, a touch
+    /// never brings back a value that was deleted or replaced concurrently. [`EditResult::applied`] is false if the key
+    /// has no value.
     pub fn touch(&self, key: impl AsRef<[u8]>, ttl: impl Into<Option<Duration>>) -> Operation<EditResult> {
         let touch = self.edit(key, Change::Touch(TouchCondition::Always));
         match ttl.into() {
@@ -109,14 +107,12 @@ impl Client {
     /// Adds `delta` to a counter, which is an `i64` in decimal text, and returns the new count in [`EditResult::sum`].
     /// An absent key counts as 0. The counter keeps its expiry: [`Operation::ttl`] applies only if the add creates it.
     ///
-    /// The client's retries do not apply an add twice, and the count of a linearizable key is exact. On an ordinary
-    /// key, an add is atomic while the key's first replica responds. While that replica fails or recovers, two replicas
-    /// may count separately. The last write then wins, and the adds of the other are lost.
+    /// The key must be linearizable. The client's retries do not apply an add twice.
     ///
     /// It fails with [`ServerError::EditRejected`] if the value is not an integer, or
     /// if the sum would overflow.
     pub fn add(&self, key: impl AsRef<[u8]>, delta: i64) -> Operation<EditResult> {
-        self.edit(key, Change::Add(delta)).last_write_wins()
+        self.edit(key, Change::Add(delta))
     }
 
     fn edit(&self, key: impl AsRef<[u8]>, change: Change) -> Operation<EditResult> {
@@ -144,12 +140,6 @@ impl<T> Operation<T> {
     /// Requires a strict quorum: fallback nodes that stand in for unavailable replicas do not count.
     pub fn strict(self) -> Operation<T> {
         self.with_options(|options| options.strict = true)
-    }
-
-    /// Treats the key as having a single value: that of its most recent write, or none if that was a delete or has
-    /// expired. **Any other siblings are discarded.**
-    pub fn last_write_wins(self) -> Operation<T> {
-        self.with_options(|options| options.last_write_wins = true)
     }
 
     /// Sets the timeout of this operation, including retries, overriding
@@ -204,15 +194,14 @@ impl Entry {
     ///
     /// client.put("colour", "blue").context(WriteMode::Sibling).await?;
     /// assert!(matches!(client.get("colour").await?.value(), Err(Error::Siblings { count: 2, .. })));
-    /// assert!(client.get("colour").last_write_wins().await?.value()?.is_some());
+    /// assert!(client.get("colour").await?.latest().is_some());
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
     /// [`Error::Siblings`] if concurrent writes have left several values, so that none is ignored by accident. Resolve
-    /// them with [`Entry::merged`] or [`Entry::latest`]. A linearizable key never has siblings, and neither does the
-    /// result of a read with [`Operation::last_write_wins`].
+    /// them with [`Entry::merged`] or [`Entry::latest`]. A linearizable key never has siblings.
     pub fn value(&self) -> Result<Option<&Bytes>> {
         match self.siblings() {
             [] => Ok(None),
@@ -231,8 +220,8 @@ impl Entry {
         self.result.siblings.is_empty()
     }
 
-    /// Returns the sibling with the latest timestamp (last write wins). The other siblings are just as valid, so merge
-    /// them before writing a value back.
+    /// Returns the sibling with the latest timestamp. The other siblings are just as valid, so merge them before
+    /// writing a value back.
     pub fn latest(&self) -> Option<&Sibling> {
         self.result.siblings.iter().max_by_key(|sibling| (sibling.written_at, sibling.dot))
     }
@@ -318,20 +307,17 @@ impl Operation<WriteResult> {
         })
     }
 
-    /// Makes the write conditional on the key having no value. Otherwise it fails with
+    /// Makes the write conditional on a linearizable key having no value. Otherwise it fails with
     /// [`ServerError::PreconditionFailed`] and nothing is written.
     ///
-    /// On a linearizable key, at most one of several concurrent attempts succeeds. On an ordinary key, this holds only
-    /// while the key's first replica responds: while it fails or recovers, two writes may succeed and become siblings.
+    /// At most one of several concurrent attempts succeeds.
     pub fn if_absent(self) -> Operation<WriteResult> {
         self.context(WriteMode::Absent)
     }
 
-    /// Makes the write conditional on the key being unchanged since `entry` was read (compare-and-set). Otherwise it
-    /// fails with [`ServerError::PreconditionFailed`] and nothing is written.
-    /// For a saved context, use [`WriteMode::Unchanged`].
-    ///
-    /// Like [`Operation::if_absent`], this is exact only on a linearizable key.
+    /// Makes the write conditional on a linearizable key being unchanged since `entry` was read (compare-and-set).
+    /// Otherwise it fails with [`ServerError::PreconditionFailed`] and nothing is written. For a saved context, use
+    /// [`WriteMode::Unchanged`].
     pub fn if_unchanged(self, entry: &Entry) -> Operation<WriteResult> {
         self.context(WriteMode::Unchanged(entry.context().clone()))
     }

@@ -396,7 +396,7 @@ fn cluster_time(reply: &Reply) -> Option<u64> {
     match reply {
         Reply::Write(written) if !written.deduplicated => Some(written.written_at.0.saturating_mul(1_000)),
         // A new revision is the cluster time, unless the key's previous revision was higher.
-        Reply::Edit(edited) if edited.applied && !edited.deduplicated => edited.revision.filter(|time| *time > 0),
+        Reply::Edit(edited) if edited.applied && !edited.deduplicated && edited.revision > 0 => Some(edited.revision),
         _ => None,
     }
 }
@@ -412,7 +412,7 @@ fn retry_delay(error: &Error, request: &ClientRequest, backoff: Duration) -> Opt
             Some(backoff.max(Duration::from_millis((*retry_after_ms).into())))
         }
         Error::Server(ServerError::ShuttingDown | ServerError::TooManyConnections { .. }) => Some(backoff),
-        Error::Server(ServerError::TooLate { .. } | ServerError::PreconditionUnchecked { .. }) => Some(Duration::ZERO),
+        Error::Server(ServerError::TooLate { .. } | ServerError::NoMajority { .. }) => Some(Duration::ZERO),
         Error::Server(error) if is_quorum_error(error) => is_idempotent(request).then_some(Duration::ZERO),
         Error::Connection { sent, .. } => (!sent || is_idempotent(request)).then_some(backoff),
         _ => None,

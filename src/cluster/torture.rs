@@ -53,7 +53,7 @@ pub struct TortureConfig {
     pub nodes: usize,
     /// The seed of all random choices.
     pub seed: u64,
-    /// Whether to run the workload of the linearizable keys on ordinary keys too, where it is recorded but not checked.
+    /// Whether to use ordinary keys as registers too. Their operations are recorded but not checked.
     pub has_control: bool,
 }
 

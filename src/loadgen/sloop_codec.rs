@@ -403,7 +403,7 @@ fn request_error(error: &ServerError) -> RequestError {
         ServerError::OperationReused => "operation reused",
         ServerError::QuorumImpossible { .. } => "quorum impossible",
         ServerError::PreconditionFailed { .. } => "precondition failed",
-        ServerError::PreconditionUnchecked { .. } => "precondition unchecked",
+        ServerError::NoMajority { .. } => "no majority",
         ServerError::EditRejected(_) => "edit rejected",
         ServerError::ResultLost => "result lost",
         ServerError::QuorumNotMet { .. } => "quorum not met",

@@ -118,7 +118,7 @@ impl Cluster {
         let dot = self.next_dot(index);
         let versions = &self.replicas[index].versions;
         assert!(decode_versions(&encode_versions(versions)).as_ref() == Ok(versions), "the versions cannot be decoded");
-        assert!(versions.as_slice().len() <= REPLICAS * (MAX_SIBLINGS + 2), "{} versions", versions.as_slice().len());
+        assert!(versions.as_slice().len() <= REPLICAS * (MAX_SIBLINGS + 1), "{} versions", versions.as_slice().len());
 
         let token = versions.context_token(self.context_key, &self.key);
         let response =

@@ -107,9 +107,9 @@ pub const MAX_RECENT_CHANGE_BYTES: usize = 8 * 1024 * 1024;
 /// first may be partitioned from the other replicas.
 pub const FORWARD_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// How long a write waits for the first replica of its key before it goes to the next one, which gives up atomicity. A
-/// write with a short deadline waits for half of it, but at least for [`FORWARD_RETRY_DELAY`].
-pub const FIRST_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a proposer waits for an fsync or a read of its own disk before it treats the disk as hung, and leaves its
+/// requests to another replica.
+pub const HUNG_DISK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long before its deadline a forwarded request may time out at the receiver. Its timeout is rounded down to whole
 /// milliseconds, and its queueing delay may be overestimated by up to another one.

@@ -482,7 +482,7 @@ pub enum Rejection {
     Overloaded,
     /// The peer's disk is full.
     DiskFull,
-    /// The peer is overloaded and completes no writes, so the next replica may take over from it.
+    /// The peer is overloaded and completes no writes, so the next replica may take over as the proposer.
     DiskHung,
     /// The peer's WAL has failed, and its shard rejects writes until the node restarts.
     WalFailed,

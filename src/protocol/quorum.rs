@@ -84,11 +84,6 @@ impl Quorums {
         }
     }
 
-    /// Returns the quorum for the read of a conditional write: R, or more if R replicas may miss an acknowledged write.
-    pub fn precondition_read(self) -> Quorum {
-        Quorum::new(self.n, self.r.max(self.write_capped(0).min_intersecting()))
-    }
-
     /// Returns whether a read of this many replicas overlaps every write quorum, and thus sees every acknowledged
     /// write: R + W > N (Dynamo, §4.5).
     pub fn intersects_writes(self, replicas: usize) -> bool {

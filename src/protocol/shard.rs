@@ -240,9 +240,8 @@ impl Shard {
             && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
         {
             let error = rejection.to_server_error(state.core);
-            let may_move_on = request.prefers_first_replica() && state.is_wal_stalled();
             return match (rejection, request.validate()) {
-                (AdmissionError::Overloaded { .. }, _) if !may_move_on => state.reply(reply_to.requester, Err(error)),
+                (AdmissionError::Overloaded { .. }, _) => state.reply(reply_to.requester, Err(error)),
                 (_, Err(invalid)) => state.reply(reply_to.requester, Err(invalid)),
                 (_, Ok(())) => coordinator.forward(state, reply_to, request, Some(error)),
             };
@@ -270,7 +269,7 @@ impl Shard {
         if request.is_write()
             && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
         {
-            let may_move_on = matches!(&request, PeerRequest::Forward(request) if request.prefers_first_replica());
+            let may_move_on = matches!(&request, PeerRequest::Forward(request) if linearizable_key(request).is_some());
             let rejection = match rejection {
                 AdmissionError::Overloaded { .. } if may_move_on && state.is_wal_stalled() => Rejection::DiskHung,
                 rejection => rejection.into(),
@@ -392,9 +391,6 @@ impl Shard {
             Err(unreadable) if unreadable.is_undecodable => {
                 self.state.actor.record_key_removal(self.state.ring.partition(key));
                 self.recovery.on_undecodable(&mut self.state, key);
-                for requester in tasks.iter().filter_map(KeyTask::requester) {
-                    self.coordinator.on_key_undecodable(requester);
-                }
                 None
             }
             Err(unreadable) => {

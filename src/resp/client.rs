@@ -91,28 +91,11 @@ impl Client {
             Kind::MultiKey(command) if args.len() == 1 && command != MultiKeyCommand::Get => {
                 Ok(Command::Key(command.next_request(self.db, &mut args)?, command.format()))
             }
-            Kind::MultiKey(MultiKeyCommand::Set) if self.db.is_linearizable && args.len() > 2 => {
-                Err(Error::no_transactions("MSET with several keys"))
-            }
             Kind::MultiKey(command) => {
                 Requests::new(self.db, command, args).map(|(all, gather)| Command::MultiKey(all, gather))
             }
             _ => self.other_command(id.name(), args, now),
         }
-    }
-
-    /// Checks a command that a MULTI is about to queue.
-    ///
-    /// # Errors
-    /// As for [`CommandId::check`], and if the command would use a linearizable database. Refusing MULTI itself would
-    /// let the commands that are pipelined behind it run.
-    pub fn check_queued(&self, id: CommandId, args: &Args) -> Result<(), Error> {
-        id.check(args)?;
-        let selected = || Database::new(parse_integer(args.clone().nth(1)?)?);
-        if self.db.is_linearizable || (id.name() == "select" && selected().is_some_and(|db| db.is_linearizable)) {
-            return Err(Error::no_transactions("MULTI"));
-        }
-        Ok(())
     }
 
     fn other_command(&mut self, name: &str, mut args: Args, now: WallTime) -> Result<Command, Error> {
@@ -129,7 +112,7 @@ impl Client {
                 return Err(Error::SYNTAX);
             }
             "flushdb" => Command::Flush(vec![self.db.all_keys()]),
-            "flushall" => Command::Flush(self.db.all_of_its_kind().map(Database::all_keys).collect()),
+            "flushall" => Command::Flush(Database::all().map(Database::all_keys).collect()),
             "multi" => Command::Multi,
             "exec" => Command::Exec,
             "discard" => Command::Discard,

@@ -1,5 +1,4 @@
-//! Maps the keys of Redis databases to sloop keys and back: key `k` of database `n` is `db<n>/k`, and that
-//! of database `100 + n` is the linearizable key `=db<n>/k`.
+//! Maps the keys of Redis databases to sloop keys and back: key `k` of database `n` is the linearizable key `=db<n>/k`.
 
 use bytes::{Bytes, BytesMut};
 use sloop_wire::limits::MAX_KEY_BYTES;
@@ -9,14 +8,11 @@ use crate::error::Error;
 use crate::glob::Glob;
 use crate::reply::{put_array, put_bulk};
 
-/// The prefixes of the linearizable databases. Those of the ordinary ones lack the `=`.
+/// The prefixes of the databases.
 const PREFIXES: [&str; 16] = [
     "=db0/", "=db1/", "=db2/", "=db3/", "=db4/", "=db5/", "=db6/", "=db7/", "=db8/", "=db9/", "=db10/", "=db11/",
     "=db12/", "=db13/", "=db14/", "=db15/",
 ];
-
-/// The number of the first linearizable database.
-const FIRST_LINEARIZABLE: usize = 100;
 
 /// Maximum length of a pattern in bytes: the longest key with every byte escaped.
 const MAX_PATTERN_BYTES: usize = 2 * MAX_KEY_BYTES;
@@ -24,27 +20,23 @@ const MAX_PATTERN_BYTES: usize = 2 * MAX_KEY_BYTES;
 /// Keys up to this length, including the prefix, are assembled on the stack.
 const MAX_STACK_KEY_BYTES: usize = 128;
 
-/// One of the databases 0 to 15 and 100 to 115.
+/// One of the databases 0 to 15.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Database {
     index: usize,
-    pub(crate) is_linearizable: bool,
 }
 
 impl Database {
     pub(crate) fn new(number: i64) -> Option<Database> {
-        let number = usize::try_from(number).ok()?;
-        let index = number.checked_sub(FIRST_LINEARIZABLE).unwrap_or(number);
-        (index < PREFIXES.len()).then_some(Database { index, is_linearizable: number >= FIRST_LINEARIZABLE })
+        Database::all().nth(usize::try_from(number).ok()?)
     }
 
-    /// Returns the databases that FLUSHALL clears from this one. Clearing a cache must not release locks.
-    pub(crate) fn all_of_its_kind(self) -> impl Iterator<Item = Database> {
-        (0..PREFIXES.len()).map(move |index| Database { index, ..self })
+    pub(crate) fn all() -> impl Iterator<Item = Database> {
+        (0..PREFIXES.len()).map(|index| Database { index })
     }
 
     fn prefix(self) -> &'static [u8] {
-        &PREFIXES[self.index].as_bytes()[usize::from(!self.is_linearizable)..]
+        PREFIXES[self.index].as_bytes()
     }
 
     /// Returns the sloop key for a key of this database.

@@ -61,11 +61,6 @@ impl Error {
         Error::new(format!("{code} {error}"))
     }
 
-    /// Refuses a command that users of a linearizable database would take to be atomic.
-    pub(crate) fn no_transactions(what: &str) -> Error {
-        Error::new(format!("UNSUPPORTED sloop has no transactions ({what}): see docs/redis.md"))
-    }
-
     pub(crate) fn arity(command: &str) -> Error {
         Error::new(format!("ERR wrong number of arguments for '{command}' command"))
     }

@@ -74,7 +74,7 @@ impl Format {
     }
 }
 
-/// Returns what a read found. With last-write-wins, it finds at most one sibling.
+/// Returns what a read found. A linearizable key has at most one value.
 fn sibling(reply: &Reply) -> Option<&Sibling> {
     if let Reply::Read(found) = reply { found.siblings.first() } else { None }
 }

@@ -94,7 +94,10 @@ impl KeyCommand {
                 let expiry = options.time.map(|(option, time)| option.positive_expiry(time, name, now)).transpose()?;
                 let format = if options.returns_previous { Format::Previous } else { Format::Ok };
                 match (options.condition.unwrap_or(SetCondition::Always), options.has_expiry_flag, format) {
-                    (SetCondition::Always, false, Format::Ok) => (put(key, value, expiry), format),
+                    // Only an edit accepts an expiry time that has passed.
+                    (SetCondition::Always, false, Format::Ok) if !matches!(expiry, Some(Expiry::At(_))) => {
+                        (put(key, value, expiry), format)
+                    }
                     (condition, keeps_expiry, _) => {
                         edit(key, Change::Set { value, condition, keeps_expiry }, expiry, format)
                     }
@@ -276,13 +279,12 @@ fn set(arg: &[u8], condition: SetCondition) -> Result<Change, Error> {
     Ok(Change::Set { value: value(arg)?, condition, keeps_expiry: false })
 }
 
-/// A Redis client cannot receive siblings, so every request uses last-write-wins.
 fn options(expiry: Option<Expiry>) -> RequestOptions {
-    RequestOptions { expiry, last_write_wins: true, ..RequestOptions::default() }
+    RequestOptions { expiry, ..RequestOptions::default() }
 }
 
 fn get(key: Key) -> Request {
-    Request::Get(Get { key, options: options(None), after: None })
+    Request::Get(Get::new(key))
 }
 
 fn put(key: Key, value: Value, expiry: Option<Expiry>) -> Request {

@@ -124,7 +124,7 @@ fn other_inline_commands_must_follow_an_array() {
     let Ok(Command::MultiKey(requests, _)) = Client::new(1).command(CommandId::of(&args), args, NOW) else {
         panic!("MGET")
     };
-    assert_eq!(requests.map(|get| get.key().unwrap().to_string()).collect::<String>(), r#""db0/$1""db0/b""#);
+    assert_eq!(requests.map(|get| get.key().unwrap().to_string()).collect::<String>(), r#""=db0/$1""=db0/b""#);
     for line in ["$1\r\n", "POST / HTTP/1.1\r\n", "SET k \"a b\"\r\n", &"x".repeat(1_024)] {
         assert!(parser.parse(line.as_bytes(), 2_000).is_err(), "{line}");
     }
@@ -193,9 +193,9 @@ fn auth_and_hello_carry_credentials() {
 
 #[test]
 fn keys_have_the_prefix_of_their_database() {
-    assert_eq!(request("GET ").key().unwrap().as_bytes(), b"db0/");
-    let longest = "k".repeat(MAX_KEY_BYTES - 4);
-    assert_eq!(request(&format!("GET {longest}")).key().unwrap().as_bytes(), format!("db0/{longest}").as_bytes());
+    assert_eq!(request("GET ").key().unwrap().as_bytes(), b"=db0/");
+    let longest = "k".repeat(MAX_KEY_BYTES - 5);
+    assert_eq!(request(&format!("GET {longest}")).key().unwrap().as_bytes(), format!("=db0/{longest}").as_bytes());
     assert!(reply(&mut Client::new(1), &format!("MSET a 1 {longest}k 2")).starts_with("-ERR the key has "));
 }
 
@@ -267,16 +267,16 @@ fn globs_match_as_in_redis() {
         (&"?".repeat(64), &many[..65], "", false),
     ] {
         let pattern = Database::default().pattern(glob.as_bytes()).unwrap();
-        assert_eq!(pattern.matches(&Key::new(format!("db0/{name}")).unwrap()), is_match, "{glob}");
-        assert_eq!(pattern.prefix(), format!("db0/{prefix}"), "{glob}");
+        assert_eq!(pattern.matches(&Key::new(format!("=db0/{name}")).unwrap()), is_match, "{glob}");
+        assert_eq!(pattern.prefix(), format!("=db0/{prefix}"), "{glob}");
     }
-    assert!(!Database::default().all_keys().matches(&Key::new("db1/k").unwrap()));
+    assert!(!Database::default().all_keys().matches(&Key::new("=db1/k").unwrap()));
 }
 
 /// A matcher that backtracks needs more than a billion steps for this page.
 #[test]
 fn hostile_globs_match_a_page_quickly() {
-    let key = Key::new(format!("db0/{}", "a".repeat(1_000))).unwrap();
+    let key = Key::new(format!("=db0/{}", "a".repeat(1_000))).unwrap();
     for glob in [format!("*[{}]", "b".repeat(2_070)), format!("*{}b", "a".repeat(500))] {
         let pattern = Database::default().pattern(glob.as_bytes()).unwrap();
         assert!((0..MAX_PAGE_KEYS).all(|_| !pattern.matches(&key)));
@@ -284,18 +284,16 @@ fn hostile_globs_match_a_page_quickly() {
 }
 
 #[test]
-fn databases_from_100_hold_linearizable_keys() {
+fn databases_hold_linearizable_keys() {
     let client = &mut Client::new(1);
-    for (select, expected, flushed) in [("SELECT 0", "db0/=k", "db0/"), ("SELECT 115", "=db15/=k", "=db0/")] {
+    for (select, expected) in [("SELECT 0", "=db0/=k"), ("SELECT 15", "=db15/=k")] {
         assert_eq!(reply(client, select), "+OK\r\n");
         let Ok(Command::Key(request, _)) = run(client, "GET =k") else { panic!("not a request") };
         assert_eq!(request.key(), Some(&Key::new(expected).unwrap()));
         let Ok(Command::Flush(patterns)) = run(client, "FLUSHALL") else { panic!("not a flush") };
-        assert_eq!((patterns.len(), patterns[0].prefix()), (16, flushed.into()));
+        assert_eq!((patterns.len(), patterns[0].prefix()), (16, "=db0/".into()));
     }
-    assert!(reply(client, "MSET a 1 b 2").starts_with("-UNSUPPORTED sloop has no transactions"));
-    assert!(run(client, "MSET a 1").is_ok());
-    for line in ["SELECT 16", "SELECT 99", "SELECT 116"] {
+    for line in ["SELECT 16", "SELECT -1", "SELECT 100"] {
         assert_eq!(reply(client, line), "-ERR DB index is out of range\r\n");
     }
 }

@@ -5,18 +5,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_wire::message::{
-    Delete, Expiry, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, SendTime, SetCondition, WriteMode,
-    WriteResult,
+    Delete, Expiry, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, SendTime, WriteMode, WriteResult,
 };
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Key, OperationId, Value};
 
 use crate::call::{RECONNECT_DELAY, decode_reply, on_reply, send_to_node};
-use crate::checker::counter;
 use crate::cluster::Env;
 use crate::coverage::CoveragePoint;
-use crate::edits::Edits;
 use crate::event::{CallId, ClientEvent, Event, NodeIndex};
 use crate::lister::Lister;
 use crate::regions::LARGE_VALUE_BYTES;
@@ -29,9 +26,6 @@ const MAX_CONTEXTS: usize = 4;
 /// Number of recent writes with an operation id that a client retains for retries.
 const MAX_RETRYABLE: usize = 8;
 
-/// Requests for edited keys, per thousand requests.
-const EDITS_PER_MILLE: u64 = 200;
-
 pub(super) struct Clients {
     clients: Vec<Client>,
     /// A client that only lists keys. Its client index comes after those of all other clients.
@@ -39,7 +33,6 @@ pub(super) struct Clients {
     /// Number of requests that the clients may still start.
     remaining_calls: u64,
     last_value: u64,
-    edits: Edits,
     registers: Registers,
     /// Number of finished requests.
     pub finished_calls: u64,
@@ -65,10 +58,6 @@ enum Planned {
     Read(Key),
     /// Writes a key with the context of the preceding read.
     Replace(Key),
-    /// Writes a key on a precondition, at about the same time as another client.
-    Race(Key, WriteMode),
-    /// Sets an edited key if it is absent, at about the same time as another client.
-    Claim(Key),
     /// Writes a linearizable key unless it has changed.
     CompareAndSet(Key),
 }
@@ -81,7 +70,6 @@ impl Clients {
             lister,
             remaining_calls: 0,
             last_value: 0,
-            edits: Edits::default(),
             registers: Registers::new(clients, ring),
             finished_calls: 0,
         }
@@ -167,15 +155,8 @@ impl Clients {
                 let newest = self.context(client, &key).cloned();
                 self.write_request(client, key, newest.map_or(WriteMode::Blind, WriteMode::Context), env)
             }
-            Some(Planned::Race(key, mode)) => self.write_request(client, key, mode, env),
-            Some(Planned::Claim(key)) => {
-                self.edits.set(key, SetCondition::IfAbsent, random_options(env, true), &mut env.rng)
-            }
             Some(Planned::CompareAndSet(key)) => self.registers.compare_and_set(client, key, env),
             None if env.rng.per_mille(env.config.linearizable) => self.registers.random_request(client, env),
-            None if env.rng.per_mille(EDITS_PER_MILLE) => {
-                self.edits.random_request(random_options(env, false), random_options(env, true), &mut env.rng)
-            }
             None => self.random_request(client, env),
         };
         self.send(client, node, request, env);
@@ -191,9 +172,6 @@ impl Clients {
         outcome: Option<&Outcome>,
         env: &mut Env,
     ) {
-        if let (Request::Get(get), Some(Ok(Reply::Read(result)))) = (request, outcome) {
-            self.plan_race(client, get, result, env);
-        }
         let is_applied = match outcome {
             Some(Ok(_)) => Some(true),
             Some(Err(failure)) if !failure.may_have_written() => Some(false),
@@ -206,31 +184,10 @@ impl Clients {
         if retries {
             self.clients[client].planned.push_back(Planned::Retry(request.clone(), node));
         }
-        if request.options().last_write_wins {
-            return;
-        }
         if (retries || is_applied == Some(true) && request.options().retry) && env.rng.below(2) == 0 {
             let next_client = (client + 1) % self.clients.len();
             let key = request.key().expect("a write has a key").clone();
             self.clients[next_client].planned.push_back(Planned::Read(key));
-        }
-    }
-
-    /// Sometimes makes two clients race for a conditional write, based on what one of them has just read.
-    fn plan_race(&mut self, client: usize, get: &Get, result: &ReadResult, env: &mut Env) {
-        let is_absent = result.siblings.is_empty();
-        let is_session = get.options.last_write_wins && !counter::is_counter(&get.key);
-        let may_race = !get.options.last_write_wins || (is_session && is_absent);
-        if self.remaining_calls == 0 || !may_race || !env.rng.per_mille(if is_session { 400 } else { 50 }) {
-            return;
-        }
-        for racer in [client, (client + 1) % self.clients.len()] {
-            let key = get.key.clone();
-            self.clients[racer].planned.push_back(match (is_session, is_absent) {
-                (true, _) => Planned::Claim(key),
-                (false, true) => Planned::Race(key, WriteMode::Absent),
-                (false, false) => Planned::Race(key, WriteMode::Unchanged(result.context.clone())),
-            });
         }
     }
 
@@ -308,11 +265,8 @@ impl Clients {
         }
         let options = random_options(env, true);
         let request = if env.rng.per_mille(env.config.deletes) {
-            let mode = match mode {
-                // These write modes are valid only for a put.
-                WriteMode::Sibling | WriteMode::Absent => WriteMode::Blind,
-                mode => mode,
-            };
+            // Only a put can add a sibling.
+            let mode = if mode == WriteMode::Sibling { WriteMode::Blind } else { mode };
             Request::Delete(Delete { key, mode, operation, options })
         } else {
             let size = random_value_size(env);
@@ -342,8 +296,6 @@ impl Clients {
                 Some((_, contexts)) => WriteMode::Context(contexts[0].clone()),
                 None => WriteMode::Blind,
             },
-            (60..64, _) => WriteMode::Absent,
-            (64..70, Some(contexts)) => WriteMode::Unchanged(contexts[0].clone()),
             _ => WriteMode::Blind,
         }
     }
@@ -396,6 +348,5 @@ fn random_options(env: &mut Env, is_write: bool) -> RequestOptions {
         send_time: None,
         expiry: None,
         replica_names: false,
-        last_write_wins: false,
     }
 }

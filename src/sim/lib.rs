@@ -11,7 +11,6 @@
 //!   checker        the model and the invariants
 //!   trace_format   one-line descriptions of messages
 //!   cluster        nodes, disks and the network
-//!   edits          the part of the workload that edits keys
 //!   registers      the part of the workload that uses linearizable keys
 //!   call           sending a client request, and receiving its reply
 //!   lister         the client that lists keys
@@ -35,7 +34,6 @@ mod run_config;
 mod checker;
 mod trace_format;
 mod cluster;
-mod edits;
 mod registers;
 mod call;
 mod lister;

@@ -82,11 +82,11 @@ impl Registers {
                 return retry;
             }
             0..30 => Request::Get(Get::new(key)),
-            30..33 => Request::Get(Get::new(counter::linearizable_key(self.adds))),
+            30..33 => Request::Get(Get::new(counter::key(self.adds))),
             33..45 => {
                 let add = self.adds;
                 self.adds += 1;
-                Request::Edit(Edit::new(counter::linearizable_key(add), Change::Add(counter::delta(add))))
+                Request::Edit(Edit::new(counter::key(add), Change::Add(counter::delta(add))))
             }
             45..55 => self.acquire_lock(&mut env.rng),
             _ => self.random_write(client, key, &mut env.rng),
@@ -116,7 +116,7 @@ impl Registers {
         let revision = match outcome {
             Some(Ok(Reply::Read(found))) => Some(found.revision()),
             Some(Ok(Reply::Write(written))) => Some(written.revision()),
-            Some(Ok(Reply::Edit(edited))) => edited.revision,
+            Some(Ok(Reply::Edit(edited))) => Some(edited.revision),
             Some(Err(failure)) => {
                 self.correct_clock(client, failure, env);
                 failure.revision()
@@ -183,7 +183,7 @@ impl Registers {
             75..85 => Change::Touch(TouchCondition::Always),
             _ => {
                 let condition = rng.pick(&[SetCondition::Always, SetCondition::IfAbsent, SetCondition::IfPresent]);
-                Change::Set { value: self.next_value(rng), condition, keeps_expiry: false }
+                Change::Set { value: self.next_value(rng), condition, keeps_expiry: rng.per_mille(200) }
             }
         };
         let expiry = if change == Change::Delete { None } else { random_expiry(rng) };

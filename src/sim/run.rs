@@ -514,7 +514,7 @@ fn read_all(world: &mut World) -> Result<(), LivenessFailure> {
     let keys: Vec<_> = world.cluster.env.checker.model.keys.keys().cloned().collect();
     let failures = |world: &World| {
         let coverage = &world.cluster.env.coverage;
-        coverage.hits(CoveragePoint::QuorumNotMet) + coverage.hits(CoveragePoint::PreconditionUnchecked)
+        coverage.hits(CoveragePoint::QuorumNotMet) + coverage.hits(CoveragePoint::NoMajority)
     };
     for key in keys {
         // A violation stops the run, perhaps while a node is down.

@@ -83,7 +83,7 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
             format!(
                 "{result}, sum {}{previous}{} (W {})",
                 edited.sum,
-                revision(edited.revision),
+                revision(Some(edited.revision)),
                 edited.quorum.required
             )
         }

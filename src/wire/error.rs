@@ -1,7 +1,7 @@
 //! Encodes a [`ServerError`] as a code, two numeric arguments and a message.
 //!
 //! ```text
-//! error = code u16, first u64, second u64, length u16, text, [length u32, context] (with codes 32 and 204 only)
+//! error = code u16, first u64, second u64, length u16, text, [length u32, context] (with code 32 only)
 //! ```
 //! The range that a code falls in says whether anything was written, so that a client can handle unknown codes:
 //! - Below 100, the request is invalid, and nothing was written.
@@ -74,8 +74,8 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
         ServerError::QuorumImpossible { requested, replication_factor } => {
             (31, requested.into(), replication_factor.into())
         }
-        ServerError::PreconditionFailed { precondition, is_retry, .. } => {
-            (if is_retry { 204 } else { 32 }, u64::from(precondition == Precondition::Absent), 0)
+        ServerError::PreconditionFailed { precondition, .. } => {
+            (32, u64::from(precondition == Precondition::Absent), 0)
         }
         ServerError::EditRejected(error) => (33, error as u64, 0),
         ServerError::WrongKeyKind { .. } => (34, 0, 0),
@@ -87,7 +87,7 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
         ServerError::DiskFull => (101, 0, 0),
         ServerError::ShuttingDown => (102, 0, 0),
         ServerError::TooManyConnections { open, max } => (103, open.into(), max.into()),
-        ServerError::PreconditionUnchecked { needed, got } => (104, needed.into(), got.into()),
+        ServerError::NoMajority { needed, got } => (104, needed.into(), got.into()),
         ServerError::TooLate { waited_ms } => (105, waited_ms.into(), 0),
         ServerError::TooStale { max_staleness_ms, staleness_ms } => {
             (106, max_staleness_ms.into(), staleness_ms.unwrap_or(UNKNOWN_STALENESS).into())
@@ -130,14 +130,12 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
             requested: checked_narrow(first)?,
             replication_factor: checked_narrow(second)?,
         },
-        32 | 204 => ServerError::PreconditionFailed {
+        32 => ServerError::PreconditionFailed {
             precondition: if first == 0 { Precondition::Unchanged } else { Precondition::Absent },
-            is_retry: code == 204,
             context: from.context()?,
         },
         33 if first == 0 => EditError::NotAnInteger.into(),
         33 if first == 1 => EditError::Overflow.into(),
-        33 if first == 2 => EditError::Siblings.into(),
         34 => ServerError::WrongKeyKind { reason: text },
         35 => ServerError::OperationAhead { number: first, now: second },
         40 => ServerError::Unauthorized,
@@ -147,7 +145,7 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         101 => ServerError::DiskFull,
         102 => ServerError::ShuttingDown,
         103 => ServerError::TooManyConnections { open: checked_narrow(first)?, max: checked_narrow(second)? },
-        104 => ServerError::PreconditionUnchecked { needed: checked_narrow(first)?, got: checked_narrow(second)? },
+        104 => ServerError::NoMajority { needed: checked_narrow(first)?, got: checked_narrow(second)? },
         105 => ServerError::TooLate { waited_ms: checked_narrow(first)? },
         106 => ServerError::TooStale {
             max_staleness_ms: checked_narrow(first)?,

@@ -46,7 +46,7 @@ pub enum Request {
     Put(Put),
     /// Write a tombstone, even if the key was never written.
     Delete(Delete),
-    /// Change a key according to its current value.
+    /// Change a linearizable key according to its current value.
     Edit(Edit),
     /// Read all versions that this node stores for a key, including tombstones, without contacting other replicas.
     Siblings(Key),
@@ -76,10 +76,6 @@ pub struct RequestOptions {
     pub expiry: Option<Expiry>,
     /// Asks for the names of the replicas that responded to a GET.
     pub replica_names: bool,
-    /// Treats the key as having a single value: that of its most recent write, or none if that write is a delete or has
-    /// expired. A GET or an edit discards the other siblings, and a write is coordinated by the key's first replica.
-    /// Invalid in a batch.
-    pub last_write_wins: bool,
 }
 
 /// When a request was sent. A paused or overloaded node finds old requests in its socket buffers, and uses this to shed
@@ -88,8 +84,7 @@ pub struct RequestOptions {
 pub struct SendTime {
     /// The time in milliseconds, on a clock that all requests of a connection share. It may wrap around.
     pub sent_at_ms: u32,
-    /// The node rejects the request if it was in transit for longer than this, and an edit if it cannot be applied
-    /// within this time or 250 ms, whichever is longer. With 0, only the timeout applies.
+    /// The node rejects the request if it was in transit for longer than this. With 0, only the timeout applies.
     pub max_delay_ms: u16,
 }
 
@@ -216,7 +211,8 @@ impl Get {
 
 /// Selects which versions a write replaces, and whether it is conditional.
 ///
-/// The context of a linearizable key stands for its revision, so both modes with a context mean compare-and-set there.
+/// A conditional write needs a linearizable key. The context of such a key stands for its revision, so both modes with
+/// a context mean compare-and-set there.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub enum WriteMode {
@@ -227,12 +223,11 @@ pub enum WriteMode {
     Sibling,
     /// A write with the context of an earlier reply, which replaces exactly the versions that the reply reflected.
     Context(Bytes),
-    /// Compare-and-set: like [`WriteMode::Context`], but the write is rejected if the key has changed since that reply.
+    /// Compare-and-set: the write is rejected if the key has changed since the reply with this context.
     Unchanged(Bytes),
     /// The write is rejected if the key has a value.
     Absent,
-    /// Compare-and-set on a linearizable key: the write is rejected unless the key has this revision. 0 means that it
-    /// has no value.
+    /// Compare-and-set: the write is rejected unless the key has this revision. 0 means that it has no value.
     Revision(u64),
     /// Like [`WriteMode::Absent`], but the put waits in line until the linearizable key has no value. It is rejected
     /// only when its timeout ends.
@@ -566,7 +561,7 @@ impl Request {
     ///
     /// # Errors
     /// [`ServerError::Malformed`] or [`ServerError::WrongKeyKind`], which name the option. For a linearizable key also
-    /// [`ServerError::Length`] and [`ServerError::Context`].
+    /// [`ServerError::Context`].
     #[inline(always)]
     pub fn validate(&self) -> Result<(), ServerError> {
         let RequestOptions { max_staleness_ms, replica_names, expiry, .. } = self.options();
@@ -578,16 +573,10 @@ impl Request {
                 return Err(malformed("only a get can ask for the names of the replicas that responded"));
             }
         }
-        if let Some(key) = self.key()
-            && key.is_linearizable()
-        {
-            linearizable::validate(self, key)?;
-        } else if let Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. }) = self
-            && matches!(mode, WriteMode::Revision(_) | WriteMode::WaitUntilAbsent)
-        {
-            return Err(linearizable::wrong_key_kind(
-                "only a linearizable key has a revision, or can be waited for: use a key that starts with \"=\"",
-            ));
+        match self.key() {
+            Some(key) if key.is_linearizable() => linearizable::validate(self, key)?,
+            Some(key) if self.depends_on_value() => return Err(linearizable::needs_linearizable_key(key)),
+            _ => {}
         }
         match (self, expiry) {
             (Request::Edit(Edit { change: Change::Delete, .. }), Some(_)) => {
@@ -595,7 +584,7 @@ impl Request {
             }
             (Request::Put(_) | Request::Edit(_), Some(Expiry::After(ms))) => check_ttl(ms),
             (Request::Put(_) | Request::Edit(_), _) => Ok(()),
-            (_, Some(_)) => Err(malformed("only a put can have a time to live or an expiry time")),
+            (_, Some(_)) => Err(malformed("only a put or an edit can have a time to live or an expiry time")),
             (Request::Delete(Delete { mode: WriteMode::Sibling, .. }), _) => {
                 Err(malformed("a delete that replaces nothing has no effect: give the context of a read, or omit it"))
             }
@@ -718,7 +707,7 @@ impl Request {
 
     /// Whether the request is a conditional write or an edit, which both depend on the key's current value.
     #[inline]
-    pub fn reads_before_write(&self) -> bool {
+    fn depends_on_value(&self) -> bool {
         let (Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. })) = self else {
             return matches!(self, Request::Edit(_));
         };
@@ -729,12 +718,6 @@ impl Request {
     #[inline]
     pub fn may_wait(&self) -> bool {
         matches!(self, Request::Put(Put { mode: WriteMode::WaitUntilAbsent, .. }))
-    }
-
-    /// Whether the request is a write that the key's first replica coordinates for as long as it responds.
-    #[inline]
-    pub fn prefers_first_replica(&self) -> bool {
-        self.reads_before_write() || (self.is_write() && self.options().last_write_wins)
     }
 }
 

@@ -14,8 +14,6 @@
 //! 0x0a  regions   the same, but the response includes the regions
 //! 0x0b  edit      key, options, flags u8 (1 return the previous value), operation, change
 //!
-//! Adding 0x40 to the kind of a request with options selects last write wins.
-//!
 //! key       = length u16, bytes
 //! options   = quorum u8, flags u8 (1 strict, 2 retry, 4 staleness, 8 time to live, 16 expiry, 32 after: a get only,
 //!             64 send time, 128 names), timeout_ms u32, if 4: max_staleness_ms u32, if 8: ttl_ms u64,
@@ -55,8 +53,6 @@ const INFO: u8 = 0x08;
 const RING: u8 = 0x09;
 const RING_WITH_REGIONS: u8 = 0x0a;
 const EDIT: u8 = 0x0b;
-/// A bit in the kind, because all flags of the options are taken.
-const LAST_WRITE_WINS: u8 = 0x40;
 
 const STRICT: u8 = 1;
 const RETRY: u8 = 2;
@@ -169,10 +165,9 @@ pub fn request_bytes(request: &Request) -> usize {
 
 /// Encodes the kind and the body of a request.
 pub fn put_request(out: &mut BytesMut, request: &Request) {
-    let variant = flag(request.options().last_write_wins, LAST_WRITE_WINS);
     match request {
         Request::Get(get) => {
-            out.put_u8(GET | variant);
+            out.put_u8(GET);
             put_key(out, &get.key);
             put_options(out, get.options, flag(get.after.is_some(), AFTER));
             if let Some(after) = &get.after {
@@ -180,7 +175,7 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             }
         }
         Request::Put(put) => {
-            out.put_u8(PUT | variant);
+            out.put_u8(PUT);
             put_key(out, &put.key);
             put_options(out, put.options, 0);
             put_write_mode(out, &put.mode);
@@ -188,14 +183,14 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             put_bytes32(out, put.value.as_bytes());
         }
         Request::Delete(delete) => {
-            out.put_u8(DELETE | variant);
+            out.put_u8(DELETE);
             put_key(out, &delete.key);
             put_options(out, delete.options, 0);
             put_write_mode(out, &delete.mode);
             put_operation(out, delete.operation.as_ref());
         }
         Request::Edit(edit) => {
-            out.put_u8(EDIT | variant);
+            out.put_u8(EDIT);
             put_key(out, &edit.key);
             put_options(out, edit.options, 0);
             out.put_u8(edit.returns_previous.into());
@@ -207,7 +202,7 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             put_key(out, key);
         }
         Request::ListKeys(keys) => {
-            out.put_u8(KEYS | variant);
+            out.put_u8(KEYS);
             put_range(out, keys.partition, &keys.prefix, keys.after.as_ref(), keys.limit);
             put_options(out, keys.options, 0);
         }
@@ -243,37 +238,37 @@ fn get_batched(from: &mut Reader) -> Result<Request> {
 
 /// Decodes the body of a request of the given `kind`.
 pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
-    Ok(match kind & !LAST_WRITE_WINS {
+    Ok(match kind {
         GET => {
             let key = from.key()?;
-            let (options, flags) = get_options(from, kind, AFTER)?;
+            let (options, flags) = get_options(from, AFTER)?;
             let after = if flags & AFTER == 0 { None } else { Some(from.context()?) };
             Request::Get(Get { key, options, after })
         }
         PUT => Request::Put(Put {
             key: from.key()?,
-            options: get_options(from, kind, 0)?.0,
+            options: get_options(from, 0)?.0,
             mode: get_write_mode(from)?,
             operation: from.operation()?,
             value: from.value()?,
         }),
         DELETE => Request::Delete(Delete {
             key: from.key()?,
-            options: get_options(from, kind, 0)?.0,
+            options: get_options(from, 0)?.0,
             mode: get_write_mode(from)?,
             operation: from.operation()?,
         }),
         EDIT => Request::Edit(Edit {
             key: from.key()?,
-            options: get_options(from, kind, 0)?.0,
+            options: get_options(from, 0)?.0,
             returns_previous: from.flag("edit flags")?,
             operation: from.operation()?,
             change: get_change(from)?,
         }),
-        SIBLINGS if kind == SIBLINGS => Request::Siblings(from.key()?),
+        SIBLINGS => Request::Siblings(from.key()?),
         KEYS => {
             let (partition, prefix, after, limit) = get_range(from)?;
-            Request::ListKeys(ListKeys { partition, prefix, after, limit, options: get_options(from, kind, 0)?.0 })
+            Request::ListKeys(ListKeys { partition, prefix, after, limit, options: get_options(from, 0)?.0 })
         }
         _ => return Err(unknown_tag("request kind", kind)),
     })
@@ -324,9 +319,9 @@ fn put_options(out: &mut BytesMut, options: RequestOptions, extra_flags: u8) {
     }
 }
 
-/// Decodes the options of a request of the given `kind`, and returns which of `extra_flags` are set.
+/// Decodes the options of a request, and returns which of `extra_flags` are set.
 #[inline(always)]
-fn get_options(from: &mut Reader, kind: u8, extra_flags: u8) -> Result<(RequestOptions, u8)> {
+fn get_options(from: &mut Reader, extra_flags: u8) -> Result<(RequestOptions, u8)> {
     let quorum = from.u8("quorum")?;
     let known = STRICT | RETRY | STALENESS | TTL | EXPIRY | SEND_TIME | NAMES | extra_flags;
     let flags = from.flags("option flags", known)?;
@@ -338,7 +333,6 @@ fn get_options(from: &mut Reader, kind: u8, extra_flags: u8) -> Result<(RequestO
         strict: flags & STRICT != 0,
         retry: flags & RETRY != 0,
         replica_names: flags & NAMES != 0,
-        last_write_wins: kind & LAST_WRITE_WINS != 0,
         timeout_ms: from.u32("timeout")?,
         max_staleness_ms: if flags & STALENESS == 0 { None } else { Some(from.u32("staleness")?) },
         expiry: match flags & (TTL | EXPIRY) {

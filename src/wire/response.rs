@@ -14,8 +14,8 @@
 //! 0x88  info      name length u16, name, version length u16, version, cluster u128, cores u16, core u16, salt u64,
 //!                 partitions u16, uptime_ms u64
 //! 0x89  ring      see `ring_map`
-//! 0x8b  edit      quorum, flags u8 (1 applied, 2 deduplicated, 4 previous, 8 revision), sum i64, expires_at u64,
-//!                 if 4: value, if 8: revision u64
+//! 0x8b  edit      quorum, flags u8 (1 applied, 2 deduplicated, 4 previous), sum i64, expires_at u64,
+//!                 if 4: value, revision u64
 //! 0x8c  progress  not a response: see `transfer`
 //! 0xff  error     see `error`
 //!
@@ -67,7 +67,6 @@ const NAMES: u8 = 16;
 const APPLIED: u8 = 1;
 const DEDUPLICATED: u8 = 2;
 const HAS_PREVIOUS: u8 = 4;
-const HAS_REVISION: u8 = 8;
 const NEVER: u64 = 0;
 const MIN_SIBLING_BYTES: usize = DOT_BYTES + 16 + 4;
 const MIN_VERSION_BYTES: usize = DOT_BYTES + 2 + 16 + 2 + 1;
@@ -111,8 +110,8 @@ pub fn limit_size(outcome: &Outcome, available: usize) -> (Cow<'_, Outcome>, usi
     let bytes = outcome_bytes(outcome);
     let error = match outcome {
         _ if bytes <= available => return (Cow::Borrowed(outcome), bytes),
-        Err(ServerError::PreconditionFailed { precondition, is_retry, .. }) => {
-            ServerError::PreconditionFailed { precondition: *precondition, is_retry: *is_retry, context: Bytes::new() }
+        Err(ServerError::PreconditionFailed { precondition, .. }) => {
+            ServerError::PreconditionFailed { precondition: *precondition, context: Bytes::new() }
         }
         Err(_) => return (Cow::Borrowed(outcome), bytes),
         Ok(_) => ServerError::ReplyTooLarge { bytes: bytes as u64, max: MAX_RESPONSE_FRAME_BYTES as u64 },
@@ -135,7 +134,7 @@ fn outcome_bytes(outcome: &Outcome) -> usize {
         }
         Ok(Reply::Edit(edit)) => {
             let previous = edit.previous.as_ref().map_or(0, |value| 4 + value.len());
-            QUORUM_BYTES + 1 + 16 + previous + edit.revision.map_or(0, |_| 8)
+            QUORUM_BYTES + 1 + 16 + previous + 8
         }
         Ok(Reply::Siblings(list)) => {
             4 + list.context.len() + 4 + list.versions.iter().map(version_bytes).sum::<usize>()
@@ -279,20 +278,21 @@ fn get_write(from: &mut Reader) -> Result<WriteResult> {
 fn put_edit(out: &mut BytesMut, edit: &EditResult) {
     out.put_u8(EDIT);
     put_write_quorum(out, edit.quorum);
-    let fields = flag(edit.previous.is_some(), HAS_PREVIOUS) | flag(edit.revision.is_some(), HAS_REVISION);
-    out.put_u8(flag(edit.applied, APPLIED) | flag(edit.deduplicated, DEDUPLICATED) | fields);
+    out.put_u8(
+        flag(edit.applied, APPLIED)
+            | flag(edit.deduplicated, DEDUPLICATED)
+            | flag(edit.previous.is_some(), HAS_PREVIOUS),
+    );
     put_u64s(out, &[edit.sum.cast_unsigned(), edit.expires_at.map_or(NEVER, |time| time.0)]);
     if let Some(previous) = &edit.previous {
         put_bytes32(out, previous.as_bytes());
     }
-    if let Some(revision) = edit.revision {
-        out.put_u64_le(revision);
-    }
+    out.put_u64_le(edit.revision);
 }
 
 fn get_edit(from: &mut Reader) -> Result<EditResult> {
     let quorum = get_write_quorum(from)?;
-    let flags = from.flags("edit flags", APPLIED | DEDUPLICATED | HAS_PREVIOUS | HAS_REVISION)?;
+    let flags = from.flags("edit flags", APPLIED | DEDUPLICATED | HAS_PREVIOUS)?;
     Ok(EditResult {
         quorum,
         applied: flags & APPLIED != 0,
@@ -300,7 +300,7 @@ fn get_edit(from: &mut Reader) -> Result<EditResult> {
         sum: from.u64("sum")?.cast_signed(),
         expires_at: Some(WallTime(from.u64("expires at")?)).filter(|time| time.0 != NEVER),
         previous: if flags & HAS_PREVIOUS == 0 { None } else { Some(from.value()?) },
-        revision: if flags & HAS_REVISION == 0 { None } else { Some(from.u64("revision")?) },
+        revision: from.u64("revision")?,
     })
 }
 

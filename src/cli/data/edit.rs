@@ -3,20 +3,19 @@
 use argh::FromArgs;
 use serde_json::json;
 use sloop_client::{Client, EditResult, Key};
-use sloop_wire::quorum::parse_quorum;
 
-use super::run::{CommandResult, revision_fields, write_error};
+use super::run::{CommandResult, write_error};
 use crate::command::CliError;
 use crate::format::{key, key_fields, merge_json, quorum_fields};
 use crate::options::parse_duration_arg;
 use crate::terminal::escape;
 
-/// Change when a key's value expires. The value itself is not sent again. Fails if the key has no value. For a
-/// linearizable key, print its new revision.
+/// Change when a linearizable key's value expires. Prints its new revision. The value itself is not sent again. Fails
+/// if the key has no value.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "touch", help_triggers("-h", "--help"))]
 pub(crate) struct Touch {
-    /// the key
+    /// the key, which must start with =
     #[argh(positional)]
     key: String,
     /// the new time to live, such as 30m, or `never`
@@ -25,12 +24,6 @@ pub(crate) struct Touch {
     /// interpret the key as hexadecimal
     #[argh(switch)]
     hex: bool,
-    /// if the key has siblings, let only the most recent write count instead of failing
-    #[argh(switch)]
-    last_write_wins: bool,
-    /// number of replicas to wait for, or `local` (default: the cluster's W)
-    #[argh(option, from_str_fn(parse_quorum))]
-    quorum: Option<u8>,
     /// print the new expiry as JSON
     #[argh(switch)]
     json: bool,
@@ -40,19 +33,14 @@ impl Touch {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
         let ttl = if self.ttl == "never" { None } else { Some(parse_duration_arg("--ttl", &self.ttl)?) };
-        let mut touch = client.touch(&key, ttl).quorum(self.quorum.unwrap_or(0));
-        if self.last_write_wins {
-            touch = touch.last_write_wins();
-        }
-        let touched = touch.await.map_err(|error| write_error(&key, error))?;
+        let touched = client.touch(&key, ttl).await.map_err(|error| write_error(&key, error))?;
         if !touched.applied {
             return Err(CliError::failure(format!("not found: \"{}\"", escape(key.as_bytes()))));
         }
         if self.json {
             return Ok(edit_json(&key, &touched, None));
         }
-        let revision = touched.revision.map(|revision| format!("{revision}\n"));
-        Ok(CommandResult { output: revision.unwrap_or_default().into(), ..CommandResult::default() })
+        Ok(CommandResult { output: format!("{}\n", touched.revision).into(), ..CommandResult::default() })
     }
 }
 
@@ -60,7 +48,7 @@ impl Touch {
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "add", help_triggers("-h", "--help"))]
 pub(crate) struct Add {
-    /// the key
+    /// the key, which must start with =
     #[argh(positional)]
     key: String,
     /// the integer to add, which may be negative (default: 1)
@@ -72,9 +60,6 @@ pub(crate) struct Add {
     /// interpret the key as hexadecimal
     #[argh(switch)]
     hex: bool,
-    /// number of replicas to wait for, or `local` (default: the cluster's W)
-    #[argh(option, from_str_fn(parse_quorum))]
-    quorum: Option<u8>,
     /// print the sum and the expiry as JSON
     #[argh(switch)]
     json: bool,
@@ -83,7 +68,7 @@ pub(crate) struct Add {
 impl Add {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
-        let mut add = client.add(&key, self.delta.unwrap_or(1)).quorum(self.quorum.unwrap_or(0));
+        let mut add = client.add(&key, self.delta.unwrap_or(1));
         if let Some(ttl) = self.ttl.filter(|ttl| ttl != "never") {
             add = add.ttl(parse_duration_arg("--ttl", &ttl)?);
         }
@@ -99,9 +84,10 @@ fn edit_json(key: &Key, edited: &EditResult, sum: Option<i64>) -> CommandResult 
     let fields = json!({
         "ok": true,
         "sum": sum,
+        "revision": edited.revision,
         "expiresAtMillis": edited.expires_at.map(|expires_at| expires_at.0),
         "deduplicated": edited.deduplicated,
         "level": quorum_fields(edited.quorum),
     });
-    CommandResult::json(&merge_json(merge_json(fields, key_fields(key)), revision_fields(edited.revision)))
+    CommandResult::json(&merge_json(fields, key_fields(key)))
 }

@@ -46,7 +46,7 @@ fn is_transient(error: &Error) -> bool {
         Error::Server(failure) => matches!(
             failure,
             ServerError::QuorumNotMet { .. }
-                | ServerError::PreconditionUnchecked { .. }
+                | ServerError::NoMajority { .. }
                 | ServerError::Overloaded { .. }
                 | ServerError::DiskFull
                 | ServerError::WalFailed { .. }

@@ -90,21 +90,42 @@ fn json(result: RunResult) -> Json {
 #[tokio::test]
 async fn touch_sets_or_removes_the_expiry() {
     let shell = Shell::start().await;
-    assert_eq!(shell.touch(&["a", "--ttl", "1h"]).await.unwrap_err(), CliError::failure("not found: \"a\""));
-    shell.put(&["a", "ann"]).await.unwrap();
-    assert!(json(shell.touch(&["a", "--ttl", "1h", "--json"]).await)["expiresAtMillis"].is_u64());
-    assert_eq!(stdout(shell.touch(&["a", "--ttl", "never"]).await), "");
-    assert_eq!(shell.client.get("a").await.unwrap().latest().unwrap().expires_at, None);
-    assert_eq!(shell.touch(&["a", "--ttl", "soon"]).await.unwrap_err().code, 2);
+    assert_eq!(shell.touch(&["=a", "--ttl", "1h"]).await.unwrap_err(), CliError::failure("not found: \"=a\""));
+    shell.put(&["=a", "ann"]).await.unwrap();
+    assert!(json(shell.touch(&["=a", "--ttl", "1h", "--json"]).await)["expiresAtMillis"].is_u64());
+    let revision = stdout(shell.touch(&["=a", "--ttl", "never"]).await);
+    let entry = shell.client.get("=a").await.unwrap();
+    assert_eq!(revision, format!("{}\n", entry.revision()));
+    assert_eq!(entry.latest().unwrap().expires_at, None);
+    assert_eq!(shell.touch(&["=a", "--ttl", "soon"]).await.unwrap_err().code, 2);
+}
+
+#[tokio::test]
+async fn ordinary_key_rejects_edits_and_preconditions() {
+    let shell = Shell::start().await;
+    shell.put(&["visits", "1"]).await.unwrap();
+    let context = stdout(shell.get(&["visits", "--context"]).await);
+    for result in [
+        shell.touch(&["visits", "--ttl", "1h"]).await,
+        shell.add(&["visits"]).await,
+        shell.put(&["visits", "2", "--if-absent"]).await,
+        shell.put(&["visits", "2", "--if-revision", "0"]).await,
+        shell.put(&["visits", "2", "--if-unchanged", context.trim()]).await,
+        shell.del(&["visits", "--if-unchanged", context.trim()]).await,
+    ] {
+        let message = result.unwrap_err().message;
+        assert!(message.contains("=visits"), "{message}");
+    }
+    assert_eq!(stdout(shell.get(&["visits"]).await), "1");
 }
 
 #[tokio::test]
 async fn add_prints_the_sum() {
     let shell = Shell::start().await;
-    assert_eq!(stdout(shell.add(&["a", "--ttl", "1h"]).await), "1\n");
-    let added = json(shell.add(&["--json", "--", "a", "-3"]).await);
+    assert_eq!(stdout(shell.add(&["=a", "--ttl", "1h"]).await), "1\n");
+    let added = json(shell.add(&["--json", "--", "=a", "-3"]).await);
     assert!(added["sum"] == -2 && added["expiresAtMillis"].is_u64(), "{added}");
-    assert_eq!(stdout(shell.get(&["a"]).await), "-2");
+    assert_eq!(stdout(shell.get(&["=a"]).await), "-2");
 }
 
 #[tokio::test]

@@ -45,7 +45,7 @@ pub(crate) struct Put {
     /// time to live, such as 30m, or `never` (default: the key's expiry if a context or revision is given, else never)
     #[argh(option)]
     ttl: Option<String>,
-    /// write only if the key has no value
+    /// write only if the linearizable key has no value
     #[argh(switch)]
     if_absent: bool,
     /// with --if-absent, wait until the linearizable key has no value, for up to --deadline (at most 60s)
@@ -54,7 +54,7 @@ pub(crate) struct Put {
     /// write only if the linearizable key has this revision, from `sloop get --revision`; 0 means no value
     #[argh(option)]
     if_revision: Option<u64>,
-    /// write only if the key has not changed since `sloop get --context` printed this context
+    /// write only if the linearizable key has not changed since `sloop get --context` printed this context
     #[argh(option)]
     if_unchanged: Option<String>,
     /// number of replicas to wait for, or `local` (default: the cluster's W)
@@ -189,7 +189,7 @@ pub(crate) struct Del {
     /// delete only if the linearizable key has this revision, from `sloop get --revision`; 0 means no value
     #[argh(option)]
     if_revision: Option<u64>,
-    /// delete only if the key has not changed since `sloop get --context` printed this context
+    /// delete only if the linearizable key has not changed since `sloop get --context` printed this context
     #[argh(option)]
     if_unchanged: Option<String>,
     /// number of replicas to wait for, or `local` (default: the cluster's W)

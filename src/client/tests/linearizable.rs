@@ -21,6 +21,25 @@ async fn compare_and_set_needs_the_current_revision() {
 }
 
 #[tokio::test]
+async fn precondition_rejects_stale_writer() {
+    let (_node, client) = start_node().await;
+    let absent = client.get("=page").await.unwrap();
+    client.put("=page", "1").if_absent().await.unwrap();
+    let page = client.get("=page").await.unwrap();
+    client.put("=page", "2").if_unchanged(&page).await.unwrap();
+    for stale_write in [
+        client.put("=page", "3").if_absent().await,
+        client.put("=page", "3").if_unchanged(&absent).await,
+        client.put("=page", "3").if_unchanged(&page).await,
+        client.delete("=page").if_unchanged(&page).await,
+    ] {
+        let error = stale_write.unwrap_err();
+        assert!(is_precondition_failure(&error), "{error}");
+    }
+    assert_eq!(value(&client, "=page").await.unwrap(), b"2");
+}
+
+#[tokio::test]
 async fn waiting_put_succeeds_after_a_delete() {
     let (_node, client) = start_node().await;
     client.put("=a", "1").await.unwrap();

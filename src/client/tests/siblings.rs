@@ -1,4 +1,4 @@
-//! Tests of siblings and how applications resolve them: contexts, preconditions, updates and typed values.
+//! Tests of siblings and how applications resolve them: contexts, updates and typed values.
 
 use super::*;
 
@@ -26,26 +26,6 @@ async fn context_of_absent_key_replaces_nothing() {
     client.put("a", "first").await.unwrap();
     client.put("a", "second").context(&absent).await.unwrap();
     assert_eq!(client.get("a").await.unwrap().siblings().len(), 2);
-}
-
-#[tokio::test]
-async fn precondition_rejects_stale_writer() {
-    let (_node, client) = start_node().await;
-    let absent = client.get("page").await.unwrap();
-    client.put("page", "1").if_absent().await.unwrap();
-    let page = client.get("page").await.unwrap();
-    client.put("page", "2").if_unchanged(&page).await.unwrap();
-    for stale_write in [
-        client.put("page", "3").if_absent().await,
-        client.put("page", "3").if_unchanged(&absent).await,
-        client.put("page", "3").if_unchanged(&page).await,
-        client.delete("page").if_unchanged(&page).await,
-    ] {
-        let error = stale_write.unwrap_err();
-        assert!(matches!(error, Error::Server(ServerError::PreconditionFailed { .. })), "{error}");
-        assert!(!error.may_have_written());
-    }
-    assert_eq!(value(&client, "page").await.unwrap(), b"2");
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! The operations of a [`Worker`] on a key that is checked as a linearizable register.
 
-use sloop_checker::linearizable::{Condition, Reply, Request};
+use sloop_checker::linearizable::{Reply, Request};
 use sloop_checker::{Action, Outcome};
 use sloop_client::{Error, Key, Result, ServerError, WriteMode, WriteResult};
 use sloop_loadgen::samples::OpResult;
@@ -8,22 +8,17 @@ use sloop_loadgen::samples::OpResult;
 use super::{PendingOp, Worker};
 
 impl Worker {
-    /// Reads a key, and returns the precondition that it has not changed since, for the history and for the request.
-    pub(crate) async fn get(&mut self, key: &Key) -> Result<(Condition, WriteMode)> {
+    /// Reads a key, and returns its revision. That is 0 for an ordinary key, which is read from a single replica so
+    /// that faults cause the stale reads that the control needs.
+    pub(crate) async fn get(&mut self, key: &Key) -> Result<u64> {
         let client = self.connect().await?;
         let op = self.begin(key, "get", Action::Call(Request::Get), 0);
-        let entry = client.get(key).await.inspect_err(|error| self.fail(&op, error))?;
-        let (revision, mode) = match entry.revision() {
-            _ if entry.is_absent() => (0, WriteMode::Absent),
-            revision if key.is_linearizable() => (revision, WriteMode::Revision(revision)),
-            // An ordinary key has no revisions, so the id of this read identifies what it returned.
-            _ => {
-                (u64::from(op.id.client) << 32 | u64::from(op.id.number), WriteMode::Unchanged(entry.context().clone()))
-            }
-        };
+        let get = if key.is_linearizable() { client.get(key) } else { client.get(key).quorum(1) };
+        let entry = get.await.inspect_err(|error| self.fail(&op, error))?;
+        let revision = entry.revision();
         let value = entry.latest().map(|latest| String::from_utf8_lossy(latest.value.as_bytes()).into_owned());
         self.end_call(&op, Reply::Read { value, revision });
-        Ok((Condition::Revision(revision), mode))
+        Ok(revision)
     }
 
     /// Sends a put, delete or add. `mode` must express the condition of the request.
@@ -35,14 +30,14 @@ impl Worker {
             Request::Put { value, .. } => client.put(key, value).context(mode).await.map(written),
             Request::Delete { .. } => client.delete(key).context(mode).await.map(written),
             Request::Add { delta, .. } => {
-                let result = client.add(key, delta).last_write_wins().await;
-                result.map(|edit| Reply::Written { revision: edit.revision(), value: Some(edit.sum.to_string()) })
+                let result = client.add(key, delta).await;
+                result.map(|edit| Reply::Written { revision: edit.revision, value: Some(edit.sum.to_string()) })
             }
             Request::Get | Request::Touch { .. } => unreachable!("no workload calls {request:?}"),
         };
         match result {
             Ok(reply) => self.end_call(&op, reply),
-            Err(Error::Server(error @ ServerError::PreconditionFailed { is_retry: false, .. })) => {
+            Err(Error::Server(error @ ServerError::PreconditionFailed { .. })) => {
                 self.end_call(&op, Reply::Refused { revision: error.revision().unwrap_or(0) });
             }
             Err(error) => self.fail(&op, &error),

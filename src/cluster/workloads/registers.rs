@@ -1,4 +1,5 @@
-//! The workload of `sloop torture` for linearizable keys: gets, puts, deletes, conditional writes and adds.
+//! The workload of `sloop torture` for linearizable keys: gets, puts, deletes, conditional writes and adds. The
+//! control runs it on ordinary keys, with only the gets and the unconditional puts and deletes.
 //!
 //! A key never has the same value twice, so that a checker can verify a compare-and-set without trusting revisions.
 //! That is why counters are never deleted, and each put moves a counter to a range of its own.
@@ -11,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::worker::Worker;
 
-/// Number of keys in each generation. Every other one is a counter.
+/// Number of keys in each generation. Every other linearizable key is a counter.
 const KEYS: u64 = 6;
 
 /// The pause between two steps of a client.
@@ -24,12 +25,15 @@ pub(super) async fn step(worker: &mut Worker, prefix: &str) {
     let generation = worker.generation();
     let generation = if worker.rng.below(8) == 0 { worker.rng.below(generation + 1) } else { generation };
     let index = generation * KEYS + worker.rng.below(KEYS);
-    let is_counter = index.is_multiple_of(2);
+    let is_linearizable = prefix.starts_with('=');
+    let is_counter = is_linearizable && index.is_multiple_of(2);
     let name = if is_counter { "counter" } else { "register" };
     let key = Key::new(format!("{prefix}{name}-{index}")).expect("the key is short");
 
     let (condition, mode) = match worker.rng.below(10) {
         0..2 => return drop(worker.get(&key).await),
+        2..6 if !is_linearizable => return drop(worker.get(&key).await),
+        _ if !is_linearizable => (Condition::Always, WriteMode::Blind),
         2..7 if is_counter => {
             let delta = 1 + worker.rng.below(2) as i64;
             return worker.call(&key, Request::Add { delta, expires: false }, WriteMode::Blind).await;
@@ -37,7 +41,8 @@ pub(super) async fn step(worker: &mut Worker, prefix: &str) {
         2..4 => (Condition::Revision(0), WriteMode::Absent),
         4 | 7 => (Condition::Always, WriteMode::Blind),
         _ => match worker.get(&key).await {
-            Ok(unchanged) => unchanged,
+            Ok(0) => (Condition::Revision(0), WriteMode::Absent),
+            Ok(revision) => (Condition::Revision(revision), WriteMode::Revision(revision)),
             Err(_) => return,
         },
     };

@@ -1,7 +1,7 @@
 //! Entity tags, conditional requests and cache headers (RFC 9110, sections 8.8.3 and 13; RFC 9111).
 //!
-//! A key's entity tag starts with its causal context, so the tag from a read can serve as the precondition of a write.
-//! That of a linearizable key is its revision.
+//! The entity tag of a linearizable key is its revision, which can serve as the precondition of a write. That of an
+//! ordinary key is derived from its causal context, and only validates reads.
 
 use std::convert::identity;
 
@@ -14,13 +14,15 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use http_body_util::BodyExt as _;
 use sloop_wire::message::{WriteMode, context_revision};
-use sloop_wire::types::Key;
 
 use super::{ApiError, BASE64, Result};
 
 /// Maximum size of a context that gets an entity tag. The tag repeats `X-Sloop-Context`, so a larger one would push the
 /// response head over the 4 KiB that nginx buffers by default.
 const MAX_ETAG_CONTEXT_BYTES: usize = 1_024;
+
+/// Stands for a weak or foreign entity tag, which must never match. No key reaches this revision.
+const UNMATCHED_REVISION: u64 = u64::MAX;
 
 /// The two representations of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,18 +130,12 @@ pub(super) fn check_supported(method: &Method, uri: &Uri, headers: &HeaderMap) -
 }
 
 /// Returns the precondition of a write to a key, if it has one.
-pub(super) fn precondition(key: &Key, headers: &HeaderMap) -> Result<Option<WriteMode>> {
+pub(super) fn precondition(headers: &HeaderMap) -> Result<Option<WriteMode>> {
     match (entity_tags(headers, IF_MATCH).as_deref(), entity_tags(headers, IF_NONE_MATCH).as_deref()) {
         (None, None) => Ok(None),
         (None, Some([tag])) if tag == "*" => Ok(Some(WriteMode::Absent)),
         (Some([tag]), None) if tag != "*" => {
-            if let Some(revision) = parse_revision_tag(tag).filter(|_| key.is_linearizable()) {
-                return Ok(Some(WriteMode::Revision(revision)));
-            }
-            // A weak tag must never match. It fails to decode here, because the quote after `W/` is not base64.
-            let context = tag.trim_matches('"').split('.').next().unwrap_or_default();
-            let context = BASE64.decode(context).map_err(|_| ApiError::TagMismatch)?;
-            Ok(Some(WriteMode::Unchanged(context.into())))
+            Ok(Some(WriteMode::Revision(parse_revision_tag(tag).unwrap_or(UNMATCHED_REVISION))))
         }
         (_, Some(_)) => Err(ApiError::UnsupportedPrecondition { header: IF_NONE_MATCH }),
         (Some(_), None) => Err(ApiError::UnsupportedPrecondition { header: IF_MATCH }),

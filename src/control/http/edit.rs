@@ -1,4 +1,4 @@
-//! Atomic edits: `POST /kv/{key}?add=1` and `POST /kv/{key}?touch=30m`.
+//! Atomic edits of a linearizable key: `POST /kv/{key}?add=1` and `POST /kv/{key}?touch=30m`.
 
 use axum::body::{Body, HttpBody as _};
 use axum::http::{HeaderMap, Uri};
@@ -10,7 +10,7 @@ use super::request::{self, WriteOptions};
 use super::{ApiError, Result, kv, response};
 
 /// The parameters that only an edit has.
-const PARAMETERS: [&str; 3] = ["add", "touch", "last_write_wins"];
+const PARAMETERS: [&str; 2] = ["add", "touch"];
 
 pub(super) async fn post(
     AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest,
@@ -33,26 +33,21 @@ fn parse(uri: &Uri, headers: &HeaderMap) -> Result<Edit> {
         return Err(ApiError::malformed("an edit applies to the current value: omit the context or precondition"));
     };
     let (own, others): (Vec<_>, Vec<_>) = request::parameters(uri).partition(|(name, _)| PARAMETERS.contains(name));
-    let mut options = request::options_among(others, headers, "w", "add, touch, last_write_wins, ")?;
+    let mut options = request::options_among(others, headers, "w", "add, touch, ")?;
     let mut changes = Vec::new();
     for (name, value) in own {
         let value = percent_decode_str(value).decode_utf8_lossy();
-        match name {
-            "add" => changes.push(Change::Add(request::integer(name, &value)?)),
-            "touch" if options.expiry.is_some() => {
-                return Err(ApiError::malformed("touch is the new time to live: send no other expiry"));
-            }
-            "touch" => {
-                options.expiry = if value == "never" { None } else { Some(request::ttl(name, &value)?) };
-                changes.push(Change::Touch(TouchCondition::Always));
-            }
-            _ => options.last_write_wins = request::either_of(name, &value, ["false", "true"])?,
+        if name == "add" {
+            changes.push(Change::Add(request::integer(name, &value)?));
+        } else if options.expiry.is_some() {
+            return Err(ApiError::malformed("touch is the new time to live: send no other expiry"));
+        } else {
+            options.expiry = if value == "never" { None } else { Some(request::ttl(name, &value)?) };
+            changes.push(Change::Touch(TouchCondition::Always));
         }
     }
     let Ok([change]) = <[Change; 1]>::try_from(changes) else {
         return Err(ApiError::malformed("a POST needs one of ?add=NUMBER and ?touch=TTL: to write a value, use PUT"));
     };
-    // Counts cannot be merged, so siblings would block a counter for good.
-    options.last_write_wins |= matches!(change, Change::Add(_));
     Ok(Edit { operation, options, ..Edit::new(key, change) })
 }

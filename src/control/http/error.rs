@@ -27,8 +27,8 @@ pub(super) enum ApiError {
     #[error("the encoding \"{encoding}\" is not supported: send the body without it")]
     UnsupportedEncoding { encoding: String },
     #[error(
-        "this form of {header} is not supported, and nothing was written. A write accepts If-None-Match: *, or \
-         If-Match with one ETag of the key"
+        "this form of {header} is not supported, and nothing was written. A write of a linearizable key accepts \
+         If-None-Match: *, or If-Match with one ETag of the key"
     )]
     UnsupportedPrecondition { header: HeaderName },
     #[error("If-Match does not match the current ETag, and nothing was done: read again to get it")]
@@ -85,7 +85,7 @@ impl ApiError {
     fn details(&self) -> Json {
         let (ApiError::Failed(error) | ApiError::UnknownOutcome(error)) = self else { return json!({}) };
         match error {
-            ServerError::QuorumNotMet { needed, got } | ServerError::PreconditionUnchecked { needed, got } => {
+            ServerError::QuorumNotMet { needed, got } | ServerError::NoMajority { needed, got } => {
                 json!({"needed": needed, "got": got})
             }
             ServerError::PreconditionFailed { context, .. } => json!({"context": BASE64.encode(context)}),
@@ -147,7 +147,7 @@ fn status(error: &ServerError) -> StatusCode {
         | ServerError::TooLate { .. }
         | ServerError::TooStale { .. }
         | ServerError::BehindContext { .. }
-        | ServerError::PreconditionUnchecked { .. }
+        | ServerError::NoMajority { .. }
         | ServerError::Overloaded { .. }
         | ServerError::WalFailed { .. }
         | ServerError::ShuttingDown

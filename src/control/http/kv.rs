@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header::{ACCEPT, IF_MATCH, VARY};
+use axum::http::header::{ACCEPT, VARY};
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
@@ -121,11 +121,9 @@ pub(super) async fn local_versions(state: &AppState, requester: &Requester, key:
 
 async fn write(state: &AppState, requester: &Requester, headers: &HeaderMap, request: Request) -> Result {
     let tombstone = matches!(request, Request::Delete(_));
-    match send_write(state, requester, request).await {
-        Ok(Reply::Write(written)) => response::write_response(&state.node, tombstone, &written, negotiate(headers)),
-        Ok(other) => unreachable!("unexpected reply to a write: {other:?}"),
-        Err(ApiError::Failed(ServerError::Context(_))) if headers.contains_key(IF_MATCH) => Err(ApiError::TagMismatch),
-        Err(error) => Err(error),
+    match send_write(state, requester, request).await? {
+        Reply::Write(written) => response::write_response(&state.node, tombstone, &written, negotiate(headers)),
+        other => unreachable!("unexpected reply to a write: {other:?}"),
     }
 }
 

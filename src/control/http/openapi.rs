@@ -32,8 +32,11 @@ use crate::node::BenchRequest;
 /// An error status and its description.
 type ErrorResponse = (u16, &'static str);
 
-const MALFORMED: ErrorResponse =
-    (400, "malformed, out of bounds, a context of another key or cluster, or a quorum above the replication factor");
+const MALFORMED: ErrorResponse = (
+    400,
+    "malformed, out of bounds, the wrong kind of key, a context of another key or cluster, or a quorum above the \
+     replication factor",
+);
 const MISMATCH: ErrorResponse = (412, "If-Match does not match the current ETag");
 const UNAUTHORIZED: ErrorResponse = (401, "the token is missing or wrong");
 const FORBIDDEN: ErrorResponse =
@@ -42,15 +45,13 @@ const UNKNOWN_NODE: ErrorResponse = (404, "no node has this name");
 const TOO_SLOW: ErrorResponse = (408, "the body took more than 30 s, or stalled while other requests needed memory");
 const CONFLICT: ErrorResponse = (409, "the operation ID was reused, or the key has too many siblings or bytes");
 const EDIT_REJECTED: ErrorResponse =
-    (409, "the value is not an integer, the sum would overflow, the key has siblings, or the operation ID was reused");
-const RESULT_LOST: ErrorResponse =
-    (500, "an earlier attempt applied the edit, but its sum is no longer known; or the node cannot read its data");
+    (409, "the value is not an integer, the sum would overflow, or the operation ID was reused");
 const BUSY: ErrorResponse = (409, "another Merkle tree is being built");
 const RUNNING: ErrorResponse = (409, "an experiment is running");
 const CHANGE_REJECTED: ErrorResponse = (409, "the change is not possible now; the error says why and what to do");
 const CHANGED: ErrorResponse =
     (412, "the precondition failed: the key has a value (If-None-Match) or has changed (If-Match)");
-const TOO_LARGE: ErrorResponse = (413, "the value is larger than 10 MiB, or 1 MiB for a linearizable key");
+const TOO_LARGE: ErrorResponse = (413, "the value is larger than 10 MiB");
 const ENCODED: ErrorResponse = (415, "the body has a Content-Encoding");
 const UNREADABLE: ErrorResponse = (500, "the node cannot read its data");
 const UNAVAILABLE: ErrorResponse =
@@ -175,14 +176,14 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
     let write_options = vec![
         parameter("header", "X-Sloop-Context", "the same as context in the body", &nonempty),
         parameter("header", "X-Sloop-Op-Id", "the same as opId in the body", &matching(OPERATION_ID)),
-        parameter("header", "If-Match", "one ETag: write only if the key has not changed since", &string),
+        parameter("header", "If-Match", "one ETag: write only if the = key has not changed since", &string),
     ];
     let write_parameters = [vec![key.clone()], request_options("w"), write_options].concat();
     let digits = matching("^[0-9]+$");
     let flag = json!({"type": "string", "enum": ["false", "true"], "default": "false"});
     let put_options = vec![
         parameter("query", "wait", "with If-None-Match, wait until a linearizable key has no value", &flag),
-        parameter("header", "If-None-Match", "*: write only if the key has no value", &matching("^\\*$")),
+        parameter("header", "If-None-Match", "*: write only if the = key has no value", &matching("^\\*$")),
         parameter("header", "X-Sloop-Ttl", "time to live, from 1ms to 100y, such as 30m", &nonempty),
         parameter("header", "X-Sloop-Expires-At", "expiry time, in milliseconds since the Unix epoch", &digits),
     ];
@@ -243,11 +244,11 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .with_headers(200, &["X-Sloop-Context", "X-Sloop-Level"])
             .errors(WRITE),
         Operation::new("post", "/kv/{key}", "edit", "keys", "Add to a counter, or change the expiry of a value.")
-            .parameters(&edit_parameters(key.clone()))
+            .parameters(&edit_parameters())
             .response(200, "the edit was applied", &json_of::<EditResponse>(responses))
             .with_headers(200, &["ETag"])
             .response(404, "the key has no value to touch", &absent)
-            .errors(&[MALFORMED, EDIT_REJECTED, RESULT_LOST, UNAVAILABLE, UNKNOWN, FULL]),
+            .errors(&[MALFORMED, EDIT_REJECTED, UNREADABLE, UNAVAILABLE, UNKNOWN, FULL]),
         Operation::new("get", "/debug/siblings/{key}", "siblings", "keys", "Show this node's versions of a key.")
             .parameters(&[key.clone(), parameter("query", VALUE_BYTES, "truncate values to this many bytes", &count)])
             .response(200, "the local versions, including tombstones", &json_of::<SiblingsResponse>(responses))
@@ -350,22 +351,21 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
 }
 
 /// Returns the parameters of an add or a touch.
-fn edit_parameters(key: Value) -> Vec<Value> {
+fn edit_parameters() -> Vec<Value> {
+    let key = json!({"type": "string", "pattern": "^=", "maxLength": MAX_KEY_BYTES});
     let delta = json!({"type": "integer", "format": "int64", "minimum": i64::MIN, "maximum": i64::MAX});
     let nonempty = json!({"type": "string", "minLength": 1});
-    let flag = json!({"type": "string", "enum": ["false", "true"], "default": "false"});
     let id = json!({"type": "string", "pattern": OPERATION_ID});
     let time = json!({"type": "string", "pattern": "^[0-9]+$"});
     let own = vec![
-        key,
+        parameter("path", "key", "a linearizable key, which starts with =; percent-encoded", &key),
         parameter("query", "add", "the number to add; send either this or touch", &delta),
         parameter("query", "touch", "the new time to live, from 1ms to 100y, such as 30m, or never", &nonempty),
-        parameter("query", "last_write_wins", "touch the latest of several siblings; an add always does so", &flag),
-        parameter("header", "X-Sloop-Op-Id", "idempotency key: a retry with the same ID is deduplicated", &id),
+        parameter("header", "X-Sloop-Op-Id", "a UUIDv7 or WRITER:NUMBER, by which a retry is deduplicated", &id),
         parameter("header", "X-Sloop-Ttl", "time to live of a counter that this add creates", &nonempty),
         parameter("header", "X-Sloop-Expires-At", "its expiry time, in milliseconds since the Unix epoch", &time),
     ];
-    [own, request_options("w")].concat()
+    [own, deadline_parameters()].concat()
 }
 
 /// Returns the parameters of a key listing.
@@ -382,12 +382,16 @@ fn list_parameters() -> Vec<Value> {
 }
 
 /// Returns the quorum and timeout parameters.
-fn quorum_and_deadline(quorum: &str) -> [Value; 3] {
+fn quorum_and_deadline(quorum: &str) -> Vec<Value> {
     let count = json!({"$ref": "#/components/schemas/Quorum"});
+    let quorum = parameter("query", quorum, "replicas to wait for: at most the replication factor, or local", &count);
+    [vec![quorum], deadline_parameters()].concat()
+}
+
+fn deadline_parameters() -> Vec<Value> {
     let time = json!({"type": "integer", "minimum": 1, "maximum": u32::MAX, "default": 5_000});
     let digits = json!({"type": "string", "pattern": "^[1-9][0-9]{0,8}$"});
-    [
-        parameter("query", quorum, "replicas to wait for: at most the replication factor, or local", &count),
+    vec![
         parameter("query", "deadline_ms", "request timeout, in milliseconds", &time),
         parameter("header", "X-Deadline-Ms", "the same as deadline_ms, which takes precedence", &digits),
     ]

@@ -266,7 +266,7 @@ pub(super) fn number(name: &str, text: &str, max: u32) -> Result<u32> {
 }
 
 /// Parses a parameter that must be either `first` or `second`. Returns true for `second`.
-pub(super) fn either_of(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
+fn either_of(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
     match text {
         _ if text == first => Ok(false),
         _ if text == second => Ok(true),
@@ -370,7 +370,7 @@ fn write_options(key: &Key, headers: &HeaderMap, json: &WriteRequest<'_>) -> Res
         Some(id) if key.is_linearizable() => Some(id.parse::<OperationNumber>()?.into()),
         Some(id) => Some(OperationId::new(id).map_err(ServerError::from)?),
     };
-    Ok(WriteOptions { mode: write_mode(key, headers, context)?, operation })
+    Ok(WriteOptions { mode: write_mode(headers, context)?, operation })
 }
 
 /// Parses the headers of a write that has no body.
@@ -398,8 +398,8 @@ pub(super) fn causal_context(headers: &HeaderMap) -> Result<Option<Bytes>> {
     Ok(Some(decode_base64(CONTEXT.as_str(), text)?.into()))
 }
 
-fn write_mode(key: &Key, headers: &HeaderMap, context: Option<&str>) -> Result<WriteMode> {
-    match (conditional::precondition(key, headers)?, context) {
+fn write_mode(headers: &HeaderMap, context: Option<&str>) -> Result<WriteMode> {
+    match (conditional::precondition(headers)?, context) {
         (Some(precondition), None) => Ok(precondition),
         (Some(_), Some(_)) => Err(ApiError::malformed("a context cannot be combined with If-Match or If-None-Match")),
         (None, None) => Ok(WriteMode::Blind),

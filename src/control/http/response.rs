@@ -81,7 +81,7 @@ impl schemars::JsonSchema for Base64<'_> {
 #[serde(rename_all = "camelCase")]
 pub(super) struct GetResponse<'a> {
     found: bool,
-    /// The value of the sibling with the latest timestamp (last write wins).
+    /// The value of the sibling with the latest timestamp.
     value_base64: Base64<'a>,
     /// For each node, the number of its writes that the context covers.
     vector_clock: VectorClock,
@@ -157,9 +157,8 @@ pub(super) struct EditResponse {
     ok: bool,
     /// The counter after an add, or null for a touch.
     sum: Option<i64>,
-    /// Only for a linearizable key: its revision after the edit.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    revision: Option<u64>,
+    /// The key's revision after the edit.
+    revision: u64,
     /// Expiry time in milliseconds since the Unix epoch, or null if the value never expires.
     expires_at_millis: Option<u64>,
     /// Whether an earlier attempt with the same operation ID had already applied the edit.
@@ -313,7 +312,7 @@ pub(super) fn write_response(
 /// Builds the response to an add or a touch. A touch that finds no value gets a 404, like a GET.
 pub(super) fn edit_response(edited: &EditResult, is_add: bool) -> Response {
     if !edited.applied {
-        return absent(edited.revision);
+        return absent(Some(edited.revision));
     }
     let mut response = json(&EditResponse {
         ok: true,
@@ -323,7 +322,7 @@ pub(super) fn edit_response(edited: &EditResult, is_add: bool) -> Response {
         deduplicated: edited.deduplicated,
         level: edited.quorum,
     });
-    response.headers_mut().extend(revision_tag(edited.revision()).map(|tag| (ETAG, tag)));
+    response.headers_mut().extend(revision_tag(edited.revision).map(|tag| (ETAG, tag)));
     response
 }
 
@@ -443,7 +442,7 @@ fn stored_version(version: &message::VersionInfo, value_bytes: Option<usize>, no
     }
 }
 
-/// Returns the index of the last-write-wins sibling. The larger dot breaks ties, so that all nodes agree.
+/// Returns the index of the most recent sibling. The larger dot breaks ties, so that all nodes agree.
 fn latest(siblings: &[Sibling]) -> Option<usize> {
     (0..siblings.len()).max_by_key(|&i| (siblings[i].written_at, siblings[i].dot))
 }

@@ -13,9 +13,6 @@
 //! They all remain until a write replaces one of them. That write has a higher logical (Lamport) time, and replaces the
 //! others by their operation id.
 //!
-//! A touch copies a value into a new version with another expiry. The copy records its [`Origin`], and a merge drops it
-//! once any write has replaced the original, so that a touch never revives a value.
-//!
 //! Linearizable keys use the same type with a different merge: see [`Register`].
 //!
 //! Sources: Preguiça, Baquero, Almeida, Fonte and Gonçalves, "Dotted Version Vectors" (2012); Almeida, Shoker and
@@ -26,9 +23,6 @@ mod version;
 mod history;
 mod version_set;
 mod write;
-mod precondition;
-mod last_write;
-mod edit;
 mod register;
 mod context;
 #[cfg(any(test, feature = "test-util"))]
@@ -37,10 +31,8 @@ pub mod naive;
 mod tests;
 
 pub use context::{Context, ContextKey};
-pub use edit::{EditAction, Stored, apply_edit};
 pub use history::{CausalHistory, DotRange, ReplacedRetry};
-pub use precondition::precondition_holds;
 pub use register::{AcceptorRecord, Ballot, Floor, OperationResult, Register, Verdict};
-pub use version::{Operation, OperationHash, Origin, Version, VersionExtras};
+pub use version::{Operation, OperationHash, Version, VersionExtras};
 pub use version_set::{Replacement, VersionSet};
 pub use write::{CreatedVersion, Supersedes, Write};

@@ -2,7 +2,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use sloop_wire::codec::InvalidVersionSet;
 use sloop_wire::limits::{MAX_CLOCK_ENTRIES, MAX_CONTEXT_BYTES, MAX_SIBLINGS, MAX_VALUE_BYTES, MAX_VERSION_SET_BYTES};
-use sloop_wire::message::{ContextError, Precondition, VersionLimit};
+use sloop_wire::message::{ContextError, VersionLimit};
 use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use super::naive::{Step, World};
@@ -417,17 +417,7 @@ fn stale_deletes_succeed_without_accumulating_tombstones() {
     for n in 1..=10 {
         versions = versions.create(dot(2, n), delete(Supersedes::Seen(Context::default()))).unwrap().versions;
     }
-    assert_eq!((versions.with_values().count(), versions.as_slice().len()), (MAX_SIBLINGS, MAX_SIBLINGS + 2));
-}
-
-#[test]
-fn conditional_delete_detects_any_number_of_tombstones() {
-    let mut versions = VersionSet::default();
-    for n in 1..=2 * MAX_SIBLINGS as u64 {
-        let created = versions.create(dot(1, n), delete(Supersedes::Seen(Context::default()))).unwrap();
-        assert_eq!(precondition_holds(Precondition::Unchanged, WallTime(0), Some(&versions), false, &created), n == 1);
-        versions = created.versions;
-    }
+    assert_eq!((versions.with_values().count(), versions.as_slice().len()), (MAX_SIBLINGS, MAX_SIBLINGS + 1));
 }
 
 #[test]

@@ -32,23 +32,8 @@ pub struct VersionExtras {
     pub is_retry: bool,
     /// The operations that this version replaced, either through the writer's context or at its coordinator.
     pub replaced: SmallVec<[OperationHash; 1]>,
-    /// For a version that a touch created: the version that first had its value.
-    pub origin: Option<Box<Origin>>,
     /// For the version of a linearizable key: its Paxos state.
     pub register: Option<Box<Register>>,
-}
-
-/// The version that introduced a value. Origins are ordered from the oldest write to the most recent one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Origin {
-    /// Its [`Version::written_at`].
-    pub written_at: WallTime,
-    /// Its [`Version::logical_time`].
-    pub logical_time: u64,
-    /// Its [`Version::dot`].
-    pub dot: Dot,
-    /// Its operation, or the [implicit](Operation::implicit) one, which its duplicates share.
-    pub operation: OperationHash,
 }
 
 /// The idempotency key of a write: the client's operation id, and a digest that distinguishes a retry from a different
@@ -103,41 +88,13 @@ impl Version {
         self.operation().is_some() && self.operation() == other.operation()
     }
 
-    /// Returns the origin of the value if a touch created the version.
-    pub fn copied_from(&self) -> Option<&Origin> {
-        self.extras.as_ref()?.origin.as_deref()
-    }
-
-    /// Returns the version that introduced the value, which is this one unless a touch created it.
-    pub fn origin(&self) -> Origin {
-        self.copied_from().copied().unwrap_or_else(|| Origin {
-            written_at: self.written_at,
-            logical_time: self.logical_time,
-            dot: self.dot,
-            operation: self.operation().map_or_else(|| Operation::implicit(self.dot).hash(), Operation::hash),
-        })
-    }
-
-    /// Returns when the value was written, which a touch does not change.
-    pub fn value_written_at(&self) -> WallTime {
-        self.copied_from().map_or(self.written_at, |origin| origin.written_at)
-    }
-
-    /// Returns whether both versions hold the value of the same write, as duplicates or through a touch.
-    pub fn has_same_origin(&self, other: &Version) -> bool {
-        let is_touch = self.copied_from().is_some() || other.copied_from().is_some();
-        self.dot == other.dot
-            || self.is_duplicate_of(other)
-            || (is_touch && self.origin().operation == other.origin().operation)
-    }
-
     /// Returns the size in bytes that counts towards the per-key size limit: the content plus a fixed overhead.
     pub fn bytes(&self) -> usize {
         const FIXED: usize = 48;
         let value = self.value.as_ref().map_or(0, Value::len);
         let operation = self.operation().map_or(0, |operation| operation.id.as_bytes().len() + 8);
         let register = self.register().map_or(0, Register::bytes);
-        FIXED + value + operation + 8 * self.replaced().len() + self.copied_from().map_or(0, size_of_val) + register
+        FIXED + value + operation + 8 * self.replaced().len() + register
     }
 }
 

@@ -94,7 +94,7 @@ impl VersionSet {
     /// that one and lose the value (docs/internals/architecture.md, "How versions replace each other").
     pub fn visible(&self, now: WallTime) -> impl Iterator<Item = (&Version, &Value)> {
         let is_first = move |i: usize| {
-            let is_duplicate = |earlier: &Version| earlier.is_live(now) && earlier.has_same_origin(&self.versions[i]);
+            let is_duplicate = |earlier: &Version| earlier.is_live(now) && earlier.is_duplicate_of(&self.versions[i]);
             !self.versions[..i].iter().any(is_duplicate)
         };
         let live = self.versions.iter().enumerate().filter(move |(_, version)| version.is_live(now));
@@ -222,7 +222,6 @@ impl VersionSet {
         if !history.replaced().is_empty() {
             versions.retain(|version| !is_replaced(&history, version));
         }
-        versions.retain(|version| !self.has_replaced_origin(version) && !other.has_replaced_origin(version));
         let mut merged = VersionSet { history, versions, omitted_bytes: 0 };
         // The result is a head too if it lacks a value, so that nothing can mistake it for a complete set.
         for side in [self, other] {
@@ -332,13 +331,6 @@ impl VersionSet {
             }
         }
         all
-    }
-
-    /// Returns whether `version` is a touch of a value that has been replaced here, other than by a touch or a rewrite.
-    fn has_replaced_origin(&self, version: &Version) -> bool {
-        version.copied_from().is_some_and(|origin| {
-            self.history.covers(origin.dot) && !self.versions.iter().any(|ours| ours.has_same_origin(version))
-        })
     }
 
     /// Returns the versions of both sides, sorted by dot, except those that the other side has replaced.

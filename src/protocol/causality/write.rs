@@ -6,7 +6,7 @@ use sloop_wire::types::{Dot, DotList, Value, WallTime};
 use smallvec::{SmallVec, smallvec};
 
 use super::version_set::is_replaced;
-use super::{CausalHistory, Context, DotRange, Operation, OperationHash, Origin, Version, VersionExtras, VersionSet};
+use super::{CausalHistory, Context, DotRange, Operation, OperationHash, Version, VersionExtras, VersionSet};
 
 /// Which versions a write replaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl VersionSet {
         // Duplicates of a blind write may replace different versions. A smaller logical time step orders each duplicate
         // just after the versions that it replaces, and before every write that has seen it.
         let step = if write.supersedes == Supersedes::All && write.operation.is_some() { 1 } else { 2 };
-        self.create_version(dot, write, step, None)
+        self.create_version(dot, write, step)
     }
 
     /// Creates a second version of the put that created `first`. It replaces `first`, its duplicates, and the versions
@@ -92,36 +92,11 @@ impl VersionSet {
             written_at: first.written_at,
             expires_at: first.expires_at(),
         };
-        self.create_version(dot, write, 1, None)
-    }
-
-    /// Creates a copy of `touched` that has the expiry, time and operation of `write`. It replaces only the versions
-    /// with the same origin: if it replaced a sibling whose write in turn replaces the origin, neither would remain.
-    ///
-    /// # Errors
-    /// [`VersionLimit`], as for [`VersionSet::create`].
-    ///
-    /// # Panics
-    /// If the history already covers `dot`.
-    pub fn touch(&self, dot: Dot, touched: &Version, write: Write) -> Result<CreatedVersion, VersionLimit> {
-        let versions: SmallVec<[Version; 1]> =
-            self.versions.iter().filter(|version| version.has_same_origin(touched)).cloned().collect();
-        let history = versions.iter().map(|version| DotRange::single(version.dot)).collect();
-        let supersedes = Supersedes::Seen(VersionSet { history, versions, omitted_bytes: 0 }.context());
-        let write = Write { value: touched.value.clone(), supersedes, ..write };
-        let created = self.create_version(dot, write, 2, Some(Box::new(touched.origin())))?;
-        // Without the whole history, a replica that has missed the original would keep the values that it replaced.
-        Ok(CreatedVersion { delta: None, ..created })
+        self.create_version(dot, write, 1)
     }
 
     /// Creates a version whose logical time is `step` higher than that of every version that the writer has seen.
-    fn create_version(
-        &self,
-        dot: Dot,
-        write: Write,
-        step: u64,
-        origin: Option<Box<Origin>>,
-    ) -> Result<CreatedVersion, VersionLimit> {
+    fn create_version(&self, dot: Dot, write: Write, step: u64) -> Result<CreatedVersion, VersionLimit> {
         assert!(!self.history.covers(dot), "dot {dot} is used a second time");
         let Write { value, supersedes, operation, is_retry, written_at, expires_at } = write;
         let seen = match supersedes {
@@ -139,7 +114,7 @@ impl VersionSet {
         }
         history.insert(DotRange { actor: dot.actor, after: self.history.max_counter(dot.actor), through: dot.counter });
         let is_retry = is_retry && operation.is_some();
-        let extras = VersionExtras { expires_at, operation, is_retry, replaced, origin, register: None }.boxed();
+        let extras = VersionExtras { expires_at, operation, is_retry, replaced, register: None }.boxed();
         let is_put = value.is_some();
         let versions = smallvec![Version { dot, value, written_at, logical_time, extras }];
         let mut delta = VersionSet { history, versions, omitted_bytes: 0 };
@@ -157,10 +132,8 @@ impl VersionSet {
         if is_put {
             self.check_limits(&merged, dot)?;
         } else if merged.versions.len() > MAX_SIBLINGS {
-            // Deletes with a stale context would accumulate tombstones, so this delete replaces all older tombstones
-            // but one. That one remains so that a conditional delete still detects that the key has changed.
-            for tombstone in merged.versions.iter().filter(|stored| stored.is_tombstone() && stored.dot != dot).skip(1)
-            {
+            // Deletes with a stale context would accumulate tombstones, so this delete replaces all older tombstones.
+            for tombstone in merged.versions.iter().filter(|stored| stored.is_tombstone() && stored.dot != dot) {
                 delta.history.insert(DotRange::single(tombstone.dot));
             }
             merged = self.join(&delta);

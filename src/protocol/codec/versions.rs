@@ -7,10 +7,8 @@
 //!            count varint, replaced operations (operation u64, logical time varint)
 //! version  = dot, flags u8, written_at varint, logical time varint, [expires_at varint],
 //!            [id length u16, operation id, digest u64], [count u8, replaced operations (u64 each)],
-//!            [origin: dot, written_at varint, logical time varint, operation u64], [register],
-//!            [length varint, value]
-//!            flags: 1 value, 2 expiry, 4 operation, 8 written by a retry, 16 replaced operations, 32 origin,
-//!            64 register
+//!            [register], [length varint, value]
+//!            flags: 1 value, 2 expiry, 4 operation, 8 written by a retry, 16 replaced operations, 32 register
 //! versions = varint (twice the number of versions, plus 1 if a history follows), [history], versions in dot order
 //!            An omitted history consists of exactly these versions and all lower dots of their actors.
 //! head     = versions with empty values, total length of the omitted values varint; only in the LSM tree
@@ -34,8 +32,8 @@ use sloop_wire::types::{ActorId, Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
 use crate::causality::{
-    AcceptorRecord, Ballot, CausalHistory, DotRange, Floor, Operation, OperationHash, OperationResult, Origin,
-    Register, ReplacedRetry, Replacement, Verdict, Version, VersionExtras, VersionSet,
+    AcceptorRecord, Ballot, CausalHistory, DotRange, Floor, Operation, OperationHash, OperationResult, Register,
+    ReplacedRetry, Replacement, Verdict, Version, VersionExtras, VersionSet,
 };
 use crate::limits::{MAX_HINT_OPERATIONS, MAX_REPLACED_OPERATIONS};
 
@@ -44,8 +42,7 @@ const HAS_EXPIRY: u8 = 2;
 const HAS_OPERATION: u8 = 4;
 const IS_RETRY: u8 = 8;
 const HAS_REPLACED: u8 = 16;
-const HAS_ORIGIN: u8 = 32;
-const HAS_REGISTER: u8 = 64;
+const HAS_REGISTER: u8 = 32;
 
 const VERDICTS: [Verdict; 6] =
     [Verdict::Written, Verdict::Deleted, Verdict::Rejected, Verdict::NotAnInteger, Verdict::Overflow, Verdict::Lost];
@@ -168,15 +165,13 @@ fn put_version(out: &mut impl BufMut, version: &Version) {
     let Version { dot, value, written_at, logical_time, extras } = version;
     out.put_u64_le(dot.actor.0);
     put_varint(out, dot.counter);
-    let flags =
-        extras.as_deref().map_or(0, |VersionExtras { expires_at, operation, is_retry, replaced, origin, register }| {
-            flag(expires_at.is_some(), HAS_EXPIRY)
-                | flag(operation.is_some(), HAS_OPERATION)
-                | flag(*is_retry, IS_RETRY)
-                | flag(!replaced.is_empty(), HAS_REPLACED)
-                | flag(origin.is_some(), HAS_ORIGIN)
-                | flag(register.is_some(), HAS_REGISTER)
-        });
+    let flags = extras.as_deref().map_or(0, |VersionExtras { expires_at, operation, is_retry, replaced, register }| {
+        flag(expires_at.is_some(), HAS_EXPIRY)
+            | flag(operation.is_some(), HAS_OPERATION)
+            | flag(*is_retry, IS_RETRY)
+            | flag(!replaced.is_empty(), HAS_REPLACED)
+            | flag(register.is_some(), HAS_REGISTER)
+    });
     out.put_u8(flag(value.is_some(), HAS_VALUE) | flags);
     put_varint(out, written_at.0);
     put_varint(out, *logical_time);
@@ -195,7 +190,7 @@ fn put_value(out: &mut impl BufMut, value: &Value) {
 }
 
 fn put_extras(out: &mut impl BufMut, extras: &VersionExtras) {
-    let VersionExtras { expires_at, operation, replaced, origin, register, .. } = extras;
+    let VersionExtras { expires_at, operation, replaced, register, .. } = extras;
     if let Some(expires_at) = expires_at {
         put_varint(out, expires_at.0);
     }
@@ -208,13 +203,6 @@ fn put_extras(out: &mut impl BufMut, extras: &VersionExtras) {
         for operation in replaced {
             out.put_u64_le(operation.0);
         }
-    }
-    if let Some(Origin { dot, written_at, logical_time, operation }) = origin.as_deref() {
-        out.put_u64_le(dot.actor.0);
-        put_varint(out, dot.counter);
-        put_varint(out, written_at.0);
-        put_varint(out, *logical_time);
-        out.put_u64_le(operation.0);
     }
     if let Some(register) = register {
         put_register(out, register);
@@ -299,7 +287,7 @@ fn get_register(from: &mut Reader) -> Result<Register> {
 
 fn get_version(from: &mut Reader) -> Result<Version> {
     let dot = Dot { actor: ActorId(from.u64("actor")?), counter: from.varint("counter")? };
-    let known = HAS_VALUE | HAS_EXPIRY | HAS_OPERATION | IS_RETRY | HAS_REPLACED | HAS_ORIGIN | HAS_REGISTER;
+    let known = HAS_VALUE | HAS_EXPIRY | HAS_OPERATION | IS_RETRY | HAS_REPLACED | HAS_REGISTER;
     let flags = from.flags("version flags", known)?;
     Ok(Version {
         dot,
@@ -318,18 +306,8 @@ fn get_extras(from: &mut Reader, flags: u8) -> Result<VersionExtras> {
     for _ in 0..count {
         replaced.push(OperationHash(from.u64("replaced operation")?));
     }
-    let origin = if flags & HAS_ORIGIN == 0 { None } else { Some(Box::new(get_origin(from)?)) };
     let register = if flags & HAS_REGISTER == 0 { None } else { Some(Box::new(get_register(from)?)) };
-    Ok(VersionExtras { expires_at, operation, is_retry: flags & IS_RETRY != 0, replaced, origin, register })
-}
-
-fn get_origin(from: &mut Reader) -> Result<Origin> {
-    Ok(Origin {
-        dot: Dot { actor: ActorId(from.u64("actor")?), counter: from.varint("counter")? },
-        written_at: WallTime(from.varint("written at")?),
-        logical_time: from.varint("logical time")?,
-        operation: OperationHash(from.u64("operation of the origin")?),
-    })
+    Ok(VersionExtras { expires_at, operation, is_retry: flags & IS_RETRY != 0, replaced, register })
 }
 
 fn get_operation(from: &mut Reader) -> Result<Operation> {

@@ -4,19 +4,17 @@
 //! A local quorum refers to the region of the node that the client has asked, so such a request stays in that region.
 //! If the region has no replica, the request is forwarded with a majority of all replicas as its quorum.
 //!
-//! A request goes to the best-ranked replica and is hedged, unless it has a [`FirstReplicaRoute`].
+//! A request goes to the best-ranked replica and is hedged.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use sloop_hedging::DEFAULT_HEDGE_DELAY;
-use sloop_wire::message::{Delete, Outcome, Request, SendTime, ServerError, WriteMode};
+use sloop_wire::message::{Delete, Outcome, Reply, Request, SendTime, ServerError, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, NodeId, OperationId};
-use smallvec::SmallVec;
 
 use super::context::{Progress, RequestContext};
-use super::first_replica::{Failover, Failure, FirstReplicaRoute, passes_delete_on};
 use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, has_large_value};
 use crate::quorum::FORWARDED_LOCAL_QUORUM;
@@ -34,20 +32,15 @@ pub(super) struct Forward {
     pub(super) partition: Partition,
     /// Possible coordinators that have not been tried yet, best first.
     candidates: VecDeque<NodeId>,
-    /// The nodes that have been tried, in order.
-    tried_nodes: SmallVec<[NodeId; 2]>,
-    /// Set if the request has to try the replicas in order.
-    route: Option<FirstReplicaRoute>,
+    /// The coordinator that was tried last.
+    last_tried: Option<NodeId>,
     /// Number of RPCs without a response.
     in_flight: usize,
     hedged: bool,
-    /// Whether a coordinator that has failed may have applied the write.
-    may_have_written: bool,
     started_at: Instant,
     /// The round trips that the last coordinator needs: from this node, and to its quorum.
     network_time: Duration,
-    /// The time by which the network can have delivered that coordinator's response. A first replica has until its
-    /// timeout.
+    /// The time by which the network can have delivered that coordinator's response.
     due_at: Instant,
     /// The request's R or W.
     needed: u8,
@@ -86,13 +79,11 @@ impl Forward {
         let mut forward = Forward {
             id,
             partition,
-            route: FirstReplicaRoute::of(&request),
             request,
             candidates: VecDeque::new(),
-            tried_nodes: SmallVec::new(),
+            last_tried: None,
             in_flight: 0,
             hedged: false,
-            may_have_written: false,
             started_at: state.now.instant,
             network_time: Duration::ZERO,
             due_at: state.now.instant,
@@ -106,7 +97,7 @@ impl Forward {
 
     /// Sends the request to the next candidate. The request fails if none is left and no response is outstanding.
     pub(super) fn send_to_next(&mut self, cx: &mut RequestContext) -> Progress {
-        if !self.tried_nodes.is_empty() && !cx.reply_to.has_time_to_fail_over(cx.now()) {
+        if self.last_tried.is_some() && !cx.reply_to.has_time_to_fail_over(cx.now()) {
             self.candidates.clear();
         }
         match self.candidates.pop_front() {
@@ -114,15 +105,7 @@ impl Forward {
             Some(node) if node == cx.state.view.me && cx.state.view.must_not_store(self.partition) => {
                 self.send_to_next(cx)
             }
-            Some(node) if node == cx.state.view.me => {
-                if let Some(route) = &mut self.route
-                    && passes_delete_on(cx.state, &self.request)
-                    && route.keep_as_last_resort(node, &mut self.candidates)
-                {
-                    return self.send_to_next(cx);
-                }
-                Progress::NextPhase
-            }
+            Some(node) if node == cx.state.view.me => Progress::NextPhase,
             Some(node) => {
                 self.send(cx, node);
                 Progress::Pending
@@ -143,30 +126,25 @@ impl Forward {
             options.quorum = if self.request.is_write() { quorum } else { FORWARDED_LOCAL_QUORUM };
         }
         self.network_time = cx.state.forward_network_time(to, self.partition, &request);
-        let timeout = self.route.is_some().then(|| FirstReplicaRoute::timeout(cx.time_left()));
-        self.due_at = cx.now() + self.network_time + timeout.unwrap_or_default();
+        self.due_at = cx.now() + self.network_time;
         // After this delay a small write is retried on the next candidate, so the receiver must not start it any later.
         // 0 means no limit.
         let will_retry = request.is_write() && !has_large_value(&request) && !self.candidates.is_empty();
-        let retry_delay = timeout.unwrap_or(FORWARD_RETRY_DELAY) + self.network_time;
+        let retry_delay = FORWARD_RETRY_DELAY + self.network_time;
         let max_delay_ms = if will_retry { u16::try_from(retry_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
-            if let Some(route) = &self.route {
-                route.mark_last_resort(to, options);
-            }
             options.timeout_ms = u32::try_from(cx.time_left().as_millis()).unwrap_or(u32::MAX).max(1);
             options.send_time = Some(SendTime { sent_at_ms: (cx.now().0 / 1_000) as u32, max_delay_ms });
         }
-        self.tried_nodes.push(to);
+        self.last_tried = Some(to);
         self.in_flight += 1;
-        cx.set_timer(self.network_time + timeout.unwrap_or(self.hedge_delay()));
+        cx.set_timer(self.network_time + self.hedge_delay());
         cx.send(to, self.partition, PeerRequest::Forward(request), RequestRpc::Forward { id: self.id });
     }
 
     /// Relays a coordinator's outcome to the client, or fails over if another coordinator may succeed.
-    pub(super) fn on_response(&mut self, cx: &mut RequestContext, from: NodeId, response: PeerResult) -> Progress {
+    pub(super) fn on_response(&mut self, cx: &mut RequestContext, response: PeerResult) -> Progress {
         self.in_flight -= 1;
-        let rejection = if let Ok(PeerResponse::Rejected(rejection)) = response { Some(rejection) } else { None };
         let (error, may_have_written) = match response {
             Ok(PeerResponse::Outcome(outcome)) => match *outcome {
                 Err(error) if may_succeed_elsewhere(&error) => {
@@ -178,47 +156,25 @@ impl Forward {
             Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(layout))) => {
                 return if cx.wait_for_layout(layout) { Progress::Pending } else { self.resume(cx) };
             }
-            Ok(PeerResponse::Rejected(Rejection::Overloaded | Rejection::DiskHung)) => {
-                (Some(ServerError::overloaded()), false)
-            }
+            Ok(PeerResponse::Rejected(Rejection::Overloaded)) => (Some(ServerError::overloaded()), false),
             Ok(PeerResponse::Rejected(Rejection::DiskFull)) => (Some(ServerError::DiskFull), false),
             // A relay also reports a timeout for a worker that got stuck after it had started the request.
             Err(RpcError::Lost) | Ok(PeerResponse::Rejected(Rejection::Timeout)) => (None, true),
             _ => (None, false),
         };
         if may_have_written && self.request.is_write() {
-            self.may_have_written = true;
             self.record_maybe_written(cx);
         }
         if error.is_some() {
             self.last_error = error;
         }
-        let Some(route) = &mut self.route else { return self.send_to_next(cx) };
-        let failure = Failure {
-            node: from,
-            rejection,
-            is_latest: self.tried_nodes.last() == Some(&from),
-            is_early: cx.now() < self.due_at,
-            has_other_attempts: self.in_flight > 0,
-        };
-        match route.on_failure(failure, &mut self.candidates) {
-            Failover::Next => self.send_to_next(cx),
-            Failover::Wait => Progress::Pending,
-            Failover::Overloaded => self.relay(cx, Err(ServerError::overloaded())),
-        }
+        self.send_to_next(cx)
     }
 
     fn relay(&self, cx: &mut RequestContext, mut outcome: Outcome) -> Progress {
-        match &mut outcome {
-            Ok(reply) => {
-                if let Some(report) = reply.quorum_mut() {
-                    report.hedged |= self.hedged;
-                    cx.state.hedge_budget.on_success();
-                }
-            }
-            // Another coordinator may have applied the write, and thereby made the precondition false.
-            Err(ServerError::PreconditionFailed { is_retry, .. }) => *is_retry |= self.tried_nodes.len() > 1,
-            Err(_) => {}
+        if let Some(report) = outcome.as_mut().ok().and_then(Reply::quorum_mut) {
+            report.hedged |= self.hedged;
+            cx.state.hedge_budget.on_success();
         }
         if self.has_write_in_flight() {
             self.record_maybe_written(cx);
@@ -243,12 +199,11 @@ impl Forward {
         self.ping_coordinator(cx.state);
         let elapsed = cx.now().since(self.started_at + self.network_time);
         let is_unresponsive = elapsed > FORWARD_RETRY_DELAY
-            || self.tried_nodes.last().is_none_or(|node| cx.state.is_unresponsive(self.partition, *node));
+            || self.last_tried.is_none_or(|node| cx.state.is_unresponsive(self.partition, node));
         let may_hedge = match self.candidates.front() {
             None => false,
             Some(_) if !cx.reply_to.has_time_to_fail_over(cx.now()) || self.may_be_moving(cx.state) => false,
             Some(&next) if elapsed < FALLBACK_DELAY && !cx.state.view.layout.is_replica(next, self.partition) => false,
-            Some(_) if self.route.is_some() => return self.send_to_next(cx),
             Some(&next) => is_unresponsive || cx.state.may_hedge(self.partition, next),
         };
         if !may_hedge {
@@ -263,14 +218,14 @@ impl Forward {
 
     /// Pings the coordinator that was tried last, so that further requests avoid it if it is unresponsive.
     pub(super) fn ping_coordinator(&self, state: &mut ShardState) {
-        if let Some(&node) = self.tried_nodes.last() {
+        if let Some(node) = self.last_tried {
             state.ping(self.partition, node);
         }
     }
 
     /// Chooses the coordinator again after a layout change.
     pub(super) fn resume(&mut self, cx: &mut RequestContext) -> Progress {
-        if self.may_run_locally && cx.state.is_readable_replica(self.partition) && self.route.is_none() {
+        if self.may_run_locally && cx.state.is_readable_replica(self.partition) {
             return Progress::NextPhase;
         }
         self.candidates = self.find_candidates(cx.state);
@@ -287,14 +242,10 @@ impl Forward {
 
     /// Returns the error for a request that has timed out or run out of candidates.
     pub(super) fn error(&self) -> ServerError {
-        let needed = self.needed;
         match &self.last_error {
             Some(error @ ServerError::QuorumNotMet { .. }) => error.clone(),
             Some(error) if !self.has_write_in_flight() => error.clone(),
-            None if self.request.reads_before_write() && self.tried_nodes.is_empty() => {
-                ServerError::PreconditionUnchecked { needed, got: 0 }
-            }
-            _ => ServerError::QuorumNotMet { needed, got: 0 },
+            _ => ServerError::QuorumNotMet { needed: self.needed, got: 0 },
         }
     }
 
@@ -302,11 +253,7 @@ impl Forward {
     /// applied it.
     fn next_request(&self) -> Request {
         let mut request = self.request.clone();
-        let is_retry = match request {
-            // A retried addition needs all replicas, so an attempt that is known to have failed must not count.
-            Request::Edit(_) => self.may_have_written || self.in_flight > 0,
-            _ => !self.tried_nodes.is_empty() && request.is_write(),
-        };
+        let is_retry = self.last_tried.is_some() && request.is_write();
         if let Some(options) = request.options_mut() {
             options.retry |= is_retry;
             // The client's limit was for reaching this node.
@@ -322,8 +269,7 @@ impl Forward {
     /// Returns whether the request has a large value that may still be on its way to the coordinator or from there to
     /// the replicas. If a link stalls, its RPC fails, and the request then goes to the next candidate.
     fn may_be_moving(&self, state: &ShardState) -> bool {
-        has_large_value(&self.request)
-            && self.tried_nodes.last().is_some_and(|node| state.can_reach(self.partition, *node))
+        has_large_value(&self.request) && self.last_tried.is_some_and(|node| state.can_reach(self.partition, node))
     }
 
     fn has_write_in_flight(&self) -> bool {
@@ -351,14 +297,9 @@ impl Forward {
             self.layouts(view).any(|layout| view.is_in_local_region(layout, node))
                 && state.has_live_link(self.partition, node)
         };
-        let mut candidates = Vec::new();
-        if self.route.is_some() {
-            candidates.extend(FirstReplicaRoute::replicas(view, self.partition).filter(|&node| is_eligible(node)));
-        } else {
-            candidates.extend(view.layout.replicas(self.partition));
-            candidates.retain(|&node| node != view.me && self.has_data(state, node) && is_eligible(node));
-            candidates.sort_by_key(|&node| state.rank(self.partition, node));
-        }
+        let mut candidates: Vec<NodeId> = view.layout.replicas(self.partition).collect();
+        candidates.retain(|&node| node != view.me && self.has_data(state, node) && is_eligible(node));
+        candidates.sort_by_key(|&node| state.rank(self.partition, node));
         if self.request.is_write() {
             let mut others: Vec<NodeId> =
                 view.write_layouts().flat_map(|layout| layout.replicas(self.partition)).collect();
@@ -427,11 +368,11 @@ pub(super) fn can_coordinate(view: &View, request: &Request, partition: Partitio
     }
 }
 
-/// Returns whether only a replica may coordinate a write. A fallback does not know what the replicas hold, so it can
-/// neither check a precondition nor delete without a context.
+/// Returns whether only a replica may coordinate a write. A fallback does not know what the replicas hold, so it
+/// cannot delete without a context.
 fn requires_replica(request: &Request) -> bool {
     let is_blind_delete = matches!(request, Request::Delete(Delete { mode: WriteMode::Blind, .. }));
-    request.options().strict || request.reads_before_write() || is_blind_delete
+    request.options().strict || is_blind_delete
 }
 
 /// Returns whether another coordinator may succeed after this error. For example, a node that has just started or is
@@ -445,6 +386,5 @@ fn may_succeed_elsewhere(error: &ServerError) -> bool {
             | ServerError::Unreadable { .. }
             | ServerError::TooLate { .. }
             | ServerError::QuorumNotMet { .. }
-            | ServerError::PreconditionUnchecked { .. }
     )
 }

@@ -188,8 +188,7 @@ impl Listing {
             staleness_ms: is_current.then_some(0),
             ..self.fanout.quorum.report()
         };
-        let (now, last_write_wins) = (state.cluster_time(), self.request.options.last_write_wins);
-        let (keys, next) = merge_pages(&mut self.pages, self.request.limit.into(), now, last_write_wins);
+        let (keys, next) = merge_pages(&mut self.pages, self.request.limit.into(), state.cluster_time());
         Page { keys, next, quorum }
     }
 
@@ -200,12 +199,7 @@ impl Listing {
 }
 
 /// Merges and drains `pages`. Returns the first `limit` live keys up to the horizon, and the cursor for the next page.
-fn merge_pages(
-    pages: &mut [ReplicaPage],
-    limit: usize,
-    now: WallTime,
-    last_write_wins: bool,
-) -> (Vec<Key>, Option<Key>) {
+fn merge_pages(pages: &mut [ReplicaPage], limit: usize, now: WallTime) -> (Vec<Key>, Option<Key>) {
     let horizon = pages.iter().filter_map(|page| page.next.as_ref()).min().cloned();
     let mut entries: Vec<_> = pages.iter_mut().flat_map(|page| page.entries.drain(..)).collect();
     entries.retain(|(key, _)| horizon.as_ref().is_none_or(|horizon| key <= horizon));
@@ -213,9 +207,7 @@ fn merge_pages(
     let mut keys: Vec<Key> = Vec::new();
     for group in entries.chunk_by(|(a, _), (b, _)| a == b) {
         let merged = merge_all(group.iter().map(|(_, versions)| versions));
-        let has_value = merged.is_some_and(|merged| {
-            if last_write_wins { merged.live_winner(now).is_some() } else { merged.visible(now).next().is_some() }
-        });
+        let has_value = merged.is_some_and(|merged| merged.visible(now).next().is_some());
         if !has_value {
             continue;
         }
@@ -310,7 +302,7 @@ mod tests {
                     let ScanPage { entries, next, .. } = Scanner::read(Ring::new(1), &scan, replica);
                     pages.push(ReplicaPage { entries, next });
                 }
-                let (keys, next) = merge_pages(&mut pages, limit.into(), NOW, false);
+                let (keys, next) = merge_pages(&mut pages, limit.into(), NOW);
                 prop_assert!(keys.len() <= usize::from(limit));
                 prop_assert!(next.is_none() || next > after, "each page advances the cursor");
                 listed.extend(keys);

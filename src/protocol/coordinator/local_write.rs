@@ -7,7 +7,7 @@
 use std::mem;
 use std::sync::Arc;
 
-use sloop_wire::message::{EditResult, QuorumReport, Reply, ServerError, WriteResult};
+use sloop_wire::message::{QuorumReport, Reply, WriteResult};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Dot, Key};
 
@@ -42,16 +42,6 @@ pub(super) struct LocalWrite {
     pub(super) delta: Arc<VersionSet>,
     /// For a retry: the write that replaced its operation, if any.
     pub(super) replaced: Box<[Replacement]>,
-    /// For an edit: the reply that takes the place of `result`.
-    pub(super) edit: Option<Box<EditReply>>,
-}
-
-/// The reply to an edit, which is held back until the versions that it reflects are durable on a quorum.
-#[derive(Debug)]
-pub(super) struct EditReply {
-    pub(super) outcome: Result<EditResult, ServerError>,
-    /// Set if the edit has written nothing, and its read has shown that a quorum has those versions already.
-    pub(super) read_quorum: Option<QuorumReport>,
 }
 
 impl LocalWrite {
@@ -90,7 +80,7 @@ impl LocalWrite {
             }
         }
         let lsn = state.append_versions(key.clone(), Some(Arc::clone(&versions)), mutation);
-        LocalWrite { spec, result, lsn, versions, delta, replaced: Box::default(), edit: None }
+        LocalWrite { spec, result, lsn, versions, delta, replaced: Box::default() }
     }
 
     /// Returns whether the write has no replica other than this node.
@@ -113,9 +103,6 @@ impl LocalWrite {
             cx.state.stats.writes_by_replicas += 1;
         } else {
             cx.state.stats.writes_with_fallbacks += 1;
-        }
-        if let Some(edit) = self.edit.take() {
-            return cx.reply(edit.outcome.map(|result| Reply::Edit(EditResult { quorum, ..result })));
         }
         let context = mem::take(&mut self.result.context);
         let superseded = mem::take(&mut self.result.superseded);

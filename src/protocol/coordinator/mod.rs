@@ -1,8 +1,7 @@
-//! The coordinator of puts, gets, deletes, edits and listings (Dynamo, §4.5).
+//! The coordinator of puts, gets, deletes and listings (Dynamo, §4.5).
 //!
 //! Any node accepts any request. A replica of the key coordinates the request itself, and any other node forwards it,
-//! at most once. If no replica is reachable, the first fallback node coordinates writes (sloppy quorum). Edits and
-//! conditional writes go to the key's first replica, even from another one.
+//! at most once. If no replica is reachable, the first fallback node coordinates writes (sloppy quorum).
 //!
 //! Each request is a state machine that handles its own responses and timers. `Coordinator` keeps the table of
 //! requests, routes inputs to them, and moves them from one phase to the next:
@@ -11,21 +10,18 @@
 //!   get            [Forward] ─▶ Read ─▶ [read repair]
 //!   put, delete    [Forward] ─▶ [Read] ─▶ PendingWrite ─┬─▶ LocalWrite (N = 1)
 //!                                                       └─▶ Replication ─▶ [further rounds of a blind put]
-//!   edit           [Forward] ─▶ [Read] ─▶ PendingWrite ───▶ [LocalWrite or Replication]
 //!   list           [Forward] ─▶ Listing
 //! ```
 
 mod context;
 pub(super) mod fanout;
 mod forward;
-mod first_replica;
 mod read;
 mod responses;
 mod read_repair;
 pub(super) mod staleness;
 mod list;
 mod write;
-mod edit;
 mod local_write;
 mod replicate;
 mod late_writes;
@@ -120,7 +116,7 @@ impl ActiveRequest {
     ) -> Progress {
         match (self, rpc) {
             (ActiveRequest::Forward(forward), RequestRpc::Forward { id }) if id == forward.id => {
-                forward.on_response(cx, from, response)
+                forward.on_response(cx, response)
             }
             (ActiveRequest::Read(read), RequestRpc::Read { attempt }) if attempt == read.fanout.attempt => {
                 read.on_response(cx, from, response)
@@ -212,8 +208,6 @@ impl Coordinator {
         } else if state.wal_failed && request.is_write() {
             let error = ServerError::WalFailed { core: state.core };
             self.forward(state, reply_to, request, Some(error));
-        } else if first_replica::prefers_other_replica(state, &request, partition) {
-            self.forward(state, reply_to, request, None);
         } else {
             self.coordinate(state, reply_to, request, partition, cached);
         }
@@ -224,8 +218,8 @@ impl Coordinator {
         let partition = request.partition(state.ring);
         if matches!(request, Request::Siblings(_)) {
             state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
-        } else if first_replica::passes_delete_on(state, &request) {
-            state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::DiskFull));
+        } else if let Err(error) = request.validate() {
+            state.reply(reply_to.requester, Err(error));
         } else if forward::can_coordinate(&state.view, &request, partition) {
             self.coordinate(state, reply_to, request, partition, cached);
         } else {
@@ -281,7 +275,7 @@ impl Coordinator {
             Request::Delete(Delete { key, mode, operation, options }) => {
                 PendingWrite::new(cx, key, partition, None, mode, operation, options)
             }
-            Request::Edit(edit) => PendingWrite::for_edit(cx, edit, partition),
+            Request::Edit(_) => unreachable!("an edit of an ordinary key is invalid"),
             Request::Siblings(_) => unreachable!("a request for the local versions is never forwarded"),
         };
         match write {
@@ -329,13 +323,10 @@ impl Coordinator {
         newest: &mut KeyVersions,
     ) {
         let is_blind_put = write.is_blind_put();
-        let mut write = match write.apply(state, reply_to.deadline, newest) {
+        let write = match write.apply(state, newest) {
             Ok(write) => write,
             Err(error) => return state.reply(reply_to.requester, Err(error)),
         };
-        if let Some(quorum) = write.edit.as_ref().and_then(|edit| edit.read_quorum) {
-            return write.acknowledge(&mut self.context(state, reply_to), quorum);
-        }
         let is_only_replica = write.has_only_local_replica(state);
         // A sole replica cannot have missed a value, unless a fallback coordinated the first attempt.
         let may_have_missed = is_blind_put && (!is_only_replica || write.result.deduplicated);
@@ -495,13 +486,6 @@ impl Coordinator {
         match self.requests.get(requester) {
             Some(ActiveRequest::PendingWrite(write)) => write.needs_values(state, head),
             request => request.is_some(),
-        }
-    }
-
-    /// Tells a write that is waiting for its key that the stored versions cannot be decoded.
-    pub(super) fn on_key_undecodable(&mut self, requester: Requester) {
-        if let Some((_, ActiveRequest::PendingWrite(write))) = self.requests.get_mut(requester) {
-            write.is_undecodable = true;
         }
     }
 

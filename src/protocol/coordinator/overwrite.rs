@@ -257,50 +257,12 @@ impl Overwrite {
             None if self.is_deduplicated => Some(first.written_at),
             None => None,
         };
-        // A touch may have replaced a reported version since, and keeps its value alive.
-        let is_reported = |version: &Version| match version.copied_from() {
-            Some(_) => reported.as_slice().iter().any(|other| other.has_same_origin(version)),
-            None => reported.contains(version.dot),
-        };
         let is_missed = |version: &&Version| {
-            !version.has_same_origin(first)
-                && is_reported(version)
-                && cutoff.is_none_or(|cutoff| version.value_written_at() < cutoff)
+            version.dot != self.dot
+                && !version.is_duplicate_of(first)
+                && reported.contains(version.dot)
+                && cutoff.is_none_or(|cutoff| version.written_at < cutoff)
         };
         newest.as_slice().iter().filter(is_missed).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use sloop_wire::types::{ActorId, Value};
-
-    use super::*;
-    use crate::causality::{Supersedes, Write};
-
-    #[test]
-    fn touch_of_a_reported_value_is_missed() {
-        let dot = |actor| Dot { actor: ActorId(actor), counter: 1 };
-        let write = || Write::for_test(Some(Value::default()), Supersedes::All);
-        let [old, new] = [1, 2].map(|actor| VersionSet::default().create(dot(actor), write()).unwrap().versions);
-        let reported = old.join(&new);
-        let overwrite = Overwrite {
-            first: Arc::new(new),
-            dot: dot(2),
-            is_deduplicated: false,
-            reports: SmallVec::new(),
-            reported: None,
-            replaced_at: 0,
-            phase: Phase::Tentative,
-            has_layout_changed: false,
-            started: Instant(0),
-            report_deadline: Instant(0),
-        };
-        let missed_after_touch_of = |actor| {
-            let newest = reported.touch(dot(3), reported.version(dot(actor)).unwrap(), write()).unwrap().versions;
-            overwrite.missed_versions(&reported, &newest).iter().map(|version| version.dot).collect::<Vec<_>>()
-        };
-        assert_eq!(missed_after_touch_of(1), [dot(3)]);
-        assert_eq!(missed_after_touch_of(2), [dot(1)], "a touch of the put's own value stays");
     }
 }

@@ -10,7 +10,7 @@ use sloop_wire::message::{
     Get, QuorumReport, ReadResult, Reply, RequestOptions, ServerError, Sibling, VersionInfo, VersionList,
 };
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Instant, Key, NodeId, Value};
+use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::context::{Progress, RequestContext};
 use super::fanout::{Fanout, on_layout_mismatch};
@@ -18,7 +18,7 @@ use super::responses::Responses;
 use super::staleness;
 use super::write::{PendingWrite, PreRead, has_seen_operation};
 use crate::background_work::BackgroundWork;
-use crate::causality::{CausalHistory, Context, Operation, Version, VersionSet};
+use crate::causality::{CausalHistory, Context, Operation, VersionSet};
 use crate::io::{Cached, LoadMode, LoadResult, Unreadable};
 use crate::limits::{MAX_EXTRA_REPLICA_WAIT, READ_ALL_ONE_IN};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
@@ -80,7 +80,6 @@ struct GetOptions {
     max_staleness_ms: Option<u32>,
     /// Whether the reply lists the replicas that responded.
     replica_names: bool,
-    last_write_wins: bool,
     /// The history of the client's context, which the reply has to include (read-your-writes).
     after: Option<Box<CausalHistory>>,
     /// When a read that accepts stale data stops waiting for its quorum, and replies with the responses so far.
@@ -111,10 +110,9 @@ impl Read {
 
     /// Creates the read for a client's GET. Fails if the quorum exceeds N or the context is invalid.
     pub(super) fn for_get(cx: &RequestContext, get: Get, partition: Partition) -> Result<Read, ServerError> {
-        let RequestOptions { quorum, max_staleness_ms, replica_names, last_write_wins, .. } = get.options;
+        let RequestOptions { quorum, max_staleness_ms, replica_names, .. } = get.options;
         cx.state.quorums.validate(quorum)?;
-        let mut options =
-            GetOptions { quorum, max_staleness_ms, replica_names, last_write_wins, after: None, degrade_at: None };
+        let mut options = GetOptions { quorum, max_staleness_ms, replica_names, after: None, degrade_at: None };
         if let Some(token) = &get.after {
             let context = Context::decode(token, cx.state.context_key, &get.key)?;
             options.after = Some(Box::new(context.history().clone()));
@@ -183,9 +181,7 @@ impl Read {
             ReadPurpose::Get if quorums.is_local_read(self.options.quorum) => self.fanout.use_local_quorum(state),
             ReadPurpose::Get => self.fanout.quorum = quorums.read_capped(self.options.quorum),
             ReadPurpose::Siblings => self.fanout.quorum = quorums.read_capped(1),
-            ReadPurpose::Write(write, PreRead::Versions | PreRead::EarlierAttempt)
-                if write.has_local_quorum(quorums) =>
-            {
+            ReadPurpose::Write(write, _) if write.has_local_quorum(quorums) => {
                 self.fanout.use_local_quorum(state);
             }
             ReadPurpose::Write(write, pre_read) => self.fanout.quorum = write.read_quorum(quorums, *pre_read),
@@ -400,13 +396,6 @@ impl Read {
                 Some(error) => self.on_not_fresh(cx, error),
             },
             QuorumStatus::Impossible if self.may_reply_without_quorum(cx.state) => self.complete_degraded(cx),
-            // One of the remaining replicas may still know the earlier attempt.
-            QuorumStatus::Impossible
-                if matches!(self.purpose, ReadPurpose::Write(_, PreRead::EarlierAddition))
-                    && self.has_outstanding(cx.state) =>
-            {
-                Progress::Pending
-            }
             QuorumStatus::Impossible => self.on_quorum_impossible(cx),
         }
     }
@@ -451,7 +440,7 @@ impl Read {
         }
         let error = match self.local_error.take() {
             Some(Unreadable { reason, .. }) => ServerError::Unreadable { reason },
-            None => self.quorum_error(),
+            None => self.fanout.quorum.unmet_error(),
         };
         cx.fail_quorum(error);
         Progress::Done
@@ -488,15 +477,8 @@ impl Read {
                 Progress::Done
             }
             ReadPurpose::Write(write, pre_read) => {
-                // If the last write wins, the new timestamp must not be below any that the read has found.
-                let needs_versions =
-                    *pre_read == PreRead::Versions || write.needs_quorum_read() || write.last_write_wins;
-                if needs_versions || has_found_earlier_attempt {
+                if *pre_read == PreRead::Versions || write.is_blind_delete() || has_found_earlier_attempt {
                     write.read_versions = self.responses.merge_complete();
-                }
-                write.is_undecodable = self.waits_for_all;
-                if !self.responses.replicas_differ() {
-                    write.agreeing_replicas = self.fanout.quorum.report().replicas;
                 }
                 Progress::NextPhase
             }
@@ -505,14 +487,12 @@ impl Read {
 
     /// Builds the reply to a GET. A key that was never written has no siblings, but still has a context.
     fn result(&self, state: &ShardState, versions: &VersionSet) -> ReadResult {
-        let now = state.cluster_time();
-        let siblings = if self.options.last_write_wins {
-            Vec::from_iter(
-                versions.live_winner(now).and_then(|version| Some(sibling(version, version.value.as_ref()?))),
-            )
-        } else {
-            versions.visible(now).map(|(version, value)| sibling(version, value)).collect()
-        };
+        let siblings = versions.visible(state.cluster_time()).map(|(version, value)| Sibling {
+            dot: version.dot,
+            value: value.clone(),
+            written_at: version.written_at,
+            expires_at: version.expires_at(),
+        });
         let mut replica_names = Vec::new();
         if self.options.replica_names {
             replica_names.extend(self.responses.iter().map(|(replica, _)| state.view.node_name(*replica)));
@@ -526,7 +506,7 @@ impl Read {
             ..counts
         };
         let context = versions.context_token(state.context_key, &self.key);
-        ReadResult { siblings, context, quorum, replica_names }
+        ReadResult { siblings: siblings.collect(), context, quorum, replica_names }
     }
 
     fn record_stats(&self, state: &mut ShardState, result: &ReadResult) {
@@ -546,25 +526,12 @@ impl Read {
         {
             return error;
         }
-        self.quorum_error()
-    }
-
-    /// Returns the error for a read that has not reached its quorum.
-    fn quorum_error(&self) -> ServerError {
-        match (self.fanout.quorum.unmet_error(), self.pending_write()) {
-            (ServerError::QuorumNotMet { needed, got }, Some(write)) => write.unmet_quorum(needed, got),
-            (error, _) => error,
-        }
+        self.fanout.quorum.unmet_error()
     }
 
     /// Returns whether the read involves only this node, regardless of the layout.
     pub(super) fn is_local(&self) -> bool {
         matches!(self.purpose, ReadPurpose::Siblings)
-    }
-
-    /// Returns whether the read has found several versions, of which only the newest counts.
-    pub(super) fn has_losers(&self) -> bool {
-        self.options.last_write_wins && self.responses.merge().is_some_and(|merged| merged.as_slice().len() > 1)
     }
 
     pub(super) fn pending_write(&self) -> Option<&PendingWrite> {
@@ -576,7 +543,7 @@ impl Read {
 
     fn retried_operation(&self) -> Option<&Operation> {
         match &self.purpose {
-            ReadPurpose::Write(write, PreRead::EarlierAttempt | PreRead::EarlierAddition) => write.operation.as_ref(),
+            ReadPurpose::Write(write, PreRead::EarlierAttempt) => write.operation.as_ref(),
             _ => None,
         }
     }
@@ -673,11 +640,6 @@ impl Read {
         };
         self.accepts_any_response() || (self.options.max_staleness_ms.is_some() && is_fresh_enough())
     }
-}
-
-fn sibling(version: &Version, value: &Value) -> Sibling {
-    let written_at = version.value_written_at();
-    Sibling { dot: version.dot, value: value.clone(), written_at, expires_at: version.expires_at() }
 }
 
 fn list_versions(state: &ShardState, key: &Key, versions: &VersionSet) -> VersionList {

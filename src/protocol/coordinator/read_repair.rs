@@ -1,6 +1,5 @@
 //! Read repair (Dynamo, §5): sends the merged versions to every replica that a read found to be behind, including those
-//! that lack the key entirely. It creates no new versions, and no client waits for it. If the last write wins, it
-//! also removes the versions that have lost.
+//! that lack the key entirely. It creates no new versions, and no client waits for it.
 
 use std::sync::Arc;
 
@@ -32,8 +31,7 @@ impl Read {
 
     /// Sends the merged responses to each replica whose response differs from them.
     pub(super) fn repair(&self, state: &mut ShardState) {
-        let has_losers = self.has_losers();
-        if self.responses.len() < 2 && !has_losers {
+        if self.responses.len() < 2 {
             return;
         }
         let merged = self.responses.merge();
@@ -44,11 +42,8 @@ impl Read {
         if self.is_local_up_to_date(state, &merged) {
             state.mark_verified(&self.key);
         }
-        let Some(mut merged) = merged else { return };
+        let Some(merged) = merged else { return };
         state.detect_rollback(&merged);
-        if has_losers && let Some(resolved) = merged.without_losers() {
-            merged = Arc::new(resolved);
-        }
         for (replica, versions) in self.responses.iter() {
             if versions.as_ref().is_some_and(|versions| versions.is_in_sync(&merged)) {
                 continue;

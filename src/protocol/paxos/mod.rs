@@ -13,6 +13,7 @@
 pub(crate) mod acceptor;
 mod proposer;
 mod register;
+mod edit;
 mod tracker;
 mod copy;
 pub(crate) mod recovery;

@@ -23,7 +23,7 @@ use super::tracker::QuorumTracker;
 use crate::causality::Ballot;
 use crate::ids::Lsn;
 use crate::io::Cached;
-use crate::limits::{FIRST_REPLICA_TIMEOUT, MAX_BALLOT_DELAY, MIN_BALLOT_DELAY, PING_INTERVAL};
+use crate::limits::{HUNG_DISK_TIMEOUT, MAX_BALLOT_DELAY, MIN_BALLOT_DELAY, PING_INTERVAL};
 use crate::peer::{PeerResponse, PeerResult, Rejection, Vote, VoteKind};
 use crate::state::ShardState;
 use crate::state::continuations::{KeyTask, Requester, RoundId};
@@ -183,7 +183,7 @@ impl Proposer {
                 Cached::Miss => {
                     round.phase = Phase::Loading;
                     cx.state.enqueue(key, KeyTask::Propose(round.id));
-                    active.set_timer(cx, FIRST_REPLICA_TIMEOUT);
+                    active.set_timer(cx, HUNG_DISK_TIMEOUT);
                 }
             }
         });

@@ -17,7 +17,8 @@ use sloop_wire::message::{
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 use smallvec::SmallVec;
 
-use crate::causality::{Ballot, EditAction, Floor, OperationResult, Register, Stored, Verdict, VersionSet, apply_edit};
+use super::edit::{Edited, Stored, apply_edit};
+use crate::causality::{Ballot, Floor, OperationResult, Register, Verdict, VersionSet};
 use crate::limits::DEDUP_WINDOW;
 
 /// How many of the newest results a register keeps, and for how long. Every round sends and stores all of them, so only
@@ -173,38 +174,32 @@ impl<'a> Batch<'a> {
 
     /// Applies a put, or a delete if there is no `value`, unless the key's revision differs from `expected`.
     fn put(&mut self, expected: Option<u64>, value: Option<&Value>, options: &RequestOptions) -> Verdict {
-        let Ok(expires_at) = resolve_expiry(options, options.last_write_wins, self.now) else {
+        let Ok(expires_at) = resolve_expiry(options, false, self.now) else {
             return Verdict::Rejected;
         };
         if expected.is_some_and(|expected| expected != self.visible_revision()) {
             return Verdict::Rejected;
         }
-        match expires_at {
-            Some(expires_at) if expires_at <= self.now => self.write(None, None),
-            _ => self.write(value.cloned(), expires_at),
-        }
+        self.write(value.cloned(), expires_at)
     }
 
     /// Applies an edit. One that succeeds is always a write, even if it leaves the value and the expiry as they are.
     fn edit(&mut self, edit: &Edit, result: &mut OperationResult) {
+        // If the expiry is invalid, `reply` finds that out again.
+        let Ok(requested) = resolve_expiry(&edit.options, true, self.now) else { return };
         let current = self.value.as_ref().map(|value| Stored { value, expires_at: self.expires_at });
-        match apply_edit(edit, current, self.now) {
-            Ok((action, EditResult { applied, previous, sum, expires_at, .. })) => {
-                result.previous = previous;
-                result.sum = sum;
-                if applied {
-                    let value = match action {
-                        EditAction::Keep | EditAction::Touch => self.value.take(),
-                        EditAction::Put(value) => Some(value),
-                        EditAction::Delete => None,
-                    };
+        match apply_edit(&edit.change, requested, current, self.now) {
+            Ok(edited) => {
+                if edit.returns_previous {
+                    result.previous.clone_from(&self.value);
+                }
+                if let Some(Edited { value, expires_at, sum }) = edited {
+                    result.sum = sum;
                     result.verdict = self.write(value, expires_at);
                 }
             }
-            Err(ServerError::EditRejected(EditError::NotAnInteger)) => result.verdict = Verdict::NotAnInteger,
-            Err(ServerError::EditRejected(EditError::Overflow)) => result.verdict = Verdict::Overflow,
-            // The expiry is invalid, which `reply` finds out again.
-            Err(_) => {}
+            Err(EditError::NotAnInteger) => result.verdict = Verdict::NotAnInteger,
+            Err(EditError::Overflow) => result.verdict = Verdict::Overflow,
         }
     }
 
@@ -243,7 +238,7 @@ fn reply(request: &Request, result: &OperationResult, is_repeated: bool) -> Outc
     let OperationResult { decided_at, verdict, revision, expires_at, sum, .. } = *result;
     let options = request.options();
     let is_edit = matches!(request, Request::Edit(_));
-    resolve_expiry(&options, is_edit || options.last_write_wins, decided_at)?;
+    resolve_expiry(&options, is_edit, decided_at)?;
     let applied = match verdict {
         Verdict::Written | Verdict::Deleted => true,
         Verdict::Rejected => false,
@@ -259,7 +254,7 @@ fn reply(request: &Request, result: &OperationResult, is_repeated: bool) -> Outc
             previous: result.previous.clone(),
             sum,
             expires_at,
-            revision: Some(visible),
+            revision: visible,
             deduplicated,
             quorum: QuorumReport::default(),
         }));
@@ -267,8 +262,7 @@ fn reply(request: &Request, result: &OperationResult, is_repeated: bool) -> Outc
     let context = revision_context(key, visible);
     if !applied {
         let precondition = if mode.is_blind() { Precondition::Absent } else { Precondition::Unchanged };
-        // The rejection of a retry is final too, because it is recorded.
-        return Err(ServerError::PreconditionFailed { precondition, is_retry: false, context });
+        return Err(ServerError::PreconditionFailed { precondition, context });
     }
     let dot = dot_of(revision);
     let written_at = decided_at;

@@ -193,7 +193,7 @@ impl Router {
         let (error, may_apply) = match response {
             Ok(PeerResponse::Outcome(outcome)) => match *outcome {
                 Err(ServerError::QuorumNotMet { .. }) => (None, true),
-                Err(ServerError::PreconditionUnchecked { .. } | ServerError::ShuttingDown) => (None, false),
+                Err(ServerError::NoMajority { .. } | ServerError::ShuttingDown) => (None, false),
                 Err(
                     error @ (ServerError::DiskFull | ServerError::WalFailed { .. } | ServerError::Unreadable { .. }),
                 ) => (Some(error), false),
@@ -387,7 +387,7 @@ impl Pending {
         let needed = state.quorums.n / 2 + 1;
         let got = u8::from(needed > 1 && state.may_propose(self.partition));
         if self.request.is_write() && !self.may_have_written {
-            ServerError::PreconditionUnchecked { needed, got }
+            ServerError::NoMajority { needed, got }
         } else {
             ServerError::QuorumNotMet { needed, got }
         }

@@ -1,7 +1,6 @@
 //! Tests of one shard in virtual time, with a map as its store and a WAL that syncs on demand.
 
 mod cache;
-mod edits;
 mod hung;
 mod large;
 mod listing;
@@ -12,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_SIBLINGS};
 use sloop_wire::message::{
-    ContextError, Delete, Get, Outcome, Precondition, Put, ReadResult, Reply, Request, RequestOptions, ServerError,
+    Change, ContextError, Delete, Edit, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, ServerError,
     WriteMode, WriteResult,
 };
 use sloop_wire::ring::{Ring, ShardMap};
@@ -289,46 +288,15 @@ fn concurrent_writers_with_contexts_lose_no_update() {
     assert_eq!(harness.values("cart"), ["milk,bread,eggs"]);
 }
 
-/// Runs a write, and returns its error if it fails.
-fn write_error(harness: &mut Harness, request: Request) -> Option<ServerError> {
-    let id = harness.request(request);
-    harness.sync();
-    harness.outcome(id).err()
-}
-
 #[test]
-fn put_if_absent_succeeds_once_and_is_idempotent() {
-    let mut harness = Harness::new();
-    let if_absent = |value, id| put_as("name", value, WriteMode::Absent, id);
-    let first = if_absent("ann", Some("op-1"));
-    assert_eq!(write_error(&mut harness, first.clone()), None);
-
-    let context = harness.get("name").context;
-    let expected = ServerError::PreconditionFailed { precondition: Precondition::Absent, is_retry: false, context };
-    assert_eq!(write_error(&mut harness, if_absent("bob", None)), Some(expected));
-    assert!(harness.write(first).deduplicated, "a retry recognizes its first attempt");
-    assert_eq!(harness.values("name"), ["ann"]);
-
-    harness.write(delete("name"));
-    assert_eq!(write_error(&mut harness, if_absent("bob", None)), None);
-    assert_eq!(harness.values("name"), ["bob"]);
-}
-
-#[test]
-fn put_if_unchanged_rejects_a_stale_context() {
-    let mut harness = Harness::new();
-    harness.write(put("page", "1"));
-    let read = harness.get("page").context;
-    let if_unchanged = |value, context: &Bytes| put_as("page", value, WriteMode::Unchanged(context.clone()), None);
-    assert_eq!(write_error(&mut harness, if_unchanged("2", &read)), None);
-
-    let expected = ServerError::PreconditionFailed {
-        precondition: Precondition::Unchanged,
-        is_retry: false,
-        context: harness.get("page").context,
-    };
-    assert_eq!(write_error(&mut harness, if_unchanged("3", &read)), Some(expected));
-    assert_eq!(harness.values("page"), ["2"]);
+fn ordinary_key_rejects_edits_and_conditions_from_clients_and_peers() {
+    for request in [put_as("a", "1", WriteMode::Absent, None), Request::Edit(Edit::new(key("a"), Change::Add(1)))] {
+        let mut harness = Harness::new();
+        harness.receive_request(PeerRequest::Forward(Box::new(request.clone())));
+        assert!(harness.effects.last().unwrap().contains("WrongKeyKind"), "{:?}", harness.effects);
+        assert!(matches!(harness.call(request), Err(ServerError::WrongKeyKind { .. })));
+        assert!(harness.wal.is_empty());
+    }
 }
 
 #[test]

@@ -35,7 +35,7 @@ impl ReplyTo {
     /// Returns whether there is time to forward the request to another node.
     ///
     /// If the request times out at the node that it was forwarded to, that node has not failed. The next one could only
-    /// add a duplicate or a hint, race with the other writes of a first replica, or end a proposer's ballot.
+    /// add a duplicate or a hint, or end a proposer's ballot.
     pub(crate) fn has_time_to_fail_over(&self, now: Instant) -> bool {
         self.deadline.since(now) >= FORWARD_DEADLINE_MARGIN
     }

@@ -20,7 +20,7 @@ use crate::gc_queue::Deletion;
 use crate::ids::{LoadId, Lsn};
 use crate::ingest::{Ingest, Run};
 use crate::io::{Append, Cached, Effect, LoadMode, Mutation};
-use crate::limits::FIRST_REPLICA_TIMEOUT;
+use crate::limits::HUNG_DISK_TIMEOUT;
 use crate::merkle::LeafDelta;
 use crate::table::Table;
 
@@ -439,10 +439,10 @@ impl ShardState {
         lsn <= self.keys.durable_lsn
     }
 
-    /// Returns whether the WAL has made no progress for [`FIRST_REPLICA_TIMEOUT`]. If the store is overloaded too, its
+    /// Returns whether the WAL has made no progress for [`HUNG_DISK_TIMEOUT`]. If the store is overloaded too, its
     /// disk is hung rather than busy.
     pub(crate) fn is_wal_stalled(&self) -> bool {
-        self.now.instant.since(self.keys.progress_at) > FIRST_REPLICA_TIMEOUT
+        self.now.instant.since(self.keys.progress_at) > HUNG_DISK_TIMEOUT
     }
 
     fn next_lsn(&mut self, key: &Key) -> Lsn {

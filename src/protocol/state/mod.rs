@@ -380,7 +380,6 @@ impl ShardState {
                     result.deduplicated &= is_retry;
                     result.incomplete = !result.deduplicated;
                 }
-                Ok(Reply::Edit(result)) => result.deduplicated &= is_retry,
                 Err(error) if error.is_node_local() => *error = ServerError::QuorumNotMet { needed, got: 0 },
                 _ => {}
             }

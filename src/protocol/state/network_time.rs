@@ -64,7 +64,7 @@ impl ShardState {
         let needed = self.required_responses(partition, options.quorum, request.is_write());
         let quorum_time = if request.is_write() {
             let is_blind_delete = matches!(request, Request::Delete(Delete { mode: WriteMode::Blind, .. }));
-            let reads_first = options.retry || request.reads_before_write() || is_blind_delete;
+            let reads_first = options.retry || is_blind_delete;
             let round_trip = if self.quorums.is_local_write(options.quorum) {
                 self.read_network_time(coordinator, partition, needed)
             } else {

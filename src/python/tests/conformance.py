@@ -331,17 +331,27 @@ class ProtocolTest(unittest.TestCase):
         assert self.conn.get(key).values() == [b"one"]
 
     def test_conditional_write_fails_if_key_changed(self):
-        key = unique_key()
-        self.conn.put(key, b"1", if_absent=True)
+        key = unique_key("=key")
+        put, delete = partial(self.conn.put, key, operation=b""), partial(self.conn.delete, key, operation=b"")
+        put(b"1", if_absent=True)
         seen = self.conn.get(key).context
-        assert fails(32, lambda: self.conn.put(key, b"2", if_absent=True)).context == seen
-        self.conn.put(key, b"2", if_unchanged=seen)
-        error = fails(32, lambda: self.conn.put(key, b"3", if_unchanged=seen))
+        assert fails(32, lambda: put(b"2", if_absent=True)).context == seen
+        put(b"2", if_unchanged=seen)
+        error = fails(32, lambda: put(b"3", if_unchanged=seen))
         assert error.nothing_written and error.context == self.conn.get(key).context
-        fails(32, lambda: self.conn.delete(key, if_unchanged=seen))
-        fails(204, lambda: self.conn.put(key, b"3", if_absent=True, operation=b"another", retry=True))
-        self.conn.delete(key, if_unchanged=error.context)
+        fails(32, lambda: delete(if_unchanged=seen))
+        operation = struct.pack("<QQ", 1, round(1e6 * self.conn.get(key).siblings[0].written_at))
+        fails(32, lambda: put(b"3", if_absent=True, operation=operation, retry=True))
+        delete(if_unchanged=error.context)
         assert self.conn.get(key).values() == []
+
+    def test_ordinary_key_rejects_preconditions(self):
+        key = unique_key()
+        context = self.conn.put(key, b"1").context
+        fails(34, lambda: self.conn.put(key, b"2", if_absent=True))
+        fails(34, lambda: self.conn.put(key, b"2", if_unchanged=context))
+        fails(34, lambda: self.conn.delete(key, if_unchanged=context))
+        assert self.conn.get(key).values() == [b"1"]
 
     def test_values_expire(self):
         key, other = unique_key(), unique_key()
@@ -354,7 +364,7 @@ class ProtocolTest(unittest.TestCase):
         while self.conn.get(key).values():
             assert time.monotonic() < limit, "the value is still there"
         assert self.conn.get(other).values() == [b"2"]
-        self.conn.put(key, b"3", if_absent=True)
+        self.conn.put(key, b"3")
         assert self.conn.get(key).siblings[0].expires_at is None, "a write does not inherit an expiry"
         fails(1, lambda: self.conn.put(key, b"4", ttl=101 * 365 * 86_400))
         fails(1, lambda: self.conn.put(key, b"4", ttl=1, expires_at=1))

@@ -45,7 +45,7 @@ def check_generated_client():
     assert first.parsed.value_base_64 == "aGk=" and first.parsed.siblings[0].expires_at_millis
     assert get.sync_detailed("a b/c", client=client, if_none_match=first.headers["ETag"]).status_code == 304
 
-    assert put.sync("a b/c", client=client, body=File(io.BytesIO(b"\0\xff")), if_match=first.headers["ETag"]).ok
+    assert put.sync("a b/c", client=client, body=File(io.BytesIO(b"\0\xff"))).ok
     assert get.sync("a b/c", client=client).value_base_64 == "AP8="
     pages = [list_.sync(client=client, prefix="a b")]
     while pages[-1].next_ is not None:
@@ -53,7 +53,9 @@ def check_generated_client():
     assert [entry.key for page in pages for entry in page.keys] == ["a b/c"]
     assert delete.sync("a b/c", client=client).tombstone
     assert get.sync("a b/c", client=client).found is False
-    assert edit.sync("count", client=client, add=-2).sum_ == -2
+    assert edit.sync("=count", client=client, add=-2).sum_ == -2
+    etag = get.sync_detailed("=count", client=client).headers["ETag"]
+    assert put.sync("=count", client=client, body=File(io.BytesIO(b"0")), if_match=etag).ok
     assert len(cluster.sync(client=client).nodes) == 1
 
 
@@ -67,6 +69,10 @@ def check_with_schemathesis():
             operation["parameters"] = [one for one in operation["parameters"] if one["name"] not in UNCHECKABLE]
     # An edit needs either `add` or `touch`.
     next(one for one in document["paths"]["/kv/{key}"]["post"]["parameters"] if one["name"] == "add")["required"] = True
+    # A linearizable key accepts fewer options.
+    for method in ["get", "put", "delete"]:
+        key = next(one for one in document["paths"]["/kv/{key}"][method]["parameters"] if one["name"] == "key")
+        key["schema"]["pattern"] = "^[^=]"
     schemas = document["components"]["schemas"]
     for envelope in [schemas["WriteRequest"]["dependentSchemas"]["valueBase64"], schemas["DeleteRequest"]]:
         envelope["properties"]["context"] = {"enum": [None]}

@@ -56,7 +56,7 @@ def test_works_without_new_threads(other, key, monkeypatch):
 
     monkeypatch.setattr(threading.Thread, "start", fail)
     for n in range(10):
-        assert other.add(f"{key}:{n}").sum == 1
+        assert other.add(f"={key}:{n}").sum == 1
 
 
 def test_works_inside_an_event_loop(other, key):

@@ -4,6 +4,7 @@ import inspect
 import math
 import os
 import pickle
+import struct
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 
@@ -40,8 +41,9 @@ def test_put_get_delete(client, key):
     assert [version.value for version in client.siblings(key).versions] == [None]
 
 
-def test_largest_key_and_value(client, key):
-    key, value = key.ljust(1040, "k"), os.urandom(1024) * 10 * 1024
+@pytest.mark.parametrize("prefix", ["", "="])
+def test_largest_key_and_value(client, key, prefix):
+    key, value = (prefix + key).ljust(1040, "k"), os.urandom(1024) * 10 * 1024
     client.put(key, value)
     assert client.get(key).value == value
     client.delete(key)
@@ -88,7 +90,16 @@ def test_contexts_replace_what_they_have_seen(client, key):
     assert client.get(key).values() == [b"c"]
 
 
+def test_ordinary_key_rejects_edits_and_preconditions(client, key):
+    written = client.put(key, "1")
+    pipeline = client.pipeline().add(key).touch(key, 60).put(key, "2", if_absent=True).delete(key, if_unchanged=written)
+    for error in pipeline.execute(raise_on_error=False):
+        assert error.code == 34 and f"={key}" in error.message
+    assert client.get(key).siblings == [sloop.Sibling(b"1", written.dot, written.written_at, None)]
+
+
 def test_failed_precondition_has_the_context(client, key):
+    key = f"={key}"
     stale = client.put(key, "1", if_absent=True)
     client.put(key, "2", if_unchanged=stale)
     with pytest.raises(PreconditionFailed):
@@ -101,25 +112,24 @@ def test_failed_precondition_has_the_context(client, key):
 
 
 def test_touch_changes_only_the_expiry(client, key):
+    key = f"={key}"
     assert not client.touch(key, 60)
     written = client.put(key, "ada", ttl=60)
     assert client.touch(key, 3600).expires_at == client.get(key).expires_at > written.expires_at
     assert client.touch(key, math.inf) and client.get(key).expires_at is None
-    client.put(key, "bob", context=WriteMode.SIBLING)
-    with pytest.raises(ServerError, match="code 33"):
-        client.touch(key, 60)
-    assert client.touch(key, 60, last_write_wins=True)
+    assert client.get(key).value == b"ada"
 
 
-@pytest.mark.parametrize("prefix", ["", "="])
-def test_concurrent_adds_are_counted_once(client, key, prefix):
+def test_concurrent_adds_are_counted_once(client, key):
     with ThreadPoolExecutor(8) as threads:
-        assert sorted(threads.map(lambda _: client.add(prefix + key).sum, range(40))) == list(range(1, 41))
+        assert sorted(threads.map(lambda _: client.add(f"={key}").sum, range(40))) == list(range(1, 41))
 
 
 def test_own_operation_id_deduplicates(client, key):
-    assert client.add(key, -2, operation=b"once", ttl=60).expires_at
-    again = client.add(key, -2, operation=b"once", ttl=60, retry=True)
+    operation = struct.pack("<QQ", 1, round(1e6 * client.put(f"{key}:clock", "").written_at))
+    key = f"={key}"
+    assert client.add(key, -2, operation=operation, ttl=60).expires_at
+    again = client.add(key, -2, operation=operation, ttl=60, retry=True)
     assert (again.sum, again.deduplicated, client.get(key).value) == (-2, True, b"-2")
 
 
@@ -207,7 +217,7 @@ def test_listing_returns_every_key_once(client, key):
 
 def test_pipeline_orders_requests_for_one_key(client, key):
     pipeline = client.pipeline()
-    for name in [key, f"={key}"]:
+    for name in [f"={key}:a", f"={key}:b"]:
         pipeline.put(name, "5").add(name).touch(name, 60).add(name).get(name).delete(name).get(name)
     results = pipeline.execute()
     for _, first, _, second, entry, _, absent in [results[:7], results[7:]]:
@@ -216,6 +226,7 @@ def test_pipeline_orders_requests_for_one_key(client, key):
 
 
 def test_pipeline_finishes_despite_errors(client, key):
+    key = f"={key}"
     client.put(key, "1")
     with pytest.raises(PreconditionFailed):
         client.pipeline().put(key, "2", if_absent=True).put(key, "3").execute()

@@ -59,7 +59,6 @@ def test_invalid_arguments_of_put(client, key):
         ({"value": None}, ArgumentTypeError, "value must be str or bytes, not None"),
         ({"value": {}}, ArgumentTypeError, "not dict"),
         ({"value": bytes(10 * 1024 * 1024 + 1)}, ArgumentError, "the limit is 10,485,760"),
-        ({"key": "=k", "value": bytes(2_000_000)}, ArgumentError, "the limit is 1,048,576"),
         ({"ttl": -1}, ArgumentError, "ttl must be more than 0 seconds, not -1"),
         ({"ttl": timedelta()}, ArgumentError, "ttl must be more than 0 seconds"),
         ({"ttl": math.nan}, ArgumentError, "not nan"),

@@ -17,15 +17,16 @@ def flags_of(frame):
     return frame[16 + int.from_bytes(frame[13:15], "little")]
 
 
-@pytest.mark.parametrize("prefix", ["", "="])
-def test_retries_apply_once(proxied, proxy, key, prefix):
-    key = prefix + key
+def test_retries_apply_once(proxied, proxy, key):
     faults = [DROP_REQUEST, DROP_RESPONSE, Fault(False, 100), Fault(False, 102), Fault(True, 200)]
     for count, fault in enumerate(faults, 1):
         proxy.faults.append(fault)
-        added = proxied.add(key)
+        written = proxied.put(key, str(count), context=WriteMode.SIBLING)
+        assert (len(proxied.get(key).siblings), written.deduplicated) == (count, fault.is_forwarded)
+        proxy.faults.append(fault)
+        added = proxied.add(f"={key}")
         assert (added.sum, added.deduplicated) == (count, fault.is_forwarded)
-    assert len(proxy.writes) == 2 * len(faults)
+    assert len(proxy.writes) == 4 * len(faults)
 
 
 def test_pipeline_retries_apply_once(proxied, proxy, key):
@@ -39,6 +40,7 @@ def test_pipeline_retries_apply_once(proxied, proxy, key):
 
 
 def test_pipeline_error_covers_all_writes(client, key):
+    key = f"={key}"
     client.put(key, "1")
     with pytest.raises(sloop.PreconditionFailed) as raised:
         client.pipeline().put(key, "2", if_absent=True).get(key).execute()
@@ -49,6 +51,7 @@ def test_pipeline_error_covers_all_writes(client, key):
 
 
 def test_pipeline_stops_for_a_key_after_an_unknown_outcome(proxied, proxy, key):
+    key = f"={key}"
     proxy.faults.append(Fault(False, 201))
     pipeline = proxied.pipeline().put(key, "1").put(key, "2").add(f"{key}:count").add(f"{key}:count")
     unknown, skipped, _, added = pipeline.execute(raise_on_error=False)
@@ -57,7 +60,7 @@ def test_pipeline_stops_for_a_key_after_an_unknown_outcome(proxied, proxy, key):
 
 
 def test_pipeline_times_out_only_once(connect, node):
-    pipeline = connect(f"{node.ip}:1", timeout=0.05).pipeline().add("key").add("key")
+    pipeline = connect(f"{node.ip}:1", timeout=0.05).pipeline().add("=key").add("=key")
     first, second = map(str, pipeline.execute(raise_on_error=False))
     assert first.startswith("cannot connect") and second.startswith("not sent")
 
@@ -69,6 +72,7 @@ def test_flags_of_retries(proxied, proxy, key):
 
 
 def test_write_without_operation_id_is_not_repeated(proxied, proxy, key):
+    key = f"={key}"
     proxy.faults.append(DROP_RESPONSE)
     with pytest.raises(sloop.Unavailable) as raised:
         proxied.add(key, operation=b"")

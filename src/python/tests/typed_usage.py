@@ -28,7 +28,7 @@ def blocking(client: sloop.Client) -> None:
 
 
 async def asynchronous(client: sloop.AsyncClient) -> None:
-    assert_type(await client.add("key"), sloop.EditResult)
+    assert_type(await client.add("=key"), sloop.EditResult)
     assert_type([key async for key in client.list()], list[bytes])
     async with client.lock("=key") as lock:
         await lock.lost.wait()

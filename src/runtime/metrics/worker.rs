@@ -365,7 +365,7 @@ fn outcome_label(outcome: &Outcome) -> usize {
         ) => CLIENT_ERROR,
         Err(
             ServerError::QuorumNotMet { .. }
-            | ServerError::PreconditionUnchecked { .. }
+            | ServerError::NoMajority { .. }
             | ServerError::TooStale { .. }
             | ServerError::BehindContext { .. },
         ) => 2,

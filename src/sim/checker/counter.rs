@@ -5,7 +5,7 @@ use sloop_wire::types::Key;
 /// Number of adds to one counter: as many digits as fit into an `i64`.
 const DIGITS: u64 = 31;
 
-const PREFIX: &str = "counter";
+const PREFIX: &str = "=counter";
 
 /// Returns the key of the add with this number.
 pub(crate) fn key(add: u64) -> Key {
@@ -17,13 +17,8 @@ pub(crate) fn delta(add: u64) -> i64 {
     1 << (2 * (add % DIGITS))
 }
 
-/// Returns the linearizable key of the add with this number.
-pub(crate) fn linearizable_key(add: u64) -> Key {
-    Key::new(format!("={PREFIX}{}", add / DIGITS)).expect("a short key")
-}
-
 pub(crate) fn is_counter(key: &Key) -> bool {
-    key.as_bytes()[usize::from(key.is_linearizable())..].starts_with(PREFIX.as_bytes())
+    key.as_bytes().starts_with(PREFIX.as_bytes())
 }
 
 /// Returns how often `sum` includes the add of `delta`.

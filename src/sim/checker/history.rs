@@ -183,8 +183,7 @@ impl History {
         };
         let mut author = author.cloned().unwrap_or_default();
         if author.mode.is_blind() {
-            // The delta of a touch includes the siblings, which it does not replace.
-            author.saw.extend(self.covered_by(delta).into_iter().filter(|dot| !delta.contains(*dot)));
+            author.saw.extend(self.covered_by(delta));
         }
         self.insert(CreatedVersion { version: version.clone(), created_at, author });
         true
@@ -212,12 +211,6 @@ impl History {
         self.versions.get(&dot)
     }
 
-    /// Returns the version that the actor of `dot` had created before it.
-    pub(super) fn previous_from_same_actor(&self, dot: Dot) -> Option<&CreatedVersion> {
-        let (previous, created) = self.versions.range(..dot).next_back()?;
-        (previous.actor == dot.actor).then_some(created)
-    }
-
     /// Returns the versions in the causal history of `versions`, including those that were superseded.
     pub(super) fn covered_by(&self, versions: &VersionSet) -> BTreeSet<Dot> {
         self.versions.keys().copied().filter(|dot| versions.history().covers(*dot)).collect()
@@ -239,11 +232,6 @@ impl History {
         let operation = self.versions.get(&dot).map(|created| operation_of(&created.version));
         let duplicates = operation.map_or(&[][..], |operation| self.versions_of(&operation));
         duplicates.iter().copied().filter(move |duplicate| *duplicate != dot)
-    }
-
-    /// Returns the version that introduced the value of `dot`, which is another one only if a touch created `dot`.
-    pub(super) fn origin(&self, dot: Dot) -> Dot {
-        self.get(dot).map_or(dot, |created| created.version.origin().dot)
     }
 
     /// Whether one of the versions in `from` is `to` or a duplicate of `to`, or has one of these in its causal past.

@@ -95,9 +95,6 @@ impl Checker {
             self.observe(now, &Observation::Superseded { call: &call });
         } else if self.model.is_guaranteed(&call, outcome) {
             self.observe(now, &Observation::Replied { call: &call, outcome });
-            if let Some(written) = self.model.edit_as_write(&call, outcome) {
-                self.observe(now, &Observation::Replied { call: &call, outcome: &written });
-            }
         }
     }
 
@@ -115,8 +112,6 @@ impl Checker {
             self.model.key(key).history.on_reply(context_key, key, &call.request, outcome);
         }
         let outcome = outcome.filter(|outcome| !is_superseded(outcome) && self.model.is_guaranteed(&call, outcome));
-        let written = outcome.and_then(|outcome| self.model.edit_as_write(&call, outcome));
-        let outcome = written.as_ref().or(outcome);
         self.observe(now, &Observation::Received { call: &call, outcome });
         self.model.on_received(now, &call, outcome);
     }

@@ -1,6 +1,5 @@
 //! The model: the true state of the cluster, as an observer of all nodes and clients knows it.
 
-mod edits;
 mod regions;
 mod registers;
 
@@ -69,8 +68,6 @@ pub(crate) struct Call {
     pub acked_attempt: Option<Dot>,
     /// For a request with a local quorum: the node's region at the time, if it had a replica of the key.
     pub region: Option<String>,
-    /// The largest estimate of the RTT to the [slow node](Model::slow) that the node has had during the request.
-    pub slow_node_rtt: Duration,
 }
 
 impl Call {
@@ -96,9 +93,6 @@ pub(crate) struct KeyModel {
     pub history: History,
     /// What takes the place of the other fields if the key is linearizable.
     pub register: RegisterModel,
-    /// Whether clients edit the key or let its last write win. Versions can then repeat a value, and disappear
-    /// without a successor.
-    pub is_edited: bool,
     /// Every version that was acknowledged to a client.
     pub acknowledged: BTreeMap<Dot, Acknowledged>,
     /// The acknowledged writes, grouped by the number of replicas that they required, with 0 for the default W. A
@@ -276,7 +270,6 @@ impl Model {
         let quorum = match outcome {
             Ok(Reply::Read(result)) => Some(result.quorum),
             Ok(Reply::Write(written)) => Some(written.quorum),
-            Ok(Reply::Edit(edited)) => Some(edited.quorum),
             Ok(Reply::Keys(page)) => Some(page.quorum),
             _ => None,
         };
@@ -306,7 +299,6 @@ impl Model {
             acknowledged,
             acked_attempt: None,
             region: None,
-            slow_node_rtt: self.slow_node_rtt(node),
         };
         if call.is_local() && !self.local_replicas(&call).is_empty() {
             call.region = self.nodes[node].region().map(str::to_owned);
@@ -314,7 +306,6 @@ impl Model {
         if let Some(key) = request.key().filter(|key| !key.is_linearizable()) {
             let key_model = self.key(key);
             key_model.history.record_request(request);
-            key_model.is_edited |= matches!(request, Request::Edit(_)) || request.options().last_write_wins;
             let operation = request.operation().map(|id| (id.clone(), call.region.clone()));
             call.acked_attempt = operation.and_then(|operation| key_model.acked_operations.get(&operation)).copied();
         }
@@ -426,18 +417,6 @@ impl Model {
         node_model.view = Some(Arc::clone(view));
         node_model.is_view_lost = false;
         self.highest_layout = self.highest_layout.max(view.newest_layout_id().number);
-        let rtt = self.slow_node_rtt(node);
-        for call in self.calls.values_mut().filter(|call| call.node == node) {
-            call.slow_node_rtt = call.slow_node_rtt.max(rtt);
-        }
-    }
-
-    /// Returns a node's estimate of the RTT to the slow node, or 0 if no node is slow.
-    fn slow_node_rtt(&self, node: NodeIndex) -> Duration {
-        match (self.slow, &self.nodes[node].view) {
-            (Some((slow, _)), Some(view)) => view.rtt(self.nodes[slow].id),
-            _ => Duration::ZERO,
-        }
     }
 
     pub(crate) fn access_of(&self, node: NodeIndex, request: &PeerRequest) -> PartitionAccess {

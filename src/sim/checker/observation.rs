@@ -37,7 +37,7 @@ pub(crate) enum Observation<'a> {
         /// Whether the node starts the request, rather than rejecting it as expired.
         is_started: bool,
     },
-    /// A node replies to a request. An edit that has created a version is observed again as an acknowledged write.
+    /// A node replies to a request.
     Replied { call: &'a Call, outcome: &'a Outcome },
     /// A node replies to a retry, saying that an earlier attempt was applied and has since been superseded.
     Superseded { call: &'a Call },

@@ -116,9 +116,9 @@ fn reply(request: &spec::Request, outcome: &Outcome) -> Option<spec::Reply> {
         Ok(Reply::Edit(edited)) if edited.applied => {
             let is_add = matches!(request, spec::Request::Add { .. });
             let value = if is_add { Some(edited.sum.to_string()) } else { edited.previous.as_ref().map(text) };
-            spec::Reply::Written { revision: edited.revision(), value }
+            spec::Reply::Written { revision: edited.revision, value }
         }
-        Ok(Reply::Edit(edited)) => spec::Reply::Refused { revision: edited.revision() },
+        Ok(Reply::Edit(edited)) => spec::Reply::Refused { revision: edited.revision },
         Err(failure @ ServerError::PreconditionFailed { .. }) => spec::Reply::Refused { revision: failure.revision()? },
         _ => return None,
     })

@@ -182,13 +182,6 @@ impl Script {
                 self.each(&[node], |world, index| world.cluster.env.endpoints[index].clock.jump(ahead));
                 self.each(&[node], |world, index| world.cluster.record_fault(index));
             }
-            ["clock", "of", node, "drifts", "by", ppm, "ppm"] => {
-                let ppm = ppm.parse().expect("a number");
-                self.each(&[node], |world, index| {
-                    let env = &mut world.cluster.env;
-                    env.endpoints[index].clock.drift(env.now, ppm);
-                });
-            }
             ["cut", node, "from", others @ ..] => {
                 let links = self.links(node, others);
                 let back = links.iter().map(|&(from, to)| (to, from));

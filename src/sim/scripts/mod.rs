@@ -8,10 +8,10 @@
 //!                               hints=off (except for hints that count towards W), hint-bytes=N
 //! cluster rtt=80ms,180ms,240ms  regions a, b and c, with round trips a-b, a-c and b-c; also regions=2, mbit=50
 //! cluster linearizable          the script is about the key `=k` rather than `k`
-//! > put =k 1 at replica1        also: if-revision (the last one that the client saw), if-absent wait, op 1:5 (writer
-//!                               1, whose number is 5 ms after the start of the script)
-//! > add k 5 at replica1         other edits: touch k, claim k 1 (set if absent), take k (get and delete); option: lww
-//! > put k 1 at replica1         also: as-sibling / in context, if-absent / if-unchanged, ttl=8s, op ID,
+//! > put =k 1 at replica1        also: if-revision / if-unchanged (as the client last saw it), if-absent, if-absent
+//!                               wait, op 1:5 (writer 1, whose number is 5 ms after the start of the script)
+//! > add =k 5 at replica1        other edits: touch =k, claim =k 1 (set if absent), take =k (get and delete)
+//! > put k 1 at replica1         also: as-sibling / in context, ttl=8s, op ID,
 //!                               retry, strict, q=2, ms=50, kib=1024 (pads the value), by ann
 //! > get k at replica2 -> found 1    the reply must contain these words
 //! > delete k at replica1
@@ -25,7 +25,7 @@
 //! > power off replica2 / take an image of replica2 / restore replica2 (kills it, and puts the image on its disk)
 //! > lose the disk of replica2 / fill the disk of replica2 / corrupt k at replica2
 //! > accept the loss at replica2  lets `=k` continue after corruption on a majority
-//! > clock of replica1 is 3600s ahead / clock of replica1 drifts by -500 ppm
+//! > clock of replica1 is 3600s ahead
 //! > join new1 by replica1       a node joins through a member
 //! > admin leave replica2 at replica1 / admin remove .. / admin replace .. / admin weight replica2 3 at ..
 //! > admin zone replica2 eu/a at replica1 / admin replicas 5 at replica1

@@ -75,7 +75,7 @@ fn assert_known_options(mut words: &[&str]) {
             [] => return,
             ["at" | "by" | "op", _, rest @ ..] | ["in", "context", rest @ ..] => rest,
             ["if-absent", "wait", rest @ ..] | ["if-unchanged" | "if-revision" | "if-absent", rest @ ..] => rest,
-            ["as-sibling" | "strict" | "retry" | "lww", rest @ ..] => rest,
+            ["as-sibling" | "strict" | "retry", rest @ ..] => rest,
             [word, rest @ ..] if ["q=", "ms=", "ttl=", "kib="].iter().any(|name| word.starts_with(name)) => rest,
             [word, ..] => panic!("unknown option: {word}"),
         };
@@ -103,7 +103,6 @@ fn options(words: &[&str]) -> RequestOptions {
             .map_or(0, |text| parse_quorum(text).expect("a quorum")),
         strict: words.contains(&"strict"),
         retry: words.contains(&"retry"),
-        last_write_wins: words.contains(&"lww"),
         timeout_ms: number("ms="),
         expiry: words
             .iter()

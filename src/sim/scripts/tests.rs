@@ -7,7 +7,6 @@ mod edits;
 mod expiry;
 mod gateways;
 mod holders;
-mod conditional_writes;
 mod local_quorums;
 mod overwrites;
 mod paxos_recovery;

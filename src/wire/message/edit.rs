@@ -1,12 +1,9 @@
-//! Edits: writes whose result depends on the key's current value. The key's first replica applies each in one step.
+//! Edits: writes whose result depends on the current value of a linearizable key.
 
 use super::{QuorumReport, RequestOptions, WriteMode, write_digest};
 use crate::types::{Key, OperationId, Value, WallTime};
 
-/// Change a key according to its current value.
-///
-/// An edit is atomic while the key's first replica responds (docs/concepts/edits.md). It fails with
-/// [`EditError::Siblings`] if the key has several values, unless [`RequestOptions::last_write_wins`] is set.
+/// Atomically change a linearizable key according to its current value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Edit {
     /// The key to change.
@@ -17,7 +14,7 @@ pub struct Edit {
     pub returns_previous: bool,
     /// The client's id for this edit, which makes retries safe.
     pub operation: Option<OperationId>,
-    /// Quorum and timeout, and the expiry that `change` refers to.
+    /// The timeout, and the expiry that `change` refers to.
     pub options: RequestOptions,
 }
 
@@ -92,7 +89,7 @@ pub enum SetCondition {
     IfPresent = 2,
 }
 
-/// The result of an [`Edit`]. It reflects only versions that are durable on W nodes, even if nothing has changed.
+/// The result of an [`Edit`].
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub struct EditResult {
@@ -104,8 +101,8 @@ pub struct EditResult {
     pub sum: i64,
     /// When the key's value expires after the edit; `None` for never, or if it has no value.
     pub expires_at: Option<WallTime>,
-    /// The revision of a linearizable key after the edit, which is 0 if it has no value. `None` for an ordinary key.
-    pub revision: Option<u64>,
+    /// The revision of the key after the edit, which is 0 if it has no value.
+    pub revision: u64,
     /// Whether an earlier attempt with the same operation id applied the edit.
     pub deduplicated: bool,
     /// The quorum that the edit achieved.
@@ -122,9 +119,6 @@ pub enum EditError {
     /// The sum does not fit into an `i64`.
     #[error("the sum would overflow a signed 64-bit integer: add a smaller amount, or reset the key")]
     Overflow = 1,
-    /// The key has several values, and an edit would discard all but one.
-    #[error("the key has siblings: merge them with a get and a put, or let the last write win")]
-    Siblings = 2,
 }
 
 /// Parses an integer in its canonical decimal form: no `+`, no spaces, no leading zeros, and no `-0`.

@@ -17,7 +17,7 @@ pub enum ServerError {
     /// A key, value or operation id is too short or too long. Nothing was written.
     #[error(transparent)]
     Length(#[from] LengthError),
-    /// An option applies only to ordinary keys, or only to linearizable ones. Nothing was written.
+    /// An operation or option applies only to ordinary keys, or only to linearizable ones. Nothing was written.
     #[error("{reason}")]
     WrongKeyKind { reason: String },
     /// The expiry time of a PUT is not after `now`, the cluster time. Nothing was written.
@@ -52,21 +52,19 @@ pub enum ServerError {
     /// The requested R or W exceeds the replication factor. Nothing was written.
     #[error("the request needs a quorum of {requested}, but the replication factor is {replication_factor}")]
     QuorumImpossible { requested: u8, replication_factor: u8 },
-    /// The precondition of a conditional write does not hold. This attempt wrote nothing, but if it was a retry, an
-    /// earlier one may still become visible. `context` is the key's current context, or empty if it does not fit into
-    /// the response to a batch.
-    #[error("{}", precondition_message(*precondition, *is_retry))]
-    PreconditionFailed { precondition: Precondition, is_retry: bool, context: Bytes },
+    /// The precondition of a conditional write does not hold. Nothing was written. `context` is the key's current
+    /// context, or empty if it does not fit into the response to a batch.
+    #[error("{}", precondition_message(*precondition))]
+    PreconditionFailed { precondition: Precondition, context: Bytes },
     /// An edit cannot be applied to the key's current value. Nothing was written.
     #[error(transparent)]
     EditRejected(#[from] EditError),
     /// An earlier attempt has applied the edit, but its sum or the value that it replaced is no longer stored.
     #[error("an earlier attempt has applied this edit, but its result is no longer known: read the key")]
     ResultLost,
-    /// Too few replicas responded to check the precondition of a conditional write or an edit, or no majority responded
-    /// before a write of a linearizable key was proposed. Nothing was written.
+    /// No majority responded before a write of a linearizable key was proposed. Nothing was written.
     #[error("nothing was written, because too few replicas responded for a quorum: {got} of {needed}")]
-    PreconditionUnchecked { needed: u8, got: u8 },
+    NoMajority { needed: u8, got: u8 },
     /// Too few replicas responded before the deadline. A write may still become visible later.
     #[error("quorum not met: {got} of {needed} required replicas responded before the deadline")]
     QuorumNotMet { needed: u8, got: u8 },
@@ -142,9 +140,8 @@ impl ServerError {
                 | ServerError::TooLate { .. }
                 | ServerError::VersionLimit(_)
                 | ServerError::OperationReused
-                | ServerError::EditRejected(_)
                 | ServerError::QuorumImpossible { .. }
-                | ServerError::PreconditionUnchecked { .. }
+                | ServerError::NoMajority { .. }
         )
     }
 
@@ -157,9 +154,7 @@ impl ServerError {
             | ServerError::Unreadable { .. }
             | ServerError::ResultLost
             | ServerError::ReplyTooLarge { .. } => true,
-            ServerError::PreconditionFailed { is_retry, .. } | ServerError::OperationTooOld { is_retry, .. } => {
-                *is_retry
-            }
+            ServerError::OperationTooOld { is_retry, .. } => *is_retry,
             ServerError::Other { code, .. } => *code >= 200,
             _ => false,
         }
@@ -189,18 +184,12 @@ fn too_old_message(forgotten: u64, is_retry: bool) -> String {
     }
 }
 
-fn precondition_message(precondition: Precondition, is_retry: bool) -> String {
+fn precondition_message(precondition: Precondition) -> String {
     let (reason, advice) = match precondition {
         Precondition::Absent => ("the key has a value", ""),
         Precondition::Unchanged => ("the key has changed since it was read", ": read it again before you retry"),
     };
-    if is_retry {
-        format!(
-            "{reason}, so this retry wrote nothing. An earlier attempt may have succeeded: read the key to find out"
-        )
-    } else {
-        format!("nothing was written, because {reason}{advice}")
-    }
+    format!("nothing was written, because {reason}{advice}")
 }
 
 /// Why a context token cannot be used. Nothing was written.
@@ -247,7 +236,7 @@ pub enum VersionLimit {
     Clock { entries: usize, max: usize },
 }
 
-/// The condition under which the coordinator accepts a conditional write.
+/// The condition under which a conditional write applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub enum Precondition {

@@ -12,11 +12,8 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 
-use super::{
-    ContextError, Delete, EditResult, Put, ReadResult, Request, ServerError, WriteMode, WriteResult, malformed,
-};
-use crate::limits::MAX_LINEARIZABLE_VALUE_BYTES;
-use crate::types::{Key, LengthError, OperationId, Value};
+use super::{ContextError, Delete, Put, ReadResult, Request, ServerError, WriteMode, WriteResult, malformed};
+use crate::types::{Key, OperationId};
 
 const CONTEXT_FORMAT: u8 = b'=';
 const CONTEXT_BYTES: usize = 1 + 4 + 8;
@@ -50,13 +47,6 @@ impl WriteResult {
     /// Returns the revision that the write gave a linearizable key, or 0 for a delete or an ordinary key.
     pub fn revision(&self) -> u64 {
         context_revision(&self.context).unwrap_or(0)
-    }
-}
-
-impl EditResult {
-    /// Returns the revision of a linearizable key after the edit, or 0 if it has no value or is an ordinary key.
-    pub fn revision(&self) -> u64 {
-        self.revision.unwrap_or(0)
     }
 }
 
@@ -169,17 +159,22 @@ pub(super) fn validate(request: &Request, key: &Key) -> Result<(), ServerError> 
         }
         mode.expected_revision(key)?;
     }
-    let bytes = request.value().map_or(0, Value::len);
-    if bytes > MAX_LINEARIZABLE_VALUE_BYTES {
-        return Err(LengthError { what: "value", bytes, min: 0, max: MAX_LINEARIZABLE_VALUE_BYTES }.into());
-    }
     if request.operation().is_some_and(|id| OperationNumber::from_id(id).is_none()) {
         return Err(wrong_key_kind("the operation id of a linearizable key has 16 bytes: a writer and a number"));
     }
     Ok(())
 }
 
-pub(super) fn wrong_key_kind(reason: &str) -> ServerError {
+/// Returns the error for an edit or a conditional write of the ordinary `key`.
+#[cold]
+pub(super) fn needs_linearizable_key(key: &Key) -> ServerError {
+    let name = format!("={}", String::from_utf8_lossy(key.as_bytes()));
+    wrong_key_kind(&format!(
+        "this operation depends on the current value, so it needs a linearizable key: use {name:?}"
+    ))
+}
+
+fn wrong_key_kind(reason: &str) -> ServerError {
     ServerError::WrongKeyKind { reason: reason.to_owned() }
 }
 
@@ -187,8 +182,8 @@ pub(super) fn wrong_key_kind(reason: &str) -> ServerError {
 mod tests {
     use super::*;
     use crate::error::error_code;
-    use crate::message::{Get, RequestOptions, validate_batch};
-    use crate::types::WallTime;
+    use crate::message::{Change, Edit, Get, RequestOptions, SetCondition, TouchCondition, validate_batch};
+    use crate::types::{Value, WallTime};
 
     fn key(name: &str) -> Key {
         Key::new(name).unwrap()
@@ -212,11 +207,35 @@ mod tests {
     }
 
     #[test]
-    fn options_must_suit_the_kind_of_key() {
-        for mode in [WriteMode::Revision(1), WriteMode::WaitUntilAbsent] {
-            assert_eq!(code(put("=a", mode.clone())), None);
-            assert_eq!(code(put("a", mode)), Some(34));
+    fn edits_and_conditional_writes_need_a_linearizable_key() {
+        let requests = |name| {
+            let conditions = [WriteMode::Unchanged(revision_context(&key(name), 1)), WriteMode::Revision(1)];
+            let puts = conditions.clone().into_iter().chain([WriteMode::Absent, WriteMode::WaitUntilAbsent]);
+            let mut requests: Vec<Request> = puts.map(|mode| Request::Put(put(name, mode))).collect();
+            for mode in conditions {
+                let options = RequestOptions::default();
+                requests.push(Request::Delete(Delete { key: key(name), mode, operation: None, options }));
+            }
+            let set = Change::Set { value: Value::default(), condition: SetCondition::Always, keeps_expiry: false };
+            for change in [Change::Touch(TouchCondition::Always), Change::Add(1), set, Change::Delete] {
+                requests.push(Request::Edit(Edit::new(key(name), change)));
+            }
+            requests
+        };
+        let reason = "this operation depends on the current value, so it needs a linearizable key: use \"=visits\"";
+        for request in requests("visits") {
+            assert_eq!(request.validate(), Err(wrong_key_kind(reason)), "{request:?}");
         }
+        for request in requests("=visits") {
+            assert_eq!(request.validate(), Ok(()), "{request:?}");
+        }
+        for mode in [WriteMode::Blind, WriteMode::Sibling, WriteMode::Context(Bytes::new())] {
+            assert_eq!(code(put("visits", mode)), None);
+        }
+    }
+
+    #[test]
+    fn options_must_suit_the_kind_of_key() {
         assert!(validate_batch(&[Request::Put(put("=a", WriteMode::WaitUntilAbsent))], WallTime(0)).is_err());
         assert_eq!(code(put("=a", WriteMode::Sibling)), Some(34));
         let (blind, none) = (put("=a", WriteMode::Blind), RequestOptions::default());
@@ -224,13 +243,6 @@ mod tests {
         assert_eq!(code(Put { operation: OperationId::new("short").ok(), ..blind }), Some(34));
         let stale = Get { options: RequestOptions { max_staleness_ms: Some(5), ..none }, ..Get::new(key("=a")) };
         assert!(matches!(Request::Get(stale).validate(), Err(ServerError::WrongKeyKind { .. })));
-    }
-
-    #[test]
-    fn values_have_at_most_one_mebibyte() {
-        let sized = |bytes| Put { value: Value::new(vec![0; bytes]).unwrap(), ..put("=a", WriteMode::Blind) };
-        assert_eq!(code(sized(1 << 20)), None);
-        assert_eq!(code(sized((1 << 20) + 1)), Some(3));
     }
 
     #[test]

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use crate::command::{Run, sloop};
 use crate::harness::{NodeBuilder, TestNode, eventually};
 
-fn expires_at(node: &TestNode) -> Value {
-    node.get("/kv/k").ok()["siblings"][0]["expiresAtMillis"].clone()
+fn expires_at(node: &TestNode, key: &str) -> Value {
+    node.get(&format!("/kv/{key}")).ok()["siblings"][0]["expiresAtMillis"].clone()
 }
 
 #[test]
@@ -36,22 +36,24 @@ fn http_client_can_preserve_expiry() {
     let first = node.request("PUT", "/kv/k", &[("X-Sloop-Ttl", "1h")], b"one").ok();
     let read = node.request("GET", "/kv/k", &[("Accept", "application/octet-stream")], b"");
     node.request("PUT", "/kv/k", &[("X-Sloop-Expires-At", &read.headers["x-sloop-expires-at"])], b"two").ok();
-    assert_eq!(expires_at(&node), first["expiresAtMillis"]);
+    assert_eq!(expires_at(&node, "k"), first["expiresAtMillis"]);
 }
 
 #[test]
 fn put_with_context_preserves_expiry() {
     let node = NodeBuilder::new().start();
-    node.run(&["put", "k", "one", "--ttl", "2h"]).ok();
-    let later = expires_at(&node);
-    node.run(&["put", "k", "two", "--ttl", "1h", "--context", "none"]).ok();
-    let context = || node.run(&["get", "k", "--context"]).ok();
-    for option in ["--context", "--if-unchanged"] {
-        node.run(&["put", "k", "merged", option, &context()]).ok();
-        assert_eq!((node.values("k"), expires_at(&node)), (vec!["merged".to_owned()], later.clone()), "{option}");
+    for (key, option) in [("k", "--context"), ("=k", "--if-unchanged")] {
+        node.run(&["put", key, "one", "--ttl", "2h"]).ok();
+        let later = expires_at(&node, key);
+        if key == "k" {
+            node.run(&["put", key, "two", "--ttl", "1h", "--context", "none"]).ok();
+        }
+        let context = || node.run(&["get", key, "--context"]).ok();
+        node.run(&["put", key, "merged", option, &context()]).ok();
+        assert_eq!((node.values(key), expires_at(&node, key)), (vec!["merged".to_owned()], later), "{option}");
+        node.run(&["put", key, "lasting", option, &context(), "--ttl", "never"]).ok();
+        assert_eq!(expires_at(&node, key), Value::Null);
     }
-    node.run(&["put", "k", "lasting", "--context", &context(), "--ttl", "never"]).ok();
-    assert_eq!(expires_at(&node), Value::Null);
 }
 
 #[test]

@@ -54,14 +54,14 @@ fn cache_headers_prevent_stale_responses() {
 }
 
 #[test]
-fn any_etag_works_as_write_precondition() {
+fn write_precondition_needs_the_current_strong_etag() {
     let node = NodeBuilder::new().start();
-    let put = |tag: &str| node.request("PUT", "/kv/k", &[("If-Match", tag)], b"new");
+    let put = |tag: &str| node.request("PUT", "/kv/=k", &[("If-Match", tag)], b"new");
     let other_tag = node.request("PUT", "/kv/other", &[], b"one").headers["etag"].clone();
-    node.put("k", "one");
+    node.put("=k", "one");
     for headers in [&[][..], &[RAW]] {
-        let tag = get(&node, headers).headers["etag"].clone();
-        for wrong in [&format!("W/{tag}"), &other_tag, "\"not base64\"", "\"AAAA\"", "\"\""] {
+        let tag = node.request("GET", "/kv/=k", headers, b"").headers["etag"].clone();
+        for wrong in [&format!("W/{tag}"), &other_tag, "\"text\"", "\"1\"", "\"\""] {
             assert_eq!(put(wrong).status, 412, "{wrong}");
         }
         let written = put(&tag);

@@ -67,19 +67,20 @@ fn unsupported_precondition_is_rejected() {
 #[test]
 fn conditional_write_requires_unchanged_key() {
     let node = NodeBuilder::new().start();
-    let write = |method, condition: (&str, &str), value: &[u8]| node.request(method, "/kv/k", &[RAW, condition], value);
-    let context = || format!("\"{}\"", node.request("GET", "/kv/k", &[], b"").headers["x-sloop-context"]);
+    let write =
+        |method, condition: (&str, &str), value: &[u8]| node.request(method, "/kv/=k", &[RAW, condition], value);
+    let read = || node.request("GET", "/kv/=k", &[], b"");
 
     assert_eq!(write("PUT", ("If-None-Match", "*"), b"1").status, 200);
     assert_error(&write("PUT", ("If-None-Match", "*"), b"2"), 412, "the key has a value");
-    let seen = context();
+    let seen = read().headers["etag"].clone();
     assert_eq!(write("PUT", ("If-Match", &seen), b"2").status, 200);
     let rejected = write("PUT", ("If-Match", &seen), b"3");
     assert_error(&rejected, 412, "has changed");
-    assert_eq!(format!("\"{}\"", rejected.headers["x-sloop-context"]), context());
+    assert_eq!(rejected.headers["x-sloop-context"], read().headers["x-sloop-context"]);
     assert_error(&write("DELETE", ("If-Match", &seen), b""), 412, "has changed");
-    assert_eq!(value(&node), b"2");
-    assert_eq!(write("DELETE", ("If-Match", &context()), b"").status, 200);
+    assert_eq!(node.values("=k"), ["2"]);
+    assert_eq!(write("DELETE", ("If-Match", &read().headers["etag"]), b"").status, 200);
 }
 
 #[test]

@@ -110,6 +110,7 @@ fn pipelined_commands_behave_as_if_sequential() {
         ("MGET a b missing b", "[42 3 nil 3]"),
         ("EXISTS b b missing", ":2"),
         ("DEL b b c", ":2"),
+        ("SELECT 100", "-ERR DB index is out of range.."),
         ("SELECT 3", "OK"),
         ("GET a", "nil"),
         ("SET a other", "OK"),
@@ -122,7 +123,7 @@ fn pipelined_commands_behave_as_if_sequential() {
         ("QUIT", "OK"),
     ]);
     assert!(client.is_closed());
-    assert_eq!([node.values("db0/a"), node.values("db3/a")], [["42"], ["other"]]);
+    assert_eq!([node.values("=db0/a"), node.values("=db3/a")], [["42"], ["other"]]);
     assert_eq!(node.metric("sloop_redis_rejected_total"), 2.0);
     assert_eq!(node.metrics().sum_where("sloop_redis_rejected_total", "command=\"hset\""), 1.0);
     node.wait_for_log("unknown command 'HSET'");
@@ -148,23 +149,18 @@ fn multi_runs_queued_commands_only_on_exec() {
         ("WATCH a", "-UNSUPPORTED .."),
         ("EXEC", "-EXECABORT .."),
         ("MULTI", "OK"),
-        ("SELECT 100", "-UNSUPPORTED sloop has no transactions .."),
-        ("EXEC", "-EXECABORT .."),
-        ("MULTI", "OK"),
         ("EXEC", "[]"),
         ("GET a", "x"),
-        ("SELECT 100", "OK"),
-        ("MULTI", "OK"),
-        ("INCR n", "-UNSUPPORTED sloop has no transactions .."),
-        ("EXEC", "-EXECABORT .."),
-        ("GET n", "nil"),
     ]);
 }
 
 #[test]
 fn listings_see_only_their_own_database() {
     let (node, mut client) = start();
-    node.put("dbase", "not a Redis key");
+    let others = ["=dbase", "db0/ordinary"];
+    for key in others {
+        node.put(key, "not a Redis key");
+    }
     let keys: BTreeSet<String> =
         (0..1_200).map(|i| format!("{{tag}}{i}")).chain((0..50).map(|i| i.to_string())).collect();
     assert_eq!(client.call(&format!("MSET {} v", Vec::from_iter(keys.clone()).join(" v "))), "OK");
@@ -194,8 +190,8 @@ fn listings_see_only_their_own_database() {
         ("FLUSHALL", "OK"),
         ("GET 7", "nil"),
     ]);
-    assert!(node.values("db0/after").is_empty());
-    assert_eq!(node.values("dbase"), ["not a Redis key"]);
+    assert!(node.values("=db0/after").is_empty());
+    assert_eq!(others.map(|key| node.values(key)), [["not a Redis key"]; 2]);
 }
 
 #[test]

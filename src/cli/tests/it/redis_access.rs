@@ -72,7 +72,7 @@ fn token_owns_one_database_until_revoked() {
     let builder = NodeBuilder::new();
     let acl = builder.data_dir().with_extension("acl");
     let add = |name, rights| {
-        let add = ["token", "add", name, "--rights", rights, "--prefix", "db3/", "--file"];
+        let add = ["token", "add", name, "--rights", rights, "--prefix", "=db3/", "--file"];
         format!("AUTH {name} {}", sloop(&add).arg(&acl).run().ok().trim_end())
     };
     let auth_reports = add("reports", "read");
@@ -84,7 +84,7 @@ fn token_owns_one_database_until_revoked() {
     shop.check(&[(&auth_shop, "OK"), ("SELECT 3", "OK"), ("SET k v", "OK"), ("SELECT 4", "OK")]);
     for command in ["GET k", "SET k v", "INCR k", "MGET a b", "KEYS *", "SCAN 0", "DBSIZE", "FLUSHDB"] {
         let reply = shop.call(command);
-        assert!(reply.starts_with("-NOPERM ") && reply.contains("db3/"), "{command}: {reply}");
+        assert!(reply.starts_with("-NOPERM ") && reply.contains("=db3/"), "{command}: {reply}");
     }
     reports.check(&[(&auth_reports, "OK"), ("SELECT 3", "OK")]);
     for command in ["DEL k", "EXPIRE k 0", "GETDEL k", "FLUSHDB"] {

@@ -39,12 +39,11 @@ async fn entity_tag_is_the_revision() {
 #[tokio::test]
 async fn options_must_suit_the_kind_of_key() {
     let server = TestServer::start(None).await;
-    let cases: [(&str, &[_], &str); 5] = [
+    let cases: [(&str, &[_], &str); 4] = [
         ("/kv/=a?w=1", &[], "majority"),
         ("/kv/=a", &[("x-sloop-context", "none")], "no siblings"),
         ("/kv/=a", &[("x-sloop-op-id", "order-17")], "WRITER:NUMBER"),
         ("/kv/=a?wait=true", &[], "If-None-Match"),
-        ("/kv/a?wait=true", &[("if-none-match", "*")], "only a linearizable key"),
     ];
     for (path, headers, error) in cases {
         put(&server, path, headers).await.assert_error(StatusCode::BAD_REQUEST, error);

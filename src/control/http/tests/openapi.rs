@@ -181,7 +181,8 @@ async fn responses_conform_to_the_document() {
     let raw = server.send(Method::GET, "/kv/k", &[("accept", "application/octet-stream")], "").await;
     assert_conforms("/kv/{key}", "get", &raw);
     assert_conforms("/kv/{key}", "get", &server.get("/kv/k?r=9").await);
-    for query in ["k?touch=1h", "k?add=1", "count?add=1", "absent?touch=1h", "k"] {
+    server.put_text("/kv/=k", "text").await;
+    for query in ["=k?touch=1h", "=k?add=1", "=count?add=1", "=absent?touch=1h", "=k", "k?add=1"] {
         assert_conforms("/kv/{key}", "post", &server.send(Method::POST, &format!("/kv/{query}"), &[], "").await);
     }
     assert_conforms("/kv/{key}", "delete", &server.delete("/kv/k").await);

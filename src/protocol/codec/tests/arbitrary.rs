@@ -23,8 +23,7 @@ use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, LengthError, NodeI
 use crate::background_work::BackgroundWork;
 use crate::causality::{Ballot, Register};
 use crate::causality::{
-    CausalHistory, DotRange, Operation, OperationHash, Origin, ReplacedRetry, Replacement, Version, VersionExtras,
-    VersionSet,
+    CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
 };
 use crate::codec::peer::PeerEnvelope;
 use crate::io::SenderState;
@@ -99,12 +98,8 @@ prop_compose! {
         operation in option::of(operation()),
         is_retry in any::<bool>(),
         replaced in vec(operation_hash(), 0..3),
-        origin in option::of((wall_time(), any::<u64>(), dot(), operation_hash())),
     ) -> VersionExtras {
-        let origin = origin.map(|(written_at, logical_time, dot, operation)| {
-            Box::new(Origin { written_at, logical_time, dot, operation })
-        });
-        VersionExtras { expires_at, operation, is_retry, replaced: replaced.into(), origin, register: None }
+        VersionExtras { expires_at, operation, is_retry, replaced: replaced.into(), register: None }
     }
 }
 
@@ -174,10 +169,7 @@ prop_compose! {
         expiry in option::of(prop_oneof![any::<u64>().prop_map(Expiry::After), wall_time().prop_map(Expiry::At)]),
     ) -> RequestOptions {
         let send_time = send_time.map(|(sent_at_ms, max_delay_ms)| SendTime { sent_at_ms, max_delay_ms });
-        let last_write_wins = false;
-        RequestOptions {
-            quorum, strict, retry, timeout_ms, max_staleness_ms, send_time, expiry, replica_names, last_write_wins,
-        }
+        RequestOptions { quorum, strict, retry, timeout_ms, max_staleness_ms, send_time, expiry, replica_names }
     }
 }
 
@@ -245,14 +237,7 @@ fn edit() -> BoxedStrategy<Request> {
 }
 
 fn request() -> BoxedStrategy<Request> {
-    (prop_oneof![get(), put(), delete(), edit(), list_keys(), key().prop_map(Request::Siblings)], any::<bool>())
-        .prop_map(|(mut request, last_write_wins)| {
-            if let Some(options) = request.options_mut() {
-                options.last_write_wins = last_write_wins;
-            }
-            request
-        })
-        .boxed()
+    prop_oneof![get(), put(), delete(), edit(), list_keys(), key().prop_map(Request::Siblings)].boxed()
 }
 
 pub(super) fn client_request() -> BoxedStrategy<ClientRequest> {
@@ -395,8 +380,8 @@ pub(super) fn server_error() -> BoxedStrategy<ServerError> {
 }
 
 fn precondition_failed() -> BoxedStrategy<ServerError> {
-    let error = |(precondition, is_retry, context)| ServerError::PreconditionFailed { precondition, is_retry, context };
-    (select(&[Precondition::Absent, Precondition::Unchanged]), any::<bool>(), bytes(0..90)).prop_map(error).boxed()
+    let error = |(precondition, context)| ServerError::PreconditionFailed { precondition, context };
+    (select(&[Precondition::Absent, Precondition::Unchanged]), bytes(0..90)).prop_map(error).boxed()
 }
 
 fn simple_error() -> BoxedStrategy<ServerError> {
@@ -414,7 +399,7 @@ fn simple_error() -> BoxedStrategy<ServerError> {
             replication_factor
         }),
         precondition_failed(),
-        any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::PreconditionUnchecked { needed, got }),
+        any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::NoMajority { needed, got }),
         any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::QuorumNotMet { needed, got }),
         any::<u32>().prop_map(|retry_after_ms| ServerError::Overloaded { retry_after_ms }),
         any::<u32>().prop_map(|waited_ms| ServerError::TooLate { waited_ms }),

@@ -159,7 +159,6 @@ fn options() -> RequestOptions {
         send_time: None,
         expiry: None,
         replica_names: false,
-        last_write_wins: false,
     }
 }
 
@@ -278,12 +277,8 @@ fn requests() -> Vec<Sample> {
     };
     let edit = |change| Request::Edit(Edit::new(key("cart:17"), change));
     let set = Change::Set { value: text("two apples"), condition: SetCondition::IfPresent, keeps_expiry: true };
-    let set = Request::Edit(Edit {
-        returns_previous: true,
-        operation: operation_id(),
-        options: RequestOptions { last_write_wins: true, ..RequestOptions::default() },
-        ..Edit::new(key("cart:17"), set)
-    });
+    let set =
+        Request::Edit(Edit { returns_previous: true, operation: operation_id(), ..Edit::new(key("cart:17"), set) });
     let single = |name, request| Sample::request(name, ClientRequest::Single(request));
     vec![
         single("get", get.clone()),
@@ -300,7 +295,7 @@ fn requests() -> Vec<Sample> {
         single("delete-context", delete),
         single("edit-touch", edit(Change::Touch(TouchCondition::IfExpiring))),
         single("edit-add", edit(Change::Add(-2))),
-        single("edit-set-last-write-wins", set),
+        single("edit-set", set),
         single("edit-delete", edit(Change::Delete)),
         single("siblings", Request::Siblings(key("cart:17"))),
         single("keys-first", keys(None)),
@@ -367,7 +362,7 @@ fn responses() -> Vec<Sample> {
         uptime_ms: 86_400_000,
     };
     let edited = Reply::Edit(EditResult {
-        revision: None,
+        revision: 7,
         applied: true,
         previous: Some(text("1")),
         sum: -1,
@@ -395,11 +390,6 @@ fn responses() -> Vec<Sample> {
 
 fn errors() -> Vec<Sample> {
     let length = |what, bytes, min, max| ServerError::Length(LengthError { what, bytes, min, max });
-    let precondition_failed = |precondition, is_retry| ServerError::PreconditionFailed {
-        precondition,
-        is_retry,
-        context: Bytes::from_static(b"token"),
-    };
     let all = [
         ("malformed", ServerError::Malformed { reason: "kind of call: unknown tag 9".to_owned() }),
         ("key-length", length("key", 1_025, 1, 1_024)),
@@ -422,8 +412,13 @@ fn errors() -> Vec<Sample> {
         ("limit-history", VersionLimit::Clock { entries: 4_097, max: 4_096 }.into()),
         ("operation-reused", ServerError::OperationReused),
         ("quorum-impossible", ServerError::QuorumImpossible { requested: 4, replication_factor: 3 }),
-        ("precondition-failed", precondition_failed(Precondition::Absent, false)),
-        ("precondition-failed-retry", precondition_failed(Precondition::Unchanged, true)),
+        (
+            "precondition-failed",
+            ServerError::PreconditionFailed {
+                precondition: Precondition::Absent,
+                context: Bytes::from_static(b"token"),
+            },
+        ),
         ("unauthorized", ServerError::Unauthorized),
         ("version", ServerError::UnsupportedVersion { min: 1, max: 1 }),
         (
@@ -438,7 +433,7 @@ fn errors() -> Vec<Sample> {
         ("staleness-unknown", ServerError::TooStale { max_staleness_ms: 500, staleness_ms: None }),
         ("behind-context", ServerError::BehindContext { responded: 2, replicas: 3 }),
         ("connections", ServerError::TooManyConnections { open: 1_024, max: 1_024 }),
-        ("precondition-unchecked", ServerError::PreconditionUnchecked { needed: 2, got: 1 }),
+        ("no-majority", ServerError::NoMajority { needed: 2, got: 1 }),
         ("quorum-not-met", ServerError::QuorumNotMet { needed: 2, got: 1 }),
         ("wal-failed", ServerError::WalFailed { core: CoreId(1) }),
         ("unreadable", ServerError::Unreadable { reason: "checksum of 0001.sst".to_owned() }),
@@ -589,7 +584,6 @@ fn stored() -> Vec<Sample> {
         operation: Some(operation()),
         is_retry: true,
         replaced: smallvec![OperationHash(0x1234), OperationHash(0x5678)],
-        origin: None,
         register: None,
     };
     let full = Version {

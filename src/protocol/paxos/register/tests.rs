@@ -102,7 +102,7 @@ fn expiring(mut request: Request, expiry: Expiry) -> Request {
 fn revision(outcome: Outcome) -> u64 {
     match outcome {
         Ok(Reply::Write(written)) => written.dot.counter,
-        Ok(Reply::Edit(edited)) => edited.revision(),
+        Ok(Reply::Edit(edited)) => edited.revision,
         other => panic!("not a successful write: {other:?}"),
     }
 }
@@ -201,7 +201,7 @@ fn retry_returns_only_small_previous_values() {
         k.run(&put(1, 1, &text, WriteMode::Blind)).unwrap();
         let take = edit(1, 2, Change::Delete);
         let Ok(Reply::Edit(first)) = k.run(&take) else { panic!("rejected") };
-        assert_eq!((first.previous.clone(), first.revision), (Some(value(&text)), Some(0)));
+        assert_eq!((first.previous.clone(), first.revision), (Some(value(&text)), 0));
         k.run(&put(2, 1, "new", WriteMode::Blind)).unwrap();
         let repeated = Ok(Reply::Edit(EditResult { deduplicated: true, ..first }));
         assert_eq!(k.run(&retry(&take)), if is_kept { repeated } else { Err(ServerError::ResultLost) });

@@ -113,10 +113,8 @@ fn overwrites_and_deletes_read_no_values() {
     let mut cluster = Cluster::new();
     cluster.write(put("k", "first"));
     let context = cluster.write(put_as("k", "blind", WriteMode::Blind, Some("id")));
-    let context = cluster.write(put_as("k", "with context", WriteMode::Context(context), None));
-    cluster.write(put_as("k", "conditional", WriteMode::Unchanged(context), None));
-    assert!(cluster.call(put_as("k", "rejected", WriteMode::Absent, None)).is_err());
-    cluster.assert_all_store(&["conditional"]);
+    cluster.write(put_as("k", "with context", WriteMode::Context(context), None));
+    cluster.assert_all_store(&["with context"]);
     cluster.write(delete("k"));
     cluster.assert_all_store(&[]);
     assert_eq!(cluster.value_bytes_read, 0);
@@ -148,9 +146,9 @@ fn read_fetches_values_when_digests_differ() {
     let mut cluster = Cluster::new();
     cluster.write(put("k", "old"));
     let old = cluster.stored[0].clone();
-    let context = cluster.write(put("k", "new"));
+    cluster.write(put("k", "new"));
     cluster.stored[0] = old;
-    cluster.write(put_as("k", "newest", WriteMode::Unchanged(context), None));
-    cluster.assert_all_store(&["newest"]);
+    cluster.write(delete("k"));
+    cluster.assert_all_store(&[]);
     assert!(cluster.value_bytes_read > 0, "the coordinator merges the version that it has missed");
 }

@@ -12,7 +12,7 @@ use crate::ring;
 use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 use crate::state::continuations::RequestRpc;
 
-pub(super) const UNDECODABLE: PeerResponse = PeerResponse::Rejected(Rejection::Undecodable);
+const UNDECODABLE: PeerResponse = PeerResponse::Rejected(Rejection::Undecodable);
 
 impl Harness {
     /// Delivers a request from a peer with the same layout.
@@ -200,7 +200,7 @@ fn rollback_is_reported_and_retires_the_actor() {
 
 impl Harness {
     /// Fails all stalled loads, and any that they trigger, as undecodable.
-    pub(super) fn fail_loads_as_undecodable(&mut self) {
+    fn fail_loads_as_undecodable(&mut self) {
         while let Some((load, _)) = self.stalled_loads.as_mut().and_then(Vec::pop) {
             let unreadable =
                 Unreadable { reason: "invalid versions".to_owned(), is_corrupt: false, is_undecodable: true };
@@ -226,10 +226,9 @@ fn undecodable_key_fails_reads_until_deleted() {
     assert!(harness.values("a").is_empty());
 }
 
-/// Runs a request on a new shard, the first of three replicas. The others respond to reads with `on_read`. If they
-/// cannot decode the key, neither can the shard, which is otherwise empty. Returns the reply and the last appended
-/// versions.
-pub(super) fn coordinate(request: Request, on_read: &PeerResponse) -> (Option<Outcome>, Option<Arc<VersionSet>>) {
+#[test]
+fn delete_succeeds_when_all_replicas_are_undecodable() {
+    let request = delete("a");
     let names = ["node-a", "node-b", "node-c"];
     let views = names.map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
     let mut nodes: Vec<LayoutNode> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
@@ -244,7 +243,7 @@ pub(super) fn coordinate(request: Request, on_read: &PeerResponse) -> (Option<Ou
     let deadline = Instant(0) + DEFAULT_TIMEOUT;
     let request = Input::Request { id: RequestId(1), request, deadline };
     let mut inputs = std::collections::VecDeque::from([request]);
-    let (mut reply, mut appended) = (None, None);
+    let mut reply = None;
     while let Some(input) = inputs.pop_front() {
         let mut effects = Effects::new();
         shard.handle(Now { instant: Instant(0), wall: WallTime(0) }, input, &mut Uncached::default(), &mut effects);
@@ -252,30 +251,20 @@ pub(super) fn coordinate(request: Request, on_read: &PeerResponse) -> (Option<Ou
             match effect {
                 Effect::Load { load, .. } => {
                     let unreadable = Unreadable { reason: String::new(), is_corrupt: false, is_undecodable: true };
-                    let result = if *on_read == UNDECODABLE { Err(unreadable) } else { Ok(None) };
-                    inputs.push_back(Input::Loaded { load, result });
+                    inputs.push_back(Input::Loaded { load, result: Err(unreadable) });
                 }
                 Effect::PeerRequest { id, request, .. } => {
                     let response = match request {
-                        PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } => on_read.clone(),
+                        PeerRequest::Fetch { .. } => UNDECODABLE,
                         _ => PeerResponse::Stored,
                     };
                     inputs.push_back(Input::PeerResponse { request: id, response: Ok(response) });
                 }
-                Effect::Append(append) => {
-                    appended = append.versions().cloned().or(appended);
-                    inputs.push_back(Input::Synced { through: append.lsn });
-                }
+                Effect::Append(append) => inputs.push_back(Input::Synced { through: append.lsn }),
                 Effect::Reply { outcome, .. } => reply = Some(outcome),
                 _ => {}
             }
         }
     }
-    (reply, appended)
-}
-
-#[test]
-fn delete_succeeds_when_all_replicas_are_undecodable() {
-    let (reply, _) = coordinate(delete("a"), &UNDECODABLE);
     assert!(matches!(&reply, Some(Ok(Reply::Write(result))) if result.quorum.n == 3), "{reply:?}");
 }

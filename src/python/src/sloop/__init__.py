@@ -7,8 +7,8 @@
         assert client.get("greeting").value == b"hello"
 
 `AsyncClient` has the same methods for asyncio. Keys and values are bytes, and strings are encoded as UTF-8. All times
-are in seconds. Keys that start with "=" are linearizable: they have revisions, exact conditional writes and counters,
-and can serve as locks.
+are in seconds. Keys that start with "=" are linearizable: only they have revisions, conditional writes, `touch`, `add`
+and locks.
 """
 
 from ._config import DEFAULT_PORT

@@ -23,7 +23,6 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 MAX_VALUE_BYTES = 10 * 1024 * 1024
-MAX_LINEARIZABLE_VALUE_BYTES = 1024 * 1024
 MAX_CONTEXT_BYTES = 512 * 1024
 MAX_OPERATION_BYTES = 64
 MAX_TTL = 100 * 365 * 86_400
@@ -83,13 +82,13 @@ def put(
 
     Args:
         key: 1 to 1,040 bytes. A str is encoded as UTF-8.
-        value: At most 10 MiB, or 1 MiB for a linearizable key. A str is encoded as UTF-8.
+        value: At most 10 MiB. A str is encoded as UTF-8.
         ttl: The value's time to live, of at most 100 years, or `math.inf` for no expiry.
         expires_at: The value's expiry time, as a `datetime` or like `time.time()`. It must be in the future.
         context: An earlier result for this key, to replace only the values that it has seen, or `WriteMode.SIBLING`
             to replace nothing. On a linearizable key, a context is a precondition.
-        if_absent: Writes only if the key has no value.
-        if_unchanged: Writes only if the key has not changed since this result.
+        if_absent: Writes only if a linearizable key has no value.
+        if_unchanged: Writes only if a linearizable key has not changed since this result.
         if_revision: Writes only if a linearizable key has this revision. 0 means that it has no value.
         wait: With `if_absent`, queues until a linearizable key has no value, for most of the timeout (up to 60 s).
         quorum: The number of replicas to wait for, or "local" for a majority of those in the client's region. The
@@ -104,8 +103,7 @@ def put(
         PreconditionFailed: If a condition does not hold.
     """
     request: Request[WriteResult] = _for_write(wire.PUT, key, quorum, strict, operation, retry, timeout)
-    limit = MAX_LINEARIZABLE_VALUE_BYTES if request.is_linearizable else MAX_VALUE_BYTES
-    request.tail = bytes32(to_bytes("value", value, limit))
+    request.tail = bytes32(to_bytes("value", value, MAX_VALUE_BYTES))
     request.mode = _write_mode(context, if_absent, if_unchanged, if_revision)
     if wait:
         if not if_absent:
@@ -139,20 +137,15 @@ def touch(
     key: Data,
     ttl: Duration,
     *,
-    last_write_wins: bool = False,
-    quorum: Quorum | None = None,
-    strict: bool = False,
     operation: Data | None = None,
     retry: bool = False,
     timeout: Duration | None = None,
 ) -> Request[EditResult]:
-    """Makes a key's value expire after `ttl`, or never if that is `math.inf`. The result is falsy if there is no value.
+    """Makes the value of a linearizable key expire after `ttl`, or never if that is `math.inf`.
 
-    A touch never brings back a deleted value. It fails if the key has siblings, unless `last_write_wins` lets only the
-    most recent one count. The other arguments are those of `put`.
+    A key without a value stays absent, and the result is then falsy. The other arguments are those of `put`.
     """
-    kind = wire.EDIT | wire.LAST_WRITE_WINS if last_write_wins else wire.EDIT
-    request: Request[EditResult] = _for_write(kind, key, quorum, strict, operation, retry, timeout)
+    request: Request[EditResult] = _for_write(wire.EDIT, key, None, False, operation, retry, timeout)
     request.mode = b"\0"
     request.tail = wire.TOUCH + b"\0"
     _set_expiry(request, to_seconds("ttl", ttl), None)
@@ -165,20 +158,16 @@ def add(
     *,
     ttl: Duration | None = None,
     expires_at: float | datetime | None = None,
-    quorum: Quorum | None = None,
-    strict: bool = False,
     operation: Data | None = None,
     retry: bool = False,
     timeout: Duration | None = None,
 ) -> Request[EditResult]:
-    """Adds to a counter atomically, and returns the new `sum`. On a linearizable key, it is exact while nodes fail.
+    """Adds to the counter in a linearizable key atomically, and returns the new `sum`.
 
-    A counter is a signed 64-bit integer in decimal text, or 0 if the key has no value. Of several siblings, the most
-    recent one counts. The counter keeps its expiry, so `ttl` and `expires_at` apply only if the add creates it. The
-    other arguments are those of `put`.
+    A counter is a signed 64-bit integer in decimal text, or 0 if the key has no value. It keeps its expiry, so `ttl`
+    and `expires_at` apply only if the add creates it. The other arguments are those of `put`.
     """
-    kind = wire.EDIT | wire.LAST_WRITE_WINS
-    request: Request[EditResult] = _for_write(kind, key, quorum, strict, operation, retry, timeout)
+    request: Request[EditResult] = _for_write(wire.EDIT, key, None, False, operation, retry, timeout)
     request.mode = b"\0"
     request.tail = wire.ADD + struct.pack("<q", to_int("delta", delta, -(2**63), 2**63 - 1))
     _set_expiry(request, ttl, expires_at)

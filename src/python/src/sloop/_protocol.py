@@ -33,8 +33,7 @@ PROGRESS_REPORTS = 2
 
 # Kinds of requests.
 GET, PUT, DELETE, SIBLINGS, KEYS, PING, INFO, RING, EDIT = 0x01, 0x02, 0x03, 0x04, 0x05, 0x07, 0x08, 0x0A, 0x0B
-LAST_WRITE_WINS = 0x40
-WRITES = frozenset({PUT, DELETE, EDIT, EDIT | LAST_WRITE_WINS})
+WRITES = frozenset({PUT, DELETE, EDIT})
 _WITH_OPTIONS = WRITES | {GET, KEYS}
 
 # Kinds of responses.
@@ -53,7 +52,7 @@ TOUCH, ADD = b"\0", b"\1"
 
 # Flags in responses.
 _HEDGED, _DEGRADED, _BEHIND_CONTEXT, _SATURATED, _HAS_NAMES = 1, 2, 4, 8, 16
-_APPLIED, _DEDUPLICATED, _HAS_REVISION = 1, 2, 8
+_APPLIED, _DEDUPLICATED = 1, 2
 _HAS_REPLICAS, _HAS_REGIONS = 1, 2
 _LOCAL_READS, _LOCAL_WRITES = 1, 2
 
@@ -66,7 +65,6 @@ UNAUTHORIZED = 40
 PERMISSION_DENIED = 42
 TOO_LATE = 105
 OPERATION_TOO_OLD = 108
-PRECONDITION_FAILED_ON_RETRY = 204
 OPERATION_TOO_OLD_ON_RETRY = 206
 
 U16, U32, U64 = struct.Struct("<H"), struct.Struct("<I"), struct.Struct("<Q")
@@ -77,7 +75,7 @@ _DOT = struct.Struct("<QQ")
 _READ = struct.Struct("<9sI")
 _SIBLING = struct.Struct("<QQQQI")
 _WRITE = struct.Struct("<9s?QQQQI")
-_EDIT = struct.Struct("<9sBqQ")
+_EDIT = struct.Struct("<9sBqQQ")
 _ERROR = struct.Struct("<HQQ")
 _WELCOME = struct.Struct("<HQ16sHHQHIII")
 _INFO = struct.Struct("<16sHHQHQ")
@@ -261,8 +259,7 @@ class Reader:
         )
 
     def edit_result(self) -> EditResult:
-        report, flags, total, expires_ms = self.unpack(_EDIT)
-        revision = self.u64() if flags & _HAS_REVISION else 0
+        report, flags, total, expires_ms, revision = self.unpack(_EDIT)
         applied, deduplicated = bool(flags & _APPLIED), bool(flags & _DEDUPLICATED)
         expires_at = expires_ms / 1000 or None
         return EditResult(applied, deduplicated, total, expires_at, revision, _quorum_report(report, True))
@@ -270,7 +267,7 @@ class Reader:
     def error(self) -> ServerError:
         code, first, second = self.unpack(_ERROR)
         message = self.text16()
-        if code in (PRECONDITION_FAILED, PRECONDITION_FAILED_ON_RETRY):
+        if code == PRECONDITION_FAILED:
             context = self.bytes32()
             return PreconditionFailed(code, first, second, message, context, revision_of(context))
         cls = {UNAUTHORIZED: AuthenticationError, PERMISSION_DENIED: PermissionDenied}.get(code, ServerError)

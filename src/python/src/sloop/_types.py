@@ -109,7 +109,7 @@ class Entry:
 
     @property
     def value(self) -> bytes | None:
-        """The most recently written value (last write wins), or None if the key has none."""
+        """The most recently written value, or None if the key has none."""
         if len(self.siblings) > 1:
             return max(self.siblings, key=lambda sibling: (sibling.written_at, sibling.dot)).value
         return self.siblings[0].value if self.siblings else None

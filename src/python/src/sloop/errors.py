@@ -99,7 +99,7 @@ class PreconditionFailed(ServerError):
 
     Attributes:
         context: The key's current context.
-        revision: The current revision of a linearizable key, as in `Entry`.
+        revision: The key's current revision, as in `Entry`.
     """
 
     def __init__(self, code: int, first: int, second: int, message: str, context: bytes, revision: int) -> None:

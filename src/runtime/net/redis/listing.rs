@@ -64,12 +64,11 @@ impl Listing {
     }
 
     pub(super) fn next_request(&mut self) -> Option<Request> {
-        let options = RequestOptions { last_write_wins: true, ..RequestOptions::default() };
         while self.end.is_none() {
             if self.goal == Goal::Delete
                 && let Some(key) = self.keys.pop()
             {
-                return Some(Request::Edit(Edit { options, ..Edit::new(key, Change::Delete) }));
+                return Some(Request::Edit(Edit::new(key, Change::Delete)));
             }
             match self.pager.take() {
                 Some(Ok(page)) => self.add(page),
@@ -85,7 +84,7 @@ impl Listing {
                         prefix,
                         after,
                         limit: MAX_PAGE_LIMIT,
-                        options,
+                        options: RequestOptions::default(),
                     }));
                 }
             }

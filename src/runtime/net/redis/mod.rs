@@ -1,4 +1,4 @@
-//! The state of a Redis connection, which translates its commands into ordinary client requests.
+//! The state of a Redis connection, which translates its commands into client requests.
 //!
 //! ```text
 //!   input ─▶ command ─▶ steps ─▶ pipeline ─▶ requests ─▶ worker

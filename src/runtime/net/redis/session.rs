@@ -196,7 +196,7 @@ impl Session {
         let result = match &mut self.multi {
             _ if args.len() == 0 => Ok(Next::Continue),
             Some(multi) if !ends_queue || id.check(&args).is_err() => {
-                multi.push(cx, self.client.check_queued(id, &args), &input[..bytes]).map(|()| self.reply(out, QUEUED))
+                multi.push(cx, id.check(&args), &input[..bytes]).map(|()| self.reply(out, QUEUED))
             }
             // Earlier commands must complete with the old token and protocol version.
             _ if matches!(id, CommandId::AUTH | CommandId::HELLO) && !self.steps.is_empty() => {

@@ -216,9 +216,7 @@ impl Steps {
 /// Returns whether the request had no effect, and may succeed on this node in a moment.
 fn is_transient(error: &ServerError, request: &Request) -> bool {
     match error {
-        ServerError::Overloaded { .. } | ServerError::TooLate { .. } | ServerError::PreconditionUnchecked { .. } => {
-            true
-        }
+        ServerError::Overloaded { .. } | ServerError::TooLate { .. } | ServerError::NoMajority { .. } => true,
         ServerError::QuorumNotMet { .. } => !request.is_write(),
         _ => false,
     }

@@ -15,7 +15,7 @@ use crate::net::auth::{Authenticator, TokenHash};
 const START: Instant = Instant(0);
 
 fn authenticator() -> Authenticator {
-    Authenticator::new([grant("app", "read,write", &["db0/app:"])], None, |_| Counter::noop())
+    Authenticator::new([grant("app", "read,write", &["=db0/app:"])], None, |_| Counter::noop())
 }
 
 fn session() -> Session {

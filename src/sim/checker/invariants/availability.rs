@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
-use sloop_wire::message::{Change, Edit, Request, RequestOptions, ServerError};
+use sloop_wire::message::{Request, RequestOptions, ServerError};
 
 use super::retry::is_reused;
 use super::{Call, CheckResult, Instant, Model, Observation, fail_on_key};
@@ -29,9 +29,7 @@ const MAX_STALL: Duration = Duration::from_secs(4);
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied { call, outcome: Err(failure) } = observation else { return Ok(()) };
     match failure {
-        ServerError::QuorumNotMet { needed, got } | ServerError::PreconditionUnchecked { needed, got } => {
-            check_failure(model, call, *needed, *got)
-        }
+        ServerError::QuorumNotMet { needed, got } => check_failure(model, call, *needed, *got),
         ServerError::TooStale { .. } => check_failure(model, call, 0, 0),
         _ => Ok(()),
     }
@@ -70,13 +68,10 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
         // Its bound depends on every region.
         return Ok(());
     }
-    // A retried add asks all replicas, even those in other regions.
-    let needs_all_regions = is_add(call) && request.options().retry;
-    if call.is_local() && !needs_all_regions && (call.region.is_some() || node.region().is_none()) {
+    if call.is_local() && (call.region.is_some() || node.region().is_none()) {
         return check_local_failure(model, call);
     }
-    let min_timeout = min_timeout(model, call) + slow_node_delay(call);
-    if request.timeout() < min_timeout || !node.is_healthy_since(call.started_at, quiet_period) {
+    if request.timeout() < min_timeout(model, call) || !node.is_healthy_since(call.started_at, quiet_period) {
         return Ok(());
     }
     let partition = request.partition(model.ring);
@@ -89,9 +84,6 @@ fn check_failure(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult
     let needed = if is_bounded { needed.max(view.layout.replication().r) } else { needed };
     let min_healthy = if is_read {
         needed
-    } else if is_add(call) {
-        // A retried add asks all replicas.
-        replica_count
     } else {
         needed.max((replica_count + 1).saturating_sub(needed)).max(view.layout.replication().r)
     };
@@ -111,22 +103,16 @@ fn check_local_failure(model: &Model, call: &Call) -> CheckResult {
             && model.nodes[*index].is_locally_healthy_since(call.started_at, quiet_period(model))
     };
     let min_timeout = if is_large(call) { MIN_TIMEOUT + MAX_STALL } else { MIN_TIMEOUT };
-    let min_timeout = min_timeout + slow_node_delay(call);
     let Some(view) = &model.nodes[call.node].view else { return Ok(()) };
     let replicas = model.local_replicas(call);
     let with_data = replicas.iter().filter(|replica| view.has_data(&view.layout, **replica));
     let healthy: Vec<usize> = with_data.filter_map(|replica| model.index_of(*replica)).filter(is_healthy).collect();
-    // An add that fails over to a second replica is a retry.
-    let min_healthy = if is_add(call) { replicas.len().max(1) } else { replicas.len() / 2 + 1 };
+    let min_healthy = replicas.len() / 2 + 1;
     if call.request.timeout() < min_timeout || !is_healthy(&call.node) || healthy.len() < min_healthy {
         return Ok(());
     }
     let message = format!("n{} misses its local quorum, although the replicas {healthy:?} are healthy", call.node);
     fail_on_key(call.request.key(), message)
-}
-
-fn is_add(call: &Call) -> bool {
-    matches!(call.request, Request::Edit(Edit { change: Change::Add(_), .. }))
 }
 
 fn is_large(call: &Call) -> bool {
@@ -140,13 +126,6 @@ pub(super) fn min_timeout(model: &Model, call: &Call) -> Duration {
     let large_bytes = if regions.large_values > 0 { 4 * LARGE_VALUE_BYTES } else { 0 };
     let stall = if is_large(call) { MAX_STALL } else { Duration::ZERO };
     MIN_TIMEOUT + TIMEOUT_RTTS * (regions.max_rtt() + regions.transmission_time(large_bytes)) + stall
-}
-
-/// Returns the additional time that a request for the first replica may take while a node is slow. Once all recent
-/// probes of that node were slow, it looks like a distant one, and failing over from those would break atomicity.
-/// The failover timer is set when the request is forwarded, so the delay applies even if the node has recovered since.
-fn slow_node_delay(call: &Call) -> Duration {
-    if call.request.prefers_first_replica() { TIMEOUT_RTTS * call.slow_node_rtt } else { Duration::ZERO }
 }
 
 /// Checks that a read with R responses succeeds, even if it was waiting for more.
@@ -166,14 +145,11 @@ pub(super) fn on_reply(_: &Model, _: Instant, observation: &Observation<'_>) -> 
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
-    use sloop_protocol::ring::{Member, View};
     use sloop_wire::message::WriteMode;
 
     use super::super::fixture::{Fixture, dot, get, put};
     use super::*;
-    use crate::event::CallId;
 
     const STARTED_AT: Instant = Instant(60_000_000);
 
@@ -218,29 +194,6 @@ mod tests {
         let mut fixture = Fixture::new(3);
         fixture.model.changed_at = STARTED_AT;
         assert!(check(&fixture));
-    }
-
-    #[test]
-    fn slow_node_delay_lasts_until_the_reply() {
-        let Fixture { mut model, .. } = Fixture::new(3);
-        let set_rtt = |model: &mut Model, rtt| {
-            let view = View::clone(model.nodes[0].view.as_ref().unwrap());
-            let members = vec![Member { node: model.nodes[2].id, rtt, ..view.members[0].clone() }];
-            model.set_view(0, STARTED_AT, &Arc::new(View { members, ..view }));
-        };
-        let (rtt, write) = (Duration::from_millis(400), put("a", WriteMode::Absent, None));
-        model.slow = Some((2, Instant(0)));
-        let caller = CallId { client: 0, number: 1 };
-        let before_estimate = model.start_call(STARTED_AT, 0, &write);
-        model.calls.insert(caller, before_estimate);
-        set_rtt(&mut model, rtt);
-        let after_estimate = model.start_call(STARTED_AT, 0, &write);
-        assert_eq!(slow_node_delay(&model.start_call(STARTED_AT, 0, &get())), Duration::ZERO);
-
-        model.slow = None;
-        set_rtt(&mut model, Duration::ZERO);
-        assert_eq!([&model.calls[&caller], &after_estimate].map(slow_node_delay), [TIMEOUT_RTTS * rtt; 2]);
-        assert_eq!(slow_node_delay(&model.start_call(STARTED_AT, 0, &write)), Duration::ZERO);
     }
 
     #[test]

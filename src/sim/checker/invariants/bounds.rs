@@ -87,7 +87,6 @@ fn is_same_request(left: &Request, right: &Request) -> bool {
         (Request::Get(left), Request::Get(right)) => left.key == right.key,
         (Request::Put(left), Request::Put(right)) => left.key == right.key && left.value == right.value,
         (Request::Delete(left), Request::Delete(right)) => left.key == right.key,
-        (Request::Edit(left), Request::Edit(right)) => left.key == right.key && left.change == right.change,
         (Request::ListKeys(left), Request::ListKeys(right)) => {
             (left.partition, &left.after) == (right.partition, &right.after)
         }

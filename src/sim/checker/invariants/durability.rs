@@ -30,14 +30,6 @@ fn on_quiescent(model: &Model, quiescent: &QuiescentState) -> CheckResult {
         let Some(key_model) = model.keys.get(key) else { continue };
         let Some(replica) = replicas.first() else { continue };
         let versions = model.nodes[*replica].data.get(key).map_or(&empty, |versions| versions);
-        if key_model.is_edited {
-            // The invariant `superseded` has checked that only the losers of last write wins have disappeared.
-            let is_lost = |dot: &&Dot| !versions.history().covers(**dot) && !key_model.purged.contains(dot);
-            if let Some(dot) = key_model.acknowledged.keys().find(is_lost) {
-                return fail_on_key(key, format!("acknowledged write {dot} is not in the history of {versions:?}"));
-            }
-            continue;
-        }
         let can_be_purged = |version: &Version| version.is_tombstone() || version.expires_at().is_some();
         let is_purgeable =
             |dot: &&Dot| key_model.history.get(**dot).is_some_and(|created| can_be_purged(&created.version));

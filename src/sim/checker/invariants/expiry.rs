@@ -35,8 +35,6 @@ impl Invariant for Expiry {
                         self.unchecked.extend(stripped(incoming).map(|version| version.dot));
                         Ok(())
                     }
-                    // The timestamp of an edit is at least that of the version before it, whatever the time is.
-                    (Mutation::Merge { .. }, Some(_)) if *is_new && model.keys[key].is_edited => Ok(()),
                     (Mutation::Merge { incoming, .. }, Some(now)) if *is_new => {
                         check_write_time(model, now, *node, key, incoming)
                     }
@@ -61,28 +59,23 @@ impl Expiry {
         if key.is_linearizable() {
             return Ok(());
         }
-        // A last-write-wins read omits all values but one, which the invariant `one_value` checks.
-        if call.request.options().last_write_wins {
-            return Ok(());
-        }
         let Ok(context) = Context::decode(&result.context, model.config.context_key, key) else { return Ok(()) };
         let mut data = model.nodes.iter().filter_map(|node| node.data.get(key));
         let Some(first) = data.next() else { return Ok(()) };
-        // A read must return an unexpired version, or a duplicate or touch of it, if the read's context covers the
-        // version and every node that stores the key has it.
+        // A read must return an unexpired version, or a duplicate of it, if the read's context covers the version and
+        // every node that stores the key has it.
         let history = &key_model.history;
         let is_checked =
             |version: &Version| context.history().covers(version.dot) && !self.unchecked.contains(&version.dot);
         for (version, _) in first.with_values().filter(|(version, _)| is_checked(version)) {
-            let is_returned =
-                |dot| result.siblings.iter().any(|sibling| history.origin(sibling.dot) == history.origin(dot));
+            let is_returned = |dot| result.siblings.iter().any(|sibling| sibling.dot == dot);
             let is_stored_everywhere = || {
                 model.nodes.iter().filter_map(|node| node.data.get(key)).all(|versions| versions.contains(version.dot))
             };
             let (dot, expires_at) = (version.dot, version.expires_at());
             if is_certainly_unexpired(now, version)
                 && !is_returned(dot)
-                && !history.duplicates(dot).chain(history.duplicates(history.origin(dot))).any(is_returned)
+                && !history.duplicates(dot).any(is_returned)
                 && is_stored_everywhere()
             {
                 return fail_on_key(key, format!("a read at {now:?} omits {dot}, which expires at {expires_at:?}"));
@@ -170,7 +163,6 @@ fn check_purge(model: &Model, now: Option<WallTime>, node: NodeIndex, key: &Key)
 mod tests {
     use sloop_protocol::causality::VersionExtras;
     use sloop_protocol::merkle::LeafDelta;
-    use sloop_wire::message::WriteMode;
 
     use super::super::fixture::{Fixture, append, dot, found, get, key, version_set};
     use super::*;
@@ -202,23 +194,6 @@ mod tests {
         assert!(is_valid_read(1_000, true) && !is_valid_read(1_000, false));
         assert!(is_valid_read(10_000, true) && is_valid_read(10_000, false), "clocks differ a little");
         assert!(!is_valid_read(20_000, true) && is_valid_read(20_000, false));
-    }
-
-    #[test]
-    fn read_may_return_a_touch_in_place_of_its_value() {
-        for is_touch in [true, false] {
-            let mut fixture = Fixture::new(1);
-            let version = expiring(&mut fixture);
-            fixture.store(0, &version_set(&[(1, 1)], &[&version]));
-            let origin = is_touch.then(|| Box::new(version.origin()));
-            let extras = VersionExtras { origin, ..VersionExtras::default() }.boxed();
-            let other = Version { dot: dot(1, 2), extras, ..version };
-            fixture.model.key(&key()).history.add_version(other, BTreeSet::new(), WriteMode::Blind);
-            let reply = found(fixture.context_key, &[(dot(1, 2), "a")], 1);
-            let (call, outcome) = (fixture.call(get()), Ok(Reply::Read(reply)));
-            let replied = Observation::Replied { call: &call, outcome: &outcome };
-            assert_eq!(check(&mut fixture, 1_000, &replied).is_ok(), is_touch);
-        }
     }
 
     #[test]

@@ -41,10 +41,8 @@ impl Invariant for Failover {
             return Ok(());
         }
         self.checked += usize::from(!failed.is_empty());
-        let is_unavailable = matches!(
-            outcome,
-            None | Some(Err(ServerError::QuorumNotMet { .. } | ServerError::PreconditionUnchecked { .. }))
-        );
+        let is_unavailable =
+            matches!(outcome, None | Some(Err(ServerError::QuorumNotMet { .. } | ServerError::NoMajority { .. })));
         let latency = now.since(call.started_at);
         if !is_unavailable && latency <= limit {
             return Ok(());

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use sloop_protocol::causality::{
     CausalHistory, Context, ContextKey, DotRange, Operation, Version, VersionExtras, VersionSet,
@@ -99,7 +98,6 @@ impl Fixture {
             acknowledged,
             acked_attempt: None,
             region: None,
-            slow_node_rtt: Duration::ZERO,
         }
     }
 

@@ -80,8 +80,7 @@ fn is_permanent(key_model: &KeyModel, dot: Dot) -> bool {
         let version = history.get(dot).map(|created| &created.version);
         version.is_some_and(|version| !version.is_tombstone() && version.expires_at().is_none())
     };
-    // Under last write wins, a concurrent delete can remove a value that it has not seen.
-    !key_model.is_edited && has_value(dot) && others.all(|created| created.author.saw.is_disjoint(&duplicates))
+    has_value(dot) && others.all(|created| created.author.saw.is_disjoint(&duplicates))
 }
 
 #[cfg(test)]

@@ -8,9 +8,7 @@ mod zones;
 mod hints;
 mod restart;
 mod superseded;
-mod precondition;
-mod edits;
-mod atomic;
+mod deleted;
 mod expiry;
 mod replaced;
 mod overwritten;
@@ -93,16 +91,7 @@ pub(super) fn all() -> Invariants {
         ("readable", All, Box::new(restart::readable)),
         ("corruption", All, Box::new(restart::corruption)),
         ("superseded", Ordinary, Box::new(superseded::observe)),
-        ("precondition", Ordinary, Box::new(precondition::Preconditions::default())),
-        ("deleted", Ordinary, Box::new(precondition::deleted)),
-        ("edit_durability", Ordinary, Box::new(edits::durability)),
-        ("edit_order", Ordinary, Box::new(edits::order)),
-        ("one_value", Ordinary, Box::new(edits::one_value)),
-        ("no_revival", Ordinary, Box::new(edits::no_revival)),
-        ("first_replica", Ordinary, Box::new(atomic::FirstReplica::default())),
-        ("atomic_edit", Ordinary, Box::new(atomic::edit)),
-        ("one_winner", Ordinary, Box::new(precondition::one_winner)),
-        ("add_once", Ordinary, Box::new(atomic::AddOnce::default())),
+        ("deleted", Ordinary, Box::new(deleted::observe)),
         ("expiry", All, Box::new(expiry::Expiry::default())),
         ("replaced", Ordinary, Box::new(replaced::observe)),
         ("overwritten", Ordinary, Box::new(overwritten::Overwritten::default())),

@@ -144,8 +144,7 @@ mod tests {
 
     #[test]
     fn only_unknown_failures_may_take_effect() {
-        let failures =
-            [ServerError::QuorumNotMet { needed: 2, got: 1 }, ServerError::PreconditionUnchecked { needed: 2, got: 1 }];
+        let failures = [ServerError::QuorumNotMet { needed: 2, got: 1 }, ServerError::NoMajority { needed: 2, got: 1 }];
         let verdicts = failures.map(|failure| {
             let (mut once, mut fixture) = (Once::default(), RegisterFixture::new());
             fixture.exchange(put("1", 1), &Err(failure));

@@ -10,7 +10,7 @@ use sloop_wire::message::{Reply, Request, ServerError, WriteResult};
 use sloop_wire::types::{Dot, Key};
 
 use super::{Call, CheckResult, Instant, Invariant, KeyModel, Model, Observation, fail_on_key};
-use crate::checker::history::{CreatedVersion, client_operation};
+use crate::checker::history::client_operation;
 
 /// Lower bound on the deduplication window.
 const MIN_DEDUP_WINDOW: Duration = Duration::from_secs(DEDUP_WINDOW.as_secs() / 2);
@@ -62,20 +62,12 @@ fn check_first_attempt_is_new(model: &Model, call: &Call, written: &WriteResult)
     }
 }
 
-/// Checks that an operation really was applied and then superseded, if a reply says so. In an edited key, it may also
-/// have lost to a concurrent write that is more recent.
+/// Checks that an operation really was applied and then superseded, if a reply says so.
 fn check_superseded(model: &Model, call: &Call) -> CheckResult {
     let (key, key_model) = model.key_of(call);
     let Some(requested) = client_operation(&call.request) else { return Ok(()) };
     let duplicates = key_model.history.versions_of(&requested);
-    let supersedes = |other: &CreatedVersion, duplicate: Dot| {
-        let is_older = |own: &CreatedVersion| own.version.origin() < other.version.origin();
-        other.author.saw.contains(&duplicate)
-            || (key_model.is_edited
-                && !duplicates.contains(&other.version.dot)
-                && key_model.history.get(duplicate).is_some_and(is_older))
-    };
-    if key_model.history.versions().values().any(|other| duplicates.iter().any(|dot| supersedes(other, *dot))) {
+    if key_model.history.versions().values().any(|other| duplicates.iter().any(|dot| other.author.saw.contains(dot))) {
         return Ok(());
     }
     fail_on_key(key, format!("the reply says that {requested:?} was superseded, but no write superseded it"))

@@ -28,10 +28,9 @@ fn on_reply(model: &Model, call: &Call, WriteResult { dot, superseded, .. }: &Wr
     }
     let history = &key_model.history;
     let seen = || history.get(*dot).into_iter().flat_map(|created| created.author.saw.iter().copied());
-    // A touch goes with the value that it extends.
-    let was_seen = |other: Dot| [other, history.origin(other)].iter().any(|dot| history.descends_from(seen(), *dot));
     // The replicas that the author read from may already have dropped a late retry.
-    match superseded.iter().find(|other| !was_seen(**other) && !is_late_retry(key_model, **other)) {
+    match superseded.iter().find(|other| !history.descends_from(seen(), **other) && !is_late_retry(key_model, **other))
+    {
         Some(other) => fail_on_key(key, format!("{dot} replaced {other}, which its writer had not seen")),
         None => Ok(()),
     }
@@ -43,7 +42,7 @@ fn check_append(model: &Model, node: NodeIndex, Append { key, mutation, .. }: &A
     let before = model.nodes[node].data.get(key);
     let inputs = before.into_iter().chain([incoming]).flat_map(|versions| versions.as_slice());
     for removed in inputs.filter(|version| !after.contains(version.dot)) {
-        if !is_replaced(&model.keys[key], removed, after) && !has_lost(&model.keys[key], removed, after) {
+        if !is_replaced(&model.keys[key], removed, after) {
             let message = format!("n{node} lost {}, which nothing in {after:?} supersedes", removed.dot);
             return fail_on_key(key, message);
         }
@@ -54,16 +53,6 @@ fn check_append(model: &Model, node: NodeIndex, Append { key, mutation, .. }: &A
         }
         _ => Ok(()),
     }
-}
-
-/// Whether a version of an edited key may disappear although no write has seen it: because a write in the history of
-/// `after` is more recent, or has replaced the value that the version is a touch of.
-fn has_lost(key_model: &KeyModel, removed: &Version, after: &VersionSet) -> bool {
-    let origin = removed.origin();
-    let mut known = key_model.history.versions().values().filter(|created| after.history().covers(created.version.dot));
-    key_model.is_edited
-        && (known.any(|created| created.version.origin() > origin)
-            || key_model.history.get(origin.dot).is_some_and(|created| is_replaced(key_model, &created.version, after)))
 }
 
 /// Whether a write in the history of `after` superseded the version `removed` or a duplicate of it. Tombstones and

@@ -27,9 +27,7 @@ impl Invariant for UniqueDot {
                 ..
             } => {
                 for version in incoming.as_slice() {
-                    // A touch is appended together with its siblings, which are not new.
-                    let is_sibling = incoming.as_slice().len() > 1 && self.keys.get(&version.dot) == Some(key);
-                    if *is_new && !is_sibling {
+                    if *is_new {
                         self.check_created(model, key, version)?;
                     } else {
                         check_matches_original(model, key, version)?;
@@ -49,10 +47,6 @@ impl UniqueDot {
         let (history, dot) = (&model.keys[key].history, version.dot);
         if let Some(other) = self.keys.insert(dot, key.clone()) {
             return fail_on_key(key, format!("{dot} already identifies a version of {other}"));
-        }
-        // The values of edits are computed rather than requested, and the invariant `atomic_edit` checks them.
-        if model.keys[key].is_edited {
-            return Ok(());
         }
         let Some(value) = &version.value else {
             let is_requested = history.was_requested(None);

@@ -16,7 +16,7 @@ fn distance_causes_no_hedge_fallback_or_throttling() {
         let mut script = cluster(settings);
         let full_rate = stats(&script, 0).background_rate;
         for node in NODES {
-            for request in ["put ID 1-ID if-absent", "put k 2-ID as-sibling", "get k", "get k q=3"] {
+            for request in ["delete ID", "put k 2-ID as-sibling", "get k", "get k q=3"] {
                 // The throttle ignores a single slow request.
                 for client in ["ann", "bob"] {
                     let request = request.replace("ID", &format!("{client}-{node}"));

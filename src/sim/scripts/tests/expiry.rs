@@ -19,7 +19,7 @@ fn expiry_is_consistent_despite_clock_skew() {
              > wait 3s
              > get k at replica1 -> found nothing
              > get k at replica2 -> found nothing
-             > put k 2 if-absent at replica2 -> written
+             > put k 2 as-sibling at replica2 -> written
              > get k at replica1 -> found 2"
         ));
     }

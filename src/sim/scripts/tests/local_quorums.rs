@@ -35,7 +35,7 @@ fn every_kind_of_request_survives_a_cut() {
     for fault in ["wait 1s", "cut the region of replica1", "wait 1s", "wait 10s", "heal", "wait 1s"] {
         perform(&mut script, fault);
         for (writer, reader) in [(&replicas[0], &replicas[1]), (&spares[0], &spares[0])] {
-            for mode in ["", " if-unchanged", " in context", " retry"] {
+            for mode in ["", " in context", " retry"] {
                 value += 1;
                 expect(&mut script, &format!("put k {value} {LOCAL} op o{value}{mode} at {writer}"), "written");
                 expect(&mut script, &format!("get k {LOCAL} at {reader}"), &format!("found {value} "));

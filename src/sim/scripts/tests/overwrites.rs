@@ -121,7 +121,8 @@ fn put_replaces_a_tombstone_that_its_coordinator_missed() {
          > heal
          > wait 100ms
          > put k 2 at replica3 by ann -> written
-         > put k 3 if-unchanged at replica1 by ann -> written",
+         > put k 3 in context at replica1 by ann -> written
+         > stored k at replica1 -> 3",
     );
 }
 

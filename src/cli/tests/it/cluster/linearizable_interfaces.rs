@@ -39,11 +39,7 @@ fn http_tells_refusals_from_unknown_outcomes() {
 #[test]
 fn redis_races_have_one_winner_and_exact_sum() {
     let cluster = TestCluster::new(3, &["--redis", "127.0.0.1:0"]);
-    let connect = |node: usize| {
-        let mut client = RedisClient::connect(cluster.node(node).redis());
-        client.check(&[("SELECT 100", "OK")]);
-        client
-    };
+    let connect = |node: usize| RedisClient::connect(cluster.node(node).redis());
     let race = |mut client: RedisClient| {
         let replies = client.pipeline((0..20).flat_map(|n| [format!("SET lock{n} v NX PX 600000"), "INCR n".into()]));
         replies.iter().filter(|reply| *reply == "OK").count()
@@ -55,10 +51,6 @@ fn redis_races_have_one_winner_and_exact_sum() {
     assert_eq!(winners, 20);
     assert_eq!(cluster.sloop(0, &["get", "=db0/n"]).ok(), "60");
     connect(1).check(&[
-        ("SELECT 0", "OK"),
-        ("GET n", "nil"),
-        ("FLUSHALL", "OK"),
-        ("SELECT 100", "OK"),
         ("DBSIZE", ":21"),
         ("KEYS n*", "[n]"),
         ("GETSET n 7", "60"),
@@ -76,7 +68,7 @@ fn redis_races_have_one_winner_and_exact_sum() {
 fn redis_command_fails_without_a_majority() {
     let mut cluster = TestCluster::new(2, &["--redis", "127.0.0.1:0", "--partitions", "16"]);
     let mut client = RedisClient::connect(cluster.node(0).redis());
-    client.check(&[("SELECT 100", "OK"), ("INCR n", ":1")]);
+    client.check(&[("INCR n", ":1")]);
     cluster.kill(1);
     client.check(&[("GET n", "-TRYAGAIN ..")]);
 }

@@ -142,7 +142,7 @@ struct PendingRequest {
     timeout_at: Instant,
     /// `None` for a ping, and for a request that has failed over.
     responder: Option<oneshot::Sender<Result<ClientResponse>>>,
-    is_linearizable: bool,
+    needs_proposer: bool,
     /// Whether the request waits for a key to become absent, so that a healthy node may not respond for a long time.
     is_waiting: bool,
 }
@@ -155,9 +155,9 @@ impl PendingRequest {
     }
 }
 
-/// Returns whether a request is for a linearizable key. The client never puts such a request into a batch.
-pub(super) fn is_linearizable(request: &ClientRequest) -> bool {
-    matches!(request, ClientRequest::Single(request) if request.key().is_some_and(Key::is_linearizable))
+/// Returns whether a request writes a linearizable key. The client never puts such a request into a batch.
+pub(super) fn needs_proposer(request: &ClientRequest) -> bool {
+    request.is_write() && request.keys().any(Key::is_linearizable)
 }
 
 /// Connects to the first node that accepts the handshake, trying the seed nodes from index `start` and then `others`.
@@ -412,7 +412,7 @@ impl Connection {
                 let pending = PendingRequest {
                     timeout_at: now + timeout + RESPONSE_GRACE_PERIOD,
                     responder: Some(responder),
-                    is_linearizable: is_linearizable(&request),
+                    needs_proposer: needs_proposer(&request),
                     is_waiting: matches!(
                         request.requests(),
                         [Request::Put(Put { mode: WriteMode::WaitUntilAbsent, .. })]
@@ -477,7 +477,7 @@ impl Connection {
                 !is_silence_expected
             }
             Some(pinged_at) if pinged_at + FAIL_OVER_AFTER + network_time < now => {
-                for pending in self.pending.values_mut().filter(|pending| pending.is_linearizable) {
+                for pending in self.pending.values_mut().filter(|pending| pending.needs_proposer) {
                     pending.respond(Err(Error::connection(&self.remote.address, "the node stopped responding", true)));
                 }
                 true
@@ -500,7 +500,7 @@ impl Connection {
             let id = self.write_ping();
             let timeout_at = self.now() + PING_TIMEOUT + self.rtt.network_time();
             self.pending
-                .insert(id, PendingRequest { timeout_at, responder: None, is_linearizable: false, is_waiting: false });
+                .insert(id, PendingRequest { timeout_at, responder: None, needs_proposer: false, is_waiting: false });
         }
     }
 

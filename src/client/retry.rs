@@ -15,7 +15,7 @@ use tracing::{Instrument, debug, debug_span, trace};
 
 use super::client::Client;
 use super::clock::{TransferTimer, timeout_excluding};
-use super::connection::{QueuedRequest, is_linearizable};
+use super::connection::{QueuedRequest, needs_proposer};
 use super::error::{Error, Result, is_quorum_error};
 use super::hedge::{HedgePlan, PROBE_TIMEOUT, UNRESPONSIVE_AFTER};
 use super::routing::{ConnectionHandle, PoolCommand, RoutingTable};
@@ -119,10 +119,10 @@ impl Client {
     async fn execute_with_retries(&self, request: &ClientRequest) -> Result<ClientResponse> {
         let timeout = self.timeout_for(request.requests().first());
         let deadline = Instant::now() + timeout;
-        let is_linearizable = is_linearizable(request);
+        let needs_proposer = needs_proposer(request);
         // An attempt with too little time would only turn "nothing was written" into an unknown outcome.
-        let min_attempt_time = if is_linearizable { timeout / 10 } else { Duration::ZERO };
-        let max_backoff = if is_linearizable { MAX_FAILOVER_DELAY } else { MAX_RETRY_DELAY };
+        let min_attempt_time = if needs_proposer { timeout / 10 } else { Duration::ZERO };
+        let max_backoff = if needs_proposer { MAX_FAILOVER_DELAY } else { MAX_RETRY_DELAY };
         let limit = deadline + MAX_TRANSFER_TIME;
         let mut state =
             RetryState { timeout, deadline, limit, is_retry: false, has_send_time: true, tried_nodes: Vec::new() };
@@ -141,7 +141,7 @@ impl Client {
             state.has_send_time &= !matches!(error, Error::Server(ServerError::TooLate { .. }));
             let is_quorum_failure = matches!(&error, Error::Server(error) if is_quorum_error(error));
             let mut delay = retry_delay(&error, request, backoff);
-            if is_linearizable {
+            if needs_proposer {
                 // The register records the rejection of a retry, so no earlier attempt has applied or ever will.
                 if let Error::Server(
                     ServerError::PreconditionFailed { .. }
@@ -211,9 +211,9 @@ impl Client {
         let network_time = table.network_time(request, &outside);
         let replicas = || table.replicas(request).filter(|replica| !outside.contains(replica));
         // A hedge could make a second node propose, and its ballot would end that of the first.
-        let is_linearizable = is_linearizable(request);
+        let needs_proposer = needs_proposer(request);
         let HedgePlan { avoided, probe, hedge_after } =
-            if is_linearizable { HedgePlan::default() } else { hedger.plan(request, replicas(), network_time) };
+            if needs_proposer { HedgePlan::default() } else { hedger.plan(request, replicas(), network_time) };
         let tried_nodes = [&tried_nodes[..], &outside].concat();
         if let Some(node) = probe {
             self.probe(&table, request, node, hedge_after.unwrap_or(DEFAULT_HEDGE_DELAY + network_time));
@@ -261,7 +261,7 @@ impl Client {
                 response.await
             }))
         };
-        let raced = if is_linearizable {
+        let raced = if needs_proposer {
             timeout_excluding(deadline, transfer_time, pin!(first)).await.map(|response| (response, false))
         } else {
             let race = hedger.race(request.is_write(), hedge_after, network_time, transfer_time, (node, first), second);

@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::connection::{QueuedRequest, SharedConnectionState, is_linearizable};
+use super::connection::{QueuedRequest, SharedConnectionState, needs_proposer};
 use super::error::Result;
 use super::ring::{Target, Topology};
 
@@ -66,7 +66,7 @@ impl RoutingTable {
         let mut command = None;
         let is_eligible = |node: NodeId| !tried.contains(&node) && !self.backoff_until.contains_key(&node);
         if let Some((topology, partition, is_single)) = self.routing_partition(request) {
-            let replicas = if is_linearizable(request) {
+            let replicas = if needs_proposer(request) {
                 topology.replicas(partition).filter(|replica| topology.is_up(replica.node)).collect()
             } else {
                 self.nearest_replicas(topology, partition)

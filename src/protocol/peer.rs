@@ -55,6 +55,22 @@ pub enum PeerRequest {
     Vote(Vote),
     /// Show that the shard of this partition is running. Answered by [`PeerResponse::Stored`].
     Ping(Partition),
+    /// Confirm the register of a quorum read. Answered by [`PeerResponse::DigestMatch`] or [`Rejection::Unconfirmed`].
+    Confirm(Confirm),
+    /// Read a linearizable key without its proposer. Answered by [`PeerResponse::Outcome`] or
+    /// [`Rejection::Unconfirmed`].
+    QuorumRead(Key),
+}
+
+/// Asks a replica whether a register is its newest one, and whether it has durably voted for it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Confirm {
+    /// The linearizable key.
+    pub key: Key,
+    /// The sender's [epoch](Ballot::epoch), which the receiver must share.
+    pub epoch: u64,
+    /// The digest of the register, or `None` to confirm that the key is not stored.
+    pub digest: Option<u64>,
 }
 
 /// A proposer's request for a vote on a linearizable key. With its vote, an acceptor durably promises to refuse all
@@ -389,9 +405,9 @@ impl PeerRequest {
         match self {
             PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } => true,
             PeerRequest::Merge(merge) => !merge.versions.is_large(),
-            PeerRequest::Forward(_) | PeerRequest::Recover(_) => false,
+            PeerRequest::Forward(_) | PeerRequest::QuorumRead(_) | PeerRequest::Recover(_) => false,
             PeerRequest::Vote(vote) => vote.register().is_none_or(|register| !register.is_large()),
-            PeerRequest::Ping(_) => true,
+            PeerRequest::Ping(_) | PeerRequest::Confirm(_) => true,
             PeerRequest::Offer(_) | PeerRequest::Sending(_) | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) => false,
         }
@@ -401,7 +417,11 @@ impl PeerRequest {
     pub fn is_read(&self) -> bool {
         matches!(
             self,
-            PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::List(_) | PeerRequest::Vote(_)
+            PeerRequest::Fetch { .. }
+                | PeerRequest::FindOperation { .. }
+                | PeerRequest::List(_)
+                | PeerRequest::Vote(_)
+                | PeerRequest::Confirm(_)
         )
     }
 
@@ -414,7 +434,7 @@ impl PeerRequest {
             PeerRequest::Recover(_) => false,
             PeerRequest::Forward(request) => request.is_write(),
             PeerRequest::Vote(vote) => vote.is_accept(),
-            PeerRequest::Ping(_) => false,
+            PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => false,
         }
     }
 
@@ -436,6 +456,7 @@ impl PeerRequest {
             PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => Some(&merge.key),
             PeerRequest::Sending(key) | PeerRequest::Vote(Vote { key, .. }) => Some(key),
             PeerRequest::Fetch { key, .. } | PeerRequest::FindOperation { key, .. } => Some(key),
+            PeerRequest::Confirm(Confirm { key, .. }) | PeerRequest::QuorumRead(key) => Some(key),
             PeerRequest::Forward(request) => request.key(),
             PeerRequest::Recover(_) | PeerRequest::Ping(_) => None,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_) => None,
@@ -448,6 +469,8 @@ impl PeerRequest {
             PeerRequest::Merge(Merge { key, .. })
             | PeerRequest::Offer(Merge { key, .. })
             | PeerRequest::Sending(key)
+            | PeerRequest::Confirm(Confirm { key, .. })
+            | PeerRequest::QuorumRead(key)
             | PeerRequest::Vote(Vote { key, .. })
             | PeerRequest::Fetch { key, .. }
             | PeerRequest::FindOperation { key, .. } => ring.partition(key),
@@ -492,6 +515,8 @@ pub enum Rejection {
     Unreadable,
     /// The peer's stored versions of the key cannot be decoded. The next merge replaces them.
     Undecodable,
+    /// The peer cannot confirm a quorum read, which therefore needs other replicas or the proposer.
+    Unconfirmed,
     /// The peer is shutting down.
     ShuttingDown,
     /// The request timed out on the peer, which may still apply it.

@@ -8,7 +8,7 @@ use sloop_wire::types::Key;
 use super::causality::{Operation, OperationHash, Replacement, VersionSet};
 use super::io::{Cached, LoadMode, LoadResult, ScanPage, ScanResult};
 use super::limits::{MAX_HINT_OPERATIONS, MAX_LONG_WAITING_MERGES, PEER_REQUEST_TIMEOUT};
-use super::peer::{List, Merge, Page, PeerResponse, Rejection};
+use super::peer::{Confirm, List, Merge, Page, PeerResponse, Rejection};
 use super::state::ShardState;
 use super::state::continuations::{KeyTask, LoadPurpose, ReplyTo, Requester, ScanPurpose};
 use super::state::key_queues::KeyVersions;
@@ -102,7 +102,7 @@ pub(super) fn needs_values(state: &ShardState, requester: Requester, head: &Vers
     let Some(PendingResponse::Load(request)) = state.pending_responses.get(requester) else { return false };
     match &**request {
         ReplicaRequest::Merge(merge) => !merge.versions.replaces_values_of(head),
-        ReplicaRequest::Offer(_) => false,
+        ReplicaRequest::Offer(_) | ReplicaRequest::Confirm(_) => false,
         ReplicaRequest::FindOperation(..) | ReplicaRequest::Fetch(..) => true,
     }
 }
@@ -137,6 +137,15 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
         }
         ReplicaRequest::Offer(offer) => {
             serve_offer(state, reply_to, offer, &newest);
+            newest
+        }
+        ReplicaRequest::Confirm(Confirm { key, epoch, digest }) => {
+            let copy = newest.as_deref();
+            if copy.map(VersionSet::digest) == digest && state.may_confirm(state.ring.partition(&key), epoch, copy) {
+                state.respond_once_durable(reply_to, PeerResponse::DigestMatch, state.lsn_of(&key));
+            } else {
+                state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Unconfirmed));
+            }
             newest
         }
         ReplicaRequest::FindOperation(key, operation) => {

@@ -234,6 +234,10 @@ impl Shard {
     fn on_request(&mut self, reply_to: ReplyTo, request: Request, store: &mut impl LocalStore) {
         let Shard { state, coordinator, paxos, .. } = self;
         if let Some(key) = linearizable_key(&request) {
+            if matches!(request, Request::Get(_)) && request.validate().is_ok() {
+                let cached = store.get(&key);
+                return paxos.reader.start(state, &mut paxos.router, reply_to, key, cached);
+            }
             return paxos.router.on_request(state, reply_to, key, request);
         }
         if request.is_write()
@@ -286,6 +290,10 @@ impl Shard {
                 None => coordinator.on_forwarded(state, reply_to, *request, cached),
             },
             PeerRequest::Vote(vote) => acceptor::on_request(state, reply_to, vote, cached),
+            PeerRequest::Confirm(confirm) => {
+                replica::serve_when_loaded(state, reply_to, ReplicaRequest::Confirm(confirm), cached)
+            }
+            PeerRequest::QuorumRead(key) => paxos.reader.start(state, &mut paxos.router, reply_to, key, cached),
             PeerRequest::Ping(_) => state.respond(reply_to.requester, PeerResponse::Stored),
             PeerRequest::Fetch { key, known } => replica::on_fetch(state, reply_to, key, known, cached),
             PeerRequest::Merge(merge) => replica::on_merge(state, reply_to, merge, cached),
@@ -328,7 +336,7 @@ impl Shard {
 
     /// Routes the response or failure of an RPC to its continuation.
     fn on_response(&mut self, request: PendingRpc, response: PeerResult) {
-        let Shard { state, coordinator, paxos: Paxos { router, proposer }, repair, gc, .. } = self;
+        let Shard { state, coordinator, paxos: Paxos { reader, router, proposer }, repair, gc, .. } = self;
         let PendingRpc { to, partition, purpose, .. } = request;
         match purpose {
             RpcPurpose::Coordinator(requester, rpc) => coordinator.on_response(state, requester, rpc, to, response),
@@ -337,6 +345,7 @@ impl Shard {
             }
             RpcPurpose::PassedOn(ticket) => state.on_passed_on(ticket, to, response),
             RpcPurpose::Propose(requester, attempt) => router.on_response(state, requester, attempt, response),
+            RpcPurpose::QuorumRead(requester) => reader.on_response(state, router, requester, to, response),
             RpcPurpose::Vote(key, round, is_accept) => {
                 proposer.on_response(state, router, (&key, round, is_accept), to, response)
             }
@@ -367,6 +376,9 @@ impl Shard {
                 replica::on_fetch_loaded(state, requester, result)
             }
             LoadPurpose::Read(requester, attempt) => coordinator.on_local_read(state, requester, attempt, result),
+            LoadPurpose::QuorumRead(requester) => {
+                self.paxos.reader.on_loaded(state, &mut self.paxos.router, requester, result)
+            }
             LoadPurpose::KeyTasks(key) => {
                 self.on_key_loaded(load, &key, result);
                 self.recovery.run_copies(&mut self.state);
@@ -423,7 +435,7 @@ impl Shard {
     }
 
     fn run_task(&mut self, key: &Key, task: KeyTask, mut newest: KeyVersions) -> KeyVersions {
-        let Shard { state, coordinator, paxos: Paxos { router, proposer }, repair, gc, .. } = self;
+        let Shard { state, coordinator, paxos: Paxos { router, proposer, .. }, repair, gc, .. } = self;
         match task {
             KeyTask::Write(requester) => coordinator.on_key_loaded(state, requester, newest),
             KeyTask::Serve(requester) => replica::on_key_loaded(state, requester, newest),
@@ -450,7 +462,7 @@ impl Shard {
     }
 
     fn fail_task(&mut self, key: &Key, task: &KeyTask, unreadable: &Unreadable) {
-        let Shard { state, coordinator, paxos: Paxos { router, proposer }, repair, gc, .. } = self;
+        let Shard { state, coordinator, paxos: Paxos { router, proposer, .. }, repair, gc, .. } = self;
         match task {
             KeyTask::Write(requester) => coordinator.on_key_unreadable(state, *requester, unreadable),
             KeyTask::Propose(round) => proposer.on_key_unreadable(state, router, (key, *round), &unreadable.reason),

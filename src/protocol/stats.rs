@@ -63,6 +63,8 @@ pub struct Stats {
     pub paxos_accepts: u64,
     /// Accepts that only moved a register into the current ballot.
     pub paxos_rewrites: u64,
+    /// Reads of linearizable keys that a majority has confirmed without the proposer.
+    pub paxos_quorum_reads: u64,
     /// Writes of linearizable keys whose client was told that they may or may not take effect.
     pub paxos_unknown_outcomes: u64,
     /// Requests that this node forwarded to another coordinator.

@@ -142,6 +142,8 @@ points! {
         RequestPrepare "prepare",
         RequestAccept "accept",
         RequestPing "ping",
+        RequestConfirm "confirm",
+        RequestQuorumRead "quorum read",
         RoundAgree "gc round: agree",
         RoundDrain "gc round: drain",
         RoundFence "gc round: fence",
@@ -264,6 +266,8 @@ impl Coverage {
             PeerRequest::Recover(_) => CoveragePoint::RequestRecover,
             PeerRequest::Vote(vote) if vote.is_accept() => CoveragePoint::RequestAccept,
             PeerRequest::Vote(_) => CoveragePoint::RequestPrepare,
+            PeerRequest::Confirm(_) => CoveragePoint::RequestConfirm,
+            PeerRequest::QuorumRead(_) => CoveragePoint::RequestQuorumRead,
             PeerRequest::Ping(_) => CoveragePoint::RequestPing,
             PeerRequest::List(_) => CoveragePoint::RequestList,
             PeerRequest::Gc(gc) => match gc.step {
@@ -287,6 +291,7 @@ impl Coverage {
                 Rejection::WalFailed => CoveragePoint::RejectedWalFailed,
                 Rejection::Timeout => CoveragePoint::RejectedTooLate,
                 Rejection::NotHolder
+                | Rejection::Unconfirmed
                 | Rejection::HintsFull
                 | Rejection::Unreadable
                 | Rejection::Undecodable

@@ -119,6 +119,8 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
             None => format!("prepare {} in ballot {}", vote.key, ballot(vote.ballot)),
             Some(register) => format!("accept {} {} in ballot {}", vote.key, versions(register), ballot(vote.ballot)),
         },
+        PeerRequest::Confirm(confirm) => format!("confirm {}", confirm.key),
+        PeerRequest::QuorumRead(key) => format!("read {key}"),
         PeerRequest::Ping(_) => "ping".to_owned(),
         PeerRequest::Sending(key) => format!("still sending {key}"),
         PeerRequest::Fetch { key, .. } => format!("fetch {key}"),

@@ -11,16 +11,17 @@
 //!
 //! The network. An acceptor handles a request at any time or never. The proposer acts on the votes at any later time or
 //! never. Each register that was ever proposed can reach each node at any time, any number of times: this stands for
-//! hints, anti-entropy, cleanup, and accepts that arrive late or lose their response.
+//! hints, anti-entropy, cleanup, and accepts that arrive late or lose their response. In the scenarios with quorum
+//! reads, a late accept is also a step of its own, because it leaves a vote that a read may count.
 //!
 //! Reductions, which are argued and not checked. A register reaches a node just before a step looks at that node. A
 //! prepare is one step with its first vote. A round ends with the vote that completes its quorum, unless forgetting or
 //! garbage collection can come between; the catch-up stands for a prepare that ends late. A prepare whose response is
 //! lost can only prevent steps, and is left out. The scenario `unreduced` has only the first of these reductions.
 //!
-//! Left out: liveness and timing; several keys; five acceptors; two layout changes, or two rival layouts; the pages of
-//! a copy (it is one step here); the messages of garbage collection's drain and fence (one step here); a proposer's own
-//! promise that is not durable yet. States are compared by 64-bit hashes.
+//! Left out: liveness and timing; two quorum reads at once; several keys; five acceptors; two layout changes, or two
+//! rival layouts; the pages of a copy (it is one step here); the messages of garbage collection's drain and fence (one
+//! step here); a proposer's own promise that is not durable yet. States are compared by 64-bit hashes.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt::Arguments;
@@ -83,6 +84,10 @@ struct Round {
     is_old: bool,
 }
 
+/// A read without the proposer; `op` 0 is none.
+#[derive(Clone, Copy, Hash, Default)]
+struct QuorumRead { op: u8, at: usize, register: Id, stage: u8, confirmed: Nodes }
+
 #[derive(Clone, Copy, Hash, Default)]
 struct Node {
     promise: Ballot,
@@ -107,6 +112,9 @@ struct World {
     nodes: [Node; 4],
     proposed: [Register; 7],
     proposals: u8,
+    /// Who has voted for each register. A copy names its voter, and may return to that node after it has forgotten.
+    voters: [Nodes; 7],
+    read: QuorumRead,
     ballots: [Ballot; 4],
     /// What clients have seen, by operation. `after` has the operations that were answered before this one began.
     replies: [Reply; 5],
@@ -150,16 +158,18 @@ struct Scenario {
     /// The removed node has lost its disk, and D is the same node with an empty disk.
     loses_disk: bool,
     collects: bool,
+    quorum_reads: bool,
     mutant: Mutant,
 }
 
 const PLAIN: Scenario = Scenario {
     name: "", ops: &[Add, Cas(0, 5), Get], of_one_writer: 0, has_value: false, proposers: A | B, ballots: 3,
     retries: 0, results: 2, batches: false, is_unreduced: false, crashes: 0, may_forget: 0, old: A | B | C,
-    new: A | B | C, removed: 0, loses_disk: false, collects: false, mutant: Correct,
+    new: A | B | C, removed: 0, loses_disk: false, collects: false, quorum_reads: false, mutant: Correct,
 };
 const MOVE: Scenario = Scenario { new: B | C | D, proposers: A | C, ..PLAIN };
 const COLLECT: Scenario = Scenario { has_value: true, collects: true, ..PLAIN };
+const READ: Scenario = Scenario { ops: &[Add, Get, Get], quorum_reads: true, ballots: 2, ..PLAIN };
 
 const SCENARIOS: &[Scenario] = &[
     Scenario { name: "crash", ops: &[Add, Cas(0, 5), Get, Get], crashes: 1, ..PLAIN },
@@ -181,6 +191,13 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "collect-move", ops: &[Delete, Add], new: B | C | D, proposers: A | D, ..COLLECT },
     Scenario { name: "move-forget-b", ops: &[Add, Add], may_forget: B, ballots: 2, ..MOVE },
     Scenario { name: "move-forget-d", ops: &[Add, Add], may_forget: D, ballots: 2, ..MOVE },
+    Scenario { name: "read", ops: &[Add, Cas(0, 5), Get, Get], ballots: 3, crashes: 1, ..READ },
+    Scenario { name: "read-lease", ops: &[Lease(1), Lease(2), Get, Get], ..READ },
+    Scenario { name: "read-forget", may_forget: A | B | C, crashes: 1, ..READ },
+    Scenario { name: "read-move", new: B | C | D, proposers: A | C, ..READ },
+    Scenario { name: "read-remove", new: B | C | D, proposers: A | C, removed: A, ..READ },
+    Scenario { name: "read-grow", old: A, ..READ },
+    Scenario { name: "read-collect", ops: &[Delete, Add, Get, Get], has_value: true, collects: true, ..READ },
 ];
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -248,6 +265,14 @@ enum Mutant {
     TransferWithoutFloor,
     /// A node starts from an image that is older than a garbage collection.
     ImageBeforeCollection,
+    /// A quorum read counts a copy that came by repair.
+    CopyIsVote,
+    /// A quorum read continues although its node has lost the register. A node that is not a replica would do the same.
+    ReaderWithoutCopy,
+    /// A quorum read counts a node that has not recovered.
+    ReadBeforeRecovery,
+    /// A quorum read counts a node that is in a later epoch.
+    ReadInOldEpoch,
 }
 
 /// Each mutant, the scenario that catches it, and how many of its operations and ballots that takes.
@@ -264,6 +289,8 @@ const MUTANTS: &[(Mutant, &str, usize, usize)] = &[
     (RoundNotDrained, "collect", 3, 2), (CollectUnchosen, "collect", 4, 3), (NoFloor, "collect-retry", 2, 1),
     (ImageBeforeCollection, "collect-forget", 2, 2), (TransferWithoutFloor, "collect-move", 2, 2),
     (AllIsChosen, "crash", 4, 3), (RecoveryFromReadLayout, "move-forget-d", 2, 2),
+    (CopyIsVote, "read", 4, 2), (ReaderWithoutCopy, "read-forget", 3, 2), (ReadBeforeRecovery, "read-forget", 2, 1),
+    (ReadInOldEpoch, "read-remove", 2, 1),
 ];
 
 /// Takes each next world, with the words for the step that leads there.
@@ -356,6 +383,8 @@ impl World {
             w.nodes[from].round.register = w.higher(round.register, acceptor.held);
             let is_looked_at = s.is(MajorityIsChosen) || s.is(AllIsChosen);
             w.nodes[from].round.differ |= is_looked_at && round.register != acceptor.held;
+        } else {
+            w.record_vote(s, at, round.register);
         }
         next(&w, format_args!("{} votes for the {:?} of {}", NAME[at], round.phase, NAME[from]));
     }
@@ -557,6 +586,7 @@ impl World {
             }
             let on_disk = (w.crashes < s.crashes || s.may_forget != 0).then(|| w.nodes[at].on_disk.unwrap_or(held));
             (w.nodes[at].held, w.nodes[at].on_disk) = (w.higher(held, id), on_disk);
+            w.record_vote(s, at, id);
             w.nodes[at].round = Round { phase: Phase::Accept, replies, votes: 0, register: id, differ: false, ..round };
             let (name, value) = (NAME[at], register.value);
             next(&w, format_args!("{name} proposes register {id} (value {value}, from {held}{note}) for{ops}"));
@@ -591,8 +621,76 @@ impl World {
                 self.is_broken |= earlier != Reply::Unknown && earlier != reply;
             }
         }
+        self.check(s);
+    }
+
+    fn check(&mut self, s: &Scenario) {
         let value = u8::from(s.has_value);
         self.is_broken |= !self.is_explained(s, 0, Spec { value, has_ttl: false, revision: value, is_exact: true });
+    }
+}
+
+// ---- Quorum reads ----
+
+impl World {
+    fn record_vote(&mut self, s: &Scenario, at: usize, id: Id) {
+        if s.quorum_reads && self.nodes[at].held == id {
+            self.voters[id as usize] |= 1 << at;
+        }
+    }
+
+    /// An acceptor votes for a proposal whose round may have ended.
+    fn accept_late(&self, s: &Scenario, at: usize, next: Next) {
+        let node = self.nodes[at];
+        for id in (1..=self.proposals).filter(|id| self.higher(node.held, *id) != node.held) {
+            let ballot = self.proposed[id as usize].ballot;
+            let is_asked = s.replicas(ballot / 64) >> at & 1 == 1 && self.fenced_out >> id & 1 == 0;
+            if is_asked && node.promise <= ballot && node.stage <= ballot / 64 && node.recover_from == 0 {
+                let mut w = *self;
+                w.nodes[at].promise = ballot;
+                w.merge(at, id);
+                w.record_vote(s, at, id);
+                next(&w, format_args!("{} votes for register {id}, and the response is lost", NAME[at]));
+            }
+        }
+    }
+
+    /// A replica begins to read its own copy, or confirms that of the reader. A read that fails stays unanswered.
+    fn read(&self, s: &Scenario, at: usize, next: Next) {
+        let Node { held, stage, recover_from, .. } = self.nodes[at];
+        if recover_from != 0 && !s.is(ReadBeforeRecovery) {
+            return;
+        }
+        if self.read.op != 0 {
+            let is_asked = at != self.read.at && s.replicas(self.read.stage) >> at & 1 == 1;
+            if is_asked && held == self.read.register && (stage <= self.read.stage || s.is(ReadInOldEpoch)) {
+                self.confirm(s, at, next);
+            }
+            return;
+        }
+        let is_of_epoch = held == 0 || self.proposed[held as usize].ballot / 64 == stage;
+        if stage != 1 && s.replicas(stage) >> at & 1 == 1 && is_of_epoch {
+            for (mut w, Try { op, .. }) in self.with_try(s) {
+                if s.ops[op as usize - 1] == Get {
+                    w.read = QuorumRead { op, at, register: held, stage, confirmed: 0 };
+                    w.confirm(s, at, next);
+                }
+            }
+        }
+    }
+
+    /// Counts a durable copy if it is a vote or if the key is absent, and replies once there is a majority.
+    fn confirm(mut self, s: &Scenario, at: usize, next: Next) {
+        let QuorumRead { op, register: id, stage, .. } = self.read;
+        self.nodes[at].on_disk = None;
+        self.read.confirmed |= if id == 0 || s.is(CopyIsVote) { 1 << at } else { self.voters[id as usize] & 1 << at };
+        if 2 * self.read.confirmed.count_ones() <= s.replicas(stage).count_ones() {
+            return next(&self, format_args!("Get#{op} finds register {id} at {}", NAME[at]));
+        }
+        self.read = QuorumRead::default();
+        self.replies[op as usize] = s.apply(&mut self.proposed[id as usize], Try { op, is_retry: false });
+        self.check(s);
+        next(&self, format_args!("Get#{op} finds register {id} at {}, and returns it", NAME[at]));
     }
 }
 
@@ -603,7 +701,7 @@ impl World {
         let node = self.nodes[at];
         if self.crashes < s.crashes && (node.on_disk.is_some() || s.is(PromiseNotDurable)) {
             let mut w = *self;
-            w.restart(at);
+            w.restart(s, at);
             w.crashes += 1;
             w.nodes[at].held = node.on_disk.unwrap_or(node.held);
             w.nodes[at].promise = if s.is(PromiseNotDurable) { 0 } else { node.promise };
@@ -618,7 +716,7 @@ impl World {
         if !self.has_forgotten && self.ballots[0] != 0 && (s.may_forget & s.replicas(node.stage)) >> at & 1 == 1 {
             for stage in if s.old >> at & 1 == 1 { 0 } else { node.stage }..=node.stage {
                 let mut w = *self;
-                w.restart(at);
+                w.restart(s, at);
                 w.has_forgotten = true;
                 let recover_from = if s.is(NoRecovery) { 0 } else { s.sources(stage) & !(1 << at) };
                 let held = Id::from(s.is(ImageBeforeCollection));
@@ -646,9 +744,15 @@ impl World {
     }
 
     /// A member that restarts refuses the further steps of garbage collection.
-    fn restart(&mut self, at: usize) {
+    fn restart(&mut self, s: &Scenario, at: usize) {
         self.end_ballot(at);
-        self.nodes[at].on_disk = None;
+        if let Some(on_disk) = self.nodes[at].on_disk.take() {
+            let held = self.nodes[at].held;
+            self.voters[held as usize] &= !(u8::from(held != on_disk) << at);
+        }
+        if self.read.at == at && !s.is(ReaderWithoutCopy) {
+            self.read = QuorumRead::default();
+        }
         self.agreed = if self.is_fenced { self.agreed & !(1 << at) } else { 0 };
         self.tombstone = if self.is_fenced { self.tombstone } else { 0 };
     }
@@ -805,13 +909,14 @@ impl World {
         if s.has_value {
             (w.proposed[1], w.proposals) = (Register { ballot: 1, value: 1, revision: 1, ..Register::default() }, 1);
             each(A | C).for_each(|at| (w.nodes[at].held, w.nodes[at].promise) = (1, 1));
+            w.voters[1] = A | C;
         }
         w
     }
 
     fn steps(&self, s: &Scenario, next: Next) {
         let has_tries = self.tried.count_ones() < s.ops.len() as u32 || self.retries < s.retries;
-        if !has_tries && self.nodes.iter().all(|node| node.round.batch[0].op == 0) {
+        if !has_tries && self.read.op == 0 && self.nodes.iter().all(|node| node.round.batch[0].op == 0) {
             return;
         }
         for at in each(s.old | s.new).filter(|at| self.is_alive(s, *at)) {
@@ -823,6 +928,10 @@ impl World {
             }
             if s.is_unreduced {
                 self.promise_late(at, next);
+            }
+            if s.quorum_reads {
+                self.accept_late(s, at, next);
+                self.after_repair(s, at, next, |w, next| w.read(s, at, next));
             }
             self.fail(s, at, next);
             self.change_layout(s, at, next);

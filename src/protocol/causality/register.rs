@@ -5,7 +5,9 @@
 //! [rank](VersionSet::rank), and a merge keeps the higher one. That is also what a Paxos acceptor does, so hints,
 //! repair and transfers can spread registers like any other versions.
 
-use sloop_wire::types::{ActorId, Dot, Value, WallTime};
+use std::sync::Arc;
+
+use sloop_wire::types::{ActorId, Dot, NodeId, Value, WallTime};
 use smallvec::smallvec;
 
 use super::{CausalHistory, DotRange, Version, VersionExtras, VersionSet};
@@ -51,6 +53,9 @@ pub struct Register {
     pub results: Vec<OperationResult>,
     /// The highest operation number that has been evicted from `results`.
     pub forgotten: u64,
+    /// The node that stored this copy as its vote. Hints, repair and transfers leave it as it is, so their copies name
+    /// another node than the one that holds them. It is not part of the digest.
+    pub voter: Option<NodeId>,
 }
 
 /// The result of a write. Together with the request, it determines the reply, so a retry gets the same one.
@@ -154,6 +159,16 @@ impl VersionSet {
         self.versions.first()?.register()
     }
 
+    /// Returns the copy of a register that `voter` stores as its vote.
+    #[must_use]
+    pub fn with_voter(mut self: Arc<Self>, voter: NodeId) -> Arc<VersionSet> {
+        let extras = Arc::make_mut(&mut self).versions.first_mut().and_then(|version| version.extras.as_mut());
+        if let Some(register) = extras.and_then(|extras| extras.register.as_mut()) {
+            register.voter = Some(voter);
+        }
+        self
+    }
+
     /// Returns the position of a register in the order of proposals, or `None` for ordinary versions.
     #[inline]
     pub fn rank(&self) -> Option<(Ballot, Dot)> {
@@ -184,7 +199,7 @@ mod tests {
                 ..OperationResult::default()
             };
             let results = (0..proposer).map(result).collect();
-            let register = Register { ballot, revision: 9 - counter, results, forgotten: 2 };
+            let register = Register { ballot, revision: 9 - counter, results, forgotten: 2, voter: None };
             register.into_versions(counter, value, WallTime(1), None)
         })
     }

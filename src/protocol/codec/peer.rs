@@ -22,6 +22,8 @@
 //! 0x31  accept    key, flags u8 (1 rewrite), versions (a register, which contains the ballot)
 //! 0x32  recover   count u32, entries (partition u16, leaves u64, a digest u64 for each of these leaves)
 //! 0x33  ping      partition u16
+//! 0x34  confirm   key, epoch u64, flags u8 (1 stored), [digest u64]
+//! 0x35  read      key
 //!
 //! kind  response  body
 //! 0xa0  stored
@@ -75,8 +77,8 @@ use crate::io::SenderState;
 use crate::limits::{MAX_PAGE_ENTRIES, MAX_RECOVERY_PARTITIONS};
 use crate::merkle::{LeafSet, RegisterLeaves};
 use crate::peer::{
-    AcceptorState, AcceptorStatus, Compare, GcRequest, GcStep, List, Merge, Page, PeerRequest, PeerResponse, Pull,
-    PullScope, PulledPage, Rejection, TreeLevel, Vote, VoteKind,
+    AcceptorState, AcceptorStatus, Compare, Confirm, GcRequest, GcStep, List, Merge, Page, PeerRequest, PeerResponse,
+    Pull, PullScope, PulledPage, Rejection, TreeLevel, Vote, VoteKind,
 };
 
 const MERGE: u8 = 0x21;
@@ -95,6 +97,8 @@ const PREPARE: u8 = 0x30;
 const ACCEPT: u8 = 0x31;
 const RECOVER: u8 = 0x32;
 const PING: u8 = 0x33;
+const CONFIRM: u8 = 0x34;
+const QUORUM_READ: u8 = 0x35;
 
 const STORED: u8 = 0xa0;
 const DIGEST_MATCH: u8 = 0xa1;
@@ -191,7 +195,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
         },
         PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::Compare(_) => 0,
         PeerRequest::Vote(vote) => vote.register().map_or(0, |register| register.bytes()),
-        PeerRequest::Sending(_) | PeerRequest::Ping(_) => 0,
+        PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => 0,
     };
     OVERHEAD_BYTES + payload_bytes
 }
@@ -241,6 +245,8 @@ fn request_kind(request: &PeerRequest) -> u8 {
         PeerRequest::Vote(vote) if vote.is_accept() => ACCEPT,
         PeerRequest::Vote(_) => PREPARE,
         PeerRequest::Ping(_) => PING,
+        PeerRequest::Confirm(_) => CONFIRM,
+        PeerRequest::QuorumRead(_) => QUORUM_READ,
         PeerRequest::List(_) => LIST,
         PeerRequest::Gc(_) => GC_REQUEST,
     }
@@ -274,6 +280,12 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
         PeerRequest::List(list) => put_range(out, list.partition, &list.prefix, list.after.as_ref(), list.limit),
         PeerRequest::Gc(gc) => put_gc_request(out, gc),
         PeerRequest::Vote(vote) => put_vote(out, vote),
+        PeerRequest::Confirm(Confirm { key, epoch, digest }) => {
+            put_key(out, key);
+            out.put_u64_le(*epoch);
+            put_option(out, *digest, |out, digest| out.put_u64_le(digest));
+        }
+        PeerRequest::QuorumRead(key) => put_key(out, key),
         PeerRequest::Ping(partition) => out.put_u16_le(partition.0),
     }
 }
@@ -285,7 +297,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 /// read the next frame.
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
-    if !matches!(frame.kind, MERGE..=LIST | OFFER..=PING) {
+    if !matches!(frame.kind, MERGE..=LIST | OFFER..=QUORUM_READ) {
         return Err(unknown_tag("request kind", frame.kind));
     }
     let layout = get_layout_id(body)?;
@@ -314,6 +326,12 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
         PULL => PeerRequest::Pull(Box::new(get_pull(body)?)),
         PREPARE => PeerRequest::Vote(get_prepare(body)?),
         ACCEPT => PeerRequest::Vote(get_accept(body)?),
+        CONFIRM => PeerRequest::Confirm(Confirm {
+            key: body.key()?,
+            epoch: body.u64("epoch")?,
+            digest: body.option("flags", |body| body.u64("digest"))?,
+        }),
+        QUORUM_READ => PeerRequest::QuorumRead(body.key()?),
         PING => PeerRequest::Ping(body.partition()?),
         RECOVER => PeerRequest::Recover(get_recover(body)?),
         GC_REQUEST => PeerRequest::Gc(Box::new(get_gc_request(body)?)),
@@ -561,7 +579,7 @@ fn get_optional_versions(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {
 }
 
 /// The reason codes of the rejections that carry no data.
-const REJECTION_CODES: [(u8, Rejection); 11] = [
+const REJECTION_CODES: [(u8, Rejection); 12] = [
     (1, Rejection::Overloaded),
     (2, Rejection::DiskFull),
     (3, Rejection::WalFailed),
@@ -573,6 +591,7 @@ const REJECTION_CODES: [(u8, Rejection); 11] = [
     (10, Rejection::Undecodable),
     (11, Rejection::NotHolder),
     (12, Rejection::DiskHung),
+    (13, Rejection::Unconfirmed),
 ];
 
 fn put_rejection(out: &mut BytesMut, rejection: Rejection) {

@@ -14,7 +14,8 @@
 //! head     = versions with empty values, total length of the omitted values varint; only in the LSM tree
 //!
 //! ballot   = epoch varint, count varint, proposer u64
-//! register = ballot, revision varint, forgotten varint, count varint, results in writer order
+//! register = ballot, revision varint, forgotten varint, flags u8 (1 voter), [voter u64], count varint,
+//!            results in writer order
 //! result   = writer u64, number varint, digest u64, decided_at varint, verdict u8, revision varint,
 //!            expires_at varint (0 for never), sum varint, has previous u8, [length varint, previous value]
 //! acceptor = promised ballot, floor revision varint, floor operation varint
@@ -28,7 +29,7 @@ use sloop_wire::codec::{
     put_varint, unknown_tag,
 };
 use sloop_wire::limits::{MAX_OPERATION_ID_BYTES, MAX_VALUE_BYTES};
-use sloop_wire::types::{ActorId, Dot, OperationId, Value, WallTime};
+use sloop_wire::types::{ActorId, Dot, NodeId, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
 use crate::causality::{
@@ -241,10 +242,11 @@ pub fn get_acceptor(from: &mut Reader) -> Result<AcceptorRecord> {
     Ok(AcceptorRecord { promise, floor })
 }
 
-fn put_register(out: &mut impl BufMut, Register { ballot, revision, results, forgotten }: &Register) {
+fn put_register(out: &mut impl BufMut, Register { ballot, revision, results, forgotten, voter }: &Register) {
     put_ballot(out, *ballot);
     put_varint(out, *revision);
     put_varint(out, *forgotten);
+    put_option(out, *voter, |out, voter| out.put_u64_le(voter.0));
     put_varint(out, results.len() as u64);
     for result in results {
         out.put_u64_le(result.writer);
@@ -263,6 +265,7 @@ fn get_register(from: &mut Reader) -> Result<Register> {
     let ballot = get_ballot(from)?;
     let revision = from.varint("revision")?;
     let forgotten = from.varint("forgotten")?;
+    let voter = from.option("voter", |from| from.u64("voter").map(NodeId))?;
     let count = from.varint_count("results", UNLIMITED, MIN_RESULT_BYTES)?;
     let mut results: Vec<OperationResult> = Vec::with_capacity(count);
     for _ in 0..count {
@@ -282,7 +285,7 @@ fn get_register(from: &mut Reader) -> Result<Register> {
             previous: from.option("previous value", get_value)?,
         });
     }
-    Ok(Register { ballot, revision, results, forgotten })
+    Ok(Register { ballot, revision, results, forgotten, voter })
 }
 
 fn get_version(from: &mut Reader) -> Result<Version> {

@@ -52,7 +52,7 @@ fn vote(state: &mut ShardState, reply_to: ReplyTo, request: Vote, mut newest: Ke
         }
         VoteKind::Prepare { .. } => PeerResponse::Versions(newest.clone()),
         VoteKind::Accept { register, .. } => {
-            newest = state.merge(&key, &register, newest).0;
+            newest = state.merge(&key, &register.with_voter(state.view.me), newest).0;
             PeerResponse::Stored
         }
     };

@@ -2,7 +2,8 @@
 //! Replicated State Machines without logs", 2018).
 //!
 //! ```text
-//!   router     finds a proposer for each request, and retries it until it has an outcome
+//!   reader     serves the gets of keys at rest, without a proposer
+//!   router     finds a proposer for any other request, and retries it until it has an outcome
 //!   proposer   runs one round at a time for each key, with all requests that have arrived since the last one
 //!   tracker    sends a prepare or an accept, and counts the votes
 //!   acceptor   votes for the rounds of other nodes
@@ -12,6 +13,7 @@
 
 pub(crate) mod acceptor;
 mod proposer;
+mod reader;
 mod register;
 mod edit;
 mod tracker;
@@ -22,6 +24,7 @@ mod router;
 mod writers;
 
 use proposer::Proposer;
+use reader::Reader;
 use router::Router;
 use sloop_wire::types::{ActorId, Instant};
 
@@ -32,6 +35,7 @@ use crate::store::LocalStore;
 /// The requests for linearizable keys that a shard is handling.
 #[derive(Debug)]
 pub(crate) struct Paxos {
+    pub(crate) reader: Reader,
     pub(crate) router: Router,
     pub(crate) proposer: Proposer,
 }
@@ -41,6 +45,7 @@ impl Paxos {
         // The spare actor is random for each start, but may itself create dots later.
         let random = seahash::hash([config.spare_actor.0, config.seed].map(u64::to_le_bytes).as_flattened());
         Paxos {
+            reader: Reader::new(config.seed),
             router: Router::new(config.seed, random),
             proposer: Proposer::new(config.seed, ActorId::new(config.view.me, random)),
         }
@@ -58,7 +63,7 @@ impl Paxos {
     /// Routes requests and starts rounds. This follows each input, so that no round starts in the middle of the tasks
     /// of a key.
     pub(crate) fn run(&mut self, state: &mut ShardState, store: &mut impl LocalStore) {
-        let Paxos { router, proposer } = self;
+        let Paxos { router, proposer, .. } = self;
         loop {
             if std::mem::take(&mut state.ballots.has_ended) {
                 proposer.abort_ended_rounds(state, router);
@@ -82,12 +87,13 @@ impl Paxos {
         if self.in_flight() == 0 {
             return None;
         }
-        self.router.next_timer().into_iter().chain(self.proposer.next_timer()).min()
+        [self.reader.next_timer(), self.router.next_timer(), self.proposer.next_timer()].into_iter().flatten().min()
     }
 
     /// Fires the timers that have expired, and fails the requests whose deadline has passed.
     pub(crate) fn on_timers(&mut self, state: &mut ShardState) {
-        let Paxos { router, proposer } = self;
+        let Paxos { reader, router, proposer } = self;
+        reader.fire_timers(state, router);
         if router.time_out(state) {
             proposer.forget_finished(router);
         }
@@ -106,6 +112,6 @@ impl Paxos {
     /// Returns the number of entries in all tables.
     #[inline]
     pub(crate) fn in_flight(&self) -> usize {
-        self.router.len() + self.proposer.len()
+        self.reader.len() + self.router.len() + self.proposer.len()
     }
 }

@@ -137,7 +137,8 @@ impl<'a> Batch<'a> {
         if self.value.is_some() { self.register.revision } else { 0 }
     }
 
-    fn read(&self, key: &Key) -> ReadResult {
+    /// Returns the result of a get, without a quorum report.
+    pub(super) fn read(&self, key: &Key) -> ReadResult {
         let Batch { written_at, expires_at, .. } = *self;
         let revision = self.visible_revision();
         let sibling = self.value.clone().map(|value| Sibling { dot: dot_of(revision), value, written_at, expires_at });

@@ -92,6 +92,8 @@ pub(crate) enum RpcPurpose {
     PassedOn(TicketId),
     /// The given attempt of a request for a linearizable key, which the receiver is to propose.
     Propose(Requester, u32),
+    /// A confirmation for a quorum read, or the whole read if it is delegated.
+    QuorumRead(Requester),
     /// The prepare or, if the flag is set, the accept of a Paxos round.
     Vote(Key, RoundId, bool),
     /// A ping of a coordinator, proposer or acceptor whose response is late.
@@ -123,6 +125,8 @@ pub(crate) enum RpcPurpose {
 pub(crate) enum LoadPurpose {
     /// A client's or peer's read of the durable versions, with its attempt number.
     Read(Requester, u32),
+    /// The local copy for a quorum read of a linearizable key.
+    QuorumRead(Requester),
     /// The tasks in the key's queue.
     KeyTasks(Key),
     /// The delivery of a hint.

@@ -8,7 +8,7 @@ use super::continuations::{ReplyTo, Requester};
 use crate::causality::OperationHash;
 use crate::ids::Lsn;
 use crate::limits::MAX_SCANS_IN_FLIGHT;
-use crate::peer::{Merge, PeerResponse, Rejection, Vote};
+use crate::peer::{Confirm, Merge, PeerResponse, Rejection, Vote};
 
 /// What the response to a peer's request is waiting for.
 #[derive(Debug)]
@@ -34,6 +34,7 @@ pub(crate) enum PendingResponse {
 pub(crate) enum ReplicaRequest {
     Merge(Merge),
     Offer(Merge),
+    Confirm(Confirm),
     FindOperation(Key, OperationHash),
     /// Read the durable versions, and send them unless they have this digest.
     Fetch(Key, Option<u64>),
@@ -47,6 +48,7 @@ impl ReplicaRequest {
     pub(crate) fn key(&self) -> &Key {
         match self {
             ReplicaRequest::Merge(merge) | ReplicaRequest::Offer(merge) => &merge.key,
+            ReplicaRequest::Confirm(confirm) => &confirm.key,
             ReplicaRequest::FindOperation(key, _) | ReplicaRequest::Fetch(key, _) => key,
         }
     }

@@ -56,6 +56,7 @@ impl PendingRpc {
                 self.purpose,
                 RpcPurpose::Coordinator(_, RequestRpc::Forward { .. })
                     | RpcPurpose::Propose(..)
+                    | RpcPurpose::QuorumRead(_)
                     | RpcPurpose::Ping(_)
                     | RpcPurpose::Announcement
                     | RpcPurpose::Gc(_)
@@ -101,6 +102,7 @@ impl RpcPurpose {
         match self {
             RpcPurpose::Coordinator(..) | RpcPurpose::ToGateway(..) | RpcPurpose::PassedOn(_) => Traffic::Request,
             RpcPurpose::Propose(..) | RpcPurpose::Vote(..) | RpcPurpose::Ping(_) => Traffic::Request,
+            RpcPurpose::QuorumRead(_) => Traffic::Request,
             RpcPurpose::Hint(_) => Traffic::Hint,
             RpcPurpose::Session(_, traffic) => *traffic,
             RpcPurpose::Recover(_) => Traffic::Check,
@@ -221,6 +223,7 @@ impl ShardState {
                 self.peers.on_response(request.peer, is_read.then_some(latency));
                 if request.due_at > request.sent_at
                     && let RpcPurpose::Coordinator(Requester::Client(client), _)
+                    | RpcPurpose::QuorumRead(Requester::Client(client))
                     | RpcPurpose::ToGateway(Requester::Client(client), ..) = request.purpose
                 {
                     self.network_waits.record(client, request.sent_at, request.due_at.min(self.now.instant));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_wire::ring::Partition;
 
 use super::ShardState;
+use crate::causality::VersionSet;
 use crate::peer::{AcceptorStatus, PullScope};
 
 /// The status of this shard's acceptor in each partition.
@@ -12,6 +13,7 @@ use crate::peer::{AcceptorStatus, PullScope};
 pub(crate) struct AcceptorStatuses {
     at_start: AcceptorStatus,
     changed: BTreeMap<Partition, AcceptorStatus>,
+    losses: u64,
 }
 
 impl AcceptorStatuses {
@@ -20,6 +22,7 @@ impl AcceptorStatuses {
         let at_start = if is_first_boot { AcceptorStatus::Recovered } else { AcceptorStatus::Restarted };
         AcceptorStatuses {
             at_start,
+            losses: 0,
             changed: missing.iter().map(|partition| (*partition, AcceptorStatus::Damaged)).collect(),
         }
     }
@@ -30,6 +33,12 @@ impl AcceptorStatuses {
 
     pub(crate) fn set(&mut self, partition: Partition, status: AcceptorStatus) {
         self.changed.insert(partition, status);
+        self.losses += u64::from(status == AcceptorStatus::Damaged);
+    }
+
+    /// Returns how often a partition has been damaged since the shard started.
+    pub(crate) fn losses(&self) -> u64 {
+        self.losses
     }
 }
 
@@ -41,6 +50,12 @@ impl ShardState {
             && self.acceptor_statuses.get(partition) == AcceptorStatus::Recovered
             && !self.is_missing(partition)
             && self.view.serves_reads(partition)
+    }
+
+    /// Returns whether this shard's copy of a key counts towards a quorum read in `epoch`: it is absent, or a vote.
+    pub(crate) fn may_confirm(&self, partition: Partition, epoch: u64, copy: Option<&VersionSet>) -> bool {
+        let is_vote = |copy: &VersionSet| copy.register().is_some_and(|register| register.voter == Some(self.view.me));
+        self.epoch() == epoch && self.may_vote(partition) && copy.is_none_or(is_vote)
     }
 
     /// Returns whether a peer may pull these keys of a partition. The partition may be outside the ring.

@@ -180,10 +180,11 @@ def test_replicas_come_before_other_nodes():
     assert node_for(new_router(down="c")) == "a"
 
 
-def test_only_linearizable_keys_ignore_distance():
+def test_only_linearizable_writes_ignore_distance():
     router = new_router()
     router.on_ring(new_ring(), "c", 0.05)
-    assert (node_for(router), node_for(router, "=key")) == ("a", "c")
+    assert (node_for(router), node_for(router, "=key")) == ("a", "a")
+    assert router.route(_commands.delete("=key"), (), 0).target.node == "c"
     router.on_ring(new_ring(), "c", 0.003)
     assert node_for(router) == "c"
 

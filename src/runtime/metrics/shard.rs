@@ -19,7 +19,7 @@ pub(super) type Metric<T> = (&'static str, &'static str, Getter<T>);
 /// The name, help text and label name of a metric that has one label besides `core`.
 type Family = (&'static str, &'static str, &'static str);
 
-const COUNTERS: [Metric<Stats>; 26] = [
+const COUNTERS: [Metric<Stats>; 27] = [
     ("sloop_quorum_failures_total", "Requests that failed to reach their quorum.", |stats| stats.quorum_failures),
     ("sloop_requests_forwarded_total", "Requests forwarded to a replica of the key.", |stats| stats.forwarded),
     ("sloop_stale_reads_total", "Reads that found a stale replica.", |stats| stats.stale_reads),
@@ -54,6 +54,7 @@ const COUNTERS: [Metric<Stats>; 26] = [
     }),
     ("sloop_paxos_prepares_total", "Prepare phases started.", |stats| stats.paxos_prepares),
     ("sloop_paxos_accepts_total", "Accept phases started.", |stats| stats.paxos_accepts),
+    ("sloop_paxos_quorum_reads_total", "Linearizable reads without the proposer.", |stats| stats.paxos_quorum_reads),
     ("sloop_paxos_rewrites_total", "Accepts that only moved a key into a new ballot.", |stats| stats.paxos_rewrites),
     ("sloop_paxos_unknown_outcomes_total", "Linearizable writes that failed but may take effect.", |stats| {
         stats.paxos_unknown_outcomes

@@ -11,6 +11,7 @@ mod local_quorums;
 mod overwrites;
 mod paxos_recovery;
 mod paxos_rounds;
+mod quorum_reads;
 mod regions;
 mod register_collection;
 mod repair;

@@ -29,8 +29,8 @@ use crate::codec::peer::PeerEnvelope;
 use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet, RegisterLeaves};
 use crate::peer::{
-    AcceptorState, AcceptorStatus, Compare, GcRequest, GcStep, List, Merge, PeerRequest, PeerResponse, Pull, PullScope,
-    Rejection, TreeLevel, Vote, VoteKind,
+    AcceptorState, AcceptorStatus, Compare, Confirm, GcRequest, GcStep, List, Merge, PeerRequest, PeerResponse, Pull,
+    PullScope, Rejection, TreeLevel, Vote, VoteKind,
 };
 
 fn bytes(length: impl Into<prop::collection::SizeRange>) -> BoxedStrategy<Bytes> {
@@ -574,6 +574,12 @@ fn peer_request() -> BoxedStrategy<PeerRequest> {
         key().prop_map(PeerRequest::Sending),
         vote().prop_map(PeerRequest::Vote),
         partition().prop_map(PeerRequest::Ping),
+        (key(), any::<u64>(), any::<Option<u64>>()).prop_map(|(key, epoch, digest)| PeerRequest::Confirm(Confirm {
+            key,
+            epoch,
+            digest
+        })),
+        key().prop_map(PeerRequest::QuorumRead),
         (key(), any::<Option<u64>>()).prop_map(|(key, known)| PeerRequest::Fetch { key, known }),
         (key(), operation_hash()).prop_map(|(key, operation)| PeerRequest::FindOperation { key, operation }),
         request().prop_map(|request| PeerRequest::Forward(Box::new(request))),
@@ -598,6 +604,7 @@ fn rejection() -> BoxedStrategy<Rejection> {
         any::<u32>().prop_map(Rejection::StaleRound),
         Just(Rejection::NoData),
         Just(Rejection::NotHolder),
+        Just(Rejection::Unconfirmed),
         Just(Rejection::Overloaded),
         Just(Rejection::DiskFull),
         Just(Rejection::DiskHung),

@@ -29,8 +29,8 @@ use crate::codec::peer::{
 use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::{
-    Compare, GcRequest, GcStep, List, Merge, Page as PeerPage, PeerRequest, PeerResponse, Pull, Rejection, TreeLevel,
-    Vote, VoteKind,
+    Compare, Confirm, GcRequest, GcStep, List, Merge, Page as PeerPage, PeerRequest, PeerResponse, Pull, Rejection,
+    TreeLevel, Vote, VoteKind,
 };
 
 const BALLOT: Ballot = Ballot { epoch: 2, count: 3, proposer: ActorId(0xa) };
@@ -507,6 +507,8 @@ fn peer_requests() -> Vec<Sample> {
         ("sending", PeerRequest::Sending(key("cart:17"))),
         ("prepare", vote(VoteKind::Prepare { known: Some(0x1234) })),
         ("accept", vote(VoteKind::Accept { register, is_rewrite: true })),
+        ("confirm", PeerRequest::Confirm(Confirm { key: key("=k"), epoch: 2, digest: Some(7) })),
+        ("quorum-read", PeerRequest::QuorumRead(key("=k"))),
         ("ping", PeerRequest::Ping(Partition(5))),
         ("fetch", fetch(None)),
         ("fetch-known", fetch(Some(0x1234))),
@@ -606,7 +608,8 @@ fn stored() -> Vec<Sample> {
         sum: -1,
         previous: Some(text("0")),
     };
-    let register = Register { ballot: BALLOT, revision: 1_000, results: vec![result], forgotten: 4 };
+    let register =
+        Register { ballot: BALLOT, revision: 1_000, results: vec![result], forgotten: 4, voter: Some(NodeId(7)) };
     vec![
         Sample::versions("empty", VersionSet::default()),
         Sample::versions("two", two_versions()),

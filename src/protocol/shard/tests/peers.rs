@@ -86,8 +86,10 @@ fn drain_waits_for_a_paxos_round() {
     Arc::make_mut(&mut config.view).epoch = 1;
     let mut harness = Harness { shard: Shard::new(Instant(0), config), is_cached: true, ..Harness::new() };
     let partition = harness.shard.state.ring.partition(&key("=a"));
-    let id = harness.request(Request::Get(Get::new(key("=a"))));
+    let id = harness.request(put("=a", "1"));
     assert!(matches!(harness.shard.in_flight(partition).first(), Some(InFlight::Round(_))));
+    // One fsync is for the promise, and one for the register.
+    harness.sync();
     harness.sync();
     assert!(harness.outcome(id).is_ok() && harness.shard.in_flight(partition).is_empty());
 }

@@ -76,18 +76,18 @@ class Router:
         """Returns the best open connection for a request, and adds a better one to `wanted`.
 
         In order of preference, that is the right core of the nearest live replica, another core of that replica,
-        another replica, or any node, which forwards the request. For a linearizable key, the first live replica takes
-        the place of the nearest, because it is the proposer.
+        another replica, or any node, which forwards the request. To write a linearizable key, the first live replica
+        takes the place of the nearest, because it is the proposer.
         """
-        partition, is_linearizable, is_local = None, False, False
+        partition, needs_proposer, is_local = None, False, False
         if ring := self.ring:
             partition = partition_of(request.key, ring.partitions) if request.key else request.partition
-            is_linearizable = request.is_linearizable
+            needs_proposer = request.is_linearizable and request.kind in WRITES
             if request.quorum:
                 is_local = request.quorum == LOCAL_QUORUM
-            elif not is_linearizable:
+            elif not request.is_linearizable:
                 is_local = ring.local_writes if request.kind in WRITES else ring.local_reads
-        kind = partition, is_linearizable, is_local
+        kind = partition, needs_proposer, is_local
         if tried:
             return self._choose(*kind, tried, now)
         route = self._routes.get(kind)
@@ -176,7 +176,7 @@ class Router:
             self._routes.clear()
 
     def _choose(
-        self, partition: int | None, is_linearizable: bool, is_local: bool, tried: Collection[str], now: float
+        self, partition: int | None, needs_proposer: bool, is_local: bool, tried: Collection[str], now: float
     ) -> Route:
         def objections(name: str) -> tuple[bool, bool, bool]:
             # The local quorums of another region do not intersect those of this client's other requests.
@@ -187,7 +187,7 @@ class Router:
 
         if self.ring and partition is not None:
             replicas = [node for node in self.ring.preference_list(partition) if not any(objections(node.name))]
-            if not is_linearizable:
+            if not needs_proposer:
                 replicas.sort(key=lambda node: _distance(self._health[node.name].rtt))
             is_improving = False
             for node in replicas:

@@ -20,7 +20,8 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
             let proposals = &model.keys[key].register.proposals;
             let Some(rank) = incoming.rank() else { return Ok(()) };
             let proposal = &proposals[&rank];
-            if proposal.versions != *incoming {
+            let voter = model.nodes[proposal.proposer].id;
+            if proposal.versions.clone().with_voter(voter) != incoming.clone().with_voter(voter) {
                 return fail_on_key(key, format!("{incoming:?} was proposed as {:?}", proposal.versions));
             }
             // Descent is transitive, so the highest chosen register stands for all of them.

@@ -50,6 +50,7 @@ impl Hedges {
             + stats.writes_by_replicas
             + stats.writes_with_fallbacks
             + stats.forwarded
+            + stats.paxos_quorum_reads
             + stats.paxos_prepares;
         if stats.hedges_for_slow * 100 > finished * u64::from(DEFAULT_HEDGE_PERCENT) {
             let sent = stats.hedges_for_slow;

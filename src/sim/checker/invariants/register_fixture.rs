@@ -45,7 +45,7 @@ impl RegisterFixture {
     pub(super) fn propose(&mut self, count: u64, value: &'static str, writers: &[u64]) -> Rank {
         let result = |writer: &u64| OperationResult { writer: *writer, number: 1, ..OperationResult::default() };
         let results = writers.iter().map(result).collect();
-        let register = Register { ballot: ballot(count), revision: count, results, forgotten: 0 };
+        let register = Register { ballot: ballot(count), revision: count, results, forgotten: 0, voter: None };
         let versions = Arc::new(register.into_versions(count, Some(Value::new(value).unwrap()), WallTime(0), None));
         let (now, view) = (self.tick(), self.model.nodes[0].view.clone().unwrap());
         self.model.on_register_appended(now, (0, &view), &key(), &versions);

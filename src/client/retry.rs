@@ -374,7 +374,7 @@ fn kind(request: &ClientRequest) -> &'static str {
         ClientRequest::Single(Request::Get(_)) => "get",
         ClientRequest::Single(Request::Put(_)) => "put",
         ClientRequest::Single(Request::Delete(_)) => "delete",
-        ClientRequest::Single(Request::Edit(_)) => "edit",
+        ClientRequest::Single(Request::Edit(_) | Request::Group(_)) => "edit",
         ClientRequest::Single(Request::Siblings(_)) => "siblings",
         ClientRequest::Single(Request::ListKeys(_)) => "list",
         ClientRequest::Batch(_) => "batch",

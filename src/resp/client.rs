@@ -7,7 +7,7 @@ use sloop_wire::types::WallTime;
 use crate::database::{Database, Pattern, put_scan, too_long};
 use crate::error::{Error, quote};
 use crate::format::{Format, Gather};
-use crate::parser::{Args, keyword};
+use crate::parser::{Args, Parsed, Parser, keyword};
 use crate::reply::{OK, Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_map};
 use crate::strings::{MultiKeyCommand, Requests, integer};
 use crate::table::{CommandId, Kind};
@@ -96,6 +96,32 @@ impl Client {
             }
             _ => self.other_command(id.name(), args, now),
         }
+    }
+
+    /// Returns the requests for single keys that the `queued` commands of a MULTI will translate into, without changing
+    /// the connection. Each comes with the number of commands before it that list or flush keys.
+    pub fn requests_of(&self, mut queued: &[u8], now: WallTime) -> impl Iterator<Item = (Request, usize)> {
+        let mut client = Client { db: self.db, ..Client::new(self.id) };
+        let mut parser = Parser::with_inline_commands();
+        let mut requests: Option<Requests> = None;
+        let mut listings = 0;
+        std::iter::from_fn(move || {
+            loop {
+                if let Some(request) = requests.as_mut().and_then(Requests::next) {
+                    return Some((request, listings));
+                }
+                let Ok(Parsed::Complete { args, bytes }) = parser.parse(queued, usize::MAX) else { return None };
+                queued = &queued[bytes..];
+                match client.command(CommandId::of(&args), args, now) {
+                    Ok(Command::Key(request, _)) => return Some((request, listings)),
+                    Ok(Command::MultiKey(all, _)) => requests = Some(all),
+                    Ok(Command::Scan { .. } | Command::ListKeys(_) | Command::DbSize(_) | Command::Flush(_)) => {
+                        listings += 1
+                    }
+                    _ => {}
+                }
+            }
+        })
     }
 
     fn other_command(&mut self, name: &str, mut args: Args, now: WallTime) -> Result<Command, Error> {

@@ -63,7 +63,7 @@ impl Format {
                 let since = if is_absolute { 0 } else { now.0 };
                 let unit = u64::from(unit_ms);
                 let rounded = |time: WallTime| (time.0.saturating_sub(since).saturating_add(unit / 2) / unit) as i64;
-                put_integer(out, sibling(reply).map_or(-2, |found| found.expires_at.map_or(-1, rounded)));
+                put_integer(out, found(reply).map_or(-2, |value| value.expires_at.map_or(-1, rounded)));
             }
             Format::InvalidExpiry { .. } | Format::Ok if !is_hit(reply) => put_bulk_or_null(out, protocol, None),
             Format::InvalidExpiry { is_integer: true } => Error::expire_time("getex").put(out),
@@ -75,13 +75,13 @@ impl Format {
 }
 
 /// Returns what a read found. A linearizable key has at most one value.
-fn sibling(reply: &Reply) -> Option<&Sibling> {
+fn found(reply: &Reply) -> Option<&Sibling> {
     if let Reply::Read(found) = reply { found.siblings.first() } else { None }
 }
 
 /// Returns the value that a read or an edit found.
 fn value(reply: &Reply) -> Option<&Value> {
-    if let Reply::Edit(edited) = reply { edited.previous.as_ref() } else { sibling(reply).map(|found| &found.value) }
+    if let Reply::Edit(edited) = reply { edited.previous.as_ref() } else { found(reply).map(|stored| &stored.value) }
 }
 
 /// Whether a read found a value, or a write took effect.
@@ -135,7 +135,8 @@ impl Gather {
         }
     }
 
-    fn fail(&mut self, error: Error) {
+    /// Makes the command fail with this error.
+    pub fn fail(&mut self, error: Error) {
         *self = Gather { error: Some(error), ..Gather::new(self.format, self.keys) };
     }
 

@@ -48,6 +48,11 @@ pub enum Parsed<'a> {
 }
 
 impl Parser {
+    /// Creates a parser for commands that another one has accepted.
+    pub(crate) fn with_inline_commands() -> Parser {
+        Parser { has_sent_array: true, ..Parser::default() }
+    }
+
     /// Parses the command at the start of `input`. After [`Parsed::Incomplete`], the next input must start with the
     /// same bytes.
     ///

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use sloop_wire::message::{
-    Change, Delete, Edit, Expiry, Get, OperationNumber, Outcome, Put, Reply, Request, RequestOptions, ServerError,
-    SetCondition, TouchCondition, WriteMode, revision_context,
+    Change, Delete, Edit, Expiry, Get, Group, OperationNumber, Outcome, Put, Reply, Request, RequestOptions,
+    ServerError, SetCondition, TouchCondition, WriteMode, revision_context,
 };
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, OperationId, Value};
 
 use crate::checker::counter;
+use crate::checker::operations::ungrouped;
 use crate::cluster::Env;
 use crate::rng::SimRng;
 
@@ -113,6 +114,8 @@ impl Registers {
         env: &mut Env,
     ) -> Option<FollowUp> {
         let key = request.key().expect("a linearizable request has a key");
+        let outcome = outcome.map(ungrouped);
+        let outcome = outcome.as_ref();
         let revision = match outcome {
             Some(Ok(Reply::Read(found))) => Some(found.revision()),
             Some(Ok(Reply::Write(written))) => Some(written.revision()),
@@ -189,7 +192,12 @@ impl Registers {
         let expiry = if change == Change::Delete { None } else { random_expiry(rng) };
         let returns_previous = !matches!(change, Change::Add(_)) && rng.per_mille(700);
         let options = RequestOptions { expiry, ..RequestOptions::default() };
-        Request::Edit(Edit { key, change, returns_previous, operation: None, options })
+        let edit = Request::Edit(Edit { key: key.clone(), change, returns_previous, operation: None, options });
+        if returns_previous || rng.per_mille(400) {
+            return edit;
+        }
+        let requests = vec![Request::Get(Get::new(key.clone())), edit];
+        Request::Group(Group { key, requests, operation: None, options: RequestOptions::default() })
     }
 
     /// Returns one of the modes that make a write depend on the last revision that the client has seen.

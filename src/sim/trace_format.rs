@@ -40,6 +40,10 @@ pub(super) fn request(request: &Request) -> String {
             };
             format!("edit {} {change}{}{}", edit.key, operation_id(request), options(edit.options))
         }
+        Request::Group(group) => {
+            let requests = joined(group.requests.iter().map(self::request));
+            format!("group {requests}{}{}", operation_id(request), options(group.options))
+        }
         Request::Siblings(key) => format!("siblings {key}"),
         Request::ListKeys(keys) => {
             let after = keys.after.as_ref().map_or(String::new(), |after| format!(" after {after}"));
@@ -87,6 +91,7 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
                 edited.quorum.required
             )
         }
+        Ok(Reply::Group(outcomes)) => joined(outcomes.iter().map(self::outcome)),
         Ok(Reply::Keys(page)) => {
             let keys = joined(page.keys.iter().map(ToString::to_string));
             let more = if page.next.is_some() { ", and more" } else { "" };

@@ -34,6 +34,9 @@ pub const MAX_CONTEXT_BYTES: usize = 512 * 1024;
 /// Maximum number of GETs and PUTs in one batch. For bulk loads, a client pipelines many batches.
 pub const MAX_BATCH_KEYS: usize = 1_024;
 
+/// Maximum number of requests in a group, and in all groups of one Redis command. They take about 20 MB of memory.
+pub const MAX_GROUP_REQUESTS: usize = 100_000;
+
 /// Maximum number of keys on one page of a listing.
 pub const MAX_PAGE_KEYS: usize = 1_000;
 

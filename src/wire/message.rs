@@ -2,6 +2,7 @@
 
 mod edit;
 mod error;
+mod group;
 mod linearizable;
 
 use core::net::SocketAddr;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition, parse_integer};
 pub use error::{ContextError, Precondition, ServerError, VersionLimit};
+pub use group::Group;
 pub use linearizable::{OperationNumber, context_revision, revision_context};
 
 use super::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap};
@@ -48,6 +50,8 @@ pub enum Request {
     Delete(Delete),
     /// Change a linearizable key according to its current value.
     Edit(Edit),
+    /// Apply several requests to a linearizable key at once.
+    Group(Group),
     /// Read all versions that this node stores for a key, including tombstones, without contacting other replicas.
     Siblings(Key),
     /// List one page of the keys of a partition.
@@ -327,6 +331,8 @@ pub enum Reply {
     Write(WriteResult),
     /// The result of an edit, even if it has changed nothing.
     Edit(EditResult),
+    /// The outcomes of the requests of a [`Group`], in order and without quorum reports.
+    Group(Vec<Outcome>),
     /// The result of [`Request::Siblings`].
     Siblings(VersionList),
     /// One page of a listing.
@@ -522,14 +528,14 @@ pub struct RingNode {
 }
 
 impl Reply {
-    /// Returns the quorum report, or `None` if the request was served by this node alone.
+    /// Returns the quorum report, or `None` if the reply has none.
     pub fn quorum_mut(&mut self) -> Option<&mut QuorumReport> {
         match self {
             Reply::Read(found) => Some(&mut found.quorum),
             Reply::Write(written) => Some(&mut written.quorum),
             Reply::Edit(edited) => Some(&mut edited.quorum),
             Reply::Keys(page) => Some(&mut page.quorum),
-            Reply::Siblings(_) => None,
+            Reply::Siblings(_) | Reply::Group(_) => None,
         }
     }
 }
@@ -591,6 +597,7 @@ impl Request {
             (Request::Delete(Delete { mode: WriteMode::Absent | WriteMode::WaitUntilAbsent, .. }), _) => {
                 Err(malformed("a delete on condition that the key is absent has no effect: omit the condition"))
             }
+            (Request::Group(group), _) => group.validate(),
             (Request::ListKeys(ListKeys { limit, .. }), _) if !(1..=MAX_PAGE_KEYS).contains(&usize::from(*limit)) => {
                 Err(malformed(format!("the limit of a page must be 1 to {MAX_PAGE_KEYS} keys, not {limit}")))
             }
@@ -606,6 +613,7 @@ impl Request {
             Request::Put(put) => Some(&put.key),
             Request::Delete(delete) => Some(&delete.key),
             Request::Edit(edit) => Some(&edit.key),
+            Request::Group(group) => Some(&group.key),
             Request::Siblings(key) => Some(key),
             Request::ListKeys(_) => None,
         }
@@ -620,6 +628,7 @@ impl Request {
             | Request::Put(Put { key, .. })
             | Request::Delete(Delete { key, .. })
             | Request::Edit(Edit { key, .. })
+            | Request::Group(Group { key, .. })
             | Request::Siblings(key) => ring.partition(key),
             Request::ListKeys(keys) => keys.partition,
         }
@@ -633,6 +642,7 @@ impl Request {
             Request::Put(put) => put.options,
             Request::Delete(delete) => delete.options,
             Request::Edit(edit) => edit.options,
+            Request::Group(group) => group.options,
             Request::ListKeys(keys) => keys.options,
             Request::Siblings(_) => RequestOptions::default(),
         }
@@ -645,6 +655,7 @@ impl Request {
             Request::Put(put) => Some(&mut put.options),
             Request::Delete(delete) => Some(&mut delete.options),
             Request::Edit(edit) => Some(&mut edit.options),
+            Request::Group(group) => Some(&mut group.options),
             Request::ListKeys(keys) => Some(&mut keys.options),
             Request::Siblings(_) => None,
         }
@@ -656,6 +667,7 @@ impl Request {
             Request::Put(put) => put.operation.as_ref(),
             Request::Delete(delete) => delete.operation.as_ref(),
             Request::Edit(edit) => edit.operation.as_ref(),
+            Request::Group(group) => group.operation.as_ref(),
             Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => None,
         }
     }
@@ -666,6 +678,7 @@ impl Request {
             Request::Put(put) => Some(&mut put.operation),
             Request::Delete(delete) => Some(&mut delete.operation),
             Request::Edit(edit) => Some(&mut edit.operation),
+            Request::Group(group) => Some(&mut group.operation),
             Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => None,
         }
     }
@@ -695,13 +708,28 @@ impl Request {
         }
     }
 
-    /// Whether the request is a PUT, a DELETE or an edit.
+    /// Returns the total size of the values that the request or its parts carry, in bytes.
+    pub fn value_bytes(&self) -> usize {
+        self.parts().iter().filter_map(Request::value).map(|value| value.len()).sum()
+    }
+
+    /// Returns the requests of a group, or else this one.
+    #[inline]
+    pub fn parts(&self) -> &[Request] {
+        if let Request::Group(group) = self { &group.requests } else { std::slice::from_ref(self) }
+    }
+
+    /// Whether the request is or includes a PUT, a DELETE or an edit.
+    #[inline]
     pub fn is_write(&self) -> bool {
-        matches!(self, Request::Put(_) | Request::Delete(_) | Request::Edit(_))
+        self.parts().iter().any(|part| matches!(part, Request::Put(_) | Request::Delete(_) | Request::Edit(_)))
     }
 
     /// Whether the request is a delete, which a node accepts even if its disk is full.
     pub fn is_delete(&self) -> bool {
+        if let Request::Group(group) = self {
+            return self.is_write() && group.requests.iter().all(|part| part.is_delete() || !part.is_write());
+        }
         matches!(self, Request::Delete(_) | Request::Edit(Edit { change: Change::Delete, .. }))
     }
 
@@ -709,7 +737,7 @@ impl Request {
     #[inline]
     fn depends_on_value(&self) -> bool {
         let (Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. })) = self else {
-            return matches!(self, Request::Edit(_));
+            return matches!(self, Request::Edit(_) | Request::Group(_));
         };
         !matches!(mode, WriteMode::Blind | WriteMode::Sibling | WriteMode::Context(_))
     }

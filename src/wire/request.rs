@@ -13,6 +13,7 @@
 //! 0x09  ring      number u64, hash u64 (the layout that the client has, zeros for none)
 //! 0x0a  regions   the same, but the response includes the regions
 //! 0x0b  edit      key, options, flags u8 (1 return the previous value), operation, change
+//! 0x0d  group     key, options, operation, count u32, repeated: kind u8 (0x01, 0x02 or 0x0b), body; between nodes only
 //!
 //! key       = length u16, bytes
 //! options   = quorum u8, flags u8 (1 strict, 2 retry, 4 staleness, 8 time to live, 16 expiry, 32 after: a get only,
@@ -33,10 +34,10 @@ use super::codec::{
     Reader, Result, flag, put_bytes16, put_bytes32, put_key, put_key_or_none, put_list, put_operation, unknown_tag,
 };
 use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_REQUEST_FRAME_BYTES, put_frame};
-use crate::limits::{MAX_BATCH_KEYS, MAX_KEY_BYTES, MAX_PAGE_KEYS};
+use crate::limits::{MAX_BATCH_KEYS, MAX_GROUP_REQUESTS, MAX_KEY_BYTES, MAX_PAGE_KEYS};
 use crate::message::{
-    Change, ClientRequest, Delete, Edit, Expiry, Get, ListKeys, Put, Request, RequestOptions, SendTime, SetCondition,
-    TouchCondition, WriteMode,
+    Change, ClientRequest, Delete, Edit, Expiry, Get, Group, ListKeys, Put, Request, RequestOptions, SendTime,
+    SetCondition, TouchCondition, WriteMode,
 };
 use crate::ring::Partition;
 use crate::ring_map::{get_layout_id, put_layout_id};
@@ -53,6 +54,7 @@ const INFO: u8 = 0x08;
 const RING: u8 = 0x09;
 const RING_WITH_REGIONS: u8 = 0x0a;
 const EDIT: u8 = 0x0b;
+const GROUP: u8 = 0x0d;
 
 const STRICT: u8 = 1;
 const RETRY: u8 = 2;
@@ -155,6 +157,10 @@ pub fn request_bytes(request: &Request) -> usize {
             };
             key + options + write_bytes(&WriteMode::Blind) + 1 + change
         }
+        Request::Group(group) => {
+            let operation = 2 + group.operation.as_ref().map_or(0, |id| id.as_bytes().len());
+            key + options + operation + 4 + group.requests.iter().map(request_bytes).sum::<usize>()
+        }
         Request::Siblings(_) => key,
         Request::ListKeys(keys) => {
             let after = keys.after.as_ref().map_or(0, |after| after.as_bytes().len());
@@ -197,6 +203,13 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             put_operation(out, edit.operation.as_ref());
             put_change(out, &edit.change);
         }
+        Request::Group(group) => {
+            out.put_u8(GROUP);
+            put_key(out, &group.key);
+            put_options(out, group.options, 0);
+            put_operation(out, group.operation.as_ref());
+            put_list(out, group.requests.iter(), put_request);
+        }
         Request::Siblings(key) => {
             out.put_u8(SIBLINGS);
             put_key(out, key);
@@ -223,6 +236,7 @@ pub fn decode_request(mut frame: Frame<'_>) -> Result<ClientRequest> {
         kind @ (RING | RING_WITH_REGIONS) => {
             ClientRequest::Ring { known: get_layout_id(body)?, wants_regions: kind == RING_WITH_REGIONS }
         }
+        GROUP => return Err(unknown_tag("request kind", GROUP)),
         kind => ClientRequest::Single(get_request(body, kind)?),
     };
     body.finish()?;
@@ -233,6 +247,13 @@ fn get_batched(from: &mut Reader) -> Result<Request> {
     match from.u8("kind in a batch")? {
         kind @ (GET | PUT) => get_request(from, kind),
         tag => Err(unknown_tag("kind in a batch", tag)),
+    }
+}
+
+fn get_grouped(from: &mut Reader) -> Result<Request> {
+    match from.u8("kind in a group")? {
+        kind @ (GET | PUT | EDIT) => get_request(from, kind),
+        tag => Err(unknown_tag("kind in a group", tag)),
     }
 }
 
@@ -266,6 +287,12 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
             change: get_change(from)?,
         }),
         SIBLINGS => Request::Siblings(from.key()?),
+        GROUP => Request::Group(Group {
+            key: from.key()?,
+            options: get_options(from, 0)?.0,
+            operation: from.operation()?,
+            requests: from.list("group", MAX_GROUP_REQUESTS, MIN_REQUEST_BYTES, get_grouped)?,
+        }),
         KEYS => {
             let (partition, prefix, after, limit) = get_range(from)?;
             Request::ListKeys(ListKeys { partition, prefix, after, limit, options: get_options(from, 0)?.0 })

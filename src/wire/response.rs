@@ -17,6 +17,7 @@
 //! 0x8b  edit      quorum, flags u8 (1 applied, 2 deduplicated, 4 previous), sum i64, expires_at u64,
 //!                 if 4: value, revision u64
 //! 0x8c  progress  not a response: see `transfer`
+//! 0x8d  group     count u32, repeated: kind u8 (0x81, 0x82, 0x8b or 0xff), body; between nodes only
 //! 0xff  error     see `error`
 //!
 //! quorum  = n u8, required u8, replicas u8, fallbacks u8, flags u8 (1 hedged, 2 degraded, 4 behind context,
@@ -38,7 +39,7 @@ use super::codec::{
 use super::error::{MAX_ERROR_BYTES, get_error, put_error};
 use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, frame_len, put_frame};
 use crate::codec::{DOT_BYTES, get_dot, put_dot};
-use crate::limits::{MAX_BATCH_KEYS, MAX_CONTEXT_BYTES, MAX_NODE_NAME_BYTES, MAX_PAGE_KEYS};
+use crate::limits::{MAX_BATCH_KEYS, MAX_CONTEXT_BYTES, MAX_GROUP_REQUESTS, MAX_NODE_NAME_BYTES, MAX_PAGE_KEYS};
 use crate::message::{
     ClientResponse, EditResult, NodeInfo, Outcome, Page, QuorumReport, ReadResult, Reply, ServerError, Sibling,
     VersionInfo, VersionList, WriteResult,
@@ -55,6 +56,7 @@ const PONG: u8 = 0x87;
 const INFO: u8 = 0x88;
 const RING: u8 = 0x89;
 const EDIT: u8 = 0x8b;
+const GROUP: u8 = 0x8d;
 /// The frame kind of an error response.
 pub const ERROR_KIND: u8 = 0xff;
 
@@ -120,7 +122,7 @@ pub fn limit_size(outcome: &Outcome, available: usize) -> (Cow<'_, Outcome>, usi
 }
 
 /// Returns the encoded size of a reply, or an upper bound for an error.
-fn outcome_bytes(outcome: &Outcome) -> usize {
+pub fn outcome_bytes(outcome: &Outcome) -> usize {
     match outcome {
         Ok(Reply::Read(read)) => {
             let siblings = read.siblings.iter().map(|sibling| MIN_SIBLING_BYTES + sibling.value.len());
@@ -136,6 +138,7 @@ fn outcome_bytes(outcome: &Outcome) -> usize {
             let previous = edit.previous.as_ref().map_or(0, |value| 4 + value.len());
             QUORUM_BYTES + 1 + 16 + previous + 8
         }
+        Ok(Reply::Group(outcomes)) => 4 + outcomes.iter().map(|outcome| 1 + outcome_bytes(outcome)).sum::<usize>(),
         Ok(Reply::Siblings(list)) => {
             4 + list.context.len() + 4 + list.versions.iter().map(version_bytes).sum::<usize>()
         }
@@ -160,6 +163,10 @@ pub fn put_outcome(out: &mut BytesMut, outcome: &Outcome) {
         Ok(Reply::Read(read)) => put_read(out, read),
         Ok(Reply::Write(write)) => put_write(out, write),
         Ok(Reply::Edit(edit)) => put_edit(out, edit),
+        Ok(Reply::Group(outcomes)) => {
+            out.put_u8(GROUP);
+            put_list(out, outcomes.iter(), put_outcome);
+        }
         Ok(Reply::Siblings(list)) => put_versions(out, list),
         Ok(Reply::Keys(page)) => put_page(out, page),
         Err(error) => {
@@ -192,11 +199,19 @@ pub fn get_outcome(from: &mut Reader, kind: u8) -> Result<Outcome> {
         READ => Ok(Reply::Read(get_read(from)?)),
         WRITE => Ok(Reply::Write(get_write(from)?)),
         EDIT => Ok(Reply::Edit(get_edit(from)?)),
+        GROUP => Ok(Reply::Group(from.list("group", MAX_GROUP_REQUESTS, 1, get_grouped)?)),
         VERSIONS => Ok(Reply::Siblings(get_versions(from)?)),
         PAGE => Ok(Reply::Keys(get_page(from)?)),
         ERROR_KIND => Err(get_error(from)?),
         tag => return Err(unknown_tag("response kind", tag)),
     })
+}
+
+fn get_grouped(from: &mut Reader) -> Result<Outcome> {
+    match from.u8("kind in a group")? {
+        kind @ (READ | WRITE | EDIT | ERROR_KIND) => get_outcome(from, kind),
+        tag => Err(unknown_tag("kind in a group", tag)),
+    }
 }
 
 fn put_read(out: &mut BytesMut, read: &ReadResult) {

@@ -77,7 +77,7 @@ pub struct OperationResult {
     pub expires_at: Option<WallTime>,
     /// The number after an add.
     pub sum: i64,
-    /// The value before an edit that asked for it.
+    /// The value before an edit that asked for it, or the encoded reply to a group.
     pub previous: Option<Value>,
 }
 
@@ -97,6 +97,13 @@ pub enum Verdict {
     Overflow,
     /// Its reply had a previous value that is too large to store.
     Lost,
+}
+
+impl OperationResult {
+    /// Whether the verdict says that the write created a revision.
+    pub fn is_applied(&self) -> bool {
+        matches!(self.verdict, Verdict::Written | Verdict::Deleted)
+    }
 }
 
 impl Default for Ballot {

@@ -275,7 +275,7 @@ impl Coordinator {
             Request::Delete(Delete { key, mode, operation, options }) => {
                 PendingWrite::new(cx, key, partition, None, mode, operation, options)
             }
-            Request::Edit(_) => unreachable!("an edit of an ordinary key is invalid"),
+            Request::Edit(_) | Request::Group(_) => unreachable!("the request is invalid for an ordinary key"),
             Request::Siblings(_) => unreachable!("a request for the local versions is never forwarded"),
         };
         match write {

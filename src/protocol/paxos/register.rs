@@ -9,16 +9,20 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use bytes::BytesMut;
+use sloop_wire::codec::Reader;
 use sloop_wire::limits::MAX_OPERATION_LEAD;
 use sloop_wire::message::{
     Delete, Edit, EditError, EditResult, OperationNumber, Outcome, Precondition, Put, QuorumReport, ReadResult, Reply,
     Request, RequestOptions, ServerError, Sibling, WriteMode, WriteResult, revision_context, write_digest,
 };
+use sloop_wire::response::{get_outcome, outcome_bytes, put_outcome};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 use smallvec::SmallVec;
 
 use super::edit::{Edited, Stored, apply_edit};
 use crate::causality::{Ballot, Floor, OperationResult, Register, Verdict, VersionSet};
+use crate::digest::Digest;
 use crate::limits::DEDUP_WINDOW;
 
 /// How many of the newest results a register keeps, and for how long. Every round sends and stores all of them, so only
@@ -84,42 +88,60 @@ impl<'a> Batch<'a> {
             && operation_of(request).is_ok_and(|operation| self.look_up(operation, false) == Ok(None))
     }
 
-    /// Applies a valid get, put, delete or edit, and returns its outcome without a quorum report. A write must have an
-    /// operation id.
+    /// Applies a valid get, put, delete, edit or group, and returns its outcome without a quorum report. A write must
+    /// have an operation id.
     pub(crate) fn apply(&mut self, request: &Request) -> Outcome {
-        let digest = match request {
-            Request::Get(get) => return Ok(Reply::Read(self.read(&get.key))),
-            Request::Put(put) => write_digest(Some(&put.value), &put.mode, put.options.expiry),
-            Request::Delete(delete) => write_digest(None, &delete.mode, None),
-            Request::Edit(edit) => edit.digest(),
-            Request::Siblings(_) | Request::ListKeys(_) => return Err(not_a_numbered_write()),
-        };
+        if !request.is_write() {
+            return self.execute(request, &mut OperationResult::default());
+        }
+        let digest = digest_of(request);
         let operation @ OperationNumber { writer, number } = operation_of(request)?;
         let is_retry = request.options().retry;
         if let Some(result) = self.look_up(operation, is_retry)? {
             let is_same = result.digest == digest;
             return if is_same { reply(request, result, is_retry) } else { Err(ServerError::OperationReused) };
         }
-        let mut result = OperationResult { writer, number, digest, decided_at: self.now, ..OperationResult::default() };
+        let mut result = OperationResult { writer, number, digest, ..OperationResult::default() };
+        let outcome = self.execute(request, &mut result);
+        // The first attempt of a rejected retry may still be on its way, and must be rejected too.
+        if result.is_applied() || is_retry {
+            if matches!(request, Request::Group(_)) {
+                result.previous = encode_reply(&outcome);
+            }
+            self.record(result);
+        }
+        outcome
+    }
+
+    /// Applies a request that is not a repetition, and fills in the `result` from which a retry gets its reply.
+    fn execute(&mut self, request: &Request, result: &mut OperationResult) -> Outcome {
+        result.decided_at = self.now;
         match request {
+            Request::Get(get) => return Ok(Reply::Read(self.read(&get.key))),
+            Request::Group(group) => {
+                let mut outcomes = Vec::with_capacity(group.requests.len());
+                for request in &group.requests {
+                    let mut part = OperationResult::default();
+                    outcomes.push(self.execute(request, &mut part));
+                    if part.is_applied() {
+                        result.verdict = part.verdict;
+                        result.revision = part.revision;
+                    }
+                }
+                return Ok(Reply::Group(outcomes));
+            }
             Request::Put(Put { key, value, mode, options, .. }) => {
                 result.verdict = self.put(mode.expected_revision(key)?, Some(value), options);
             }
             Request::Delete(Delete { key, mode, options, .. }) => {
                 result.verdict = self.put(mode.expected_revision(key)?, None, options);
             }
-            Request::Edit(edit) => self.edit(edit, &mut result),
+            Request::Edit(edit) => self.edit(edit, result),
             _ => return Err(not_a_numbered_write()),
         }
-        let is_applied = matches!(result.verdict, Verdict::Written | Verdict::Deleted);
-        result.revision = if is_applied { self.register.revision } else { self.visible_revision() };
+        result.revision = if result.is_applied() { self.register.revision } else { self.visible_revision() };
         result.expires_at = self.expires_at;
-        let outcome = reply(request, &result, false);
-        // The first attempt of a rejected retry may still be on its way, and must be rejected too.
-        if is_applied || is_retry {
-            self.record(result);
-        }
-        outcome
+        reply(request, result, false)
     }
 
     /// Returns the versions to propose. `counter` numbers the proposals of the ballot's proposer. If nothing has
@@ -236,6 +258,9 @@ impl<'a> Batch<'a> {
 
 /// Builds the reply to a write from its result, in the same way for the first attempt and for a retry.
 fn reply(request: &Request, result: &OperationResult, is_repeated: bool) -> Outcome {
+    if matches!(request, Request::Group(_)) {
+        return result.previous.as_ref().and_then(decode_reply).unwrap_or(Err(ServerError::ResultLost));
+    }
     let OperationResult { decided_at, verdict, revision, expires_at, sum, .. } = *result;
     let options = request.options();
     let is_edit = matches!(request, Request::Edit(_));
@@ -268,6 +293,34 @@ fn reply(request: &Request, result: &OperationResult, is_repeated: bool) -> Outc
     let dot = dot_of(revision);
     let written_at = decided_at;
     Ok(Reply::Write(WriteResult { dot, context, written_at, expires_at, deduplicated, ..WriteResult::default() }))
+}
+
+/// Encodes the reply to a group, unless it is too large to store.
+fn encode_reply(outcome: &Outcome) -> Option<Value> {
+    if outcome_bytes(outcome) >= MAX_PREVIOUS_BYTES {
+        return None;
+    }
+    let mut encoded = BytesMut::new();
+    put_outcome(&mut encoded, outcome);
+    Value::new(encoded.freeze()).ok()
+}
+
+fn decode_reply(encoded: &Value) -> Option<Outcome> {
+    let (kind, body) = encoded.as_bytes().split_first()?;
+    get_outcome(&mut Reader::new(body), *kind).ok()
+}
+
+/// Hashes what a request does, to tell a retry from another write with the same id.
+fn digest_of(request: &Request) -> u64 {
+    match request {
+        Request::Put(put) => write_digest(Some(&put.value), &put.mode, put.options.expiry),
+        Request::Delete(delete) => write_digest(None, &delete.mode, None),
+        Request::Edit(edit) => edit.digest(),
+        Request::Group(group) => {
+            group.requests.iter().fold(Digest::new(), |all, part| all.add([digest_of(part)])).finish()
+        }
+        Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => 0,
+    }
 }
 
 /// Evicts the results that [`RETENTION`] does not cover.

@@ -95,7 +95,7 @@ impl Router {
 
     /// Admits a request for a linearizable key, from a client or forwarded by a peer.
     pub(crate) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, key: Key, mut request: Request) {
-        let bytes = value_bytes(&request);
+        let bytes = request.value_bytes();
         if let Err(error) = request.validate() {
             return state.reply(reply_to.requester, Err(error));
         }
@@ -246,7 +246,7 @@ impl Router {
             return self.reroute(requester);
         }
         let Some((_, pending)) = self.requests.remove(requester) else { return };
-        self.bytes -= value_bytes(&pending.request);
+        self.bytes -= pending.request.value_bytes();
         state.coordinated_requests -= 1;
         if let Some(writer) = pending.writer {
             self.writers.release(&pending.key, writer);
@@ -455,8 +455,4 @@ fn set_id(request: &mut Request, id: OperationNumber) {
 
 fn needs_space(request: &Request) -> bool {
     request.is_write() && !request.is_delete()
-}
-
-fn value_bytes(request: &Request) -> usize {
-    request.value().map_or(0, |value| value.len())
 }

@@ -308,7 +308,7 @@ impl OperationKind {
             Request::Delete(_) => 2,
             Request::Siblings(_) => 3,
             Request::ListKeys(_) => 4,
-            Request::Edit(_) => 5,
+            Request::Edit(_) | Request::Group(_) => 5,
         })
     }
 }

@@ -194,6 +194,9 @@ impl Access {
     }
 
     fn check_restricted(&self, request: &Request) -> Result<(), ServerError> {
+        if let Request::Group(group) = request {
+            return group.requests.iter().try_for_each(|request| self.check_restricted(request));
+        }
         self.require(if request.is_write() { Permission::Write } else { Permission::Read })?;
         // The reply to these edits reveals the stored value.
         if matches!(request, Request::Edit(edit) if edit.returns_previous || matches!(edit.change, Change::Add(_))) {

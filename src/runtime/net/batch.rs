@@ -69,6 +69,7 @@ pub fn value_bytes(outcome: &Outcome) -> usize {
         Ok(Reply::Siblings(list)) => {
             list.versions.iter().filter_map(|version| version.value.as_ref()).map(|value| value.len()).sum()
         }
+        Ok(Reply::Group(outcomes)) => outcomes.iter().map(value_bytes).sum(),
         Ok(Reply::Edit(edit)) => edit.previous.as_ref().map_or(0, |value| value.len()),
         Ok(Reply::Write(_) | Reply::Keys(_)) | Err(_) => 0,
     }

@@ -2,6 +2,7 @@
 //! value on a slow network. Bulk data therefore has a connection of its own.
 
 use sloop_protocol::peer::{PeerResponse, Traffic};
+use sloop_wire::response::outcome_bytes;
 
 use super::batch;
 
@@ -42,7 +43,7 @@ impl Lane {
             PeerResponse::Acceptors(states) => size_of_val(&states[..]),
             PeerResponse::Rewound { digests, .. } => size_of_val(&digests[..]),
             PeerResponse::Page(page) => page.entries.iter().map(|(key, _)| key.as_bytes().len()).sum(),
-            PeerResponse::Outcome(outcome) => batch::key_bytes(outcome),
+            PeerResponse::Outcome(outcome) => return Lane::of_size(outcome_bytes(outcome)),
             _ => 0,
         };
         Lane::of_size(value_bytes(response) + other_bytes)

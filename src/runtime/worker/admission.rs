@@ -123,9 +123,9 @@ impl Worker {
 
     fn try_charge_share(&mut self, id: RequestId, tenant: Tenant, request: &Request) -> bool {
         self.record_tenant(tenant);
-        let bytes = match request.value() {
-            Some(value) => (REQUEST_OVERHEAD_BYTES + value.len()).min(self.admission.max_charge),
-            None => REQUEST_OVERHEAD_BYTES,
+        let bytes = match request.value_bytes() {
+            0 => REQUEST_OVERHEAD_BYTES,
+            bytes => (REQUEST_OVERHEAD_BYTES + bytes).min(self.admission.max_charge),
         };
         let is_admitted = self.admission.bytes.try_reserve(tenant, bytes);
         if is_admitted {

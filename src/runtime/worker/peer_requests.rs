@@ -83,7 +83,7 @@ fn has_expired(now: Instant, request: &PeerRequest, deadline: Instant) -> bool {
 
 /// Whether a response reports an edit, which a rejection would wrongly declare as not applied.
 fn is_edit_result(response: &PeerResponse) -> bool {
-    matches!(response, PeerResponse::Outcome(outcome) if matches!(**outcome, Ok(Reply::Edit(_))))
+    matches!(response, PeerResponse::Outcome(outcome) if matches!(**outcome, Ok(Reply::Edit(_) | Reply::Group(_))))
 }
 
 impl Worker {

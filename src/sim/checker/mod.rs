@@ -3,7 +3,7 @@
 
 pub(crate) mod counter;
 mod history;
-mod operations;
+pub(crate) mod operations;
 pub(crate) mod model;
 pub(crate) mod observation;
 mod invariants;

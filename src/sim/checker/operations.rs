@@ -63,6 +63,7 @@ impl Operations {
     pub(crate) fn on_received(&mut self, now: Instant, caller: CallId, outcome: &Outcome) {
         let operation = self.0.iter_mut().rfind(|operation| operation.last_attempt == caller);
         let operation = operation.expect("every reply has a request");
+        let outcome = &ungrouped(outcome);
         if let Some(reply) = reply(&operation.request, outcome) {
             operation.replies.push((now, reply));
         } else if outcome.as_ref().is_err_and(|failure| !failure.may_have_written()) {
@@ -74,6 +75,18 @@ impl Operations {
 /// Returns a value without its padding.
 pub(crate) fn text(value: &Value) -> String {
     String::from_utf8_lossy(value.as_bytes()).trim_end_matches('.').to_owned()
+}
+
+/// Translates the outcome of a group, which in the workload is a get and an edit. If it is atomic, it behaves like an
+/// edit that returns the previous value.
+pub(crate) fn ungrouped(outcome: &Outcome) -> Outcome {
+    let Ok(Reply::Group(outcomes)) = outcome else { return outcome.clone() };
+    let [Ok(Reply::Read(found)), edited] = &outcomes[..] else { panic!("a group was answered with {outcomes:?}") };
+    let mut outcome = edited.clone();
+    if let Ok(Reply::Edit(edited)) = &mut outcome {
+        edited.previous = found.siblings.first().map(|sibling| sibling.value.clone());
+    }
+    outcome
 }
 
 fn request(request: &Request) -> spec::Request {
@@ -96,6 +109,7 @@ fn request(request: &Request) -> spec::Request {
                 spec::Request::Put { value: text(value), condition, expires: expires || *keeps_expiry }
             }
         },
+        Request::Group(group) => self::request(&group.requests[1]),
         Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => spec::Request::Get,
     }
 }

@@ -23,11 +23,12 @@ use sloop_store::driver::{
 };
 use sloop_store::wal::{SegmentId, SegmentSalt, WalWrite};
 use sloop_store::{DiskError, Engine, Fetch, PartitionKey, QueueRead, ShardDriver, UnflushedKey};
+use sloop_wire::encode_response;
 use sloop_wire::frame::{CorrelationId, Frame};
-use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Request};
+use sloop_wire::message::{ClientResponse, Outcome, Request};
+use sloop_wire::request::get_request;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, NodeId};
-use sloop_wire::{decode_request, encode_response};
 
 use super::disk::SimStorage;
 use super::env::Env;
@@ -232,8 +233,9 @@ impl SimWorker {
 
     fn on_client_request(&mut self, caller: CallId, frame: &Bytes, env: &mut Env) {
         self.wake(env);
-        let call = decode_request(Frame::owned(frame)).expect("clients encode valid requests");
-        let ClientRequest::Single(request) = call else { unreachable!("simulated clients send no batches") };
+        // Unlike `decode_request`, this accepts the groups that the Redis port would create.
+        let mut frame = Frame::owned(frame);
+        let request = get_request(&mut frame.body, frame.kind).expect("clients encode valid requests");
         self.last_request_id += 1;
         let id = RequestId(self.last_request_id);
         let now = self.instant(env);

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use sloop_wire::handshake::{ConnectionKind, Features, HandshakeReply, Limits, SUPPORTED_VERSIONS, Token, Welcome};
 use sloop_wire::message::{
-    Change, ContextError, Delete, Edit, EditError, EditResult, Expiry, ListKeys, NodeInfo, Page, Precondition, RingMap,
-    RingNode, SendTime, SetCondition, TouchCondition, VersionInfo, VersionLimit, VersionList, WriteResult,
+    Change, ContextError, Delete, Edit, EditError, EditResult, Expiry, Group, ListKeys, NodeInfo, OperationNumber,
+    Page, Precondition, RingMap, RingNode, SendTime, SetCondition, TouchCondition, VersionInfo, VersionLimit,
+    VersionList, WriteResult,
 };
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
@@ -513,6 +514,15 @@ fn peer_requests() -> Vec<Sample> {
         ("fetch", fetch(None)),
         ("fetch-known", fetch(Some(0x1234))),
         ("find-operation", PeerRequest::FindOperation { key: key("cart:17"), operation: operation().hash() }),
+        (
+            "forward-group",
+            PeerRequest::Forward(Box::new(Request::Group(Group {
+                key: key("=k"),
+                requests: vec![Request::Get(Get::new(key("=k")))],
+                operation: None,
+                options: RequestOptions::default(),
+            }))),
+        ),
         ("forward", PeerRequest::Forward(Box::new(get))),
         ("list", PeerRequest::List(Box::new(list))),
         ("compare", compare(TreeLevel::Root)),

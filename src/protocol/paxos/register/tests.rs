@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use sloop_wire::message::{Change, Expiry, Get, SetCondition, TouchCondition};
+use sloop_wire::message::{Change, Expiry, Get, Group, SetCondition, TouchCondition};
 
 use super::*;
 use crate::codec::versions::{decode_versions, encode_versions};
@@ -118,6 +118,22 @@ fn without_deduplicated(mut outcome: Outcome) -> Outcome {
         *deduplicated = false;
     }
     outcome
+}
+
+#[test]
+fn retried_group_is_not_applied_again() {
+    for (token, is_stored) in [("t".to_owned(), true), ("t".repeat(MAX_PREVIOUS_BYTES), false)] {
+        let mut register = TestKey::new();
+        register.run(&put(1, 1, &token, WriteMode::Blind)).unwrap();
+        let requests = vec![Request::Get(Get::new(key())), Request::Edit(Edit::new(key(), Change::Delete))];
+        let group = Group { key: key(), requests, operation: None, options: RequestOptions::default() };
+        let redeem = numbered(Request::Group(group), 2, 1);
+        let first = register.run(&redeem);
+        assert_eq!(register.get().0, None);
+        register.run(&put(1, 2, "next", WriteMode::Blind)).unwrap();
+        assert_eq!(register.run(&retry(&redeem)), if is_stored { first } else { Err(ServerError::ResultLost) });
+        assert_eq!(register.get().0, Some(value("next")));
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::message::{Change, Edit, ListKeys, Outcome, Page, Reply, Request, RequestOptions};
 use sloop_wire::pager::{Cursor, Pager};
 use sloop_wire::request::MAX_PAGE_LIMIT;
-use sloop_wire::ring::Ring;
+use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
 use crate::net::batch::key_bytes;
@@ -92,13 +92,13 @@ impl Listing {
         None
     }
 
-    pub(super) fn on_outcome(&mut self, request: &Request, outcome: Outcome) {
+    pub(super) fn on_outcome(&mut self, partition: Option<Partition>, outcome: Outcome) {
         self.prefetched_bytes += key_bytes(&outcome);
-        match (request, outcome) {
-            (Request::ListKeys(list), Ok(Reply::Keys(page))) => self.pager.on_result(list.partition, Ok(page)),
+        match (partition, outcome) {
+            (Some(partition), Ok(Reply::Keys(page))) => self.pager.on_result(partition, Ok(page)),
             // This fails the listing only if the page turns out to be needed.
-            (Request::ListKeys(list), Err(error)) => {
-                self.pager.on_result(list.partition, Err(Error::from_server(&error, false)));
+            (Some(partition), Err(error)) => {
+                self.pager.on_result(partition, Err(Error::from_server(&error, false)));
             }
             (_, Err(error)) => self.fail(Error::from_server(&error, true)),
             (_, Ok(_)) => {}

@@ -9,6 +9,7 @@
 //! same quotas, memory limits and ACL checks apply. A Redis client does not retry, so the session retries the requests
 //! that were shed.
 
+mod groups;
 mod listing;
 mod pipeline;
 mod session;

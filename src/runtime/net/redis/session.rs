@@ -74,6 +74,8 @@ pub struct Session {
     multi: Option<Multi>,
     /// The rest of the commands of an EXEC. They run like any others, because their replies form its array.
     exec_queue: BytesMut,
+    /// The cluster time at which that EXEC was planned. Its commands must translate into the same requests again.
+    exec_time: Option<WallTime>,
     /// The rest of the requests of a command with several keys.
     requests: Option<Peekable<Enumerate<Requests>>>,
     /// Whether no step may be added until all earlier ones are complete.
@@ -105,6 +107,7 @@ impl Session {
             partial_bytes: None,
             multi: None,
             exec_queue: BytesMut::new(),
+            exec_time: None,
             requests: None,
             has_barrier: false,
             reserved_bytes: 0,
@@ -142,11 +145,12 @@ impl Session {
         }
         if let Some(requests) = &mut self.requests {
             let (index, request) = requests.next().expect("the last request ends the command");
-            self.steps.push_request(request, Target::Gather(index));
+            self.steps.push_grouped(request, Target::Gather(index));
             if requests.peek().is_none() {
                 self.requests = None;
                 self.steps.push_gathered();
             }
+            self.steps.put_replies(out, self.client.protocol, cx.cluster_time);
             return Next::Continue;
         }
         if let Some(mut listing) = self.steps.listing.take() {
@@ -158,7 +162,8 @@ impl Session {
                 request => {
                     self.steps.listing = Some(listing);
                     let Some(request) = request else { return Next::Blocked };
-                    self.steps.push_request(request, Target::Listing);
+                    let page = if let Request::ListKeys(list) = &request { Some(list.partition) } else { None };
+                    self.steps.push_request(request, Target::Listing(page));
                     Next::Continue
                 }
             };
@@ -166,11 +171,13 @@ impl Session {
         if !self.exec_queue.is_empty() {
             let mut exec_queue = mem::take(&mut self.exec_queue);
             let next = self.read_command(cx, &mut exec_queue, out);
+            self.steps.put_replies(out, self.client.protocol, cx.cluster_time);
             if !exec_queue.is_empty() && !matches!(next, Next::Close) {
                 self.exec_queue = exec_queue;
             }
             return next;
         }
+        self.exec_time = None;
         if self.reserved_bytes > 0 { Next::Blocked } else { self.read_command(cx, input, out) }
     }
 
@@ -239,14 +246,12 @@ impl Session {
             next = Next::Authenticated(access);
             self.token = token;
         }
-        match self.client.command(id, args, cx.cluster_time)? {
-            Command::Key(request, format) => self.steps.push_request(request, Target::Reply(format)),
+        match self.client.command(id, args, self.exec_time.unwrap_or(cx.cluster_time))? {
+            Command::Key(request, format) => self.steps.push_grouped(request, Target::Reply(format)),
             Command::MultiKey(requests, gather) => {
-                // A client takes NOPERM to mean that nothing has run.
-                if let Some(access) = cx.access.filter(|access| !access.is_unrestricted()) {
-                    for request in requests.clone() {
-                        access.check(&request).map_err(|error| Error::from_server(&error, false))?;
-                    }
+                if self.exec_time.is_none() {
+                    check_access(cx, requests.clone())?;
+                    self.steps.groups.plan(|| requests.clone().map(|request| (request, 0)))?;
                 }
                 self.steps.gathers.push_back(gather);
                 self.requests = Some(requests.enumerate().peekable());
@@ -266,6 +271,11 @@ impl Session {
                 if multi.is_aborted {
                     return Err(Error::EXEC_ABORT);
                 }
+                let requests = || self.client.requests_of(&multi.commands, cx.cluster_time);
+                check_access(cx, requests().map(|(request, _)| request))
+                    .and_then(|()| self.steps.groups.plan(requests))
+                    .map_err(|error| Error::new(format!("EXECABORT Transaction discarded because of: {error}")))?;
+                self.exec_time = Some(cx.cluster_time);
                 self.steps.push_reply(out, |out| put_array(out, multi.count));
                 self.exec_queue = multi.commands;
             }
@@ -336,6 +346,16 @@ impl Session {
         }
         has_timed_out
     }
+}
+
+/// Checks all requests of a command before any of them starts, because a client takes NOPERM to mean that none has.
+fn check_access(cx: Context, requests: impl Iterator<Item = Request>) -> Result<(), Error> {
+    if let Some(access) = cx.access.filter(|access| !access.is_unrestricted()) {
+        for request in requests {
+            access.check(&request).map_err(|error| Error::from_server(&error, false))?;
+        }
+    }
+    Ok(())
 }
 
 impl Multi {

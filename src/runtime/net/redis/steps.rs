@@ -5,10 +5,12 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use sloop_resp::{Error, Format, Gather, Protocol};
 use sloop_wire::limits::{DEFAULT_TIMEOUT, RETRY_AFTER};
-use sloop_wire::message::{Outcome, Request, ServerError};
+use sloop_wire::message::{Edit, Outcome, Request, ServerError};
 use sloop_wire::request::request_bytes;
+use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, WallTime};
 
+use super::groups::Groups;
 use super::listing::Listing;
 use super::pipeline::Pipeline;
 use crate::net::MAX_CLIENT_REQUESTS;
@@ -34,8 +36,8 @@ pub(super) enum Target {
     Reply(Format),
     /// To the oldest [`Gather`], under this index.
     Gather(usize),
-    /// To [`Steps::listing`].
-    Listing,
+    /// To [`Steps::listing`], as a page of this partition or else as a delete.
+    Listing(Option<Partition>),
 }
 
 #[derive(Debug)]
@@ -48,6 +50,8 @@ enum Step {
         started_at: Option<Instant>,
         outcome: Option<Outcome>,
     },
+    /// A request that has run as part of the group of this key.
+    Grouped(Key, Target),
     Reply(Bytes),
     /// The reply of the oldest [`Gather`].
     Gathered,
@@ -60,6 +64,7 @@ pub(super) struct Steps {
     held_bytes: usize,
     /// No request starts before this time, because one was shed.
     backoff_until: Instant,
+    pub(super) groups: Groups,
     pub(super) gathers: VecDeque<Gather>,
     pub(super) listing: Option<Box<Listing>>,
 }
@@ -67,7 +72,14 @@ pub(super) struct Steps {
 impl Steps {
     pub(super) fn new() -> Steps {
         let (pipeline, gathers) = (Pipeline::new(), VecDeque::new());
-        Steps { pipeline, held_bytes: 0, backoff_until: Instant::default(), gathers, listing: None }
+        Steps {
+            pipeline,
+            held_bytes: 0,
+            backoff_until: Instant::default(),
+            groups: Groups::default(),
+            gathers,
+            listing: None,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -81,7 +93,7 @@ impl Steps {
 
     /// Returns the bytes of requests and replies to charge to the tenant. A few small commands need no accounting.
     pub(super) fn charged_bytes(&self) -> usize {
-        self.held_bytes.saturating_sub(MAX_THROTTLED_HELD_BYTES)
+        (self.held_bytes + self.groups.bytes()).saturating_sub(MAX_THROTTLED_HELD_BYTES)
     }
 
     /// Returns whether a request has yet to be started.
@@ -93,6 +105,16 @@ impl Steps {
         let (key_hash, bytes) = (request.key().map(Key::ring_hash), request_bytes(&request));
         self.held_bytes += bytes;
         self.pipeline.push((Step::Request { request, target, started_at: None, outcome: None }, bytes), key_hash);
+    }
+
+    /// Like [`Steps::push_request`], for a request that may belong to a group. If that has completed, the next call of
+    /// [`Steps::put_replies`] delivers the outcome.
+    #[inline]
+    pub(super) fn push_grouped(&mut self, request: Request, target: Target) {
+        match self.groups.substitute(request) {
+            Ok(request) => self.push_request(request, target),
+            Err(key) => self.pipeline.push_finished((Step::Grouped(key, target), 0)),
+        }
     }
 
     /// Appends the reply that `put` encodes to `out`, or queues it behind the earlier steps.
@@ -116,7 +138,7 @@ impl Steps {
     /// `expected_bytes`, so that their values need not be shed.
     pub(super) fn start(&mut self, now: Instant, mut expected_bytes: usize) -> Option<(u64, Request)> {
         let (position, (step, _)) = self.pipeline.peek()?;
-        if matches!(step, Step::Request { request: Request::Edit(edit), .. } if edit.returns_previous) {
+        if matches!(step, Step::Request { request, .. } if writes_and_returns_value(request)) {
             expected_bytes = expected_bytes.max(MIN_PREVIOUS_BYTES);
         }
         if now < self.backoff_until
@@ -130,6 +152,8 @@ impl Steps {
             unreachable!("only requests run");
         };
         started_at.get_or_insert(now);
+        // One hedged read serves a whole group of reads.
+        let request = if request.is_write() { &*request } else { &request.parts()[0] };
         Some((position, request.clone()))
     }
 
@@ -147,7 +171,8 @@ impl Steps {
             unreachable!("only requests run");
         };
         let is_sheddable = result_bytes > 0 && !request.is_write();
-        let is_sent = !matches!(*target, Target::Reply(format) if format != Format::Value);
+        let is_sent = matches!(request, Request::Group(_))
+            || !matches!(*target, Target::Reply(format) if format != Format::Value);
         if is_sheddable && is_sent && must_shed {
             result = Err(ServerError::overloaded());
             result_bytes = 0;
@@ -173,16 +198,39 @@ impl Steps {
             match step {
                 Step::Request { request, target, outcome, .. } => {
                     let outcome = outcome.expect("a finished request has an outcome");
-                    match target {
-                        Target::Reply(format) => format.put(out, protocol, &outcome, now),
-                        Target::Gather(index) => self.gathers[0].add(index, outcome),
-                        Target::Listing => {
-                            self.listing.as_mut().expect("a listing outlives its steps").on_outcome(&request, outcome);
-                        }
+                    if let Request::Group(group) = &request {
+                        self.groups.on_outcome(group, outcome);
+                        self.deliver_grouped(out, protocol, now, target, &group.key);
+                    } else {
+                        self.deliver(out, protocol, now, target, outcome);
                     }
                 }
+                Step::Grouped(key, target) => self.deliver_grouped(out, protocol, now, target, &key),
                 Step::Reply(reply) => out.extend_from_slice(&reply),
                 Step::Gathered => self.gathers.pop_front().expect("a gather ends once").put(out, protocol),
+            }
+        }
+    }
+
+    /// Delivers the next outcome of a key's group. If that group may have written, not even its reads say TRYAGAIN,
+    /// because a client reports only the first error of an EXEC.
+    fn deliver_grouped(&mut self, out: &mut BytesMut, protocol: Protocol, now: WallTime, target: Target, key: &Key) {
+        match (self.groups.next_outcome(key), target) {
+            ((Err(error), true), Target::Reply(_)) => Error::from_server(&error, true).put(out),
+            ((Err(error), true), Target::Gather(_)) if error.may_have_written() => {
+                self.gathers[0].fail(Error::from_server(&error, true));
+            }
+            ((outcome, _), _) => self.deliver(out, protocol, now, target, outcome),
+        }
+    }
+
+    #[inline]
+    fn deliver(&mut self, out: &mut BytesMut, protocol: Protocol, now: WallTime, target: Target, outcome: Outcome) {
+        match target {
+            Target::Reply(format) => format.put(out, protocol, &outcome, now),
+            Target::Gather(index) => self.gathers[0].add(index, outcome),
+            Target::Listing(page) => {
+                self.listing.as_mut().expect("a listing outlives its steps").on_outcome(page, outcome)
             }
         }
     }
@@ -213,6 +261,12 @@ impl Steps {
     }
 }
 
+fn writes_and_returns_value(request: &Request) -> bool {
+    let returns_value =
+        |part: &Request| matches!(part, Request::Get(_) | Request::Edit(Edit { returns_previous: true, .. }));
+    request.is_write() && request.parts().iter().any(returns_value)
+}
+
 /// Returns whether the request had no effect, and may succeed on this node in a moment.
 fn is_transient(error: &ServerError, request: &Request) -> bool {
     match error {
@@ -224,7 +278,7 @@ fn is_transient(error: &ServerError, request: &Request) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::{Change, Edit, EditResult, Get, QuorumReport, ReadResult, Reply, Sibling};
+    use sloop_wire::message::{Change, EditResult, Get, QuorumReport, ReadResult, Reply, Sibling};
     use sloop_wire::types::Value;
 
     use super::*;

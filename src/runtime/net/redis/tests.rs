@@ -3,14 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use metrics::{Counter, NoopRecorder};
+use sloop_wire::message::{Outcome, QuorumReport, ReadResult, Reply, Request, ServerError};
 use sloop_wire::types::{CoreId, Instant, WallTime};
 
 use super::{Context, Next, Session};
 use crate::fixtures::{grant, redis_commands, ring};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::auth::{Authenticator, TokenHash};
+use crate::net::client_status::ClientStatus;
 
 const START: Instant = Instant(0);
 
@@ -24,12 +26,33 @@ fn session() -> Session {
     session
 }
 
+fn context(metrics: &WorkerMetrics) -> Context<'_> {
+    Context {
+        now: START,
+        cluster_time: WallTime(1),
+        ring: ring(),
+        metrics,
+        is_throttled: false,
+        access: None,
+        client_status: ClientStatus::default(),
+    }
+}
+
+/// Completes the only request that can start, and returns it with the replies.
+fn complete(session: &mut Session, outcome: Outcome) -> (Request, String) {
+    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
+    let (position, request) = session.start(START, 0).unwrap();
+    let mut out = BytesMut::new();
+    session.on_outcome(context(&metrics), &mut out, position, outcome, false);
+    assert!(session.is_idle());
+    (request, String::from_utf8(out.to_vec()).unwrap())
+}
+
 /// Advances the session as far as it goes without outcomes. Returns its replies, and why it has stopped.
 fn run(session: &mut Session, commands: &[&str], is_throttled: bool) -> (String, Next) {
-    let metrics = &WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
+    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
     let access = authenticator().authenticate(&TokenHash::of(b"app")).unwrap();
-    let access = Some(&*access);
-    let cx = Context { now: START, cluster_time: WallTime(1), ring: ring(), metrics, is_throttled, access };
+    let cx = Context { is_throttled, access: Some(&*access), ..context(&metrics) };
     let (mut input, mut out) = (redis_commands(commands), BytesMut::new());
     loop {
         match session.advance(cx, &mut input, &mut out) {
@@ -63,6 +86,43 @@ fn forbidden_key_fails_the_whole_command() {
     let mut session = session();
     let (replies, _) = run(&mut session, &["MSET app:a 1 other 2", "DEL other app:a"], false);
     assert!(replies.matches("-NOPERM").count() == 2 && session.start(START, 0).is_none(), "{replies}");
+}
+
+#[test]
+fn exec_sends_one_request_for_each_key() {
+    let mut session = session();
+    run(&mut session, &["MULTI", "GET app:a", "MSET app:b 1 app:a 2", "PING", "DEL app:a app:c", "EXEC"], false);
+    let sizes = std::iter::from_fn(|| session.start(START, 0)).map(|(_, request)| request.parts().len());
+    assert_eq!(sizes.collect::<Vec<_>>(), [3, 1, 1]);
+    assert!(!session.has_waiting());
+}
+
+#[test]
+fn reads_of_one_key_share_a_get() {
+    let mut session = session();
+    run(&mut session, &["MULTI", "TTL app:a", "MGET app:a app:a", "EXEC"], false);
+    let quorum = QuorumReport::default();
+    let absent = ReadResult { siblings: vec![], context: Bytes::new(), quorum, replica_names: vec![] };
+    let (request, replies) = complete(&mut session, Ok(Reply::Read(absent)));
+    assert!(matches!(request, Request::Get(_)));
+    assert_eq!(replies, ":-2\r\n*2\r\n$-1\r\n$-1\r\n");
+}
+
+#[test]
+fn reads_of_an_uncertain_group_are_uncertain() {
+    let mut session = session();
+    run(&mut session, &["MULTI", "GET app:a", "MGET app:a app:a", "INCR app:a", "EXEC"], false);
+    let (_, replies) = complete(&mut session, Err(ServerError::ResultLost));
+    assert_eq!(replies.matches("-UNCERTAIN ").count(), 3, "{replies}");
+}
+
+#[test]
+fn exec_that_cannot_be_atomic_runs_nothing() {
+    for (command, reason) in [("FLUSHDB", "before and after"), ("GET other", "NOPERM")] {
+        let mut session = session();
+        let (replies, _) = run(&mut session, &["MULTI", "SET app:a 1", command, "GET app:a", "EXEC"], false);
+        assert!(replies.contains("-EXECABORT ") && replies.contains(reason) && session.is_idle(), "{replies}");
+    }
 }
 
 #[test]

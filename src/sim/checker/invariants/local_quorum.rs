@@ -22,7 +22,7 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
             let counts = |holder: &&NodeModel| local_replicas == 0 || view.region_of(holder.id) == region;
             model.nodes.iter().filter(counts).filter(|holder| holder.has_seen(call.key(), written.dot)).count()
         }
-        Reply::Edit(_) | Reply::Siblings(_) => return Ok(()),
+        Reply::Edit(_) | Reply::Group(_) | Reply::Siblings(_) => return Ok(()),
     };
     if count >= majority {
         return Ok(());

@@ -46,3 +46,21 @@ fn races_have_one_winner_and_exact_sum() {
 fn long_races_have_one_winner_and_exact_sum() {
     race(2_000);
 }
+
+#[test]
+fn token_is_redeemed_once() {
+    const TOKENS: usize = 50;
+    let cluster = TestCluster::new(3, &["--redis", "127.0.0.1:0"]);
+    let mut clients = [0, 1, 2].map(|index| RedisClient::connect(cluster.node(index).redis()));
+    for token in 0..TOKENS {
+        assert_eq!(clients[0].call(&format!("SET {token} valid")), "OK");
+        for client in &mut clients {
+            client.pipeline(["MULTI", &format!("GET {token}"), &format!("DEL {token}")]);
+        }
+        let mut replies = thread::scope(|scope| {
+            clients.each_mut().map(|client| scope.spawn(|| client.call("EXEC"))).map(|racer| racer.join().unwrap())
+        });
+        replies.sort();
+        assert_eq!(replies, ["[nil :0]", "[nil :0]", "[valid :1]"]);
+    }
+}

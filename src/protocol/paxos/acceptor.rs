@@ -52,6 +52,7 @@ fn vote(state: &mut ShardState, reply_to: ReplyTo, request: Vote, mut newest: Ke
         }
         VoteKind::Prepare { .. } => PeerResponse::Versions(newest.clone()),
         VoteKind::Accept { register, .. } => {
+            state.offers.on_merge(&key, &register);
             newest = state.merge(&key, &register.with_voter(state.view.me), newest).0;
             PeerResponse::Stored
         }

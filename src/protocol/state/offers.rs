@@ -64,11 +64,9 @@ impl Offers {
         PeerRequest::Offer(offer)
     }
 
-    /// Starts to announce a large merge.
-    pub(super) fn on_sent(&mut self, id: PeerRequestId, to: NodeId, merge: &Merge, now: Instant) {
-        let receivers = std::iter::once(to).chain(merge.pass_to.iter().copied()).collect();
-        self.sending
-            .insert(id, Sending { receivers, key: merge.key.clone(), announce_at: now + FIRST_ANNOUNCEMENT_DELAY });
+    /// Starts to announce a large merge or accept.
+    pub(super) fn on_sent(&mut self, id: PeerRequestId, receivers: Vec<NodeId>, key: &Key, now: Instant) {
+        self.sending.insert(id, Sending { receivers, key: key.clone(), announce_at: now + FIRST_ANNOUNCEMENT_DELAY });
     }
 
     /// Records that an RPC has completed, and returns the withheld merge if it was an offer.

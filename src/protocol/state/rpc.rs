@@ -174,7 +174,12 @@ impl ShardState {
         let mut deadline = now + timeout;
         match &request {
             PeerRequest::Forward(request) => deadline = now + request.timeout(),
-            PeerRequest::Merge(merge) if merge.versions.is_large() => self.offers.on_sent(id, to, merge, now),
+            PeerRequest::Merge(merge) if merge.versions.is_large() => {
+                self.offers.on_sent(id, [&[to], &merge.pass_to[..]].concat(), &merge.key, now);
+            }
+            PeerRequest::Vote(vote) if vote.register().is_some_and(|register| register.is_large()) => {
+                self.offers.on_sent(id, vec![to], &vote.key, now);
+            }
             _ => {}
         }
         self.effects.push(Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline });

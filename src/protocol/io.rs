@@ -71,6 +71,8 @@ pub enum Input {
     LoadSample(LoadSample),
     /// The node is shutting down, and passes on no further requests. Puts that wait for their key fail at once.
     Draining,
+    /// The client of a linearizable write has given up. The write is not tried again, and stops waiting for its key.
+    Withdraw(RequestId),
     /// The periodic tick, on which the shard times out requests and starts background work.
     Tick,
 }

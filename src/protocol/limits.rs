@@ -123,6 +123,9 @@ pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// A node that has not answered a ping for this long is passed over. A slow disk does not delay it.
 pub const PING_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// Maximum time that a small linearizable write may take to reach its proposer. Its sender has failed over long before.
+pub const MAX_FORWARD_DELAY: Duration = Duration::from_secs(1);
+
 /// Delay before a request for a linearizable key tries the replicas again, after none could propose it.
 pub const ROUTE_RETRY_DELAY: Duration = Duration::from_millis(20);
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sloop_wire::message::{Outcome, Request};
+use sloop_wire::message::{OperationNumber, Outcome, Request};
 use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{Key, NodeId, WallTime};
 
@@ -60,6 +60,8 @@ pub enum PeerRequest {
     /// Read a linearizable key without its proposer. Answered by [`PeerResponse::Outcome`] or
     /// [`Rejection::Unconfirmed`].
     QuorumRead(Key),
+    /// Fail the forwarded attempts of a waiting put, whose client has hung up. Answered by [`PeerResponse::Stored`].
+    Withdraw { key: Key, operation: OperationNumber },
 }
 
 /// Asks a replica whether a register is its newest one, and whether it has durably voted for it.
@@ -410,6 +412,7 @@ impl PeerRequest {
             PeerRequest::Ping(_) | PeerRequest::Confirm(_) => true,
             PeerRequest::Offer(_) | PeerRequest::Sending(_) | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) => false,
+            PeerRequest::Withdraw { .. } => false,
         }
     }
 
@@ -431,7 +434,7 @@ impl PeerRequest {
             PeerRequest::Merge(_) | PeerRequest::Offer(_) => true,
             PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) | PeerRequest::Sending(_) => false,
-            PeerRequest::Recover(_) => false,
+            PeerRequest::Recover(_) | PeerRequest::Withdraw { .. } => false,
             PeerRequest::Forward(request) => request.is_write(),
             PeerRequest::Vote(vote) => vote.is_accept(),
             PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => false,
@@ -457,6 +460,7 @@ impl PeerRequest {
             PeerRequest::Sending(key) | PeerRequest::Vote(Vote { key, .. }) => Some(key),
             PeerRequest::Fetch { key, .. } | PeerRequest::FindOperation { key, .. } => Some(key),
             PeerRequest::Confirm(Confirm { key, .. }) | PeerRequest::QuorumRead(key) => Some(key),
+            PeerRequest::Withdraw { key, .. } => Some(key),
             PeerRequest::Forward(request) => request.key(),
             PeerRequest::Recover(_) | PeerRequest::Ping(_) => None,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_) => None,
@@ -471,6 +475,7 @@ impl PeerRequest {
             | PeerRequest::Sending(key)
             | PeerRequest::Confirm(Confirm { key, .. })
             | PeerRequest::QuorumRead(key)
+            | PeerRequest::Withdraw { key, .. }
             | PeerRequest::Vote(Vote { key, .. })
             | PeerRequest::Fetch { key, .. }
             | PeerRequest::FindOperation { key, .. } => ring.partition(key),

@@ -154,6 +154,7 @@ impl Shard {
             }
             Input::LoadSample(sample) => state.throttle.on_load_sample(state.now.instant, sample),
             Input::Draining => self.paxos.on_draining(state),
+            Input::Withdraw(id) => self.paxos.withdraw(state, Requester::Client(id)),
             Input::Tick => self.on_tick(store.merkle_trees()),
         }
     }
@@ -273,9 +274,10 @@ impl Shard {
         if request.is_write()
             && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
         {
-            let may_move_on = matches!(&request, PeerRequest::Forward(request) if linearizable_key(request).is_some());
+            let is_linearizable =
+                matches!(&request, PeerRequest::Forward(request) if linearizable_key(request).is_some());
             let rejection = match rejection {
-                AdmissionError::Overloaded { .. } if may_move_on && state.is_wal_stalled() => Rejection::DiskHung,
+                AdmissionError::Overloaded { .. } if is_linearizable && state.is_wal_stalled() => Rejection::DiskHung,
                 rejection => rejection.into(),
             };
             return state.respond(reply_to.requester, PeerResponse::Rejected(rejection));
@@ -294,6 +296,12 @@ impl Shard {
                 replica::serve_when_loaded(state, reply_to, ReplicaRequest::Confirm(confirm), cached)
             }
             PeerRequest::QuorumRead(key) => paxos.reader.start(state, &mut paxos.router, reply_to, key, cached),
+            PeerRequest::Withdraw { key, operation } => {
+                for waiter in paxos.router.forwarded_waiters(&key, operation) {
+                    paxos.withdraw(state, waiter);
+                }
+                state.respond(reply_to.requester, PeerResponse::Stored);
+            }
             PeerRequest::Ping(_) => state.respond(reply_to.requester, PeerResponse::Stored),
             PeerRequest::Fetch { key, known } => replica::on_fetch(state, reply_to, key, known, cached),
             PeerRequest::Merge(merge) => replica::on_merge(state, reply_to, merge, cached),
@@ -351,7 +359,7 @@ impl Shard {
             }
             RpcPurpose::Ping(peer) => state.on_ping_response(partition, peer, &response),
             RpcPurpose::Hint(hint) => delivery::on_response(state, &hint, &response),
-            RpcPurpose::ReadRepair | RpcPurpose::Announcement => {}
+            RpcPurpose::ReadRepair | RpcPurpose::Announcement | RpcPurpose::Withdrawal => {}
             RpcPurpose::Compare(id) => repair.anti_entropy.on_compared(state, id, response),
             RpcPurpose::TransferCheck(layout) => {
                 repair.transfers.on_checked(state.now.instant, layout, (partition, to), response)

@@ -53,6 +53,9 @@ pub(super) enum CoreEvent {
     /// A graceful shutdown begins.
     #[cfg(test)]
     Drain,
+    /// The worker's clients give up on their requests.
+    #[cfg(test)]
+    GiveUp,
     /// A write to the WAL has completed.
     Written {
         /// False if the write failed.

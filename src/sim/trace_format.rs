@@ -126,6 +126,7 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
         },
         PeerRequest::Confirm(confirm) => format!("confirm {}", confirm.key),
         PeerRequest::QuorumRead(key) => format!("read {key}"),
+        PeerRequest::Withdraw { key, .. } => format!("withdraw {key}"),
         PeerRequest::Ping(_) => "ping".to_owned(),
         PeerRequest::Sending(key) => format!("still sending {key}"),
         PeerRequest::Fetch { key, .. } => format!("fetch {key}"),

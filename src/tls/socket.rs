@@ -102,6 +102,14 @@ impl Socket {
         Transport::Tls(Box::new(stream.into()))
     }
 
+    /// Returns the underlying TCP socket.
+    pub fn tcp(&self) -> &TcpStream {
+        match self {
+            Transport::Plain(socket) => socket,
+            Transport::Tls(stream) => &stream.get_ref().0.socket,
+        }
+    }
+
     /// Splits the connection into halves that can be used concurrently.
     pub fn into_split(self) -> (Reader, Writer) {
         match self {

@@ -6,6 +6,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fmt, mem};
 
 use axum::body::Body;
@@ -18,10 +19,12 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use sloop_runtime::fair::{Limiter, Tenant};
 use sloop_runtime::net::auth::{Access, NODE, Permission};
+use sloop_runtime::net::client_status::MIN_STALL;
 use sloop_wire::message::{Outcome, Request as KeyRequest, ServerError};
 use sloop_wire::types::Key;
 
 use super::budget::{Budget, PermitBody};
+use super::client_socket::ClientSocket;
 use super::{ApiError, AppState, PUBLIC_PATHS, Result, conditional};
 use crate::auth_failures;
 use crate::pool::Ticket;
@@ -50,6 +53,7 @@ impl FromRequestParts<Arc<AppState>> for AuthorizedRequest {
 pub(super) struct Requester {
     access: Arc<Access>,
     address: SocketAddr,
+    socket: ClientSocket,
 }
 
 /// The authorization policy of a route.
@@ -174,13 +178,28 @@ impl AppState {
         conditional::check_supported(request.method(), request.uri(), request.headers())?;
         let ticket: &Arc<Ticket> = request.extensions().get().expect("the server adds the connection's ticket");
         ticket.authenticate(access.tenant())?;
-        Ok(Some(Requester { access, address: address(request) }))
+        let socket = request.extensions().get().cloned().expect("the server adds the socket");
+        Ok(Some(Requester { access, address: address(request), socket }))
     }
 
-    /// Sends a key-value request to its shard, if the requester's access token permits it.
+    /// Sends a key-value request to its shard, if the requester's access token permits it. A write is not sent if its
+    /// client has given up, and that of a linearizable key is withdrawn if the client does so later.
     pub(super) async fn request(&self, requester: &Requester, request: KeyRequest) -> Outcome {
         requester.check(&request)?;
-        self.node.workers.for_tenant(requester.tenant()).request(request).await
+        if request.is_write() {
+            requester.socket.check(&request)?;
+        }
+        let workers = self.node.workers.for_tenant(requester.tenant());
+        let is_withdrawable = request.is_write() && request.key().is_some_and(Key::is_linearizable);
+        let delay = if request.may_wait() { Duration::ZERO } else { MIN_STALL };
+        tokio::select! {
+            biased;
+            outcome = workers.request(request) => outcome,
+            // The write may have just been applied, so its outcome is unknown.
+            () = requester.socket.hung_up_after(delay), if is_withdrawable => {
+                Err(ServerError::QuorumNotMet { needed: 1, got: 0 })
+            }
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 
 pub mod server;
 mod access;
+mod client_socket;
 mod conditional;
 mod request;
 mod kv;

@@ -32,6 +32,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::budget::PermitBody;
+use super::client_socket::ClientSocket;
 use crate::listener::{
     self, Listener, MAX_PEEK_BYTES, NOT_THE_REDIS_PORT, is_redis_command, peek_message, send_and_close,
     wait_for_client_hello,
@@ -153,11 +154,17 @@ impl Server {
         connection: Arc<Connection>,
     ) -> hyper::Result<()> {
         let large_heads = self.large_heads.clone();
-        let socket =
-            LimitedSocket { socket, connection: Arc::clone(&connection), large_heads, write_stall_timer: None };
+        let client = ClientSocket::new(socket);
+        let socket = LimitedSocket {
+            socket: client.clone(),
+            connection: Arc::clone(&connection),
+            large_heads,
+            write_stall_timer: None,
+        };
         let routers = self.routers.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             let router = routers.borrow().clone();
+            let client = client.clone();
             let connection = Arc::clone(&connection);
             let in_progress = Arc::new(connection.ticket.start_request());
             let unfinished = self.requests.subscribe();
@@ -169,6 +176,7 @@ impl Server {
                     expects_continue,
                     in_progress: Arc::clone(&in_progress),
                 });
+                request.extensions_mut().insert(client);
                 // Authentication needs the peer address and the connection's ticket.
                 request.extensions_mut().insert(peer);
                 request.extensions_mut().insert(Arc::clone(&connection.ticket));
@@ -290,7 +298,7 @@ impl Drop for LingeringBody {
 
 /// A socket that limits the memory for request heads, and times out writes to a client that has stopped reading.
 struct LimitedSocket {
-    socket: Socket,
+    socket: ClientSocket,
     connection: Arc<Connection>,
     large_heads: Limiter,
     /// The timer for a write that is blocked on the client.
@@ -319,8 +327,11 @@ impl AsyncRead for LimitedSocket {
             connection.large_head.get_or_init(|| permit);
         }
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut socket.take(MAX_READ_BYTES)).poll_read(cx, buffer))?;
+        let client = &mut *socket.lock();
+        client.before_read(connection.ticket.is_busy());
+        ready!(Pin::new(&mut (&mut client.socket).take(MAX_READ_BYTES)).poll_read(cx, buffer))?;
         let bytes = buffer.filled().len() - before;
+        client.on_input(bytes);
         if !connection.ticket.is_busy() {
             connection.head_bytes.fetch_add(bytes, Relaxed);
         }
@@ -338,10 +349,13 @@ impl AsyncWrite for LimitedSocket {
         cx: &mut Context<'_>,
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let outcome = match &mut self.socket {
+        let mut client = self.socket.lock();
+        let outcome = match &mut client.socket {
             Transport::Plain(socket) => Pin::new(socket).poll_write_vectored(cx, data),
             Transport::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, data),
         };
+        client.client_status.on_output();
+        drop(client);
         self.limit(cx, outcome)
     }
 
@@ -350,12 +364,12 @@ impl AsyncWrite for LimitedSocket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let outcome = Pin::new(&mut self.socket).poll_flush(cx);
+        let outcome = Pin::new(&mut self.socket.lock().socket).poll_flush(cx);
         self.limit(cx, outcome)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let outcome = Pin::new(&mut self.socket).poll_shutdown(cx);
+        let outcome = Pin::new(&mut self.socket.lock().socket).poll_shutdown(cx);
         self.limit(cx, outcome)
     }
 }

@@ -24,6 +24,7 @@
 //! 0x33  ping      partition u16
 //! 0x34  confirm   key, epoch u64, flags u8 (1 stored), [digest u64]
 //! 0x35  read      key
+//! 0x36  withdraw  key, writer u64, number u64
 //!
 //! kind  response  body
 //! 0xa0  stored
@@ -45,7 +46,7 @@
 //! 0xff  error     the request was not understood, and had no effect
 //!
 //! kind  both      body
-//! 0x2a  probe     flags u8 (1 bulk lane), optional padding. The receiver echoes it. With id 0, it reports progress
+//! 0x2a  probe     flags u8 (1 bulk lane), send time u32, optional padding. It is echoed; id 0 reports progress
 //! ```
 //! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf. `sets` defines bitmaps and sets of
 //! partitions, [`versions`](super::versions) defines versions and replacements, [`entries`](super::entries)
@@ -59,7 +60,7 @@ use sloop_wire::codec::{Reader, Result, flag, put_key, put_list, put_option, put
 use sloop_wire::error::{get_error, put_error};
 use sloop_wire::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, put_frame, xor_kind};
 use sloop_wire::limits::MAX_REPLICATION_FACTOR;
-use sloop_wire::message::ServerError;
+use sloop_wire::message::{OperationNumber, ServerError};
 use sloop_wire::request::{get_range, get_request, put_range, put_request, request_bytes};
 use sloop_wire::response::{ERROR_KIND, get_outcome, limit_size, put_outcome};
 use sloop_wire::ring::{LayoutId, Partition};
@@ -99,6 +100,7 @@ const RECOVER: u8 = 0x32;
 const PING: u8 = 0x33;
 const CONFIRM: u8 = 0x34;
 const QUORUM_READ: u8 = 0x35;
+const WITHDRAW: u8 = 0x36;
 
 const STORED: u8 = 0xa0;
 const DIGEST_MATCH: u8 = 0xa1;
@@ -165,12 +167,14 @@ pub struct PeerEnvelope {
 
 /// A frame that tests one of the two connections of a link. Its id identifies the link, which tells the receiver that
 /// two connections belong together.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Probe {
     /// Whether the connection is the link's lane for bulk data.
     pub is_bulk: bool,
     /// Whether the frame fills a packet, which detects networks that drop large packets (MTU black holes).
     pub is_padded: bool,
+    /// The sender's monotonic clock in milliseconds, against which the receiver measures the delay of later requests.
+    pub sent_at_ms: u32,
 }
 
 /// The error for a request that does not fit in a frame. Nothing was encoded.
@@ -196,6 +200,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
         PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::Compare(_) => 0,
         PeerRequest::Vote(vote) => vote.register().map_or(0, |register| register.bytes()),
         PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => 0,
+        PeerRequest::Withdraw { .. } => 0,
     };
     OVERHEAD_BYTES + payload_bytes
 }
@@ -247,6 +252,7 @@ fn request_kind(request: &PeerRequest) -> u8 {
         PeerRequest::Ping(_) => PING,
         PeerRequest::Confirm(_) => CONFIRM,
         PeerRequest::QuorumRead(_) => QUORUM_READ,
+        PeerRequest::Withdraw { .. } => WITHDRAW,
         PeerRequest::List(_) => LIST,
         PeerRequest::Gc(_) => GC_REQUEST,
     }
@@ -286,6 +292,11 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
             put_option(out, *digest, |out, digest| out.put_u64_le(digest));
         }
         PeerRequest::QuorumRead(key) => put_key(out, key),
+        PeerRequest::Withdraw { key, operation } => {
+            put_key(out, key);
+            out.put_u64_le(operation.writer);
+            out.put_u64_le(operation.number);
+        }
         PeerRequest::Ping(partition) => out.put_u16_le(partition.0),
     }
 }
@@ -297,7 +308,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 /// read the next frame.
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
-    if !matches!(frame.kind, MERGE..=LIST | OFFER..=QUORUM_READ) {
+    if !matches!(frame.kind, MERGE..=LIST | OFFER..=WITHDRAW) {
         return Err(unknown_tag("request kind", frame.kind));
     }
     let layout = get_layout_id(body)?;
@@ -332,6 +343,10 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
             digest: body.option("flags", |body| body.u64("digest"))?,
         }),
         QUORUM_READ => PeerRequest::QuorumRead(body.key()?),
+        WITHDRAW => PeerRequest::Withdraw {
+            key: body.key()?,
+            operation: OperationNumber { writer: body.u64("writer")?, number: body.u64("number")? },
+        },
         PING => PeerRequest::Ping(body.partition()?),
         RECOVER => PeerRequest::Recover(get_recover(body)?),
         GC_REQUEST => PeerRequest::Gc(Box::new(get_gc_request(body)?)),
@@ -424,6 +439,7 @@ pub fn encode_probe(out: &mut BytesMut, id: CorrelationId, probe: Probe) {
     put_frame(out, id, |out| {
         out.put_u8(PROBE);
         out.put_u8(probe.is_bulk.into());
+        out.put_u32_le(probe.sent_at_ms);
         out.put_bytes(0, if probe.is_padded { PROBE_BYTES } else { 0 });
     });
 }
@@ -431,9 +447,11 @@ pub fn encode_probe(out: &mut BytesMut, id: CorrelationId, probe: Probe) {
 /// Decodes a frame for which [`is_probe`] is true.
 ///
 /// # Errors
-/// If the flags are missing or unknown.
+/// If the frame is truncated, or has unknown flags.
 pub fn decode_probe(mut frame: Frame<'_>) -> Result<Probe> {
-    Ok(Probe { is_bulk: frame.body.flag("flags")?, is_padded: frame.body.remaining() > 0 })
+    let is_bulk = frame.body.flag("flags")?;
+    let sent_at_ms = frame.body.u32("send time")?;
+    Ok(Probe { is_bulk, is_padded: frame.body.remaining() > 0, sent_at_ms })
 }
 
 /// Whether a frame is a probe or the response to one.

@@ -30,6 +30,7 @@ use sloop_wire::types::{ActorId, Instant};
 
 use crate::state::ShardState;
 use crate::state::config::ShardConfig;
+use crate::state::continuations::Requester;
 use crate::store::LocalStore;
 
 /// The requests for linearizable keys that a shard is handling.
@@ -107,6 +108,14 @@ impl Paxos {
     pub(crate) fn on_draining(&mut self, state: &mut ShardState) {
         self.router.fail_waiters(state);
         self.proposer.forget_finished(&self.router);
+    }
+
+    /// Stops a write whose client has given up, and removes a waiting put from the queue of its key.
+    pub(crate) fn withdraw(&mut self, state: &mut ShardState, requester: Requester) {
+        self.router.withdraw(state, requester);
+        if self.router.get(requester).is_none() {
+            self.proposer.forget_finished(&self.router);
+        }
     }
 
     /// Returns the number of entries in all tables.

@@ -1,7 +1,7 @@
 //! Finds a proposer for each request: the first replica that responds and has recovered. Safety does not depend on this
 //! choice, but two proposers in one partition keep ending each other's ballots.
 //!
-//! The node that a client has asked tries the replicas in order, without hedges, and starts over until the deadline.
+//! The node that a client has asked tries the replicas in order, without hedges, and starts over for up to 5 s.
 //! A node that gets a forwarded request proposes it, or else returns it.
 //!
 //! Nodes may disagree about who responds. A replica that an earlier one has outbid therefore *yields* for a while: it
@@ -11,14 +11,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::{OperationNumber, Outcome, Reply, Request, SendTime, ServerError};
+use sloop_wire::request::request_bytes;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::writers::Writers;
 use crate::limits::{
-    FORWARD_RETRY_DELAY, FULL_ACCEPTOR_MEMORY, MAX_PENDING_WRITE_BYTES, PING_INTERVAL, ROUTE_RETRY_DELAY, WAIT_MARGIN,
-    YIELD_TIME,
+    FORWARD_RETRY_DELAY, FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MAX_PENDING_WRITE_BYTES, MIN_LARGE_SET_BYTES,
+    PING_INTERVAL, ROUTE_RETRY_DELAY, WAIT_MARGIN, YIELD_TIME,
 };
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
 use crate::state::ShardState;
@@ -53,6 +55,8 @@ pub(super) struct Pending {
     arrived_at: Instant,
     /// Until when a waiting put-if-absent may stay in the queue. The rest of its time is for the round that refuses it.
     pub(super) waits_until: Instant,
+    /// From this time on, the request gets no further attempt. A longer deadline is for the attempt in progress.
+    retries_until: Instant,
     /// The writer, if this shard has chosen the operation id.
     writer: Option<u64>,
     /// Whether the request was a retry when it arrived.
@@ -108,11 +112,13 @@ impl Router {
         }
         let now = state.now.instant;
         let wait = || reply_to.deadline.since(now).saturating_sub(WAIT_MARGIN + 3 * state.view.max_rtt());
+        let waits_until = if request.may_wait() { now + wait() } else { now };
         let pending = Pending {
             partition: state.ring.partition(&key),
             key,
             arrived_at: now,
-            waits_until: if request.may_wait() { now + wait() } else { now },
+            waits_until,
+            retries_until: waits_until + DEFAULT_TIMEOUT,
             writer,
             is_retry: request.options().retry,
             request,
@@ -139,7 +145,7 @@ impl Router {
     ) -> Option<Key> {
         let now = state.now.instant;
         let (reply_to, pending) = self.requests.get_mut(requester)?;
-        if pending.attempt > 0 && !reply_to.has_time_to_fail_over(now) {
+        if now >= pending.retries_until || (pending.attempt > 0 && !reply_to.has_time_to_fail_over(now)) {
             self.fail(state, requester);
             return None;
         }
@@ -299,6 +305,35 @@ impl Router {
         }
     }
 
+    /// Stops a write whose client has given up. It gets no further attempt, and a waiting put fails at once, also at
+    /// the node that it was forwarded to.
+    pub(super) fn withdraw(&mut self, state: &mut ShardState, requester: Requester) {
+        let Some((_, pending)) = self.requests.get_mut(requester) else { return };
+        pending.retries_until = state.now.instant;
+        if !pending.request.may_wait() {
+            return;
+        }
+        if let Some(proposer) = pending.proposer
+            && proposer != state.view.me
+            && let Some(operation) = pending.operation()
+        {
+            let request = PeerRequest::Withdraw { key: pending.key.clone(), operation };
+            state.send(proposer, pending.partition, request, RpcPurpose::Withdrawal);
+        }
+        pending.on_failed(None);
+        // If the client has already retried through another node, this error makes that node send the put again.
+        let error = pending.no_majority(state);
+        self.reply(state, requester, Err(error));
+    }
+
+    /// Returns the attempts of a waiting put that other nodes have forwarded.
+    pub(crate) fn forwarded_waiters(&self, key: &Key, operation: OperationNumber) -> Vec<Requester> {
+        let mut waiters =
+            self.requests.matching(|pending| pending.key == *key && pending.operation() == Some(operation));
+        waiters.retain(|waiter| matches!(waiter, Requester::Peer(_)));
+        waiters
+    }
+
     pub(super) fn next_timer(&mut self) -> Option<Instant> {
         let is_current =
             |(requester, attempt): &_| self.requests.get(*requester).is_some_and(|p| p.attempt == *attempt);
@@ -338,12 +373,20 @@ impl Router {
 }
 
 impl Pending {
+    fn operation(&self) -> Option<OperationNumber> {
+        self.request.operation().and_then(OperationNumber::from_id)
+    }
+
     fn forward(&mut self, state: &mut ShardState, reply_to: ReplyTo, to: NodeId) {
         let now = state.now.instant;
         let mut request = Box::new(self.request.clone());
+        // A write that the network has held up must not start after this node has moved on. 0 means no limit.
+        let max_delay = MAX_FORWARD_DELAY + state.network_time(to);
+        let is_limited = request.is_write() && request_bytes(&request) < MIN_LARGE_SET_BYTES;
+        let max_delay_ms = if is_limited { u16::try_from(max_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
             options.timeout_ms = u32::try_from(reply_to.deadline.since(now).as_millis()).unwrap_or(u32::MAX).max(1);
-            options.send_time = Some(SendTime { sent_at_ms: (now.0 / 1_000) as u32, max_delay_ms: 0 });
+            options.send_time = Some(SendTime { sent_at_ms: (now.0 / 1_000) as u32, max_delay_ms });
         }
         (self.proposer, self.may_apply) = (Some(to), true);
         state.stats.forwarded += 1;

@@ -104,6 +104,8 @@ pub(crate) enum RpcPurpose {
     ReadRepair,
     /// The announcement of a large merge. The response is ignored.
     Announcement,
+    /// The withdrawal of a waiting put. The response is ignored.
+    Withdrawal,
     /// An anti-entropy comparison.
     Compare(ComparisonId),
     /// A comparison before a transfer, which finds the gained partitions that are already in sync.

@@ -59,6 +59,7 @@ impl PendingRpc {
                     | RpcPurpose::QuorumRead(_)
                     | RpcPurpose::Ping(_)
                     | RpcPurpose::Announcement
+                    | RpcPurpose::Withdrawal
                     | RpcPurpose::Gc(_)
                     | RpcPurpose::Compare(_)
                     | RpcPurpose::TransferCheck(_)
@@ -102,7 +103,7 @@ impl RpcPurpose {
         match self {
             RpcPurpose::Coordinator(..) | RpcPurpose::ToGateway(..) | RpcPurpose::PassedOn(_) => Traffic::Request,
             RpcPurpose::Propose(..) | RpcPurpose::Vote(..) | RpcPurpose::Ping(_) => Traffic::Request,
-            RpcPurpose::QuorumRead(_) => Traffic::Request,
+            RpcPurpose::QuorumRead(_) | RpcPurpose::Withdrawal => Traffic::Request,
             RpcPurpose::Hint(_) => Traffic::Hint,
             RpcPurpose::Session(_, traffic) => *traffic,
             RpcPurpose::Recover(_) => Traffic::Check,

@@ -23,6 +23,10 @@ impl Batch {
         Batch { connection, id, outcomes: vec![None; count], missing_results: count, total_value_bytes: 0 }
     }
 
+    pub fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
     /// Stores the outcome of one item, and returns true if the batch is now complete.
     pub fn on_outcome(&mut self, index: usize, outcome: Outcome) -> bool {
         self.total_value_bytes += value_bytes(&outcome);

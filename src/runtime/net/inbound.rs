@@ -27,6 +27,7 @@ use sloop_wire::transfer::{UploadTracker, encode_progress, partial_frame};
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::auth::{Access, Authenticator, TokenHash};
+use super::client_status::{ClientStatus, input_age, unread_bytes};
 use super::slots::Slot;
 use crate::fair::Tenant;
 use crate::net::ready_queue::ReadyQueue;
@@ -121,7 +122,8 @@ pub struct Connection {
     response_bytes: Cell<usize>,
     dirty: Cell<bool>,
     is_draining: Cell<bool>,
-    delay: Cell<QueueingDelay>,
+    delay: RefCell<QueueingDelay>,
+    client_status: RefCell<ClientStatus>,
     /// `None` unless the client has asked for progress reports.
     uploads: Option<Box<RefCell<UploadTracker>>>,
     /// Whether reading is paused until memory is available (backpressure).
@@ -227,7 +229,8 @@ impl Connection {
             response_bytes: Cell::new(0),
             dirty: Cell::new(false),
             is_draining: Cell::new(false),
-            delay: Cell::default(),
+            delay: RefCell::default(),
+            client_status: RefCell::default(),
             uploads: features.contains(Features::PROGRESS).then(Box::default),
             is_paused: Cell::new(false),
             is_scheduled: Cell::new(false),
@@ -288,9 +291,37 @@ impl Connection {
 
     pub fn on_readable(self: &Rc<Self>, hung_up: bool) {
         self.stream.on_readable(hung_up);
+        if hung_up {
+            self.client_status.borrow_mut().on_hang_up();
+        }
         if !self.is_paused.get() {
             self.schedule();
         }
+    }
+
+    /// Checks whether the connection has held requests through a stall that ended this long `ago`. The time that they
+    /// have spent under backpressure or behind other requests does not count against their deadlines.
+    pub fn on_stall(&self, ago: Duration) {
+        let socket = self.socket();
+        if !self.is_idle() || self.is_paused.get() {
+            self.client_status.borrow_mut().on_stall(socket, Duration::ZERO);
+        } else if self.buffered_bytes() > 0 || unread_bytes(socket) > 0 {
+            let age = input_age(socket);
+            if age >= ago {
+                self.client_status.borrow_mut().on_stall(socket, age);
+            }
+        }
+    }
+
+    /// Returns whether the remote end still waits for its requests.
+    pub fn client_status(&self) -> ClientStatus {
+        *self.client_status.borrow()
+    }
+
+    /// Fails like [`ClientStatus::check`] if a request is a write that has been abandoned.
+    #[inline]
+    pub fn check_abandoned(&self, request: &Request) -> Result<(), ServerError> {
+        if request.is_write() { self.client_status.borrow_mut().check(self.socket(), request) } else { Ok(()) }
     }
 
     /// Reads from the socket like [`Stream::receive`]. Fails on EOF or a network error.
@@ -302,6 +333,7 @@ impl Connection {
             ReadError::Closed => Disconnect::Closed,
             ReadError::Io(error) => Disconnect::Io(error),
         })?;
+        self.client_status.borrow_mut().on_input(bytes);
         self.read_bytes.set(self.read_bytes.get() + bytes);
         Ok(bytes)
     }
@@ -437,9 +469,7 @@ impl Connection {
     /// Estimates how long a request spent in queues before it was read. Returns zero if it carries no send time.
     pub fn queueing_delay(&self, now: Instant, request: &Request) -> Duration {
         let Some(sent) = request.options().send_time else { return Duration::ZERO };
-        let mut estimator = self.delay.get();
-        let delay = estimator.measure(now, sent.sent_at_ms);
-        self.delay.set(estimator);
+        let delay = self.delay.borrow_mut().measure(now, sent.sent_at_ms);
         self.uploads.as_ref().map_or(delay, |uploads| uploads.borrow().exclude_transfers(now, delay))
     }
 
@@ -499,6 +529,8 @@ impl Connection {
         if self.is_closed() {
             // On a closed socket, `send` only discards the buffer and cannot fail.
             let _ = self.stream.send();
+        } else if before > 0 {
+            self.client_status.borrow_mut().on_output();
         }
         let unsent = self.stream.unsent_bytes();
         // A client that reads a large response slowly but steadily does not time out.
@@ -512,6 +544,7 @@ impl Connection {
     /// Closes the socket, and schedules the connection so that the event loop removes it.
     pub fn close(self: &Rc<Self>) {
         if self.stream.close() {
+            self.client_status.borrow_mut().on_close();
             self.schedule();
         }
     }

@@ -240,7 +240,8 @@ impl Link {
             return 0;
         }
         state.probed_at.set(Some(now));
-        state.stream.enqueue(|out| encode_probe(out, self.probe_id, Probe { is_bulk: lane == Lane::Bulk, is_padded }))
+        let probe = Probe { is_bulk: lane == Lane::Bulk, is_padded, sent_at_ms: (now.0 / 1_000) as u32 };
+        state.stream.enqueue(|out| encode_probe(out, self.probe_id, probe))
     }
 
     /// Probes the silent lanes if a request is slow, and returns the number of bytes buffered. Its response may come on
@@ -304,10 +305,13 @@ impl Link {
         self.in_flight.borrow_mut().drain().map(|(_, sent)| sent.id).collect()
     }
 
-    /// Closes the link, and makes the kernel discard unsent bulk data, which would compete with its own retry.
+    /// Closes the link, and makes the kernel discard its unsent data. A write would otherwise arrive once the network
+    /// has healed, and bulk data would compete with its own retry.
     pub(super) fn abort(self: &Rc<Self>) {
-        // This fails only if the connection is already gone.
-        let _ = set_socket_linger(self.stream(Lane::Bulk).socket(), Some(Duration::ZERO));
+        for lane in Lane::ALL {
+            // This fails only if the connection is already gone.
+            let _ = set_socket_linger(self.stream(lane).socket(), Some(Duration::ZERO));
+        }
         self.close();
     }
 

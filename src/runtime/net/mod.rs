@@ -4,6 +4,7 @@
 pub mod notifier;
 pub mod poller;
 pub mod stream;
+pub mod client_status;
 pub mod ready_queue;
 pub mod auth;
 pub mod slots;

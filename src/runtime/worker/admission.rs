@@ -92,7 +92,11 @@ impl Worker {
         let queue = &mut self.admission.forwarded_requests;
         for message in mem::replace(messages, Vec::with_capacity(messages.len())) {
             match message {
-                WorkerMessage::Forward { tenant, .. } if tenant != Tenant::SOLE => queue.push(tenant, message),
+                WorkerMessage::Forward { tenant, .. } | WorkerMessage::Withdraw { tenant, .. }
+                    if tenant != Tenant::SOLE =>
+                {
+                    queue.push(tenant, message)
+                }
                 other => messages.push(other),
             }
         }

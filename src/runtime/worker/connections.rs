@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use self::intake::{CONTENDED_READ_QUOTA, Intake, READ_BYTES, READ_QUOTA, ReadQuota};
 use super::Worker;
 use crate::net::auth::Authenticator;
+use crate::net::client_status::MIN_STALL;
 use crate::net::dial::Dialed;
 use crate::net::inbound::{Accepted, Caller, Connection};
 use crate::net::lane::Lane;
@@ -64,6 +65,8 @@ pub struct Connections {
     /// The read buffer, shared by all sockets.
     scratch: Vec<u8>,
     intake: Intake,
+    /// The end of the last stall for which the connections have been checked.
+    resumed_at: Option<Instant>,
 }
 
 /// Statistics of one event loop iteration.
@@ -117,6 +120,7 @@ impl Connections {
             signal,
             scratch: vec![0; READ_BYTES],
             intake: Intake::new(max_request_bytes),
+            resumed_at: None,
         }
     }
 
@@ -144,6 +148,8 @@ impl Connections {
             let connection = Connection::new(key.data().as_ffi(), now, accepted, Rc::clone(ready_queue))?;
             connection.reauthenticate(&authenticator).map_err(std::io::Error::other)?;
             self.poller.add(connection.socket(), connection.token)?;
+            // The control thread may also have stalled on its own.
+            connection.on_stall(self.resumed_at.map_or(MIN_STALL, |at| now.since(at).min(MIN_STALL)));
             connection.schedule();
             Ok(connection)
         });
@@ -255,6 +261,17 @@ impl Connections {
 
     fn poll(&mut self, worker: &mut Worker) {
         self.events.extend(self.poller.poll());
+        let has_hang_ups = self.events.iter().any(|event| event.hung_up);
+        if has_hang_ups {
+            // The cached time may be from before a stall.
+            worker.refresh_clock();
+        }
+        if self.resumed_at != worker.resumed_at {
+            self.resumed_at = worker.resumed_at;
+            for connection in self.open.values() {
+                connection.on_stall(Duration::ZERO);
+            }
+        }
         for Readiness { token, readable, writable, hung_up } in self.events.drain(..) {
             // The kernel may still report events for a connection that has been removed.
             if token & LINK_TOKEN_BIT != 0 {
@@ -275,6 +292,9 @@ impl Connections {
             if writable && connection.has_unsent_responses() {
                 worker.send_responses(connection);
             }
+        }
+        if has_hang_ups {
+            worker.withdraw_abandoned_writes();
         }
     }
 

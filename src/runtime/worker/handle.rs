@@ -78,7 +78,10 @@ impl WorkerHandle {
         let core = self.cores.core_of(request.partition(self.ring));
         let limit = request.timeout() + RESPONSE_GRACE;
         let (reply, response) = oneshot::channel();
-        self.send_request(core, ControlRequest::Request { tenant: self.tenant, request, reply })?;
+        self.send_request(
+            core,
+            ControlRequest::Request { tenant: self.tenant, request, sent_at: Instant::now().into_std(), reply },
+        )?;
         receive_within(limit, response).await?
     }
 

@@ -1,12 +1,12 @@
 //! The client requests in flight on one worker, and the timeouts of those that it has forwarded to another worker.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use sloop_protocol::ids::RequestId;
 use sloop_wire::frame::CorrelationId;
-use sloop_wire::message::Outcome;
-use sloop_wire::types::{CoreId, Instant};
+use sloop_wire::message::{Outcome, Request};
+use sloop_wire::types::{CoreId, Instant, Key};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::sync::oneshot;
 
@@ -48,12 +48,24 @@ pub struct Charge {
     pub is_reading_page: bool,
 }
 
+/// A write of a linearizable key, which stops if its client gives up.
+#[derive(Clone, Copy, Debug)]
+pub struct Withdrawable {
+    /// The worker that serves it.
+    pub core: CoreId,
+    pub tenant: Tenant,
+    /// Whether it is a put that waits for its key.
+    pub may_wait: bool,
+}
+
 /// All requests in flight on one worker.
 #[derive(Debug, Default)]
 pub struct InFlightRequests {
     all: SlotMap<DefaultKey, InFlight>,
     /// Forwarded requests, ordered by deadline.
     forwarded_by_deadline: BTreeSet<(Instant, RequestId)>,
+    /// The writes that have not been withdrawn.
+    withdrawable: BTreeMap<RequestId, Withdrawable>,
 }
 
 impl InFlightRequests {
@@ -70,10 +82,28 @@ impl InFlightRequests {
     #[inline(always)]
     pub fn remove(&mut self, id: RequestId) -> InFlight {
         let request = self.all.remove(KeyData::from_ffi(id.0).into()).expect("a request completes once");
+        self.withdrawable.remove(&id);
         if let Some(deadline) = request.forward_deadline {
             self.forwarded_by_deadline.remove(&(deadline, id));
         }
         request
+    }
+
+    /// Marks a request in flight as withdrawable, if it writes a linearizable key. `core` serves it.
+    #[inline]
+    pub fn mark_withdrawable(&mut self, id: RequestId, request: &Request, core: CoreId, tenant: Tenant) {
+        if request.is_write() && request.key().is_some_and(Key::is_linearizable) {
+            self.withdrawable.insert(id, Withdrawable { core, tenant, may_wait: request.may_wait() });
+        }
+    }
+
+    /// Unmarks and returns the withdrawable writes that match. They stay in flight.
+    pub fn take_withdrawable(
+        &mut self,
+        predicate: impl Fn(&InFlight, Withdrawable) -> bool,
+    ) -> Vec<(RequestId, Withdrawable)> {
+        let request = |id: &RequestId| &self.all[KeyData::from_ffi(id.0).into()];
+        self.withdrawable.extract_if(.., |id, write| predicate(request(id), *write)).collect()
     }
 
     /// Returns the charge of a request in flight.

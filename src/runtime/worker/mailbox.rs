@@ -96,8 +96,8 @@ pub enum Notice {
 /// A request from the control thread. If `reply` or `done` is dropped without a result, the worker has exited.
 #[derive(Debug)]
 pub enum ControlRequest {
-    /// A client request for this worker's shard. Its timeout starts now.
-    Request { tenant: Tenant, request: Request, reply: oneshot::Sender<Outcome> },
+    /// A client request for this worker's shard. Its timeout starts now, unless it has waited through a stall.
+    Request { tenant: Tenant, request: Request, sent_at: std::time::Instant, reply: oneshot::Sender<Outcome> },
     /// Flush all durable writes to the LSM tree, from which Merkle snapshots are built.
     Checkpoint { done: oneshot::Sender<Result<(), ServerError>> },
     /// List the partitions that differ from another replica.
@@ -114,7 +114,9 @@ pub enum ControlRequest {
 pub enum WorkerMessage {
     /// A forwarded request for a key that this worker serves. `id` is the sender's id for it. All workers use the same
     /// clock, so the deadline needs no conversion.
-    Forward { from: CoreId, id: RequestId, tenant: Tenant, request: Request, deadline: Instant },
+    Forward { from: CoreId, id: RequestId, tenant: Tenant, request: Request, sent_at: Instant, deadline: Instant },
+    /// The client of a forwarded write has given up. This must not overtake the write.
+    Withdraw { from: CoreId, id: RequestId, tenant: Tenant },
     /// The outcome of a request that this worker has forwarded.
     Response { id: RequestId, outcome: Outcome },
     /// A peer's request for this worker's shard, which has arrived at the worker `from`.

@@ -37,6 +37,7 @@ use crate::metrics::hotspots::{HotKeys, Hotspots};
 use crate::metrics::status::{NodeStatus, StatusPublisher};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::batch::Batch;
+use crate::net::client_status::MIN_STALL;
 use crate::net::dial::DialRequest;
 use crate::net::inbound::Connection;
 use crate::net::link::OutboundRequest;
@@ -95,6 +96,8 @@ pub struct Worker {
     segment_signal: Rc<Signal>,
     /// The time, cached per iteration. Reading the clocks for each request would cost as much as looking up its key.
     now: Now,
+    /// When this thread last resumed after a stall.
+    resumed_at: Option<Instant>,
     effects: Effects,
     requests: InFlightRequests,
     admission: Admission,
@@ -127,6 +130,7 @@ impl Worker {
             LinkPool::new(parts.id, parts.dial_requests.clone(), parts.max_peer_request_bytes, entropy::random_u64());
         let mut worker = Worker {
             now: parts.clock.now(),
+            resumed_at: None,
             admission: Admission::new(parts.max_response_bytes),
             response_memory: FairShare::new(parts.max_response_bytes),
             parts,
@@ -154,7 +158,10 @@ impl Worker {
 
     /// Refreshes the cached time.
     pub fn refresh_clock(&mut self) {
-        self.now = self.parts.clock.now();
+        let previous = std::mem::replace(&mut self.now, self.parts.clock.now());
+        if self.now.instant.since(previous.instant) >= MIN_STALL {
+            self.resumed_at = Some(self.now.instant);
+        }
     }
 
     /// Updates whether the worker is saturated. `was_idle` says whether it slept before this iteration.
@@ -173,8 +180,13 @@ impl Worker {
 
     pub fn on_control_request(&mut self, request: ControlRequest) {
         match request {
-            ControlRequest::Request { tenant, request, reply } => {
-                self.route_request(Origin::Control(reply), tenant, request, Duration::ZERO);
+            ControlRequest::Request { tenant, request, sent_at, reply } => {
+                let waited = sent_at.elapsed();
+                if waited < MIN_STALL {
+                    self.route_request(Origin::Control(reply), tenant, request, Duration::ZERO);
+                } else if !reply.is_closed() {
+                    self.route_request(Origin::Control(reply), tenant, request, waited);
+                }
             }
             ControlRequest::Checkpoint { done } => {
                 let target = self.parts.driver.engine.checkpoint();
@@ -209,8 +221,20 @@ impl Worker {
 
     pub fn on_message(&mut self, message: WorkerMessage) {
         match message {
-            WorkerMessage::Forward { from, id, tenant, request, deadline } => {
-                self.start_request(Origin::Worker(from, id), tenant, request, deadline);
+            WorkerMessage::Forward { from, id, tenant, request, sent_at, deadline } => {
+                let (origin, now) = (Origin::Worker(from, id), self.now.instant);
+                // Only the sender can tell whether the client has given up during a stall. If not, it tries again.
+                if request.is_write() && now.since(sent_at) >= MIN_STALL && now < deadline {
+                    self.fail_request(origin, &request, ServerError::overloaded());
+                } else {
+                    self.start_request(origin, tenant, request, deadline);
+                }
+            }
+            WorkerMessage::Withdraw { from, id, .. } => {
+                let writes = self.requests.take_withdrawable(
+                    |request, _| matches!(request.origin, Origin::Worker(core, other) if (core, other) == (from, id)),
+                );
+                self.withdraw(writes);
             }
             // Ignore the outcome of a request that has timed out, since its client already got an error.
             WorkerMessage::Response { id, outcome } if self.requests.contains(id) => {
@@ -235,6 +259,7 @@ impl Worker {
 
     /// Does the periodic work: request timeouts, reconnects, flushes of old memtables, and metrics.
     pub fn on_tick(&mut self) {
+        self.withdraw_abandoned_writes();
         self.update_disk_state();
         self.parts.driver.on_tick();
         self.drain_inputs();
@@ -393,6 +418,7 @@ impl Worker {
 pub mod mailbox;
 pub mod in_flight;
 pub mod handle;
+mod abandoned;
 mod admission;
 mod event_log;
 mod requests;

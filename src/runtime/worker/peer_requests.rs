@@ -99,6 +99,11 @@ impl Worker {
         if self.phase != Phase::Serving {
             return self.reject(reply_to, Rejection::ShuttingDown);
         }
+        if let PeerRequest::Forward(request) = &request
+            && connection.check_abandoned(request).is_err()
+        {
+            return self.reject(reply_to, Rejection::Timeout);
+        }
         let deadline =
             peer_request_deadline(now, &request, timeout_ms, |request| connection.queueing_delay(now, request));
         let core = self.parts.cores.core_of(partition);
@@ -204,7 +209,7 @@ impl Worker {
         if probe.is_bulk && connection.link().is_none() {
             self.inbound_peers.bulk_lanes.insert(id, Rc::downgrade(connection));
         }
-        self.response_memory.charge(connection.account, connection.echo_probe(id, probe));
+        self.response_memory.charge(connection.account, connection.echo_probe(self.now.instant, id, probe));
         self.mark_dirty(connection);
     }
 

@@ -24,6 +24,7 @@ use crate::fair::Tenant;
 use crate::metrics::worker::{DeadlineClass, OperationKind};
 use crate::net::batch;
 use crate::net::batch::Batch;
+use crate::net::client_status::ClientStatus;
 use crate::net::inbound::{Connection, ReceivedRequest};
 use crate::net::redis::Context;
 
@@ -46,7 +47,7 @@ impl Worker {
                 Ok(()) => {
                     let delay = connection.queueing_delay(self.now.instant, &request);
                     let origin = Origin::Connection(Rc::clone(connection), id);
-                    self.route_request(origin, connection.tenant(), request, delay);
+                    self.route_received(origin, connection, request, delay);
                 }
             },
             ReceivedRequest::Client(ClientRequest::Batch(requests)) => {
@@ -100,7 +101,7 @@ impl Worker {
         self.prefetch(requests.iter().filter_map(Request::key));
         for (index, request) in requests.into_iter().enumerate() {
             match connection.check(&request) {
-                Ok(()) => self.route_request(Origin::Batch(batch_key, index), connection.tenant(), request, delay),
+                Ok(()) => self.route_received(Origin::Batch(batch_key, index), connection, request, delay),
                 Err(error) => self.complete_batch_item(batch_key, index, Err(error)),
             }
         }
@@ -119,6 +120,29 @@ impl Worker {
         self.send(&connection, id, &response);
     }
 
+    /// Routes a request from a connection, unless it has been abandoned.
+    #[inline(always)]
+    fn route_received(&mut self, origin: Origin, connection: &Connection, mut request: Request, delay: Duration) {
+        if let Err(error) = connection.check_abandoned(&request) {
+            return self.fail_request(origin, &request, error);
+        }
+        // A Redis client cannot choose a deadline, and any command may have to send a large value over a slow link.
+        // Without a majority, it still fails after the default timeout.
+        if connection.is_redis()
+            && request.key().is_some()
+            && let Some(options) = request.options_mut()
+        {
+            options.timeout_ms = MAX_TIMEOUT.as_millis() as u32;
+        }
+        self.route_request(origin, connection.tenant(), request, delay);
+    }
+
+    /// Fails a request that has not started, and counts it in the metrics.
+    pub(super) fn fail_request(&mut self, origin: Origin, request: &Request, error: ServerError) {
+        let id = self.track(origin, request, None);
+        self.on_outcome(id, Err(error));
+    }
+
     /// Starts or forwards a request that has been queued for `delay`, unless its client has already timed out.
     #[inline(always)]
     pub(super) fn route_request(&mut self, origin: Origin, tenant: Tenant, request: Request, delay: Duration) {
@@ -127,10 +151,7 @@ impl Worker {
         }
         let deadline = match request_deadline(self.now.instant, &request, delay) {
             Ok(deadline) => deadline,
-            Err(error) => {
-                let id = self.track(origin, &request, None);
-                return self.on_outcome(id, Err(error));
-            }
+            Err(error) => return self.fail_request(origin, &request, error),
         };
         let core = self.parts.cores.core_of(request.partition(self.parts.ring));
         if core == self.parts.id {
@@ -140,7 +161,9 @@ impl Worker {
         if !self.try_charge(id, tenant, &request) {
             return self.on_outcome(id, Err(ServerError::overloaded()));
         }
-        let message = WorkerMessage::Forward { from: self.parts.id, id, tenant, request, deadline };
+        self.requests.mark_withdrawable(id, &request, core, tenant);
+        let message =
+            WorkerMessage::Forward { from: self.parts.id, id, tenant, request, sent_at: self.now.instant, deadline };
         if let Err(error) = self.parts.inboxes[core.index()].send(message) {
             self.on_outcome(id, Err(error));
         }
@@ -163,6 +186,7 @@ impl Worker {
         if matches!(request, Request::ListKeys(_)) {
             return self.enqueue_page(id, tenant, request, deadline);
         }
+        self.requests.mark_withdrawable(id, &request, self.parts.id, tenant);
         self.feed_shard(Input::Request { id, request, deadline });
     }
 
@@ -227,6 +251,7 @@ impl Worker {
             metrics: &self.parts.metrics,
             is_throttled: false,
             access: None,
+            client_status: ClientStatus::default(),
         }
     }
 

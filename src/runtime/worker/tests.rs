@@ -4,15 +4,18 @@ use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::quorum::Quorums;
 use sloop_protocol::ring::View;
-use sloop_wire::message::{Expiry, Get, Outcome, ReadResult, Reply, Request, RequestOptions};
+use sloop_wire::message::{Expiry, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, WriteMode};
+use sloop_wire::types::Key;
 
 use super::*;
-use crate::fixtures::{TestWorker, key_of, put};
+use crate::fixtures::{CORES, TestWorker, key_of, put, ring};
 
 impl TestWorker {
     fn request(&mut self, tenant: Tenant, request: Request) -> oneshot::Receiver<Outcome> {
         let (reply, response) = oneshot::channel();
-        self.worker.on_control_request(ControlRequest::Request { tenant, request, reply });
+        #[expect(clippy::disallowed_methods, reason = "the control thread has its own clock")]
+        let sent_at = std::time::Instant::now();
+        self.worker.on_control_request(ControlRequest::Request { tenant, request, sent_at, reply });
         response
     }
 
@@ -37,6 +40,24 @@ fn empty_read() -> Outcome {
     let quorum = Quorums::of(&View::standalone("a", ShardMap { count: 1, salt: 0 }, 1).layout).read_capped(0).report();
     let context = VersionSet::default().context().encode(ContextKey::new(7), &Key::new("a").unwrap());
     Ok(Reply::Read(ReadResult { siblings: vec![], context, quorum, replica_names: vec![] }))
+}
+
+#[test]
+fn abandoned_waiter_is_withdrawn_from_other_worker_once() {
+    let mut node = TestWorker::new();
+    let mut keys = (0..).map(|i| Key::new(format!("={i}")).unwrap());
+    let key = keys.find(|key| CORES.core_of(ring().partition(key)) == CoreId(1)).unwrap();
+    let waiter = Put { mode: WriteMode::WaitUntilAbsent, ..put(key, "v") };
+    let reply = node.request(Tenant::SOLE, Request::Put(waiter));
+    let forwarded = node.forwarded_id();
+    node.worker.on_tick();
+    assert!(node.other.is_empty());
+
+    drop(reply);
+    node.worker.on_tick();
+    node.worker.on_tick();
+    assert!(matches!(node.other.try_recv(), Ok(WorkerMessage::Withdraw { id, .. }) if id == forwarded));
+    assert!(node.other.is_empty());
 }
 
 #[test]
@@ -69,7 +90,14 @@ fn forwarded_requests_are_scheduled_fairly() {
     let options = RequestOptions { expiry: Some(Expiry::After(1_000)), ..RequestOptions::default() };
     let forward = |id, tenant| {
         let request = Request::Get(Get { key: key_of(CoreId(0)), options, after: None });
-        WorkerMessage::Forward { from: CoreId(1), id: RequestId(id), tenant, request, deadline }
+        WorkerMessage::Forward {
+            from: CoreId(1),
+            id: RequestId(id),
+            tenant,
+            request,
+            sent_at: Instant::default(),
+            deadline,
+        }
     };
     let completed = |node: &TestWorker| -> Vec<u64> {
         let id = |message| match message {

@@ -117,6 +117,12 @@ impl SimWorker {
             CoreEvent::Timers(_) => {}
             #[cfg(test)]
             CoreEvent::Drain => self.feed(Input::Draining, env),
+            #[cfg(test)]
+            CoreEvent::GiveUp => {
+                for id in Vec::from_iter(self.client_requests.keys().copied()) {
+                    self.feed(Input::Withdraw(id), env);
+                }
+            }
             CoreEvent::Written { is_durable } => self.on_written(is_durable, store, env),
             CoreEvent::SegmentAllocated(spare) => {
                 store.wal.sync_segment(spare.id);

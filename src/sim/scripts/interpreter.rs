@@ -114,7 +114,7 @@ impl Script {
             [request @ .., "async"] => {
                 self.send(request);
             }
-            ["put" | "get" | "delete" | "add" | "touch" | "claim" | "take", ..] => {
+            ["put" | "get" | "delete" | "add" | "touch" | "claim" | "take" | "list", ..] => {
                 let client = self.send(command);
                 result = self.await_reply(client);
             }
@@ -155,12 +155,8 @@ impl Script {
                 cluster.kill(index, false);
                 cluster.nodes[index].restore(self.images.remove(&index).expect("an image"), &mut cluster.env);
             }
-            ["drain", node] => self.each(&[node], |world, node| {
-                let pid = world.cluster.env.endpoints[node].pid.expect("the node runs");
-                let addr = CoreAddr { node, pid, core: CoreId(0) };
-                world.cluster.env.schedule(Duration::ZERO, Event::Core(addr, CoreEvent::Drain));
-                world.cluster.record_fault(node);
-            }),
+            ["drain", node] => self.interrupt(node, CoreEvent::Drain),
+            ["give", "up", "at", node] => self.interrupt(node, CoreEvent::GiveUp),
             ["stop", nodes @ ..] => self.each(nodes, |world, index| world.cluster.stop(index)),
             ["start", nodes @ ..] => self.each(nodes, World::start),
             ["pause", "the", "membership", "of", node] => {
@@ -177,8 +173,9 @@ impl Script {
             }
             ["corrupt", key, "at", node] => self.corrupt(key, node),
             ["accept", "the", "loss", "at", node] => self.accept_loss(node),
-            ["clock", "of", node, "is", time, "ahead"] => {
-                let ahead = i64::try_from(duration(time).as_millis()).expect("a short time");
+            ["clock", "of", node, "is", time, direction @ ("ahead" | "behind")] => {
+                let offset = i64::try_from(duration(time).as_millis()).expect("a short time");
+                let ahead = if *direction == "ahead" { offset } else { -offset };
                 self.each(&[node], |world, index| world.cluster.env.endpoints[index].clock.jump(ahead));
                 self.each(&[node], |world, index| world.cluster.record_fault(index));
             }
@@ -208,6 +205,14 @@ impl Script {
         }
     }
 
+    /// Sends a node's worker an event that makes its requests fail.
+    fn interrupt(&mut self, node: &str, event: CoreEvent) {
+        let (node, cluster) = (self.node(node), &mut self.world.cluster);
+        let addr = CoreAddr { node, pid: cluster.env.endpoints[node].pid.expect("the node runs"), core: CoreId(0) };
+        cluster.env.schedule(Duration::ZERO, Event::Core(addr, event));
+        cluster.record_fault(node);
+    }
+
     fn each(&mut self, nodes: &[&str], change: impl Fn(&mut World, NodeIndex)) {
         let nodes: Vec<NodeIndex> = nodes.iter().map(|node| self.node(node)).collect();
         for node in nodes {
@@ -222,7 +227,8 @@ impl Script {
     fn send(&mut self, words: &[&str]) -> usize {
         let node = self.node(argument(words, "at").expect("a request names its node"));
         let client = argument(words, "by").map_or(0, client);
-        let request = request(words, self.world.clients.context(client, &key(words[1])), self.started_at);
+        let context = self.world.clients.context(client, &key(words[1]));
+        let request = request(words, context, self.started_at, self.world.cluster.env.ring());
         self.wait(|world| world.cluster.env.is_serving(node));
         self.world.clients.send(client, node, request, &mut self.world.cluster.env);
         client

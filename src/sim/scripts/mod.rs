@@ -15,17 +15,19 @@
 //!                               retry, strict, q=2, ms=50, kib=1024 (pads the value), by ann
 //! > get k at replica2 -> found 1    the reply must contain these words
 //! > delete k at replica1
+//! > list k at replica1          lists the key's partition
 //! > put k 1 at replica1 async   the script does not wait for the reply
 //! > await client -> written
 //! > kill replica2 replica3 / stop replica2 replica3 / start replica2 replica3
 //! > drain replica2              the first step of a shutdown, which fails the waiting puts
+//! > give up at replica2         its clients hang up, which withdraws their writes
 //! > pause replica2 / pause the membership of replica2 / resume replica2
 //! > cut replica1 from replica2 replica3 / clog replica1 to replica2 / slow replica1 to replica2 by 1s / heal
 //! > cut the region of replica1 / drop replica1 to replica2 replica3 (a cut in one direction)
 //! > power off replica2 / take an image of replica2 / restore replica2 (kills it, and puts the image on its disk)
 //! > lose the disk of replica2 / fill the disk of replica2 / corrupt k at replica2
 //! > accept the loss at replica2  lets `=k` continue after corruption on a majority
-//! > clock of replica1 is 3600s ahead
+//! > clock of replica1 is 3600s ahead / clock of replica1 is 600s behind
 //! > join new1 by replica1       a node joins through a member
 //! > admin leave replica2 at replica1 / admin remove .. / admin replace .. / admin weight replica2 3 at ..
 //! > admin zone replica2 eu/a at replica1 / admin replicas 5 at replica1

@@ -12,9 +12,10 @@ use sloop_wire::handshake::{
 };
 use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::message::{
-    Change, ClientRequest, ClientResponse, ContextError, Delete, Edit, Expiry, Get, ListKeys, NodeInfo, Outcome, Page,
-    Precondition, Put, QuorumReport, ReadResult, Reply, Request, RequestOptions, RingMap, RingNode, SendTime,
-    ServerError, SetCondition, Sibling, TouchCondition, VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
+    Change, ClientRequest, ClientResponse, ContextError, Delete, Edit, Expiry, Get, ListKeys, NodeInfo,
+    OperationNumber, Outcome, Page, Precondition, Put, QuorumReport, ReadResult, Reply, Request, RequestOptions,
+    RingMap, RingNode, SendTime, ServerError, SetCondition, Sibling, TouchCondition, VersionInfo, VersionLimit,
+    VersionList, WriteMode, WriteResult,
 };
 use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
@@ -580,6 +581,9 @@ fn peer_request() -> BoxedStrategy<PeerRequest> {
             digest
         })),
         key().prop_map(PeerRequest::QuorumRead),
+        (key(), any::<u64>(), any::<u64>()).prop_map(|(key, writer, number)| {
+            PeerRequest::Withdraw { key, operation: OperationNumber { writer, number } }
+        }),
         (key(), any::<Option<u64>>()).prop_map(|(key, known)| PeerRequest::Fetch { key, known }),
         (key(), operation_hash()).prop_map(|(key, operation)| PeerRequest::FindOperation { key, operation }),
         request().prop_map(|request| PeerRequest::Forward(Box::new(request))),

@@ -510,6 +510,7 @@ fn peer_requests() -> Vec<Sample> {
         ("accept", vote(VoteKind::Accept { register, is_rewrite: true })),
         ("confirm", PeerRequest::Confirm(Confirm { key: key("=k"), epoch: 2, digest: Some(7) })),
         ("quorum-read", PeerRequest::QuorumRead(key("=k"))),
+        ("withdraw", PeerRequest::Withdraw { key: key("=k"), operation: OperationNumber { writer: 7, number: 9 } }),
         ("ping", PeerRequest::Ping(Partition(5))),
         ("fetch", fetch(None)),
         ("fetch-known", fetch(Some(0x1234))),

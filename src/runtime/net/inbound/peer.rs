@@ -26,8 +26,10 @@ impl Connection {
         lane.stream.enqueue(|out| encode_peer_response(out, id, response, is_saturated))
     }
 
-    /// Buffers the echo of a probe, and returns its size in bytes.
-    pub fn echo_probe(&self, id: CorrelationId, probe: Probe) -> usize {
+    /// Buffers the echo of a probe, and returns its size in bytes. Every lane starts with a probe, so even the delay of
+    /// the first forwarded request can be measured.
+    pub fn echo_probe(&self, now: Instant, id: CorrelationId, probe: Probe) -> usize {
+        self.delay.borrow_mut().measure(now, probe.sent_at_ms);
         self.link.set(Some(id));
         self.complete_request(id, |out| encode_probe(out, id, probe))
     }
@@ -40,6 +42,6 @@ impl Connection {
         if self.has_unsent_responses() || !(is_receiving || self.is_awaiting_reservation() || self.is_full()) {
             return 0;
         }
-        self.stream.enqueue(|out| encode_probe(out, CorrelationId::NONE, Probe { is_bulk: false, is_padded: false }))
+        self.stream.enqueue(|out| encode_probe(out, CorrelationId::NONE, Probe::default()))
     }
 }

@@ -1,6 +1,7 @@
 //! The work that a Redis connection has begun: its requests with their retries, and the replies that wait for them.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sloop_resp::{Error, Format, Gather, Protocol};
@@ -15,6 +16,7 @@ use super::listing::Listing;
 use super::pipeline::Pipeline;
 use crate::net::MAX_CLIENT_REQUESTS;
 use crate::net::batch::{key_bytes, value_bytes};
+use crate::net::client_status::ClientStatus;
 
 /// Limit on the bytes of requests and replies that one connection holds in its pipeline.
 pub const MAX_HELD_BYTES: usize = 1024 * 1024;
@@ -164,7 +166,14 @@ impl Steps {
 
     /// Finishes a request, or lets it run again. A value that was read is dropped if it would have to wait in a full
     /// pipeline, or if the worker `must_shed` it. Later requests for its key still wait, so it can be read again.
-    pub(super) fn on_outcome(&mut self, now: Instant, position: u64, mut result: Outcome, must_shed: bool) {
+    pub(super) fn on_outcome(
+        &mut self,
+        now: Instant,
+        position: u64,
+        mut result: Outcome,
+        must_shed: bool,
+        client_status: ClientStatus,
+    ) {
         let mut result_bytes = value_bytes(&result) + key_bytes(&result);
         let fits = self.may_hold(position, result_bytes);
         let (Step::Request { request, target, started_at, outcome }, bytes) = self.pipeline.get_mut(position) else {
@@ -177,9 +186,11 @@ impl Steps {
             result = Err(ServerError::overloaded());
             result_bytes = 0;
         }
+        let age = started_at.map_or(Duration::MAX, |at| now.since(at));
         let must_retry = match &result {
             Ok(_) => is_sheddable && !fits,
-            Err(error) => is_transient(error, request) && started_at.is_some_and(|at| now.since(at) < DEFAULT_TIMEOUT),
+            Err(ServerError::NoMajority { .. }) if client_status.has_given_up(age) => false,
+            Err(error) => is_transient(error, request) && age < DEFAULT_TIMEOUT,
         };
         if must_retry {
             self.backoff_until = now + RETRY_AFTER;
@@ -270,7 +281,7 @@ fn writes_and_returns_value(request: &Request) -> bool {
 /// Returns whether the request had no effect, and may succeed on this node in a moment.
 fn is_transient(error: &ServerError, request: &Request) -> bool {
     match error {
-        ServerError::Overloaded { .. } | ServerError::TooLate { .. } | ServerError::NoMajority { .. } => true,
+        ServerError::Overloaded { .. } | ServerError::NoMajority { .. } => true,
         ServerError::QuorumNotMet { .. } => !request.is_write(),
         _ => false,
     }
@@ -283,6 +294,7 @@ mod tests {
 
     use super::*;
     use crate::fixtures::put;
+    use crate::net::client_status::MIN_STALL;
 
     const START: Instant = Instant(0);
 
@@ -314,10 +326,23 @@ mod tests {
     fn overloaded_request_is_retried_until_timeout() {
         let mut steps = gets(&["a"]);
         assert_eq!(start_all(&mut steps, START), [0]);
-        steps.on_outcome(START, 0, Err(ServerError::overloaded()), false);
+        steps.on_outcome(START, 0, Err(ServerError::overloaded()), false, ClientStatus::default());
         assert!(start_all(&mut steps, START).is_empty() && steps.has_waiting());
         assert_eq!(start_all(&mut steps, START + RETRY_AFTER), [0]);
-        steps.on_outcome(START + DEFAULT_TIMEOUT, 0, Err(ServerError::overloaded()), false);
+        steps.on_outcome(START + DEFAULT_TIMEOUT, 0, Err(ServerError::overloaded()), false, ClientStatus::default());
+        assert!(replies(&mut steps).starts_with("-TRYAGAIN "));
+    }
+
+    #[test]
+    fn write_without_a_majority_is_not_retried_once_its_client_has_given_up() {
+        let mut steps = Steps::new();
+        steps.push_request(Request::Put(put(Key::new("a").unwrap(), "v")), Target::Reply(Format::Ok));
+        let mut client_status = ClientStatus::default();
+        client_status.on_hang_up();
+        for now in [START, START + MIN_STALL] {
+            assert_eq!(start_all(&mut steps, now), [0]);
+            steps.on_outcome(now, 0, Err(ServerError::NoMajority { needed: 2, got: 1 }), false, client_status);
+        }
         assert!(replies(&mut steps).starts_with("-TRYAGAIN "));
     }
 
@@ -326,7 +351,13 @@ mod tests {
         let mut steps = Steps::new();
         steps.push_request(Request::Put(put(Key::new("a").unwrap(), "v")), Target::Reply(Format::Ok));
         start_all(&mut steps, START);
-        steps.on_outcome(START, 0, Err(ServerError::QuorumNotMet { needed: 2, got: 1 }), false);
+        steps.on_outcome(
+            START,
+            0,
+            Err(ServerError::QuorumNotMet { needed: 2, got: 1 }),
+            false,
+            ClientStatus::default(),
+        );
         assert!(replies(&mut steps).starts_with("-UNCERTAIN "));
     }
 
@@ -334,12 +365,12 @@ mod tests {
     fn large_value_out_of_turn_is_reread() {
         let mut steps = gets(&["a", "b", "c"]);
         start_all(&mut steps, START);
-        steps.on_outcome(START, 2, found(1), false);
-        steps.on_outcome(START, 1, found(3_000_000), false);
-        steps.on_outcome(START, 0, found(4_000_000), false);
+        steps.on_outcome(START, 2, found(1), false, ClientStatus::default());
+        steps.on_outcome(START, 1, found(3_000_000), false, ClientStatus::default());
+        steps.on_outcome(START, 0, found(4_000_000), false, ClientStatus::default());
         assert_eq!(replies(&mut steps), ":4000000\r\n");
         assert_eq!(start_all(&mut steps, START + RETRY_AFTER), [1]);
-        steps.on_outcome(START, 1, found(3_000_000), false);
+        steps.on_outcome(START, 1, found(3_000_000), false, ClientStatus::default());
         assert_eq!((replies(&mut steps).as_str(), steps.held_bytes), (":3000000\r\n:1\r\n", 0));
     }
 
@@ -356,7 +387,13 @@ mod tests {
         }
         assert_eq!(start_all(&mut steps, START).len(), MAX_HELD_BYTES / MIN_PREVIOUS_BYTES + 1);
         let previous = Some(Value::new(vec![0; 3_000_000]).unwrap());
-        steps.on_outcome(START, 1, Ok(Reply::Edit(EditResult { previous, ..EditResult::default() })), false);
+        steps.on_outcome(
+            START,
+            1,
+            Ok(Reply::Edit(EditResult { previous, ..EditResult::default() })),
+            false,
+            ClientStatus::default(),
+        );
         assert!(start_all(&mut steps, START).is_empty() && steps.charged_bytes() > 2_900_000);
     }
 
@@ -365,11 +402,11 @@ mod tests {
         let mut steps = gets(&["length"]);
         steps.push_request(Request::Get(Get::new(Key::new("a").unwrap())), Target::Reply(Format::Value));
         start_all(&mut steps, START);
-        steps.on_outcome(START, 0, found(100_000), true);
+        steps.on_outcome(START, 0, found(100_000), true, ClientStatus::default());
         assert_eq!(replies(&mut steps), ":100000\r\n", "the reply does not contain the value");
-        steps.on_outcome(START, 1, found(100_000), true);
+        steps.on_outcome(START, 1, found(100_000), true, ClientStatus::default());
         assert_eq!(start_all(&mut steps, START + DEFAULT_TIMEOUT), [1]);
-        steps.on_outcome(START + DEFAULT_TIMEOUT, 1, found(100_000), true);
+        steps.on_outcome(START + DEFAULT_TIMEOUT, 1, found(100_000), true, ClientStatus::default());
         assert!(replies(&mut steps).starts_with("-TRYAGAIN "));
     }
 }

@@ -225,6 +225,52 @@ fn draining_proposer_sends_its_waiters_elsewhere() {
 }
 
 #[test]
+fn withdrawn_waiter_does_not_take_the_key() {
+    for node in ["replica1", "replica2"] {
+        check(&format!(
+            "cluster linearizable
+             > put =k 1 at replica1 -> written
+             > put =k 2 if-absent wait ms=30000 at {node} by ann async
+             > wait 1s
+             > give up at {node}
+             > await ann
+             > wait 1s
+             > delete =k at replica1
+             > get =k at replica3 -> found nothing"
+        ));
+    }
+}
+
+#[test]
+fn withdrawn_write_does_not_fail_over() {
+    check(
+        "cluster linearizable
+         > put =k 1 at replica1 -> written
+         > cut replica1 from replica2 replica3
+         > put =k 2 at replica2 by ann async
+         > wait 50ms
+         > give up at replica2
+         > await ann -> 1 of 2 required
+         > get =k at replica3 -> found 1",
+    );
+}
+
+#[test]
+fn forwarded_write_that_was_held_up_is_not_started() {
+    check(
+        "cluster linearizable
+         > put =k 1 at replica2 -> written
+         > slow replica2 to replica1 by 1500ms
+         > put =k 2 at replica2 by ann async
+         > wait 50ms
+         > give up at replica2
+         > await ann -> 1 of 2 required
+         > wait 3s
+         > get =k at replica1 -> found 1",
+    );
+}
+
+#[test]
 fn draining_forwarder_reports_an_unknown_outcome() {
     check(
         "cluster linearizable

@@ -3,6 +3,7 @@
 //! With `--nocapture` the tests print latencies, but only the timing tests put limits on them.
 //! docs/internals/testing.md lists the settings for the duration and the number of faults.
 
+mod abandoned;
 mod anti_entropy;
 mod backup;
 mod bootstrap;

@@ -13,7 +13,7 @@ mod full_disk;
 mod kill;
 pub(crate) mod mount;
 mod garbage_input;
-mod raw;
+pub(crate) mod raw;
 mod read_only;
 mod workload;
 mod idle_clients;

@@ -7,7 +7,7 @@ use sloop_wire::types::{Key, Value};
 use sloop_wire::{CorrelationId, Handshake, encode_request};
 
 /// Encodes a client's handshake.
-pub(super) fn client_handshake(token: &str) -> BytesMut {
+pub(crate) fn client_handshake(token: &str) -> BytesMut {
     handshake(ConnectionKind::Client, Features::default(), token)
 }
 
@@ -19,7 +19,7 @@ pub(super) fn handshake(kind: ConnectionKind, features: Features, token: &str) -
 }
 
 /// Encodes a request `count` times, with consecutive correlation IDs.
-pub(super) fn frames(request: &ClientRequest, count: u64) -> BytesMut {
+pub(crate) fn frames(request: &ClientRequest, count: u64) -> BytesMut {
     let mut out = BytesMut::new();
     for id in 1..=count {
         encode_request(&mut out, CorrelationId(id), request).unwrap();

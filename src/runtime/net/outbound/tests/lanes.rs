@@ -6,7 +6,7 @@ use super::workers::Pair;
 use super::*;
 use crate::net::inbound::Caller;
 
-const PROBE: Probe = Probe { is_bulk: false, is_padded: false };
+const PROBE: Probe = Probe { is_bulk: false, is_padded: false, sent_at_ms: 0 };
 
 impl TestWorker {
     /// Reads what has arrived on the link as if the time were `now`, and then checks the link. The worker's own clock

@@ -1,0 +1,143 @@
+//! Requests whose clients have given up must not take effect later.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+
+use bytes::BytesMut;
+use rustix::net::sockopt::set_socket_send_buffer_size;
+use rustix::process::Signal;
+use sloop_runtime::net::client_status::MIN_STALL;
+use sloop_wire::message::{ClientRequest, Put, Request, RequestOptions, WriteMode};
+use sloop_wire::types::{Key, Value};
+
+use super::test_cluster::TestCluster;
+use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually, sleep};
+use crate::redis::RedisClient;
+use crate::torture::raw::{client_handshake, frames};
+
+fn send(to: SocketAddr, bytes: impl AsRef<[u8]>) -> TcpStream {
+    let mut socket = TcpStream::connect(to).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    socket.set_write_timeout(Some(TIMEOUT)).unwrap();
+    // Large requests must fit while the node is paused. The default limit of this option allows for 416 KiB.
+    set_socket_send_buffer_size(&socket, 1 << 20).unwrap();
+    socket.write_all(bytes.as_ref()).unwrap();
+    socket
+}
+
+fn binary_put(key: &str, mode: WriteMode, timeout_ms: u32) -> BytesMut {
+    let options = RequestOptions { timeout_ms, ..RequestOptions::default() };
+    let value = Value::new(vec![b'v']).unwrap();
+    let put = Put { key: Key::new(key).unwrap(), value, mode, operation: None, options };
+    let mut bytes = client_handshake("");
+    bytes.extend(frames(&ClientRequest::Single(Request::Put(put)), 1));
+    bytes
+}
+
+fn http_put(target: &str, value: &str) -> String {
+    let headers =
+        format!("Host: localhost\r\nConnection: close\r\nIf-None-Match: *\r\nContent-Length: {}", value.len());
+    format!("PUT /kv/{target} HTTP/1.1\r\n{headers}\r\n\r\n{value}")
+}
+
+fn redis_set(key: &str, value: &str) -> String {
+    format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n{value}\r\n", key.len(), value.len())
+}
+
+fn read_until_closed(mut socket: TcpStream) -> String {
+    let mut bytes = Vec::new();
+    socket.read_to_end(&mut bytes).unwrap();
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Runs `action` while the node is paused, and resumes the node once that counts as a stall.
+fn during_stall<T>(node: &TestNode, action: impl FnOnce() -> T) -> T {
+    node.signal(Signal::STOP);
+    let process = procfs::process::Process::new(node.pid().cast_signed()).unwrap();
+    let is_stopped = || process.tasks().unwrap().flatten().flat_map(|task| task.stat()).all(|stat| stat.state == 'T');
+    eventually("the node is paused", is_stopped);
+    let result = action();
+    sleep(MIN_STALL * 3 / 2);
+    node.signal(Signal::CONT);
+    result
+}
+
+#[test]
+fn writes_abandoned_during_a_pause_are_not_started() {
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--redis", "127.0.0.1:0"]);
+    let mut client = RedisClient::connect(node.redis());
+    client.check(&[("DEL k", ":0")]);
+    let mut established = send(node.redis(), "*1\r\n$4\r\nPING\r\n");
+    established.read_exact(&mut [0; 7]).unwrap();
+    // This is more than the node's socket buffer holds, so the hang-up arrives only after the pause.
+    let large = "v".repeat(250_000);
+
+    let (hung_up, open, mut expired) = during_stall(&node, || {
+        let pipeline = redis_set("redis", "v").repeat(3);
+        established.write_all(pipeline.as_bytes()).unwrap();
+        let hung_up = [
+            established,
+            send(node.redis(), pipeline),
+            send(node.redis(), redis_set("large", &large)),
+            send(node.addr, binary_put("=db0/binary", WriteMode::Blind, 60_000)),
+            send(node.addr, binary_put("ordinary", WriteMode::Blind, 60_000)),
+            send(node.http, http_put("=db0/http", "v")),
+            send(node.http, http_put("=db0/large-http", &large)),
+        ];
+        for socket in &hung_up {
+            socket.shutdown(Shutdown::Write).unwrap();
+        }
+        let open = ["=db0/expired?deadline_ms=500", "=db0/awaited?deadline_ms=60000"];
+        let expired = send(node.addr, binary_put("=db0/expired-binary", WriteMode::Blind, 500));
+        (hung_up, open.map(|target| send(node.http, http_put(target, "v"))), expired)
+    });
+
+    for socket in hung_up.into_iter().chain(open) {
+        read_until_closed(socket);
+    }
+    let mut response = Vec::new();
+    while !String::from_utf8_lossy(&response).contains("arrived too late") {
+        let mut byte = [0];
+        expired.read_exact(&mut byte).unwrap();
+        response.extend(byte);
+    }
+    client.check(&[("KEYS *", "[awaited]"), ("SET k v", "OK")]);
+    assert_eq!(node.get("/kv/ordinary").status, 404);
+}
+
+#[test]
+fn half_closed_bulk_load_continues_after_a_pause() {
+    const WRITES: usize = 2_000;
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--redis", "127.0.0.1:0"]);
+    // Writes of one key run one after the other, so most are still waiting when the pause starts.
+    let mut socket = send(node.redis(), redis_set("k", "v").repeat(WRITES));
+    socket.shutdown(Shutdown::Write).unwrap();
+    socket.read_exact(&mut [0; 5 * 100]).unwrap();
+    during_stall(&node, || ());
+    assert_eq!(read_until_closed(socket), "+OK\r\n".repeat(WRITES - 100));
+}
+
+#[test]
+fn waiters_leave_the_queue_when_they_disconnect() {
+    let cluster = TestCluster::new(3, &["--partitions", "16"]);
+    cluster.node(0).request("PUT", "/kv/=lock", &[], b"held").ok();
+    for node in cluster.nodes() {
+        let in_flight = || node.metric("sloop_requests_in_flight");
+        let binary = binary_put("=lock", WriteMode::WaitUntilAbsent, 60_000);
+        let http = http_put("=lock?wait=true&deadline_ms=60000", "v");
+        for (address, request) in [(node.addr, &binary[..]), (node.http, http.as_bytes())] {
+            let waiter = send(address, request);
+            eventually("the put waits", || in_flight() > 0.0);
+            waiter.shutdown(Shutdown::Write).unwrap();
+            let response = read_until_closed(waiter);
+            assert!(response.contains("quorum"), "the put must fail before its wait ends: {response}");
+            eventually("the put is withdrawn", || in_flight() < 1.0);
+        }
+        // This write follows the withdrawals to the proposer.
+        node.request("PUT", "/kv/=lock", &[], b"held").ok();
+    }
+    cluster.node(0).delete("/kv/=lock").ok();
+    cluster.node(0).request("PUT", "/kv/=lock", &[("If-None-Match", "*")], b"next").ok();
+}

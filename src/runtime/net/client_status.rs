@@ -1,0 +1,190 @@
+//! Decides whether a client has given up on its writes.
+//!
+//! While a node is paused, its clients time out and continue at other nodes. A write that they have left behind would
+//! undo later ones if it ran afterwards. TCP reports a close and a half-close alike, so a hang-up alone means nothing:
+//! a client has given up only if it hung up while it was waiting through a stall.
+
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use nix::sys::socket::getsockopt;
+use nix::{getsockopt_impl, libc, sockopt_impl};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{ioctl_fionread, retry_on_intr};
+use sloop_wire::message::{Request, ServerError};
+
+/// A thread that has not run for this long has stalled, and so has a write that has taken this long. An idle worker
+/// runs every 100 ms, and a failover takes a third of a second.
+pub const MIN_STALL: Duration = Duration::from_secs(1);
+
+/// Whether the client of one connection has waited through a stall, and whether it is still there.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClientStatus {
+    presence: Presence,
+    backlog: Option<Backlog>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Presence {
+    #[default]
+    Connected,
+    /// It has closed or half-closed the connection.
+    HungUp,
+    /// It has been sent a response since. If it had closed the connection, that would have caused a reset.
+    HalfClosed,
+    GaveUp,
+}
+
+/// The requests that a connection has held through a stall.
+#[derive(Clone, Copy, Debug)]
+struct Backlog {
+    /// The time that counts against their deadlines.
+    waited: Duration,
+    /// Bytes of them that are still in the socket.
+    unread_bytes: usize,
+    has_responded: bool,
+}
+
+impl ClientStatus {
+    /// Records that the connection's current requests have waited through a stall, of which `waited` counts against
+    /// their deadlines.
+    pub fn on_stall(&mut self, socket: impl AsFd, waited: Duration) {
+        self.backlog = Some(Backlog { waited, unread_bytes: unread_bytes(socket), has_responded: false });
+        if self.presence == Presence::HungUp {
+            self.presence = Presence::GaveUp;
+        }
+    }
+
+    /// Records that bytes have been read. A client that continues after a response has left the stall behind.
+    #[inline]
+    pub fn on_input(&mut self, bytes: usize) {
+        let Some(backlog) = &mut self.backlog else { return };
+        if bytes > backlog.unread_bytes && backlog.has_responded {
+            self.backlog = None;
+        } else {
+            backlog.unread_bytes = backlog.unread_bytes.saturating_sub(bytes);
+        }
+    }
+
+    /// Records that a response has been sent.
+    #[inline]
+    pub fn on_output(&mut self) {
+        if self.presence == Presence::HungUp {
+            self.presence = Presence::HalfClosed;
+        }
+        if let Some(backlog) = &mut self.backlog {
+            backlog.has_responded = true;
+        }
+    }
+
+    /// Records that the client has shut down its side, or that the connection has failed.
+    pub fn on_hang_up(&mut self) {
+        let has_waited = self.backlog.is_some_and(|backlog| !backlog.has_responded);
+        self.presence = match self.presence {
+            Presence::Connected if has_waited => Presence::GaveUp,
+            Presence::Connected => Presence::HungUp,
+            known => known,
+        };
+    }
+
+    /// Records that the connection is closed, so that the client cannot get any more responses.
+    pub fn on_close(&mut self) {
+        if self.presence == Presence::HalfClosed {
+            self.presence = Presence::Connected;
+        }
+        self.on_hang_up();
+    }
+
+    /// Returns whether the client has closed or half-closed the connection.
+    pub fn has_hung_up(&self) -> bool {
+        self.presence != Presence::Connected
+    }
+
+    /// Returns whether the client has given up on a write that has been in progress for `age`.
+    #[inline]
+    pub fn has_given_up(&self, age: Duration) -> bool {
+        self.presence == Presence::GaveUp || (self.presence == Presence::HungUp && age >= MIN_STALL)
+    }
+
+    /// Checks whether a write may still start.
+    ///
+    /// # Errors
+    /// [`ServerError::TooLate`] if the client has given up, or the write's deadline has passed during a stall.
+    #[inline]
+    pub fn check(&mut self, socket: impl AsFd, write: &Request) -> Result<(), ServerError> {
+        // The hang-up follows the last byte of a large write, so the caller cannot have seen it yet.
+        if self.backlog.is_some_and(|backlog| !backlog.has_responded) && has_hung_up(socket) {
+            self.on_hang_up();
+        }
+        let waited = self.backlog.map_or(Duration::ZERO, |backlog| backlog.waited);
+        if self.presence == Presence::GaveUp {
+            let waited_ms = u32::try_from(waited.max(MIN_STALL).as_millis()).unwrap_or(u32::MAX);
+            return Err(ServerError::TooLate { waited_ms });
+        }
+        write.time_left(waited).map(|_| ())
+    }
+}
+
+/// Returns whether the remote end has shut down its side or reset the connection, even if there is unread input.
+pub fn has_hung_up(socket: impl AsFd) -> bool {
+    retry_on_intr(|| poll(&mut [PollFd::new(&socket, PollFlags::RDHUP)], Some(&Timespec::default()))) == Ok(1)
+}
+
+/// Returns the number of bytes that a socket has received, and that have not been read.
+pub fn unread_bytes(socket: impl AsFd) -> usize {
+    ioctl_fionread(socket).unwrap_or(0) as usize
+}
+
+/// Returns how long ago data last arrived on a TCP socket, to within 10 ms, or zero if the kernel does not tell.
+pub fn input_age(socket: impl AsFd) -> Duration {
+    // The start of `struct tcp_info`, up to `tcpi_last_data_recv`. Its full size depends on the kernel.
+    sockopt_impl!(TcpInfo, GetOnly, libc::IPPROTO_TCP, libc::TCP_INFO, [u32; 14]);
+    getsockopt(&socket, TcpInfo).map_or(Duration::ZERO, |[.., ms]| Duration::from_millis(ms.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::types::CoreId;
+
+    use super::*;
+    use crate::fixtures::{accepted, key_of, put, wait_for};
+
+    #[test]
+    fn hang_up_during_stall_is_final() {
+        let mut status = ClientStatus::default();
+        status.on_stall(accepted().1.socket, Duration::ZERO);
+        assert!(!status.has_given_up(Duration::MAX), "it is still connected");
+        status.on_hang_up();
+        status.on_output();
+        assert!(status.has_given_up(Duration::ZERO));
+    }
+
+    #[test]
+    fn half_closed_client_waits_until_its_connection_fails() {
+        let mut status = ClientStatus::default();
+        status.on_hang_up();
+        assert!(!status.has_given_up(MIN_STALL / 2) && status.has_given_up(MIN_STALL));
+        status.on_output();
+        status.on_stall(accepted().1.socket, Duration::ZERO);
+        status.on_hang_up();
+        assert!(!status.has_given_up(Duration::MAX));
+        status.on_close();
+        assert!(status.has_given_up(Duration::ZERO));
+    }
+
+    #[test]
+    fn stall_counts_against_deadlines_until_new_input_follows_a_response() {
+        let (mut client, server) = accepted();
+        client.write(b"12345");
+        wait_for(&[(&server.socket, PollFlags::IN)]);
+        let write = Request::Put(put(key_of(CoreId(0)), "v"));
+        let mut status = ClientStatus::default();
+        status.on_stall(&server.socket, write.timeout());
+        status.on_input(2);
+        status.on_output();
+        status.on_input(3);
+        assert!(matches!(status.check(&server.socket, &write), Err(ServerError::TooLate { .. })));
+        status.on_input(1);
+        assert_eq!(status.check(&server.socket, &write), Ok(()));
+    }
+}

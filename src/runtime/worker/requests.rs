@@ -10,6 +10,7 @@ use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::Input;
 use sloop_store::driver::{is_load_sampled, request_deadline};
 use sloop_wire::frame::CorrelationId;
+use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{
     ClientRequest, ClientResponse, NodeInfo, Outcome, Reply, Request, ServerError, validate_batch,
 };

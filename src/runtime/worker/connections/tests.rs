@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 use rustix::event::PollFlags;
+use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, ListKeys, Reply, Request, RequestOptions, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Key};
@@ -333,7 +334,7 @@ fn protocol_error_follows_earlier_responses() {
 fn large_redis_writes_run_concurrently() {
     let mut node = TestWorker::new();
     let mut client = node.accept(Caller::Redis(TokenHash::default()));
-    let is_forwarded = |name: &u32| CORES.core_of(ring().partition(&Key::new(format!("db0/{name}")).unwrap())).0 == 1;
+    let is_forwarded = |name: &u32| CORES.core_of(ring().partition(&Key::new(format!("=db0/{name}")).unwrap())).0 == 1;
     for (i, name) in (0..).filter(is_forwarded).take(2).enumerate() {
         // The worker sees the header alone, so it reserves memory.
         let command = redis_commands(&[&format!("SET {name} {}", "v".repeat(70_000))]);
@@ -342,4 +343,6 @@ fn large_redis_writes_run_concurrently() {
         client.write(&command[100..]);
         node.run_until("the write starts", |node| node.other.len() == i + 1);
     }
+    let Ok(WorkerMessage::Forward { request, .. }) = node.other.try_recv() else { panic!("no write was forwarded") };
+    assert_eq!(request.timeout(), MAX_TIMEOUT, "the value may have to cross a slow link");
 }

@@ -36,7 +36,8 @@ impl Invariant for Failover {
                 node.hung_until.since(call.started_at).min(SLOW_PROPOSER_DELAY)
             }
         };
-        let limit = min_timeout(model, call) + failed.iter().map(delay_from).max().unwrap_or_default();
+        let limit =
+            min_timeout(model, call) + copy_time(model, call) + failed.iter().map(delay_from).max().unwrap_or_default();
         if call.request.timeout() < limit {
             return Ok(());
         }
@@ -54,6 +55,13 @@ impl Invariant for Failover {
     fn record_coverage(&self, _: &Model, coverage: &mut Coverage) {
         coverage.add_hits(CoveragePoint::CheckedFailover, self.checked);
     }
+}
+
+/// Returns the time to forward the key's largest register to the proposer, and to send it on to the acceptors.
+fn copy_time(model: &Model, call: &Call) -> Duration {
+    let proposals = model.key_of(call).1.register.proposals.values();
+    let bytes = proposals.map(|proposal| proposal.versions.bytes() as u64).max().unwrap_or(0);
+    model.config.regions.map_or(Duration::ZERO, |regions| regions.transmission_time(2 * bytes))
 }
 
 /// Returns the replicas that are not healthy, or `None` if the request need not succeed.

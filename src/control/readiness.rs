@@ -132,11 +132,11 @@ pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
 }
 
 /// Returns whether the link to every peer is either working or has failed, and gossip agrees on which peers are up.
-/// Until then, a node that has just started would fail requests for lack of a quorum.
+/// Until then, a node that has just started would fail requests for lack of a quorum, or trust its own clock alone.
 pub fn are_links_settled(node: &NodeContext) -> bool {
     let Some(view) = node.snapshot.borrow().view.clone() else { return false };
     peers(&view).all(|peer| match node.heartbeats.link_state(peer.node) {
-        LinkState::Working => view.is_up(peer.node),
+        LinkState::Working => view.is_up(peer.node) && !view.clock.is_unconfirmed,
         LinkState::Connecting => false,
         LinkState::Disconnected | LinkState::Stalled => !view.is_up(peer.node),
     })

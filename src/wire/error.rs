@@ -94,6 +94,7 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
         }
         ServerError::BehindContext { responded, replicas } => (107, responded.into(), replicas.into()),
         ServerError::OperationTooOld { forgotten, now, is_retry } => (if is_retry { 206 } else { 108 }, forgotten, now),
+        ServerError::ClocksDisagree => (109, 0, 0),
         ServerError::QuorumNotMet { needed, got } => (200, needed.into(), got.into()),
         ServerError::WalFailed { core } => (201, core.0.into(), 0),
         ServerError::Unreadable { .. } => (202, 0, 0),
@@ -153,6 +154,7 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         },
         107 => ServerError::BehindContext { responded: checked_narrow(first)?, replicas: checked_narrow(second)? },
         108 | 206 => ServerError::OperationTooOld { forgotten: first, now: second, is_retry: code == 206 },
+        109 => ServerError::ClocksDisagree,
         200 => ServerError::QuorumNotMet { needed: checked_narrow(first)?, got: checked_narrow(second)? },
         201 => ServerError::WalFailed { core: CoreId(checked_narrow(first)?) },
         202 => ServerError::Unreadable { reason: text },

@@ -148,6 +148,7 @@ fn status(error: &ServerError) -> StatusCode {
         | ServerError::TooStale { .. }
         | ServerError::BehindContext { .. }
         | ServerError::NoMajority { .. }
+        | ServerError::ClocksDisagree
         | ServerError::Overloaded { .. }
         | ServerError::WalFailed { .. }
         | ServerError::ShuttingDown

@@ -4,7 +4,7 @@
 //! packet = header  body (encrypted)  tag 16 bytes, over header and body
 //! header = "SLGP"  format u16  cluster u128  nonce 24 bytes
 //! body   = sender u64  layout (number u64, hash u64)  table digest u64  watermark u32
-//!          timestamps (sent at u64, echo u64, echo received at u64)
+//!          timestamps (sent at u64, echo u64, echo received at u64, cluster time u64 or 0)
 //!          SWIM payload (up to the end)
 //! ```
 //! A node drops packets that have another format, belong to another cluster, or fail authentication.
@@ -18,13 +18,13 @@ use super::auth::{NONCE_BYTES, Secret, TAG_BYTES};
 use crate::membership::{MAX_SWIM_PAYLOAD_BYTES, Packet, Timestamps};
 
 const MAGIC: &[u8; 4] = b"SLGP";
-const FORMAT: u16 = 6;
+const FORMAT: u16 = 7;
 
 /// Size of the unencrypted header in bytes.
 pub const HEADER_BYTES: usize = 4 + 2 + 16 + NONCE_BYTES;
 
 /// Size of the encrypted fields before the payload.
-const FIELDS_BYTES: usize = 8 + 16 + 8 + 4 + 24;
+const FIELDS_BYTES: usize = 8 + 16 + 8 + 4 + 32;
 
 /// Maximum size of a packet in bytes. With the IPv6 (40 bytes) and UDP (8 bytes) headers, it fills the minimum IPv6 MTU
 /// of 1,280 bytes, so it is never fragmented.
@@ -54,8 +54,8 @@ pub fn encode_packet(cluster: ClusterId, packet: &Packet, secret: &Secret, nonce
     out.put_slice(nonce);
     put_u64s(&mut out, &[packet.sender.0, packet.layout.number, packet.layout.hash, packet.table_digest]);
     out.put_u32_le(packet.watermark);
-    let Timestamps { sent_at, echo, echo_received_at } = packet.timestamps;
-    put_u64s(&mut out, &[sent_at.0, echo.0, echo_received_at.0]);
+    let Timestamps { sent_at, echo, echo_received_at, cluster_time } = packet.timestamps;
+    put_u64s(&mut out, &[sent_at.0, echo.0, echo_received_at.0, cluster_time.map_or(0, |time| time.0)]);
     out.put_slice(&packet.payload);
     let (header, body) = out.split_at_mut(HEADER_BYTES);
     let tag = secret.encrypt(nonce, header, body);
@@ -101,7 +101,12 @@ fn decode_body(body: &[u8]) -> Result<Packet, DecodeError> {
     let table_digest = from.u64("table digest")?;
     let watermark = from.u32("watermark")?;
     let mut time = || from.u64("timestamps").map(WallTime);
-    let timestamps = Timestamps { sent_at: time()?, echo: time()?, echo_received_at: time()? };
+    let timestamps = Timestamps {
+        sent_at: time()?,
+        echo: time()?,
+        echo_received_at: time()?,
+        cluster_time: Some(time()?).filter(|time| time.0 > 0),
+    };
     let payload = Bytes::copy_from_slice(from.take("payload", from.remaining())?);
     Ok(Packet { sender, layout, table_digest, watermark, payload, timestamps })
 }
@@ -116,7 +121,12 @@ mod tests {
 
     fn packet(payload: Vec<u8>) -> Packet {
         let layout = LayoutId { number: 2, hash: 3 };
-        let timestamps = Timestamps { sent_at: WallTime(8), echo: WallTime(9), echo_received_at: WallTime(10) };
+        let timestamps = Timestamps {
+            sent_at: WallTime(8),
+            echo: WallTime(9),
+            echo_received_at: WallTime(10),
+            cluster_time: Some(WallTime(13)),
+        };
         Packet { sender: NodeId(1), layout, table_digest: 4, watermark: 12, payload: payload.into(), timestamps }
     }
 
@@ -174,9 +184,9 @@ mod tests {
     }
 
     const GOLDEN: &str = concat!(
-        "534c47500600070000000000000000000000000000000b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b4a6ebd12",
+        "534c47500700070000000000000000000000000000000b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b4a6ebd12",
         "00bb764636be0498f07b7dc7dee1eb827210325f1bb87695da26785d7d17d42bbf3b83ffa9d636a8a2dd8d6424bcf593eb69",
-        "228f65b3aea6edcf75a45ea3122241b49da7ad3a29a5e644",
+        "228f65b3aea6e5c93a644ba0994cc584ea1ee17b6d5fa9fbd11732766f100ca9",
     );
 
     proptest! {

@@ -177,6 +177,7 @@ impl PendingWrite {
         let dot = state.actor.next_dot(before);
         let now = state.cluster_time();
         // Validated only here, because a retry of a successful write may arrive after its value has expired.
+        state.view.clock.check_expiry(expiry)?;
         let expires_at = expiry.map(|expiry| expiry.resolve(now)).transpose()?;
         let write = Write { value, supersedes, operation, is_retry, written_at: now, expires_at };
         let created = match before {

@@ -2,7 +2,7 @@
 //! and its ack yield one offset, from which the network delay cancels out.
 //!
 //! The cluster time is the median of the members' clocks. A single wrong clock therefore has no effect, not even on its
-//! own node.
+//! own node. A node that knows too few clocks to outvote a wrong one takes the time from a peer that knows enough.
 //!
 //! Each clock is represented by its *base*: its reading, in milliseconds since 1970, at the moment when this node's
 //! monotonic clock was 0. The cluster time is thus unaffected when this node's wall clock is stepped.
@@ -36,10 +36,14 @@ pub struct Clocks {
     up: BTreeMap<NodeId, i64>,
     /// The last known bases of members that are down.
     down: BTreeMap<NodeId, i64>,
+    /// The base of the cluster time according to each member that is up and has confirmed it.
+    confirmed: BTreeMap<NodeId, i64>,
     /// The base of this node's clock.
     own_base: i64,
     /// The base of the cluster time.
     cluster: i64,
+    /// By how many seconds another clock that this node has measured disputes that time.
+    dispute_seconds: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,29 +60,37 @@ impl Clocks {
             last_received: BTreeMap::new(),
             up: BTreeMap::new(),
             down: BTreeMap::new(),
+            confirmed: BTreeMap::new(),
             own_base,
             cluster: own_base,
+            dispute_seconds: 0,
         }
     }
 
     /// Returns the timestamps for a packet that is sent now.
     pub(super) fn timestamps(&self, now: Now, to: NodeId) -> Timestamps {
         let sent_at = now.wall;
+        let cluster_time = self.is_confirmed().then(|| WallTime(now.instant.0 / 1_000).offset_by(self.cluster));
         let Some(Received { sent_at: echo, received_at }) = self.last_received.get(&to).copied() else {
-            return Timestamps { sent_at, echo: WallTime(0), echo_received_at: WallTime(0) };
+            return Timestamps { sent_at, cluster_time, ..Timestamps::default() };
         };
         // Derive the arrival time from the monotonic clock, so that both timestamps agree even if the wall clock was
         // stepped in between.
         let ago = i64::try_from(now.instant.since(received_at).as_millis()).unwrap_or(i64::MAX);
-        Timestamps { sent_at, echo, echo_received_at: now.wall.offset_by(-ago) }
+        Timestamps { sent_at, echo, echo_received_at: now.wall.offset_by(-ago), cluster_time }
     }
 
     /// Records the timestamps of a packet that has just arrived.
     pub(super) fn receive(&mut self, now: Now, from: NodeId, timestamps: Timestamps) {
         self.last_received.insert(from, Received { sent_at: timestamps.sent_at, received_at: now.instant });
         if let Some(offset) = measure_offset(now.wall, timestamps) {
-            self.up.insert(from, base(now).saturating_add(offset));
+            let their_base = base(now).saturating_add(offset);
+            self.up.insert(from, their_base);
             self.down.remove(&from);
+            match timestamps.cluster_time.and_then(|time| time.0.checked_signed_diff(timestamps.sent_at.0)) {
+                Some(correction) => self.confirmed.insert(from, their_base.saturating_add(correction)),
+                None => self.confirmed.remove(&from),
+            };
         }
     }
 
@@ -92,6 +104,7 @@ impl Clocks {
     pub(super) fn update_members(&mut self, liveness: impl Fn(NodeId) -> Option<Liveness>) {
         let is_up = |node: &NodeId| liveness(*node).is_some_and(|liveness| liveness != Liveness::Down);
         self.last_received.retain(|node, _| is_up(node));
+        self.confirmed.retain(|node, _| is_up(node));
         self.down.extend(self.up.extract_if(.., |node, _| !is_up(node)));
         self.down.retain(|node, _| liveness(*node).is_some());
     }
@@ -103,7 +116,14 @@ impl Clocks {
 
     /// Returns the cluster time. It is reliable if the clocks of a majority of the `members` are known.
     pub fn cluster_clock(&self, members: usize) -> ClusterClock {
-        ClusterClock { offset_ms: Some(self.cluster), is_reliable: members < 2 * (self.up.len() + 1) }
+        let is_reliable = members < 2 * (self.up.len() + 1);
+        let dispute_seconds = if self.confirmed.is_empty() { self.dispute_seconds } else { 0 };
+        ClusterClock { offset_ms: Some(self.cluster), is_reliable, is_unconfirmed: self.up.is_empty(), dispute_seconds }
+    }
+
+    /// Returns whether the clocks that this node has measured give the right time even if one of them is wrong.
+    fn is_confirmed(&self) -> bool {
+        !self.up.is_empty() && self.dispute_seconds == 0
     }
 
     /// Takes the median of all clocks, including this node's. For an even number it takes the earlier one, so that
@@ -118,7 +138,16 @@ impl Clocks {
             all.extend(self.down.values());
         }
         all.sort_unstable();
-        let median = all[(all.len() - 1) / 2];
+        let dispute_ms = match all[..] {
+            [own] => self.down.values().map(|other| other.abs_diff(own)).min().unwrap_or(0),
+            [earlier, later] => earlier.abs_diff(later),
+            _ => 0,
+        };
+        self.dispute_seconds = if dispute_ms < MIN_OFFSET_MS { 0 } else { dispute_ms.saturating_add(500) / 1_000 };
+        let median = match self.confirmed.values().next() {
+            Some(confirmed) if !self.is_confirmed() => *confirmed,
+            _ => all[(all.len() - 1) / 2],
+        };
         // Measurements jitter, and every change publishes a new view, so small changes are ignored.
         let (base, min_change) = if median.abs_diff(self.own_base) < MIN_OFFSET_MS {
             (self.own_base, MIN_CORRECTION_MS)
@@ -196,7 +225,7 @@ mod tests {
             let [now, sent_at, echo, echo_received_at] = [now, sent_at, echo, echo_received_at].map(WallTime);
             let now = Now { instant: Instant(0), wall: now };
             let mut clocks = Clocks::new(now);
-            clocks.receive(now, OTHER, Timestamps { sent_at, echo, echo_received_at });
+            clocks.receive(now, OTHER, Timestamps { sent_at, echo, echo_received_at, cluster_time: Some(echo) });
             assert_eq!(clocks.offset(OTHER), None, "at {now:?}");
         }
     }
@@ -215,6 +244,40 @@ mod tests {
         assert_eq!((offset(&[HOUR, HOUR + 9]), offset(&[-HOUR, -HOUR])), (HOUR, -HOUR));
         assert_eq!((offset(&[HOUR]), offset(&[-HOUR])), (0, -HOUR), "of two, the slower one counts");
         assert_eq!((offset(&[]), offset(&[900, 950])), (0, 0));
+    }
+
+    #[test]
+    fn one_clock_cannot_confirm_the_time() {
+        let state_of = |offsets: &[i64]| {
+            let mut clocks = Clocks::new(time(0, 0));
+            cluster_offset(&mut clocks, offsets);
+            let clock = clocks.cluster_clock(3);
+            (clock.is_unconfirmed, clock.dispute_seconds)
+        };
+        assert_eq!(state_of(&[]), (true, 0));
+        assert_eq!([state_of(&[HOUR]), state_of(&[-HOUR])], [(false, 3_600); 2]);
+        assert_eq!([state_of(&[900]), state_of(&[0, -HOUR])], [(false, 0); 2]);
+    }
+
+    #[test]
+    fn isolated_node_remembers_that_its_clock_is_disputed() {
+        let mut clocks = Clocks::new(time(0, 0));
+        cluster_offset(&mut clocks, &[HOUR, HOUR]);
+        clocks.update_members(|_| Some(Liveness::Down));
+        clocks.update_median();
+        assert_eq!(clocks.cluster_clock(3).dispute_seconds, 3_600);
+    }
+
+    #[test]
+    fn disputed_time_is_taken_from_a_peer_that_knows_three_clocks() {
+        let mut slow = Clocks::new(time(0, -HOUR));
+        let mut peer = Clocks::new(time(0, 0));
+        cluster_offset(&mut peer, &[-HOUR, 0]);
+        peer.receive(time(0, 0), ME, slow.timestamps(time(0, -HOUR), OTHER));
+        slow.receive(time(0, -HOUR), OTHER, peer.timestamps(time(0, 0), ME));
+        slow.update(time(0, -HOUR));
+        assert_eq!(slow.cluster_clock(3), peer.cluster_clock(3));
+        assert_eq!(slow.timestamps(time(0, -HOUR), OTHER).cluster_time, None, "two nodes must not confirm each other");
     }
 
     #[test]
@@ -258,14 +321,10 @@ mod tests {
         cluster_offset(&mut clocks, &[0, 0]);
         let before = clocks.cluster_clock(3);
         let new_node = NodeId(9);
-        clocks.receive(
-            time(50, HOUR),
-            new_node,
-            Timestamps { sent_at: WallTime(7), echo: WallTime(0), echo_received_at: WallTime(0) },
-        );
+        clocks.receive(time(50, HOUR), new_node, Timestamps { sent_at: WallTime(7), ..Timestamps::default() });
         clocks.update(time(50, HOUR));
         assert_eq!((clocks.cluster_clock(3), clocks.offset(ME)), (before, Some(-HOUR)));
-        let Timestamps { sent_at, echo, echo_received_at } = clocks.timestamps(time(60, -HOUR), new_node);
+        let Timestamps { sent_at, echo, echo_received_at, .. } = clocks.timestamps(time(60, -HOUR), new_node);
         assert_eq!((sent_at.0 - echo_received_at.0, echo), (10, WallTime(7)), "both timestamps use the new clock");
     }
 }

@@ -50,6 +50,8 @@ pub struct Timestamps {
     pub echo: WallTime,
     /// When that last packet arrived, by the clock of this packet's sender.
     pub echo_received_at: WallTime,
+    /// The cluster time at `sent_at`, if the clocks that the sender has measured confirm it.
+    pub cluster_time: Option<WallTime>,
 }
 
 /// How a gossip packet is sent.

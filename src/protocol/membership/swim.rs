@@ -30,7 +30,7 @@ use crate::ring::Liveness;
 
 /// Maximum size of the SWIM message in a gossip packet. With all headers, such a packet has at most 1,280 bytes, which
 /// is the minimum MTU of IPv6.
-pub const MAX_SWIM_PAYLOAD_BYTES: usize = 1_110;
+pub const MAX_SWIM_PAYLOAD_BYTES: usize = 1_102;
 
 /// SWIM's protocol period: the interval between two probes, which go to the members in round-robin order. With three
 /// nodes, an unresponsive node is declared down within 1.5 s: two periods until it is probed, one until the probe

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_wire::message::{Outcome, QuorumReport, Reply, ServerError};
+use sloop_wire::message::{Outcome, QuorumReport, Reply, Request, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
@@ -417,6 +417,14 @@ impl ActiveKey {
             return newest;
         }
         let mut batch = Batch::new(base.as_deref(), record.floor, cx.state.cluster_time());
+        // No lease starts or expires by the local clock alone. A node that reaches another replica soon knows a second.
+        if cx.state.view.clock.is_unconfirmed && cx.state.quorums.n > 1 {
+            let mut requests = round.requests.iter().chain(&self.waiters).filter_map(|other| cx.router.get(*other));
+            if batch.is_changed() || requests.any(|pending| sets_expiry(&pending.request)) {
+                self.fail(cx, None);
+                return newest;
+            }
+        }
         let mut waiters = self.waiters.clone();
         round.replies = apply(cx, &mut batch, &mut waiters, &round.requests);
         let needs_accept = batch.is_changed() || !is_chosen;
@@ -554,10 +562,16 @@ fn apply(cx: &Context, batch: &mut Batch, waiters: &mut VecDeque<Requester>, req
         if must_wait(batch, requester) {
             waiters.insert(queue_position(cx.router, waiters, requester), requester);
         } else if let Some(pending) = cx.router.get(requester) {
-            replies.push((requester, batch.apply(&pending.request)));
+            let clock = cx.state.view.clock;
+            let checked = pending.request.parts().iter().try_for_each(|part| clock.check_expiry(part.options().expiry));
+            replies.push((requester, checked.and_then(|()| batch.apply(&pending.request))));
         }
     }
     replies
+}
+
+fn sets_expiry(request: &Request) -> bool {
+    request.parts().iter().any(|part| part.options().expiry.is_some())
 }
 
 /// Returns where a new waiter goes. A retry follows its earlier attempt, so that it gets its reply in the round in

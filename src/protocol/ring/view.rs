@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_hedging::distance::{Distance, Proximity};
+use sloop_wire::message::{Expiry, ServerError};
 use sloop_wire::message::{RingMap, RingNode, RingRegions};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap, region_of};
@@ -71,9 +72,27 @@ pub struct ClusterClock {
     pub offset_ms: Option<i64>,
     /// Whether the clocks of a majority of members are known. If not, cluster time may follow a wrong local clock.
     pub is_reliable: bool,
+    /// Whether only the local clock is known, so that the time may be far ahead or behind.
+    pub is_unconfirmed: bool,
+    /// By how many seconds another clock differs from this time, if too few clocks are known to outvote it.
+    pub dispute_seconds: u64,
 }
 
 impl ClusterClock {
+    /// Checks that a value with this expiry would live about as long as requested, whichever clock is the wrong one.
+    ///
+    /// # Errors
+    /// [`ServerError::ClocksDisagree`] if the time is disputed by more than 5% of a TTL.
+    #[inline]
+    pub fn check_expiry(self, expiry: Option<Expiry>) -> Result<(), ServerError> {
+        match expiry {
+            Some(Expiry::After(ttl_ms)) if self.dispute_seconds > ttl_ms / 20 / 1_000 => {
+                Err(ServerError::ClocksDisagree)
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Converts a reading of the local clocks to cluster time.
     #[inline]
     pub fn time_at(self, now: Now) -> WallTime {

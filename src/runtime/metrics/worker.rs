@@ -366,6 +366,7 @@ fn outcome_label(outcome: &Outcome) -> usize {
         Err(
             ServerError::QuorumNotMet { .. }
             | ServerError::NoMajority { .. }
+            | ServerError::ClocksDisagree
             | ServerError::TooStale { .. }
             | ServerError::BehindContext { .. },
         ) => 2,

@@ -401,6 +401,7 @@ fn simple_error() -> BoxedStrategy<ServerError> {
         }),
         precondition_failed(),
         any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::NoMajority { needed, got }),
+        Just(ServerError::ClocksDisagree),
         any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::QuorumNotMet { needed, got }),
         any::<u32>().prop_map(|retry_after_ms| ServerError::Overloaded { retry_after_ms }),
         any::<u32>().prop_map(|waited_ms| ServerError::TooLate { waited_ms }),

@@ -174,3 +174,79 @@ fn write_during_collection_resurrects_nothing() {
          > stored k at replica1 -> nothing",
     );
 }
+
+#[test]
+fn node_that_restarts_with_a_wrong_clock_takes_the_time_from_its_peer() {
+    for (cluster, key) in [("cluster", "k"), ("cluster linearizable", "=k")] {
+        for direction in ["behind", "ahead"] {
+            check(&format!(
+                "{cluster}
+                 > wait 5s
+                 > kill replica1 replica3
+                 > clock of replica1 is 600s {direction}
+                 > start replica1
+                 > wait 5s
+                 > put {key} 1 ttl=8s at replica1 -> written
+                 > wait 5s
+                 > get {key} at replica2 -> found 1
+                 > wait 4s
+                 > get {key} at replica1 -> found nothing"
+            ));
+        }
+    }
+}
+
+#[test]
+fn ttl_is_rejected_only_if_two_clocks_differ_by_much_of_it() {
+    check(
+        "cluster
+         > kill replica1 replica2 replica3
+         > clock of replica1 is 10s behind
+         > start replica1 replica2
+         > wait 5s
+         > put k 1 ttl=60s at replica1 -> clocks of two nodes differ
+         > put k 1 ttl=3600s at replica1 -> written",
+    );
+}
+
+#[test]
+fn lease_is_rejected_while_two_clocks_disagree() {
+    for direction in ["behind", "ahead"] {
+        check(&format!(
+            "cluster linearizable
+             > kill replica1 replica2 replica3
+             > clock of replica1 is 600s {direction}
+             > start replica1 replica2
+             > wait 5s
+             > claim =k 1 ttl=300s at replica1 -> clocks of two nodes differ
+             > get =k at replica2 -> found nothing
+             > put =k 2 at replica1 -> written
+             > start replica3
+             > wait 12s
+             > put =k 3 ttl=8s at replica1 -> written
+             > wait 5s
+             > get =k at replica2 -> found 3
+             > wait 4s
+             > get =k at replica2 -> found nothing"
+        ));
+    }
+}
+
+/// The pauses keep replica1 from measuring a second clock.
+#[test]
+fn unconfirmed_fast_clock_expires_no_lease() {
+    check(
+        "cluster linearizable
+         > put =k 1 ttl=300s at replica1 -> written
+         > kill replica1
+         > clock of replica1 is 600s ahead
+         > pause the membership of replica2
+         > pause the membership of replica3
+         > start replica1
+         > wait 1s
+         > get =k at replica1
+         > resume replica2 replica3
+         > wait 5s
+         > get =k at replica2 -> found 1",
+    );
+}

@@ -404,6 +404,7 @@ fn request_error(error: &ServerError) -> RequestError {
         ServerError::QuorumImpossible { .. } => "quorum impossible",
         ServerError::PreconditionFailed { .. } => "precondition failed",
         ServerError::NoMajority { .. } => "no majority",
+        ServerError::ClocksDisagree => "clocks disagree",
         ServerError::EditRejected(_) => "edit rejected",
         ServerError::ResultLost => "result lost",
         ServerError::QuorumNotMet { .. } => "quorum not met",

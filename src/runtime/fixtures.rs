@@ -84,6 +84,7 @@ impl TestWorker {
             salt: CORES.salt,
             partitions: ring().partitions(),
             uptime_ms: 0,
+            time_ms: 0,
         };
         let view = View::standalone("node-a", CORES, 16);
         let shard = Shard::new(clock.instant(), ShardConfig::new(ContextKey::new(7), id, ActorId(1), view));

@@ -161,6 +161,7 @@ impl Backend {
             salt: 0,
             partitions: DEFAULT_PARTITIONS,
             uptime_ms: self.now().instant.0 / 1_000,
+            time_ms: self.now().wall.0,
         }
     }
 

@@ -482,6 +482,8 @@ pub struct NodeInfo {
     pub partitions: u16,
     /// Milliseconds since the node started.
     pub uptime_ms: u64,
+    /// The cluster time according to the node, in milliseconds since 1970.
+    pub time_ms: u64,
 }
 
 /// The response to [`ClientRequest::Ring`], with which a client routes each request directly to a replica of its key

@@ -12,7 +12,7 @@
 //! 0x86  batch     count u32, repeated: kind u8 (0x81, 0x82 or 0xff), body
 //! 0x87  pong
 //! 0x88  info      name length u16, name, version length u16, version, cluster u128, cores u16, core u16, salt u64,
-//!                 partitions u16, uptime_ms u64
+//!                 partitions u16, uptime_ms u64, time_ms u64
 //! 0x89  ring      see `ring_map`
 //! 0x8b  edit      quorum, flags u8 (1 applied, 2 deduplicated, 4 previous), sum i64, expires_at u64,
 //!                 if 4: value, revision u64
@@ -367,6 +367,7 @@ fn put_info(out: &mut BytesMut, info: &NodeInfo) {
     out.put_u64_le(info.salt);
     out.put_u16_le(info.partitions);
     out.put_u64_le(info.uptime_ms);
+    out.put_u64_le(info.time_ms);
 }
 
 fn get_info(from: &mut Reader) -> Result<NodeInfo> {
@@ -379,6 +380,7 @@ fn get_info(from: &mut Reader) -> Result<NodeInfo> {
         salt: from.u64("salt")?,
         partitions: from.u16("partitions")?,
         uptime_ms: from.u64("uptime")?,
+        time_ms: from.u64("cluster time")?,
     })
 }
 

@@ -89,6 +89,7 @@ impl Node {
             salt: identity.salt,
             partitions: identity.partitions,
             uptime_ms: 0,
+            time_ms: 0,
         };
         let heartbeats = Arc::new(Heartbeats::new(config.cores));
         let mut mailboxes = Vec::new();

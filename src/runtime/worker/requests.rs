@@ -60,7 +60,8 @@ impl Worker {
             ReceivedRequest::Client(ClientRequest::Ping) => self.send(connection, id, &ClientResponse::Pong),
             ReceivedRequest::Client(ClientRequest::Info) => {
                 let uptime_ms = self.now.instant.0 / 1_000;
-                let info = NodeInfo { uptime_ms, ..self.parts.info.clone() };
+                let time_ms = self.parts.driver.shard.view().clock.time_at(self.now).0;
+                let info = NodeInfo { uptime_ms, time_ms, ..self.parts.info.clone() };
                 self.send(connection, id, &ClientResponse::Info(info));
             }
             ReceivedRequest::Client(ClientRequest::Ring { known, wants_regions }) => {

@@ -1,6 +1,6 @@
 //! The manifest of a backup, which lists its files and their checksums.
 //!
-//! It has no timestamp and no cluster or node name, so that clusters with the same data produce identical manifests.
+//! It has no cluster or node name, so the manifests of clusters with the same data differ only in the revision floor.
 
 use std::io::{self, Read, Seek, Write};
 use std::path::Path;
@@ -31,6 +31,10 @@ pub(super) struct Manifest {
     /// The backup contains only keys with this prefix.
     #[serde(default, rename = "prefixHex", with = "hex::serde", skip_serializing_if = "Vec::is_empty")]
     pub(super) prefix: Vec<u8>,
+    /// The revision that a cluster's time must have passed before a restore. It is absent if the prefix excludes
+    /// linearizable keys.
+    #[serde(default, rename = "revisionFloor", skip_serializing_if = "Option::is_none")]
+    pub(super) revision_floor: Option<u64>,
     pub(super) keys: u64,
     pub(super) files: Vec<BackupFile>,
 }
@@ -55,7 +59,7 @@ impl Manifest {
     pub(super) fn new(prefix: Vec<u8>, mut files: Vec<BackupFile>) -> Manifest {
         files.sort();
         let keys = files.iter().map(|file| file.keys).fold(0, u64::saturating_add);
-        Manifest { sloop: Kind::Backup, format: FORMAT, prefix, keys, files }
+        Manifest { sloop: Kind::Backup, format: FORMAT, prefix, revision_floor: None, keys, files }
     }
 
     /// Combines the requested key prefix with the backup's own, and returns the narrower one. Fails if no key can match
@@ -128,7 +132,7 @@ impl Manifest {
         if !manifest.files.is_sorted_by(|one, next| one.name < next.name) {
             return Err(invalid("it is corrupt: its files are repeated or out of order".to_owned()));
         }
-        if Manifest::new(manifest.prefix.clone(), manifest.files.clone()) != manifest {
+        if Manifest::new(manifest.prefix.clone(), manifest.files.clone()).keys != manifest.keys {
             return Err(invalid("it is corrupt: its key counts do not match".to_owned()));
         }
         Ok(manifest)

@@ -6,6 +6,7 @@
 mod directory;
 mod files;
 mod manifest;
+mod revisions;
 mod rotation;
 #[cfg(test)]
 mod tests;
@@ -160,10 +161,14 @@ impl Create {
     }
 
     async fn write(&self, client: &Client, dir: &Path, prefix: Vec<u8>) -> Result<Manifest, CliError> {
-        let parts = client.list(prefix.clone()).split(PARTS).await?;
+        let parts = client.list(prefix.clone()).strict().split(PARTS).await?;
         let write = |part| write_part(client.clone(), part, BackupWriter::new(dir, TARGET_FILE_BYTES));
-        let files = run_concurrently(self.jobs, parts.into_iter().map(write)).await?;
-        let manifest = Manifest::new(prefix, files.concat());
+        let written = run_concurrently(self.jobs, parts.into_iter().map(write)).await?;
+        let highest = written.iter().map(|(_, revision)| *revision).max().unwrap_or(0);
+        let mut manifest = Manifest::new(prefix, written.into_iter().flat_map(|(files, _)| files).collect());
+        if revisions::apply_to(&manifest.prefix) {
+            manifest.revision_floor = Some(revisions::floor(client, highest).await?);
+        }
         manifest.write(dir).await?;
         Ok(manifest)
     }
@@ -175,6 +180,11 @@ impl Restore {
             format::parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
         let manifest = Manifest::verify(&self.dir)?;
         let prefix = manifest.intersect_prefix(requested)?;
+        if let Some(floor) = manifest.revision_floor
+            && revisions::apply_to(&prefix)
+        {
+            revisions::wait_until_above(&client, floor).await?;
+        }
         if !self.keep && !self.yes && client.list(prefix.clone()).next_page().await?.is_some() {
             let warning = "The cluster has keys already. If the backup has the same keys, their values are replaced by \
                         those in the backup. To skip such keys, use --keep.";
@@ -190,14 +200,21 @@ impl Restore {
     }
 }
 
-async fn write_part(client: Client, part: Listing, mut files: BackupWriter) -> Result<Vec<BackupFile>, CliError> {
+/// Saves a hash range, and returns its files and its highest revision.
+async fn write_part(
+    client: Client,
+    part: Listing,
+    mut files: BackupWriter,
+) -> Result<(Vec<BackupFile>, u64), CliError> {
+    let mut highest = 0;
     let mut entries = Entries::open(&client, part).await?;
     while let Some(batch) = entries.next().await? {
         for entry in &batch {
+            highest = highest.max(entry.revision());
             files.write(entry).await?;
         }
     }
-    files.finish().await
+    Ok((files.finish().await?, highest))
 }
 
 async fn load_file(mut loader: Loader, path: PathBuf) -> Result<LoadStats, CliError> {

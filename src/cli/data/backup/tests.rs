@@ -56,14 +56,45 @@ async fn restored_cluster_gives_identical_backup() {
     let second = dir.path().join("second");
     create(&from, &first).await.unwrap();
 
+    // The first request asks for the cluster time.
+    target.inject(Fault::None).await;
     target.inject(Fault::Reject(ServerError::DiskFull)).await;
     assert_eq!(restore(&to, &first, &["--yes"]).await.unwrap(), "500 keys: 500 written, 0 unchanged\n");
     create(&to, &second).await.unwrap();
-    assert_eq!(Manifest::verify(&second).unwrap(), Manifest::verify(&first).unwrap());
+    assert_eq!(Manifest::verify(&second).unwrap().files, Manifest::verify(&first).unwrap().files);
 
     to.put("key 7", "new").await.unwrap();
     assert_eq!(restore(&to, &first, &["--keep"]).await.unwrap(), "500 keys: 0 written, 500 unchanged\n");
     assert_eq!(restore(&to, &first, &["--yes"]).await.unwrap(), "500 keys: 1 written, 499 unchanged\n");
+}
+
+#[tokio::test]
+async fn restore_keeps_revisions_of_deleted_keys_ascending() {
+    let (_source, from) = start_node().await;
+    let (_target, to) = start_node().await;
+    let dir = tempfile::tempdir().unwrap();
+    from.put("a", "1").await.unwrap();
+    from.put("=lock", "held").await.unwrap();
+    let token = from.get("=lock").await.unwrap().revision();
+    from.delete("=lock").await.unwrap();
+    create(&from, dir.path()).await.unwrap();
+    let floor = Manifest::read(dir.path()).unwrap().revision_floor.unwrap();
+    assert!(floor >= token);
+
+    // Raising the floor has the same effect as setting back the target's clock.
+    let path = dir.path().join(MANIFEST_NAME);
+    let text = fs::read_to_string(&path).unwrap();
+    let set_floor = |raised: u64| fs::write(&path, text.replace(&floor.to_string(), &raised.to_string())).unwrap();
+    set_floor(floor + 300_000_000);
+    let error = restore(&to, dir.path(), &["--yes"]).await.unwrap_err().message;
+    assert!(error.contains("fencing tokens would go back"), "{error}");
+    assert!(to.get("a").await.unwrap().is_absent());
+    restore(&to, dir.path(), &["--yes", "--prefix", "a"]).await.unwrap();
+
+    set_floor(floor + 300_000);
+    restore(&to, dir.path(), &["--yes"]).await.unwrap();
+    to.put("=lock", "held").await.unwrap();
+    assert!(to.get("=lock").await.unwrap().revision() > floor + 300_000);
 }
 
 #[tokio::test]

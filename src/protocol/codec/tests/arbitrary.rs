@@ -310,9 +310,10 @@ fn outcome() -> BoxedStrategy<Outcome> {
 prop_compose! {
     fn info()(
         (name, version) in ("[a-z]{0,9}", "[0-9.]{0,9}"),
-        (cluster, cores, core, salt, partitions, uptime_ms) in any::<(u128, u16, u16, u64, u16, u64)>(),
+        (cluster, cores, core, salt, partitions, uptime_ms, time_ms) in any::<(u128, u16, u16, u64, u16, u64, u64)>(),
     ) -> NodeInfo {
-        NodeInfo { name, version, cluster: ClusterId(cluster), cores, core: CoreId(core), salt, partitions, uptime_ms }
+        let cluster = ClusterId(cluster);
+        NodeInfo { name, version, cluster, cores, core: CoreId(core), salt, partitions, uptime_ms, time_ms }
     }
 }
 

@@ -361,6 +361,7 @@ fn responses() -> Vec<Sample> {
         salt: 0x0102_0304_0506_0708,
         partitions: 1_024,
         uptime_ms: 86_400_000,
+        time_ms: 1_700_000_000_000,
     };
     let edited = Reply::Edit(EditResult {
         revision: 7,

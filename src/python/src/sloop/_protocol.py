@@ -78,7 +78,7 @@ _WRITE = struct.Struct("<9s?QQQQI")
 _EDIT = struct.Struct("<9sBqQQ")
 _ERROR = struct.Struct("<HQQ")
 _WELCOME = struct.Struct("<HQ16sHHQHIII")
-_INFO = struct.Struct("<16sHHQHQ")
+_INFO = struct.Struct("<16sHHQHQQ")
 _RING = struct.Struct("<QQHB")
 _NODE = struct.Struct("<HHQ?")
 

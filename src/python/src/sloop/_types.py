@@ -213,6 +213,7 @@ class NodeInfo:
     salt: int
     partitions: int
     uptime_ms: int
+    time_ms: int
 
 
 @dataclass(frozen=True, slots=True)

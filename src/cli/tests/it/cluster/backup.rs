@@ -27,8 +27,8 @@ async fn populate(client: &Client) {
     client.delete("deleted").await.unwrap();
 }
 
-fn manifest(dir: &Path) -> String {
-    fs::read_to_string(dir.join("manifest.json")).unwrap()
+fn manifest(dir: &Path) -> Value {
+    serde_json::from_slice(&fs::read(dir.join("manifest.json")).unwrap()).unwrap()
 }
 
 /// Starts a restore, and kills it after it has written some keys.
@@ -46,8 +46,7 @@ fn kill_restore(cluster: &TestCluster, dir: &Path) {
 }
 
 fn first_file(dir: &Path) -> String {
-    let manifest: Value = serde_json::from_str(&manifest(dir)).unwrap();
-    manifest["files"][0]["name"].as_str().unwrap().to_owned()
+    manifest(dir)["files"][0]["name"].as_str().unwrap().to_owned()
 }
 
 #[test]
@@ -77,7 +76,7 @@ fn backup_restores_into_clusters_of_other_sizes() {
         assert_eq!(unconfirmed.code, Some(2), "a restore into a cluster with keys needs a confirmation");
         let second = cluster.path("backup");
         cluster.sloop(0, &["backup", "create", second.to_str().unwrap()]).ok();
-        assert_eq!(manifest(&second), manifest(&original), "{nodes} nodes");
+        assert_eq!(manifest(&second)["files"], manifest(&original)["files"], "{nodes} nodes");
     }
     assert_verify_detects_corruption(&original);
 }

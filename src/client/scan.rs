@@ -32,7 +32,7 @@ const PAGE_KEYS: u16 = 64;
 pub struct Listing {
     client: Client,
     prefix: Bytes,
-    quorum: u8,
+    options: RequestOptions,
     /// The starting position, or `None` to start at the first key.
     start: Option<Cursor>,
     /// Fetches the pages. `None` until the first page is requested.
@@ -65,7 +65,13 @@ impl Client {
     /// # }
     /// ```
     pub fn list(&self, prefix: impl Into<Bytes>) -> Listing {
-        Listing { client: self.clone(), prefix: prefix.into(), quorum: 0, start: None, pages: None }
+        Listing {
+            client: self.clone(),
+            prefix: prefix.into(),
+            options: RequestOptions::default(),
+            start: None,
+            pages: None,
+        }
     }
 }
 
@@ -74,7 +80,14 @@ impl Listing {
     /// single surviving replica, but may miss keys. With [`LOCAL_QUORUM`](crate::LOCAL_QUORUM), it stays in the
     /// client's region.
     pub fn quorum(mut self, replicas: u8) -> Listing {
-        self.quorum = replicas;
+        self.options.quorum = replicas;
+        self
+    }
+
+    /// Also lists the linearizable keys whose delete may have failed, which a get may still return. Use this if you go
+    /// on to read or delete each key.
+    pub fn strict(mut self) -> Listing {
+        self.options.strict = true;
         self
     }
 
@@ -103,10 +116,9 @@ impl Listing {
         }
         let pages = self.pages.as_mut().expect("initialized above");
         let prefix = self.prefix.clone();
-        let options = RequestOptions { quorum: self.quorum, ..RequestOptions::default() };
         // Fetch all keys of a hash tag in one request, up to the protocol's page limit.
         let limit = if hash_tag(&prefix).is_some() { MAX_PAGE_LIMIT } else { PAGE_KEYS };
-        let request = ListKeys { partition: Partition(0), prefix, after: None, limit, options };
+        let request = ListKeys { partition: Partition(0), prefix, after: None, limit, options: self.options };
         pages.next(&self.client, &request).await
     }
 
@@ -120,12 +132,12 @@ impl Listing {
     /// # let client = sloop_client::Client::connect(node.addr()).await?;
     /// use futures_util::TryStreamExt;
     ///
-    /// client.put("session:1", "Ada").await?;
-    /// let mut keys = client.list("session:").into_stream();
+    /// client.put("cart:1", "Ada").await?;
+    /// let mut keys = client.list("cart:").into_stream();
     /// while let Some(key) = keys.try_next().await? {
     ///     client.delete(&key).await?;
     /// }
-    /// assert!(client.get("session:1").await?.is_absent());
+    /// assert!(client.get("cart:1").await?.is_absent());
     /// # Ok(())
     /// # }
     /// ```
@@ -142,7 +154,7 @@ impl Listing {
     /// # Errors
     /// Fails if no node responds or the cursor belongs to another cluster.
     pub async fn split(self, parts: usize) -> Result<Vec<Listing>> {
-        let part = |cursor| self.client.list(self.prefix.clone()).quorum(self.quorum).after(cursor);
+        let part = |cursor| Listing { options: self.options, ..self.client.list(self.prefix.clone()) }.after(cursor);
         Ok(self.position().await?.split(parts).into_iter().map(part).collect())
     }
 

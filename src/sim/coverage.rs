@@ -257,7 +257,7 @@ impl Coverage {
             PeerRequest::Sending(_) => CoveragePoint::RequestSending,
             PeerRequest::Fetch { .. } => CoveragePoint::RequestFetch,
             PeerRequest::FindOperation { .. } => CoveragePoint::RequestFindOperation,
-            PeerRequest::Forward(_) => CoveragePoint::RequestForward,
+            PeerRequest::Forward(_) | PeerRequest::Withdraw { .. } => CoveragePoint::RequestForward,
             PeerRequest::Compare(compare) => match compare.level {
                 TreeLevel::Root => CoveragePoint::RequestCompare,
                 TreeLevel::Leaves => CoveragePoint::RequestLeaves,

@@ -70,7 +70,7 @@ impl Lister {
             prefix: Bytes::new(),
             after: None,
             limit: self.rng.between(1, 3) as u16,
-            options: RequestOptions { quorum, ..RequestOptions::default() },
+            options: RequestOptions { quorum, strict: self.rng.per_mille(500), ..RequestOptions::default() },
         }
     }
 

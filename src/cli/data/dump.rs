@@ -41,7 +41,7 @@ impl Dump {
     }
 
     pub(super) async fn execute(&self, client: Client, out: Output<impl Write>) -> Result<CommandResult, CliError> {
-        let mut entries = Entries::open(&client, client.list(prefix(&self.prefix, self.hex)?)).await?;
+        let mut entries = Entries::open(&client, client.list(prefix(&self.prefix, self.hex)?).strict()).await?;
         let mut dump = DumpWriter::new(out)?;
         while let Some(batch) = entries.next().await? {
             for entry in &batch {

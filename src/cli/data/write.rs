@@ -257,7 +257,7 @@ impl Del {
     }
 
     async fn delete_listed(&self, client: &Client, prefix: Vec<u8>, deleted: &mut u64) -> Result<(), Error> {
-        let mut listing = client.list(prefix).quorum(self.read_quorum());
+        let mut listing = client.list(prefix).strict().quorum(self.read_quorum());
         while let Some(page) = listing.next_page().await? {
             for keys in page.chunks(DELETE_BATCH_KEYS) {
                 self.delete_batch(client, keys, deleted).await?;

@@ -3,7 +3,14 @@
 //! Each replica returns its keys with their versions, but without values. The coordinator merges them key by key, and
 //! lists the keys that have a value, up to the *horizon*: the end of the shortest replica page. Beyond the horizon,
 //! that replica may have further keys, or newer versions of keys that the other replicas have returned.
+//!
+//! The newest register may be a delete that a minority has accepted, and that will never be chosen. A *strict* listing
+//! therefore leaves out a deleted linearizable key only if a majority has voted for the delete.
+//!
+//! In a layout change, nodes that are a step ahead choose registers with a majority of the new replicas alone. A
+//! coordinator that still reads from the old replicas therefore adds the registers of at least half of the new ones.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sloop_wire::message::{ListKeys, Page, QuorumReport, Reply, ServerError};
@@ -18,8 +25,10 @@ use crate::causality::VersionSet;
 use crate::io::{ScanPage, ScanResult, Unreadable};
 use crate::limits::{LIST_HEDGE_DELAY, MAX_SCANS_IN_FLIGHT};
 use crate::peer::{List, PeerRequest, PeerResponse, PeerResult, Rejection};
-use crate::quorum::{QuorumStatus, Quorums};
+use crate::quorum::{Quorum, QuorumStatus, Quorums};
+use crate::ring::Layout;
 use crate::state::ShardState;
+use crate::state::ballots::Nodes;
 use crate::state::continuations::{RequestRpc, ScanPurpose};
 
 /// A request for one page of a listing.
@@ -28,6 +37,12 @@ pub(super) struct Listing {
     request: ListKeys,
     pub(super) fanout: Fanout,
     pages: SmallVec<[ReplicaPage; 3]>,
+    /// The nodes, including this one, that have been asked and have not responded.
+    awaited: Nodes,
+    /// The nodes that have returned a page.
+    responded: Nodes,
+    /// The quorum in the pending layout, once it is all that the listing waits for.
+    pending_quorum: Option<Quorum>,
     /// The most recent error that a replica has returned.
     last_error: Option<ServerError>,
 }
@@ -41,17 +56,10 @@ struct ReplicaPage {
 }
 
 impl Listing {
-    pub(super) fn new(mut request: ListKeys, quorums: Quorums, attempt: u32) -> Listing {
-        // A linearizable key is stored on a majority, which a low or local default R can miss.
-        let may_miss = match request.prefix.first() {
-            Some(first) => *first == b'=' && (quorums.has_local_reads || quorums.r < quorums.n.div_ceil(2)),
-            None => quorums.r < quorums.n.div_ceil(2),
-        };
-        if may_miss && request.options.quorum == 0 {
-            request.options.quorum = quorums.n / 2 + 1;
-        }
-        let fanout = Fanout::new(request.partition, attempt, quorums.read_capped(request.options.quorum));
-        Listing { request, fanout, pages: SmallVec::new(), last_error: None }
+    pub(super) fn new(request: ListKeys, quorums: Quorums, attempt: u32) -> Listing {
+        let fanout = Fanout::new(request.partition, attempt, quorums.read_capped(effective_quorum(&request, quorums)));
+        let (pages, awaited, responded) = Default::default();
+        Listing { request, fanout, pages, awaited, responded, pending_quorum: None, last_error: None }
     }
 
     /// Discards all pages, which do not count under a new layout.
@@ -67,19 +75,23 @@ impl Listing {
             return Progress::Done;
         }
         let reads_locally = cx.state.is_readable_replica(self.fanout.partition);
-        if cx.state.quorums.is_local_read(self.request.options.quorum) {
+        if self.is_local(cx.state.quorums) {
             self.fanout.use_local_quorum(cx.state);
         }
         self.fanout.select_replicas(cx.state, reads_locally);
         if reads_locally {
-            let purpose = ScanPurpose::List(cx.requester(), self.fanout.attempt);
-            cx.state.scan(purpose, self.key_range().scan(cx.state.ring));
+            let me = cx.state.view.me;
+            self.ask(cx, me);
         }
         for _ in 0..self.fanout.remote_needed(reads_locally) {
             self.send_to_next(cx);
         }
         self.set_timer(cx);
         self.check_quorum(cx)
+    }
+
+    fn is_local(&self, quorums: Quorums) -> bool {
+        quorums.is_local_read(effective_quorum(&self.request, quorums))
     }
 
     fn set_timer(&mut self, cx: &mut RequestContext) {
@@ -94,16 +106,70 @@ impl Listing {
 
     fn send_to_next(&mut self, cx: &mut RequestContext) {
         if let Some(replica) = self.fanout.next_replica(cx.state) {
+            self.ask(cx, replica);
+        }
+    }
+
+    fn ask(&mut self, cx: &mut RequestContext, replica: NodeId) {
+        self.awaited.push(replica);
+        if replica == cx.state.view.me {
+            let purpose = ScanPurpose::List(cx.requester(), self.fanout.attempt);
+            cx.state.scan(purpose, self.key_range().scan(cx.state.ring));
+        } else {
             let request = PeerRequest::List(Box::new(self.key_range()));
             cx.send(replica, self.fanout.partition, request, RequestRpc::List { attempt: self.fanout.attempt });
         }
     }
 
+    /// Returns the pending layout, if this listing has to see the registers that are chosen there.
+    fn pending_layout(&self, state: &ShardState) -> Option<Arc<Layout>> {
+        let layout = state.voting_layouts().nth(1)?;
+        let sees_chosen = !self.is_local(state.quorums) && self.fanout.quorum.needed() >= state.quorums.n.div_ceil(2);
+        (sees_chosen && covers_registers(&self.request)).then(|| Arc::clone(layout))
+    }
+
+    /// Asks the pending layout's replicas whose page is missing. The timer repeats this, because a replica rejects the
+    /// request until it has learned of that layout.
+    fn ask_pending_replicas(&mut self, cx: &mut RequestContext) {
+        let Some(layout) = self.pending_layout(cx.state) else { return };
+        let partition = self.fanout.partition;
+        for replica in layout.replicas(partition) {
+            let may_respond = if replica == cx.state.view.me {
+                cx.state.view.serves_reads(partition) && !cx.state.is_missing(partition)
+            } else {
+                cx.state.view.is_up(replica)
+            };
+            if may_respond && !self.awaited.contains(&replica) && !self.responded.contains(&replica) {
+                self.ask(cx, replica);
+            }
+        }
+        self.set_timer(cx);
+    }
+
+    /// Returns whether the pages overlap every majority of the pending layout, and starts to ask for more if not.
+    fn check_pending_quorum(&mut self, cx: &mut RequestContext) -> bool {
+        let Some(layout) = self.pending_layout(cx.state) else { return true };
+        let quorums = Quorums::of(&layout);
+        let mut quorum = quorums.read_capped(quorums.n.div_ceil(2));
+        for _ in layout.replicas(self.fanout.partition).filter(|replica| self.responded.contains(replica)) {
+            quorum.on_replica();
+        }
+        if quorum.status() == QuorumStatus::Reached {
+            return true;
+        }
+        if self.pending_quorum.replace(quorum).is_none() {
+            self.fanout.candidates.clear();
+            self.ask_pending_replicas(cx);
+        }
+        false
+    }
+
     pub(super) fn on_response(&mut self, cx: &mut RequestContext, from: NodeId, response: PeerResult) -> Progress {
         self.fanout.on_response(from);
+        self.awaited.retain(|node| *node != from);
         match response {
             Ok(PeerResponse::Page(page)) => {
-                let is_valid = self.add(ReplicaPage { entries: page.entries, next: page.next });
+                let is_valid = self.add(from, ReplicaPage { entries: page.entries, next: page.next });
                 if !is_valid {
                     self.on_replica_failed(cx, None);
                 }
@@ -123,10 +189,12 @@ impl Listing {
     }
 
     pub(super) fn on_local_page(&mut self, cx: &mut RequestContext, page: ScanResult) -> Progress {
+        let me = cx.state.view.me;
+        self.awaited.retain(|node| *node != me);
         match page {
             Ok(page) => {
                 let ScanPage { entries, next, .. } = cx.state.fences.without_hidden_keys(page);
-                self.add(ReplicaPage { entries, next });
+                self.add(me, ReplicaPage { entries, next });
             }
             Err(Unreadable { reason, .. }) => self.on_replica_failed(cx, Some(ServerError::Unreadable { reason })),
         }
@@ -135,9 +203,12 @@ impl Listing {
 
     /// Hedges against a slow replica by asking an additional one. The hedge budget does not apply.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
-        if self.fanout.has_timer_expired(cx.now())
-            && let Some(&next) = self.fanout.candidates.first()
-        {
+        if !self.fanout.has_timer_expired(cx.now()) {
+            return Progress::Pending;
+        }
+        if self.pending_quorum.is_some() {
+            self.ask_pending_replicas(cx);
+        } else if let Some(&next) = self.fanout.candidates.first() {
             if self.fanout.is_due(cx.now()) {
                 self.fanout.hedged_to = Some(next);
                 cx.state.stats.hedges += 1;
@@ -150,17 +221,24 @@ impl Listing {
 
     /// Counts a replica's page. Returns false for a page that does not advance the cursor, which would make the client
     /// loop forever.
-    fn add(&mut self, page: ReplicaPage) -> bool {
+    fn add(&mut self, from: NodeId, mut page: ReplicaPage) -> bool {
         let advances = page.next.is_none() || page.next > self.request.after;
         if advances {
-            self.fanout.quorum.on_replica();
+            if self.pending_quorum.is_some() {
+                page.entries.retain(|(key, _)| key.is_linearizable());
+            } else {
+                self.fanout.quorum.on_replica();
+            }
+            self.responded.push(from);
             self.pages.push(page);
         }
         advances
     }
 
     fn on_replica_failed(&mut self, cx: &mut RequestContext, error: Option<ServerError>) {
-        self.fanout.quorum.on_failed();
+        if self.pending_quorum.is_none() {
+            self.fanout.quorum.on_failed();
+        }
         if error.is_some() {
             self.last_error = error;
         }
@@ -172,6 +250,9 @@ impl Listing {
             QuorumStatus::Pending => return Progress::Pending,
             QuorumStatus::Impossible => cx.fail_quorum(self.error()),
             QuorumStatus::Reached => {
+                if !self.check_pending_quorum(cx) {
+                    return Progress::Pending;
+                }
                 let page = self.take_page(cx.state);
                 cx.reply(Ok(Reply::Keys(page)));
             }
@@ -181,25 +262,66 @@ impl Listing {
 
     /// Merges the replica pages into the reply.
     fn take_page(&mut self, state: &ShardState) -> Page {
-        let is_current = state.quorums.intersects_writes(self.pages.len())
-            && !counts_local_writes(state, self.request.options.quorum, self.fanout.quorum);
+        let is_current = state.quorums.intersects_writes(self.fanout.quorum.report().replicas.into())
+            && !counts_local_writes(state, effective_quorum(&self.request, state.quorums), self.fanout.quorum);
         let quorum = QuorumReport {
             hedged: self.fanout.hedged_to.is_some(),
             staleness_ms: is_current.then_some(0),
             ..self.fanout.quorum.report()
         };
-        let (keys, next) = merge_pages(&mut self.pages, self.request.limit.into(), state.cluster_time());
+        let unconfirmed = if self.request.options.strict { self.unconfirmed_deletes(state) } else { BTreeSet::new() };
+        let (keys, next) = merge_pages(&mut self.pages, &unconfirmed, self.request.limit.into(), state.cluster_time());
         Page { keys, next, quorum }
+    }
+
+    /// Returns the linearizable keys whose newest register is a delete that the pages do not show to be chosen.
+    fn unconfirmed_deletes(&self, state: &ShardState) -> BTreeSet<Key> {
+        let mut copies: BTreeMap<&Key, Vec<(NodeId, &VersionSet)>> = BTreeMap::new();
+        for (node, page) in self.responded.iter().zip(&self.pages) {
+            for (key, versions) in page.entries.iter().filter(|(key, _)| key.is_linearizable()) {
+                copies.entry(key).or_default().push((*node, versions));
+            }
+        }
+        let mut unconfirmed = BTreeSet::new();
+        for (key, copies) in copies {
+            let Some((_, newest)) = copies.iter().max_by_key(|(_, copy)| copy.rank()) else { continue };
+            let is_vote = |(node, copy): &&(NodeId, &VersionSet)| {
+                let register = copy.register().filter(|register| register.ballot.epoch == state.epoch());
+                copy.rank() == newest.rank() && register.is_some_and(|register| register.voter == Some(*node))
+            };
+            let voters: Nodes = copies.iter().filter(is_vote).map(|(node, _)| *node).collect();
+            if newest.with_values().next().is_none() && !state.is_majority(self.fanout.partition, &voters) {
+                unconfirmed.insert(key.clone());
+            }
+        }
+        unconfirmed
     }
 
     /// Returns the error for a listing that has not reached its quorum.
     pub(super) fn error(&self) -> ServerError {
-        self.last_error.clone().unwrap_or_else(|| self.fanout.quorum.unmet_error())
+        self.last_error.clone().unwrap_or_else(|| self.pending_quorum.unwrap_or(self.fanout.quorum).unmet_error())
     }
 }
 
-/// Merges and drains `pages`. Returns the first `limit` live keys up to the horizon, and the cursor for the next page.
-fn merge_pages(pages: &mut [ReplicaPage], limit: usize, now: WallTime) -> (Vec<Key>, Option<Key>) {
+/// Returns whether a listing may include linearizable keys.
+fn covers_registers(request: &ListKeys) -> bool {
+    request.prefix.first().is_none_or(|first| *first == b'=')
+}
+
+/// Returns the requested quorum, or a majority in place of a default R that could miss a linearizable key.
+fn effective_quorum(request: &ListKeys, quorums: Quorums) -> u8 {
+    let may_miss = covers_registers(request) && (quorums.has_local_reads || quorums.r < quorums.n.div_ceil(2));
+    if may_miss && request.options.quorum == 0 { quorums.n / 2 + 1 } else { request.options.quorum }
+}
+
+/// Merges and drains `pages`. Returns the first `limit` keys up to the horizon that are live or `unconfirmed`, and the
+/// cursor for the next page.
+fn merge_pages(
+    pages: &mut [ReplicaPage],
+    unconfirmed: &BTreeSet<Key>,
+    limit: usize,
+    now: WallTime,
+) -> (Vec<Key>, Option<Key>) {
     let horizon = pages.iter().filter_map(|page| page.next.as_ref()).min().cloned();
     let mut entries: Vec<_> = pages.iter_mut().flat_map(|page| page.entries.drain(..)).collect();
     entries.retain(|(key, _)| horizon.as_ref().is_none_or(|horizon| key <= horizon));
@@ -208,7 +330,7 @@ fn merge_pages(pages: &mut [ReplicaPage], limit: usize, now: WallTime) -> (Vec<K
     for group in entries.chunk_by(|(a, _), (b, _)| a == b) {
         let merged = merge_all(group.iter().map(|(_, versions)| versions));
         let has_value = merged.is_some_and(|merged| merged.visible(now).next().is_some());
-        if !has_value {
+        if !has_value && !unconfirmed.contains(&group[0].0) {
             continue;
         }
         if keys.len() == limit {
@@ -222,10 +344,9 @@ fn merge_pages(pages: &mut [ReplicaPage], limit: usize, now: WallTime) -> (Vec<K
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use bytes::Bytes;
     use proptest::prelude::*;
+    use sloop_wire::message::RequestOptions;
     use sloop_wire::ring::{Partition, Ring};
     use sloop_wire::types::{ActorId, Dot, Value};
 
@@ -282,6 +403,20 @@ mod tests {
         (0..12).map(key).filter(is_live).collect()
     }
 
+    #[test]
+    fn default_quorum_overlaps_every_majority() {
+        let low = Quorums { n: 3, r: 1, w: 3, has_local_reads: false, has_local_writes: false, min_w: 3 };
+        let local = Quorums { r: 2, has_local_reads: true, ..low };
+        for (prefix, expected) in [("", (2, 3, false)), ("=db0/", (2, 3, false)), ("cart", (1, 1, true))] {
+            let options = RequestOptions::default();
+            let request = ListKeys { partition: Partition(0), prefix: prefix.into(), after: None, limit: 1, options };
+            let listing = Listing::new(request, low, 0);
+            let of_three = listing.fanout.quorum.needed();
+            let listing = listing.into_next_attempt(Quorums { n: 5, ..low });
+            assert_eq!((of_three, listing.fanout.quorum.needed(), listing.is_local(local)), expected, "{prefix}");
+        }
+    }
+
     proptest! {
         #[test]
         fn paginated_listing_matches_a_full_merge(
@@ -302,7 +437,7 @@ mod tests {
                     let ScanPage { entries, next, .. } = Scanner::read(Ring::new(1), &scan, replica);
                     pages.push(ReplicaPage { entries, next });
                 }
-                let (keys, next) = merge_pages(&mut pages, limit.into(), NOW);
+                let (keys, next) = merge_pages(&mut pages, &BTreeSet::new(), limit.into(), NOW);
                 prop_assert!(keys.len() <= usize::from(limit));
                 prop_assert!(next.is_none() || next > after, "each page advances the cursor");
                 listed.extend(keys);

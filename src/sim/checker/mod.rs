@@ -138,12 +138,16 @@ impl Checker {
     pub(super) fn on_durable(&mut self, now: Instant, node: NodeIndex, append: &Append) {
         self.observe(now, &Observation::Durable { node, append });
         self.model.on_durable(node, append);
-        // Other nodes vote by responding to an accept request. Merely storing a register is not a vote.
         if let Mutation::Merge { incoming, .. } = &append.mutation
             && let Some(rank) = incoming.rank()
-            && self.model.keys[&append.key].register.proposals[&rank].proposer == node
         {
-            self.on_accepted(now, node, &append.key, rank);
+            let id = self.model.nodes[node].id;
+            let proposal = self.model.key(&append.key).register.proposals.get_mut(&rank).expect("it was appended");
+            proposal.stored_by.insert(id);
+            // Other nodes vote by responding to an accept request. Merely storing a register is not a vote.
+            if proposal.proposer == node {
+                self.on_accepted(now, node, &append.key, rank);
+            }
         }
     }
 

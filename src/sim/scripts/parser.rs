@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_wire::message::{
-    Change, Delete, Edit, Expiry, Get, OperationNumber, Put, Request, RequestOptions, SetCondition, TouchCondition,
-    WriteMode, context_revision,
+    Change, Delete, Edit, Expiry, Get, ListKeys, OperationNumber, Put, Request, RequestOptions, SetCondition,
+    TouchCondition, WriteMode, context_revision,
 };
 use sloop_wire::quorum::parse_quorum;
+use sloop_wire::ring::Ring;
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 
 /// Parses a request, given its client's newest context of the key, and the time at which the script started.
-pub(super) fn request(words: &[&str], context: Option<&Bytes>, started_at: WallTime) -> Request {
+pub(super) fn request(words: &[&str], context: Option<&Bytes>, started_at: WallTime, ring: Ring) -> Request {
     assert_known_options(&words[if matches!(words[0], "put" | "add" | "claim") { 3 } else { 2 }..]);
     let key = key(words[1]);
     let options = options(words);
@@ -34,6 +35,10 @@ pub(super) fn request(words: &[&str], context: Option<&Bytes>, started_at: WallT
     };
     match words[0] {
         "get" => Request::Get(Get { after: words.contains(&"context").then(context), key, options }),
+        "list" => {
+            let partition = ring.partition(&key);
+            Request::ListKeys(ListKeys { partition, prefix: Bytes::new(), after: None, limit: 100, options })
+        }
         "delete" => Request::Delete(Delete { key, mode, operation, options }),
         "add" | "touch" | "claim" | "take" => {
             let returns_previous = words[0] == "take";

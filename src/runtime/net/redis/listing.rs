@@ -84,7 +84,7 @@ impl Listing {
                         prefix,
                         after,
                         limit: MAX_PAGE_LIMIT,
-                        options: RequestOptions::default(),
+                        options: RequestOptions { strict: self.goal == Goal::Delete, ..RequestOptions::default() },
                     }));
                 }
             }

@@ -26,9 +26,7 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
         let (n, r) = (page.quorum.n, page.quorum.required);
         let is_listed = page.keys.binary_search(key).is_ok();
         // An old image may lack registers. They are restored before its node votes, but not before it lists keys.
-        // In a layout change, the new replicas choose registers while some nodes still list the old ones.
-        let is_settled = !model.is_changing() && model.changed_at < call.started_at;
-        let overlaps_majority = !call.is_local() && r + n / 2 >= n && is_settled;
+        let overlaps_majority = !call.is_local() && r + n / 2 >= n;
         if overlaps_majority && model.losses == 0 && !may_be_listed(&key_model.register, call, is_listed) {
             let verb = if is_listed { "returns" } else { "misses" };
             return fail_on_key(key, format!("a listing with R = {r} {verb} the key, despite the chosen register"));
@@ -53,11 +51,17 @@ fn covers(ring: Ring, list: &ListKeys, page: &Page, key: &Key) -> bool {
         && page.next.as_ref().is_none_or(|next| key <= next)
 }
 
-/// Whether a listing reflects the register that had been chosen when it started, or a later proposal.
+/// Whether a listing reflects the register that had been chosen when it started, or a later proposal. A strict
+/// listing may return a deleted key, but leaves one out only for a delete that a majority has stored.
 fn may_be_listed(register: &RegisterModel, call: &Call, is_listed: bool) -> bool {
+    let is_strict = call.request.options().strict;
     let Some(chosen) = register.chosen().rfind(|chosen| chosen.chosen_at < Some(call.started_at)) else { return true };
     let mut candidates = register.proposals.range(chosen.rank()..).map(|(_, proposal)| proposal);
-    candidates.any(|proposal| if is_listed { !proposal.version().is_tombstone() } else { !proposal.is_permanent() })
+    candidates.any(|proposal| match (is_listed, proposal.version().is_tombstone()) {
+        (true, is_delete) => !is_delete || is_strict,
+        (false, true) => !is_strict || proposal.is_majority(&proposal.stored_by),
+        (false, false) => !proposal.is_permanent(),
+    })
 }
 
 fn find_error(key_model: &KeyModel, call: &Call, acked: &AckedWrites, is_listed: bool) -> Option<String> {

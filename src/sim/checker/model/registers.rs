@@ -38,6 +38,8 @@ pub(crate) struct Proposal {
     /// The replicas of each layout in which it needs a majority.
     pub acceptors: Vec<Vec<NodeId>>,
     pub votes: BTreeSet<NodeId>,
+    /// The nodes that have stored it durably, as a vote or otherwise.
+    pub stored_by: BTreeSet<NodeId>,
     /// When it had the votes of its proposer and of these majorities.
     pub chosen_at: Option<Instant>,
 }
@@ -53,6 +55,11 @@ impl Proposal {
 
     pub(crate) fn rank(&self) -> Rank {
         (self.register().ballot, self.version().dot)
+    }
+
+    /// Whether the nodes include each majority that it needs.
+    pub(crate) fn is_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        self.acceptors.iter().all(|ids| 2 * ids.iter().filter(|id| nodes.contains(id)).count() > ids.len())
     }
 
     /// Whether it has a value that never expires.
@@ -104,8 +111,18 @@ impl Model {
             _ => vec![&view.layout],
         };
         let acceptors = layouts.iter().map(|layout| layout.replicas(partition).collect()).collect();
-        let (versions, votes) = (Arc::clone(versions), BTreeSet::new());
-        proposals.insert(rank, Proposal { versions, proposer, proposed_at: now, acceptors, votes, chosen_at: None });
+        proposals.insert(
+            rank,
+            Proposal {
+                versions: Arc::clone(versions),
+                proposer,
+                proposed_at: now,
+                acceptors,
+                votes: BTreeSet::new(),
+                stored_by: BTreeSet::new(),
+                chosen_at: None,
+            },
+        );
         true
     }
 
@@ -120,10 +137,8 @@ impl Model {
         if proposal.chosen_at.is_some() || proposer.interrupted_at >= proposal.proposed_at {
             return false;
         }
-        let votes = &mut proposal.votes;
-        votes.insert(self.nodes[node].id);
-        let is_majority = |ids: &Vec<NodeId>| 2 * ids.iter().filter(|id| votes.contains(id)).count() > ids.len();
-        if votes.contains(&proposer.id) && proposal.acceptors.iter().all(is_majority) {
+        proposal.votes.insert(self.nodes[node].id);
+        if proposal.votes.contains(&proposer.id) && proposal.is_majority(&proposal.votes) {
             proposal.chosen_at = Some(now);
         }
         proposal.chosen_at.is_some()

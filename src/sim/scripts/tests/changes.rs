@@ -161,3 +161,23 @@ fn more_replicas_raise_the_default_quorums() {
          > put k 3 at spare2 -> W 3",
     );
 }
+
+/// replica1 and spare1 are a majority of the new layout, so a listing has to hear from one of them.
+#[test]
+fn listing_overlaps_every_majority_of_the_pending_layout() {
+    check(
+        "cluster linearizable nodes=4
+         > put =k 1 at replica1 -> written
+         > admin leave replica3 at replica1
+         > pause spare1
+         > admin commit at replica1 at once
+         > wait 3s
+         > step at replica3 -> write
+         > list =k at replica3 -> listed \"=k\"
+         > kill replica1
+         > list =k at replica3 -> 1 of 2 required
+         > resume spare1
+         > wait 5s
+         > list =k at replica3 -> listed \"=k\"",
+    );
+}

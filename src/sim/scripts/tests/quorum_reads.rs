@@ -42,3 +42,41 @@ fn hinted_copy_is_not_a_vote() {
 > get =k at replica2 -> found 1",
     );
 }
+
+#[test]
+fn reader_without_a_vote_does_not_wait_for_a_paused_acceptor() {
+    check(
+        "cluster linearizable
+> kill replica3
+> put =k 1 at replica1 -> written
+> start replica3
+> wait until quiescent
+> pause replica2
+> get =k ms=160 at replica3 -> found 1",
+    );
+}
+
+#[test]
+fn strict_listing_is_not_misled_by_a_failed_delete() {
+    check(
+        "cluster linearizable hints=off
+> put =k 1 at replica1 -> written
+> clog replica1 to replica2 replica3
+> delete =k ms=100 at replica1 -> 1 of 2 required
+> kill replica1
+> heal
+> start replica1
+> wait 3s
+> list =k strict at replica1 -> listed \"=k\"",
+    );
+}
+
+#[test]
+fn large_value_crosses_slow_links_only_for_writes() {
+    check(
+        "cluster linearizable rtt=20ms,20ms,20ms mbit=20
+> put =k 1 kib=10000 ms=60000 at replica2 -> written
+> get =k ms=300 at replica2 -> found 1
+> touch =k ttl=300s ms=60000 at replica3 -> applied",
+    );
+}

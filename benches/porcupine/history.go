@@ -19,7 +19,7 @@ type event struct {
 	Key   string
 	Call  json.RawMessage
 	End   string
-	Reply *struct{ Read, Written, Refused *result }
+	Reply *struct{ Read, Found, Written, Refused *result }
 }
 
 type result struct {
@@ -42,7 +42,7 @@ type keyRevision struct {
 // readHistory returns the calls on each key, without those that were rejected and the gets that had no reply.
 //
 // A condition names a revision, which is replaced with the value that a get returned under that name. This requires
-// that no key has the same value twice, as in the histories of `sloop torture`.
+// that such a key never has the same value twice, as in the histories of `sloop torture`.
 func readHistory(from io.Reader) (map[string][]porcupine.Operation, error) {
 	history := map[string][]porcupine.Operation{}
 	values := map[keyRevision]register{}
@@ -71,6 +71,8 @@ func readHistory(from io.Reader) (map[string][]porcupine.Operation, error) {
 			if read := e.Reply.Read; read != nil {
 				out.result = registerOf(read.Value)
 				values[keyRevision{key, read.Revision}] = out.result
+			} else if found := e.Reply.Found; found != nil {
+				out = output{refused: true, result: registerOf(found.Value)}
 			} else if written := e.Reply.Written; written != nil {
 				out.result = registerOf(written.Value)
 			}
@@ -108,6 +110,10 @@ func parseCall(text json.RawMessage, key string, values map[keyRevision]register
 	}
 	in := input{kind: kind, next: registerOf(w.Value), delta: w.Delta}
 	if w.Condition == nil || string(w.Condition) == `"always"` {
+		return in, nil
+	}
+	if string(w.Condition) == `"exists"` {
+		in.ifExists = true
 		return in, nil
 	}
 	var condition struct{ Revision uint64 }

@@ -3,8 +3,8 @@
 //
 //	porcupine [-control] [-timeout 1m] HISTORY
 //
-// It exits with 0 only if the history has keys that start with "=", and all of them are linearizable. With -control,
-// the history must also have ordinary keys, and at least one of them must not be linearizable.
+// It exits with 0 only if the history has Redis keys and other keys that start with "=", and all of them are
+// linearizable. With -control, it must also have ordinary keys, and at least one of them must not be linearizable.
 package main
 
 import (
@@ -18,16 +18,34 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
+type keyKind string
+
+const (
+	redisKeys        keyKind = "Redis keys"
+	linearizableKeys keyKind = "linearizable keys"
+	ordinaryKeys     keyKind = "ordinary keys"
+)
+
+func kindOf(key string) keyKind {
+	switch {
+	case strings.HasPrefix(key, "=db0/"):
+		return redisKeys
+	case strings.HasPrefix(key, "="):
+		return linearizableKeys
+	}
+	return ordinaryKeys
+}
+
 // A summary counts the operations on one kind of key, and lists the keys by result.
 type summary struct {
 	operations, unknown int
 	keys                map[porcupine.CheckResult][]string
 }
 
-func check(history map[string][]porcupine.Operation, linearizable bool, timeout time.Duration) summary {
+func check(history map[string][]porcupine.Operation, keys keyKind, timeout time.Duration) summary {
 	s := summary{keys: map[porcupine.CheckResult][]string{}}
 	for key, operations := range history {
-		if strings.HasPrefix(key, "=") != linearizable {
+		if kindOf(key) != keys {
 			continue
 		}
 		for _, operation := range operations {
@@ -56,7 +74,7 @@ func (s summary) failure() error {
 	case len(s.keys[porcupine.Unknown]) > 0:
 		return fmt.Errorf("no result, raise -timeout: %s", strings.Join(s.keys[porcupine.Unknown], " "))
 	case s.operations == s.unknown:
-		return fmt.Errorf("no operation on a linearizable key got a reply")
+		return fmt.Errorf("no operation got a reply")
 	}
 	return nil
 }
@@ -79,15 +97,17 @@ func main() {
 		log.Fatalf("%s: %v", flag.Arg(0), err)
 	}
 
-	linearizable := check(history, true, *timeout)
-	fmt.Println("linearizable keys:", linearizable)
-	if err := linearizable.failure(); err != nil {
-		log.Fatal(err)
+	for _, keys := range []keyKind{redisKeys, linearizableKeys} {
+		s := check(history, keys, *timeout)
+		fmt.Printf("%s: %v\n", keys, s)
+		if err := s.failure(); err != nil {
+			log.Fatalf("%s: %v", keys, err)
+		}
 	}
 	if *control {
 		// Refuting a key can take much longer than confirming one, and a single refuted key is enough.
-		ordinary := check(history, false, *timeout/20)
-		fmt.Println("ordinary keys:    ", ordinary)
+		ordinary := check(history, ordinaryKeys, *timeout/20)
+		fmt.Printf("%s: %v\n", ordinaryKeys, ordinary)
 		if len(ordinary.keys[porcupine.Illegal]) == 0 {
 			log.Fatal("the control has failed: no ordinary key was rejected, so the run may be too gentle")
 		}

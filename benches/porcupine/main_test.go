@@ -20,13 +20,15 @@ func checkSequence(t *testing.T, operations ...[2]string) error {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return check(history, true, time.Minute).failure()
+	return check(history, linearizableKeys, time.Minute).failure()
 }
 
 func TestLastOperationIsTheViolation(t *testing.T) {
 	const written, refused = `"reply":{"written":{"revision":1}}`, `"reply":{"refused":{"revision":1}}`
 	const putA, putB, addOne = `{"put":{"value":"a"}}`, `{"put":{"value":"b"}}`, `{"add":{"delta":1}}`
 	const swap = `{"put":{"value":"c","condition":{"revision":7}}}`
+	const setnx, del = `{"put":{"value":"a","condition":{"revision":0}}}`, `{"delete":{"condition":"exists"}}`
+	const found, foundA = `"reply":{"found":{"value":null}}`, `"reply":{"found":{"value":"a"}}`
 	read := func(value string) [2]string {
 		return [2]string{`"get"`, `"reply":{"read":{"value":` + value + `,"revision":7}}`}
 	}
@@ -37,6 +39,9 @@ func TestLastOperationIsTheViolation(t *testing.T) {
 		"needless refusal": {{putA, written}, read(`"a"`), {swap, refused}},
 		"rejected write":   {{putA, written}, {putB, `"end":"rejected"`}, read(`"b"`)},
 		"repeated add":     {{addOne, `"end":"unknown"`}, read("null"), read(`"1"`), read(`"2"`)},
+		"stale GET":        {{putA, written}, {`"get"`, foundA}, {putB, written}, {`"get"`, foundA}},
+		"refused SETNX":    {{setnx, written}, {setnx, found}, {del, written}, {setnx, found}},
+		"repeated DEL":     {{putA, written}, {del, written}, {del, refused}, {del, written}},
 		"lost add":         {{`{"put":{"value":"5"}}`, written}, {addOne, `"reply":{"written":{"value":"5"}}`}},
 	} {
 		if err := checkSequence(t, operations[:len(operations)-1]...); err != nil {

@@ -24,6 +24,7 @@ type input struct {
 	kind        kind
 	conditional bool
 	expected    register // of a conditional set
+	ifExists    bool     // whether a set applies only to a key with a value
 	next        register // of a set
 	delta       int64    // of an add
 }
@@ -46,7 +47,7 @@ func step(state register, in input, out output) (bool, register) {
 	case get:
 		return out.result == state, state
 	case set:
-		if in.conditional && in.expected != state {
+		if in.conditional && in.expected != state || in.ifExists && !state.exists {
 			return out.unknown || out.refused, state
 		}
 		return !out.refused, in.next

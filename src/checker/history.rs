@@ -466,7 +466,7 @@ impl History {
         for operation in self.keys.values().flatten() {
             match operation.outcome {
                 Outcome::Written { .. } | Outcome::Reply(Reply::Written { .. }) => counts.written += 1,
-                Outcome::Read { .. } | Outcome::Reply(Reply::Read { .. }) => counts.read += 1,
+                Outcome::Read { .. } | Outcome::Reply(Reply::Read { .. } | Reply::Found { .. }) => counts.read += 1,
                 Outcome::Rejected | Outcome::Reply(Reply::Refused { .. }) => counts.rejected += 1,
                 Outcome::Unknown => counts.unknown += 1,
             }

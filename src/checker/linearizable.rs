@@ -2,7 +2,7 @@
 //!
 //! The check searches for a sequential order, following Wing and Gong (1993) and Lowe, "Testing for linearizability"
 //! (2017). The problem is NP-complete in general, but revisions fix the order of all operations that report one. The
-//! search therefore branches only on writes without a reply and on expiry, and tries as few of those as it can.
+//! search therefore branches only on writes without a revision and on expiry, and tries as few of those as it can.
 
 #[cfg(test)]
 mod tests;
@@ -77,6 +77,9 @@ pub enum Condition {
 pub enum Reply {
     /// The request changed nothing, and found this value. Without a value, the revision is 0.
     Read { value: Option<String>, revision: u64 },
+    /// The request changed nothing, and found a value whose revision is not reported, as on the Redis port. A get
+    /// reports the value, and a put-if-absent does not.
+    Found { value: Option<String> },
     /// The request created this revision, or 0 if it is not reported. `value`, if any, is the sum of an add or the
     /// value that another request replaced.
     Written { revision: u64, value: Option<String> },
@@ -115,6 +118,10 @@ impl Register {
             None => self.write(request),
             Some(Reply::Read { value, revision }) if *value == self.value => self.observe(*revision),
             Some(Reply::Read { .. }) => None,
+            Some(Reply::Found { value }) => {
+                let fits = *value == self.value || value.is_none() && request.condition() == Condition::Revision(0);
+                (self.value.is_some() && fits).then(|| self.clone())
+            }
             Some(Reply::Refused { revision }) => {
                 let observed = self.observe(*revision)?;
                 observed.satisfy(request.condition()).is_none().then_some(observed)
@@ -182,12 +189,15 @@ impl Operation {
     /// Returns the revision in the reply, unless there is none or it is 0.
     fn revision(&self) -> Option<u64> {
         let (Reply::Read { revision, .. } | Reply::Written { revision, .. } | Reply::Refused { revision }) =
-            self.reply.as_ref()?;
+            self.reply.as_ref()?
+        else {
+            return None;
+        };
         (*revision > 0).then_some(*revision)
     }
 
     fn is_read_only(&self) -> bool {
-        matches!(self.reply, Some(Reply::Read { .. } | Reply::Refused { .. }))
+        matches!(self.reply, Some(Reply::Read { .. } | Reply::Found { .. } | Reply::Refused { .. }))
     }
 }
 

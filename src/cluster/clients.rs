@@ -22,7 +22,9 @@ use tokio::task::JoinSet;
 
 pub use crate::worker::{Credentials, Phase, RequestOptions};
 use crate::worker::{GroupState, Report, Worker, WriteContext};
-use crate::workloads::{Builtin, ClientWorkload, KeySpace, cart, hot_keys, read_after_write, run_client, script, ycsb};
+use crate::workloads::{
+    Builtin, ClientWorkload, KeySpace, cart, hot_keys, read_after_write, redis, run_client, script, ycsb,
+};
 pub use crate::workloads::{Workload, preloaded_key};
 
 /// Number of concurrent clients that preload keys.
@@ -236,6 +238,7 @@ impl HistoryRecorder {
             let workload = match &group.workload {
                 ClientWorkload::HotKeys => Builtin::HotKeys(hot_keys::Client { preloaded_keys: self.preloaded_keys }),
                 ClientWorkload::Registers(prefix) => Builtin::Registers(prefix),
+                ClientWorkload::Redis => Builtin::Redis(redis::Client::default()),
                 ClientWorkload::Ycsb(config) => Builtin::Ycsb(ycsb::Client::new(config)),
                 ClientWorkload::Carts(config) => Builtin::Carts(cart::Client::new(config)),
                 ClientWorkload::Script(script) => {

@@ -45,7 +45,7 @@ pub(crate) const FAULTS: [(Fault, &str); 9] = [
     (Fault::SlowDisk, "slow-disk"),
 ];
 
-/// A change to the cluster's members or their weights.
+/// A change to the cluster's members, their weights or their processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopologyChange {
     Join,
@@ -54,6 +54,8 @@ pub enum TopologyChange {
     /// A join and a leave in one layout change.
     Swap,
     Weight,
+    /// Restarts all members, each as soon as the previous one serves again.
+    RollingRestart,
     /// A node loses its disk, and rejoins under the same name.
     Wipe,
     /// A node loses its disk, and is removed.
@@ -63,11 +65,12 @@ pub enum TopologyChange {
 }
 
 /// All topology changes, with their names in logs and reports.
-pub(crate) const TOPOLOGY_CHANGES: [(TopologyChange, &str); 7] = [
+pub(crate) const TOPOLOGY_CHANGES: [(TopologyChange, &str); 8] = [
     (TopologyChange::Join, "join"),
     (TopologyChange::Leave, "leave"),
     (TopologyChange::Swap, "join-and-leave"),
     (TopologyChange::Weight, "weight"),
+    (TopologyChange::RollingRestart, "rolling-restart"),
     (TopologyChange::Wipe, "wipe"),
     (TopologyChange::Remove, "remove"),
     (TopologyChange::Replace, "replace"),

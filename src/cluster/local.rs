@@ -35,6 +35,8 @@ pub struct ClusterConfig {
     pub region_rtt: Duration,
     /// Enables [`LocalNode::set_disk_delay`], at the cost of one system call per WAL write.
     pub has_slow_disks: bool,
+    /// Whether the nodes of [`LocalCluster::add_and_start`] serve the Redis protocol.
+    pub has_redis: bool,
     pub env_filter: EnvFilter,
 }
 
@@ -51,6 +53,7 @@ impl ClusterConfig {
             seed: 0,
             region_rtt: Duration::ZERO,
             has_slow_disks: false,
+            has_redis: false,
             env_filter: is_host_variable,
         }
     }
@@ -141,7 +144,9 @@ impl LocalCluster {
     ///
     /// The first node has no seeds, so it bootstraps the cluster.
     pub fn add_and_start(&mut self) -> io::Result<usize> {
-        let index = self.add(format!("n{}", self.nodes.len() + 1), NodeAddrs::allocate()?)?;
+        let addrs = NodeAddrs::allocate()?;
+        let addrs = if self.config.has_redis { addrs.with_redis() } else { addrs };
+        let index = self.add(format!("n{}", self.nodes.len() + 1), addrs)?;
         self.start(index)?;
         Ok(index)
     }

@@ -7,7 +7,7 @@ use sloop_admin::topology::{ChangeKind, ChangePlan};
 use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
-use crate::faults::{ShuffleBag, TOPOLOGY_CHANGES, TopologyChange, random_millis};
+use crate::faults::{Fault, ShuffleBag, TOPOLOGY_CHANGES, TopologyChange, random_millis};
 use crate::local::{LocalNode, Membership};
 use crate::quiesce::CONVERGENCE_TIMEOUT;
 use crate::{Error, POLL_INTERVAL, Result, TestRun};
@@ -67,6 +67,7 @@ impl TestRun<'_> {
                 self.log.fault(change.name(), &format!("{name} {weight}"))?;
                 self.cluster_command(&["weight", &name, &weight.to_string()]).await?;
             }
+            TopologyChange::RollingRestart => self.restart_members().await?,
             TopologyChange::Wipe | TopologyChange::Remove | TopologyChange::Replace => {
                 self.lose_disk(change, index).await?;
             }
@@ -76,6 +77,16 @@ impl TestRun<'_> {
             self.finish_leave(index).await?;
         }
         Ok(self.log.event(&format!("{} is done", change.name()))?)
+    }
+
+    async fn restart_members(&self) -> Result<()> {
+        self.log.fault(TopologyChange::RollingRestart.name(), &self.names().join(" "))?;
+        for index in self.active_nodes() {
+            self.disrupt_node(index, Fault::Restart, Duration::ZERO).await?;
+            let step = format!("restarting {}", self.name(index));
+            self.retry(&step, async |_| self.query::<ClusterStatus>(index, "status").await.map(drop)).await?;
+        }
+        Ok(())
     }
 
     fn set_membership(&self, index: usize, membership: Membership) {

@@ -29,7 +29,8 @@ const NODE_FLAGS: &str = "--cores 1 --no-pin --memory 96MiB --anti-entropy-inter
 /// Number of clients for ordinary keys.
 const CLIENTS: u32 = 12;
 
-/// Number of clients for linearizable keys. The cost of checking a key grows exponentially with its concurrency.
+/// Number of clients for linearizable keys, in each protocol. The cost of checking a key grows exponentially with its
+/// concurrency.
 const REGISTER_CLIENTS: u32 = 8;
 
 /// Number of keys that are written once, before the run, and the size of their values.
@@ -89,6 +90,7 @@ pub async fn run(config: &TortureConfig, progress: &dyn Fn(&str)) -> Result<Tort
         link_delays: Some(Delays::NONE),
         seed: config.seed,
         has_slow_disks: true,
+        has_redis: true,
         ..ClusterConfig::new(config.program.clone(), config.dir.clone(), flags)
     };
     let recorder = HistoryRecorder::with_file(config.seed, &config.history_path())?;
@@ -137,8 +139,12 @@ async fn start_nodes_and_clients(run: &TestRun<'_>, config: &TortureConfig) -> R
     }
     let mut groups = vec![recorder.start_hot_keys(&run.addresses(), CLIENTS)?];
     let mut clients = CLIENTS;
-    for prefix in if config.has_control { &["=", "control-"][..] } else { &["="] } {
-        let (workload, options) = (ClientWorkload::Registers(prefix), RequestOptions::default());
+    let mut workloads = vec![ClientWorkload::Registers("="), ClientWorkload::Redis];
+    if config.has_control {
+        workloads.push(ClientWorkload::Registers("control-"));
+    }
+    for workload in workloads {
+        let options = RequestOptions::default();
         let group = GroupConfig { id: 0, clients: REGISTER_CLIENTS, workload, options, schedule: None };
         groups.push(recorder.start(&run.addresses(), &group)?);
         clients += REGISTER_CLIENTS;

@@ -145,7 +145,7 @@ pub struct NextOp {
 }
 
 /// An operation in flight.
-struct PendingOp {
+pub(crate) struct PendingOp {
     id: OpId,
     kind: &'static str,
     started: Instant,
@@ -322,7 +322,7 @@ impl Worker {
     }
 
     /// Records the invocation of an operation that is about to be sent.
-    fn begin(&mut self, key: &Key, kind: &'static str, action: Action, quorum: u8) -> PendingOp {
+    pub(crate) fn begin(&mut self, key: &Key, kind: &'static str, action: Action, quorum: u8) -> PendingOp {
         let op = self.new_op(kind);
         let requested = RequestedLevel { quorum, strict: false };
         self.report(Report::Event(op.started, Event::Begin { id: op.id, key: key.clone(), action, requested }));
@@ -376,16 +376,20 @@ impl Worker {
         self.report(Report::Event(now(), Event::End { id: op.id, outcome }));
     }
 
-    /// Records an error. An operation that may still take effect stays open in the history.
     fn fail(&self, op: &PendingOp, error: &Error) {
-        if !error.may_have_written() {
-            self.end(op, Outcome::Rejected);
-        }
         if matches!(error, Error::Unexpected { .. }) {
             self.report_invalid_response(error.to_string());
         }
-        let result = if op.kind != "get" && error.may_have_written() { OpResult::Unknown } else { OpResult::Failed };
-        self.report_sample(op, op.sample(result), Some(error.to_string()));
+        self.record_failure(op, error.may_have_written(), error.to_string());
+    }
+
+    /// Records an error. An operation that may still take effect stays open in the history.
+    pub(crate) fn record_failure(&self, op: &PendingOp, may_have_written: bool, error: String) {
+        if !may_have_written {
+            self.end(op, Outcome::Rejected);
+        }
+        let result = if op.kind != "get" && may_have_written { OpResult::Unknown } else { OpResult::Failed };
+        self.report_sample(op, op.sample(result), Some(error));
     }
 
     fn report_sample(&self, op: &PendingOp, sample: Sample, error: Option<String>) {

@@ -85,6 +85,19 @@ fn only_one_conditional_write_wins() {
 }
 
 #[test]
+fn replies_without_revisions_are_checked() {
+    let found = |start, request, value: Option<&str>| {
+        let reply = Some(Reply::Found { value: value.map(str::to_owned) });
+        Operation { start, end: start + 1, request, reply }
+    };
+    let get = |start, value| found(start, Request::Get, Some(value));
+    let create = |start| found(start, put_if("b", Condition::Revision(0)), None);
+    assert_last_violates(&[written(0, 1, put("a"), 0), written(0, 1, put("b"), 0), get(2, "a"), get(4, "b")]);
+    assert_last_violates(&[written(0, 1, put("a"), 0), create(2), written(4, 5, DELETE, 0), create(6)]);
+    assert_last_violates(&[written(0, 1, put("a"), 0), found(2, put("b"), None)]);
+}
+
+#[test]
 fn a_refusal_needs_a_reason() {
     let swap = put_if("b", Condition::Revision(10));
     assert_last_violates(&[written(0, 1, put("a"), 10), refused(2, 3, swap.clone(), 10)]);

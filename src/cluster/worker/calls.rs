@@ -44,7 +44,7 @@ impl Worker {
         }
     }
 
-    fn end_call(&self, op: &PendingOp, reply: Reply) {
+    pub(crate) fn end_call(&self, op: &PendingOp, reply: Reply) {
         let result = if matches!(reply, Reply::Written { .. }) { OpResult::Written } else { OpResult::Found };
         self.report_sample(op, op.sample(result), None);
         self.end(op, Outcome::Reply(reply));

@@ -2,6 +2,7 @@
 
 pub(crate) mod hot_keys;
 mod registers;
+pub(crate) mod redis;
 pub(crate) mod ycsb;
 pub(crate) mod script;
 pub(crate) mod cart;
@@ -37,6 +38,8 @@ pub enum ClientWorkload {
     HotKeys,
     /// Treats the keys with this prefix as linearizable registers and counters.
     Registers(&'static str),
+    /// Sends commands to the [Redis ports](crate::local::ClusterConfig::has_redis) of a local cluster.
+    Redis,
     /// Reads and writes in the proportions of a YCSB workload.
     Ycsb(Arc<Ycsb>),
     /// Runs a fixed list of operations.
@@ -51,6 +54,7 @@ pub enum ClientWorkload {
 pub(crate) enum Builtin {
     HotKeys(hot_keys::Client),
     Registers(&'static str),
+    Redis(redis::Client),
     Ycsb(ycsb::Client),
     Script(script::Client),
     Carts(cart::Client),
@@ -62,6 +66,7 @@ impl Workload for Builtin {
         match self {
             Builtin::HotKeys(client) => client.step(worker).await,
             Builtin::Registers(prefix) => registers::step(worker, prefix).await,
+            Builtin::Redis(client) => client.step(worker).await,
             Builtin::Ycsb(client) => client.step(worker).await,
             Builtin::Carts(client) => client.step(worker).await,
             Builtin::Script(client) => return client.step(worker).await,

@@ -16,15 +16,12 @@ use crate::worker::Worker;
 const KEYS: u64 = 6;
 
 /// The pause between two steps of a client.
-const THINK_TIME: Duration = Duration::from_millis(10);
+pub(super) const THINK_TIME: Duration = Duration::from_millis(10);
 
 /// Performs one operation, or a get and a write that depends on it, on a key that starts with `prefix`.
 pub(super) async fn step(worker: &mut Worker, prefix: &str) {
     sleep(THINK_TIME).await;
-    // Old keys have been through more ballots, transfers and garbage collections.
-    let generation = worker.generation();
-    let generation = if worker.rng.below(8) == 0 { worker.rng.below(generation + 1) } else { generation };
-    let index = generation * KEYS + worker.rng.below(KEYS);
+    let index = choose_key(worker);
     let is_linearizable = prefix.starts_with('=');
     let is_counter = is_linearizable && index.is_multiple_of(2);
     let name = if is_counter { "counter" } else { "register" };
@@ -49,9 +46,21 @@ pub(super) async fn step(worker: &mut Worker, prefix: &str) {
     let request = if !is_counter && mode != WriteMode::Absent && worker.rng.below(3) == 0 {
         Request::Delete { condition }
     } else {
-        // The client's id with a fixed width keeps the numbers distinct, and the zeros leave room for adds.
-        let value = format!("{}{:04}000000", worker.operations() + 1, worker.id());
-        Request::Put { value, condition, expires: false }
+        Request::Put { value: unique_number(worker), condition, expires: false }
     };
     worker.call(&key, request, mode).await;
+}
+
+/// Returns the index of a random key, usually of the current generation.
+pub(super) fn choose_key(worker: &mut Worker) -> u64 {
+    // Old keys have been through more ballots, transfers and garbage collections.
+    let generation = worker.generation();
+    let generation = if worker.rng.below(8) == 0 { worker.rng.below(generation + 1) } else { generation };
+    generation * KEYS + worker.rng.below(KEYS)
+}
+
+/// Returns a value for the worker's next operation that no other operation writes.
+pub(super) fn unique_number(worker: &Worker) -> String {
+    // The client's id with a fixed width keeps the numbers distinct, and the zeros leave room for adds.
+    format!("{}{:04}000000", worker.operations() + 1, worker.id())
 }

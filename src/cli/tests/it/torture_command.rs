@@ -43,6 +43,7 @@ fn short_run_passes_and_leaves_only_history() {
     assert!(report["operations"]["writes"].as_u64().unwrap() > 100, "{report}");
     assert!(report["violations"].as_array().unwrap().is_empty() && report["directory"].is_null(), "{report}");
     assert!(output.stderr.contains(" reads, "), "the command shows its progress: {output:?}");
+    assert!(std::fs::read_to_string(&history).unwrap().contains(r#""found":"#), "Redis clients read their values");
     assert_eq!(list_files(dir.path()), [history], "all other files are deleted");
     assert!(!is_used(&data));
 }

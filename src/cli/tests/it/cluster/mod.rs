@@ -32,6 +32,7 @@ mod operators;
 mod overwrite;
 mod readiness;
 mod redis;
+mod redis_faults;
 mod repair_priority;
 mod restart;
 mod secrets;

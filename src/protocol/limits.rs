@@ -123,6 +123,10 @@ pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// A node that has not answered a ping for this long is passed over. A slow disk does not delay it.
 pub const PING_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// Size in bytes from which a linearizable value may fill the queue of a slow link, so that pings time out behind it.
+/// Its requests wait for as long as their links make progress.
+pub const MIN_BULK_VALUE_BYTES: usize = 256 * 1024;
+
 /// Maximum time that a small linearizable write may take to reach its proposer. Its sender has failed over long before.
 pub const MAX_FORWARD_DELAY: Duration = Duration::from_secs(1);
 

@@ -19,8 +19,8 @@ use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::writers::Writers;
 use crate::limits::{
-    FORWARD_RETRY_DELAY, FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MAX_PENDING_WRITE_BYTES, MIN_LARGE_SET_BYTES,
-    PING_INTERVAL, ROUTE_RETRY_DELAY, WAIT_MARGIN, YIELD_TIME,
+    FORWARD_RETRY_DELAY, FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MAX_PENDING_WRITE_BYTES, MIN_BULK_VALUE_BYTES,
+    MIN_LARGE_SET_BYTES, PING_INTERVAL, ROUTE_RETRY_DELAY, WAIT_MARGIN, YIELD_TIME,
 };
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
 use crate::state::ShardState;
@@ -57,6 +57,8 @@ pub(super) struct Pending {
     pub(super) waits_until: Instant,
     /// From this time on, the request gets no further attempt. A longer deadline is for the attempt in progress.
     retries_until: Instant,
+    /// Whether the request or its key is known to have a bulk value.
+    is_bulk: bool,
     /// The writer, if this shard has chosen the operation id.
     writer: Option<u64>,
     /// Whether the request was a retry when it arrived.
@@ -113,12 +115,14 @@ impl Router {
         let now = state.now.instant;
         let wait = || reply_to.deadline.since(now).saturating_sub(WAIT_MARGIN + 3 * state.view.max_rtt());
         let waits_until = if request.may_wait() { now + wait() } else { now };
+        let is_bulk = bytes >= MIN_BULK_VALUE_BYTES;
         let pending = Pending {
             partition: state.ring.partition(&key),
             key,
             arrived_at: now,
             waits_until,
-            retries_until: waits_until + DEFAULT_TIMEOUT,
+            retries_until: if is_bulk { reply_to.deadline } else { waits_until + DEFAULT_TIMEOUT },
+            is_bulk,
             writer,
             is_retry: request.options().retry,
             request,
@@ -151,7 +155,7 @@ impl Router {
         }
         let partition = pending.partition;
         for node in candidates(state, partition, requester) {
-            if pending.tried.contains(&node) || !state.answers_pings(partition, node) {
+            if pending.tried.contains(&node) || !state.is_responsive(partition, node, pending.is_bulk) {
                 continue;
             }
             pending.tried.push(node);
@@ -344,13 +348,16 @@ impl Router {
     pub(super) fn fire_timers(&mut self, state: &mut ShardState) -> Option<(Key, Requester)> {
         let now = state.now.instant;
         while let Some((requester, attempt)) = self.timers.pop_expired(now) {
-            let Some(pending) = self.requests.get(requester).filter(|pending| pending.attempt == attempt) else {
+            let Some((_, pending)) = self.requests.get_mut(requester).filter(|(_, pending)| pending.attempt == attempt)
+            else {
                 continue;
             };
+            // The proposer announces a large accept.
+            pending.is_bulk |= state.offers.is_expected(&pending.key);
             match pending.proposer {
                 None => self.unrouted.push_back(requester),
                 Some(node) if node == state.view.me => return Some((pending.key.clone(), requester)),
-                Some(node) if state.answers_pings(pending.partition, node) => {
+                Some(node) if state.is_responsive(pending.partition, node, pending.is_bulk) => {
                     state.ping(pending.partition, node);
                     self.timers.set(now, now + PING_INTERVAL, (requester, attempt));
                 }
@@ -463,7 +470,7 @@ fn admit(
     state: &ShardState,
     store: &impl LocalStore,
     full_acceptors: &BTreeMap<NodeId, Instant>,
-    Pending { request, partition, .. }: &Pending,
+    Pending { request, partition, is_bulk, .. }: &Pending,
 ) -> Result<(), Option<ServerError>> {
     let partition = *partition;
     if state.wal_failed {
@@ -480,7 +487,7 @@ fn admit(
     }
     // A ballot that cannot win would only disturb the one that can.
     let is_hung = !state.is_durable(state.keys.last_lsn()) && state.is_wal_stalled();
-    let responds = |node| state.answers_pings(partition, node);
+    let responds = |node| state.is_responsive(partition, node, *is_bulk);
     if is_hung || !state.may_propose(partition) || !state.is_majority_where(partition, responds) {
         return Err(None);
     }

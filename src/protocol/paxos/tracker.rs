@@ -6,7 +6,7 @@ use sloop_wire::message::QuorumReport;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
-use crate::limits::PING_INTERVAL;
+use crate::limits::{MIN_BULK_VALUE_BYTES, PING_INTERVAL};
 use crate::peer::{PeerRequest, Vote};
 use crate::state::ShardState;
 use crate::state::ballots::Nodes;
@@ -24,6 +24,8 @@ pub(super) struct QuorumTracker {
     /// The acceptors that have not been asked, best last.
     unasked: Nodes,
     is_late: bool,
+    /// Whether the request carries a bulk value.
+    is_bulk: bool,
 }
 
 impl QuorumTracker {
@@ -32,6 +34,7 @@ impl QuorumTracker {
     pub(super) fn start(state: &mut ShardState, round: RoundId, partition: Partition, request: Vote) -> QuorumTracker {
         let me = state.view.me;
         let awaited = Nodes::from_slice(&[me]);
+        let is_bulk = request.register().is_some_and(|register| register.bytes() >= MIN_BULK_VALUE_BYTES);
         let mut tracker = QuorumTracker {
             request,
             round,
@@ -40,9 +43,10 @@ impl QuorumTracker {
             awaited,
             unasked: Nodes::new(),
             is_late: false,
+            is_bulk,
         };
         for node in state.acceptors_of(partition).into_iter().filter(|node| *node != me) {
-            match (state.answers_pings(partition, node), tracker.request.is_accept()) {
+            match (state.is_responsive(partition, node, is_bulk), tracker.request.is_accept()) {
                 (true, true) => tracker.ask(state, node),
                 (true, false) => tracker.unasked.push(node),
                 (false, true) => _ = state.store_hint(node, tracker.request.key.clone(), false),
@@ -115,7 +119,9 @@ impl QuorumTracker {
             for &node in &self.awaited {
                 state.ping(self.partition, node);
             }
-            self.awaited.retain(|node| if *node == me { !is_hung } else { state.answers_pings(self.partition, *node) });
+            self.awaited.retain(|node| {
+                if *node == me { !is_hung } else { state.is_responsive(self.partition, *node, self.is_bulk) }
+            });
             self.ask_for_quorum(state);
         }
     }

@@ -22,9 +22,7 @@ use sloop_wire::types::{Instant, Key, NodeId};
 use crate::causality::VersionSet;
 use crate::ids::{Lsn, PeerRequestId};
 use crate::io::SenderState;
-use crate::limits::{
-    ANNOUNCEMENT_INTERVAL, EXPECTATION_TIMEOUT, FIRST_ANNOUNCEMENT_DELAY, MAX_EXPECTED_KEYS, RECENT_LARGE_WRITES,
-};
+use crate::limits::{ANNOUNCEMENT_INTERVAL, EXPECTATION_TIMEOUT, MAX_EXPECTED_KEYS, RECENT_LARGE_WRITES};
 use crate::peer::{Merge, PeerRequest, Traffic};
 
 /// The large merges on their way from and to this shard.
@@ -64,9 +62,9 @@ impl Offers {
         PeerRequest::Offer(offer)
     }
 
-    /// Starts to announce a large merge or accept.
-    pub(super) fn on_sent(&mut self, id: PeerRequestId, receivers: Vec<NodeId>, key: &Key, now: Instant) {
-        self.sending.insert(id, Sending { receivers, key: key.clone(), announce_at: now + FIRST_ANNOUNCEMENT_DELAY });
+    /// Starts to announce a large merge or accept, from `announce_at` on.
+    pub(super) fn on_sent(&mut self, id: PeerRequestId, receivers: Vec<NodeId>, key: &Key, announce_at: Instant) {
+        self.sending.insert(id, Sending { receivers, key: key.clone(), announce_at });
     }
 
     /// Records that an RPC has completed, and returns the withheld merge if it was an offer.

@@ -35,6 +35,11 @@ impl ShardState {
         node == self.view.me || (self.can_reach(partition, node) && !is_silent())
     }
 
+    /// Whether to wait for a node. Pings say nothing while a bulk value is in transit, so then only its link counts.
+    pub(crate) fn is_responsive(&self, partition: Partition, node: NodeId, is_bulk: bool) -> bool {
+        self.answers_pings(partition, node) || (is_bulk && self.can_reach(partition, node))
+    }
+
     /// Pings a node whose response is late, unless another request has just done so.
     pub(crate) fn ping(&mut self, partition: Partition, node: NodeId) {
         let now = self.now.instant;

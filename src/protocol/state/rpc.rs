@@ -14,7 +14,7 @@ use super::continuations::{RequestRpc, Requester, RpcPurpose};
 use super::offers::Offered;
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
-use crate::limits::{PEER_REQUEST_TIMEOUT, REGION_STRAGGLER_WAIT};
+use crate::limits::{FIRST_ANNOUNCEMENT_DELAY, PEER_REQUEST_TIMEOUT, REGION_STRAGGLER_WAIT};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, Traffic};
 use crate::table::Table;
 
@@ -176,9 +176,15 @@ impl ShardState {
         match &request {
             PeerRequest::Forward(request) => deadline = now + request.timeout(),
             PeerRequest::Merge(merge) if merge.versions.is_large() => {
-                self.offers.on_sent(id, [&[to], &merge.pass_to[..]].concat(), &merge.key, now);
+                self.offers.on_sent(
+                    id,
+                    [&[to], &merge.pass_to[..]].concat(),
+                    &merge.key,
+                    now + FIRST_ANNOUNCEMENT_DELAY,
+                );
             }
             PeerRequest::Vote(vote) if vote.register().is_some_and(|register| register.is_large()) => {
+                // A node that has forwarded the request must know before its pings queue up behind the value.
                 self.offers.on_sent(id, vec![to], &vote.key, now);
             }
             _ => {}

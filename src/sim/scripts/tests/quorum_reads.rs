@@ -72,6 +72,19 @@ fn strict_listing_is_not_misled_by_a_failed_delete() {
 }
 
 #[test]
+fn late_pings_do_not_fail_a_large_write() {
+    check(
+        "cluster linearizable rtt=20ms,20ms,20ms mbit=20
+> put =k 0 at replica2 -> written
+> put =k 1 kib=10000 ms=60000 at replica2 by ann async
+> wait 5s
+> slow replica1 to replica2 replica3 by 600ms
+> await ann -> written
+> stored =k at replica1 -> 1",
+    );
+}
+
+#[test]
 fn large_value_crosses_slow_links_only_for_writes() {
     check(
         "cluster linearizable rtt=20ms,20ms,20ms mbit=20

@@ -91,7 +91,7 @@ const COMMANDS: &[(&str, isize, Kind)] = &[
     ("fcall", -1, SCRIPT),
     ("fcall_ro", -1, SCRIPT),
     ("script", -1, SCRIPT),
-    ("watch", -1, Kind::Unsupported("has no transactions")),
+    ("watch", -1, Kind::Unsupported("cannot watch keys")),
     // The usual first commands of libraries that need other data types, so that the metrics show which one it is.
     ("hset", -1, Kind::Unknown),
     ("hget", -1, Kind::Unknown),
@@ -210,6 +210,6 @@ impl CommandId {
             (Kind::Container, Some(subcommand)) => format!("{} {}", quote(command), quote(subcommand)),
             _ => quote(command).into_owned(),
         };
-        Error::new(format!("ERR unknown command '{name}': sloop stores only strings, see docs/redis.md"))
+        Error::new(format!("ERR unknown command '{name}': sloop supports only the commands in docs/redis.md"))
     }
 }

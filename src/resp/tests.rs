@@ -144,9 +144,9 @@ fn ids_match_their_names() {
 fn unsupported_commands_fail_in_one_line() {
     let client = &mut Client::new(1);
     assert_eq!(reply(client, "evalsha x 0"), "-UNSUPPORTED sloop runs no scripts (EVALSHA): see docs/redis.md\r\n");
-    assert_eq!(reply(client, "WATCH k"), "-UNSUPPORTED sloop has no transactions (WATCH): see docs/redis.md\r\n");
+    assert_eq!(reply(client, "WATCH k"), "-UNSUPPORTED sloop cannot watch keys (WATCH): see docs/redis.md\r\n");
     for (line, name) in [("HSET k secret", "HSET"), ("CONFIG SET a b", "CONFIG SET"), ("x\r\n+OK", "x  +OK")] {
-        let expected = format!("-ERR unknown command '{name}': sloop stores only strings, see docs/redis.md\r\n");
+        let expected = format!("-ERR unknown command '{name}': sloop supports only the commands in docs/redis.md\r\n");
         assert_eq!(reply(client, line), expected);
     }
 }

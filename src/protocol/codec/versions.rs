@@ -14,9 +14,9 @@
 //! head     = versions with empty values, total length of the omitted values varint; only in the LSM tree
 //!
 //! ballot   = epoch varint, count varint, proposer u64
-//! register = ballot, revision varint, forgotten varint, flags u8 (1 voter), [voter u64], count varint,
+//! register = ballot, revision u64, forgotten varint, flags u8 (1 voter), [voter u64], count varint,
 //!            results in writer order
-//! result   = writer u64, number varint, digest u64, decided_at varint, verdict u8, revision varint,
+//! result   = writer u64, number u64, digest u64, decided_at u64, verdict u8, revision u64,
 //!            expires_at varint (0 for never), sum varint, has previous u8, [length varint, previous value]
 //! acceptor = promised ballot, floor revision varint, floor operation varint
 //!
@@ -50,7 +50,7 @@ const VERDICTS: [Verdict; 6] =
 
 const MIN_RANGE_BYTES: usize = 8 + 1 + 1;
 const MIN_REPLACED_BYTES: usize = 8 + 1;
-const MIN_RESULT_BYTES: usize = 2 * 8 + 7;
+const MIN_RESULT_BYTES: usize = 5 * 8 + 4;
 const MIN_VERSION_BYTES: usize = 8 + 1 + 1 + 1 + 1;
 
 /// Encodes the versions of a key into a new buffer.
@@ -244,17 +244,17 @@ pub fn get_acceptor(from: &mut Reader) -> Result<AcceptorRecord> {
 
 fn put_register(out: &mut impl BufMut, Register { ballot, revision, results, forgotten, voter }: &Register) {
     put_ballot(out, *ballot);
-    put_varint(out, *revision);
+    out.put_u64_le(*revision);
     put_varint(out, *forgotten);
     put_option(out, *voter, |out, voter| out.put_u64_le(voter.0));
     put_varint(out, results.len() as u64);
     for result in results {
         out.put_u64_le(result.writer);
-        put_varint(out, result.number);
+        out.put_u64_le(result.number);
         out.put_u64_le(result.digest);
-        put_varint(out, result.decided_at.0);
+        out.put_u64_le(result.decided_at.0);
         put_variant(out, &VERDICTS, result.verdict);
-        put_varint(out, result.revision);
+        out.put_u64_le(result.revision);
         put_varint(out, result.expires_at.map_or(0, |time| time.0));
         put_varint(out, result.sum.cast_unsigned());
         put_option(out, result.previous.as_ref(), put_value);
@@ -263,7 +263,7 @@ fn put_register(out: &mut impl BufMut, Register { ballot, revision, results, for
 
 fn get_register(from: &mut Reader) -> Result<Register> {
     let ballot = get_ballot(from)?;
-    let revision = from.varint("revision")?;
+    let revision = from.u64("revision")?;
     let forgotten = from.varint("forgotten")?;
     let voter = from.option("voter", |from| from.u64("voter").map(NodeId))?;
     let count = from.varint_count("results", UNLIMITED, MIN_RESULT_BYTES)?;
@@ -275,11 +275,11 @@ fn get_register(from: &mut Reader) -> Result<Register> {
         }
         results.push(OperationResult {
             writer,
-            number: from.varint("operation number")?,
+            number: from.u64("operation number")?,
             digest: from.u64("operation digest")?,
-            decided_at: WallTime(from.varint("decided at")?),
+            decided_at: WallTime(from.u64("decided at")?),
             verdict: from.variant("verdict", &VERDICTS)?,
-            revision: from.varint("revision")?,
+            revision: from.u64("revision")?,
             expires_at: Some(WallTime(from.varint("expires at")?)).filter(|time| time.0 != 0),
             sum: from.varint("sum")?.cast_signed(),
             previous: from.option("previous value", get_value)?,

@@ -20,7 +20,7 @@ pub(crate) type Nodes = SmallVec<[NodeId; 4]>;
 /// The proposer's state of each partition.
 #[derive(Debug)]
 pub(crate) struct Ballots {
-    current: BTreeMap<Partition, Current>,
+    current: Table<Partition, Current>,
     ended: BTreeMap<Partition, Ended>,
     pub(crate) keys_in_rounds: Table<Key, ()>,
     /// Whether a ballot has ended whose rounds the proposer has not aborted yet.
@@ -49,7 +49,7 @@ pub(crate) struct Ended {
 impl Ballots {
     pub(crate) fn new(seed: u64) -> Ballots {
         Ballots {
-            current: BTreeMap::new(),
+            current: Table::new(seed),
             ended: BTreeMap::new(),
             keys_in_rounds: Table::new(seed),
             has_ended: false,
@@ -84,8 +84,8 @@ impl Ballots {
 
     /// Returns the ballots that a majority has promised, and that have not caught up yet.
     pub(crate) fn wanting_catch_up(&self) -> Vec<(Partition, Ballot)> {
-        let wanting = self.current.iter().filter(|(_, current)| current.is_prepared && !current.is_caught_up);
-        wanting.map(|(partition, current)| (*partition, current.ballot)).collect()
+        let wanting = self.current.keys_where(|current| current.is_prepared && !current.is_caught_up);
+        wanting.into_iter().filter_map(|partition| Some((partition, self.current(partition)?))).collect()
     }
 
     /// Records that the registers of a majority that has promised `ballot` are merged. Ignored if the ballot has ended.
@@ -184,7 +184,7 @@ impl ShardState {
 
     /// Ends the ballots in all partitions.
     pub(crate) fn end_all_ballots(&mut self) {
-        while let Some((&partition, _)) = self.ballots.current.first_key_value() {
+        for partition in self.ballots.current.keys_where(|_| true) {
             self.end_ballot(partition);
         }
     }

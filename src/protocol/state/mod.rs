@@ -32,6 +32,7 @@ use crate::gc::fences::Fences;
 use crate::repair::divergent_keys::{DivergentKeys, DivergentLeaves};
 use crate::repair::restore::MissingPartitions;
 use crate::repair::sync_proofs::SyncProofs;
+use crate::table::Table;
 use actor::Actor;
 use config::ShardConfig;
 use continuations::Requester;
@@ -89,7 +90,7 @@ pub(crate) struct ShardState {
     pub(crate) is_saturated: bool,
     pub(crate) keys: KeyQueues,
     /// The newest acceptor record of each partition that has one, and the LSN that makes it durable.
-    acceptor_records: BTreeMap<Partition, (AcceptorRecord, Lsn)>,
+    acceptor_records: Table<Partition, (AcceptorRecord, Lsn)>,
     pub(crate) watches: Watches,
     pub(crate) hints: HintTable,
     pub(crate) peers: PeerTracker,
@@ -132,6 +133,10 @@ impl ShardState {
         let ShardConfig { view, dedup_entries, missing, seed, .. } = config;
         let hints =
             HintTable::new(config.hinted_handoff, config.max_hint_bytes, config.hints, &dedup_entries, missing.clone());
+        let mut acceptor_records = Table::new(seed);
+        for (partition, record) in config.acceptors {
+            acceptor_records.insert(partition, (record, Lsn(0)));
+        }
         ShardState {
             now,
             effects: Effects::new(),
@@ -146,11 +151,7 @@ impl ShardState {
             wal_failed: false,
             is_saturated: false,
             keys: KeyQueues::new(seed, DedupTable::new(now.instant, config.dedup_capacity, seed, &dedup_entries)),
-            acceptor_records: config
-                .acceptors
-                .into_iter()
-                .map(|(partition, record)| (partition, (record, Lsn(0))))
-                .collect(),
+            acceptor_records,
             watches: Watches::default(),
             hints,
             peers: PeerTracker::default(),

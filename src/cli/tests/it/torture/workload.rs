@@ -65,7 +65,10 @@ pub(super) fn verify(recorder: &Recorder) {
     let counts = recorder.counts();
     println!("{} operations, {} acknowledged writes, seed {}", counts.total(), counts.writes, seed());
     let mut failures = counts.invalid_responses.clone();
-    failures.extend(check(recorder.history(), Mode::SingleNode).iter().map(ToString::to_string));
+    for violation in check(recorder.history(), Mode::SingleNode) {
+        failures.push(violation.to_string());
+        failures.extend(violation.operations(recorder.history()).iter().map(|operation| format!("  {operation}")));
+    }
     assert!(failures.is_empty(), "seed {}:\n{}", seed(), failures.join("\n"));
 }
 

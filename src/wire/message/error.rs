@@ -149,6 +149,7 @@ impl ServerError {
                 | ServerError::OperationReused
                 | ServerError::QuorumImpossible { .. }
                 | ServerError::NoMajority { .. }
+                | ServerError::ClocksDisagree
         )
     }
 

@@ -19,7 +19,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Dot, Instant, Key};
 
 use self::invariants::{Invariants, Keys};
-use self::model::{Model, Rank};
+use self::model::{Model, Proposal, Rank};
 pub(crate) use self::model::{PartitionAccess, RecoveredState, Vote};
 use self::observation::Failure;
 pub use self::observation::Violation;
@@ -138,17 +138,21 @@ impl Checker {
     pub(super) fn on_durable(&mut self, now: Instant, node: NodeIndex, append: &Append) {
         self.observe(now, &Observation::Durable { node, append });
         self.model.on_durable(node, append);
+        // Other nodes vote by responding to an accept request. Merely storing a register is not a vote.
         if let Mutation::Merge { incoming, .. } = &append.mutation
             && let Some(rank) = incoming.rank()
+            && self.on_stored(node, &append.key, rank).proposer == node
         {
-            let id = self.model.nodes[node].id;
-            let proposal = self.model.key(&append.key).register.proposals.get_mut(&rank).expect("it was appended");
-            proposal.stored_by.insert(id);
-            // Other nodes vote by responding to an accept request. Merely storing a register is not a vote.
-            if proposal.proposer == node {
-                self.on_accepted(now, node, &append.key, rank);
-            }
+            self.on_accepted(now, node, &append.key, rank);
         }
+    }
+
+    /// Records that a node has durably stored a register, and returns its proposal.
+    fn on_stored(&mut self, node: NodeIndex, key: &Key, rank: Rank) -> &Proposal {
+        let id = self.model.nodes[node].id;
+        let proposal = self.model.key(key).register.proposals.get_mut(&rank).expect("it was appended");
+        proposal.stored_by.insert(id);
+        proposal
     }
 
     pub(super) fn on_vote(&mut self, now: Instant, node: NodeIndex, vote: &Vote) {
@@ -172,6 +176,12 @@ impl Checker {
     pub(super) fn on_restart(&mut self, now: Instant, node: NodeIndex, recovered: &RecoveredState) {
         self.observe(now, &Observation::Restarted { node, recovered });
         self.model.restart(node, now, recovered);
+        // The WAL may have records whose write had not completed before the crash.
+        for (key, versions) in &recovered.data {
+            if let Some(rank) = versions.rank() {
+                self.on_stored(node, key, rank);
+            }
+        }
     }
 
     pub(super) fn on_suspended(&mut self, now: Instant, node: NodeIndex, partition: Partition) {

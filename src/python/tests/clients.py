@@ -21,6 +21,9 @@ MAX_OVERRUN = 0.5
 STALL_THRESHOLD = 0.03
 # The error codes that nodes may return for well-formed requests under these faults.
 EXPECTED_ERRORS = {20, 21, 22, 100, 102, 103, 200}
+TOO_LATE = 105
+# The resolution with which a node learns how long a request has waited in its socket, in seconds.
+KERNEL_TICK = 0.01
 
 
 class NoResponse(Exception):
@@ -182,7 +185,7 @@ class Recorder:
         write.attempts.append(attempt)
         return attempt
 
-    def end_attempt(self, write, attempt, done):
+    def end_attempt(self, write, attempt, deadline_ms, done):
         """Records the outcome of an attempt, even if its client has stopped waiting for it."""
         attempt.ended = self.now()
         if done.exception() is not None:
@@ -193,7 +196,10 @@ class Recorder:
             attempt.description = str(response)
             if response.nothing_written:
                 attempt.outcome = REJECTED
-            self.record_error(write.key, response, (write,))
+            # A node that resumes from a pause rejects the writes whose deadline has passed.
+            is_overdue = attempt.ended - attempt.sent >= deadline_ms / 1000 - KERNEL_TICK
+            if not (response.code == TOO_LATE and is_overdue):
+                self.record_error(write.key, response, (write,))
             return
         attempt.outcome = DONE
         if response.deduplicated:
@@ -341,7 +347,9 @@ class Client:
             attempt.outcome = REJECTED
             attempt.description = str(error)
             return None
-        future.add_done_callback(lambda done: done.cancelled() or self.recorder.end_attempt(write, attempt, done))
+        future.add_done_callback(
+            lambda done: done.cancelled() or self.recorder.end_attempt(write, attempt, deadline_ms, done)
+        )
         try:
             return await self._wait(future, deadline_ms)
         except NoResponse as error:

@@ -211,13 +211,15 @@ fn rolling_restart_loses_no_increment() {
 fn forwarded_set_does_not_undo_later_writes() {
     let cluster = TestCluster::with_proxies(3, &FLAGS);
     let [mut other, mut writer] = [0, 2].map(|index| connect(&cluster, index));
+    // After this, every key has a proposer that needs nothing from n2.
+    assert_replies(&mut writer, "SET # first", "OK");
     // The cut starts in one direction, so that it falls between a forwarded request and its response.
     cluster.cut_one_way(0, 2);
     cluster.cut_one_way(1, 2);
     let mut expected = vec![];
     thread::scope(|scope| {
         scope.spawn(|| on_all_keys(&mut writer, "SET # old"));
-        sleep(Duration::from_millis(150));
+        eventually("a forwarded SET is applied", || on_all_keys(&mut other, "GET #").contains(&"old".to_owned()));
         cluster.cut_one_way(2, 0);
         cluster.cut_one_way(2, 1);
         for (key, value) in on_all_keys(&mut other, "GET #").iter().enumerate() {
@@ -231,7 +233,7 @@ fn forwarded_set_does_not_undo_later_writes() {
             }
         }
     });
-    assert!(!expected.is_empty(), "no SET was forwarded, so the test proves nothing");
+    assert!(!expected.is_empty(), "a value that was read has disappeared");
     cluster.heal(2, 0);
     cluster.heal(2, 1);
     cluster.wait_for_liveness();

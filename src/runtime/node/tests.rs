@@ -132,6 +132,7 @@ fn crash(node: Node) {
     for threads in node.io_threads {
         threads.stop();
     }
+    node.compactor.stop();
     node.maintenance.stop();
 }
 

@@ -3,6 +3,9 @@
 //! A register keeps one result for each writer, and a writer may have one write in flight on a key. Each key therefore
 //! uses only as many writers as it has concurrent writes.
 
+use std::time::Duration;
+
+use sloop_wire::limits::MAX_OPERATION_LEAD;
 use sloop_wire::message::{OperationNumber, ServerError};
 use sloop_wire::types::{Key, WallTime};
 use smallvec::SmallVec;
@@ -15,6 +18,8 @@ pub(super) struct Writers {
     first: u64,
     last_single_use: u64,
     last_number: u64,
+    /// How often the cluster time has gone far back. Each period has writers of its own.
+    period: u64,
     keys: Table<Key, KeyWriters>,
 }
 
@@ -27,7 +32,7 @@ struct KeyWriters {
 
 impl Writers {
     pub(super) fn new(seed: u64, first: u64) -> Writers {
-        Writers { first, last_single_use: first, last_number: 0, keys: Table::new(seed) }
+        Writers { first, last_single_use: first, last_number: 0, period: 0, keys: Table::new(seed) }
     }
 
     /// Returns a writer that has no write in flight on the key.
@@ -52,8 +57,14 @@ impl Writers {
 
     /// Returns a new id, whose number is at least the cluster time in microseconds.
     pub(super) fn next_id(&mut self, writer: u64, now: WallTime) -> OperationNumber {
-        self.last_number = self.last_number.saturating_add(1).max(now.0.saturating_mul(1_000));
-        OperationNumber { writer, number: self.last_number }
+        let now = now.0.saturating_mul(1_000);
+        // Keys reject numbers from the future, and a writer's numbers must not decrease.
+        if Duration::from_micros(self.last_number.saturating_sub(now)) > MAX_OPERATION_LEAD / 2 {
+            self.period += 1;
+            self.last_number = 0;
+        }
+        self.last_number = self.last_number.saturating_add(1).max(now);
+        OperationNumber { writer: writer.wrapping_add(self.period << 32), number: self.last_number }
     }
 
     /// Returns another id for a write that has had no effect because the key rejected its number, or `None` for any
@@ -75,6 +86,14 @@ impl Writers {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn numbers_follow_a_clock_that_was_ahead() {
+        let mut writers = Writers::new(1, 7);
+        let [ahead, corrected] = [3_600_000, 5].map(|now| writers.next_id(7, WallTime(now)));
+        assert_eq!(corrected.number, 5_000);
+        assert_ne!(corrected.writer, ahead.writer);
+    }
 
     #[test]
     fn replacement_ids_are_unique_and_affect_no_others() {

@@ -46,7 +46,15 @@ pub(crate) fn causal_history(actors: std::ops::Range<usize>, counter: u64) -> Ca
 
 pub(crate) fn write(bytes: usize, supersedes: Supersedes) -> Write {
     let written_at = WallTime(1_728_000_000_000);
-    Write { value: Some(value(bytes)), supersedes, operation: None, is_retry: false, written_at, expires_at: None }
+    Write {
+        value: Some(value(bytes)),
+        supersedes,
+        operation: None,
+        is_retry: false,
+        replicas_read: 0,
+        written_at,
+        expires_at: None,
+    }
 }
 
 /// Returns a version set with one sibling from each of these actors.

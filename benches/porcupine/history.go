@@ -31,7 +31,7 @@ type write struct {
 	Value     *string
 	Delta     int64
 	Condition json.RawMessage
-	Expires   bool
+	TTLMs     *uint64
 }
 
 type keyRevision struct {
@@ -105,7 +105,7 @@ func parseCall(text json.RawMessage, key string, values map[keyRevision]register
 	} else if call.Add != nil {
 		w, kind = call.Add, add
 	}
-	if w == nil || w.Expires {
+	if w == nil || w.TTLMs != nil {
 		return input{}, errors.New("the model has neither touch nor expiry")
 	}
 	in := input{kind: kind, next: registerOf(w.Value), delta: w.Delta}

@@ -208,8 +208,15 @@ fn create(actor: u64, number: u8, base: &VersionSet) -> CreatedVersion {
     let value = if number % 7 == 0 { None } else { Some(Value::new(vec![number; 100]).expect("the value is small")) };
     let supersedes = if number % 3 == 0 { Supersedes::Nothing } else { Supersedes::All };
     let operation = Some(Operation::new(OperationId::new(vec![number]).expect("one byte is an id"), 7));
-    let write =
-        Write { value, supersedes, operation, is_retry: number % 2 == 0, written_at: WallTime(1), expires_at: None };
+    let write = Write {
+        value,
+        supersedes,
+        operation,
+        is_retry: number % 2 == 0,
+        replicas_read: 0,
+        written_at: WallTime(1),
+        expires_at: None,
+    };
     base.create(dot, write).expect("a few siblings are within the limit")
 }
 

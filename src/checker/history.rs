@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::{Add, Sub};
+use std::time::Duration;
 
 use sloop_wire::message;
 use sloop_wire::quorum::format_quorum;
-use sloop_wire::types::{Dot, Key, Value};
+use sloop_wire::types::{Key, Value};
 
 use crate::linearizable::{Reply, Request};
 
@@ -16,6 +18,46 @@ pub struct Timestamp(pub u64);
 impl Timestamp {
     /// Later than any other timestamp.
     pub const NEVER: Timestamp = Timestamp(u64::MAX);
+}
+
+/// Saturates at [`Timestamp::NEVER`].
+impl Add<Duration> for Timestamp {
+    type Output = Timestamp;
+
+    fn add(self, duration: Duration) -> Timestamp {
+        Timestamp(self.0.saturating_add(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)))
+    }
+}
+
+/// Saturates at 0.
+impl Sub<Duration> for Timestamp {
+    type Output = Timestamp;
+
+    fn sub(self, duration: Duration) -> Timestamp {
+        Timestamp(self.0.saturating_sub(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)))
+    }
+}
+
+/// What a history says about time, for all of its keys.
+#[derive(Clone, Debug)]
+pub struct Timeline {
+    /// The times of all [`Event::Quiescent`] events.
+    pub quiescent: BTreeSet<Timestamp>,
+    /// The most by which the clocks of two nodes differ. The default is 2 s, the accuracy of the cluster time.
+    pub clock_error: Duration,
+}
+
+impl Default for Timeline {
+    fn default() -> Timeline {
+        Timeline { quiescent: BTreeSet::new(), clock_error: Duration::from_secs(2) }
+    }
+}
+
+impl Timeline {
+    /// Returns when the cluster was first quiescent after `time`, or [`Timestamp::NEVER`].
+    pub fn quiescence_after(&self, time: Timestamp) -> Timestamp {
+        self.quiescent.range(time + Duration::from_micros(1)..).next().copied().unwrap_or(Timestamp::NEVER)
+    }
 }
 
 /// Identifies an operation within a history.
@@ -46,8 +88,8 @@ pub enum Event {
         key: Key,
         /// What it does.
         action: Action,
-        /// The consistency level that it requests.
-        requested: RequestedLevel,
+        /// Its options.
+        options: Options,
     },
     /// An operation has completed. All attempts with the same operation id count as one operation, which ends with the
     /// last attempt.
@@ -62,13 +104,17 @@ pub enum Event {
     Quiescent,
 }
 
-/// The consistency level that a request asks for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct RequestedLevel {
+/// What a client asks of a request.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct Options {
     /// R for a read or W for a write, or 0 for the cluster's default.
     pub quorum: u8,
     /// Whether the quorum is strict, so that fallback nodes do not count.
     pub strict: bool,
+    /// The region of a local quorum.
+    pub region: Option<String>,
+    /// Whether enough nodes are healthy, so that a failure is a violation.
+    pub must_succeed: bool,
 }
 
 /// The consistency level that a response reports.
@@ -84,6 +130,9 @@ pub struct AchievedLevel {
     /// The number of fallback nodes that stood in for replicas (sloppy quorum).
     #[serde(default)]
     pub fallbacks: u8,
+    /// Whether a read had fewer than R responses, or a blind write may have left earlier values as siblings.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub degraded: bool,
     /// The staleness bound of a read in milliseconds, if the response has one.
     #[serde(default, rename = "staleMs", skip_serializing_if = "Option::is_none")]
     pub stale_ms: Option<u32>,
@@ -96,14 +145,9 @@ impl From<message::QuorumReport> for AchievedLevel {
             quorum: report.required,
             replicas: report.replicas,
             fallbacks: report.fallbacks,
+            degraded: report.degraded,
             stale_ms: report.staleness_ms,
         }
-    }
-}
-
-impl From<message::RequestOptions> for RequestedLevel {
-    fn from(options: message::RequestOptions) -> RequestedLevel {
-        RequestedLevel { quorum: options.quorum, strict: options.strict }
     }
 }
 
@@ -112,14 +156,17 @@ impl From<message::RequestOptions> for RequestedLevel {
 pub enum Action {
     /// A put or a delete.
     Write {
-        /// The value, or `None` for a delete. Values must be unique per key, so that the checker can recognise a write
-        /// that got no response.
+        /// The value, or `None` for a delete. Values must be unique per key, because they identify the writes.
         value: Option<Value>,
         /// What the write is meant to replace.
         replaces: Replaces,
+        /// The value's time to live in milliseconds, if it expires.
+        ttl_ms: Option<u64>,
     },
-    /// A read.
+    /// A get.
     Read,
+    /// A listing of a range that includes the key.
+    List,
     /// A request to a key that is checked as a linearizable register.
     Call(Request),
 }
@@ -127,7 +174,7 @@ pub enum Action {
 /// The versions that a write intends to replace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replaces {
-    /// Whatever the coordinator currently stores: a blind write.
+    /// All earlier writes: a blind write.
     Current,
     /// Nothing: the write adds a sibling.
     Nothing,
@@ -140,24 +187,22 @@ pub enum Replaces {
 pub enum Outcome {
     /// The write was acknowledged.
     Written {
-        /// The dot of the new version.
-        dot: Dot,
-        /// The versions that the write replaced, according to the response.
-        superseded: Vec<Dot>,
         /// The nodes that stored the write.
         level: AchievedLevel,
-        /// Whether the write may have been attempted more than once, in which case `superseded` may be incomplete: a
-        /// node that deduplicates a retry may not know what the first attempt replaced, and two coordinators may each
-        /// have created a version.
+        /// Whether the client or a node has sent the write more than once.
         retried: bool,
     },
-    /// The read succeeded.
+    /// The get succeeded.
     Read {
-        /// The versions that it returned.
-        versions: Vec<ObservedVersion>,
-        /// Whether the read returns tombstones. A siblings request returns them, but inspects only one replica; a GET
-        /// omits them.
-        tombstones: bool,
+        /// The siblings that it returned.
+        values: Vec<Value>,
+        /// The nodes that responded.
+        level: AchievedLevel,
+    },
+    /// The listing succeeded.
+    Listed {
+        /// Whether it has the key.
+        present: bool,
         /// The nodes that responded.
         level: AchievedLevel,
     },
@@ -165,18 +210,8 @@ pub enum Outcome {
     Reply(Reply),
     /// The operation failed with an error which guarantees that nothing was written.
     Rejected,
-    /// There was no response, or an error that leaves open whether the write took effect. See also
-    /// [`Mode::SingleNode`](crate::Mode::SingleNode).
+    /// There was no response, or an error that leaves open whether the write took effect.
     Unknown,
-}
-
-/// A version that a read returned.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ObservedVersion {
-    /// The dot that identifies the version.
-    pub dot: Dot,
-    /// The value, or `None` for a tombstone.
-    pub value: Option<Value>,
 }
 
 /// An operation, combined from its begin and end events.
@@ -186,8 +221,8 @@ pub struct Operation {
     pub id: OpId,
     /// What the operation does.
     pub action: Action,
-    /// The consistency level that it requested.
-    pub requested: RequestedLevel,
+    /// Its options.
+    pub options: Options,
     /// When the client was about to send it.
     pub start: Timestamp,
     /// When it completed, or [`Timestamp::NEVER`] if no end was recorded.
@@ -196,53 +231,29 @@ pub struct Operation {
     pub outcome: Outcome,
 }
 
-/// A successful read.
-#[derive(Clone, Copy)]
-pub(super) struct Read<'a> {
-    pub(super) operation: &'a Operation,
-    pub(super) versions: &'a [ObservedVersion],
-    pub(super) tombstones: bool,
-    pub(super) level: AchievedLevel,
-}
-
-impl Operation {
-    /// Returns the operation as a read, if it is one and succeeded.
-    pub(super) fn as_read(&self) -> Option<Read<'_>> {
-        let Outcome::Read { versions, tombstones, level } = &self.outcome else { return None };
-        Some(Read { operation: self, versions, tombstones: *tombstones, level: *level })
-    }
-
-    /// Returns whether this is an [`Action::Call`]. If so, all operations on its key are.
-    pub fn is_call(&self) -> bool {
-        matches!(self.action, Action::Call(_))
-    }
-
-    /// Returns whether this is a delete that may have taken effect before `read` ended.
-    pub(super) fn may_delete_before(&self, read: &Operation) -> bool {
-        let is_delete = matches!(self.action, Action::Write { value: None, .. });
-        is_delete && self.outcome != Outcome::Rejected && self.start < read.end
-    }
-}
-
 /// Formats the times, id, action and result on one line.
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Operation { id, action, requested, start, end, outcome } = self;
+        let Operation { id, action, options, start, end, outcome } = self;
         let end = if *end == Timestamp::NEVER { "?".to_owned() } else { end.0.to_string() };
-        write!(f, "{} to {end}: {id} {action}{requested}: {outcome}", start.0)
+        write!(f, "{} to {end}: {id} {action}{options}: {outcome}", start.0)
     }
 }
 
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (value, replaces) = match self {
-            Action::Write { value, replaces } => (value, replaces),
+        let (value, replaces, ttl_ms) = match self {
+            Action::Write { value, replaces, ttl_ms } => (value, replaces, ttl_ms),
+            Action::List => return write!(f, "list"),
             Action::Read => return write!(f, "read"),
             Action::Call(request) => return write!(f, "{request:?}"),
         };
         match value {
             Some(value) => write!(f, "put {value:?}")?,
             None => write!(f, "delete")?,
+        }
+        if let Some(ttl_ms) = ttl_ms {
+            write!(f, " for {ttl_ms} ms")?;
         }
         match replaces {
             Replaces::Current => Ok(()),
@@ -252,10 +263,13 @@ impl fmt::Display for Action {
     }
 }
 
-impl fmt::Display for RequestedLevel {
+impl fmt::Display for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.quorum > 0 {
             write!(f, " with a quorum of {}", format_quorum(self.quorum))?;
+        }
+        if let Some(region) = &self.region {
+            write!(f, " in {region}")?;
         }
         if self.strict { write!(f, " (strict)") } else { Ok(()) }
     }
@@ -264,14 +278,11 @@ impl fmt::Display for RequestedLevel {
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Outcome::Written { dot, superseded, level, retried } => {
-                write!(f, "written as {dot}")?;
-                if !superseded.is_empty() {
-                    write!(f, ", replaced {superseded:?}")?;
-                }
-                write!(f, "{level}{}", if *retried { ", possibly retried" } else { "" })
-            }
-            Outcome::Read { versions, level, .. } => write!(f, "returned {}{level}", VersionList(versions)),
+            Outcome::Written { level, retried: false } => write!(f, "written{level}"),
+            Outcome::Written { level, retried: true } => write!(f, "written{level}, sent more than once"),
+            Outcome::Read { values, level } => write!(f, "returned {values:?}{level}"),
+            Outcome::Listed { present: true, level } => write!(f, "listed{level}"),
+            Outcome::Listed { present: false, level } => write!(f, "not listed{level}"),
             Outcome::Reply(reply) => write!(f, "{reply:?}"),
             Outcome::Rejected => write!(f, "rejected"),
             Outcome::Unknown => write!(f, "no response"),
@@ -281,7 +292,7 @@ impl fmt::Display for Outcome {
 
 impl fmt::Display for AchievedLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let AchievedLevel { n, quorum, replicas, fallbacks, stale_ms } = *self;
+        let AchievedLevel { n, quorum, replicas, fallbacks, degraded, stale_ms } = *self;
         if n == 0 {
             return Ok(());
         }
@@ -290,27 +301,11 @@ impl fmt::Display for AchievedLevel {
             write!(f, " and {fallbacks} fallbacks")?;
         }
         write!(f, " for a quorum of {quorum}")?;
+        if degraded {
+            write!(f, ", degraded")?;
+        }
         if let Some(stale_ms) = stale_ms {
             write!(f, ", at most {stale_ms} ms stale")?;
-        }
-        Ok(())
-    }
-}
-
-/// Formats versions as a comma-separated list.
-pub(super) struct VersionList<'a>(pub(super) &'a [ObservedVersion]);
-
-impl fmt::Display for VersionList<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.is_empty() {
-            return write!(f, "nothing");
-        }
-        for (i, ObservedVersion { dot, value }) in self.0.iter().enumerate() {
-            let separator = if i == 0 { "" } else { ", " };
-            match value {
-                Some(value) => write!(f, "{separator}{value:?} ({dot})")?,
-                None => write!(f, "{separator}a tombstone ({dot})")?,
-            }
         }
         Ok(())
     }
@@ -323,7 +318,8 @@ pub struct History {
     /// The key of each operation, and its index among the operations on that key.
     positions: BTreeMap<OpId, (Key, usize)>,
     values: BTreeSet<(Key, Value)>,
-    quiescent_times: Vec<Timestamp>,
+    /// When the cluster was quiescent, and how accurate its clocks were.
+    pub timeline: Timeline,
     latest: u64,
 }
 
@@ -361,8 +357,8 @@ pub enum InvalidEvent {
     /// A read ends as a write, or a write ends as a read.
     #[error("{0} has the wrong kind of end: a write ends with `written`, a read with `read`, a call with `reply`")]
     MismatchedEnd(OpId),
-    /// A key has both calls and other operations, which no check covers.
-    #[error("{0} mixes `call` and `begin` on key {1}")]
+    /// A key has both calls and other operations, or is linearizable and has no calls. No check covers that.
+    #[error("{0} mixes `call` and `begin` on key {1}: a key that starts with `=` needs `call`")]
     MixedKey(OpId, Key),
 }
 
@@ -382,9 +378,9 @@ impl History {
     /// Returns [`InvalidEvent`], without adding the event, if it contradicts the history so far.
     pub fn record_at(&mut self, time: Timestamp, event: Event) -> Result<(), InvalidEvent> {
         match event {
-            Event::Begin { id, key, action, requested } => self.begin(time, id, key, action, requested)?,
+            Event::Begin { id, key, action, options } => self.begin(time, id, key, action, options)?,
             Event::End { id, outcome } => self.end(time, id, outcome)?,
-            Event::Quiescent => self.quiescent_times.push(time),
+            Event::Quiescent => _ = self.timeline.quiescent.insert(time),
         }
         self.latest = self.latest.max(time.0);
         Ok(())
@@ -396,12 +392,19 @@ impl History {
         id: OpId,
         key: Key,
         action: Action,
-        requested: RequestedLevel,
+        options: Options,
     ) -> Result<(), InvalidEvent> {
         if self.positions.contains_key(&id) {
             return Err(InvalidEvent::DuplicateBegin(id));
         }
-        if self.operations(&key).first().is_some_and(|first| first.is_call() != matches!(action, Action::Call(_))) {
+        let first = self.operations(&key).iter().find(|operation| operation.action != Action::List);
+        let has_calls = first.map(|first| matches!(first.action, Action::Call(_)));
+        let is_mixed = match action {
+            Action::Call(_) => has_calls == Some(false),
+            Action::Read | Action::Write { .. } => has_calls == Some(true) || key.is_linearizable(),
+            Action::List => false,
+        };
+        if is_mixed {
             return Err(InvalidEvent::MixedKey(id, key));
         }
         if let Action::Write { replaces: Replaces::Context(source), .. } = &action
@@ -417,7 +420,7 @@ impl History {
         let operations = self.keys.entry(key.clone()).or_default();
         self.positions.insert(id, (key, operations.len()));
         let outcome = Outcome::Unknown;
-        operations.push(Operation { id, action, requested, start: time, end: Timestamp::NEVER, outcome });
+        operations.push(Operation { id, action, options, start: time, end: Timestamp::NEVER, outcome });
         Ok(())
     }
 
@@ -436,6 +439,7 @@ impl History {
             _ if time < operation.start => return Err(InvalidEvent::EndBeforeBegin(id)),
             (Action::Read, Outcome::Read { .. })
             | (Action::Write { .. }, Outcome::Written { .. })
+            | (Action::List, Outcome::Listed { .. })
             | (Action::Call(_), Outcome::Reply(_))
             | (_, Outcome::Rejected | Outcome::Unknown) => {}
             _ => return Err(InvalidEvent::MismatchedEnd(id)),
@@ -455,18 +459,15 @@ impl History {
         self.keys.get(key).map_or(&[], |operations| &operations[..])
     }
 
-    /// Returns the times of all [`Event::Quiescent`] events, in the order in which they were recorded.
-    pub fn quiescent_times(&self) -> &[Timestamp] {
-        &self.quiescent_times
-    }
-
     /// Counts the operations by outcome.
     pub fn outcomes(&self) -> OutcomeCounts {
         let mut counts = OutcomeCounts::default();
         for operation in self.keys.values().flatten() {
             match operation.outcome {
                 Outcome::Written { .. } | Outcome::Reply(Reply::Written { .. }) => counts.written += 1,
-                Outcome::Read { .. } | Outcome::Reply(Reply::Read { .. } | Reply::Found { .. }) => counts.read += 1,
+                Outcome::Read { .. }
+                | Outcome::Listed { .. }
+                | Outcome::Reply(Reply::Read { .. } | Reply::Found { .. }) => counts.read += 1,
                 Outcome::Rejected | Outcome::Reply(Reply::Refused { .. }) => counts.rejected += 1,
                 Outcome::Unknown => counts.unknown += 1,
             }

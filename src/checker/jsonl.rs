@@ -7,16 +7,15 @@ mod tests;
 use std::io::BufRead;
 
 use serde::{Deserialize, Serialize};
-use sloop_wire::types::{ActorId, Dot, Key, LengthError, Value};
+use sloop_wire::types::{Key, LengthError, Value};
 
 use super::history::{
-    AchievedLevel, Action, Event, History, InvalidEvent, ObservedVersion, OpId, Outcome, Replaces, RequestedLevel,
-    Timestamp,
+    AchievedLevel, Action, Event, History, InvalidEvent, OpId, Options, Outcome, Replaces, Timestamp,
 };
 use super::linearizable::{Reply, Request};
 
 /// The version of the file format. No other version can be read.
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 3;
 
 /// Maximum length of a line in bytes, which leaves room for a read that returns many siblings.
 const MAX_LINE_BYTES: usize = 16 * 1024 * 1024;
@@ -103,13 +102,13 @@ struct EventJson {
     #[serde(skip_serializing_if = "is_default")]
     strict: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    dot: Option<String>,
+    region: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    must_succeed: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    superseded: Option<Vec<String>>,
+    ttl_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     versions: Option<Vec<VersionJson>>,
-    #[serde(skip_serializing_if = "is_default")]
-    tombstones: bool,
     #[serde(skip_serializing_if = "is_default")]
     retried: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -124,6 +123,7 @@ struct EventJson {
 #[serde(rename_all = "lowercase")]
 enum BeginJson {
     Read,
+    List,
     Put,
     Delete,
 }
@@ -133,6 +133,8 @@ enum BeginJson {
 enum EndJson {
     Written,
     Read,
+    Listed,
+    Unlisted,
     Rejected,
     Unknown,
 }
@@ -148,13 +150,21 @@ enum ReplacesJson {
 #[derive(Serialize, Deserialize, Default)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 struct VersionJson {
-    dot: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_hex: Option<String>,
-    #[serde(skip_serializing_if = "is_default")]
-    deleted: bool,
+}
+
+impl EventJson {
+    fn options(&self) -> Options {
+        Options {
+            quorum: self.quorum,
+            strict: self.strict,
+            region: self.region.clone(),
+            must_succeed: self.must_succeed,
+        }
+    }
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -169,7 +179,7 @@ pub fn header() -> String {
 /// Encodes an event as a line, without the line feed.
 pub fn encode_event(time: Timestamp, event: &Event) -> String {
     let mut json = match event {
-        Event::Begin { id, key, action, requested } => begin_json(*id, key, action, *requested),
+        Event::Begin { id, key, action, options } => begin_json(*id, key, action, options),
         Event::End { id, outcome } => EventJson { op: Some((id.client, id.number)), ..end_json(outcome) },
         Event::Quiescent => EventJson { quiescent: true, ..EventJson::default() },
     };
@@ -177,15 +187,16 @@ pub fn encode_event(time: Timestamp, event: &Event) -> String {
     encode(&json)
 }
 
-fn begin_json(id: OpId, key: &Key, action: &Action, requested: RequestedLevel) -> EventJson {
+fn begin_json(id: OpId, key: &Key, action: &Action, options: &Options) -> EventJson {
     let (key, key_hex) = text_or_hex(key.as_bytes());
     let op = Some((id.client, id.number));
-    let json =
-        EventJson { op, key, key_hex, quorum: requested.quorum, strict: requested.strict, ..EventJson::default() };
+    let Options { quorum, strict, region, must_succeed } = options.clone();
+    let json = EventJson { op, key, key_hex, quorum, strict, region, must_succeed, ..EventJson::default() };
     match action {
         Action::Call(request) => EventJson { call: Some(request.clone()), ..json },
         Action::Read => EventJson { begin: Some(BeginJson::Read), ..json },
-        Action::Write { value, replaces } => {
+        Action::List => EventJson { begin: Some(BeginJson::List), ..json },
+        Action::Write { value, replaces, ttl_ms } => {
             let replaces = Some(match replaces {
                 Replaces::Current => ReplacesJson::Current,
                 Replaces::Nothing => ReplacesJson::Nothing,
@@ -193,7 +204,7 @@ fn begin_json(id: OpId, key: &Key, action: &Action, requested: RequestedLevel) -
             });
             let begin = Some(if value.is_some() { BeginJson::Put } else { BeginJson::Delete });
             let (value, value_hex) = value.as_ref().map_or((None, None), |value| text_or_hex(value.as_bytes()));
-            EventJson { begin, value, value_hex, replaces, ..json }
+            EventJson { begin, value, value_hex, replaces, ttl_ms: *ttl_ms, ..json }
         }
     }
 }
@@ -201,19 +212,21 @@ fn begin_json(id: OpId, key: &Key, action: &Action, requested: RequestedLevel) -
 fn end_json(outcome: &Outcome) -> EventJson {
     let json = EventJson::default();
     match outcome {
-        Outcome::Written { dot, superseded, level, retried } => EventJson {
+        Outcome::Written { level, retried } => EventJson {
             end: Some(EndJson::Written),
-            dot: Some(dot.to_string()),
-            superseded: Some(superseded.iter().map(Dot::to_string).collect()),
             level: Some(*level).filter(|level| !is_default(level)),
             retried: *retried,
             ..json
         },
-        Outcome::Read { versions, tombstones, level } => EventJson {
+        Outcome::Read { values, level } => EventJson {
             end: Some(EndJson::Read),
-            versions: Some(versions.iter().map(version_json).collect()),
-            tombstones: *tombstones,
+            versions: Some(values.iter().map(version_json).collect()),
             level: Some(*level).filter(|level| !is_default(level)),
+            ..json
+        },
+        Outcome::Listed { present, level } => EventJson {
+            end: Some(if *present { EndJson::Listed } else { EndJson::Unlisted }),
+            level: Some(*level),
             ..json
         },
         Outcome::Reply(reply) => EventJson { reply: Some(reply.clone()), ..json },
@@ -222,9 +235,9 @@ fn end_json(outcome: &Outcome) -> EventJson {
     }
 }
 
-fn version_json(version: &ObservedVersion) -> VersionJson {
-    let (value, value_hex) = version.value.as_ref().map_or((None, None), |value| text_or_hex(value.as_bytes()));
-    VersionJson { dot: version.dot.to_string(), value, value_hex, deleted: version.value.is_none() }
+fn version_json(value: &Value) -> VersionJson {
+    let (value, value_hex) = text_or_hex(value.as_bytes());
+    VersionJson { value, value_hex }
 }
 
 fn encode(line: &impl Serialize) -> String {
@@ -291,8 +304,9 @@ pub fn decode_event(line: &[u8]) -> Result<(Timestamp, Event), ParseError> {
         (Some(begin), None, None, None, false, Some(id)) => decode_begin(id, begin, json)?,
         (None, Some(end), None, None, false, Some(id)) => Event::End { id, outcome: decode_outcome(end, json)? },
         (None, None, Some(request), None, false, Some(id)) => {
+            let options = json.options();
             let key = Key::new(decode_bytes(json.key, json.key_hex, "one of `key` and `keyHex`")?)?;
-            Event::Begin { id, key, action: Action::Call(request), requested: RequestedLevel::default() }
+            Event::Begin { id, key, action: Action::Call(request), options }
         }
         (None, None, None, Some(reply), false, Some(id)) => Event::End { id, outcome: Outcome::Reply(reply) },
         (None, None, None, None, true, None) => Event::Quiescent,
@@ -302,11 +316,9 @@ pub fn decode_event(line: &[u8]) -> Result<(Timestamp, Event), ParseError> {
 }
 
 fn decode_begin(id: OpId, begin: BeginJson, json: EventJson) -> Result<Event, ParseError> {
-    let requested = RequestedLevel { quorum: json.quorum, strict: json.strict };
+    let options = json.options();
     let key = decode_bytes(json.key, json.key_hex, "one of `key` and `keyHex`")?;
-    let has_end_fields =
-        json.dot.is_some() || json.superseded.is_some() || json.versions.is_some() || json.level.is_some();
-    if has_end_fields || json.retried || json.tombstones {
+    if json.versions.is_some() || json.level.is_some() || json.retried {
         return Err(ParseError::Expected("no response fields in a `begin` event"));
     }
     let replaces = json.replaces.map(|replaces| match replaces {
@@ -314,71 +326,53 @@ fn decode_begin(id: OpId, begin: BeginJson, json: EventJson) -> Result<Event, Pa
         ReplacesJson::Nothing => Replaces::Nothing,
         ReplacesJson::Context(client, number) => Replaces::Context(OpId { client, number }),
     });
-    let has_value = json.value.is_some() || json.value_hex.is_some();
+    let has_value = json.value.is_some() || json.value_hex.is_some() || json.ttl_ms.is_some();
     let action = match (begin, replaces) {
         (BeginJson::Read, None) if !has_value => Action::Read,
-        (BeginJson::Read, _) => return Err(ParseError::Expected("a read without a value and `replaces`")),
+        (BeginJson::List, None) if !has_value => Action::List,
+        (BeginJson::Read | BeginJson::List, _) => {
+            return Err(ParseError::Expected("a read without a value and `replaces`"));
+        }
         (_, None) => {
             return Err(ParseError::Expected("`replaces`: \"current\", \"nothing\" or {\"context\":[client,number]}"));
         }
         (BeginJson::Put, Some(replaces)) => {
             let value = decode_bytes(json.value, json.value_hex, "one of `value` and `valueHex`")?;
-            Action::Write { value: Some(Value::new(value)?), replaces }
+            Action::Write { value: Some(Value::new(value)?), replaces, ttl_ms: json.ttl_ms }
         }
         (BeginJson::Delete, Some(_)) if has_value => return Err(ParseError::Expected("a delete without a value")),
-        (BeginJson::Delete, Some(replaces)) => Action::Write { value: None, replaces },
+        (BeginJson::Delete, Some(replaces)) => Action::Write { value: None, replaces, ttl_ms: None },
     };
-    Ok(Event::Begin { id, key: Key::new(key)?, action, requested })
+    Ok(Event::Begin { id, key: Key::new(key)?, action, options })
 }
 
 fn decode_outcome(end: EndJson, json: EventJson) -> Result<Outcome, ParseError> {
     let has_begin_fields =
         json.key.is_some() || json.key_hex.is_some() || json.value.is_some() || json.value_hex.is_some();
-    if has_begin_fields || json.replaces.is_some() || json.quorum != 0 || json.strict {
+    if has_begin_fields || json.replaces.is_some() || json.ttl_ms.is_some() || !is_default(&json.options()) {
         return Err(ParseError::Expected("no request fields in an `end` event"));
     }
     let level = json.level.unwrap_or_default();
     let retried = json.retried;
-    match (end, json.dot, json.superseded, json.versions) {
-        (EndJson::Written, Some(text), superseded, None) if !json.tombstones => {
-            let superseded =
-                superseded.unwrap_or_default().iter().map(|text| parse_dot(text)).collect::<Result<_, _>>()?;
-            Ok(Outcome::Written { dot: parse_dot(&text)?, superseded, level, retried })
+    match (end, json.versions) {
+        (EndJson::Written, None) => Ok(Outcome::Written { level, retried }),
+        (EndJson::Written, Some(_)) => Err(ParseError::Expected("a write without `versions`")),
+        (EndJson::Read, Some(versions)) if !retried => {
+            Ok(Outcome::Read { values: versions.into_iter().map(decode_version).collect::<Result<_, _>>()?, level })
         }
-        (EndJson::Written, ..) => Err(ParseError::Expected("`dot`, and neither `versions` nor `tombstones`")),
-        (EndJson::Read, None, None, Some(versions)) if !retried => {
-            let versions = versions.into_iter().map(decode_version).collect::<Result<_, _>>()?;
-            Ok(Outcome::Read { versions, tombstones: json.tombstones, level })
+        (EndJson::Read, _) => Err(ParseError::Expected("`versions`, and no `retried`")),
+        (EndJson::Listed | EndJson::Unlisted, None) if !retried => {
+            Ok(Outcome::Listed { present: end == EndJson::Listed, level })
         }
-        (EndJson::Read, ..) => Err(ParseError::Expected("`versions`, and no `dot`, `superseded` or `retried`")),
-        (EndJson::Rejected | EndJson::Unknown, None, None, None) if !retried && level == AchievedLevel::default() => {
+        (EndJson::Rejected | EndJson::Unknown, None) if !retried && is_default(&level) => {
             Ok(if end == EndJson::Rejected { Outcome::Rejected } else { Outcome::Unknown })
         }
-        (EndJson::Rejected | EndJson::Unknown, ..) => Err(ParseError::Expected("no response fields")),
+        _ => Err(ParseError::Expected("no response fields")),
     }
 }
 
-fn decode_version(version: VersionJson) -> Result<ObservedVersion, ParseError> {
-    let dot = parse_dot(&version.dot)?;
-    let expected = "a version with one of `value`, `valueHex` and `deleted`";
-    let value = match (version.deleted, version.value, version.value_hex) {
-        (true, None, None) => None,
-        (true, ..) => return Err(ParseError::Expected(expected)),
-        (false, text, digits) => Some(Value::new(decode_bytes(text, digits, expected)?)?),
-    };
-    Ok(ObservedVersion { dot, value })
-}
-
-/// Parses a dot: the actor as up to 16 hexadecimal digits, a colon, and the counter.
-fn parse_dot(text: &str) -> Result<Dot, ParseError> {
-    let invalid = || ParseError::Expected("a version id: 1 to 16 hexadecimal digits, a colon, a number");
-    let (actor, counter) = text.split_once(':').ok_or_else(invalid)?;
-    // The integer parsers would accept a leading plus sign.
-    if text.contains('+') {
-        return Err(invalid());
-    }
-    let actor = u64::from_str_radix(actor, 16).map_err(|_| invalid())?;
-    Ok(Dot { actor: ActorId(actor), counter: counter.parse().map_err(|_| invalid())? })
+fn decode_version(version: VersionJson) -> Result<Value, ParseError> {
+    Ok(Value::new(decode_bytes(version.value, version.value_hex, "a version with one of `value` and `valueHex`")?)?)
 }
 
 fn decode_bytes(text: Option<String>, digits: Option<String>, expected: &'static str) -> Result<Vec<u8>, ParseError> {

@@ -8,6 +8,7 @@
 mod tests;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,7 @@ const MAX_FUTILE_STEPS: usize = 200_000;
 /// An operation that has, or may have, observed or changed the key. Operations with equal times are concurrent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// When the first attempt was sent.
+    /// When the first attempt was sent, in microseconds.
     pub start: u64,
     /// When the reply arrived. Ignored without a reply.
     pub end: u64,
@@ -27,34 +28,36 @@ pub struct Operation {
     pub reply: Option<Reply>,
 }
 
-/// A request. If `expires` is set, the value may vanish at any later time.
+/// A request. `ttl_ms` is the time to live of the value that it writes, or `None` if that never expires.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase", deny_unknown_fields)]
+#[serde(rename_all = "lowercase", rename_all_fields = "camelCase", deny_unknown_fields)]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 pub enum Request {
     /// Reads the key.
     Get,
-    /// Stores a value if the condition holds.
+    /// Stores a value if the condition holds. With `keeps_ttl`, it inherits the expiry of the value that it replaces.
     Put {
         value: String,
         #[serde(default)]
         condition: Condition,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        ttl_ms: Option<u64>,
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        expires: bool,
+        keeps_ttl: bool,
     },
     /// Removes the value if the condition holds.
     Delete {
         #[serde(default)]
         condition: Condition,
     },
-    /// Adds to a decimal number, where no value counts as 0. `expires` applies only if this creates the key.
+    /// Adds to a decimal number, where no value counts as 0. `ttl_ms` applies only if this creates the key.
     Add {
         delta: i64,
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        expires: bool,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        ttl_ms: Option<u64>,
     },
     /// Changes the expiry of an existing value.
-    Touch { expires: bool },
+    Touch { ttl_ms: Option<u64> },
 }
 
 /// The precondition of a write.
@@ -103,7 +106,8 @@ pub struct Unexplained {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Register {
     value: Option<String>,
-    may_expire: bool,
+    /// The earliest and the latest time at which the value expires.
+    expiry: (u64, u64),
     /// The highest revision that a reply has reported so far.
     revision: u64,
     /// Whether a later write has raised the revision by an unknown amount.
@@ -112,10 +116,14 @@ struct Register {
 
 impl Register {
     /// Returns the register after `operation`, or `None` if its reply is impossible in this state.
-    fn step(&self, operation: &Operation) -> Option<Register> {
+    fn step(&self, operation: &Operation, clock_error: Duration) -> Option<Register> {
+        if self.value.is_some() && self.expiry.1 < operation.start {
+            return None;
+        }
+        let expiry = operation.expiry(clock_error);
         let request = &operation.request;
         match &operation.reply {
-            None => self.write(request),
+            None => self.write(request, expiry),
             Some(Reply::Read { value, revision }) if *value == self.value => self.observe(*revision),
             Some(Reply::Read { .. }) => None,
             Some(Reply::Found { value }) => {
@@ -127,7 +135,7 @@ impl Register {
                 observed.satisfy(request.condition()).is_none().then_some(observed)
             }
             Some(Reply::Written { revision, value }) => {
-                let next = self.write(request)?;
+                let next = self.write(request, expiry)?;
                 let expected = if matches!(request, Request::Add { .. }) { &next.value } else { &self.value };
                 if value.is_some() && value != expected {
                     return None;
@@ -138,19 +146,20 @@ impl Register {
     }
 
     /// Applies a write, unless it would fail in this state.
-    fn write(&self, request: &Request) -> Option<Register> {
+    fn write(&self, request: &Request, expiry: (u64, u64)) -> Option<Register> {
         let revision = self.satisfy(request.condition())?.revision;
-        let (value, may_expire) = match (request, &self.value) {
+        let (value, expiry) = match (request, &self.value) {
             (Request::Get, _) => return None,
-            (Request::Put { value, expires, .. }, _) => (Some(value.clone()), *expires),
-            (Request::Delete { .. }, _) => (None, false),
-            (Request::Add { delta, expires }, None) => (Some(delta.to_string()), *expires),
+            (Request::Put { value, keeps_ttl: true, .. }, Some(_)) => (Some(value.clone()), self.expiry),
+            (Request::Put { value, .. }, _) => (Some(value.clone()), expiry),
+            (Request::Delete { .. }, _) => (None, (0, 0)),
+            (Request::Add { delta, .. }, None) => (Some(delta.to_string()), expiry),
             (Request::Add { delta, .. }, Some(text)) => {
-                (Some(text.parse::<i64>().ok()?.checked_add(*delta)?.to_string()), self.may_expire)
+                (Some(text.parse::<i64>().ok()?.checked_add(*delta)?.to_string()), self.expiry)
             }
-            (Request::Touch { expires }, value) => (value.clone(), *expires),
+            (Request::Touch { .. }, value) => (value.clone(), expiry),
         };
-        Some(Register { value, may_expire, revision, is_newer: true })
+        Some(Register { value, expiry, revision, is_newer: true })
     }
 
     fn satisfy(&self, condition: Condition) -> Option<Register> {
@@ -186,6 +195,20 @@ impl Request {
 }
 
 impl Operation {
+    /// Returns the earliest and the latest time at which the TTL of this write ends, or `u64::MAX` for never.
+    pub(crate) fn expiry(&self, clock_error: Duration) -> (u64, u64) {
+        let (Request::Put { ttl_ms: Some(ttl_ms), .. }
+        | Request::Add { ttl_ms: Some(ttl_ms), .. }
+        | Request::Touch { ttl_ms: Some(ttl_ms) }) = self.request
+        else {
+            return (u64::MAX, u64::MAX);
+        };
+        let ttl = ttl_ms.saturating_mul(1_000);
+        let error = u64::try_from(clock_error.as_micros()).unwrap_or(u64::MAX);
+        let end = if self.reply.is_some() { self.end } else { u64::MAX };
+        (self.start.saturating_add(ttl).saturating_sub(error), end.saturating_add(ttl).saturating_add(error))
+    }
+
     /// Returns the revision in the reply, unless there is none or it is 0.
     fn revision(&self) -> Option<u64> {
         let (Reply::Read { revision, .. } | Reply::Written { revision, .. } | Reply::Refused { revision }) =
@@ -219,17 +242,18 @@ struct Prefix {
 struct Search<'a> {
     operations: &'a [Operation],
     by_start: Vec<usize>,
+    clock_error: Duration,
 }
 
-/// Checks the operations on one key, which has no value at first.
+/// Checks the operations on one key, which has no value at first. Values expire within `clock_error` of their TTL.
 ///
 /// # Errors
 /// Returns [`Unexplained`] if the operations are not linearizable, or if so many outcomes are unknown that the search
 /// gives up.
-pub fn check(operations: &[Operation]) -> Result<(), Unexplained> {
+pub fn check(operations: &[Operation], clock_error: Duration) -> Result<(), Unexplained> {
     let mut by_start: Vec<usize> = (0..operations.len()).collect();
     by_start.sort_by_key(|i| operations[*i].start);
-    let search = Search { operations, by_start };
+    let search = Search { operations, by_start, clock_error };
     let mut longest = search.admit(Prefix::default());
     // The longest prefix comes first, and then the one that has used the fewest unknown writes.
     let mut queue = BTreeMap::from([((0, 0), vec![longest.clone()])]);
@@ -288,8 +312,8 @@ impl Search<'_> {
         let Prefix { register, open, unknown, .. } = prefix;
         let next_revision = open.iter().filter_map(|i| self.operations[*i].revision()).min().unwrap_or(u64::MAX);
         let mut longer = vec![];
-        if register.may_expire {
-            let expired = Register { value: None, may_expire: false, revision: register.revision, is_newer: true };
+        if register.value.is_some() && open.iter().all(|i| register.expiry.0 <= self.operations[*i].end) {
+            let expired = Register { value: None, expiry: (0, 0), revision: register.revision, is_newer: true };
             longer.push(Prefix { register: expired, ..prefix.clone() });
         }
         for &i in open.iter().chain(unknown) {
@@ -300,7 +324,7 @@ impl Search<'_> {
             if is_duplicate || operation.revision().is_some_and(|revision| revision > next_revision) {
                 continue;
             }
-            let Some(next) = register.step(operation) else { continue };
+            let Some(next) = register.step(operation, self.clock_error) else { continue };
             // A read that fits the current state loses nothing by coming first.
             if operation.is_read_only() && next == *register {
                 return vec![self.append(prefix, i, next)];

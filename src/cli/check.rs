@@ -6,7 +6,7 @@ use std::io::{self, BufRead, BufReader};
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand};
 use serde_json::{Value as Json, json};
 use sloop_checker::history::OutcomeCounts;
-use sloop_checker::{History, Mode, Violation, jsonl};
+use sloop_checker::{History, Violation, jsonl};
 
 use super::command::{CliError, CommandOutput};
 
@@ -49,14 +49,14 @@ impl Check {
     /// Reads and checks the history, and prints the violations. Fails if there are any.
     pub(super) fn run(self) -> Result<CommandOutput, CliError> {
         let history = self.read()?;
-        let violations = sloop_checker::check(&history, Mode::Cluster);
+        let violations = sloop_checker::check(&history);
         let mut output = CommandOutput::default();
         if self.0.json {
             output.line(&as_json(&history, &violations).to_string());
         } else {
             output.line(&totals(&history));
             for violation in violations.iter().take(MAX_PRINTED_VIOLATIONS) {
-                describe(&mut output, &history, violation);
+                describe(&mut output, violation);
             }
         }
         let count = violations.len();
@@ -85,7 +85,7 @@ fn totals(history: &History) -> String {
     let OutcomeCounts { written, read, rejected, unknown } = history.outcomes();
     let operations = pluralize(history.totals().0, "operation");
     let keys = pluralize(history.keys().count(), "key");
-    let quiescent = match history.quiescent_times().len() {
+    let quiescent = match history.timeline.quiescent.len() {
         0 => String::new(),
         count => format!(", quiescent {}", pluralize(count, "time")),
     };
@@ -99,9 +99,9 @@ fn pluralize(count: usize, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
-fn describe(output: &mut CommandOutput, history: &History, violation: &Violation) {
+fn describe(output: &mut CommandOutput, violation: &Violation) {
     output.line(&format!("{}: {violation}", violation.kind.name()));
-    for operation in violation.operations(history) {
+    for operation in &violation.operations {
         output.line(&format!("  {operation}"));
     }
 }
@@ -109,19 +109,18 @@ fn describe(output: &mut CommandOutput, history: &History, violation: &Violation
 fn as_json(history: &History, violations: &[Violation]) -> Json {
     let OutcomeCounts { written, read, rejected, unknown } = history.outcomes();
     let violation = |violation: &Violation| {
-        let operations = violation.operations(history);
         json!({
             "kind": violation.kind.name(),
             "key": violation.key.to_string(),
             "message": violation.message,
-            "operations": operations.into_iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "operations": violation.operations.iter().map(ToString::to_string).collect::<Vec<_>>(),
         })
     };
     json!({
         "operations": history.totals().0,
         "keys": history.keys().count(),
         "outcomes": {"written": written, "read": read, "rejected": rejected, "unknown": unknown},
-        "quiescent": history.quiescent_times().len(),
+        "quiescent": history.timeline.quiescent.len(),
         "violations": violations.iter().map(violation).collect::<Vec<_>>(),
     })
 }

@@ -11,13 +11,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sloop_wire::limits::MAX_BATCH_KEYS;
 use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Reply, Request, ServerError, WriteResult};
-use sloop_wire::request::{MAX_BATCH_BYTES, SEND_TIME_BYTES, request_bytes};
+use sloop_wire::request::{AGE_BYTES, MAX_BATCH_BYTES, SEND_TIME_BYTES, request_bytes};
 use sloop_wire::types::NodeId;
 use tokio::task::JoinSet;
 
 use super::client::Client;
 use super::error::{Error, Result};
 use super::operation::{Entry, Operation};
+use super::retry::{Attempts, into_reply};
 
 /// Maximum number of requests for linearizable keys that one batch has in flight.
 const LANES: u64 = 64;
@@ -123,10 +124,11 @@ impl Client {
             return replies;
         }
         for batch in split_into_batches(requests) {
-            match self.request_batch(batch.clone()).await {
+            let mut attempts = Attempts::default();
+            match self.request_batch(batch.clone(), &mut attempts).await {
                 Ok(outcomes) => {
                     for (request, outcome) in batch.into_iter().zip(outcomes) {
-                        replies.push(self.retry_individually(request, outcome).await);
+                        replies.push(self.retry_individually(request, outcome, &attempts).await);
                     }
                 }
                 Err(error) => replies.extend(batch.iter().map(|_| Err(error.clone()))),
@@ -135,9 +137,9 @@ impl Client {
         replies
     }
 
-    async fn request_batch(&self, batch: Vec<Request>) -> Result<Vec<Outcome>> {
+    async fn request_batch(&self, batch: Vec<Request>, attempts: &mut Attempts) -> Result<Vec<Outcome>> {
         let count = batch.len();
-        match self.execute(ClientRequest::Batch(batch)).await? {
+        match self.execute_after(&ClientRequest::Batch(batch), attempts).await? {
             ClientResponse::Batch(outcomes) if outcomes.len() == count => Ok(outcomes),
             ClientResponse::Single(Err(error)) => Err(error.into()),
             other => Err(Error::unexpected("a batch", &other)),
@@ -145,32 +147,36 @@ impl Client {
     }
 
     /// Retries a request individually if it failed only because it was part of a batch.
-    async fn retry_individually(&self, request: Request, outcome: Outcome) -> Result<Reply> {
+    async fn retry_individually(&self, request: Request, outcome: Outcome, attempts: &Attempts) -> Result<Reply> {
         match outcome {
-            Err(ServerError::Overloaded { .. } | ServerError::ShuttingDown | ServerError::TooLate { .. }) => {
-                self.request(request).await
-            }
-            Err(ServerError::ReplyTooLarge { .. }) if !request.is_write() => self.request(request).await,
-            outcome => Ok(outcome?),
+            Err(ServerError::Overloaded { .. } | ServerError::ShuttingDown | ServerError::TooLate { .. }) => {}
+            Err(ServerError::ReplyTooLarge { .. }) if !request.is_write() => {}
+            outcome => return Ok(outcome?),
         }
+        into_reply(self.execute_after(&ClientRequest::Single(request), &mut attempts.clone()).await)
     }
 }
 
-/// Splits requests into batches that fit into a frame.
+/// Splits requests into batches that fit into a frame. A node runs a batch in any order, so none writes a key twice.
 fn split_into_batches(requests: Vec<Request>) -> Vec<Vec<Request>> {
     let mut batches: Vec<Vec<Request>> = Vec::new();
     let mut free_bytes = 0;
+    // The number of the batch that last wrote each key.
+    let mut written_in = BTreeMap::new();
     for request in requests {
-        // Leave room for the send time, which is added to each request later.
-        let bytes = request_bytes(&request) + SEND_TIME_BYTES;
+        // Leave room for the send time and the age, which are added to each request later.
+        let bytes = request_bytes(&request) + SEND_TIME_BYTES + AGE_BYTES;
+        let key = if request.is_write() { request.key().cloned() } else { None };
+        let is_repeated = key.as_ref().is_some_and(|key| written_in.get(key) == Some(&batches.len()));
         match batches.last_mut() {
-            Some(batch) if bytes <= free_bytes && batch.len() < MAX_BATCH_KEYS => batch.push(request),
+            Some(batch) if !is_repeated && bytes <= free_bytes && batch.len() < MAX_BATCH_KEYS => batch.push(request),
             _ => {
                 free_bytes = MAX_BATCH_BYTES;
                 batches.push(vec![request]);
             }
         }
         free_bytes = free_bytes.saturating_sub(bytes);
+        written_in.extend(key.map(|key| (key, batches.len())));
     }
     batches
 }
@@ -186,7 +192,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batch_with_send_times_fits_in_frame() {
+    fn batch_writes_no_key_twice() {
+        let put = |key: &str| {
+            Request::Put(Put {
+                key: Key::new(key).unwrap(),
+                value: Value::default(),
+                mode: WriteMode::Blind,
+                operation: None,
+                options: RequestOptions::default(),
+            })
+        };
+        let batches = split_into_batches(["a", "b", "a", "b", "c"].map(put).into());
+        assert_eq!(Vec::from_iter(batches.iter().map(Vec::len)), [2, 3]);
+    }
+
+    #[test]
+    fn retried_batch_fits_in_frame() {
         let value = Value::new(vec![b'v'; 18_670]).unwrap();
         let put = |number: u32| Put {
             key: Key::new(number.to_be_bytes()).unwrap(),
@@ -198,6 +219,7 @@ mod tests {
         for mut batch in split_into_batches((0..2_000).map(|number| Request::Put(put(number))).collect()) {
             for request in &mut batch {
                 request.options_mut().unwrap().send_time = Some(SendTime { sent_at_ms: 1, max_delay_ms: 1 });
+                request.options_mut().unwrap().age_ms = 1;
             }
             let count = batch.len();
             assert_eq!(

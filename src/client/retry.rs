@@ -36,15 +36,30 @@ const MAX_QUORUM_RETRIES: usize = 2;
 /// deduplication window of 10 minutes.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(480);
 
+/// What the next attempt of a request must know about the earlier ones.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Attempts {
+    first_sent_at: OnceLock<Instant>,
+    /// Whether an earlier attempt may have been applied.
+    is_retry: bool,
+}
+
+impl Attempts {
+    /// Returns the age of an attempt that is about to be sent, which is 0 for the first one.
+    fn next_age_ms(&self) -> u32 {
+        let now = Instant::now();
+        u32::try_from((now - *self.first_sent_at.get_or_init(|| now)).as_millis()).unwrap_or(u32::MAX)
+    }
+}
+
 /// The state of a request across its attempts.
-struct RetryState {
+struct RetryState<'a> {
     timeout: Duration,
     /// The end of the timeout. Each attempt postpones it by the time that its connection has spent on transfers.
     deadline: Instant,
     /// The time beyond which `deadline` is never postponed.
     limit: Instant,
-    /// Whether an earlier attempt may have been applied.
-    is_retry: bool,
+    attempts: &'a mut Attempts,
     /// Whether attempts include their send time, which lets a node drop requests that were delayed for too long.
     has_send_time: bool,
     /// Nodes that failed to respond or to execute the request.
@@ -111,12 +126,25 @@ impl Client {
 
     /// Sends a request, and retries it while that is safe and its deadline has not passed.
     pub(super) async fn execute(&self, request: ClientRequest) -> Result<ClientResponse> {
-        // Keys stay out of the span, because they may be secrets such as session IDs.
-        let span = debug_span!("request", kind = kind(&request));
-        pin!(self.execute_with_retries(&request)).instrument(span).await
+        self.execute_after(&request, &mut Attempts::default()).await
     }
 
-    async fn execute_with_retries(&self, request: &ClientRequest) -> Result<ClientResponse> {
+    /// Like [`Client::execute`], but continues from `attempts`, and records the new attempts there.
+    pub(super) async fn execute_after(
+        &self,
+        request: &ClientRequest,
+        attempts: &mut Attempts,
+    ) -> Result<ClientResponse> {
+        // Keys stay out of the span, because they may be secrets such as session IDs.
+        let span = debug_span!("request", kind = kind(request));
+        let mut response = pin!(self.execute_with_retries(request, attempts)).instrument(span).await?;
+        if attempts.is_retry {
+            mark_incomplete(request, &mut response);
+        }
+        Ok(response)
+    }
+
+    async fn execute_with_retries(&self, request: &ClientRequest, attempts: &mut Attempts) -> Result<ClientResponse> {
         let timeout = self.timeout_for(request.requests().first());
         let deadline = Instant::now() + timeout;
         let needs_proposer = needs_proposer(request);
@@ -124,8 +152,7 @@ impl Client {
         let min_attempt_time = if needs_proposer { timeout / 10 } else { Duration::ZERO };
         let max_backoff = if needs_proposer { MAX_FAILOVER_DELAY } else { MAX_RETRY_DELAY };
         let limit = deadline + MAX_TRANSFER_TIME;
-        let mut state =
-            RetryState { timeout, deadline, limit, is_retry: false, has_send_time: true, tried_nodes: Vec::new() };
+        let mut state = RetryState { timeout, deadline, limit, attempts, has_send_time: true, tried_nodes: Vec::new() };
         let mut backoff = MIN_RETRY_DELAY;
         // The error of an earlier attempt that may have been applied.
         let mut ambiguous_error = None;
@@ -175,7 +202,7 @@ impl Client {
             if retry_at + min_attempt_time >= state.deadline {
                 return Err(error);
             }
-            state.is_retry |= error.may_have_written();
+            state.attempts.is_retry |= error.may_have_written();
             if request.is_write() && error.may_have_written() {
                 ambiguous_error = Some(error);
             }
@@ -202,8 +229,9 @@ impl Client {
     }
 
     /// Makes one attempt: sends the request to the best node, and hedges it if that node is slow.
-    async fn attempt(&self, request: &ClientRequest, state: &mut RetryState) -> Result<ClientResponse> {
-        let RetryState { timeout, deadline, limit, is_retry, has_send_time, ref tried_nodes } = *state;
+    async fn attempt(&self, request: &ClientRequest, state: &mut RetryState<'_>) -> Result<ClientResponse> {
+        let RetryState { timeout, deadline, limit, ref attempts, has_send_time, ref tried_nodes } = *state;
+        let is_retry = attempts.is_retry;
         let timed_out = Err(Error::Deadline { waited: timeout });
         let table = Arc::clone(&self.shared.table.borrow());
         let hedger = &self.shared.hedger;
@@ -222,7 +250,7 @@ impl Client {
         let prepare = |is_retry, max_delay: Option<Duration>, remaining| {
             let max_delay_ms = max_delay.map_or(0, millis);
             let send_time = has_send_time.then(|| SendTime { sent_at_ms: hedger.clock_ms(), max_delay_ms });
-            (prepare_attempt(request.clone(), remaining, is_retry, send_time), remaining)
+            (prepare_attempt(request.clone(), remaining, is_retry, attempts.next_age_ms(), send_time), remaining)
         };
         let Some((node, handle)) = self.route(&table, request, &[&tried_nodes[..], &avoided].concat()) else {
             let Ok(handle) = timeout_at(deadline, self.connect_any()).await else { return timed_out };
@@ -280,7 +308,7 @@ impl Client {
         if is_node_failure {
             state.tried_nodes.push(node);
         }
-        state.is_retry |= is_hedged;
+        state.attempts.is_retry |= is_hedged;
         response
     }
 
@@ -296,8 +324,11 @@ impl Client {
         let deadline = Instant::now() + timeout;
         let send_time =
             SendTime { sent_at_ms: self.shared.hedger.clock_ms(), max_delay_ms: millis(UNRESPONSIVE_AFTER) };
-        let queued =
-            QueuedRequest { request: prepare_attempt(get, PROBE_TIMEOUT, false, Some(send_time)), timeout, responder };
+        let queued = QueuedRequest {
+            request: prepare_attempt(get, PROBE_TIMEOUT, false, 0, Some(send_time)),
+            timeout,
+            responder,
+        };
         if handle.requests.try_send(queued).is_err() {
             // The queue is full. The next probe comes soon.
             return;
@@ -384,7 +415,7 @@ fn kind(request: &ClientRequest) -> &'static str {
     }
 }
 
-fn into_reply(response: Result<ClientResponse>) -> Result<Reply> {
+pub(super) fn into_reply(response: Result<ClientResponse>) -> Result<Reply> {
     match response? {
         ClientResponse::Single(outcome) => Ok(outcome?),
         other => Err(Error::unexpected("a request", &other)),
@@ -424,11 +455,30 @@ fn is_idempotent(request: &ClientRequest) -> bool {
     request.requests().iter().all(|request| !request.is_write() || request.operation().is_some())
 }
 
-/// Sets an attempt's send time, retry flag and timeout. The timeout leaves 10% of the remaining time for the network.
+fn is_ordinary_write(request: &Request) -> bool {
+    request.is_write() && request.key().is_some_and(|key| !key.is_linearizable())
+}
+
+/// Marks the writes to ordinary keys in a response as sent more than once.
+fn mark_incomplete(request: &ClientRequest, response: &mut ClientResponse) {
+    let outcomes = match response {
+        ClientResponse::Single(outcome) => std::slice::from_mut(outcome),
+        ClientResponse::Batch(outcomes) => outcomes.as_mut_slice(),
+        _ => return,
+    };
+    for (request, outcome) in request.requests().iter().zip(outcomes) {
+        if let Ok(Reply::Write(written)) = outcome {
+            written.incomplete |= is_ordinary_write(request);
+        }
+    }
+}
+
+/// Sets the options that differ between attempts. The timeout leaves 10% of the remaining time for the network.
 fn prepare_attempt(
     mut request: ClientRequest,
     remaining: Duration,
     is_retry: bool,
+    age_ms: u32,
     send_time: Option<SendTime>,
 ) -> ClientRequest {
     let timeout_ms = u32::try_from(remaining.as_millis() * 9 / 10).expect("the timeout is at most MAX_TIMEOUT");
@@ -439,9 +489,11 @@ fn prepare_attempt(
     };
     for request in requests {
         let is_write = request.is_write();
+        let age_ms = if is_ordinary_write(request) { age_ms } else { 0 };
         if let Some(options) = request.options_mut() {
             options.timeout_ms = timeout_ms.max(1);
             options.retry |= is_retry && is_write;
+            options.age_ms = age_ms;
             options.send_time = send_time;
         }
     }

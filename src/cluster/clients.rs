@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use sloop_checker::consistency::{Mode, Violation, check};
-use sloop_checker::{Event, History, Outcome, Timestamp, jsonl};
+use sloop_checker::{Action, Event, History, Outcome, Timestamp, Violation, check, jsonl};
 use sloop_client::{Key, Value};
 use sloop_loadgen::now;
 use sloop_loadgen::samples::{OpResult, Sample};
@@ -274,8 +273,8 @@ impl HistoryRecorder {
         self.join(group, Phase::Stop)
     }
 
-    /// Stops the clients of a single node that has exited. The outcome of all open operations becomes unknown, since
-    /// they can no longer take effect.
+    /// Stops the clients of a single node that has exited. The outcome of all open operations becomes unknown, and
+    /// the node counts as quiescent, since they can no longer take effect.
     pub fn abort(&mut self, group: ClientGroup) -> io::Result<()> {
         self.join(group, Phase::Abort)?;
         let operations = self.history.keys().flat_map(|(_, operations)| operations);
@@ -283,7 +282,7 @@ impl HistoryRecorder {
         for id in open {
             self.record(now(), Event::End { id, outcome: Outcome::Unknown })?;
         }
-        Ok(())
+        self.record(now(), Event::Quiescent)
     }
 
     fn join(&mut self, group: ClientGroup, phase: Phase) -> io::Result<()> {
@@ -333,8 +332,11 @@ impl HistoryRecorder {
     pub fn read_all(&mut self, nodes: &[SocketAddr]) -> impl Future<Output = Result<(), String>> + use<> {
         // The channel orders this event after all earlier operations.
         let _ = self.sender.send(Report::Event(now(), Event::Quiescent));
-        let keys: Arc<[(Key, bool)]> =
-            self.history.keys().map(|(key, operations)| (key.clone(), operations[0].is_call())).collect();
+        let keys: Arc<[(Key, bool)]> = self
+            .history
+            .keys()
+            .map(|(key, operations)| (key.clone(), matches!(operations[0].action, Action::Call(_))))
+            .collect();
         let mut readers = vec![];
         for &node in nodes {
             for first in 0..READERS_PER_NODE {
@@ -357,7 +359,7 @@ impl HistoryRecorder {
 
     /// Checks the history against the guarantees of a cluster.
     pub fn check(&self) -> Vec<Violation> {
-        check(&self.history, Mode::Cluster)
+        check(&self.history)
     }
 
     pub fn history(&self) -> &History {
@@ -390,7 +392,7 @@ impl ClientGroup {
         clients: Vec<(Worker, impl Workload)>,
         schedule: Option<RateSchedule>,
     ) -> io::Result<ClientGroup> {
-        let initial = GroupState { phase: Phase::Run, nodes: nodes.to_vec(), generation: 0, are_links_unstable: false };
+        let initial = GroupState { phase: Phase::Run, nodes: nodes.to_vec(), generation: 0 };
         let (state, mut receiver) = watch::channel(initial);
         let (idle_sender, idle_clients) = watch::channel(0);
         let ticks = schedule.map(RateSchedule::spawn).transpose()?;
@@ -417,13 +419,6 @@ impl ClientGroup {
     /// Makes the clients use these nodes from their next step on.
     pub(crate) fn set_nodes(&self, nodes: &[SocketAddr]) {
         self.state.send_modify(|state| state.nodes = nodes.to_vec());
-    }
-
-    /// Tells the clients whether connections between nodes may be breaking.
-    pub(crate) fn set_links_unstable(&self, are_unstable: bool) {
-        if self.state.borrow().are_links_unstable != are_unstable {
-            self.state.send_modify(|state| state.are_links_unstable = are_unstable);
-        }
     }
 
     /// Makes the clients move on to a fresh set (generation) of hot keys.

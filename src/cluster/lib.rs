@@ -50,9 +50,6 @@ pub const MAX_NODES: usize = 30;
 /// How often processes and clients are polled.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long nodes may still retry requests after a fault has broken their connections.
-const LINK_FAULT_GRACE: Duration = Duration::from_secs(1);
-
 /// Maximum duration of a clean shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -94,9 +91,6 @@ pub struct TestRun<'a> {
     deadline: Cell<Duration>,
     /// Number of times that the cluster was quiesced and all keys were read.
     quiescent_checks: Cell<u64>,
-    /// Number of faults in progress that break connections between nodes.
-    active_link_faults: Cell<usize>,
-    last_link_fault_end: Cell<Duration>,
 }
 
 impl<'a> TestRun<'a> {
@@ -111,8 +105,6 @@ impl<'a> TestRun<'a> {
             active_faults: Cell::default(),
             deadline: Cell::default(),
             quiescent_checks: Cell::default(),
-            active_link_faults: Cell::default(),
-            last_link_fault_end: Cell::default(),
         }
     }
 
@@ -170,32 +162,11 @@ impl<'a> TestRun<'a> {
         Ok(())
     }
 
-    /// Tells the clients that connections between nodes are about to break.
-    fn start_link_fault(&self) {
-        self.active_link_faults.update(|count| count + 1);
-        self.set_links_unstable(true);
-    }
-
-    fn finish_link_fault(&self) {
-        self.active_link_faults.update(|count| count - 1);
-        self.last_link_fault_end.set(self.log.elapsed());
-    }
-
-    fn set_links_unstable(&self, are_unstable: bool) {
-        for group in self.client_groups.borrow().iter() {
-            group.set_links_unstable(are_unstable);
-        }
-    }
-
     /// Collects the reports of the clients, and checks that no node has exited unexpectedly.
     ///
     /// # Errors
     /// Returns [`Error::Failed`] if a client got an invalid response, or a node exited unexpectedly.
     pub fn check(&self) -> Result<()> {
-        let since_link_fault = self.log.elapsed() - self.last_link_fault_end.get();
-        if self.active_link_faults.get() == 0 && since_link_fault > LINK_FAULT_GRACE {
-            self.set_links_unstable(false);
-        }
         let mut recorder = self.recorder.borrow_mut();
         recorder.collect()?;
         if let Some(response) = recorder.counts().invalid_responses.first() {

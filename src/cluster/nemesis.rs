@@ -85,13 +85,11 @@ impl TestRun<'_> {
             self.cluster.borrow().nodes[index].signal(Signal::CONT);
             return Ok(());
         }
-        self.start_link_fault();
         if fault == Fault::Kill {
             self.kill(index).await?;
         } else {
             self.stop(index).await?;
         }
-        self.finish_link_fault();
         sleep(duration).await;
         // The node may have left the cluster in the meantime.
         if self.cluster.borrow().nodes[index].membership != Membership::Gone {
@@ -123,7 +121,6 @@ impl TestRun<'_> {
                 links.push((other.as_str(), target));
             }
         }
-        self.start_link_fault();
         for (from, to) in &links {
             self.cluster.borrow().network.cut(from, to, cut);
         }
@@ -131,7 +128,6 @@ impl TestRun<'_> {
         for (from, to) in &links {
             self.cluster.borrow().network.heal(from, to, cut);
         }
-        self.finish_link_fault();
         Ok(self.log.event(&format!("{target} from {}: healed", others.join(" ")))?)
     }
 

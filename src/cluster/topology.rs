@@ -99,9 +99,7 @@ impl TestRun<'_> {
         self.lock(index).await;
         let name = self.name(index);
         self.log.fault(change.name(), &name)?;
-        self.start_link_fault();
         self.kill(index).await?;
-        self.finish_link_fault();
         self.cluster.borrow().nodes[index].wipe()?;
         if change == TopologyChange::Wipe {
             self.cluster_command(&["replace", &name, "--yes"]).await?;
@@ -186,10 +184,7 @@ impl TestRun<'_> {
         .await?;
         self.lock(index).await;
         self.set_membership(index, Membership::Gone);
-        self.start_link_fault();
-        let result = self.stop(index).await;
-        self.finish_link_fault();
-        result
+        self.stop(index).await
     }
 
     /// Retries `attempt`, each time through another node, until it succeeds.

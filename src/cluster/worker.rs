@@ -6,24 +6,22 @@ mod calls;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use sloop_checker::{AchievedLevel, Action, Event, ObservedVersion, OpId, Outcome, Replaces, RequestedLevel};
+use sloop_checker::{AchievedLevel, Action, Event, OpId, Options, Outcome, Replaces};
 use sloop_client::{Client, ClientConfig, Entry, Error, Key, Result, Value, WriteMode, WriteResult};
-use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_loadgen::now;
 use sloop_loadgen::samples::{OpResult, Sample};
 use sloop_loadgen::workload::Rng;
 use sloop_tls::ClientTls;
 use sloop_wire::handshake::Token;
-use sloop_wire::types::Dot;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
 /// The default timeout of a request, including retries.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A write that takes longer than this may have been hedged or retried on another node.
-const POSSIBLE_RETRY_AFTER: Duration = Duration::from_millis(20);
-const _: () = assert!(POSSIBLE_RETRY_AFTER.as_millis() < DEFAULT_HEDGE_DELAY.as_millis());
+/// The level of every successful request to a cluster of one node.
+pub const SINGLE_NODE: AchievedLevel =
+    AchievedLevel { n: 1, quorum: 1, replicas: 1, fallbacks: 0, degraded: false, stale_ms: None };
 
 /// The label of workers that preload keys or read all keys of an idle cluster.
 const NO_LABEL: u16 = u16::MAX;
@@ -63,7 +61,7 @@ pub struct WriteContext {
 }
 
 impl WriteContext {
-    /// Replaces whatever the coordinator has.
+    /// Replaces all earlier writes.
     pub const BLIND: WriteContext = WriteContext { replaces: Replaces::Current, mode: WriteMode::Blind };
     /// Replaces nothing.
     pub const SIBLING: WriteContext = WriteContext { replaces: Replaces::Nothing, mode: WriteMode::Sibling };
@@ -76,8 +74,6 @@ pub(crate) struct GroupState {
     pub(crate) nodes: Vec<SocketAddr>,
     /// The generation of hot keys that clients write. They also read earlier generations.
     pub(crate) generation: u64,
-    /// Whether connections between nodes may be breaking, in which case even a fast write may have been retried.
-    pub(crate) are_links_unstable: bool,
 }
 
 /// What the clients of a group should do.
@@ -150,7 +146,6 @@ pub(crate) struct PendingOp {
     kind: &'static str,
     started: Instant,
     measurement: NextOp,
-    were_links_unstable: bool,
 }
 
 impl Worker {
@@ -215,10 +210,6 @@ impl Worker {
         self.group_state.as_ref().map_or(0, |state| state.borrow().generation)
     }
 
-    fn are_links_unstable(&self) -> bool {
-        self.group_state.as_ref().is_some_and(|state| state.borrow().are_links_unstable)
-    }
-
     /// Connects, unless the worker is connected. A failure counts as a failed read.
     pub async fn connect(&mut self) -> Result<Client> {
         if let Some(client) = &self.client {
@@ -264,14 +255,13 @@ impl Worker {
         Ok((entry, context))
     }
 
-    /// Reads the versions of a key, including tombstones, that one node stores.
+    /// Reads the stored versions of a key, and records their values. The cluster must have only one node.
     pub async fn read_local_versions(&mut self, key: &Key) -> Result<WriteContext> {
         let client = self.connect().await?;
         let op = self.begin(key, "get", Action::Read, 0);
         let list = client.local_versions(key).await.inspect_err(|error| self.fail(&op, error))?;
-        let versions =
-            list.versions.iter().map(|version| self.observed_version(version.dot, version.value.as_ref())).collect();
-        self.end(&op, Outcome::Read { versions, tombstones: true, level: AchievedLevel::default() });
+        let values = list.versions.iter().filter_map(|version| version.value.as_ref()).map(self.fingerprint).collect();
+        self.end(&op, Outcome::Read { values, level: SINGLE_NODE });
         self.report_sample(&op, op.sample(OpResult::Found), None);
         Ok(op.context(WriteMode::Context(list.context)))
     }
@@ -317,40 +307,28 @@ impl Worker {
             kind,
             started: now(),
             measurement: std::mem::take(&mut self.next),
-            were_links_unstable: self.are_links_unstable(),
         }
     }
 
     /// Records the invocation of an operation that is about to be sent.
     pub(crate) fn begin(&mut self, key: &Key, kind: &'static str, action: Action, quorum: u8) -> PendingOp {
         let op = self.new_op(kind);
-        let requested = RequestedLevel { quorum, strict: false };
-        self.report(Report::Event(op.started, Event::Begin { id: op.id, key: key.clone(), action, requested }));
+        let options = Options { quorum, ..Options::default() };
+        self.report(Report::Event(op.started, Event::Begin { id: op.id, key: key.clone(), action, options }));
         op
     }
 
     fn begin_write(&mut self, key: &Key, value: Option<&Value>, replaces: Replaces) -> PendingOp {
         let kind = if value.is_some() { "put" } else { "delete" };
-        let action = Action::Write { value: value.map(self.fingerprint), replaces };
+        let action = Action::Write { value: value.map(self.fingerprint), replaces, ttl_ms: None };
         self.begin(key, kind, action, self.options.write_quorum)
     }
 
     fn end_write(&self, op: &PendingOp, result: Result<WriteResult>) -> Result<WriteResult> {
         let written = result.inspect_err(|error| self.fail(op, error))?;
-        let retried = written.deduplicated
-            || written.incomplete
-            || op.started.elapsed() > POSSIBLE_RETRY_AFTER
-            || op.were_links_unstable
-            || self.are_links_unstable();
-        let outcome = match written.dot {
-            // A retry whose version has already been replaced gets no dot. The checker identifies it by its value.
-            Dot::NONE => Outcome::Unknown,
-            dot => {
-                Outcome::Written { dot, superseded: written.superseded.to_vec(), level: written.quorum.into(), retried }
-            }
-        };
+        let retried = written.incomplete || written.deduplicated;
         self.report_sample(op, op.sample(OpResult::Written), None);
-        self.end(op, outcome);
+        self.end(op, Outcome::Written { level: written.quorum.into(), retried });
         Ok(written)
     }
 
@@ -362,14 +340,9 @@ impl Worker {
         let staleness_ms = Some(entry.quorum_report().staleness_ms.unwrap_or(u32::MAX));
         let sample = op.sample(if entry.is_absent() { OpResult::Absent } else { OpResult::Found });
         self.report_sample(op, Sample { is_stale, staleness_ms, ..sample }, None);
-        let versions =
-            siblings.iter().map(|sibling| self.observed_version(sibling.dot, Some(&sibling.value))).collect();
-        self.end(op, Outcome::Read { versions, tombstones: false, level: entry.quorum_report().into() });
+        let values = siblings.iter().map(|sibling| (self.fingerprint)(&sibling.value)).collect();
+        self.end(op, Outcome::Read { values, level: entry.quorum_report().into() });
         Ok(entry)
-    }
-
-    fn observed_version(&self, dot: Dot, value: Option<&Value>) -> ObservedVersion {
-        ObservedVersion { dot, value: value.map(self.fingerprint) }
     }
 
     fn end(&self, op: &PendingOp, outcome: Outcome) {

@@ -105,7 +105,11 @@ fn spawn_worker(core: u16, connections: flume::Sender<Accepted>) -> flume::Sende
     tokio::spawn(async move {
         while let Ok(message) = mailbox.recv_async().await {
             match message {
-                ControlMessage::Request(ControlRequest::Request { request, reply, .. }) => {
+                ControlMessage::Request(ControlRequest::Request { mut request, reply, .. }) => {
+                    // The clock stands still, so the time that a write has spent in queues must not backdate it.
+                    if let Some(options) = request.options_mut() {
+                        options.age_ms -= options.age_ms % 60_000;
+                    }
                     let _ = reply.send(store.execute(now, request));
                 }
                 ControlMessage::Request(ControlRequest::Checkpoint { done }) => {

@@ -138,8 +138,8 @@ impl RequestError {
 
 /// The protocol state of one client connection. Responses may arrive in any order.
 pub trait Codec: Clone + Send + 'static {
-    /// Whether responses include version ids, which are required to record a history.
-    const HAS_VERSION_IDS: bool = false;
+    /// Whether responses include quorum reports, which are required to record a history.
+    const HAS_QUORUM_REPORTS: bool = false;
 
     /// Resets the state for a new connection, and encodes its first message.
     fn open(&mut self, out: &mut Vec<u8>) -> HandshakeState;
@@ -154,7 +154,7 @@ pub trait Codec: Clone + Send + 'static {
     /// Fails if the connection is no longer usable.
     fn decode<'a>(&mut self, from: &'a [u8], out: &mut Vec<u8>) -> Result<Option<Decoded<'a>>, RequestError>;
 
-    /// Converts an encoded response to an outcome for the history. Called only if [`Codec::HAS_VERSION_IDS`] is set.
+    /// Converts an encoded response to an outcome for the history. Called only if [`Codec::HAS_QUORUM_REPORTS`] is set.
     fn recorded_outcome(&self, _response: &[u8]) -> sloop_checker::Outcome {
         sloop_checker::Outcome::Unknown
     }

@@ -3,13 +3,10 @@
 use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
 
-use sloop_checker::{Action, Event, OpId, Outcome, Replaces, RequestedLevel, Timestamp};
+use sloop_checker::{Action, Event, OpId, Options, Outcome, Replaces, Timestamp};
 use sloop_wire::types::{Key, Value};
 
 use crate::codec::KeyRequest;
-
-/// A write that takes longer than this may have been forwarded to a second node, and is recorded as retried.
-const POSSIBLE_RETRY_AFTER: Duration = Duration::from_millis(300);
 
 /// Number of leading bytes that make each value unique.
 pub const UNIQUE_BYTES: usize = 16;
@@ -22,6 +19,8 @@ pub struct Recorder {
     epoch: Instant,
     /// The client number of the first connection.
     first_client: u32,
+    options: Options,
+    ttl_ms: Option<u64>,
 }
 
 /// Records the operations of one connection, which is one client in the history.
@@ -36,13 +35,15 @@ pub(super) struct ClientRecorder {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingOp {
     id: OpId,
-    start: Instant,
 }
 
 impl Recorder {
     /// Creates a recorder whose timestamps count from `epoch`. The run blocks while the channel is full.
-    pub fn new(sender: SyncSender<(Timestamp, Event)>, epoch: Instant) -> Recorder {
-        Recorder { sender, epoch, first_client: 0 }
+    ///
+    /// `quorum` is the R and W of all requests, or 0 for the cluster's defaults. `ttl` is that of all values.
+    pub fn new(sender: SyncSender<(Timestamp, Event)>, epoch: Instant, quorum: u8, ttl: Option<Duration>) -> Recorder {
+        let ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+        Recorder { sender, epoch, first_client: 0, options: Options { quorum, ..Options::default() }, ttl_ms }
     }
 
     /// Returns a recorder for another run in the same history, whose clients are numbered from `first_client`.
@@ -69,8 +70,10 @@ impl ClientRecorder {
         let replaces = read.map_or(Replaces::Current, |read| Replaces::Context(read.id));
         let (key, action) = match request {
             KeyRequest::Get { key } => (key, Action::Read),
-            KeyRequest::Put { key, value, .. } => (key, Action::Write { value: Some(fingerprint(value)), replaces }),
-            KeyRequest::Delete { key } => (key, Action::Write { value: None, replaces }),
+            KeyRequest::Put { key, value, .. } => {
+                (key, Action::Write { value: Some(fingerprint(value)), replaces, ttl_ms: self.recorder.ttl_ms })
+            }
+            KeyRequest::Delete { key } => (key, Action::Write { value: None, replaces, ttl_ms: None }),
             KeyRequest::CompareAndSet { .. } | KeyRequest::Add { .. } => {
                 unreachable!("only ordinary keys are recorded")
             }
@@ -78,22 +81,16 @@ impl ClientRecorder {
         self.operations += 1;
         let id = OpId { client: self.client, number: self.operations };
         let key = Key::new(key).expect("the key length is valid");
-        self.recorder.record(now, Event::Begin { id, key, action, requested: RequestedLevel::default() });
-        PendingOp { id, start: now }
+        self.recorder.record(now, Event::Begin { id, key, action, options: self.recorder.options.clone() });
+        PendingOp { id }
     }
 
     /// Records the end of a request, replacing the values in `outcome` with their fingerprints.
     pub(super) fn end(&self, pending: PendingOp, now: Instant, mut outcome: Outcome) {
-        match &mut outcome {
-            Outcome::Written { retried, .. } => {
-                *retried |= now.saturating_duration_since(pending.start) > POSSIBLE_RETRY_AFTER
+        if let Outcome::Read { values, .. } = &mut outcome {
+            for value in values {
+                *value = fingerprint(value.as_bytes());
             }
-            Outcome::Read { versions, .. } => {
-                for value in versions.iter_mut().filter_map(|version| version.value.as_mut()) {
-                    *value = fingerprint(value.as_bytes());
-                }
-            }
-            Outcome::Reply(_) | Outcome::Rejected | Outcome::Unknown => {}
         }
         self.recorder.record(now, Event::End { id: pending.id, outcome });
     }

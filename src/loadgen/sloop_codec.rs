@@ -16,18 +16,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use sloop_checker::ObservedVersion;
 use sloop_tls::ClientTls;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::{ConnectionKind, Features, Handshake, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
 use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_TIMEOUT};
 use sloop_wire::message::{
     ClientRequest, ClientResponse, Delete, Expiry, Get, Put, Reply, Request, RequestOptions, RingMap, SendTime,
-    ServerError, Sibling, WriteMode,
+    ServerError, WriteMode,
 };
 use sloop_wire::ring::{LayoutId, Ring};
 use sloop_wire::transfer::is_progress;
-use sloop_wire::types::{Dot, Key, OperationId, Value};
+use sloop_wire::types::{Key, OperationId, Value};
 use sloop_wire::{CorrelationId, Frame, Peek, decode_response, encode_request, frame_len, peek};
 
 use self::linearizable::Writers;
@@ -161,7 +160,7 @@ impl SloopCodec {
 }
 
 impl Codec for SloopCodec {
-    const HAS_VERSION_IDS: bool = true;
+    const HAS_QUORUM_REPORTS: bool = true;
 
     fn open(&mut self, out: &mut Vec<u8>) -> HandshakeState {
         self.is_ready = false;
@@ -236,17 +235,10 @@ impl Codec for SloopCodec {
     fn recorded_outcome(&self, response: &[u8]) -> sloop_checker::Outcome {
         match decode_response(Frame::borrowed(response)) {
             Ok(ClientResponse::Single(Ok(Reply::Read(found)))) => {
-                let observe = |sibling: Sibling| ObservedVersion { dot: sibling.dot, value: Some(sibling.value) };
-                let versions = found.siblings.into_iter().map(observe).collect();
-                sloop_checker::Outcome::Read { versions, tombstones: false, level: found.quorum.into() }
-            }
-            // The version was already replaced and has no dot, so the checker must identify the write by its value.
-            Ok(ClientResponse::Single(Ok(Reply::Write(written)))) if written.dot == Dot::NONE => {
-                sloop_checker::Outcome::Unknown
+                let values = found.siblings.into_iter().map(|sibling| sibling.value).collect();
+                sloop_checker::Outcome::Read { values, level: found.quorum.into() }
             }
             Ok(ClientResponse::Single(Ok(Reply::Write(written)))) => sloop_checker::Outcome::Written {
-                dot: written.dot,
-                superseded: written.superseded.to_vec(),
                 level: written.quorum.into(),
                 retried: written.deduplicated || written.incomplete,
             },

@@ -152,7 +152,15 @@ fn forge_history(shape: u8, size: u8) -> Context {
 
 fn write(is_put: bool, supersedes: Supersedes) -> Write {
     let value = is_put.then(Value::default);
-    Write { value, supersedes, operation: None, is_retry: false, written_at: WallTime(0), expires_at: None }
+    Write {
+        value,
+        supersedes,
+        operation: None,
+        is_retry: false,
+        replicas_read: 0,
+        written_at: WallTime(0),
+        expires_at: None,
+    }
 }
 
 #[cfg(test)]

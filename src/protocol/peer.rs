@@ -11,7 +11,7 @@ use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{Key, NodeId, WallTime};
 
 use super::background_work::BackgroundWork;
-use super::causality::{AcceptorRecord, Ballot, OperationHash, Replacement, VersionSet};
+use super::causality::{AcceptorRecord, Ballot, CausalHistory, OperationHash, Replacement, VersionSet};
 use super::codec::entries::EncodedEntries;
 use super::limits::MIN_LARGE_SET_BYTES;
 use super::merkle::{LEAVES_PER_TREE, LeafSet, RegisterLeaves};
@@ -20,7 +20,7 @@ use super::merkle::{LEAVES_PER_TREE, LeafSet, RegisterLeaves};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum PeerRequest {
-    /// Merge versions and fsync them. Answered by [`PeerResponse::Stored`] or [`PeerResponse::Report`], or by
+    /// Merge versions and fsync them. Answered by [`PeerResponse::Stored`], or by
     /// [`PeerResponse::PerReplica`] if the merge is passed on.
     Merge(Merge),
     /// Ask whether the receiver needs a large merge, whose values are left empty here. Answered by
@@ -30,11 +30,8 @@ pub enum PeerRequest {
     Sending(Key),
     /// Read the durable versions of a key. `known` is the [`VersionSet::digest`] of the sender's versions; if it
     /// matches, the receiver need not send its own. Answered by [`PeerResponse::Versions`] or
-    /// [`PeerResponse::DigestMatch`].
-    Fetch { key: Key, known: Option<u64> },
-    /// Read the newest appended versions of a key, and look up a retried operation. Answered by
-    /// [`PeerResponse::Versions`] or [`PeerResponse::Replaced`].
-    FindOperation { key: Key, operation: OperationHash },
+    /// [`PeerResponse::DigestMatch`], or by [`PeerResponse::Replaced`] if the read precedes a write.
+    Fetch { key: Key, known: Option<u64>, before_write: Option<Box<BeforeWrite>> },
     /// Coordinate this request, and do not forward it again. Answered by [`PeerResponse::Outcome`].
     Forward(Box<Request>),
     /// Compare the Merkle trees of partitions that belong to one shard of the receiver. Answered by
@@ -286,21 +283,27 @@ pub struct Merge {
     /// For a hint or a retry: up to `MAX_HINT_OPERATIONS` operations that may have been replaced while the receiver
     /// lacked the key.
     pub replaced: Box<[Replacement]>,
-    /// Whether this is a blind put, to which the receiver may respond with [`PeerResponse::Report`].
-    pub wants_report: bool,
     /// The other replicas in the receiver's region, to which it passes the merge on as their gateway.
     pub pass_to: Box<[NodeId]>,
 }
 
+/// What a replica needs to know about the write that a [`PeerRequest::Fetch`] precedes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BeforeWrite {
+    /// The coordinator's history of the key. A replica that is merely behind need not send its values.
+    pub seen: CausalHistory,
+    /// The write's operation, if it has an id.
+    pub operation: Option<OperationHash>,
+}
+
 impl Merge {
-    /// Creates a merge without replaced operations that asks for no report.
+    /// Creates a merge without replaced operations.
     pub fn new(key: &Key, versions: &Arc<VersionSet>, hint_for: Option<NodeId>) -> Merge {
         Merge {
             key: key.clone(),
             versions: Arc::clone(versions),
             hint_for,
             replaced: Box::default(),
-            wants_report: false,
             pass_to: Box::default(),
         }
     }
@@ -313,10 +316,7 @@ pub enum PeerResponse {
     Stored,
     /// Whether to send the offered versions. False if the receiver is already getting the key from another node.
     Wanted(bool),
-    /// A blind put has been merged and fsynced, but may not have replaced all values. Holds the merged versions if the
-    /// receiver had versions unknown to the put, and `None` if the receiver may lack acknowledged writes.
-    Report(Option<Arc<VersionSet>>),
-    /// Sent instead of [`PeerResponse::Versions`] or [`PeerResponse::Report`] if the receiver knows that an operation
+    /// Sent instead of [`PeerResponse::Versions`] if the receiver knows that an operation
     /// of the request was replaced.
     Replaced {
         /// The receiver's versions of the key.
@@ -327,7 +327,7 @@ pub enum PeerResponse {
     /// The responses to a merge that was [passed on](Merge::pass_to), each with the replicas that sent it. A replica,
     /// even the gateway itself, is missing if it was slow or unreachable. Such responses are never nested.
     PerReplica(Vec<(Vec<NodeId>, PeerResponse)>),
-    /// The receiver holds the same data as the sender.
+    /// The receiver holds the same data as the sender or, before a write, nothing that the sender lacks.
     DigestMatch,
     /// The key's versions, or `None` if the receiver does not have the key.
     Versions(Option<Arc<VersionSet>>),
@@ -361,7 +361,7 @@ impl PeerResponse {
     /// Returns whether this response to a merge says that the versions are durable.
     #[inline]
     pub fn is_stored(&self) -> bool {
-        matches!(self, PeerResponse::Stored | PeerResponse::Report(_) | PeerResponse::Replaced { .. })
+        matches!(self, PeerResponse::Stored)
     }
 }
 
@@ -405,7 +405,7 @@ impl PeerRequest {
     /// instead.
     pub(super) fn expects_prompt_response(&self) -> bool {
         match self {
-            PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } => true,
+            PeerRequest::Fetch { .. } => true,
             PeerRequest::Merge(merge) => !merge.versions.is_large(),
             PeerRequest::Forward(_) | PeerRequest::QuorumRead(_) | PeerRequest::Recover(_) => false,
             PeerRequest::Vote(vote) => vote.register().is_none_or(|register| !register.is_large()),
@@ -420,11 +420,7 @@ impl PeerRequest {
     pub fn is_read(&self) -> bool {
         matches!(
             self,
-            PeerRequest::Fetch { .. }
-                | PeerRequest::FindOperation { .. }
-                | PeerRequest::List(_)
-                | PeerRequest::Vote(_)
-                | PeerRequest::Confirm(_)
+            PeerRequest::Fetch { .. } | PeerRequest::List(_) | PeerRequest::Vote(_) | PeerRequest::Confirm(_)
         )
     }
 
@@ -432,7 +428,7 @@ impl PeerRequest {
     pub fn is_write(&self) -> bool {
         match self {
             PeerRequest::Merge(_) | PeerRequest::Offer(_) => true,
-            PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::List(_) => false,
+            PeerRequest::Fetch { .. } | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) | PeerRequest::Sending(_) => false,
             PeerRequest::Recover(_) | PeerRequest::Withdraw { .. } => false,
             PeerRequest::Forward(request) => request.is_write(),
@@ -458,7 +454,7 @@ impl PeerRequest {
         match self {
             PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => Some(&merge.key),
             PeerRequest::Sending(key) | PeerRequest::Vote(Vote { key, .. }) => Some(key),
-            PeerRequest::Fetch { key, .. } | PeerRequest::FindOperation { key, .. } => Some(key),
+            PeerRequest::Fetch { key, .. } => Some(key),
             PeerRequest::Confirm(Confirm { key, .. }) | PeerRequest::QuorumRead(key) => Some(key),
             PeerRequest::Withdraw { key, .. } => Some(key),
             PeerRequest::Forward(request) => request.key(),
@@ -477,8 +473,7 @@ impl PeerRequest {
             | PeerRequest::QuorumRead(key)
             | PeerRequest::Withdraw { key, .. }
             | PeerRequest::Vote(Vote { key, .. })
-            | PeerRequest::Fetch { key, .. }
-            | PeerRequest::FindOperation { key, .. } => ring.partition(key),
+            | PeerRequest::Fetch { key, .. } => ring.partition(key),
             PeerRequest::Forward(request) => request.partition(ring),
             PeerRequest::Compare(compare) => compare.partitions[0],
             PeerRequest::Pull(pull) => pull.partition,

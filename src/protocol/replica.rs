@@ -1,33 +1,30 @@
-//! The replica side of reads and writes. Serves a coordinator's requests to merge versions, read a key, look up an
-//! operation or list keys.
-
-use std::sync::Arc;
+//! The replica side of reads and writes. Serves a coordinator's requests to merge versions, read a key or
+//! list keys.
 
 use sloop_wire::types::Key;
 
-use super::causality::{Operation, OperationHash, Replacement, VersionSet};
+use super::causality::{Version, VersionSet};
 use super::io::{Cached, LoadMode, LoadResult, ScanPage, ScanResult};
-use super::limits::{MAX_HINT_OPERATIONS, MAX_LONG_WAITING_MERGES, PEER_REQUEST_TIMEOUT};
-use super::peer::{Confirm, List, Merge, Page, PeerResponse, Rejection};
+use super::limits::{MAX_LONG_WAITING_MERGES, PEER_REQUEST_TIMEOUT};
+use super::peer::{BeforeWrite, Confirm, List, Merge, Page, PeerResponse, Rejection};
 use super::state::ShardState;
 use super::state::continuations::{KeyTask, LoadPurpose, ReplyTo, Requester, ScanPurpose};
 use super::state::key_queues::KeyVersions;
-use super::state::pending_responses::{PendingResponse, ReplicaRequest};
+use super::state::pending_responses::{Fetch, PendingResponse, ReplicaRequest};
 
 /// Serves a read of a key's durable versions.
-pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, known: Option<u64>, cached: Cached) {
+pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, fetch: Fetch, cached: Cached) {
     match cached {
-        Cached::Hit(versions) => {
-            state.respond(reply_to.requester, fetch_response(state.fences.visible(&key, versions), known))
-        }
+        Cached::Hit(versions) => state.respond(reply_to.requester, fetch_response(state, &fetch, versions)),
         // The digest usually matches, and the values are then not needed.
-        Cached::Miss if known.is_some() => load_for_fetch(state, reply_to, key, known, LoadMode::Head),
-        Cached::Miss => load_for_fetch(state, reply_to, key, known, LoadMode::Complete),
+        Cached::Miss if fetch.known.is_some() => load_for_fetch(state, reply_to, fetch, LoadMode::Head),
+        Cached::Miss => load_for_fetch(state, reply_to, fetch, LoadMode::Complete),
     }
 }
 
-fn load_for_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, known: Option<u64>, mode: LoadMode) {
-    let request = Box::new(ReplicaRequest::Fetch(key.clone(), known));
+fn load_for_fetch(state: &mut ShardState, reply_to: ReplyTo, fetch: Fetch, mode: LoadMode) {
+    let key = fetch.key.clone();
+    let request = Box::new(ReplicaRequest::Fetch(fetch));
     state.pending_responses.insert(reply_to, PendingResponse::Load(request));
     state.load(LoadPurpose::Read(reply_to.requester, 0), key, mode);
 }
@@ -35,14 +32,16 @@ fn load_for_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, known: Op
 /// Completes a read after the store has loaded its key.
 pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, result: LoadResult) {
     let Some((reply_to, PendingResponse::Load(request))) = state.pending_responses.remove(requester) else { return };
-    let ReplicaRequest::Fetch(key, known) = *request else { unreachable!("only a fetch loads the durable versions") };
+    let ReplicaRequest::Fetch(fetch) = *request else { unreachable!("only a fetch loads the durable versions") };
     let response = match result {
-        Ok(versions) => fetch_response(state.fences.visible(&key, versions), known),
+        Ok(versions) => fetch_response(state, &fetch, versions),
         Err(unreadable) if unreadable.is_undecodable => PeerResponse::Rejected(Rejection::Undecodable),
         Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
-    if matches!(&response, PeerResponse::Versions(Some(versions)) if versions.is_head()) {
-        return load_for_fetch(state, reply_to, key, known, LoadMode::Complete);
+    if let PeerResponse::Versions(Some(versions)) | PeerResponse::Replaced { versions, .. } = &response
+        && versions.is_head()
+    {
+        return load_for_fetch(state, reply_to, fetch, LoadMode::Complete);
     }
     state.respond(requester, response);
 }
@@ -103,7 +102,7 @@ pub(super) fn needs_values(state: &ShardState, requester: Requester, head: &Vers
     match &**request {
         ReplicaRequest::Merge(merge) => !merge.versions.replaces_values_of(head),
         ReplicaRequest::Offer(_) | ReplicaRequest::Confirm(_) => false,
-        ReplicaRequest::FindOperation(..) | ReplicaRequest::Fetch(..) => true,
+        ReplicaRequest::Fetch(..) => true,
     }
 }
 
@@ -118,12 +117,10 @@ pub(super) fn on_key_loaded(state: &mut ShardState, requester: Requester, newest
 
 fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, newest: KeyVersions) -> KeyVersions {
     match request {
-        ReplicaRequest::Merge(Merge { key, versions, hint_for, replaced, wants_report, .. }) => {
+        ReplicaRequest::Merge(Merge { key, versions, hint_for, replaced, .. }) => {
             state.offers.on_merge(&key, &versions);
             state.record_peer_replacements(&key, &versions, &replaced);
             let (newest, lsn) = state.merge(&key, &versions, newest);
-            let response =
-                if wants_report { report_response(state, &key, &versions, &newest) } else { PeerResponse::Stored };
             // An earlier request may have carried the same replacements, in a record that is not durable yet.
             let lsn = if replaced.is_empty() { lsn } else { state.keys.last_lsn() };
             if state.wal_failed {
@@ -131,7 +128,7 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
             } else {
                 // A fallback acknowledges only after its hint is durable too.
                 let hint_lsn = hint_for.and_then(|replica| state.store_hint(replica, key, true));
-                state.respond_once_durable(reply_to, response, hint_lsn.unwrap_or(lsn));
+                state.respond_once_durable(reply_to, PeerResponse::Stored, hint_lsn.unwrap_or(lsn));
             }
             newest
         }
@@ -148,22 +145,14 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
             }
             newest
         }
-        ReplicaRequest::FindOperation(key, operation) => {
-            let response = newest.as_ref().and_then(|versions| replaced_response(state, &key, versions, [operation]));
-            let response = response.unwrap_or_else(|| PeerResponse::Versions(newest.clone()));
-            state.respond_once_durable(reply_to, response, state.lsn_of(&key));
-            newest
-        }
         ReplicaRequest::Fetch(..) => unreachable!("a fetch reads the durable versions, not the newest"),
     }
 }
 
 /// Acknowledges an offered merge that would change nothing. Asks for any other, unless its key may be arriving already.
 fn serve_offer(state: &mut ShardState, reply_to: ReplyTo, offer: Merge, newest: &KeyVersions) {
-    let Merge { key, versions, replaced, wants_report, .. } = offer;
-    // A report may need the values, which have not been loaded.
-    let is_redundant = newest.as_deref().is_some_and(|newest| newest.join(&versions).is_in_sync(newest))
-        && (!wants_report || report_response(state, &key, &versions, newest) == PeerResponse::Stored);
+    let Merge { key, versions, replaced, .. } = offer;
+    let is_redundant = newest.as_deref().is_some_and(|newest| newest.join(&versions).is_in_sync(newest));
     if state.wal_failed {
         state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WalFailed));
     } else if is_redundant {
@@ -182,41 +171,19 @@ pub(super) fn expect(state: &mut ShardState, reply_to: ReplyTo, key: Key) {
     state.respond(reply_to.requester, PeerResponse::Wanted(true));
 }
 
-/// Builds the acknowledgement of a blind put (see [`Merge::wants_report`]).
-fn report_response(state: &ShardState, key: &Key, sent: &Arc<VersionSet>, merged: &KeyVersions) -> PeerResponse {
-    match merged {
-        Some(merged) if !Arc::ptr_eq(sent, merged) && !sent.history().covers_all(merged.history()) => {
-            // The request may be a late attempt of a put that has already been replaced, and must not overwrite newer
-            // values.
-            let operations = sent.as_slice().iter().filter_map(|version| version.operation().map(Operation::hash));
-            replaced_response(state, key, merged, operations)
-                .unwrap_or_else(|| PeerResponse::Report(Some(Arc::clone(merged))))
-        }
-        _ if state.is_readable_replica(state.ring.partition(key)) => PeerResponse::Stored,
-        _ => PeerResponse::Report(None),
-    }
-}
-
-/// Builds a response that lists which of these operations are known to have been replaced, or returns `None` if there
-/// are none.
-fn replaced_response(
-    state: &ShardState,
-    key: &Key,
-    versions: &Arc<VersionSet>,
-    operations: impl IntoIterator<Item = OperationHash>,
-) -> Option<PeerResponse> {
-    let known = operations.into_iter().filter_map(|operation| state.keys.dedup.replacement(key, operation, versions));
-    let replaced: Box<[Replacement]> = known.take(MAX_HINT_OPERATIONS).collect();
-    if replaced.is_empty() {
-        return None;
-    }
-    Some(PeerResponse::Replaced { versions: Arc::clone(versions), replaced })
-}
-
 /// Builds the response to a read. The versions are omitted if the peer's digest matches, as in a digest read.
-fn fetch_response(versions: Option<Arc<VersionSet>>, known: Option<u64>) -> PeerResponse {
-    match (&versions, known) {
-        (Some(local), Some(known)) if local.digest() == known => PeerResponse::DigestMatch,
-        _ => PeerResponse::Versions(versions),
+fn fetch_response(state: &ShardState, fetch: &Fetch, versions: KeyVersions) -> PeerResponse {
+    let Some(versions) = state.fences.visible(&fetch.key, versions) else { return PeerResponse::Versions(None) };
+    let mut is_known = fetch.known.is_some_and(|known| known == versions.digest());
+    if let Some(BeforeWrite { seen, operation }) = fetch.before_write.as_deref() {
+        if let Some(replacement) =
+            operation.and_then(|operation| state.keys.dedup.replacement(&fetch.key, operation, &versions))
+        {
+            return PeerResponse::Replaced { versions, replaced: [replacement].into() };
+        }
+        let mut stored = versions.as_slice().iter().filter_map(Version::operation);
+        is_known =
+            is_known || (seen.descends(versions.history()) && stored.all(|stored| Some(stored.hash()) != *operation));
     }
+    if is_known { PeerResponse::DigestMatch } else { PeerResponse::Versions(Some(versions)) }
 }

@@ -48,7 +48,7 @@ use super::state::ShardState;
 pub use super::state::config::ShardConfig;
 use super::state::continuations::{InFlight, KeyTask, LoadPurpose, ReplyTo, Requester, RpcPurpose, ScanPurpose};
 use super::state::key_queues::KeyVersions;
-use super::state::pending_responses::{PendingResponse, ReplicaRequest};
+use super::state::pending_responses::{Fetch, PendingResponse, ReplicaRequest};
 use super::state::rpc::PendingRpc;
 use super::stats::Stats;
 use super::store::{AdmissionError, LocalStore};
@@ -303,15 +303,14 @@ impl Shard {
                 state.respond(reply_to.requester, PeerResponse::Stored);
             }
             PeerRequest::Ping(_) => state.respond(reply_to.requester, PeerResponse::Stored),
-            PeerRequest::Fetch { key, known } => replica::on_fetch(state, reply_to, key, known, cached),
+            PeerRequest::Fetch { key, known, before_write } => {
+                replica::on_fetch(state, reply_to, Fetch { key, known, before_write }, cached)
+            }
             PeerRequest::Merge(merge) => replica::on_merge(state, reply_to, merge, cached),
             PeerRequest::Offer(offer) => {
                 replica::serve_when_loaded(state, reply_to, ReplicaRequest::Offer(offer), cached)
             }
             PeerRequest::Sending(key) => replica::expect(state, reply_to, key),
-            PeerRequest::FindOperation { key, operation } => {
-                replica::serve_when_loaded(state, reply_to, ReplicaRequest::FindOperation(key, operation), cached);
-            }
             PeerRequest::Compare(compare) => {
                 let response = serve::compare(state, &compare, store.merkle_trees());
                 state.respond(reply_to.requester, response);
@@ -348,8 +347,8 @@ impl Shard {
         let PendingRpc { to, partition, purpose, .. } = request;
         match purpose {
             RpcPurpose::Coordinator(requester, rpc) => coordinator.on_response(state, requester, rpc, to, response),
-            RpcPurpose::ToGateway(requester, round, others) => {
-                coordinator.on_gateway_response(state, (requester, round), to, &others, &response)
+            RpcPurpose::ToGateway(requester, others) => {
+                coordinator.on_gateway_response(state, requester, to, &others, &response)
             }
             RpcPurpose::PassedOn(ticket) => state.on_passed_on(ticket, to, response),
             RpcPurpose::Propose(requester, attempt) => router.on_response(state, requester, attempt, response),

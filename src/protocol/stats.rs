@@ -51,8 +51,6 @@ pub struct Stats {
     pub dedup_operations: u64,
     /// The period for which the deduplication table has every replaced operation.
     pub dedup_window: Duration,
-    /// Blind puts that needed a second version because their coordinator had missed a value.
-    pub rewrites: u64,
     /// Ballots that this shard has begun.
     pub paxos_ballots: u64,
     /// Rounds that it has started, and the requests in their batches.

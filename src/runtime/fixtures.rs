@@ -292,6 +292,7 @@ pub(super) fn versions(counter: u64, bytes: usize) -> VersionSet {
         supersedes: Supersedes::All,
         operation: None,
         is_retry: false,
+        replicas_read: 0,
         written_at: WallTime(1),
         expires_at: None,
     };

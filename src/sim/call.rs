@@ -18,8 +18,14 @@ const REPLY_GRACE: Duration = Duration::from_millis(500);
 /// Delay before a client reconnects if no node accepts connections.
 pub(super) const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
-/// Sends a client request to the shard of its partition, where it arrives after `delay`.
-pub(super) fn send_to_node(env: &mut Env, caller: CallId, node: NodeIndex, request: &Request, delay: Duration) {
+/// Sends a client request to the shard of its partition, where it arrives after `delay`. Returns that shard.
+pub(super) fn send_to_node(
+    env: &mut Env,
+    caller: CallId,
+    node: NodeIndex,
+    request: &Request,
+    delay: Duration,
+) -> CoreAddr {
     let CallId { client, number } = caller;
     env.log(|_| format!("c{client} request n{node}: {}", trace_format::request(request)));
     env.checker.on_invoked(env.now, caller, node, request);
@@ -33,6 +39,7 @@ pub(super) fn send_to_node(env: &mut Env, caller: CallId, node: NodeIndex, reque
     let delay = delay + endpoint.extra_latency;
     env.schedule(delay, Event::Core(addr, CoreEvent::ClientRequest { caller, frame: frame.freeze() }));
     env.schedule(request.timeout() + REPLY_GRACE, Event::Client(client, ClientEvent::Timeout(number)));
+    addr
 }
 
 /// Decodes a reply. Fails if the connection was closed instead.

@@ -9,16 +9,18 @@ use sloop_wire::message::{
 };
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::Ring;
-use sloop_wire::types::{Key, OperationId, Value};
+use sloop_wire::types::{Instant, Key, OperationId, Value};
 
+use crate::assumptions;
 use crate::call::{RECONNECT_DELAY, decode_reply, on_reply, send_to_node};
 use crate::cluster::Env;
 use crate::coverage::CoveragePoint;
-use crate::event::{CallId, ClientEvent, Event, NodeIndex};
+use crate::event::{CallId, ClientEvent, CoreEvent, Event, NodeIndex};
 use crate::lister::Lister;
 use crate::regions::LARGE_VALUE_BYTES;
 use crate::registers::{FollowUp, Registers};
 use crate::rng::SimRng;
+use crate::run_config::RunConfig;
 
 /// Number of contexts that a client retains per key. It usually sends the newest.
 const MAX_CONTEXTS: usize = 4;
@@ -26,12 +28,20 @@ const MAX_CONTEXTS: usize = 4;
 /// Number of recent writes with an operation id that a client retains for retries.
 const MAX_RETRYABLE: usize = 8;
 
+/// Maximum length of a period without requests. It outlasts leases, sync proofs and the shortest grace periods.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(5);
+
 pub(super) struct Clients {
     clients: Vec<Client>,
     /// A client that only lists keys. Its client index comes after those of all other clients.
     lister: Option<Lister>,
     /// Number of requests that the clients may still start.
     remaining_calls: u64,
+    /// Whether clients sometimes hang up, or all fall silent for a while.
+    pub are_erratic: bool,
+    idle_until: Instant,
+    /// When the last abandoned request reaches its node.
+    pub in_transit_until: Instant,
     last_value: u64,
     registers: Registers,
     /// Number of finished requests.
@@ -63,12 +73,16 @@ enum Planned {
 }
 
 impl Clients {
-    pub(super) fn new(clients: usize, ring: Ring, rng: &SimRng) -> Clients {
-        let lister = Lister::new(clients, rng);
+    pub(super) fn new(config: &RunConfig, rng: &SimRng) -> Clients {
+        let (clients, ring) = (config.clients, Ring::new(config.partitions));
+        let lister = config.has_lister.then(|| Lister::new(clients, rng));
         Clients {
             clients: (0..clients).map(|_| Client::default()).collect(),
             lister,
             remaining_calls: 0,
+            are_erratic: false,
+            idle_until: Instant(0),
+            in_transit_until: Instant(0),
             last_value: 0,
             registers: Registers::new(clients, ring),
             finished_calls: 0,
@@ -99,6 +113,35 @@ impl Clients {
     /// Stops the clients from sending further requests.
     pub(super) fn stop(&mut self) {
         self.remaining_calls = 0;
+        self.are_erratic = false;
+        self.idle_until = Instant(0);
+    }
+
+    /// Ends all retries of writes to ordinary keys, so that the cluster stays quiescent as far as they are concerned.
+    pub(super) fn finish_retries(&mut self) {
+        for client in &mut self.clients {
+            client.retryable.clear();
+            client.planned.clear();
+        }
+    }
+
+    /// Makes the idle clients read through a node whose link has just healed, before it is repaired.
+    pub(super) fn read_at(&mut self, node: NodeIndex, env: &mut Env) {
+        for client in 0..self.clients.len() {
+            if self.remaining_calls > 0 && self.clients[client].pending.is_none() && env.is_serving(node) {
+                let (key, _) = self.random_entry(env);
+                self.send(client, node, Request::Get(Get::new(key)), env);
+            }
+        }
+    }
+
+    /// Returns a key of either kind, and a new, small value for it.
+    pub(super) fn random_entry(&mut self, env: &mut Env) -> (Key, Value) {
+        if env.rng.per_mille(env.config.linearizable) {
+            return self.registers.random_entry(&mut env.rng);
+        }
+        self.last_value += 1;
+        (random_key(env), Value::new(self.last_value.to_string()).expect("a small value"))
     }
 
     /// Returns a client's newest context for a key.
@@ -109,6 +152,9 @@ impl Clients {
     pub(super) fn on_event(&mut self, client: usize, event: ClientEvent, env: &mut Env) {
         let (number, outcome) = match event {
             ClientEvent::Next if self.remaining_calls == 0 => return,
+            ClientEvent::Next if env.now < self.idle_until => {
+                return env.schedule(self.idle_until.since(env.now), Event::Client(client, event));
+            }
             ClientEvent::Next if client < self.clients.len() => return self.start_request(client, env),
             ClientEvent::Next => {
                 return self.lister.as_mut().expect("no other client has this index").start_request(env);
@@ -131,6 +177,10 @@ impl Clients {
             return env.schedule(RECONNECT_DELAY, Event::Client(client, ClientEvent::Next));
         }
         self.remaining_calls -= 1;
+        if self.are_erratic && env.rng.per_mille(1) {
+            env.coverage.hit(CoveragePoint::Idle);
+            self.idle_until = env.now + env.rng.duration(Duration::ZERO, MAX_IDLE_TIME);
+        }
         let planned = self.clients[client].planned.pop_front();
         if let Some(Planned::Retry(_, last_node)) = &planned
             && serving.len() > 1
@@ -180,7 +230,7 @@ impl Clients {
         if request.operation().is_none() {
             return;
         }
-        let retries = is_applied.is_none() && env.rng.below(3) == 0;
+        let retries = is_applied.is_none() && env.rng.below(3) > 0;
         if retries {
             self.clients[client].planned.push_back(Planned::Retry(request.clone(), node));
         }
@@ -192,19 +242,35 @@ impl Clients {
     }
 
     pub(super) fn send(&mut self, client: usize, node: NodeIndex, mut request: Request, env: &mut Env) {
-        let send_time = env.rng.per_mille(700).then(|| {
+        let send_time = (env.config.has_correct_clocks() || env.rng.per_mille(700)).then(|| {
             // A client that hedges a write limits how late the first node may start it.
-            let max_delay_ms = env.rng.pick(&[0, 20, 50, 200]);
+            let max_delay_ms = env.rng.pick(&[0, 0, 20, 50, 200]);
             SendTime { sent_at_ms: (env.now.0 / 1_000) as u32, max_delay_ms }
         });
+        let age = env.now.since(env.checker.history.first_sent_at(&request).unwrap_or(env.now));
         if let Some(options) = request.options_mut() {
+            options.age_ms = age.as_millis() as u32;
             options.send_time = send_time;
         }
         let state = &mut self.clients[client];
         state.calls += 1;
         let latency = env.config.network_latency;
         let delay = env.rng.duration(latency, 2 * latency);
-        send_to_node(env, CallId { client, number: state.calls }, node, &request, delay);
+        let caller = CallId { client, number: state.calls };
+        if self.are_erratic && request.operation().is_some() && env.rng.per_mille(80) {
+            // The request is held up on its way, and the node may not learn that its client has hung up.
+            env.coverage.hit(CoveragePoint::HangUp);
+            let limit = Duration::from_millis(env.rng.pick(&[3, 50, 500]));
+            let [delay, timeout] = [2 * limit, limit].map(|max| delay + env.rng.duration(Duration::ZERO, max));
+            let shard = send_to_node(env, caller, node, &request, delay);
+            env.schedule(timeout, Event::Client(client, ClientEvent::Timeout(caller.number)));
+            if env.rng.per_mille(500) {
+                env.schedule(delay + timeout, Event::Core(shard, CoreEvent::GiveUp(caller)));
+            }
+            self.in_transit_until = self.in_transit_until.max(env.now + delay);
+        } else {
+            send_to_node(env, caller, node, &request, delay);
+        }
         state.pending = Some((state.calls, request, node));
     }
 
@@ -234,10 +300,7 @@ impl Clients {
     }
 
     fn random_request(&mut self, client: usize, env: &mut Env) -> Request {
-        // One key gets most requests.
-        let keys = env.config.keys;
-        let index = if env.rng.per_mille(300) { 0 } else { env.rng.below(keys) };
-        let key = Key::new(format!("k{index}")).expect("a short key");
+        let key = random_key(env);
         let retryable = &self.clients[client].retryable;
         match env.rng.below(100) {
             0..40 => {
@@ -301,6 +364,12 @@ impl Clients {
     }
 }
 
+/// Returns an ordinary key. The first gets most requests.
+fn random_key(env: &mut Env) -> Key {
+    let index = if env.rng.per_mille(300) { 0 } else { env.rng.below(env.config.keys) };
+    Key::new(format!("k{index}")).expect("a short key")
+}
+
 /// Marks a write as a retry.
 fn as_retry(mut request: Request) -> Request {
     request.options_mut().expect("a write has request options").retry = true;
@@ -319,7 +388,7 @@ fn random_value_size(env: &mut Env) -> u64 {
 
 fn random_options(env: &mut Env, is_write: bool) -> RequestOptions {
     let replication = env.config.replication;
-    let min = if is_write { env.config.min_w.min(replication.n) } else { 1 };
+    let min = if is_write { assumptions::min_w(&env.config).min(replication.n) } else { 1 };
     // A local quorum may be a single replica.
     let may_be_local = env.config.regions.is_some() && min == 1;
     let quorum = match env.rng.below(100) {
@@ -343,6 +412,7 @@ fn random_options(env: &mut Env, is_write: bool) -> RequestOptions {
         quorum,
         strict,
         retry: false,
+        age_ms: 0,
         timeout_ms,
         max_staleness_ms,
         send_time: None,

@@ -87,6 +87,10 @@ points! {
         Weight "weight changed",
         Zone "zone changed",
         Replicas "replicas changed",
+        AfterForward "fault right after a forward",
+        AllDisks "same fault on all disks",
+        HangUp "client hangs up",
+        Idle "clients idle",
         MessageFaults "random message faults",
     }
     Failure {
@@ -117,13 +121,11 @@ points! {
         Listed "listed",
     }
     Checked {
-        CheckedOperation "linearizable operation",
-        UnknownOperation "linearizable write, outcome unknown",
-        RepeatedReply "linearizable write, second reply",
-        RegisterChosen "register chosen",
-        RegisterNotChosen "register proposed but not chosen",
+        CheckedOperation "operation with a known outcome",
+        UnknownOperation "operation with an unknown outcome",
+        RepeatedOperation "operation sent more than once",
         CheckedVote "vote of an acceptor",
-        CheckedFailover "linearizable request during a fault",
+        CheckedLiveness "request that had to succeed",
         CheckedRoundTrips "linearizable request without faults",
     }
     PeerRequest {
@@ -132,7 +134,6 @@ points! {
         RequestOffer "offer",
         RequestSending "sending",
         RequestFetch "fetch",
-        RequestFindOperation "find operation",
         RequestForward "forward",
         RequestCompare "compare",
         RequestLeaves "leaves",
@@ -256,7 +257,6 @@ impl Coverage {
             PeerRequest::Offer(_) => CoveragePoint::RequestOffer,
             PeerRequest::Sending(_) => CoveragePoint::RequestSending,
             PeerRequest::Fetch { .. } => CoveragePoint::RequestFetch,
-            PeerRequest::FindOperation { .. } => CoveragePoint::RequestFindOperation,
             PeerRequest::Forward(_) | PeerRequest::Withdraw { .. } => CoveragePoint::RequestForward,
             PeerRequest::Compare(compare) => match compare.level {
                 TreeLevel::Root => CoveragePoint::RequestCompare,

@@ -53,9 +53,8 @@ pub(super) enum CoreEvent {
     /// A graceful shutdown begins.
     #[cfg(test)]
     Drain,
-    /// The worker's clients give up on their requests.
-    #[cfg(test)]
-    GiveUp,
+    /// A client has closed its connection, and thereby gives up on its request.
+    GiveUp(CallId),
     /// A write to the WAL has completed.
     Written {
         /// False if the write failed.
@@ -142,6 +141,8 @@ pub(super) enum ClientEvent {
 #[derive(Debug)]
 pub(super) enum WorldEvent {
     NextFault,
+    /// The first node has just forwarded a write to the second.
+    Forwarded(NodeIndex, NodeIndex),
     EndFault(FaultEnd),
     /// Two nodes reconnect if they can.
     Reconnect(NodeIndex, NodeIndex),

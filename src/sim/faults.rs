@@ -1,5 +1,6 @@
-//! Fault injection: which faults start when, and how they end.
+//! Fault injection: which faults start when, and how they end. `assumptions.rs` has their limits.
 
+mod permanent;
 mod rollback;
 
 use std::time::Duration;
@@ -8,6 +9,7 @@ use sloop_protocol::membership::Decision;
 use sloop_wire::types::CoreId;
 
 pub(super) use self::rollback::Rollback;
+use crate::assumptions::{self, MAX_CLOCK_OFFSET_MS};
 use crate::cluster::{Cluster, Env, NetworkFaults, PauseScope, SimNode};
 use crate::coverage::CoveragePoint;
 use crate::event::{Event, FaultEnd, NodeIndex, WorldEvent};
@@ -17,11 +19,25 @@ use crate::run_config::{FaultMix, MAX_DRIFT_PPM};
 /// Number of down or paused nodes from which 90% of further process faults are skipped.
 const MAX_DOWN: usize = 2;
 
-/// Maximum offset of a wall clock.
-const MAX_CLOCK_OFFSET_MS: i64 = 3_600_000;
-
 /// Chance per thousand that a node with an empty disk starts before its network is up.
 const OFFLINE_PER_MILLE: u64 = 250;
+
+/// A fault of a node's storage that destroys no data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DiskFault {
+    Slow,
+    Full,
+    SlowNode,
+    Hung,
+    CorruptMerkleTree,
+    WalFailure,
+}
+
+/// The disk faults, each as often as its weight.
+const DISK_FAULTS: [DiskFault; 12] = {
+    use DiskFault::{CorruptMerkleTree, Full, Hung, Slow, SlowNode, WalFailure};
+    [Slow, Slow, Slow, Slow, Full, Full, Full, SlowNode, SlowNode, Hung, CorruptMerkleTree, WalFailure]
+};
 
 /// Injects faults into a cluster. Some faults, such as a lost disk, need the operator to recover from them.
 pub(super) struct Faults<'a> {
@@ -158,16 +174,13 @@ impl Faults<'_> {
     fn inject_network_fault(&mut self) {
         let Some((node, peer)) = self.random_node_pair() else { return };
         if self.cluster.env.config.regions.is_some() && self.cluster.env.rng.per_mille(200) {
-            return self.cut_region(node);
+            return self.cut(self.cluster.links_of_region(node), node, CoveragePoint::RegionCut);
         }
-        match self.cluster.env.rng.below(10) {
+        match self.cluster.env.rng.below(13) {
+            10.. => self.cluster.env.awaits_forward = true,
             0 | 1 => self.cut(vec![(node, peer)], node, CoveragePoint::CutOneWay),
             2 | 3 => self.cut(vec![(node, peer), (peer, node)], node, CoveragePoint::CutTwoWays),
-            4 => {
-                let others = (0..self.cluster.nodes.len()).filter(|index| *index != node);
-                let links = others.flat_map(|index| [(node, index), (index, node)]).collect();
-                self.cut(links, node, CoveragePoint::Isolated);
-            }
+            4 => self.isolate(node),
             5 => {
                 self.cluster.start_fault(node, CoveragePoint::SlowLink);
                 self.cluster.record_fault(peer);
@@ -194,25 +207,35 @@ impl Faults<'_> {
         }
     }
 
+    /// Pauses the receiver of a forwarded write, or cuts off either node, so that the write runs late or twice.
+    pub(super) fn interrupt_forward(&mut self, from: NodeIndex, to: NodeIndex) {
+        if !self.cluster.is_injecting_faults || self.needs_healthy_peers() {
+            return;
+        }
+        self.cluster.env.coverage.hit(CoveragePoint::AfterForward);
+        match self.cluster.env.rng.below(4) {
+            0 if self.cluster.nodes[to].is_healthy() => {
+                self.cluster.pause(to, PauseScope::All);
+                self.cluster.end_fault_after(5, 4_000, FaultEnd::Resume(to));
+            }
+            1 => self.isolate(from),
+            2 => self.isolate(to),
+            _ => self.cut(vec![(to, from), (from, to)], to, CoveragePoint::CutTwoWays),
+        }
+    }
+
+    fn isolate(&mut self, node: NodeIndex) {
+        let others = (0..self.cluster.nodes.len()).filter(|index| *index != node);
+        let links = others.flat_map(|index| [(node, index), (index, node)]).collect();
+        self.cut(links, node, CoveragePoint::Isolated);
+    }
+
     fn cut(&mut self, links: Vec<(NodeIndex, NodeIndex)>, index: NodeIndex, fault: CoveragePoint) {
         self.cluster.start_fault(index, fault);
         for (_, peer) in &links {
             self.cluster.record_fault(*peer);
         }
         self.cluster.env.network.cut.extend(links.iter().copied());
-        self.cluster.end_fault_after(20, 4_000, FaultEnd::Reconnect(links));
-    }
-
-    /// Cuts off the region of a node, which must not affect local quorums.
-    fn cut_region(&mut self, index: NodeIndex) {
-        let links = self.cluster.links_of_region(index);
-        let env = &mut self.cluster.env;
-        env.coverage.hit(CoveragePoint::RegionCut);
-        env.log(|_| format!("-- n{index}: {}", CoveragePoint::RegionCut.name()));
-        for link in &links {
-            env.checker.model.record_link_fault(env.now, *link);
-        }
-        env.network.cut.extend(links.iter().copied());
         self.cluster.end_fault_after(20, 4_000, FaultEnd::Reconnect(links));
     }
 
@@ -231,35 +254,51 @@ impl Faults<'_> {
 
     fn inject_disk_fault(&mut self) {
         let Some(index) = self.random_node() else { return };
-        match self.cluster.env.rng.below(12) {
-            0 | 1 => self.slow_disk(index, Duration::from_millis(400)),
-            2 | 3 => self.slow_all_disks(),
-            4..7 => {
+        let fault = self.cluster.env.rng.pick(&DISK_FAULTS);
+        if self.cluster.env.rng.per_mille(if fault == DiskFault::Slow { 500 } else { 900 }) {
+            return self.break_disk(index, fault);
+        }
+        // The disks share a storage system. The operator may change the layout meanwhile.
+        self.cluster.env.coverage.hit(CoveragePoint::AllDisks);
+        for index in self.cluster.env.running() {
+            if self.cluster.nodes[index].paused.is_none() {
+                self.break_disk(index, fault);
+            }
+        }
+        if self.cluster.env.config.fault_mix.members > 0 {
+            self.operator.stage_random_change(self.cluster);
+        }
+    }
+
+    fn break_disk(&mut self, index: NodeIndex, fault: DiskFault) {
+        match fault {
+            DiskFault::Slow => self.slow_disk(index),
+            DiskFault::Full => {
                 self.cluster.start_fault(index, CoveragePoint::FullDisk);
                 self.cluster.nodes[index].store.is_full = true;
                 self.cluster.end_fault_after(20, 3_000, FaultEnd::FreeDisk(index));
             }
-            7 | 8 => {
+            DiskFault::SlowNode => {
                 self.cluster.start_fault(index, CoveragePoint::SlowNode);
                 let env = &mut self.cluster.env;
                 env.endpoints[index].extra_latency =
                     env.rng.duration(Duration::from_millis(1), Duration::from_millis(300));
                 self.cluster.end_fault_after(20, 2_000, FaultEnd::SpeedUp(index));
             }
-            9 => {
+            DiskFault::Hung => {
                 self.cluster.start_fault(index, CoveragePoint::StoreHang);
                 self.cluster.nodes[index].store.is_hung = true;
                 self.cluster.env.checker.model.nodes[index].has_hung_store = true;
                 self.cluster.end_fault_after(2_000, 20_000, FaultEnd::SpeedUp(index));
             }
-            10 => {
+            DiskFault::CorruptMerkleTree => {
                 self.cluster.start_fault(index, CoveragePoint::TreeCorruption);
                 self.cluster.kill(index, false);
                 let Cluster { env, nodes, .. } = &mut *self.cluster;
                 nodes[index].corrupt_merkle_tree(env);
                 self.cluster.end_fault_after(5, 500, FaultEnd::Restart(index));
             }
-            _ => {
+            DiskFault::WalFailure => {
                 self.cluster.start_fault(index, CoveragePoint::WalFailure);
                 let core = self.random_core(index);
                 self.cluster.nodes[index].fail_next_wal_write(core);
@@ -269,20 +308,11 @@ impl Faults<'_> {
         }
     }
 
-    fn slow_disk(&mut self, index: NodeIndex, max: Duration) {
+    fn slow_disk(&mut self, index: NodeIndex) {
+        let max = Duration::from_millis(self.cluster.env.rng.pick(&[400, 1_000]));
         self.cluster.start_fault(index, CoveragePoint::SlowDisk);
         self.cluster.nodes[index].store.fsync_delay = self.cluster.env.rng.duration(Duration::from_millis(1), max);
         self.cluster.end_fault_after(20, 2_000, FaultEnd::SpeedUp(index));
-    }
-
-    /// Slows down all disks, as if they shared a storage system. The operator may change the layout meanwhile.
-    fn slow_all_disks(&mut self) {
-        for index in self.cluster.env.running() {
-            self.slow_disk(index, Duration::from_secs(1));
-        }
-        if self.cluster.env.config.fault_mix.members > 0 {
-            self.operator.stage_random_change(self.cluster);
-        }
     }
 
     fn inject_clock_fault(&mut self) {
@@ -300,11 +330,13 @@ impl Faults<'_> {
         }
     }
 
-    /// Whether a node may lose data now. The other replicas must be intact, so this happens at most once before the
-    /// cluster is next quiescent. A run that saves the loss for a layout change starts one instead.
+    /// Whether a node may lose data now. A run that saves the loss for a layout change starts one instead.
     fn may_lose_data(&mut self) -> bool {
         let Env { checker, config, .. } = &self.cluster.env;
-        if checker.model.losses > 0 || self.operator.is_replacing() || self.rollback.is_some() {
+        if !assumptions::may_lose_data(config, self.cluster.losses)
+            || self.operator.is_replacing()
+            || self.rollback.is_some()
+        {
             return false;
         }
         let must_wait = config.loses_data_in_changes && !checker.model.is_changing();
@@ -317,7 +349,7 @@ impl Faults<'_> {
     /// Records that a node has lost data.
     fn count_loss(&mut self) {
         let env = &mut self.cluster.env;
-        env.checker.model.losses += 1;
+        self.cluster.losses += 1;
         if env.checker.model.is_changing() {
             env.coverage.hit(CoveragePoint::LossInChange);
         }
@@ -475,28 +507,31 @@ impl Faults<'_> {
         network.congested.remove(&(from, to));
         network.slow.remove(&(from, to));
         self.cluster.env.connect(from, to);
-        self.cluster.env.checker.model.record_link_fault(self.cluster.env.now, (from, to));
+        self.cluster.record_fault(from);
+        self.cluster.record_fault(to);
     }
 
     /// Ends all faults and stops the schedule.
     pub(super) fn end_all(&mut self) {
         self.cluster.is_injecting_faults = false;
+        self.cluster.are_faults_permanent = false;
         self.end_all_but(None);
+    }
+
+    fn heal_node(&mut self, index: NodeIndex) {
+        self.cluster.nodes[index].cancel_wal_failure();
+        for end in [FaultEnd::FreeDisk, FaultEnd::SpeedUp, FaultEnd::Resume, FaultEnd::Restart] {
+            self.end_fault(end(index));
+        }
     }
 
     /// Ends all faults, but does not restart the node `down`.
     fn end_all_but(&mut self, down: Option<NodeIndex>) {
-        for node in &mut self.cluster.nodes {
-            node.cancel_wal_failure();
-        }
         self.cluster.env.log(|_| "-- all faults end".to_owned());
         self.cluster.env.network = NetworkFaults::default();
         let nodes = self.cluster.nodes.len();
         for index in (0..nodes).filter(|index| Some(*index) != down) {
-            self.end_fault(FaultEnd::FreeDisk(index));
-            self.end_fault(FaultEnd::SpeedUp(index));
-            self.end_fault(FaultEnd::Resume(index));
-            self.end_fault(FaultEnd::Restart(index));
+            self.heal_node(index);
             if down.is_none() {
                 // A WAL write in flight may still fail.
                 self.cluster.end_fault_after(1_000, 3_000, FaultEnd::Restart(index));

@@ -8,7 +8,8 @@
 //!   coverage       counters of the faults and states that a run has reached
 //!   trace          the event log of a run
 //!   run_config     sizes, latencies and fault rates, drawn from the seed
-//!   checker        the model and the invariants
+//!   assumptions    the limits within which faults are injected
+//!   checker        the history of the clients, the model and the invariants
 //!   trace_format   one-line descriptions of messages
 //!   cluster        nodes, disks and the network
 //!   registers      the part of the workload that uses linearizable keys
@@ -18,6 +19,7 @@
 //!   operator       admin commands that change the membership
 //!   faults         fault injection
 //!   world          the event loop
+//!   liveness       the phase in which requests must succeed
 //!   run            the phases of a run, and sweeps (runs of many seeds)
 //!   scripts        short scripted tests
 //! ```
@@ -31,6 +33,7 @@ mod rng;
 pub mod coverage;
 pub mod trace;
 mod run_config;
+mod assumptions;
 mod checker;
 mod trace_format;
 mod cluster;
@@ -41,6 +44,7 @@ mod clients;
 mod operator;
 mod faults;
 mod world;
+mod liveness;
 pub mod run;
 #[cfg(test)]
 mod scripts;

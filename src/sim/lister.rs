@@ -26,10 +26,8 @@ pub(super) struct Lister {
 }
 
 impl Lister {
-    /// Creates a lister in half of the runs, and returns `None` in the others.
-    pub(super) fn new(client: usize, rng: &SimRng) -> Option<Lister> {
-        let mut rng = SimRng::new(rng.clone().next_u64());
-        rng.per_mille(500).then(|| Lister { client, rng, calls: 0, pending: None, next: None })
+    pub(super) fn new(client: usize, rng: &SimRng) -> Lister {
+        Lister { client, rng: SimRng::new(rng.clone().next_u64()), calls: 0, pending: None, next: None }
     }
 
     pub(super) fn start_request(&mut self, env: &mut Env) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sloop_protocol::membership::{AdminCommand, CommandError, CommandId};
 
+use crate::assumptions::{may_resume_removed_nodes, min_w};
 use crate::cluster::{Cluster, Env};
 use crate::coverage::CoveragePoint;
 use crate::event::{Event, FaultEnd, MembersEvent, NodeIndex, WorldEvent};
@@ -115,8 +116,8 @@ impl Operator {
             4 | 5 if members.len() > replication_factor.into() => (Goal::Leave(index), CoveragePoint::Leave),
             6 | 7 => (Goal::Weight(index, cluster.env.rng.between(1, 4) as u32), CoveragePoint::Weight),
             8 => (Goal::Zone(index, cluster.env.rng.below(3) as u32), CoveragePoint::Zone),
-            9 if members.len() >= cluster.env.config.min_w.into() => {
-                let n = cluster.env.rng.between(cluster.env.config.min_w.into(), members.len().min(5) as u64) as u8;
+            9 if members.len() >= min_w(&cluster.env.config).into() => {
+                let n = cluster.env.rng.between(min_w(&cluster.env.config).into(), members.len().min(5) as u64) as u8;
                 cluster.env.checker.model.replication_factors.insert(n);
                 (Goal::Replicas(n), CoveragePoint::Replicas)
             }
@@ -139,6 +140,9 @@ impl Operator {
     pub(super) fn poll(&mut self, cluster: &mut Cluster) {
         self.is_poll_scheduled = false;
         self.check_outcome(cluster);
+        if cluster.are_faults_permanent {
+            return;
+        }
         // A layout change that started earlier can override a staged removal or replacement, which must then be
         // committed again.
         self.must_commit |= !cluster.is_injecting_faults && (cluster.has_pending_removal() || cluster.has_lost_data());
@@ -241,7 +245,7 @@ impl Operator {
                 self.goals.retain(|other| ![Goal::Replace(index), Goal::Rejoin(index)].contains(other));
                 cluster.nodes[index].is_removed = true;
                 cluster.env.checker.model.nodes[index].is_removed = true;
-                if cluster.nodes[index].paused.is_some() {
+                if cluster.nodes[index].paused.is_some() && may_resume_removed_nodes(&cluster.env.config) {
                     cluster.end_fault_after(200, 4_000, FaultEnd::Resume(index));
                 } else {
                     // The node may have restarted meanwhile. The operator shuts it down.

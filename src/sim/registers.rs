@@ -10,8 +10,8 @@ use sloop_wire::message::{
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, OperationId, Value};
 
+use crate::checker::calls::ungrouped;
 use crate::checker::counter;
-use crate::checker::operations::ungrouped;
 use crate::cluster::Env;
 use crate::rng::SimRng;
 
@@ -93,6 +93,11 @@ impl Registers {
             _ => self.random_write(client, key, &mut env.rng),
         };
         self.complete(client, request, env)
+    }
+
+    /// Returns a key other than the lock, and a new value for it.
+    pub(super) fn random_entry(&mut self, rng: &mut SimRng) -> (Key, Value) {
+        (self.keys[1 + rng.index(KEYS - 1)].clone(), self.next_value(rng))
     }
 
     pub(super) fn compare_and_set(&mut self, client: usize, key: Key, env: &mut Env) -> Request {
@@ -256,7 +261,6 @@ fn delete(key: Key, mode: WriteMode) -> Request {
     Request::Delete(Delete { key, mode, operation: None, options: RequestOptions::default() })
 }
 
-/// Most values never expire, since one that may have expired explains almost any reply.
 fn random_expiry(rng: &mut SimRng) -> Option<Expiry> {
     rng.per_mille(150).then(|| Expiry::After(rng.pick(&[20, 200, 1_000])))
 }

@@ -8,9 +8,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_checker::Timestamp;
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::ring::{Liveness, View};
-use sloop_wire::message::{Get, Request, RequestOptions};
+use sloop_wire::message::{Get, Request};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, WallTime};
 
@@ -18,6 +19,7 @@ use crate::checker::{QuiescentState, Violation};
 use crate::cluster::{Env, PauseScope, SimNode};
 use crate::coverage::{Coverage, CoveragePoint};
 use crate::event::NodeIndex;
+use crate::liveness;
 use crate::rng::SimRng;
 use crate::run_config::{RunConfig, Scenario};
 use crate::trace::Trace;
@@ -40,6 +42,9 @@ const QUIET_PERIOD: Duration = Duration::from_millis(5_500);
 
 /// Maximum duration of a phase with a single paused or slow node.
 const PAUSE: Duration = Duration::from_secs(4);
+
+/// Time within which a request succeeds although one node has just failed.
+const FAILOVER_TIME: Duration = Duration::from_secs(1);
 
 /// Number of requests in a phase with a single paused or slow node.
 const CALLS_PER_PHASE: u64 = 60;
@@ -119,6 +124,7 @@ pub fn run(options: Options) -> Report {
         world.cluster.env.checker.report(now, invariant, message);
     }
     let env = &mut world.cluster.env;
+    env.checker.check_history(env.now);
     env.checker.record_coverage(&mut env.coverage);
     let violation = env.checker.violation.clone();
     let key = violation.as_ref().and_then(|violation| violation.key.as_ref());
@@ -193,9 +199,9 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
 }
 
 /// The name of a violated liveness invariant, and what failed to happen in time.
-type LivenessFailure = (&'static str, String);
+pub(super) type LivenessFailure = (&'static str, String);
 
-fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
+pub(super) fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
     if world.cluster.env.rng.per_mille(if has_only_linearizable_keys(world) { 50 } else { 750 }) {
         bootstrap(world)?;
     } else {
@@ -220,10 +226,18 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
         let calls = world.cluster.env.config.calls;
         world.clients.start(calls, &mut world.cluster.env);
         world.faults().start_schedule();
+        world.clients.are_erratic = world.cluster.is_injecting_faults;
         // Ignore a timeout: if no node replies, the clients take longer than this to finish.
         let _elapsed = world.wait(MAX_ROUND_TIME, |world| world.clients.are_done());
         if world.cluster.env.checker.violation.is_none() {
             world.clients.stop();
+            // A rollback needs all other nodes to be healthy.
+            if world.cluster.is_injecting_faults
+                && world.cluster.env.config.fault_mix.rollbacks == 0
+                && world.cluster.env.rng.per_mille(500)
+            {
+                liveness::serve_from_core(world);
+            }
             world.faults().end_all();
             quiesce(world)?;
         }
@@ -240,7 +254,11 @@ fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
     if world.cluster.env.config.fault_mix.losses > 0 && world.cluster.env.rng.per_mille(500) {
         restart_from_image(world)?;
     }
-    if has_process_faults && world.run(QUIET_PERIOD) { fail_one_node(world) } else { Ok(()) }
+    if has_process_faults && world.run(QUIET_PERIOD.max(world.cluster.env.config.quiet_period())) {
+        fail_one_node(world)
+    } else {
+        Ok(())
+    }
 }
 
 /// Checks that distance is not mistaken for failure: without faults, there is no hint, no fallback and no suspect.
@@ -285,7 +303,9 @@ fn fail_one_node(world: &mut World) -> Result<(), LivenessFailure> {
         world.cluster.start_fault(index, CoveragePoint::Crash);
         world.cluster.kill(index, false);
     }
-    run_clients(world);
+    let mut others = world.cluster.members();
+    others.retain(|other| *other != index);
+    liveness::require_success(world, &others, FAILOVER_TIME);
     world.cluster.resume(index);
     world.start(index);
     quiesce(world)
@@ -355,7 +375,7 @@ fn restart_from_image(world: &mut World) -> Result<(), LivenessFailure> {
     if !world.run(RESTORE_TIME + world.cluster.env.config.max_rtt()) || world.cluster.nodes[index].is_running() {
         return quiesce(world);
     }
-    // Linearizable keys do not survive an image from before a garbage collection (docs/concepts/guarantees.md).
+    // Linearizable keys do not survive an image from before a garbage collection (docs/internals/paxos.md).
     let Env { config, coverage, .. } = &world.cluster.env;
     let is_allowed = config.linearizable == 0 || coverage.hits(CoveragePoint::RoundAgree) == collections_before;
     let mut peers = world.cluster.nodes.iter().filter_map(|node| node.cluster_state());
@@ -476,8 +496,11 @@ fn quiesce(world: &mut World) -> Result<(), LivenessFailure> {
     let agreed = world.wait(QUIESCENCE_TIMEOUT, has_one_layout);
     require_finished(world, agreed, || format!("a layout change did not finish: {}", describe_layouts(world)))?;
     wait_for_quiescence(world)?;
-    read_all(world)?;
+    world.clients.finish_retries();
+    world.cluster.env.checker.history.timeline.quiescent.insert(Timestamp(world.cluster.env.now.0 - 1));
+    read_all(world);
     wait_for_quiescence(world)?;
+    world.cluster.losses = 0;
     if world.cluster.env.checker.violation.is_some() {
         return Ok(());
     }
@@ -509,34 +532,29 @@ fn describe_layouts(world: &World) -> String {
     (0..world.cluster.nodes.len()).filter_map(step).collect::<Vec<_>>().join(", ")
 }
 
-/// Checks that every key can be read.
-fn read_all(world: &mut World) -> Result<(), LivenessFailure> {
+/// Reads every key, which must succeed.
+fn read_all(world: &mut World) {
     let keys: Vec<_> = world.cluster.env.checker.model.keys.keys().cloned().collect();
-    let failures = |world: &World| {
-        let coverage = &world.cluster.env.coverage;
-        coverage.hits(CoveragePoint::QuorumNotMet) + coverage.hits(CoveragePoint::NoMajority)
-    };
-    for key in keys {
+    world.cluster.env.checker.history.must_succeed = true;
+    for keys in keys.chunks(world.cluster.env.config.clients) {
         // A violation stops the run, perhaps while a node is down.
         if world.cluster.env.checker.violation.is_some() {
             break;
         }
-        let node = random_member(world);
-        let options = RequestOptions { strict: true, ..RequestOptions::default() };
-        let request = Request::Get(Get { options, ..Get::new(key.clone()) });
-        let failures_before = failures(world);
-        world.clients.send(0, node, request, &mut world.cluster.env);
-        let replied = world.wait(Duration::from_secs(6), |world| world.clients.are_done());
-        require_finished(world, replied, || format!("a read of {key} at n{node} did not finish"))?;
-        if failures(world) > failures_before {
-            return Err(("liveness", format!("a read of {key} at n{node} failed in a healthy cluster")));
+        for (client, key) in keys.iter().enumerate() {
+            let node = random_member(world);
+            world.clients.send(client, node, Request::Get(Get::new(key.clone())), &mut world.cluster.env);
         }
+        let _elapsed = world.wait(Duration::MAX, |world| world.clients.are_done());
     }
-    Ok(())
+    world.cluster.env.checker.history.must_succeed = false;
 }
 
 /// Returns the reason why the cluster is not quiescent, if there is one.
 pub(super) fn pending_work(world: &World) -> Option<String> {
+    if world.cluster.env.now < world.clients.in_transit_until {
+        return Some("a request is in transit".to_owned());
+    }
     let members = world.cluster.members();
     for index in &members {
         let node = &world.cluster.nodes[*index];

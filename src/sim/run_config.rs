@@ -12,7 +12,7 @@ use sloop_store::wal::log::WalConfig;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::ClusterId;
 
-use crate::regions::Regions;
+use crate::regions::{LARGE_VALUE_BYTES, Regions};
 use crate::rng::SimRng;
 
 /// Maximum clock drift in parts per million: twenty times the rate at which the kernel slews a clock.
@@ -92,10 +92,11 @@ pub(crate) struct StoreSizes {
     pub max_write_bytes: usize,
     pub segment_bytes_min: u64,
     pub max_segment_bytes: u64,
+    pub dedup_capacity: u32,
 }
 
-/// Capacity of a shard's deduplication table. The invariants expect no evictions, so it exceeds what any run needs.
-pub(crate) const DEDUP_CAPACITY: u32 = 65_536;
+/// A capacity of the deduplication table that exceeds what any run needs.
+pub(crate) const AMPLE_DEDUP_CAPACITY: u32 = 65_536;
 
 /// Size from which the store keeps a key's values apart from its head. About half of the keys in a run reach it.
 pub(crate) const MIN_LARGE_SET_BYTES: usize = 112;
@@ -122,7 +123,7 @@ impl StoreSizes {
             flush_age: self.flush_age,
             max_log_bytes: self.max_log_bytes,
             min_large_set_bytes: MIN_LARGE_SET_BYTES,
-            dedup_capacity: DEDUP_CAPACITY,
+            dedup_capacity: self.dedup_capacity,
             retry_delay,
             ring,
             seed,
@@ -203,8 +204,8 @@ pub(crate) struct RunConfig {
     pub linearizable: u64,
     /// Whether the run includes the phases that slow down, pause or roll back a single node.
     pub has_single_node_phases: bool,
-    /// The smallest W that clients ask for.
-    pub min_w: u8,
+    /// Whether clients list keys.
+    pub has_lister: bool,
     /// Maximum interval between faults, or zero to inject none.
     pub fault_interval: Duration,
     /// Maximum number of concurrent faults.
@@ -252,6 +253,7 @@ impl RunConfig {
                 max_write_bytes: 8 * 1_024,
                 segment_bytes_min: 12 * kib,
                 max_segment_bytes: rng.pick(&[32, 64]) * kib,
+                dedup_capacity: if rng.per_mille(300) { 8 } else { AMPLE_DEDUP_CAPACITY },
             },
             background_rate: rng.pick(&[64 * kib, 1_024 * kib]),
             anti_entropy_interval: ms(rng.pick(&[1_000, 3_000, 5_000])),
@@ -260,26 +262,30 @@ impl RunConfig {
             tombstone_grace: ms(rng.pick(&[3_000, 3_000, 10_000, 3_600_000])),
             clients: 2 + rng.index(8),
             think_time: Duration::from_micros(rng.pick(&[500, 2_000, 8_000])),
-            keys: rng.pick(&[4, 12, 60]),
+            keys: rng.pick(&[2, 4, 12, 60]),
             calls: rng.between(300, 1_500),
             rounds: rng.between(1, 2),
             deletes: rng.pick(&[50, 150, 400]),
             expiring: rng.pick(&[0, 100, 300]),
             has_single_node_phases: true,
-            min_w: 1,
+            has_lister: rng.per_mille(500),
             fault_interval: ms(rng.pick(&[20, 60, 200])),
             max_faults: rng.pick(&[1, 2, 3, 5]),
-            fault_mix: FaultMix { processes: 8, network: 8, disks: 4, losses: 1, rollbacks: 0, clocks: 2, members: 3 },
+            fault_mix: FaultMix {
+                processes: 8,
+                network: 8,
+                disks: 4,
+                losses: 1,
+                rollbacks: 0,
+                clocks: rng.pick(&[0, 0, 2]),
+                members: 3,
+            },
             message_faults: (rng.below(20), rng.below(60), rng.below(20)),
             max_fault_time: Duration::from_secs(60),
             loses_data_in_changes: false,
             linearizable: rng.pick(&[0, 100, 200]),
         };
         config.adapt_to(scenario, rng);
-        if config.fault_mix.losses + config.fault_mix.rollbacks > 0 {
-            // With W = 1, an acknowledged write could be lost with a single disk.
-            config.min_w = 2;
-        }
         config
     }
 
@@ -421,12 +427,35 @@ impl RunConfig {
         let (losses, rollbacks) = if n == 1 { (0, 0) } else { rng.pick(&[(0, 0), (8, 0), (8, 0), (0, 8)]) };
         let (clocks, members) = (rng.pick(&[0, 2]), rng.pick(&[0, 2, 6]));
         self.fault_mix = FaultMix { processes: 8, network: 8, disks: 2, losses, rollbacks, clocks, members };
+        self.has_lister &= rollbacks == 0;
         self.loses_data_in_changes = members > 0 && rng.per_mille(800);
     }
 
     /// Returns the longest round trip between two regions, or zero on one site.
     pub(crate) fn max_rtt(&self) -> Duration {
         self.regions.map_or(Duration::ZERO, |regions| regions.max_rtt())
+    }
+
+    /// Returns the longest round trip for a message with a few large siblings.
+    pub(crate) fn max_exchange_time(&self) -> Duration {
+        let regions = self.regions.filter(|regions| regions.large_values > 0);
+        self.max_rtt() + regions.map_or(Duration::ZERO, |regions| regions.transmission_time(4 * LARGE_VALUE_BYTES))
+    }
+
+    /// Returns the time by which every node has noticed that a fault has started or ended. The failure detector slows
+    /// down with distance.
+    pub(crate) fn quiet_period(&self) -> Duration {
+        Duration::from_secs(5) + 20 * self.max_rtt()
+    }
+
+    /// Whether the clocks agree, and every node can tell how long a request has been in transit.
+    pub(crate) fn has_correct_clocks(&self) -> bool {
+        self.fault_mix.clocks == 0
+    }
+
+    /// Whether the deduplication tables are too small for the run.
+    pub(crate) fn evicts_operations(&self) -> bool {
+        self.store.dedup_capacity < AMPLE_DEDUP_CAPACITY
     }
 
     /// Returns the time after which the nodes of a new cluster have probed each other, and so know their round trips.

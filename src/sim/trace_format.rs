@@ -74,8 +74,9 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
                 false => format!("written as {dot} superseding {superseded}"),
             };
             let zones = if quorum.zones > 1 { format!(", {} zones", quorum.zones) } else { String::new() };
+            let degraded = if quorum.degraded { ", degraded" } else { "" };
             let (w, replicas, fallbacks) = (quorum.required, quorum.replicas, quorum.fallbacks);
-            format!("{result} (W {w}: {replicas} replicas, {fallbacks} fallbacks{zones})")
+            format!("{result} (W {w}: {replicas} replicas, {fallbacks} fallbacks{zones}{degraded})")
         }
         Ok(Reply::Edit(edited)) => {
             let result = match (edited.deduplicated, edited.applied) {
@@ -130,7 +131,6 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
         PeerRequest::Ping(_) => "ping".to_owned(),
         PeerRequest::Sending(key) => format!("still sending {key}"),
         PeerRequest::Fetch { key, .. } => format!("fetch {key}"),
-        PeerRequest::FindOperation { key, operation } => format!("find operation {:x} on {key}", operation.0),
         PeerRequest::Forward(forwarded) => format!("forward {}", self::request(forwarded)),
         PeerRequest::Compare(compare) => match compare.level {
             TreeLevel::Root => format!("compare {} partitions", compare.partitions.len()),
@@ -154,8 +154,7 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
 
 pub(super) fn peer_response(response: &PeerResponse) -> String {
     match response {
-        PeerResponse::Stored | PeerResponse::Report(None) => "stored".to_owned(),
-        PeerResponse::Report(Some(stored)) => format!("stored, and has {}", versions(stored)),
+        PeerResponse::Stored => "stored".to_owned(),
         PeerResponse::Replaced { versions: stored, .. } => {
             format!("has {}, and knows that the operation was replaced", versions(stored))
         }

@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use sloop_wire::ring::Ring;
-
 use crate::clients::Clients;
 use crate::cluster::Cluster;
-use crate::event::{Event, NodeIndex, WorldEvent};
+use crate::event::{Event, FaultEnd, NodeIndex, WorldEvent};
 use crate::faults::{Faults, Rollback};
 use crate::operator::Operator;
 use crate::rng::SimRng;
@@ -26,7 +24,7 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new(rng: SimRng, config: RunConfig, trace: Trace) -> World {
-        let clients = Clients::new(config.clients, Ring::new(config.partitions), &rng);
+        let clients = Clients::new(&config, &rng);
         World { cluster: Cluster::new(rng, config, trace), clients, operator: Operator::default(), rollback: None }
     }
 
@@ -72,8 +70,17 @@ impl World {
             Event::World(WorldEvent::NextFault) => self.faults().inject_next(),
             Event::World(WorldEvent::EndFault(end)) => {
                 self.cluster.active_faults -= 1;
+                if self.cluster.are_faults_permanent {
+                    return;
+                }
+                if let FaultEnd::Reconnect(links) = &end
+                    && let Some((node, _)) = links.first()
+                {
+                    self.clients.read_at(*node, &mut self.cluster.env);
+                }
                 self.faults().end_fault(end);
             }
+            Event::World(WorldEvent::Forwarded(from, to)) => self.faults().interrupt_forward(from, to),
             Event::World(WorldEvent::Reconnect(from, to)) => self.cluster.env.connect(from, to),
             Event::World(WorldEvent::CheckLinks(index)) => self.cluster.check_links(index),
             Event::World(WorldEvent::RollBack) => self.faults().continue_rollback(),

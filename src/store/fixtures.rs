@@ -51,7 +51,15 @@ pub fn wal_config(max_write: usize, segment: RangeInclusive<usize>) -> WalConfig
 
 /// Returns a write that replaces all versions of a key. `None` is a delete.
 pub fn blind_write(value: Option<Value>, written_at: WallTime) -> Write {
-    Write { value, supersedes: Supersedes::All, operation: None, is_retry: false, written_at, expires_at: None }
+    Write {
+        value,
+        supersedes: Supersedes::All,
+        operation: None,
+        is_retry: false,
+        replicas_read: 0,
+        written_at,
+        expires_at: None,
+    }
 }
 
 pub fn key(name: &str) -> Key {

@@ -38,7 +38,13 @@ impl InMemoryShard {
     }
 
     /// Passes a request to the shard. The reply is ready at once, unless the request waits for a key to become absent.
-    pub fn submit(&mut self, now: Now, request: Request) -> oneshot::Receiver<Outcome> {
+    pub fn submit(&mut self, now: Now, mut request: Request) -> oneshot::Receiver<Outcome> {
+        // The shard would hold back an early retry. As the only replica, it recognizes one without the flag.
+        if request.key().is_some_and(|key| !key.is_linearizable())
+            && let Some(options) = request.options_mut()
+        {
+            options.retry = false;
+        }
         self.requests += 1;
         let id = RequestId(self.requests);
         let (responder, reply) = oneshot::channel();

@@ -90,3 +90,7 @@ pub const MAX_TTL: Duration = Duration::from_secs(100 * 365 * 86_400);
 const _: () = assert!(MAX_VALUE_BYTES + MAX_KEY_BYTES < MAX_VERSION_SET_BYTES);
 const _: () = assert!(DEFAULT_PARTITIONS.is_power_of_two() && MAX_PARTITIONS.is_power_of_two());
 const _: () = assert!(DEFAULT_PARTITIONS <= MAX_PARTITIONS && MAX_NODES <= u16::MAX as usize);
+
+/// A coordinator holds back the retry of a blind write until this long after the first attempt was sent. Whatever a
+/// client writes after the acknowledgement is then clearly later than the operation, and no late attempt replaces it.
+pub const MIN_RETRY_AGE: Duration = Duration::from_millis(25);

@@ -69,6 +69,9 @@ pub struct RequestOptions {
     /// Marks the request as a retry. The coordinator then creates a version only if none of the replicas that it asks
     /// has seen an earlier attempt.
     pub retry: bool,
+    /// For a write to an ordinary key, the milliseconds since its first attempt was sent. The write's timestamp and TTL
+    /// count from then, and a blind write keeps the values that were written since.
+    pub age_ms: u32,
     /// The timeout in milliseconds, from the arrival of the request.
     pub timeout_ms: u32,
     /// The maximum staleness that a read accepts, in milliseconds, or [`RequestOptions::ANY_STALENESS`]. With `None`, R
@@ -95,8 +98,7 @@ pub struct SendTime {
 /// The expiry of a value, as specified by the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiry {
-    /// A time to live in milliseconds, from [`MIN_TTL`] to [`MAX_TTL`]. It starts when the coordinator creates the
-    /// version.
+    /// A time to live in milliseconds, from [`MIN_TTL`] to [`MAX_TTL`]. It starts at the write's timestamp.
     After(u64),
     /// An absolute expiry time, which must be in the future and at most [`MAX_TTL`] from now.
     At(WallTime),
@@ -356,7 +358,8 @@ pub struct QuorumReport {
     pub zones: u8,
     /// Whether the coordinator sent a hedged request.
     pub hedged: bool,
-    /// Whether fewer than R replicas responded, which the read's staleness bound allowed.
+    /// For a read, whether fewer than R replicas responded, which its staleness bound allowed. For a blind write,
+    /// whether it may have left earlier values as siblings.
     pub degraded: bool,
     /// The staleness bound of a read: it reflects every write that W replicas had acknowledged more than this many
     /// milliseconds earlier. 0 if enough replicas responded, and `None` if no bound is known
@@ -376,7 +379,7 @@ pub struct Sibling {
     pub dot: Dot,
     /// The value.
     pub value: Value,
-    /// When the coordinator created the version, in cluster time.
+    /// When the write was first sent, in cluster time.
     pub written_at: WallTime,
     /// When the value expires; `None` for never.
     pub expires_at: Option<WallTime>,
@@ -407,15 +410,14 @@ pub struct WriteResult {
     pub context: Bytes,
     /// The versions that the write replaced. Empty if `deduplicated` is set.
     pub superseded: DotList,
-    /// When the coordinator created the version, in cluster time. 0 if `dot` is [`Dot::NONE`].
+    /// When the write was first sent, in cluster time. 0 if `dot` is [`Dot::NONE`].
     pub written_at: WallTime,
     /// When the value expires; `None` for never.
     pub expires_at: Option<WallTime>,
     /// Whether an earlier attempt with the same operation id performed the write. Never set on a first attempt.
     pub deduplicated: bool,
-    /// Whether the cluster may have created more than one version for this write. The write still takes effect only
-    /// once, but `superseded` may omit versions that it replaced, and other replies may report it under a different
-    /// dot.
+    /// Whether the write was sent more than once, so that another attempt may create a second version. `superseded` may
+    /// then omit versions, and the value can return as a sibling (docs/concepts/guarantees.md).
     pub incomplete: bool,
     /// The quorum that the write achieved.
     pub quorum: QuorumReport,
@@ -442,7 +444,7 @@ pub struct VersionInfo {
     pub node: String,
     /// The value; `None` for a tombstone.
     pub value: Option<Value>,
-    /// When the coordinator created the version, in cluster time.
+    /// When the write was first sent, in cluster time.
     pub written_at: WallTime,
     /// When the value expires, or has expired; `None` for never.
     pub expires_at: Option<WallTime>,
@@ -698,6 +700,13 @@ impl Request {
     #[inline]
     pub fn time_left(&self, waited: Duration) -> Result<Duration, ServerError> {
         self.options().time_left(waited)
+    }
+
+    /// Adds a wait that is not deducted from the deadline to the [age](RequestOptions::age_ms) of a PUT or DELETE.
+    pub fn add_age(&mut self, waited: Duration) {
+        if let Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) = self {
+            options.age_ms = options.age_ms.saturating_add(u32::try_from(waited.as_millis()).unwrap_or(u32::MAX));
+        }
     }
 
     /// Returns the value that a PUT or an edit carries.

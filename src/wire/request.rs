@@ -3,8 +3,8 @@
 //! ```text
 //! kind  body
 //! 0x01  get       key, options, if 32: context (which the reply must include)
-//! 0x02  put       key, options, mode, operation, value
-//! 0x03  delete    key, options, mode, operation
+//! 0x02  put       key, options, if 32: age_ms u32, mode, operation, value
+//! 0x03  delete    key, options, if 32: age_ms u32, mode, operation
 //! 0x04  siblings  key
 //! 0x05  keys      partition u16, prefix length u16, prefix, after length u16 (0 none), after, limit u16, options
 //! 0x06  batch     count u32, repeated: kind u8 (0x01 or 0x02), body
@@ -16,7 +16,7 @@
 //! 0x0d  group     key, options, operation, count u32, repeated: kind u8 (0x01, 0x02 or 0x0b), body; between nodes only
 //!
 //! key       = length u16, bytes
-//! options   = quorum u8, flags u8 (1 strict, 2 retry, 4 staleness, 8 time to live, 16 expiry, 32 after: a get only,
+//! options   = quorum u8, flags u8 (1 strict, 2 retry, 4 staleness, 8 time to live, 16 expiry, 32 see above,
 //!             64 send time, 128 names), timeout_ms u32, if 4: max_staleness_ms u32, if 8: ttl_ms u64,
 //!             if 16: expires_at u64, if 64: sent_at_ms u32, max_delay_ms u16
 //! mode      = 0 u8 (blind) | 1 u8 (sibling) | 2 u8, context | 3 u8 (if unchanged), context | 4 u8 (if absent)
@@ -62,6 +62,8 @@ const STALENESS: u8 = 4;
 const TTL: u8 = 8;
 const EXPIRY: u8 = 16;
 const AFTER: u8 = 32;
+/// Only puts and deletes have this flag, and only gets have [`AFTER`].
+const AGE: u8 = 32;
 const SEND_TIME: u8 = 64;
 const NAMES: u8 = 128;
 
@@ -71,6 +73,9 @@ const OPTIONS_BYTES: usize = 6;
 
 /// Size of the optional [`SendTime`] of a request, in bytes.
 pub const SEND_TIME_BYTES: usize = 4 + 2;
+
+/// Size of the optional [`RequestOptions::age_ms`] of a put or delete, in bytes.
+pub const AGE_BYTES: usize = 4;
 
 /// Maximum total size of the requests in a batch, as measured by [`request_bytes`].
 pub const MAX_BATCH_BYTES: usize = MAX_REQUEST_FRAME_BYTES - FRAME_HEADER_BYTES - 4;
@@ -132,7 +137,8 @@ pub fn encode_request(
 /// Returns the encoded size of a request within a batch. Clients use it to split batches into frames.
 pub fn request_bytes(request: &Request) -> usize {
     let key = 2 + request.key().map_or(0, |key| key.as_bytes().len());
-    let RequestOptions { max_staleness_ms, expiry, send_time, .. } = request.options();
+    let RequestOptions { max_staleness_ms, expiry, send_time, age_ms, .. } = request.options();
+    let age = if age_ms > 0 { AGE_BYTES } else { 0 };
     let options = OPTIONS_BYTES
         + max_staleness_ms.map_or(0, |_| 4)
         + expiry.map_or(0, |_| 8)
@@ -146,8 +152,8 @@ pub fn request_bytes(request: &Request) -> usize {
     };
     1 + match request {
         Request::Get(get) => key + options + get.after.as_ref().map_or(0, |after| 4 + after.len()),
-        Request::Put(put) => key + options + write_bytes(&put.mode) + 4 + put.value.len(),
-        Request::Delete(delete) => key + options + write_bytes(&delete.mode),
+        Request::Put(put) => key + options + age + write_bytes(&put.mode) + 4 + put.value.len(),
+        Request::Delete(delete) => key + options + age + write_bytes(&delete.mode),
         Request::Edit(edit) => {
             let change = match &edit.change {
                 Change::Touch(_) => 1,
@@ -183,7 +189,7 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
         Request::Put(put) => {
             out.put_u8(PUT);
             put_key(out, &put.key);
-            put_options(out, put.options, 0);
+            put_write_options(out, put.options);
             put_write_mode(out, &put.mode);
             put_operation(out, put.operation.as_ref());
             put_bytes32(out, put.value.as_bytes());
@@ -191,7 +197,7 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
         Request::Delete(delete) => {
             out.put_u8(DELETE);
             put_key(out, &delete.key);
-            put_options(out, delete.options, 0);
+            put_write_options(out, delete.options);
             put_write_mode(out, &delete.mode);
             put_operation(out, delete.operation.as_ref());
         }
@@ -268,14 +274,14 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
         }
         PUT => Request::Put(Put {
             key: from.key()?,
-            options: get_options(from, 0)?.0,
+            options: get_write_options(from)?,
             mode: get_write_mode(from)?,
             operation: from.operation()?,
             value: from.value()?,
         }),
         DELETE => Request::Delete(Delete {
             key: from.key()?,
-            options: get_options(from, 0)?.0,
+            options: get_write_options(from)?,
             mode: get_write_mode(from)?,
             operation: from.operation()?,
         }),
@@ -359,6 +365,7 @@ fn get_options(from: &mut Reader, extra_flags: u8) -> Result<(RequestOptions, u8
         quorum,
         strict: flags & STRICT != 0,
         retry: flags & RETRY != 0,
+        age_ms: 0,
         replica_names: flags & NAMES != 0,
         timeout_ms: from.u32("timeout")?,
         max_staleness_ms: if flags & STALENESS == 0 { None } else { Some(from.u32("staleness")?) },
@@ -373,6 +380,20 @@ fn get_options(from: &mut Reader, extra_flags: u8) -> Result<(RequestOptions, u8
         },
     };
     Ok((options, flags & extra_flags))
+}
+
+#[inline(always)]
+fn put_write_options(out: &mut BytesMut, options: RequestOptions) {
+    put_options(out, options, flag(options.age_ms > 0, AGE));
+    if options.age_ms > 0 {
+        out.put_u32_le(options.age_ms);
+    }
+}
+
+#[inline(always)]
+fn get_write_options(from: &mut Reader) -> Result<RequestOptions> {
+    let (options, flags) = get_options(from, AGE)?;
+    Ok(RequestOptions { age_ms: if flags & AGE == 0 { 0 } else { from.u32("age")? }, ..options })
 }
 
 fn put_write_mode(out: &mut BytesMut, mode: &WriteMode) {

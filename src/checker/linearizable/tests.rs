@@ -3,8 +3,16 @@ use rand_xoshiro::SplitMix64;
 
 use super::*;
 
+fn check(operations: &[Operation]) -> Result<(), Unexplained> {
+    super::check(operations, Duration::from_millis(1))
+}
+
+fn lease(ttl_ms: u64) -> Request {
+    Request::Put { value: "1".to_owned(), condition: Condition::Always, ttl_ms: Some(ttl_ms), keeps_ttl: false }
+}
+
 fn put_if(value: &str, condition: Condition) -> Request {
-    Request::Put { value: value.to_owned(), condition, expires: false }
+    Request::Put { value: value.to_owned(), condition, ttl_ms: None, keeps_ttl: false }
 }
 
 fn put(value: &str) -> Request {
@@ -12,7 +20,7 @@ fn put(value: &str) -> Request {
 }
 
 fn add(delta: i64) -> Request {
-    Request::Add { delta, expires: false }
+    Request::Add { delta, ttl_ms: None }
 }
 
 const DELETE: Request = Request::Delete { condition: Condition::Always };
@@ -119,11 +127,30 @@ fn unknown_write_applies_once_after_its_start() {
 
 #[test]
 fn only_values_with_a_ttl_may_vanish() {
-    let lease = Request::Put { value: "1".to_owned(), condition: Condition::Always, expires: true };
+    let lease = lease(1);
     let history = [written(0, 1, lease.clone(), 10), added(2, 3, 1, "2", 20), read(4, 5, "", 0), read(6, 7, "2", 20)];
     assert_last_violates(&history);
-    let persist = Request::Touch { expires: false };
+    let persist = Request::Touch { ttl_ms: None };
     assert_last_violates(&[written(0, 1, lease, 10), written(2, 3, persist, 20), read(4, 5, "", 0)]);
+}
+
+#[test]
+fn values_expire_within_the_clock_error() {
+    let put = || written(0, 100, lease(10), 10);
+    assert_last_violates(&[put(), read(8_000, 9_000, "", 0), read(8_000, 8_999, "", 0)]);
+    assert_last_violates(&[put(), read(11_100, 12_000, "1", 10), read(11_101, 12_000, "1", 10)]);
+    assert_eq!(check(&[unknown(0, lease(10)), read(50_000, 50_001, "1", 10)]), Ok(()), "it may have run late");
+}
+
+#[test]
+fn later_writes_keep_or_replace_the_ttl() {
+    let keep = Request::Put { value: "1".to_owned(), condition: Condition::Always, ttl_ms: None, keeps_ttl: true };
+    let extend = Request::Touch { ttl_ms: Some(30) };
+    for (request, has_expired) in [(keep, true), (add(0), true), (extend, false), (put("1"), false)] {
+        let passes = |last| check(&[written(0, 1, lease(10), 10), written(2, 3, request.clone(), 20), last]).is_ok();
+        assert_eq!(passes(read(20_000, 20_001, "", 0)), has_expired, "{request:?}");
+        assert_eq!(passes(read(20_000, 20_001, "1", 20)), !has_expired, "{request:?}");
+    }
 }
 
 /// Runs random requests against a sequential register, and records them with overlapping times and lost replies.

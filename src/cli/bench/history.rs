@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread::{Builder, JoinHandle};
+use std::time::Duration;
 
 use sloop_checker::{Event, Timestamp, jsonl};
 use sloop_loadgen::recorder::{Recorder, UNIQUE_BYTES};
@@ -26,7 +27,12 @@ pub(super) struct HistoryWriter {
 
 impl HistoryWriter {
     /// Creates the file. Fails if it exists, or if values of this size are too short to be unique.
-    pub(super) fn create(path: &str, value_bytes: usize) -> Result<HistoryWriter, CliError> {
+    pub(super) fn create(
+        path: &str,
+        value_bytes: usize,
+        quorum: u8,
+        ttl: Option<Duration>,
+    ) -> Result<HistoryWriter, CliError> {
         if value_bytes < UNIQUE_BYTES {
             let reason = format!("with --history, values are unique, and have at least {UNIQUE_BYTES} bytes");
             return Err(CliError::usage(format!("--value-size {value_bytes}: {reason}")));
@@ -38,7 +44,7 @@ impl HistoryWriter {
         let prefix = prefix(getrandom::u64().map_err(|error| CliError::failure(error.to_string()))?);
         Ok(HistoryWriter {
             path: path.to_owned(),
-            recorder: Recorder::new(sender, sloop_loadgen::now()),
+            recorder: Recorder::new(sender, sloop_loadgen::now(), quorum, ttl),
             writer,
             prefix,
         })

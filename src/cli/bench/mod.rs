@@ -41,7 +41,9 @@ impl Bench {
         if !config.ignored.is_empty() {
             print_stderr(&format!("sloop: note: {}: ignored properties: {}", self.workload, config.ignored.join(", ")));
         }
-        let create = |path: &String| HistoryWriter::create(path, config.workload.value_bytes);
+        let quorum = self.quorum.unwrap_or(0);
+        let create =
+            |path: &String| HistoryWriter::create(path, config.workload.value_bytes, quorum, config.requests.ttl);
         let history = self.history.as_ref().map(create).transpose()?;
         let done = self.run_phases(&config, &codec, history.as_ref());
         history.map_or(Ok(()), HistoryWriter::finish)?;

@@ -156,9 +156,6 @@ impl Bench {
 
     fn ttl(&self) -> Result<Option<Duration>, CliError> {
         let Some(text) = &self.ttl else { return Ok(None) };
-        if self.history.is_some() {
-            return Err(CliError::usage("--ttl and --history: choose one, because a history cannot record expiry"));
-        }
         let ttl = parse_duration_arg("--ttl", text)?;
         if !(MIN_TTL..=MAX_TTL).contains(&ttl) {
             return Err(CliError::usage(format!("--ttl {text}: choose 1 ms to 100 years")));
@@ -303,12 +300,11 @@ mod tests {
 
     #[test]
     fn invalid_options_are_usage_errors() {
-        let cases: [(&[&str], &str); 13] = [
+        let cases: [(&[&str], &str); 12] = [
             (&["--workload", "=cas", "--pipeline", "2"], "--pipeline does not apply to --workload =cas"),
             (&["--workload", "e"], "--workload e: choose put, get, a, b, c, d, f, sessions, =get, =cas, =add, or"),
             (&["--distribution", "even"], "--distribution even: choose uniform, zipfian, latest"),
             (&["--ttl", "0ms"], "--ttl 0ms: choose 1 ms to 100 years"),
-            (&["--ttl", "1m", "--history", "h"], "--ttl and --history: choose one"),
             (&["--keys", "0"], "--keys 0: choose 1 to 500000000000"),
             (&["--value-size", "11MiB"], "--value-size 11534336: choose 0 to 10485760"),
             (&["--value-size", "much"], "--value-size much: "),

@@ -148,6 +148,9 @@ async fn write(
     if replaced > 1 {
         result.notes.push(format!("replaced {replaced} values from concurrent writes"));
     }
+    if written.quorum.degraded {
+        result.notes.push("the write was degraded, so earlier values may remain as siblings".to_owned());
+    }
     Ok(result)
 }
 

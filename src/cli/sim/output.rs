@@ -169,7 +169,7 @@ impl ViolationReport {
         let key = violation.key.as_ref().map_or(String::new(), |key| format!(", key {key}"));
         let events: String = events.iter().map(|event| format!("{event}\n")).collect();
         format!(
-            "\n{} (docs/concepts/guarantees.md) at {} s of virtual time{key}\n  {}\n\n\
+            "\n{} (docs/internals/simulation.md) at {} s of virtual time{key}\n  {}\n\n\
              events before it:\n{events}\nall events: \
              {repeat}\n",
             self.headline(),

@@ -48,6 +48,7 @@ async fn retried_batch_is_deduplicated() {
     let (node, client) = start_node().await;
     node.inject(Fault::DropResponse).await;
     for written in client.put_many([("a", "1"), ("b", "2")]).await {
-        assert!(written.unwrap().deduplicated);
+        let written = written.unwrap();
+        assert!(written.deduplicated && written.incomplete);
     }
 }

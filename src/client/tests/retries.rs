@@ -99,3 +99,40 @@ async fn per_request_deadline_overrides_default() {
     let error = client.get("a").deadline(Duration::from_millis(50)).await.unwrap_err();
     assert_eq!(error, Error::Deadline { waited: Duration::from_millis(50) });
 }
+
+#[tokio::test]
+async fn write_is_incomplete_if_another_attempt_may_run() {
+    let (node, client) = start_node().await;
+    for (key, fault, is_incomplete) in [
+        ("a", Fault::None, false),
+        ("a", Fault::Reject(ServerError::overloaded()), false),
+        ("a", Fault::DropRequest, true),
+        ("=a", Fault::DropRequest, false),
+    ] {
+        node.inject(fault).await;
+        assert_eq!(client.put(key, "1").await.unwrap().incomplete, is_incomplete, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn retry_has_the_timestamp_of_the_first_attempt() {
+    let (node, client) = start_node().await;
+    node.inject(Fault::Reject(ServerError::Overloaded { retry_after_ms: 100 })).await;
+    let retried = client.put("a", "1").await.unwrap();
+    let next = client.put("b", "1").await.unwrap();
+    assert!(retried.written_at.0 + 100 <= next.written_at.0, "{retried:?}, {next:?}");
+}
+
+#[tokio::test]
+async fn hedge_has_the_timestamp_of_the_first_attempt() {
+    let (cluster, client) = start_cluster(3, 1, |config| config.hedge_percent = 100).await;
+    // These requests open the connections to the other nodes.
+    for n in 0..100 {
+        client.get(format!("key {n}")).await.unwrap();
+    }
+    cluster.inject(Fault::Ignore).await;
+    let hedged = client.put("a", "1").await.unwrap();
+    let next = client.put("b", "1").await.unwrap();
+    assert!(hedged.quorum.hedged && hedged.incomplete, "{hedged:?}");
+    assert!(hedged.written_at.0 + 50 <= next.written_at.0, "{hedged:?}, {next:?}");
+}

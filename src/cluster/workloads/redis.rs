@@ -92,13 +92,13 @@ impl Client {
 /// Returns a random command on the key `name`, and the request that stands for it in the history.
 fn choose_command(worker: &mut Worker, name: &str, is_read_only: bool) -> (String, Request) {
     let value = unique_number(worker);
-    let put = |condition| Request::Put { value: value.clone(), condition, expires: false };
+    let put = |condition| Request::Put { value: value.clone(), condition, ttl_ms: None, keeps_ttl: false };
     match if is_read_only { 0 } else { worker.rng.below(10) } {
         0..3 => (format!("GET {name}"), Request::Get),
         3 => (format!("SET {name} {value}"), put(Condition::Always)),
         4..6 => (format!("SETNX {name} {value}"), put(Condition::Revision(0))),
         6 => (format!("DEL {name}"), Request::Delete { condition: Condition::Exists }),
-        _ => (format!("INCR {name}"), Request::Add { delta: 1, expires: false }),
+        _ => (format!("INCR {name}"), Request::Add { delta: 1, ttl_ms: None }),
     }
 }
 

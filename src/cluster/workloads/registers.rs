@@ -33,7 +33,7 @@ pub(super) async fn step(worker: &mut Worker, prefix: &str) {
         _ if !is_linearizable => (Condition::Always, WriteMode::Blind),
         2..7 if is_counter => {
             let delta = 1 + worker.rng.below(2) as i64;
-            return worker.call(&key, Request::Add { delta, expires: false }, WriteMode::Blind).await;
+            return worker.call(&key, Request::Add { delta, ttl_ms: None }, WriteMode::Blind).await;
         }
         2..4 => (Condition::Revision(0), WriteMode::Absent),
         4 | 7 => (Condition::Always, WriteMode::Blind),
@@ -46,7 +46,7 @@ pub(super) async fn step(worker: &mut Worker, prefix: &str) {
     let request = if !is_counter && mode != WriteMode::Absent && worker.rng.below(3) == 0 {
         Request::Delete { condition }
     } else {
-        Request::Put { value: unique_number(worker), condition, expires: false }
+        Request::Put { value: unique_number(worker), condition, ttl_ms: None, keeps_ttl: false }
     };
     worker.call(&key, request, mode).await;
 }

@@ -184,10 +184,11 @@ impl AppState {
 
     /// Sends a key-value request to its shard, if the requester's access token permits it. A write is not sent if its
     /// client has given up, and that of a linearizable key is withdrawn if the client does so later.
-    pub(super) async fn request(&self, requester: &Requester, request: KeyRequest) -> Outcome {
+    pub(super) async fn request(&self, requester: &Requester, mut request: KeyRequest) -> Outcome {
         requester.check(&request)?;
         if request.is_write() {
             requester.socket.check(&request)?;
+            request.add_age(requester.socket.lock().client_status.waited());
         }
         let workers = self.node.workers.for_tenant(requester.tenant());
         let is_withdrawable = request.is_write() && request.key().is_some_and(Key::is_linearizable);

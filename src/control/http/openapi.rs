@@ -173,7 +173,9 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         parameter("header", "If-Match", "ETags: respond with 412 unless one of them is current", &string),
     ];
     let read_parameters = [vec![key.clone()], request_options("r"), read_options].concat();
+    let age = json!({"type": "integer", "minimum": 0, "maximum": u32::MAX, "default": 0});
     let write_options = vec![
+        parameter("query", "age_ms", "for a retry, the milliseconds since the first attempt was sent", &age),
         parameter("header", "X-Sloop-Context", "the same as context in the body", &nonempty),
         parameter("header", "X-Sloop-Op-Id", "the same as opId in the body", &matching(OPERATION_ID)),
         parameter("header", "If-Match", "one ETag: write only if the = key has not changed since", &string),

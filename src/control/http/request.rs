@@ -137,17 +137,21 @@ pub(super) fn options_among<'a>(
 ) -> Result<RequestOptions> {
     let mut options =
         RequestOptions { timeout_ms: deadline(headers)?, expiry: expiry(headers)?, ..RequestOptions::default() };
+    let is_write = quorum == "w";
     for (name, value) in parameters {
         match name {
             "deadline_ms" => options.timeout_ms = number(name, value, u32::MAX)?,
             "consistency" => options.strict = either_of(name, value, ["sloppy", "strict"])?,
             "retry" => options.retry = either_of(name, value, ["false", "true"])?,
+            "age_ms" if is_write && value == "0" => options.age_ms = 0,
+            "age_ms" if is_write => options.age_ms = number(name, value, u32::MAX)?,
             "stale_ms" if value == "any" => options.max_staleness_ms = Some(RequestOptions::ANY_STALENESS),
             "stale_ms" => options.max_staleness_ms = Some(number(name, value, u32::MAX - 1)?),
             _ if name == quorum => options.quorum = parse_quorum(name, value)?,
             _ => {
+                let age = if is_write { "age_ms, " } else { "" };
                 let others = "deadline_ms, stale_ms, consistency and retry";
-                return Err(unknown_parameter(name, &format!("{parsed}{quorum}, {others}")));
+                return Err(unknown_parameter(name, &format!("{parsed}{quorum}, {age}{others}")));
             }
         }
     }

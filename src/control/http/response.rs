@@ -112,7 +112,7 @@ pub(super) struct AbsentResponse {
 #[serde(rename = "Sibling", rename_all = "camelCase")]
 struct SiblingJson<'a> {
     value_base64: Base64<'a>,
-    /// Time of the write by the coordinator's clock, in milliseconds since the Unix epoch.
+    /// When the write was first sent, in milliseconds since the Unix epoch.
     lww_millis: u64,
     /// Expiry time in milliseconds since the Unix epoch, or null if the value never expires.
     expires_at_millis: Option<u64>,
@@ -127,7 +127,7 @@ pub(super) struct WriteResponse<'a> {
     ok: bool,
     /// Whether the write was a delete.
     tombstone: bool,
-    /// Time of the write by the coordinator's clock, in milliseconds since the Unix epoch.
+    /// When the write was first sent, in milliseconds since the Unix epoch.
     lww_millis: u64,
     /// Expiry time in milliseconds since the Unix epoch, or null if the value never expires.
     expires_at_millis: Option<u64>,
@@ -144,7 +144,7 @@ pub(super) struct WriteResponse<'a> {
     superseded: Vec<String>,
     /// Whether an earlier attempt with the same operation ID had already performed the write.
     deduplicated: bool,
-    /// Whether the cluster may have created more than one version for this write, so that `superseded` may lack some.
+    /// Whether the write was sent more than once: `superseded` may be partial, and the value can return as a sibling.
     incomplete: bool,
     #[serde(with = "QuorumReportJson")]
     level: QuorumReport,
@@ -217,7 +217,7 @@ struct QuorumReportJson {
     zones: u8,
     /// Whether the request was hedged because the first replicas were slow.
     hedged: bool,
-    /// Whether the read used fewer than R replicas, which its staleness bound allowed.
+    /// Whether a read used fewer than R replicas, or a write without a context may have left older values as siblings.
     degraded: bool,
     /// Proven upper bound on staleness in milliseconds, or null if there is none.
     #[serde(rename = "staleMs")]

@@ -547,6 +547,16 @@ async fn read_with_context_reports_unseen_writes() {
 }
 
 #[tokio::test]
+async fn old_retry_keeps_later_value_and_is_degraded() {
+    let server = TestServer::start(None).await;
+    let later = server.put("/kv/a?age_ms=0", &json!({"valueBase64": "aGk="})).await.json();
+    let retry =
+        server.put("/kv/a?retry=true&age_ms=60000", &json!({"valueBase64": "aG8=", "opId": "old"})).await.json();
+    assert_eq!(retry["lwwMillis"], later["lwwMillis"].as_u64().unwrap() - 60_000);
+    assert_eq!((&retry["superseded"], &retry["level"]["degraded"]), (&json!([]), &json!(true)));
+}
+
+#[tokio::test]
 async fn retry_with_same_operation_id_is_deduplicated() {
     let server = TestServer::start(None).await;
     let body = json!({"valueBase64": "aGk=", "opId": "once"});

@@ -133,15 +133,15 @@ pub struct LoadHandle {
 ///
 /// # Errors
 /// Fails if a thread or file descriptor cannot be created, or if there is a recorder but the codec lacks
-/// [`Codec::HAS_VERSION_IDS`].
+/// [`Codec::HAS_QUORUM_REPORTS`].
 pub fn start<C: Codec>(
     config: &LoadConfig,
     generators: Vec<OpGenerator>,
     codec: &C,
     recorder: Option<&Recorder>,
 ) -> io::Result<LoadHandle> {
-    if recorder.is_some() && !C::HAS_VERSION_IDS {
-        let message = "cannot record a history: the responses of this protocol have no version ids";
+    if recorder.is_some() && !C::HAS_QUORUM_REPORTS {
+        let message = "cannot record a history: the responses of this protocol have no quorum reports";
         return Err(io::Error::new(io::ErrorKind::Unsupported, message));
     }
     let threads = generators.len();

@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use proptest::prelude::*;
 use sloop_client::{Client, Operation};
 use sloop_wire::handshake::{Limits, Welcome, encode_handshake_reply};
-use sloop_wire::message::{QuorumReport, ReadResult, WriteResult};
+use sloop_wire::message::{QuorumReport, ReadResult, Sibling, WriteResult};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, WallTime};
 use sloop_wire::{Frame, decode_request, encode_response, next_frame};
 

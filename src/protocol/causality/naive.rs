@@ -221,7 +221,15 @@ impl World {
         client.seen = history.seen();
 
         // The same write in the real implementation.
-        let write = Write { value, supersedes, operation, is_retry: true, written_at: WallTime(0), expires_at: None };
+        let write = Write {
+            value,
+            supersedes,
+            operation,
+            is_retry: true,
+            replicas_read: 0,
+            written_at: WallTime(0),
+            expires_at: None,
+        };
         let created = target.versions.create(dot, write).expect("a simulation stays below every limit");
         assert_eq!(created.superseded[..], replaced[..], "superseded versions");
         client.context = created.delta().context();

@@ -13,7 +13,7 @@ pub struct Version {
     pub dot: Dot,
     /// The value; `None` is a tombstone.
     pub value: Option<Value>,
-    /// When the coordinator created the version, in cluster time.
+    /// When the write was first sent, in cluster time.
     pub written_at: WallTime,
     /// A Lamport time, higher than that of every version that the writer had seen.
     pub logical_time: u64,
@@ -30,6 +30,9 @@ pub struct VersionExtras {
     pub operation: Option<Operation>,
     /// Whether a retry created the version. The first attempt may have created a duplicate, or may still do so.
     pub is_retry: bool,
+    /// For a blind write with an operation id, the number of replicas whose versions it has replaced. The reply to a
+    /// retry needs this to tell whether the write was degraded.
+    pub replicas_read: u8,
     /// The operations that this version replaced, either through the writer's context or at its coordinator.
     pub replaced: SmallVec<[OperationHash; 1]>,
     /// For the version of a linearizable key: its Paxos state.
@@ -78,6 +81,11 @@ impl Version {
         self.extras.as_ref().is_some_and(|extras| extras.is_retry)
     }
 
+    /// Returns [`VersionExtras::replicas_read`].
+    pub fn replicas_read(&self) -> u8 {
+        self.extras.as_ref().map_or(0, |extras| extras.replicas_read)
+    }
+
     /// Returns the operations that this version replaced; see [`VersionExtras::replaced`].
     pub fn replaced(&self) -> &[OperationHash] {
         self.extras.as_ref().map_or(&[], |extras| &extras.replaced)
@@ -120,13 +128,6 @@ impl Operation {
         expiry: Option<Expiry>,
     ) -> Option<Operation> {
         id.map(|id| Operation::new(id, write_digest(value, mode, expiry)))
-    }
-
-    /// Derives an operation for a version that has none, for use by a [rewrite](super::VersionSet::rewrite).
-    pub fn implicit(dot: Dot) -> Operation {
-        // The prefix distinguishes this id from those that nodes assign to forwarded writes.
-        let id = [&b"v"[..], &dot.actor.0.to_le_bytes(), &dot.counter.to_le_bytes()].concat();
-        Operation::new(OperationId::new(id).expect("17 bytes are an id"), 0)
     }
 
     /// Returns the hash of the id and the digest.

@@ -8,7 +8,7 @@ use sloop_wire::types::{Dot, Key, Value, WallTime};
 use smallvec::SmallVec;
 
 use super::context::{VisibleOperation, encode_token, fit_in_token};
-use super::{CausalHistory, Context, ContextKey, Operation, OperationHash, Version};
+use super::{CausalHistory, Context, ContextKey, DotRange, Operation, OperationHash, Version};
 use crate::digest::Digest;
 use crate::limits::MIN_LARGE_SET_BYTES;
 
@@ -112,6 +112,14 @@ impl VersionSet {
         Context { history: self.history.clone(), logical_time: self.logical_time(), visible: self.operations() }
     }
 
+    /// Returns the context of a client that has read only the versions for which `is_seen` holds.
+    pub fn partial_context(&self, is_seen: impl Fn(&Version) -> bool) -> Context {
+        let versions: SmallVec<[Version; 1]> =
+            self.versions.iter().filter(|version| is_seen(version)).cloned().collect();
+        let history = versions.iter().map(|version| DotRange::single(version.dot)).collect();
+        VersionSet { history, versions, omitted_bytes: 0 }.context()
+    }
+
     /// Encodes [`VersionSet::context`] as a context token, truncating a history that is too long.
     pub fn context_token(&self, context_key: ContextKey, key: &Key) -> Bytes {
         let history = fit_in_token(&self.history, self.versions.iter().map(|version| version.dot));
@@ -123,18 +131,14 @@ impl VersionSet {
         self.versions.iter().map(|version| version.logical_time).max().unwrap_or(0)
     }
 
-    /// Returns the operations that created the versions. A value that has siblings but no operation id may be about to
-    /// be rewritten, so its implicit operation is included.
+    /// Returns the operations that created the versions.
     #[inline(always)]
     fn operations(&self) -> SmallVec<[VisibleOperation; 1]> {
         let mut visible = SmallVec::new();
         for version in &self.versions {
-            let operation = match version.operation() {
-                Some(operation) => operation.hash(),
-                None if self.versions.len() > 1 && !version.is_tombstone() => Operation::implicit(version.dot).hash(),
-                None => continue,
-            };
-            visible.push(VisibleOperation { operation, is_retry: version.is_retry() });
+            if let Some(operation) = version.operation() {
+                visible.push(VisibleOperation { operation: operation.hash(), is_retry: version.is_retry() });
+            }
         }
         visible
     }

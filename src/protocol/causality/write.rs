@@ -30,7 +30,9 @@ pub struct Write {
     pub operation: Option<Operation>,
     /// Whether the client marked the request as a retry.
     pub is_retry: bool,
-    /// When the coordinator creates the version, in cluster time.
+    /// For a blind write, the number of replicas whose versions it replaces.
+    pub replicas_read: u8,
+    /// When the write was first sent, in cluster time.
     pub written_at: WallTime,
     /// When the value expires, in cluster time; `None` if it has no TTL.
     pub expires_at: Option<WallTime>,
@@ -40,7 +42,15 @@ pub struct Write {
 impl Write {
     /// Creates a write at time 0, without an operation id or a TTL.
     pub fn for_test(value: Option<Value>, supersedes: Supersedes) -> Write {
-        Write { value, supersedes, operation: None, is_retry: false, written_at: WallTime(0), expires_at: None }
+        Write {
+            value,
+            supersedes,
+            operation: None,
+            is_retry: false,
+            replicas_read: 0,
+            written_at: WallTime(0),
+            expires_at: None,
+        }
     }
 }
 
@@ -67,38 +77,8 @@ impl VersionSet {
         // Duplicates of a blind write may replace different versions. A smaller logical time step orders each duplicate
         // just after the versions that it replaces, and before every write that has seen it.
         let step = if write.supersedes == Supersedes::All && write.operation.is_some() { 1 } else { 2 };
-        self.create_version(dot, write, step)
-    }
-
-    /// Creates a second version of the put that created `first`. It replaces `first`, its duplicates, and the versions
-    /// in `missed`.
-    ///
-    /// # Errors
-    /// [`VersionLimit`], as for [`VersionSet::create`].
-    ///
-    /// # Panics
-    /// If the history already covers `dot`.
-    pub fn rewrite(&self, dot: Dot, first: &Version, missed: &[&Version]) -> Result<CreatedVersion, VersionLimit> {
-        let duplicates = self.versions.iter().filter(|other| other.dot != first.dot && other.is_duplicate_of(first));
-        let mut versions: SmallVec<[Version; 1]> =
-            duplicates.chain(missed.iter().copied()).chain([first]).cloned().collect();
-        versions.sort_unstable_by_key(|version| version.dot);
-        let history = versions.iter().map(|version| DotRange::single(version.dot)).collect();
-        let write = Write {
-            value: first.value.clone(),
-            supersedes: Supersedes::Seen(VersionSet { history, versions, omitted_bytes: 0 }.context()),
-            operation: Some(first.operation().cloned().unwrap_or_else(|| Operation::implicit(first.dot))),
-            is_retry: first.is_retry(),
-            written_at: first.written_at,
-            expires_at: first.expires_at(),
-        };
-        self.create_version(dot, write, 1)
-    }
-
-    /// Creates a version whose logical time is `step` higher than that of every version that the writer has seen.
-    fn create_version(&self, dot: Dot, write: Write, step: u64) -> Result<CreatedVersion, VersionLimit> {
         assert!(!self.history.covers(dot), "dot {dot} is used a second time");
-        let Write { value, supersedes, operation, is_retry, written_at, expires_at } = write;
+        let Write { value, supersedes, operation, is_retry, replicas_read, written_at, expires_at } = write;
         let seen = match supersedes {
             Supersedes::All => self.context(),
             Supersedes::Nothing => Context::default(),
@@ -114,7 +94,8 @@ impl VersionSet {
         }
         history.insert(DotRange { actor: dot.actor, after: self.history.max_counter(dot.actor), through: dot.counter });
         let is_retry = is_retry && operation.is_some();
-        let extras = VersionExtras { expires_at, operation, is_retry, replaced, register: None }.boxed();
+        let replicas_read = if operation.is_some() { replicas_read } else { 0 };
+        let extras = VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register: None }.boxed();
         let is_put = value.is_some();
         let versions = smallvec![Version { dot, value, written_at, logical_time, extras }];
         let mut delta = VersionSet { history, versions, omitted_bytes: 0 };

@@ -3,10 +3,10 @@
 //! ```text
 //! kind  request   body, after: number u64, hash u64 (the sender's layout), flags u8 (1 reads use that layout,
 //!                 2 restricted), GC round u32, timeout_ms u32
-//! 0x21  merge     key, flags u8 (1 hint, 2 replaced, 4 wants report, 8 pass on), [node u64], [replacements], [nodes],
+//! 0x21  merge     key, flags u8 (1 hint, 2 replaced, 8 pass on), [node u64], [replacements], [nodes],
 //!                 versions
-//! 0x22  fetch     key, flags u8 (1 digest known), [digest u64]
-//! 0x23  find op   key, operation hash u64
+//! 0x22  fetch     key, flags u8 (1 digest known), [digest u64], flags u8 (1 before a write),
+//!                 [history, flags u8 (1 operation), [operation hash u64]]
 //! 0x24  forward   kind u8, body of that client request
 //! 0x25  compare   partitions, digest u64, flags u8 (1 cutoff), [cutoff u64]
 //! 0x26  leaves    as compare
@@ -35,7 +35,6 @@
 //! 0xa5  digests   count u32, digests (u64 each)
 //! 0xa6  page      flags u8 (1 next), [key], count u32, pairs (key, versions)
 //! 0xa7  gc        bitmap
-//! 0xa8  report    as versions
 //! 0xa9  replaced  replacements, versions
 //! 0xaa  pulled    pause_ms u16, flags u8 (1 next), [key], bitmap (matched), entries
 //! 0xab  wanted    flags u8 (1 wanted)
@@ -70,21 +69,21 @@ use sloop_wire::types::{NodeId, WallTime};
 use super::entries::{get_entries, put_entries};
 use super::sets::{get_bitmap, get_partitions, put_bitmap, put_partitions};
 use super::versions::{
-    get_acceptor, get_ballot, get_replacements, get_versions, put_acceptor, put_ballot, put_replacements, put_versions,
+    get_acceptor, get_ballot, get_history, get_replacements, get_versions, put_acceptor, put_ballot, put_history,
+    put_replacements, put_versions,
 };
 use crate::background_work::BackgroundWork;
-use crate::causality::{OperationHash, VersionSet};
+use crate::causality::{CausalHistory, OperationHash, VersionSet};
 use crate::io::SenderState;
 use crate::limits::{MAX_PAGE_ENTRIES, MAX_RECOVERY_PARTITIONS};
 use crate::merkle::{LeafSet, RegisterLeaves};
 use crate::peer::{
-    AcceptorState, AcceptorStatus, Compare, Confirm, GcRequest, GcStep, List, Merge, Page, PeerRequest, PeerResponse,
-    Pull, PullScope, PulledPage, Rejection, TreeLevel, Vote, VoteKind,
+    AcceptorState, AcceptorStatus, BeforeWrite, Compare, Confirm, GcRequest, GcStep, List, Merge, Page, PeerRequest,
+    PeerResponse, Pull, PullScope, PulledPage, Rejection, TreeLevel, Vote, VoteKind,
 };
 
 const MERGE: u8 = 0x21;
 const FETCH: u8 = 0x22;
-const FIND_OPERATION: u8 = 0x23;
 const FORWARD: u8 = 0x24;
 const COMPARE: u8 = 0x25;
 const LEAVES: u8 = 0x26;
@@ -110,7 +109,6 @@ const REJECTED: u8 = 0xa4;
 const DIGESTS: u8 = 0xa5;
 const PAGE: u8 = 0xa6;
 const GC_RESPONSE: u8 = 0xa7;
-const REPORT: u8 = 0xa8;
 const REPLACED: u8 = 0xa9;
 const PULLED: u8 = 0xaa;
 const WANTED: u8 = 0xab;
@@ -124,7 +122,6 @@ const IS_RESTRICTED: u8 = 2;
 
 const IS_HINT: u8 = 1;
 const HAS_REPLACED: u8 = 2;
-const WANTS_REPORT: u8 = 4;
 const HAS_PASS_TO: u8 = 8;
 
 /// Maximum number of replicas of a write, which goes to two layouts during a change.
@@ -197,7 +194,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
             GcStep::Agree(keys) => keys.iter().map(|(key, _)| key.as_bytes().len() + 10).sum(),
             GcStep::Drain | GcStep::Fence | GcStep::Hide(_) | GcStep::Purge(_) => 0,
         },
-        PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::Compare(_) => 0,
+        PeerRequest::Fetch { .. } | PeerRequest::Compare(_) => 0,
         PeerRequest::Vote(vote) => vote.register().map_or(0, |register| register.bytes()),
         PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => 0,
         PeerRequest::Withdraw { .. } => 0,
@@ -239,7 +236,6 @@ fn request_kind(request: &PeerRequest) -> u8 {
         PeerRequest::Offer(_) => OFFER,
         PeerRequest::Sending(_) => SENDING,
         PeerRequest::Fetch { .. } => FETCH,
-        PeerRequest::FindOperation { .. } => FIND_OPERATION,
         PeerRequest::Forward(_) => FORWARD,
         PeerRequest::Compare(compare) => match compare.level {
             TreeLevel::Root => COMPARE,
@@ -262,13 +258,13 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
     match request {
         PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => put_merge(out, merge),
         PeerRequest::Sending(key) => put_key(out, key),
-        PeerRequest::Fetch { key, known } => {
+        PeerRequest::Fetch { key, known, before_write } => {
             put_key(out, key);
             put_option(out, *known, |out, digest| out.put_u64_le(digest));
-        }
-        PeerRequest::FindOperation { key, operation } => {
-            put_key(out, key);
-            out.put_u64_le(operation.0);
+            put_option(out, before_write.as_deref(), |out, BeforeWrite { seen, operation }| {
+                put_history(out, seen);
+                put_option(out, *operation, |out, operation| out.put_u64_le(operation.0));
+            });
         }
         PeerRequest::Forward(request) => put_request(out, request),
         PeerRequest::Compare(compare) => {
@@ -324,10 +320,11 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
         MERGE => PeerRequest::Merge(get_merge(body)?),
         OFFER => PeerRequest::Offer(get_merge(body)?),
         SENDING => PeerRequest::Sending(body.key()?),
-        FETCH => PeerRequest::Fetch { key: body.key()?, known: body.option("flags", |body| body.u64("digest"))? },
-        FIND_OPERATION => {
-            PeerRequest::FindOperation { key: body.key()?, operation: OperationHash(body.u64("operation")?) }
-        }
+        FETCH => PeerRequest::Fetch {
+            key: body.key()?,
+            known: body.option("flags", |body| body.u64("digest"))?,
+            before_write: body.option("flags", get_before_write)?,
+        },
         FORWARD => {
             let kind = body.u8("forwarded request kind")?;
             PeerRequest::Forward(Box::new(get_request(body, kind)?))
@@ -359,12 +356,20 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     Ok(PeerEnvelope { sender, timeout_ms, request })
 }
 
-fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, wants_report, pass_to }: &Merge) {
+fn get_before_write(from: &mut Reader) -> Result<Box<BeforeWrite>> {
+    let mut seen = CausalHistory::default();
+    get_history(from, &mut seen)?;
+    Ok(Box::new(BeforeWrite {
+        seen,
+        operation: from.option("flags", |from| from.u64("operation").map(OperationHash))?,
+    }))
+}
+
+fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, pass_to }: &Merge) {
     put_key(out, key);
     out.put_u8(
         flag(hint_for.is_some(), IS_HINT)
             | flag(!replaced.is_empty(), HAS_REPLACED)
-            | flag(*wants_report, WANTS_REPORT)
             | flag(!pass_to.is_empty(), HAS_PASS_TO),
     );
     if let Some(node) = hint_for {
@@ -381,12 +386,12 @@ fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, want
 
 fn get_merge(from: &mut Reader) -> Result<Merge> {
     let key = from.key()?;
-    let flags = from.flags("merge flags", IS_HINT | HAS_REPLACED | WANTS_REPORT | HAS_PASS_TO)?;
+    let flags = from.flags("merge flags", IS_HINT | HAS_REPLACED | HAS_PASS_TO)?;
     let hint_for = if flags & IS_HINT == 0 { None } else { Some(NodeId(from.u64("node")?)) };
     let replaced = if flags & HAS_REPLACED == 0 { Box::default() } else { get_replacements(from)?.into() };
     let pass_to = if flags & HAS_PASS_TO == 0 { Box::default() } else { get_nodes(from)?.into() };
     let versions = Arc::new(get_versions(from)?);
-    Ok(Merge { key, versions, hint_for, replaced, wants_report: flags & WANTS_REPORT != 0, pass_to })
+    Ok(Merge { key, versions, hint_for, replaced, pass_to })
 }
 
 fn put_vote(out: &mut BytesMut, Vote { key, ballot, kind }: &Vote) {
@@ -482,10 +487,6 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
             out.put_u8(VERSIONS);
             put_option(out, versions.as_deref(), put_versions);
         }
-        PeerResponse::Report(versions) => {
-            out.put_u8(REPORT);
-            put_option(out, versions.as_deref(), put_versions);
-        }
         PeerResponse::Replaced { versions, replaced } => {
             out.put_u8(REPLACED);
             put_replacements(out, replaced);
@@ -549,6 +550,10 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
         WANTED => Ok(PeerResponse::Wanted(body.flag("flags")?)),
         DIGEST_MATCH => Ok(PeerResponse::DigestMatch),
         VERSIONS => Ok(PeerResponse::Versions(get_optional_versions(body)?)),
+        REPLACED => Ok(PeerResponse::Replaced {
+            replaced: get_replacements(body)?.into(),
+            versions: Arc::new(get_versions(body)?),
+        }),
         PER_REPLICA => Ok(PeerResponse::PerReplica(get_replica_responses(body)?)),
         OUTCOME => {
             let kind = body.u8("outcome kind")?;
@@ -574,11 +579,6 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
 fn get_merge_response(from: &mut Reader, kind: u8) -> Result<PeerResponse> {
     match kind {
         STORED => Ok(PeerResponse::Stored),
-        REPORT => Ok(PeerResponse::Report(get_optional_versions(from)?)),
-        REPLACED => {
-            let replaced = get_replacements(from)?.into();
-            Ok(PeerResponse::Replaced { versions: Arc::new(get_versions(from)?), replaced })
-        }
         REJECTED => Ok(PeerResponse::Rejected(get_rejection(from)?)),
         tag => Err(unknown_tag("response kind", tag)),
     }

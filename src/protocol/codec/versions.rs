@@ -7,8 +7,9 @@
 //!            count varint, replaced operations (operation u64, logical time varint)
 //! version  = dot, flags u8, written_at varint, logical time varint, [expires_at varint],
 //!            [id length u16, operation id, digest u64], [count u8, replaced operations (u64 each)],
-//!            [register], [length varint, value]
-//!            flags: 1 value, 2 expiry, 4 operation, 8 written by a retry, 16 replaced operations, 32 register
+//!            [replicas read u8], [register], [length varint, value]
+//!            flags: 1 value, 2 expiry, 4 operation, 8 written by a retry, 16 replaced operations, 32 register,
+//!                   64 replicas read
 //! versions = varint (twice the number of versions, plus 1 if a history follows), [history], versions in dot order
 //!            An omitted history consists of exactly these versions and all lower dots of their actors.
 //! head     = versions with empty values, total length of the omitted values varint; only in the LSM tree
@@ -44,6 +45,7 @@ const HAS_OPERATION: u8 = 4;
 const IS_RETRY: u8 = 8;
 const HAS_REPLACED: u8 = 16;
 const HAS_REGISTER: u8 = 32;
+const HAS_REPLICAS_READ: u8 = 64;
 
 const VERDICTS: [Verdict; 6] =
     [Verdict::Written, Verdict::Deleted, Verdict::Rejected, Verdict::NotAnInteger, Verdict::Overflow, Verdict::Lost];
@@ -166,12 +168,14 @@ fn put_version(out: &mut impl BufMut, version: &Version) {
     let Version { dot, value, written_at, logical_time, extras } = version;
     out.put_u64_le(dot.actor.0);
     put_varint(out, dot.counter);
-    let flags = extras.as_deref().map_or(0, |VersionExtras { expires_at, operation, is_retry, replaced, register }| {
+    let flags = extras.as_deref().map_or(0, |extras| {
+        let VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register } = extras;
         flag(expires_at.is_some(), HAS_EXPIRY)
             | flag(operation.is_some(), HAS_OPERATION)
             | flag(*is_retry, IS_RETRY)
             | flag(!replaced.is_empty(), HAS_REPLACED)
             | flag(register.is_some(), HAS_REGISTER)
+            | flag(*replicas_read > 0, HAS_REPLICAS_READ)
     });
     out.put_u8(flag(value.is_some(), HAS_VALUE) | flags);
     put_varint(out, written_at.0);
@@ -191,7 +195,7 @@ fn put_value(out: &mut impl BufMut, value: &Value) {
 }
 
 fn put_extras(out: &mut impl BufMut, extras: &VersionExtras) {
-    let VersionExtras { expires_at, operation, replaced, register, .. } = extras;
+    let VersionExtras { expires_at, operation, replaced, replicas_read, register, .. } = extras;
     if let Some(expires_at) = expires_at {
         put_varint(out, expires_at.0);
     }
@@ -204,6 +208,9 @@ fn put_extras(out: &mut impl BufMut, extras: &VersionExtras) {
         for operation in replaced {
             out.put_u64_le(operation.0);
         }
+    }
+    if *replicas_read > 0 {
+        out.put_u8(*replicas_read);
     }
     if let Some(register) = register {
         put_register(out, register);
@@ -290,7 +297,7 @@ fn get_register(from: &mut Reader) -> Result<Register> {
 
 fn get_version(from: &mut Reader) -> Result<Version> {
     let dot = Dot { actor: ActorId(from.u64("actor")?), counter: from.varint("counter")? };
-    let known = HAS_VALUE | HAS_EXPIRY | HAS_OPERATION | IS_RETRY | HAS_REPLACED | HAS_REGISTER;
+    let known = HAS_VALUE | HAS_EXPIRY | HAS_OPERATION | IS_RETRY | HAS_REPLACED | HAS_REGISTER | HAS_REPLICAS_READ;
     let flags = from.flags("version flags", known)?;
     Ok(Version {
         dot,
@@ -309,8 +316,9 @@ fn get_extras(from: &mut Reader, flags: u8) -> Result<VersionExtras> {
     for _ in 0..count {
         replaced.push(OperationHash(from.u64("replaced operation")?));
     }
+    let replicas_read = if flags & HAS_REPLICAS_READ == 0 { 0 } else { from.u8("replicas read")? };
     let register = if flags & HAS_REGISTER == 0 { None } else { Some(Box::new(get_register(from)?)) };
-    Ok(VersionExtras { expires_at, operation, is_retry: flags & IS_RETRY != 0, replaced, register })
+    Ok(VersionExtras { expires_at, operation, is_retry: flags & IS_RETRY != 0, replicas_read, replaced, register })
 }
 
 fn get_operation(from: &mut Reader) -> Result<Operation> {
@@ -325,7 +333,7 @@ fn get_value(from: &mut Reader) -> Result<Value> {
     Ok(Value::new(from.to_bytes(value))?)
 }
 
-fn put_history(out: &mut impl BufMut, history: &CausalHistory) {
+pub(super) fn put_history(out: &mut impl BufMut, history: &CausalHistory) {
     put_varint(out, history.ranges().len() as u64);
     for DotRange { actor, after, through } in history.ranges() {
         out.put_u64_le(actor.0);
@@ -340,7 +348,7 @@ fn put_history(out: &mut impl BufMut, history: &CausalHistory) {
 }
 
 /// Decodes a causal history into `history`, which must be empty.
-fn get_history(from: &mut Reader, history: &mut CausalHistory) -> Result<()> {
+pub(super) fn get_history(from: &mut Reader, history: &mut CausalHistory) -> Result<()> {
     for _ in 0..from.varint_count("ranges", UNLIMITED, MIN_RANGE_BYTES)? {
         let actor = ActorId(from.u64("actor")?);
         let after = from.varint("range start")?;

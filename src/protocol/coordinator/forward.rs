@@ -15,6 +15,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, NodeId, OperationId};
 
 use super::context::{Progress, RequestContext};
+use super::timestamp::FirstSent;
 use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, has_large_value};
 use crate::quorum::FORWARDED_LOCAL_QUORUM;
@@ -133,6 +134,7 @@ impl Forward {
         let retry_delay = FORWARD_RETRY_DELAY + self.network_time;
         let max_delay_ms = if will_retry { u16::try_from(retry_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
+            options.age_ms = FirstSent::new(*options, cx.reply_to.deadline).age_ms(cx.now());
             options.timeout_ms = u32::try_from(cx.time_left().as_millis()).unwrap_or(u32::MAX).max(1);
             options.send_time = Some(SendTime { sent_at_ms: (cx.now().0 / 1_000) as u32, max_delay_ms });
         }
@@ -187,7 +189,7 @@ impl Forward {
     ///
     /// The hedge budget applies unless that node is unresponsive, or has taken longer than [`FORWARD_RETRY_DELAY`] and
     /// so may be partitioned from the other replicas. A fallback does not know what the replicas hold, so it is only
-    /// tried after [`FALLBACK_DELAY`]. Round trips count towards neither delay.
+    /// tried after [`FALLBACK_DELAY`] or half of the timeout. Round trips count towards neither delay.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
         if self.in_flight == 0 {
             return self.send_to_next(cx);
@@ -200,10 +202,13 @@ impl Forward {
         let elapsed = cx.now().since(self.started_at + self.network_time);
         let is_unresponsive = elapsed > FORWARD_RETRY_DELAY
             || self.last_tried.is_none_or(|node| cx.state.is_unresponsive(self.partition, node));
+        let may_fall_back = elapsed >= FALLBACK_DELAY.min(cx.time_left())
+            && (cx.now() >= self.due_at + FORWARD_RETRY_DELAY
+                || self.last_tried.is_none_or(|node| cx.state.is_unresponsive(self.partition, node)));
         let may_hedge = match self.candidates.front() {
             None => false,
             Some(_) if !cx.reply_to.has_time_to_fail_over(cx.now()) || self.may_be_moving(cx.state) => false,
-            Some(&next) if elapsed < FALLBACK_DELAY && !cx.state.view.layout.is_replica(next, self.partition) => false,
+            Some(&next) if !may_fall_back && !cx.state.view.layout.is_replica(next, self.partition) => false,
             Some(&next) => is_unresponsive || cx.state.may_hedge(self.partition, next),
         };
         if !may_hedge {
@@ -282,8 +287,8 @@ impl Forward {
     }
 
     /// Returns the possible coordinators, best first, starting with the reachable replicas that have their data. For a
-    /// write, these are followed by the other replicas and, unless the write requires a replica, the first reachable
-    /// fallback. These additional candidates may include this node.
+    /// write, these are followed by the other replicas and, unless the write requires a replica, the reachable
+    /// fallbacks. These additional candidates may include this node.
     fn find_candidates(&self, state: &ShardState) -> VecDeque<NodeId> {
         let view = &*state.view;
         let stays_in_region = self.destination(view) == Destination::InRegion;
@@ -308,8 +313,8 @@ impl Forward {
             others.dedup();
             candidates.extend(others);
             if !requires_replica(&self.request) {
-                let mut fallbacks = view.fallbacks(self.partition).into_iter();
-                candidates.extend(fallbacks.find(|&node| is_eligible(node)));
+                let fallbacks = view.fallbacks(self.partition).into_iter();
+                candidates.extend(fallbacks.filter(|&node| is_eligible(node)));
             }
         }
         candidates.into()

@@ -22,6 +22,8 @@ pub(super) struct JointQuorum {
     me: NodeId,
     /// Whether this node has fsynced the write.
     pub(super) is_locally_durable: bool,
+    /// Whether this node is not a replica, and stores the write with a hint.
+    pub(super) is_fallback: bool,
     /// One entry per remote replica. Entries that are stored or in flight are kept if their replica leaves the layout.
     writes: SmallVec<[ReplicaWrite; 2]>,
     layouts: SmallVec<[LayoutQuorum; 1]>,
@@ -33,6 +35,8 @@ pub(super) struct ReplicaWrite {
     replica: NodeId,
     /// Number of outstanding RPCs, to the replica or to fallbacks.
     pub(super) in_flight: u8,
+    /// The receiver of the last RPC.
+    pub(super) last_asked: NodeId,
     pub(super) status: WriteStatus,
 }
 
@@ -76,8 +80,13 @@ impl LayoutQuorum {
 impl JointQuorum {
     /// Creates a quorum of `requested` nodes in each layout, or of the layout's W if `requested` is 0.
     pub(super) fn new(view: &View, partition: Partition, requested: u8) -> JointQuorum {
-        let mut quorum =
-            JointQuorum { me: view.me, is_locally_durable: false, writes: SmallVec::new(), layouts: SmallVec::new() };
+        let mut quorum = JointQuorum {
+            me: view.me,
+            is_locally_durable: false,
+            is_fallback: false,
+            writes: SmallVec::new(),
+            layouts: SmallVec::new(),
+        };
         quorum.rebase(view, partition, requested);
         quorum
     }
@@ -96,7 +105,7 @@ impl JointQuorum {
                 let status =
                     if self.is_stored_on(replica) { WriteStatus::Stored(replica) } else { WriteStatus::Pending };
                 match self.writes.iter_mut().find(|write| write.replica == replica) {
-                    None => self.writes.push(ReplicaWrite { replica, in_flight: 0, status }),
+                    None => self.writes.push(ReplicaWrite { replica, in_flight: 0, last_asked: replica, status }),
                     Some(write) if write.status == WriteStatus::Pending => write.status = status,
                     Some(_) => {}
                 }
@@ -110,21 +119,6 @@ impl JointQuorum {
         });
     }
 
-    /// Counts this node, which is not a replica, as the fallback for the first replica that counts in each layout.
-    /// Returns those replicas.
-    pub(super) fn act_as_fallback(&mut self) -> Nodes {
-        let mut replaced = Nodes::new();
-        for layout in &self.layouts {
-            if !layout.counts(self.me) && !replaced.iter().any(|replica| layout.counts(*replica)) {
-                replaced.extend(layout.replicas.iter().copied().find(|replica| layout.counts(*replica)));
-            }
-        }
-        for &replica in &replaced {
-            self.write_for(replica).status = WriteStatus::Stored(self.me);
-        }
-        replaced
-    }
-
     /// Returns the entry of a remote node that is a replica or has an RPC in flight.
     pub(super) fn write_for(&mut self, replica: NodeId) -> &mut ReplicaWrite {
         let write = self.writes.iter_mut().find(|write| write.replica == replica);
@@ -136,20 +130,17 @@ impl JointQuorum {
         self.pending_where(|write| write.in_flight == 0 && self.is_replica(write.replica))
     }
 
-    /// Returns the nodes whose write is pending with exactly one RPC in flight, that is, has not been hedged.
-    pub(super) fn unhedged_in_flight(&self) -> Nodes {
-        self.pending_where(|write| write.in_flight == 1)
-    }
-
     /// Returns the remote replica that has the most use for a hint: one that has not stored the write, if there is any.
     pub(super) fn hint_target(&self) -> Option<NodeId> {
         let writes = self.writes.iter().filter(|write| self.is_replica(write.replica));
         writes.min_by_key(|write| write.status == WriteStatus::Stored(write.replica)).map(|write| write.replica)
     }
 
-    /// Returns the replicas for which the write is pending with an RPC in flight.
-    pub(super) fn replicas_in_flight(&self) -> Nodes {
-        self.pending_where(|write| write.in_flight > 0 && self.is_replica(write.replica))
+    /// Returns the replicas for which the write is pending, and was last sent to a node that `is_stalled`.
+    pub(super) fn stalled_replicas(&self, is_stalled: impl Fn(NodeId) -> bool) -> Nodes {
+        self.pending_where(|write| {
+            write.in_flight > 0 && self.is_replica(write.replica) && is_stalled(write.last_asked)
+        })
     }
 
     /// Returns the replicas for which the write is neither stored nor hinted.
@@ -203,6 +194,7 @@ impl JointQuorum {
     }
 
     /// Returns the acknowledgement counts for the reply, from the layout that is furthest from a strict quorum.
+    /// If all have one, it is the layout in which the most replicas may lack the write.
     pub(super) fn report(&self) -> QuorumReport {
         self.weakest_quorum().report()
     }
@@ -214,8 +206,10 @@ impl JointQuorum {
     }
 
     fn weakest_quorum(&self) -> Quorum {
-        let weakest =
-            self.counts().min_by_key(|quorum| i16::from(quorum.report().replicas) - i16::from(quorum.needed()));
+        let weakest = self.counts().max_by_key(|quorum| {
+            let QuorumReport { n, required, replicas, .. } = quorum.report();
+            (required.saturating_sub(replicas), n - required, required)
+        });
         weakest.expect("a view always has a layout")
     }
 
@@ -223,28 +217,43 @@ impl JointQuorum {
         self.layouts.iter().map(|layout| self.count(layout))
     }
 
-    /// Counts the acknowledgements for one layout. Each node counts once, and a fallback counts in every layout that
-    /// contains the replica for which it stands in.
+    /// Counts the acknowledgements for one layout. Each node counts once. A fallback counts in every layout of which it
+    /// is not a replica, whichever replica its hint is for, since there may be too few to have one per layout.
     fn count(&self, layout: &LayoutQuorum) -> Quorum {
-        let mut quorum = layout.initial;
         let mut fallbacks = Nodes::new();
-        for &replica in &layout.replicas {
-            let status = match self.writes.iter().find(|write| write.replica == replica) {
-                Some(write) => write.status,
-                None if replica == self.me => WriteStatus::Stored(self.me),
-                None => WriteStatus::Pending,
-            };
-            match status {
-                _ if layout.outside.contains(&replica) => quorum.on_failed(),
-                WriteStatus::Stored(node) if node == self.me && !self.is_locally_durable => {}
-                WriteStatus::Stored(node) if node == replica => quorum.on_replica(),
-                WriteStatus::Stored(node) if !layout.replicas.contains(&node) && !fallbacks.contains(&node) => {
-                    fallbacks.push(node);
-                    quorum.on_fallback();
-                }
-                WriteStatus::Hinted => quorum.on_failed(),
-                WriteStatus::Stored(_) | WriteStatus::Pending => {}
+        let mut expected_fallbacks = 0;
+        if self.is_fallback && !layout.replicas.contains(&self.me) {
+            if self.is_locally_durable {
+                fallbacks.push(self.me);
+            } else {
+                expected_fallbacks += 1;
             }
+        }
+        for write in &self.writes {
+            match write.status {
+                WriteStatus::Stored(node) if node == write.replica || layout.replicas.contains(&node) => {}
+                WriteStatus::Stored(node) if !fallbacks.contains(&node) => fallbacks.push(node),
+                WriteStatus::Pending if !layout.replicas.contains(&write.replica) => expected_fallbacks += 1,
+                _ => {}
+            }
+        }
+        let mut quorum = layout.initial;
+        let mut lacking = 0;
+        let mut awaited = 0;
+        for &replica in layout.replicas.iter().filter(|replica| !layout.outside.contains(replica)) {
+            let status = self.writes.iter().find(|write| write.replica == replica).map(|write| write.status);
+            if status == Some(WriteStatus::Stored(replica)) || (replica == self.me && self.is_locally_durable) {
+                quorum.on_replica();
+            } else {
+                lacking += 1;
+                awaited += usize::from(status.is_none_or(|status| status == WriteStatus::Pending));
+            }
+        }
+        for _ in 0..fallbacks.len().min(lacking) {
+            quorum.on_fallback();
+        }
+        for _ in 0..layout.outside.len() + lacking.saturating_sub(fallbacks.len() + expected_fallbacks + awaited) {
+            quorum.on_failed();
         }
         quorum
     }
@@ -345,16 +354,13 @@ mod tests {
     #[test]
     fn a_fallback_counts_once_in_each_layout() {
         let mut quorum = quorum(&view(&[2, 3, 4], Some(&[4, 5, 6])));
-        // This node is not a replica, so it acts as a fallback for one replica of each layout.
-        assert_eq!(quorum.act_as_fallback().as_slice(), [2, 4].map(NodeId));
-        quorum.is_locally_durable = true;
-        assert_eq!(quorum.unmet_error(), ServerError::QuorumNotMet { needed: 2, got: 1 });
+        quorum.is_fallback = true;
+        store(&mut quorum, 2, 7);
         store(&mut quorum, 3, 7);
-        store(&mut quorum, 5, 7);
+        assert_eq!(quorum.unmet_error(), ServerError::QuorumNotMet { needed: 2, got: 1 });
+        quorum.is_locally_durable = true;
         let report = quorum.report();
         assert_eq!((quorum.status(), report.replicas, report.fallbacks), (QuorumStatus::Reached, 0, 2));
-        store(&mut quorum, 3, 1);
-        assert_eq!(quorum.status(), QuorumStatus::Pending, "a fallback for two replicas counts once");
     }
 
     #[test]

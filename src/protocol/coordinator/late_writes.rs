@@ -11,8 +11,8 @@ use crate::io::Mutation;
 use crate::state::ShardState;
 use crate::state::continuations::Requester;
 
-/// A request, its round of replication, and a replica.
-type LateWrite = (Requester, u8, NodeId);
+/// A request and a replica.
+type LateWrite = (Requester, NodeId);
 
 /// The hints that are held back.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ impl LateWrites {
     }
 
     /// Stores a hint for a write that has an RPC in flight. A hint that also stands for earlier writes is not held.
-    pub(super) fn store_hint(&mut self, state: &mut ShardState, write @ (_, _, target): LateWrite, key: &Key) {
+    pub(super) fn store_hint(&mut self, state: &mut ShardState, write @ (_, target): LateWrite, key: &Key) {
         let is_new = !state.hints.contains(target, key);
         if let Some(lsn) = state.store_hint(target, key.clone(), false)
             && is_new

@@ -377,6 +377,7 @@ mod tests {
                 supersedes: if kind % 5 == 0 { Supersedes::Nothing } else { Supersedes::All },
                 operation: None,
                 is_retry: false,
+                replicas_read: 0,
                 written_at: WallTime(1),
                 expires_at: (kind % 7 == 0).then_some(WallTime(u64::from(kind) * 10)),
             };

@@ -17,7 +17,7 @@ use crate::ids::Lsn;
 use crate::io::Mutation;
 use crate::state::ShardState;
 
-/// The key of a write and its consistency options, which are the same in all phases.
+/// The key of a write and its consistency options.
 #[derive(Clone, Debug)]
 pub(super) struct WriteSpec {
     pub(super) key: Key,
@@ -26,6 +26,8 @@ pub(super) struct WriteSpec {
     pub(super) requested_quorum: u8,
     /// Whether the client has ruled out a sloppy quorum.
     pub(super) strict: bool,
+    /// For a blind write, the number of replicas whose versions it replaces. With fewer than W, it is degraded.
+    pub(super) replicas_read: Option<u8>,
 }
 
 /// A write that this node has appended to its WAL, or an earlier attempt that a retry has found there.
@@ -96,7 +98,8 @@ impl LocalWrite {
     }
 
     /// Replies that the write is durable on a quorum. This consumes `result`.
-    pub(super) fn acknowledge(&mut self, cx: &mut RequestContext, quorum: QuorumReport) {
+    pub(super) fn acknowledge(&mut self, cx: &mut RequestContext, mut quorum: QuorumReport) {
+        quorum.degraded = self.spec.replicas_read.is_some_and(|replicas| replicas < quorum.required);
         cx.state.hedge_budget.on_success();
         cx.state.stats.deduplicated_writes += u64::from(self.result.deduplicated);
         if quorum.fallbacks == 0 {

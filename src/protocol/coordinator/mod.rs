@@ -9,7 +9,7 @@
 //! ```text
 //!   get            [Forward] ─▶ Read ─▶ [read repair]
 //!   put, delete    [Forward] ─▶ [Read] ─▶ PendingWrite ─┬─▶ LocalWrite (N = 1)
-//!                                                       └─▶ Replication ─▶ [further rounds of a blind put]
+//!                                                       └─▶ Replication
 //!   list           [Forward] ─▶ Listing
 //! ```
 
@@ -28,8 +28,7 @@ mod late_writes;
 mod joint_quorum;
 mod zones;
 mod regions;
-mod overwrite;
-mod rewrite;
+mod timestamp;
 
 use std::time::Duration;
 
@@ -37,7 +36,6 @@ use context::{Progress, RequestContext, Shared};
 use forward::Forward;
 use list::Listing;
 use local_write::LocalWrite;
-use overwrite::Overwrite;
 use read::{Read, ReadPurpose};
 use replicate::Replication;
 use sloop_wire::message::{Delete, Put, Request, ServerError};
@@ -77,19 +75,19 @@ enum ActiveRequest {
     Forward(Box<Forward>),
     Read(Box<Read>),
     List(Box<Listing>),
+    /// The retry of a blind write that is waiting for [`MIN_RETRY_AGE`](sloop_wire::limits::MIN_RETRY_AGE).
+    EarlyRetry(Box<PendingWrite>),
     /// A write that is waiting for the store to load its key.
     PendingWrite(Box<PendingWrite>),
     LocalWrite(Box<LocalWrite>),
     Replicate(Box<Replication>),
-    /// A blind put that is waiting for the store to load its key before its next round of replication.
-    Reconcile(Box<Replication>),
 }
 
 impl ActiveRequest {
     /// Returns the size of a write whose version has not been created yet, and 0 for any other request.
     fn pending_write_bytes(&self) -> usize {
         match self {
-            ActiveRequest::PendingWrite(write) => write.bytes(),
+            ActiveRequest::EarlyRetry(write) | ActiveRequest::PendingWrite(write) => write.bytes(),
             ActiveRequest::Read(read) => read.pending_write().map_or(0, PendingWrite::bytes),
             _ => 0,
         }
@@ -101,9 +99,9 @@ impl ActiveRequest {
             ActiveRequest::Forward(_) => None,
             ActiveRequest::Read(read) => Some(read.fanout.partition),
             ActiveRequest::List(listing) => Some(listing.fanout.partition),
-            ActiveRequest::PendingWrite(write) => Some(write.spec.partition),
+            ActiveRequest::EarlyRetry(write) | ActiveRequest::PendingWrite(write) => Some(write.spec.partition),
             ActiveRequest::LocalWrite(write) => Some(write.spec.partition),
-            ActiveRequest::Replicate(put) | ActiveRequest::Reconcile(put) => Some(put.write.spec.partition),
+            ActiveRequest::Replicate(put) => Some(put.write.spec.partition),
         }
     }
 
@@ -124,7 +122,7 @@ impl ActiveRequest {
             (ActiveRequest::List(listing), RequestRpc::List { attempt }) if attempt == listing.fanout.attempt => {
                 listing.on_response(cx, from, response)
             }
-            (ActiveRequest::Replicate(write), RequestRpc::Replicate { round, replica }) if round == write.round => {
+            (ActiveRequest::Replicate(write), RequestRpc::Replicate { replica }) => {
                 write.on_response(cx, replica, from, response)
             }
             // The response belongs to an earlier phase or attempt.
@@ -138,6 +136,7 @@ impl ActiveRequest {
             ActiveRequest::Read(read) => read.on_timer(cx),
             ActiveRequest::List(listing) => listing.on_timer(cx),
             ActiveRequest::Replicate(replication) => replication.on_timer(cx),
+            ActiveRequest::EarlyRetry(write) => write.wait_for_age(cx),
             // The timer is left over from an earlier phase.
             _ => Progress::Pending,
         }
@@ -165,10 +164,9 @@ impl ActiveRequest {
             }
             ActiveRequest::Read(read) => read.timeout_error(cx.state),
             ActiveRequest::List(listing) => listing.error(),
-            ActiveRequest::PendingWrite(write) => write.quorum_error(),
+            ActiveRequest::EarlyRetry(write) | ActiveRequest::PendingWrite(write) => write.quorum_error(),
             ActiveRequest::LocalWrite(_) => ServerError::QuorumNotMet { needed: 1, got: 0 },
             ActiveRequest::Replicate(replication) => return replication.on_deadline(cx),
-            ActiveRequest::Reconcile(put) => put.reconcile_error(),
         };
         cx.fail_quorum(error);
         Progress::Done
@@ -279,9 +277,9 @@ impl Coordinator {
             Request::Siblings(_) => unreachable!("a request for the local versions is never forwarded"),
         };
         match write {
-            Ok(write) => match write.preceding_read(state, &cached) {
-                Some(pre_read) => self.start_read(state, reply_to, Read::before_write(write, pre_read), cached),
-                None => self.start_write(state, reply_to, write, cached),
+            Ok(write) => match write.wait_for_age(cx) {
+                Progress::Pending => self.insert(state, reply_to, ActiveRequest::EarlyRetry(Box::new(write))),
+                _ => self.prepare_write(state, reply_to, write, cached),
             },
             Err(error) => state.reply(reply_to.requester, Err(error)),
         }
@@ -303,6 +301,15 @@ impl Coordinator {
         self.advance(state, reply_to, ActiveRequest::List(Box::new(listing)), progress);
     }
 
+    /// Starts a write, with a read if it needs one.
+    fn prepare_write(&mut self, state: &mut ShardState, reply_to: ReplyTo, write: PendingWrite, cached: Cached) {
+        if write.reads_first(state, &cached) {
+            self.start_read(state, reply_to, Read::before_write(write), cached);
+        } else {
+            self.start_write(state, reply_to, write, cached);
+        }
+    }
+
     /// Creates a write's version as soon as the newest versions of its key are in memory.
     fn start_write(&mut self, state: &mut ShardState, reply_to: ReplyTo, write: PendingWrite, cached: Cached) {
         match state.newest(&write.spec.key, cached) {
@@ -322,34 +329,17 @@ impl Coordinator {
         write: PendingWrite,
         newest: &mut KeyVersions,
     ) {
-        let is_blind_put = write.is_blind_put();
         let write = match write.apply(state, newest) {
             Ok(write) => write,
             Err(error) => return state.reply(reply_to.requester, Err(error)),
         };
-        let is_only_replica = write.has_only_local_replica(state);
-        // A sole replica cannot have missed a value, unless a fallback coordinated the first attempt.
-        let may_have_missed = is_blind_put && (!is_only_replica || write.result.deduplicated);
-        let overwrite = if may_have_missed { Overwrite::new(state, &write, reply_to.deadline) } else { None };
-        if is_only_replica && overwrite.is_none() && !state.is_durable(write.lsn) {
+        if write.has_only_local_replica(state) && !state.is_durable(write.lsn) {
             state.keys.await_durable(write.lsn, reply_to.requester);
             self.insert(state, reply_to, ActiveRequest::LocalWrite(Box::new(write)));
         } else {
-            let replication = Box::new(Replication::new(&state.view, write, 0, overwrite));
-            self.start_replication(state, reply_to, replication);
-        }
-    }
-
-    fn start_replication(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut replication: Box<Replication>) {
-        let progress = replication.start(&mut self.context(state, reply_to));
-        self.advance(state, reply_to, ActiveRequest::Replicate(replication), progress);
-    }
-
-    /// Starts the next replication round of a blind put, and updates `newest` with the versions that the round writes.
-    fn reconcile(&mut self, state: &mut ShardState, reply_to: ReplyTo, put: Replication, newest: &mut KeyVersions) {
-        match put.into_next_round(state, reply_to.deadline, newest) {
-            Ok(next_round) => self.start_replication(state, reply_to, Box::new(next_round)),
-            Err(error) => state.reply(reply_to.requester, Err(error)),
+            let mut replication = Box::new(Replication::new(&state.view, write));
+            let progress = replication.start(&mut self.context(state, reply_to));
+            self.advance(state, reply_to, ActiveRequest::Replicate(replication), progress);
         }
     }
 
@@ -369,18 +359,12 @@ impl Coordinator {
                 self.coordinate(state, reply_to, request, forward.partition, Cached::Miss);
             }
             (Progress::NextPhase, ActiveRequest::Read(read)) => match read.purpose {
-                ReadPurpose::Write(write, _) => self.start_write(state, reply_to, *write, Cached::Miss),
+                ReadPurpose::Write(write) => self.start_write(state, reply_to, *write, Cached::Miss),
                 _ if self.read_repairs.len() >= MAX_PENDING_READ_REPAIRS => read.repair(state),
                 _ => _ = self.read_repairs.insert(reply_to.requester, read),
             },
-            (Progress::NextPhase, ActiveRequest::Replicate(put)) => {
-                match state.newest(&put.write.spec.key, Cached::Miss) {
-                    Cached::Hit(mut newest) => self.reconcile(state, reply_to, *put, &mut newest),
-                    Cached::Miss => {
-                        state.enqueue(&put.write.spec.key, KeyTask::Write(reply_to.requester));
-                        self.insert(state, reply_to, ActiveRequest::Reconcile(put));
-                    }
-                }
+            (Progress::NextPhase, ActiveRequest::EarlyRetry(write)) => {
+                self.prepare_write(state, reply_to, *write, Cached::Miss)
             }
             (progress, request) => unreachable!("{progress:?} does not apply to {request:?}"),
         }
@@ -424,9 +408,9 @@ impl Coordinator {
             }
             return;
         }
-        if let RequestRpc::Replicate { round, replica } = rpc {
+        if let RequestRpc::Replicate { replica } = rpc {
             let is_stored = from == replica && response.as_ref().is_ok_and(PeerResponse::is_stored);
-            self.shared.late_writes.on_response(state, (requester, round, replica), is_stored);
+            self.shared.late_writes.on_response(state, (requester, replica), is_stored);
         }
         self.dispatch(state, requester, |request, cx| request.on_response(cx, rpc, from, response));
     }
@@ -435,19 +419,19 @@ impl Coordinator {
     pub(super) fn on_gateway_response(
         &mut self,
         state: &mut ShardState,
-        (requester, round): (Requester, u8),
+        requester: Requester,
         gateway: NodeId,
         others: &[NodeId],
         response: &PeerResult,
     ) {
         for &replica in std::iter::once(&gateway).chain(others) {
             if let Some(response) = regions::response_of(replica, gateway, response) {
-                self.on_response(state, requester, RequestRpc::Replicate { round, replica }, replica, response);
+                self.on_response(state, requester, RequestRpc::Replicate { replica }, replica, response);
                 continue;
             }
-            self.shared.late_writes.on_response(state, (requester, round, replica), false);
+            self.shared.late_writes.on_response(state, (requester, replica), false);
             self.dispatch(state, requester, |request, cx| match request {
-                ActiveRequest::Replicate(write) if write.round == round => write.on_unconfirmed(cx, replica),
+                ActiveRequest::Replicate(write) => write.on_unconfirmed(cx, replica),
                 _ => Progress::Pending,
             });
         }
@@ -499,7 +483,6 @@ impl Coordinator {
         let Some((reply_to, request)) = self.remove(state, requester) else { return newest };
         match request {
             ActiveRequest::PendingWrite(write) => self.create_version(state, reply_to, *write, &mut newest),
-            ActiveRequest::Reconcile(put) => self.reconcile(state, reply_to, *put, &mut newest),
             request => unreachable!("{request:?} is not waiting for its key"),
         }
         newest
@@ -516,7 +499,6 @@ impl Coordinator {
                 self.forward(state, reply_to, request, Some(error));
             }
             (ActiveRequest::PendingWrite(_), _) => state.reply(requester, Err(error)),
-            (ActiveRequest::Reconcile(put), _) => state.reply(requester, Err(put.reconcile_error())),
             (request, _) => unreachable!("{request:?} is not waiting for its key"),
         }
     }
@@ -546,7 +528,7 @@ impl Coordinator {
         if !write_layout_ids(&state.view).eq(write_layout_ids(previous)) {
             for requester in self.requests.matching(|request| matches!(request, ActiveRequest::LocalWrite(_))) {
                 if let Some((reply_to, ActiveRequest::LocalWrite(write))) = self.remove(state, requester) {
-                    let replication = Replication::new(&state.view, *write, 0, None);
+                    let replication = Replication::new(&state.view, *write);
                     self.insert(state, reply_to, ActiveRequest::Replicate(Box::new(replication)));
                 }
             }

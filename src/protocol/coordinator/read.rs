@@ -2,7 +2,7 @@
 //! If a replica is slow, one more is asked: a hedged request (Dean and Barroso, "The Tail at Scale"), which Cassandra
 //! calls speculative retry.
 //!
-//! Some writes start with a read: see [`PreRead`].
+//! Some writes start with a read: see [`PendingWrite::reads_first`].
 
 use std::time::Duration;
 
@@ -16,12 +16,12 @@ use super::context::{Progress, RequestContext};
 use super::fanout::{Fanout, on_layout_mismatch};
 use super::responses::Responses;
 use super::staleness;
-use super::write::{PendingWrite, PreRead, has_seen_operation};
+use super::write::{PendingWrite, has_seen_operation};
 use crate::background_work::BackgroundWork;
 use crate::causality::{CausalHistory, Context, Operation, VersionSet};
 use crate::io::{Cached, LoadMode, LoadResult, Unreadable};
 use crate::limits::{MAX_EXTRA_REPLICA_WAIT, READ_ALL_ONE_IN};
-use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
+use crate::peer::{BeforeWrite, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::{Quorum, QuorumStatus};
 use crate::repair::sync_proofs::Proofs;
 use crate::state::ShardState;
@@ -55,9 +55,9 @@ pub(super) struct Read {
     halfway_to_deadline: Instant,
     /// Until this time, the read waits for R + 1 responses, because the local replica may be behind.
     extra_replica_until: Option<Instant>,
-    /// Whether the read waits for all replicas, because one with undecodable data was counted as empty.
-    waits_for_all: bool,
-    /// For a retry: whether a replica has reported that the operation was replaced.
+    /// Number of replicas with undecodable data that were counted as empty. With any, the read waits for all replicas.
+    undecodable: u8,
+    /// For a write: whether a replica has reported that the operation was replaced.
     is_operation_replaced: bool,
 }
 
@@ -69,7 +69,7 @@ pub(super) enum ReadPurpose {
     /// Reply with all versions of the local replica, including tombstones.
     Siblings,
     /// Continue with this write.
-    Write(Box<PendingWrite>, PreRead),
+    Write(Box<PendingWrite>),
 }
 
 /// The client's options for a GET.
@@ -103,7 +103,7 @@ impl Read {
             unbudgeted_hedges: 0,
             halfway_to_deadline: Instant::default(),
             extra_replica_until: None,
-            waits_for_all: false,
+            undecodable: 0,
             is_operation_replaced: false,
         }
     }
@@ -123,8 +123,8 @@ impl Read {
         Ok(Read { options, ..Read::new(get.key, partition, ReadPurpose::Get) })
     }
 
-    pub(super) fn before_write(write: PendingWrite, pre_read: PreRead) -> Read {
-        Read::new(write.spec.key.clone(), write.spec.partition, ReadPurpose::Write(Box::new(write), pre_read))
+    pub(super) fn before_write(write: PendingWrite) -> Read {
+        Read::new(write.spec.key.clone(), write.spec.partition, ReadPurpose::Write(Box::new(write)))
     }
 
     /// Discards all responses, which do not count under a new layout.
@@ -162,7 +162,7 @@ impl Read {
                     cx.state.load(purpose, self.key.clone(), mode);
                     // Without the local digest, the replicas would read and send values that are about to be replaced.
                     // The write cannot proceed without the local versions anyway.
-                    if matches!(self.purpose, ReadPurpose::Write(_, PreRead::Versions)) && !is_only_replica {
+                    if self.pending_write().is_some() && !is_only_replica {
                         self.deferred_requests = Some(count);
                         return Progress::Pending;
                     }
@@ -181,10 +181,10 @@ impl Read {
             ReadPurpose::Get if quorums.is_local_read(self.options.quorum) => self.fanout.use_local_quorum(state),
             ReadPurpose::Get => self.fanout.quorum = quorums.read_capped(self.options.quorum),
             ReadPurpose::Siblings => self.fanout.quorum = quorums.read_capped(1),
-            ReadPurpose::Write(write, _) if write.has_local_quorum(quorums) => {
+            ReadPurpose::Write(write) if write.has_local_quorum(quorums) => {
                 self.fanout.use_local_quorum(state);
             }
-            ReadPurpose::Write(write, pre_read) => self.fanout.quorum = write.read_quorum(quorums, *pre_read),
+            ReadPurpose::Write(write) => self.fanout.quorum = write.read_quorum(quorums),
         }
     }
 
@@ -217,9 +217,12 @@ impl Read {
     /// reads, and for the first GET of a key in a partition whose replicas have diverged. A local quorum stays in its
     /// region, and so cannot verify a key.
     fn decide_to_ask_all(&mut self, cx: &mut RequestContext, reads_locally: bool) -> bool {
+        if self.pending_write().is_some() {
+            return false;
+        }
         cx.shared.replicated_reads += 1;
         let is_sampled = cx.shared.replicated_reads.is_multiple_of(READ_ALL_ONE_IN);
-        if !reads_locally || !matches!(self.purpose, ReadPurpose::Get) || self.fanout.is_regional {
+        if !reads_locally || self.fanout.is_regional {
             return is_sampled;
         }
         let Some(divergence) = cx.state.divergence_of(&self.key) else { return is_sampled };
@@ -244,10 +247,12 @@ impl Read {
     fn send_to_next(&mut self, cx: &mut RequestContext) {
         if let Some(replica) = self.fanout.next_replica(cx.state) {
             let key = self.key.clone();
-            let request = match self.retried_operation() {
-                Some(operation) => PeerRequest::FindOperation { key, operation: operation.hash() },
-                None => PeerRequest::Fetch { key, known: self.local.as_ref().map(|local| local.digest()) },
-            };
+            let known = self.local.as_ref().map(|local| local.digest());
+            let before_write = self.pending_write().map(|write| {
+                let seen = self.local.as_ref().map(|local| local.history().clone()).unwrap_or_default();
+                Box::new(BeforeWrite { seen, operation: write.operation.as_ref().map(Operation::hash) })
+            });
+            let request = PeerRequest::Fetch { key, known, before_write };
             cx.send(replica, self.fanout.partition, request, RequestRpc::Read { attempt: self.fanout.attempt });
         }
     }
@@ -296,7 +301,7 @@ impl Read {
     /// Stops waiting for an extra replica, degrades the read, or hedges it, depending on which delay has passed.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
         let now = cx.now();
-        if !self.fanout.has_timer_expired(now) {
+        if !self.fanout.has_timer_expired(now) || self.deferred_requests.is_some() {
             return Progress::Pending;
         }
         if self.extra_replica_until.take_if(|until| now >= *until).is_some() {
@@ -311,9 +316,13 @@ impl Read {
             return self.complete_degraded(cx);
         }
         if self.fanout.is_due(now) {
+            if self.fanout.candidates.is_empty() && self.may_write_without_quorum(cx.state) && self.is_stalled(cx.state)
+            {
+                return self.complete(cx);
+            }
             self.hedge(cx);
         }
-        self.set_timer(cx, !self.fanout.candidates.is_empty());
+        self.set_timer(cx, !self.fanout.candidates.is_empty() || self.pending_write().is_some());
         Progress::Pending
     }
 
@@ -373,7 +382,7 @@ impl Read {
     /// for all other replicas.
     fn add_undecodable(&mut self, cx: &mut RequestContext, replica: NodeId) {
         self.add_response(replica, None);
-        self.waits_for_all = true;
+        self.undecodable += 1;
         while !self.fanout.candidates.is_empty() {
             self.send_to_next(cx);
         }
@@ -386,7 +395,7 @@ impl Read {
 
     /// Finishes the read if the responses so far decide its outcome.
     fn check_quorum(&mut self, cx: &mut RequestContext) -> Progress {
-        // For a retry, it is enough that one replica knows of the earlier attempt.
+        // For a write, it is enough that one replica knows of another attempt.
         let status = if self.has_found_earlier_attempt() { QuorumStatus::Reached } else { self.fanout.quorum.status() };
         match status {
             QuorumStatus::Pending => Progress::Pending,
@@ -395,6 +404,9 @@ impl Read {
                 None => self.complete(cx),
                 Some(error) => self.on_not_fresh(cx, error),
             },
+            QuorumStatus::Impossible if self.pending_write().is_some() && self.has_outstanding(cx.state) => {
+                Progress::Pending
+            }
             QuorumStatus::Impossible if self.may_reply_without_quorum(cx.state) => self.complete_degraded(cx),
             QuorumStatus::Impossible => self.on_quorum_impossible(cx),
         }
@@ -430,13 +442,8 @@ impl Read {
     }
 
     fn on_quorum_impossible(&mut self, cx: &mut RequestContext) -> Progress {
-        if let ReadPurpose::Write(write, _) = &mut self.purpose
-            && !write.requires_replica()
-        {
-            // Proceed so that the key stays writable. If an earlier attempt also succeeded, readers see only one
-            // duplicate.
-            write.read_versions = self.responses.merge_complete();
-            return Progress::NextPhase;
+        if self.may_write_without_quorum(cx.state) {
+            return self.complete(cx);
         }
         let error = match self.local_error.take() {
             Some(Unreadable { reason, .. }) => ServerError::Unreadable { reason },
@@ -457,7 +464,6 @@ impl Read {
         if let Some(merged) = &merged {
             cx.state.detect_rollback(merged);
         }
-        let has_found_earlier_attempt = self.has_found_earlier_attempt();
         let empty = VersionSet::default();
         match &mut self.purpose {
             ReadPurpose::Get => {
@@ -476,10 +482,8 @@ impl Read {
                 cx.reply(Ok(Reply::Siblings(list)));
                 Progress::Done
             }
-            ReadPurpose::Write(write, pre_read) => {
-                if *pre_read == PreRead::Versions || write.is_blind_delete() || has_found_earlier_attempt {
-                    write.read_versions = self.responses.merge_complete();
-                }
+            ReadPurpose::Write(write) => {
+                write.on_read(&self.responses, self.undecodable);
                 Progress::NextPhase
             }
         }
@@ -536,20 +540,30 @@ impl Read {
 
     pub(super) fn pending_write(&self) -> Option<&PendingWrite> {
         match &self.purpose {
-            ReadPurpose::Write(write, _) => Some(write),
+            ReadPurpose::Write(write) => Some(write),
             ReadPurpose::Get | ReadPurpose::Siblings => None,
         }
     }
 
-    fn retried_operation(&self) -> Option<&Operation> {
-        match &self.purpose {
-            ReadPurpose::Write(write, PreRead::EarlierAttempt) => write.operation.as_ref(),
-            _ => None,
-        }
+    /// Returns whether the read precedes a write that goes ahead with the responses so far.
+    fn may_write_without_quorum(&self, state: &ShardState) -> bool {
+        self.pending_write().is_some_and(|write| write.may_proceed_with(state, self.responses.len()))
+    }
+
+    /// Returns whether waiting any longer would cost a write the time that it needs for its fallbacks.
+    fn is_stalled(&self, state: &ShardState) -> bool {
+        let partition = self.fanout.partition;
+        let is_unresponsive = |replica: &NodeId| state.is_unresponsive(partition, *replica);
+        let can_do_without = || {
+            let fallbacks = state.view.fallbacks(partition).len();
+            self.pending_write().is_some_and(|write| self.responses.len() + fallbacks >= write.needed.into())
+        };
+        state.now.instant >= self.halfway_to_deadline
+            || (self.fanout.in_flight.iter().all(is_unresponsive) && can_do_without())
     }
 
     fn has_found_earlier_attempt(&self) -> bool {
-        self.retried_operation().is_some_and(|operation| {
+        self.pending_write().and_then(|write| write.operation.as_ref()).is_some_and(|operation| {
             let mut replicas = self.responses.iter().filter_map(|(_, versions)| versions.as_ref());
             self.is_operation_replaced || replicas.any(|versions| has_seen_operation(versions, operation))
         })
@@ -563,7 +577,7 @@ impl Read {
 
     fn wants_more_responses(&self) -> bool {
         let has_extra = self.responses.len() > usize::from(self.fanout.quorum.needed());
-        self.waits_for_all || (self.extra_replica_until.is_some() && !has_extra)
+        self.undecodable > 0 || (self.extra_replica_until.is_some() && !has_extra)
     }
 
     /// Returns whether an RPC or the local read is still in flight.

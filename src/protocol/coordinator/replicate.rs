@@ -22,7 +22,6 @@ use sloop_wire::types::{Instant, NodeId};
 use super::context::{Progress, RequestContext};
 use super::joint_quorum::{JointQuorum, Nodes, WriteStatus};
 use super::local_write::LocalWrite;
-use super::overwrite::{Decision, Overwrite};
 use super::regions::{GatewayRoute, GatewayRoutes};
 use super::zones::{SecondZone, ZoneSpread};
 use crate::causality::VersionSet;
@@ -34,42 +33,42 @@ use crate::state::ShardState;
 use crate::state::continuations::{RequestRpc, RpcPurpose};
 use crate::state::rpc::SendOptions;
 
-/// One round of replication of a write. Only a blind put may have a next phase: another round (`rewrite.rs`).
+/// A write that is on its way to its replicas.
 #[derive(Debug)]
 pub(super) struct Replication {
     pub(super) write: LocalWrite,
-    pub(super) quorum: JointQuorum,
+    quorum: JointQuorum,
     /// When the reply was sent to the client, or `None` before that.
     pub(super) replied_at: Option<Instant>,
     /// The round trip to the farthest replica.
     pub(super) network_time: Duration,
     /// Fallbacks that have not been tried yet. Computed when the first one is needed.
     fallbacks: Option<Vec<NodeId>>,
-    /// `None` if all nodes were in one zone when the round started.
+    /// `None` if all nodes were in one zone when the write started.
     zones: Option<ZoneSpread>,
     routes: GatewayRoutes,
-    /// Number of earlier replication rounds. Responses from those rounds are ignored.
-    pub(super) round: u8,
-    /// Set for a blind put that may need another round.
-    pub(super) overwrite: Option<Overwrite>,
 }
 
 impl Replication {
-    pub(super) fn new(view: &View, write: LocalWrite, round: u8, overwrite: Option<Overwrite>) -> Replication {
+    pub(super) fn new(view: &View, write: LocalWrite) -> Replication {
         let quorum = JointQuorum::new(view, write.spec.partition, write.spec.requested_quorum);
         let zones = ZoneSpread::new(view, write.spec.partition);
         let network_time = Duration::ZERO;
         let routes = GatewayRoutes::default();
-        Replication { write, quorum, replied_at: None, network_time, fallbacks: None, zones, routes, round, overwrite }
+        Replication { write, quorum, replied_at: None, network_time, fallbacks: None, zones, routes }
     }
 
     /// Sends the write to all other replicas, in parallel with the local fsync.
     pub(super) fn start(&mut self, cx: &mut RequestContext) -> Progress {
         if !cx.state.view.is_write_replica(cx.state.view.me, self.write.spec.partition) {
-            for replica in self.quorum.act_as_fallback() {
-                if let Some(lsn) = cx.state.store_hint(replica, self.write.spec.key.clone(), true) {
-                    self.write.lsn = lsn;
-                }
+            let partition = self.write.spec.partition;
+            let rank = |replica| (!cx.state.can_reach(partition, replica), cx.state.rank(partition, replica));
+            // Every replica gets the write nevertheless, since the one that seems worst may be the only one to respond.
+            if let Some(replica) = self.quorum.unsent_replicas().into_iter().max_by_key(|replica| rank(*replica))
+                && let Some(lsn) = cx.state.store_hint(replica, self.write.spec.key.clone(), true)
+            {
+                self.write.lsn = lsn;
+                self.quorum.is_fallback = true;
             }
         }
         self.quorum.is_locally_durable = cx.state.is_durable(self.write.lsn);
@@ -77,11 +76,6 @@ impl Replication {
             cx.state.keys.await_durable(self.write.lsn, cx.reply_to.requester);
         }
         self.send_to_replicas(cx, &Arc::clone(&self.write.delta));
-        if self.overwrite.as_ref().is_some_and(Overwrite::needs_another_round) {
-            // The next round changes the key's versions, which the caller is still using, so it has to start later.
-            cx.set_timer(DEFAULT_HEDGE_DELAY);
-            return Progress::Pending;
-        }
         self.check_quorum(cx)
     }
 
@@ -121,8 +115,8 @@ impl Replication {
             for &replica in std::iter::once(&gateway).chain(&others) {
                 self.on_sent(replica, replica);
             }
-            let merge = Merge { pass_to: others.clone(), ..self.merge(gateway, Arc::clone(versions)) };
-            self.send_merge(cx, gateway, merge, RpcPurpose::ToGateway(cx.requester(), self.round, others), false);
+            let merge = Merge { pass_to: others.clone(), ..self.merge(Arc::clone(versions)) };
+            self.send_merge(cx, gateway, merge, RpcPurpose::ToGateway(cx.requester(), others), false);
         }
     }
 
@@ -137,7 +131,7 @@ impl Replication {
     /// Sends the write for `replica` to the node `to`, which is either that replica or a fallback.
     fn send(&mut self, cx: &mut RequestContext, replica: NodeId, to: NodeId, versions: Arc<VersionSet>) {
         self.on_sent(replica, to);
-        let merge = Merge { hint_for: (to != replica).then_some(replica), ..self.merge(replica, versions) };
+        let merge = Merge { hint_for: (to != replica).then_some(replica), ..self.merge(versions) };
         self.send_merge(cx, to, merge, self.purpose(cx, replica), false);
     }
 
@@ -145,7 +139,7 @@ impl Replication {
     fn bypass_gateway(&mut self, cx: &mut RequestContext, GatewayRoute { replica, versions, .. }: GatewayRoute) {
         if self.quorum.is_replica(replica) {
             self.on_sent(replica, replica);
-            self.send_merge(cx, replica, self.merge(replica, versions), self.purpose(cx, replica), true);
+            self.send_merge(cx, replica, self.merge(versions), self.purpose(cx, replica), true);
         }
     }
 
@@ -158,29 +152,24 @@ impl Replication {
     }
 
     fn purpose(&self, cx: &RequestContext, replica: NodeId) -> RpcPurpose {
-        RpcPurpose::Coordinator(cx.requester(), RequestRpc::Replicate { round: self.round, replica })
+        RpcPurpose::Coordinator(cx.requester(), RequestRpc::Replicate { replica })
     }
 
     fn on_sent(&mut self, replica: NodeId, to: NodeId) {
-        self.quorum.write_for(replica).in_flight += 1;
-        if let Some(overwrite) = &mut self.overwrite
-            && !self.quorum.is_outside(replica)
-        {
-            overwrite.on_sent(to);
-        }
+        let write = self.quorum.write_for(replica);
+        write.in_flight += 1;
+        write.last_asked = to;
         if let Some(zones) = &mut self.zones {
             zones.on_sent(replica, to);
         }
     }
 
-    fn merge(&self, replica: NodeId, versions: Arc<VersionSet>) -> Merge {
+    fn merge(&self, versions: Arc<VersionSet>) -> Merge {
         Merge {
             key: self.write.spec.key.clone(),
             versions,
             hint_for: None,
             replaced: self.write.replaced.clone(),
-            wants_report: self.overwrite.as_ref().is_some_and(Overwrite::wants_reports)
-                && !self.quorum.is_outside(replica),
             pass_to: Box::default(),
         }
     }
@@ -233,9 +222,6 @@ impl Replication {
         from: NodeId,
         response: PeerResult,
     ) -> Progress {
-        if let Some(overwrite) = &mut self.overwrite {
-            overwrite.on_response(from, &response);
-        }
         if from == replica {
             self.routes.remove(replica);
         }
@@ -309,26 +295,17 @@ impl Replication {
             self.send_to_fallback(cx, replica);
         }
         cx.set_timer(DEFAULT_HEDGE_DELAY);
-        if self.overwrite.is_some() || self.zones.is_some() { self.check_quorum(cx) } else { Progress::Pending }
+        if self.zones.is_some() { self.check_quorum(cx) } else { Progress::Pending }
     }
 
-    /// Returns the replicas that need a fallback because they are unresponsive. A fallback from the replica's zone
-    /// tends to fail along with it, so that one is replaced too.
+    /// Returns the replicas that need a fallback, because they or their last fallback are unresponsive.
     fn stalled_replicas(&self, state: &ShardState) -> Nodes {
         if self.write.delta.is_large() {
             // A large write may take any time, and a second copy would slow it down. If its link stalls, the RPC fails.
-            let mut replicas = self.quorum.unhedged_in_flight();
-            replicas.retain(|replica| !self.can_reach(state, *replica));
-            return replicas;
+            self.quorum.stalled_replicas(|node| !self.can_reach(state, node))
+        } else {
+            self.quorum.stalled_replicas(|node| state.is_unresponsive(self.write.spec.partition, node))
         }
-        let Some(zones) = &self.zones else {
-            let mut replicas = self.quorum.unhedged_in_flight();
-            replicas.retain(|replica| state.is_unresponsive(self.write.spec.partition, *replica));
-            return replicas;
-        };
-        let mut replicas = self.quorum.replicas_in_flight();
-        replicas.retain(|replica| zones.is_stalled(state, *replica));
-        replicas
     }
 
     /// Stores hints for the replicas that have not responded, unless they may still be receiving a large write.
@@ -340,7 +317,7 @@ impl Replication {
         let key = &self.write.spec.key;
         for replica in self.quorum.unacknowledged_replicas() {
             if self.quorum.write_for(replica).in_flight > 0 {
-                cx.shared.late_writes.store_hint(cx.state, (cx.reply_to.requester, self.round, replica), key);
+                cx.shared.late_writes.store_hint(cx.state, (cx.reply_to.requester, replica), key);
             } else {
                 cx.state.store_hint(replica, key.clone(), false);
             }
@@ -352,9 +329,6 @@ impl Replication {
     pub(super) fn on_layout_change(&mut self, cx: &mut RequestContext) -> Progress {
         self.quorum.rebase(&cx.state.view, self.write.spec.partition, self.write.spec.requested_quorum);
         self.fallbacks = None;
-        if let Some(overwrite) = &mut self.overwrite {
-            overwrite.on_layout_change();
-        }
         self.resume(cx);
         self.check_quorum(cx)
     }
@@ -376,20 +350,8 @@ impl Replication {
         if self.replied_at.is_none() {
             match self.quorum.status() {
                 QuorumStatus::Pending => return Progress::Pending,
-                QuorumStatus::Reached => match self.decide(cx.state) {
-                    Decision::Acknowledge if self.awaits_second_zone(cx) => return Progress::Pending,
-                    Decision::Acknowledge => {
-                        let report = self.report(&cx.state.view);
-                        self.write.acknowledge(cx, report);
-                    }
-                    Decision::Wait => return Progress::Pending,
-                    Decision::Reconcile => {
-                        if !self.quorum.is_locally_durable {
-                            cx.state.keys.stop_awaiting(cx.reply_to.requester);
-                        }
-                        return Progress::NextPhase;
-                    }
-                },
+                QuorumStatus::Reached if self.awaits_second_zone(cx) => return Progress::Pending,
+                QuorumStatus::Reached => self.write.acknowledge(cx, self.report(&cx.state.view)),
                 QuorumStatus::Impossible => cx.fail_quorum(self.quorum.unmet_error()),
             }
             self.mark_replied(cx.now());
@@ -424,18 +386,9 @@ impl Replication {
         QuorumReport { zones, ..self.quorum.report() }
     }
 
-    /// Decides how a write that has reached its quorum continues.
-    fn decide(&self, state: &ShardState) -> Decision {
-        match &self.overwrite {
-            Some(overwrite) => overwrite.decide(state, self.write.spec.partition, self.quorum.needed()),
-            None => Decision::Acknowledge,
-        }
-    }
-
     fn mark_replied(&mut self, now: Instant) {
         assert!(self.replied_at.is_none(), "a write replies only once");
         self.replied_at = Some(now);
-        self.overwrite = None;
     }
 
     fn store_hints(&self, state: &mut ShardState, replicas: Nodes) {

@@ -1,16 +1,22 @@
 //! The first phase of a put or delete: admission, deduplication of retries, and the creation of the new version.
 //! `replicate.rs` has the second phase.
+//!
+//! A blind write first reads W replicas, so that it replaces every earlier write whose quorum overlaps its own. If too
+//! few respond, a put goes ahead as a *degraded* write, which may leave siblings.
 
 use std::sync::Arc;
 
+use sloop_wire::limits::MIN_RETRY_AGE;
 use sloop_wire::message::{
     ContextError, Delete, Expiry, Put, QuorumReport, Request, RequestOptions, ServerError, WriteMode, WriteResult,
 };
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Dot, DotList, Key, OperationId, Value};
 
-use super::context::RequestContext;
+use super::context::{Progress, RequestContext};
 use super::local_write::{LocalWrite, WriteSpec};
+use super::responses::Responses;
+use super::timestamp::{FirstSent, protected_range};
 use crate::causality::{Context, ContextKey, Operation, Replacement, Supersedes, Version, VersionSet, Write};
 use crate::io::Cached;
 use crate::limits::MAX_PENDING_WRITE_BYTES;
@@ -26,22 +32,12 @@ pub(super) struct PendingWrite {
     value: Option<Value>,
     supersedes: Supersedes,
     pub(super) operation: Option<Operation>,
-    is_retry: bool,
+    first_sent: FirstSent,
     /// The write's W at the time it arrived.
-    needed: u8,
-    /// The value's TTL or expiry time, which is resolved when the version is created.
-    expiry: Option<Expiry>,
-    /// The result of the [`PreRead`], which is merged into the key before the version is created.
-    pub(super) read_versions: KeyVersions,
-}
-
-/// Why a write reads from other replicas before it creates its version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PreRead {
-    /// The write replaces the key's current versions: a blind delete, or a blind put on a replica without its data.
-    Versions,
-    /// The write is a retry, and must not create a second version if an earlier attempt succeeded.
-    EarlierAttempt,
+    pub(super) needed: u8,
+    options: RequestOptions,
+    /// What the write has read from the replicas, which is merged into the key before the version is created.
+    read_versions: KeyVersions,
 }
 
 impl PendingWrite {
@@ -74,14 +70,15 @@ impl PendingWrite {
                 unreachable!("a conditional write of an ordinary key is invalid")
             }
         };
+        let replicas_read = (supersedes == Supersedes::All).then(|| state.is_readable_replica(partition).into());
         let write = PendingWrite {
-            spec: WriteSpec { key, partition, requested_quorum: options.quorum, strict: options.strict },
+            spec: WriteSpec { key, partition, requested_quorum: options.quorum, strict: options.strict, replicas_read },
             value,
             supersedes,
             operation,
-            is_retry: options.retry,
+            first_sent: FirstSent::new(options, cx.reply_to.deadline),
             needed,
-            expiry: options.expiry,
+            options,
             read_versions: None,
         };
         // A coordinator that is not a replica acts as a fallback, and has to store a hint.
@@ -95,27 +92,28 @@ impl PendingWrite {
         Ok(write)
     }
 
-    /// Returns the read that has to precede this write, if any.
-    pub(super) fn preceding_read(&self, state: &ShardState, cached: &Cached) -> Option<PreRead> {
-        let has_local_copy = state.is_readable_replica(self.spec.partition);
-        if (has_local_copy && state.quorums.n == 1) || !self.is_on_replica(state) {
-            return None;
+    /// Holds back the retry of a blind write until its operation has reached [`MIN_RETRY_AGE`].
+    pub(super) fn wait_for_age(&self, cx: &mut RequestContext) -> Progress {
+        if self.options.retry && self.is_blind() {
+            let wait = MIN_RETRY_AGE.saturating_sub(self.first_sent.age(cx.now()));
+            if !wait.is_zero() {
+                cx.set_timer(wait);
+                return Progress::Pending;
+            }
         }
-        if self.is_retry
-            && let Some(operation) = &self.operation
-            && !is_known_locally(state, &self.spec.key, operation, cached)
-        {
-            return Some(PreRead::EarlierAttempt);
-        }
-        let must_read = if has_local_copy {
-            self.is_blind_delete()
-                && (self.has_local_quorum(state.quorums)
-                    || self.read_quorum(state.quorums, PreRead::Versions).needed() > 1)
-        } else {
-            // This replica is new or has lost its data, so every write that depends on the stored versions must read.
-            self.supersedes == Supersedes::All
+        Progress::NextPhase
+    }
+
+    /// Returns whether the write reads from other replicas: to replace their versions, or to find an earlier attempt.
+    pub(super) fn reads_first(&self, state: &ShardState, cached: &Cached) -> bool {
+        let retried = self.operation.as_ref().filter(|_| self.options.retry);
+        let has_reason = match retried {
+            Some(operation) => !is_known_locally(state, &self.spec.key, operation, cached),
+            None => self.is_blind(),
         };
-        must_read.then_some(PreRead::Versions)
+        has_reason
+            && self.is_on_replica(state)
+            && self.read_quorum(state.quorums).needed() > state.is_readable_replica(self.spec.partition).into()
     }
 
     /// Returns whether the write uses a local quorum, in which case the read before it does too.
@@ -123,23 +121,41 @@ impl PendingWrite {
         quorums.is_local_write(self.spec.requested_quorum)
     }
 
-    /// Returns how many replicas have to respond to the read before a write that does not use a local quorum.
-    pub(super) fn read_quorum(&self, quorums: Quorums, pre_read: PreRead) -> Quorum {
-        let versions = quorums.read_capped(0);
-        let earlier_attempt = quorums.write_capped(self.spec.requested_quorum).min_intersecting();
-        match pre_read {
-            PreRead::Versions => versions,
-            PreRead::EarlierAttempt if self.is_blind_delete() => {
-                quorums.read_capped(earlier_attempt.max(versions.needed()))
-            }
-            PreRead::EarlierAttempt => quorums.read_capped(earlier_attempt),
-        }
+    /// Returns how many replicas the write reads from, unless it uses a local quorum.
+    pub(super) fn read_quorum(&self, quorums: Quorums) -> Quorum {
+        let write = quorums.write_capped(self.spec.requested_quorum);
+        let to_replace = if self.is_blind() { write.needed() } else { 1 };
+        let to_deduplicate = if self.options.retry { write.min_intersecting() } else { 1 };
+        let to_delete = if self.is_blind_delete() { quorums.r } else { 1 };
+        quorums.read_capped(to_replace.max(to_deduplicate).max(to_delete))
+    }
+
+    /// Returns whether the write goes ahead although its read has only this many responses. A delete must not seem to
+    /// succeed while reads still find the key.
+    pub(super) fn may_proceed_with(&self, state: &ShardState, responses: usize) -> bool {
+        let r = if self.has_local_quorum(state.quorums) { self.needed } else { state.quorums.r };
+        (!self.spec.strict || responses >= self.needed.into()) && (!self.is_blind_delete() || responses >= r.into())
+    }
+
+    /// Takes the result of the read, in which `undecodable` replicas have counted as empty.
+    pub(super) fn on_read(&mut self, responses: &Responses, undecodable: u8) {
+        self.read_versions = responses.merge_complete();
+        self.spec.replicas_read =
+            self.is_blind().then(|| u8::try_from(responses.len()).unwrap_or(u8::MAX) - undecodable);
+    }
+
+    /// Returns what a blind write replaces of `versions`, unless that is all of them.
+    fn context_without_later(&self, state: &ShardState, versions: &VersionSet) -> Option<Context> {
+        let later = protected_range(self.first_sent.timestamp(state), state.cluster_time());
+        let is_later = |version: &Version| later.contains(&version.written_at);
+        let keeps_any = self.is_blind() && versions.as_slice().iter().any(is_later);
+        keeps_any.then(|| versions.partial_context(|version| !is_later(version)))
     }
 
     /// Returns whether the write may keep or replicate any of the stored values, which `head` omits.
     pub(super) fn needs_values(&self, state: &ShardState, head: &VersionSet) -> bool {
         let replaces_values = match &self.supersedes {
-            Supersedes::All => true,
+            Supersedes::All => self.context_without_later(state, head).is_none(),
             Supersedes::Nothing => false,
             Supersedes::Seen(context) => head.with_values().all(|(version, _)| context.history().covers(version.dot)),
         };
@@ -171,20 +187,43 @@ impl PendingWrite {
         {
             return Ok(earlier_attempt);
         }
-        let PendingWrite { spec, value, supersedes, operation, is_retry, expiry, .. } = self;
         let before = newest.as_deref();
+        let partial_context = before.and_then(|before| self.context_without_later(state, before));
+        let PendingWrite { mut spec, value, mut supersedes, operation, options, first_sent, .. } = self;
+        let keeps_later = partial_context.is_some();
+        if let Some(context) = partial_context {
+            supersedes = Supersedes::Seen(context);
+            // If clocks are wrong, what it keeps may be earlier after all.
+            spec.replicas_read = Some(0);
+        }
         state.actor.renew_if_keys_removed(spec.partition);
         let dot = state.actor.next_dot(before);
-        let now = state.cluster_time();
+        let written_at = first_sent.timestamp(state);
         // Validated only here, because a retry of a successful write may arrive after its value has expired.
-        state.view.clock.check_expiry(expiry)?;
-        let expires_at = expiry.map(|expiry| expiry.resolve(now)).transpose()?;
-        let write = Write { value, supersedes, operation, is_retry, written_at: now, expires_at };
+        state.view.clock.check_expiry(options.expiry)?;
+        let expires_at = match options.expiry {
+            Some(ttl @ Expiry::After(_)) => Some(ttl.resolve(written_at)?),
+            Some(time) => Some(time.resolve(state.cluster_time())?),
+            None => None,
+        };
+        let write = Write {
+            value,
+            supersedes,
+            operation,
+            is_retry: options.retry,
+            replicas_read: spec.replicas_read.unwrap_or(0),
+            written_at,
+            expires_at,
+        };
         let created = match before {
             Some(before) => before.create(dot, write)?,
             None => VersionSet::default().create(dot, write)?,
         };
-        let write = LocalWrite::append(state, spec, before, dot, created);
+        let mut write = LocalWrite::append(state, spec, before, dot, created);
+        if keeps_later {
+            // The delta lacks the history of the replaced versions, which a replica that is behind needs.
+            write.delta = Arc::clone(&write.versions);
+        }
         *newest = Some(Arc::clone(&write.versions));
         Ok(write)
     }
@@ -214,6 +253,7 @@ impl PendingWrite {
             Supersedes::All | Supersedes::Nothing => Context::default(),
             Supersedes::Seen(context) => context.clone(),
         };
+        let replicas_read = self.is_blind().then(|| duplicates.clone().map(Version::replicas_read).fold(0, u8::max));
         let context = context.for_deduplicated_retry(hash, logical_time, duplicates.map(|duplicate| duplicate.dot));
         let result = WriteResult {
             dot: version.map_or(Dot::NONE, |version| version.dot),
@@ -229,7 +269,7 @@ impl PendingWrite {
         // may have only just learned of the replacement, in a separate WAL record from the key's versions.
         let replaced: Box<[Replacement]> = replacement.into_iter().collect();
         Ok(Some(LocalWrite {
-            spec: self.spec.clone(),
+            spec: WriteSpec { replicas_read, ..self.spec.clone() },
             result,
             lsn: if replaced.is_empty() { state.lsn_of(key) } else { state.keys.last_lsn() },
             versions: Arc::clone(newest),
@@ -238,17 +278,15 @@ impl PendingWrite {
         }))
     }
 
-    /// Converts the write back into the client's request, without its timeout, in order to forward it.
+    /// Converts the write back into the client's request, in order to forward it.
     pub(super) fn into_request(self, context_key: ContextKey) -> Request {
-        let WriteSpec { key, requested_quorum: quorum, strict, .. } = self.spec;
+        let (key, options) = (self.spec.key, self.options);
         let mode = match self.supersedes {
             Supersedes::All => WriteMode::Blind,
             Supersedes::Nothing => WriteMode::Sibling,
             Supersedes::Seen(context) => WriteMode::Context(context.encode(context_key, &key)),
         };
         let operation = self.operation.map(|operation| operation.id);
-        let options =
-            RequestOptions { quorum, strict, retry: self.is_retry, expiry: self.expiry, ..RequestOptions::default() };
         match self.value {
             Some(value) => Request::Put(Put { key, value, mode, operation, options }),
             None => Request::Delete(Delete { key, mode, operation, options }),
@@ -269,18 +307,18 @@ impl PendingWrite {
         self.spec.key.as_bytes().len() + self.value.as_ref().map_or(0, Value::len) + context
     }
 
-    /// Returns whether this is a put without a context, which replaces all values (`overwrite.rs`).
-    pub(super) fn is_blind_put(&self) -> bool {
-        self.value.is_some() && self.supersedes == Supersedes::All
+    /// Returns whether the write has no context, and replaces all earlier versions.
+    pub(super) fn is_blind(&self) -> bool {
+        self.supersedes == Supersedes::All
     }
 
     /// Returns whether this is a delete without a context. It deletes whatever a read quorum holds.
     pub(super) fn is_blind_delete(&self) -> bool {
-        self.value.is_none() && self.supersedes == Supersedes::All
+        self.value.is_none() && self.is_blind()
     }
 
     /// Returns whether only a replica may create the version. A fallback does not know what the replicas hold.
-    pub(super) fn requires_replica(&self) -> bool {
+    fn requires_replica(&self) -> bool {
         self.spec.strict || self.is_blind_delete()
     }
 

@@ -17,10 +17,6 @@ use crate::state::ShardState;
 /// A write stops trying further nodes of a zone while this many have not responded.
 const MAX_PENDING_PER_ZONE: usize = 2;
 
-/// Maximum number of fallbacks in flight for one replica. The second one is in another zone than the first, if
-/// possible.
-const MAX_PENDING_FALLBACKS: usize = 2;
-
 /// The remote nodes that have stored a write or may still do so.
 #[derive(Debug)]
 pub(super) struct ZoneSpread {
@@ -69,18 +65,12 @@ impl ZoneSpread {
         let mut zones: SmallVec<[&str; 4]> = SmallVec::new();
         for node in self.stored.iter().copied().chain(is_locally_durable.then_some(view.me)) {
             let zone = view.zone_of(node);
-            if !zones.contains(&zone) {
+            // The zone of a node that has left the layout is unknown, and may be that of another copy.
+            if !zones.contains(&zone) && view.write_layouts().any(|layout| layout.contains(node)) {
                 zones.push(zone);
             }
         }
-        u8::try_from(zones.len()).unwrap_or(u8::MAX)
-    }
-
-    /// Returns whether a replica needs another fallback, because no node that has been asked for it responds.
-    pub(super) fn is_stalled(&self, state: &ShardState, replica: NodeId) -> bool {
-        let asked = self.pending.iter().filter(|(other, _)| *other == replica).map(|(_, to)| *to);
-        asked.clone().filter(|to| *to != replica).count() < MAX_PENDING_FALLBACKS
-            && asked.clone().all(|to| state.is_unresponsive(self.partition, to))
+        u8::try_from(zones.len().max(1)).unwrap_or(u8::MAX)
     }
 
     /// Picks the fallback for a replica, and returns its index in `candidates`. It prefers the replica's zone and

@@ -9,7 +9,7 @@ mod peers;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_SIBLINGS};
+use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_SIBLINGS, MIN_RETRY_AGE};
 use sloop_wire::message::{
     Change, ContextError, Delete, Edit, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, ServerError,
     WriteMode, WriteResult,
@@ -354,6 +354,20 @@ fn reused_operation_id_is_rejected() {
     let mut harness = Harness::new();
     harness.write(put_as("a", "1", WriteMode::Blind, Some("op-1")));
     assert_eq!(harness.call(put_as("a", "2", WriteMode::Blind, Some("op-1"))), Err(ServerError::OperationReused));
+}
+
+#[test]
+fn blind_retry_waits_for_its_minimum_age() {
+    let mut harness = Harness::new();
+    let mut retry = put_as("a", "1", WriteMode::Blind, Some("op-1"));
+    *retry.options_mut().unwrap() = RequestOptions { retry: true, age_ms: 10, ..RequestOptions::default() };
+    let id = harness.request(retry);
+    assert!(harness.wal.is_empty());
+
+    harness.now = harness.now + (MIN_RETRY_AGE - Duration::from_millis(10));
+    harness.feed(Input::Timers);
+    harness.sync();
+    assert!(harness.outcome(id).is_ok());
 }
 
 #[test]

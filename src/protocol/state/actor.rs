@@ -115,6 +115,7 @@ mod tests {
             supersedes: Supersedes::Nothing,
             operation: None,
             is_retry: false,
+            replicas_read: 0,
             written_at: WallTime(0),
             expires_at: None,
         }

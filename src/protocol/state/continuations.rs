@@ -73,7 +73,6 @@ pub(crate) enum RequestRpc {
     },
     /// A write for `replica`, sent to that node or to a fallback.
     Replicate {
-        round: u8,
         replica: NodeId,
     },
     Forward {
@@ -86,8 +85,8 @@ pub(crate) enum RequestRpc {
 pub(crate) enum RpcPurpose {
     /// A request in the coordinator's table.
     Coordinator(Requester, RequestRpc),
-    /// A write in the given round of replication, which the receiver passes on to these other replicas.
-    ToGateway(Requester, u8, Box<[NodeId]>),
+    /// A write that the receiver passes on to these other replicas.
+    ToGateway(Requester, Box<[NodeId]>),
     /// A copy of the peer's write with this ticket, for which this node is the gateway.
     PassedOn(TicketId),
     /// The given attempt of a request for a linearizable key, which the receiver is to propose.

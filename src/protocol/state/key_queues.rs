@@ -117,11 +117,6 @@ impl KeyQueues {
         self.fsync_waiters.insert(index, (lsn, requester));
     }
 
-    /// Cancels a request's wait for an fsync.
-    pub(crate) fn stop_awaiting(&mut self, requester: Requester) {
-        self.fsync_waiters.retain(|(_, other)| *other != requester);
-    }
-
     /// Marks all records up to `through` as durable, and releases the keys that have no later record.
     pub(crate) fn on_durable(&mut self, through: Lsn) {
         assert!(through <= self.last_lsn, "only appended records can be fsynced");

@@ -379,7 +379,7 @@ impl ShardState {
                 Ok(Reply::Write(result)) => {
                     // The earlier attempt may be this node's own forwarding rather than the client's.
                     result.deduplicated &= is_retry;
-                    result.incomplete = !result.deduplicated;
+                    result.incomplete = true;
                 }
                 Err(error) if error.is_node_local() => *error = ServerError::QuorumNotMet { needed, got: 0 },
                 _ => {}

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sloop_hedging::distance::with_jitter;
-use sloop_wire::message::{Delete, Request, WriteMode};
+use sloop_wire::message::{Delete, Put, Request, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId};
 use smallvec::SmallVec;
@@ -63,8 +63,12 @@ impl ShardState {
         let options = request.options();
         let needed = self.required_responses(partition, options.quorum, request.is_write());
         let quorum_time = if request.is_write() {
-            let is_blind_delete = matches!(request, Request::Delete(Delete { mode: WriteMode::Blind, .. }));
-            let reads_first = options.retry || is_blind_delete;
+            let is_blind = matches!(
+                request,
+                Request::Delete(Delete { mode: WriteMode::Blind, .. })
+                    | Request::Put(Put { mode: WriteMode::Blind, .. })
+            );
+            let reads_first = options.retry || is_blind;
             let round_trip = if self.quorums.is_local_write(options.quorum) {
                 self.read_network_time(coordinator, partition, needed)
             } else {

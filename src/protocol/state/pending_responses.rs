@@ -5,10 +5,9 @@ use sloop_wire::types::Key;
 
 use super::ShardState;
 use super::continuations::{ReplyTo, Requester};
-use crate::causality::OperationHash;
 use crate::ids::Lsn;
 use crate::limits::MAX_SCANS_IN_FLIGHT;
-use crate::peer::{Confirm, Merge, PeerResponse, Rejection, Vote};
+use crate::peer::{BeforeWrite, Confirm, Merge, PeerResponse, Rejection, Vote};
 
 /// What the response to a peer's request is waiting for.
 #[derive(Debug)]
@@ -35,9 +34,15 @@ pub(crate) enum ReplicaRequest {
     Merge(Merge),
     Offer(Merge),
     Confirm(Confirm),
-    FindOperation(Key, OperationHash),
-    /// Read the durable versions, and send them unless they have this digest.
-    Fetch(Key, Option<u64>),
+    Fetch(Fetch),
+}
+
+/// The fields of [`PeerRequest::Fetch`](crate::peer::PeerRequest::Fetch).
+#[derive(Debug)]
+pub(crate) struct Fetch {
+    pub(crate) key: Key,
+    pub(crate) known: Option<u64>,
+    pub(crate) before_write: Option<Box<BeforeWrite>>,
 }
 
 impl ReplicaRequest {
@@ -49,7 +54,7 @@ impl ReplicaRequest {
         match self {
             ReplicaRequest::Merge(merge) | ReplicaRequest::Offer(merge) => &merge.key,
             ReplicaRequest::Confirm(confirm) => &confirm.key,
-            ReplicaRequest::FindOperation(key, _) | ReplicaRequest::Fetch(key, _) => key,
+            ReplicaRequest::Fetch(Fetch { key, .. }) => key,
         }
     }
 }

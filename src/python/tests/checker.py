@@ -59,9 +59,8 @@ class Write:
     def may_be_duplicated(self):
         """Whether the cluster may have created more than one version for this write."""
         possible = self.possible_attempts()
-        is_blind_put = self.mode is BLIND and not self.is_delete
-        may_be_rewritten = is_blind_put and any(attempt.superseded is None for attempt in possible)
-        return len(possible) > 1 or any(attempt.is_forwarded for attempt in possible) or may_be_rewritten
+        is_incomplete = any(attempt.outcome is DONE and attempt.superseded is None for attempt in possible)
+        return len(possible) > 1 or any(attempt.is_forwarded for attempt in possible) or is_incomplete
 
     def known_superseded(self):
         """Returns the dots that a blind write superseded, or None if they are not all known."""

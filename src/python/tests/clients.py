@@ -336,7 +336,8 @@ class Client:
         """Sends one attempt of a write. Returns the response, or None if there is none in time."""
         attempt = self.recorder.begin_attempt(write, node)
         deadline_ms = self._draw_deadline()
-        options = {"operation": operation, "retry": is_retry, "deadline": deadline_ms / 1000}
+        age = attempt.sent - write.attempts[0].sent
+        options = {"operation": operation, "retry": is_retry, "age": age, "deadline": deadline_ms / 1000}
         if write.is_delete:
             request = raw.delete(write.key, context, **options)
         else:

@@ -374,9 +374,8 @@ class ProtocolTest(unittest.TestCase):
         put = raw.put(unique_key(), b"1").body
         two_expiries = wire.bytes16(b"k") + struct.pack("<BBI", 0, wire.TTL | wire.EXPIRY, 0)
         bodies = [(0x55, b""), (wire.PUT, put[:-1]), (wire.PUT, put + b"\0"), (wire.PING, b"\0"), (wire.GET, b"")]
-        # Only a get may have the flag "after".
-        unknown_flag = wire.bytes16(b"k") + struct.pack("<BBI", 0, wire.AFTER, 0) + b"\0\0\0"
-        for kind, body in [*bodies, (wire.GET, two_expiries), (wire.DELETE, unknown_flag)]:
+        missing_age = wire.bytes16(b"k") + struct.pack("<BBI", 0, wire.AGE, 0) + b"\0\0\0"
+        for kind, body in [*bodies, (wire.GET, two_expiries), (wire.DELETE, missing_age)]:
             fails(1, partial(self.conn.execute, raw.Request(kind, body)))
         self.conn.ping()
 

@@ -39,6 +39,7 @@ def options(
     sent_at=None,
     max_delay=0,
     replica_names=False,
+    age=0,
 ):
     """Encodes the options of a request. All times are in seconds."""
     flags = wire.STRICT * strict | wire.RETRY * retry | wire.WANTS_NAMES * replica_names
@@ -52,6 +53,9 @@ def options(
     if sent_at is not None:
         flags |= wire.SEND_TIME
         rest += struct.pack("<IH", int(1000 * sent_at), int(1000 * max_delay))
+    if age:
+        flags |= wire.AGE
+        rest += struct.pack("<I", int(1000 * age))
     return struct.pack("<BBI", quorum, flags, round(1000 * deadline)) + rest
 
 

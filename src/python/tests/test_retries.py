@@ -7,9 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import raw
 import sloop
 from harness import DROP_REQUEST, DROP_RESPONSE, LIMIT, Fault, Proxy, local_cluster, wait_until
-from sloop import WriteMode
+from sloop import WriteMode, _commands
 from sloop import _protocol as wire
 
 
@@ -68,7 +69,28 @@ def test_pipeline_times_out_only_once(connect, node):
 def test_flags_of_retries(proxied, proxy, key):
     proxy.faults += [Fault(False, 100), Fault(False, wire.TOO_LATE), DROP_REQUEST]
     proxied.put(key, "1")
-    assert list(map(flags_of, proxy.writes)) == [wire.SEND_TIME, wire.SEND_TIME, 0, wire.RETRY]
+    expected = [wire.SEND_TIME, wire.SEND_TIME | wire.AGE, wire.AGE, wire.RETRY | wire.AGE]
+    assert list(map(flags_of, proxy.writes)) == expected
+
+
+def test_age_counts_from_the_first_attempt():
+    request = _commands.put("k", "1", operation=b"id")
+    for now, age in [(7, 0), (7.25, 0.25), (9, 2)]:
+        expected = raw.put(b"k", b"1", operation=b"id", deadline=1, sent_at=now, age=age)
+        assert request.encode(1, 1, now) == raw.frame(1, expected)
+    for request in _commands.get("k"), _commands.put("=k", "1"):
+        assert [flags_of(request.encode(1, 1, now)) for now in (7, 9)] == [wire.SEND_TIME] * 2
+
+
+def test_write_is_incomplete_if_another_attempt_may_run(proxied, proxy, key):
+    proxy.faults.append(Fault(False, 100))
+    assert not proxied.put(key, "1").incomplete
+    proxy.faults.append(DROP_REQUEST)
+    assert proxied.delete(key).incomplete
+    proxy.faults.append(DROP_REQUEST)
+    assert proxied.pipeline().put(key, "2").execute()[0].incomplete
+    proxy.faults.append(DROP_REQUEST)
+    assert not proxied.put(f"={key}", "1").incomplete
 
 
 def test_write_without_operation_id_is_not_repeated(proxied, proxy, key):

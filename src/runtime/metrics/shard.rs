@@ -19,7 +19,7 @@ pub(super) type Metric<T> = (&'static str, &'static str, Getter<T>);
 /// The name, help text and label name of a metric that has one label besides `core`.
 type Family = (&'static str, &'static str, &'static str);
 
-const COUNTERS: [Metric<Stats>; 27] = [
+const COUNTERS: [Metric<Stats>; 26] = [
     ("sloop_quorum_failures_total", "Requests that failed to reach their quorum.", |stats| stats.quorum_failures),
     ("sloop_requests_forwarded_total", "Requests forwarded to a replica of the key.", |stats| stats.forwarded),
     ("sloop_stale_reads_total", "Reads that found a stale replica.", |stats| stats.stale_reads),
@@ -34,11 +34,6 @@ const COUNTERS: [Metric<Stats>; 27] = [
     ("sloop_hints_delivered_total", "Hints delivered to their replicas.", |stats| stats.hints_delivered),
     ("sloop_hints_dropped_total", "Hints dropped because hint memory was full.", |stats| stats.hints_dropped),
     ("sloop_retries_deduplicated_total", "Retried writes that were deduplicated.", |stats| stats.deduplicated_writes),
-    (
-        "sloop_put_rewrites_total",
-        "Puts without a context that were written again to replace a missed value.",
-        |stats| stats.rewrites,
-    ),
     ("sloop_rollbacks_detected_total", "Rollbacks of the local disk detected.", |stats| stats.rollbacks),
     ("sloop_leaves_repaired_total", "Divergent Merkle leaves that are in sync again.", |stats| stats.leaves_synced),
     ("sloop_transfer_bytes_total", "Bytes received for layout changes.", |stats| stats.transferred_bytes),

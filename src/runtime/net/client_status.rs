@@ -106,6 +106,12 @@ impl ClientStatus {
         self.presence == Presence::GaveUp || (self.presence == Presence::HungUp && age >= MIN_STALL)
     }
 
+    /// Returns how long the connection's current requests have waited through a stall.
+    #[inline]
+    pub fn waited(&self) -> Duration {
+        self.backlog.map_or(Duration::ZERO, |backlog| backlog.waited)
+    }
+
     /// Checks whether a write may still start.
     ///
     /// # Errors
@@ -116,7 +122,7 @@ impl ClientStatus {
         if self.backlog.is_some_and(|backlog| !backlog.has_responded) && has_hung_up(socket) {
             self.on_hang_up();
         }
-        let waited = self.backlog.map_or(Duration::ZERO, |backlog| backlog.waited);
+        let waited = self.waited();
         if self.presence == Presence::GaveUp {
             let waited_ms = u32::try_from(waited.max(MIN_STALL).as_millis()).unwrap_or(u32::MAX);
             return Err(ServerError::TooLate { waited_ms });

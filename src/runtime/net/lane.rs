@@ -68,13 +68,10 @@ pub fn value_bytes(response: &PeerResponse) -> usize {
         PeerResponse::Stored | PeerResponse::DigestMatch | PeerResponse::Outbid(_) | PeerResponse::Rejected(_) => 0,
         PeerResponse::Digests(_) | PeerResponse::Rewound { .. } | PeerResponse::Gc(_) | PeerResponse::Wanted(_) => 0,
         PeerResponse::Page(page) => page.entries.iter().map(|(_, versions)| versions.bytes()).sum(),
-        PeerResponse::Acceptors(_) => 0,
+        PeerResponse::Acceptors(_) | PeerResponse::PerReplica(_) => 0,
         PeerResponse::Pulled(page) => page.entries.bytes(),
-        PeerResponse::Versions(versions) | PeerResponse::Report(versions) => {
-            versions.as_ref().map_or(0, |versions| versions.bytes())
-        }
+        PeerResponse::Versions(versions) => versions.as_ref().map_or(0, |versions| versions.bytes()),
         PeerResponse::Replaced { versions: set, .. } => set.bytes(),
-        PeerResponse::PerReplica(responses) => responses.iter().map(|(_, response)| value_bytes(response)).sum(),
         PeerResponse::Outcome(outcome) => batch::value_bytes(outcome),
     }
 }

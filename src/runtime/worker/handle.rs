@@ -75,6 +75,7 @@ impl WorkerHandle {
             // Zero would mean the default timeout.
             options.timeout_ms = remaining_ms.max(1);
         }
+        request.add_age(arrived.elapsed());
         let core = self.cores.core_of(request.partition(self.ring));
         let limit = request.timeout() + RESPONSE_GRACE;
         let (reply, response) = oneshot::channel();

@@ -180,9 +180,10 @@ impl Worker {
 
     pub fn on_control_request(&mut self, request: ControlRequest) {
         match request {
-            ControlRequest::Request { tenant, request, sent_at, reply } => {
+            ControlRequest::Request { tenant, mut request, sent_at, reply } => {
                 let waited = sent_at.elapsed();
                 if waited < MIN_STALL {
+                    request.add_age(waited);
                     self.route_request(Origin::Control(reply), tenant, request, Duration::ZERO);
                 } else if !reply.is_closed() {
                     self.route_request(Origin::Control(reply), tenant, request, waited);

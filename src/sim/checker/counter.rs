@@ -1,5 +1,7 @@
 //! Counters whose value tells which adds it includes: each add increments a base-4 digit of its own.
 
+use sloop_checker::linearizable::{Reply, Request};
+use sloop_checker::{Action, Operation, Outcome};
 use sloop_wire::types::Key;
 
 /// Number of adds to one counter: as many digits as fit into an `i64`.
@@ -17,21 +19,25 @@ pub(crate) fn delta(add: u64) -> i64 {
     1 << (2 * (add % DIGITS))
 }
 
-pub(crate) fn is_counter(key: &Key) -> bool {
-    key.as_bytes().starts_with(PREFIX.as_bytes())
-}
-
-/// Returns how often `sum` includes the add of `delta`.
-pub(super) fn times_added(sum: i64, delta: i64) -> i64 {
-    sum / delta % 4
-}
-
-/// Returns the amounts that `sum` includes.
-pub(super) fn adds(sum: i64) -> impl Iterator<Item = i64> {
-    (0..DIGITS).map(delta).filter(move |delta| times_added(sum, *delta) > 0)
-}
-
-/// Returns the amounts that `sum` includes more than once.
-pub(super) fn repeated_adds(sum: i64) -> impl Iterator<Item = i64> {
-    (0..DIGITS).map(delta).filter(move |delta| times_added(sum, *delta) > 1)
+/// Drops the adds without a reply that no sum in a reply includes. That can only make the check stricter, and spares
+/// the search from trying every subset of them. The first one stays, because a listing may have seen the key.
+pub(super) fn drop_unseen_adds(key: &Key, operations: &mut Vec<Operation>) {
+    if !key.as_bytes().starts_with(PREFIX.as_bytes()) {
+        return;
+    }
+    let mut seen = 0;
+    for operation in operations.iter() {
+        if let Outcome::Reply(Reply::Read { value: Some(sum), .. } | Reply::Written { value: Some(sum), .. }) =
+            &operation.outcome
+        {
+            seen |= sum.parse::<i64>().unwrap_or(0);
+        }
+    }
+    let mut is_first = true;
+    operations.retain(|operation| match (&operation.action, &operation.outcome) {
+        (Action::Call(Request::Add { delta, .. }), Outcome::Unknown) => {
+            std::mem::take(&mut is_first) || seen & delta != 0
+        }
+        _ => true,
+    });
 }

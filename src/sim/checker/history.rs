@@ -1,291 +1,255 @@
-//! The causal history of one key as an outside observer sees it: which versions each reply returned, and which versions
-//! the author of each write had seen. Apart from decoding contexts, it shares no logic with the store, so it can find
-//! bugs in the store's causality tracking.
-//!
-//! A client replaces versions by sending the context of an earlier reply. The history records what that reply returned,
-//! and matches each new version to its request by value. Deletes have no value, so several deletes without a context or
-//! an operation id cannot be told apart; `is_certain` is false for their tombstones.
+//! Records what the clients of a run see, for `sloop-checker`. All attempts with the same operation id are one
+//! operation, which starts with the first attempt and ends with the first definite reply.
 
-use std::borrow::Cow;
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+#[cfg(test)]
+mod forgery;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
-use sloop_protocol::causality::{Context, ContextKey, Operation, Version, VersionSet};
-use sloop_wire::message::{Outcome, ReadResult, Reply, Request, WriteMode};
-use sloop_wire::types::{Dot, Instant, Key, OperationId, Value};
+use sloop_checker::{self as checker, Action, OpId, Operation, Options, Replaces, Timeline, Timestamp};
+use sloop_wire::message::{ListKeys, Outcome, Page, ReadResult, Reply, Request, ServerError, WriteMode, WriteResult};
+use sloop_wire::ring::Ring;
+use sloop_wire::types::{Instant, Key, OperationId, Value};
 
-/// The versions of one key, and the requests and replies that link them causally.
-#[derive(Debug, Default)]
+use super::calls::{self, text, ttl_ms};
+use super::counter;
+use super::observation::{CheckResult, fail, fail_on_key};
+use crate::coverage::{Coverage, CoveragePoint};
+use crate::event::CallId;
+
+/// The operations of all clients.
 pub(crate) struct History {
-    /// Every version that was ever created.
-    versions: BTreeMap<Dot, CreatedVersion>,
-    /// The versions created by the attempts of each operation.
-    operations: BTreeMap<Operation, Vec<Dot>>,
-    /// The versions that each reply returned, by the reply's context token.
-    observed: BTreeMap<Bytes, Observed>,
-    /// The author of each write request.
-    requests: BTreeMap<WriteId, Author>,
+    pub timeline: Timeline,
+    /// Whether the requests that clients send now must succeed.
+    pub must_succeed: bool,
+    ring: Ring,
+    keys: BTreeMap<Key, KeyLog>,
+    /// For each request in flight other than a listing, the index of its operation.
+    in_flight: BTreeMap<CallId, usize>,
 }
 
-/// The versions that a reply returned.
-#[derive(Clone, Debug, Default)]
-struct Observed {
-    versions: BTreeSet<Dot>,
-    /// Whether `versions` may contain more than the client saw. This happens if the reply to a retry says that the
-    /// operation was superseded, without saying which attempt created the version.
-    is_approximate: bool,
+#[derive(Default)]
+struct KeyLog {
+    operations: Vec<(Operation, Attempts)>,
+    /// The first operation that has returned each context.
+    contexts: BTreeMap<Bytes, OpId>,
 }
 
-/// A version with its creation time and author.
-#[derive(Clone, Debug)]
-pub(super) struct CreatedVersion {
-    pub version: Version,
-    pub created_at: Instant,
-    pub author: Author,
+#[derive(Default)]
+struct Attempts {
+    id: Option<OperationId>,
+    /// Number of attempts that may have run any number of times, or may still run.
+    uncertain: u32,
+    /// Number of attempts that have run exactly once.
+    applied: u32,
+    finished: u32,
 }
 
-/// The causal past of a write at the time its client sent it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Author {
-    /// The versions that the client had read. For a blind write, this includes the versions that its coordinator had
-    /// seen.
-    pub saw: BTreeSet<Dot>,
-    /// The write mode of the request.
-    pub mode: WriteMode,
-    /// Whether the version can only have come from this request.
-    pub is_certain: bool,
-    /// Whether the client has sent the request more than once.
-    pub is_retried: bool,
-}
-
-/// Identifies a write: clients write each value once, and retry under the same operation id.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum WriteId {
-    Value(Value),
-    Delete(Option<OperationId>),
+/// A request whose client has received a reply, or has given up.
+pub(super) struct Exchange<'a> {
+    pub caller: CallId,
+    pub request: &'a Request,
+    /// The region of a local quorum.
+    pub region: Option<&'a str>,
+    pub started_at: Instant,
+    pub outcome: Option<&'a Outcome>,
 }
 
 impl History {
-    /// Records that a client has sent a request.
-    pub(super) fn record_request(&mut self, request: &Request) {
-        let (write_id, mode) = match request {
-            Request::Put(put) => (WriteId::Value(put.value.clone()), &put.mode),
-            Request::Delete(delete) => (WriteId::Delete(delete.operation.clone()), &delete.mode),
-            _ => return,
+    pub(super) fn new(ring: Ring, clock_error: Duration) -> History {
+        let timeline = Timeline { clock_error, ..Timeline::default() };
+        History { timeline, must_succeed: false, ring, keys: BTreeMap::new(), in_flight: BTreeMap::new() }
+    }
+
+    /// Returns when the first attempt of a write was sent, if there has been one.
+    pub(crate) fn first_sent_at(&self, request: &Request) -> Option<Instant> {
+        let log = self.keys.get(request.key()?)?;
+        Some(Instant(log.operations[log.find(request)?].0.start.0))
+    }
+
+    pub(super) fn on_invoked(&mut self, now: Instant, caller: CallId, request: &Request) {
+        let Some(key) = request.key() else { return };
+        let log = self.keys.entry(key.clone()).or_default();
+        let index = log.find(request).unwrap_or_else(|| {
+            let attempts = Attempts { id: request.operation().cloned(), ..Attempts::default() };
+            log.operations.push((begin(caller, now, log.action(request)), attempts));
+            log.operations.len() - 1
+        });
+        log.operations[index].1.uncertain += 1;
+        self.in_flight.insert(caller, index);
+    }
+
+    /// Records a reply. Fails if it contradicts the request, or an earlier reply to the same operation.
+    pub(super) fn on_received(&mut self, now: Instant, exchange: &Exchange<'_>) -> CheckResult {
+        let &Exchange { caller, request, region, started_at, outcome } = exchange;
+        // The guarantees let a resent write fail after the cluster time has gone back, which this reply proves.
+        let has_time_gone_back = match outcome {
+            Some(Err(ServerError::OperationTooOld { forgotten, now, is_retry: true })) => forgotten > now,
+            _ => false,
         };
-        let Observed { versions: saw, is_approximate } = self.seen_with(mode);
-        match self.requests.entry(write_id) {
-            Entry::Vacant(vacant) => {
-                vacant.insert(Author { saw, mode: mode.clone(), is_certain: !is_approximate, is_retried: false });
-            }
-            Entry::Occupied(mut entry) if entry.get().mode != *mode => {
-                let author = entry.get_mut();
-                author.is_retried = true;
-                author.saw.extend(saw);
-                if mode.is_blind() {
-                    author.mode = WriteMode::Blind;
+        let mut options = Options {
+            quorum: request.options().quorum,
+            strict: request.options().strict,
+            region: region.map(str::to_owned),
+            must_succeed: self.must_succeed && !has_time_gone_back,
+        };
+        if let Request::ListKeys(list) = request {
+            let listing = Operation { options, end: Timestamp(now.0), ..begin(caller, started_at, Action::List) };
+            let page = if let Some(Ok(Reply::Keys(page))) = outcome { Some(page) } else { None };
+            return self.on_listed(list, page, &listing);
+        }
+        let log = request.key().and_then(|key| self.keys.get_mut(key)).expect("every reply has a request");
+        let index = self.in_flight.remove(&caller).expect("every reply has a request");
+        let (operation, attempts) = &mut log.operations[index];
+        if let Some(Ok(Reply::Read(ReadResult { context, .. }) | Reply::Write(WriteResult { context, .. }))) = outcome {
+            log.contexts.entry(context.clone()).or_insert(operation.id);
+        }
+        let result = outcome.and_then(|outcome| attempts.on_reply(&operation.action, &calls::ungrouped(outcome)));
+        attempts.finished += 1;
+        match (&operation.outcome, result) {
+            (checker::Outcome::Unknown, result) => {
+                // Attempts in different regions are not a local quorum of either.
+                if attempts.finished > 1 && operation.options.region != options.region {
+                    options.region = None;
                 }
-                author.is_certain = false;
+                operation.options = options;
+                operation.end = Timestamp(now.0);
+                operation.outcome = result.unwrap_or(checker::Outcome::Unknown);
+                Ok(())
             }
-            Entry::Occupied(mut entry) => entry.get_mut().is_retried = true,
-        }
-    }
-
-    /// Whether a client has sent the put of this value more than once.
-    pub(super) fn is_retried(&self, value: &Value) -> bool {
-        self.requests.get(&WriteId::Value(value.clone())).is_some_and(|author| author.is_retried)
-    }
-
-    /// Whether a client has sent a delete with this operation id more than once.
-    pub(super) fn is_delete_retried(&self, id: &OperationId) -> bool {
-        self.requests.get(&WriteId::Delete(Some(id.clone()))).is_some_and(|author| author.is_retried)
-    }
-
-    /// Whether a client has requested a put of `value`, or a delete if it is `None`.
-    pub(super) fn was_requested(&self, value: Option<&Value>) -> bool {
-        match value {
-            Some(value) => self.requests.contains_key(&WriteId::Value(value.clone())),
-            // Deletes sort after all values.
-            None => matches!(self.requests.last_key_value(), Some((WriteId::Delete(_), _))),
-        }
-    }
-
-    /// Records the versions that a reply returned. A later write with the reply's context counts as having seen them.
-    pub(super) fn on_reply(&mut self, context_key: ContextKey, key: &Key, request: &Request, outcome: &Outcome) {
-        let (context, mut observed) = match outcome {
-            Ok(Reply::Read(result)) => (
-                &result.context,
-                Observed { versions: self.observed_by(context_key, key, result), is_approximate: false },
-            ),
-            Ok(Reply::Write(written)) => {
-                let mode = mode(request).expect("only a write has this reply");
-                let mut observed = self.seen_with(mode);
-                if written.dot == Dot::NONE {
-                    observed.versions.extend(self.attempts_of(request));
-                    observed.is_approximate |= mode.is_blind() || client_operation(request).is_none();
-                } else {
-                    observed.versions.insert(written.dot);
-                }
-                (&written.context, observed)
+            (first @ checker::Outcome::Reply(_), Some(second)) if *first != second => {
+                fail_on_key(request.key(), format!("{} got {first}, and its retry {second}", operation.action))
             }
-            _ => return,
-        };
-        let recorded = self.observed.entry(context.clone()).or_default();
-        recorded.versions.append(&mut observed.versions);
-        recorded.is_approximate |= observed.is_approximate;
-    }
-
-    /// Returns the versions created by the attempts of a write. If the client sent no operation id, a node generated
-    /// one, so any version with the same value counts as an attempt.
-    fn attempts_of(&self, request: &Request) -> Vec<Dot> {
-        if let Some(operation) = client_operation(request) {
-            return self.versions_of(&operation).to_vec();
+            _ => Ok(()),
         }
-        let value = if let Request::Put(put) = request { Some(&put.value) } else { None };
-        let is_attempt = |version: &Version| version.operation().is_some() && version.value.as_ref() == value;
-        let attempts = self.versions.iter().filter(|(_, created)| is_attempt(&created.version));
-        attempts.map(|(dot, _)| *dot).collect()
     }
 
-    /// Returns the versions that a client has seen, judging by the context token in `mode`.
-    fn seen_with(&self, mode: &WriteMode) -> Observed {
-        mode.context().and_then(|token| self.observed.get(token)).cloned().unwrap_or_default()
-    }
-
-    /// Returns the versions that a read observed: its siblings, plus the tombstones, expired values and duplicates that
-    /// its context covers.
-    fn observed_by(&self, context_key: ContextKey, key: &Key, result: &ReadResult) -> BTreeSet<Dot> {
-        let mut observed: BTreeSet<Dot> = result.siblings.iter().map(|sibling| sibling.dot).collect();
-        let Ok(context) = Context::decode(&result.context, context_key, key) else { return observed };
-        let is_returned = |duplicate: &Dot| result.siblings.iter().any(|sibling| sibling.dot == *duplicate);
-        let is_hidden = |CreatedVersion { version, .. }: &CreatedVersion| {
-            let has_no_value = version.is_tombstone() || version.expires_at().is_some();
-            has_no_value
-                || version.operation().is_some_and(|operation| self.versions_of(operation).iter().any(is_returned))
-        };
-        let hidden =
-            self.versions.iter().filter(|(dot, created)| context.history().covers(**dot) && is_hidden(created));
-        observed.extend(hidden.map(|(dot, _)| *dot));
-        observed
-    }
-
-    /// Records that a coordinator has appended a version as part of `delta`. Returns false if the version was already
-    /// known.
-    pub(super) fn record_version(&mut self, created_at: Instant, version: &Version, delta: &VersionSet) -> bool {
-        if self.versions.contains_key(&version.dot) {
-            return false;
-        }
-        let id = version.operation().map(|operation| operation.id.clone());
-        let author = match &version.value {
-            Some(value) => self.requests.get(&WriteId::Value(value.clone())),
-            None => self.requests.get(&WriteId::Delete(id)).or_else(|| self.requests.get(&WriteId::Delete(None))),
-        };
-        let mut author = author.cloned().unwrap_or_default();
-        if author.mode.is_blind() {
-            author.saw.extend(self.covered_by(delta));
-        }
-        self.insert(CreatedVersion { version: version.clone(), created_at, author });
-        true
-    }
-
-    fn insert(&mut self, created: CreatedVersion) {
-        let Version { dot, .. } = created.version;
-        self.operations.entry(operation_of(&created.version).into_owned()).or_default().push(dot);
-        self.versions.insert(dot, created);
-    }
-
-    /// Adds a version for a test.
-    #[cfg(test)]
-    pub(super) fn add_version(&mut self, version: Version, saw: BTreeSet<Dot>, mode: WriteMode) {
-        let author = Author { saw, mode, is_certain: true, is_retried: false };
-        self.insert(CreatedVersion { version, created_at: Instant(1), author });
-    }
-
-    /// Every version that was ever created.
-    pub(super) fn versions(&self) -> &BTreeMap<Dot, CreatedVersion> {
-        &self.versions
-    }
-
-    pub(super) fn get(&self, dot: Dot) -> Option<&CreatedVersion> {
-        self.versions.get(&dot)
-    }
-
-    /// Returns the versions in the causal history of `versions`, including those that were superseded.
-    pub(super) fn covered_by(&self, versions: &VersionSet) -> BTreeSet<Dot> {
-        self.versions.keys().copied().filter(|dot| versions.history().covers(*dot)).collect()
-    }
-
-    /// Returns the versions that the author of `dot` has certainly seen.
-    pub(super) fn versions_replaced_by(&self, dot: Dot) -> impl Iterator<Item = Dot> {
-        let author = self.versions.get(&dot).map(|created| &created.author);
-        author.filter(|author| author.is_certain).into_iter().flat_map(|author| &author.saw).copied()
-    }
-
-    /// Returns the versions that the attempts of an operation created.
-    pub(super) fn versions_of(&self, operation: &Operation) -> &[Dot] {
-        self.operations.get(operation).map_or(&[], |versions| &versions[..])
-    }
-
-    /// Returns the other versions that were created by the same operation as `dot`.
-    pub(super) fn duplicates(&self, dot: Dot) -> impl Iterator<Item = Dot> {
-        let operation = self.versions.get(&dot).map(|created| operation_of(&created.version));
-        let duplicates = operation.map_or(&[][..], |operation| self.versions_of(&operation));
-        duplicates.iter().copied().filter(move |duplicate| *duplicate != dot)
-    }
-
-    /// Whether one of the versions in `from` is `to` or a duplicate of `to`, or has one of these in its causal past.
-    pub(super) fn descends_from(&self, from: impl IntoIterator<Item = Dot>, to: Dot) -> bool {
-        self.first_non_ancestor(from, [to]).is_none()
-    }
-
-    /// Returns the first version in `to` for which `descends_from` is false, using a single graph search.
-    pub(super) fn first_non_ancestor(
-        &self,
-        from: impl IntoIterator<Item = Dot>,
-        to: impl IntoIterator<Item = Dot>,
-    ) -> Option<Dot> {
-        let mut stack: Vec<Dot> = from.into_iter().collect();
-        let mut unreached: Vec<Vec<Dot>> =
-            to.into_iter().map(|dot| [dot].into_iter().chain(self.duplicates(dot)).collect()).collect();
-        unreached.retain(|duplicates| !stack.iter().any(|dot| duplicates.contains(dot)));
-        let mut visited = BTreeSet::new();
-        while !unreached.is_empty()
-            && let Some(dot) = stack.pop()
-        {
-            if !visited.insert(dot) {
+    /// Records a page as one operation for each key in its range.
+    fn on_listed(&mut self, list: &ListKeys, page: Option<&Page>, listing: &Operation) -> CheckResult {
+        let mut listed = vec![];
+        for (key, log) in &mut self.keys {
+            let is_in_range = self.ring.partition(key) == list.partition
+                && list.after.as_ref().is_none_or(|after| after < key)
+                && page.and_then(|page| page.next.as_ref()).is_none_or(|next| key <= next);
+            if !is_in_range {
                 continue;
             }
-            stack.extend(self.duplicates(dot));
-            let Some(CreatedVersion { author, .. }) = self.versions.get(&dot) else { continue };
-            unreached.retain(|duplicates| !duplicates.iter().any(|dot| author.saw.contains(dot)));
-            stack.extend(author.saw.difference(&visited));
+            let mut outcome = checker::Outcome::Rejected;
+            if let Some(page) = page {
+                let present = page.keys.contains(key);
+                listed.extend(present.then(|| key.clone()));
+                outcome = checker::Outcome::Listed { present, level: page.quorum.into() };
+            }
+            log.operations.push((Operation { outcome, ..listing.clone() }, Attempts::default()));
         }
-        unreached.first().map(|duplicates| duplicates[0])
-    }
-}
-
-/// Returns the operation that a version shares with its duplicates.
-fn operation_of(version: &Version) -> Cow<'_, Operation> {
-    version.operation().map_or_else(|| Cow::Owned(Operation::implicit(version.dot)), Cow::Borrowed)
-}
-
-/// Returns the operation of a request, if the client sent an operation id.
-pub(super) fn client_operation(request: &Request) -> Option<Operation> {
-    match request {
-        Request::Put(put) => {
-            Operation::from_request(put.operation.clone(), Some(&put.value), &put.mode, put.options.expiry)
+        match page {
+            Some(page) if page.keys != listed => fail(format!("{page:?} is not a sorted part of {list:?}")),
+            _ => Ok(()),
         }
-        Request::Delete(delete) => Operation::from_request(delete.operation.clone(), None, &delete.mode, None),
-        _ => None,
+    }
+
+    /// Returns the violation that clients could have noticed first.
+    pub(super) fn check(&self) -> Option<checker::Violation> {
+        let violations = self.keys().flat_map(|(key, operations)| checker::check_key(key, &operations, &self.timeline));
+        violations.min_by_key(|violation| violation.operations.last().map(|last| last.start))
+    }
+
+    /// Returns the operations on each key, as far as their outcomes are known.
+    fn keys(&self) -> impl Iterator<Item = (&Key, Vec<Operation>)> {
+        self.keys.iter().map(|(key, log)| {
+            let mut operations = vec![];
+            for (operation, attempts) in &log.operations {
+                let mut operation = operation.clone();
+                match &mut operation.outcome {
+                    checker::Outcome::Written { retried, .. } => {
+                        *retried = attempts.uncertain > 0 || attempts.applied > 1;
+                    }
+                    outcome @ checker::Outcome::Unknown if attempts.uncertain == 0 => {
+                        *outcome = checker::Outcome::Rejected;
+                    }
+                    _ => {}
+                }
+                operations.push(operation);
+            }
+            counter::drop_unseen_adds(key, &mut operations);
+            (key, operations)
+        })
+    }
+
+    pub(super) fn record_coverage(&self, coverage: &mut Coverage) {
+        for (operation, attempts) in self.keys.values().flat_map(|log| &log.operations) {
+            let is_unknown = operation.outcome == checker::Outcome::Unknown && attempts.uncertain > 0;
+            coverage.hit(if is_unknown { CoveragePoint::UnknownOperation } else { CoveragePoint::CheckedOperation });
+            coverage.add_hits(CoveragePoint::RepeatedOperation, (attempts.finished > 1).into());
+            coverage.add_hits(CoveragePoint::CheckedLiveness, operation.options.must_succeed.into());
+        }
     }
 }
 
-/// Returns the mode of a write, or `None` for other requests.
-pub(super) fn mode(request: &Request) -> Option<&WriteMode> {
-    match request {
-        Request::Put(put) => Some(&put.mode),
-        Request::Delete(delete) => Some(&delete.mode),
-        _ => None,
+impl KeyLog {
+    /// Finds the operation that a request repeats.
+    fn find(&self, request: &Request) -> Option<usize> {
+        let id = request.operation()?;
+        self.operations.iter().rposition(|(operation, attempts)| {
+            attempts.id.as_ref() == Some(id) && operation.action == self.action(request)
+        })
     }
+
+    fn action(&self, request: &Request) -> Action {
+        let (value, mode) = match request {
+            _ if request.key().is_some_and(Key::is_linearizable) => return Action::Call(calls::request(request)),
+            Request::Put(put) => (Some(fingerprint(&put.value)), &put.mode),
+            Request::Delete(delete) => (None, &delete.mode),
+            _ => return Action::Read,
+        };
+        let replaces = match mode.context().and_then(|context| self.contexts.get(context)) {
+            Some(source) => Replaces::Context(*source),
+            None if *mode == WriteMode::Blind => Replaces::Current,
+            None => Replaces::Nothing,
+        };
+        Action::Write { value, replaces, ttl_ms: ttl_ms(request) }
+    }
+}
+
+impl Attempts {
+    /// Counts the reply to one attempt, and returns it if it tells what the operation did.
+    fn on_reply(&mut self, action: &Action, outcome: &Outcome) -> Option<checker::Outcome> {
+        match outcome {
+            Ok(Reply::Write(written)) if !written.incomplete => {
+                self.uncertain -= 1;
+                self.applied += u32::from(!written.deduplicated);
+            }
+            Err(error) if !error.may_have_written() => self.uncertain -= 1,
+            _ => {}
+        }
+        match (action, outcome) {
+            (Action::Call(request), _) => calls::reply(request, outcome).map(checker::Outcome::Reply),
+            (_, Ok(Reply::Write(written))) => {
+                Some(checker::Outcome::Written { level: written.quorum.into(), retried: false })
+            }
+            (_, Ok(Reply::Read(found))) => {
+                let values = found.siblings.iter().map(|sibling| fingerprint(&sibling.value)).collect();
+                Some(checker::Outcome::Read { values, level: found.quorum.into() })
+            }
+            _ => None,
+        }
+    }
+}
+
+fn begin(caller: CallId, now: Instant, action: Action) -> Operation {
+    Operation {
+        id: OpId { client: caller.client as u32, number: caller.number as u32 },
+        action,
+        options: Options::default(),
+        start: Timestamp(now.0),
+        end: Timestamp::NEVER,
+        outcome: checker::Outcome::Unknown,
+    }
+}
+
+/// Replaces the padding of a value with its length.
+fn fingerprint(value: &Value) -> Value {
+    Value::new(format!("{}/{}", text(value), value.len())).expect("a short value")
 }

@@ -1,9 +1,9 @@
-//! The checker observes everything that happens in a run, maintains the model, and passes each observation to the
-//! invariants.
+//! Checks a run in two ways. The history of its clients goes to `sloop-checker`, which decides whether the guarantees
+//! hold. The invariants watch the nodes through a model, and find some bugs before any client could.
 
 pub(crate) mod counter;
 mod history;
-pub(crate) mod operations;
+pub(crate) mod calls;
 pub(crate) mod model;
 pub(crate) mod observation;
 mod invariants;
@@ -18,12 +18,14 @@ use sloop_wire::message::{Outcome, Reply, Request};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Dot, Instant, Key};
 
+use self::history::{Exchange, History};
 use self::invariants::{Invariants, Keys};
 use self::model::{Model, Proposal, Rank};
 pub(crate) use self::model::{PartitionAccess, RecoveredState, Vote};
 use self::observation::Failure;
 pub use self::observation::Violation;
 pub(crate) use self::observation::{Observation, QuiescentState};
+use crate::assumptions;
 use crate::coverage::Coverage;
 use crate::event::{CallId, NodeIndex};
 use crate::run_config::RunConfig;
@@ -33,8 +35,9 @@ fn is_superseded(outcome: &Outcome) -> bool {
     matches!(outcome, Ok(Reply::Write(written)) if written.dot == Dot::NONE)
 }
 
-/// The model and the invariants that are checked against it.
+/// The history, and the model with the invariants that are checked against it.
 pub(super) struct Checker {
+    pub history: History,
     pub model: Model,
     invariants: Invariants,
     /// The first guarantee that was violated.
@@ -43,7 +46,13 @@ pub(super) struct Checker {
 
 impl Checker {
     pub(super) fn new(config: &RunConfig) -> Checker {
-        Checker { model: Model::new(config), invariants: invariants::all(), violation: None }
+        let model = Model::new(config);
+        Checker {
+            history: History::new(model.ring, assumptions::clock_error(config)),
+            model,
+            invariants: invariants::all(),
+            violation: None,
+        }
     }
 
     /// Passes an observation to the invariants, without changing the model.
@@ -65,9 +74,7 @@ impl Checker {
 
     pub(super) fn on_invoked(&mut self, now: Instant, caller: CallId, node: NodeIndex, request: &Request) {
         let call = self.model.start_call(now, node, request);
-        if call.is_linearizable() {
-            self.model.key(call.key()).register.operations.on_invoked(now, caller, request);
-        }
+        self.history.on_invoked(now, caller, request);
         self.model.calls.insert(caller, call);
     }
 
@@ -89,11 +96,7 @@ impl Checker {
 
     pub(super) fn on_reply(&mut self, now: Instant, caller: CallId, outcome: &Outcome) {
         let Some(call) = self.model.calls.get(&caller).cloned() else { return };
-        if call.is_linearizable() {
-            self.observe(now, &Observation::Replied { call: &call, outcome });
-        } else if is_superseded(outcome) {
-            self.observe(now, &Observation::Superseded { call: &call });
-        } else if self.model.is_guaranteed(&call, outcome) {
+        if !is_superseded(outcome) {
             self.observe(now, &Observation::Replied { call: &call, outcome });
         }
     }
@@ -101,19 +104,29 @@ impl Checker {
     /// Records that a client has received a reply, or has given up on it.
     pub(super) fn on_received(&mut self, now: Instant, caller: CallId, outcome: Option<&Outcome>) {
         let Some(call) = self.model.calls.remove(&caller) else { return };
-        if call.is_linearizable() {
-            if let Some(outcome) = outcome {
-                self.model.key(call.key()).register.operations.on_received(now, caller, outcome);
-            }
-            return self.observe(now, &Observation::Received { call: &call, outcome });
+        let region = self.model.region_of(&call);
+        let exchange = Exchange { caller, request: &call.request, region, started_at: call.started_at, outcome };
+        if let Err(Failure { message, key }) = self.history.on_received(now, &exchange) {
+            self.violation.get_or_insert(Violation { invariant: "reply", message, key, at: now });
         }
-        if let (Some(outcome), Some(key)) = (outcome, call.request.key()) {
-            let context_key = self.model.config.context_key;
-            self.model.key(key).history.on_reply(context_key, key, &call.request, outcome);
+        if !outcome.is_some_and(is_superseded) {
+            self.observe(now, &Observation::Received { call: &call, outcome });
+            self.model.on_received(now, &call, outcome);
         }
-        let outcome = outcome.filter(|outcome| !is_superseded(outcome) && self.model.is_guaranteed(&call, outcome));
-        self.observe(now, &Observation::Received { call: &call, outcome });
-        self.model.on_received(now, &call, outcome);
+    }
+
+    /// Checks everything that the clients have seen so far.
+    pub(super) fn check_history(&mut self, now: Instant) {
+        let Some(sloop_checker::Violation { key, kind, mut message, operations }) = self.history.check() else {
+            return;
+        };
+        for operation in &operations {
+            message += &format!("\n  {operation}");
+        }
+        let at = operations.last().map_or(now, |last| now.min(Instant(last.end.0)));
+        if self.violation.as_ref().is_none_or(|violation| at < violation.at) {
+            self.violation = Some(Violation { invariant: kind.name(), message, key: Some(key), at });
+        }
     }
 
     /// Records that a shard with this view has appended to its log.
@@ -124,15 +137,15 @@ impl Checker {
                 is_new = self.model.on_register_appended(now, (node, view), &append.key, incoming);
             }
             Mutation::Merge { incoming, .. } => {
-                let history = &mut self.model.key(&append.key).history;
+                let dots = &mut self.model.key(&append.key).dots;
                 for version in incoming.as_slice() {
-                    is_new |= history.record_version(now, version, incoming);
+                    is_new |= dots.insert(version.dot);
                 }
             }
             Mutation::Remove { .. } => self.model.on_purge(node, view, &append.key),
             _ => {}
         }
-        self.observe(now, &Observation::Appended { node, append, is_new });
+        self.observe(now, &Observation::Appended { node, append, view, is_new });
     }
 
     pub(super) fn on_durable(&mut self, now: Instant, node: NodeIndex, append: &Append) {
@@ -208,9 +221,6 @@ impl Checker {
         self.model.record_fault(now, node);
         let node_model = &mut self.model.nodes[node];
         node_model.interrupted_at = now;
-        if node_model.has_hung_store {
-            node_model.hung_until = now;
-        }
         node_model.is_alive = false;
         node_model.is_paused = false;
         node_model.suspended.clear();
@@ -218,11 +228,11 @@ impl Checker {
 
     pub(super) fn on_quiescent(&mut self, now: Instant, quiescent: &QuiescentState) {
         self.observe(now, &Observation::Quiescent(quiescent));
-        self.model.losses = 0;
     }
 
     /// Counts how much the invariants have checked.
     pub(super) fn record_coverage(&self, coverage: &mut Coverage) {
+        self.history.record_coverage(coverage);
         for (_, _, invariant) in &self.invariants {
             invariant.record_coverage(&self.model, coverage);
         }

@@ -15,10 +15,9 @@ use sloop_protocol::ring::{ChangeStep, View};
 use sloop_wire::message::{Outcome, Reply, Request, WriteResult};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, Ring, ShardMap};
-use sloop_wire::types::{Dot, Instant, Key, NodeId, OperationId, WallTime};
+use sloop_wire::types::{Dot, Instant, Key, NodeId, WallTime};
 
 pub(crate) use self::registers::{Proposal, Rank, RegisterModel, Vote};
-use super::history::History;
 use crate::event::{CallId, NodeIndex};
 use crate::run_config::RunConfig;
 
@@ -31,10 +30,6 @@ pub(crate) struct Model {
     pub calls: BTreeMap<CallId, Call>,
     pub keys: BTreeMap<Key, KeyModel>,
     pub nodes: Vec<NodeModel>,
-    /// Number of writes that were acknowledged to clients.
-    pub acknowledged: u64,
-    /// Number of disks or replicas lost since the cluster was last quiescent.
-    pub losses: u32,
     pub disk_lost_at: Instant,
     /// When a node last switched to another layout, or to another step of a layout change.
     pub changed_at: Instant,
@@ -42,8 +37,6 @@ pub(crate) struct Model {
     pub highest_layout: u64,
     /// The replication factor of the run, and those that the operator has asked for since.
     pub replication_factors: BTreeSet<u8>,
-    /// When a node last switched to or from a view whose layouts have different quorums.
-    resized_at: Option<Instant>,
     /// When a node last switched to or from a view in which some node changes its region.
     rezoned_at: Option<Instant>,
     /// The one slow node in an otherwise healthy cluster, and since when it has been slow.
@@ -62,10 +55,6 @@ pub(crate) struct Call {
     pub started_at: Instant,
     /// The time by which the node must reply, or `None` until the node has received the request.
     pub deadline: Option<Instant>,
-    /// Number of writes that had been acknowledged when the client sent it.
-    pub acknowledged: u64,
-    /// The version created by an earlier attempt with the same operation id, if W replicas had acknowledged it.
-    pub acked_attempt: Option<Dot>,
     /// For a request with a local quorum: the node's region at the time, if it had a replica of the key.
     pub region: Option<String>,
 }
@@ -89,12 +78,10 @@ impl Call {
 /// The model of one key: its versions, and which of them were acknowledged or garbage-collected.
 #[derive(Debug, Default)]
 pub(crate) struct KeyModel {
-    /// The causal history of the key.
-    pub history: History,
+    /// Every version that was ever created.
+    pub dots: BTreeSet<Dot>,
     /// What takes the place of the other fields if the key is linearizable.
     pub register: RegisterModel,
-    /// Every version that was acknowledged to a client.
-    pub acknowledged: BTreeMap<Dot, Acknowledged>,
     /// The acknowledged writes, grouped by the number of replicas that they required, with 0 for the default W. A
     /// local quorum counts as 1, which it may be in a later layout.
     acked_by_quorum: BTreeMap<u8, AckedWrites>,
@@ -104,8 +91,6 @@ pub(crate) struct KeyModel {
     pub purged: BTreeSet<Dot>,
     /// The versions in `purged` that were still stored when they were collected: tombstones and expired values.
     pub collected: BTreeSet<Dot>,
-    /// The version that W replicas acknowledged for each operation, with the region of a local quorum.
-    pub acked_operations: BTreeMap<(OperationId, Option<String>), Dot>,
 }
 
 impl KeyModel {
@@ -117,41 +102,8 @@ impl KeyModel {
     }
 }
 
-/// The writes to one key that were acknowledged with the same W.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct AckedWrites {
-    /// Their versions, each with the time and the global sequence number of its acknowledgement.
-    pub dots: BTreeMap<Dot, (Instant, u64)>,
-    /// The versions that they superseded, each with the sequence number of the first write that superseded it.
-    pub replaced: BTreeMap<Dot, u64>,
-}
-
-impl AckedWrites {
-    fn record(&mut self, history: &History, dot: Dot, now: Instant, number: u64) {
-        self.dots.entry(dot).or_insert((now, number));
-        for replaced in history.versions_replaced_by(dot) {
-            self.replaced.entry(replaced).or_insert(number);
-        }
-    }
-
-    /// The versions that had been acknowledged when the client sent this request.
-    pub(crate) fn dots_before(&self, call: &Call) -> impl Iterator<Item = Dot> {
-        self.dots.iter().filter(|(_, (_, number))| *number <= call.acknowledged).map(|(dot, _)| *dot)
-    }
-
-    /// Whether a write that was acknowledged before this request had superseded `dot`.
-    pub(crate) fn had_replaced(&self, call: &Call, dot: Dot) -> bool {
-        self.replaced.get(&dot).is_some_and(|number| *number <= call.acknowledged)
-    }
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Acknowledged {
-    /// When the client got the reply.
-    pub acked_at: Instant,
-    /// Whether W replicas stored the write, not counting fallbacks.
-    pub by_replicas: bool,
-}
+/// The versions of one key that were acknowledged with the same W, each with the time of its acknowledgement.
+pub(crate) type AckedWrites = BTreeMap<Dot, Instant>;
 
 #[derive(Debug)]
 pub(crate) struct NodeModel {
@@ -174,8 +126,6 @@ pub(crate) struct NodeModel {
     pub is_restored: bool,
     /// When the node last exited or suspended a partition, which ends its ballots.
     pub interrupted_at: Instant,
-    /// When the node last exited while its store was hung.
-    pub hung_until: Instant,
     /// When the node last lost data that it had stored durably.
     pub lost_data_at: Instant,
     /// Whether the node has lost its disk since it last published `view`, which therefore no longer applies.
@@ -184,8 +134,6 @@ pub(crate) struct NodeModel {
     pub rebuilt_at: Instant,
     /// When a fault last affected the node.
     pub last_fault_at: Instant,
-    /// The same, but without cuts between regions.
-    pub last_local_fault_at: Instant,
     /// The versions that the node stores durably.
     pub data: BTreeMap<Key, Arc<VersionSet>>,
     /// The causal histories of the keys that the node no longer stores.
@@ -197,8 +145,6 @@ pub(crate) struct NodeModel {
     pub view_changed_at: Instant,
     /// When the node last resumed from a pause.
     pub resumed_at: Instant,
-    /// The node's current estimate of the cluster time.
-    pub time: WallTime,
     /// The latest cluster time that one of the node's shards has used.
     pub latest_time: WallTime,
     pub cores: ShardMap,
@@ -232,13 +178,10 @@ impl Model {
             calls: BTreeMap::new(),
             keys: BTreeMap::new(),
             nodes: Vec::new(),
-            acknowledged: 0,
-            losses: 0,
             disk_lost_at: Instant(0),
             changed_at: Instant(0),
             highest_layout: 0,
             replication_factors: BTreeSet::from([config.replication.n]),
-            resized_at: None,
             rezoned_at: None,
             slow: None,
             cluster_time: None,
@@ -263,51 +206,13 @@ impl Model {
         self.nodes.iter().position(|node| node.id == id)
     }
 
-    /// Whether the guarantees apply to a reply. A removed node that was only paused may serve stale data until it
-    /// learns of its removal (docs/concepts/guarantees.md). Other nodes reject its requests, so the guarantees always
-    /// apply to replies that involve several nodes.
-    pub(crate) fn is_guaranteed(&self, call: &Call, outcome: &Outcome) -> bool {
-        let quorum = match outcome {
-            Ok(Reply::Read(result)) => Some(result.quorum),
-            Ok(Reply::Write(written)) => Some(written.quorum),
-            Ok(Reply::Keys(page)) => Some(page.quorum),
-            _ => None,
-        };
-        !self.may_run_on_removed_node(call) || quorum.is_some_and(|quorum| quorum.required.min(quorum.replicas) > 1)
-    }
-
-    /// Whether a removed node that is still running may coordinate a request. Members know of the removal, but a node
-    /// that has joined through the removed one does not, and forwards requests to it.
-    pub(crate) fn may_run_on_removed_node(&self, call: &Call) -> bool {
-        let node = &self.nodes[call.node];
-        let outside = node.view.as_deref().filter(|view| !view.layout.contains(node.id));
-        let is_removed_but_running = |replica| {
-            let replica = self.index_of(replica).map(|index| &self.nodes[index]);
-            replica.is_some_and(|node| node.is_removed && (node.is_alive || node.interrupted_at >= call.started_at))
-        };
-        let partition = call.request.partition(self.ring);
-        node.is_removed || outside.is_some_and(|view| view.layout.replicas(partition).any(is_removed_but_running))
-    }
-
     pub(crate) fn start_call(&mut self, now: Instant, node: NodeIndex, request: &Request) -> Call {
-        let acknowledged = self.acknowledged;
-        let mut call = Call {
-            node,
-            request: request.clone(),
-            started_at: now,
-            deadline: None,
-            acknowledged,
-            acked_attempt: None,
-            region: None,
-        };
+        let mut call = Call { node, request: request.clone(), started_at: now, deadline: None, region: None };
         if call.is_local() && !self.local_replicas(&call).is_empty() {
             call.region = self.nodes[node].region().map(str::to_owned);
         }
-        if let Some(key) = request.key().filter(|key| !key.is_linearizable()) {
-            let key_model = self.key(key);
-            key_model.history.record_request(request);
-            let operation = request.operation().map(|id| (id.clone(), call.region.clone()));
-            call.acked_attempt = operation.and_then(|operation| key_model.acked_operations.get(&operation)).copied();
+        if let Some(key) = request.key() {
+            self.key(key);
         }
         call
     }
@@ -327,8 +232,6 @@ impl Model {
     /// Records that a client has received a reply, or has given up on it.
     pub(crate) fn on_received(&mut self, now: Instant, call: &Call, outcome: Option<&Outcome>) {
         let Some(Ok(Reply::Write(written @ WriteResult { dot, quorum, .. }))) = outcome else { return };
-        self.acknowledged += 1;
-        let number = self.acknowledged;
         let requested = call.request.options().quorum;
         let is_default = requested == 0 && quorum.required == self.config.replication_with(quorum.n).w;
         let w = match requested {
@@ -337,20 +240,13 @@ impl Model {
             _ => requested.max(quorum.required),
         };
         let region = self.region_of(call).map(str::to_owned);
-        let by_replicas = self.is_replica_acknowledged(call, written);
-        let key_model = self.key(call.key());
-        key_model.acknowledged.entry(*dot).or_insert(Acknowledged { acked_at: now, by_replicas });
-        if !by_replicas {
+        if call.is_linearizable() || !self.is_replica_acknowledged(call, written) {
             return;
         }
-        key_model.acked_by_quorum.entry(w).or_default().record(&key_model.history, *dot, now, number);
+        let key_model = self.key(call.key());
+        key_model.acked_by_quorum.entry(w).or_default().entry(*dot).or_insert(now);
         if let Some(region) = &region {
-            key_model.acked_by_region.entry(region.clone()).or_default().record(&key_model.history, *dot, now, number);
-        }
-        if let Some(id) = call.request.operation()
-            && call.is_local() == region.is_some()
-        {
-            key_model.acked_operations.entry((id.clone(), region)).or_insert(*dot);
+            key_model.acked_by_region.entry(region.clone()).or_default().entry(*dot).or_insert(now);
         }
     }
 
@@ -381,7 +277,7 @@ impl Model {
             self.nodes[node].data.get(key).filter(|versions| is_replica && versions.expires_at().is_some()).cloned();
         if let Some(versions) = tombstones {
             let key_model = self.key(key);
-            key_model.purged.extend(key_model.history.covered_by(&versions));
+            key_model.purged.extend(key_model.dots.iter().filter(|dot| versions.history().covers(**dot)));
             key_model.collected.extend(versions.as_slice().iter().map(|version| version.dot));
         }
     }
@@ -407,9 +303,6 @@ impl Model {
         if node_model.view.as_ref().is_none_or(|before| layouts_of(before) != layouts_of(view)) {
             node_model.view_changed_at = now;
             self.changed_at = now;
-            if is_resizing(view) || node_model.view.as_deref().is_some_and(is_resizing) {
-                self.resized_at = Some(now);
-            }
             if node_model.view.as_deref().is_some_and(|before| regions::moves_node(before, view)) {
                 self.rezoned_at = Some(now);
             }
@@ -441,34 +334,27 @@ impl Model {
 
     pub(crate) fn record_fault(&mut self, now: Instant, node: NodeIndex) {
         self.nodes[node].last_fault_at = now;
-        self.nodes[node].last_local_fault_at = now;
         self.cluster_time = None;
     }
 
     pub(crate) fn record_global_fault(&mut self, now: Instant) {
         for node in &mut self.nodes {
             node.last_fault_at = now;
-            node.last_local_fault_at = now;
         }
         self.cluster_time = None;
+    }
+
+    /// Whether no fault or layout change has affected any member since well before `time`.
+    pub(crate) fn is_healthy_since(&self, time: Instant) -> bool {
+        let quiet = self.config.quiet_period();
+        let mut members = self.nodes.iter().filter(|node| !node.is_removed);
+        self.changed_at + quiet < time && !self.is_changing() && members.all(|node| node.is_healthy_since(time, quiet))
     }
 
     /// Whether any running node knows of a layout change in progress.
     pub(crate) fn is_changing(&self) -> bool {
         let views = self.nodes.iter().filter(|node| node.is_alive).filter_map(|node| node.view.as_ref());
         views.into_iter().any(|view| view.change.is_some())
-    }
-
-    /// Whether the quorums may have been changing during a request. A write may then have read under one set of quorums
-    /// and report the other.
-    pub(crate) fn overlaps_resize(&self, call: &Call) -> bool {
-        let mut views = self.nodes.iter().filter(|node| node.is_alive).filter_map(|node| node.view.as_deref());
-        self.resized_at.is_some_and(|resized_at| resized_at >= call.started_at || views.any(is_resizing))
-    }
-
-    /// Returns the number of nodes that have ever stored a version, including those that have lost their disk since.
-    pub(crate) fn holders(&self, key: &Key, dot: Dot) -> usize {
-        self.nodes.iter().filter(|node| node.has_seen(key, dot)).count()
     }
 }
 
@@ -487,19 +373,16 @@ impl NodeModel {
             is_removed: false,
             is_restored: false,
             interrupted_at: Instant(0),
-            hung_until: Instant(0),
             lost_data_at: Instant(0),
             is_view_lost: false,
             rebuilt_at: Instant(0),
             last_fault_at: Instant(0),
-            last_local_fault_at: Instant(0),
             data: BTreeMap::new(),
             dropped: BTreeMap::new(),
             hints: BTreeMap::new(),
             view: None,
             view_changed_at: Instant(0),
             resumed_at: Instant(0),
-            time: WallTime(0),
             latest_time: WallTime(0),
             cores,
         }
@@ -525,10 +408,6 @@ impl NodeModel {
         self.data.get(key).is_some_and(|versions| versions.history().covers(dot))
             || self.dropped.get(key).is_some_and(|history| history.covers(dot))
     }
-}
-
-fn is_resizing(view: &View) -> bool {
-    view.change.as_ref().is_some_and(|change| change.current.replication() != change.pending.replication())
 }
 
 /// Returns the read layout, the newest layout and the current step of a view.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_protocol::Stats;
-use sloop_protocol::causality::VersionSet;
 use sloop_protocol::io::Append;
 use sloop_protocol::peer::{PeerRequest, PeerResponse};
 use sloop_protocol::repair::OutOfSync;
@@ -14,7 +13,7 @@ use sloop_wire::message::Outcome;
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 
-use super::model::{Call, Model, PartitionAccess, Rank, RecoveredState, Vote};
+use super::model::{Call, PartitionAccess, Rank, RecoveredState, Vote};
 use crate::event::{CallId, NodeIndex};
 
 /// An event in the cluster. The [`Model`] has already been updated with the event, except for [`Observation::Durable`],
@@ -24,6 +23,8 @@ pub(crate) enum Observation<'a> {
     Appended {
         node: NodeIndex,
         append: &'a Append,
+        /// The view of the shard that appends.
+        view: &'a View,
         /// Whether the append created the version, rather than receiving it from a peer.
         is_new: bool,
     },
@@ -39,8 +40,6 @@ pub(crate) enum Observation<'a> {
     },
     /// A node replies to a request.
     Replied { call: &'a Call, outcome: &'a Outcome },
-    /// A node replies to a retry, saying that an earlier attempt was applied and has since been superseded.
-    Superseded { call: &'a Call },
     /// A client gets a reply. The outcome is `None` if the connection ended or the client gave up.
     Received { call: &'a Call, outcome: Option<&'a Outcome> },
     /// A node sends a request to a peer.
@@ -82,7 +81,6 @@ impl Observation<'_> {
             Observation::Appended { append, .. } | Observation::Durable { append, .. } => Some(&append.key),
             Observation::Arrived { call, .. }
             | Observation::Replied { call, .. }
-            | Observation::Superseded { call }
             | Observation::Received { call, .. } => call.request.key(),
             Observation::Chosen { key, .. } => Some(key),
             Observation::Voted { vote, .. } => Some(&vote.key),
@@ -100,22 +98,10 @@ pub(crate) struct QuiescentState {
     pub replicas: BTreeMap<Key, Vec<NodeIndex>>,
 }
 
-impl QuiescentState {
-    /// Iterates over the versions that each replica stores for each key.
-    pub(crate) fn stored_versions<'a>(
-        &'a self,
-        model: &'a Model,
-    ) -> impl Iterator<Item = (&'a Key, NodeIndex, &'a VersionSet)> {
-        self.replicas.iter().flat_map(move |(key, replicas)| {
-            replicas.iter().filter_map(move |replica| Some((key, *replica, &**model.nodes[*replica].data.get(key)?)))
-        })
-    }
-}
-
 /// A guarantee that was violated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The name of the invariant, as listed in docs/concepts/guarantees.md.
+    /// The name of the anomaly or the invariant, as listed in docs/internals/simulation.md.
     pub invariant: &'static str,
     /// A description of the violation.
     pub message: String,

@@ -80,6 +80,8 @@ pub(crate) struct Env {
     /// Indexed by node.
     pub endpoints: Vec<Endpoint>,
     pub network: NetworkFaults,
+    /// Whether the fault injector is waiting for a node to forward a write.
+    pub awaits_forward: bool,
     pub checker: Checker,
     pub coverage: Coverage,
     pub trace: Trace,
@@ -106,6 +108,7 @@ impl Env {
             config,
             endpoints: Vec::new(),
             network: NetworkFaults::default(),
+            awaits_forward: false,
             checker,
             coverage: Coverage::default(),
             trace,

@@ -47,11 +47,22 @@ pub(super) struct Cluster {
     pub is_injecting_faults: bool,
     /// Number of active faults.
     pub active_faults: usize,
+    /// Whether faults outlast their time, and the operator is away.
+    pub are_faults_permanent: bool,
+    /// Number of nodes that have lost data since the cluster was last quiescent.
+    pub losses: u8,
 }
 
 impl Cluster {
     pub(super) fn new(rng: SimRng, config: RunConfig, trace: Trace) -> Cluster {
-        Cluster { env: Env::new(rng, config, trace), nodes: Vec::new(), is_injecting_faults: false, active_faults: 0 }
+        Cluster {
+            env: Env::new(rng, config, trace),
+            nodes: Vec::new(),
+            is_injecting_faults: false,
+            active_faults: 0,
+            are_faults_permanent: false,
+            losses: 0,
+        }
     }
 
     /// Adds a node that is not running yet.
@@ -202,6 +213,15 @@ impl Cluster {
         let is_member =
             |index: &NodeIndex| !self.nodes[*index].is_removed && newest.layout.contains(self.env.endpoints[*index].id);
         (0..self.nodes.len()).filter(is_member).collect()
+    }
+
+    /// Returns whether a node has lost no data, or has restored it.
+    pub(super) fn has_its_data(&self, index: NodeIndex) -> bool {
+        let (node, model) = (&self.nodes[index], &self.env.checker.model.nodes[index]);
+        let is_recovering = model.lost_data_at.0 > 0 && node.stats().any(|stats| stats.partitions_recovering > 0);
+        let is_replaced =
+            node.view().is_none_or(|view| view.layout.contains(view.me) && !view.has_data(&view.layout, view.me));
+        node.store.corrupt_keys.is_empty() && model.missing.is_empty() && !is_recovering && !is_replaced
     }
 
     /// Returns whether a removed node is still in a layout or a member table.

@@ -155,7 +155,7 @@ impl Env {
         self.fail_request(reply_to, peer, request, wait);
     }
 
-    fn rtt(&self, one: NodeIndex, other: NodeIndex) -> Duration {
+    pub(super) fn rtt(&self, one: NodeIndex, other: NodeIndex) -> Duration {
         self.config.regions.map_or(Duration::ZERO, |regions| regions.rtt(one, other))
     }
 

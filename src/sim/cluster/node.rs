@@ -31,7 +31,6 @@ use super::env::{Env, address};
 use super::worker::SimWorker;
 use crate::checker::RecoveredState;
 use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex, Pid};
-use crate::run_config::DEDUP_CAPACITY;
 
 /// One node, whether or not it is running.
 pub(crate) struct SimNode {
@@ -202,9 +201,10 @@ impl SimNode {
         }
         let mut blocks = self.store.lsm.dedup_blocks();
         let ids: Vec<_> = blocks.keys().copied().collect();
-        let mut operations =
-            LoadedDedupEntries::load(&ids, self.cores, DEDUP_CAPACITY, |id| blocks.remove(&id).ok_or(id))
-                .expect("each block is read once");
+        let mut operations = LoadedDedupEntries::load(&ids, self.cores, env.config.store.dedup_capacity, |id| {
+            blocks.remove(&id).ok_or(id)
+        })
+        .expect("each block is read once");
         let mut workers = Vec::new();
         for (id, spares) in (0..).map(CoreId).zip(spares_by_core) {
             let is_local = |key: &Key| self.cores.core_of(env.ring().partition(key)) == id;
@@ -255,7 +255,7 @@ impl SimNode {
             spare_actor: ActorId(env.rng.next_u64()),
             view: Arc::new(View::standalone(&self.name, self.cores, env.config.partitions)),
             dedup_entries: replaced,
-            dedup_capacity: DEDUP_CAPACITY,
+            dedup_capacity: env.config.store.dedup_capacity,
             hints,
             acceptors: acceptors.filter(|(partition, _)| self.cores.core_of(*partition) == id).collect(),
             is_first_boot: self.boot_count == 1,

@@ -34,7 +34,7 @@ use super::disk::SimStorage;
 use super::env::Env;
 use crate::checker::{Observation, PartitionAccess, Vote};
 use crate::coverage::CoveragePoint;
-use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, MembersEvent, ReplyTo};
+use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, MembersEvent, ReplyTo, WorldEvent};
 use crate::trace_format;
 
 /// Delay before each scrub of a partition whose Merkle tree may be corrupt.
@@ -117,9 +117,8 @@ impl SimWorker {
             CoreEvent::Timers(_) => {}
             #[cfg(test)]
             CoreEvent::Drain => self.feed(Input::Draining, env),
-            #[cfg(test)]
-            CoreEvent::GiveUp => {
-                for id in Vec::from_iter(self.client_requests.keys().copied()) {
+            CoreEvent::GiveUp(caller) => {
+                if let Some((&id, _)) = self.client_requests.iter().find(|(_, request)| request.caller == caller) {
                     self.feed(Input::Withdraw(id), env);
                 }
             }
@@ -205,8 +204,7 @@ impl SimWorker {
         self.schedule_tick(wait, env);
         env.checker.model.cluster_time = env.cluster_time();
         let node_model = &mut env.checker.model.nodes[self.addr.node];
-        node_model.time = self.driver.shard.cluster_time();
-        node_model.latest_time = node_model.time.max(node_model.latest_time);
+        node_model.latest_time = self.driver.shard.cluster_time().max(node_model.latest_time);
         node_model.has_failed_wal |= self.driver.engine.wal_failed();
         let (CoreAddr { node, core, .. }, shard, engine) = (self.addr, &self.driver.shard, &self.driver.engine);
         let (stats, divergences) = (&shard.stats(), &shard.out_of_sync());
@@ -217,7 +215,16 @@ impl SimWorker {
     fn queueing_delay(&mut self, sender: RequestSource, request: &Request, env: &Env) -> Duration {
         let Some(sent) = request.options().send_time else { return Duration::ZERO };
         let now = self.instant(env);
-        self.delays.entry(sender).or_default().measure(now, sent.sent_at_ms)
+        let estimator = self.delays.entry(sender).or_default();
+        if env.config.has_correct_clocks() {
+            // This stands in for the probes from which a real connection knows its latency without any fault.
+            let rtt = match sender {
+                RequestSource::Client(_) => Duration::ZERO,
+                RequestSource::Peer(peer) => env.rtt(peer.node, self.addr.node),
+            };
+            estimator.measure(now, (now.saturating_sub(rtt / 2 + env.config.network_latency).0 / 1_000) as u32);
+        }
+        estimator.measure(now, sent.sent_at_ms)
     }
 
     fn schedule_tick(&self, wait: Duration, env: &mut Env) {
@@ -375,6 +382,13 @@ impl SimWorker {
     fn perform(&mut self, effect: Effect, env: &mut Env) {
         match effect {
             Effect::PeerRequest { to, partition, id, sender, request, deadline, .. } => {
+                if matches!(&request, PeerRequest::Forward(request) if request.is_write())
+                    && std::mem::take(&mut env.awaits_forward)
+                    && let Some(to) = env.index_of(to)
+                {
+                    let wait = env.rng.duration(Duration::ZERO, 6 * env.config.network_latency);
+                    env.schedule(wait, Event::World(WorldEvent::Forwarded(self.addr.node, to)));
+                }
                 self.request((to, partition), (id, sender, deadline), &request, env);
             }
             Effect::PeerResponse { ticket, response } => self.respond(ticket, &response, env),

@@ -2,13 +2,14 @@
 //! the cluster to reject it, so the node has forgotten promises and votes without knowing.
 //!
 //! Linearizable keys survive this if the node can copy from all other replicas, and if the image is not older than a
-//! garbage collection (docs/concepts/guarantees.md). The fault stays within those conditions.
+//! garbage collection (docs/internals/paxos.md). The fault stays within those conditions.
 
 use std::time::Duration;
 
 use sloop_protocol::ring::Liveness;
 
 use super::Faults;
+use crate::assumptions;
 use crate::cluster::{DiskImage, SimNode};
 use crate::coverage::CoveragePoint;
 use crate::event::{Event, FaultEnd, NodeIndex, WorldEvent};
@@ -35,7 +36,7 @@ impl Faults<'_> {
     }
 
     pub(super) fn start_rollback(&mut self) {
-        if !self.may_lose_data() {
+        if !assumptions::may_roll_back(&self.cluster.env.config) || !self.may_lose_data() {
             return;
         }
         let members = self.cluster.members();

@@ -15,7 +15,7 @@ use crate::cluster::{DiskImage, NetworkFaults, PauseScope};
 use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex};
 use crate::regions::{MBIT, Regions};
 use crate::run::{form_cluster, has_cleaned_up, has_one_layout, pending_work};
-use crate::run_config::{RunConfig, StoreSizes};
+use crate::run_config::{AMPLE_DEDUP_CAPACITY, RunConfig, StoreSizes};
 use crate::trace::Trace;
 use crate::world::World;
 use crate::{Scenario, SimRng, trace_format};
@@ -104,9 +104,7 @@ impl Script {
             ["put" | "get" | "delete" | "add" | "touch" | "claim" | "take" | "admin", ..] => (command, SETTLE_TIME),
             command => (command, Duration::ZERO),
         };
-        if self.traced_key.is_linearizable() {
-            self.record_link_faults();
-        }
+        self.record_link_faults();
         let mut listing = Vec::new();
         let mut result = String::new();
         match command {
@@ -134,6 +132,7 @@ impl Script {
             _ => self.inject_fault(command),
         }
         self.world.run(settle_time);
+        self.world.cluster.env.checker.check_history(self.world.cluster.env.now);
         let violation = &self.world.cluster.env.checker.violation;
         assert!(violation.is_none(), "after {}: {violation:?}", command.join(" "));
         let mut messages = self.transcript.translate(self.world.cluster.env.trace.lines());
@@ -156,7 +155,11 @@ impl Script {
                 cluster.nodes[index].restore(self.images.remove(&index).expect("an image"), &mut cluster.env);
             }
             ["drain", node] => self.interrupt(node, CoreEvent::Drain),
-            ["give", "up", "at", node] => self.interrupt(node, CoreEvent::GiveUp),
+            ["give", "up", "at", node] => {
+                for caller in Vec::from_iter(self.world.cluster.env.checker.model.calls.keys().copied()) {
+                    self.interrupt(node, CoreEvent::GiveUp(caller));
+                }
+            }
             ["stop", nodes @ ..] => self.each(nodes, |world, index| world.cluster.stop(index)),
             ["start", nodes @ ..] => self.each(nodes, World::start),
             ["pause", "the", "membership", "of", node] => {
@@ -175,6 +178,7 @@ impl Script {
             ["accept", "the", "loss", "at", node] => self.accept_loss(node),
             ["clock", "of", node, "is", time, direction @ ("ahead" | "behind")] => {
                 let offset = i64::try_from(duration(time).as_millis()).expect("a short time");
+                self.world.cluster.env.checker.history.timeline.clock_error += duration(time);
                 let ahead = if *direction == "ahead" { offset } else { -offset };
                 self.each(&[node], |world, index| world.cluster.env.endpoints[index].clock.jump(ahead));
                 self.each(&[node], |world, index| world.cluster.record_fault(index));
@@ -266,11 +270,12 @@ impl Script {
         others.iter().map(|other| (from, self.node(other))).collect()
     }
 
-    /// Tells the model which links are still faulty, so that `failover` does not take their nodes for healthy.
+    /// Tells the model which links are still faulty, so that it does not take their nodes for healthy.
     fn record_link_faults(&mut self) {
         let env = &mut self.world.cluster.env;
-        for link in env.network.cut.iter().chain(&env.network.congested).chain(env.network.slow.keys()) {
-            env.checker.model.record_link_fault(env.now, *link);
+        for (from, to) in env.network.cut.iter().chain(&env.network.congested).chain(env.network.slow.keys()) {
+            env.checker.model.record_fault(env.now, *from);
+            env.checker.model.record_fault(env.now, *to);
         }
     }
 
@@ -392,7 +397,12 @@ fn config(settings: &[&str]) -> RunConfig {
             large_values: 0,
         }
     });
-    let store = StoreSizes { max_queue_bytes: 2 << 20, max_memtable_bytes: 4 << 20, ..calm.store };
+    let store = StoreSizes {
+        max_queue_bytes: 2 << 20,
+        max_memtable_bytes: 4 << 20,
+        dedup_capacity: AMPLE_DEDUP_CAPACITY,
+        ..calm.store
+    };
     RunConfig {
         regions,
         partitions: setting("partitions").map_or(8, |number| number.parse().expect("a number")),

@@ -128,6 +128,17 @@ fn history_with_deletes_passes_the_check() {
 }
 
 #[test]
+fn history_records_ttl_and_quorum() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = NodeBuilder::new().start();
+    let path = dir.path().join("a.jsonl");
+    let history = ["--history", path.to_str().unwrap(), "--workload", "a", "--operations", "1000"];
+    Bench::start(&node, &[&history[..], &["--ttl", "1ms", "--quorum", "1"]].concat()).report(0);
+    assert!(std::fs::read_to_string(&path).unwrap().contains(r#""quorum":1,"ttlMs":1}"#));
+    check(&path).expect_code(0);
+}
+
+#[test]
 fn invalid_histories_and_options_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let node = NodeBuilder::new().start();
@@ -138,7 +149,7 @@ fn invalid_histories_and_options_are_rejected() {
     bench().run().expect_error(1, "exists");
 
     check(&dir.path().join("none")).expect_error(2, "none: ");
-    std::fs::write(&path, "{\"sloop\":\"history\",\"format\":2}\n{}\n").unwrap();
+    std::fs::write(&path, "{\"sloop\":\"history\",\"format\":3}\n{}\n").unwrap();
     check(&path).expect_error(2, "a.jsonl:2: expected `at`");
 }
 
@@ -228,7 +239,8 @@ fn run_catches_up_after_a_stall() {
 }
 
 fn stall_node_during_run(timing: Timing) {
-    let node = NodeBuilder::new().start();
+    // A write that a stall catches between two cores is rejected for its client to retry, which a benchmark does not.
+    let node = NodeBuilder::new().start_with(&["--cores", "1"]);
     let duration = if timing == Timing::Checked { "4s" } else { "600s" };
     let run = Bench::start(&node, &["--duration", duration, "--warmup", "0s", "--rate", "500"]);
     wait_for_requests(&node, 100.0);

@@ -20,13 +20,13 @@ use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
 /// The handshake from the example in docs/reference/protocol.md.
 const HANDSHAKE: &str = "534c4f50110001000100000000000000000000ffff0000";
 
-struct RawClient {
+pub(crate) struct RawClient {
     socket: TcpStream,
     received: BytesMut,
 }
 
 impl RawClient {
-    fn connect(node: &TestNode) -> RawClient {
+    pub(crate) fn connect(node: &TestNode) -> RawClient {
         let mut client = RawClient { socket: TcpStream::connect(node.addr).unwrap(), received: BytesMut::new() };
         client.socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         client.socket.write_all(&hex::decode(HANDSHAKE).unwrap()).unwrap();
@@ -63,7 +63,7 @@ impl RawClient {
         }
     }
 
-    fn write(&mut self, request: Request) -> WriteResult {
+    pub(crate) fn write(&mut self, request: Request) -> WriteResult {
         match self.request(request) {
             Ok(Reply::Write(written)) => written,
             other => panic!("the write failed: {other:?}"),
@@ -79,7 +79,7 @@ fn get(name: &str, after: Option<Bytes>, options: RequestOptions) -> Request {
     Request::Get(Get { key: key(name), options, after })
 }
 
-fn put(name: &str, value: &'static str, mode: WriteMode, options: RequestOptions) -> Request {
+pub(crate) fn put(name: &str, value: &'static str, mode: WriteMode, options: RequestOptions) -> Request {
     Request::Put(Put { key: key(name), value: Value::new(value).unwrap(), mode, operation: None, options })
 }
 

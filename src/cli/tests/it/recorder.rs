@@ -69,7 +69,7 @@ impl Recorder {
         let violations = self.check();
         for violation in &violations {
             println!("{violation}");
-            for operation in violation.operations(self.history()) {
+            for operation in &violation.operations {
                 println!("  {operation}");
             }
         }

@@ -30,8 +30,8 @@ use crate::codec::peer::PeerEnvelope;
 use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet, RegisterLeaves};
 use crate::peer::{
-    AcceptorState, AcceptorStatus, Compare, Confirm, GcRequest, GcStep, List, Merge, PeerRequest, PeerResponse, Pull,
-    PullScope, Rejection, TreeLevel, Vote, VoteKind,
+    AcceptorState, AcceptorStatus, BeforeWrite, Compare, Confirm, GcRequest, GcStep, List, Merge, PeerRequest,
+    PeerResponse, Pull, PullScope, Rejection, TreeLevel, Vote, VoteKind,
 };
 
 fn bytes(length: impl Into<prop::collection::SizeRange>) -> BoxedStrategy<Bytes> {
@@ -97,10 +97,10 @@ prop_compose! {
     fn extras()(
         expires_at in option::of(wall_time()),
         operation in option::of(operation()),
-        is_retry in any::<bool>(),
+        (is_retry, replicas_read) in (any::<bool>(), 0..4_u8),
         replaced in vec(operation_hash(), 0..3),
     ) -> VersionExtras {
-        VersionExtras { expires_at, operation, is_retry, replaced: replaced.into(), register: None }
+        VersionExtras { expires_at, operation, is_retry, replicas_read, replaced: replaced.into(), register: None }
     }
 }
 
@@ -170,7 +170,15 @@ prop_compose! {
         expiry in option::of(prop_oneof![any::<u64>().prop_map(Expiry::After), wall_time().prop_map(Expiry::At)]),
     ) -> RequestOptions {
         let send_time = send_time.map(|(sent_at_ms, max_delay_ms)| SendTime { sent_at_ms, max_delay_ms });
-        RequestOptions { quorum, strict, retry, timeout_ms, max_staleness_ms, send_time, expiry, replica_names }
+        let age_ms = 0;
+        RequestOptions { quorum, strict, retry, age_ms, timeout_ms, max_staleness_ms, send_time, expiry, replica_names }
+    }
+}
+
+prop_compose! {
+    /// Only puts and deletes have an age.
+    fn write_options()(options in options(), age_ms in prop_oneof![Just(0), any::<u32>()]) -> RequestOptions {
+        RequestOptions { age_ms, ..options }
     }
 }
 
@@ -194,13 +202,13 @@ fn get() -> BoxedStrategy<Request> {
 }
 
 fn put() -> BoxedStrategy<Request> {
-    (key(), value(), write_mode(), option::of(operation_id()), options())
+    (key(), value(), write_mode(), option::of(operation_id()), write_options())
         .prop_map(|(key, value, mode, operation, options)| Request::Put(Put { key, value, mode, operation, options }))
         .boxed()
 }
 
 fn delete() -> BoxedStrategy<Request> {
-    (key(), write_mode(), option::of(operation_id()), options())
+    (key(), write_mode(), option::of(operation_id()), write_options())
         .prop_map(|(key, mode, operation, options)| Request::Delete(Delete { key, mode, operation, options }))
         .boxed()
 }
@@ -558,13 +566,12 @@ fn node_ids() -> BoxedStrategy<Vec<NodeId>> {
 }
 
 fn peer_request() -> BoxedStrategy<PeerRequest> {
-    let merge = (key(), versions().prop_map(Arc::new), hint_for(), replacements(), any::<bool>(), node_ids());
-    let merge = merge.prop_map(|(key, versions, hint_for, replaced, wants_report, pass_to)| Merge {
+    let merge = (key(), versions().prop_map(Arc::new), hint_for(), replacements(), node_ids());
+    let merge = merge.prop_map(|(key, versions, hint_for, replaced, pass_to)| Merge {
         key,
         versions,
         hint_for,
         replaced,
-        wants_report,
         pass_to: pass_to.into(),
     });
     prop_oneof![
@@ -586,8 +593,13 @@ fn peer_request() -> BoxedStrategy<PeerRequest> {
         (key(), any::<u64>(), any::<u64>()).prop_map(|(key, writer, number)| {
             PeerRequest::Withdraw { key, operation: OperationNumber { writer, number } }
         }),
-        (key(), any::<Option<u64>>()).prop_map(|(key, known)| PeerRequest::Fetch { key, known }),
-        (key(), operation_hash()).prop_map(|(key, operation)| PeerRequest::FindOperation { key, operation }),
+        (key(), any::<Option<u64>>(), option::of((versions(), option::of(operation_hash())))).prop_map(
+            |(key, known, write)| {
+                let before_write = write
+                    .map(|(versions, operation)| Box::new(BeforeWrite { seen: versions.history().clone(), operation }));
+                PeerRequest::Fetch { key, known, before_write }
+            }
+        ),
         request().prop_map(|request| PeerRequest::Forward(Box::new(request))),
         list().prop_map(|list| PeerRequest::List(Box::new(list))),
     ]
@@ -624,20 +636,15 @@ fn rejection() -> BoxedStrategy<Rejection> {
 }
 
 fn merge_response() -> BoxedStrategy<PeerResponse> {
-    prop_oneof![
-        Just(PeerResponse::Stored),
-        option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Report),
-        (versions(), replacements())
-            .prop_map(|(versions, replaced)| PeerResponse::Replaced { versions: Arc::new(versions), replaced }),
-        rejection().prop_map(PeerResponse::Rejected),
-    ]
-    .boxed()
+    prop_oneof![Just(PeerResponse::Stored), rejection().prop_map(PeerResponse::Rejected),].boxed()
 }
 
 pub(super) fn peer_response() -> BoxedStrategy<PeerResponse> {
     prop_oneof![
         repair_response(),
         merge_response(),
+        (versions(), replacements())
+            .prop_map(|(versions, replaced)| PeerResponse::Replaced { versions: Arc::new(versions), replaced }),
         vec((node_ids(), merge_response()), 0..3).prop_map(PeerResponse::PerReplica),
         any::<bool>().prop_map(PeerResponse::Wanted),
         Just(PeerResponse::DigestMatch),

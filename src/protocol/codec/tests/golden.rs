@@ -30,8 +30,8 @@ use crate::codec::peer::{
 use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::{
-    Compare, Confirm, GcRequest, GcStep, List, Merge, Page as PeerPage, PeerRequest, PeerResponse, Pull, Rejection,
-    TreeLevel, Vote, VoteKind,
+    BeforeWrite, Compare, Confirm, GcRequest, GcStep, List, Merge, Page as PeerPage, PeerRequest, PeerResponse, Pull,
+    Rejection, TreeLevel, Vote, VoteKind,
 };
 
 const BALLOT: Ballot = Ballot { epoch: 2, count: 3, proposer: ActorId(0xa) };
@@ -155,6 +155,7 @@ fn options() -> RequestOptions {
         quorum: 2,
         strict: true,
         retry: true,
+        age_ms: 0,
         timeout_ms: 1_500,
         max_staleness_ms: Some(250),
         send_time: None,
@@ -261,6 +262,10 @@ fn requests() -> Vec<Sample> {
         request.options_mut().unwrap().expiry = Some(expiry);
         request
     };
+    let aged = |mut request: Request| {
+        *request.options_mut().unwrap() = RequestOptions { retry: true, age_ms: 300, send_time, ..request.options() };
+        request
+    };
     let delete = Request::Delete(Delete {
         key: key("cart:17"),
         mode: WriteMode::Context(Bytes::from_static(b"token")),
@@ -293,6 +298,8 @@ fn requests() -> Vec<Sample> {
         single("put-wait-until-absent", put(WriteMode::WaitUntilAbsent, None)),
         single("put-ttl", expiring(Expiry::After(1_800_000))),
         single("put-expiry", expiring(Expiry::At(WallTime(1_728_001_800_000)))),
+        single("put-age", aged(put(WriteMode::Blind, operation_id()))),
+        single("delete-age", aged(delete.clone())),
         single("delete-context", delete),
         single("edit-touch", edit(Change::Touch(TouchCondition::IfExpiring))),
         single("edit-add", edit(Change::Add(-2))),
@@ -475,7 +482,12 @@ fn peer_requests() -> Vec<Sample> {
     let vote = |kind| PeerRequest::Vote(Vote { key: key("=lock"), ballot: BALLOT, kind });
     let register = Register { ballot: BALLOT, revision: 1_000, ..Register::default() };
     let register = Arc::new(register.into_versions(7, Some(text("ann")), WallTime(1), None));
-    let fetch = |known| PeerRequest::Fetch { key: key("cart:17"), known };
+    let fetch = |known, operation: Option<_>| {
+        let before_write = operation.is_some().then(|| {
+            Box::new(BeforeWrite { seen: CausalHistory::from_iter([Dot { actor: ActorId(1), counter: 2 }]), operation })
+        });
+        PeerRequest::Fetch { key: key("cart:17"), known, before_write }
+    };
     let get = Request::Get(Get { key: key("cart:17"), options: options(), after: None });
     let prefix = Bytes::from_static(b"cart:");
     let list = List { partition: Partition(484), prefix, after: Some(key("cart:17")), limit: 100 };
@@ -513,9 +525,9 @@ fn peer_requests() -> Vec<Sample> {
         ("quorum-read", PeerRequest::QuorumRead(key("=k"))),
         ("withdraw", PeerRequest::Withdraw { key: key("=k"), operation: OperationNumber { writer: 7, number: 9 } }),
         ("ping", PeerRequest::Ping(Partition(5))),
-        ("fetch", fetch(None)),
-        ("fetch-known", fetch(Some(0x1234))),
-        ("find-operation", PeerRequest::FindOperation { key: key("cart:17"), operation: operation().hash() }),
+        ("fetch", fetch(None, None)),
+        ("fetch-known", fetch(Some(0x1234), None)),
+        ("fetch-operation", fetch(Some(0x1234), Some(operation().hash()))),
         (
             "forward-group",
             PeerRequest::Forward(Box::new(Request::Group(Group {
@@ -552,8 +564,10 @@ fn peer_responses() -> Vec<Sample> {
         status: crate::peer::AcceptorStatus::Restarted,
         leaves: LeafSet(2),
     };
-    let per_replica =
-        vec![(vec![NodeId(0xd), NodeId(0xe)], PeerResponse::Stored), (vec![NodeId(0xf)], PeerResponse::Report(None))];
+    let per_replica = vec![
+        (vec![NodeId(0xd), NodeId(0xe)], PeerResponse::Stored),
+        (vec![NodeId(0xf)], PeerResponse::Rejected(Rejection::DiskFull)),
+    ];
     let all = [
         ("stored", Ok(PeerResponse::Stored)),
         ("per-replica", Ok(PeerResponse::PerReplica(per_replica))),
@@ -562,7 +576,6 @@ fn peer_responses() -> Vec<Sample> {
         ("digest-match", Ok(PeerResponse::DigestMatch)),
         ("versions", Ok(PeerResponse::Versions(Some(Arc::clone(&versions))))),
         ("versions-none", Ok(PeerResponse::Versions(None))),
-        ("report", Ok(PeerResponse::Report(Some(Arc::clone(&versions))))),
         ("replaced", Ok(PeerResponse::Replaced { versions: Arc::clone(&versions), replaced: [replacement()].into() })),
         ("outcome", Ok(PeerResponse::Outcome(Box::new(Err(ServerError::DiskFull))))),
         ("rejected-layout", rejected(Rejection::LayoutMismatch(LayoutId { number: 4, hash: 0xfeed }))),
@@ -597,6 +610,7 @@ fn stored() -> Vec<Sample> {
         expires_at: Some(WallTime(1_728_000_600_000)),
         operation: Some(operation()),
         is_retry: true,
+        replicas_read: 2,
         replaced: smallvec![OperationHash(0x1234), OperationHash(0x5678)],
         register: None,
     };

@@ -123,6 +123,7 @@ fn version_overhead_is_small() {
             supersedes: Supersedes::All,
             operation: id.map(|id| Operation::new(id, 1)),
             is_retry: false,
+            replicas_read: 0,
             written_at: WallTime(1),
             expires_at: None,
         };

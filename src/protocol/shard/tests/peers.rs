@@ -99,7 +99,7 @@ fn timeout_does_not_make_a_core_healthy() {
     let mut state = ShardState::new(Now::default(), config(1, vec![]));
     let stuck = NodeId(7);
     let purpose = RpcPurpose::Coordinator(Requester::Client(RequestId(1)), RequestRpc::Read { attempt: 0 });
-    state.send(stuck, Partition(0), PeerRequest::Fetch { key: key("a"), known: None }, purpose);
+    state.send(stuck, Partition(0), PeerRequest::Fetch { key: key("a"), known: None, before_write: None }, purpose);
     let Some(&Effect::PeerRequest { id, deadline, .. }) = state.effects.last() else { panic!("no request") };
     state.now.instant = deadline;
     state.complete_rpc(id, &Ok(PeerResponse::Rejected(Rejection::Timeout)));

@@ -168,6 +168,8 @@ class Core:
                     pending.append(call)
                     if call.connection:
                         self.pool.on_rejection(call.connection)
+                elif call.may_have_written and isinstance(call.response, WriteResult):
+                    call.response.incomplete |= not call.request.is_linearizable
             if not pending:
                 return
             if len(pending) < len(calls):

@@ -42,6 +42,8 @@ NODE_INFO, RING_MAP, EDIT_RESULT, PROGRESS, ERROR = 0x88, 0x89, 0x8B, 0x8C, 0xFF
 
 # Request options.
 STRICT, RETRY, STALENESS, TTL, EXPIRY, AFTER, SEND_TIME, WANTS_NAMES = 1, 2, 4, 8, 16, 32, 64, 128
+# Only a put or a delete has this flag, and only a get has AFTER.
+AGE = 32
 LOCAL_QUORUM = 0x80
 ANY_STALENESS = 0xFFFFFFFF
 MAX_DEADLINE = 60.0
@@ -118,6 +120,8 @@ class Request(Generic[T]):
     """The value of a put, or the change of an edit."""
     partition: int | None = None
     """The partition by which a listing is routed."""
+    first_sent: float | None = None
+    """When the first attempt was encoded, on the monotonic clock."""
 
     @property
     def is_linearizable(self) -> bool:
@@ -128,9 +132,17 @@ class Request(Generic[T]):
         body = self.head
         if self.kind in _WITH_OPTIONS:
             deadline_ms = int(1000 * min(deadline, MAX_DEADLINE)) or 1
-            body += _OPTIONS.pack(self.quorum, self.flags, deadline_ms) + self.bound
+            age_ms = 0
+            if self.first_sent is None:
+                self.first_sent = now
+            elif self.kind in (PUT, DELETE) and not self.is_linearizable:
+                age_ms = min(int(1000 * (now - self.first_sent)), 0xFFFFFFFF)
+            flags = self.flags | AGE if age_ms > 0 else self.flags
+            body += _OPTIONS.pack(self.quorum, flags, deadline_ms) + self.bound
             if self.flags & SEND_TIME:
                 body += _SEND_TIME.pack(int(1000 * now) & 0xFFFFFFFF, 0)
+            if age_ms > 0:
+                body += U32.pack(age_ms)
             body += self.mode
             if self.operation is not None:
                 body += bytes16(self.operation)

@@ -65,7 +65,7 @@ class QuorumReport:
     hedged: bool
     """An extra node was queried because the first was slow."""
     degraded: bool
-    """Fewer than R replicas responded, which the read's staleness bound allows."""
+    """A read had fewer than R responses, or a write without a context may have left earlier values as siblings."""
     behind_context: bool
     """The result lacks a write that the read's `after` context includes."""
     saturated: bool
@@ -89,6 +89,7 @@ class Sibling:
     value: bytes
     dot: Dot
     written_at: float
+    """When the write was first sent."""
     expires_at: float | None
     """None if the value never expires."""
 
@@ -145,14 +146,14 @@ class WriteResult:
 
     dot: Dot
     written_at: float | None
-    """None if the write was deduplicated or is incomplete, and has already been replaced."""
+    """When the write was first sent. None if another attempt had applied it, and it has already been replaced."""
     expires_at: float | None
     deduplicated: bool
     """An earlier attempt with the same operation ID had already applied the write."""
     superseded: list[Dot]
     """The versions that the write replaced."""
     incomplete: bool
-    """The cluster may have created several versions for this write, in which case `superseded` is partial."""
+    """The write was sent more than once, so `superseded` may be partial, and the value can return as a sibling."""
     context: bytes = field(repr=False)
     quorum_report: QuorumReport = field(repr=False)
 

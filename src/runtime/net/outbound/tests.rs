@@ -48,7 +48,7 @@ fn node_b() -> NodeId {
 }
 
 fn fetch() -> PeerRequest {
-    PeerRequest::Fetch { key: key_of(CoreId(0)), known: None }
+    PeerRequest::Fetch { key: key_of(CoreId(0)), known: None, before_write: None }
 }
 
 /// Builds a replica write with a value of `bytes` bytes.

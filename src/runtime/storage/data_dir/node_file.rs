@@ -21,7 +21,7 @@ use super::envelope::Envelope;
 use super::{DataDirError, NewIdentity};
 
 /// The format version of the data directory. A directory with any other version is rejected.
-pub const FORMAT: u32 = 11;
+pub const FORMAT: u32 = 12;
 
 const ENVELOPE: Envelope = Envelope { magic: b"SLOOPNOD", format: FORMAT };
 
@@ -174,7 +174,7 @@ mod tests {
         identity.boot_count = 2;
         identity.clean_shutdown = Some(vec![ShutdownState { actor: ActorId(3), counter: 4, last_lsn: Lsn(5) }]);
         identity.actors = vec![ActorId(3)];
-        let golden = "534c4f4f504e4f440b00000007000000000000000000000000000000\
+        let golden = "534c4f4f504e4f440c00000007000000000000000000000000000000\
                       06000000000000000000000000000000080000000000000000000000\
                       000000000004090000000000000008000200000000000000000000000000000000000000000000000101\
                       000000030000000000000004000000000000000500000000000000010000000300000000000000";

@@ -65,7 +65,8 @@ fn check(model: &Model, node: NodeIndex, shard: &Shard, engine: &Engine) -> Chec
     let sources = config.clients + keys + usize::from(config.partitions);
     let has_large_values = config.regions.is_some_and(|regions| regions.large_values > 0);
     let write_bytes = WRITE_BYTES + if has_large_values { LARGE_VALUE_BYTES as usize } else { 0 };
-    if in_flight > IN_FLIGHT_LIMIT_FACTOR * sources + write_bytes * config.clients {
+    let values: usize = model.calls.values().map(|call| call.request.value_bytes()).sum();
+    if in_flight > IN_FLIGHT_LIMIT_FACTOR * sources + values + write_bytes * config.clients {
         return fail(format!("n{node} has {in_flight} entries in flight"));
     }
     check_memory(model, node, engine.stats())

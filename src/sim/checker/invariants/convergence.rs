@@ -39,7 +39,7 @@ fn check_replicas_agree(model: &Model, quiescent: &QuiescentState) -> CheckResul
 mod tests {
     use sloop_protocol::io::{Hint, Mutation};
 
-    use super::super::fixture::{Fixture, append, dot, key, version_set};
+    use super::super::fixture::{Fixture, append, dot, key, version, version_set};
     use super::*;
 
     fn check(fixture: &Fixture) -> CheckResult {
@@ -50,7 +50,7 @@ mod tests {
     #[test]
     fn detects_divergence_unowned_keys_and_hints() {
         let mut fixture = Fixture::new(3);
-        let version = fixture.create(dot(1, 1), &[], Some("a"));
+        let version = version(dot(1, 1), Some("a"));
         let versions = version_set(&[(1, 1)], &[&version]);
         assert_eq!(check(&fixture), Ok(()));
         fixture.store(0, &versions);

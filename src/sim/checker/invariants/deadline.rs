@@ -23,9 +23,9 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
         _ => return Ok(()),
     };
     let lateness = call.deadline.map_or(Duration::ZERO, |deadline| now.since(deadline));
-    // A node that was paused may miss the deadline.
-    let is_healthy = || model.nodes[call.node].is_healthy_since(call.started_at, Duration::ZERO);
-    if lateness <= MAX_LATENESS + now.since(call.started_at) / DRIFT_ONE_IN || !is_healthy() {
+    let node = &model.nodes[call.node];
+    let has_stopped = node.is_paused || node.resumed_at.max(node.interrupted_at) >= call.started_at;
+    if lateness <= MAX_LATENESS + now.since(call.started_at) / DRIFT_ONE_IN || has_stopped {
         return Ok(());
     }
     fail_on_key(call.request.key(), format!("n{} {verb} {lateness:?} after the deadline", call.node))
@@ -109,7 +109,7 @@ mod tests {
         };
         let (in_time, late) = (Instant(2_000) + MAX_LATENESS, Instant(2_500) + MAX_LATENESS);
         assert_eq!((passes(&fixture, in_time), passes(&fixture, late)), ([true; 2], [false; 2]));
-        fixture.model.record_fault(Instant(1_500), 0);
+        fixture.model.nodes[0].resumed_at = Instant(1_500);
         assert_eq!(passes(&fixture, late), [true; 2]);
     }
 

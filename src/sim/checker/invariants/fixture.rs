@@ -1,18 +1,15 @@
 //! A hand-built model for unit tests of the invariants.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sloop_protocol::causality::{
-    CausalHistory, Context, ContextKey, DotRange, Operation, Version, VersionExtras, VersionSet,
-};
+use sloop_protocol::causality::{Context, ContextKey, DotRange, Version, VersionSet};
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
 use sloop_protocol::ring::{Layout, LayoutNode, ReplicationConfig, View};
 use sloop_store::Engine;
 use sloop_wire::message::{
-    Get, Put, QuorumReport, ReadResult, Reply, Request, RequestOptions, Sibling, WriteMode, WriteResult,
+    Get, Put, QuorumReport, ReadResult, Request, RequestOptions, Sibling, WriteMode, WriteResult,
 };
 use sloop_wire::ring::{InvalidLayout, LayoutId, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, OperationId, Value, WallTime};
@@ -53,35 +50,6 @@ impl Fixture {
         Fixture { model, context_key: config.context_key }
     }
 
-    /// Creates a version whose author had seen the version vector `seen`.
-    pub(super) fn create(&mut self, dot: Dot, seen: &[(u64, u64)], value: Option<&'static str>) -> Version {
-        let value = value.map(|value| Value::new(value).unwrap());
-        let version = Version { dot, value, written_at: WallTime(0), logical_time: 2, extras: None };
-        let seen: CausalHistory = seen.iter().map(|(actor, counter)| up_to(*actor, *counter)).collect();
-        let history = &mut self.model.key(&key()).history;
-        let saw = history.versions().keys().copied().filter(|dot| seen.covers(*dot)).collect();
-        history.add_version(version.clone(), saw, WriteMode::Blind);
-        version
-    }
-
-    /// Creates the version that a put with an operation id would write.
-    pub(super) fn create_from_put(&mut self, dot: Dot, request: Request) -> Version {
-        let Request::Put(put) = request else { panic!("only puts are supported") };
-        let operation = Operation::from_request(put.operation, Some(&put.value), &put.mode, None);
-        let extras = VersionExtras { operation, ..VersionExtras::default() }.boxed();
-        let version = Version { dot, value: Some(put.value), written_at: WallTime(0), logical_time: 2, extras };
-        self.model.key(&key()).history.add_version(version.clone(), BTreeSet::new(), put.mode);
-        version
-    }
-
-    /// Records that the client received an acknowledgement of `dot` that reports `replicas` replicas.
-    pub(super) fn acknowledge(&mut self, dot: Dot, replicas: u8) {
-        let quorum = QuorumReport { n: 3, required: replicas, replicas, fallbacks: 0, ..QuorumReport::default() };
-        let reply = Reply::Write(WriteResult { quorum, ..written(dot, &[], false) });
-        let call = self.call(put("", WriteMode::Blind, None));
-        self.model.on_received(Instant(10), &call, Some(&Ok(reply)));
-    }
-
     /// Records that a node has durably stored `versions`.
     pub(super) fn store(&mut self, node: NodeIndex, versions: &Arc<VersionSet>) {
         self.model.nodes[node].data.insert(key(), Arc::clone(versions));
@@ -89,16 +57,11 @@ impl Fixture {
 
     /// Returns a request to the first node that starts now.
     pub(super) fn call(&self, request: Request) -> Call {
-        let acknowledged = self.model.acknowledged;
-        Call {
-            node: 0,
-            request,
-            started_at: Instant(11),
-            deadline: None,
-            acknowledged,
-            acked_attempt: None,
-            region: None,
-        }
+        Call { node: 0, request, started_at: Instant(11), deadline: None, region: None }
+    }
+
+    pub(super) fn view(&self) -> &View {
+        self.model.nodes[0].view.as_ref().unwrap()
     }
 
     /// Creates an empty storage engine.
@@ -132,6 +95,11 @@ fn up_to(actor: u64, counter: u64) -> DotRange {
     DotRange::up_to(dot(actor, counter))
 }
 
+pub(super) fn version(dot: Dot, value: Option<&'static str>) -> Version {
+    let value = value.map(|value| Value::new(value).unwrap());
+    Version { dot, value, written_at: WallTime(0), logical_time: 2, extras: None }
+}
+
 pub(super) fn version_set(vector: &[(u64, u64)], versions: &[&Version]) -> Arc<VersionSet> {
     let history = vector.iter().map(|(actor, counter)| up_to(*actor, *counter)).collect();
     let versions: Vec<Version> = versions.iter().copied().cloned().collect();
@@ -140,12 +108,6 @@ pub(super) fn version_set(vector: &[(u64, u64)], versions: &[&Version]) -> Arc<V
 
 pub(super) fn append(mutation: Mutation) -> Append {
     Append { lsn: Lsn(1), key: key(), mutation }
-}
-
-/// Returns an append that makes this version the only version of the key.
-pub(super) fn append_version(version: &Version) -> Append {
-    let merged = version_set(&[(version.dot.actor.0, version.dot.counter)], &[version]);
-    append_merge(&merged, &merged)
 }
 
 /// Returns an append of `incoming` that results in `merged`.

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use sloop_protocol::causality::{CausalHistory, VersionSet};
 use sloop_protocol::io::{Append, Mutation};
@@ -12,10 +11,7 @@ use sloop_protocol::ring::View;
 use sloop_wire::message::{Reply, WriteResult};
 use sloop_wire::types::{Dot, Key, NodeId};
 
-use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, NodeModel, Observation, fail_on_key};
-
-/// Time for which a node may still act on the previous layout after switching to a new one.
-const SETTLING_TIME: Duration = Duration::from_secs(1);
+use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail_on_key};
 
 /// Identifies a hint by its fallback, key and target.
 type HintId = (NodeIndex, Key, NodeId);
@@ -26,26 +22,26 @@ pub(super) struct Hints {
     hinted: BTreeMap<HintId, CausalHistory>,
     /// For each node and key, all targets for which the node has ever stored a counted hint.
     all_targets: BTreeMap<(NodeIndex, Key), BTreeSet<NodeId>>,
-    /// The [`settled_view`] at each deletion that is not durable yet. On a slow disk, the layout may change meanwhile.
-    deletions: BTreeMap<HintId, VecDeque<Option<Arc<View>>>>,
+    /// The shard's view at each deletion that is not durable yet. On a slow disk, the layout may change meanwhile.
+    deletions: BTreeMap<HintId, VecDeque<View>>,
 }
 
 impl Invariant for Hints {
-    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
             Observation::Appended {
                 node,
                 append: Append { key, mutation: Mutation::HintDelivered { target }, .. },
+                view,
                 ..
             } => {
-                let view = settled_view(&model.nodes[*node], now);
-                self.deletions.entry((*node, key.clone(), *target)).or_default().push_back(view);
+                self.deletions.entry((*node, key.clone(), *target)).or_default().push_back(View::clone(view));
             }
             Observation::Durable { node, append: Append { key, mutation, .. } } => match mutation {
                 Mutation::Hint(hint) if hint.counted => self.store(*node, key, hint.target, &model.nodes[*node].data),
                 Mutation::HintDelivered { target } => {
                     let hint = (*node, key.clone(), *target);
-                    let view = self.deletions.get_mut(&hint).and_then(VecDeque::pop_front).flatten();
+                    let view = self.deletions.get_mut(&hint).and_then(VecDeque::pop_front);
                     if let (Some(hinted), Some(view)) = (self.hinted.remove(&hint), view) {
                         return check_delivery(model, &view, (*node, key, *target), &hinted);
                     }
@@ -114,13 +110,6 @@ impl Hints {
     }
 }
 
-/// Returns a node's view, unless one of its shards may still use another layout. A shard that resumes from a pause
-/// first processes the cluster views that it missed.
-fn settled_view(node: &NodeModel, now: Instant) -> Option<Arc<View>> {
-    let is_settled = !node.is_paused && now.since(node.view_changed_at.max(node.resumed_at)) >= SETTLING_TIME;
-    node.view.clone().filter(|_| is_settled)
-}
-
 /// Checks that a hint may be deleted: either its target has the data, or the target is no longer a replica and the
 /// current replicas have the data or hints for it.
 fn check_delivery(
@@ -153,7 +142,7 @@ mod tests {
     use sloop_protocol::io::Hint;
     use sloop_wire::message::{QuorumReport, WriteMode};
 
-    use super::super::fixture::{Fixture, append, dot, key, put, version_set, written};
+    use super::super::fixture::{Fixture, append, dot, key, put, version, version_set, written};
     use super::*;
 
     const LATER: Instant = Instant(10_000_000);
@@ -161,8 +150,7 @@ mod tests {
     /// Creates three replicas, of which the first holds a hint for the last.
     fn with_hint() -> (Fixture, Hints, NodeId) {
         let (mut fixture, mut hints) = (Fixture::new(3), Hints::default());
-        let version = fixture.create(dot(1, 1), &[], Some("a"));
-        fixture.acknowledge(dot(1, 1), 2);
+        let version = version(dot(1, 1), Some("a"));
         fixture.store(0, &version_set(&[(1, 1)], &[&version]));
         let target = fixture.model.nodes[2].id;
         let hint = append(Mutation::Hint(Hint { target, counted: true }));
@@ -179,7 +167,7 @@ mod tests {
                 fixture.store(2, &fixture.model.nodes[0].data[&key()].clone());
             }
             let deletion = append(Mutation::HintDelivered { target });
-            let appended = Observation::Appended { node: 0, append: &deletion, is_new: false };
+            let appended = Observation::Appended { node: 0, append: &deletion, view: fixture.view(), is_new: false };
             assert_eq!(hints.observe(&fixture.model, LATER, &appended), Ok(()));
             // A layout change after the deletion does not excuse it.
             fixture.model.nodes[0].view_changed_at = LATER;

@@ -87,13 +87,13 @@ fn check_recovery(model: &Model, node: NodeIndex, recovered: &RecoveredState) ->
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::{Fixture, dot, key, version_set};
+    use super::super::fixture::{Fixture, dot, key, version, version_set};
     use super::*;
 
     #[test]
     fn recovered_trees_match_the_data() {
-        let mut fixture = Fixture::new(1);
-        let version = fixture.create(dot(1, 1), &[], Some("a"));
+        let fixture = Fixture::new(1);
+        let version = version(dot(1, 1), Some("a"));
         let versions = version_set(&[(1, 1)], &[&version]);
         let ring = fixture.model.ring;
         let mut recovered = RecoveredState { data: [(key(), versions.clone())].into(), ..RecoveredState::default() };
@@ -119,7 +119,7 @@ mod tests {
             (0..CHECK_INTERVAL_TICKS * 64).try_for_each(|_| trees.check(&fixture.model, 0, CoreId(0), &engine))
         };
         assert_eq!(check(&fixture), Ok(()));
-        let version = fixture.create(dot(1, 1), &[], Some("a"));
+        let version = version(dot(1, 1), Some("a"));
         fixture.store(0, &version_set(&[(1, 1)], &[&version]));
         assert!(check(&fixture).is_err());
     }

@@ -5,14 +5,12 @@ use std::time::Duration;
 
 use sloop_protocol::causality::{Ballot, OperationResult, Register};
 use sloop_wire::message::{
-    Get, OperationNumber, Outcome, Put, QuorumReport, ReadResult, Reply, Request, RequestOptions, Sibling, WriteMode,
-    WriteResult, revision_context,
+    Get, OperationNumber, Put, Reply, Request, RequestOptions, WriteMode, WriteResult, revision_context,
 };
 use sloop_wire::types::{ActorId, Instant, Key, Value, WallTime};
 
 use super::fixture::Fixture;
-use crate::checker::model::{Call, Model, Rank};
-use crate::event::CallId;
+use crate::checker::model::{Model, Rank};
 
 /// Three replicas that have been healthy for a long time. The first one receives all requests, and proposes.
 pub(super) struct RegisterFixture {
@@ -29,16 +27,6 @@ impl RegisterFixture {
     pub(super) fn tick(&mut self) -> Instant {
         self.now = self.now + Duration::from_millis(1);
         self.now
-    }
-
-    /// Records a request and its reply.
-    pub(super) fn exchange(&mut self, request: Request, outcome: &Outcome) -> Call {
-        let (sent_at, received_at) = (self.tick(), self.tick());
-        let caller = CallId { client: 0, number: sent_at.0 };
-        let operations = &mut self.model.key(&key()).register.operations;
-        operations.on_invoked(sent_at, caller, &request);
-        operations.on_received(received_at, caller, outcome);
-        self.model.start_call(sent_at, 0, &request)
     }
 
     /// Proposes a register whose ballot and revision are `count`, with a result for each of `writers`.
@@ -72,10 +60,4 @@ pub(super) fn put(value: &'static str, number: u64) -> Request {
 
 pub(super) fn written(revision: u64) -> Reply {
     Reply::Write(WriteResult { context: revision_context(&key(), revision), ..WriteResult::default() })
-}
-
-pub(super) fn found(value: &'static str, revision: u64) -> Reply {
-    let siblings = vec![Sibling { value: Value::new(value).unwrap(), ..Sibling::default() }];
-    let context = revision_context(&key(), revision);
-    Reply::Read(ReadResult { siblings, context, quorum: QuorumReport::default(), replica_names: vec![] })
 }

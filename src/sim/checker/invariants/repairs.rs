@@ -290,7 +290,7 @@ fn check_charged(node: NodeIndex, stats: &Stats) -> CheckResult {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::{Fixture, dot, key, version_set};
+    use super::super::fixture::{Fixture, dot, key, version, version_set};
     use super::*;
 
     const CORE: CoreId = CoreId(0);
@@ -332,7 +332,7 @@ mod tests {
     #[test]
     fn divergence_age_never_decreases() {
         let mut fixture = Fixture::new(2);
-        let version = fixture.create(dot(1, 1), &[], Some("a"));
+        let version = version(dot(1, 1), Some("a"));
         fixture.store(0, &version_set(&[(1, 1)], &[&version]));
         let (partition, replica) = (fixture.model.ring.partition(&key()), fixture.model.nodes[1].id);
         let started_at = Instant(10_000_000);

@@ -30,8 +30,7 @@ pub(super) fn corruption(model: &Model, _: Instant, observation: &Observation<'_
     let Observation::PeerResponse { node, access, response } = observation else { return Ok(()) };
     let PartitionAccess { partition, is_read, is_suspended } = access;
     let is_stored = match response {
-        PeerResponse::Stored | PeerResponse::Report(_) => true,
-        PeerResponse::Replaced { .. } => !is_read,
+        PeerResponse::Stored => true,
         PeerResponse::PerReplica(responses) => responses
             .iter()
             .any(|(replicas, response)| replicas.contains(&model.nodes[*node].id) && response.is_stored()),
@@ -182,7 +181,7 @@ fn is_prefix(pending: &VecDeque<Pending>, before: Stored<'_>, after: Stored<'_>)
 mod tests {
     use sloop_protocol::peer::{PeerRequest, Rejection};
 
-    use super::super::fixture::{Fixture, append, append_merge, append_of, dot, key, version_set, with_lsn};
+    use super::super::fixture::{Fixture, append, append_merge, append_of, dot, key, version, version_set, with_lsn};
     use super::*;
 
     fn may_recover(
@@ -210,7 +209,7 @@ mod tests {
                     .observe(
                         &fixture.model,
                         Instant(1),
-                        &Observation::Appended { node: 0, append: &append, is_new: false },
+                        &Observation::Appended { node: 0, append: &append, view: fixture.view(), is_new: false },
                     )
                     .unwrap();
             }
@@ -236,8 +235,8 @@ mod tests {
 
     #[test]
     fn detects_an_inconsistent_version_set() {
-        let mut fixture = Fixture::new(1);
-        let version = fixture.create(dot(1, 1), &[], Some("a"));
+        let fixture = Fixture::new(1);
+        let version = version(dot(1, 1), Some("a"));
         let good = version_set(&[(1, 1)], &[&version]);
         let bad = Arc::new(VersionSet::unchecked(Default::default(), [version]));
         let check = |incoming| {
@@ -251,7 +250,7 @@ mod tests {
     fn corrupt_partition_is_neither_read_nor_written() {
         let mut fixture = Fixture::new(1);
         let partition = fixture.model.ring.partition(&key());
-        let fetch = PeerRequest::Fetch { key: key(), known: None };
+        let fetch = PeerRequest::Fetch { key: key(), known: None, before_write: None };
         let is_allowed = |model: &Model, response: &PeerResponse| {
             let access = model.access_of(0, &fetch);
             let observation = Observation::PeerResponse { node: 0, access, response };

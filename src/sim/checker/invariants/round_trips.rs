@@ -12,7 +12,6 @@ use sloop_wire::message::{Put, Request, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId};
 
-use super::availability::quiet_period;
 use super::{Call, CheckResult, Coverage, CoveragePoint, Instant, Invariant, Model, Observation, fail_on_key};
 
 /// Time for which a round may outlive a request that has failed.
@@ -58,7 +57,7 @@ impl Invariant for RoundTrips {
             }
             Observation::PeerResponse { access, response: PeerResponse::Outbid(ballot), .. } => {
                 let begun_at = self.begun_at.get(&(access.partition, *ballot));
-                if !begun_at.is_some_and(|begun_at| is_healthy_since(model, *begun_at)) {
+                if !begun_at.is_some_and(|begun_at| model.is_healthy_since(*begun_at)) {
                     self.outbid_at.insert(access.partition, now);
                 }
             }
@@ -92,7 +91,7 @@ impl RoundTrips {
     /// Whether the ballot of a key's partition has had no reason to change since `time`.
     fn is_steady_since(&self, model: &Model, key: &Key, time: Instant) -> bool {
         let outbid_at = self.outbid_at.get(&model.ring.partition(key));
-        is_healthy_since(model, time) && outbid_at.is_none_or(|outbid_at| *outbid_at + LINGER < time)
+        model.is_healthy_since(time) && outbid_at.is_none_or(|outbid_at| *outbid_at + LINGER < time)
     }
 
     fn check(&mut self, model: &Model, call: &Call, prepares: usize) -> CheckResult {
@@ -118,13 +117,6 @@ impl RoundTrips {
     }
 }
 
-/// Whether no fault or layout change has affected any member since well before `time`.
-fn is_healthy_since(model: &Model, time: Instant) -> bool {
-    let quiet = quiet_period(model);
-    let mut members = model.nodes.iter().filter(|node| !node.is_removed);
-    model.changed_at + quiet < time && !model.is_changing() && members.all(|node| node.is_healthy_since(time, quiet))
-}
-
 #[cfg(test)]
 mod tests {
     use sloop_wire::types::CoreId;
@@ -141,7 +133,8 @@ mod tests {
         };
         let (key, rank, outcome) = (key(), fixture.propose(1, "1", &[]), Ok(written(2)));
         observe(&fixture, Observation::Chosen { key: &key, rank });
-        let (call, caller) = (fixture.exchange(request, &outcome), CallId { client: 0, number: 1 });
+        let now = fixture.tick();
+        let (call, caller) = (fixture.model.start_call(now, 0, &request), CallId { client: 0, number: 1 });
         observe(&fixture, Observation::Arrived { caller, core: CoreId(0), call: &call, is_started: true });
         let prepare =
             PeerRequest::Vote(Vote { key: key.clone(), ballot: ballot(1), kind: VoteKind::Prepare { known: None } });

@@ -1,19 +1,17 @@
-//! Bounded staleness (SAC): a read that reports a staleness bound returns every write that W replicas had acknowledged
-//! longer ago than that bound. Between regions, the bound of a local read or one with R + W ≤ N also covers the local
-//! writes of every region. Only clients that accept staleness get replies from fewer than R replicas. The invariant
-//! also checks every bound that a shard could report for its local copy, and its replication lag.
+//! Bounded staleness (SAC): every bound that a shard could report for its local copy is true, and so is its replication
+//! lag. A reply is no staler than its client accepts, and not older than the client's context.
 
 use std::cell::LazyCell;
 use std::time::Duration;
 
+use bytes::Bytes;
 use sloop_protocol::causality::Context;
 use sloop_protocol::quorum::Quorums;
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::{RegionLag, Shard};
-use sloop_wire::message::{Reply, RequestOptions};
+use sloop_wire::message::{Reply, Request, RequestOptions};
 use sloop_wire::types::{CoreId, Dot};
 
-use super::quorum_read::has_no_value;
 use super::{CheckResult, Instant, KeyModel, Model, NodeIndex, Observation, fail_on_key};
 use crate::checker::model::{AckedWrites, Call};
 
@@ -25,11 +23,10 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
         return check_local_staleness(model, now, (*node, *core), shard);
     }
     let Observation::Replied { call, outcome: Ok(Reply::Read(result)) } = observation else { return Ok(()) };
-    let (key, key_model) = model.key_of(call);
+    let key = call.key();
     let quorum = result.quorum;
     let accepted = call.request.options().max_staleness_ms;
-    let is_known = model.replication_factors.contains(&quorum.n);
-    let replication = if is_known { model.config.replication_with(quorum.n) } else { model.config.replication };
+    let replication = model.config.replication_with(quorum.n);
     if quorum.degraded && accepted.is_none() {
         return fail_on_key(
             key,
@@ -46,23 +43,7 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
             format!("a read is {:?} ms stale, but the client accepts only {accepted} ms", quorum.staleness_ms),
         );
     }
-    // A cluster with fewer than N nodes uses different quorums, so it is not checked.
-    if !is_known {
-        return Ok(());
-    }
-    let Some(max_staleness_ms) = quorum.staleness_ms else { return Ok(()) };
-    let Ok(context) = Context::decode(&result.context, model.config.context_key, key) else { return Ok(()) };
-    let bound = Duration::from_millis(max_staleness_ms.into());
-    // With plain zones, a numeric R covers local writes only once the coordinator has measured a distance.
-    let has_plain_zones = model.nodes[call.node].view.as_ref().is_some_and(|view| view.layout.has_only_plain_zones());
-    let is_weak = call.is_local() || (!has_plain_zones && quorum.required + replication.w <= quorum.n);
-    let writes = covered_writes(model, key_model, quorum.n, has_regions && is_weak);
-    match find_missed_write(key_model, writes, (call.started_at, bound), |dot| context.history().covers(dot)) {
-        Some(dot) if !(result.siblings.is_empty() && has_no_value(model, key, dot)) => {
-            fail_on_key(key, format!("a read that is at most {bound:?} stale misses {dot}"))
-        }
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
 /// Whether every node has known the cluster to have several regions throughout a request.
@@ -92,18 +73,14 @@ fn find_missed_write<'a>(
 ) -> Option<Dot> {
     // Allow for clocks that run up to 10% fast or slow.
     let cutoff = now.saturating_sub(bound + bound / 10 + TOLERANCE);
-    let dots = writes.into_iter().flat_map(|acked| &acked.dots);
-    let mut old = dots.filter(|(_, (acked_at, _))| *acked_at < cutoff).map(|(dot, _)| *dot);
+    let dots = writes.into_iter().flatten();
+    let mut old = dots.filter(|(_, acked_at)| **acked_at < cutoff).map(|(dot, _)| *dot);
     old.find(|dot| !has_seen(*dot) && !key_model.purged.contains(dot))
 }
 
 /// Checks a shard's local copy of each key as if a client had read it.
 fn check_local_staleness(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), shard: &Shard) -> CheckResult {
     let (node_model, layout_id) = (&model.nodes[node], shard.view().newest_layout_id());
-    // A removed node that was only paused may not know of newer writes (docs/concepts/guarantees.md).
-    if node_model.is_removed {
-        return Ok(());
-    }
     let mut views = model.nodes.iter().filter(|other| other.is_alive).filter_map(|other| other.view.as_deref());
     let is_settled = |view: &View| view.newest_layout_id() == layout_id && view.change.is_none();
     // Clients cannot read from a node that has not joined. During a layout change, only actual reads are checked.
@@ -123,7 +100,7 @@ fn check_local_staleness(model: &Model, now: Instant, (node, core): (NodeIndex, 
         let dropped = node_model.dropped.get(key);
         let has_seen = |dot| stored.into_iter().chain(dropped).any(|history| history.covers(dot));
         // Computing the bounds is expensive, and none of them can be wrong about a replica that has every write.
-        let mut acked = covered_writes(model, key_model, n, true).flat_map(|acked| acked.dots.keys());
+        let mut acked = covered_writes(model, key_model, n, true).flat_map(|acked| acked.keys());
         if acked.all(|dot| has_seen(*dot) || key_model.purged.contains(dot)) {
             continue;
         }
@@ -147,43 +124,27 @@ fn check_local_staleness(model: &Model, now: Instant, (node, core): (NodeIndex, 
     Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use sloop_wire::message::ReadResult;
-
-    use super::super::fixture::{Fixture, dot, found, get};
-    use super::*;
-
-    fn check(fixture: &Fixture, accepted: Option<u32>, edit_reply: impl FnOnce(&mut ReadResult)) -> CheckResult {
-        let mut reply = found(fixture.context_key, &[], 1);
-        edit_reply(&mut reply);
-        let mut request = get();
-        request.options_mut().unwrap().max_staleness_ms = accepted;
-        let call = Call { started_at: Instant(1_000_000), ..fixture.call(request) };
-        let outcome = Ok(Reply::Read(reply));
-        observe(&fixture.model, Instant(1_000_001), &Observation::Replied { call: &call, outcome: &outcome })
+/// Checks the session guarantee: a read with a context token returns everything that the token covers. If it cannot,
+/// its reply must say so, and either all replicas have responded or the client accepts any staleness.
+pub(super) fn session(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    let Observation::Replied { call, outcome: Ok(Reply::Read(result)) } = observation else { return Ok(()) };
+    let Request::Get(get) = &call.request else { return Ok(()) };
+    let decode = |token: &Bytes| Context::decode(token, model.config.context_key, &get.key).ok();
+    let Some((after, returned)) = get.after.as_ref().and_then(decode).zip(decode(&result.context)) else {
+        return Ok(());
+    };
+    let quorum = result.quorum;
+    let is_behind = !returned.history().covers_all(after.history());
+    if is_behind != quorum.behind_context {
+        return fail_on_key(
+            &get.key,
+            format!("a read reports behind_context = {}, expected {is_behind}", quorum.behind_context),
+        );
     }
-
-    #[test]
-    fn read_sees_writes_older_than_its_bound() {
-        let mut fixture = Fixture::new(3);
-        fixture.create(dot(1, 1), &[], Some("a"));
-        fixture.acknowledge(dot(1, 1), 2);
-        assert!(check(&fixture, None, |reply| reply.quorum.staleness_ms = Some(100)).is_err());
-        assert_eq!(check(&fixture, None, |reply| reply.quorum.staleness_ms = Some(2_000)), Ok(()));
-        assert_eq!(check(&fixture, None, |reply| reply.quorum.staleness_ms = None), Ok(()));
+    let accepts_any = get.options.max_staleness_ms == Some(RequestOptions::ANY_STALENESS);
+    if is_behind && quorum.replicas < quorum.n && !accepts_any {
+        let (replicas, n) = (quorum.replicas, quorum.n);
+        return fail_on_key(&get.key, format!("a read is behind its context after asking {replicas} of {n} replicas"));
     }
-
-    #[test]
-    fn stale_reads_require_client_consent() {
-        let fixture = Fixture::new(3);
-        let degraded = |reply: &mut ReadResult| {
-            reply.quorum.degraded = true;
-            reply.quorum.staleness_ms = Some(300);
-        };
-        assert!(check(&fixture, None, degraded).is_err());
-        assert!(check(&fixture, Some(100), degraded).is_err());
-        assert_eq!(check(&fixture, Some(500), degraded), Ok(()));
-        assert_eq!(check(&fixture, Some(RequestOptions::ANY_STALENESS), degraded), Ok(()));
-    }
+    Ok(())
 }

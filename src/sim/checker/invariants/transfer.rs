@@ -19,16 +19,17 @@ struct SourceValue {
     source: NodeIndex,
     key: Key,
     dot: Dot,
+    since: Instant,
 }
 
 impl Invariant for Transfers {
-    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
             Observation::ViewChanged { node, view } => {
                 if let Some(change) = view.change.as_ref().filter(|change| change.step == ChangeStep::Transfer)
                     && self.0.get(node).is_none_or(|(layout, _)| *layout != change.pending.id())
                 {
-                    self.0.insert(*node, (change.pending.id(), values_to_copy(model, *node, change)));
+                    self.0.insert(*node, (change.pending.id(), values_to_copy(model, *node, change, now)));
                 }
                 Ok(())
             }
@@ -43,7 +44,7 @@ impl Invariant for Transfers {
 
 /// Returns the values of the partitions that a node gains. Values that expire are left out, because garbage collection
 /// may be hiding them.
-fn values_to_copy(model: &Model, node: NodeIndex, change: &LayoutChange) -> Vec<SourceValue> {
+fn values_to_copy(model: &Model, node: NodeIndex, change: &LayoutChange, since: Instant) -> Vec<SourceValue> {
     let id = model.nodes[node].id;
     let mut values = Vec::new();
     for (source, source_model) in model.nodes.iter().enumerate() {
@@ -52,7 +53,12 @@ fn values_to_copy(model: &Model, node: NodeIndex, change: &LayoutChange) -> Vec<
             let is_gained = change.pending.is_replica(id, partition) && !change.current.is_replica(id, partition);
             if is_gained && change.current.is_replica(source_model.id, partition) {
                 let permanent = versions.as_slice().iter().filter(|version| is_permanent(version));
-                values.extend(permanent.map(|version| SourceValue { source, key: key.clone(), dot: version.dot }));
+                values.extend(permanent.map(|version| SourceValue {
+                    source,
+                    key: key.clone(),
+                    dot: version.dot,
+                    since,
+                }));
             }
         }
     }
@@ -66,11 +72,11 @@ fn is_permanent(version: &Version) -> bool {
 /// Checks the values of one shard. Sources that were removed or have lost data are excused.
 fn check_copied(model: &Model, node: NodeIndex, core: CoreId, values: &[SourceValue]) -> CheckResult {
     let receiver = &model.nodes[node];
-    for SourceValue { source, key, dot } in values {
+    for SourceValue { source, key, dot, since } in values {
         let partition = model.ring.partition(key);
         let replica = &model.nodes[*source];
-        let is_intact = model.losses == 0
-            && !replica.is_removed
+        let is_intact = !replica.is_removed
+            && replica.lost_data_at < *since
             && !replica.suspended.contains(&partition)
             && !replica.missing.contains(&partition)
             && replica.data.get(key).is_some_and(|versions| versions.contains(*dot));

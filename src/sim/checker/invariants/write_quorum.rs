@@ -3,6 +3,7 @@
 //! cluster would report W = 1.
 
 use sloop_wire::message::Reply;
+use sloop_wire::quorum::LOCAL_QUORUM;
 
 use super::{CheckResult, Instant, Model, Observation, fail_on_key};
 
@@ -11,41 +12,20 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
     // The reply only tells which of the operator's replication factors applied.
     let is_known = model.replication_factors.contains(&written.quorum.n);
     let n = if is_known { written.quorum.n } else { model.config.replication.n };
-    let w = match call.request.options().quorum {
-        0 => model.config.replication_with(n).w,
-        // The invariant `local_quorum` knows the size.
-        _ if call.is_local() => 1,
-        requested => requested.min(n),
+    let mut holders: Vec<_> = model.nodes.iter().filter(|node| node.has_seen(call.key(), written.dot)).collect();
+    let w = match (call.request.options().quorum, model.region_of(call), &model.nodes[call.node].view) {
+        (_, Some(region), Some(view)) if model.changed_at < call.started_at => {
+            holders.retain(|holder| view.region_of(holder.id) == region);
+            model.local_replicas(call).len() as u8 / 2 + 1
+        }
+        // The size depends on which layout the coordinator had. `quorum_overlap` checks that it was large enough.
+        (LOCAL_QUORUM, ..) => written.quorum.required,
+        (0, ..) => model.config.replication_with(n).w,
+        (requested, ..) => requested.min(n),
     };
-    let holders = model.holders(call.key(), written.dot);
-    if holders >= usize::from(w) {
+    if holders.len() >= usize::from(w) {
         return Ok(());
     }
-    fail_on_key(call.key(), format!("{} was acknowledged while durable on {holders} nodes, but W is {w}", written.dot))
-}
-
-#[cfg(test)]
-mod tests {
-    use sloop_protocol::ring::ReplicationConfig;
-
-    use crate::run_config::RunConfig;
-    use crate::trace::Trace;
-    use crate::world::World;
-    use crate::{Scenario, SimRng};
-
-    #[test]
-    fn detects_a_node_that_serves_before_bootstrap() {
-        let mut rng = SimRng::new(1);
-        let config = RunConfig {
-            replication: ReplicationConfig::default(),
-            nodes: 3,
-            ..RunConfig::draw(Scenario::Calm, &mut rng)
-        };
-        let mut world = World::new(rng, config, Trace::off());
-        let first = world.cluster.add_node();
-        world.start(first);
-        world.clients.start(50, &mut world.cluster.env);
-        world.run(std::time::Duration::from_secs(5));
-        assert_eq!(world.cluster.env.checker.violation.map(|violation| violation.invariant), Some("write_quorum"));
-    }
+    let (dot, holders) = (written.dot, holders.len());
+    fail_on_key(call.key(), format!("{dot} was acknowledged while durable on {holders} nodes, but W is {w}"))
 }

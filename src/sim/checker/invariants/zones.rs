@@ -1,51 +1,63 @@
-//! A write survives the loss of a zone: with a W of 2 or more, it is acknowledged from a single zone only if no replica
-//! in another zone is healthy. For a local quorum, only the zones of its region count. No reply reports more zones than
-//! hold the write.
+//! A write is in as many zones as its reply reports. With a W of 2 or more, a healthy cluster does not acknowledge it
+//! from a single zone if it has a replica in another. For a local quorum, only the zones of its region count.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_protocol::limits::SILENT_ZONE_TIMEOUT;
-use sloop_wire::message::Reply;
+use sloop_wire::message::{Reply, WriteResult};
+use sloop_wire::types::NodeId;
 
-use super::availability::{MIN_TIMEOUT, quiet_period};
-use super::{CheckResult, Instant, Model, NodeModel, Observation, fail_on_key};
+use super::{Call, CheckResult, Instant, Invariant, Model, Observation, fail_on_key};
 
-/// A write that took this long may have given up on a healthy replica behind a slow link.
-const MAX_DURATION: Duration = SILENT_ZONE_TIMEOUT.saturating_sub(Duration::from_millis(100));
+/// The zones in which each node has been. Nodes learn of a move at different times.
+#[derive(Default)]
+pub(super) struct Zones(BTreeMap<NodeId, BTreeSet<String>>);
 
-pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
-    let Observation::Replied { call, outcome: Ok(Reply::Write(written)) } = observation else { return Ok(()) };
-    let Some(view) = &model.nodes[call.node].view else { return Ok(()) };
-    // During a change, nodes may disagree about the zones.
-    if view.epoch == 0 || model.is_changing() || model.changed_at + quiet_period(model) >= call.started_at {
-        return Ok(());
+impl Invariant for Zones {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+        match observation {
+            Observation::ViewChanged { view, .. } => {
+                for node in view.write_layouts().flat_map(|layout| layout.nodes()) {
+                    self.0.entry(node.id).or_default().insert(node.zone.to_string());
+                }
+                Ok(())
+            }
+            Observation::Replied { call, outcome: Ok(Reply::Write(written)) } => self.check(model, now, call, written),
+            _ => Ok(()),
+        }
     }
-    let (key, dot) = (call.key(), written.dot);
-    let is_healthy = |node: &NodeModel| node.is_healthy_since(call.started_at, quiet_period(model));
-    let holders: Vec<&NodeModel> = model.nodes.iter().filter(|node| node.has_seen(key, dot)).collect();
-    if !is_healthy(&model.nodes[call.node]) || !holders.iter().copied().all(is_healthy) {
-        return Ok(());
-    }
-    let zones: BTreeSet<&str> = holders.iter().map(|node| view.zone_of(node.id)).collect();
-    if usize::from(written.quorum.zones) > zones.len() {
-        return fail_on_key(
-            key,
-            format!("{dot} is in {zones:?}, but its reply reports {} zones", written.quorum.zones),
-        );
-    }
-    let had_time = call.request.timeout() >= MIN_TIMEOUT && now.since(call.started_at) < MAX_DURATION;
-    if zones.len() > 1 || written.quorum.required < 2 || !had_time {
-        return Ok(());
-    }
-    let is_local = |id: &_| call.region.as_ref().is_none_or(|region| view.region_of(*id) == region);
-    if call.is_local() && model.nodes[call.node].region().is_none() {
-        return Ok(());
-    }
-    let replicas = view.layout.replicas(model.ring.partition(key)).filter(is_local);
-    let mut others = replicas.filter(|id| !zones.contains(view.zone_of(*id))).filter_map(|id| model.index_of(id));
-    match others.find(|index| is_healthy(&model.nodes[*index])) {
-        Some(index) => fail_on_key(key, format!("losing {zones:?} would lose {dot}, although n{index} is healthy")),
-        None => Ok(()),
+}
+
+impl Zones {
+    fn check(
+        &self,
+        model: &Model,
+        now: Instant,
+        call: &Call,
+        WriteResult { dot, quorum, .. }: &WriteResult,
+    ) -> CheckResult {
+        let key = call.key();
+        let holders = model.nodes.iter().filter(|node| node.has_seen(key, *dot));
+        let zones: BTreeSet<&String> = holders.filter_map(|node| self.0.get(&node.id)).flatten().collect();
+        if usize::from(quorum.zones) > zones.len() {
+            return fail_on_key(key, format!("{dot} is in {zones:?}, but its reply reports {} zones", quorum.zones));
+        }
+        let Some(view) = &model.nodes[call.node].view else { return Ok(()) };
+        let replicas = if call.is_local() {
+            model.local_replicas(call)
+        } else {
+            view.layout.replicas(model.ring.partition(key)).collect()
+        };
+        let has_other_zone = replicas.windows(2).any(|pair| view.zone_of(pair[0]) != view.zone_of(pair[1]));
+        let had_time = now.since(call.started_at) < SILENT_ZONE_TIMEOUT.min(call.request.timeout() / 4);
+        if quorum.zones == 1
+            && quorum.required > 1
+            && has_other_zone
+            && had_time
+            && model.is_healthy_since(call.started_at)
+        {
+            return fail_on_key(key, format!("{dot} was acknowledged from one zone, although all nodes are healthy"));
+        }
+        Ok(())
     }
 }

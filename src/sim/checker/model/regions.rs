@@ -1,12 +1,9 @@
 //! What the model knows about regions and local quorums.
 
-use std::time::Duration;
-
 use sloop_protocol::ring::{Layout, LayoutNode, View};
-use sloop_wire::types::{Instant, NodeId};
+use sloop_wire::types::NodeId;
 
-use super::{AckedWrites, Call, KeyModel, Model, NodeModel};
-use crate::event::NodeIndex;
+use super::{Call, Model, NodeModel};
 
 impl Model {
     /// Returns the replicas of a request's key in the region of the node that it was sent to, according to that node.
@@ -25,50 +22,12 @@ impl Model {
             self.rezoned_at.is_some_and(|at| at >= call.started_at || views.any(|view| moves_node(view, view)));
         (!overlaps_move && self.nodes[call.node].region() == Some(region)).then_some(region)
     }
-
-    /// Returns the acknowledged writes that a request must see if it has read `r` of `n` replicas, each group with its
-    /// W. A local quorum also sees the local writes of its region, unless it is a degraded read.
-    pub(crate) fn visible_to<'a>(
-        &self,
-        call: &Call,
-        key_model: &'a KeyModel,
-        (r, n): (u8, u8),
-    ) -> Vec<(u8, &'a AckedWrites)> {
-        let may_be_degraded = call.request.options().max_staleness_ms.is_some();
-        let has_quorum = !may_be_degraded
-            || usize::from(r) > self.local_replicas(call).len() / 2 && self.changed_at < call.started_at;
-        let region = if has_quorum { self.region_of(call) } else { None };
-        let local = region.and_then(|region| key_model.acked_by_region.get(region));
-        let intersecting = key_model.acked_in(&self.config, n).filter(|(w, _)| r + *w > n);
-        intersecting.chain(local.map(|acked| (r, acked))).collect()
-    }
-
-    /// Records a fault of the link between two nodes.
-    pub(crate) fn record_link_fault(&mut self, now: Instant, (from, to): (NodeIndex, NodeIndex)) {
-        for node in [from, to] {
-            let before = self.nodes[node].last_local_fault_at;
-            self.record_fault(now, node);
-            if !self.is_same_site(from, to) {
-                self.nodes[node].last_local_fault_at = before;
-            }
-        }
-    }
-
-    /// Whether two nodes are in the same region of the network, whatever their zones say.
-    pub(crate) fn is_same_site(&self, one: NodeIndex, other: NodeIndex) -> bool {
-        self.config.regions.is_none_or(|regions| regions.region_of(one) == regions.region_of(other))
-    }
 }
 
 impl NodeModel {
     /// Returns the node's region in the layout that it uses for reads, if it is part of that layout.
     pub(crate) fn region(&self) -> Option<&str> {
         self.view.as_ref()?.layout.node(self.id).map(LayoutNode::region)
-    }
-
-    /// Like [`NodeModel::is_healthy_since`], but ignores cuts between regions.
-    pub(crate) fn is_locally_healthy_since(&self, started_at: Instant, quiet: Duration) -> bool {
-        self.is_working() && self.last_local_fault_at + quiet < started_at
     }
 }
 

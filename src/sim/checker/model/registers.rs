@@ -1,4 +1,4 @@
-//! What the model knows about linearizable keys: their operations, and every register that was proposed for them.
+//! What the model knows about linearizable keys: every register that was proposed for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +9,6 @@ use sloop_protocol::ring::{ChangeStep, View};
 use sloop_wire::types::{Dot, Instant, Key, NodeId};
 
 use super::Model;
-use crate::checker::operations::Operations;
 use crate::event::NodeIndex;
 
 /// The position of a register in the order of proposals.
@@ -18,7 +17,6 @@ pub(crate) type Rank = (Ballot, Dot);
 /// The model of one linearizable key.
 #[derive(Debug, Default)]
 pub(crate) struct RegisterModel {
-    pub operations: Operations,
     pub proposals: BTreeMap<Rank, Proposal>,
 }
 

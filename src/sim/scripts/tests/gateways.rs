@@ -2,11 +2,18 @@
 
 use std::time::Duration;
 
-use super::repair::{cluster, perform, stats};
+use super::repair::{self, perform, stats};
 use crate::scripts::interpreter::Script;
 
 /// Two regions with three replicas each.
 const TWO_REGIONS: &str = "nodes=6 n=6 r=4 w=4 regions=2 rtt=80ms";
+
+/// Forms a cluster whose client has a context of the key.
+fn cluster(settings: &str) -> Script {
+    let mut script = repair::cluster(settings);
+    perform(&mut script, "get k at replica1");
+    script
+}
 
 /// Returns the replicas outside the region of `replica1`, which coordinates all writes here.
 fn remote_replicas(script: &Script) -> Vec<String> {
@@ -15,10 +22,10 @@ fn remote_replicas(script: &Script) -> Vec<String> {
     (2..=6).map(|i| format!("replica{i}")).filter(|name| region_of(name) != region_of("replica1")).collect()
 }
 
-/// Performs a put that must succeed, and returns its latency.
+/// Performs a put that must succeed, and returns its latency. It has a context, and so does not read first.
 fn put(script: &mut Script, arguments: &str) -> Duration {
     let started_at = script.world.cluster.env.now;
-    let command = format!("put k {arguments} at replica1 at once");
+    let command = format!("put k {arguments} in context at replica1 at once");
     let result = script.perform(&command.split(' ').collect::<Vec<_>>()).result;
     assert!(result.starts_with("written"), "{command}: {result}");
     script.world.cluster.env.now.since(started_at)

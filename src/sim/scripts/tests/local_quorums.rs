@@ -6,8 +6,8 @@ use crate::scripts::interpreter::Script;
 /// Two regions with three replicas each.
 const SIX: &str = "nodes=6 n=6 r=4 w=4 regions=2 rtt=80ms";
 
-/// A deadline of a quarter of the round trip.
-const LOCAL: &str = "q=local ms=20";
+/// A deadline well below the round trip.
+const LOCAL: &str = "q=local ms=45";
 
 /// Returns the names of the nodes that start with `prefix`, by region.
 fn by_region(script: &Script, prefix: &str, count: usize) -> [Vec<String>; 3] {

@@ -15,7 +15,7 @@ fn put_replaces_a_value_that_its_coordinator_missed() {
         check(&format!(
             "cluster nodes=3 hints=off
              {REPLICA3_IS_BEHIND}
-             > put k 2 ttl=8s {options} at replica3 -> incomplete
+             > put k 2 ttl=8s {options} at replica3 -> written
              > get k at replica1 -> found 2
              > wait 10s
              > get k at replica1 -> found nothing"
@@ -34,34 +34,29 @@ fn sloppy_quorum_put_waits_for_a_replica() {
          > wait 3s
          > start replica3
          > slow replica1 to replica3 by 15ms
-         > put k 2 at replica3 -> incomplete
+         > put k 2 at replica3 -> written
          > get k at replica1 -> found 2",
     );
 }
 
 #[test]
-fn put_replaces_a_value_reported_after_rewrite() {
-    check(
+fn put_that_cannot_read_a_quorum_is_degraded_also_when_retried() {
+    check(&format!(
         "cluster nodes=5 hints=off
-         > cut replica1 from replica2 replica3 spare1 spare2
-         > cut replica2 from replica3 spare1 spare2
-         > put k 1 q=1 at replica1 -> written
-         > put k 2 q=1 at replica2 -> written
-         > heal
-         > cut replica2 from replica1 replica3
-         > slow replica1 to replica3 by 100ms
-         > put k 3 q=3 at replica3 async
-         > wait 50ms
-         > heal
-         > await client -> 3 replicas
-         > get k q=3 at replica1 -> found 3",
-    );
+         {}
+         > pause replica1 replica2
+         > put k 2 op x ms=1000 at replica3 -> 1 fallbacks, degraded
+         > resume replica1 replica2
+         > wait 3s
+         > put k 2 op x retry strict at replica3 -> 0 fallbacks, degraded
+         > get k at replica1 -> found 1|2",
+        REPLICA3_IS_BEHIND.replace("put k 1", "put k 1 strict")
+    ));
 }
 
 #[test]
-fn put_asks_a_new_replica_again_after_its_transfer() {
-    // spare1 acknowledges the put before it has received the value 1, and then completes the quorum of the new layout.
-    // In the second case, a retry brings that value to the coordinator before the second round.
+fn put_replaces_a_missed_value_during_a_layout_change() {
+    // spare1 becomes a replica while the put is reading. In the second case, a retry brings it the value 1.
     for meanwhile in ["wait 1ms", "put k 1 op x strict retry at replica1 by bob async"] {
         check(&format!(
             "cluster nodes=4 hints=off partitions=1
@@ -85,19 +80,15 @@ fn put_asks_a_new_replica_again_after_its_transfer() {
 }
 
 #[test]
-fn retry_finishes_a_put_whose_coordinator_crashed() {
-    check(&format!(
-        "cluster nodes=3 hints=off
-         {REPLICA3_IS_BEHIND}
-         > slow replica1 to replica3 by 300ms
-         > slow replica2 to replica3 by 300ms
-         > put k 2 op x ms=50 at replica3 async
-         > wait 30ms
-         > kill replica3
-         > stored k at replica1 -> 1|2
-         > put k 2 op x retry at replica1 by ann -> deduplicated
-         > get k at replica2 by ann -> found 2"
-    ));
+fn fast_clock_does_not_protect_a_value() {
+    check(
+        "cluster nodes=3
+         > clock of replica1 is 900ms ahead
+         > wait 3s
+         > put k 1 at replica1 at once -> written
+         > put k 2 op x retry at replica2 -> written
+         > get k at replica3 -> found 2",
+    );
 }
 
 #[test]
@@ -127,18 +118,60 @@ fn put_replaces_a_tombstone_that_its_coordinator_missed() {
 }
 
 #[test]
-fn late_attempt_preserves_newer_values() {
+fn late_attempt_finds_its_retry_on_another_replica() {
     check(
-        "cluster nodes=3 hints=off
-         > put k 1 at replica1
-         > slow replica1 to replica3 by 300ms
-         > slow replica2 to replica3 by 300ms
-         > put k 2 op x at replica1 by ann at once -> written
-         > put k 3 in context at replica1 by ann at once -> written
-         > put k 4 q=1 at replica3 at once
-         > put k 5 q=1 at replica3 at once
-         > put k 2 op x at replica3 by bob -> written as
-         > get k at replica1 -> found 2|3",
+        "cluster nodes=3 hints=off anti-entropy=30s
+         > cut replica3 from replica1 replica2
+         > put k old op x retry at replica1 -> written
+         > heal
+         > wait 100ms
+         > put k new op y at replica3 by ann async
+         > put k old op x at replica3 by bob async
+         > await ann -> written
+         > wait until quiescent
+         > get k q=3 at replica1 -> found new",
+    );
+}
+
+#[test]
+fn late_attempt_that_is_cut_off_keeps_later_values() {
+    for (write, values) in [("put k old", "old|new"), ("delete k", "new")] {
+        check(&format!(
+            "cluster nodes=3 r=1 hints=off
+             > cut replica3 from replica1 replica2
+             > {write} q=1 op x retry at replica1 -> written
+             > put k new q=1 as-sibling at replica3 -> written
+             > {write} q=1 op x at replica3 -> degraded
+             > get k at replica3 -> found {values}"
+        ));
+    }
+}
+
+#[test]
+fn retry_on_new_replicas_keeps_later_values() {
+    check(
+        "cluster nodes=6 partitions=1
+         > put k 1 op x at replica1 -> written
+         > put k 2 op y at replica1 by ann -> written
+         > put k 3 op z at replica1 by ann -> written
+         > admin leave replica1 at spare1
+         > admin leave replica2 at spare1
+         > admin leave replica3 at spare1
+         > admin commit at spare1
+         > wait 20s
+         > put k 1 op x retry strict at spare1 -> degraded
+         > get k q=3 at spare2 by ann -> found 1|3",
+    );
+}
+
+#[test]
+fn early_retry_waits_until_later_writes_are_clearly_later() {
+    check(
+        "cluster nodes=3
+         > put k 1 op x retry at replica1 async
+         > wait 24ms
+         > stored k at replica1 -> nothing
+         > await client -> written",
     );
 }
 
@@ -169,5 +202,26 @@ fn hedged_forward_is_not_a_duplicate() {
             slow(first),
             slow(second)
         ));
+    }
+}
+
+#[test]
+fn delete_waits_for_the_replicas_that_can_respond() {
+    check(
+        "cluster nodes=5
+         > put k 1 at replica1
+         > kill replica3
+         > wait 5s
+         > delete k q=3 at replica1 -> 2 replicas 1 fallbacks
+         > get k at replica2 -> found nothing",
+    );
+}
+
+#[test]
+fn write_finds_the_only_two_nodes_that_respond() {
+    let nodes = ["replica1", "replica2", "replica3", "spare1", "spare2", "spare3"];
+    for healthy in [["replica1", "spare1"], ["replica1", "spare2"], ["replica1", "spare3"], ["spare2", "spare3"]] {
+        let others = Vec::from_iter(nodes.into_iter().filter(|node| !healthy.contains(node))).join(" ");
+        check(&format!("cluster nodes=6\n> pause {others}\n> put k 1 ms=2500 at {} -> written", healthy[0]));
     }
 }

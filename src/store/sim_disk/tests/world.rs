@@ -394,6 +394,7 @@ impl World {
             supersedes: self.supersedes(key),
             operation,
             is_retry: self.rng.percent(50),
+            replicas_read: 0,
             written_at,
             expires_at: self.rng.percent(20).then_some(WallTime(self.now.0 + 1_000)),
         };

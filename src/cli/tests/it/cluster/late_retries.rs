@@ -1,4 +1,4 @@
-//! Deleted and replaced values are not resurrected, even if an attempt to write them reaches another node much later.
+//! An attempt of a write that runs much later neither resurrects a replaced value nor erases a newer one.
 
 use std::io::{self, Write};
 use std::net::TcpStream;
@@ -6,9 +6,12 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use sloop_wire::message::{RequestOptions, SendTime, WriteMode};
+use sloop_wire::types::OperationId;
 
 use super::test_cluster::TestCluster;
-use crate::harness::{TIMEOUT, TestNode, base64, eventually};
+use crate::harness::{TIMEOUT, TestNode, base64, eventually, sleep};
+use crate::protocol::{RawClient, put};
 
 const KEYS: usize = 60;
 
@@ -31,11 +34,12 @@ fn put_body(key: &str) -> Value {
 }
 
 /// Sends all writes without waiting for the responses. The HTTP client cannot do that, so this uses raw sockets.
-fn send_first_attempts(to: &TestNode, keys: &[String], deadline: Duration) -> Vec<TcpStream> {
+fn send_first_attempts(to: &TestNode, keys: &[String], w: u8, deadline: Duration) -> Vec<TcpStream> {
     let ms = deadline.as_millis();
     let send = |key: &String| {
         let body = put_body(key).to_string();
-        let head = format!("PUT /kv/{key}?deadline_ms={ms} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", to.http);
+        let head =
+            format!("PUT /kv/{key}?w={w}&deadline_ms={ms} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", to.http);
         let mut stream = TcpStream::connect_timeout(&to.http, TIMEOUT).expect("the kernel accepts connections");
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).unwrap();
@@ -84,7 +88,9 @@ fn late_attempt_does_not_resurrect_deleted_value() {
 
     let paused = keys("paused");
     victim.signal(Signal::STOP);
-    let attempts = send_first_attempts(victim, &paused, LONG_DEADLINE);
+    // With W = 2, an attempt reads another replica first, and may find its retry there. With W = 1, it does not.
+    let mut attempts = send_first_attempts(victim, &paused[..KEYS / 2], 1, LONG_DEADLINE);
+    attempts.extend(send_first_attempts(victim, &paused[KEYS / 2..], 2, LONG_DEADLINE));
     // Without this wait, later writes would queue in the victim's sockets and arrive before the first attempts.
     eventually("the others disconnect from the victim", || {
         [first, second].iter().all(|node| !is_connected_to_victim(node))
@@ -103,7 +109,7 @@ fn late_attempt_does_not_resurrect_deleted_value() {
     cluster.cut(VICTIM, 0);
     cluster.cut(VICTIM, 1);
     assert_eq!(
-        count_created(send_first_attempts(victim, &isolated, SHORT_DEADLINE)),
+        count_created(send_first_attempts(victim, &isolated, 2, SHORT_DEADLINE)),
         0,
         "an isolated node acknowledges no write"
     );
@@ -125,6 +131,36 @@ fn late_attempt_does_not_resurrect_deleted_value() {
     cluster.wait_for_liveness();
     assert_eq!(count_wrong(&cluster, &isolated, &[]), 0, "resurrected by a first attempt at an isolated node");
     assert_eq!(count_wrong(&cluster, &late, &[]), 0, "resurrected by a late retry at an isolated node");
+}
+
+#[test]
+fn late_blind_attempt_keeps_a_later_sibling() {
+    let cluster = TestCluster::with_proxies(3, &FLAGS);
+    let [mut first, mut victim, mut delayed] = [0, VICTIM, VICTIM].map(|index| RawClient::connect(cluster.node(index)));
+    let attempt = |options| {
+        let mut request = put("k", "blind", WriteMode::Blind, options);
+        *request.operation_mut().unwrap() = Some(OperationId::new("once").unwrap());
+        request
+    };
+    let default = RequestOptions { timeout_ms: 60_000, ..RequestOptions::default() };
+    let local = RequestOptions { quorum: 1, ..default };
+    // The first attempt has the same send time as this write, so the node can tell how long it was in transit.
+    let sent_now = RequestOptions { send_time: Some(SendTime { sent_at_ms: 0, max_delay_ms: 0 }), ..local };
+    delayed.write(put("other", "", WriteMode::Blind, sent_now));
+
+    // The victim must not learn of the retry, or it would deduplicate the first attempt.
+    cluster.cut(VICTIM, 0);
+    cluster.cut(VICTIM, 1);
+    sleep(Duration::from_millis(200));
+    first.write(attempt(RequestOptions { retry: true, age_ms: 200, ..default }));
+    victim.write(put("k", "sibling", WriteMode::Sibling, local));
+    let late = delayed.write(attempt(sent_now));
+    assert!(!late.deduplicated && late.quorum.degraded && late.superseded.is_empty(), "{late:?}");
+
+    cluster.heal(VICTIM, 0);
+    cluster.heal(VICTIM, 1);
+    cluster.wait_for_liveness();
+    assert_eq!(count_wrong(&cluster, &["k".to_owned()], &["blind", "sibling"]), 0);
 }
 
 #[test]

@@ -8,9 +8,9 @@ use std::fs;
 use std::io::Read;
 use std::time::Duration;
 
-use sloop_checker::{Mode, ViolationKind, check};
+use sloop_checker::ViolationKind;
 
-use super::workload::{read_all, start_clients, verify};
+use super::workload::{check, read_all, start_clients, verify};
 use crate::harness::{NodeBuilder, eventually_within, list_files};
 use crate::machine::private_listen;
 use crate::recorder::Recorder;
@@ -19,8 +19,7 @@ use crate::settings::{seeded_rng, setting};
 /// One in this many rounds ends with a clean shutdown instead of SIGKILL.
 const CLEAN_SHUTDOWN_INTERVAL: u32 = 5;
 
-/// Number of rounds that use the same set (generation) of keys. The checker's time is quadratic in the length of a
-/// key's history.
+/// Number of rounds that use the same set (generation) of keys.
 const ROUNDS_PER_GENERATION: u32 = 10;
 
 const MIN_MEMORY_PER_CORE_MIB: u64 = 96;
@@ -116,7 +115,7 @@ fn checker_detects_a_deleted_wal() {
     }
     let node = builder.start();
     read_all(&mut recorder, node.addr, 0);
-    let violations = check(recorder.history(), Mode::SingleNode);
+    let violations = check(recorder.history());
     assert!(violations.iter().any(|violation| violation.kind == ViolationKind::MissedWrite), "{violations:?}");
 }
 

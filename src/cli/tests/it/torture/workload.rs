@@ -3,16 +3,17 @@
 //! Most clients write a few hot keys: without a context, with one, or as siblings. The others write large values in
 //! batches, so that the node flushes memtables and recycles WAL segments. Half of the clients use operation ids.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use sloop_checker::{Mode, check};
+use sloop_checker::{Action, History, Operation, Outcome, Timestamp, Violation, check_key};
 use sloop_client::{Error, Key, ServerError, Value, WriteMode};
 use sloop_cluster::clients::{ClientGroup, Workload};
-use sloop_cluster::worker::{Worker, WriteContext};
+use sloop_cluster::worker::{SINGLE_NODE, Worker, WriteContext};
 use sloop_loadgen::workload::Rng;
 
 use crate::machine::runtime;
@@ -48,7 +49,7 @@ pub(super) fn start_clients(
     (ClientGroup::spawn(&[node], clients, None).unwrap(), timeouts)
 }
 
-/// Reads all keys of one generation, with and without their tombstones.
+/// Reads all keys of one generation, with a get and as local versions.
 pub(super) fn read_all(recorder: &mut Recorder, node: SocketAddr, generation: u32) {
     let mut worker = new_worker(recorder, node, Duration::from_secs(30));
     runtime().block_on(async move {
@@ -60,16 +61,45 @@ pub(super) fn read_all(recorder: &mut Recorder, node: SocketAddr, generation: u3
     recorder.collect().unwrap();
 }
 
-/// Asserts that the history passes the single-node checker, and has no unexpected errors.
+/// Asserts that the history passes [`check`], and has no unexpected errors.
 pub(super) fn verify(recorder: &Recorder) {
     let counts = recorder.counts();
     println!("{} operations, {} acknowledged writes, seed {}", counts.total(), counts.writes, seed());
     let mut failures = counts.invalid_responses.clone();
-    for violation in check(recorder.history(), Mode::SingleNode) {
+    for violation in check(recorder.history()) {
         failures.push(violation.to_string());
-        failures.extend(violation.operations(recorder.history()).iter().map(|operation| format!("  {operation}")));
+        failures.extend(violation.operations.iter().map(|operation| format!("  {operation}")));
     }
     assert!(failures.is_empty(), "seed {}:\n{}", seed(), failures.join("\n"));
+}
+
+/// Checks the history of a single node.
+pub(super) fn check(history: &History) -> Vec<Violation> {
+    let keys = history.keys();
+    keys.flat_map(|(key, operations)| check_key(key, &acknowledge_returned(operations), &history.timeline)).collect()
+}
+
+/// Treats a put with an unknown outcome as acknowledged once a read has returned it, because a single node returns only
+/// durable values.
+fn acknowledge_returned(operations: &[Operation]) -> Vec<Operation> {
+    let mut returned_at: BTreeMap<&Value, Timestamp> = BTreeMap::new();
+    for read in operations {
+        let Outcome::Read { values, .. } = &read.outcome else { continue };
+        for value in values {
+            let earliest = returned_at.entry(value).or_insert(read.end);
+            *earliest = read.end.min(*earliest);
+        }
+    }
+    let mut amended = operations.to_vec();
+    for put in &mut amended {
+        if let (Action::Write { value: Some(value), .. }, Outcome::Unknown) = (&put.action, &put.outcome)
+            && let Some(&time) = returned_at.get(value)
+        {
+            put.end = time;
+            put.outcome = Outcome::Written { level: SINGLE_NODE, retried: true };
+        }
+    }
+    amended
 }
 
 fn new_worker(recorder: &mut Recorder, node: SocketAddr, timeout: Duration) -> Worker {

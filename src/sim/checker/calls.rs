@@ -1,0 +1,81 @@
+//! Translates the requests and replies of a linearizable key into the terms of its sequential specification.
+
+use sloop_checker::linearizable::{self as spec, Condition};
+use sloop_wire::message::{Change, Expiry, Outcome, Reply, Request, ServerError, SetCondition, WriteMode};
+use sloop_wire::types::{Key, Value};
+
+pub(super) fn ttl_ms(request: &Request) -> Option<u64> {
+    match request.options().expiry? {
+        Expiry::After(ms) => Some(ms),
+        Expiry::At(_) => unreachable!("clients use only TTLs"),
+    }
+}
+
+/// Returns a value without its padding.
+pub(crate) fn text(value: &Value) -> String {
+    String::from_utf8_lossy(value.as_bytes()).trim_end_matches('.').to_owned()
+}
+
+/// Translates the outcome of a group, which in the workload is a get and an edit. If it is atomic, it behaves like an
+/// edit that returns the previous value.
+pub(crate) fn ungrouped(outcome: &Outcome) -> Outcome {
+    let Ok(Reply::Group(outcomes)) = outcome else { return outcome.clone() };
+    let [Ok(Reply::Read(found)), edited] = &outcomes[..] else { panic!("a group was answered with {outcomes:?}") };
+    let mut outcome = edited.clone();
+    if let Ok(Reply::Edit(edited)) = &mut outcome {
+        edited.previous = found.siblings.first().map(|sibling| sibling.value.clone());
+    }
+    outcome
+}
+
+pub(super) fn request(request: &Request) -> spec::Request {
+    let ttl_ms = ttl_ms(request);
+    match request {
+        Request::Put(put) => spec::Request::Put {
+            value: text(&put.value),
+            condition: condition(&put.key, &put.mode),
+            ttl_ms,
+            keeps_ttl: false,
+        },
+        Request::Delete(delete) => spec::Request::Delete { condition: condition(&delete.key, &delete.mode) },
+        Request::Edit(edit) => match &edit.change {
+            Change::Touch(_) => spec::Request::Touch { ttl_ms },
+            Change::Add(delta) => spec::Request::Add { delta: *delta, ttl_ms },
+            Change::Delete => spec::Request::Delete { condition: Condition::Exists },
+            Change::Set { value, condition, keeps_expiry } => {
+                let condition = match condition {
+                    SetCondition::Always => Condition::Always,
+                    SetCondition::IfAbsent => Condition::Revision(0),
+                    SetCondition::IfPresent => Condition::Exists,
+                };
+                spec::Request::Put { value: text(value), condition, ttl_ms, keeps_ttl: *keeps_expiry }
+            }
+        },
+        Request::Group(group) => self::request(&group.requests[1]),
+        Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => spec::Request::Get,
+    }
+}
+
+fn condition(key: &Key, mode: &WriteMode) -> Condition {
+    let expected = mode.expected_revision(key).expect("clients send a key its own contexts");
+    expected.map_or(Condition::Always, Condition::Revision)
+}
+
+/// Returns the reply if it tells what the operation did.
+pub(super) fn reply(request: &spec::Request, outcome: &Outcome) -> Option<spec::Reply> {
+    Some(match outcome {
+        Ok(Reply::Read(found)) => {
+            let value = found.siblings.first().map(|sibling| text(&sibling.value));
+            spec::Reply::Read { value, revision: found.revision() }
+        }
+        Ok(Reply::Write(written)) => spec::Reply::Written { revision: written.revision(), value: None },
+        Ok(Reply::Edit(edited)) if edited.applied => {
+            let is_add = matches!(request, spec::Request::Add { .. });
+            let value = if is_add { Some(edited.sum.to_string()) } else { edited.previous.as_ref().map(text) };
+            spec::Reply::Written { revision: edited.revision, value }
+        }
+        Ok(Reply::Edit(edited)) => spec::Reply::Refused { revision: edited.revision },
+        Err(failure @ ServerError::PreconditionFailed { .. }) => spec::Reply::Refused { revision: failure.revision()? },
+        _ => return None,
+    })
+}

@@ -31,12 +31,6 @@ pub(super) struct ClientRecorder {
     operations: u32,
 }
 
-/// A recorded request that is waiting for its response.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct PendingOp {
-    id: OpId,
-}
-
 impl Recorder {
     /// Creates a recorder whose timestamps count from `epoch`. The run blocks while the channel is full.
     ///
@@ -66,8 +60,8 @@ impl Recorder {
 
 impl ClientRecorder {
     /// Records a request before it is sent. For a put with a context, `read` is the request that returned it.
-    pub(super) fn begin(&mut self, request: KeyRequest<'_>, read: Option<PendingOp>, now: Instant) -> PendingOp {
-        let replaces = read.map_or(Replaces::Current, |read| Replaces::Context(read.id));
+    pub(super) fn begin(&mut self, request: KeyRequest<'_>, read: Option<OpId>, now: Instant) -> OpId {
+        let replaces = read.map_or(Replaces::Current, Replaces::Context);
         let (key, action) = match request {
             KeyRequest::Get { key } => (key, Action::Read),
             KeyRequest::Put { key, value, .. } => {
@@ -82,17 +76,17 @@ impl ClientRecorder {
         let id = OpId { client: self.client, number: self.operations };
         let key = Key::new(key).expect("the key length is valid");
         self.recorder.record(now, Event::Begin { id, key, action, options: self.recorder.options.clone() });
-        PendingOp { id }
+        id
     }
 
     /// Records the end of a request, replacing the values in `outcome` with their fingerprints.
-    pub(super) fn end(&self, pending: PendingOp, now: Instant, mut outcome: Outcome) {
+    pub(super) fn end(&self, id: OpId, now: Instant, mut outcome: Outcome) {
         if let Outcome::Read { values, .. } = &mut outcome {
             for value in values {
                 *value = fingerprint(value.as_bytes());
             }
         }
-        self.recorder.record(now, Event::End { id: pending.id, outcome });
+        self.recorder.record(now, Event::End { id, outcome });
     }
 }
 

@@ -10,7 +10,7 @@ use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::limits::MAX_SIBLINGS;
 use sloop_wire::message::{ClientResponse, Reply, WriteResult};
 use sloop_wire::response::{decode_response, encode_response};
-use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
+use sloop_wire::types::{ActorId, Dot, Key, Value};
 
 use crate::causality::{Context, ContextKey, DotRange, Supersedes, VersionSet, Write};
 use crate::codec::versions::{decode_versions, encode_versions};
@@ -151,16 +151,7 @@ fn forge_history(shape: u8, size: u8) -> Context {
 }
 
 fn write(is_put: bool, supersedes: Supersedes) -> Write {
-    let value = is_put.then(Value::default);
-    Write {
-        value,
-        supersedes,
-        operation: None,
-        is_retry: false,
-        replicas_read: 0,
-        written_at: WallTime(0),
-        expires_at: None,
-    }
+    Write::for_test(is_put.then(Value::default), supersedes)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use super::buffer::{InputBuffer, OutputBuffer, ReadStatus};
 use super::scheduler::Scheduler;
 use super::socket::Socket;
 use crate::codec::{Codec, HandshakeState, KeyRequest, Message, Outcome, RequestError, Slot};
-use crate::recorder::{ClientRecorder, PendingOp};
+use crate::recorder::ClientRecorder;
 use crate::workload::{OpKind, Operation};
 
 /// Backpressure: the connection starts no new requests while this many bytes are waiting to be sent.
@@ -56,7 +56,7 @@ struct SlotState {
     /// Whether a read-modify-write has moved on from its read to its write.
     is_writing: bool,
     /// The in-flight request, if a history is being recorded.
-    recorded_op: Option<PendingOp>,
+    recorded_op: Option<sloop_checker::OpId>,
 }
 
 impl<C: Codec> Connection<C> {

@@ -200,11 +200,10 @@ impl Forward {
         }
         self.ping_coordinator(cx.state);
         let elapsed = cx.now().since(self.started_at + self.network_time);
-        let is_unresponsive = elapsed > FORWARD_RETRY_DELAY
-            || self.last_tried.is_none_or(|node| cx.state.is_unresponsive(self.partition, node));
+        let is_silent = self.last_tried.is_none_or(|node| cx.state.is_unresponsive(self.partition, node));
+        let is_unresponsive = elapsed > FORWARD_RETRY_DELAY || is_silent;
         let may_fall_back = elapsed >= FALLBACK_DELAY.min(cx.time_left())
-            && (cx.now() >= self.due_at + FORWARD_RETRY_DELAY
-                || self.last_tried.is_none_or(|node| cx.state.is_unresponsive(self.partition, node)));
+            && (cx.now() >= self.due_at + FORWARD_RETRY_DELAY || is_silent);
         let may_hedge = match self.candidates.front() {
             None => false,
             Some(_) if !cx.reply_to.has_time_to_fail_over(cx.now()) || self.may_be_moving(cx.state) => false,

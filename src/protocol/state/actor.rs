@@ -98,8 +98,6 @@ impl Actor {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::types::WallTime;
-
     use super::*;
     use crate::causality::{DotRange, Supersedes, Write};
 
@@ -110,15 +108,7 @@ mod tests {
     }
 
     fn write() -> Write {
-        Write {
-            value: None,
-            supersedes: Supersedes::Nothing,
-            operation: None,
-            is_retry: false,
-            replicas_read: 0,
-            written_at: WallTime(0),
-            expires_at: None,
-        }
+        Write::for_test(None, Supersedes::Nothing)
     }
 
     #[test]

@@ -1,6 +1,5 @@
-//! Expiry: even if some clocks are wrong, no read returns an expired value, and no replica drops one early.
-//! TTLs are measured in
-//! cluster time, the median of all nodes' clocks. After a fault, nodes need a few seconds to agree on the cluster time.
+//! Expiry: even if some clocks are wrong, no read returns an expired value, and no replica drops one early. TTLs are
+//! measured in cluster time, the median of all nodes' clocks. After a fault, nodes need a few seconds to agree on it.
 //! Nothing is checked during those seconds, and values that are dropped then are exempt from later checks.
 
 use std::collections::BTreeSet;

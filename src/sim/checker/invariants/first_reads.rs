@@ -127,7 +127,7 @@ impl FirstReads {
 mod tests {
     use sloop_wire::message::QuorumReport;
 
-    use super::super::fixture::{Fixture, dot, found, get, key, version};
+    use super::super::fixture::{Fixture, found, get, key};
     use super::*;
 
     const STARTED_AT: Instant = Instant(20_000_000);
@@ -136,7 +136,6 @@ mod tests {
     /// the key needed an extra response before and after the read.
     fn may_reply(replicas: u8, latency: Duration, needs_extra_replica: [bool; 2]) -> bool {
         let fixture = Fixture::new(3);
-        version(dot(1, 1), Some("a"));
         let shard_id = (0, fixture.model.nodes[0].cores.core_of(fixture.model.ring.partition(&key())));
         let mut reply = found(fixture.context_key, &[], 1);
         reply.quorum = QuorumReport { n: 3, required: 1, replicas, ..reply.quorum };
@@ -150,7 +149,6 @@ mod tests {
     #[test]
     fn key_stays_verified_only_briefly() {
         let fixture = Fixture::new(3);
-        version(dot(1, 1), Some("a"));
         let may_stay = |verifications: [u32; 2]| {
             let mut reads = FirstReads::default();
             let mut check =

@@ -17,6 +17,9 @@ use sloop_wire::message::{Request, ServerError};
 /// runs every 100 ms, and a failover takes a third of a second.
 pub const MIN_STALL: Duration = Duration::from_secs(1);
 
+/// With this many unread bytes, a socket's receive window may have been full. Linux starts with twice as much.
+const FULL_WINDOW_BYTES: usize = 32 * 1_024;
+
 /// Whether the client of one connection has waited through a stall, and whether it is still there.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClientStatus {
@@ -42,6 +45,8 @@ struct Backlog {
     waited: Duration,
     /// Bytes of them that are still in the socket.
     unread_bytes: usize,
+    /// Whether all of them had arrived. Otherwise, flow control may have held some back at the client.
+    is_complete: bool,
     has_responded: bool,
 }
 
@@ -49,7 +54,9 @@ impl ClientStatus {
     /// Records that the connection's current requests have waited through a stall, of which `waited` counts against
     /// their deadlines.
     pub fn on_stall(&mut self, socket: impl AsFd, waited: Duration) {
-        self.backlog = Some(Backlog { waited, unread_bytes: unread_bytes(socket), has_responded: false });
+        let unread_bytes = unread_bytes(socket);
+        let is_complete = unread_bytes < FULL_WINDOW_BYTES;
+        self.backlog = Some(Backlog { waited, unread_bytes, is_complete, has_responded: false });
         if self.presence == Presence::HungUp {
             self.presence = Presence::GaveUp;
         }
@@ -59,10 +66,12 @@ impl ClientStatus {
     #[inline]
     pub fn on_input(&mut self, bytes: usize) {
         let Some(backlog) = &mut self.backlog else { return };
-        if bytes > backlog.unread_bytes && backlog.has_responded {
+        let is_past_backlog = bytes > backlog.unread_bytes;
+        backlog.unread_bytes = backlog.unread_bytes.saturating_sub(bytes);
+        if is_past_backlog && backlog.has_responded {
             self.backlog = None;
-        } else {
-            backlog.unread_bytes = backlog.unread_bytes.saturating_sub(bytes);
+        } else if is_past_backlog && backlog.is_complete {
+            backlog.waited = Duration::ZERO;
         }
     }
 
@@ -176,6 +185,19 @@ mod tests {
         assert!(!status.has_given_up(Duration::MAX));
         status.on_close();
         assert!(status.has_given_up(Duration::ZERO));
+    }
+
+    #[test]
+    fn write_sent_after_a_stall_has_not_waited() {
+        let (mut client, server) = accepted();
+        client.write(b"12345");
+        wait_for(&[(&server.socket, PollFlags::IN)]);
+        let mut status = ClientStatus::default();
+        status.on_stall(&server.socket, MIN_STALL);
+        status.on_input(5);
+        assert_eq!(status.waited(), MIN_STALL);
+        status.on_input(1);
+        assert_eq!(status.waited(), Duration::ZERO);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use sloop_protocol::causality::{CausalHistory, VersionSet};
 use sloop_protocol::io::{Append, Hint, Mutation};
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_protocol::peer::PeerRequest;
-use sloop_protocol::ring::{ChangeStep, View};
+use sloop_protocol::ring::{ChangeStep, Layout, View};
 use sloop_wire::message::{Outcome, Reply, Request, WriteResult};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, Ring, ShardMap};
@@ -33,8 +33,8 @@ pub(crate) struct Model {
     pub disk_lost_at: Instant,
     /// When a node last switched to another layout, or to another step of a layout change.
     pub changed_at: Instant,
-    /// The highest number of a layout that any node has used, even if the layout was since lost with its disk.
-    pub highest_layout: u64,
+    /// Every layout that a node has used, even if it was since lost with the node's disk.
+    pub layouts: BTreeMap<LayoutId, Layout>,
     /// The replication factor of the run, and those that the operator has asked for since.
     pub replication_factors: BTreeSet<u8>,
     /// When a node last switched to or from a view in which some node changes its region.
@@ -180,7 +180,7 @@ impl Model {
             nodes: Vec::new(),
             disk_lost_at: Instant(0),
             changed_at: Instant(0),
-            highest_layout: 0,
+            layouts: BTreeMap::new(),
             replication_factors: BTreeSet::from([config.replication.n]),
             rezoned_at: None,
             slow: None,
@@ -309,7 +309,9 @@ impl Model {
         }
         node_model.view = Some(Arc::clone(view));
         node_model.is_view_lost = false;
-        self.highest_layout = self.highest_layout.max(view.newest_layout_id().number);
+        for layout in view.write_layouts() {
+            self.layouts.entry(layout.id()).or_insert_with(|| Layout::clone(layout));
+        }
     }
 
     pub(crate) fn access_of(&self, node: NodeIndex, request: &PeerRequest) -> PartitionAccess {

@@ -20,12 +20,10 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
 
 fn check_key(model: &Model, node: NodeIndex, key: &Key) -> CheckResult {
     let Some(view) = &model.nodes[node].view else { return Ok(()) };
-    if !view.has_cleaned_up(view.me) || view.layout.is_holder(view.me, model.ring.partition(key)) {
-        return Ok(());
-    }
-    // A node accepts writes from a holder that is ahead of it. That holder confirms no more rounds of this layout, even
-    // if it loses the newer one along with its disk, because rounds need the data directory that the layout names.
-    if model.highest_layout > view.layout.id().number {
+    // A node may become a holder before it learns of that. The nodes that know confirm no more rounds of its layout.
+    let newer = model.layouts.values().filter(|layout| layout.id().is_newer_than(view.layout.id()));
+    let mut layouts = newer.chain([&*view.layout]);
+    if !view.has_cleaned_up(view.me) || layouts.any(|layout| layout.is_holder(view.me, model.ring.partition(key))) {
         return Ok(());
     }
     fail_on_key(key, format!("n{node} stores the key, but is not one of its holders and has announced its cleanup"))
@@ -50,7 +48,5 @@ mod tests {
             node.view = Some(Arc::new(View { cleaned_up: Some(vec![node.id]), ..view }));
         }
         assert_eq!(violations(&model), 2);
-        model.highest_layout = model.nodes[0].view.as_ref().unwrap().layout.id().number + 1;
-        assert_eq!(violations(&model), 0, "the writes may have come from a node with a newer layout");
     }
 }

@@ -28,6 +28,8 @@ mod round_trips;
 mod fixture;
 #[cfg(test)]
 mod register_fixture;
+#[cfg(test)]
+mod tests;
 
 use sloop_wire::types::Instant;
 
@@ -103,19 +105,4 @@ pub(super) fn all() -> Invariants {
         ("promise", Linearizable, Box::new(promise::Promises::default())),
         ("round_trips", Linearizable, Box::new(round_trips::RoundTrips::default())),
     ]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn docs_list_every_invariant() {
-        let manual = include_str!("../../../../docs/internals/simulation.md");
-        let undocumented = all().iter().map(|(name, ..)| *name).find(|name| {
-            let name = format!("`{name}`");
-            !manual.contains(&name)
-        });
-        assert_eq!(undocumented, None);
-    }
 }

@@ -2,7 +2,7 @@
 //! zones, and balances the partitions evenly across equivalent nodes. The check is independent of the code that
 //! computes layouts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_protocol::ring::Layout;
 use sloop_wire::ring::{LayoutId, Partition, region_of};
@@ -40,16 +40,15 @@ fn check_layout(model: &Model, layout: &Layout) -> CheckResult {
             return fail(format!("{:?} assigns {partition:?} to {replicas:?} of {:?}", layout.id(), layout.nodes()));
         }
     }
-    let nodes = layout.nodes();
-    if nodes.windows(2).any(|pair| (pair[0].weight, &pair[0].zone) != (pair[1].weight, &pair[1].zone)) {
-        return Ok(());
+    let mut loads: BTreeMap<_, Vec<usize>> = BTreeMap::new();
+    for node in layout.nodes() {
+        let load = (0..layout.partitions()).filter(|n| layout.is_replica(node.id, Partition(*n))).count();
+        loads.entry((&node.zone, node.weight)).or_default().push(load);
     }
-    let load = |node: NodeId| (0..layout.partitions()).filter(|n| layout.is_replica(node, Partition(*n))).count();
-    let loads: Vec<usize> = nodes.iter().map(|node| load(node.id)).collect();
-    match (loads.iter().max(), loads.iter().min()) {
-        (Some(max), Some(min)) if *max > min + 1 => fail(format!("{:?} is unbalanced: {loads:?}", layout.id())),
-        _ => Ok(()),
+    if loads.values().any(|loads| loads.iter().any(|load| loads.iter().any(|other| *load > other + 1))) {
+        return fail(format!("{:?} is unbalanced: {loads:?}", layout.id()));
     }
+    Ok(())
 }
 
 /// Returns whether no replica could move to a region, or to a zone of its own region, that has two replicas fewer.
@@ -94,7 +93,8 @@ mod tests {
     #[test]
     fn replicas_are_spread_over_zones_and_balanced() {
         assert_eq!(check(["", "", ""], 3, &[0, 1, 2]), Ok(()));
-        assert_eq!(check(["a", "a", "b"], 2, &[0, 2]), Ok(()));
+        assert_eq!(check(["a", "a", "b"], 2, &[0, 2, 1, 2]), Ok(()));
+        assert!(check(["a", "a", "b"], 2, &[0, 2]).is_err(), "one node of a zone owns nothing");
         assert!(check(["a", "a", "b"], 2, &[0, 1]).is_err(), "two replicas are in one zone");
         assert!(check(["eu/a", "eu/b", "us/a"], 2, &[0, 1]).is_err(), "two replicas are in one region");
         assert!(check(["", "", ""], 2, &[0, 1]).is_err(), "one node owns nothing");

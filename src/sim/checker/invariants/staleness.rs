@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use sloop_protocol::causality::Context;
 use sloop_protocol::quorum::Quorums;
-use sloop_protocol::ring::View;
 use sloop_protocol::shard::{RegionLag, Shard};
 use sloop_wire::message::{Reply, Request, RequestOptions};
 use sloop_wire::types::{CoreId, Dot};
@@ -71,8 +70,8 @@ fn find_missed_write<'a>(
     (now, bound): (Instant, Duration),
     has_seen: impl Fn(Dot) -> bool,
 ) -> Option<Dot> {
-    // Allow for clocks that run up to 10% fast or slow.
-    let cutoff = now.saturating_sub(bound + bound / 10 + TOLERANCE);
+    // Allow for clocks that run up to 1% fast or slow.
+    let cutoff = now.saturating_sub(bound + bound / 50 + TOLERANCE);
     let dots = writes.into_iter().flatten();
     let mut old = dots.filter(|(_, acked_at)| **acked_at < cutoff).map(|(dot, _)| *dot);
     old.find(|dot| !has_seen(*dot) && !key_model.purged.contains(dot))
@@ -80,13 +79,11 @@ fn find_missed_write<'a>(
 
 /// Checks a shard's local copy of each key as if a client had read it.
 fn check_local_staleness(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), shard: &Shard) -> CheckResult {
-    let (node_model, layout_id) = (&model.nodes[node], shard.view().newest_layout_id());
-    let mut views = model.nodes.iter().filter(|other| other.is_alive).filter_map(|other| other.view.as_deref());
-    let is_settled = |view: &View| view.newest_layout_id() == layout_id && view.change.is_none();
-    // Clients cannot read from a node that has not joined. During a layout change, only actual reads are checked.
+    let node_model = &model.nodes[node];
+    // Clients cannot read from a node that has not joined, and one that has been removed is shut down.
     let n = Quorums::of(&shard.view().layout).n;
     let has_joined = shard.view().epoch > 0 && model.replication_factors.contains(&n);
-    if !has_joined || !views.all(is_settled) {
+    if !has_joined || node_model.is_removed {
         return Ok(());
     }
     let lags = LazyCell::new(|| shard.replication_lag());

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use sloop_protocol::causality::Version;
 use sloop_protocol::ring::{ChangeStep, LayoutChange};
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{CoreId, Dot, Key};
@@ -42,8 +41,7 @@ impl Invariant for Transfers {
     }
 }
 
-/// Returns the values of the partitions that a node gains. Values that expire are left out, because garbage collection
-/// may be hiding them.
+/// Returns the values of the partitions that a node gains.
 fn values_to_copy(model: &Model, node: NodeIndex, change: &LayoutChange, since: Instant) -> Vec<SourceValue> {
     let id = model.nodes[node].id;
     let mut values = Vec::new();
@@ -52,8 +50,7 @@ fn values_to_copy(model: &Model, node: NodeIndex, change: &LayoutChange, since: 
             let partition = model.ring.partition(key);
             let is_gained = change.pending.is_replica(id, partition) && !change.current.is_replica(id, partition);
             if is_gained && change.current.is_replica(source_model.id, partition) {
-                let permanent = versions.as_slice().iter().filter(|version| is_permanent(version));
-                values.extend(permanent.map(|version| SourceValue {
+                values.extend(versions.as_slice().iter().map(|version| SourceValue {
                     source,
                     key: key.clone(),
                     dot: version.dot,
@@ -63,10 +60,6 @@ fn values_to_copy(model: &Model, node: NodeIndex, change: &LayoutChange, since: 
         }
     }
     values
-}
-
-fn is_permanent(version: &Version) -> bool {
-    !version.is_tombstone() && version.expires_at().is_none()
 }
 
 /// Checks the values of one shard. Sources that were removed or have lost data are excused.
@@ -83,7 +76,8 @@ fn check_copied(model: &Model, node: NodeIndex, core: CoreId, values: &[SourceVa
         let rank_at = |node: &NodeModel| node.data.get(key).and_then(|versions| versions.rank());
         let is_copied =
             if key.is_linearizable() { rank_at(receiver) >= rank_at(replica) } else { receiver.has_seen(key, *dot) };
-        if is_intact && receiver.cores.core_of(partition) == core && !is_copied {
+        let is_collected = model.keys[key].purged.contains(dot);
+        if is_intact && !is_collected && receiver.cores.core_of(partition) == core && !is_copied {
             return fail_on_key(key, format!("n{node} completes its transfers, but lacks {dot} of n{source}"));
         }
     }

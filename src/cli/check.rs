@@ -65,7 +65,7 @@ impl Check {
         } else {
             String::new()
         };
-        let error = || CliError::failure(format!("found {}{truncated}", pluralize(count, "violation")));
+        let error = || CliError::negative(format!("found {}{truncated}", pluralize(count, "violation")));
         output.or_fail((count != 0).then(error))
     }
 

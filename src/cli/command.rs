@@ -52,8 +52,13 @@ pub(super) struct CliError {
 }
 
 impl CliError {
-    /// Creates an error with exit code 1: something was not found, or a request failed.
+    /// Creates an error with exit code 5: the command could not do its work, or could not find out the answer.
     pub(super) fn failure(message: impl Display) -> CliError {
+        CliError { message: message.to_string(), code: 5 }
+    }
+
+    /// Creates an error with exit code 1: the command has worked, and its answer is no.
+    pub(super) fn negative(message: impl Display) -> CliError {
         CliError { message: message.to_string(), code: 1 }
     }
 
@@ -126,7 +131,7 @@ pub(super) fn confirm(what: &str, assume_yes: bool) -> Result<(), CliError> {
     write!(terminal::stderr(), "{what}\nContinue? [y/N] ")?;
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer)?;
-    if is_yes(&answer) { Ok(()) } else { Err(CliError::failure("cancelled: nothing has changed")) }
+    if is_yes(&answer) { Ok(()) } else { Err(CliError::negative("cancelled: nothing has changed")) }
 }
 
 fn is_yes(answer: &str) -> bool {

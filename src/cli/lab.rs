@@ -143,7 +143,7 @@ impl Run {
             }
         }
         if !failed.is_empty() {
-            return Err(CliError::failure(format!("assertions failed: {}", failed.join("; "))));
+            return Err(CliError::negative(format!("assertions failed: {}", failed.join("; "))));
         }
         Ok(CommandOutput::default())
     }

@@ -1,7 +1,7 @@
 //! The `sloop` command line.
 //!
-//! The exit code is 0 for success, 1 if something was not found or failed, 2 for a usage error, and 3 if the node is no
-//! longer a member of its cluster. Results go to standard output and errors to standard error. A closed pipe, as in
+//! The exit code is 0 for success, 1 if the answer is no, 2 for a usage error, 3 if the node is no longer a member of
+//! its cluster, and 5 for a failure. Results go to standard output and errors to standard error. A closed pipe, as in
 //! `sloop keys | head`, is not an error. `sloop lock` exits with the code of its command, or with 4 if it loses the
 //! lock.
 

@@ -53,7 +53,7 @@ Any node setting, such as SLOOP_DATA_DIR. Overrides the configuration file.
 Success.
 .TP
 .B 1
-The key was not found, or the operation was rejected or failed.
+The answer is no: a key is absent, a condition does not hold, a lock is taken, or a check has found a problem.
 .TP
 .B 2
 Invalid options or configuration.
@@ -63,6 +63,9 @@ The node has left its cluster and must not be restarted.
 .TP
 .B 4
 sloop lock has lost its lock. Once its command has started, it otherwise exits with the status of that command.
+.TP
+.B 5
+The command failed, for example because no node responded.
 .SH FILES
 .TP
 .I /etc/sloop/sloop.toml

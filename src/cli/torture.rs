@@ -75,7 +75,7 @@ impl Torture {
         let mut error = None;
         if !report.failures.is_empty() {
             dir.is_kept = true;
-            error = Some(CliError::failure(failure_message(&config, &report)));
+            error = Some(CliError::negative(failure_message(&config, &report)));
         }
         let output = if self.json {
             CommandOutput::json(&to_json(&config, &report, dir.is_kept.then_some(&*dir.path)))

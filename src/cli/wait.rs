@@ -61,7 +61,7 @@ impl Wait {
             output =
                 CommandOutput::json(&json!({"for": self.goal, "met": met, "reason": reason, "waited_ms": waited_ms}));
         }
-        let timed_out = |reason| CliError::failure(format!("not {} within {}: {reason}", self.goal, self.timeout));
+        let timed_out = |reason| CliError::negative(format!("not {} within {}: {reason}", self.goal, self.timeout));
         output.or_fail(reason.map(timed_out))
     }
 }

@@ -35,7 +35,7 @@ impl Touch {
         let ttl = if self.ttl == "never" { None } else { Some(parse_duration_arg("--ttl", &self.ttl)?) };
         let touched = client.touch(&key, ttl).await.map_err(|error| write_error(&key, error))?;
         if !touched.applied {
-            return Err(CliError::failure(format!("not found: \"{}\"", escape(key.as_bytes()))));
+            return Err(CliError::negative(format!("not found: \"{}\"", escape(key.as_bytes()))));
         }
         if self.json {
             return Ok(edit_json(&key, &touched, None));

@@ -115,9 +115,9 @@ async fn acquire(
         (_, Some(signal)) => Err(CliError::silent(signal_exit_code(signal.as_raw()))),
         (Ok(Some(lock)), None) => Ok(lock),
         (Ok(None), None) if timeout == Some(Duration::ZERO) => {
-            Err(CliError::failure(format!("another client holds the lock {key}")))
+            Err(CliError::negative(format!("another client holds the lock {key}")))
         }
-        (Ok(None), None) => Err(CliError::failure(format!("timed out waiting for the lock {key}"))),
+        (Ok(None), None) => Err(CliError::negative(format!("timed out waiting for the lock {key}"))),
         (Err(Error::Server(ServerError::Malformed { reason })), None) => {
             Err(CliError::usage(format!("--ttl: {reason}")))
         }

@@ -106,7 +106,7 @@ impl Get {
             result.notes.push(describe_quorum(entry));
         }
         match entry.siblings().len() {
-            0 => result.error = Some(CliError::failure(format!("not found: {}", entry.key()))),
+            0 => result.error = Some(CliError::negative(format!("not found: {}", entry.key()))),
             1 => {}
             _ if self.json => {}
             n => result.notes.push(format!(
@@ -197,9 +197,11 @@ impl Siblings {
             }
         }
         if versions.is_empty() {
-            let responds = replicas.iter().any(|replica| replica.versions.is_ok());
-            let missing = if responds { "not found" } else { "no replica responds for" };
-            result.error = Some(CliError::failure(format!("{missing}: {key}")));
+            result.error = Some(if replicas.iter().all(|replica| replica.versions.is_ok()) {
+                CliError::negative(format!("not found: {key}"))
+            } else {
+                CliError::failure(format!("cannot tell whether {key} has versions: not all of its replicas respond"))
+            });
         }
         Ok(result)
     }

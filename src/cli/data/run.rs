@@ -61,13 +61,17 @@ pub(super) async fn connect(node: &ClientArgs) -> Result<Client, CliError> {
 /// Converts the error of a write to `key`, and adds what is known about a linearizable key.
 pub(super) fn write_error(key: &Key, error: Error) -> CliError {
     let revision = if let Error::Server(error) = &error { error.revision() } else { None };
-    let hint = match revision {
-        _ if key.is_linearizable() && error.may_have_written() => "The write may or may not have been applied".into(),
-        Some(0) => "The key has no value".into(),
-        Some(revision) => format!("The key's revision is {revision}"),
-        None => return error.into(),
+    let is_uncertain = key.is_linearizable() && error.may_have_written();
+    let error = match error {
+        Error::Server(ServerError::PreconditionFailed { .. }) => CliError::negative(error),
+        error => error.into(),
     };
-    CliError::from(error).with_hint(hint)
+    match revision {
+        _ if is_uncertain => error.with_hint("The write may or may not have been applied"),
+        Some(0) => error.with_hint("The key has no value"),
+        Some(revision) => error.with_hint(format!("The key's revision is {revision}")),
+        None => error,
+    }
 }
 
 /// Returns the JSON fields that only a linearizable key has.

@@ -71,7 +71,7 @@ impl Shell {
         let load = Load::from_args(&["load"], words).unwrap();
         let result = load.execute(self.client.clone(), text.as_bytes()).await;
         result.map(|result| result.notes.join("\n")).map_err(|error| {
-            assert_eq!(error.code, 1);
+            assert_eq!(error.code, 5);
             error.message
         })
     }
@@ -90,7 +90,7 @@ fn json(result: RunResult) -> Json {
 #[tokio::test]
 async fn touch_sets_or_removes_the_expiry() {
     let shell = Shell::start().await;
-    assert_eq!(shell.touch(&["=a", "--ttl", "1h"]).await.unwrap_err(), CliError::failure("not found: \"=a\""));
+    assert_eq!(shell.touch(&["=a", "--ttl", "1h"]).await.unwrap_err(), CliError::negative("not found: \"=a\""));
     shell.put(&["=a", "ann"]).await.unwrap();
     assert!(json(shell.touch(&["=a", "--ttl", "1h", "--json"]).await)["expiresAtMillis"].is_u64());
     let revision = stdout(shell.touch(&["=a", "--ttl", "never"]).await);
@@ -134,7 +134,7 @@ async fn value_is_printed_verbatim() {
     assert_eq!(stdout(shell.put(&["a", "two apples"]).await), "");
     assert_eq!(stdout(shell.get(&["a"]).await), "two apples");
     assert_eq!(stdout(shell.del(&["a"]).await), "");
-    assert_eq!(shell.get(&["a"]).await.unwrap().error.unwrap(), CliError::failure("not found: \"a\""));
+    assert_eq!(shell.get(&["a"]).await.unwrap().error.unwrap(), CliError::negative("not found: \"a\""));
 }
 
 #[tokio::test]
@@ -187,7 +187,7 @@ async fn write_prints_result_as_json() {
     assert_eq!(second["superseded"], Json::from(vec![first["dot"].clone()]));
     assert_eq!((&first["tombstone"], &second["tombstone"]), (&false.into(), &true.into()));
     assert_eq!(first["level"]["replicas"], 1);
-    assert_eq!(shell.put(&["a", "1", "--quorum", "2"]).await.unwrap_err().code, 1);
+    assert_eq!(shell.put(&["a", "1", "--quorum", "2"]).await.unwrap_err().code, 5);
 }
 
 #[tokio::test]
@@ -211,7 +211,7 @@ async fn value_comes_from_argument_or_file() {
     assert_eq!(shell.put(&["a"]).await.unwrap_err().code, 2);
     assert_eq!(shell.put(&["a", "1", "--file", path]).await.unwrap_err().code, 2);
     let missing = shell.put(&["a", "--file", "no such file"]).await.unwrap_err();
-    assert_eq!(missing.code, 1);
+    assert_eq!(missing.code, 5);
     assert!(missing.message.starts_with("no such file: "), "{}", missing.message);
     assert_eq!(shell.put(&["a", "1", "--context", "not base64!"]).await.unwrap_err().code, 2);
 }
@@ -453,7 +453,7 @@ fn unreachable_node_reports_address() {
         command.run(options).unwrap_err()
     };
     let error = get(&["a", "--addr", "127.0.0.1:1", "--deadline", "1s"]);
-    assert_eq!(error.code, 1);
+    assert_eq!(error.code, 5);
     assert!(error.message.starts_with("no node responds at 127.0.0.1:1: "), "{}", error.message);
     assert_eq!(get(&["a", "--deadline", "soon"]).code, 2);
 }
@@ -466,6 +466,7 @@ async fn revisions_are_printed_and_compared() {
     assert_eq!(stdout(shell.get(&["=a", "--revision"]).await), created.trim());
     let touched = stdout(shell.touch(&["=a", "--ttl", "1h"]).await);
     let refused = shell.put(&["=a", "bob", "--if-revision", created.trim()]).await.unwrap_err();
+    assert_eq!(refused.code, 1);
     assert!(refused.message.ends_with(&format!("revision is {}", touched.trim())), "{refused:?}");
     assert_eq!(stdout(shell.del(&["=a", "--if-revision", touched.trim()]).await), "");
     assert_eq!(shell.put(&["=a", "ann", "--wait"]).await.unwrap_err().code, 2);

@@ -53,7 +53,7 @@ impl Sim {
                 output.bytes(found.text());
             }
         }
-        output.or_fail(found.map(|found| CliError::failure(found.headline())))
+        output.or_fail(found.map(|found| CliError::negative(found.headline())))
     }
 }
 
@@ -69,5 +69,5 @@ fn trace(config: &SweepConfig) -> Result<CommandOutput, CliError> {
     if let Some(found) = &found {
         output.bytes(found.text());
     }
-    output.or_fail(found.map(|found| CliError::failure(found.headline())))
+    output.or_fail(found.map(|found| CliError::negative(found.headline())))
 }

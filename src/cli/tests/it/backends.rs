@@ -100,7 +100,7 @@ fn container_profile_allows_both_backends() {
 fn required_io_uring_does_not_fall_back() {
     with_syscall_denied(IO_URING_SYSCALLS[0], EPERM, || {
         let exit = NodeBuilder::new().expect_failure(&["--io-backend", "io_uring"]);
-        assert_eq!(exit.status.code(), Some(1));
+        assert_eq!(exit.status.code(), Some(5));
         assert!(exit.stderr.contains("io_uring") && exit.stderr.contains("io_backend = \"auto\""), "{}", exit.stderr);
     });
 }

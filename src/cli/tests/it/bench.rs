@@ -146,7 +146,7 @@ fn invalid_histories_and_options_are_rejected() {
     let bench = || node.command(&["bench", "--history", path.to_str().unwrap(), "--operations", "9"]);
     bench().args(["--value-size", "15"]).run().expect_error(2, "--value-size 15");
     bench().run().ok();
-    bench().run().expect_error(1, "exists");
+    bench().run().expect_error(5, "exists");
 
     check(&dir.path().join("none")).expect_error(2, "none: ");
     std::fs::write(&path, "{\"sloop\":\"history\",\"format\":3}\n{}\n").unwrap();
@@ -186,7 +186,7 @@ fn kill_node_during_run(timing: Timing) {
         reject_reconnects(address);
         run.interrupt();
     }
-    let report = run.report(1);
+    let report = run.report(5);
     assert!(number(&report["errors"]) >= 8.0 && number(&report["operations"]) >= 100.0, "{report}");
     let failures = report["failures"].as_array().expect("a list of failures");
     let kinds: Vec<&str> = failures.iter().filter_map(|failure| failure["kind"].as_str()).collect();
@@ -223,7 +223,7 @@ fn run_continues_after_node_restart() {
     let node = builder.start_with(&["--listen", &address]);
     wait_for_requests(&node, 100.0);
     run.interrupt();
-    let report = run.report(1);
+    let report = run.report(5);
     assert!(number(&report["operations"]) >= 200.0, "{report}");
 }
 
@@ -265,6 +265,6 @@ fn stall_node_during_run(timing: Timing) {
 
 #[test]
 fn errors_name_the_address_or_option() {
-    sloop(&["bench", "--addr", "127.0.0.1:1"]).run().expect_error(1, "no node responds at 127.0.0.1:1");
+    sloop(&["bench", "--addr", "127.0.0.1:1"]).run().expect_error(5, "no node responds at 127.0.0.1:1");
     sloop(&["bench", "--workload", "e"]).run().expect_error(2, "--workload e");
 }

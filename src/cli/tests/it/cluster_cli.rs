@@ -66,7 +66,7 @@ fn single_node_rejects_impossible_changes() {
         (&["cluster", "remove", "alder", "--yes"], "cluster leave alder"),
         (&["cluster", "commit", "--yes"], "nothing is staged"),
     ] {
-        node.run(arguments).expect_error(1, message);
+        node.run(arguments).expect_error(5, message);
     }
 
     let staged = node.run(&["cluster", "weight", "alder", "2"]).ok();
@@ -87,8 +87,8 @@ fn errors_explain_unreachable_node_and_missing_token() {
         &["cluster", "commit", "--yes"],
         &["cluster", "weight", "alder", "2"],
     ] {
-        let output = run_without_node(arguments).expect_error(1, "no response from http://127.0.0.1:1");
-        assert_eq!(output.expect_error(1, "--http").stdout, "");
+        let output = run_without_node(arguments).expect_error(5, "no response from http://127.0.0.1:1");
+        assert_eq!(output.expect_error(5, "--http").stdout, "");
     }
     let output = run_without_node(&["wait", "--for", "ready", "--timeout", "50ms", "--json"]);
     let json = output.expect_error(1, "not ready within 50ms").json();
@@ -97,7 +97,7 @@ fn errors_explain_unreachable_node_and_missing_token() {
 
     let node = NodeBuilder::new().start_with(&["--cores", "1", "--token", "secret"]);
     for arguments in [&["cluster", "status"][..], &["cluster", "ring", "k"], &["wait", "--for", "ready"]] {
-        node.run(arguments).expect_error(1, "401");
+        node.run(arguments).expect_error(5, "401");
         node.command(arguments).args(["--token", "secret"]).run().ok();
     }
 }

@@ -84,7 +84,7 @@ fn deleting_everything_requires_explicit_all() {
     shell.run(2, &["del", "--all"]);
     shell.run(2, &["del", "--all", "--yes", "--prefix", "cart:"]);
     shell.run(2, &["del", "--all", "--yes", "cart:1"]);
-    shell.run(1, &["dump", "--file", "dump"]);
+    shell.run(5, &["dump", "--file", "dump"]);
     assert_eq!(shell.values(), ["newer"; 3]);
 
     shell.run(0, &["del", "--all", "--yes"]);
@@ -108,7 +108,7 @@ fn prefix_limits_backup_restore_and_load() {
         shell.run(0, command);
         assert_eq!(shell.values(), expected, "{command:?}");
     }
-    let output = shell.run(1, &["backup", "restore", "carts", "--yes", "--prefix", "user:"]);
+    let output = shell.run(5, &["backup", "restore", "carts", "--yes", "--prefix", "user:"]);
     assert!(output.contains("has only keys that begin with \"cart:\""), "{output}");
 }
 
@@ -134,14 +134,14 @@ fn new_file_system_counts_as_empty() {
     fs::create_dir_all(shell.dir.path().join("volume/lost+found")).unwrap();
     shell.run(0, &["backup", "create", "volume"]);
     shell.run(0, &["backup", "verify", "volume"]);
-    shell.run(1, &["backup", "create", "volume"]);
+    shell.run(5, &["backup", "create", "volume"]);
 }
 
 #[test]
 fn load_reports_trailing_data() {
     let shell = Shell::start();
     fs::write(shell.dir.path().join("two"), dump_of("a") + &dump_of("b")).unwrap();
-    let output = shell.run(1, &["load", "--file", "two"]);
+    let output = shell.run(5, &["load", "--file", "two"]);
     assert!(output.contains("line 4: data follows the end of the dump"), "{output}");
 }
 
@@ -179,7 +179,7 @@ fn restore_reads_only_regular_files_in_backup() {
         ("endless", "symbolic link"),
     ] {
         for command in [&["backup", "verify", backup][..], &["backup", "restore", backup, "--yes"]] {
-            let output = shell.run(1, command);
+            let output = shell.run(5, command);
             assert!(output.contains(reason), "{command:?}: {output}");
         }
     }

@@ -176,7 +176,7 @@ fn dev_cluster_survives_node_failure_and_restart() {
 
     dev.stop(&pids);
 
-    run(dir, &["dev", "--nodes", "2", "--base-port", &base.to_string()]).expect_error(1, "has the data of 3 nodes");
+    run(dir, &["dev", "--nodes", "2", "--base-port", &base.to_string()]).expect_error(5, "has the data of 3 nodes");
 
     let dev = Dev::start(dir, base);
     let pids = dev.wait_until_ready();
@@ -202,7 +202,7 @@ fn errors_are_reported_before_any_node_starts() {
     let dir = dir.path();
     let base = free_base_port();
     let listener = TcpListener::bind(("127.0.0.1", base + 11)).unwrap();
-    let stderr = run(dir, &["dev", "--base-port", &base.to_string()]).expect_code(1).stderr;
+    let stderr = run(dir, &["dev", "--base-port", &base.to_string()]).expect_code(5).stderr;
     let port = listener.local_addr().unwrap().port();
     assert!(stderr.contains(&format!("n2 needs port {port} for HTTP, but it is in use")), "{stderr}");
     assert!(stderr.contains("--base-port") && !dir.join("sloop-dev").exists(), "{stderr}");

@@ -100,10 +100,10 @@ fn tokens_can_be_rotated_without_restart() {
     let node = builder.start_with(&["--cores", "1", "--name", "n1", "--acl-file", acl]);
     let put = |key, token: &str| node.run(&["put", key, "v", "--token", token]);
     put("cart:1", &shop).ok();
-    put("user:1", &shop).expect_error(1, "allows only keys that begin with \"cart:\"");
-    put("cart:1", &ops).expect_error(1, "does not have the permission \"write\"");
+    put("user:1", &shop).expect_error(5, "allows only keys that begin with \"cart:\"");
+    put("cart:1", &ops).expect_error(5, "does not have the permission \"write\"");
     let set_weight = |token: &str| node.run(&["cluster", "weight", "n1", "2", "--token", token]);
-    set_weight(&shop).expect_error(1, "does not have the permission \"admin\"");
+    set_weight(&shop).expect_error(5, "does not have the permission \"admin\"");
     set_weight(&ops).ok();
 
     let second = add("shop", "read,write", "cart:");

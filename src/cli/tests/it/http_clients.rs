@@ -454,7 +454,7 @@ fn errors_explain_token_address_and_duration_syntax() {
         &["backup", "create", &backup],
         &["bench", "--duration", "0s"],
     ] {
-        node.run(command).expect_error(1, "--token").expect_error(1, "SLOOP_TOKEN_FILE");
+        node.run(command).expect_error(5, "--token").expect_error(5, "SLOOP_TOKEN_FILE");
         assert_eq!(run_with_token(command).expect_code(0).stderr, "", "{command:?}");
     }
     for (arguments, message) in [

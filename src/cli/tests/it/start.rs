@@ -13,11 +13,11 @@ fn actor(dot: &serde_json::Value) -> String {
     dot.as_str().unwrap().split(':').next().unwrap().to_owned()
 }
 
-/// Asserts that a node fails to start with exit code 1, and that its error contains all of `messages`.
+/// Asserts that a node fails to start with exit code 5, and that its error contains all of `messages`.
 #[track_caller]
 fn assert_startup_fails(builder: &NodeBuilder, flags: &[&str], messages: &[&str]) {
     let exit = builder.expect_failure(flags);
-    assert_eq!(exit.status.code(), Some(1), "{}", exit.stderr);
+    assert_eq!(exit.status.code(), Some(5), "{}", exit.stderr);
     assert!(messages.iter().all(|message| exit.stderr.contains(message)), "{messages:?}: {}", exit.stderr);
 }
 
@@ -234,7 +234,7 @@ fn missing_segment_prevents_startup_until_restored() {
 fn public_listen_address_needs_token_or_insecure() {
     let builder = NodeBuilder::new();
     let exit = builder.expect_failure(&["--listen", "0.0.0.0:0"]);
-    assert!(matches!(exit.status.code(), Some(1 | 2)), "{}", exit.stderr);
+    assert!(matches!(exit.status.code(), Some(2 | 5)), "{}", exit.stderr);
     assert!(exit.stderr.contains("token") && exit.stderr.contains("insecure"), "{}", exit.stderr);
 }
 

@@ -56,7 +56,7 @@ fn interrupted_run_stops_nodes_and_deletes_files() {
     let mut child = command.stderr(Stdio::null()).spawn().expect("the binary starts");
     eventually("nodes run", || is_used(&data));
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(1));
+    assert_eq!(child.wait().unwrap().code(), Some(5));
     eventually("all nodes end", || !is_used(&data));
     assert!(!data.exists());
 }
@@ -70,7 +70,7 @@ fn invalid_options_are_rejected_before_startup() {
         (&["--duration", "soon"], 2, "--duration soon: not a duration"),
         (&["--nodes", "2"], 2, "--nodes 2: from 3 to 30 nodes"),
         (&["--seed", "x"], 2, "x"),
-        (&["--data-dir", dir.path().to_str().unwrap()], 1, "is not empty"),
+        (&["--data-dir", dir.path().to_str().unwrap()], 5, "is not empty"),
     ] {
         sloop(&["torture"]).args(arguments).run().expect_error(code, message);
     }

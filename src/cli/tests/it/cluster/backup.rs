@@ -90,5 +90,5 @@ fn assert_verify_detects_corruption(dir: &Path) {
     bytes[middle] ^= 1;
     fs::write(dir.join(&name), bytes).unwrap();
     let output = verify();
-    assert!(output.code == Some(1) && output.stderr.contains(&format!("{name} has changed")), "{}", output.stderr);
+    assert!(output.code == Some(5) && output.stderr.contains(&format!("{name} has changed")), "{}", output.stderr);
 }

@@ -8,7 +8,7 @@ use crate::harness::{Exit, NodeBuilder, copy_dir, eventually};
 
 #[track_caller]
 pub(super) fn assert_rejected(exit: &Exit, message: &str) {
-    assert_eq!(exit.status.code(), Some(1), "{}", exit.stderr);
+    assert_eq!(exit.status.code(), Some(5), "{}", exit.stderr);
     assert!(exit.stderr.contains(message), "{}", exit.stderr);
 }
 

@@ -67,7 +67,7 @@ fn node_failures_show_in_metrics_and_listings() {
     cluster.kill(3);
     cluster.wait_for_liveness();
     let partial = cluster.sloop(0, &["keys"]);
-    assert!(partial.code == Some(1) && partial.stderr.contains("quorum not met"), "{}", partial.stderr);
+    assert!(partial.code == Some(5) && partial.stderr.contains("quorum not met"), "{}", partial.stderr);
     let cursor = partial.stderr.trim_end().rsplit(' ').next().unwrap();
     let before = cluster.sum("sloop_quorum_failures_total");
     assert!((0..100).any(|i| cluster.node(0).get(&format!("/kv/{}", key(i))).status != 200), "no read has failed");

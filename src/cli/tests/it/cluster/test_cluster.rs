@@ -111,7 +111,7 @@ impl TestCluster {
         let own = std::mem::replace(&mut self.local.nodes[index].data_dir, data_dir.to_owned());
         let exit = self.spawn(index).wait();
         self.local.nodes[index].data_dir = own;
-        assert!(matches!(exit.status.code(), Some(1 | 3)), "{}", exit.stderr);
+        assert!(matches!(exit.status.code(), Some(3 | 5)), "{}", exit.stderr);
         exit
     }
 

@@ -1,4 +1,4 @@
-//! Tests with a data directory that is not writable. The node must exit with code 1 and a single message that names the
+//! Tests with a data directory that is not writable. The node must exit with code 5 and a single message that names the
 //! path and the reason, without changing any file.
 
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ fn set_writable(paths: &[PathBuf], is_writable: bool) {
 
 /// Asserts that the node has printed exactly one error, with this path and reason.
 fn assert_reported(exit: &Exit, path: &Path, reason: &str) {
-    assert_eq!(exit.status.code(), Some(1), "{}", exit.stderr);
+    assert_eq!(exit.status.code(), Some(5), "{}", exit.stderr);
     let lines: Vec<&str> = exit.stderr.lines().filter(|line| line.starts_with("sloop: ")).collect();
     assert_eq!(lines.len(), 1, "{}", exit.stderr);
     let path = path.to_str().unwrap();

@@ -69,10 +69,12 @@ fn listen(signal: Signal) -> io::Result<unix::Signal> {
 /// Runs a command with additional environment variables, passes `signals` on to it, and returns its exit code.
 ///
 /// If `abort` completes or this process dies, the command and its descendants get SIGTERM, and SIGKILL after `grace`.
+/// Otherwise they have `kill_after` to exit after the first signal that asks them to.
 pub(super) async fn run(
     command: &[String],
     environment: [(&str, String); 2],
     signals: &mut Signals,
+    kill_after: Duration,
     grace: Duration,
     abort: impl Future<Output = ()>,
 ) -> Result<u8, CliError> {
@@ -86,6 +88,8 @@ pub(super) async fn run(
     let pid = supervisor.id().and_then(|id| Pid::from_raw(id.cast_signed())).expect("the child has not been reaped");
     let mut abort = std::pin::pin!(abort);
     let mut is_aborted = false;
+    let mut kill_timer = std::pin::pin!(sleep(Duration::MAX));
+    let mut is_stopping = false;
     let status = loop {
         let signal = tokio::select! {
             status = supervisor.wait() => break status?,
@@ -94,7 +98,15 @@ pub(super) async fn run(
                 is_aborted = true;
                 ABORT
             }
+            () = &mut kill_timer => {
+                signal_descendants(Signal::KILL);
+                break supervisor.wait().await?;
+            }
         };
+        if !is_stopping && [Signal::INT, Signal::QUIT, Signal::TERM].contains(&signal) {
+            is_stopping = true;
+            kill_timer.set(sleep(kill_after));
+        }
         kill_process(pid, signal)?;
     };
     if status.signal().is_some() {
@@ -139,7 +151,10 @@ async fn supervise(parent: u64, grace: Duration, command: &mut Command) -> Resul
                 // This fails if the command has changed its user.
                 let _ = kill_process(child, signal);
             }
-            _ = aborts.recv() => break ExitStatus::from_raw(Signal::TERM.as_raw()),
+            _ = aborts.recv() => {
+                terminate_descendants(grace).await;
+                return Ok(signal_exit_code(Signal::TERM.as_raw()));
+            }
             _ = exits.recv() => while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
                 if pid == child {
                     break 'running ExitStatus::from_raw(status.as_raw());
@@ -148,7 +163,17 @@ async fn supervise(parent: u64, grace: Duration, command: &mut Command) -> Resul
         }
     };
     // A command that has finished by itself may leave a daemon on purpose. Otherwise its children are unfinished work.
-    if is_interrupted || status.signal().is_some() {
+    if is_interrupted {
+        // The lease is still being renewed, so they may take their time.
+        signal_descendants(Signal::TERM);
+        while reap_children() {
+            tokio::select! {
+                signal = signals.next() => signal_descendants(signal),
+                _ = aborts.recv() => terminate_descendants(grace).await,
+                _ = exits.recv() => {}
+            }
+        }
+    } else if status.signal().is_some() {
         terminate_descendants(grace).await;
     }
     Ok(exit_code(status))
@@ -158,15 +183,23 @@ async fn supervise(parent: u64, grace: Duration, command: &mut Command) -> Resul
 async fn terminate_descendants(grace: Duration) {
     let kill_at = Instant::now() + grace;
     signal_descendants(Signal::TERM);
+    while reap_children() {
+        if Instant::now() >= kill_at {
+            signal_descendants(Signal::KILL);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Reaps the children that have exited, and returns whether any are left.
+fn reap_children() -> bool {
     // Waiting fails once there are no children.
     while let Ok(reaped) = wait(WaitOptions::NOHANG) {
         if reaped.is_none() {
-            if Instant::now() >= kill_at {
-                signal_descendants(Signal::KILL);
-            }
-            sleep(POLL_INTERVAL).await;
+            return true;
         }
     }
+    false
 }
 
 /// Signals parents before their children, so that a script does not continue with its next step.

@@ -98,6 +98,27 @@ impl Error {
         }
     }
 
+    /// Returns whether a request that failed with this error may succeed later.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Error::Connection { .. } | Error::Deadline { .. } => true,
+            Error::Server(failure) => matches!(
+                failure,
+                ServerError::QuorumNotMet { .. }
+                    | ServerError::NoMajority { .. }
+                    | ServerError::Overloaded { .. }
+                    | ServerError::ClocksDisagree
+                    | ServerError::DiskFull
+                    | ServerError::WalFailed { .. }
+                    | ServerError::Unreadable { .. }
+                    | ServerError::TooLate { .. }
+                    | ServerError::ShuttingDown
+                    | ServerError::TooManyConnections { .. }
+            ),
+            _ => false,
+        }
+    }
+
     pub(super) fn connection(node: &str, reason: impl Into<String>, sent: bool) -> Error {
         Error::Connection { node: node.to_owned(), reason: reason.into(), sent }
     }

@@ -2,17 +2,18 @@
 //! docs/concepts/linearizable.md specifies the writes, which all clients share.
 
 use std::future::pending;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{ServerError, WriteResult};
-use sloop_wire::types::{Key, OperationId};
+use sloop_wire::types::Key;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::client::Client;
-use super::error::{Error, Result, is_quorum_error};
+use super::error::{Error, Result};
 use super::operation::Operation;
 use super::writers::Writer;
 
@@ -27,6 +28,12 @@ const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A revision that no key has.
 const NO_REVISION: u64 = u64::MAX;
+
+/// The name of this machine, which tells an operator who holds a lock.
+static HOST: LazyLock<String> = LazyLock::new(|| {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").or_else(|_| std::env::var("HOSTNAME"));
+    name.as_deref().unwrap_or("unknown").trim().to_owned()
+});
 
 /// A lock that this client has acquired with [`Client::lock`]. A background task renews its lease.
 ///
@@ -71,7 +78,8 @@ impl Client {
     ///
     /// # Errors
     /// [`ServerError::WrongKeyKind`] if the key does not start with `=`, [`ServerError::Malformed`] if `ttl` is out of
-    /// range, and the errors of an [`Operation`] if a majority of the key's replicas stays unreachable.
+    /// range, and the errors of an [`Operation`] that are not [transient](Error::is_transient): the wait outlasts an
+    /// outage.
     pub async fn lock(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Lock> {
         Ok(self.lock_until(key, ttl, pending()).await?.expect("the wait is never cancelled"))
     }
@@ -79,7 +87,7 @@ impl Client {
     /// Works like [`Client::lock`], but returns `None` at once if the lock is taken.
     ///
     /// # Errors
-    /// As for [`Client::lock`].
+    /// As for [`Client::lock`], and also the transient errors.
     pub async fn try_lock(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<Lock>> {
         Holder::new(self, Key::new(key)?, ttl)?.start(false, pending()).await
     }
@@ -88,7 +96,8 @@ impl Client {
     /// pass [`tokio::time::sleep`].
     ///
     /// # Errors
-    /// As for [`Client::lock`], and [`Error::Deadline`] if leaving the queue takes more than 1 s.
+    /// As for [`Client::lock`]. If `cancel` completes during an outage, the error of the last attempt, or
+    /// [`Error::Deadline`] if leaving the queue takes more than 1 s.
     pub async fn lock_until(
         &self,
         key: impl AsRef<[u8]>,
@@ -152,12 +161,14 @@ struct Holder {
     /// Sends all writes, so that one with an unknown outcome cannot apply after a later one.
     writer: Writer,
     /// The key's value while this holder has the lock. It is unique to one attempt to acquire it.
-    value: OperationId,
+    value: String,
     /// The key's last known revision with that value. `None` if the key cannot have the value, and [`NO_REVISION`] if
     /// the outcome of the attempt is unknown.
     revision: Option<u64>,
     /// When the write that started the current lease was sent.
     leased_at: Instant,
+    /// The error that keeps this waiter from the lock, unless another holder does.
+    outage: Option<Error>,
 }
 
 impl Holder {
@@ -171,8 +182,16 @@ impl Holder {
             return Err(ServerError::Malformed { reason }.into());
         }
         let writer = client.shared.writers.take(&key);
-        let value = client.shared.ids.next();
-        Ok(Holder { client: client.clone(), key, ttl, writer, value, revision: None, leased_at: Instant::now() })
+        Ok(Holder {
+            client: client.clone(),
+            key,
+            ttl,
+            writer,
+            value: String::new(),
+            revision: None,
+            leased_at: Instant::now(),
+            outage: None,
+        })
     }
 
     /// Spawns the task, and waits until it has the lock or has given up. The task cleans up even if this is cancelled.
@@ -199,7 +218,8 @@ impl Holder {
                 () = hold => {}
                 _ = stopped => {}
             }
-            self.release().await
+            self.release().await?;
+            self.outage.map_or(Ok(()), Err)
         });
         tokio::select! {
             biased;
@@ -220,14 +240,16 @@ impl Holder {
         let client = self.client.clone();
         let mut permit = if waits { client.shared.lock_waiters.try_acquire().ok() } else { None };
         loop {
-            if let Some(token) = self.put_if_absent(permit.is_some()).await? {
-                // The lease has started at an unknown point of the wait.
-                if self.leased_at.elapsed() < self.renewal_interval() || self.renew().await? {
-                    return Ok(Some(token));
+            match self.attempt(permit.is_some()).await {
+                Err(error) if waits && error.is_transient() => {
+                    self.outage = Some(error);
+                    sleep(RETRY_DELAY).await;
                 }
-            }
-            if !waits {
-                return Ok(None);
+                Ok(None) if waits => {}
+                result => {
+                    self.outage = None;
+                    return result;
+                }
             }
             if permit.is_none() {
                 permit = timeout(RETRY_DELAY, client.shared.lock_waiters.acquire()).await.into_iter().flatten().next();
@@ -235,9 +257,28 @@ impl Holder {
         }
     }
 
-    /// Makes one attempt to acquire the lock, and returns the new revision if it succeeds.
+    /// Makes one attempt to acquire the lock, and returns its token if it succeeds.
+    async fn attempt(&mut self, waits: bool) -> Result<Option<u64>> {
+        if self.outage.is_some() {
+            // The failed attempt may have taken the lock, and this one would then wait for that lease to expire.
+            match self.release().await {
+                Ok(()) | Err(Error::LockLost { .. }) => self.revision = None,
+                Err(error) => return Err(error),
+            }
+            if !self.client.get(&self.key).await?.is_absent() {
+                self.outage = None;
+            }
+        }
+        let Some(token) = self.put_if_absent(waits).await? else { return Ok(None) };
+        // The lease has started at an unknown point of the wait.
+        let is_held = self.leased_at.elapsed() < self.renewal_interval() || self.renew().await?;
+        Ok(is_held.then_some(token))
+    }
+
+    /// Writes a new value if the key has none, and returns its revision.
     async fn put_if_absent(&mut self, waits: bool) -> Result<Option<u64>> {
-        self.value = self.client.shared.ids.next();
+        let id = self.client.shared.ids.next();
+        self.value = format!("host={} pid={} id={}", *HOST, std::process::id(), id.as_bytes().escape_ascii());
         self.revision = Some(NO_REVISION);
         self.leased_at = Instant::now();
         let put = if waits { self.put().if_absent().wait().deadline(MAX_TIMEOUT) } else { self.put().if_absent() };
@@ -252,8 +293,6 @@ impl Holder {
                 }
                 revision => revision,
             },
-            // The outage may have begun only at the end of the wait. If it lasts, the read fails.
-            Err(Error::Server(error)) if waits && is_quorum_error(&error) => self.read_revision().await?,
             Err(error) => {
                 self.revision = None;
                 return Err(error);

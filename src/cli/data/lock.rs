@@ -1,16 +1,16 @@
 //! `sloop lock`.
 
-use std::future::pending;
 use std::time::Duration;
 
 use argh::FromArgs;
 use sloop_client::{Client, Error, Key, ServerError};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::run::connect;
+use super::retry::RETRY_DELAY;
+use super::run::{client_config, explain_connect_error};
 use crate::command::{CliError, CommandOutput, block_on, print_stderr};
 use crate::format::key;
-use crate::options::{ClientArgs, parse_duration_arg};
+use crate::options::{ClientArgs, parse_duration_arg, tls_error};
 use crate::supervisor::{self, Signals, signal_exit_code};
 
 /// The exit code if the lock was lost while the command ran.
@@ -33,6 +33,13 @@ pub(crate) struct Lock {
     /// fail if the lock is not acquired within this time; 0s tries once (default: wait forever)
     #[argh(option)]
     timeout: Option<String>,
+    /// exit status if another client holds the lock until the timeout (default: 1)
+    #[argh(option, short = 'E', default = "1")]
+    conflict_exit_code: u8,
+    /// kill the command and its children if they still run this long after SIGINT, SIGQUIT or SIGTERM (default: keep
+    /// the lock and wait)
+    #[argh(option)]
+    kill_after: Option<String>,
 }
 
 impl Lock {
@@ -46,12 +53,24 @@ impl Lock {
             return Err(CliError::usage("the command is missing: use `sloop lock KEY -- COMMAND [ARGUMENT...]`"));
         }
         let ttl = parse_duration_arg("--ttl", &self.ttl)?;
-        let max_wait = self.timeout.as_ref().map(|text| parse_duration_arg("--timeout", text)).transpose()?;
+        let limit =
+            |option, text: Option<&str>| text.map_or(Ok(Duration::MAX), |text| parse_duration_arg(option, text));
+        let max_wait = limit("--timeout", self.timeout.as_deref())?;
+        let kill_after = limit("--kill-after", self.kill_after.as_deref())?;
         let code = block_on(async {
-            let client = connect(node).await?;
             let mut signals = Signals::listen()?;
-            let lock = acquire(&client, &key, ttl, max_wait, &mut signals).await?;
-            self.run_command(lock, ttl, &mut signals).await
+            let started = Instant::now();
+            let client = tokio::select! {
+                client = connect(node, max_wait) => client?,
+                signal = signals.next() => return Ok(signal_exit_code(signal.as_raw())),
+            };
+            let left = max_wait.saturating_sub(started.elapsed());
+            let Some(lock) = acquire(&client, &key, ttl, left, &mut signals).await? else {
+                let timed_out = if max_wait.is_zero() { "" } else { "timed out: " };
+                let message = format!("{timed_out}another client holds the lock {key}");
+                return Err(CliError { message, code: self.conflict_exit_code });
+            };
+            self.run_command(lock, ttl, kill_after, &mut signals).await
         })?;
         Err(CliError::silent(code))
     }
@@ -61,12 +80,13 @@ impl Lock {
         &self,
         lock: sloop_client::Lock,
         ttl: Duration,
+        kill_after: Duration,
         signals: &mut Signals,
     ) -> Result<u8, CliError> {
         // The lock counts as lost while a fifth of its lease remains, so the command is dead before the lease ends.
         let grace = ttl / 10;
         let environment = [("SLOOP_LOCK_KEY", self.key.clone()), ("SLOOP_LOCK_TOKEN", lock.token().to_string())];
-        let code = supervisor::run(&self.command, environment, signals, grace, lock.lost()).await;
+        let code = supervisor::run(&self.command, environment, signals, kill_after, grace, lock.lost()).await;
         let was_held = lock.is_held();
         // If no node responds, the lease expires anyway.
         let released = timeout(if was_held { ttl } else { grace }, lock.release()).await;
@@ -85,39 +105,52 @@ impl Lock {
     }
 }
 
-/// Waits for the lock, until the timeout or a signal.
+/// Connects to a node, and keeps trying for `max_wait` while none responds.
+async fn connect(node: &ClientArgs, max_wait: Duration) -> Result<Client, CliError> {
+    let config = client_config(node)?;
+    let started = Instant::now();
+    let mut is_reported = false;
+    loop {
+        let error = match config.clone().connect().await {
+            Ok(client) => return Ok(client),
+            Err(error) => error,
+        };
+        let left = max_wait.saturating_sub(started.elapsed());
+        let is_tls = matches!(&error, Error::Connection { node, reason, .. } if tls_error(node, reason).is_some());
+        if left.is_zero() || is_tls || !error.is_transient() {
+            return Err(explain_connect_error(error));
+        }
+        if !is_reported {
+            print_stderr(&format!("sloop: note: waiting for a node to respond: {error}"));
+            is_reported = true;
+        }
+        sleep(RETRY_DELAY.min(left)).await;
+    }
+}
+
+/// Waits for the lock, until the timeout or a signal. Returns `None` if another client still holds it.
 async fn acquire(
     client: &Client,
     key: &Key,
     ttl: Duration,
-    timeout: Option<Duration>,
+    timeout: Duration,
     signals: &mut Signals,
-) -> Result<sloop_client::Lock, CliError> {
+) -> Result<Option<sloop_client::Lock>, CliError> {
     let mut interruption = None;
-    let timed_out = async {
-        match timeout {
-            Some(timeout) => sleep(timeout).await,
-            None => pending().await,
-        }
-    };
-    let acquired = if timeout == Some(Duration::ZERO) {
+    let acquired = if timeout.is_zero() {
         client.try_lock(key, ttl).await
     } else {
         let cancel = async {
             tokio::select! {
                 signal = signals.next() => interruption = Some(signal),
-                () = timed_out => {}
+                () = sleep(timeout) => {}
             }
         };
         client.lock_until(key, ttl, cancel).await
     };
     match (acquired, interruption) {
         (_, Some(signal)) => Err(CliError::silent(signal_exit_code(signal.as_raw()))),
-        (Ok(Some(lock)), None) => Ok(lock),
-        (Ok(None), None) if timeout == Some(Duration::ZERO) => {
-            Err(CliError::negative(format!("another client holds the lock {key}")))
-        }
-        (Ok(None), None) => Err(CliError::negative(format!("timed out waiting for the lock {key}"))),
+        (Ok(lock), None) => Ok(lock),
         (Err(Error::Server(ServerError::Malformed { reason })), None) => {
             Err(CliError::usage(format!("--ttl: {reason}")))
         }

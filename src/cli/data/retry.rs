@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use sloop_client::{Error, Result, ServerError};
+use sloop_client::{Error, Result};
 use tokio::time::{Instant, sleep};
 
 /// How long a command waits for the cluster before it fails.
 const MAX_OUTAGE: Duration = Duration::from_secs(60);
 
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The retry state of one request. These retries are in addition to the client's own, which end at its deadline.
 #[derive(Default)]
@@ -20,7 +20,7 @@ impl Retries {
     /// Sleeps before the next attempt. Returns the error if it is permanent, or if the outage has lasted too long.
     pub(super) async fn wait(&mut self, error: Error) -> Result<()> {
         let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + MAX_OUTAGE);
-        if !is_transient(&error) || Instant::now() >= deadline {
+        if !error.is_transient() || Instant::now() >= deadline {
             return Err(error);
         }
         sleep(RETRY_DELAY).await;
@@ -36,25 +36,5 @@ pub(super) async fn with_retries<T, F: IntoFuture<Output = Result<T>>>(operation
             Err(error) => retries.wait(error).await?,
             done => return done,
         }
-    }
-}
-
-/// Returns whether a request that failed with this error may succeed later.
-fn is_transient(error: &Error) -> bool {
-    match error {
-        Error::Connection { .. } | Error::Deadline { .. } => true,
-        Error::Server(failure) => matches!(
-            failure,
-            ServerError::QuorumNotMet { .. }
-                | ServerError::NoMajority { .. }
-                | ServerError::Overloaded { .. }
-                | ServerError::DiskFull
-                | ServerError::WalFailed { .. }
-                | ServerError::Unreadable { .. }
-                | ServerError::TooLate { .. }
-                | ServerError::ShuttingDown
-                | ServerError::TooManyConnections { .. }
-        ),
-        _ => false,
     }
 }

@@ -33,14 +33,15 @@ pub(crate) fn run<F: Future<Output = Result<CommandResult, CliError>>>(
     node: ClientArgs,
     command: impl FnOnce(Client) -> F,
 ) -> Result<CommandOutput, CliError> {
-    let result = block_on(async { command(connect(&node).await?).await })?;
+    let result =
+        block_on(async { command(client_config(&node)?.connect().await.map_err(explain_connect_error)?).await })?;
     for note in &result.notes {
         print_stderr(&format!("sloop: note: {note}"));
     }
     result.output.or_fail(result.error)
 }
 
-pub(super) async fn connect(node: &ClientArgs) -> Result<Client, CliError> {
+pub(super) fn client_config(node: &ClientArgs) -> Result<ClientConfig, CliError> {
     let mut config = ClientConfig::new(node.addresses()?);
     if let Some(token) = token(node.token.clone())? {
         config.set_token(&token).map_err(CliError::usage)?;
@@ -51,11 +52,15 @@ pub(super) async fn connect(node: &ClientArgs) -> Result<Client, CliError> {
     if let Some(deadline) = &node.deadline {
         config.deadline = parse_duration_arg("--deadline", deadline)?;
     }
-    config.connect().await.map_err(|error| match error {
+    Ok(config)
+}
+
+pub(super) fn explain_connect_error(error: Error) -> CliError {
+    match error {
         Error::Connection { node, reason, .. } => connect_error(&node, reason),
         error @ Error::Server(ServerError::Unauthorized) => CliError::failure(format!("{error}; {TOKEN_HINT}")),
         other => other.into(),
-    })
+    }
 }
 
 /// Converts the error of a write to `key`, and adds what is known about a linearizable key.

@@ -126,3 +126,24 @@ async fn invalid_lock_is_rejected() {
     assert!(client.lock("=a", Duration::ZERO).await.unwrap_err().to_string().contains("at least 100ms"));
     assert!(client.lock("=a", Duration::MAX).await.unwrap_err().to_string().contains("100 years"));
 }
+
+#[tokio::test]
+async fn waiter_outlasts_an_outage_that_hides_its_acquisition() {
+    let (node, client) = start_node().await;
+    lose_outcome(&node).await;
+    for _ in 0..3 {
+        node.inject(Fault::Reject(ServerError::DiskFull)).await;
+    }
+    timeout(TIMEOUT, client.lock("=a", LONG_TTL)).await.unwrap().unwrap().release().await.unwrap();
+}
+
+#[tokio::test]
+async fn wait_that_ends_during_an_outage_fails() {
+    let (node, client) = start_node().await;
+    for _ in 0..50 {
+        node.inject(Fault::Reject(ServerError::DiskFull)).await;
+    }
+    let started = Instant::now();
+    assert!(client.lock_until("=a", LONG_TTL, sleep(TTL)).await.unwrap_err().is_transient());
+    assert!(started.elapsed() >= TTL);
+}

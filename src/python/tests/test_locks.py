@@ -1,5 +1,7 @@
 """The locks of both clients."""
 
+import os
+import socket
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -107,3 +109,20 @@ def test_closing_the_client_loses_the_lock(client, key):
     with pytest.raises(sloop.LockLost), client.lock(key, 0.5, on_lost=called.set) as lock:
         client.close()
         assert called.wait(LIMIT) and lock.lost.is_set()
+
+
+def test_waiter_outlasts_an_outage(client, key, monkeypatch):
+    execute = sloop._core.Core.execute
+    failures = [sloop.Unavailable("no node responds") for _ in range(5)]
+
+    async def lose_response(*arguments):
+        if len(failures) == 5:
+            await execute(*arguments)
+        if failures:
+            failures[-1].nothing_written = False
+            raise failures.pop()
+        return await execute(*arguments)
+
+    monkeypatch.setattr("sloop._core.Core.execute", lose_response)
+    with client.lock(key, LONG_TTL, blocking_timeout=LIMIT):
+        assert client.get(key).value.decode().startswith(f"host={socket.gethostname()} pid={os.getpid()} ")

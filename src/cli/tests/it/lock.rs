@@ -13,8 +13,8 @@ use crate::harness::{NodeBuilder, TestNode, eventually};
 const STUBBORN: &str = r#"sh -c 'trap "" TERM; echo $$; exec sleep 600' & wait"#;
 
 /// Starts a script under the lock `=job`, and returns the first line that it prints.
-fn start(node: &TestNode, ttl: &str, script: &str) -> (Child, String) {
-    let mut command = node.command(&["lock", "=job", "--ttl", ttl, "--", "sh", "-c", script]);
+fn start(node: &TestNode, options: &[&str], script: &str) -> (Child, String) {
+    let mut command = node.command(&[&["lock", "=job"], options, &["--", "sh", "-c", script]].concat());
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();
     BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
@@ -33,9 +33,11 @@ fn try_lock(node: &TestNode) -> Finished {
 #[test]
 fn command_runs_alone_with_an_increasing_token() {
     let node = NodeBuilder::new().start();
-    let (mut first, first_token) = start(&node, "1m", "echo $SLOOP_LOCK_TOKEN; read code; exit $code");
+    let (mut first, first_token) = start(&node, &["--ttl", "1m"], "echo $SLOOP_LOCK_TOKEN; read code; exit $code");
     try_lock(&node).expect_error(1, "another client holds the lock");
     node.run(&["lock", "=job", "--timeout", "50ms", "--", "true"]).expect_error(1, "timed out");
+    assert!(node.run(&["get", "=job"]).ok().contains(&format!(" pid={} ", first.id())));
+    node.run(&["lock", "=job", "--timeout", "0s", "-E", "75", "--", "true"]).expect_code(75);
 
     let mut second = node.command(&["lock", "=job", "--timeout", "30s", "--", "printenv", "SLOOP_LOCK_TOKEN"]);
     let second = second.stdout(Stdio::piped()).spawn().unwrap();
@@ -51,7 +53,7 @@ fn command_runs_alone_with_an_increasing_token() {
 #[test]
 fn signals_reach_the_command() {
     let node = NodeBuilder::new().start();
-    let (holder, _) = start(&node, "1m", "trap 'exit 9' TERM; sleep 600 & echo started; wait");
+    let (holder, _) = start(&node, &["--ttl", "1m"], "trap 'exit 9' TERM; sleep 600 & echo started; wait");
     kill_process(Pid::from_child(&holder), Signal::TERM).unwrap();
     Finished::wait(holder).expect_code(9);
     try_lock(&node).ok();
@@ -60,7 +62,7 @@ fn signals_reach_the_command() {
 #[test]
 fn killing_sloop_kills_the_command() {
     let node = NodeBuilder::new().start();
-    let (mut holder, pid) = start(&node, "5s", STUBBORN);
+    let (mut holder, pid) = start(&node, &["--ttl", "5s"], STUBBORN);
     holder.kill().unwrap();
     holder.wait().unwrap();
     eventually("the command's child is killed", || !is_running(&pid));
@@ -69,7 +71,7 @@ fn killing_sloop_kills_the_command() {
 #[test]
 fn losing_the_lease_kills_the_command() {
     let node = NodeBuilder::new().start();
-    let (holder, pid) = start(&node, "3s", STUBBORN);
+    let (holder, pid) = start(&node, &["--ttl", "3s"], STUBBORN);
     node.kill();
     Finished::wait(holder).expect_error(4, "lost the lock \"=job\"");
     assert!(!is_running(&pid));
@@ -78,7 +80,7 @@ fn losing_the_lease_kills_the_command() {
 #[test]
 fn release_notices_a_broken_lock() {
     let node = NodeBuilder::new().start();
-    let (mut holder, _) = start(&node, "1h", "echo started; read line");
+    let (mut holder, _) = start(&node, &["--ttl", "1h"], "echo started; read line");
     node.run(&["put", "=job", "other"]).ok();
     writeln!(holder.stdin.as_mut().unwrap()).unwrap();
     Finished::wait(holder).expect_error(4, "lost the lock \"=job\"");
@@ -90,4 +92,45 @@ fn usage_errors_need_no_node() {
     sloop(&["lock", "job", "--", "true"]).run().expect_error(2, "use \"=job\"");
     sloop(&["lock", "=job"]).run().expect_error(2, "the command is missing");
     sloop(&["lock", "=job", "--ttl", "10", "--", "true"]).run().expect_error(2, "--ttl 10");
+}
+
+#[test]
+fn children_may_take_their_time_to_stop_while_the_lease_lasts() {
+    let node = NodeBuilder::new().start();
+    let (holder, pid) = start(&node, &["--ttl", "3s"], STUBBORN);
+    kill_process(Pid::from_child(&holder), Signal::TERM).unwrap();
+    let revision = || node.run(&["get", "=job", "--revision"]).ok();
+    for _ in 0..2 {
+        let before = revision();
+        eventually("the lease is renewed", || revision() != before);
+        assert!(is_running(&pid));
+    }
+    node.kill();
+    Finished::wait(holder).expect_code(4);
+    assert!(!is_running(&pid));
+}
+
+#[test]
+fn kill_after_limits_the_time_to_stop() {
+    let node = NodeBuilder::new().start();
+    let (holder, pid) = start(&node, &["--ttl", "1h", "--kill-after", "50ms"], STUBBORN);
+    kill_process(Pid::from_child(&holder), Signal::TERM).unwrap();
+    Finished::wait(holder).expect_code(137);
+    assert!(!is_running(&pid));
+    try_lock(&node).ok();
+}
+
+#[test]
+fn waiter_may_start_before_the_cluster() {
+    let builder = NodeBuilder::new();
+    // No other test uses this address, so the port stays free.
+    let node = builder.start_with(&["--listen", "127.0.0.77:0"]);
+    let address = node.addr.to_string();
+    node.kill();
+    let lock = |timeout| sloop(&["lock", "=job", "--addr", &address, "--timeout", timeout, "--", "true"]);
+    lock("50ms").run().expect_error(5, "no node responds");
+    let mut waiter = lock("1m").stderr(Stdio::piped()).spawn().unwrap();
+    BufReader::new(waiter.stderr.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
+    let _node = builder.start_with(&["--listen", &address]);
+    Finished::wait(waiter).ok();
 }

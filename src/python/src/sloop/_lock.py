@@ -3,6 +3,7 @@
 import contextlib
 import math
 import os
+import socket
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -55,7 +56,9 @@ class _Claim:
 
     async def put_if_absent(self, wait: float, timeout: float) -> int:
         """Makes one attempt to acquire the lock. Returns the fencing token, or 0 if the attempt has failed."""
-        self.value = os.urandom(16).hex().encode()
+        # An attempt that an outage has interrupted may have taken the lock.
+        await self._delete_own_value(timeout)
+        self.value = f"host={socket.gethostname()} pid={os.getpid()} id={os.urandom(16).hex()}".encode()
         self.revision = NO_REVISION
         self.leased_at = monotonic()
         waits = wait >= MIN_WAIT
@@ -71,10 +74,7 @@ class _Claim:
                     raise
             else:
                 self.revision = 0
-                if waits and error.retryable:
-                    # The outage may have started only at the end of the wait. If it lasts, this read fails.
-                    await self._read_revision(timeout)
-                elif not isinstance(error, PreconditionFailed):
+                if not isinstance(error, PreconditionFailed):
                     raise
         token = self.revision
         # The lease has started at an unknown point of the wait.
@@ -98,12 +98,15 @@ class _Claim:
     async def give_back(self, timeout: float) -> bool:
         """Deletes the key if it has our value, and returns whether it had. This ends the claim."""
         try:
-            while self.revision:
-                if await self._delete(timeout):
-                    return True
-            return False
+            return await self._delete_own_value(timeout)
         finally:
             self.core.writers.give_back(self.key, self.writer)
+
+    async def _delete_own_value(self, timeout: float) -> bool:
+        while self.revision:
+            if await self._delete(timeout):
+                return True
+        return False
 
     async def _delete(self, timeout: float) -> bool:
         """Deletes our last known revision, or else finds out the current one.
@@ -282,7 +285,14 @@ class BaseLock(Generic[E]):
             while True:
                 left = give_up_at - monotonic()
                 timeout = min(core.timeout, max(left, WITHDRAWAL_TIMEOUT)) if wait else core.timeout
-                if token := await claim.put_if_absent(min(left, MAX_DEADLINE), timeout):
+                try:
+                    token = await claim.put_if_absent(min(left, MAX_DEADLINE), timeout)
+                except Error as error:
+                    if not error.retryable or monotonic() >= give_up_at:
+                        raise
+                    await core.backend.sleep(RETRY_DELAY)
+                    continue
+                if token:
                     if monotonic() >= claim.held_until:
                         raise LockLost(f"lost the lock {self.key!r} while acquiring it: use a ttl above {self.ttl:g} s")
                     if self.lost.is_set():

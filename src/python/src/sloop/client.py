@@ -230,7 +230,7 @@ class Lock(BaseLock[threading.Event]):
         """Waits for the lock, in turn with other waiters.
 
         Returns False if it is still taken after `blocking_timeout`, or at once without `blocking`. Raises an `Error` if
-        a majority of the key's replicas stays unreachable, and `LockLost` if their response takes most of the `ttl`.
+        the wait ends during an outage, and `LockLost` if the response takes most of the `ttl`.
         """
         return run(self._acquire(blocking, blocking_timeout))
 

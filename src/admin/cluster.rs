@@ -116,6 +116,8 @@ pub struct MemberStatus {
     pub address: String,
     /// Address of the HTTP API.
     pub http: String,
+    /// The version of sloop that the node runs, or null if it did not respond.
+    pub version: Option<String>,
     pub state: MemberState,
     pub liveness: Liveness,
     /// Whether the node passes its readiness check, or null if unknown.
@@ -225,6 +227,8 @@ pub struct MemberStats {
     pub bytes: Option<u64>,
     /// Size of the LSM tree on disk, in bytes.
     pub disk_bytes: Option<u64>,
+    /// Free space on the data disk beyond the reserve, in bytes. At 0, the node rejects puts.
+    pub writable_bytes: Option<u64>,
     /// Size of the write-ahead log records that have not been flushed to the LSM tree, in bytes.
     pub wal_bytes: Option<u64>,
     /// Number of hints awaiting delivery.

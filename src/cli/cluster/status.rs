@@ -46,7 +46,7 @@ fn render(cluster: &ClusterStatus) -> CommandOutput {
     output.line(&summary(cluster));
     let has_certificates = cluster.nodes.iter().any(|node| node.stats.certificate_left_ms.is_some());
     let mut columns = vec!["NAME", "UP", "STATE", "READY", "ZONE", "WEIGHT", "SHARE", "KEYS", "DELETED", "BYTES"];
-    columns.extend(["HINTS", "IN SYNC", "OUT OF SYNC SINCE"]);
+    columns.extend(["FREE", "HINTS", "IN SYNC", "OUT OF SYNC SINCE", "VERSION"]);
     if has_certificates {
         columns.push("CERTIFICATE EXPIRES");
     }
@@ -86,9 +86,11 @@ fn row(node: &MemberStatus, has_certificates: bool, has_distant_nodes: bool) -> 
         number(stats.keys),
         number(stats.tombstones),
         format_or_unknown(stats.bytes, bytes),
+        format_or_unknown(stats.writable_bytes, bytes),
         number(stats.hints),
         ago(stats.in_sync_age_ms, "not yet"),
         ago(stats.out_of_sync_ms, "-"),
+        node.version.as_deref().unwrap_or("?").to_owned(),
     ];
     if has_certificates {
         row.push(match stats.certificate_left_ms {
@@ -242,7 +244,7 @@ pub(crate) mod tests {
         json!({"name": name, "address": "10.0.0.1:7600", "http": "10.0.0.1:7601", "state": state, "liveness": liveness,
                "zone": "", "weight": 1, "partitions": 512, "share": 0.5, "cores": 1, "keys": 12, "bytes": 3_145_728,
                "tombstones": 2, "hints": 0, "inSyncAgeMs": 4_321, "startCount": 1, "holdsData": false,
-               "ready": true, "problems": []})
+               "writableBytes": 1 << 30, "version": "1.2.3", "ready": true, "problems": []})
     }
 
     pub(crate) fn cluster(nodes: &[Json]) -> ClusterStatus {
@@ -262,12 +264,12 @@ pub(crate) mod tests {
         assert_eq!(
             String::from_utf8(text).unwrap(),
             "cluster c1, layout 3: N 3, R 2, W 2, 1024 partitions\n\
-             NAME    UP  STATE   READY  ZONE  WEIGHT  SHARE   KEYS  DELETED  BYTES    HINTS  IN SYNC    \
-             OUT OF SYNC SINCE  ADDRESS\n\
-             n1      up  member  yes    -     1       50.0 %  12    2        3.0 MiB  0      4.3 s ago  \
-             -                  10.0.0.1:7600\n\
-             node-2  up  member  yes    -     1       50.0 %  12    2        3.0 MiB  0      4.3 s ago  \
-             -                  10.0.0.1:7600\n"
+             NAME    UP  STATE   READY  ZONE  WEIGHT  SHARE   KEYS  DELETED  BYTES    FREE     HINTS  IN SYNC    \
+             OUT OF SYNC SINCE  VERSION  ADDRESS\n\
+             n1      up  member  yes    -     1       50.0 %  12    2        3.0 MiB  1.0 GiB  0      4.3 s ago  \
+             -                  1.2.3    10.0.0.1:7600\n\
+             node-2  up  member  yes    -     1       50.0 %  12    2        3.0 MiB  1.0 GiB  0      4.3 s ago  \
+             -                  1.2.3    10.0.0.1:7600\n"
         );
     }
 

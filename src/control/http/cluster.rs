@@ -110,6 +110,7 @@ pub(super) fn cluster_status(
             name: member.name.to_string(),
             address: member.address.to_string(),
             http: member.http.to_string(),
+            version: stats.map(|stats| stats.version.clone()),
             state,
             liveness: member.liveness.into(),
             ready,

@@ -38,6 +38,8 @@ pub(super) struct NodeStats {
     name: String,
     /// Cluster ID, in hexadecimal.
     cluster: String,
+    /// The version of sloop that the node runs.
+    pub(super) version: String,
     #[serde(flatten)]
     pub(super) stats: MemberStats,
     /// Conditions that make the node unready or degrade it.
@@ -83,6 +85,7 @@ async fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
         tombstones: Some(status.tombstones),
         bytes: Some(status.bytes),
         disk_bytes: Some(status.disk_bytes),
+        writable_bytes: Some(status.writable_bytes),
         wal_bytes: Some(status.wal_bytes),
         hints: Some(status.hints),
         unowned_partitions: Some(status.unowned_partitions),
@@ -102,6 +105,7 @@ async fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
     NodeStats {
         name: node.name.to_string(),
         cluster: node.cluster.to_string(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         stats,
         problems: readiness::problems(node).iter().map(Problem::json).collect(),
         activity: since.map(|since| RecentActivity::new(node, since)),

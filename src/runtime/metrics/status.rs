@@ -26,6 +26,8 @@ pub struct NodeStatus {
     pub bytes: u64,
     /// Size of the LSM tree on disk.
     pub disk_bytes: u64,
+    /// Free disk space that puts may use.
+    pub writable_bytes: u64,
     /// Size of the WAL records that have not been flushed to the LSM tree.
     pub wal_bytes: u64,
     /// Number of hints awaiting delivery.
@@ -99,6 +101,7 @@ impl NodeStatus {
             tombstones: self.tombstones + other.tombstones,
             bytes: self.bytes + other.bytes,
             disk_bytes: self.disk_bytes + other.disk_bytes,
+            writable_bytes: self.writable_bytes + other.writable_bytes,
             wal_bytes: self.wal_bytes + other.wal_bytes,
             hints: self.hints + other.hints,
             unowned_partitions: self.unowned_partitions + other.unowned_partitions,

@@ -251,7 +251,11 @@ impl Node {
     /// Returns a function that reads the node's status, including the size of the LSM tree on disk.
     pub fn status_reader(&self) -> impl Fn() -> NodeStatus + Send + Sync + use<> {
         let (lsm, status) = (self.lsm.clone(), Arc::clone(&self.status));
-        move || NodeStatus { disk_bytes: lsm.size().bytes_on_disk, ..status.sum() }
+        move || NodeStatus {
+            disk_bytes: lsm.size().bytes_on_disk,
+            writable_bytes: lsm.space().headroom(),
+            ..status.sum()
+        }
     }
 
     /// Returns a function that reads the statistics of the LSM trees. It may block.

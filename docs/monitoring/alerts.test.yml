@@ -12,43 +12,34 @@ tests:
       - {series: 'up{job="sloop", instance="n1"}', values: "1x4500"}
       - {series: 'up{job="sloop", instance="n2"}', values: "0x4500"}
       - {series: 'sloop_members{job="sloop", liveness="down"}', values: "0x4500"}
-      - {series: 'sloop_quorum_failures_total{job="sloop"}', values: "7x4500"}
-      - {series: 'sloop_operation_duration_seconds_bucket{job="sloop", kind="get", le="0.02"}', values: "0+600x4500"}
-      - {series: 'sloop_operation_duration_seconds_bucket{job="sloop", kind="get", le="+Inf"}', values: "0+600x4500"}
-      - {series: 'sloop_operations_total{job="sloop", outcome="overloaded"}', values: "40x4500"}
       - {series: 'sloop_deadlines_total{job="sloop", class="tight", outcome="met"}', values: "0+9999x4500"}
       - {series: 'sloop_deadlines_total{job="sloop", class="tight", outcome="missed"}', values: "0+1x4500"}
       - {series: 'sloop_hedges_denied_total{job="sloop", cause="budget"}', values: "9x4500"}
       - {series: 'sloop_core_saturated{job="sloop", core="0"}', values: "0 0 0 1 0 0 0x4494"}
-      - {series: 'sloop_wal_failures_total{job="sloop"}', values: "0x4500"}
-      - {series: 'sloop_flush_failures_total{job="sloop"}', values: "3x4500"}
-      - {series: 'sloop_store_corrupt{job="sloop"}', values: "0x4500"}
       - {series: 'sloop_store_rebuilds_total{job="sloop"}', values: "0x4500"}
-      - {series: 'sloop_compaction_backpressure{job="sloop"}', values: "0.9x10 0.1x4489"}
-      - {series: 'sloop_compaction_debt_bytes{job="sloop"}', values: "9000x4500"}
       - {series: 'sloop_flush_stall_seconds_total{job="sloop"}', values: "30x4500"}
       - {series: 'sloop_flush_written_bytes_total{job="sloop"}', values: "0+600000000x4500"}
       - {series: 'sloop_compaction_written_bytes_total{job="sloop"}', values: "0+6000000000x4500"}
       - {series: 'sloop_lsm_disk_bytes{job="sloop"}', values: "60x60 44x4439"}
       - {series: 'sloop_bytes{job="sloop", core="0"}', values: "20x4500"}
-      - {series: 'sloop_data_disk_writable_bytes{job="sloop"}', values: "21x4500"}
       - {series: 'sloop_data_disk_size_bytes{job="sloop"}', values: "100x4500"}
-      - {series: 'sloop_layout_number{job="sloop", instance="n1"}', values: "2x4500"}
-      - {series: 'sloop_layout_number{job="sloop", instance="n2"}', values: "2x4500"}
-      - {series: 'sloop_certificate_expiry_timestamp_seconds{job="sloop"}', values: "9000000x4500"}
       - {series: 'sloop_config_last_reload_successful{job="sloop"}', values: "1x4500"}
-      - {series: 'sloop_clock_offset_seconds{job="sloop", peer="n2"}', values: "-0.9x4500"}
-      - {series: 'sloop_out_of_sync_seconds{job="sloop"}', values: "40x4500"}
-      - {series: 'sloop_in_sync_age_seconds{job="sloop"}', values: "9x4500"}
       - {series: 'sloop_replication_lag_seconds{job="sloop", region="eu"}', values: "+Inf 5x4499"}
       - {series: 'sloop_hints{job="sloop"}', values: "50x10 0x4489"}
-      - {series: 'sloop_paxos_partitions_recovering{job="sloop", core="0"}', values: "512x10 0x4489"}
       - {series: 'sloop_layout_change_step{job="sloop"}', values: "2x30 0x4469"}
       - {series: 'sloop_transfer_bytes_total{job="sloop"}', values: "0+900x30 27000x4469"}
       - {series: 'sloop_cleanup_partitions{job="sloop"}', values: "9x50 0x4449"}
       - {series: 'sloop_tombstone_collection_lag_seconds{job="sloop", core="0"}', values: "0+60x30 10x4469"}
       - {series: 'sloop_core_stalls_total{job="sloop", core="0"}', values: "0+1x4500"}
       - {series: 'sloop_log_lines_lost_total{job="sloop"}', values: "5x4500"}
+      - series: 'sloop_partitions_lost{job="sloop"}'
+        values: "1 0x4499"
+      - series: 'sloop_partitions_without_quorum{job="sloop", kind="read"}'
+        values: "1 0x4499"
+      - series: 'sloop_partitions_under_replicated{job="sloop"}'
+        values: "1 0x4499"
+      - series: 'sloop_health_finding{job="sloop", finding="node_down", level="warning", member="n2"}'
+        values: "1 0x4499"
     promql_expr_test:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 5m, exp_samples: []}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: []}
@@ -68,37 +59,66 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'sloop_members{job="sloop", liveness="down"}', values: "1x10"}
+      - series: 'sloop_partitions_lost{job="sloop"}'
+        values: "0 1x20"
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 3m
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="SloopPartitionsLost"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - series: 'sloop_partitions_without_quorum{job="sloop", kind="read"}'
+        values: "0 1x20"
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="SloopPartitionsUnavailable"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - series: 'sloop_partitions_under_replicated{job="sloop"}'
+        values: "0 1x20"
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="SloopPartitionsUnderReplicated"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - series: 'sloop_health_finding{job="sloop", finding="node_down", level="warning", member="n2"}'
+        values: "0 1x20"
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
         exp_samples: [{labels: '{alertname="SloopNodeDown"}', value: 1}]
 
   - interval: 1m
     input_series:
-      - {series: 'sloop_quorum_failures_total{job="sloop"}', values: "0+30x10"}
+      - series: 'sloop_health_finding{job="sloop", finding="disk_stalled", level="critical", member="n2"}'
+        values: "0 1x20"
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 5m
-        exp_samples: [{labels: '{alertname="SloopRequestsFail"}', value: 1}]
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="SloopNodeCritical"}', value: 1}]
 
   - interval: 1m
     input_series:
-      - {series: 'sloop_operation_duration_seconds_bucket{job="sloop", kind="put", le="0.5"}', values: "0+90x30"}
-      - {series: 'sloop_operation_duration_seconds_bucket{job="sloop", kind="put", le="1"}', values: "0+100x30"}
-      - {series: 'sloop_operation_duration_seconds_bucket{job="sloop", kind="put", le="+Inf"}', values: "0+100x30"}
+      - series: 'sloop_health_finding{job="sloop", finding="disk_low", level="warning", member="n2"}'
+        values: "0 1x20"
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 20m
-        exp_samples: [{labels: '{alertname="SloopRequestsSlow"}', value: 1}]
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="SloopNodeWarning"}', value: 1}]
 
   - interval: 1m
     input_series:
-      - {series: 'sloop_operations_total{job="sloop", outcome="overloaded"}', values: "0+30x10"}
+      - series: 'sloop_store_rebuilds_total{job="sloop"}'
+        values: "0 1x20"
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 5m
-        exp_samples: [{labels: '{alertname="SloopOverloaded"}', value: 1}]
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="SloopStoreRebuilt"}', value: 1}]
 
   - interval: 1m
     input_series:
@@ -132,93 +152,11 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'sloop_wal_failures_total{job="sloop"}', values: "0 1x10"}
-    promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 1m
-        exp_samples: [{labels: '{alertname="SloopLogFailed"}', value: 1}]
-
-  - interval: 1m
-    input_series:
-      - {series: 'sloop_flush_failures_total{job="sloop"}', values: "3 3 4x10"}
-    promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 3m
-        exp_samples: [{labels: '{alertname="SloopStoreFails"}', value: 1}]
-
-  - interval: 1m
-    input_series:
-      - {series: 'sloop_store_rebuilds_total{job="sloop"}', values: "0 1x10"}
-    promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 5m
-        exp_samples: [{labels: '{alertname="SloopStoreCorrupt"}', value: 1}]
-
-  - interval: 1m
-    input_series:
-      - {series: 'sloop_store_corrupt{job="sloop"}', values: "1x10"}
-    promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 1m
-        exp_samples: [{labels: '{alertname="SloopStoreCorrupt"}', value: 1}]
-
-  - interval: 1m
-    input_series:
-      - {series: 'sloop_data_disk_writable_bytes{job="sloop"}', values: "19x10"}
-      - {series: 'sloop_data_disk_size_bytes{job="sloop"}', values: "100x10"}
-    promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 7m
-        exp_samples: [{labels: '{alertname="SloopDiskNearlyFull"}', value: 1}]
-
-  - interval: 1m
-    input_series:
-      - {series: 'sloop_layout_number{job="sloop", instance="n1"}', values: "3x10"}
-      - {series: 'sloop_layout_number{job="sloop", instance="n2"}', values: "2x10"}
-    promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 3m
-        exp_samples: [{labels: '{alertname="SloopNodesDisagree"}', value: 1}]
-
-  - interval: 1m
-    input_series:
-      - {series: 'sloop_certificate_expiry_timestamp_seconds{job="sloop", instance="n1"}', values: "1200000x10"}
-    promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 7m
-        exp_samples: [{labels: '{alertname="SloopCertificateExpires"}', value: 1}]
-
-  - interval: 1m
-    input_series:
       - {series: 'sloop_config_last_reload_successful{job="sloop"}', values: "0x10"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 7m
         exp_samples: [{labels: '{alertname="SloopReloadFailed"}', value: 1}]
-
-  - interval: 1m
-    input_series:
-      - {series: 'sloop_clock_offset_seconds{job="sloop", peer="n2"}', values: "-1.2x10"}
-    promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 7m
-        exp_samples: [{labels: '{alertname="SloopClocksDiffer"}', value: 1}]
-
-  - interval: 1m
-    input_series:
-      - {series: 'sloop_out_of_sync_seconds{job="sloop"}', values: "70+60x10"}
-    promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 7m
-        exp_samples: [{labels: '{alertname="SloopOutOfSync"}', value: 1}]
-
-  - interval: 1m
-    input_series:
-      - {series: 'sloop_in_sync_age_seconds{job="sloop"}', values: "310+60x10"}
-    promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 7m
-        exp_samples: [{labels: '{alertname="SloopNotProvenInSync"}', value: 1}]
 
   - interval: 1m
     input_series:
@@ -246,14 +184,6 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 40m
         exp_samples: [{labels: '{alertname="SloopChangeStuck"}', value: 1}]
-
-  - interval: 1m
-    input_series:
-      - {series: 'sloop_paxos_partitions_recovering{job="sloop", core="0"}', values: "512 3x30"}
-    promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 20m
-        exp_samples: [{labels: '{alertname="SloopPaxosRecoveryStuck"}', value: 1}]
 
   - interval: 1m
     input_series:
@@ -287,15 +217,6 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 3m
         exp_samples: [{labels: '{alertname="SloopLogLinesLost"}', value: 1}]
-
-  - interval: 1m
-    input_series:
-      - {series: 'sloop_compaction_backpressure{job="sloop"}', values: "0.4x30"}
-      - {series: 'sloop_compaction_debt_bytes{job="sloop"}', values: "9000x30"}
-    promql_expr_test:
-      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
-        eval_time: 20m
-        exp_samples: [{labels: '{alertname="SloopCompactionBehind", job="sloop"}', value: 1}]
 
   - interval: 1m
     input_series:

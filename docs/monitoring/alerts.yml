@@ -12,31 +12,48 @@ groups:
         labels: {severity: page}
         annotations: {summary: "No node in the cluster is reachable."}
 
+      - alert: SloopPartitionsLost
+        expr: min by (job) (sloop_partitions_lost) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations: {summary: "{{ $value }} partitions have no readable replica."}
+
+      - alert: SloopPartitionsUnavailable
+        expr: max by (job, kind) (sloop_partitions_without_quorum) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations: {summary: "{{ $value }} partitions have no quorum for a {{ $labels.kind }}."}
+
+      - alert: SloopPartitionsUnderReplicated
+        expr: max by (job) (sloop_partitions_under_replicated) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $value }} partitions have too few working replicas."}
+
       - alert: SloopNodeDown
-        expr: max by (job) (sloop_members{liveness="down"}) > 0
+        expr: max by (job, member) (sloop_health_finding{finding="node_down"}) > 0
         for: 1m
         labels: {severity: page}
-        annotations: {summary: "{{ $value }} node(s) are down."}
+        annotations: {summary: "{{ $labels.member }} is down."}
 
-      - alert: SloopRequestsFail
-        expr: sum by (job) (rate(sloop_quorum_failures_total[1m])) > 0
+      - alert: SloopNodeCritical
+        expr: max by (job, member, finding) (sloop_health_finding{level="critical", member!=""}) > 0
         for: 1m
         labels: {severity: page}
-        annotations: {summary: "{{ $value | humanize }} requests per second are failing to reach a quorum."}
+        annotations: {summary: "{{ $labels.member }} has the finding {{ $labels.finding }}: see `sloop cluster status`."}
 
-      - alert: SloopRequestsSlow
+      - alert: SloopNodeWarning
         expr: >
-          histogram_quantile(0.99, sum by (job, kind, le)
-          (rate(sloop_operation_duration_seconds_bucket{kind=~"get|put|delete"}[5m]))) > 0.5
+          max by (job, member, finding) (sloop_health_finding{level="warning", member!="", finding!="node_down"}) > 0
         for: 10m
         labels: {severity: ticket}
-        annotations: {summary: "p99 latency of {{ $labels.kind }} requests is {{ $value | humanizeDuration }}."}
+        annotations: {summary: "{{ $labels.member }} has the finding {{ $labels.finding }}: see `sloop cluster status`."}
 
-      - alert: SloopOverloaded
-        expr: sum by (job, instance) (rate(sloop_operations_total{outcome="overloaded"}[1m])) > 0
-        for: 1m
-        labels: {severity: page}
-        annotations: {summary: "{{ $labels.instance }} is rejecting {{ $value | humanize }} requests per second."}
+      # The rules above present the health that the nodes decide. Those below watch trends in other metrics.
+      - alert: SloopStoreRebuilt
+        expr: increase(sloop_store_rebuilds_total[1d]) > 0
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $labels.instance }} has repaired corrupt data. Check its disk."}
 
       - alert: SloopDeadlinesMissed
         expr: >
@@ -57,29 +74,6 @@ groups:
         for: 1m
         labels: {severity: ticket}
         annotations: {summary: "Core {{ $labels.core }} on {{ $labels.instance }} is saturated."}
-
-      - alert: SloopLogFailed
-        expr: sum by (job, instance) (sloop_wal_failures_total) > 0
-        labels: {severity: page}
-        annotations: {summary: "A core on {{ $labels.instance }} rejects writes: its write-ahead log failed."}
-
-      - alert: SloopStoreFails
-        expr: >-
-          sum by (job, instance) (increase(sloop_flush_failures_total[5m])) > 0
-          or min by (job, instance) (sloop_data_disk_writable_bytes) == 0
-        labels: {severity: page}
-        annotations: {summary: "The data disk of {{ $labels.instance }} is full or failing."}
-
-      - alert: SloopStoreCorrupt
-        expr: sloop_store_corrupt > 0 or increase(sloop_store_rebuilds_total[1d]) > 0
-        labels: {severity: ticket}
-        annotations: {summary: "{{ $labels.instance }} has found corrupt data. Check its disk and `sloop cluster scrub`."}
-
-      - alert: SloopCompactionBehind
-        expr: avg_over_time(sloop_compaction_backpressure[5m]) > 0.25 and sloop_compaction_debt_bytes > 0
-        for: 15m
-        labels: {severity: ticket}
-        annotations: {summary: "Compaction debt is slowing down writes on {{ $labels.instance }}."}
 
       - alert: SloopFlushesStall
         expr: increase(sloop_flush_stall_seconds_total[5m]) > 5
@@ -103,46 +97,10 @@ groups:
         labels: {severity: ticket}
         annotations: {summary: "The store on {{ $labels.instance }} takes more than twice the space of its live data."}
 
-      - alert: SloopDiskNearlyFull
-        expr: sloop_data_disk_writable_bytes / sloop_data_disk_size_bytes < 0.2
-        for: 5m
-        labels: {severity: ticket}
-        annotations:
-          summary: "Only {{ $value | humanizePercentage }} of the disk on {{ $labels.instance }} is available for puts."
-
-      - alert: SloopNodesDisagree
-        expr: max by (job) (sloop_layout_number) != min by (job) (sloop_layout_number)
-        for: 1m
-        labels: {severity: page}
-        annotations: {summary: "Some nodes have not received layout {{ $value }}."}
-
-      - alert: SloopCertificateExpires
-        expr: min by (job, instance) (sloop_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
-        labels: {severity: ticket}
-        annotations: {summary: "A certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."}
-
       - alert: SloopReloadFailed
         expr: sloop_config_last_reload_successful == 0
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.instance }} failed to reload and is using its previous configuration."}
-
-      - alert: SloopClocksDiffer
-        expr: max by (job, peer) (abs(sloop_clock_offset_seconds)) > 1
-        for: 5m
-        labels: {severity: ticket}
-        annotations: {summary: "The clock on {{ $labels.peer }} is off by {{ $value | humanizeDuration }}."}
-
-      - alert: SloopOutOfSync
-        expr: max by (job, instance) (sloop_out_of_sync_seconds) > 60
-        for: 5m
-        labels: {severity: ticket}
-        annotations: {summary: "{{ $labels.instance }} has been out of sync for {{ $value | humanizeDuration }}."}
-
-      - alert: SloopNotProvenInSync
-        expr: max by (job, instance) (sloop_in_sync_age_seconds) > 300
-        for: 5m
-        labels: {severity: ticket}
-        annotations: {summary: "{{ $labels.instance }} was last confirmed in sync {{ $value | humanizeDuration }} ago."}
 
       - alert: SloopRegionLags
         expr: max by (job, region) (sloop_replication_lag_seconds) > 60
@@ -157,12 +115,6 @@ groups:
         for: 15m
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.instance }} cannot deliver {{ $value }} hints, although all nodes are up."}
-
-      - alert: SloopPaxosRecoveryStuck
-        expr: sum by (job, instance) (sloop_paxos_partitions_recovering) > 0
-        for: 15m
-        labels: {severity: ticket}
-        annotations: {summary: "{{ $labels.instance }} does not vote on linearizable keys in {{ $value }} partitions."}
 
       - alert: SloopChangeStuck
         expr: >

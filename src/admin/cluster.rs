@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::{membership, ring};
 
+use crate::health::ClusterHealth;
 use crate::quorum::DefaultQuorum;
 
 /// The cluster as seen by the responding node.
@@ -19,6 +20,7 @@ pub struct ClusterStatus {
     /// Name of the responding node.
     #[serde(rename = "self")]
     pub local_node: String,
+    pub health: ClusterHealth,
     /// All nodes, sorted by name.
     pub nodes: Vec<MemberStatus>,
 }
@@ -27,11 +29,6 @@ impl ClusterStatus {
     /// Returns the node with this name.
     pub fn node(&self, name: &str) -> Option<&MemberStatus> {
         self.nodes.iter().find(|node| node.name == name)
-    }
-
-    /// Returns the nodes that are in `state`.
-    pub fn nodes_in(&self, state: MemberState) -> impl Iterator<Item = &MemberStatus> {
-        self.nodes.iter().filter(move |node| node.state == state)
     }
 }
 
@@ -122,8 +119,6 @@ pub struct MemberStatus {
     pub liveness: Liveness,
     /// Whether the node passes its readiness check, or null if unknown.
     pub ready: Option<bool>,
-    /// Conditions that make the node unready or degrade it.
-    pub problems: Vec<Problem>,
     /// Failure domain, such as a rack or an availability zone.
     pub zone: String,
     /// Capacity relative to the other nodes, which determines the node's share of the data.
@@ -198,20 +193,6 @@ impl From<ring::Liveness> for Liveness {
             ring::Liveness::Down => Liveness::Down,
         }
     }
-}
-
-/// A condition that makes a node unready or degrades it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Problem {
-    /// Stable identifier, such as `disk_full`.
-    pub name: String,
-    /// Human-readable description.
-    pub message: String,
-    /// Recommended action.
-    pub advice: String,
-    /// Whether the problem fails the readiness check.
-    pub blocking: bool,
 }
 
 /// Statistics that a node reports about itself. All are null if it did not respond.

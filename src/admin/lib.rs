@@ -7,6 +7,8 @@
 
 pub mod client;
 pub mod cluster;
+pub mod format;
+pub mod health;
 pub mod hotspots;
 pub mod metrics;
 pub mod quorum;

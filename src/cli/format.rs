@@ -7,6 +7,7 @@ pub(super) use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use bytesize::ByteSize;
 use serde_json::{Value as Json, json};
+pub(super) use sloop_admin::format::age;
 use sloop_client::{Key, QuorumReport};
 
 use super::command::{CliError, CommandOutput};
@@ -15,17 +16,6 @@ use super::terminal::escape;
 /// Formats a size in binary units.
 pub(super) fn bytes(bytes: u64) -> String {
     ByteSize(bytes).display().iec().to_string()
-}
-
-/// Formats a duration with one decimal place.
-pub(super) fn age(millis: u64) -> String {
-    let tenths = |tenths: u64| format!("{}.{}", tenths / 10, tenths % 10);
-    match millis {
-        0..60_000 => format!("{} s", tenths(millis / 100)),
-        60_000..3_600_000 => format!("{} min", tenths(millis / 6_000)),
-        3_600_000..172_800_000 => format!("{} h", tenths(millis / 360_000)),
-        _ => format!("{} d", tenths(millis / 8_640_000)),
-    }
 }
 
 /// Formats a number, or "?" if the node did not report it.

@@ -24,7 +24,7 @@ use sloop_control::redis::{self, RedisPort};
 use sloop_control::startup::{StartupConfig, StartupError, StartupPlan};
 use sloop_control::systemd::Notifier;
 use sloop_control::timeseries::TimeSeries;
-use sloop_control::{gossip, http, listener, member_rpc, readiness, startup, timeseries};
+use sloop_control::{gossip, health, http, listener, member_rpc, startup, timeseries};
 use sloop_protocol::membership::{BootInfo, MembershipConfig, NodeRejection};
 use sloop_runtime::disk::merkle_snapshot;
 use sloop_runtime::entropy;
@@ -49,8 +49,9 @@ use super::logging::{self, Logger};
 use super::reload::Reloader;
 use super::signals::{StopSignals, stop_on_stdin_eof};
 
-/// Threads for slow HTTP work: converting large values to and from JSON.
-const MAX_BLOCKING_THREADS: usize = 2;
+/// Two threads for slow HTTP work, such as converting large values to JSON, and three that a hung disk can occupy: one
+/// persists the membership, and two measure the disk and the store.
+const MAX_BLOCKING_THREADS: usize = 5;
 
 /// Maximum time that startup waits for connections to the other nodes.
 const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -159,6 +160,7 @@ async fn run_control_thread(
                 metrics.watch_lsm(node.lsm_stats_reader()),
                 metrics.watch_store(context.store_health.clone()),
                 timeseries::record(context.snapshot.clone(), Arc::clone(context.metrics.recorder()), time_series),
+                health::monitor::run(&context),
                 notify.run_watchdog(Arc::clone(&context.heartbeats)),
                 reload.run(hangups, context.snapshot.clone()),
             )
@@ -294,6 +296,7 @@ async fn start(
         workers: node.handle(),
         clock: node.clock,
         heartbeats: Arc::clone(&node.heartbeats),
+        is_last_resort: Arc::default(),
         phase: gate.phase.subscribe(),
         metrics: Arc::clone(metrics),
         authenticator: reload.authenticator_sender.subscribe(),
@@ -426,7 +429,7 @@ async fn wait_for_first_members(context: &NodeContext, gate: &HttpGate) {
 /// together wait for each other here, so the wait is short.
 async fn wait_for_links(context: &NodeContext) {
     let linked = async {
-        while !readiness::are_links_settled(context) {
+        while !health::readiness::are_links_settled(context) {
             sleep(CONNECT_POLL_INTERVAL).await;
         }
     };

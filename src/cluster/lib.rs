@@ -20,6 +20,7 @@ mod nemesis;
 mod quiesce;
 mod topology;
 pub mod torture;
+pub mod held_faults;
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -85,6 +86,8 @@ pub struct TestRun<'a> {
     log: EventLog<'a>,
     /// While set, no new transient fault starts.
     are_faults_paused: Cell<bool>,
+    /// While set, no transient fault ends.
+    are_faults_held: Cell<bool>,
     /// Number of transient faults in progress.
     active_faults: Cell<usize>,
     /// The time after which no fault starts.
@@ -102,6 +105,7 @@ impl<'a> TestRun<'a> {
             client_groups: RefCell::default(),
             log,
             are_faults_paused: Cell::default(),
+            are_faults_held: Cell::default(),
             active_faults: Cell::default(),
             deadline: Cell::default(),
             quiescent_checks: Cell::default(),

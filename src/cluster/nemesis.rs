@@ -22,16 +22,28 @@ impl TestRun<'_> {
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
-            self.active_faults.update(|count| count + 1);
-            let result = self.inject(bag.draw(&mut rng), &mut rng).await;
-            self.active_faults.update(|count| count - 1);
-            result?;
+            self.inject(bag.draw(&mut rng), &mut rng).await?;
         }
         Ok(())
     }
 
     /// Injects a fault with a random target and duration.
-    async fn inject(&self, fault: Fault, rng: &mut Rng) -> Result<()> {
+    pub(crate) async fn inject(&self, fault: Fault, rng: &mut Rng) -> Result<()> {
+        self.active_faults.update(|count| count + 1);
+        let result = self.run_fault(fault, rng).await;
+        self.active_faults.update(|count| count - 1);
+        result
+    }
+
+    /// Waits for `duration`, and then for as long as faults are held.
+    async fn let_fault_last(&self, duration: Duration) {
+        sleep(duration).await;
+        while self.are_faults_held.get() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn run_fault(&self, fault: Fault, rng: &mut Rng) -> Result<()> {
         match fault {
             Fault::Kill | Fault::Restart | Fault::Stall | Fault::Pause | Fault::SlowDisk => {
                 let available = self.nodes_where(LocalNode::is_available);
@@ -81,7 +93,7 @@ impl TestRun<'_> {
         self.log.fault(fault.name(), &format!("{name}, {duration:?}"))?;
         if matches!(fault, Fault::Stall | Fault::Pause) {
             self.cluster.borrow().nodes[index].signal(Signal::STOP);
-            sleep(duration).await;
+            self.let_fault_last(duration).await;
             self.cluster.borrow().nodes[index].signal(Signal::CONT);
             return Ok(());
         }
@@ -90,7 +102,7 @@ impl TestRun<'_> {
         } else {
             self.stop(index).await?;
         }
-        sleep(duration).await;
+        self.let_fault_last(duration).await;
         // The node may have left the cluster in the meantime.
         if self.cluster.borrow().nodes[index].membership != Membership::Gone {
             self.cluster.borrow_mut().start(index)?;
@@ -124,7 +136,7 @@ impl TestRun<'_> {
         for (from, to) in &links {
             self.cluster.borrow().network.cut(from, to, cut);
         }
-        sleep(duration).await;
+        self.let_fault_last(duration).await;
         for (from, to) in &links {
             self.cluster.borrow().network.heal(from, to, cut);
         }
@@ -142,7 +154,7 @@ impl TestRun<'_> {
     async fn delay_links(&self, nodes: &[usize], delays: Delays, duration: Duration) {
         let normal = self.cluster.borrow().config.link_delays.unwrap_or(Delays::NONE);
         self.set_delays(nodes, delays);
-        sleep(duration).await;
+        self.let_fault_last(duration).await;
         self.set_delays(nodes, normal);
     }
 
@@ -158,7 +170,7 @@ impl TestRun<'_> {
     pub async fn slow_disk(&self, index: usize, delay: Duration, duration: Duration) -> Result<()> {
         self.log.fault(Fault::SlowDisk.name(), &format!("{}, {delay:?} per write, {duration:?}", self.name(index)))?;
         self.cluster.borrow().nodes[index].set_disk_delay(delay)?;
-        sleep(duration).await;
+        self.let_fault_last(duration).await;
         Ok(self.cluster.borrow().nodes[index].set_disk_delay(Duration::ZERO)?)
     }
 

@@ -7,7 +7,7 @@
 //! Only one disk is lost at a time, so a majority of the replicas of each linearizable key keep theirs.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sloop_loadgen::workload::Rng;
@@ -85,14 +85,7 @@ impl TortureConfig {
 /// Returns [`Error::Io`] for a problem of this machine, such as a full disk. Failures of the cluster are in the report.
 pub async fn run(config: &TortureConfig, progress: &dyn Fn(&str)) -> Result<TortureReport> {
     let mut rng = Rng::new(config.seed);
-    let flags = NODE_FLAGS.split(' ').map(str::to_owned).collect();
-    let cluster_config = ClusterConfig {
-        link_delays: Some(Delays::NONE),
-        seed: config.seed,
-        has_slow_disks: true,
-        has_redis: true,
-        ..ClusterConfig::new(config.program.clone(), config.dir.clone(), flags)
-    };
+    let cluster_config = cluster_config(config.program.clone(), &config.dir, config.seed);
     let recorder = HistoryRecorder::with_file(config.seed, &config.history_path())?;
     let kinds = FAULTS.map(|(_, name)| name).into_iter().chain(TOPOLOGY_CHANGES.map(|(_, name)| name));
     let run = TestRun::new(cluster_config, recorder, EventLog::create(&config.dir, kinds, progress)?);
@@ -112,6 +105,18 @@ pub async fn run(config: &TortureConfig, progress: &dyn Fn(&str)) -> Result<Tort
         failures,
         elapsed,
     })
+}
+
+/// Configures a cluster in which every kind of fault can be injected.
+pub(crate) fn cluster_config(program: PathBuf, dir: &Path, seed: u64) -> ClusterConfig {
+    let flags = NODE_FLAGS.split(' ').map(str::to_owned).collect();
+    ClusterConfig {
+        link_delays: Some(Delays::NONE),
+        seed,
+        has_slow_disks: true,
+        has_redis: true,
+        ..ClusterConfig::new(program, dir.to_owned(), flags)
+    }
 }
 
 async fn inject_and_recover(run: &TestRun<'_>, config: &TortureConfig, rng: &mut Rng) -> Result<()> {

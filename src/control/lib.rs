@@ -7,7 +7,7 @@
 pub mod cluster_snapshot;
 pub mod node;
 pub mod pool;
-pub mod readiness;
+pub mod health;
 pub mod descriptors;
 pub mod listener;
 mod auth_failures;

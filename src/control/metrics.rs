@@ -1,5 +1,6 @@
 //! The node-level Prometheus metrics. Each worker's metrics are defined in [`sloop_runtime::metrics`].
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, counter, gauge, with_local_recorder};
 use metrics_process::Collector;
 use rustix::fs::statvfs;
+use sloop_admin::health::{ClusterHealth, Finding};
 use sloop_protocol::codec::gossip::DropReason;
 use sloop_protocol::ring::{ChangeStep, Liveness, View};
 use sloop_runtime::disk::maintenance::StoreHealth;
@@ -32,10 +34,18 @@ const CERTIFICATE_EXPIRY: &str = "sloop_certificate_expiry_timestamp_seconds";
 const LAST_RELOAD: &str = "sloop_config_last_reload_successful";
 const IO_BACKEND: &str = "sloop_io_backend_info";
 const CLOCK_OFFSET: &str = "sloop_clock_offset_seconds";
+const FINDING: &str = "sloop_health_finding";
+const UNDER_REPLICATED: &str = "sloop_partitions_under_replicated";
+const NO_QUORUM: &str = "sloop_partitions_without_quorum";
+const LOST: &str = "sloop_partitions_lost";
 const MEMBER_RTT: &str = "sloop_member_rtt_seconds";
 
 /// Names and help texts of the gauges.
-const GAUGES: [(&str, &str); 16] = [
+const GAUGES: [(&str, &str); 20] = [
+    (FINDING, "1 while this node sees the finding, otherwise 0."),
+    (UNDER_REPLICATED, "Partitions with fewer working replicas than they should have."),
+    (NO_QUORUM, "Partitions in which this kind of request to this node cannot reach its quorum."),
+    (LOST, "Partitions whose data no reachable replica has."),
     ("sloop_data_disk_size_bytes", "Size of the file system that holds the data directory."),
     ("sloop_data_disk_free_bytes", "Free space on the data disk that is available to the node."),
     ("sloop_data_disk_writable_bytes", "Free space on the data disk beyond the reserve. At 0, the node rejects puts."),
@@ -212,6 +222,29 @@ impl Metrics {
         for (gauge, liveness) in self.members.iter().zip([Liveness::Up, Liveness::Suspect, Liveness::Down]) {
             gauge.set(view.members.iter().filter(|member| member.liveness == liveness).count() as f64);
         }
+    }
+
+    /// Exports the health of the cluster, and resets those of the `previous` findings that have ended.
+    pub(crate) fn record_health(&self, health: &ClusterHealth, previous: &[Finding]) {
+        let ClusterHealth { partitions, findings } = health;
+        // Each series is set only once, because a scrape may read it at any time.
+        let mut series = BTreeMap::new();
+        for (findings, value) in [(previous, 0), (findings, 1)] {
+            series.extend(findings.iter().map(|finding| ((&finding.name, finding.severity, &finding.node), value)));
+        }
+        with_local_recorder(&*self.recorder, || {
+            gauge!(UNDER_REPLICATED).set(partitions.under_replicated);
+            gauge!(NO_QUORUM, "kind" => "read").set(partitions.no_quorum.reads);
+            gauge!(NO_QUORUM, "kind" => "write").set(partitions.no_quorum.writes);
+            gauge!(NO_QUORUM, "kind" => "linearizable_read").set(partitions.no_quorum.linearizable_reads);
+            gauge!(NO_QUORUM, "kind" => "linearizable_write").set(partitions.no_quorum.linearizable_writes);
+            gauge!(LOST).set(partitions.lost);
+            for ((name, severity, node), value) in series {
+                let node = node.clone().unwrap_or_default();
+                gauge!(FINDING, "finding" => name.clone(), "level" => severity.to_string(), "member" => node)
+                    .set(value);
+            }
+        });
     }
 
     /// Keeps the store's health metrics up to date. Never returns.
@@ -429,6 +462,8 @@ mod tests {
         metrics.set_clock_offset("node-b", 0);
         metrics.set_rtt("node-b", Duration::ZERO);
         metrics.set_certificate_expiry(0);
+        let finding = r#"{"name": "", "severity": "info", "summary": "", "cause": "", "advice": "", "blocks": []}"#;
+        metrics.record_health(&ClusterHealth::default(), &[serde_json::from_str(finding).unwrap()]);
         metrics.set_io_backend(IoBackend::Blocking);
         metrics.render(0)
     }

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use serde::{Deserialize, Serialize};
 use sloop_protocol::merkle::{MerkleSnapshot, TokenRange};
@@ -38,6 +39,8 @@ pub struct NodeContext {
     pub clock: Clock,
     /// The liveness and health that the workers report.
     pub heartbeats: Arc<Heartbeats>,
+    /// Whether no other node is ready and has a working disk.
+    pub is_last_resort: Arc<AtomicBool>,
     /// The current startup or shutdown phase; `None` while the node is serving normally.
     pub phase: watch::Receiver<Option<Phase>>,
     pub metrics: Arc<Metrics>,
@@ -93,7 +96,7 @@ impl NodeContext {
     }
 }
 
-/// Returns the node's data statistics. It reads the LSM tree and may block.
+/// Returns the node's data statistics. It never blocks.
 pub(crate) type StatusFn = Arc<dyn Fn() -> NodeStatus + Send + Sync>;
 
 /// Builds the Merkle tree of a range of ring tokens from the LSM tree, on another thread. The caller must run a

@@ -68,6 +68,18 @@ pub struct Shard {
     progress: LayoutChangeProgress,
 }
 
+/// Where and why a shard does not vote on linearizable keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VotingStatus {
+    /// The partitions in which it does not vote yet.
+    pub recovering: Vec<Partition>,
+    /// Whether it has restarted, and is about to vote again. Until it does, stopping another replica would leave some
+    /// keys without a majority.
+    pub is_rejoining: bool,
+    /// Whether a partition waits for the operator to accept the loss of its majority.
+    pub has_lost_majority: bool,
+}
+
 impl Shard {
     /// Creates a shard from its settings and recovered state.
     pub fn new(now: Instant, config: ShardConfig) -> Shard {
@@ -188,7 +200,7 @@ impl Shard {
             hints_bytes: hints.bytes() as u64,
             partitions_with_lost_hints: hints.incomplete_partitions.len() as u64,
             partitions_missing: self.state.missing.len() as u64,
-            partitions_recovering: self.recovery.recovering() as u64,
+            partitions_recovering: self.recovery.recovering().count() as u64,
             dedup_operations: self.state.keys.dedup.len(),
             dedup_window: self.state.keys.dedup.window(self.state.now.instant),
 
@@ -200,10 +212,13 @@ impl Shard {
         Stats { differing_since: stats.differing_since.into_iter().chain(hints.oldest()).min(), ..stats }
     }
 
-    /// Returns whether the shard has restarted, and is about to vote on linearizable keys again. Until it does,
-    /// stopping another replica would leave them without a majority.
-    pub fn is_rejoining(&self) -> bool {
-        self.recovery.is_rejoining(&self.state)
+    /// Returns where and why the shard does not vote on linearizable keys.
+    pub fn voting(&self) -> VotingStatus {
+        VotingStatus {
+            recovering: self.recovery.recovering().collect(),
+            is_rejoining: self.recovery.is_rejoining(&self.state),
+            has_lost_majority: self.recovery.has_lost_majority(),
+        }
     }
 
     /// Returns the health and p99 read latency of a peer's worst core.
@@ -723,7 +738,7 @@ impl Shard {
     pub fn table_entries(&self) -> usize {
         let Shard { state, coordinator, paxos, repair, recovery, barriers: _, gc, progress: _ } = self;
         let requests = coordinator.in_flight() + paxos.in_flight();
-        recovery.recovering() + state.in_flight() + requests + repair.sessions.len() + gc.in_flight()
+        recovery.recovering().count() + state.in_flight() + requests + repair.sessions.len() + gc.in_flight()
     }
 }
 

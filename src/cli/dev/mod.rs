@@ -13,6 +13,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 use sloop_admin::cluster::{ClusterStatus, MemberState};
+use sloop_admin::health::Goal;
 use sloop_cluster::local::{LocalCluster, LocalNode};
 use sloop_cluster::process::{NodeProcess, is_clean_exit};
 use tokio::process::ChildStderr;
@@ -21,12 +22,12 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) use self::plan::Dev;
 use self::plan::Plan;
-use super::cluster::status::{advice, summary};
+use super::cluster::status::summary;
 use super::command::{CliError, CommandOutput, block_on, print_stdout};
 use super::format::shell_quote;
 use super::http::{AdminClient, GET_TIMEOUT};
 use super::signals::StopSignals;
-use super::wait::{not_ready_reason, poll_cluster};
+use super::wait::poll_cluster;
 
 /// How often the nodes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -157,15 +158,15 @@ impl DevCluster {
         for node in &self.cluster.nodes {
             let status = match poll_cluster(&self.admin_client(node), GET_TIMEOUT).await? {
                 Ok(status) => status,
-                Err(reason) => return Ok(Err(format!("{}: {reason}", node.name))),
+                Err(error) => return Ok(Err(format!("{}: {}", node.name, error.message))),
             };
             for other in &self.cluster.nodes {
                 if status.node(&other.name).is_none_or(|member| member.state != MemberState::Member) {
                     return Ok(Err(format!("{} does not see {} as a member yet", node.name, other.name)));
                 }
             }
-            if let Some(reason) = not_ready_reason(&status) {
-                return Ok(Err(reason));
+            if let Some(finding) = status.health.blocker(Goal::Ready) {
+                return Ok(Err(finding.to_string()));
             }
             statuses.push(status);
         }
@@ -225,8 +226,8 @@ impl DevCluster {
         }
         let (first, last) = (&nodes[0], &nodes[nodes.len() - 1]);
         text += &format!("Dashboard: http://{0}\nMetrics:   http://{0}/metrics\n", first.addrs.http);
-        for line in advice(status) {
-            text += &format!("{line}\n");
+        for finding in &status.health.findings {
+            text += &format!("{finding}\n");
         }
         let sloop = program();
         let mut examples = vec![

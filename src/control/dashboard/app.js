@@ -16,7 +16,7 @@ const GRACE_MS = 2500
 const RETRY_MS = 1000
 
 const $ = id => document.getElementById(id)
-const state = { live: null, layout: null, history: [], health: null, isStale: false, layoutsDifferSince: null }
+const state = { live: null, layout: null, history: [], health: null, isStale: false }
 let view = null
 let viewName = null
 let seenAt = Date.now()
@@ -128,8 +128,6 @@ async function accept(live) {
   problem = null
   showError('')
   state.history = [...state.history, ...live.history].filter(point => point.t > live.at - HISTORY_MS)
-  const layouts = new Set(Object.values(live.nodes).map(node => node.layout))
-  state.layoutsDifferSince = layouts.size > 1 ? (state.layoutsDifferSince ?? live.at) : null
   // Fetch the partition map only when the layout has changed.
   if (state.layout?.number !== live.cluster.layout.number) {
     const { number, nodes, replicas } = await request('/admin/layout')
@@ -163,9 +161,7 @@ function setTabStatus({ level, title }) {
 function draw() {
   if (!state.live) return
   const live = state.isStale ? { ...state.live, flow: [], nodes: {} } : state.live
-  const finding = state.isStale
-    ? unresponsiveFinding(live, clock(seenAt), problem)
-    : health(live, state.layout, state.history, state.layoutsDifferSince)
+  const finding = state.isStale ? unresponsiveFinding(live.cluster, clock(seenAt), problem) : health(live.cluster)
   setTabStatus(finding)
   setText($('served'), `Served by ${live.cluster.self}`)
   document.querySelector('nav [href="#experiments"]').hidden = !live.experiments

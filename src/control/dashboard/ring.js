@@ -310,13 +310,16 @@ export function ring({ select }) {
   }
 
   /** Shows the minimum number of replicas that are up for any key. */
-  function drawHub({ minReplicasUp, replicationFactor, fractions }, { r }) {
-    const isWhole = minReplicasUp < 0 || minReplicasUp === replicationFactor
-    const whole = replicationFactor === 1 ? 'replica of every key' : 'replicas of every key'
-    const some = fractions[minReplicasUp] < 0.995 ? `, for ${percent(fractions[minReplicasUp])} of keys` : ''
-    setText(hub.firstChild, minReplicasUp < 0 ? '–' : minReplicasUp)
-    setText(hub.lastChild, minReplicasUp < 0 ? '' : isWhole ? whole : `of ${replicationFactor} replicas are up${some}`)
-    setAttr(hub, 'data-level', isWhole ? 'ok' : minReplicasUp < r ? 'bad' : 'warn')
+  function drawHub({ partitions }, layout) {
+    const counts = partitions?.byWorkingReplicas ?? []
+    const fewest = counts.findIndex(count => count > 0)
+    const isWhole = fewest < 0 || fewest === layout.copies
+    const whole = layout.copies === 1 ? 'replica of every key' : 'replicas of every key'
+    const fraction = counts[fewest] / layout.partitions
+    const some = fraction < 0.995 ? `, for ${percent(fraction)} of keys` : ''
+    setText(hub.firstChild, fewest < 0 ? '–' : fewest)
+    setText(hub.lastChild, fewest < 0 ? '' : isWhole ? whole : `of ${layout.copies} replicas work${some}`)
+    setAttr(hub, 'data-level', partitions?.noQuorum.any ? 'bad' : isWhole ? 'ok' : 'warn')
   }
 
   function close() {

@@ -14,7 +14,7 @@ use sloop_wire::message::ServerError;
 use super::access::AuthorizedRequest;
 use super::request::token_range;
 use super::{ApiError, AppState, BASE64, Result, response};
-use crate::readiness::{self, Problem};
+use crate::health::readiness::{self, Problem};
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -23,7 +23,18 @@ pub(super) struct Health {
     status: String,
     /// The problems that fail the check. Absent if it passes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    problems: Vec<sloop_admin::cluster::Problem>,
+    problems: Vec<FailedCheck>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+struct FailedCheck {
+    /// The name of the finding, such as `no_quorum`.
+    name: &'static str,
+    /// Human-readable description.
+    message: String,
+    /// Recommended action.
+    advice: &'static str,
 }
 
 #[derive(Serialize)]
@@ -68,13 +79,17 @@ pub(super) async fn live(State(state): State<Arc<AppState>>) -> Response {
 }
 
 pub(super) async fn ready(State(state): State<Arc<AppState>>) -> Response {
-    health(&readiness::problems(&state.node))
+    let mut problems = readiness::problems(&state.node);
+    problems.retain(|problem| problem.is_blocking(&state.node));
+    health(&problems)
 }
 
-/// Responds to a health check. Health checks are unauthenticated, so the response omits the non-blocking problems,
-/// which name peers.
+/// Responds to a health check, which fails if there is any problem.
 pub(super) fn health(problems: &[Problem]) -> Response {
-    let problems: Vec<_> = problems.iter().filter(|problem| problem.is_blocking()).map(Problem::json).collect();
+    let problems: Vec<_> = problems
+        .iter()
+        .map(|problem| FailedCheck { name: problem.name(), message: problem.to_string(), advice: problem.advice() })
+        .collect();
     let (code, status) = match problems.first() {
         None => (StatusCode::OK, "ok".to_owned()),
         Some(first) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}. {}", first.message, first.advice)),

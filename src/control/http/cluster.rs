@@ -14,8 +14,8 @@ use super::access::AuthorizedRequest;
 use super::node_stats::{NodeStats, collect_stats};
 use super::{BASE64, Phase, Result, request, response};
 use crate::cluster_snapshot::ClusterSnapshot;
+use crate::health::{self, Reports, readiness};
 use crate::node::NodeContext;
-use crate::readiness::{self, Problem};
 
 /// The replicas of every partition, in the layout that reads use.
 #[derive(Serialize)]
@@ -79,7 +79,7 @@ pub(super) fn member_name(view: &View, node: NodeId) -> String {
 }
 
 /// Combines this node's view with the statistics that the members have reported.
-pub(super) fn cluster_status(
+pub(crate) fn cluster_status(
     node: &NodeContext,
     snapshot: &ClusterSnapshot,
     view: &View,
@@ -105,7 +105,6 @@ pub(super) fn cluster_status(
             state => state,
         };
         let stats = stats.get(&member.node);
-        let (ready, problems) = member_readiness(node, view, member, stats);
         nodes.push(MemberStatus {
             name: member.name.to_string(),
             address: member.address.to_string(),
@@ -113,8 +112,7 @@ pub(super) fn cluster_status(
             version: stats.map(|stats| stats.version.clone()),
             state,
             liveness: member.liveness.into(),
-            ready,
-            problems,
+            ready: is_ready(node, view, member, stats),
             zone,
             weight,
             partitions,
@@ -132,6 +130,7 @@ pub(super) fn cluster_status(
         });
     }
     nodes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+    let reports: Reports = stats.iter().map(|(node, stats)| (*node, &stats.health)).collect();
     ClusterStatus {
         cluster: node.cluster.to_string(),
         layout: LayoutSummary {
@@ -144,21 +143,16 @@ pub(super) fn cluster_status(
         },
         change: view.change.as_deref().map(Into::into),
         local_node: node.name.to_string(),
+        health: health::assess(view, &nodes, &reports),
         nodes,
     }
 }
 
-/// Returns whether a member is ready, if that is known, and its problems.
-fn member_readiness(
-    node: &NodeContext,
-    view: &View,
-    member: &Member,
-    stats: Option<&NodeStats>,
-) -> (Option<bool>, Vec<sloop_admin::cluster::Problem>) {
+/// Returns whether a member is ready, if that is known.
+fn is_ready(node: &NodeContext, view: &View, member: &Member, stats: Option<&NodeStats>) -> Option<bool> {
     match stats {
-        Some(NodeStats { problems, .. }) => (Some(problems.iter().all(|problem| !problem.blocking)), problems.clone()),
-        None if readiness::is_unreachable(node, view, member.node) => (Some(false), vec![Problem::Unreachable.json()]),
-        None if member.liveness == Liveness::Down => (Some(false), Vec::new()),
-        None => (None, Vec::new()),
+        Some(stats) => Some(stats.health.is_ready),
+        None if member.liveness == Liveness::Down || readiness::is_unreachable(node, view, member.node) => Some(false),
+        None => None,
     }
 }

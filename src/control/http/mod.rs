@@ -50,12 +50,14 @@ use sloop_wire::types::WallTime;
 use tokio::sync::{Mutex, Semaphore};
 
 use self::access::Policy;
+pub(crate) use self::cluster::cluster_status;
 use self::conditional::Preconditions;
 use self::error::ApiError;
 use self::experiments::Experiments;
+pub(crate) use self::node_stats::collect_stats;
 use self::overview::OverviewCache;
+use super::health::readiness::Problem;
 use super::node::{NodeContext, Phase};
-use super::readiness::Problem;
 
 /// Memory budget for request bodies, in bytes. Further requests wait.
 const MAX_REQUEST_MEMORY: usize = 64 << 20;

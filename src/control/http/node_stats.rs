@@ -9,17 +9,16 @@ use serde::{Deserialize, Serialize};
 use sloop_admin::client::{Endpoint, HttpResponse, Request, RequestError};
 use sloop_admin::cluster::MemberStats;
 use sloop_protocol::ring::{Liveness, Member, View};
-use sloop_runtime::metrics::status::NodeStatus;
 use sloop_tls::TlsConfig;
 use sloop_wire::types::NodeId;
 use tokio::sync::Semaphore;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::access::AuthorizedRequest;
 use super::{Result, request, response};
+use crate::health::NodeReport;
 use crate::node::NodeContext;
-use crate::readiness::{self, Problem};
 use crate::timeseries::{CurrentStats, Sample};
 
 /// Timeout for all responses of a fan-out. Slower members are left out.
@@ -34,7 +33,7 @@ const MAX_CONCURRENT_REQUESTS: usize = 64;
 /// The statistics of one node.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(super) struct NodeStats {
+pub(crate) struct NodeStats {
     name: String,
     /// Cluster ID, in hexadecimal.
     cluster: String,
@@ -42,8 +41,7 @@ pub(super) struct NodeStats {
     pub(super) version: String,
     #[serde(flatten)]
     pub(super) stats: MemberStats,
-    /// Conditions that make the node unready or degrade it.
-    pub(super) problems: Vec<sloop_admin::cluster::Problem>,
+    pub(crate) health: NodeReport,
     /// Recent activity. Present only if the request has the `since` parameter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) activity: Option<RecentActivity>,
@@ -53,8 +51,6 @@ pub(super) struct NodeStats {
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct RecentActivity {
-    /// Version of the node's active layout.
-    pub(super) layout: u64,
     pub(super) now: CurrentStats,
     /// The samples that ended after `since`, oldest first.
     pub(super) samples: Vec<Sample>,
@@ -63,23 +59,19 @@ pub(super) struct RecentActivity {
 impl RecentActivity {
     fn new(node: &NodeContext, since: u64) -> RecentActivity {
         let time_series = node.time_series.borrow();
-        RecentActivity {
-            layout: node.snapshot.borrow().view.as_ref().map_or(0, |view| view.layout.id().number),
-            now: time_series.current.clone(),
-            samples: time_series.since(since).cloned().collect(),
-        }
+        RecentActivity { now: time_series.current.clone(), samples: time_series.since(since).cloned().collect() }
     }
 }
 
 /// Serves `/admin/node`. A node requests this from every member in order to answer `/admin/cluster`.
 pub(super) async fn get(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     let since = request::since(&uri)?;
-    Ok(response::json(&local_stats(&state.node, since).await))
+    Ok(response::json(&local_stats(&state.node, since)))
 }
 
 /// Returns this node's statistics, with the samples after `since` if that is set.
-async fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
-    let status = local_status(node).await;
+fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
+    let status = (node.status)();
     let stats = MemberStats {
         keys: Some(status.keys),
         tombstones: Some(status.tombstones),
@@ -107,7 +99,7 @@ async fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
         cluster: node.cluster.to_string(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         stats,
-        problems: readiness::problems(node).iter().map(Problem::json).collect(),
+        health: NodeReport::of(node),
         activity: since.map(|since| RecentActivity::new(node, since)),
     }
 }
@@ -116,22 +108,17 @@ pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Reads this node's status on a blocking thread, because it touches the LSM tree.
-pub(super) async fn local_status(node: &NodeContext) -> NodeStatus {
-    let status = Arc::clone(&node.status);
-    spawn_blocking(move || status()).await.expect("a panic aborts the process")
-}
-
 /// Collects the statistics of all members that respond in time. `since` gives the time after which each member's
 /// samples are wanted.
-pub(super) async fn collect_stats(
+pub(crate) async fn collect_stats(
     node: &NodeContext,
     view: &View,
     since: impl Fn(NodeId) -> Option<u64>,
 ) -> BTreeMap<NodeId, NodeStats> {
     let path = |node| since(node).map_or("/admin/node".to_owned(), |since| format!("/admin/node?since={since}"));
-    let (local, others) = tokio::join!(local_stats(node, since(view.me)), fan_out(node, view, None, path));
-    others.into_iter().chain([(view.me, local)]).collect()
+    let mut stats = fan_out(node, view, None, path).await;
+    stats.insert(view.me, local_stats(node, since(view.me)));
+    stats
 }
 
 /// Returns the responses sorted by node name, and the names of the members that did not respond.

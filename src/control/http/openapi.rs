@@ -256,7 +256,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .response(200, "the local versions, including tombstones", &json_of::<SiblingsResponse>(responses))
             .errors(READ),
         health("/health/live", "live", "Check that all workers are responsive.", "the node is alive"),
-        health("/health/ready", "ready", "Check that the node can serve reads and writes.", "the node is ready"),
+        health("/health/ready", "ready", "Check whether the node should get requests.", "the node is ready"),
         health("/admin/health", "health", "Alias of /health/ready.", "the node is ready"),
         node("/admin/info", "info", "Show the node's name, version and cluster.").response(200, "the node", &info),
         node("/admin/anti-entropy/merkle-snapshot", "merkleSnapshot", "Build the Merkle tree of a token range.")

@@ -61,18 +61,8 @@ struct NodeActivity {
     requests: f64,
     /// p99 latency of client requests, in milliseconds.
     p99: Option<f64>,
-    /// Free space on the data disk that is available to the node, in bytes.
-    disk_free: Option<f64>,
-    /// Size of the data disk, in bytes.
-    disk_size: Option<f64>,
-    /// Whether corruption has been detected in the node's store.
-    is_corrupt: bool,
     /// Estimated size of the data that is due for compaction, in bytes.
     compaction_debt: f64,
-    /// How much compaction debt slows writes, from 0 to 1.
-    backpressure: f64,
-    /// Version of the node's active layout.
-    layout: u64,
 }
 
 /// The traffic from one node to another.
@@ -157,8 +147,7 @@ impl OverviewCache {
     }
 
     fn node_activity(&self, node: NodeId, activity: &RecentActivity, cores: u16, network: f64) -> NodeActivity {
-        let RecentActivity { layout, now, .. } = activity;
-        let gauge = |name: &str| now.levels.get(name).copied().filter(|value| *value > 0.0);
+        let now = &activity.now;
         let last = self.series.last(node);
         NodeActivity {
             cpu: round(now.cpu / f64::from(cores.max(1))),
@@ -166,12 +155,7 @@ impl OverviewCache {
             network,
             requests: last.map_or(0.0, |last| last.requests),
             p99: last.and_then(|last| last.p99),
-            disk_free: gauge("diskFree"),
-            disk_size: gauge("diskSize"),
-            is_corrupt: gauge("corrupt").is_some(),
-            compaction_debt: gauge("compactionDebt").unwrap_or(0.0),
-            backpressure: gauge("backpressure").unwrap_or(0.0),
-            layout: *layout,
+            compaction_debt: now.levels.get("compactionDebt").copied().unwrap_or(0.0),
         }
     }
 

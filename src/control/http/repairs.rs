@@ -8,7 +8,7 @@ use sloop_protocol::ring::View;
 
 use super::access::AuthorizedRequest;
 use super::cluster::member_name;
-use super::node_stats::{fan_out, local_status, millis, sort_by_name};
+use super::node_stats::{fan_out, millis, sort_by_name};
 use super::{Result, request, response};
 use crate::node::NodeContext;
 
@@ -61,7 +61,7 @@ async fn local_repairs(node: &NodeContext, view: &View) -> Result<NodeRepairs> {
         state: divergence.state.into(),
     });
     let partitions = partitions.collect();
-    let status = local_status(node).await;
+    let status = (node.status)();
     Ok(NodeRepairs {
         name: node.name.to_string(),
         cluster: node.cluster.to_string(),

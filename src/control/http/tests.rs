@@ -263,15 +263,15 @@ async fn health_checks_report_blocking_problems() {
     }
 
     server.node.heartbeats.set_disk_full(CoreId(0), true);
-    server.node.heartbeats.set_wal_failed(CoreId(1));
+    assert_eq!(anonymous.get("/health/ready").await.status, StatusCode::OK, "a full disk serves reads and deletes");
+    server.node.heartbeats.set_wal_failed(CoreId(1), true);
 
     let response = anonymous.get("/admin/health").await;
     assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
     let body = response.json();
     let status = "core 1 rejects writes because its write-ahead log has failed. Check the disk, and restart the node.";
     assert_eq!(body["status"], status);
-    assert_eq!([&body["problems"][0]["name"], &body["problems"][1]["name"]], ["log_failed", "disk_full"]);
-    assert_eq!(server.get("/admin/cluster").await.json()["nodes"][0]["problems"], body["problems"]);
+    assert_eq!(body["problems"][0]["name"], "log_failed");
     assert_eq!(anonymous.get("/health/ready").await.status, StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(anonymous.get("/health/live").await.status, StatusCode::OK);
 }

@@ -47,6 +47,11 @@ impl TimeSeries {
         self.samples.range(first..)
     }
 
+    /// Returns the last `count` samples.
+    pub(crate) fn latest(&self, count: usize) -> impl Iterator<Item = &Sample> {
+        self.samples.iter().rev().take(count)
+    }
+
     pub(super) fn add(&mut self, (sample, current): (Sample, CurrentStats)) {
         // The clock may have stepped backwards.
         while self.samples.back().is_some_and(|last| sample.t <= last.t) {

@@ -12,7 +12,7 @@ use crate::histogram::BUCKETS;
 use crate::recorder::Recorder;
 
 /// Counters, which the dashboard shows as rates.
-pub(super) const COUNTERS: [SeriesSelector; 16] = [
+pub(super) const COUNTERS: [SeriesSelector; 17] = [
     by_label("reads", OPERATIONS, "kind", &["get"]),
     by_label("writes", OPERATIONS, "kind", &["put", "delete"]),
     by_label("ok", OPERATIONS, "outcome", &["ok"]),
@@ -26,6 +26,7 @@ pub(super) const COUNTERS: [SeriesSelector; 16] = [
     by_label("hedgesOfUnresponsive", "sloop_hedges_total", "cause", &["unresponsive"]),
     by_label("hedgesOfSlow", "sloop_hedges_total", "cause", &["slow"]),
     all("readsDegraded", "sloop_reads_degraded_total"),
+    all("flushFailures", "sloop_flush_failures_total"),
     all("flushStalls", "sloop_flush_stall_seconds_total"),
     all("flushedBytes", "sloop_flush_written_bytes_total"),
     all("compactedBytes", "sloop_compaction_written_bytes_total"),
@@ -40,10 +41,8 @@ pub(super) const HISTOGRAMS: [SeriesSelector; 4] = [
 ];
 
 /// Gauges, of which the dashboard shows the latest value.
-pub(super) const GAUGES: [SeriesSelector; 5] = [
-    all("diskFree", "sloop_data_disk_free_bytes"),
+pub(super) const GAUGES: [SeriesSelector; 3] = [
     all("diskSize", "sloop_data_disk_size_bytes"),
-    all("corrupt", "sloop_store_corrupt"),
     all("compactionDebt", "sloop_compaction_debt_bytes"),
     all("backpressure", "sloop_compaction_backpressure"),
 ];

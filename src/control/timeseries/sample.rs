@@ -32,8 +32,7 @@ pub struct CurrentStats {
     pub cpu: f64,
     /// Resident memory of the process, in bytes.
     pub memory: Option<u64>,
-    /// Latest gauge values: `diskFree`, `diskSize` and `compactionDebt` in bytes, `backpressure` from 0 to 1, and
-    /// `corrupt`, which is 1 if the store has corruption.
+    /// Latest gauge values: `diskSize` and `compactionDebt` in bytes, and `backpressure` from 0 to 1.
     pub levels: BTreeMap<String, f64>,
     /// Traffic to other nodes.
     pub flows: Vec<PeerTraffic>,

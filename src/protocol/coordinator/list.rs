@@ -123,7 +123,7 @@ impl Listing {
 
     /// Returns the pending layout, if this listing has to see the registers that are chosen there.
     fn pending_layout(&self, state: &ShardState) -> Option<Arc<Layout>> {
-        let layout = state.voting_layouts().nth(1)?;
+        let layout = state.view.voting_layouts().nth(1)?;
         let sees_chosen = !self.is_local(state.quorums) && self.fanout.quorum.needed() >= state.quorums.n.div_ceil(2);
         (sees_chosen && covers_registers(&self.request)).then(|| Arc::clone(layout))
     }

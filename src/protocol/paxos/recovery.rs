@@ -100,9 +100,15 @@ enum Stage {
 }
 
 impl Recovery {
-    /// Returns the number of partitions in which this shard does not vote yet.
-    pub(crate) fn recovering(&self) -> usize {
-        self.jobs.values().filter(|job| matches!(job.goal, Goal::Restart | Goal::Damage)).count()
+    /// Returns the partitions in which this shard does not vote yet.
+    pub(crate) fn recovering(&self) -> impl Iterator<Item = Partition> {
+        let jobs = self.jobs.iter().filter(|(_, job)| matches!(job.goal, Goal::Restart | Goal::Damage));
+        jobs.map(|(partition, _)| *partition)
+    }
+
+    /// Whether a partition waits for the operator to accept the loss of its majority.
+    pub(crate) fn has_lost_majority(&self) -> bool {
+        self.jobs.values().any(|job| job.loss == Loss::Reported)
     }
 
     /// Whether this shard has restarted, and is about to vote again in a partition that has used Paxos.
@@ -364,7 +370,7 @@ impl Job {
             let has_lost = |node| is_damaged(node) || is_removed(state, node) || !state.view.has_data(layout, node);
             2 * layout.replicas(partition).filter(|node| has_lost(*node)).count() > layout.replica_count()
         };
-        state.voting_layouts().any(|layout| layout.replica_count() > 1 && is_lost_in(layout))
+        state.view.voting_layouts().any(|layout| layout.replica_count() > 1 && is_lost_in(layout))
     }
 
     /// Reports a lost majority, and asks the damaged sources again later. One may turn out to have lost nothing, or to

@@ -166,6 +166,11 @@ impl View {
         (0..count).map(move |index| layouts[index])
     }
 
+    /// Returns the layouts in each of which a Paxos round needs a majority.
+    pub fn voting_layouts(&self) -> impl Iterator<Item = &Arc<Layout>> {
+        self.write_layouts().take(if self.reads_use_newest() { 1 } else { 2 })
+    }
+
     /// Returns whether the node is a replica of the partition in any layout that writes use.
     pub fn is_write_replica(&self, node: NodeId, partition: Partition) -> bool {
         self.write_layouts().any(|layout| layout.is_replica(node, partition))

@@ -2,7 +2,6 @@
 //! promises (docs/internals/paxos.md).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId};
@@ -11,7 +10,7 @@ use smallvec::SmallVec;
 use super::ShardState;
 use crate::causality::{AcceptorRecord, Ballot};
 use crate::ids::Lsn;
-use crate::ring::{Layout, View};
+use crate::ring::View;
 use crate::table::Table;
 
 /// A few nodes: at most the replicas of a partition in two layouts.
@@ -117,15 +116,10 @@ impl ShardState {
         self.view.newest_layout_id().number.saturating_mul(2).saturating_sub((!self.view.reads_use_newest()).into())
     }
 
-    /// Returns the layouts in each of which a round needs a majority.
-    pub(crate) fn voting_layouts(&self) -> impl Iterator<Item = &Arc<Layout>> {
-        self.view.write_layouts().take(if self.view.reads_use_newest() { 1 } else { 2 })
-    }
-
     /// Returns the nodes that vote in a partition, in the order of the preference list.
     pub(crate) fn acceptors_of(&self, partition: Partition) -> Nodes {
         let mut acceptors = Nodes::new();
-        for replica in self.voting_layouts().flat_map(|layout| layout.replicas(partition)) {
+        for replica in self.view.voting_layouts().flat_map(|layout| layout.replicas(partition)) {
             if !acceptors.contains(&replica) {
                 acceptors.push(replica);
             }
@@ -140,7 +134,7 @@ impl ShardState {
 
     /// Like [`ShardState::is_majority`], for the nodes that satisfy a predicate.
     pub(crate) fn is_majority_where(&self, partition: Partition, is_counted: impl Fn(NodeId) -> bool) -> bool {
-        self.voting_layouts().all(|layout| {
+        self.view.voting_layouts().all(|layout| {
             2 * layout.replicas(partition).filter(|node| is_counted(*node)).count() > layout.replica_count()
         })
     }

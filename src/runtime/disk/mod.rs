@@ -4,6 +4,7 @@ pub mod priority;
 mod readers;
 pub mod io_thread;
 pub mod maintenance;
+pub(crate) mod monitor;
 pub mod compaction;
 pub mod rebuilder;
 mod scrub;

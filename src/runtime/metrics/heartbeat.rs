@@ -3,12 +3,14 @@
 //! An executor that hangs logs nothing, so only another thread can notice it. Each worker writes its heartbeat to an
 //! atomic, which the control thread reads.
 
+use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use metrics::Counter;
+use sloop_protocol::shard::VotingStatus;
 use sloop_wire::types::{CoreId, NodeId};
 use tokio::sync::watch;
 
@@ -18,6 +20,9 @@ pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A worker without a heartbeat for this long has stalled. This is two ticks of an idle worker.
 const STALL_THRESHOLD_MS: u64 = 200;
 
+/// A disk operation that has been in flight for this long means that the disk hangs.
+const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Interval between two calls of [`Heartbeats::wake_stalled`].
 pub const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -26,6 +31,40 @@ pub const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Heartbeats {
     started: Instant,
     heartbeats: Box<[Heartbeat]>,
+    directory_check: InFlight,
+    directory_fault: watch::Sender<Option<DirectoryFault>>,
+    /// Whether the fault is [`DirectoryFault::Missing`]. Workers read this before each commit, without a lock.
+    is_directory_missing: AtomicBool,
+}
+
+/// The start of a disk operation in milliseconds since `started`, or 0 if none is in flight.
+#[derive(Debug, Default)]
+struct InFlight(AtomicU64);
+
+impl InFlight {
+    fn start(&self, now_ms: u64) {
+        self.0.store(now_ms.max(1), Ordering::Relaxed);
+    }
+
+    fn finish(&self) {
+        self.0.store(0, Ordering::Relaxed);
+    }
+
+    fn elapsed(&self, now_ms: u64) -> Duration {
+        match self.0.load(Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            started_ms => Duration::from_millis(now_ms.saturating_sub(started_ms)),
+        }
+    }
+}
+
+/// What has happened to a part of the data directory while the node was running.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DirectoryFault {
+    #[error("{0} has been deleted, emptied, moved or unmounted")]
+    Missing(PathBuf),
+    #[error("{0} is not writable: {1}")]
+    Unwritable(PathBuf, String),
 }
 
 #[derive(Debug, Default)]
@@ -34,7 +73,9 @@ struct Heartbeat {
     last_beat_ms: AtomicU64,
     wal_failed: AtomicBool,
     disk_full: AtomicBool,
-    is_rejoining: AtomicBool,
+    voting: watch::Sender<VotingStatus>,
+    commit: InFlight,
+    has_committed: AtomicBool,
     /// Whether the worker has written to its WAL since [`Heartbeats::take_wal_activity`].
     has_appended: AtomicBool,
     /// The state of the links to each peer, sorted by node.
@@ -76,7 +117,13 @@ impl Heartbeats {
     /// Creates the heartbeats, as if every worker had just sent one.
     #[expect(clippy::disallowed_methods, reason = "liveness checks need their own clock")]
     pub fn new(cores: u16) -> Heartbeats {
-        Heartbeats { started: Instant::now(), heartbeats: (0..cores).map(|_| Heartbeat::default()).collect() }
+        Heartbeats {
+            started: Instant::now(),
+            heartbeats: (0..cores).map(|_| Heartbeat::default()).collect(),
+            directory_check: InFlight::default(),
+            directory_fault: watch::Sender::default(),
+            is_directory_missing: AtomicBool::new(false),
+        }
     }
 
     /// Records a heartbeat, and counts a stall if the previous one was too long ago. The watchdog cannot count stalls,
@@ -97,9 +144,49 @@ impl Heartbeats {
         self.wake_stalled_at(self.uptime_ms());
     }
 
-    /// Records that the worker's WAL has failed, which means that it rejects writes until the node restarts.
-    pub fn set_wal_failed(&self, core: CoreId) {
-        self.heartbeats[core.index()].wal_failed.store(true, Ordering::Relaxed);
+    /// Records whether the worker rejects writes because its WAL has failed.
+    pub fn set_wal_failed(&self, core: CoreId, has_failed: bool) {
+        self.heartbeats[core.index()].wal_failed.store(has_failed, Ordering::Relaxed);
+    }
+
+    /// Records that the worker has started a group commit.
+    pub(crate) fn start_commit(&self, core: CoreId) {
+        self.heartbeats[core.index()].commit.start(self.uptime_ms());
+    }
+
+    /// Records that the worker's group commit has completed or failed.
+    pub(crate) fn finish_commit(&self, core: CoreId) {
+        let heartbeat = &self.heartbeats[core.index()];
+        heartbeat.commit.finish();
+        heartbeat.has_committed.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether any worker has finished a group commit since the node started.
+    pub(crate) fn has_committed(&self) -> bool {
+        self.heartbeats.iter().any(|heartbeat| heartbeat.has_committed.load(Ordering::Relaxed))
+    }
+
+    /// Runs a check of the data directory, which may hang, and records its result.
+    pub(crate) fn check_directory(&self, check: impl FnOnce() -> Result<(), DirectoryFault>) {
+        self.directory_check.start(self.uptime_ms());
+        let fault = check().err();
+        self.directory_check.finish();
+        self.is_directory_missing.store(matches!(fault, Some(DirectoryFault::Missing(_))), Ordering::Relaxed);
+        self.directory_fault.send_replace(fault);
+    }
+
+    /// Returns what the last check of the data directory has found.
+    pub fn directory_fault(&self) -> Option<DirectoryFault> {
+        self.directory_fault.borrow().clone()
+    }
+
+    pub(crate) fn is_directory_missing(&self) -> bool {
+        self.is_directory_missing.load(Ordering::Relaxed)
+    }
+
+    /// Returns for how long a group commit or a check of the data directory has been in flight, if the disk hangs.
+    pub fn disk_stall(&self) -> Option<Duration> {
+        self.disk_stall_at(self.uptime_ms())
     }
 
     /// Records whether the worker rejects writes because the disk is full.
@@ -107,9 +194,12 @@ impl Heartbeats {
         self.heartbeats[core.index()].disk_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Records whether the worker's shard has yet to vote on linearizable keys again after a restart.
-    pub fn set_rejoining(&self, core: CoreId, is_rejoining: bool) {
-        self.heartbeats[core.index()].is_rejoining.store(is_rejoining, Ordering::Relaxed);
+    /// Records where and why the worker's shard does not vote on linearizable keys.
+    pub fn set_voting(&self, core: CoreId, status: VotingStatus) {
+        let voting = &self.heartbeats[core.index()].voting;
+        if *voting.borrow() != status {
+            voting.send_replace(status);
+        }
     }
 
     /// Records the state of the worker's links to each peer, sorted by node.
@@ -165,9 +255,21 @@ impl Heartbeats {
         self.heartbeats.iter().any(|heartbeat| heartbeat.disk_full.load(Ordering::Relaxed))
     }
 
-    /// Returns whether any shard has yet to vote on linearizable keys again after a restart.
-    pub fn is_rejoining(&self) -> bool {
-        self.heartbeats.iter().any(|heartbeat| heartbeat.is_rejoining.load(Ordering::Relaxed))
+    /// Returns where and why any shard does not vote on linearizable keys.
+    pub fn voting(&self) -> VotingStatus {
+        let mut all = VotingStatus::default();
+        for heartbeat in &self.heartbeats {
+            let shard = heartbeat.voting.borrow();
+            all.recovering.extend(&shard.recovering);
+            all.is_rejoining |= shard.is_rejoining;
+            all.has_lost_majority |= shard.has_lost_majority;
+        }
+        all
+    }
+
+    fn disk_stall_at(&self, now_ms: u64) -> Option<Duration> {
+        let operations = self.heartbeats.iter().map(|heartbeat| &heartbeat.commit).chain([&self.directory_check]);
+        operations.map(|operation| operation.elapsed(now_ms)).max().filter(|elapsed| *elapsed >= DISK_STALL_TIMEOUT)
     }
 
     fn beat_at(&self, core: CoreId, now_ms: u64) {
@@ -253,6 +355,16 @@ mod tests {
         assert_eq!(counts().0, 1);
         record_heartbeat(an_hour + 500);
         assert_eq!(counts().0, 2, "the watchdog was paused too");
+    }
+
+    #[test]
+    fn commit_in_flight_for_ten_seconds_is_a_disk_stall() {
+        let heartbeats = Heartbeats::new(2);
+        heartbeats.heartbeats[1].commit.start(5_000);
+        assert_eq!(heartbeats.disk_stall_at(14_999), None);
+        assert_eq!(heartbeats.disk_stall_at(15_000), Some(DISK_STALL_TIMEOUT));
+        heartbeats.finish_commit(CoreId(1));
+        assert_eq!(heartbeats.disk_stall_at(15_000), None);
     }
 
     #[test]

@@ -31,6 +31,7 @@ use crate::clock::Clock;
 use crate::disk::compaction::{Compactor, CompactorConfig};
 use crate::disk::io_thread::{IoContext, IoJob, IoThreads};
 use crate::disk::maintenance::{Maintenance, MaintenanceConfig};
+use crate::disk::monitor::DirectoryMonitor;
 use crate::entropy;
 use crate::io::IoBackend;
 use crate::metrics::heartbeat::Heartbeats;
@@ -64,6 +65,7 @@ pub struct Node {
     io_threads: Vec<IoThreads>,
     pub maintenance: Maintenance,
     compactor: Compactor,
+    _monitor: DirectoryMonitor,
     pub dial_requests: flume::Receiver<DialRequest>,
     pub notices: flume::Receiver<Notice>,
 }
@@ -142,6 +144,7 @@ impl Node {
             maintenance: maintenance.commands.clone(),
         };
         let compactor = Compactor::start(compactor).map_err(StartError::Thread)?;
+        let monitor = DirectoryMonitor::start(&data_dir, Arc::clone(&heartbeats)).map_err(StartError::Thread)?;
         let mut node = Node {
             clock,
             lsm,
@@ -158,6 +161,7 @@ impl Node {
             io_threads: Vec::new(),
             maintenance,
             compactor,
+            _monitor: monitor,
             dial_requests,
             notices,
             data_dir,
@@ -248,14 +252,10 @@ impl Node {
         self.data_dir.path()
     }
 
-    /// Returns a function that reads the node's status, including the size of the LSM tree on disk.
+    /// Returns a function that reads the node's status. It never blocks, even if the disk hangs.
     pub fn status_reader(&self) -> impl Fn() -> NodeStatus + Send + Sync + use<> {
-        let (lsm, status) = (self.lsm.clone(), Arc::clone(&self.status));
-        move || NodeStatus {
-            disk_bytes: lsm.size().bytes_on_disk,
-            writable_bytes: lsm.space().headroom(),
-            ..status.sum()
-        }
+        let (space, status) = (self.lsm.space(), Arc::clone(&self.status));
+        move || NodeStatus { disk_bytes: space.store_bytes(), writable_bytes: space.headroom(), ..status.sum() }
     }
 
     /// Returns a function that reads the statistics of the LSM trees. It may block.

@@ -42,6 +42,9 @@ pub enum WalIoError {
         /// The OS error.
         cause: io::Error,
     },
+    /// The segments may still be open, but the next boot would not find what is written to them.
+    #[error("the data directory has been deleted, moved or unmounted")]
+    DirectoryMissing,
     /// Any other error. The write may have reached the disk in part or in full.
     #[error("{operation} {}: {cause}", .path.display())]
     Failed {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sloop_protocol::io::Input;
+use sloop_protocol::shard::VotingStatus;
 use sloop_protocol::store::AdmissionError;
 use sloop_store::DiskError;
 use sloop_store::wal::{SpareSegment, WalWrite};
@@ -83,9 +84,14 @@ impl Worker {
         self.parts.driver.engine.admit() == Err(AdmissionError::DiskFull)
     }
 
-    /// Returns whether the shard has yet to vote on linearizable keys again after a restart.
-    pub fn is_rejoining(&self) -> bool {
-        self.parts.driver.shard.is_rejoining()
+    /// Returns whether writes are rejected because the WAL cannot be written or extended.
+    pub fn has_wal_failed(&self) -> bool {
+        self.parts.driver.engine.admit() == Err(AdmissionError::WalFailed)
+    }
+
+    /// Returns where and why the shard does not vote on linearizable keys.
+    pub fn voting(&self) -> VotingStatus {
+        self.parts.driver.shard.voting()
     }
 
     pub(super) fn on_io_completion(&mut self, completion: IoCompletion) {

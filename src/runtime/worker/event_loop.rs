@@ -35,7 +35,7 @@ use crate::net::notifier::Notifier;
 use crate::net::poller::Poller;
 use crate::signal::Signal;
 use crate::storage::data_dir::ShutdownState;
-use crate::storage::wal_writer::{WalWriter, create_segment};
+use crate::storage::wal_writer::{WalIoError, WalWriter, create_segment};
 
 /// Interval between two checks for connections that have timed out.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -275,7 +275,8 @@ impl<B: Backend> EventLoop<B> {
             connections.tick(worker);
             worker.flush();
             self.heartbeats.set_disk_full(self.id, worker.is_disk_full());
-            self.heartbeats.set_rejoining(self.id, worker.is_rejoining());
+            self.heartbeats.set_wal_failed(self.id, worker.has_wal_failed());
+            self.heartbeats.set_voting(self.id, worker.voting());
             self.heartbeats.set_links(self.id, worker.links.states());
             for connection in connections.iter() {
                 connection.resume();
@@ -326,10 +327,16 @@ impl<B: Backend> EventLoop<B> {
                 self.ready.raise();
             }
             let started_at = self.worker().instant();
-            let written = writer.write(&write).await;
+            self.heartbeats.start_commit(self.id);
+            let written = if self.heartbeats.is_directory_missing() {
+                Err(WalIoError::DirectoryMissing)
+            } else {
+                writer.write(&write).await
+            };
             if let Some(file) = &disk_delay {
                 B::sleep(read_delay(file)).await;
             }
+            self.heartbeats.finish_commit(self.id);
             let mut worker = self.worker();
             match written {
                 Ok(()) => {
@@ -341,7 +348,6 @@ impl<B: Backend> EventLoop<B> {
                 Err(error) => {
                     tracing::error!(core = %self.id, %error, "a WAL write failed: this core accepts no writes \
                                                               until the node restarts");
-                    self.heartbeats.set_wal_failed(self.id);
                     worker.on_write_failed(entropy::random_u64());
                     worker.flush();
                     return;

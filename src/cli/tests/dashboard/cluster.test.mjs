@@ -27,7 +27,8 @@ const EMPTY_DISK = `
   const { json } = Response.prototype
   Response.prototype.json = async function () {
     const document = await json.call(this)
-    for (const node of Object.values(document?.nodes ?? {})) node.diskFree = node.diskSize
+    const health = document?.cluster?.health
+    if (health) health.findings = health.findings.filter(({ name }) => name !== 'disk_low')
     return document
   }
 }`

@@ -28,7 +28,6 @@ function node(i, { zones = 1 } = {}) {
     state: 'member',
     liveness: 'up',
     ready: true,
-    problems: [],
     zone: zones > 1 ? 'abcdefgh'[i % zones] : '',
     weight: 1,
     cores: 8,
@@ -58,12 +57,7 @@ const activity = (load, i) => ({
   network: load * 900,
   requests: load,
   p99: load ? 2 + noise(i + 3) : null,
-  diskFree: 900 * GIB,
-  diskSize: 1000 * GIB,
-  isCorrupt: false,
   compactionDebt: Math.round(noise(i + 5) * 0.2 * GIB),
-  backpressure: 0,
-  layout: 2,
 })
 
 /** Returns a healthy cluster that serves `load` requests per second. */
@@ -74,6 +68,7 @@ export function cluster({ nodes = 3, zones = 1, load = 700 } = {}) {
     load,
     zones,
     change: null,
+    findings: [],
     staged: [],
     rejection: null,
     events: [],
@@ -102,9 +97,16 @@ const version = (text, by, nodes, more = {}) => ({
   ...more,
 })
 
+function report(state, name, severity, node, condition) {
+  const cause = 'This sentence says what has happened, and how it affects clients.'
+  const advice = `This one recommends an action, such as running \`sloop cluster replace ${node}\`.`
+  state.findings.push({ name, severity, node, summary: `${node} ${condition}`, cause, advice })
+}
+
 function markDown(state, ...names) {
   for (const member of state.nodes.filter(({ name }) => names.includes(name))) {
     member.liveness = 'down'
+    report(state, 'node_down', 'warning', member.name, 'is down')
     for (const name of ['keys', 'diskBytes', 'walBytes', 'hints', 'outOfSyncPartitions', 'inSyncAgeMs'])
       member[name] = null
     delete state.activity[member.name]
@@ -127,6 +129,7 @@ function joining(state) {
     transfersLeft: 300,
     ...bytes,
   })
+  report(state, 'node_staged', 'info', last.name, 'is staged')
   state.change = { from: { number: 2 }, to: { number: 3 }, step: 'transfer' }
   state.flow = state.nodes
     .slice(0, -1)
@@ -162,12 +165,14 @@ export const STATES = {
   suspect() {
     const state = cluster()
     state.nodes[2].liveness = 'suspect'
+    report(state, 'node_suspect', 'warning', 'n3', 'is not responding')
     return state
   },
   joining: () => joining(cluster({ nodes: 4 })),
   staged() {
     const state = cluster({ nodes: 4 })
     state.nodes[3].state = 'staged'
+    report(state, 'node_staged', 'info', 'n4', 'is staged')
     state.staged = [
       { node: 'n4', change: 'join', from: null, to: null },
       { node: 'n1', change: 'weight', from: '1', to: '2' },
@@ -184,6 +189,7 @@ export const STATES = {
   failing() {
     const state = cluster()
     Object.assign(state.rates, { ok: 640, quorum: 12, overloaded: 40, error: 3 })
+    report(state, 'overloaded', 'critical', 'n1', 'is overloaded')
     state.times = { read: [12, 300, 900], write: [30, 800, 2400] }
     return state
   },
@@ -191,17 +197,9 @@ export const STATES = {
   contended: () => Object.assign(cluster(), { rates: { ok: 650, rejected: 50 } }),
   broken() {
     const state = cluster()
-    const message = 'core 0 rejects writes because its write-ahead log has failed'
-    const problem = { name: 'log_failed', message, advice: 'Check the disk, and restart the node.', blocking: true }
-    Object.assign(state.nodes[1], { ready: false, problems: [problem] })
-    Object.assign(state.activity.n3, { diskFree: 60 * GIB })
-    state.nodes[2].clockOffsetMs = 5300
-    return state
-  },
-  corrupt() {
-    const state = cluster()
-    state.activity.n3.isCorrupt = true
-    state.nodes[0].certificateLeftMs = 9 * 86400000
+    state.nodes[1].ready = false
+    report(state, 'log_failed', 'critical', 'n2', 'cannot store writes')
+    report(state, 'disk_low', 'warning', 'n3', 'is low on disk space')
     return state
   },
   repairing() {
@@ -306,6 +304,14 @@ function replication(state) {
   )
 }
 
+function health(state) {
+  const { nodes, replicas } = layout(state)
+  const working = replicas.map(indexes => indexes.filter(i => nodes[i] in state.activity).length)
+  const byWorkingReplicas = range(replicas[0].length + 1, count => working.filter(other => other === count).length)
+  const noQuorum = { any: working.filter(count => 2 * count <= replicas[0].length).length }
+  return { partitions: { byWorkingReplicas, noQuorum }, findings: state.findings }
+}
+
 function live(state, since) {
   const at = Date.now()
   const last = at - (at % EVERY_MS)
@@ -313,7 +319,7 @@ function live(state, since) {
   return {
     at,
     everyMs: EVERY_MS,
-    cluster: { self: 'n1', layout, change: state.change, nodes: state.nodes },
+    cluster: { self: 'n1', layout, change: state.change, health: health(state), nodes: state.nodes },
     nodes: state.activity,
     flow: [...(state.load ? replication(state) : []), ...state.flow],
     events: state.events,

@@ -32,7 +32,7 @@ fn single_node_reports_status_and_ring() {
     assert!(lines[1].starts_with("NAME "), "{status}");
     let cells: Vec<&str> = lines[2].split_whitespace().collect();
     assert_eq!(cells[..8], ["alder", "up", "member", "yes", "-", "1", "100.0", "%"], "{status}");
-    assert!(status.contains("Each key has 1 of 3 replicas. Add 2 more"), "{status}");
+    assert!(status.contains("Each key has 1 of 3 replicas") && status.contains("Add 2 more"), "{status}");
 
     let json = node.run(&["cluster", "status", "--json"]).expect_code(0).json();
     assert_eq!((&json["self"], &json["nodes"][0]["cores"]), (&json!("alder"), &json!(2)));
@@ -91,7 +91,7 @@ fn errors_explain_unreachable_node_and_missing_token() {
         assert_eq!(output.expect_error(5, "--http").stdout, "");
     }
     let output = run_without_node(&["wait", "--for", "ready", "--timeout", "50ms", "--json"]);
-    let json = output.expect_error(1, "not ready within 50ms").json();
+    let json = output.expect_error(5, "not ready within 50ms").json();
     assert_eq!(json["met"], json!(false));
     assert!(json["reason"].as_str().unwrap().contains("no response"), "{json}");
 

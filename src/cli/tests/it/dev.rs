@@ -149,7 +149,7 @@ fn dev_cluster_survives_node_failure_and_restart() {
     let status = || run(dir, &["cluster", "status", "--http", &http]).stdout;
     eventually("n2 is known to be down", || status().contains("n2 is down"));
     eventually("`sloop wait` names the node that is down", || {
-        wait("100ms").expect_code(1).stderr.contains("n1 does not see n2 up")
+        wait("100ms").expect_code(1).stderr.contains("n2 is down")
     });
 
     // Start n2 again with the printed command.

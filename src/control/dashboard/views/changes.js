@@ -3,7 +3,17 @@
 
 import { renderList, h, icon, setAttr, setText } from '../dom.js'
 import { bytes, count, names, percent, plural, duration } from '../format.js'
-import { timeLeft } from '../health.js'
+
+/** Estimates the remaining time of the transfers from their mean size and the current throughput. */
+function timeLeft(nodes) {
+  const times = nodes
+    .filter(node => node.transfersLeft && node.transfersRate && node.transfers > node.transfersLeft)
+    .map(node => {
+      const bytesEach = node.transfersBytes / (node.transfers - node.transfersLeft)
+      return ((node.transfersLeft * bytesEach) / node.transfersRate) * 1000
+    })
+  return times.length ? `, ${duration(Math.max(...times))} remaining` : ''
+}
 
 const DESCRIPTIONS = {
   join: item => `Add ${item.node}`,

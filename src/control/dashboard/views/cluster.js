@@ -7,6 +7,7 @@ import { FLOWS, amount, ring } from '../ring.js'
 
 /** Under load, replicas always differ briefly. */
 const OUT_OF_SYNC_MS = 10000
+const MAX_OTHER_FINDINGS = 6
 const IDLE = 0.05
 
 const slowest = ({ times }) => Math.max(times.read?.[2] ?? 0, times.write?.[2] ?? 0) || null
@@ -164,7 +165,9 @@ export default function cluster() {
       step => step.text,
       step => h('li', {}, step.to ? h('a', { href: step.to }, step.text) : step.text),
     )
-    setText(also, found.also.length ? `Also: ${found.also.map(other => other.title).join(' · ')}` : '')
+    const others = found.also.slice(0, MAX_OTHER_FINDINGS).map(other => other.title)
+    if (found.also.length > others.length) others.push(`${found.also.length - others.length} more`)
+    setText(also, others.length ? `Also: ${others.join(' · ')}` : '')
     const event = ({ t, text }) => h('li', {}, h('time', {}, clock(t)), text)
     renderList(events, [...live.events].reverse(), ({ t, text }) => t + text, event)
   }

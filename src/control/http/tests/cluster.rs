@@ -180,9 +180,27 @@ async fn broken_links_affect_readiness_only_without_quorum() {
         let nodes = &cluster["nodes"];
         assert_eq!(json!([nodes[0]["ready"], nodes[1]["ready"], nodes[2]["ready"]]), ready, "{states:?}");
         assert_eq!(ready[0], is_ready, "{states:?}");
-        let reported = nodes[0]["problems"].as_array().unwrap();
-        let mut names: Vec<&str> = reported.iter().map(|problem| problem["name"].as_str().unwrap()).collect();
+        let reported = cluster["health"]["findings"].as_array().unwrap();
+        let reported = reported.iter().filter(|finding| finding["node"] == "node-a");
+        let mut names: Vec<&str> = reported.map(|problem| problem["name"].as_str().unwrap()).collect();
         names.sort_unstable();
         assert_eq!(names, problems);
+    }
+}
+
+#[tokio::test]
+async fn majority_stays_ready_if_it_can_only_read() {
+    use sloop_runtime::metrics::heartbeat::LinkState::{Disconnected, Working};
+    let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
+    let members = ["node-a", "node-b", "node-c", "staged"].map(|name| member(name, nowhere, Liveness::Up));
+    let mut view = Arc::unwrap_or_clone(view(members.to_vec()));
+    view.layout = Arc::new(view.layout.next(view.layout.nodes().to_vec(), ReplicationConfig { n: 3, r: 1, w: 3 }));
+    let server = TestServer::with_node(node_with(Arc::new(view), None), None);
+    for (state, status) in [(Working, StatusCode::OK), (Disconnected, StatusCode::SERVICE_UNAVAILABLE)] {
+        for core in [CoreId(0), CoreId(1)] {
+            server.node.heartbeats.record_heartbeat(core);
+            server.node.heartbeats.set_links(core, [(members[1].node, state)].into_iter());
+        }
+        assert_eq!(server.get("/health/ready").await.status, status);
     }
 }

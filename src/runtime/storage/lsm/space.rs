@@ -140,6 +140,7 @@ pub struct DiskSpace {
     /// The bytes that puts may still add, as last measured. It starts at 0, so a node that was full stays full after a
     /// restart.
     headroom: AtomicU64,
+    store_bytes: AtomicU64,
     /// The most unflushed data that a shard has had recently, in bytes.
     peak_unflushed_bytes: AtomicU64,
     ledger: Mutex<Ledger>,
@@ -203,6 +204,11 @@ impl DiskSpace {
         if self.ballast.is_some() { self.headroom.load(Relaxed) } else { u64::MAX }
     }
 
+    /// Returns the size of all trees on disk, as last measured. Never blocks.
+    pub fn store_bytes(&self) -> u64 {
+        self.store_bytes.load(Relaxed)
+    }
+
     /// Reports how many bytes recovery would have to flush for a shard, which the ballast must cover. Never blocks.
     pub fn record_unflushed(&self, bytes: u64) {
         if bytes > self.peak_unflushed_bytes.load(Relaxed) {
@@ -229,6 +235,7 @@ impl DiskSpace {
 impl Lsm {
     /// Measures the disk usage, and updates [`DiskSpace::headroom`].
     pub fn measure_space(&self) {
+        self.space.store_bytes.store(self.size().bytes_on_disk, Relaxed);
         let Some(ballast) = &self.space.ballast else { return };
         let ledger = self.space.ledger();
         let mut store_bytes = 0;

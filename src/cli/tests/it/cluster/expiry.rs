@@ -89,7 +89,7 @@ fn values_expire_consistently_despite_clock_skew() {
     cluster.start(2);
     cluster.wait_for_liveness();
     eventually_within(RECLAIM_TIMEOUT, "the status reports the skew", || {
-        cluster.status_text(0).contains("The clock of n2 is 1.0 h ahead")
+        cluster.status_text(0).contains("n2 has a clock that is 1.0 h ahead")
     });
 
     cluster.node(0).put("stays", "for ever");

@@ -16,6 +16,7 @@ mod expiry;
 mod failure_detection;
 mod faults;
 mod full_disks;
+mod health;
 mod hotspots;
 mod idle;
 mod join;

@@ -25,7 +25,9 @@ fn break_connections(network: &Namespaces, set_broken: impl Fn(bool)) {
     });
     eventually("the status on another node explains it", || {
         let status = cluster.status_text(0);
-        ["n2 is not ready", "n0 reports: n2 responds to gossip", "packet size"].iter().all(|text| status.contains(text))
+        (status.contains("n2 is not ready") || status.contains("n2 is unreachable"))
+            && status.contains("n0 cannot reach n2")
+            && status.contains("packet size")
     });
     for node in cluster.nodes().take(2) {
         assert!(node.is_ready());
@@ -58,11 +60,11 @@ fn cut_link_is_reported_without_affecting_readiness() {
     cluster.cut(0, 1);
     eventually("the third node reports both ends of the link", || {
         let status = cluster.status_text(2);
-        status.contains("n0 reports: n1 responds to gossip") && status.contains("n1 reports: n0 responds to gossip")
+        status.contains("n0 cannot reach n1") && status.contains("n1 cannot reach n0")
     });
     eventually("all nodes are still ready", || cluster.nodes().all(TestNode::is_ready));
     cluster.heal(0, 1);
-    eventually("the reports are gone", || !cluster.status_text(2).contains(" reports: "));
+    eventually("the reports are gone", || !cluster.status_text(2).contains(" cannot reach "));
 }
 
 #[test]

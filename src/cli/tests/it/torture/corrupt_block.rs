@@ -60,11 +60,15 @@ fn single_node_discards_keys_only_when_asked() {
     let node = builder.start_with(&FLAGS);
     eventually("the rebuild needs approval", || health(&node)["needsApproval"] == true);
     assert!(!keys_with_status(&node, 500).is_empty());
+    let converge = || node.run(&["wait", "--for", "converged", "--timeout", "0s"]);
+    converge().expect_error(1, "`sloop cluster scrub`");
 
     node.request("POST", "/admin/scrub", &[("Content-Type", "application/json")], b"{}").ok();
     eventually("the loss is reported", || {
         health(&node)["unrestoredFiles"].is_string() && node.metric("sloop_partitions_missing") == 0.0
     });
+    converge().expect_code(1);
+    assert!(node.run(&["cluster", "status"]).ok().contains("has lost keys"));
     let lost = keys_with_status(&node, 404);
     assert!((1..=3).contains(&lost.len()), "a block has few keys: {lost:?}");
     assert!(lost.iter().all(|i| unreadable.contains(i)), "{lost:?}");

@@ -82,10 +82,8 @@ fn full_disk_rejects_writes_and_serves_reads() {
         writer.write_until_full(&node);
         assert_eq!(put_over_binary_protocol(&node), Err(Error::Server(ServerError::DiskFull)));
         writer.check(&node);
-        eventually("the readiness check reports the full disk", || {
-            let ready = node.get("/health/ready");
-            ready.status == 503 && ready.json()["status"].as_str().unwrap().contains("the disk is full")
-        });
+        eventually("the status reports the full disk", || node.run(&["cluster", "status"]).ok().contains("full disk"));
+        assert!(node.is_ready(), "it serves reads and deletes");
         assert_eq!(node.get("/health/live").status, 200, "a restart would not help");
         assert!(node.is_running());
         eventually("a segment that could not be created releases its space", || {
@@ -94,7 +92,7 @@ fn full_disk_rejects_writes_and_serves_reads() {
 
         fs::remove_file(filler).unwrap();
         eventually("the node accepts writes without a restart", || writer.write(&node) == 200);
-        eventually("the node is ready again", || node.is_ready());
+        node.run(&["wait", "--for", "ready"]).ok();
         writer.check(&node);
     }
     println!("{} acknowledged writes on {DISK_MIB} MiB of ext4", writer.acknowledged.len());

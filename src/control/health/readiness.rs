@@ -1,22 +1,27 @@
-//! Decides whether a node is ready. `/health/ready`, `sloop cluster status` and the dashboard all show the result of
-//! `problems`.
+//! Decides whether a node is ready, which it is if sending it requests is better than not.
 //!
-//! Readiness covers only the node's own ability to serve. A broken link to one peer is reported, but makes the node
-//! unready only if too few peers remain for a quorum, so one bad node does not take the healthy ones out of a load
-//! balancer.
+//! A condition that all nodes can have at once must not take them all out of a load balancer while they still serve
+//! some requests. So a node stays ready with a full disk, corrupt data or a broken link, and even with a failed disk if
+//! no other node is better off.
 
-use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
+use sloop_admin::health::Finding;
 use sloop_protocol::membership::MemberRecord;
 use sloop_protocol::quorum::Quorums;
 use sloop_protocol::ring::{Member, View};
-use sloop_runtime::metrics::heartbeat::{LinkState, Unresponsive};
+use sloop_runtime::metrics::heartbeat::{DirectoryFault, LinkState, Unresponsive};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, NodeId};
 
-use super::node::{NodeContext, Phase};
+use super::finding::Kind;
+use crate::node::{NodeContext, Phase};
 
-/// A condition that makes a node unready or degrades it.
+pub(super) const CHECK_NETWORK: &str =
+    "Check the firewall for the TCP port of `listen`, the certificates, and the packet size (MTU) between the nodes.";
+
+/// A reason to send requests to another node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Problem {
     #[error(transparent)]
@@ -27,8 +32,10 @@ pub(crate) enum Problem {
     WorkerStalled(Unresponsive),
     #[error("core {0} rejects writes because its write-ahead log has failed")]
     LogFailed(CoreId),
-    #[error("the disk is full")]
-    DiskFull,
+    #[error("a write to the disk has been in flight for {} s", .0.as_secs())]
+    DiskStalled(Duration),
+    #[error(transparent)]
+    Directory(DirectoryFault),
     #[error("the node is copying linearizable keys from the other replicas, and does not vote yet")]
     Rejoining,
     #[error("a TLS certificate has expired or is not valid yet, and tls_required is set")]
@@ -37,83 +44,77 @@ pub(crate) enum Problem {
     /// those also have working data links.
     #[error("too few members are reachable ({reachable} of {all}; a read needs {read}, and a write {write})")]
     NoQuorum { reachable: usize, up: usize, all: usize, read: u8, write: u8 },
-    /// Reported on behalf of a member that cannot report its own problems.
-    #[error("it responds to gossip, but not on its data links")]
-    Unreachable,
-    #[error("the data links to {0} are not connected yet")]
-    LinkConnecting(Arc<str>),
-    #[error("{0} responds to gossip, but TCP connections to it fail")]
-    LinkDisconnected(Arc<str>),
-    #[error("{0} responds to gossip, but large messages to or from it do not arrive")]
-    LinkStalled(Arc<str>),
 }
 
 impl Problem {
-    fn name(&self) -> &'static str {
+    /// Returns the kind of finding, and the state that it puts the node in.
+    fn classify(&self) -> (Kind, &'static str) {
         match self {
-            Problem::Phase(Phase::Draining | Phase::Stopping) => "stopping",
-            Problem::Phase(_) => "starting",
-            Problem::Removed => "removed",
-            Problem::WorkerStalled(_) => "core_stalled",
-            Problem::LogFailed(_) => "log_failed",
-            Problem::DiskFull => "disk_full",
-            Problem::Rejoining => "rejoining",
-            Problem::CertificateInvalid => "certificate_invalid",
-            Problem::NoQuorum { .. } => "no_quorum",
-            Problem::Unreachable => "unreachable",
-            Problem::LinkConnecting(_) => "link_connecting",
-            Problem::LinkDisconnected(_) => "link_disconnected",
-            Problem::LinkStalled(_) => "link_stalled",
+            Problem::Phase(Phase::Draining | Phase::Stopping) | Problem::Removed => (Kind::STOPPING, "is not ready"),
+            Problem::Phase(_) => (Kind::STARTING, "is not ready"),
+            Problem::WorkerStalled(_) => (Kind::CORE_STALLED, "is not ready"),
+            Problem::LogFailed(_) => (Kind::LOG_FAILED, "cannot store writes"),
+            Problem::DiskStalled(_) => (Kind::DISK_STALLED, "has a disk that hangs"),
+            Problem::Directory(DirectoryFault::Missing(_)) => (Kind::DATA_DIR_MISSING, "has lost its data directory"),
+            Problem::Directory(DirectoryFault::Unwritable(..)) => (Kind::DATA_DIR_UNWRITABLE, "cannot create files"),
+            Problem::Rejoining => (Kind::REJOINING, "is not ready"),
+            Problem::CertificateInvalid => (Kind::CERTIFICATE_INVALID, "is not ready"),
+            Problem::NoQuorum { .. } => (Kind::NO_QUORUM, "is not ready"),
         }
     }
 
-    fn advice(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
+        let (kind, _) = self.classify();
+        kind.name()
+    }
+
+    pub(crate) fn advice(&self) -> &'static str {
         match self {
             Problem::Phase(_) | Problem::Removed => "Send requests to another node.",
             Problem::WorkerStalled(_) => "Restart the node if this lasts. Acknowledged writes are safe in its log.",
             Problem::LogFailed(_) => "Check the disk, and restart the node.",
-            Problem::DiskFull => "Delete keys or free some space, then writes resume.",
+            Problem::DiskStalled(_) => "Check the kernel log, and whether a snapshot has left the file system frozen.",
+            Problem::Directory(DirectoryFault::Missing(_)) => {
+                "Put it back and restart the node. If it is gone, replace the node, or back up a single node before \
+                 you stop it."
+            }
+            Problem::Directory(DirectoryFault::Unwritable(..)) => {
+                "Check the kernel log, the mount options and the permissions."
+            }
             Problem::Rejoining => "Wait a few seconds before you restart another node.",
             Problem::CertificateInvalid => "Renew it (`sloop tls init`), or correct the clock. The log names it.",
             Problem::NoQuorum { reachable, up, .. } if reachable == up => {
                 "Start the members that are down, or restore the network to them."
             }
-            Problem::LinkConnecting(_) => "Wait a few seconds.",
-            Problem::NoQuorum { .. } | Problem::Unreachable | Problem::LinkDisconnected(_) => {
-                "Check the firewall for the TCP port of `listen`, the certificates, and the packet size (MTU) between \
-                 the nodes."
-            }
-            Problem::LinkStalled(_) => {
-                "Check the packet size (MTU) on the path, for example with `ping -M do -s 1472`, and look for packet \
-                 loss in one direction or a stalled core."
-            }
+            Problem::NoQuorum { .. } => CHECK_NETWORK,
         }
+    }
+
+    pub(super) fn is_disk_failure(&self) -> bool {
+        matches!(self, Problem::LogFailed(_) | Problem::DiskStalled(_) | Problem::Directory(_))
     }
 
     /// Returns whether the problem makes the node unready.
-    pub(crate) fn is_blocking(&self) -> bool {
-        !matches!(self, Problem::LinkConnecting(_) | Problem::LinkDisconnected(_) | Problem::LinkStalled(_))
+    pub(crate) fn is_blocking(&self, node: &NodeContext) -> bool {
+        !(self.is_disk_failure() && node.is_last_resort.load(Relaxed))
     }
 
-    pub(crate) fn json(&self) -> sloop_admin::cluster::Problem {
-        sloop_admin::cluster::Problem {
-            name: self.name().to_owned(),
-            message: self.to_string(),
-            advice: self.advice().to_owned(),
-            blocking: self.is_blocking(),
+    pub(super) fn finding(&self, node: &str) -> Finding {
+        let (kind, state) = self.classify();
+        let mut cause = format!("{self}.");
+        if let Some(initial) = cause.get_mut(..1) {
+            initial.make_ascii_uppercase();
         }
+        kind.of_node(node, state, cause, self.advice())
     }
 }
 
-/// Returns all problems of the node, the blocking ones first. The node is ready if none is blocking.
+/// Returns all problems of the node. It is ready if none is blocking.
 pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
     let mut problems = Vec::from_iter(node.phase.borrow().map(Problem::Phase));
     problems.extend(node.heartbeats.check_liveness().err().map(Problem::WorkerStalled));
-    problems.extend(node.heartbeats.first_failed_wal().map(Problem::LogFailed));
-    if node.heartbeats.is_disk_full() {
-        problems.push(Problem::DiskFull);
-    }
-    if node.heartbeats.is_rejoining() {
+    problems.extend(disk_failures(node));
+    if node.heartbeats.voting().is_rejoining {
         problems.push(Problem::Rejoining);
     }
     let tls = node.identity.tls.borrow();
@@ -124,11 +125,18 @@ pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
     if snapshot.members.get(node.identity.node).is_some_and(MemberRecord::is_removed) {
         problems.push(Problem::Removed);
     }
-    if let Some(view) = &snapshot.view {
-        problems.extend(quorum_problem(node, view));
-        problems.extend(peers(view).filter(|peer| view.is_up(peer.node)).filter_map(|peer| link_problem(node, peer)));
-    }
+    problems.extend(snapshot.view.as_ref().and_then(|view| quorum_problem(node, view)));
     problems
+}
+
+pub(super) fn disk_failures(node: &NodeContext) -> impl Iterator<Item = Problem> {
+    let heartbeats = &node.heartbeats;
+    let failures = [
+        heartbeats.directory_fault().map(Problem::Directory),
+        heartbeats.disk_stall().map(Problem::DiskStalled),
+        heartbeats.first_failed_wal().map(Problem::LogFailed),
+    ];
+    failures.into_iter().flatten()
 }
 
 /// Returns whether the link to every peer is either working or has failed, and gossip agrees on which peers are up.
@@ -143,15 +151,22 @@ pub fn are_links_settled(node: &NodeContext) -> bool {
 }
 
 /// Returns the other members that this node sends requests to.
-fn peers(view: &View) -> impl Iterator<Item = &Member> {
+pub(super) fn peers(view: &View) -> impl Iterator<Item = &Member> {
     let is_peer = |node| node != view.me && view.write_layouts().any(|layout| layout.contains(node));
     view.members.iter().filter(move |member| is_peer(member.node))
 }
 
-/// Reports a problem if too few members are reachable for reads or writes. For a local quorum, only those in this
-/// node's region count. This is only a necessary condition, since each partition has its own replicas and fallbacks.
+/// Returns whether a member is this node, or is up and has working data links.
+pub(super) fn can_reach(node: &NodeContext, view: &View, member: NodeId) -> bool {
+    member == view.me || (view.is_up(member) && node.heartbeats.link_state(member) == LinkState::Working)
+}
+
+/// Reports a problem if too few members are reachable for both reads and writes, or for one of them while a larger part
+/// of the cluster may be serving both. For a local quorum, only the members in this node's region count.
 fn quorum_problem(node: &NodeContext, view: &View) -> Option<Problem> {
-    let is_linked = |peer: &NodeId| *peer == view.me || node.heartbeats.link_state(*peer) == LinkState::Working;
+    let is_linked = |peer: &NodeId| can_reach(node, view, *peer);
+    let nodes = view.layout.nodes();
+    let is_in_minority = 2 * nodes.iter().filter(|node| is_linked(&node.id)).count() < nodes.len();
     view.write_layouts().find_map(|layout| {
         let quorums = Quorums::of(layout);
         // Regions hold about the same number of replicas of every partition.
@@ -159,27 +174,19 @@ fn quorum_problem(node: &NodeContext, view: &View) -> Option<Problem> {
         let local = quorums.majority_of(layout.replica_count() - outside).needed();
         let read = if quorums.has_local_reads { local } else { quorums.r };
         let write = if quorums.has_local_writes { local } else { quorums.w };
-        [(read, quorums.has_local_reads), (write, quorums.has_local_writes)].into_iter().find_map(
-            |(needed, is_local)| {
+        let problems =
+            [(read, quorums.has_local_reads), (write, quorums.has_local_writes)].map(|(needed, is_local)| {
                 let counts = |peer: &NodeId| !is_local || outside == 0 || view.is_in_local_region(layout, *peer);
                 let all = layout.nodes().iter().map(|node| node.id).filter(counts);
                 let up = all.clone().filter(|peer| view.is_up(*peer));
                 let reachable = up.clone().filter(is_linked).count();
                 let problem = Problem::NoQuorum { reachable, up: up.count(), all: all.count(), read, write };
                 (reachable < usize::from(needed)).then_some(problem)
-            },
-        )
+            });
+        // Reads use only one of the layouts.
+        let serves_nothing = layout.id() == view.layout.id() && problems.iter().all(Option::is_some);
+        if serves_nothing || is_in_minority { problems.into_iter().flatten().next() } else { None }
     })
-}
-
-fn link_problem(node: &NodeContext, peer: &Member) -> Option<Problem> {
-    let name = Arc::clone(&peer.name);
-    match node.heartbeats.link_state(peer.node) {
-        LinkState::Working => None,
-        LinkState::Connecting => Some(Problem::LinkConnecting(name)),
-        LinkState::Disconnected => Some(Problem::LinkDisconnected(name)),
-        LinkState::Stalled => Some(Problem::LinkStalled(name)),
-    }
 }
 
 /// Returns whether a member that has not reported its problems can be assumed unready because its links are broken. The

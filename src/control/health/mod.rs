@@ -1,0 +1,17 @@
+//! Decides the health of the cluster. `sloop cluster status`, `sloop wait`, the dashboard, the metrics and the alerts
+//! only present the result.
+//!
+//! Each node reports what only it can know (`report.rs`). The node that is asked collects the reports, works out which
+//! requests can reach a quorum in each partition (`availability.rs`), and explains the result (`rules.rs`).
+
+mod availability;
+mod finding;
+pub mod monitor;
+pub mod readiness;
+mod report;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use self::report::{NodeReport, Reports};
+pub(crate) use self::rules::assess;

@@ -1,0 +1,64 @@
+//! Assesses the health in the background, for the metrics, the log and the readiness check.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::readiness::{self, Problem};
+use super::report::Disk;
+use crate::http::{cluster_status, collect_stats};
+use crate::node::NodeContext;
+
+/// Every node queries all others, so the interval grows with the cluster to keep the load on each node constant.
+const INTERVAL_PER_MEMBER: Duration = Duration::from_secs(1);
+
+const DISK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Monitors the cluster and this node's disk. Never returns.
+pub async fn run(node: &NodeContext) {
+    node.wait_until_serving().await;
+    tokio::join!(watch_cluster(node), log_disk_failures(node));
+}
+
+async fn watch_cluster(node: &NodeContext) {
+    let mut findings = Vec::new();
+    loop {
+        let snapshot = node.snapshot.borrow().clone();
+        let mut members = 1;
+        if let Some(view) = &snapshot.view {
+            let stats = collect_stats(node, view, |_| None).await;
+            // A peer that is reachable but has sent no report is assumed to work.
+            let has_working_peer = readiness::peers(view).any(|peer| match stats.get(&peer.node) {
+                Some(stats) => stats.health.is_ready && stats.health.disk != Disk::Failed,
+                None => readiness::can_reach(node, view, peer.node),
+            });
+            node.is_last_resort.store(!has_working_peer, Relaxed);
+            let health = cluster_status(node, &snapshot, view, &stats).health;
+            node.metrics.record_health(&health, &findings);
+            findings = health.findings;
+            members = u32::try_from(view.members.len()).unwrap_or(u32::MAX);
+        }
+        sleep(INTERVAL_PER_MEMBER * members).await;
+    }
+}
+
+/// Logs when a disk failure starts and ends. The threads that use a hung disk cannot do that.
+async fn log_disk_failures(node: &NodeContext) {
+    let mut known = BTreeMap::new();
+    loop {
+        let failures: BTreeMap<&str, Problem> =
+            readiness::disk_failures(node).map(|failure| (failure.name(), failure)).collect();
+        for (name, failure) in &failures {
+            if !known.contains_key(name) {
+                tracing::error!(finding = name, "{failure}. {}", failure.advice());
+            }
+        }
+        if failures.is_empty() && !known.is_empty() {
+            tracing::info!("the disk works again");
+        }
+        known = failures;
+        sleep(DISK_POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,332 @@
+//! Derives the findings of a cluster from a view and the reports of its members.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sloop_admin::cluster::{LayoutChange, Liveness, MemberState, MemberStatus};
+use sloop_admin::format::age;
+use sloop_admin::health::{ClusterHealth, Finding, Goal, NoQuorum};
+use sloop_protocol::quorum::Quorums;
+use sloop_protocol::ring::View;
+use sloop_wire::types::NodeId;
+
+use super::availability::Availability;
+use super::finding::Kind;
+use super::readiness::CHECK_NETWORK;
+use super::report::Reports;
+
+/// Minimum clock offset that is reported. NTP keeps clocks within a few milliseconds.
+const MAX_CLOCK_OFFSET_MS: u64 = 1_000;
+
+/// Under load, a few hints are always pending, and replicas always differ briefly.
+const NORMAL_HINTS: u64 = 100;
+const NORMAL_DIVERGENCE_MS: u64 = 5_000;
+
+/// Anti-entropy is overdue if a divergence, or the last proof that there is none, is older than this.
+const MAX_DIVERGENCE_MS: u64 = 60_000;
+const MAX_IN_SYNC_AGE_MS: u64 = 300_000;
+
+/// Maximum number of nodes that one finding names.
+const MAX_NAMES: usize = 6;
+
+/// Decides the health of a cluster. `nodes` are the members of `view`.
+pub(crate) fn assess(view: &View, nodes: &[MemberStatus], reports: &Reports) -> ClusterHealth {
+    let availability = Availability { view, reports };
+    let (partitions, faulty) = availability.count();
+    let rules = Rules { view, nodes, reports, faulty };
+
+    let mut findings = Vec::new();
+    findings.extend(rules.lost(partitions.lost));
+    findings.extend(rules.unavailable(view.me, partitions.no_quorum));
+    findings.extend(rules.unavailable_in_other_regions());
+    findings.extend(nodes.iter().filter_map(|node| rules.liveness(node, partitions.no_quorum)));
+    findings.extend(rules.layout_change());
+    for node in nodes {
+        findings.extend(rules.membership(node));
+        findings.extend(reports.get(&id(node)).into_iter().flat_map(|report| report.findings.clone()));
+    }
+    findings.extend(rules.under_replicated(partitions.under_replicated, availability.wanted_replicas()));
+    findings.extend(rules.outdated_layouts());
+    findings.extend(rules.clock_skew());
+    // Otherwise the replicas are expected to differ, for a reason that has its own finding.
+    if rules.faulty.is_empty() && view.change.is_none() {
+        findings.extend(nodes.iter().filter_map(divergence));
+    }
+    findings.extend(rules.too_few_nodes());
+    findings.sort_by_key(|finding| finding.severity);
+    ClusterHealth { partitions, findings }
+}
+
+struct Rules<'a> {
+    view: &'a View,
+    nodes: &'a [MemberStatus],
+    reports: &'a Reports<'a>,
+    /// The nodes with a replica that does not work.
+    faulty: BTreeSet<NodeId>,
+}
+
+impl Rules<'_> {
+    fn lost(&self, count: u32) -> Option<Finding> {
+        (count > 0).then(|| {
+            let is_corruption =
+                self.faulty.iter().all(|node| self.reports.get(node).is_some_and(|report| !report.corrupt.is_empty()));
+            let advice = if is_corruption {
+                "Check the disks. `sloop cluster scrub` explains how to continue."
+            } else {
+                "Bring back these nodes with their data. Only if it is gone for good, replace or remove them, run \
+                 `sloop cluster commit --accept-data-loss`, and restore a backup."
+            };
+            let summary = format!("{} have no readable replica", self.of_all(count));
+            Kind::PARTITIONS_LOST.of_cluster(summary, self.faulty_replicas(), advice)
+        })
+    }
+
+    fn unavailable(&self, through: NodeId, counts: NoQuorum) -> Option<Finding> {
+        let NoQuorum { any, reads, writes, linearizable_reads, linearizable_writes } = counts;
+        (any > 0).then(|| {
+            let mut summary = format!("{} have no quorum", self.of_all(any));
+            if through != self.view.me {
+                summary += &format!(" in region {}", self.view.region_of(through));
+            }
+            let cause = format!(
+                "Through {}, ordinary keys cannot be read in {reads} and written in {writes} of them. Linearizable \
+                 and Redis keys cannot be read in {linearizable_reads} and written in {linearizable_writes}.",
+                self.view.node_name(through)
+            );
+            Kind::PARTITIONS_UNAVAILABLE.of_cluster(summary, cause, "Fix the nodes that the other findings name.")
+        })
+    }
+
+    /// Checks the local quorums of each other region, through one of its nodes.
+    fn unavailable_in_other_regions(&self) -> Vec<Finding> {
+        let view = self.view;
+        let quorums = Quorums::of(&view.layout);
+        if !quorums.has_local_reads && !quorums.has_local_writes {
+            return Vec::new();
+        }
+        let remote = self.reports.keys().copied();
+        let remote = remote.filter(|node| view.layout.contains(*node) && !view.is_in_local_region(&view.layout, *node));
+        let regions: BTreeMap<&str, NodeId> = remote.map(|node| (view.region_of(node), node)).collect();
+        let mut findings = Vec::new();
+        for me in regions.into_values() {
+            let counts =
+                Availability { view: &View { me, ..view.clone() }, reports: self.reports }.count_without_quorum();
+            if counts.reads + counts.writes > 0 {
+                findings.extend(self.unavailable(me, counts));
+            }
+        }
+        findings
+    }
+
+    fn under_replicated(&self, count: u32, wanted: usize) -> Option<Finding> {
+        (count > 0).then(|| {
+            let cause = if self.faulty.is_empty() {
+                format!("The layout gives them {} of {wanted} replicas.", self.view.layout.replica_count())
+            } else {
+                self.faulty_replicas()
+            };
+            let summary = format!("{} are under-replicated", self.of_all(count));
+            Kind::PARTITIONS_UNDER_REPLICATED.of_cluster(
+                summary,
+                cause,
+                "Do not stop another node until that is fixed.",
+            )
+        })
+    }
+
+    /// Reports a node that is down or suspect, or has sent no report.
+    fn liveness(&self, node: &MemberStatus, no_quorum: NoQuorum) -> Option<Finding> {
+        let MemberStatus { name, http, .. } = node;
+        let mut finding = match node.liveness {
+            _ if node.state == MemberState::Removed => return None,
+            Liveness::Down => self.down(node, no_quorum),
+            Liveness::Suspect => {
+                let advice = "Wait a few seconds until it is marked up or down.";
+                Kind::NODE_SUSPECT.of_node(name, "is not responding", "It has missed a probe.", advice)
+            }
+            Liveness::Up if self.reports.contains_key(&id(node)) => return None,
+            Liveness::Up if node.ready == Some(false) => {
+                let cause = "It responds to gossip, but not on its data links.";
+                Kind::UNREACHABLE.of_node(name, "is unreachable", cause, CHECK_NETWORK)
+            }
+            Liveness::Up => Kind::NO_REPORT.of_node(
+                name,
+                "did not report its health",
+                "It may be starting or stopping.",
+                format!(
+                    "If this lasts, check that {} can reach {http}, and that both have the same cluster secret.",
+                    self.view.node_name(self.view.me)
+                ),
+            ),
+        };
+        if !self.has_partitions(node) {
+            finding.blocks.clear();
+        }
+        Some(finding)
+    }
+
+    fn down(&self, node: &MemberStatus, no_quorum: NoQuorum) -> Finding {
+        let MemberStatus { name, address, partitions, .. } = node;
+        let is_member = node.state == MemberState::Member;
+        let blocks_change = self.view.change.is_some() && self.has_partitions(node);
+        let cause = if blocks_change {
+            "The layout change waits for it.".to_owned()
+        } else if node.state == MemberState::Leaving {
+            "It has not handed over all its data.".to_owned()
+        } else if *partitions == 0 {
+            "It stores no data.".to_owned()
+        } else if no_quorum.any == 0 {
+            "The other nodes serve its keys and keep hints for it.".to_owned()
+        } else {
+            format!("It is a replica of {partitions} partitions.")
+        };
+        let command = if is_member && !blocks_change { "replace" } else { "remove" };
+        let advice = format!(
+            "Start it again on its data (it was at {address}). If that is lost, run `sloop cluster {command} {name}`."
+        );
+        Kind::NODE_DOWN.of_node(name, "is down", cause, advice)
+    }
+
+    /// Reports a node that is on its way into or out of the layout.
+    fn membership(&self, node: &MemberStatus) -> Option<Finding> {
+        let MemberStatus { name, partitions, .. } = node;
+        let view = self.view;
+        let finish = if view.change.is_some() {
+            "Wait for the layout change in progress."
+        } else {
+            "Review `sloop cluster plan`, and run `sloop cluster commit`."
+        };
+        match node.state {
+            MemberState::Removed if self.has_partitions(node) => {
+                let cause = "The partitions that are still assigned to it lack a replica.";
+                Some(Kind::REMOVAL_INCOMPLETE.of_node(name, "is removed, but still in the layout", cause, finish))
+            }
+            MemberState::Leaving => {
+                let advice = "Keep it running until it exits by itself.";
+                Some(Kind::NODE_LEAVING.of_node(name, "is leaving", "It has not handed over all its data.", advice))
+            }
+            MemberState::Staged => {
+                let is_empty = self.nodes.iter().all(|node| node.holds_data != Some(true));
+                let advice = if is_empty && view.change.is_none() {
+                    "It gets its share within seconds, provided that all members are up."
+                } else {
+                    finish
+                };
+                let mut finding =
+                    Kind::NODE_STAGED.of_node(name, "is staged", "It has joined, but has no data yet.", advice);
+                if id(node) == view.me {
+                    finding.blocks.push(Goal::Ready);
+                }
+                Some(finding)
+            }
+            MemberState::Member if *partitions > 0 && !view.has_data(&view.layout, id(node)) => {
+                let cause = format!("It replaces a lost node, and serves no reads of its {partitions} partitions.");
+                Some(Kind::REPLACEMENT_EMPTY.of_node(name, "has not copied its data yet", cause, finish))
+            }
+            MemberState::Member | MemberState::Removed => None,
+        }
+    }
+
+    fn layout_change(&self) -> Option<Finding> {
+        let all: u64 = self.nodes.iter().filter_map(|node| node.stats.transfers).sum();
+        let left: u64 = self.nodes.iter().filter_map(|node| node.stats.transfers_left).sum();
+        let summary = match self.view.change.as_deref().map(LayoutChange::from) {
+            Some(change) => format!("A change to layout {} is in progress ({})", change.to.number, change.step),
+            None if left > 0 => "A layout change is in progress".to_owned(),
+            None => return None,
+        };
+        let cause = if left > 0 {
+            format!("{left} of {all} transfers are left.")
+        } else {
+            "Every node must confirm this step.".to_owned()
+        };
+        let advice = "Follow it with `sloop cluster transfers`. If it cannot finish, see `sloop cluster cancel`.";
+        Some(Kind::LAYOUT_CHANGING.of_cluster(summary, cause, advice))
+    }
+
+    fn outdated_layouts(&self) -> impl Iterator<Item = Finding> {
+        let newest = self.reports.values().map(|report| report.layout).max().unwrap_or(0);
+        self.reports.iter().filter(move |(_, report)| report.layout < newest).map(move |(node, report)| {
+            Kind::LAYOUT_OUTDATED.of_node(
+                &self.view.node_name(*node),
+                &format!("has not received layout {newest}"),
+                format!("It still uses layout {}.", report.layout),
+                "If this lasts, check its TCP and UDP ports and its cluster secret.",
+            )
+        })
+    }
+
+    /// Reports each node whose clock deviates from the median of all clocks.
+    fn clock_skew(&self) -> impl Iterator<Item = Finding> {
+        let mut offsets: Vec<i64> = self.nodes.iter().filter_map(|node| node.clock_offset_ms).collect();
+        offsets.sort_unstable();
+        let median = offsets.get(offsets.len().saturating_sub(1) / 2).copied().unwrap_or(0);
+        self.nodes.iter().filter_map(move |node| {
+            let skew = node.clock_offset_ms?.saturating_sub(median);
+            (skew.unsigned_abs() >= MAX_CLOCK_OFFSET_MS).then(|| {
+                let direction = if skew < 0 { "behind" } else { "ahead of" };
+                let state = format!("has a clock that is {} {direction} the others", age(skew.unsigned_abs()));
+                Kind::CLOCK_SKEW.of_node(
+                    &node.name,
+                    &state,
+                    "It uses the median of all clocks instead.",
+                    "Fix its NTP.",
+                )
+            })
+        })
+    }
+
+    fn too_few_nodes(&self) -> Option<Finding> {
+        let layout = &self.view.layout;
+        let n = usize::from(layout.replication().n);
+        let seed = self.view.member(self.view.me)?.address;
+        (self.nodes.len() < n).then(|| {
+            Kind::TOO_FEW_NODES.of_cluster(
+                format!("Each key has {} of {n} replicas", layout.replica_count()),
+                "The cluster has too few nodes.",
+                format!("Add {} more: `sloop serve --join {seed}`.", n - self.nodes.len()),
+            )
+        })
+    }
+
+    fn has_partitions(&self, node: &MemberStatus) -> bool {
+        self.view.write_layouts().any(|layout| layout.contains(id(node)))
+    }
+
+    fn of_all(&self, count: u32) -> String {
+        format!("{count} of {} partitions", self.view.layout.partitions())
+    }
+
+    fn faulty_replicas(&self) -> String {
+        let faulty = self.nodes.iter().filter(|node| self.faulty.contains(&id(node)));
+        let mut names = faulty.take(MAX_NAMES).map(|node| &*node.name).collect::<Vec<_>>().join(", ");
+        if self.faulty.len() > MAX_NAMES {
+            names += &format!(" and {} other nodes", self.faulty.len() - MAX_NAMES);
+        }
+        format!("Replicas on {names} do not work.")
+    }
+}
+
+/// Reports a node whose data differs from the other replicas for longer than usual.
+fn divergence(MemberStatus { name, stats, .. }: &MemberStatus) -> Option<Finding> {
+    let (kind, state, cause) = match (stats.out_of_sync_ms.unwrap_or(0), stats.in_sync_age_ms, stats.hints) {
+        (millis @ MAX_DIVERGENCE_MS.., ..) => {
+            (Kind::OUT_OF_SYNC, "is out of sync", format!("It has differed from another replica for {}.", age(millis)))
+        }
+        (_, Some(millis @ MAX_IN_SYNC_AGE_MS..), _) => {
+            (Kind::OUT_OF_SYNC, "may be out of sync", format!("It last matched all replicas {} ago.", age(millis)))
+        }
+        (.., Some(hints @ NORMAL_HINTS..)) => {
+            (Kind::CATCHING_UP, "is delivering hints", format!("It has {hints} writes that other nodes have missed."))
+        }
+        (NORMAL_DIVERGENCE_MS.., ..) => {
+            let cause = format!("{} partitions differ from another replica.", stats.out_of_sync_partitions?);
+            (Kind::CATCHING_UP, "is repairing replicas", cause)
+        }
+        _ => return None,
+    };
+    Some(kind.of_node(name, state, cause, "Follow the progress with `sloop cluster repairs`."))
+}
+
+fn id(node: &MemberStatus) -> NodeId {
+    NodeId::from_name(&node.name)
+}

@@ -53,12 +53,21 @@ pub struct StagedChange {
     pub to: Option<String>,
     /// For a replacement under the same name, whether the new node has joined.
     pub has_joined: Option<bool>,
+    /// Whether the change was committed during another one, and starts by itself after it.
+    #[serde(default)]
+    pub is_committed: bool,
 }
 
 impl From<&membership::StagedChange> for StagedChange {
     fn from(staged: &membership::StagedChange) -> StagedChange {
-        let new =
-            |change| StagedChange { node: staged.name.to_string(), change, from: None, to: None, has_joined: None };
+        let new = |change| StagedChange {
+            node: staged.name.to_string(),
+            change,
+            from: None,
+            to: None,
+            has_joined: None,
+            is_committed: staged.is_committed,
+        };
         match &staged.kind {
             membership::ChangeKind::Join => new(ChangeKind::Join),
             membership::ChangeKind::Leave => new(ChangeKind::Leave),

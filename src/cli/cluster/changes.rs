@@ -189,6 +189,10 @@ impl Commit {
             return Ok(CommandOutput::json(&response));
         }
         Ok(CommandOutput::from(match response["pending"]["number"].as_u64() {
+            Some(number) if plan.pending.is_some() => format!(
+                "The change to layout {number} continues, and the lost replicas are restored after it. `sloop wait \
+                 --for no-transfers` waits for both.\n"
+            ),
             Some(number) => format!(
                 "The change to layout {number} has started. `sloop cluster transfers` shows its progress, `sloop \
                  wait --for no-transfers` waits for it to finish.\n"
@@ -235,7 +239,9 @@ pub(super) fn render_plan(plan: &ChangePlan) -> CommandOutput {
         return output;
     }
     add_costs(&mut output, plan);
+    let is_committed = plan.staged.iter().all(|staged| staged.is_committed);
     match &plan.rejection {
+        _ if is_committed && plan.pending.is_some() => output.line("This follows the change in progress by itself."),
         None => output.line("Start the change with `sloop cluster commit`, or drop it with `sloop cluster clear`."),
         Some(reason) => output.line(&format!("Cannot commit yet: {reason}")),
     }
@@ -244,9 +250,10 @@ pub(super) fn render_plan(plan: &ChangePlan) -> CommandOutput {
 
 /// Appends the staged changes, and a table of the data that each node has to copy.
 fn add_costs(output: &mut CommandOutput, plan: &ChangePlan) {
-    output.line(&format!("staged changes to layout {}:", plan.stored.number));
+    output.line(&format!("staged changes to layout {}:", plan.pending.as_ref().unwrap_or(&plan.stored).number));
     for staged in &plan.staged {
-        output.line(&format!("  {}", describe(plan, staged)));
+        let note = if staged.is_committed { " (committed)" } else { "" };
+        output.line(&format!("  {}{note}", describe(plan, staged)));
     }
     table(output, &["NODE", "PARTITIONS", "AFTER", "GAINS", "BYTES", "TIME"], plan.nodes.iter().map(row));
     output.line(&format!(

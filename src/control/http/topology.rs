@@ -219,7 +219,14 @@ fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
     let mut staged: Vec<StagedChange> = plan.staged.iter().map(Into::into).collect();
     if plan.next_replication != plan.replication {
         let [from, to] = [plan.replication, plan.next_replication].map(|replication| Some(replication.n.to_string()));
-        staged.push(StagedChange { node: String::new(), change: ChangeKind::Replicas, from, to, has_joined: None });
+        staged.push(StagedChange {
+            node: String::new(),
+            change: ChangeKind::Replicas,
+            from,
+            to,
+            has_joined: None,
+            is_committed: false,
+        });
     }
     staged.sort_by(|a, b| a.node.cmp(&b.node));
     ChangePlan {

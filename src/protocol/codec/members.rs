@@ -47,7 +47,7 @@ const _: () = assert!(MAX_NODES * (MAX_RECORD_BYTES + 8) + 2 * MAX_LAYOUT_BYTES 
 
 // Enum variants are encoded as their index in these lists.
 const STATES: [MemberState; 4] = [MemberState::Staged, MemberState::Member, MemberState::Leaving, MemberState::Removed];
-const INTENTS: [Intent; 4] = [Intent::Stay, Intent::Leave, Intent::Remove, Intent::Replace];
+const INTENTS: [Intent; 5] = [Intent::Stay, Intent::Leave, Intent::Remove, Intent::Replace, Intent::Join];
 const STEPS: [CompletedStep; 6] = [
     CompletedStep::None,
     CompletedStep::Write,

@@ -1,5 +1,5 @@
-//! Executes admin commands, which stage and commit topology changes. While no member stores data, or with `auto_join`,
-//! the member with the lowest id also commits joins automatically.
+//! Executes admin commands, which stage and commit topology changes. The member with the lowest id also starts changes
+//! by itself: those that were committed during another one, and joins while no member stores data or with `auto_join`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use sloop_wire::quorum::format_quorum;
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::NodeId;
 
-use super::command::{AdminCommand, CommandError, CommandId};
+use super::command::{AdminCommand, ChangeKind, CommandError, CommandId, StagedChange};
 use super::io::{Effect, MembershipEvent};
 use super::member_table::{Intent, MemberRecord, MemberState};
-use super::plan::{Planner, staged_removals};
+use super::plan::Planner;
 use super::state::MembershipState;
 use super::timers::{Env, Timer};
-use crate::ring::ReplicationConfig;
+use crate::ring::{LayoutNode, ReplicationConfig};
 
 /// How long joins are batched before an automatic commit, per node in the layout. One layout for several joins saves
 /// work, because each change has three barriers across all nodes.
@@ -114,26 +114,23 @@ fn stage_replicas(state: &mut MembershipState, n: u8, r: Option<u8>, w: Option<u
     Ok(())
 }
 
-/// Starts a layout change with all staged changes. If a layout change is already in progress, this only removes the
-/// nodes that block it.
+/// Starts a layout change with all staged changes. If a layout change is already in progress, this removes the nodes
+/// that block it, and leaves it to [`AutoCommit`] to restore their replicas afterwards.
 fn commit(state: &mut MembershipState) -> Result<(), CommandError> {
     let planner = Planner::new(state);
     let staged = planner.staged();
-    if let Some(pending) = state.layouts.accepted().pending_id() {
-        let blocking = planner.blocking_removals(&staged);
-        if blocking.is_empty() {
-            return Err(CommandError::ChangeInProgress { pending });
-        }
-        planner.check_data_survives(&blocking)?;
-        planner.check_change_can_finish(&blocking)?;
-        state.table.set_state(&Vec::from_iter(blocking), MemberState::Removed);
-        return Ok(());
-    }
     let nodes = planner.next_nodes();
     let replication = planner.next_replication();
     planner.check_commit(&staged, &nodes)?;
-    state.table.set_state(&Vec::from_iter(staged_removals(&staged)), MemberState::Removed);
-    state.layouts.start_change(&state.table, nodes, replication);
+    let removed = Vec::from_iter(planner.blocking_removals());
+    state.table.set_state(&removed, MemberState::Removed);
+    if state.layouts.accepted().pending.is_none() {
+        state.layouts.start_change(&state.table, nodes, replication);
+        return Ok(());
+    }
+    for change in staged.iter().filter(|change| change.kind.can_follow() && change.kind != ChangeKind::Remove) {
+        stage(state, change.node, |record, me| record.intent.set(me, Intent::Join))?;
+    }
     Ok(())
 }
 
@@ -142,7 +139,7 @@ fn clear(state: &mut MembershipState) -> Result<(), CommandError> {
     state.table.stage_replication(None);
     let layout = Arc::clone(state.layouts.accepted().newest());
     for node in layout.nodes() {
-        if state.table.get(node.id).is_some() {
+        if state.table.get(node.id).is_some_and(|record| !record.is_committed()) {
             stage(state, node.id, |record, me| {
                 record.intent.set(me, Intent::Stay);
                 record.weight.set(me, node.weight);
@@ -183,7 +180,7 @@ fn check_down(state: &MembershipState, node: NodeId) -> Result<(), CommandError>
     if state.detector.is_up(node) { Err(CommandError::StillUp { name }) } else { Ok(()) }
 }
 
-/// Commits joins without an operator.
+/// Starts the changes that need no further command from an operator.
 #[derive(Debug)]
 pub(super) struct AutoCommit {
     /// Whether to commit joins even if members already store data.
@@ -198,17 +195,19 @@ impl AutoCommit {
         AutoCommit { auto_join, is_scheduled: false, waiting_joins_reported_for: None }
     }
 
-    /// Starts batching joins if this node is responsible for committing them.
+    /// Starts batching changes if this node is responsible for starting them.
     pub(super) fn schedule(&mut self, state: &MembershipState, env: &mut Env) {
-        if self.is_scheduled || !has_joins_to_commit(state) {
+        if self.is_scheduled {
             return;
         }
+        let staged = changes_to_consider(state);
+        let has_joins = staged.iter().any(|change| change.kind == ChangeKind::Join);
         let layout = &state.layouts.active().current;
-        if !self.needs_operator(state) {
+        if self.next_nodes(state, staged).is_some() {
             self.is_scheduled = true;
             let nodes = u32::try_from(layout.nodes().len()).unwrap_or(u32::MAX);
             env.set_timer(BATCH_DELAY_PER_NODE.saturating_mul(nodes).min(MAX_BATCH_DELAY), Timer::AutoCommit);
-        } else if self.waiting_joins_reported_for != Some(layout.id()) {
+        } else if has_joins && self.waiting_joins_reported_for != Some(layout.id()) {
             self.waiting_joins_reported_for = Some(layout.id());
             env.report(MembershipEvent::JoinNeedsCommit);
         }
@@ -216,12 +215,28 @@ impl AutoCommit {
 
     pub(super) fn on_timer(&mut self, state: &mut MembershipState) {
         self.is_scheduled = false;
-        if has_joins_to_commit(state) && !self.needs_operator(state) {
-            let nodes = Planner::new(state).nodes_with_joins_only();
+        if let Some(nodes) = self.next_nodes(state, changes_to_consider(state)) {
             let replication = state.layouts.accepted().newest().replication();
             state.layouts.start_change(&state.table, nodes, replication);
             state.persister.request_broadcast();
         }
+    }
+
+    /// Returns the nodes of the next layout, if any of the `staged` changes may start without an operator.
+    fn next_nodes(&self, state: &MembershipState, mut staged: Vec<StagedChange>) -> Option<Vec<LayoutNode>> {
+        // Only a commit checks whether the data survives the loss of a node.
+        let is_loss = |change: &StagedChange| {
+            change.kind == ChangeKind::Replace { has_joined: true } || state.table.is_removed(change.node)
+        };
+        if staged.iter().any(|change| is_loss(change) && !change.is_committed) {
+            return None;
+        }
+        staged.retain(|change| change.is_committed || (change.kind == ChangeKind::Join && !self.needs_operator(state)));
+        if staged.is_empty() {
+            return None;
+        }
+        let nodes = Planner::new(state).nodes_after(&staged);
+        (nodes.len() >= state.layouts.accepted().current.replica_count()).then_some(nodes)
     }
 
     fn needs_operator(&self, state: &MembershipState) -> bool {
@@ -229,14 +244,15 @@ impl AutoCommit {
     }
 }
 
-/// Whether a node is waiting to join, no change is in progress, all nodes of the layout are up, and this node has the
-/// lowest id among them.
-fn has_joins_to_commit(state: &MembershipState) -> bool {
-    let planner = Planner::new(state);
-    let is_idle = state.layouts.accepted().pending.is_none() && state.layouts.is_up_to_date();
-    if !state.persister.has_persisted() || !is_idle || !state.table.iter().any(|record| planner.is_joining(record)) {
-        return false;
+/// Returns the staged changes if no change is in progress, all nodes of the layout are up, and this node has the lowest
+/// id among them.
+fn changes_to_consider(state: &MembershipState) -> Vec<StagedChange> {
+    let layouts = state.layouts.accepted();
+    let is_idle = state.persister.has_persisted() && layouts.pending.is_none() && state.layouts.is_up_to_date();
+    let mut members = layouts.current.nodes().iter().map(|node| node.id).filter(|&node| !state.table.is_removed(node));
+    if is_idle && members.next() == Some(state.table.local_id()) && members.all(|node| state.detector.is_up(node)) {
+        Planner::new(state).staged()
+    } else {
+        Vec::new()
     }
-    let participants = state.layouts.participants(&state.table);
-    participants.first() == Some(&state.table.local_id()) && participants.iter().all(|&node| state.detector.is_up(node))
 }

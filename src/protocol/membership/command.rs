@@ -31,8 +31,8 @@ pub enum AdminCommand {
     /// Stage a new replication factor. A quorum that is not given stays a majority if it is one now, and otherwise
     /// keeps its value.
     Replicas { n: u8, r: Option<u8>, w: Option<u8> },
-    /// Start a layout change with all staged changes. If a layout change is already in progress, this only removes
-    /// nodes that are down.
+    /// Start a layout change with all staged changes. If a layout change is already in progress, this commits only
+    /// the removal or replacement of dead nodes, along with any joins. A second change then applies them.
     Commit,
     /// Discard everything that operators have staged. Nodes that have joined remain staged.
     Clear,
@@ -45,6 +45,8 @@ pub struct StagedChange {
     pub node: NodeId,
     pub name: Arc<str>,
     pub kind: ChangeKind,
+    /// Whether the change was committed during another one, and starts by itself after it.
+    pub is_committed: bool,
 }
 
 /// What the next commit does to a node.
@@ -64,6 +66,13 @@ pub enum ChangeKind {
     Weight { from: u32, to: u32 },
     /// The node's zone changes.
     Zone { from: Arc<str>, to: Arc<str> },
+}
+
+impl ChangeKind {
+    /// Whether the change can be committed during another one, which it then follows.
+    pub(super) fn can_follow(&self) -> bool {
+        matches!(self, ChangeKind::Join | ChangeKind::Remove | ChangeKind::Replace { has_joined: true })
+    }
 }
 
 /// The staged changes, and what committing them would do.
@@ -125,7 +134,7 @@ pub enum CommandError {
     NothingStaged,
     #[error(
         "a change to layout {} is in progress: `sloop cluster transfers` shows it. Commit the staged changes when it \
-         has finished; until then, only nodes that are down can be removed",
+         has finished; until then, only dead nodes can be removed or replaced",
         .pending.number
     )]
     ChangeInProgress { pending: LayoutId },

@@ -38,6 +38,8 @@ pub enum Intent {
     Remove,
     /// An empty data directory takes over the name of the node.
     Replace,
+    /// The node was committed during another change, and gets its partitions as soon as that one has ended.
+    Join,
 }
 
 /// The last step of a layout change that a member has completed. It is durable before other members see it.
@@ -209,6 +211,14 @@ impl MemberRecord {
     /// Whether the node is no longer a member.
     pub fn is_removed(&self) -> bool {
         self.state == MemberState::Removed
+    }
+
+    /// Whether an operator has committed the node's removal, or has committed its join during another change.
+    pub(super) fn is_committed(&self) -> bool {
+        matches!(
+            (self.state, self.intent.value),
+            (MemberState::Removed, Intent::Remove) | (MemberState::Staged, Intent::Join)
+        )
     }
 
     /// Whether the node is known to have booted. Only nodes in the first layout have a record before their first boot.

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sloop_wire::limits::MAX_NODES;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
@@ -36,10 +35,13 @@ impl<'a> Planner<'a> {
             let kinds = match self.layouts.newest().node(record.node) {
                 Some(node) => staged_changes_of(record, node),
                 None if self.is_joining(record) => vec![ChangeKind::Join],
+                // The change in progress drops the node, but still waits for it.
+                None if self.layouts.contains(record.node) && self.is_blocking(record) => vec![ChangeKind::Remove],
                 None => Vec::new(),
             };
             for kind in kinds {
-                staged.push(StagedChange { node: record.node, name: Arc::clone(&record.name), kind });
+                let is_committed = kind.can_follow() && record.is_committed();
+                staged.push(StagedChange { node: record.node, name: Arc::clone(&record.name), kind, is_committed });
             }
         }
         staged
@@ -60,7 +62,9 @@ impl<'a> Planner<'a> {
                 None => nodes.push(node.clone()),
             }
         }
-        self.with_joins(nodes)
+        let joining = self.table.iter().filter(|record| self.is_joining(record));
+        nodes.extend(joining.map(MemberRecord::to_layout_node));
+        nodes
     }
 
     /// Returns the N, R and W of the next layout.
@@ -68,26 +72,32 @@ impl<'a> Planner<'a> {
         self.table.members().replication.value.unwrap_or(self.layouts.newest().replication())
     }
 
-    /// Returns the nodes of the next layout, ignoring the changes that operators have staged.
-    pub(super) fn nodes_with_joins_only(&self) -> Vec<LayoutNode> {
-        self.with_joins(self.layouts.newest().nodes().to_vec())
-    }
-
-    fn with_joins(&self, mut nodes: Vec<LayoutNode>) -> Vec<LayoutNode> {
-        let capacity = MAX_NODES.saturating_sub(nodes.len());
-        let joining = self.table.iter().filter(|record| self.is_joining(record));
-        nodes.extend(joining.take(capacity).map(MemberRecord::to_layout_node));
+    /// Returns the nodes of the next layout if only the joins, removals and replacements in `changes` are applied.
+    pub(super) fn nodes_after(&self, changes: &[StagedChange]) -> Vec<LayoutNode> {
+        let mut nodes = self.layouts.newest().nodes().to_vec();
+        for change in changes.iter().filter(|change| change.kind.can_follow()) {
+            nodes.retain(|node| node.id != change.node);
+            if change.kind != ChangeKind::Remove {
+                nodes.extend(self.table.get(change.node).map(MemberRecord::to_layout_node));
+            }
+        }
         nodes
     }
 
     /// Computes the staged changes and their effect on the distribution of partitions.
     pub(super) fn plan(&self) -> Plan {
         let base = self.layouts.newest();
-        let staged = self.staged();
-        let nodes = self.next_nodes();
+        let mut staged = self.staged();
+        let mut nodes = self.next_nodes();
+        let mut next_replication = self.next_replication();
         let error = self.check_commit(&staged, &nodes).err();
         let without_majority = self.count_without_majority(&staged);
-        let next_replication = self.next_replication();
+        if self.layouts.pending.is_some() && error.is_none() {
+            // Show only what a commit would apply.
+            staged.retain(|change| change.kind.can_follow());
+            nodes = self.nodes_after(&staged);
+            next_replication = base.replication();
+        }
         let is_unchanged = staged.is_empty() && next_replication == base.replication();
         let next: &Layout = if nodes.is_empty() || is_unchanged { base } else { &base.next(nodes, next_replication) };
         Plan {
@@ -125,14 +135,20 @@ impl<'a> Planner<'a> {
     /// Checks whether the staged changes, which result in `nodes`, can be committed.
     pub(super) fn check_commit(&self, staged: &[StagedChange], nodes: &[LayoutNode]) -> Result<(), CommandError> {
         if let Some(pending) = self.layouts.pending_id() {
-            return Err(CommandError::ChangeInProgress { pending });
+            let removed = self.blocking_removals();
+            let is_replacement = |change: &StagedChange| change.kind == ChangeKind::Replace { has_joined: true };
+            if removed.is_empty() && !staged.iter().any(|change| is_replacement(change) && !change.is_committed) {
+                return Err(CommandError::ChangeInProgress { pending });
+            }
+            self.check_change_can_finish(&removed)?;
+            return self.check_data_survives(&removed);
         }
         let base = self.layouts.newest();
         let n = self.next_replication().n;
         if staged.is_empty() && self.next_replication() == base.replication() {
             return Err(CommandError::NothingStaged);
         }
-        for StagedChange { node, name, kind } in staged {
+        for StagedChange { node, name, kind, .. } in staged {
             let is_up = self.detector.is_up(*node);
             let name = Arc::clone(name);
             match kind {
@@ -163,17 +179,16 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the nodes that are down and staged for removal, but that the change in progress still waits for.
-    pub(super) fn blocking_removals(&self, staged: &[StagedChange]) -> BTreeSet<NodeId> {
-        let mut nodes = staged_removals(staged);
-        // The change also waits for nodes that are not in the pending layout, and therefore have no staged changes.
-        nodes
-            .extend(self.table.iter().filter(|record| record.intent.value == Intent::Remove).map(|record| record.node));
-        nodes.retain(|&node| !self.detector.is_up(node) && !self.table.is_removed(node));
-        nodes
+    pub(super) fn blocking_removals(&self) -> BTreeSet<NodeId> {
+        self.table.iter().filter(|record| self.is_blocking(record)).map(|record| record.node).collect()
+    }
+
+    fn is_blocking(&self, record: &MemberRecord) -> bool {
+        record.intent.value == Intent::Remove && !record.is_removed() && !self.detector.is_up(record.node)
     }
 
     /// Checks that every partition keeps a replica to copy from if the `removed` nodes leave without a handoff.
-    pub(super) fn check_data_survives(&self, removed: &BTreeSet<NodeId>) -> Result<(), CommandError> {
+    fn check_data_survives(&self, removed: &BTreeSet<NodeId>) -> Result<(), CommandError> {
         let partitions = self.count_with_survivors(removed, |survivors| survivors == 0);
         if partitions == 0 { Ok(()) } else { Err(CommandError::LosesData { partitions }) }
     }
@@ -201,7 +216,7 @@ impl<'a> Planner<'a> {
 
     /// Checks that the change in progress can finish without the `removed` nodes, and still leave every acknowledged
     /// write on a replica.
-    pub(super) fn check_change_can_finish(&self, removed: &BTreeSet<NodeId>) -> Result<(), CommandError> {
+    fn check_change_can_finish(&self, removed: &BTreeSet<NodeId>) -> Result<(), CommandError> {
         let Some(pending) = &self.layouts.pending else { return Ok(()) };
         let partitions = count_partitions(pending, |partition| !self.keeps_all_writes(pending, partition, removed));
         if partitions == 0 { Ok(()) } else { Err(CommandError::LosesReplicas { partitions }) }
@@ -231,7 +246,7 @@ impl<'a> Planner<'a> {
 }
 
 /// Returns the nodes that are staged to leave without handing off their data.
-pub(super) fn staged_removals(staged: &[StagedChange]) -> BTreeSet<NodeId> {
+fn staged_removals(staged: &[StagedChange]) -> BTreeSet<NodeId> {
     staged.iter().filter(|change| change.kind == ChangeKind::Remove).map(|change| change.node).collect()
 }
 

@@ -13,7 +13,8 @@ fn id() -> NodeId {
 
 /// Returns a plan with a join, a weight change and a replacement.
 pub(super) fn plan() -> Plan {
-    let staged = |name: &str, kind| StagedChange { node: NodeId::from_name(name), name: name.into(), kind };
+    let staged =
+        |name: &str, kind| StagedChange { node: NodeId::from_name(name), name: name.into(), kind, is_committed: false };
     let load = |name: &str, before, after, gains| {
         let node = NodeId::from_name(name);
         PlannedLoad { node, name: name.into(), before, after, gains }
@@ -45,7 +46,8 @@ async fn plan_reports_changes_costs_and_rejection() {
     let response = server.get("/admin/cluster/plan").await.json();
     assert_eq!(response["stored"], json!({"number": 3, "hash": "0000000000000abc"}));
     assert_eq!((&response["pending"], &response["copies"]), (&json!(null), &json!(2)));
-    let join = json!({"node": "node-b", "change": "join", "from": null, "to": null, "hasJoined": null});
+    let join = json!({"node": "node-b", "change": "join", "from": null, "to": null, "hasJoined": null,
+                      "isCommitted": false});
     assert_eq!((&response["staged"][0]["node"], &response["staged"][1]), (&json!("node-a"), &join), "by name");
     assert_eq!((&response["staged"][0]["from"], &response["staged"][0]["to"]), (&json!("1"), &json!("2")));
     assert_eq!(response["staged"][2]["hasJoined"], json!(false));

@@ -406,10 +406,55 @@ fn change_does_not_wait_for_removed_member() {
             world.command(2, AdminCommand::Remove(dead)).unwrap();
             commit(&mut world, 2, 5);
             assert!(view(&world, 0).member(dead).is_some_and(|member| member.is_removed));
-            assert_eq!(staged(&mut world, 1), [("n4".to_owned(), ChangeKind::Remove)]);
-            commit(&mut world, 1, 4);
+            world.until("a second change drops it", 10, |world| world.is_idle(4));
             assert!(view(&world, 0).member(dead).is_none());
         }
+    }
+}
+
+/// Creates a cluster of three nodes, and a fourth whose join is stuck in its transfer.
+fn stuck_join(seed: u64) -> World {
+    let mut world = cluster(seed, 3);
+    world.join("n3", 0).unwrap();
+    world.nodes[3].stuck_at = Some(ChangeStep::Transfer);
+    world.until("it is known", 5, |world| world.agree_on_members(4));
+    world.command(0, AdminCommand::Commit).unwrap();
+    world.until("all transfer", 5, |world| (0..4).all(|index| step(world, index) == Some(ChangeStep::Transfer)));
+    world
+}
+
+#[test]
+fn one_commit_removes_a_node_that_died_while_joining() {
+    for seed in SEEDS {
+        let mut world = stuck_join(seed);
+        crash(&mut world, 3);
+        world.command(0, AdminCommand::Weight(world.id(1), 2)).unwrap();
+        let plan = world.command(0, AdminCommand::Remove(world.id(3))).unwrap();
+        assert_eq!((plan.staged.len(), plan.error), (1, None));
+        commit(&mut world, 0, 3);
+        assert_eq!(staged(&mut world, 0), [("n1".to_owned(), ChangeKind::Weight { from: 1, to: 2 })]);
+    }
+}
+
+#[test]
+fn one_commit_replaces_a_node_that_died_during_a_change() {
+    for name in ["n2", "other"] {
+        let mut world = stuck_change(1, 3, ChangeStep::Transfer);
+        world.nodes[1].stuck_at = Some(ChangeStep::Read);
+        crash(&mut world, 2);
+        let node = world.id(2);
+        world.command(0, AdminCommand::Replace { node, by: None }).unwrap();
+        let fresh = world.join(name, 0).unwrap();
+        world.run(seconds(3));
+        if name == "other" {
+            world.command(0, AdminCommand::Replace { node, by: Some(world.id(fresh)) }).unwrap();
+        }
+        world.command(0, AdminCommand::Commit).unwrap();
+        world.command(0, AdminCommand::Clear).unwrap();
+        world.nodes[1].stuck_at = None;
+        world.until("the replacement has its data", 10, |world| {
+            world.is_idle(3) && view(world, 0).has_data(&view(world, 0).layout, world.id(fresh))
+        });
     }
 }
 

@@ -17,6 +17,8 @@ pub struct ChangePlan {
     pub stored: LayoutId,
     /// The target layout of the change in progress, or null if there is none.
     pub pending: Option<LayoutId>,
+    /// The members that have yet to agree to cancel that change, or null if it is not being cancelled.
+    pub cancel_waits_for: Option<Vec<String>>,
     /// Staged changes, sorted by node name.
     pub staged: Vec<StagedChange>,
     /// The effect on each node, sorted by name.
@@ -185,7 +187,7 @@ impl From<membership::CompletedStep> for ChangeProgress {
         match step {
             membership::CompletedStep::None => ChangeProgress::None,
             membership::CompletedStep::Write => ChangeProgress::Write,
-            membership::CompletedStep::Transfer => ChangeProgress::Transfer,
+            membership::CompletedStep::Transfer | membership::CompletedStep::Ready => ChangeProgress::Transfer,
             membership::CompletedStep::Read => ChangeProgress::Read,
             membership::CompletedStep::Switched | membership::CompletedStep::Cleanup => ChangeProgress::Done,
         }

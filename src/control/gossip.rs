@@ -405,6 +405,9 @@ fn log_event(event: MembershipEvent) {
             let reached = format!("{completed:?}").to_lowercase();
             tracing::info!(number = layout_id.number, reached, "the layout change has reached the next step");
         }
+        MembershipEvent::ChangeCancelled { layout_id } => {
+            tracing::info!(number = layout_id.number, "the layout change was cancelled");
+        }
         MembershipEvent::ChangeSuperseded { layout_id } => {
             let number = layout_id.number;
             tracing::warn!(number, "another node committed first: changes not in its commit are staged again");

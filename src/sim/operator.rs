@@ -1,4 +1,4 @@
-//! A simulated operator who stages and commits layout changes, and repeats each admin command until it succeeds.
+//! A simulated operator who stages, commits and cancels layout changes, and repeats commands until they succeed.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -22,6 +22,9 @@ const ATTEMPTS_BEFORE_GIVING_UP: u32 = 15;
 
 /// Number of attempts after which the operator abandons a goal, unless the goal is needed to protect data.
 const MAX_ATTEMPTS: u32 = 60;
+
+/// While faults are injected, the operator tries to cancel one in this many commits.
+const CANCEL_ONE_IN: u64 = 4;
 
 /// The operator's state: a queue of goals, and the command in flight.
 #[derive(Debug, Default)]
@@ -149,7 +152,9 @@ impl Operator {
         if self.pending.is_none() {
             self.next_command(cluster);
         }
-        if !self.is_done() || self.pending.is_some() {
+        // So can a cancellation, for as long as the change is in progress.
+        let may_be_cancelled = !cluster.is_injecting_faults && cluster.is_changing();
+        if !self.is_done() || self.pending.is_some() || may_be_cancelled {
             self.is_poll_scheduled = true;
             cluster.env.schedule(POLL_INTERVAL, Event::World(WorldEvent::Operate));
         }
@@ -299,6 +304,21 @@ impl Operator {
         cluster.env.log(|_| format!("-- operator command at n{member}: {command:?}"));
         cluster.env.schedule(Duration::from_millis(1), Event::Members(member, pid, MembersEvent::Command(id, command)));
         self.pending = Some(PendingCommand { id, goal, polls: 0 });
+        if goal == Goal::Commit && cluster.is_injecting_faults && cluster.env.rng.below(CANCEL_ONE_IN) == 0 {
+            self.cancel_soon(cluster);
+        }
+    }
+
+    /// Sends a cancellation without waiting for its outcome. The delay varies widely, so that it meets every step.
+    fn cancel_soon(&mut self, cluster: &mut Cluster) {
+        let Some(member) = random_member(cluster, None) else { return };
+        self.commands += 1;
+        let command = MembersEvent::Command(CommandId(self.commands), AdminCommand::Cancel);
+        let pid = cluster.env.endpoints[member].pid.expect("the member is running");
+        let max_ms = 16 << cluster.env.rng.below(7);
+        let delay = Duration::from_millis(cluster.env.rng.between(2, max_ms));
+        cluster.env.log(|_| format!("-- operator command at n{member} in {delay:?}: Cancel"));
+        cluster.env.schedule(delay, Event::Members(member, pid, command));
     }
 
     /// Joins a node through a random member and starts it.

@@ -493,7 +493,9 @@ fn quiesce(world: &mut World) -> Result<(), LivenessFailure> {
     let _reconnected = world.wait(RECONNECT_TIME + 3 * world.cluster.env.config.max_rtt(), |_| false);
     let finished = world.wait(QUIESCENCE_TIMEOUT, |world| world.clients.are_done() && world.operator.is_done());
     require_finished(world, finished, || format!("requests or admin commands did not finish: {:?}", world.operator))?;
-    let agreed = world.wait(QUIESCENCE_TIMEOUT, has_one_layout);
+    let agreed = world.wait(QUIESCENCE_TIMEOUT, |world| {
+        has_one_layout(world) && !world.cluster.has_pending_removal() && !world.cluster.has_lost_data()
+    });
     require_finished(world, agreed, || format!("a layout change did not finish: {}", describe_layouts(world)))?;
     wait_for_quiescence(world)?;
     world.clients.finish_retries();

@@ -224,6 +224,7 @@ pub(super) fn membership_event(event: &MembershipEvent) -> String {
                 CompletedStep::None => "knows",
                 CompletedStep::Write => "writes to",
                 CompletedStep::Transfer => "has transferred the data of",
+                CompletedStep::Ready => "is ready to read from",
                 CompletedStep::Read => "reads from",
                 CompletedStep::Switched => "uses only",
                 CompletedStep::Cleanup => "has cleaned up for",
@@ -233,6 +234,7 @@ pub(super) fn membership_event(event: &MembershipEvent) -> String {
         MembershipEvent::ChangeCompleted { layout_id, nodes } => {
             format!("layout {} of {nodes} nodes is active", layout_id.number)
         }
+        MembershipEvent::ChangeCancelled { layout_id } => format!("layout {} cancels the change", layout_id.number),
         MembershipEvent::JoinNeedsCommit => "joined nodes wait for an operator, because members hold data".to_owned(),
         MembershipEvent::ChangeSuperseded { .. }
         | MembershipEvent::InvalidLayout { .. }

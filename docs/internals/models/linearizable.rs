@@ -96,7 +96,8 @@ struct Node {
     held: Id,
     /// What the disk has, while the node's own proposal is not durable.
     on_disk: Option<Id>,
-    /// 0: the old layout. 1: steps Write and Transfer. 2: step Read and later. Only PrepareInOneLayout has 3: done.
+    /// 0: the old layout. 1: steps Write and Transfer. 2: step Read and later. 3: the old layout again, after a
+    /// cancellation, or with PrepareInOneLayout the end of the change.
     stage: u8,
     transfer_from: Nodes,
     /// The node does not vote or propose until this is empty.
@@ -157,6 +158,8 @@ struct Scenario {
     removed: Nodes,
     /// The removed node has lost its disk, and D is the same node with an empty disk.
     loses_disk: bool,
+    /// The change is cancelled, so no node reaches step Read. layout_change.py checks that the two exclude each other.
+    cancels: bool,
     collects: bool,
     quorum_reads: bool,
     mutant: Mutant,
@@ -165,9 +168,11 @@ struct Scenario {
 const PLAIN: Scenario = Scenario {
     name: "", ops: &[Add, Cas(0, 5), Get], of_one_writer: 0, has_value: false, proposers: A | B, ballots: 3,
     retries: 0, results: 2, batches: false, is_unreduced: false, crashes: 0, may_forget: 0, old: A | B | C,
-    new: A | B | C, removed: 0, loses_disk: false, collects: false, quorum_reads: false, mutant: Correct,
+    new: A | B | C, removed: 0, loses_disk: false, cancels: false, collects: false, quorum_reads: false,
+    mutant: Correct,
 };
 const MOVE: Scenario = Scenario { new: B | C | D, proposers: A | C, ..PLAIN };
+const CANCEL: Scenario = Scenario { cancels: true, ballots: 2, ..MOVE };
 const COLLECT: Scenario = Scenario { has_value: true, collects: true, ..PLAIN };
 const READ: Scenario = Scenario { ops: &[Add, Get, Get], quorum_reads: true, ballots: 2, ..PLAIN };
 
@@ -191,6 +196,10 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "collect-move", ops: &[Delete, Add], new: B | C | D, proposers: A | D, ..COLLECT },
     Scenario { name: "move-forget-b", ops: &[Add, Add], may_forget: B, ballots: 2, ..MOVE },
     Scenario { name: "move-forget-d", ops: &[Add, Add], may_forget: D, ballots: 2, ..MOVE },
+    Scenario { name: "cancel", ..CANCEL },
+    Scenario { name: "cancel-epochs", ops: &[Add, Cas(0, 5)], ballots: 3, ..CANCEL },
+    Scenario { name: "cancel-forget", ops: &[Add, Add], may_forget: B, ..CANCEL },
+    Scenario { name: "cancel-read", ops: &[Add, Get, Get], quorum_reads: true, ..CANCEL },
     Scenario { name: "read", ops: &[Add, Cas(0, 5), Get, Get], ballots: 3, crashes: 1, ..READ },
     Scenario { name: "read-lease", ops: &[Lease(1), Lease(2), Get, Get], ..READ },
     Scenario { name: "read-forget", may_forget: A | B | C, crashes: 1, ..READ },
@@ -273,6 +282,8 @@ enum Mutant {
     ReadBeforeRecovery,
     /// A quorum read counts a node that is in a later epoch.
     ReadInOldEpoch,
+    /// A change is cancelled although a node has reached step Read.
+    CancelAfterRead,
 }
 
 /// Each mutant, the scenario that catches it, and how many of its operations and ballots that takes.
@@ -290,7 +301,7 @@ const MUTANTS: &[(Mutant, &str, usize, usize)] = &[
     (ImageBeforeCollection, "collect-forget", 2, 2), (TransferWithoutFloor, "collect-move", 2, 2),
     (AllIsChosen, "crash", 4, 3), (RecoveryFromReadLayout, "move-forget-d", 2, 2),
     (CopyIsVote, "read", 4, 2), (ReaderWithoutCopy, "read-forget", 3, 2), (ReadBeforeRecovery, "read-forget", 2, 1),
-    (ReadInOldEpoch, "read-remove", 2, 1),
+    (ReadInOldEpoch, "read-remove", 2, 1), (CancelAfterRead, "cancel", 2, 2),
 ];
 
 /// Takes each next world, with the words for the step that leads there.
@@ -320,6 +331,7 @@ impl Scenario {
         match (self.mutant, stage, phase) {
             (_, 0, _) | (OldMajority, 1, _) | (PrepareInOneLayout, 1, Phase::Prepare) => [self.old; 2],
             (_, 1, _) | (PrepareInOneLayout, 2, Phase::Accept) => [self.old, self.new],
+            (_, 3, _) if self.cancels => [self.old; 2],
             _ => [self.new; 2],
         }
     }
@@ -331,7 +343,7 @@ impl Scenario {
 
     /// The nodes that a recovery copies from. The old replicas count until the change is complete.
     fn sources(&self, stage: u8) -> Nodes {
-        self.replicas(if self.is(RecoveryFromReadLayout) { stage } else { stage.min(1) })
+        self.replicas(if self.is(RecoveryFromReadLayout) || stage == 3 { stage } else { stage.min(1) })
     }
 
     fn is_quorum(&self, node: &Node, votes: Nodes) -> bool {
@@ -480,7 +492,7 @@ impl World {
     /// A proposer begins a round: in its ballot, or in a new one of any rank above its own promise.
     fn begin(&self, s: &Scenario, at: usize, next: Next) {
         let node = self.nodes[at];
-        let read_layout = if node.stage < 2 { s.old } else { s.new };
+        let read_layout = s.layouts(node.stage, Phase::Prepare)[0];
         let is_mirrored = s.old == s.new && !s.has_value && self.ballots[0] == 0 && 1 << at == B;
         if (s.proposers & read_layout) >> at & 1 == 0 || node.recover_from != 0 || is_mirrored {
             return;
@@ -714,7 +726,8 @@ impl World {
         }
         // Repair can bring any old register, so a node that forgets everything also stands for each old image.
         if !self.has_forgotten && self.ballots[0] != 0 && (s.may_forget & s.replicas(node.stage)) >> at & 1 == 1 {
-            for stage in if s.old >> at & 1 == 1 { 0 } else { node.stage }..=node.stage {
+            let oldest = if s.old >> at & 1 == 1 { 0 } else { node.stage };
+            for stage in (oldest..=node.stage).filter(|stage| !s.cancels || *stage != 2) {
                 let mut w = *self;
                 w.restart(s, at);
                 w.has_forgotten = true;
@@ -787,12 +800,14 @@ impl World {
         let active = recovering.fold(s.proposers, |all, at| all | 1 << at);
         let may_advance = active >> at & 1 == 1 && match node.stage {
             0 => true,
+            1 if s.cancels && !s.is(CancelAfterRead) => false,
             1 => self.nodes.iter().all(|other| other.transfer_from == 0),
             2 => s.is(PrepareInOneLayout) && all_reached(s.proposers, 2),
             _ => false,
         };
-        if may_advance {
-            let (mut w, stage) = (*self, node.stage + 1);
+        let may_cancel = s.cancels && active >> at & 1 == 1 && node.stage == 1;
+        for stage in [may_advance.then_some(node.stage + 1), may_cancel.then_some(3)].into_iter().flatten() {
+            let mut w = *self;
             if !s.is(PrepareInOneLayout) || stage == 1 || node.round.phase != Phase::Accept {
                 w.end_ballot(at);
             }
@@ -800,7 +815,7 @@ impl World {
             if node.recover_from != 0 {
                 w.nodes[at].recover_from = s.sources(stage) & !(1 << at);
             }
-            let step = ["step Write", "step Read", "the new layout alone"][node.stage as usize];
+            let step = ["step Write", "step Read", "the final layout"][stage as usize - 1];
             next(&w, format_args!("{} enters {step}", NAME[at]));
         }
         for from in each(node.transfer_from).filter(|_| all_reached(active & awaited, 1)) {

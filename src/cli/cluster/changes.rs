@@ -1,4 +1,6 @@
-//! The commands that stage topology changes, show the plan, and commit it.
+//! The commands that stage topology changes, show the plan, and commit or cancel it.
+
+use std::time::{Duration, Instant};
 
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
@@ -9,6 +11,11 @@ use sloop_wire::quorum::parse_quorum;
 use crate::command::{CliError, CommandOutput, confirm};
 use crate::format::{age, bytes, format_or_unknown, table};
 use crate::http::AdminClient;
+
+/// How long `cancel` waits for the members to agree.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(15);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Stage the decommissioning of a node. It hands off its data and leaves. Takes effect on `commit`.
 #[derive(FromArgs, Debug)]
@@ -131,6 +138,19 @@ pub(super) struct Clear {
     pub(super) json: bool,
 }
 
+/// Cancel the layout change in progress, and return to the previous layout. This is possible until all transfers have
+/// finished, and loses no writes.
+#[derive(FromArgs, Debug)]
+#[argh(subcommand, name = "cancel", help_triggers("-h", "--help"))]
+pub(super) struct Cancel {
+    /// do not ask for confirmation
+    #[argh(switch)]
+    yes: bool,
+    /// print the remaining plan as JSON
+    #[argh(switch)]
+    json: bool,
+}
+
 /// Show the staged changes and how much data they would move.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "plan", help_triggers("-h", "--help"))]
@@ -202,6 +222,51 @@ impl Commit {
     }
 }
 
+impl Cancel {
+    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
+        let before: ChangePlan = api.get("/admin/cluster/plan").await?;
+        let number = before.stored.number + 1;
+        if before.pending.is_some() {
+            confirm(
+                &format!("The change to layout {number} stops, and the copies that it has made are deleted."),
+                self.yes,
+            )?;
+        }
+        let mut plan: ChangePlan = api.post("/admin/cluster/cancel", &json!({})).await?;
+        let started = Instant::now();
+        while let Some(names) = &plan.cancel_waits_for {
+            if started.elapsed() > CANCEL_TIMEOUT {
+                return Err(CliError::failure(describe_cancellation(names)));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            plan = api.get("/admin/cluster/plan").await?;
+        }
+        // A cancellation skips the number of the cancelled layout.
+        if plan.stored.number <= number {
+            return Err(CliError::failure(format!(
+                "the change to layout {number} went ahead before all members had agreed to cancel it: see `sloop \
+                 cluster transfers`"
+            )));
+        }
+        if self.json {
+            return Ok(CommandOutput::json(&serde_json::to_value(plan)?));
+        }
+        let mut output = CommandOutput::from(format!(
+            "The change to layout {number} is cancelled. `sloop wait --for converged` waits until its copies are \
+             deleted.\n"
+        ));
+        for staged in &plan.staged {
+            output.line(&format!("Still staged: {}", describe(&plan, staged)));
+        }
+        Ok(output)
+    }
+}
+
+fn describe_cancellation(waits_for: &[String]) -> String {
+    let names = if waits_for.is_empty() { "no node".to_owned() } else { waits_for.join(", ") };
+    format!("the cancellation waits for {names}: start or remove members that are down, and it finishes by itself")
+}
+
 /// Stages a change, and renders the resulting plan.
 pub(super) async fn stage(
     api: &AdminClient,
@@ -232,7 +297,10 @@ pub(super) fn render_plan(plan: &ChangePlan) -> CommandOutput {
     let mut output = CommandOutput::default();
     if let Some(pending) = &plan.pending {
         let change = format!("A change from layout {} to {} is in progress", plan.stored.number, pending.number);
-        output.line(&format!("{change}: `sloop cluster transfers` shows it."));
+        output.line(&match &plan.cancel_waits_for {
+            Some(names) => format!("{change}, and {}.", describe_cancellation(names)),
+            None => format!("{change}: `sloop cluster transfers` shows it."),
+        });
     }
     if plan.staged.is_empty() {
         output.line("No changes are staged.");

@@ -39,6 +39,7 @@ enum Subcommand {
     Replicas(Replicas),
     Commit(changes::Commit),
     Clear(Clear),
+    Cancel(changes::Cancel),
     Transfers(transfers::Show),
     Repairs(repairs::Show),
     Scrub(scrub::Scrub),
@@ -69,6 +70,7 @@ impl Command {
                 }
                 Subcommand::Commit(commit) => commit.run(api).await,
                 Subcommand::Clear(Clear { json }) => stage(api, "clear", &json!({}), json).await,
+                Subcommand::Cancel(cancel) => cancel.run(api).await,
                 Subcommand::Transfers(transfers::Show { json }) => {
                     api.show("/admin/cluster/transfers", json, transfers::render).await
                 }

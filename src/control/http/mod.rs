@@ -236,6 +236,7 @@ fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
         ("/admin/cluster/replicas", Policy::Cluster, post(topology::replicas)),
         ("/admin/cluster/commit", Policy::Cluster, post(topology::commit)),
         ("/admin/cluster/clear", Policy::Cluster, post(topology::clear)),
+        ("/admin/cluster/cancel", Policy::Cluster, post(topology::cancel)),
         ("/admin/cluster/transfers", Policy::Cluster, get(transfers::transfers)),
         ("/admin/ring/", Policy::Cluster, ring.clone()),
         ("/admin/ring/{*key}", Policy::Cluster, ring),

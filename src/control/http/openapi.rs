@@ -348,6 +348,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         node_command("zone", "Stage a new zone for a node.", json_of::<ZoneRequest>(requests)),
         command("replicas", "Stage a new replication factor.").required_body(&json_of::<ReplicasRequest>(requests)),
         command("commit", "Commit all staged changes.").body(&json_of::<EmptyRequest>(requests)),
+        command("cancel", "Cancel the layout change in progress.").body(&json_of::<EmptyRequest>(requests)),
         command("clear", "Discard all staged changes except joins.").body(&json_of::<EmptyRequest>(requests)),
     ]
 }

@@ -125,6 +125,11 @@ pub(super) async fn clear(request: AuthorizedRequest, body: Body) -> Result {
     request.execute(AdminCommand::Clear).await
 }
 
+pub(super) async fn cancel(request: AuthorizedRequest, body: Body) -> Result {
+    let EmptyRequest {} = request.parse_body(body, "{}").await?;
+    request.execute(AdminCommand::Cancel).await
+}
+
 impl AuthorizedRequest {
     /// Parses the JSON object in the body of an admin request. An empty body counts as `{}`.
     pub(super) async fn parse_body<T: DeserializeOwned>(&self, body: Body, form: &str) -> Result<T> {
@@ -175,6 +180,7 @@ fn command_line(command: &AdminCommand, view: &View) -> String {
         }
         AdminCommand::Commit => "commit".to_owned(),
         AdminCommand::Clear => "clear".to_owned(),
+        AdminCommand::Cancel => "cancel".to_owned(),
     }
 }
 
@@ -232,6 +238,7 @@ fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
     ChangePlan {
         stored: plan.current.into(),
         pending: plan.pending.map(Into::into),
+        cancel_waits_for: plan.cancel_waits_for.clone(),
         staged,
         copies: plan.replication_factor,
         read_quorum: DefaultQuorum(plan.next_replication.r),

@@ -32,8 +32,17 @@ fn change_status(
 ) -> ChangeStatus {
     let mean = MeanPartitionSize::new(view, stats);
     let sources = u64::try_from(change.current.replica_count()).unwrap_or(1).max(1);
+    let progress = snapshot.change_progress();
+    let required = match change.step {
+        ChangeStep::Write => CompletedStep::Write,
+        ChangeStep::Transfer if progress.iter().all(|(_, step)| *step >= CompletedStep::Transfer) => {
+            CompletedStep::Ready
+        }
+        ChangeStep::Transfer => CompletedStep::Transfer,
+        ChangeStep::Read => CompletedStep::Read,
+    };
     let mut nodes = Vec::new();
-    for (record, completed) in snapshot.change_progress() {
+    for (record, completed) in progress {
         let stats = stats.get(&record.node).map(|node| node.stats).unwrap_or_default();
         // Only one old replica sends a partition's data. Transfers from the others merely compare it.
         let left_bytes = stats.transfers_left.and_then(|left| mean.estimate_bytes(left.div_ceil(sources)));
@@ -46,7 +55,7 @@ fn change_status(
             name: record.name.to_string(),
             liveness: view.member(record.node).map_or(Liveness::Down, |member| member.liveness).into(),
             progress: completed.into(),
-            is_waited_for: completed < required_progress(change.step),
+            is_waited_for: completed < required,
             transfers: stats.transfers,
             left: stats.transfers_left,
             bytes: stats.transfers_bytes,
@@ -59,13 +68,4 @@ fn change_status(
     let mut waited_for = nodes.iter().filter(|node| node.is_waited_for);
     let estimated_left_ms = waited_for.try_fold(0, |max: u64, node| Some(max.max(node.estimated_left_ms?)));
     ChangeStatus { change: change.into(), nodes, estimated_left_ms }
-}
-
-/// Returns the progress that every member must have reached before `step` can end.
-fn required_progress(step: ChangeStep) -> CompletedStep {
-    match step {
-        ChangeStep::Write => CompletedStep::Write,
-        ChangeStep::Transfer => CompletedStep::Transfer,
-        ChangeStep::Read => CompletedStep::Read,
-    }
 }

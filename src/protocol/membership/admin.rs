@@ -18,7 +18,7 @@ use super::timers::{Env, Timer};
 use crate::ring::{LayoutNode, ReplicationConfig};
 
 /// How long joins are batched before an automatic commit, per node in the layout. One layout for several joins saves
-/// work, because each change has three barriers across all nodes.
+/// work, because each change has several barriers across all nodes.
 const BATCH_DELAY_PER_NODE: Duration = Duration::from_millis(300);
 
 /// Maximum time for which joins are batched.
@@ -36,6 +36,7 @@ pub(super) fn on_command(state: &mut MembershipState, id: CommandId, command: Ad
         AdminCommand::Replicas { n, r, w } => stage_replicas(state, n, r, w),
         AdminCommand::Commit => commit(state),
         AdminCommand::Clear => clear(state),
+        AdminCommand::Cancel => state.layouts.request_cancel(&state.table),
     };
     match result {
         Ok(()) => {
@@ -231,7 +232,9 @@ impl AutoCommit {
         if staged.iter().any(|change| is_loss(change) && !change.is_committed) {
             return None;
         }
-        staged.retain(|change| change.is_committed || (change.kind == ChangeKind::Join && !self.needs_operator(state)));
+        staged.retain(|change| {
+            change.is_committed || (change.kind == ChangeKind::Join && !self.needs_operator(state, change.node))
+        });
         if staged.is_empty() {
             return None;
         }
@@ -239,7 +242,10 @@ impl AutoCommit {
         (nodes.len() >= state.layouts.accepted().current.replica_count()).then_some(nodes)
     }
 
-    fn needs_operator(&self, state: &MembershipState) -> bool {
+    fn needs_operator(&self, state: &MembershipState, joining: NodeId) -> bool {
+        if state.table.get(joining).is_some_and(|record| record.intent.value == Intent::Wait) {
+            return true;
+        }
         !self.auto_join && state.table.iter().any(|record| record.has_data && !record.is_removed())
     }
 }

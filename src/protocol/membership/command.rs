@@ -36,6 +36,8 @@ pub enum AdminCommand {
     Commit,
     /// Discard everything that operators have staged. Nodes that have joined remain staged.
     Clear,
+    /// Ask the members to abandon the layout change in progress, and to return to the current layout.
+    Cancel,
 }
 
 /// One staged change of a node.
@@ -81,6 +83,8 @@ impl ChangeKind {
 pub struct Plan {
     pub current: LayoutId,
     pub pending: Option<LayoutId>,
+    /// If the change in progress is being cancelled, the names of the members that have yet to agree.
+    pub cancel_waits_for: Option<Vec<String>>,
     pub staged: Vec<StagedChange>,
     /// The N, R and W of the newest layout.
     pub replication: ReplicationConfig,
@@ -134,10 +138,18 @@ pub enum CommandError {
     NothingStaged,
     #[error(
         "a change to layout {} is in progress: `sloop cluster transfers` shows it. Commit the staged changes when it \
-         has finished; until then, only dead nodes can be removed or replaced",
+         has finished, or after `sloop cluster cancel`. Until then, only dead nodes can be removed or replaced",
         .pending.number
     )]
     ChangeInProgress { pending: LayoutId },
+    #[error("no layout change is in progress: `sloop cluster clear` discards changes that are only staged")]
+    NoChange,
+    #[error(
+        "it is too late to cancel the change to layout {}, because reads are switching to the new replicas: let it \
+         finish (`sloop cluster transfers`), and then commit the opposite change",
+        .pending.number
+    )]
+    TooLateToCancel { pending: LayoutId },
     #[error(
         "{} {} not respond, and a change waits for every member: start the missing nodes, or stage `sloop cluster \
          remove` or `replace` for nodes that do not come back",
@@ -154,7 +166,7 @@ pub enum CommandError {
     LosesData { partitions: u32 },
     #[error(
         "{partitions} partitions would have too few replicas with all of their data, because the change in progress \
-         moves them to the nodes that you remove: start one of these nodes, or replace it (`sloop cluster replace`)"
+         moves them to the nodes that you remove: run `sloop cluster cancel` first, or start or replace one of them"
     )]
     LosesReplicas { partitions: u32 },
     #[error("node \"{name}\" is to be replaced: start it on an empty --data-dir with --name {name} and --join first")]

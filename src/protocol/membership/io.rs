@@ -211,6 +211,8 @@ pub enum MembershipEvent {
     StepCompleted { layout_id: LayoutId, completed: CompletedStep },
     /// A pending layout has been superseded by a concurrently committed one. Its changes are staged again.
     ChangeSuperseded { layout_id: LayoutId },
+    /// A layout change was cancelled. This layout, which has the previous replicas, is now the current one.
+    ChangeCancelled { layout_id: LayoutId },
     /// A layout change has finished, and this layout is now the current one.
     ChangeCompleted { layout_id: LayoutId, nodes: usize },
     /// Another member sent a layout that violates a rule. This node ignores it.

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{CoreId, NodeId};
 
+use super::cancel::{self, Votes};
+use super::command::CommandError;
 use super::io::MembershipEvent;
 use super::local_table::LocalTable;
 use super::member_table::{CompletedStep, MemberRecord, MemberState, Progress};
@@ -55,11 +57,13 @@ pub(super) struct LayoutTracker {
     accepted: Layouts,
     /// This node's progress in the change to the accepted layouts, which may not be durable yet.
     completed: CompletedStep,
+    /// This node's vote to cancel that change, which may not be durable yet.
+    cancel_vote: Option<u16>,
     /// The step of the active change that this node is in. It never decreases during a change.
     step: ChangeStep,
     /// The cores whose shards have completed `step`, or their cleanup if no change is in progress.
     cores_done: BTreeSet<CoreId>,
-    /// Whether `accepted` or `completed` has changed since the last [`LayoutTracker::take_snapshot`].
+    /// Whether `accepted` or this node's progress has changed since the last [`LayoutTracker::take_snapshot`].
     is_dirty: bool,
     partitions: u16,
 }
@@ -70,10 +74,11 @@ impl LayoutTracker {
         let completed = layouts.pending_id().map_or(CompletedStep::Switched, |id| progress.completed_for(id));
         let step = match completed {
             CompletedStep::None | CompletedStep::Write => ChangeStep::Write,
-            CompletedStep::Transfer => ChangeStep::Transfer,
+            CompletedStep::Transfer | CompletedStep::Ready => ChangeStep::Transfer,
             CompletedStep::Read | CompletedStep::Switched | CompletedStep::Cleanup => ChangeStep::Read,
         };
         LayoutTracker {
+            cancel_vote: if layouts.pending_id() == Some(progress.layout_id) { progress.cancel_vote } else { None },
             active: layouts.clone(),
             accepted: layouts,
             completed,
@@ -154,16 +159,56 @@ impl LayoutTracker {
         }
     }
 
-    /// Enters the next step, or finishes the change, once all participants have completed the previous step.
-    pub(super) fn advance(&mut self, table: &LocalTable) {
-        let Some(pending) = self.active.pending.clone() else { return };
-        if !self.is_up_to_date() {
+    /// Asks the members to cancel the change in progress.
+    pub(super) fn request_cancel(&mut self, table: &LocalTable) -> Result<(), CommandError> {
+        let pending = self.accepted.pending.clone().ok_or(CommandError::NoChange)?;
+        match Votes::new(table, &self.accepted.current, &pending).next_vote() {
+            Some(vote) if self.completed < CompletedStep::Ready => {
+                self.cast(vote);
+                Ok(())
+            }
+            _ => Err(CommandError::TooLateToCancel { pending: pending.id() }),
+        }
+    }
+
+    fn cast(&mut self, vote: u16) {
+        self.is_dirty |= self.cancel_vote.replace(vote) != Some(vote);
+    }
+
+    /// Enters the next step, or finishes the change, once all participants have completed the previous step. If a
+    /// cancellation has been requested in time, votes for it instead, and applies it once all voters have.
+    pub(super) fn advance(&mut self, table: &mut LocalTable) {
+        let Layouts { current, pending: Some(pending) } = self.active.clone() else { return };
+        // Only the layout of a member that is ahead can tell how the change has ended. Gossip will bring it.
+        let is_ahead = |record: &MemberRecord| {
+            record.progress.layout_id.number > pending.id().number
+                && !record.is_removed()
+                && self.active.contains(record.node)
+        };
+        if !self.is_up_to_date() || table.iter().any(is_ahead) {
+            return;
+        }
+        let votes = Votes::new(table, &current, &pending);
+        if (votes.is_requested || self.cancel_vote.is_some())
+            && self.completed < CompletedStep::Ready
+            && let Some(vote) = votes.next_vote()
+        {
+            self.cast(vote);
+            if votes.missing().next().is_none() {
+                cancel::withdraw(table, &current, &pending);
+                self.accept(Layouts { current: Arc::new(current.restored()), pending: None }, CompletedStep::Switched);
+            }
             return;
         }
         let step = match self.completed_by_all(table, pending.id()) {
             Some(CompletedStep::None) => ChangeStep::Write,
             Some(CompletedStep::Write) => ChangeStep::Transfer,
-            Some(CompletedStep::Transfer) => ChangeStep::Read,
+            Some(CompletedStep::Transfer) => {
+                self.is_dirty |= self.completed < CompletedStep::Ready;
+                self.completed = self.completed.max(CompletedStep::Ready);
+                ChangeStep::Transfer
+            }
+            Some(CompletedStep::Ready) => ChangeStep::Read,
             Some(CompletedStep::Read | CompletedStep::Switched | CompletedStep::Cleanup) | None => {
                 return self.accept(Layouts { current: pending, pending: None }, CompletedStep::Switched);
             }
@@ -208,9 +253,12 @@ impl LayoutTracker {
 
     /// Whether this node may abandon its pending layout for a concurrently committed `rival`. That is safe if no member
     /// can ever read from the abandoned layout: either this node has not completed its transfer, or another participant
-    /// has already switched.
+    /// has already switched. A vote to cancel binds this node until a voter has switched.
     fn can_switch_to(&self, rival: LayoutId, table: &LocalTable) -> bool {
         let has_switched = |node| table.get(node).is_some_and(|record| record.progress.layout_id == rival);
+        if self.cancel_vote.is_some() {
+            return cancel::voters(table, &self.accepted.current).any(has_switched);
+        }
         self.completed < CompletedStep::Transfer
             || self.participants(table).into_iter().any(|node| node != table.local_id() && has_switched(node))
     }
@@ -230,6 +278,7 @@ impl LayoutTracker {
 
     fn accept(&mut self, layouts: Layouts, completed: CompletedStep) {
         self.accepted = layouts;
+        self.cancel_vote = None;
         self.completed = completed;
         self.is_dirty = true;
     }
@@ -237,7 +286,8 @@ impl LayoutTracker {
     /// Returns the accepted layouts and this node's progress to persist, and marks them as clean.
     pub(super) fn take_snapshot(&mut self) -> (Layouts, Progress) {
         self.is_dirty = false;
-        (self.accepted.clone(), Progress { layout_id: self.accepted.newest().id(), completed: self.completed })
+        let layout_id = self.accepted.newest().id();
+        (self.accepted.clone(), Progress { layout_id, completed: self.completed, cancel_vote: self.cancel_vote })
     }
 
     /// Activates layouts that have become durable. Returns whether they differ from the previously active ones.
@@ -252,7 +302,9 @@ impl LayoutTracker {
         if let Some(pending) = pending {
             env.report(MembershipEvent::ChangeStarted { layout_id: pending.id(), nodes: pending.nodes().len() });
         }
-        if current.id() != previous.id() {
+        if current.id() == previous.restored().id() {
+            env.report(MembershipEvent::ChangeCancelled { layout_id: current.id() });
+        } else if current.id() != previous.id() {
             env.report(MembershipEvent::ChangeCompleted { layout_id: current.id(), nodes: current.nodes().len() });
             let mut dropped = nodes_in_state(&previous, table, MemberState::Member);
             dropped.retain(|&node| !self.active.contains(node));

@@ -121,10 +121,12 @@ impl LocalTable {
         if own.progress == progress {
             return false;
         }
-        own.progress = progress;
+        let previous = std::mem::replace(&mut own.progress, progress);
         self.digest = self.members.digest();
-        let Progress { layout_id, completed } = progress;
-        if matches!(completed, CompletedStep::Write | CompletedStep::Transfer | CompletedStep::Read) {
+        let Progress { layout_id, completed, .. } = progress;
+        if completed > previous.completed_for(layout_id)
+            && matches!(completed, CompletedStep::Write | CompletedStep::Transfer | CompletedStep::Read)
+        {
             env.report(MembershipEvent::StepCompleted { layout_id, completed });
         }
         true

@@ -40,6 +40,8 @@ pub enum Intent {
     Replace,
     /// The node was committed during another change, and gets its partitions as soon as that one has ended.
     Join,
+    /// The join of the node was cancelled, so only an operator may commit it again.
+    Wait,
 }
 
 /// The last step of a layout change that a member has completed. It is durable before other members see it.
@@ -52,6 +54,8 @@ pub enum CompletedStep {
     Write,
     /// The member has all data of its partitions in the pending layout.
     Transfer,
+    /// The member knows that all transfers are complete, and no longer votes to cancel the change.
+    Ready,
     /// The member reads from the replicas of the pending layout.
     Read,
     /// The change is complete: the member uses only this layout.
@@ -69,6 +73,8 @@ pub struct Progress {
     pub layout_id: LayoutId,
     /// The last step that the member has completed for this layout.
     pub completed: CompletedStep,
+    /// If the member has voted to cancel the change, the number of voters that it knew of at its latest vote.
+    pub cancel_vote: Option<u16>,
 }
 
 impl Progress {
@@ -87,6 +93,7 @@ impl Progress {
             *self = other;
         } else if other.layout_id == self.layout_id {
             self.completed = self.completed.max(other.completed);
+            self.cancel_vote = self.cancel_vote.into_iter().chain(other.cancel_vote).min();
         }
     }
 }
@@ -264,6 +271,7 @@ impl MemberRecord {
         out.put_slice(&[self.state as u8, progress.completed as u8, self.has_data.into(), self.is_rolled_back.into()]);
         put_u64s(out, &[progress.layout_id.number, progress.layout_id.hash, intent.counter, intent.writer.0]);
         out.put_u8(intent.value as u8);
+        out.put_u16_le(progress.cancel_vote.unwrap_or(u16::MAX));
         put_u64s(out, &[zone.counter, zone.writer.0]);
         put_str(out, &zone.value);
         put_u64s(out, &[weight.counter, weight.writer.0]);
@@ -426,8 +434,13 @@ mod tests {
             CompletedStep::Switched,
             CompletedStep::Cleanup,
         ]);
-        let progress = (0..3_u64, 0..2_u64, step)
-            .prop_map(|(number, hash, completed)| Progress { layout_id: LayoutId { number, hash }, completed });
+        let progress = (0..3_u64, 0..2_u64, step, prop::option::of(1..3_u16)).prop_map(
+            |(number, hash, completed, cancel_vote)| Progress {
+                layout_id: LayoutId { number, hash },
+                completed,
+                cancel_vote,
+            },
+        );
         let zone = register("[ab]".prop_map(Arc::from));
         let staged = (state, register(intent), progress, any::<(bool, bool)>());
         (0..3_u64, "[ab]", 0..2_u32, 0..2_u128, staged, zone, register(1..4_u32), boot).prop_map(

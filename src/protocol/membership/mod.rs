@@ -21,7 +21,7 @@
 //!   idle ───────▶ Write ─────────▶ Transfer ─────────────▶ Read ─────────▶ idle: the pending layout is current
 //! ```
 //! Afterwards, each member announces when it has cleaned up the partitions that it no longer holds. Only garbage
-//! collection depends on that.
+//! collection depends on that. Before the last step, the members can agree to return to the current layout (`cancel`).
 
 mod member_table;
 mod rejection;
@@ -37,6 +37,7 @@ mod local_table;
 mod rollback;
 mod tcp_fallback;
 mod failure_detector;
+mod cancel;
 mod layout_change;
 mod persister;
 mod state;
@@ -267,7 +268,7 @@ impl Membership {
         let state = &mut self.state;
         let env = &mut Env { now, effects, timers: &mut self.timers };
         state.layouts.promote_staged(&mut state.table);
-        state.layouts.advance(&state.table);
+        state.layouts.advance(&mut state.table);
         self.auto_commit.schedule(state, env);
         state.persister.write_if_dirty(&mut state.table, &mut state.layouts, env);
         self.views.publish(state, env);

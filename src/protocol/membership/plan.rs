@@ -7,6 +7,7 @@ use std::sync::Arc;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
+use super::cancel::Votes;
 use super::command::{ChangeKind, CommandError, Plan, PlannedLoad, StagedChange};
 use super::failure_detector::FailureDetector;
 use super::layout_change::Layouts;
@@ -103,6 +104,7 @@ impl<'a> Planner<'a> {
         Plan {
             current: self.layouts.current.id(),
             pending: self.layouts.pending_id(),
+            cancel_waits_for: self.cancel_waits_for(),
             staged,
             replication: base.replication(),
             next_replication,
@@ -111,6 +113,16 @@ impl<'a> Planner<'a> {
             without_majority,
             error,
         }
+    }
+
+    fn cancel_waits_for(&self) -> Option<Vec<String>> {
+        let votes = Votes::new(self.table, &self.layouts.current, self.layouts.pending.as_ref()?);
+        (votes.is_requested && votes.next_vote().is_some())
+            .then(|| votes.missing().map(|node| self.name(node)).collect())
+    }
+
+    fn name(&self, node: NodeId) -> String {
+        self.table.get(node).map_or_else(|| node.to_string(), |record| record.name.to_string())
     }
 
     fn loads(&self, base: &Layout, next: &Layout) -> Vec<PlannedLoad> {
@@ -170,7 +182,7 @@ impl<'a> Planner<'a> {
         let names: Vec<String> = participants
             .into_iter()
             .filter(|&node| self.remains_in_layout(node, &removed) && !self.detector.is_up(node))
-            .map(|node| self.table.get(node).map_or_else(|| node.to_string(), |record| record.name.to_string()))
+            .map(|node| self.name(node))
             .collect();
         if !names.is_empty() {
             return Err(CommandError::Unresponsive { names });

@@ -259,6 +259,15 @@ impl Cluster {
             .is_some_and(|view| view.write_layouts().any(|layout| layout.contains(self.env.endpoints[index].id)))
     }
 
+    /// Returns whether a layout change is in progress on any running node.
+    pub(super) fn is_changing(&self) -> bool {
+        self.nodes
+            .iter()
+            .filter(|node| node.is_running())
+            .filter_map(|node| node.view())
+            .any(|view| view.change.is_some())
+    }
+
     /// Returns the newest view that any node has.
     fn newest_view(&self) -> Option<&View> {
         let views = self.env.checker.model.nodes.iter().filter_map(|node| node.view.as_deref());

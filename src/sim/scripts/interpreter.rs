@@ -324,6 +324,7 @@ impl Script {
             ["zone", node, zone] => AdminCommand::Zone(id(node), (*zone).into()),
             ["replicas", n] => AdminCommand::Replicas { n: n.parse().expect("a number"), r: None, w: None },
             ["commit"] => AdminCommand::Commit,
+            ["cancel"] => AdminCommand::Cancel,
             _ => panic!("unknown admin command: {}", words.join(" ")),
         };
         if let AdminCommand::Remove(removed) = &command {

@@ -102,7 +102,7 @@ fn get_paths(document: &Json) -> Vec<String> {
 }
 
 /// Returns a valid request for each topology command.
-fn topology_requests() -> [(&'static str, Json); 8] {
+fn topology_requests() -> [(&'static str, Json); 9] {
     let node = json!({"node": "node-a"});
     [
         ("/admin/cluster/leave", node.clone()),
@@ -112,6 +112,7 @@ fn topology_requests() -> [(&'static str, Json); 8] {
         ("/admin/cluster/zone", json!({"node": "node-a", "zone": "z"})),
         ("/admin/cluster/replicas", json!({"replicas": 5})),
         ("/admin/cluster/commit", json!({})),
+        ("/admin/cluster/cancel", json!({})),
         ("/admin/cluster/clear", json!({})),
     ]
 }

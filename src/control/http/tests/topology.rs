@@ -22,6 +22,7 @@ pub(super) fn plan() -> Plan {
     Plan {
         current: LayoutId { number: 3, hash: 0xabc },
         pending: None,
+        cancel_waits_for: None,
         staged: vec![
             staged("node-b", ChangeKind::Join),
             staged("node-a", ChangeKind::Weight { from: 1, to: 2 }),
@@ -83,6 +84,7 @@ async fn commands_reach_membership_unchanged() {
         ),
         ("replicas", &json!({"replicas": 5, "readQuorum": 2}), AdminCommand::Replicas { n: 5, r: Some(2), w: None }),
         ("commit", &json!({}), AdminCommand::Commit),
+        ("cancel", &json!({}), AdminCommand::Cancel),
         ("clear", &json!({}), AdminCommand::Clear),
     ] {
         let response = server.post(&format!("/admin/cluster/{path}"), body).await;

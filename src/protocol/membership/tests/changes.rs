@@ -1,6 +1,7 @@
 //! Tests of layout changes: staging, committing, the steps, and what blocks them. [`World`] checks on every view and
 //! message that no member enters a step before all participants have durably completed the previous one.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -459,6 +460,74 @@ fn one_commit_replaces_a_node_that_died_during_a_change() {
 }
 
 #[test]
+fn cancel_restores_the_layout_and_withdraws_its_changes() {
+    let mut world = cluster(1, 5);
+    assert_eq!(world.command(0, AdminCommand::Cancel), Err(CommandError::NoChange));
+    let restored = view(&world, 0).layout.restored();
+    world.nodes[0].stuck_at = Some(ChangeStep::Transfer);
+    world.command(0, AdminCommand::Leave(world.id(4))).unwrap();
+    world.command(0, AdminCommand::Weight(world.id(1), 2)).unwrap();
+    world.command(0, AdminCommand::Zone(world.id(1), "b".into())).unwrap();
+    world.command(0, AdminCommand::Replicas { n: 4, r: None, w: None }).unwrap();
+    world.command(0, AdminCommand::Commit).unwrap();
+    crash(&mut world, 3);
+    world.command(2, AdminCommand::Cancel).unwrap();
+    world.run(seconds(2));
+    assert_eq!(world.command(0, AdminCommand::Plan).unwrap().cancel_waits_for, Some(vec!["n3".to_owned()]));
+    world.kill_all();
+    world.start_all();
+    world.until("the change is cancelled", 10, |world| world.is_idle(5));
+    assert_eq!(*view(&world, 4).layout, restored);
+    assert_eq!(world.command(1, AdminCommand::Plan).unwrap().error, Some(CommandError::NothingStaged));
+}
+
+#[test]
+fn cancelled_join_needs_no_vote_of_its_node_and_does_not_restart() {
+    let mut world = stuck_join(1);
+    crash(&mut world, 3);
+    world.command(0, AdminCommand::Cancel).unwrap();
+    world.until("the change is cancelled", 5, |world| world.is_idle(3));
+    world.auto_join = true;
+    world.kill_all();
+    heal(&mut world);
+    world.run(seconds(10));
+    assert!(world.is_idle(3));
+    commit(&mut world, 0, 4);
+}
+
+#[test]
+fn cancel_continues_without_a_removed_voter() {
+    let mut world = stuck_change(1, 5, ChangeStep::Transfer);
+    crash(&mut world, 4);
+    world.command(0, AdminCommand::Cancel).unwrap();
+    world.command(0, AdminCommand::Remove(world.id(4))).unwrap();
+    commit(&mut world, 0, 4);
+    assert!(view(&world, 0).layout.nodes().iter().all(|node| node.weight == 1));
+}
+
+#[test]
+fn cancel_and_the_switch_of_reads_exclude_each_other() {
+    let mut outcomes = BTreeSet::new();
+    for delay_ms in 0..60 {
+        let mut world = cluster(delay_ms, 4);
+        let before = layout_number(&world, 0);
+        world.command(0, AdminCommand::Weight(world.id(1), 2)).unwrap();
+        world.command(0, AdminCommand::Commit).unwrap();
+        world.run(Duration::from_millis(delay_ms));
+        world.send_command(0, AdminCommand::Cancel);
+        let has_switched = |world: &World| (0..4).any(|index| layout_number(world, index) == before + 1);
+        world.until("the change is decided", 10, |world| has_switched(world) || world.is_idle(4));
+        let expected = if has_switched(&world) { 1 } else { 2 };
+        world.until("all agree", 10, |world| world.is_idle(4));
+        assert_eq!(layout_number(&world, 0), before + expected, "after {delay_ms} ms");
+        outcomes.insert(expected);
+    }
+    assert_eq!(outcomes.len(), 2);
+    let error = stuck_change(1, 3, ChangeStep::Read).command(0, AdminCommand::Cancel).unwrap_err();
+    assert!(matches!(error, CommandError::TooLateToCancel { .. }), "{error}");
+}
+
+#[test]
 fn removing_all_new_replicas_mid_change_is_rejected() {
     for (seed, before) in SEEDS.flat_map(|seed| [(seed, 1), (seed, 3)]) {
         let mut world = cluster(seed, before);
@@ -598,7 +667,7 @@ fn changes_finish_safely_under_random_faults() {
             let index = random(world.nodes.len());
             let node = world.id(random(world.nodes.len()));
             let is_running = world.nodes[index].membership.is_some();
-            match random(12) {
+            match random(13) {
                 0 if is_running && world.live().count() > 3 => world.kill(index),
                 0 | 1 if !is_running && world.nodes[index].rejection.is_none() => world.start(index),
                 2 => _ = world.isolated.insert(index),
@@ -611,6 +680,7 @@ fn changes_finish_safely_under_random_faults() {
                 8 if is_running => {
                     _ = world.send_command(index, AdminCommand::Zone(node, ["a", "b"][random(2)].into()))
                 }
+                12 if is_running => _ = world.send_command(index, AdminCommand::Cancel),
                 9.. if is_running => _ = world.send_command(index, AdminCommand::Commit),
                 _ => {}
             }

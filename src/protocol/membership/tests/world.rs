@@ -482,7 +482,7 @@ impl World {
         let required = match change.step {
             ChangeStep::Write => CompletedStep::None,
             ChangeStep::Transfer => CompletedStep::Write,
-            ChangeStep::Read => CompletedStep::Transfer,
+            ChangeStep::Read => CompletedStep::Ready,
         };
         assert_eq!(
             view.layout.id(),

@@ -181,3 +181,25 @@ fn listing_overlaps_every_majority_of_the_pending_layout() {
          > list =k at replica3 -> listed \"=k\"",
     );
 }
+
+#[test]
+fn cancelled_change_keeps_its_writes_and_deletes_its_copies() {
+    for (kind, key) in [("", "k"), ("linearizable", "=k")] {
+        check(&format!(
+            "cluster nodes=4 {kind}
+             > put {key} 1 at replica1
+             > admin leave replica3 at replica1
+             > admin commit at replica1 at once
+             > wait until spare1 is at transfer
+             > pause the membership of spare1
+             > put {key} 2 at replica1 -> written
+             > stored {key} at spare1 -> 2
+             > admin cancel at replica2
+             > resume spare1
+             > wait until spare1 has purged {key}
+             > kill replica1
+             > wait 3s
+             > get {key} at replica3 -> found 2"
+        ));
+    }
+}

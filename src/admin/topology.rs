@@ -36,9 +36,21 @@ pub struct ChangePlan {
     /// Time until the slowest node has its data, or null if no node reported its size.
     pub estimated_ms: Option<u64>,
     /// Partitions that lose half of their replicas or more. Their linearizable keys may lose acknowledged writes.
-    pub partitions_without_majority: u32,
+    pub partitions_without_majority: usize,
+    /// Partitions that lose all of their replicas, in ascending order. A commit must list them in `acceptDataLoss`.
+    #[serde(default)]
+    pub lost_partitions: Vec<u16>,
     /// Why a commit would be rejected, or null if it would be accepted.
     pub rejection: Option<String>,
+}
+
+/// Formats ascending partition numbers as `sloop backup restore --partitions` takes them, such as `3,7,10-12`.
+pub fn format_partitions(partitions: &[u16]) -> String {
+    let runs = partitions.chunk_by(|a, b| a.checked_add(1) == Some(*b)).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    runs.collect::<Vec<_>>().join(",")
 }
 
 /// A change that takes effect with the next commit.

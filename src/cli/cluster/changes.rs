@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
 use sloop_admin::cluster::{ClusterStatus, MemberStatus};
-use sloop_admin::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange};
+use sloop_admin::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange, format_partitions};
 use sloop_wire::quorum::parse_quorum;
 
 use crate::command::{CliError, CommandOutput, confirm};
@@ -121,6 +121,9 @@ pub(super) struct Replicas {
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "commit", help_triggers("-h", "--help"))]
 pub(super) struct Commit {
+    /// recreate the partitions that have lost all of their replicas, without their keys
+    #[argh(switch)]
+    accept_data_loss: bool,
     /// do not ask for confirmation
     #[argh(switch)]
     yes: bool,
@@ -199,16 +202,17 @@ impl Replace {
 impl Commit {
     pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
         let plan: ChangePlan = api.get("/admin/cluster/plan").await?;
-        if plan.rejection.is_none() {
+        let lost: &[u16] = if self.accept_data_loss { &plan.lost_partitions } else { &[] };
+        if plan.rejection.is_none() || !lost.is_empty() {
             let mut costs = CommandOutput::default();
             add_costs(&mut costs, &plan);
             confirm(String::from_utf8_lossy(&costs.0).trim_end(), self.yes)?;
         }
-        let response: Json = api.post("/admin/cluster/commit", &json!({})).await?;
+        let response: Json = api.post("/admin/cluster/commit", &json!({"acceptDataLoss": lost})).await?;
         if self.json {
             return Ok(CommandOutput::json(&response));
         }
-        Ok(CommandOutput::from(match response["pending"]["number"].as_u64() {
+        let mut output = CommandOutput::from(match response["pending"]["number"].as_u64() {
             Some(number) if plan.pending.is_some() => format!(
                 "The change to layout {number} continues, and the lost replicas are restored after it. `sloop wait \
                  --for no-transfers` waits for both.\n"
@@ -218,7 +222,16 @@ impl Commit {
                  wait --for no-transfers` waits for it to finish.\n"
             ),
             None => "committed\n".to_owned(),
-        }))
+        });
+        if !lost.is_empty() {
+            output.line(&format!(
+                "{} partitions start again empty. After the change, fill them from a backup:\n  sloop backup restore \
+                 BACKUP --partitions {}",
+                lost.len(),
+                format_partitions(lost)
+            ));
+        }
+        Ok(output)
     }
 }
 
@@ -332,6 +345,13 @@ fn add_costs(output: &mut CommandOutput, plan: &ChangePlan) {
         plan.copies,
         if plan.copies == 1 { "replica" } else { "replicas" }
     ));
+    if !plan.lost_partitions.is_empty() {
+        output.line(&format!(
+            "Warning: {} partitions have no replica left, and all of their keys are lost: {}",
+            plan.lost_partitions.len(),
+            format_partitions(&plan.lost_partitions)
+        ));
+    }
     if plan.partitions_without_majority > 0 {
         output.line(&format!(
             "Warning: {} partitions lose half of their replicas or more. Their linearizable keys (=...) may return to \
@@ -429,6 +449,13 @@ mod tests {
         let mut risky = plan(None);
         risky["partitionsWithoutMajority"] = json!(7);
         assert!(rendered(risky).contains("\nWarning: 7 partitions lose half of their replicas or more."));
+    }
+
+    #[test]
+    fn plan_names_lost_partitions() {
+        let mut lossy = plan(None);
+        lossy["lostPartitions"] = json!([3, 7, 10, 11, 12]);
+        assert!(rendered(lossy).contains("all of their keys are lost: 3,7,10-12\n"));
     }
 
     #[test]

@@ -26,7 +26,9 @@ use super::overview::Overview;
 use super::replicas::KeyReplicas;
 use super::request::{VALUE_BYTES, WriteRequest};
 use super::response::{AbsentResponse, EditResponse, GetResponse, SiblingsResponse, WriteResponse};
-use super::topology::{EmptyRequest, NodeRequest, ReplaceRequest, ReplicasRequest, WeightRequest, ZoneRequest};
+use super::topology::{
+    CommitRequest, EmptyRequest, NodeRequest, ReplaceRequest, ReplicasRequest, WeightRequest, ZoneRequest,
+};
 use crate::node::BenchRequest;
 
 /// An error status and its description.
@@ -347,7 +349,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         node_command("weight", "Stage a new weight for a node.", json_of::<WeightRequest>(requests)),
         node_command("zone", "Stage a new zone for a node.", json_of::<ZoneRequest>(requests)),
         command("replicas", "Stage a new replication factor.").required_body(&json_of::<ReplicasRequest>(requests)),
-        command("commit", "Commit all staged changes.").body(&json_of::<EmptyRequest>(requests)),
+        command("commit", "Commit all staged changes.").body(&json_of::<CommitRequest>(requests)),
         command("cancel", "Cancel the layout change in progress.").body(&json_of::<EmptyRequest>(requests)),
         command("clear", "Discard all staged changes except joins.").body(&json_of::<EmptyRequest>(requests)),
     ]

@@ -1,15 +1,16 @@
 //! Topology changes. Operators stage them one at a time, review the plan, and commit them together.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::body::Body;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use sloop_admin::quorum::DefaultQuorum;
-use sloop_admin::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange};
+use sloop_admin::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange, format_partitions};
 use sloop_protocol::membership::{AdminCommand, Plan};
 use sloop_protocol::ring::View;
 use sloop_protocol::throttle::ingest_cost;
+use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 
@@ -76,6 +77,15 @@ pub(super) struct ReplicasRequest {
 #[serde(deny_unknown_fields)]
 pub(super) struct EmptyRequest {}
 
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(super) struct CommitRequest {
+    /// The plan's `lostPartitions`, to confirm that they start again empty.
+    #[serde(default)]
+    accept_data_loss: Vec<u16>,
+}
+
 pub(super) async fn plan(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     request::require_empty_query(&uri)?;
     let view = state.view()?;
@@ -116,8 +126,9 @@ pub(super) async fn replicas(request: AuthorizedRequest, body: Body) -> Result {
 }
 
 pub(super) async fn commit(request: AuthorizedRequest, body: Body) -> Result {
-    let EmptyRequest {} = request.parse_body(body, "{}").await?;
-    request.execute(AdminCommand::Commit).await
+    let CommitRequest { accept_data_loss } = request.parse_body(body, r#"{"acceptDataLoss": []}"#).await?;
+    let lost: BTreeSet<Partition> = accept_data_loss.into_iter().map(Partition).collect();
+    request.execute(if lost.is_empty() { AdminCommand::Commit } else { AdminCommand::CommitWithLoss(lost) }).await
 }
 
 pub(super) async fn clear(request: AuthorizedRequest, body: Body) -> Result {
@@ -179,6 +190,10 @@ fn command_line(command: &AdminCommand, view: &View) -> String {
             format!("replicas {n}{}{}", option("read-quorum", r), option("write-quorum", w))
         }
         AdminCommand::Commit => "commit".to_owned(),
+        AdminCommand::CommitWithLoss(lost) => {
+            let lost: Vec<u16> = lost.iter().map(|partition| partition.0).collect();
+            format!("commit --accept-data-loss (partitions {})", format_partitions(&lost))
+        }
         AdminCommand::Clear => "clear".to_owned(),
         AdminCommand::Cancel => "cancel".to_owned(),
     }
@@ -249,6 +264,7 @@ fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
         estimated_ms: nodes.iter().map(|node| node.estimated_ms).max().flatten(),
         nodes,
         partitions_without_majority: plan.without_majority,
+        lost_partitions: plan.lost.iter().map(|partition| partition.0).collect(),
         rejection: plan.error.as_ref().map(ToString::to_string),
     }
 }

@@ -1,12 +1,13 @@
 //! Executes admin commands, which stage and commit topology changes. The member with the lowest id also starts changes
 //! by itself: those that were committed during another one, and joins while no member stores data or with `auto_join`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::limits::{MAX_WEIGHT, MAX_ZONE_BYTES};
 use sloop_wire::quorum::format_quorum;
-use sloop_wire::ring::LayoutId;
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
 use super::command::{AdminCommand, ChangeKind, CommandError, CommandId, StagedChange};
@@ -34,7 +35,8 @@ pub(super) fn on_command(state: &mut MembershipState, id: CommandId, command: Ad
         AdminCommand::Weight(node, weight) => stage_weight(state, node, weight),
         AdminCommand::Zone(node, zone) => stage_zone(state, node, zone),
         AdminCommand::Replicas { n, r, w } => stage_replicas(state, n, r, w),
-        AdminCommand::Commit => commit(state),
+        AdminCommand::Commit => commit(state, &BTreeSet::new()),
+        AdminCommand::CommitWithLoss(accepted_loss) => commit(state, &accepted_loss),
         AdminCommand::Clear => clear(state),
         AdminCommand::Cancel => state.layouts.request_cancel(&state.table),
     };
@@ -117,12 +119,12 @@ fn stage_replicas(state: &mut MembershipState, n: u8, r: Option<u8>, w: Option<u
 
 /// Starts a layout change with all staged changes. If a layout change is already in progress, this removes the nodes
 /// that block it, and leaves it to [`AutoCommit`] to restore their replicas afterwards.
-fn commit(state: &mut MembershipState) -> Result<(), CommandError> {
+fn commit(state: &mut MembershipState, accepted_loss: &BTreeSet<Partition>) -> Result<(), CommandError> {
     let planner = Planner::new(state);
     let staged = planner.staged();
     let nodes = planner.next_nodes();
     let replication = planner.next_replication();
-    planner.check_commit(&staged, &nodes)?;
+    planner.check_commit(&staged, &nodes, accepted_loss)?;
     let removed = Vec::from_iter(planner.blocking_removals());
     state.table.set_state(&removed, MemberState::Removed);
     if state.layouts.accepted().pending.is_none() {

@@ -1,8 +1,9 @@
 //! The admin commands with which operators stage, preview, commit and discard topology changes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sloop_wire::ring::LayoutId;
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
 use crate::ring::ReplicationConfig;
@@ -34,6 +35,8 @@ pub enum AdminCommand {
     /// Start a layout change with all staged changes. If a layout change is already in progress, this commits only
     /// the removal or replacement of dead nodes, along with any joins. A second change then applies them.
     Commit,
+    /// Like `Commit`, but these partitions may have lost all of their replicas. They then start again empty.
+    CommitWithLoss(BTreeSet<Partition>),
     /// Discard everything that operators have staged. Nodes that have joined remain staged.
     Clear,
     /// Ask the members to abandon the layout change in progress, and to return to the current layout.
@@ -96,7 +99,9 @@ pub struct Plan {
     pub replication_factor: usize,
     /// Number of partitions that have lost half of their replicas or more, counting those staged for removal or
     /// replacement. Their linearizable keys may lack acknowledged writes, whatever W is.
-    pub without_majority: u32,
+    pub without_majority: usize,
+    /// The partitions that have lost all of their replicas, counted in the same way.
+    pub lost: BTreeSet<Partition>,
     /// Why a commit would fail, if it would.
     pub error: Option<CommandError>,
 }
@@ -160,10 +165,10 @@ pub enum CommandError {
     #[error("{left} nodes would be left, but the replication factor is {n}: add nodes first")]
     TooFewNodes { left: usize, n: u8 },
     #[error(
-        "{partitions} partitions have replicas only on removed nodes, and would lose their data: start one of these \
-         nodes"
+        "{partitions} partitions have replicas only on nodes that are removed or replaced: start one of these nodes \
+         with its data, or give the data up with `sloop cluster commit --accept-data-loss`"
     )]
-    LosesData { partitions: u32 },
+    LosesData { partitions: usize },
     #[error(
         "{partitions} partitions would have too few replicas with all of their data, because the change in progress \
          moves them to the nodes that you remove: run `sloop cluster cancel` first, or start or replace one of them"

@@ -91,14 +91,15 @@ impl<'a> Planner<'a> {
         let mut staged = self.staged();
         let mut nodes = self.next_nodes();
         let mut next_replication = self.next_replication();
-        let error = self.check_commit(&staged, &nodes).err();
-        let without_majority = self.count_without_majority(&staged);
-        if self.layouts.pending.is_some() && error.is_none() {
+        let error = self.check_commit(&staged, &nodes, &BTreeSet::new()).err();
+        if self.layouts.pending.is_some() && matches!(error, None | Some(CommandError::LosesData { .. })) {
             // Show only what a commit would apply.
             staged.retain(|change| change.kind.can_follow());
             nodes = self.nodes_after(&staged);
             next_replication = base.replication();
         }
+        let is_loss = |change: &&StagedChange| matches!(change.kind, ChangeKind::Remove | ChangeKind::Replace { .. });
+        let lost_nodes = staged.iter().filter(is_loss).map(|change| change.node).collect();
         let is_unchanged = staged.is_empty() && next_replication == base.replication();
         let next: &Layout = if nodes.is_empty() || is_unchanged { base } else { &base.next(nodes, next_replication) };
         Plan {
@@ -110,7 +111,8 @@ impl<'a> Planner<'a> {
             next_replication,
             loads: self.loads(base, next),
             replication_factor: next.replica_count(),
-            without_majority,
+            without_majority: self.partitions_left_with(self.layouts.current.replica_count() / 2, &lost_nodes).len(),
+            lost: self.partitions_left_with(0, &lost_nodes),
             error,
         }
     }
@@ -145,7 +147,12 @@ impl<'a> Planner<'a> {
     }
 
     /// Checks whether the staged changes, which result in `nodes`, can be committed.
-    pub(super) fn check_commit(&self, staged: &[StagedChange], nodes: &[LayoutNode]) -> Result<(), CommandError> {
+    pub(super) fn check_commit(
+        &self,
+        staged: &[StagedChange],
+        nodes: &[LayoutNode],
+        accepted_loss: &BTreeSet<Partition>,
+    ) -> Result<(), CommandError> {
         if let Some(pending) = self.layouts.pending_id() {
             let removed = self.blocking_removals();
             let is_replacement = |change: &StagedChange| change.kind == ChangeKind::Replace { has_joined: true };
@@ -153,7 +160,7 @@ impl<'a> Planner<'a> {
                 return Err(CommandError::ChangeInProgress { pending });
             }
             self.check_change_can_finish(&removed)?;
-            return self.check_data_survives(&removed);
+            return self.check_data_survives(&removed, accepted_loss);
         }
         let base = self.layouts.newest();
         let n = self.next_replication().n;
@@ -187,7 +194,7 @@ impl<'a> Planner<'a> {
         if !names.is_empty() {
             return Err(CommandError::Unresponsive { names });
         }
-        self.check_data_survives(&removed)
+        self.check_data_survives(&removed, accepted_loss)
     }
 
     /// Returns the nodes that are down and staged for removal, but that the change in progress still waits for.
@@ -200,30 +207,27 @@ impl<'a> Planner<'a> {
     }
 
     /// Checks that every partition keeps a replica to copy from if the `removed` nodes leave without a handoff.
-    fn check_data_survives(&self, removed: &BTreeSet<NodeId>) -> Result<(), CommandError> {
-        let partitions = self.count_with_survivors(removed, |survivors| survivors == 0);
-        if partitions == 0 { Ok(()) } else { Err(CommandError::LosesData { partitions }) }
+    fn check_data_survives(
+        &self,
+        removed: &BTreeSet<NodeId>,
+        accepted_loss: &BTreeSet<Partition>,
+    ) -> Result<(), CommandError> {
+        let lost = self.partitions_left_with(0, removed);
+        if lost.is_subset(accepted_loss) { Ok(()) } else { Err(CommandError::LosesData { partitions: lost.len() }) }
     }
 
-    /// Counts the partitions in which the staged changes leave no majority of the current replicas with their data.
-    fn count_without_majority(&self, staged: &[StagedChange]) -> u32 {
-        let is_lost = |change: &&StagedChange| matches!(change.kind, ChangeKind::Remove | ChangeKind::Replace { .. });
-        let lost = staged.iter().filter(is_lost).map(|change| change.node).collect();
-        self.count_with_survivors(&lost, |survivors| 2 * survivors <= self.layouts.current.replica_count())
-    }
-
-    /// Counts the partitions for which `predicate` holds, given how many of their current replicas keep their data if
-    /// the `removed` nodes leave without a handoff.
-    fn count_with_survivors(&self, removed: &BTreeSet<NodeId>, predicate: impl Fn(usize) -> bool) -> u32 {
+    /// Returns the partitions in which at most `max_replicas` of the current replicas keep their data if the `removed`
+    /// nodes leave without a handoff.
+    fn partitions_left_with(&self, max_replicas: usize, removed: &BTreeSet<NodeId>) -> BTreeSet<Partition> {
         let current = &self.layouts.current;
         let is_source = |node: &LayoutNode| {
             let has_data = self.table.get(node.id).is_some_and(|record| record.data_dir_id == node.data_dir_id);
             has_data && self.remains_in_layout(node.id, removed)
         };
         let sources: Vec<bool> = current.nodes().iter().map(is_source).collect();
-        count_partitions(current, |partition| {
-            predicate(current.replica_indices(partition).iter().filter(|&&index| sources[usize::from(index)]).count())
-        })
+        let survivors =
+            |partition| current.replica_indices(partition).iter().filter(|&&index| sources[usize::from(index)]).count();
+        (0..current.partitions()).map(Partition).filter(|&partition| survivors(partition) <= max_replicas).collect()
     }
 
     /// Checks that the change in progress can finish without the `removed` nodes, and still leave every acknowledged

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sloop_protocol::limits::TOMBSTONE_GRACE;
 use sloop_protocol::membership::{AdminCommand, CommandId};
 use sloop_protocol::ring::ReplicationConfig;
-use sloop_wire::ring::Ring;
+use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, WallTime};
 
 use super::parser::{argument, duration, key, request};
@@ -325,6 +325,9 @@ impl Script {
             ["replicas", n] => AdminCommand::Replicas { n: n.parse().expect("a number"), r: None, w: None },
             ["commit"] => AdminCommand::Commit,
             ["cancel"] => AdminCommand::Cancel,
+            ["commit", "with", "loss"] => {
+                AdminCommand::CommitWithLoss((0..self.world.cluster.env.config.partitions).map(Partition).collect())
+            }
             _ => panic!("unknown admin command: {}", words.join(" ")),
         };
         if let AdminCommand::Remove(removed) = &command {

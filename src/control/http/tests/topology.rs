@@ -2,7 +2,7 @@
 
 use sloop_protocol::membership::{ChangeKind, CommandError, Plan, PlannedLoad, StagedChange};
 use sloop_protocol::ring::{ChangeStep, LayoutChange, LayoutNode, ReplicationConfig, View};
-use sloop_wire::ring::LayoutId;
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
 use super::*;
@@ -33,6 +33,7 @@ pub(super) fn plan() -> Plan {
         next_replication: ReplicationConfig::default(),
         replication_factor: 2,
         without_majority: 0,
+        lost: [].into(),
         error: Some(CommandError::ReplacementMissing { name: "node-c".into() }),
     }
 }
@@ -84,6 +85,7 @@ async fn commands_reach_membership_unchanged() {
         ),
         ("replicas", &json!({"replicas": 5, "readQuorum": 2}), AdminCommand::Replicas { n: 5, r: Some(2), w: None }),
         ("commit", &json!({}), AdminCommand::Commit),
+        ("commit", &json!({"acceptDataLoss": [3]}), AdminCommand::CommitWithLoss([Partition(3)].into())),
         ("cancel", &json!({}), AdminCommand::Cancel),
         ("clear", &json!({}), AdminCommand::Clear),
     ] {

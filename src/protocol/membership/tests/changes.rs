@@ -232,7 +232,7 @@ fn commit_cannot_reduce_the_replica_count() {
 }
 
 #[test]
-fn commit_that_loses_data_is_rejected() {
+fn commit_that_loses_data_must_accept_each_partition() {
     let mut world = cluster(1, 6);
     for index in 3..6 {
         crash(&mut world, index);
@@ -240,6 +240,10 @@ fn commit_that_loses_data_is_rejected() {
     }
     let error = world.command(0, AdminCommand::Commit).unwrap_err();
     assert!(matches!(error, CommandError::LosesData { partitions: 1.. }), "{error}");
+    let lost = world.command(0, AdminCommand::Plan).unwrap().lost;
+    assert_eq!(world.command(0, AdminCommand::CommitWithLoss(lost.iter().copied().skip(1).collect())), Err(error));
+    world.command(0, AdminCommand::CommitWithLoss(lost)).unwrap();
+    world.until("the change finishes", 10, |world| world.is_idle(3));
 }
 
 #[test]
@@ -252,7 +256,7 @@ fn plan_counts_partitions_that_lose_their_majority() {
     };
     assert_eq!(replace(2).without_majority, 0);
     let plan = replace(1);
-    assert_eq!(plan.without_majority, plan.loads[0].before);
+    assert_eq!(plan.without_majority, plan.loads[0].before as usize);
 }
 
 #[test]

@@ -203,3 +203,48 @@ fn cancelled_change_keeps_its_writes_and_deletes_its_copies() {
         ));
     }
 }
+
+#[test]
+fn lost_partition_works_again_once_the_loss_is_accepted() {
+    for (kind, key) in [("", "k"), ("linearizable", "=k")] {
+        for (quorums, replicas) in [("n=1 r=1 w=1", 1), ("", 3)] {
+            for way in ["> admin remove NODE at spare1\n", "> admin replace NODE at spare1\n> join NODE by spare1\n"] {
+                let each = |line: &str| {
+                    String::from_iter((1..=replicas).map(|i| line.replace("NODE", &format!("replica{i}"))))
+                };
+                check(&format!(
+                    "cluster nodes=6 {quorums} {kind}
+                     {}> wait 5s
+                     {}> wait 3s
+                     > admin commit with loss at spare1
+                     > wait until quiescent
+                     > put {key} 1 at spare1 -> written
+                     > get {key} at spare2 -> found 1",
+                    each("> lose the disk of NODE\n"),
+                    each(way)
+                ));
+            }
+        }
+    }
+}
+
+#[test]
+fn cleanup_keeps_the_last_copy_if_the_new_replica_is_lost() {
+    check(
+        "cluster nodes=2 n=1 r=1 w=1
+         > put k 1 at replica1
+         > admin leave replica1 at replica1
+         > admin commit at replica1 at once
+         > wait until replica1 is at read
+         > lose the disk of spare1
+         > wait 5s
+         > admin replace spare1 at replica1
+         > join spare1 by replica1
+         > wait 30s
+         > step at replica1 -> no change
+         > stored k at replica1 -> 1
+         > admin commit with loss at spare1
+         > wait until replica1 has purged k
+         > get k at spare1 -> found 1",
+    );
+}

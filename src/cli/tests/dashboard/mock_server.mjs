@@ -190,6 +190,7 @@ export const STATES = {
     const state = cluster()
     Object.assign(state.rates, { ok: 640, quorum: 12, overloaded: 40, error: 3 })
     report(state, 'overloaded', 'critical', 'n1', 'is overloaded')
+    for (const { name } of state.nodes) report(state, 'requests_failing', 'critical', name, 'has failed requests')
     state.times = { read: [12, 300, 900], write: [30, 800, 2400] }
     return state
   },

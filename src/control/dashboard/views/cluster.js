@@ -7,7 +7,9 @@ import { FLOWS, amount, ring } from '../ring.js'
 
 /** Under load, replicas always differ briefly. */
 const OUT_OF_SYNC_MS = 10000
-const MAX_OTHER_FINDINGS = 6
+const MAX_OTHER_FINDINGS = 2
+/** Longer headlines get a smaller font, so that they do not move the rest of the page. */
+const SHORT_HEADLINE = 12
 const IDLE = 0.05
 
 const slowest = ({ times }) => Math.max(times.read?.[2] ?? 0, times.write?.[2] ?? 0) || null
@@ -156,6 +158,7 @@ export default function cluster() {
       sign.replaceChildren(icon(found.level))
       sign.dataset.level = found.level
     }
+    setAttr(health, 'data-long', found.title.length > SHORT_HEADLINE)
     setText(title, found.title)
     setText(text, found.text)
     const todo = found.steps.length ? found.steps : [{ text: 'No action needed.' }]

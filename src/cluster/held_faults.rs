@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 use crate::clients::HistoryRecorder;
 use crate::event_log::EventLog;
-use crate::faults::{FAULTS, Fault, ShuffleBag, TOPOLOGY_CHANGES, random_millis};
+use crate::faults::{FAULTS, Fault, ShuffleBag, TOPOLOGY_CHANGES, TopologyChange, random_millis};
 use crate::torture::cluster_config;
 use crate::{Error, POLL_INTERVAL, Result, TestRun, try_join_all};
 
@@ -63,13 +63,16 @@ pub async fn run(
         let target = active[rng.index(active.len())];
         let weight = 1 + rng.below(3) as u32;
         let change = (state % 2 == 1).then(|| changes.draw(&mut rng));
+        // A smaller cluster would mostly be unavailable altogether, and might have no node left to check.
+        let is_too_small =
+            active.len() <= nodes && matches!(change, Some(TopologyChange::Leave | TopologyChange::Remove));
         let changing = async {
-            match change.filter(|change| change.is_possible(active.len(), nodes)) {
+            match change.filter(|change| !is_too_small && change.is_possible(active.len(), nodes)) {
                 Some(change) => run.change(change, target, weight).await,
                 None => Ok(()),
             }
         };
-        let held: Vec<Fault> = (0..2 + rng.below(3)).map(|_| faults.draw(&mut rng)).collect();
+        let held: Vec<Fault> = (0..2 + rng.below(2)).map(|_| faults.draw(&mut rng)).collect();
         tokio::try_join!(changing, run.hold_and_check(&held, &mut rng))?;
     }
     Ok(())

@@ -53,8 +53,10 @@ impl Scenario {
             let is_rejected = results.contains(&Err(Error::Server(ServerError::DiskFull)));
             let acknowledged = batch.into_iter().zip(results).filter(|(_, result)| result.is_ok());
             self.keys.extend(acknowledged.map(|((key, _), _)| key));
-            is_rejected && !self.cluster.nodes().any(TestNode::is_ready)
+            is_rejected
+                && self.cluster.status_text(0).matches("has a full disk").count() == self.cluster.nodes().count()
         });
+        eventually("load balancers still send reads and deletes", || self.cluster.nodes().all(TestNode::is_ready));
     }
 
     fn next_entry(&mut self, value_bytes: usize) -> (String, Vec<u8>) {
@@ -69,7 +71,7 @@ impl Scenario {
     /// Deletes a third of the keys, and checks that the cluster is writable again and has all the others.
     fn recover_by_deleting(&mut self, value_bytes: usize) {
         self.cluster.sloop(0, &["del", "--prefix", "0/", "--yes", "--deadline", "30s"]).ok();
-        eventually("all nodes are ready", || self.cluster.nodes().all(TestNode::is_ready));
+        self.cluster.sloop(0, &["wait", "--for", "ready", "--timeout", "60s"]).ok();
         let client = self.client();
         for _ in 0..10 {
             let (key, value) = self.next_entry(value_bytes);

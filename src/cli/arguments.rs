@@ -23,6 +23,7 @@ pub(super) fn parse<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> R
         ["--version" | "-V"] => version(),
         ["__complete", ref words @ ..] => help::completions::<T>(words),
         ["add", ..] => return T::from_args(&["sloop"], &escape_negative_number(words)),
+        ["backup", ..] => return T::from_args(&["sloop"], &escape_dash(resolve_command::<T>(words)?)),
         _ => return T::from_args(&["sloop"], &resolve_command::<T>(words)?),
     };
     Err(EarlyExit { output, status: Ok(()) })
@@ -105,6 +106,17 @@ fn escape_negative_number(mut words: Vec<&str>) -> Vec<&str> {
     {
         let number = words.remove(index);
         words.extend(["--", number]);
+    }
+    words
+}
+
+/// Moves a `-` that stands for a file to the end, behind a `--`, because argh would take it for an option.
+fn escape_dash(mut words: Vec<&str>) -> Vec<&str> {
+    if !words.contains(&"--")
+        && let Some(index) = words.windows(2).position(|pair| pair[0] != "--prefix" && pair[1] == "-")
+    {
+        words.remove(index + 1);
+        words.extend(["--", "-"]);
     }
     words
 }

@@ -26,7 +26,7 @@ pub(super) struct Check(Options);
 #[argh(subcommand, name = "check", help_triggers("-h", "--help"))]
 struct Options {
     /// history file, or - for standard input
-    #[argh(positional)]
+    #[argh(positional, from_str_fn(crate::options::parse_path))]
     history: String,
     /// print the result as JSON
     #[argh(switch)]

@@ -51,7 +51,7 @@ struct Run {
     #[argh(option)]
     token: Option<String>,
     /// output directory (default: ./results)
-    #[argh(option, default = "PathBuf::from(\"results\")")]
+    #[argh(option, default = "PathBuf::from(\"results\")", from_str_fn(crate::options::parse_path))]
     results: PathBuf,
     /// print the result as JSON
     #[argh(switch)]
@@ -77,10 +77,10 @@ struct Show {
 #[argh(subcommand, name = "compare", help_triggers("-h", "--help"))]
 struct Compare {
     /// result directory of the first run
-    #[argh(positional)]
+    #[argh(positional, from_str_fn(crate::options::parse_path))]
     first: PathBuf,
     /// result directory of the second run
-    #[argh(positional)]
+    #[argh(positional, from_str_fn(crate::options::parse_path))]
     second: PathBuf,
 }
 

@@ -38,6 +38,21 @@ pub(super) fn connect_error(node: &str, why: impl Display) -> CliError {
     ))
 }
 
+/// Parses a local path. A URL is rejected, because the file system would take `s3://bucket` for a directory `s3:`.
+pub(super) fn parse_path<P: From<String>>(text: &str) -> Result<P, String> {
+    if text.is_empty() {
+        return Err("an empty path".to_owned());
+    }
+    if text.split_once("://").is_some_and(|(scheme, _)| !scheme.contains('/')) {
+        return Err(
+            "this is a URL, but sloop only uses local files: give a path, and copy the data with another tool. \
+                    A backup can be piped, as in `sloop backup create - | aws s3 cp - URL`"
+                .to_owned(),
+        );
+    }
+    Ok(text.to_owned().into())
+}
+
 /// A command together with global options, which may appear anywhere among the command's own options.
 #[derive(Debug)]
 pub(super) struct WithGlobalArgs<O, C> {
@@ -60,7 +75,7 @@ pub(super) struct ClientArgs {
     #[argh(option)]
     pub(super) token: Option<String>,
     /// connect with TLS, trusting the CA certificate in this file (default: $SLOOP_TLS_CA)
-    #[argh(option)]
+    #[argh(option, from_str_fn(parse_path))]
     pub(super) tls_ca: Option<PathBuf>,
     /// timeout for each request, including retries (default: 5s)
     #[argh(option)]
@@ -77,7 +92,7 @@ pub(super) struct AdminArgs {
     #[argh(option)]
     pub(super) token: Option<String>,
     /// connect with TLS, trusting the CA certificate in this file (default: $SLOOP_TLS_CA)
-    #[argh(option)]
+    #[argh(option, from_str_fn(parse_path))]
     tls_ca: Option<PathBuf>,
 }
 

@@ -32,7 +32,7 @@ pub(super) struct Command {
 #[argh(subcommand, name = "init", help_triggers("-h", "--help"))]
 struct Init {
     /// directory for the certificates and keys
-    #[argh(positional)]
+    #[argh(positional, from_str_fn(crate::options::parse_path))]
     dir: PathBuf,
     /// one argument per node, listing its host names and IP addresses separated by commas (default: this machine)
     #[argh(positional)]

@@ -45,10 +45,10 @@ struct Add {
     #[argh(option)]
     prefix: Vec<String>,
     /// path of the ACL file (default: the acl_file setting)
-    #[argh(option)]
+    #[argh(option, from_str_fn(crate::options::parse_path))]
     file: Option<PathBuf>,
     /// configuration file in TOML format (default: $SLOOP_CONFIG)
-    #[argh(option)]
+    #[argh(option, from_str_fn(crate::options::parse_path))]
     config: Option<PathBuf>,
 }
 

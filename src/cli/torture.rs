@@ -33,13 +33,13 @@ pub(crate) struct Torture {
     #[argh(option)]
     seed: Option<u64>,
     /// file in which to record all operations for `sloop check`
-    #[argh(option)]
+    #[argh(option, from_str_fn(crate::options::parse_path))]
     history: Option<PathBuf>,
     /// also use ordinary keys as registers, to show that a linearizability checker rejects those
     #[argh(switch)]
     control: bool,
     /// empty directory for data and logs (default: a temporary directory)
-    #[argh(option)]
+    #[argh(option, from_str_fn(crate::options::parse_path))]
     data_dir: Option<PathBuf>,
     /// keep data and logs even if there are no violations
     #[argh(switch)]

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
+use futures_util::future::join_all;
 use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Reply, Request, RingNode, VersionList};
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{Key, NodeId, OperationId};
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::task::JoinSet;
 
 use super::config::{ClientConfig, IntoAddrs};
 use super::connection::{self, MAX_QUEUED_REQUESTS};
@@ -102,28 +102,37 @@ impl Client {
     /// Fails if the key is invalid or no node returns the ring. The error of an individual replica is reported in its
     /// [`ReplicaState`].
     pub async fn replica_states(&self, key: impl AsRef<[u8]>) -> Result<Vec<ReplicaState>> {
-        let key = Key::new(key)?;
+        Ok(self.replica_states_in_partition(&[Key::new(key)?]).await?.remove(0))
+    }
+
+    /// Returns [`Client::replica_states`] for each of `keys`, which must belong to one partition.
+    #[doc(hidden)]
+    pub async fn replica_states_in_partition(&self, keys: &[Key]) -> Result<Vec<Vec<ReplicaState>>> {
+        let Some(first) = keys.first() else { return Ok(vec![]) };
         let topology = self.fetch_topology().await?;
-        let is_single_node = topology.nodes.len() == 1;
-        let mut tasks = JoinSet::new();
-        let replicas =
-            topology.replicas(topology.ring.partition(&key)).filter_map(|replica| topology.node(replica.node)).cloned();
-        for (index, node) in replicas.enumerate() {
-            let client = self.clone();
-            let key = key.clone();
-            tasks.spawn(async move {
-                // A standalone node may not know its externally visible address, for example behind port forwarding.
-                let connected = if is_single_node { Ok(client) } else { client.connect_to_node(&node).await };
-                let versions = match connected {
-                    Ok(client) => client.local_versions(key).await,
-                    Err(error) => Err(error),
-                };
-                (index, ReplicaState { name: node.name, versions })
-            });
+        let mut reads = vec![];
+        for replica in topology.replicas(topology.ring.partition(first)) {
+            if let Some(node) = topology.node(replica.node) {
+                reads.push(self.read_replica(node, keys, topology.nodes.len() == 1));
+            }
         }
-        let mut states = tasks.join_all().await;
-        states.sort_unstable_by_key(|(index, _)| *index);
-        Ok(states.into_iter().map(|(_, state)| state).collect())
+        let mut states = Vec::from_iter(keys.iter().map(|_| vec![]));
+        for replica in join_all(reads).await {
+            for (of_key, state) in states.iter_mut().zip(replica) {
+                of_key.push(state);
+            }
+        }
+        Ok(states)
+    }
+
+    async fn read_replica(&self, node: &RingNode, keys: &[Key], is_single_node: bool) -> Vec<ReplicaState> {
+        // A standalone node may not know its externally visible address, for example behind port forwarding.
+        let connected = if is_single_node { Ok(self.clone()) } else { self.connect_to_node(node).await };
+        let results = match connected {
+            Ok(client) => join_all(keys.iter().map(|key| client.local_versions(key.clone()))).await,
+            Err(error) => vec![Err(error); keys.len()],
+        };
+        results.into_iter().map(|versions| ReplicaState { name: node.name.clone(), versions }).collect()
     }
 
     /// Checks that the connected node responds.
@@ -164,7 +173,12 @@ impl Client {
         let source = self.shared.table.borrow().default_target.map_or(NodeId(0), |target| target.node);
         match response {
             ClientResponse::Ring(report) if report.replicas.is_some() => {
-                Ok(Topology::from_report(report, source, None).expect("the report includes the replicas"))
+                // Routing distrusts a node in a minority, but to inspect that minority, its own view is the right one.
+                let nodes = report.nodes.clone();
+                let mut topology =
+                    Topology::from_report(report, source, None).expect("the report includes the replicas");
+                topology.nodes = nodes;
+                Ok(topology)
             }
             other => Err(Error::unexpected("a ring request", &other)),
         }

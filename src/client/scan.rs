@@ -122,6 +122,15 @@ impl Listing {
         pages.next(&self.client, &request).await
     }
 
+    /// Gives up the rest of the partition for which [`Listing::next_page`] has just failed, and returns it.
+    #[doc(hidden)]
+    pub fn skip_failed_partition(&mut self) -> Option<Partition> {
+        let pager = &mut self.pages.as_mut()?.pager;
+        let partition = pager.cursor().partition()?;
+        pager.on_result(partition, Ok(Page::default()));
+        Some(partition)
+    }
+
     /// Turns the listing into a [`Stream`] of keys, which ends after its first error. To resume after an error or from
     /// a cursor, use [`Listing::next_page`] instead.
     ///

@@ -81,7 +81,7 @@ pub(crate) struct Bench {
     #[argh(option, default = "0")]
     pub(super) seed: u64,
     /// new file in which to record all operations for `sloop check`
-    #[argh(option)]
+    #[argh(option, from_str_fn(crate::options::parse_path))]
     pub(super) history: Option<String>,
     /// print the result as JSON
     #[argh(switch)]
@@ -93,7 +93,7 @@ pub(crate) struct Bench {
     #[argh(option)]
     pub(super) token: Option<String>,
     /// connect with TLS, trusting the CA certificate in this file (default: $SLOOP_TLS_CA)
-    #[argh(option)]
+    #[argh(option, from_str_fn(crate::options::parse_path))]
     pub(super) tls_ca: Option<PathBuf>,
 }
 

@@ -11,6 +11,7 @@ use super::host::Host;
 use super::layers::{Layers, closest_setting};
 use super::settings::{SETTINGS, Setting, Value};
 use crate::command::CliError;
+use crate::options::parse_path;
 
 const ABOUT: &str = "Run a node. Every setting can also be given in the environment (SLOOP_DATA_DIR) or in the \
                      configuration file (data_dir). `sloop config show` prints the effective settings.";
@@ -34,7 +35,7 @@ impl FromArgs for Serve {
             let mut value = || words.next().map(str::to_owned).ok_or_else(|| format!("{word} needs a value\n"));
             match word {
                 "-h" | "--help" => return Err(EarlyExit { output: help(name), status: Ok(()) }),
-                "--config" => serve.file = Some(value()?.into()),
+                "--config" => serve.file = Some(parse_path(&value()?).map_err(|why| format!("--config: {why}\n"))?),
                 "--end-with-stdin" => serve.exit_on_stdin_eof = true,
                 "--protocol" if cfg!(debug_assertions) => {
                     serve.test_options.versions = Some(parse_versions(&value()?)?)

@@ -30,6 +30,7 @@ pub(crate) use self::settings::Setting;
 #[cfg(test)]
 pub(crate) use self::settings::{SETTINGS, Value};
 pub(crate) use self::snapshot::FileSnapshot;
+pub(crate) use self::values::rate as parse_rate;
 use super::command::{CliError, CommandOutput};
 
 /// Validate or print a node's configuration.
@@ -52,7 +53,7 @@ enum Subcommand {
 #[argh(subcommand, name = "check", help_triggers("-h", "--help"))]
 struct Check {
     /// configuration file in TOML format (default: $SLOOP_CONFIG)
-    #[argh(option)]
+    #[argh(option, from_str_fn(crate::options::parse_path))]
     config: Option<PathBuf>,
 }
 
@@ -61,7 +62,7 @@ struct Check {
 #[argh(subcommand, name = "show", help_triggers("-h", "--help"))]
 struct Show {
     /// configuration file in TOML format (default: $SLOOP_CONFIG)
-    #[argh(option)]
+    #[argh(option, from_str_fn(crate::options::parse_path))]
     config: Option<PathBuf>,
 }
 

@@ -24,9 +24,10 @@ use super::layers::Layers;
 use super::snapshot::FileSnapshot;
 use super::values::{
     addresses, boolean, byte_size, duration, duration_or_never, duration_or_zero, format_bytes, host_and_port, integer,
-    io_backend, listen_address, log_format, log_level, name, partitions, path, rate, zone,
+    io_backend, listen_address, log_format, log_level, name, partitions, rate, zone,
 };
 use crate::command::CliError;
+use crate::options::parse_path;
 use crate::secret::{GENERATE_HINT, Token, parse_secret, read_secret};
 
 const TLS_INIT_ADVICE: &str = "`sloop tls init` creates all files";
@@ -64,7 +65,7 @@ impl Config {
         let tls_files = tls_files(layers)?;
         let mut config = Config {
             name: layers.parse("name", name)?.unwrap_or_else(|| host.default_node_name()),
-            data_dir: layers.parse("data_dir", path)?.unwrap_or_else(|| "./sloop-data".into()),
+            data_dir: layers.parse("data_dir", parse_path)?.unwrap_or_else(|| "./sloop-data".into()),
             listen: layers.parse("listen", listen_address)?.unwrap_or(([127, 0, 0, 1], 7600).into()),
             http: layers.parse("http", listen_address)?.unwrap_or(([127, 0, 0, 1], 7601).into()),
             redis: layers.parse("redis", listen_address)?,
@@ -95,7 +96,7 @@ impl Config {
             token: resolve_secret(layers, "token", "token_file")?,
             tls: tls(layers, tls_files.as_ref())?,
             tls_files,
-            acl_file: layers.parse("acl_file", path)?,
+            acl_file: layers.parse("acl_file", parse_path)?,
             acl: layers.parse("acl_file", acl::read)?.unwrap_or_default(),
             watched_files: files,
             insecure: layers.parse("insecure", boolean)?.unwrap_or(false),
@@ -281,7 +282,7 @@ fn tls_files(layers: &Layers) -> Result<Option<TlsFiles>, CliError> {
     let [certificate, key, ca] = ["tls_cert", "tls_key", "tls_ca"];
     let missing =
         |setting, other: &str| Err(layers.invalid(setting, &format!("{other} is missing: {TLS_INIT_ADVICE}")));
-    match (layers.parse(certificate, path)?, layers.parse(key, path)?, layers.parse(ca, path)?) {
+    match (layers.parse(certificate, parse_path)?, layers.parse(key, parse_path)?, layers.parse(ca, parse_path)?) {
         (Some(certificate), Some(key), ca) => Ok(Some(TlsFiles { certificate, key, ca })),
         (Some(_), None, _) => missing(certificate, key),
         (None, Some(_), _) => missing(key, certificate),

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use sloop_runtime::io::IoBackend;
@@ -25,13 +24,6 @@ pub(super) fn name(text: &str) -> Result<String, String> {
         Ok(text.to_owned())
     } else {
         Err(format!("\"{text}\" is not a name: 1 to {MAX_NAME_BYTES} letters, digits, dots, dashes and underscores"))
-    }
-}
-
-pub(super) fn path(text: &str) -> Result<PathBuf, String> {
-    match text {
-        "" => Err("an empty path".to_owned()),
-        _ => Ok(text.into()),
     }
 }
 
@@ -101,7 +93,7 @@ pub(super) fn byte_size(text: &str) -> Result<u64, String> {
 /// The value that disables a periodic task when given as its interval.
 pub(super) const NEVER: &str = "never";
 
-pub(super) fn rate(text: &str) -> Result<u64, String> {
+pub(crate) fn rate(text: &str) -> Result<u64, String> {
     let rate = byte_size(text)?;
     if rate < MIN_BACKGROUND_RATE {
         let minimum = format_bytes(MIN_BACKGROUND_RATE);

@@ -1,14 +1,17 @@
 //! `sloop dump`.
 
+use std::fs::File;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use argh::FromArgs;
 use serde_json::json;
-use sloop_client::{Client, Entry};
+use sloop_client::Client;
+use sloop_wire::quorum::{format_quorum, parse_quorum};
 
 use super::dump_format;
-use super::entries::Entries;
+use super::entries::{Entries, ReadOptions, read_error};
+use super::manifest::Manifest;
 use super::run::{CommandResult, Output, run};
 use crate::command::{CliError, CommandOutput};
 use crate::format::prefix;
@@ -25,8 +28,14 @@ pub(crate) struct Dump {
     #[argh(switch)]
     hex: bool,
     /// output file, which must not exist (default: standard output)
-    #[argh(option)]
+    #[argh(option, from_str_fn(crate::options::parse_path))]
     file: Option<PathBuf>,
+    /// number of replicas to read, or `local`, even for linearizable keys (default: the cluster's R, or a majority)
+    #[argh(option, from_str_fn(parse_quorum))]
+    quorum: Option<u8>,
+    /// continue if partitions cannot be read, name them, and exit with 1
+    #[argh(switch)]
+    skip_unreadable: bool,
     /// print the number of keys as JSON (requires --file)
     #[argh(switch)]
     json: bool,
@@ -37,57 +46,36 @@ impl Dump {
         if self.json && self.file.is_none() {
             return Err(CliError::usage("--json needs --file: the dump itself is JSON already"));
         }
-        run(node, async |client| self.execute(client, Output::open(self.file.as_deref())?).await)
+        run(node, async |client| {
+            let result = self.execute(client, Output::open(self.file.as_deref())?).await?;
+            if let Some(path) = self.file.as_deref().filter(|path| *path != Path::new("-")) {
+                File::open(path).and_then(|file| file.sync_all()).map_err(CliError::for_path(path))?;
+            }
+            Ok(result)
+        })
     }
 
-    pub(super) async fn execute(&self, client: Client, out: Output<impl Write>) -> Result<CommandResult, CliError> {
-        let mut entries = Entries::open(&client, client.list(prefix(&self.prefix, self.hex)?).strict()).await?;
-        let mut dump = DumpWriter::new(out)?;
-        while let Some(batch) = entries.next().await? {
-            for entry in &batch {
-                dump.write(entry)?;
+    pub(super) async fn execute(&self, client: Client, mut out: Output<impl Write>) -> Result<CommandResult, CliError> {
+        let options = ReadOptions { quorum: self.quorum, skip_unreadable: self.skip_unreadable };
+        let mut entries =
+            Entries::open(&client, client.list(prefix(&self.prefix, self.hex)?).strict(), options).await?;
+        let mut manifest = Manifest { quorum: self.quorum.map(format_quorum), ..Manifest::default() };
+        out.line(&dump_format::header(manifest.clone()))?;
+        let mut keys = 0;
+        while let Some(batch) = entries.next().await.map_err(read_error)? {
+            for (key, values) in &batch {
+                out.line(&dump_format::entry(key, values))?;
+                keys += 1;
             }
-            if dump.out.is_pipe_closed {
+            if out.is_pipe_closed {
                 return Ok(CommandResult::default());
             }
         }
-        dump.finish()?;
-        Ok(if self.json { CommandResult::json(&json!({ "keys": dump.keys })) } else { CommandResult::default() })
-    }
-}
-
-/// Writes a dump: the header, the keys and the trailer.
-pub(super) struct DumpWriter<W: Write> {
-    out: Output<W>,
-    /// Number of keys written so far.
-    pub(super) keys: u64,
-    pub(super) bytes: u64,
-}
-
-impl<W: Write> DumpWriter<W> {
-    pub(super) fn new(out: Output<W>) -> Result<DumpWriter<W>, CliError> {
-        let mut dump = DumpWriter { out, keys: 0, bytes: 0 };
-        dump.line(&dump_format::header())?;
-        Ok(dump)
-    }
-
-    pub(super) fn write(&mut self, entry: &Entry) -> Result<(), CliError> {
-        self.keys += 1;
-        self.line(&dump_format::entry(entry))
-    }
-
-    /// Writes the trailer and flushes.
-    pub(super) fn finish(&mut self) -> Result<(), CliError> {
-        self.line(&dump_format::trailer(self.keys))?;
-        self.out.flush()
-    }
-
-    pub(super) fn into_inner(self) -> W {
-        self.out.into_inner()
-    }
-
-    fn line(&mut self, text: &str) -> Result<(), CliError> {
-        self.bytes += text.len() as u64 + 1;
-        self.out.line(text)
+        manifest.skipped = entries.skipped;
+        let error = manifest.skipped_error();
+        out.line(&dump_format::trailer(keys, manifest))?;
+        out.flush()?;
+        let result = if self.json { CommandResult::json(&json!({ "keys": keys })) } else { CommandResult::default() };
+        Ok(CommandResult { error, ..result })
     }
 }

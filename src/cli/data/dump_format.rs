@@ -7,7 +7,7 @@
 //! {"keys":2}                                                             trailer, which detects truncation
 //! ```
 //! Siblings are sorted and have no dots or write timestamps, so that the same data produces identical lines on every
-//! cluster.
+//! cluster. The header and the trailer may have a [`Manifest`].
 
 use base64::Engine as _;
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use sloop_client::{Entry, Key, Sibling, Value};
 use sloop_wire::types::WallTime;
 
+use super::manifest::Manifest;
 use crate::format::BASE64;
 
 const FORMAT: u32 = 1;
@@ -22,9 +23,9 @@ const FORMAT: u32 = 1;
 /// One line of a dump.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Line {
-    Header,
+    Header(Manifest),
     Key(Key, Vec<SavedValue>),
-    Trailer { keys: u64 },
+    Trailer { keys: u64, manifest: Manifest },
 }
 
 /// A value and its expiry time.
@@ -39,6 +40,8 @@ pub(super) struct SavedValue {
 struct HeaderJson {
     sloop: Dump,
     format: u32,
+    #[serde(default, skip_serializing_if = "Manifest::is_empty")]
+    manifest: Manifest,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -51,6 +54,8 @@ enum Dump {
 #[serde(deny_unknown_fields)]
 struct TrailerJson {
     keys: u64,
+    #[serde(default, skip_serializing_if = "Manifest::is_empty")]
+    manifest: Manifest,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -77,17 +82,17 @@ struct SiblingJson {
     _written_at: Option<u64>,
 }
 
-pub(super) fn header() -> String {
-    encode(&HeaderJson { sloop: Dump::Dump, format: FORMAT })
+pub(super) fn header(manifest: Manifest) -> String {
+    encode(&HeaderJson { sloop: Dump::Dump, format: FORMAT, manifest })
 }
 
-pub(super) fn trailer(keys: u64) -> String {
-    encode(&TrailerJson { keys })
+pub(super) fn trailer(keys: u64, manifest: Manifest) -> String {
+    encode(&TrailerJson { keys, manifest })
 }
 
-pub(super) fn entry(entry: &Entry) -> String {
-    let (key, key_base64) = encode_text_or_base64(entry.key().as_bytes());
-    encode(&KeyJson { key, key_base64, siblings: values(entry).iter().map(sibling).collect() })
+pub(super) fn entry(key: &Key, values: &[SavedValue]) -> String {
+    let (key, key_base64) = encode_text_or_base64(key.as_bytes());
+    encode(&KeyJson { key, key_base64, siblings: values.iter().map(sibling).collect() })
 }
 
 /// Returns the live values of a key, sorted.
@@ -119,12 +124,12 @@ fn encode_text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
 
 /// Parses one line of a dump.
 pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
-    if let Ok(HeaderJson { format, .. }) = serde_json::from_slice(line) {
+    if let Ok(HeaderJson { format, manifest, .. }) = serde_json::from_slice(line) {
         let error = format!("the dump has format {format}, but this version of sloop reads format {FORMAT}");
-        return if format == FORMAT { Ok(Line::Header) } else { Err(error) };
+        return if format == FORMAT { Ok(Line::Header(manifest)) } else { Err(error) };
     }
-    if let Ok(TrailerJson { keys }) = serde_json::from_slice(line) {
-        return Ok(Line::Trailer { keys });
+    if let Ok(TrailerJson { keys, manifest }) = serde_json::from_slice(line) {
+        return Ok(Line::Trailer { keys, manifest });
     }
     let KeyJson { key, key_base64, siblings } =
         serde_json::from_slice(line).map_err(|error| format!("not a line of a dump: {error}"))?;

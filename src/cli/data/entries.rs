@@ -2,10 +2,13 @@
 
 use std::mem;
 
-use sloop_client::{Client, Entry, Key, Listing, Result};
+use sloop_client::{Client, Entry, Error, Key, LOCAL_QUORUM, Listing, ReplicaState, Result, ServerError};
 use sloop_wire::ring::Partition;
 
+use super::dump_format::{self, SavedValue};
+use super::partitions::Partitions;
 use super::retry::{Retries, with_retries};
+use crate::command::CliError;
 
 /// Maximum number of keys in a batch.
 const MAX_BATCH_KEYS: usize = 100;
@@ -13,12 +16,25 @@ const MAX_BATCH_KEYS: usize = 100;
 /// Target size of the values in a batch.
 const TARGET_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
+/// How to read a cluster that has lost replicas.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ReadOptions {
+    /// The quorum for both kinds of keys. By default, the whole cluster is read, even if its R is a local quorum.
+    pub(super) quorum: Option<u8>,
+    pub(super) skip_unreadable: bool,
+}
+
 /// Iterates over the keys of a listing with their values, in hash order. That order is the same on every cluster,
 /// regardless of its partitions and nodes.
 pub(super) struct Entries {
     client: Client,
     listing: Listing,
+    options: ReadOptions,
     quorum: u8,
+    /// The partitions of which some or all keys have been skipped.
+    pub(super) skipped: Partitions,
+    /// The highest revision that a linearizable read has returned.
+    pub(super) highest_revision: u64,
     /// The first page of the next partition, if it has already been fetched.
     page: Vec<Key>,
     /// The remaining keys of the current partition, in reverse order.
@@ -28,15 +44,26 @@ pub(super) struct Entries {
 }
 
 impl Entries {
-    /// Prepares to read from the whole cluster, even if its default quorum is a local one.
-    pub(super) async fn open(client: &Client, listing: Listing) -> Result<Entries> {
-        let quorum = with_retries(|| client.cluster_wide_quorum()).await?;
-        let listing = listing.quorum(quorum);
-        Ok(Entries { client: client.clone(), listing, quorum, page: vec![], keys: vec![], batch_size: 1 })
+    pub(super) async fn open(client: &Client, listing: Listing, options: ReadOptions) -> Result<Entries> {
+        let quorum = match options.quorum {
+            Some(quorum) => quorum,
+            None => with_retries(|| client.cluster_wide_quorum()).await?,
+        };
+        Ok(Entries {
+            client: client.clone(),
+            listing: listing.quorum(quorum),
+            options,
+            quorum,
+            skipped: Partitions::default(),
+            highest_revision: 0,
+            page: vec![],
+            keys: vec![],
+            batch_size: 1,
+        })
     }
 
     /// Returns the next batch of live keys, or `None` at the end.
-    pub(super) async fn next(&mut self) -> Result<Option<Vec<Entry>>> {
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<(Key, Vec<SavedValue>)>>> {
         if self.keys.is_empty() {
             self.keys = self.next_partition().await?;
             // The sort is stable, so keys with the same hash stay in listing order.
@@ -48,16 +75,77 @@ impl Entries {
             return Ok(None);
         }
         batch.reverse();
-        let mut entries: Vec<Entry> = with_retries(|| async {
-            self.client.get_many_with_quorum(&batch, self.quorum).await.into_iter().collect()
-        })
-        .await?;
-        let bytes: usize = entries.iter().flat_map(Entry::siblings).map(|sibling| sibling.value.len()).sum();
+        let mut retries = Retries::default();
+        let mut entries = loop {
+            match self.read(&batch, &retries).await {
+                Ok(entries) => break entries,
+                Err(error) => retries.wait(error).await?,
+            }
+        };
+        let bytes: usize = entries.iter().flat_map(|(_, values)| values).map(|saved| saved.value.len()).sum();
         // Batches grow gradually but shrink immediately, so that large values fit in memory.
         self.batch_size =
             (batch.len() * TARGET_BATCH_BYTES / bytes.max(1)).clamp(1, MAX_BATCH_KEYS.min(2 * self.batch_size));
-        entries.retain(|entry| !entry.is_absent());
+        entries.retain(|(_, values)| !values.is_empty());
         Ok(Some(entries))
+    }
+
+    /// Reads keys of one partition.
+    async fn read(&mut self, keys: &[Key], retries: &Retries) -> Result<Vec<(Key, Vec<SavedValue>)>> {
+        // A get of a linearizable key needs a majority, so any other quorum has to ask the replicas themselves.
+        let (registers, others): (Vec<Key>, Vec<Key>) =
+            keys.iter().cloned().partition(|key| key.is_linearizable() && self.options.quorum.is_some());
+        let mut results = vec![];
+        for entry in self.client.get_many_with_quorum(&others, self.quorum).await {
+            results.push(entry.map(|entry| self.values_of(&entry)));
+        }
+        let states = self.client.replica_states_in_partition(&registers).await?;
+        for (key, replicas) in registers.iter().zip(states) {
+            results.push(self.newest_value(key, &replicas).await);
+        }
+        let mut entries = vec![];
+        for (key, result) in others.into_iter().chain(registers).zip(results) {
+            match result {
+                Err(error) if self.may_skip(&error, retries) => {
+                    self.skipped.0.insert(self.partition(keys).ok_or(error)?.0);
+                }
+                values => entries.push((key, values?)),
+            }
+        }
+        entries.sort_by_key(|(key, _)| (key.ring_hash(), key.clone()));
+        Ok(entries)
+    }
+
+    fn values_of(&mut self, entry: &Entry) -> Vec<SavedValue> {
+        self.highest_revision = self.highest_revision.max(entry.revision());
+        dump_format::values(entry)
+    }
+
+    /// Returns the value of a linearizable key from its replicas' copies. If they differ, a majority decides, and
+    /// without one the time of the write.
+    async fn newest_value(&mut self, key: &Key, replicas: &[ReplicaState]) -> Result<Vec<SavedValue>> {
+        let copies = Vec::from_iter(replicas.iter().filter_map(|replica| replica.versions.as_ref().ok()));
+        let newest = copies.iter().flat_map(|copy| &copy.versions).max_by_key(|one| (one.written_at, one.dot));
+        let needed = if self.quorum == LOCAL_QUORUM { 1 } else { usize::from(self.quorum) };
+        // The key was listed, so if no copy has it, a replica that has not responded does.
+        let is_missed = copies.len() < needed || newest.is_none();
+        let is_disputed = copies.windows(2).any(|pair| pair[0].versions != pair[1].versions);
+        if is_missed || (is_disputed && 2 * copies.len() > replicas.len()) {
+            match self.client.get(key).await {
+                Ok(entry) => return Ok(self.values_of(&entry)),
+                Err(error) if is_missed => return Err(error),
+                Err(_) => {}
+            }
+        }
+        Ok(Vec::from_iter(
+            newest.and_then(|one| Some(SavedValue { value: one.value.clone()?, expires_at: one.expires_at })),
+        ))
+    }
+
+    fn may_skip(&self, error: &Error, retries: &Retries) -> bool {
+        // A request also misses its deadline if this process has been blocked on its output.
+        let is_confirmed = retries.has_retried() || !matches!(error, Error::Deadline { .. });
+        self.options.skip_unreadable && is_unreadable(error) && is_confirmed
     }
 
     /// Returns all keys of the next non-empty partition, in byte order.
@@ -81,9 +169,32 @@ impl Entries {
         let mut retries = Retries::default();
         loop {
             match self.listing.next_page().await {
+                Err(error) if self.may_skip(&error, &retries) => {
+                    self.skipped.0.insert(self.listing.skip_failed_partition().ok_or(error)?.0);
+                }
                 Err(error) => retries.wait(error).await?,
                 page => return page,
             }
         }
     }
+}
+
+/// Returns whether other partitions may be readable despite this error.
+fn is_unreadable(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Deadline { .. }
+            | Error::Server(
+                ServerError::QuorumNotMet { .. }
+                    | ServerError::NoMajority { .. }
+                    | ServerError::Unreadable { .. }
+                    | ServerError::ReplyTooLarge { .. }
+            )
+    )
+}
+
+/// Converts an error of [`Entries::next`], and names the options that get past it.
+pub(super) fn read_error(error: Error) -> CliError {
+    let hint = "To save what is left, use --quorum local or --quorum 1, and if that fails too, add --skip-unreadable";
+    if is_unreadable(&error) { CliError::from(error).with_hint(hint) } else { error.into() }
 }

@@ -18,14 +18,16 @@ use sloop_wire::message::{Expiry, ServerError, write_digest};
 use tokio::task::JoinSet;
 
 use super::dump_format::{self, Line, SavedValue};
+use super::manifest::Manifest;
 use super::retry::with_retries;
 use super::run::{CommandResult, input, run};
+use super::throttle::Throttle;
 use crate::command::{CliError, CommandOutput};
 use crate::format::parse_prefix_option;
 use crate::options::ClientArgs;
 
 /// Limits on the number of concurrent writes and on the total size of their values.
-const MAX_IN_FLIGHT_KEYS: usize = 64;
+const MAX_IN_FLIGHT_KEYS: usize = 256;
 const MAX_IN_FLIGHT_BYTES: usize = 32 * 1024 * 1024;
 
 /// Maximum number of keys that the error about too many siblings lists.
@@ -39,7 +41,7 @@ pub(super) const MAX_LINE_BYTES: u64 = 128 * 1024 * 1024;
 #[argh(subcommand, name = "load", help_triggers("-h", "--help"))]
 pub(crate) struct Load {
     /// input file (default: standard input)
-    #[argh(option)]
+    #[argh(option, from_str_fn(crate::options::parse_path))]
     file: Option<PathBuf>,
     /// load only keys with this prefix
     #[argh(option)]
@@ -62,18 +64,23 @@ impl Load {
 
     pub(super) async fn execute(&self, client: Client, input: impl Read) -> Result<CommandResult, CliError> {
         let prefix = parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to load all keys")?;
-        let mut loader = Loader::new(client, prefix, self.keep);
-        let result = loader.load(input).await;
+        let mut loader = Loader::new(client, self.keep, None);
+        let mut dump = DumpReader::open(input)?;
+        let result = loader.load(&mut dump, |key| key.as_bytes().starts_with(&prefix)).await;
         let loaded = loader.stats;
         if let Err(CliError { message, code }) = result {
             return Err(CliError { message: format!("{message} ({} keys were loaded)", loaded.keys), code });
         }
         loaded.check()?;
+        let mut notes = Vec::from_iter(dump.manifest.quorum_note());
+        let mut output = CommandOutput::default();
         if self.json {
             let LoadStats { keys, written, expired, .. } = loaded;
-            return Ok(CommandResult::json(&json!({ "keys": keys, "written": written, "expiredValues": expired })));
+            output = CommandOutput::json(&json!({ "keys": keys, "written": written, "expiredValues": expired }));
+        } else {
+            notes.push(loaded.to_string());
         }
-        Ok(CommandResult { notes: vec![loaded.to_string()], ..CommandResult::default() })
+        Ok(CommandResult { output, notes, error: dump.manifest.skipped_error() })
     }
 }
 
@@ -90,14 +97,6 @@ pub(super) struct LoadStats {
 }
 
 impl LoadStats {
-    pub(super) fn merge(mut self, other: LoadStats) -> LoadStats {
-        self.keys += other.keys;
-        self.written += other.written;
-        self.expired += other.expired;
-        self.oversized_keys.extend(other.oversized_keys);
-        self
-    }
-
     /// Fails if some values could not be written.
     pub(super) fn check(&self) -> Result<(), CliError> {
         if self.oversized_keys.is_empty() {
@@ -129,8 +128,7 @@ impl fmt::Display for LoadStats {
 /// Writes the keys of a dump concurrently.
 pub(super) struct Loader {
     client: Client,
-    /// Keys without this prefix are skipped.
-    prefix: Vec<u8>,
+    throttle: Throttle,
     /// Whether to skip keys that already have different values in the cluster.
     keep: bool,
     pub(super) stats: LoadStats,
@@ -140,22 +138,38 @@ pub(super) struct Loader {
 }
 
 impl Loader {
-    pub(super) fn new(client: Client, prefix: Vec<u8>, keep: bool) -> Loader {
-        Loader { client, prefix, keep, stats: LoadStats::default(), writes: JoinSet::new(), in_flight: BTreeMap::new() }
+    pub(super) fn new(client: Client, keep: bool, rate: Option<u64>) -> Loader {
+        Loader {
+            client,
+            throttle: Throttle::new(rate),
+            keep,
+            stats: LoadStats::default(),
+            writes: JoinSet::new(),
+            in_flight: BTreeMap::new(),
+        }
     }
 
-    /// Writes all keys of a dump. When it returns, even with an error, no write is in flight.
-    pub(super) async fn load(&mut self, from: impl Read) -> Result<(), CliError> {
-        let mut result = self.write_all(DumpReader::new(from)).await;
+    /// Writes the wanted keys of a dump. When it returns, even with an error, no write is in flight.
+    pub(super) async fn load(
+        &mut self,
+        dump: &mut DumpReader<impl Read>,
+        is_wanted: impl Fn(&Key) -> bool,
+    ) -> Result<(), CliError> {
+        let mut result = self.write_all(dump, is_wanted).await;
         while !self.writes.is_empty() {
             result = result.and(self.finish_one().await);
         }
         result
     }
 
-    async fn write_all(&mut self, mut dump: DumpReader<impl Read>) -> Result<(), CliError> {
+    async fn write_all(
+        &mut self,
+        dump: &mut DumpReader<impl Read>,
+        is_wanted: impl Fn(&Key) -> bool,
+    ) -> Result<(), CliError> {
         while let Some((key, values)) = dump.next_key()? {
-            if key.as_bytes().starts_with(&self.prefix) {
+            if is_wanted(&key) {
+                self.throttle.admit(&key, &values).await;
                 self.write(key, values).await?;
             }
         }
@@ -280,28 +294,34 @@ pub(super) struct DumpReader<R> {
     line: Vec<u8>,
     /// Number of keys read so far.
     pub(super) keys: u64,
+    /// The manifest of the header and, after the last key, that of the trailer.
+    pub(super) manifest: Manifest,
 }
 
 impl<R: Read> DumpReader<R> {
-    pub(super) fn new(from: R) -> DumpReader<R> {
-        DumpReader { reader: BufReader::new(from), line_number: 0, line: Vec::new(), keys: 0 }
+    /// Reads the header.
+    pub(super) fn open(from: R) -> Result<DumpReader<R>, CliError> {
+        let reader = BufReader::new(from);
+        let mut dump = DumpReader { reader, line_number: 0, line: Vec::new(), keys: 0, manifest: Manifest::default() };
+        match dump.parse_line()? {
+            Line::Header(manifest) => Ok(DumpReader { manifest, ..dump }),
+            _ => Err(dump.error("this is not a dump: the first line must be {\"sloop\":\"dump\",\"format\":1}")),
+        }
     }
 
     /// Returns the next key with its values, or `None` at the end of a complete dump.
     pub(super) fn next_key(&mut self) -> Result<Option<(Key, Vec<SavedValue>)>, CliError> {
-        if self.line_number == 0 && self.parse_line()? != Line::Header {
-            return Err(self.error("this is not a dump: the first line must be {\"sloop\":\"dump\",\"format\":1}"));
-        }
         match self.parse_line()? {
-            Line::Header => Err(self.error("another dump begins here")),
+            Line::Header(_) => Err(self.error("another dump begins here")),
             Line::Key(key, values) => {
                 self.keys += 1;
                 Ok(Some((key, values)))
             }
-            Line::Trailer { keys } if keys != self.keys => {
+            Line::Trailer { keys, .. } if keys != self.keys => {
                 Err(self.error(&format!("the dump has {} keys, but should have {keys}", self.keys)))
             }
-            Line::Trailer { .. } => {
+            Line::Trailer { manifest, .. } => {
+                self.manifest = manifest;
                 while self.read_line()? {
                     if !self.line.trim_ascii().is_empty() {
                         return Err(self.error("data follows the end of the dump: load one dump at a time"));

@@ -4,6 +4,8 @@
 //! siblings, go to standard error. `--json` prints everything, with the field names of the HTTP API.
 
 mod run;
+mod partitions;
+mod manifest;
 mod dump_format;
 mod read;
 mod keys;
@@ -11,6 +13,7 @@ mod write;
 mod edit;
 mod lock;
 mod retry;
+mod throttle;
 mod entries;
 mod dump;
 mod load;

@@ -17,6 +17,10 @@ pub(super) struct Retries {
 }
 
 impl Retries {
+    pub(super) fn has_retried(&self) -> bool {
+        self.deadline.is_some()
+    }
+
     /// Sleeps before the next attempt. Returns the error if it is permanent, or if the outage has lasted too long.
     pub(super) async fn wait(&mut self, error: Error) -> Result<()> {
         let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + MAX_OUTAGE);

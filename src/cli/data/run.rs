@@ -126,10 +126,6 @@ impl<W: Write> Output<W> {
         self.check(flushed)
     }
 
-    pub(super) fn into_inner(self) -> W {
-        self.writer
-    }
-
     fn check(&mut self, written: io::Result<()>) -> Result<(), CliError> {
         match written {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => self.is_pipe_closed = true,

@@ -9,6 +9,7 @@ use sloop_testkit::TestNode;
 use sloop_wire::message::ReadResult;
 use sloop_wire::types::{ActorId, Dot, WallTime};
 
+use super::manifest::Manifest;
 use super::run::{CommandResult, Output};
 use super::*;
 use crate::command::CliError;
@@ -338,7 +339,8 @@ async fn load_preserves_expiry_and_skips_expired_values() {
     assert_eq!(to.dump(&[]).await, dump);
 
     let line = "{\"key\":\"session\",\"siblings\":[{\"value\":\"0\",\"expiresAtMillis\":7}]}\n";
-    let result = to.load(&[], &format!("{}\n{line}{{\"keys\":1}}\n", dump_format::header())).await.unwrap();
+    let result =
+        to.load(&[], &format!("{}\n{line}{{\"keys\":1}}\n", dump_format::header(Manifest::default()))).await.unwrap();
     assert_eq!(result, "1 keys: 1 written, 0 unchanged; 1 values were left out, because they have expired");
     assert!(to.client.get("session").await.unwrap().is_absent());
 }
@@ -385,13 +387,13 @@ async fn invalid_dump_reports_line_number() {
 async fn duplicate_keys_load_in_order() {
     let shell = Shell::start().await;
     let line = |value| format!("{{\"key\":\"a\",\"siblings\":[{{\"value\":\"{value}\"}}]}}\n");
-    let dump = format!("{}\n{}{}{{\"keys\":2}}\n", dump_format::header(), line(1), line(2));
+    let dump = format!("{}\n{}{}{{\"keys\":2}}\n", dump_format::header(Manifest::default()), line(1), line(2));
     shell.load(&[], &dump).await.unwrap();
     assert_eq!(stdout(shell.get(&["a"]).await), "2");
 }
 
 /// Builds an entry from the value and the expiry time of each sibling.
-pub(super) fn entry(key: &[u8], siblings: &[(&[u8], Option<u64>)]) -> Entry {
+fn entry(key: &[u8], siblings: &[(&[u8], Option<u64>)]) -> Entry {
     let sibling = |&(value, expires_at): &(&[u8], Option<u64>)| Sibling {
         dot: Dot { actor: ActorId(1), counter: 1 },
         value: Value::new(value.to_vec()).unwrap(),
@@ -410,12 +412,12 @@ pub(super) fn entry(key: &[u8], siblings: &[(&[u8], Option<u64>)]) -> Entry {
 /// Old dumps must stay readable.
 #[test]
 fn dump_format_is_stable() {
-    assert_eq!(dump_format::header(), "{\"sloop\":\"dump\",\"format\":1}");
-    assert_eq!(dump_format::trailer(2), "{\"keys\":2}");
+    assert_eq!(dump_format::header(Manifest::default()), "{\"sloop\":\"dump\",\"format\":1}");
+    assert_eq!(dump_format::trailer(2, Manifest::default()), "{\"keys\":2}");
     let entry = entry(b"\xff", &[("zwei Äpfel\n".as_bytes(), None), (&[0, 1, 2, 0xff], Some(1_728_000_000_000))]);
     let golden = "{\"keyBase64\":\"/w==\",\"siblings\":[{\"valueBase64\":\"AAEC/w==\",\
                   \"expiresAtMillis\":1728000000000},{\"value\":\"zwei Äpfel\\n\"}]}";
-    assert_eq!(dump_format::entry(&entry), golden);
+    assert_eq!(dump_format::entry(entry.key(), &dump_format::values(&entry)), golden);
     let value = |bytes: &'static [u8], expires_at: Option<u64>| dump_format::SavedValue {
         value: Value::new(bytes).unwrap(),
         expires_at: expires_at.map(WallTime),

@@ -34,7 +34,7 @@ pub(crate) struct Put {
     #[argh(positional)]
     value: Option<String>,
     /// read the value from this file, or - for standard input
-    #[argh(option)]
+    #[argh(option, from_str_fn(crate::options::parse_path))]
     file: Option<PathBuf>,
     /// interpret the key as hexadecimal
     #[argh(switch)]

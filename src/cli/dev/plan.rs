@@ -50,7 +50,7 @@ pub(crate) struct Dev {
     #[argh(option, default = "7600")]
     base_port: u16,
     /// parent of the nodes' data directories (default: ./sloop-dev)
-    #[argh(option, default = "String::from(\"./sloop-dev\")")]
+    #[argh(option, default = "String::from(\"./sloop-dev\")", from_str_fn(crate::options::parse_path))]
     data_dir: String,
     /// number of partitions of a new cluster, a power of two (default: 1024)
     #[argh(option)]

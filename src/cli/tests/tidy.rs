@@ -23,7 +23,7 @@ const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
     ("foca", &["src/protocol/membership"]),
     ("chacha20poly1305", &["src/protocol/codec/auth.rs"]),
     ("hmac", &["src/protocol/codec/auth.rs"]),
-    ("sha2", &["src/protocol/codec/auth.rs", "src/cli/data/backup/directory.rs"]),
+    ("sha2", &["src/protocol/codec/auth.rs"]),
     ("fjall", &["src/runtime/storage/lsm"]),
     ("xxhash_rust", &["src/runtime/storage/lsm"]),
     ("glommio", &["src/runtime/io/uring.rs"]),

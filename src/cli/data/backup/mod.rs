@@ -1,41 +1,46 @@
 //! `sloop backup`.
 //!
 //! A backup is a scan of the cluster, and a restore consists of ordinary writes, so neither depends on the number of
-//! nodes. Each file is a dump that `sloop load` can read.
+//! nodes. It is a compressed dump, with the same bytes in a file and in a stream.
 
-mod directory;
-mod files;
-mod manifest;
+mod blocks;
+mod file;
 mod revisions;
 mod rotation;
 #[cfg(test)]
 mod tests;
 
+use std::io::{self, IsTerminal, Write};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use argh::FromArgs;
-use sloop_client::{Client, Listing};
-use tokio::task::JoinSet;
+use futures_util::future::try_join_all;
+use sloop_client::{Client, Key, Listing};
+use sloop_wire::quorum::{format_quorum, parse_quorum};
+use sloop_wire::ring::Ring;
+use tokio::sync::Mutex;
 
-use self::files::BackupWriter;
-use self::manifest::{BackupFile, MANIFEST_NAME, Manifest};
+use self::blocks::BlockWriter;
+use self::file::{Contents, NewFile, is_stream};
 use self::rotation::Rotation;
-use super::entries::Entries;
-use super::load::{LoadStats, Loader};
+use super::dump_format;
+use super::entries::{Entries, ReadOptions, read_error};
+use super::load::{DumpReader, Loader};
+use super::manifest::Manifest;
+use super::partitions::Partitions;
+use super::retry::with_retries;
 use super::run::{CommandResult, run};
-use crate::command::{CliError, CommandOutput, confirm};
+use super::throttle::Throttle;
+use crate::command::{CliError, CommandOutput, confirm, print_stderr};
+use crate::config::parse_rate;
 use crate::format;
-use crate::options::{ClientArgs, WithGlobalArgs};
+use crate::options::{ClientArgs, WithGlobalArgs, parse_path};
 use crate::terminal::escape;
 
-/// Number of hash ranges that are scanned independently: one per leading hexadecimal digit, so no two ranges share a
-/// file.
-const PARTS: usize = 16;
-
-/// The size at which the next file is started. A file exceeds it by at most one line.
-const TARGET_FILE_BYTES: u64 = 64 * 1024 * 1024;
+/// Maximum number of hash ranges that are scanned concurrently.
+const MAX_JOBS: usize = 16;
 
 /// Create, verify and restore backups.
 #[derive(FromArgs, Debug)]
@@ -53,14 +58,14 @@ enum Subcommand {
     Restore(WithGlobalArgs<ClientArgs, Restore>),
 }
 
-/// Back up all keys in the cluster to a directory.
+/// Back up all keys in the cluster to a compressed file.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "create", help_triggers("-h", "--help"))]
 struct Create {
-    /// new or empty directory for the backup; with --retain, the directory for all backups
-    #[argh(positional, from_str_fn(parse_directory))]
-    dir: PathBuf,
-    /// write to a subdirectory named after the current time, verify it, and then delete all but this many backups
+    /// new file for the backup, or - for standard output; with --retain, the directory for all backups
+    #[argh(positional, from_str_fn(parse_path))]
+    path: PathBuf,
+    /// write to a file named after the current time, verify it, and then delete all but this many backups
     #[argh(option, from_str_fn(parse_count))]
     retain: Option<NonZeroUsize>,
     /// back up only keys with this prefix
@@ -69,6 +74,15 @@ struct Create {
     /// interpret the prefix as hexadecimal
     #[argh(switch)]
     hex: bool,
+    /// number of replicas to read, or `local`, even for linearizable keys (default: the cluster's R, or a majority)
+    #[argh(option, from_str_fn(parse_quorum))]
+    quorum: Option<u8>,
+    /// continue if partitions cannot be read, name them, and exit with 1
+    #[argh(switch)]
+    skip_unreadable: bool,
+    /// maximum size of keys and values per second, before compression, such as 20MiB (default: no limit)
+    #[argh(option, from_str_fn(parse_rate))]
+    rate: Option<u64>,
     /// number of key ranges to read concurrently, up to 16 (default: 4)
     #[argh(option, default = "4")]
     jobs: usize,
@@ -78,9 +92,9 @@ struct Create {
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "verify", help_triggers("-h", "--help"))]
 struct Verify {
-    /// backup directory
-    #[argh(positional, from_str_fn(parse_directory))]
-    dir: PathBuf,
+    /// backup file, or - for standard input
+    #[argh(positional, from_str_fn(parse_path))]
+    path: PathBuf,
 }
 
 /// Restore a backup into a running cluster. Each key in the backup is set to exactly its saved values, and other keys
@@ -88,9 +102,9 @@ struct Verify {
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "restore", help_triggers("-h", "--help"))]
 struct Restore {
-    /// backup directory
-    #[argh(positional, from_str_fn(parse_directory))]
-    dir: PathBuf,
+    /// backup file, or - for standard input
+    #[argh(positional, from_str_fn(parse_path))]
+    path: PathBuf,
     /// restore only keys with this prefix
     #[argh(option)]
     prefix: Option<String>,
@@ -103,14 +117,12 @@ struct Restore {
     /// overwrite existing keys without asking for confirmation
     #[argh(switch)]
     yes: bool,
-    /// number of files to load concurrently (default: 4)
-    #[argh(option, default = "4")]
-    jobs: usize,
-}
-
-/// Parses the directory of a backup. An empty argument is rejected, because it would mean the working directory.
-fn parse_directory(text: &str) -> Result<PathBuf, String> {
-    if text.is_empty() { Err("it is empty: name the directory of the backup".to_owned()) } else { Ok(text.into()) }
+    /// fill only these partitions of the cluster, such as 3,7,10-12, after their data was lost; implies --keep
+    #[argh(option)]
+    partitions: Option<Partitions>,
+    /// maximum size of keys and values per second, before compression, such as 20MiB (default: no limit)
+    #[argh(option, from_str_fn(parse_rate))]
+    rate: Option<u64>,
 }
 
 fn parse_count(text: &str) -> Result<NonZeroUsize, String> {
@@ -121,7 +133,10 @@ impl Backup {
     pub(crate) fn run(self) -> Result<CommandOutput, CliError> {
         match self.subcommand {
             Subcommand::Create(WithGlobalArgs { options, command }) => run(options, |client| command.execute(client)),
-            Subcommand::Verify(Verify { dir }) => Ok(render_summary(&dir, &Manifest::verify(&dir)?)),
+            Subcommand::Verify(Verify { path }) => {
+                let contents = file::verify(file::open(&path)?).map_err(|error| CliError::negative(error.message))?;
+                CommandOutput::from(summary(&path, &contents) + "\n").or_fail(contents.manifest.skipped_error())
+            }
             Subcommand::Restore(WithGlobalArgs { options, command }) => run(options, |client| command.execute(client)),
         }
     }
@@ -130,125 +145,168 @@ impl Backup {
 impl Create {
     async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let prefix = format::parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to back up all keys")?;
-        let output = match self.retain {
-            Some(count) => self.rotate(&client, prefix, count).await?,
-            None => {
-                directory::create_empty(&self.dir)?;
-                let hint = format!("The backup is incomplete: empty {}, and run this again", self.dir.display());
-                let manifest = self.write(&client, &self.dir, prefix).await.map_err(|error| error.with_hint(hint))?;
-                render_summary(&self.dir, &manifest)
+        if let Some(count) = self.retain {
+            return Ok(CommandResult {
+                output: self.rotate(&client, prefix, count).await?,
+                ..CommandResult::default()
+            });
+        }
+        let mut result = CommandResult::default();
+        let contents = if is_stream(&self.path) {
+            if io::stdout().is_terminal() {
+                return Err(CliError::usage("standard output is a terminal: pipe the backup into another command"));
             }
+            let written = self.write(&client, prefix, io::stdout()).await;
+            let contents = written.map_err(|error| error.with_hint("The backup is truncated: discard it"))?;
+            result.notes.push(summary(&self.path, &contents));
+            contents
+        } else {
+            let mut new = NewFile::create(&self.path)?;
+            let written = self.write(&client, prefix, &mut new.temp).await;
+            let contents = written.map_err(|error| error.with_hint("No backup was saved"))?;
+            new.publish().map_err(CliError::for_path(&self.path))?;
+            result.output.line(&summary(&self.path, &contents));
+            contents
         };
-        Ok(CommandResult { output, ..CommandResult::default() })
+        Ok(CommandResult { error: contents.manifest.skipped_error(), ..result })
     }
 
     /// Adds a backup to the directory, and deletes old ones only after it has been verified.
     async fn rotate(&self, client: &Client, prefix: Vec<u8>, count: NonZeroUsize) -> Result<CommandOutput, CliError> {
-        let mut rotation = Rotation::open(&self.dir)?;
+        if is_stream(&self.path) {
+            return Err(CliError::usage("--retain needs a directory, not standard output"));
+        }
+        if self.skip_unreadable {
+            return Err(CliError::usage(
+                "a partial backup must not replace others: omit --retain or --skip-unreadable",
+            ));
+        }
+        let mut rotation = Rotation::open(&self.path)?;
         #[expect(clippy::disallowed_methods, reason = "a backup is named after the wall clock time")]
-        let dir = rotation.path(SystemTime::now());
-        directory::create_empty(&dir)?;
-        let hint = "The backup is incomplete, and the earlier ones are unchanged: run this again";
-        self.write(client, &dir, prefix).await.map_err(|error| error.with_hint(hint))?;
-        // Without its manifest, a corrupt backup counts as interrupted, and never takes the place of a good one.
-        let manifest = Manifest::verify(&dir).inspect_err(|_| _ = std::fs::remove_file(dir.join(MANIFEST_NAME)))?;
-        let mut output = render_summary(&dir, &manifest);
-        rotation.exempt_unless_replaced_by(&manifest);
+        let path = rotation.path(SystemTime::now());
+        let mut new = NewFile::create(&path)?;
+        let hint = "No backup was saved, and the earlier ones are unchanged";
+        self.write(client, prefix, &mut new.temp).await.map_err(|error| error.with_hint(hint))?;
+        let contents = file::verify(file::open(new.temp.path())?)?;
+        new.publish().map_err(CliError::for_path(&path))?;
+        let mut output = CommandOutput::from(summary(&path, &contents) + "\n");
+        rotation.exempt_unless_replaced_by(&contents);
         for deleted in rotation.retain(count)? {
             output.line(&format!("deleted {}", deleted.display()));
         }
         Ok(output)
     }
 
-    async fn write(&self, client: &Client, dir: &Path, prefix: Vec<u8>) -> Result<Manifest, CliError> {
-        let parts = client.list(prefix.clone()).strict().split(PARTS).await?;
-        let write = |part| write_part(client.clone(), part, BackupWriter::new(dir, TARGET_FILE_BYTES));
-        let written = run_concurrently(self.jobs, parts.into_iter().map(write)).await?;
-        let highest = written.iter().map(|(_, revision)| *revision).max().unwrap_or(0);
-        let mut manifest = Manifest::new(prefix, written.into_iter().flat_map(|(files, _)| files).collect());
+    async fn write(&self, client: &Client, prefix: Vec<u8>, out: impl Write) -> Result<Contents, CliError> {
+        let parts = client.list(prefix.clone()).strict().split(self.jobs.min(MAX_JOBS)).await?;
+        let mut manifest = Manifest { prefix, quorum: self.quorum.map(format_quorum), ..Manifest::default() };
         if revisions::apply_to(&manifest.prefix) {
-            manifest.revision_floor = Some(revisions::floor(client, highest).await?);
+            manifest.revision_floor = Some(revisions::floor(client, 0).await?);
         }
-        manifest.write(dir).await?;
-        Ok(manifest)
+        let mut blocks = BlockWriter::new(out);
+        blocks.line(&dump_format::header(manifest.clone()))?;
+        let sink = Mutex::new(Sink { blocks, throttle: Throttle::new(self.rate), keys: 0 });
+        let mut highest = 0;
+        for part in try_join_all(parts.into_iter().map(|part| self.write_part(client, part, &sink))).await? {
+            highest = highest.max(part.highest_revision);
+            manifest.skipped.0.extend(part.skipped.0);
+        }
+        if let Some(floor) = &mut manifest.revision_floor {
+            *floor = revisions::floor(client, highest.max(*floor)).await?;
+        }
+        let Sink { mut blocks, keys, .. } = sink.into_inner();
+        blocks.line(&dump_format::trailer(keys, manifest.clone()))?;
+        blocks.finish_block()?;
+        Ok(Contents { keys, manifest })
     }
+
+    /// Saves a hash range, and returns its finished scan.
+    async fn write_part(
+        &self,
+        client: &Client,
+        part: Listing,
+        sink: &Mutex<Sink<impl Write>>,
+    ) -> Result<Entries, CliError> {
+        let options = ReadOptions { quorum: self.quorum, skip_unreadable: self.skip_unreadable };
+        let mut entries = Entries::open(client, part, options).await?;
+        while let Some(batch) = Box::pin(entries.next()).await.map_err(read_error)? {
+            let mut sink = sink.lock().await;
+            for (key, values) in &batch {
+                sink.throttle.admit(key, values).await;
+                sink.blocks.line(&dump_format::entry(key, values))?;
+                sink.keys += 1;
+            }
+        }
+        Ok(entries)
+    }
+}
+
+/// The output that the scans of a backup share.
+struct Sink<W> {
+    blocks: BlockWriter<W>,
+    throttle: Throttle,
+    keys: u64,
 }
 
 impl Restore {
     async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let requested =
             format::parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
-        let manifest = Manifest::verify(&self.dir)?;
-        let prefix = manifest.intersect_prefix(requested)?;
-        if let Some(floor) = manifest.revision_floor
-            && revisions::apply_to(&prefix)
-        {
-            revisions::wait_until_above(&client, floor).await?;
+        let ring = self.ring(&client).await?;
+        let mut dump = DumpReader::open(file::open(&self.path)?)?;
+        if !is_stream(&self.path) && self.path.is_file() {
+            dump.manifest = file::verify(file::open(&self.path)?)?.manifest;
         }
-        if !self.keep && !self.yes && client.list(prefix.clone()).next_page().await?.is_some() {
+        if let Some(note) = dump.manifest.quorum_note() {
+            print_stderr(&format!("sloop: note: {note}"));
+        }
+        let prefix = dump.manifest.intersect_prefix(requested)?;
+        let floor_passed = wait_for_floor(&client, &dump.manifest, &prefix).await;
+        floor_passed.map_err(|error| error.with_hint("Nothing was restored"))?;
+        let keep = self.keep || self.partitions.is_some();
+        if !keep && !self.yes && client.list(prefix.clone()).next_page().await?.is_some() {
             let warning = "The cluster has keys already. If the backup has the same keys, their values are replaced by \
                         those in the backup. To skip such keys, use --keep.";
             confirm(warning, false)?;
         }
-        let loader = || Loader::new(client.clone(), prefix.clone(), self.keep);
-        let load = |file: &BackupFile| load_file(loader(), self.dir.join(&file.name));
-        let loaded = run_concurrently(self.jobs, manifest.files.iter().map(load)).await;
-        let loaded = loaded.map_err(|error| error.with_hint("The restore is incomplete: run it again for the rest"))?;
-        let total = loaded.into_iter().fold(LoadStats::default(), LoadStats::merge);
-        total.check()?;
-        Ok(CommandResult { output: CommandOutput::from(format!("{total}\n")), ..CommandResult::default() })
+        let is_wanted = |key: &Key| {
+            key.as_bytes().starts_with(&prefix)
+                && self.partitions.as_ref().is_none_or(|wanted| wanted.0.contains(&ring.partition(key).0))
+        };
+        let mut loader = Loader::new(client.clone(), keep, self.rate);
+        let loaded = loader.load(&mut dump, is_wanted).await;
+        loaded.map_err(|error| error.with_hint("The restore is incomplete: run it again for the rest"))?;
+        // A stream reveals its final floor only now.
+        wait_for_floor(&client, &dump.manifest, &prefix).await?;
+        loader.stats.check()?;
+        let output = CommandOutput::from(format!("{}\n", loader.stats));
+        Ok(CommandResult { output, notes: vec![], error: dump.manifest.skipped_error() })
     }
-}
 
-/// Saves a hash range, and returns its files and its highest revision.
-async fn write_part(
-    client: Client,
-    part: Listing,
-    mut files: BackupWriter,
-) -> Result<(Vec<BackupFile>, u64), CliError> {
-    let mut highest = 0;
-    let mut entries = Entries::open(&client, part).await?;
-    while let Some(batch) = entries.next().await? {
-        for entry in &batch {
-            highest = highest.max(entry.revision());
-            files.write(entry).await?;
+    /// Returns the cluster's ring. Fails if it lacks one of the requested partitions.
+    async fn ring(&self, client: &Client) -> Result<Ring, CliError> {
+        let count = with_retries(|| client.info()).await?.partitions;
+        if self.partitions.as_ref().is_some_and(|wanted| wanted.0.last() >= Some(&count)) {
+            return Err(CliError::usage(format!("--partitions: the cluster has {count} partitions, numbered from 0")));
         }
+        Ring::try_new(count).ok_or_else(|| CliError::failure(format!("the node reports {count} partitions")))
     }
-    Ok((files.finish().await?, highest))
 }
 
-async fn load_file(mut loader: Loader, path: PathBuf) -> Result<LoadStats, CliError> {
-    let file = directory::open(&path).map_err(CliError::for_path(&path))?;
-    loader.load(file).await.map_err(|error| error.message).map_err(CliError::for_path(&path))?;
-    Ok(loader.stats)
+async fn wait_for_floor(client: &Client, manifest: &Manifest, prefix: &[u8]) -> Result<(), CliError> {
+    match manifest.revision_floor {
+        Some(floor) if revisions::apply_to(prefix) => revisions::wait_until_above(client, floor).await,
+        _ => Ok(()),
+    }
 }
 
-/// Runs at most `jobs` tasks at a time. The first error cancels the others.
-async fn run_concurrently<T: Send + 'static>(
-    jobs: usize,
-    tasks: impl Iterator<Item = impl Future<Output = Result<T, CliError>> + Send + 'static>,
-) -> Result<Vec<T>, CliError> {
-    let mut running = JoinSet::new();
-    let mut results = vec![];
-    for task in tasks.map(Box::pin) {
-        if running.len() >= jobs.max(1) {
-            results.extend(running.join_next().await.transpose()?.transpose()?);
-        }
-        running.spawn(task);
-    }
-    while let Some(result) = running.join_next().await {
-        results.push(result??);
-    }
-    Ok(results)
-}
-
-fn render_summary(dir: &Path, manifest: &Manifest) -> CommandOutput {
-    let keys = manifest.keys;
-    let files = manifest.files.len();
-    let bytes = format::bytes(manifest.bytes());
+fn summary(path: &Path, Contents { keys, manifest }: &Contents) -> String {
+    let name = if is_stream(path) { "the backup".into() } else { path.to_string_lossy() };
+    let state = if manifest.skipped.is_empty() { "complete" } else { "partial" };
     let scope = match &manifest.prefix[..] {
         [] => String::new(),
         prefix => format!(" that begin with \"{}\"", escape(prefix)),
     };
-    CommandOutput::from(format!("{} is complete: {keys} keys{scope} in {files} files, {bytes}\n", dir.display()))
+    let quorum = manifest.quorum_note().map(|note| format!("; {note}")).unwrap_or_default();
+    format!("{name} is {state}: {keys} keys{scope}{quorum}")
 }

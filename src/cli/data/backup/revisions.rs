@@ -29,8 +29,8 @@ pub(super) async fn wait_until_above(client: &Client, floor: u64) -> Result<(), 
     while let Some(lag) = floor.checked_sub(cluster_micros(client).await?).map(Duration::from_micros) {
         if lag > MAX_WAIT {
             return Err(CliError::failure(format!(
-                "nothing was restored, because the cluster's clocks are {} s behind the revisions in the backup, so \
-                 fencing tokens would go back: correct the clocks, or wait that long",
+                "the cluster's clocks are {} s behind the revisions in the backup, so fencing tokens would go \
+                 back: correct the clocks, or wait that long",
                 lag.as_secs() + 1
             )));
         }

@@ -5,9 +5,9 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::directory::is_file_name;
-use super::manifest::{MANIFEST_NAME, Manifest};
+use super::file::{self, Contents};
 use crate::command::CliError;
+use crate::data::load::DumpReader;
 
 /// The form of a backup's name, with `0` for any digit. It has no colons, which `scp` and `kubectl cp` would misread.
 const NAME_PATTERN: &str = "0000-00-00T000000Z";
@@ -34,14 +34,16 @@ impl Rotation {
         for entry in fs::read_dir(dir).map_err(CliError::for_path(dir))? {
             let entry = entry.map_err(CliError::for_path(dir))?;
             let path = entry.path();
-            let is_dir = entry.file_type().map_err(CliError::for_path(&path))?.is_dir();
-            if !is_dir || !entry.file_name().to_str().is_some_and(is_backup_name) {
+            if !entry.file_type().map_err(CliError::for_path(&path))?.is_file() {
                 continue;
             }
-            if path.join(MANIFEST_NAME).try_exists().map_err(CliError::for_path(&path))? {
-                earlier.push(path);
-            } else if has_only_backup_files(&path) {
-                fs::remove_dir_all(&path).map_err(CliError::for_path(&path))?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            match name.split('.').collect::<Vec<_>>()[..] {
+                [time] if is_backup_name(time) => earlier.push(path),
+                [time, _, "tmp"] if is_backup_name(time) => {
+                    fs::remove_file(&path).map_err(CliError::for_path(&path))?
+                }
+                _ => {}
             }
         }
         earlier.sort();
@@ -49,38 +51,31 @@ impl Rotation {
         Ok(Rotation { dir: dir.to_owned(), earlier, _lock: lock })
     }
 
-    /// Returns the directory for a backup that starts at this time.
+    /// Returns the file for a backup that starts at this time.
     pub(super) fn path(&self, start: SystemTime) -> PathBuf {
         self.dir.join(humantime::format_rfc3339_seconds(start).to_string().replace(':', ""))
     }
 
-    /// Neither counts nor deletes the backups that `new` cannot replace: those of another prefix, those with an
-    /// unreadable manifest and, if `new` is empty, those that have keys.
-    pub(super) fn exempt_unless_replaced_by(&mut self, new: &Manifest) {
-        let is_replaced = |old: Manifest| old.prefix == new.prefix && (new.keys > 0 || old.keys == 0);
-        self.earlier.retain(|path| Manifest::read(path).is_ok_and(is_replaced));
+    /// Neither counts nor deletes the backups that `new` cannot replace: those of another prefix or quorum, those with
+    /// an unreadable manifest and, if `new` is empty, those that have keys.
+    pub(super) fn exempt_unless_replaced_by(&mut self, new: &Contents) {
+        self.earlier.retain(|path| is_replaced_by(path, new).unwrap_or(false));
     }
 
     /// Deletes the oldest of the earlier backups, so that `count` remain including the new one. Returns their paths.
     pub(super) fn retain(&self, count: NonZeroUsize) -> Result<&[PathBuf], CliError> {
         let expired = self.earlier.get(count.get() - 1..).unwrap_or_default();
         for path in expired {
-            // The manifest goes first, so that a partly deleted backup does not count as complete.
-            let deleted = fs::remove_file(path.join(MANIFEST_NAME)).and_then(|()| fs::remove_dir_all(path));
-            deleted.map_err(CliError::for_path(path))?;
+            fs::remove_file(path).map_err(CliError::for_path(path))?;
         }
         Ok(expired)
     }
 }
 
-/// Returns whether a directory is readable, and holds nothing but what an interrupted backup leaves behind.
-fn has_only_backup_files(dir: &Path) -> bool {
-    let is_own = |entry: fs::DirEntry| {
-        let name = entry.file_name();
-        let name = name.to_str().unwrap_or_default().trim_end_matches(".tmp");
-        name == MANIFEST_NAME || is_file_name(name)
-    };
-    fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_own)))
+fn is_replaced_by(path: &Path, new: &Contents) -> Result<bool, CliError> {
+    let mut old = DumpReader::open(file::open(path)?)?;
+    let is_alike = old.manifest.prefix == new.manifest.prefix && old.manifest.quorum == new.manifest.quorum;
+    Ok(is_alike && (new.keys > 0 || old.next_key()?.is_none()))
 }
 
 fn is_backup_name(name: &str) -> bool {

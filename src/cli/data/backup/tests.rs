@@ -1,33 +1,73 @@
 //! Tests of backup and restore against in-memory nodes.
 
 use std::fs;
+use std::io::Read;
+use std::time::Duration;
 
-use sloop_client::{ServerError, WriteMode};
+use sloop_client::{ServerError, Value, WriteMode};
 use sloop_testkit::{Fault, TestNode};
+use sloop_wire::limits::{MAX_KEY_BYTES, MAX_SIBLINGS, MAX_TTL};
+use tokio::time::Instant;
 
+use super::blocks::BlockReader;
 use super::*;
-use crate::data::tests::entry;
+use crate::data::dump_format::SavedValue;
 
-/// Old backups must stay readable, and the same data must produce the same bytes in every release.
-#[tokio::test]
-async fn backup_format_is_stable() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut files = BackupWriter::new(dir.path(), 80);
-    let mut entries = [("{t}a", "1"), ("{t}b", "2"), ("{t}c", "3"), ("d", "4")]
-        .map(|(key, value)| entry(key.as_bytes(), &[(value.as_bytes(), None)]));
-    entries.sort_by_key(|entry| entry.key().ring_hash());
-    for entry in &entries {
-        files.write(entry).await.unwrap();
+/// A backup before compression. Old backups must stay readable.
+const GOLDEN: &str = r#"{"sloop":"dump","format":1,"manifest":{"prefixHex":"3d","revisionFloor":7,"quorum":"local"}}
+{"key":"=a","siblings":[{"value":"1"}]}
+{"keys":1,"manifest":{"prefixHex":"3d","revisionFloor":8,"quorum":"local","skippedPartitions":[3,5,6]}}
+"#;
+
+/// Compresses each line into a block of its own.
+fn compress(text: &str) -> Vec<u8> {
+    let mut bytes = vec![];
+    let mut blocks = BlockWriter::new(&mut bytes);
+    for line in text.lines() {
+        blocks.line(line).unwrap();
+        blocks.finish_block().unwrap();
     }
-    Manifest::new(vec![], files.finish().await.unwrap()).write(dir.path()).await.unwrap();
-    let mut names: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().file_name()).collect();
-    names.sort();
-    let text: String = names.iter().map(|name| fs::read_to_string(dir.path().join(name)).unwrap()).collect();
-    if std::env::var("SLOOP_GOLDEN").is_ok_and(|mode| mode == "write") {
-        fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/data/backup/golden.txt"), &text).unwrap();
+    bytes
+}
+
+fn decompress(path: &Path) -> String {
+    io::read_to_string(file::open(path).unwrap()).unwrap()
+}
+
+fn verify(path: &Path) -> Result<Contents, CliError> {
+    file::verify(file::open(path)?)
+}
+
+#[test]
+fn backup_format_is_stable() {
+    let Contents { keys, manifest } = file::verify(BlockReader::new(&compress(GOLDEN)[..])).unwrap();
+    assert!(manifest.skipped_error().unwrap().message.ends_with("3 unreadable partitions were not saved: 3,5-6"));
+    assert_eq!(dump_format::trailer(keys, manifest), GOLDEN.lines().last().unwrap());
+}
+
+#[test]
+fn every_truncation_is_detected_and_no_corrupt_byte_is_returned() {
+    let bytes = compress(GOLDEN);
+    for index in 0..bytes.len() {
+        assert!(file::verify(BlockReader::new(&bytes[..index])).is_err(), "{index} bytes");
+        let mut corrupt = bytes.clone();
+        corrupt[index] ^= 1;
+        let mut read = vec![];
+        let result = BlockReader::new(&corrupt[..]).read_to_end(&mut read);
+        assert!(GOLDEN.as_bytes().starts_with(&read) && result.is_ok() == (read.len() == GOLDEN.len()), "byte {index}");
     }
-    assert_eq!(text, include_str!("golden.txt"));
-    assert_eq!(Manifest::verify(dir.path()).unwrap().keys, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn throttle_keeps_its_rate_after_a_pause() {
+    let mut throttle = Throttle::new(Some(1_000));
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    let started = Instant::now();
+    let values = [SavedValue { value: Value::new(vec![0; 99]).unwrap(), expires_at: None }];
+    for _ in 0..50 {
+        throttle.admit(&Key::new("k").unwrap(), &values).await;
+    }
+    assert_eq!(started.elapsed(), Duration::from_millis(4_900));
 }
 
 async fn start_node() -> (TestNode, Client) {
@@ -36,12 +76,12 @@ async fn start_node() -> (TestNode, Client) {
     (node, client)
 }
 
-async fn create(client: &Client, dir: &Path) -> Result<CommandResult, CliError> {
-    Create { dir: dir.to_owned(), retain: None, prefix: None, hex: false, jobs: 3 }.execute(client.clone()).await
+async fn create(client: &Client, path: &Path) -> Result<CommandResult, CliError> {
+    Create::from_args(&["create"], &[path.to_str().unwrap(), "--jobs", "1"]).unwrap().execute(client.clone()).await
 }
 
-async fn restore(client: &Client, dir: &Path, options: &[&str]) -> Result<String, CliError> {
-    let restore = Restore::from_args(&["restore"], &[&[dir.to_str().unwrap()], options].concat()).unwrap();
+async fn restore(client: &Client, path: &Path, options: &[&str]) -> Result<String, CliError> {
+    let restore = Restore::from_args(&["restore"], &[&[path.to_str().unwrap()], options].concat()).unwrap();
     Ok(String::from_utf8(restore.execute(client.clone()).await?.output.0).unwrap())
 }
 
@@ -50,18 +90,27 @@ async fn restored_cluster_gives_identical_backup() {
     let (_source, from) = start_node().await;
     let (target, to) = start_node().await;
     let dir = tempfile::tempdir().unwrap();
-    from.put_many((0..500).map(|n| (format!("key {n}"), format!("value {n}")))).await;
-    from.put("key 7", "another").context(WriteMode::Sibling).await.unwrap();
+    from.put_many((0..496).map(|n| (format!("key {n}"), format!("value {n}")))).await;
+    for _ in 1..MAX_SIBLINGS {
+        from.put("key 7", "another").context(WriteMode::Sibling).await.unwrap();
+    }
+    from.put([0xff; MAX_KEY_BYTES], Vec::from_iter(0..=u8::MAX)).await.unwrap();
+    from.put(b"\0\n", "").ttl(MAX_TTL).await.unwrap();
+    from.put("=db0/", "").await.unwrap();
+    from.put(b"=db15/\xff", "1").ttl(Duration::from_secs(3_600)).await.unwrap();
     let first = dir.path().join("first");
     let second = dir.path().join("second");
     create(&from, &first).await.unwrap();
 
-    // The first request asks for the cluster time.
+    // The first requests ask for the ring and the cluster time.
+    target.inject(Fault::None).await;
     target.inject(Fault::None).await;
     target.inject(Fault::Reject(ServerError::DiskFull)).await;
     assert_eq!(restore(&to, &first, &["--yes"]).await.unwrap(), "500 keys: 500 written, 0 unchanged\n");
     create(&to, &second).await.unwrap();
-    assert_eq!(Manifest::verify(&second).unwrap().files, Manifest::verify(&first).unwrap().files);
+    let [saved, restored] = [&first, &second].map(|path| decompress(path));
+    assert!(saved.lines().skip(1).take(500).eq(restored.lines().skip(1).take(500)));
+    assert!(fs::metadata(&first).unwrap().len() < saved.len() as u64 / 4);
 
     to.put("key 7", "new").await.unwrap();
     assert_eq!(restore(&to, &first, &["--keep"]).await.unwrap(), "500 keys: 0 written, 500 unchanged\n");
@@ -77,22 +126,23 @@ async fn restore_keeps_revisions_of_deleted_keys_ascending() {
     from.put("=lock", "held").await.unwrap();
     let token = from.get("=lock").await.unwrap().revision();
     from.delete("=lock").await.unwrap();
-    create(&from, dir.path()).await.unwrap();
-    let floor = Manifest::read(dir.path()).unwrap().revision_floor.unwrap();
+    let path = dir.path().join("backup");
+    create(&from, &path).await.unwrap();
+    let floor = verify(&path).unwrap().manifest.revision_floor.unwrap();
     assert!(floor >= token);
 
     // Raising the floor has the same effect as setting back the target's clock.
-    let path = dir.path().join(MANIFEST_NAME);
-    let text = fs::read_to_string(&path).unwrap();
-    let set_floor = |raised: u64| fs::write(&path, text.replace(&floor.to_string(), &raised.to_string())).unwrap();
+    let text = decompress(&path);
+    let set_floor =
+        |raised: u64| fs::write(&path, compress(&text.replace(&floor.to_string(), &raised.to_string()))).unwrap();
     set_floor(floor + 300_000_000);
-    let error = restore(&to, dir.path(), &["--yes"]).await.unwrap_err().message;
+    let error = restore(&to, &path, &["--yes"]).await.unwrap_err().message;
     assert!(error.contains("fencing tokens would go back"), "{error}");
     assert!(to.get("a").await.unwrap().is_absent());
-    restore(&to, dir.path(), &["--yes", "--prefix", "a"]).await.unwrap();
+    restore(&to, &path, &["--yes", "--prefix", "a"]).await.unwrap();
 
     set_floor(floor + 300_000);
-    restore(&to, dir.path(), &["--yes"]).await.unwrap();
+    restore(&to, &path, &["--yes"]).await.unwrap();
     to.put("=lock", "held").await.unwrap();
     assert!(to.get("=lock").await.unwrap().revision() > floor + 300_000);
 }
@@ -101,42 +151,28 @@ async fn restore_keeps_revisions_of_deleted_keys_ascending() {
 async fn listing_resumes_after_outage() {
     let (node, client) = start_node().await;
     client.put("a", "1").await.unwrap();
-    let mut entries = Entries::open(&client, client.list("")).await.unwrap();
+    let mut entries = Entries::open(&client, client.list(""), ReadOptions::default()).await.unwrap();
     node.inject(Fault::Reject(ServerError::DiskFull)).await;
     assert_eq!(entries.next().await.unwrap().unwrap().len(), 1);
     assert!(entries.next().await.unwrap().is_none());
 }
 
 #[tokio::test]
-async fn rejects_corrupt_or_incomplete_backup() {
-    let (_node, client) = start_node().await;
+async fn restore_of_partitions_fills_only_their_absent_keys() {
+    let (_source, from) = start_node().await;
+    let (_target, to) = start_node().await;
     let dir = tempfile::tempdir().unwrap();
-    client.put("a", "1").await.unwrap();
-    create(&client, dir.path()).await.unwrap();
-    let error = create(&client, dir.path()).await.unwrap_err().message;
-    assert!(error.contains("is not empty: choose a new directory"), "{error}");
+    let path = dir.path().join("backup");
+    from.put_many(["{a}1", "{a}2", "={a}3", "{b}1"].map(|key| (key, "saved"))).await;
+    create(&from, &path).await.unwrap();
+    to.put("{a}1", "newer").await.unwrap();
 
-    let error = || Manifest::verify(dir.path()).unwrap_err().message;
-    let manifest = dir.path().join("manifest.json");
-    let text = fs::read_to_string(&manifest).unwrap();
-    for (from, to, expected) in [
-        ("\"keys\": 1", "\"keys\": 2", "key counts do not match"),
-        ("\"format\": 1", "\"format\": 2", "has format 2"),
-        ("backup", "dump", "not a backup manifest"),
-        ("}", "", "it is corrupt"),
-    ] {
-        fs::write(&manifest, text.replacen(from, to, 1)).unwrap();
-        assert!(error().contains(expected), "{}", error());
-    }
-    fs::write(&manifest, &text).unwrap();
-    let file = dir.path().join(&Manifest::verify(dir.path()).unwrap().files[0].name);
-    let data = fs::read_to_string(&file).unwrap();
-    fs::write(&file, data.replace("\"1\"", "\"2\"")).unwrap();
-    assert!(error().contains("its SHA-256 is wrong"), "{}", error());
-    fs::write(&file, &data[1..]).unwrap();
-    assert!(error().contains("bytes, but should have"), "{}", error());
-    fs::remove_file(&manifest).unwrap();
-    assert!(restore(&client, dir.path(), &["--yes"]).await.unwrap_err().message.contains("an interrupted one"));
+    let lost = Ring::new(to.info().await.unwrap().partitions).partition(&Key::new("{a}").unwrap()).0;
+    let output = restore(&to, &path, &["--partitions", &format!("{lost},{lost}-{lost}")]).await.unwrap();
+    assert_eq!(output, "3 keys: 2 written, 1 unchanged\n");
+    assert!(to.get("{b}1").await.unwrap().is_absent());
+    assert!(restore(&to, &path, &["--partitions", "0-40000"]).await.unwrap_err().message.contains("numbered from 0"));
+    assert!(["", "3,", "7-3", "70000"].iter().all(|text| text.parse::<Partitions>().is_err()));
 }
 
 async fn rotate(client: &Client, dir: &Path, count: &str) -> Result<String, CliError> {
@@ -160,7 +196,7 @@ async fn rotation_deletes_only_old_and_interrupted_backups() {
     for name in ["2001-01-02T000000Z", "2001-01-01T235959Z", "2001-01-03T000000Z", "before-upgrade"] {
         create(&client, &dir.join(name)).await.unwrap();
     }
-    fs::create_dir(dir.join("2001-01-04T000000Z")).unwrap();
+    fs::write(dir.join("2001-01-04T000000Z.a1b2c3.tmp"), "").unwrap();
     fs::create_dir(dir.join("lost+found")).unwrap();
     std::os::unix::fs::symlink("before-upgrade", dir.join("2000-01-01T000000Z")).unwrap();
 
@@ -169,7 +205,7 @@ async fn rotation_deletes_only_old_and_interrupted_backups() {
     let new = dir.join(left.remove(3));
     let kept = ["2000-01-01T000000Z", "2001-01-02T000000Z", "2001-01-03T000000Z", "before-upgrade", "lost+found"];
     assert_eq!(left, kept);
-    assert_eq!(Manifest::verify(&new).unwrap().keys, 1);
+    assert_eq!(verify(&new).unwrap().keys, 1);
     assert!(output.starts_with(&format!("{} is complete", new.display())), "{output}");
     assert!(output.ends_with(&format!("\ndeleted {}/2001-01-01T235959Z\n", dir.display())), "{output}");
     assert_eq!(Rotation::open(dir).unwrap().retain(NonZeroUsize::MIN).unwrap()[0], new, "it is the newest");
@@ -200,7 +236,7 @@ async fn failed_or_concurrent_rotation_deletes_no_backup() {
     node.inject(Fault::Reject(ServerError::Forbidden { reason: "the token was revoked".into() })).await;
     let error = rotate(&client, dir.path(), "1").await.unwrap_err().message;
     assert!(error.contains("the earlier ones are unchanged"), "{error}");
-    Manifest::verify(&old).unwrap();
+    verify(&old).unwrap();
 }
 
 #[tokio::test]
@@ -210,15 +246,18 @@ async fn rotation_keeps_what_the_new_backup_cannot_replace() {
     let temp = tempfile::tempdir().unwrap();
     let [full, foreign] = ["2001-01-01T000000Z", "2001-01-02T000000Z"].map(|name| temp.path().join(name));
     create(&client, &full).await.unwrap();
-    fs::create_dir(&foreign).unwrap();
-    fs::write(foreign.join("backup.tar"), "").unwrap();
+    fs::write(&foreign, "").unwrap();
 
     let (_empty_node, empty) = start_node().await;
     rotate(&empty, temp.path(), "1").await.unwrap();
-    assert_eq!(Manifest::verify(&full).unwrap().keys, 1);
-    assert!(foreign.join("backup.tar").exists());
+    assert_eq!(verify(&full).unwrap().keys, 1);
+    assert!(foreign.exists());
 
-    let mut rotation = Rotation::open(temp.path()).unwrap();
-    rotation.exempt_unless_replaced_by(&Manifest::new(b"cart:".to_vec(), vec![]));
-    assert!(rotation.retain(NonZeroUsize::MIN).unwrap().is_empty(), "the other backups have another prefix");
+    let partial = Manifest { prefix: b"cart:".to_vec(), ..Manifest::default() };
+    let weaker = Manifest { quorum: Some("1".to_owned()), ..Manifest::default() };
+    for manifest in [partial, weaker] {
+        let mut rotation = Rotation::open(temp.path()).unwrap();
+        rotation.exempt_unless_replaced_by(&Contents { keys: 1, manifest });
+        assert!(rotation.retain(NonZeroUsize::MIN).unwrap().is_empty());
+    }
 }

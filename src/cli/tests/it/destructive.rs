@@ -1,15 +1,15 @@
 //! Checks that commands which delete or overwrite data affect only what they should, even with hostile input.
 
 use std::fs::{self, File};
-use std::os::unix::fs::symlink;
+use std::io::Write;
 use std::process::{Command, Stdio};
 
-use rustix::fs::{CWD, Mode, mkfifoat};
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use serde_json::json;
-use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
-use crate::command::Run;
+use crate::command::{Run, sloop};
 use crate::harness::{NodeBuilder, SLOOP, TestNode};
 
 const DUMP_HEADER: &str = "{\"sloop\":\"dump\",\"format\":1}\n";
@@ -49,13 +49,10 @@ impl Shell {
         output.stdout + &output.stderr
     }
 
-    /// Writes a backup whose manifest lists one file, with the size and the checksum of `content`.
-    fn forge_backup(&self, backup: &str, name: &str, content: &str) {
-        let sha256 = hex::encode(Sha256::digest(content));
-        let file = json!({"name": name, "keys": 1, "bytes": content.len(), "sha256": sha256});
-        let manifest = json!({"sloop": "backup", "format": 1, "keys": 1, "files": [file]});
-        fs::create_dir(self.dir.path().join(backup)).unwrap();
-        fs::write(self.dir.path().join(backup).join("manifest.json"), manifest.to_string()).unwrap();
+    fn forge_backup(&self, name: &str, dump: &str) {
+        let mut file = GzEncoder::new(File::create(self.dir.path().join(name)).unwrap(), Compression::fast());
+        file.write_all(dump.as_bytes()).unwrap();
+        file.finish().unwrap();
     }
 }
 
@@ -85,6 +82,7 @@ fn deleting_everything_requires_explicit_all() {
     shell.run(2, &["del", "--all", "--yes", "--prefix", "cart:"]);
     shell.run(2, &["del", "--all", "--yes", "cart:1"]);
     shell.run(5, &["dump", "--file", "dump"]);
+    shell.run(5, &["backup", "create", "backup"]);
     assert_eq!(shell.values(), ["newer"; 3]);
 
     shell.run(0, &["del", "--all", "--yes"]);
@@ -119,8 +117,7 @@ fn restoring_expired_value_leaves_key_absent() {
         "{DUMP_HEADER}{}\n{{\"keys\":1}}\n",
         r#"{"key":"cart:1","siblings":[{"value":"v","expiresAtMillis":7}]}"#
     );
-    shell.forge_backup("backup", "0-00000.jsonl", &dump);
-    fs::write(shell.dir.path().join("backup/0-00000.jsonl"), dump).unwrap();
+    shell.forge_backup("backup", &dump);
 
     shell.run(0, &["backup", "restore", "backup", "--keep"]);
     assert_eq!(shell.values(), ["saved"; 3]);
@@ -129,12 +126,24 @@ fn restoring_expired_value_leaves_key_absent() {
 }
 
 #[test]
-fn new_file_system_counts_as_empty() {
+fn url_is_not_taken_for_a_path() {
     let shell = Shell::start();
-    fs::create_dir_all(shell.dir.path().join("volume/lost+found")).unwrap();
-    shell.run(0, &["backup", "create", "volume"]);
-    shell.run(0, &["backup", "verify", "volume"]);
-    shell.run(5, &["backup", "create", "volume"]);
+    for command in [
+        &["backup", "create"][..],
+        &["backup", "create", "--retain", "1"],
+        &["backup", "verify"],
+        &["backup", "restore"],
+        &["dump", "--file"],
+        &["load", "--file"],
+        &["tls", "init"],
+        &["serve", "--data-dir"],
+        &["serve", "--config"],
+        &["dev", "--data-dir"],
+    ] {
+        let output = shell.run(2, &[command, &["s3://bucket/monday"]].concat());
+        assert!(output.contains("this is a URL"), "{command:?}: {output}");
+    }
+    assert_eq!(fs::read_dir(&shell.dir).unwrap().count(), 0);
 }
 
 #[test]
@@ -146,42 +155,38 @@ fn load_reports_trailing_data() {
 }
 
 #[test]
-fn restore_reads_only_regular_files_in_backup() {
-    const NAME: &str = "0-00000.jsonl";
+fn invalid_backup_file_restores_nothing() {
     let shell = Shell::start();
-    let dump = dump_of("cart:1");
-    let path = |name: &str| shell.dir.path().join(name);
-    let outside = path("outside.jsonl");
-    fs::write(&outside, &dump).unwrap();
-    shell.forge_backup("relative", "../outside.jsonl", &dump);
-    shell.forge_backup("absolute", outside.to_str().unwrap(), &dump);
-    shell.forge_backup("device", "/dev/zero", &dump);
-    shell.forge_backup("link", NAME, &dump);
-    symlink(&outside, path("link").join(NAME)).unwrap();
-    shell.forge_backup("fifo", NAME, &dump);
-    mkfifoat(CWD, path("fifo").join(NAME), Mode::RUSR | Mode::WUSR).unwrap();
-    shell.forge_backup("sparse", NAME, &dump);
-    File::create(path("sparse").join(NAME)).unwrap().set_len(1 << 40).unwrap();
-    let malformed = dump.replace("{\"keys\":1}", "garbage");
-    shell.forge_backup("broken", NAME, &malformed);
-    fs::write(path("broken").join(NAME), malformed).unwrap();
-    fs::create_dir(path("endless")).unwrap();
-    symlink("/dev/zero", path("endless/manifest.json")).unwrap();
-
-    for (backup, reason) in [
-        ("relative", "not the name of a backup file"),
-        ("absolute", "not the name of a backup file"),
-        ("device", "not the name of a backup file"),
-        ("link", "symbolic link"),
-        ("fifo", "not a regular file"),
-        ("sparse", "but should have"),
-        ("broken", "line 3: not a line of a dump"),
-        ("endless", "symbolic link"),
-    ] {
-        for command in [&["backup", "verify", backup][..], &["backup", "restore", backup, "--yes"]] {
-            let output = shell.run(5, command);
+    shell.forge_backup("broken", &dump_of("cart:1").replace("{\"keys\":1}", "garbage"));
+    for (backup, reason) in [("broken", "line 3: not a line of a dump"), ("/dev/zero", "not a backup")] {
+        for (code, command) in [(1, &["backup", "verify", backup][..]), (5, &["backup", "restore", backup, "--yes"])] {
+            let output = shell.run(code, command);
             assert!(output.contains(reason), "{command:?}: {output}");
         }
     }
     assert_eq!(shell.values(), ["saved"; 3]);
+}
+
+#[test]
+fn streamed_backup_succeeds_only_if_complete() {
+    let shell = Shell::start();
+    let create = || shell.node.command(&["backup", "create", "-", "--rate", "1MiB"]);
+    let backup = create().output().unwrap().stdout;
+    shell.put_all("mistake");
+    let pipe = |bytes: &[u8], mut command: Command| {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        writer.write_all(bytes).unwrap();
+        drop(writer);
+        command.stdin(reader).run()
+    };
+    let restore = || shell.node.command(&["backup", "restore", "-", "--yes"]);
+    for truncated in [&[], &backup[..backup.len() - 1]] {
+        pipe(truncated, sloop(&["backup", "verify", "-"])).expect_code(1);
+        pipe(truncated, restore()).expect_code(5);
+    }
+    assert_eq!(pipe(&backup, sloop(&["backup", "verify", "-"])).ok(), "the backup is complete: 3 keys\n");
+    pipe(&backup, restore()).ok();
+    assert_eq!(shell.values(), ["saved"; 3]);
+
+    create().stdout(File::create("/dev/full").unwrap()).run().expect_error(5, "The backup is truncated");
 }

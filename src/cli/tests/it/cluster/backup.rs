@@ -1,7 +1,9 @@
-//! A backup of three nodes, restored into one node and into two.
+//! Backups of healthy and degraded clusters.
 
-use std::fs;
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -27,15 +29,16 @@ async fn populate(client: &Client) {
     client.delete("deleted").await.unwrap();
 }
 
-fn manifest(dir: &Path) -> Value {
-    serde_json::from_slice(&fs::read(dir.join("manifest.json")).unwrap()).unwrap()
+/// Returns the lines of a backup that hold keys.
+fn entries(path: &Path) -> Vec<String> {
+    let text = Command::new("zcat").stdin(File::open(path).unwrap()).run().ok();
+    text.lines().filter(|line| line.contains("siblings")).map(str::to_owned).collect()
 }
 
 /// Starts a restore, and kills it after it has written some keys.
-fn kill_restore(cluster: &TestCluster, dir: &Path) {
-    let file = fs::read_to_string(dir.join(first_file(dir))).unwrap();
-    let first: Value = serde_json::from_str(file.lines().nth(1).unwrap()).unwrap();
-    let mut restore = cluster.local.cli(0, &["backup", "restore", "--jobs", "1"]).arg(dir).spawn().unwrap();
+fn kill_restore(cluster: &TestCluster, path: &Path) {
+    let first: Value = serde_json::from_str(&entries(path)[0]).unwrap();
+    let mut restore = cluster.local.cli(0, &["backup", "restore"]).arg(path).spawn().unwrap();
     let runtime = runtime();
     let client = runtime.block_on(Client::connect(cluster.node(0).addr.to_string())).unwrap();
     let key = first["key"].as_str().unwrap();
@@ -43,10 +46,6 @@ fn kill_restore(cluster: &TestCluster, dir: &Path) {
     restore.kill().unwrap();
     restore.wait().unwrap();
     println!("killed after {} of {KEYS} keys", cluster.sloop(0, &["keys", "--count"]).ok().trim());
-}
-
-fn first_file(dir: &Path) -> String {
-    manifest(dir)["files"][0]["name"].as_str().unwrap().to_owned()
 }
 
 #[test]
@@ -59,7 +58,7 @@ fn backup_restores_into_clusters_of_other_sizes() {
         let source = TestCluster::new(3, &[]);
         runtime().block_on(async { populate(&Client::connect(source.node(0).addr.to_string()).await.unwrap()).await });
         let output = source.sloop(0, &["backup", "create", path]).ok();
-        assert!(output.contains("is complete: 300 keys in 16 files"), "{output}");
+        assert!(output.contains("is complete: 300 keys"), "{output}");
     }
     for nodes in [1, 2] {
         let cluster = TestCluster::new(nodes, &[]);
@@ -76,19 +75,43 @@ fn backup_restores_into_clusters_of_other_sizes() {
         assert_eq!(unconfirmed.code, Some(2), "a restore into a cluster with keys needs a confirmation");
         let second = cluster.path("backup");
         cluster.sloop(0, &["backup", "create", second.to_str().unwrap()]).ok();
-        assert_eq!(manifest(&second)["files"], manifest(&original)["files"], "{nodes} nodes");
+        assert_eq!(BTreeSet::from_iter(entries(&second)), BTreeSet::from_iter(entries(&original)), "{nodes} nodes");
     }
-    assert_verify_detects_corruption(&original);
 }
 
-fn assert_verify_detects_corruption(dir: &Path) {
-    let verify = || sloop(&["backup", "verify"]).arg(dir).run();
-    verify().ok();
-    let name = first_file(dir);
-    let mut bytes = fs::read(dir.join(&name)).unwrap();
-    let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
-    fs::write(dir.join(&name), bytes).unwrap();
-    let output = verify();
-    assert!(output.code == Some(5) && output.stderr.contains(&format!("{name} has changed")), "{}", output.stderr);
+#[test]
+#[ignore = "slow"]
+fn backup_saves_what_a_minority_has() {
+    let mut cluster = TestCluster::new(4, &["--partitions", "16"]);
+    runtime().block_on(async {
+        let client = Client::connect(cluster.node(0).addr.to_string()).await.unwrap();
+        populate(&client).await;
+        for key in 0..50 {
+            client.put(format!("={key}"), "linearizable").ttl(Duration::from_secs(3_600)).await.unwrap();
+        }
+        client.delete("=7").await.unwrap();
+    });
+    cluster.wait_for_convergence(0);
+    let paths = ["full", "minority", "partial"].map(|name| cluster.path(name));
+    let [full, minority, partial] = paths.each_ref().map(|path| path.to_str().unwrap());
+    let saved = |path: &str| BTreeSet::from_iter(entries(Path::new(path)));
+    cluster.sloop(0, &["backup", "create", full]).ok();
+
+    cluster.kill(3);
+    cluster.kill(2);
+    cluster.sloop(0, &["backup", "create", minority, "--quorum", "1"]).ok();
+    assert_eq!(saved(minority), saved(full));
+    assert!(sloop(&["backup", "verify", minority]).run().ok().contains("saved with --quorum 1"));
+    assert_eq!(cluster.sloop(0, &["dump", "--quorum", "1"]).ok().lines().count(), saved(full).len() + 2);
+
+    cluster.kill(1);
+    cluster.wait_for_liveness();
+    cluster.sloop(0, &["backup", "create", partial, "--quorum", "1", "--skip-unreadable"]).expect_code(1);
+    let verified = sloop(&["backup", "verify", partial]).run().expect_error(1, "unreadable partitions were not saved");
+    let mut surviving = saved(full);
+    surviving.retain(|line| {
+        let key = serde_json::from_str::<Value>(line).unwrap()["key"].as_str().unwrap().replace(' ', "%20");
+        !cluster.node(0).local_versions(&key).is_empty()
+    });
+    assert_eq!(saved(partial), surviving, "{}", verified.stderr);
 }

@@ -24,6 +24,12 @@ pub const MAX_SIBLINGS: usize = 100;
 /// and some siblings.
 pub const MAX_VERSION_SET_BYTES: usize = 16 * 1024 * 1024;
 
+/// The limit that replaces [`MAX_SIBLINGS`] in a restore. Each replica may have accepted that many before they merged.
+pub const MAX_RESTORED_SIBLINGS: usize = MAX_REPLICATION_FACTOR as usize * MAX_SIBLINGS;
+
+/// The limit that replaces [`MAX_VERSION_SET_BYTES`] in a restore. Such a key still fits into a response.
+pub const MAX_RESTORED_BYTES: usize = 63 * 1024 * 1024;
+
 /// Maximum number of dot ranges in a key's causal history after a put has added its context. The range of an actor that
 /// no longer exists remains until the key is deleted and garbage-collected.
 pub const MAX_CLOCK_ENTRIES: usize = 4_096;

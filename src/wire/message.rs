@@ -238,6 +238,9 @@ pub enum WriteMode {
     /// Like [`WriteMode::Absent`], but the put waits in line until the linearizable key has no value. It is rejected
     /// only when its timeout ends.
     WaitUntilAbsent,
+    /// Like [`WriteMode::Sibling`], but for restoring a key that concurrent writes had pushed over the limits on
+    /// siblings or bytes. It needs the `admin` permission.
+    RestoredSibling,
 }
 
 impl WriteMode {
@@ -595,7 +598,7 @@ impl Request {
             (Request::Put(_) | Request::Edit(_), Some(Expiry::After(ms))) => check_ttl(ms),
             (Request::Put(_) | Request::Edit(_), _) => Ok(()),
             (_, Some(_)) => Err(malformed("only a put or an edit can have a time to live or an expiry time")),
-            (Request::Delete(Delete { mode: WriteMode::Sibling, .. }), _) => {
+            (Request::Delete(Delete { mode: WriteMode::Sibling | WriteMode::RestoredSibling, .. }), _) => {
                 Err(malformed("a delete that replaces nothing has no effect: give the context of a read, or omit it"))
             }
             (Request::Delete(Delete { mode: WriteMode::Absent | WriteMode::WaitUntilAbsent, .. }), _) => {
@@ -750,7 +753,7 @@ impl Request {
         let (Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. })) = self else {
             return matches!(self, Request::Edit(_) | Request::Group(_));
         };
-        !matches!(mode, WriteMode::Blind | WriteMode::Sibling | WriteMode::Context(_))
+        !matches!(mode, WriteMode::Blind | WriteMode::Sibling | WriteMode::RestoredSibling | WriteMode::Context(_))
     }
 
     /// Whether the request is a put that waits until its key has no value.
@@ -797,7 +800,7 @@ impl RingMap {
 pub fn write_digest(value: Option<&Value>, mode: &WriteMode, expiry: Option<Expiry>) -> u64 {
     let (mode_tag, token): (u8, &[u8]) = match mode {
         WriteMode::Blind => (0, &[]),
-        WriteMode::Sibling => (1, &[]),
+        WriteMode::Sibling | WriteMode::RestoredSibling => (1, &[]),
         WriteMode::Context(token) => (2, token),
         WriteMode::Unchanged(token) => (3, token),
         WriteMode::Absent => (4, &[]),

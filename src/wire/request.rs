@@ -405,6 +405,7 @@ fn put_write_mode(out: &mut BytesMut, mode: &WriteMode) {
         WriteMode::Absent => 4,
         WriteMode::Revision(_) => 5,
         WriteMode::WaitUntilAbsent => 6,
+        WriteMode::RestoredSibling => 7,
     });
     if let Some(context) = mode.context() {
         put_bytes32(out, context);
@@ -422,6 +423,7 @@ fn get_write_mode(from: &mut Reader) -> Result<WriteMode> {
         4 => Ok(WriteMode::Absent),
         5 => Ok(WriteMode::Revision(from.u64("revision")?)),
         6 => Ok(WriteMode::WaitUntilAbsent),
+        7 => Ok(WriteMode::RestoredSibling),
         tag => Err(unknown_tag("write mode", tag)),
     }
 }

@@ -34,7 +34,7 @@ const MAX_IN_FLIGHT_BYTES: usize = 32 * 1024 * 1024;
 const MAX_REPORTED_KEYS: usize = 20;
 
 /// Maximum length of a line, which fits the largest possible key with all its siblings.
-pub(super) const MAX_LINE_BYTES: u64 = 128 * 1024 * 1024;
+pub(super) const MAX_LINE_BYTES: u64 = 160 * 1024 * 1024;
 
 /// Import a dump. Each key in it is set to exactly the values listed there.
 #[derive(FromArgs, Debug)]
@@ -108,7 +108,8 @@ impl LoadStats {
             more => format!(" and {more} more"),
         };
         Err(CliError::failure(format!(
-            "{self}. These keys lack some of their values, because they have too many: {}{more}",
+            "{self}. These keys lack some of their values, because only a token with the admin permission may \
+             restore that many: {}{more}",
             named.join(", ")
         )))
     }
@@ -257,14 +258,21 @@ async fn load_key(
         let SavedValue { value, expires_at } = saved.clone();
         let digest = write_digest(Some(&value), &context, expires_at.map(Expiry::At));
         let mode = if is_replaced { WriteMode::Sibling } else { context.clone() };
-        let put = || {
+        let put = |mode: &WriteMode| {
             let put = with_id(client.put(key, value.clone()).context(mode.clone()), key, i, digest);
             match expires_at {
                 Some(time) => put.expires_at(UNIX_EPOCH + Duration::from_millis(time.0)),
                 None => put,
             }
         };
-        match with_retries(put).await {
+        let mut written = with_retries(|| put(&mode)).await;
+        if is_replaced && matches!(written, Err(sloop_client::Error::Server(ServerError::VersionLimit(_)))) {
+            match with_retries(|| put(&WriteMode::RestoredSibling)).await {
+                Err(sloop_client::Error::Server(ServerError::Forbidden { .. })) => {}
+                result => written = result,
+            }
+        }
+        match written {
             Ok(_) => is_replaced = true,
             Err(sloop_client::Error::Server(ServerError::AlreadyExpired { .. })) => expired += 1,
             Err(error) => return Err(error),
@@ -390,7 +398,7 @@ mod tests {
         };
         assert!(loaded(0).check().is_ok());
         let message = |count| loaded(count).check().unwrap_err().message;
-        assert!(message(2).ends_with("too many: k0, k1"), "{}", message(2));
+        assert!(message(2).ends_with("that many: k0, k1"), "{}", message(2));
         assert!(message(23).ends_with("k18, k19 and 3 more"), "{}", message(23));
     }
 }

@@ -65,6 +65,7 @@ impl PendingWrite {
         let supersedes = match mode {
             WriteMode::Blind => Supersedes::All,
             WriteMode::Sibling => Supersedes::Nothing,
+            WriteMode::RestoredSibling => Supersedes::NothingInRestore,
             WriteMode::Context(token) => Supersedes::Seen(decode_context(state, &token, &key, operation.as_ref())?),
             WriteMode::Unchanged(_) | WriteMode::Absent | WriteMode::Revision(_) | WriteMode::WaitUntilAbsent => {
                 unreachable!("a conditional write of an ordinary key is invalid")
@@ -156,7 +157,7 @@ impl PendingWrite {
     pub(super) fn needs_values(&self, state: &ShardState, head: &VersionSet) -> bool {
         let replaces_values = match &self.supersedes {
             Supersedes::All => self.context_without_later(state, head).is_none(),
-            Supersedes::Nothing => false,
+            Supersedes::Nothing | Supersedes::NothingInRestore => false,
             Supersedes::Seen(context) => head.with_values().all(|(version, _)| context.history().covers(version.dot)),
         };
         // A deduplicated retry replicates the stored versions.
@@ -250,7 +251,7 @@ impl PendingWrite {
             return Ok(None);
         }
         let context = match &self.supersedes {
-            Supersedes::All | Supersedes::Nothing => Context::default(),
+            Supersedes::All | Supersedes::Nothing | Supersedes::NothingInRestore => Context::default(),
             Supersedes::Seen(context) => context.clone(),
         };
         let replicas_read = self.is_blind().then(|| duplicates.clone().map(Version::replicas_read).fold(0, u8::max));
@@ -284,6 +285,7 @@ impl PendingWrite {
         let mode = match self.supersedes {
             Supersedes::All => WriteMode::Blind,
             Supersedes::Nothing => WriteMode::Sibling,
+            Supersedes::NothingInRestore => WriteMode::RestoredSibling,
             Supersedes::Seen(context) => WriteMode::Context(context.encode(context_key, &key)),
         };
         let operation = self.operation.map(|operation| operation.id);
@@ -301,7 +303,7 @@ impl PendingWrite {
     /// Returns the size of the key, value and context in bytes.
     pub(super) fn bytes(&self) -> usize {
         let context = match &self.supersedes {
-            Supersedes::All | Supersedes::Nothing => 0,
+            Supersedes::All | Supersedes::Nothing | Supersedes::NothingInRestore => 0,
             Supersedes::Seen(context) => context.bytes(),
         };
         self.spec.key.as_bytes().len() + self.value.as_ref().map_or(0, Value::len) + context

@@ -3,7 +3,7 @@
 //!
 //! The control thread checks a connection's token once, in the handshake. The worker that serves the connection caches
 //! the token's [`Access`] until the configuration is reloaded, so authorizing a request of an unrestricted token costs
-//! one comparison.
+//! almost nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use metrics::Counter;
 use sloop_protocol::codec::auth::{Secret, sha256};
-use sloop_wire::message::{Change, Request, ServerError};
+use sloop_wire::message::{Change, Put, Request, ServerError, WriteMode};
 use sloop_wire::types::Key;
 
 use crate::fair::Tenant;
@@ -168,6 +168,9 @@ impl Access {
     /// Checks that the token allows a client request.
     #[inline]
     pub fn check(&self, request: &Request) -> Result<(), ServerError> {
+        if matches!(request, Request::Put(Put { mode: WriteMode::RestoredSibling, .. })) {
+            self.require(Permission::Admin)?;
+        }
         if self.is_unrestricted { Ok(()) } else { self.check_restricted(request) }
     }
 
@@ -341,8 +344,9 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use bytes::Bytes;
-    use sloop_wire::message::{Delete, Edit, Get, ListKeys, RequestOptions, WriteMode};
+    use sloop_wire::message::{Delete, Edit, Get, ListKeys, RequestOptions};
     use sloop_wire::ring::Partition;
+    use sloop_wire::types::Value;
 
     use super::*;
     use crate::fixtures::grant;
@@ -381,6 +385,21 @@ mod tests {
         assert!(!Permissions::of(&[Permission::Metrics]).has(Permission::Admin));
         assert!("read,fly".parse::<Permissions>().unwrap_err().to_string().starts_with("\"fly\" is not a permission"));
         assert!("".parse::<Permissions>().is_err());
+    }
+
+    #[test]
+    fn exceeding_the_sibling_limits_needs_admin() {
+        let (key, mode) = (Key::new("k").unwrap(), WriteMode::RestoredSibling);
+        let put = Request::Put(Put {
+            key,
+            value: Value::default(),
+            mode,
+            operation: None,
+            options: RequestOptions::default(),
+        });
+        let check = |permissions| Access::new(grant("a", permissions, &[]), Tenant::SOLE, Counter::noop()).check(&put);
+        assert_eq!(check("write,admin"), Ok(()));
+        assert!(reason(check("read,write")).contains("\"admin\""));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sloop_client::{ServerError, Value, WriteMode};
 use sloop_testkit::{Fault, TestNode};
-use sloop_wire::limits::{MAX_KEY_BYTES, MAX_SIBLINGS, MAX_TTL};
+use sloop_wire::limits::{MAX_KEY_BYTES, MAX_SIBLINGS, MAX_TTL, MAX_VALUE_BYTES};
 use tokio::time::Instant;
 
 use super::blocks::BlockReader;
@@ -259,5 +259,19 @@ async fn rotation_keeps_what_the_new_backup_cannot_replace() {
         let mut rotation = Rotation::open(temp.path()).unwrap();
         rotation.exempt_unless_replaced_by(&Contents { keys: 1, manifest });
         assert!(rotation.retain(NonZeroUsize::MIN).unwrap().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn restores_keys_that_merges_pushed_over_the_limits() {
+    let (_node, client) = start_node().await;
+    for (key, count, bytes) in [("many", 3 * MAX_SIBLINGS, 1), ("large", 2, MAX_VALUE_BYTES)] {
+        let values = vec![SavedValue { value: Value::new(vec![b'v'; bytes]).unwrap(), expires_at: None }; count];
+        let entry = dump_format::entry(&Key::new(key).unwrap(), &values);
+        let dump = format!("{}\n{entry}\n{{\"keys\":1}}\n", dump_format::header(Manifest::default()));
+        let mut loader = Loader::new(client.clone(), false, None);
+        loader.load(&mut DumpReader::open(dump.as_bytes()).unwrap(), |_| true).await.unwrap();
+        assert_eq!(client.get(key).await.unwrap().siblings().len(), count);
+        client.put(key, "one more").context(WriteMode::Sibling).await.unwrap_err();
     }
 }

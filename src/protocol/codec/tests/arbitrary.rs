@@ -191,6 +191,7 @@ fn write_mode() -> BoxedStrategy<WriteMode> {
         Just(WriteMode::Absent),
         any::<u64>().prop_map(WriteMode::Revision),
         Just(WriteMode::WaitUntilAbsent),
+        Just(WriteMode::RestoredSibling),
     ]
     .boxed()
 }

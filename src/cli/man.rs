@@ -126,7 +126,8 @@ validates the file, and
 .B sloop config show
 prints the effective value of each setting. On SIGHUP
 .RB ( "systemctl reload sloop" ),
-a node reloads log_level, its tokens, its cluster secrets and its certificates. Other settings require a restart.
+a node reloads log_level, slow_request_threshold, background_rate,
+its tokens, its cluster secrets and its certificates. Other settings require a restart.
 .SH SETTINGS
 "#;
 

@@ -1,5 +1,5 @@
 //! Reloads the configuration on SIGHUP, and when a file that holds a secret, access tokens or a certificate changes. A
-//! reload applies the secrets, the certificates and the log level atomically.
+//! reload applies the secrets, the certificates and a few other settings atomically.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use sloop_control::cluster_snapshot::ClusterSnapshot;
 use sloop_control::metrics::Metrics;
 use sloop_protocol::codec::auth::Secret;
 use sloop_runtime::net::auth::{Authenticator, Grant, Permissions, TokenHash};
+use sloop_runtime::tunables::Tunables;
 use sloop_tls::TlsConfig;
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;
@@ -22,7 +23,8 @@ use super::secret::Token;
 
 /// Settings that a reload applies, in addition to the secrets. `tls_required` is not among them, because it would only
 /// affect new connections.
-const RELOADABLE: [&str; 5] = ["log_level", "acl_file", "tls_cert", "tls_key", "tls_ca"];
+const RELOADABLE: [&str; 7] =
+    ["log_level", "background_rate", "slow_request_threshold", "acl_file", "tls_cert", "tls_key", "tls_ca"];
 
 /// How often the files are checked. A change is applied once the files have stayed the same from one poll to the next,
 /// so that a certificate and its key are usually read together.
@@ -54,6 +56,7 @@ pub(super) struct Reloader {
     pub(super) authenticator_sender: watch::Sender<Authenticator>,
     pub(super) cluster_secret: watch::Sender<Secret>,
     pub(super) tls: watch::Sender<TlsConfig>,
+    pub(super) tunables: watch::Sender<Tunables>,
 }
 
 /// What causes a reload.
@@ -106,6 +109,7 @@ impl Reloader {
         publish_certificate_expiry(&metrics, &started.tls);
         Reloader {
             flags,
+            tunables: watch::Sender::new(tunables(&started)),
             current: started.clone(),
             initial: started,
             last_expiry_warning: None,
@@ -199,13 +203,14 @@ impl Reloader {
         self.logs.set_level(&config.log_level);
         self.authenticator_sender.send_replace(build_authenticator(config, &self.metrics));
         self.cluster_secret.send_replace(cluster_secret(config));
+        self.tunables.send_replace(tunables(config));
         self.tls.send_replace(config.tls.clone());
         publish_certificate_expiry(&self.metrics, &config.tls);
         let changed =
             config.effective_settings().zip(self.initial.effective_settings()).filter(|(now, then)| now.1 != then.1);
         let waiting: Vec<&str> =
             changed.map(|((setting, ..), _)| setting.name).filter(|name| !RELOADABLE.contains(name)).collect();
-        let reloaded = "reloaded the tokens, the cluster secrets, the certificates and the log level";
+        let reloaded = "reloaded the configuration";
         if waiting.is_empty() {
             tracing::info!("{reloaded}");
         } else {
@@ -248,6 +253,10 @@ fn check_acl_is_complete(current: &Config, new: &Config) -> Result<(), CliError>
         )));
     }
     Ok(())
+}
+
+fn tunables(config: &Config) -> Tunables {
+    Tunables { background_rate: config.background_rate, slow_request_threshold: config.slow_request_threshold }
 }
 
 fn publish_certificate_expiry(metrics: &Metrics, tls: &TlsConfig) {

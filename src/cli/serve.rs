@@ -29,7 +29,6 @@ use sloop_protocol::membership::{BootInfo, MembershipConfig, NodeRejection};
 use sloop_runtime::disk::merkle_snapshot;
 use sloop_runtime::entropy;
 use sloop_runtime::metrics::heartbeat::{Heartbeats, WATCHDOG_INTERVAL};
-use sloop_runtime::net::auth::Authenticator;
 use sloop_runtime::net::slots::ConnectionSlots;
 use sloop_runtime::node::Node;
 use sloop_runtime::node::config::NodeConfig;
@@ -262,8 +261,7 @@ async fn start(
         error => error.into(),
     })?;
     gate.close(Phase::Recovering);
-    let (node_config, node_metrics) =
-        (node_config(config, plan.data_dir_ids, reload.authenticator_sender.subscribe()), Arc::clone(metrics));
+    let (node_config, node_metrics) = (node_config(config, plan.data_dir_ids, reload), Arc::clone(metrics));
     let node =
         on_thread("start", move || Node::start(&node_config, |core| node_metrics.worker(core)).map_err(CliError::from))
             .await??;
@@ -303,7 +301,7 @@ async fn start(
         identity: identity.clone(),
         messages,
         admin_commands: orders,
-        background_rate: config.background_rate,
+        tunables: reload.tunables.subscribe(),
         memory: config.memory,
         snapshot: members,
         time_series: history,
@@ -508,7 +506,7 @@ fn membership_config(
     }
 }
 
-fn node_config(config: &Config, identity: NewIdentity, guard: watch::Receiver<Authenticator>) -> NodeConfig {
+fn node_config(config: &Config, identity: NewIdentity, reload: &Reloader) -> NodeConfig {
     NodeConfig {
         name: config.name.clone(),
         data_dir: config.data_dir.clone(),
@@ -517,9 +515,9 @@ fn node_config(config: &Config, identity: NewIdentity, guard: watch::Receiver<Au
         pin: config.pin,
         io_backend: config.io_backend,
         memory: config.memory,
-        authenticator: guard,
+        authenticator: reload.authenticator_sender.subscribe(),
         idle_timeout: config.idle_timeout,
-        background_rate: config.background_rate,
+        tunables: reload.tunables.subscribe(),
         latency_objective: config.latency_objective,
         scrub_interval: config.scrub_interval,
         anti_entropy_interval: config.anti_entropy_interval,

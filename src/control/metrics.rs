@@ -458,6 +458,7 @@ mod tests {
     fn render_all() -> String {
         let metrics = Metrics::new("test");
         let _peer = metrics.worker(CoreId(0)).peer("node-b");
+        metrics.worker(CoreId(0)).token_requests("shop").increment(1);
         metrics.worker(CoreId(0)).lag.publish(Instant(0), || vec![lag("eu", None)]);
         metrics.set_clock_offset("node-b", 0);
         metrics.set_rtt("node-b", Duration::ZERO);

@@ -11,6 +11,7 @@ use sloop_runtime::disk::maintenance::{MaintenanceCommand, StoreHealth};
 use sloop_runtime::metrics::heartbeat::Heartbeats;
 use sloop_runtime::metrics::status::NodeStatus;
 use sloop_runtime::net::auth::Authenticator;
+use sloop_runtime::tunables::Tunables;
 use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::ClusterId;
@@ -49,8 +50,8 @@ pub struct NodeContext {
     pub identity: LocalIdentity,
     pub messages: MessageSender,
     pub admin_commands: CommandSender,
-    /// The `background_rate` setting, in bytes per second.
-    pub background_rate: u64,
+    /// The current values of the settings that a reload can change.
+    pub tunables: watch::Receiver<Tunables>,
     /// The `memory` setting, in bytes.
     pub memory: u64,
     /// The cluster as this node currently sees it.

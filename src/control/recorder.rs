@@ -91,9 +91,9 @@ impl Recorder {
     }
 }
 
-/// Drops the `core` label from a series about a peer or region, so that their number is not multiplied by the cores.
+/// Drops the `core` label from a series about a peer, region or token, so that the cores do not multiply their number.
 fn exported_key(key: Key) -> Key {
-    if !key.labels().any(|label| matches!(label.key(), "peer" | "region")) {
+    if !key.labels().any(|label| matches!(label.key(), "peer" | "region" | "token")) {
         return key;
     }
     let (name, mut labels) = key.into_parts();

@@ -15,6 +15,7 @@ use sloop_runtime::metrics::hotspots::Hotspots;
 use sloop_runtime::metrics::status::NodeStatus;
 use sloop_runtime::net::auth::Authenticator;
 use sloop_runtime::net::inbound::Accepted;
+use sloop_runtime::tunables::Tunables;
 use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_runtime::worker::mailbox::{ControlMessage, ControlRequest, MAILBOX_CAPACITY};
 use sloop_testkit::InMemoryShard;
@@ -61,7 +62,7 @@ pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Accepte
         identity: identity("node-a", SECRET),
         messages: super::member_rpc::message_channel().0,
         admin_commands: super::member_rpc::command_channel().0,
-        background_rate: 1 << 20,
+        tunables: watch::channel(Tunables { background_rate: 1 << 20, ..Tunables::default() }).1,
         memory: 1 << 30,
         snapshot: fixed_snapshot(Arc::new(View::standalone("node-a", CORES, PARTITIONS))),
         time_series: watch::channel(TimeSeries::default()).1,

@@ -177,6 +177,11 @@ impl Shard {
         self.state.actor.after_shutdown()
     }
 
+    /// Changes the limit on background work, in bytes per second, also for work that is in progress.
+    pub fn set_background_rate(&mut self, rate: u64) {
+        self.state.throttle.set_max_rate(rate);
+    }
+
     /// Returns the shard's current view of the cluster.
     pub fn view(&self) -> &View {
         &self.state.view

@@ -117,6 +117,13 @@ impl Throttle {
         }
     }
 
+    /// Changes the maximum rate. The current rate stays the same fraction of it.
+    pub(crate) fn set_max_rate(&mut self, max_rate: u64) {
+        let scaled = u128::from(self.rate) * u128::from(max_rate) / u128::from(self.max_rate);
+        self.rate = u64::try_from(scaled).unwrap_or(max_rate).max(1);
+        self.max_rate = max_rate.max(1);
+    }
+
     /// Returns how many bytes must be in flight to reach the current rate across a round trip of `rtt`.
     pub(crate) fn bytes_in_flight(&self, rtt: Duration) -> usize {
         pipelining::bytes_in_flight(self.rate, rtt)

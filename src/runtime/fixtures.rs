@@ -38,6 +38,7 @@ use crate::net::notifier::Notifier;
 use crate::net::poller::Poller;
 use crate::net::slots::ConnectionSlots;
 use crate::node::memory::{MIN_BYTES_PER_CORE, MemoryBudget};
+use crate::tunables::Tunables;
 use crate::worker::connections::{Connections, IterationStats};
 use crate::worker::mailbox::{NOTICE_CAPACITY, Notice, WorkerMessage};
 use crate::worker::{Worker, WorkerParts};
@@ -105,6 +106,7 @@ impl TestWorker {
             maintenance: flume::unbounded().0,
             metrics: WorkerMetrics::new(Arc::new(NoopRecorder), id),
             status: StatusPublisher::new(Arc::new(StatusBoard::new(CORES.count)), id),
+            tunables: watch::channel(Tunables::default()).1,
             max_response_bytes: 65_536,
             max_peer_request_bytes: 1024 * 1024,
             dial_requests: dial_request,

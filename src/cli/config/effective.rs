@@ -69,6 +69,7 @@ pub(crate) struct Config {
     pub(crate) drain_period: Duration,
     pub(crate) log_format: LogFormat,
     pub(crate) log_level: String,
+    pub(crate) slow_request_threshold: Option<Duration>,
     pub(crate) test_options: TestOptions,
     /// The origin of each setting that was set explicitly.
     pub(crate) origins: BTreeMap<&'static str, Origin>,

@@ -13,6 +13,7 @@ use sloop_protocol::limits::{
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::net::auth::TokenHash;
 use sloop_runtime::node::memory::MIN_BYTES_PER_CORE;
+use sloop_runtime::tunables::Tunables;
 use sloop_tls::{ServerTls, TlsConfig, TlsFiles};
 use sloop_wire::limits::{DEFAULT_PARTITIONS, MAX_REPLICATION_FACTOR, MAX_WEIGHT};
 use sloop_wire::quorum::{LOCAL_QUORUM, parse_quorum};
@@ -111,6 +112,9 @@ impl Config {
             drain_period: layers.parse("drain_period", duration_or_zero)?.unwrap_or(Duration::from_secs(5)),
             log_format: layers.parse("log_format", log_format)?.unwrap_or(LogFormat::Text),
             log_level: layers.parse("log_level", log_level)?.unwrap_or_else(|| "info".to_owned()),
+            slow_request_threshold: layers
+                .parse("slow_request_threshold", duration_or_never)?
+                .unwrap_or(Tunables::default().slow_request_threshold),
             test_options: TestOptions::default(),
             origins: layers.settings.iter().map(|(setting, given)| (*setting, given.origin.clone())).collect(),
             warnings: layers.warnings.clone(),

@@ -33,7 +33,7 @@ pub(crate) enum Value {
 }
 
 /// All settings, in the order of the documentation.
-pub(crate) const SETTINGS: [Setting; 44] = [
+pub(crate) const SETTINGS: [Setting; 45] = [
     setting("name", Text(|config| Some(config.name.clone())))
         .help("name of the node in the cluster (default: the host name)"),
     setting("data_dir", Text(|config| text(config.data_dir.display()))).help("data directory (default: ./sloop-data)"),
@@ -70,6 +70,8 @@ pub(crate) const SETTINGS: [Setting; 44] = [
         .help("bytes per second for transfers and other background work (default: 16MiB per core, at least 64MiB)"),
     setting("latency_objective", Text(|config| duration(config.latency_objective)))
         .help("target request latency; background work is throttled as latency approaches it (default: 20ms)"),
+    setting("slow_request_threshold", Text(|config| config.slow_request_threshold.map_or(text(NEVER), duration)))
+        .help("log requests that take at least this long, or `never` (default: 500ms)"),
     setting("scrub_interval", Text(|config| config.scrub_interval.map_or(text(NEVER), duration)))
         .help("how often to check the entire store for corruption, or `never` (default: 7days)"),
     setting("anti_entropy_interval", Text(|config| duration(config.anti_entropy_interval)))

@@ -17,9 +17,10 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use sloop_runtime::fair::{Limiter, Tenant};
+use sloop_runtime::fair::Limiter;
 use sloop_runtime::net::auth::{Access, NODE, Permission};
 use sloop_runtime::net::client_status::MIN_STALL;
+use sloop_runtime::worker::mailbox::HttpClient;
 use sloop_wire::message::{Outcome, Request as KeyRequest, ServerError};
 use sloop_wire::types::Key;
 
@@ -80,13 +81,13 @@ impl Requester {
         self.access.check_write(key)
     }
 
-    pub(super) fn tenant(&self) -> Tenant {
-        self.access.tenant()
+    pub(super) fn client(&self) -> HttpClient {
+        HttpClient { address: self.address, access: Arc::clone(&self.access) }
     }
 
     /// Returns the requester's share of a resource.
     pub(super) fn budget(&self, limiter: &Limiter) -> Budget {
-        Budget::new(limiter, self.tenant())
+        Budget::new(limiter, self.access.tenant())
     }
 
     /// Returns whether the requester may see all keys with this prefix in reports, such as the list of hot keys.
@@ -190,7 +191,7 @@ impl AppState {
             requester.socket.check(&request)?;
             request.add_age(requester.socket.lock().client_status.waited());
         }
-        let workers = self.node.workers.for_tenant(requester.tenant());
+        let workers = self.node.workers.for_client(requester.client());
         let is_withdrawable = request.is_write() && request.key().is_some_and(Key::is_linearizable);
         let delay = if request.may_wait() { Duration::ZERO } else { MIN_STALL };
         tokio::select! {

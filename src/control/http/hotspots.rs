@@ -140,7 +140,7 @@ async fn find_common_hash_tag(node: &NodeContext, requester: &Requester, partiti
     if !requester.may_see_prefix(b"") {
         return None;
     }
-    let workers = node.workers.for_tenant(requester.tenant());
+    let workers = node.workers.for_client(requester.client());
     let deadline = Instant::now() + TAG_SEARCH_TIMEOUT;
     let options = RequestOptions { quorum: 1, ..RequestOptions::default() };
     let mut listing =

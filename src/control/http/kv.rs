@@ -172,7 +172,7 @@ pub(super) async fn list(AuthorizedRequest { state, requester, uri, headers }: A
         Some(_) => return Err(ApiError::malformed("the cursor belongs to another cluster")),
     };
     requester.check(&Request::ListKeys(listing.clone()))?;
-    let workers = state.node.workers.for_tenant(requester.tenant());
+    let workers = state.node.workers.for_client(requester.client());
     let budget = requester.budget(&state.response_memory);
     let read = || async { Ok(read_keys(&workers, &listing, start.clone()).await?) };
     let ((keys, next), permit) = budget.read(read, |(keys, _)| listing_bytes(keys)).await?;

@@ -67,7 +67,7 @@ async fn local_repairs(node: &NodeContext, view: &View) -> Result<NodeRepairs> {
         cluster: node.cluster.to_string(),
         estimated_left_ms: status.repair_time_left().map(millis),
         background_rate: status.background_rate,
-        background_rate_max: node.background_rate,
+        background_rate_max: node.tunables.borrow().background_rate,
         replicas: replicas.into_values().collect(),
         partitions,
     })

@@ -207,7 +207,7 @@ async fn submit(state: &AppState, view: &View, command: AdminCommand) -> Result 
     let plan = result.await.map_err(|_stopping| Phase::Stopping)??;
     let stats = collect_stats(node, view, |_| None).await;
     let cores = view.member(view.me).map_or(1, |member| member.cores.count);
-    let rate = node.background_rate.min(MAX_TRANSFER_BYTES_PER_CORE_SECOND * u64::from(cores));
+    let rate = node.tunables.borrow().background_rate.min(MAX_TRANSFER_BYTES_PER_CORE_SECOND * u64::from(cores));
     Ok(response::json(&estimate(&plan, MeanPartitionSize::new(view, &stats), rate)))
 }
 

@@ -1,7 +1,7 @@
 //! The metrics of a worker (docs/reference/metrics.md). They are registered once, so that updating one takes
 //! nanoseconds.
 //!
-//! Labels have low cardinality: a core, an operation kind, an outcome or a peer, but never a key or a client.
+//! Labels have low cardinality: a core, an operation kind, an outcome, a peer or a token, but never a key or a client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -201,6 +201,13 @@ impl WorkerMetrics {
         })
     }
 
+    /// Registers the counter of a token's requests. Like the series of a peer, it is exported without its `core` label.
+    pub fn token_requests(&self, name: &str) -> Counter {
+        let labels = [("core", self.core.clone()), ("token", name.to_owned())];
+        let help = "Completed requests, by token name.";
+        with_local_recorder(&self.recorder, || counter("sloop_token_requests_total", help, &labels))
+    }
+
     fn register(core: &str, recorder: SharedRecorder) -> WorkerMetrics {
         let labels = &[("core", core.to_owned())];
         let operation = |kind: &str, outcome: &str| {
@@ -301,6 +308,11 @@ impl WorkerMetrics {
 pub struct OperationKind(usize);
 
 impl OperationKind {
+    /// Returns the value of the `kind` label.
+    pub fn name(self) -> &'static str {
+        KINDS[self.0]
+    }
+
     pub fn of(request: &Request) -> OperationKind {
         OperationKind(match request {
             Request::Get(_) => 0,

@@ -621,6 +621,7 @@ impl Connection {
     }
 }
 
+mod client;
 mod peer;
 mod redis;
 #[cfg(test)]

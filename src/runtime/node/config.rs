@@ -20,6 +20,7 @@ use crate::net::auth::Authenticator;
 use crate::storage::data_dir::{DataDirError, NewIdentity};
 use crate::storage::lsm::LsmError;
 use crate::storage::wal_writer::WalIoError;
+use crate::tunables::Tunables;
 
 /// Generates the random identity of a new cluster.
 pub fn new_cluster(partitions: u16) -> NewIdentity {
@@ -51,8 +52,7 @@ pub struct NodeConfig {
     pub authenticator: watch::Receiver<Authenticator>,
     /// Time after which an idle client connection is closed.
     pub idle_timeout: Duration,
-    /// Rate limit for background work, in bytes per second.
-    pub background_rate: u64,
+    pub tunables: watch::Receiver<Tunables>,
     pub latency_objective: Duration,
     pub scrub_interval: Option<Duration>,
     pub anti_entropy_interval: Duration,
@@ -82,7 +82,7 @@ impl NodeConfig {
             memory: 512 * 1024 * 1024,
             authenticator: watch::channel(Authenticator::simple(None)).1,
             idle_timeout: Duration::from_secs(60),
-            background_rate: limits::BACKGROUND_BYTES_PER_SECOND,
+            tunables: watch::channel(Tunables::default()).1,
             latency_objective: limits::LATENCY_OBJECTIVE,
             scrub_interval: None,
             anti_entropy_interval: limits::ANTI_ENTROPY_INTERVAL,

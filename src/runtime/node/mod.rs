@@ -118,7 +118,8 @@ impl Node {
         lsm.clean_up();
         let status = Arc::new(StatusBoard::new(config.cores));
         let board = Arc::clone(&status);
-        let full_rate = config.background_rate;
+        let tunables = config.tunables.clone();
+        let has_spare_capacity = move || board.sum().background_rate >= tunables.borrow().background_rate / 10 * 9;
         let core_inboxes = inboxes.clone();
         let maintenance = MaintenanceConfig {
             lsm: lsm.clone(),
@@ -127,20 +128,19 @@ impl Node {
             data_dir: data_dir.path().to_owned(),
             corruption: corruption.clone(),
             scrub_interval: config.scrub_interval,
-            has_spare_capacity: Box::new(move || board.sum().background_rate >= full_rate / 10 * 9),
+            has_spare_capacity: Box::new(has_spare_capacity.clone()),
             send_to_worker: Box::new(move |partition, command| {
                 // If the worker has exited, the repair continues after the restart.
                 let _ = core_inboxes[cores.core_of(partition).index()].send(WorkerMessage::Repair(partition, command));
             }),
         };
         let maintenance = Maintenance::start(maintenance).map_err(StartError::Thread)?;
-        let board = Arc::clone(&status);
         let compactor = CompactorConfig {
             lsm: lsm.clone(),
             clock,
             data_dir: data_dir.path().to_owned(),
             cores: config.cores,
-            has_spare_capacity: Box::new(move || board.sum().background_rate >= full_rate / 10 * 9),
+            has_spare_capacity: Box::new(has_spare_capacity),
             maintenance: maintenance.commands.clone(),
         };
         let compactor = Compactor::start(compactor).map_err(StartError::Thread)?;
@@ -185,7 +185,7 @@ impl Node {
                 is_first_boot: boot_count == 1,
                 missing: corruption.missing.iter().copied().filter(|partition| is_local(*partition)).collect(),
                 seed: entropy::random_u64(),
-                background_rate: (config.background_rate / u64::from(config.cores)).max(1),
+                background_rate: config.tunables.borrow().background_rate_per_core(config.cores),
                 anti_entropy_interval: config.anti_entropy_interval,
                 repair_order: config.repair_order,
                 hinted_handoff: config.hinted_handoff,
@@ -217,6 +217,7 @@ impl Node {
                 activity: Arc::clone(node.lsm.activity()),
                 maintenance: node.maintenance.commands.clone(),
                 metrics: metrics(id),
+                tunables: config.tunables.clone(),
                 status: StatusPublisher::new(Arc::clone(&node.status), id),
                 max_response_bytes: usize::try_from(memory.max_response_bytes).unwrap_or(usize::MAX),
                 max_peer_request_bytes: usize::try_from(memory.max_response_bytes).unwrap_or(usize::MAX),

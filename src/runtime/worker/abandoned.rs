@@ -12,22 +12,22 @@ impl Worker {
     /// Withdraws the writes of clients that have given up. For a put that waits for its key, a hang-up is enough.
     pub(super) fn withdraw_abandoned_writes(&mut self) {
         let (now, batches) = (self.now.instant, &self.batches);
-        let writes = self.requests.take_withdrawable(|InFlight { origin, started_at, .. }, write| {
+        let writes = self.requests.take_withdrawable(|InFlight { origin, started_at, may_wait, .. }| {
             let connection: &Connection = match origin {
                 Origin::Connection(connection, _) => connection,
                 Origin::Batch(batch, _) => batches[*batch].connection(),
-                Origin::Control(reply) => return reply.is_closed(),
+                Origin::Control(reply, _) => return reply.is_closed(),
                 Origin::Worker(..) => return false,
             };
             let client_status = connection.client_status();
-            client_status.has_given_up(now.since(*started_at)) || (write.may_wait && client_status.has_hung_up())
+            client_status.has_given_up(now.since(*started_at)) || (*may_wait && client_status.has_hung_up())
         });
         self.withdraw(writes);
     }
 
     /// Stops writes that are in flight. Each of them still gets an outcome.
     pub(super) fn withdraw(&mut self, writes: Vec<(RequestId, Withdrawable)>) {
-        for (id, Withdrawable { core, tenant, .. }) in writes {
+        for (id, Withdrawable { core, tenant }) in writes {
             if core == self.parts.id {
                 self.feed_shard(Input::Withdraw(id));
             } else {

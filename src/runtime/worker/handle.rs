@@ -15,7 +15,7 @@ use sloop_wire::types::CoreId;
 use tokio::sync::oneshot::{self, Receiver};
 use tokio::time::{Instant, timeout};
 
-use super::mailbox::{ControlMessage, ControlRequest, Mailbox};
+use super::mailbox::{ControlMessage, ControlRequest, HttpClient, Mailbox};
 use crate::fair::{Limiter, Tenant};
 use crate::metrics::hotspots::Hotspots;
 use crate::net::dial::{DialRequest, Dialed};
@@ -37,7 +37,7 @@ pub struct WorkerHandle {
     cores: ShardMap,
     mailboxes: Arc<[Mailbox<ControlMessage>]>,
     permits: Limiter,
-    tenant: Tenant,
+    client: Option<Arc<HttpClient>>,
 }
 
 impl WorkerHandle {
@@ -49,14 +49,14 @@ impl WorkerHandle {
             cores,
             mailboxes: mailboxes.into(),
             permits: Limiter::new(MAX_CONTROL_REQUESTS),
-            tenant: Tenant::SOLE,
+            client: None,
         }
     }
 
-    /// Returns a clone whose requests are charged to this tenant.
+    /// Returns a clone whose requests are attributed to this client, and charged to its tenant.
     #[must_use]
-    pub fn for_tenant(&self, tenant: Tenant) -> WorkerHandle {
-        WorkerHandle { tenant, ..self.clone() }
+    pub fn for_client(&self, client: HttpClient) -> WorkerHandle {
+        WorkerHandle { client: Some(Arc::new(client)), ..self.clone() }
     }
 
     /// Sends a client request to the worker that serves its partition, and waits for the outcome.
@@ -66,8 +66,10 @@ impl WorkerHandle {
     /// [`ServerError::QuorumNotMet`] if the worker does not respond by the deadline, in which case a write may still
     /// become visible.
     pub async fn request(&self, mut request: Request) -> Outcome {
+        let client = self.client.clone();
+        let tenant = client.as_ref().map_or(Tenant::SOLE, |client| client.access.tenant());
         let arrived = Instant::now();
-        let permit = timeout(request.timeout(), self.permits.acquire(self.tenant, 1)).await;
+        let permit = timeout(request.timeout(), self.permits.acquire(tenant, 1)).await;
         let _permit = permit.map_err(|_elapsed| ServerError::overloaded())?;
         let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
         let remaining_ms = millis(request.timeout()).saturating_sub(millis(arrived.elapsed()));
@@ -81,7 +83,7 @@ impl WorkerHandle {
         let (reply, response) = oneshot::channel();
         self.send_request(
             core,
-            ControlRequest::Request { tenant: self.tenant, request, sent_at: Instant::now().into_std(), reply },
+            ControlRequest::Request { tenant, client, request, sent_at: Instant::now().into_std(), reply },
         )?;
         receive_within(limit, response).await?
     }

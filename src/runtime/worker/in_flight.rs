@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
 use sloop_protocol::ids::RequestId;
 use sloop_wire::frame::CorrelationId;
@@ -10,6 +12,7 @@ use sloop_wire::types::{CoreId, Instant, Key};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::sync::oneshot;
 
+use super::mailbox::HttpClient;
 use crate::fair::Tenant;
 use crate::metrics::worker::{DeadlineClass, OperationKind};
 use crate::net::inbound::Connection;
@@ -24,7 +27,7 @@ pub enum Origin {
     /// Another worker, with that worker's id for the request.
     Worker(CoreId, RequestId),
     /// The control thread, which serves HTTP.
-    Control(oneshot::Sender<Outcome>),
+    Control(oneshot::Sender<Outcome>, Option<Arc<HttpClient>>),
 }
 
 #[derive(Debug)]
@@ -32,7 +35,13 @@ pub struct InFlight {
     pub origin: Origin,
     pub kind: OperationKind,
     pub class: DeadlineClass,
+    /// The key, unless the request is a listing.
+    pub key: Option<Key>,
     pub started_at: Instant,
+    /// How long the request is known to have been queued before it started.
+    pub delay: Duration,
+    /// Whether the client has asked to wait until the key is absent.
+    pub may_wait: bool,
     /// Whether the request's latency counts in this worker's load sample.
     pub is_sampled: bool,
     /// The deadline of the request, if it was forwarded to another worker.
@@ -54,8 +63,6 @@ pub struct Withdrawable {
     /// The worker that serves it.
     pub core: CoreId,
     pub tenant: Tenant,
-    /// Whether it is a put that waits for its key.
-    pub may_wait: bool,
 }
 
 /// All requests in flight on one worker.
@@ -93,17 +100,14 @@ impl InFlightRequests {
     #[inline]
     pub fn mark_withdrawable(&mut self, id: RequestId, request: &Request, core: CoreId, tenant: Tenant) {
         if request.is_write() && request.key().is_some_and(Key::is_linearizable) {
-            self.withdrawable.insert(id, Withdrawable { core, tenant, may_wait: request.may_wait() });
+            self.withdrawable.insert(id, Withdrawable { core, tenant });
         }
     }
 
     /// Unmarks and returns the withdrawable writes that match. They stay in flight.
-    pub fn take_withdrawable(
-        &mut self,
-        predicate: impl Fn(&InFlight, Withdrawable) -> bool,
-    ) -> Vec<(RequestId, Withdrawable)> {
+    pub fn take_withdrawable(&mut self, predicate: impl Fn(&InFlight) -> bool) -> Vec<(RequestId, Withdrawable)> {
         let request = |id: &RequestId| &self.all[KeyData::from_ffi(id.0).into()];
-        self.withdrawable.extract_if(.., |id, write| predicate(request(id), *write)).collect()
+        self.withdrawable.extract_if(.., |id, _| predicate(request(id))).collect()
     }
 
     /// Returns the charge of a request in flight.
@@ -131,8 +135,6 @@ impl InFlightRequests {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use sloop_wire::message::Request;
     use sloop_wire::types::Key;
 
@@ -143,7 +145,10 @@ mod tests {
             origin: Origin::Batch(DefaultKey::default(), 0),
             kind: OperationKind::of(&Request::Siblings(Key::new("a").unwrap())),
             class: DeadlineClass::of(Duration::ZERO),
+            key: None,
             started_at: Instant(0),
+            delay: Duration::ZERO,
+            may_wait: false,
             is_sampled: false,
             forward_deadline: forward_deadline.map(Instant),
             charge: None,

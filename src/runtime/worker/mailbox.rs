@@ -1,5 +1,6 @@
 //! Messages from other threads to a worker, and notices from a worker to the control thread.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use sloop_protocol::ids::{RequestId, TicketId};
@@ -16,6 +17,7 @@ use crate::disk::io_thread::IoCompletion;
 use crate::disk::rebuilder::PartitionCommand;
 use crate::fair::Tenant;
 use crate::metrics::hotspots::Hotspots;
+use crate::net::auth::Access;
 use crate::net::dial::Dialed;
 use crate::net::inbound::Accepted;
 use crate::net::link::LinkId;
@@ -93,11 +95,24 @@ pub enum Notice {
     CleanedUp { core: CoreId, layout_id: LayoutId },
 }
 
+/// The sender of an HTTP request.
+#[derive(Debug)]
+pub struct HttpClient {
+    pub address: SocketAddr,
+    pub access: Arc<Access>,
+}
+
 /// A request from the control thread. If `reply` or `done` is dropped without a result, the worker has exited.
 #[derive(Debug)]
 pub enum ControlRequest {
     /// A client request for this worker's shard. Its timeout starts now, unless it has waited through a stall.
-    Request { tenant: Tenant, request: Request, sent_at: std::time::Instant, reply: oneshot::Sender<Outcome> },
+    Request {
+        tenant: Tenant,
+        client: Option<Arc<HttpClient>>,
+        request: Request,
+        sent_at: std::time::Instant,
+        reply: oneshot::Sender<Outcome>,
+    },
     /// Flush all durable writes to the LSM tree, from which Merkle snapshots are built.
     Checkpoint { done: oneshot::Sender<Result<(), ServerError>> },
     /// List the partitions that differ from another replica.

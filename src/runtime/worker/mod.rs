@@ -21,13 +21,14 @@ use sloop_wire::message::{NodeInfo, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{CoreId, Instant, Key, Now};
 use slotmap::{DefaultKey, SlotMap};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use self::admission::Admission;
 use self::event_log::EventLog;
 use self::in_flight::{InFlightRequests, Origin};
 use self::mailbox::{ControlRequest, Mailbox, Notice, WorkerMessage};
 use self::peer_requests::InboundPeers;
+use self::request_log::RequestLog;
 use crate::clock::Clock;
 use crate::disk::io_thread::IoJob;
 use crate::disk::maintenance::MaintenanceCommand;
@@ -45,6 +46,7 @@ use crate::net::outbound::LinkPool;
 use crate::signal::Signal;
 use crate::storage::data_dir::ShutdownState;
 use crate::storage::lsm::{Activity, DiskSpace};
+use crate::tunables::Tunables;
 
 /// The phases of a graceful shutdown. All workers exit together, so that one that has finished draining is still there
 /// to reject the requests that others forward to it.
@@ -76,6 +78,7 @@ pub struct WorkerParts {
     pub activity: Arc<Activity>,
     pub maintenance: flume::Sender<MaintenanceCommand>,
     pub metrics: WorkerMetrics,
+    pub tunables: watch::Receiver<Tunables>,
     /// Where the worker publishes its key counts and repair progress.
     pub status: StatusPublisher,
     /// Maximum bytes of responses buffered for slow clients.
@@ -114,6 +117,7 @@ pub struct Worker {
     response_memory: FairShare,
     hot_keys: HotKeys,
     event_log: EventLog,
+    request_log: RequestLog,
     /// Whether this iteration has appended to the WAL.
     has_appended: bool,
     phase: Phase,
@@ -146,6 +150,7 @@ impl Worker {
             dirty_connections: Vec::new(),
             hot_keys: HotKeys::new(entropy::random_u64()),
             event_log: EventLog::default(),
+            request_log: RequestLog::default(),
             has_appended: false,
             phase: Phase::Serving,
             idle_at: Instant::default(),
@@ -153,7 +158,14 @@ impl Worker {
             intercepted_inputs: None,
         };
         worker.update_disk_state();
+        worker.apply_tunables();
         worker
+    }
+
+    fn apply_tunables(&mut self) {
+        let tunables = *self.parts.tunables.borrow_and_update();
+        self.parts.driver.shard.set_background_rate(tunables.background_rate_per_core(self.parts.cores.count));
+        self.request_log.threshold = tunables.slow_request_threshold;
     }
 
     /// Refreshes the cached time.
@@ -180,13 +192,13 @@ impl Worker {
 
     pub fn on_control_request(&mut self, request: ControlRequest) {
         match request {
-            ControlRequest::Request { tenant, mut request, sent_at, reply } => {
+            ControlRequest::Request { tenant, client, mut request, sent_at, reply } => {
                 let waited = sent_at.elapsed();
                 if waited < MIN_STALL {
                     request.add_age(waited);
-                    self.route_request(Origin::Control(reply), tenant, request, Duration::ZERO);
+                    self.route_request(Origin::Control(reply, client), tenant, request, Duration::ZERO);
                 } else if !reply.is_closed() {
-                    self.route_request(Origin::Control(reply), tenant, request, waited);
+                    self.route_request(Origin::Control(reply, client), tenant, request, waited);
                 }
             }
             ControlRequest::Checkpoint { done } => {
@@ -226,14 +238,14 @@ impl Worker {
                 let (origin, now) = (Origin::Worker(from, id), self.now.instant);
                 // Only the sender can tell whether the client has given up during a stall. If not, it tries again.
                 if request.is_write() && now.since(sent_at) >= MIN_STALL && now < deadline {
-                    self.fail_request(origin, &request, ServerError::overloaded());
+                    self.fail_request(origin, &request, Duration::ZERO, ServerError::overloaded());
                 } else {
-                    self.start_request(origin, tenant, request, deadline);
+                    self.start_request(origin, tenant, request, Duration::ZERO, deadline);
                 }
             }
             WorkerMessage::Withdraw { from, id, .. } => {
                 let writes = self.requests.take_withdrawable(
-                    |request, _| matches!(request.origin, Origin::Worker(core, other) if (core, other) == (from, id)),
+                    |request| matches!(request.origin, Origin::Worker(core, other) if (core, other) == (from, id)),
                 );
                 self.withdraw(writes);
             }
@@ -260,6 +272,9 @@ impl Worker {
 
     /// Does the periodic work: request timeouts, reconnects, flushes of old memtables, and metrics.
     pub fn on_tick(&mut self) {
+        if self.parts.tunables.has_changed().unwrap_or(false) {
+            self.apply_tunables();
+        }
         self.withdraw_abandoned_writes();
         self.update_disk_state();
         self.parts.driver.on_tick();
@@ -422,6 +437,7 @@ pub mod handle;
 mod abandoned;
 mod admission;
 mod event_log;
+mod request_log;
 mod requests;
 mod disk;
 mod peers;

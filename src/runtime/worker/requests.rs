@@ -126,7 +126,7 @@ impl Worker {
     #[inline(always)]
     fn route_received(&mut self, origin: Origin, connection: &Connection, mut request: Request, delay: Duration) {
         if let Err(error) = connection.check_abandoned(&request) {
-            return self.fail_request(origin, &request, error);
+            return self.fail_request(origin, &request, delay, error);
         }
         // A Redis client cannot choose a deadline, and any command may have to send a large value over a slow link.
         // Without a majority, it still fails after the default timeout.
@@ -140,8 +140,8 @@ impl Worker {
     }
 
     /// Fails a request that has not started, and counts it in the metrics.
-    pub(super) fn fail_request(&mut self, origin: Origin, request: &Request, error: ServerError) {
-        let id = self.track(origin, request, None);
+    pub(super) fn fail_request(&mut self, origin: Origin, request: &Request, delay: Duration, error: ServerError) {
+        let id = self.track(origin, request, delay, None);
         self.on_outcome(id, Err(error));
     }
 
@@ -153,13 +153,13 @@ impl Worker {
         }
         let deadline = match request_deadline(self.now.instant, &request, delay) {
             Ok(deadline) => deadline,
-            Err(error) => return self.fail_request(origin, &request, error),
+            Err(error) => return self.fail_request(origin, &request, delay, error),
         };
         let core = self.parts.cores.core_of(request.partition(self.parts.ring));
         if core == self.parts.id {
-            return self.start_request(origin, tenant, request, deadline);
+            return self.start_request(origin, tenant, request, delay, deadline);
         }
-        let id = self.track(origin, &request, Some(deadline + RESPONSE_GRACE));
+        let id = self.track(origin, &request, delay, Some(deadline + RESPONSE_GRACE));
         if !self.try_charge(id, tenant, &request) {
             return self.on_outcome(id, Err(ServerError::overloaded()));
         }
@@ -172,8 +172,15 @@ impl Worker {
     }
 
     #[inline(always)]
-    pub(super) fn start_request(&mut self, origin: Origin, tenant: Tenant, request: Request, deadline: Instant) {
-        let id = self.track(origin, &request, None);
+    pub(super) fn start_request(
+        &mut self,
+        origin: Origin,
+        tenant: Tenant,
+        request: Request,
+        delay: Duration,
+        deadline: Instant,
+    ) {
+        let id = self.track(origin, &request, delay, None);
         if self.phase != Phase::Serving {
             return self.on_outcome(id, Err(ServerError::ShuttingDown));
         }
@@ -193,13 +200,22 @@ impl Worker {
     }
 
     #[inline(always)]
-    fn track(&mut self, origin: Origin, request: &Request, forward_deadline: Option<Instant>) -> RequestId {
+    fn track(
+        &mut self,
+        origin: Origin,
+        request: &Request,
+        delay: Duration,
+        forward_deadline: Option<Instant>,
+    ) -> RequestId {
         let (kind, class) = (OperationKind::of(request), DeadlineClass::of(request.timeout()));
         self.requests.insert(InFlight {
             origin,
             kind,
             class,
+            key: request.key().cloned(),
             started_at: self.now.instant,
+            delay,
+            may_wait: request.may_wait(),
             // A forwarded request is sampled by the worker that serves it.
             is_sampled: forward_deadline.is_none() && is_load_sampled(request),
             forward_deadline,
@@ -209,7 +225,9 @@ impl Worker {
 
     /// Completes a request, whether it ran on this worker or was forwarded to another.
     pub(super) fn on_outcome(&mut self, id: RequestId, outcome: Outcome) {
-        let InFlight { origin, kind, class, started_at, is_sampled, charge, .. } = self.requests.remove(id);
+        let request = self.requests.remove(id);
+        self.attribute(&request, &outcome);
+        let InFlight { origin, kind, class, started_at, is_sampled, charge, .. } = request;
         if let Some(charge) = charge {
             self.release(charge);
         }
@@ -227,7 +245,7 @@ impl Worker {
                 // If that worker has exited, the node is shutting down and nobody is waiting.
                 let _ = self.parts.inboxes[from.index()].send(WorkerMessage::Response { id, outcome });
             }
-            Origin::Control(reply) => {
+            Origin::Control(reply, _) => {
                 // The HTTP client may have disconnected.
                 let _ = reply.send(outcome);
             }

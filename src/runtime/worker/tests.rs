@@ -15,7 +15,7 @@ impl TestWorker {
         let (reply, response) = oneshot::channel();
         #[expect(clippy::disallowed_methods, reason = "the control thread has its own clock")]
         let sent_at = std::time::Instant::now();
-        self.worker.on_control_request(ControlRequest::Request { tenant, request, sent_at, reply });
+        self.worker.on_control_request(ControlRequest::Request { tenant, client: None, request, sent_at, reply });
         response
     }
 

@@ -14,6 +14,7 @@ mod cluster_cli;
 mod command;
 mod destructive;
 mod dev;
+mod diagnostics;
 mod environment;
 mod expiry;
 mod harness;

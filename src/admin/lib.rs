@@ -9,6 +9,7 @@ pub mod client;
 pub mod cluster;
 pub mod format;
 pub mod health;
+pub mod connections;
 pub mod hotspots;
 pub mod metrics;
 pub mod quorum;

@@ -124,6 +124,9 @@ fn spawn_worker(core: u16, connections: flume::Sender<Accepted>) -> flume::Sende
                     let _ = reply.send(Hotspots::default());
                 }
                 ControlMessage::Request(ControlRequest::View(_)) => {}
+                ControlMessage::ListClients(reply) => {
+                    let _ = reply.send(vec![]);
+                }
                 ControlMessage::Dialed { .. } => {}
                 ControlMessage::Connection(connection) => {
                     let _ = connections.send(connection);

@@ -7,6 +7,7 @@ mod transfers;
 mod repairs;
 mod scrub;
 mod hotspots;
+mod connections;
 
 use argh::FromArgs;
 use serde_json::json;
@@ -44,6 +45,7 @@ enum Subcommand {
     Repairs(repairs::Show),
     Scrub(scrub::Scrub),
     Hotspots(hotspots::Show),
+    Connections(connections::Show),
 }
 
 impl Command {
@@ -79,6 +81,9 @@ impl Command {
                 }
                 Subcommand::Scrub(scrub) => scrub.run(api).await,
                 Subcommand::Hotspots(hotspots::Show { json }) => api.show(hotspots::PATH, json, hotspots::render).await,
+                Subcommand::Connections(connections::Show { json }) => {
+                    api.show("/admin/node/connections", json, connections::render).await
+                }
             }
         })
     }

@@ -24,6 +24,7 @@ mod transfers;
 mod repairs;
 mod scrub;
 mod hotspots;
+mod connections;
 #[cfg(test)]
 mod openapi;
 mod response;
@@ -223,6 +224,7 @@ fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
         ("/admin/experiments/{job}", Policy::Cluster, post(experiments::start_job)),
         ("/admin/node/repairs", Policy::Cluster, get(repairs::local)),
         ("/admin/repairs", Policy::Cluster, get(repairs::cluster)),
+        ("/admin/node/connections", Policy::Cluster, get(connections::list)),
         ("/admin/node/hotspots", Policy::Cluster, get(hotspots::local)),
         ("/admin/hotspots", Policy::Cluster, get(hotspots::cluster)),
         ("/admin/node/scrub", Policy::ClusterOrNode, get(scrub::local).post(scrub::start_local)),

@@ -9,6 +9,7 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 use sloop_admin::cluster::{ClusterStatus, KeyLocation};
+use sloop_admin::connections::NodeConnections;
 use sloop_admin::hotspots::{ClusterHotspots, NodeHotspots};
 use sloop_admin::repairs::{ClusterRepairs, NodeRepairs};
 use sloop_admin::scrub::{ClusterScrubs, NodeScrub};
@@ -308,6 +309,9 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/repairs", "repairs", "Show which replicas are out of sync, and their repair state.")
             .response(200, "each node's repair status", &json_of::<ClusterRepairs>(responses))
+            .errors(&[MALFORMED, UNAVAILABLE]),
+        cluster("/admin/node/connections", "nodeConnections", "List this node's binary protocol and Redis clients.")
+            .response(200, "one entry per connection", &json_of::<NodeConnections>(responses))
             .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/node/hotspots", "nodeHotspots", "Show this node's hottest keys and largest partition.")
             .response(200, "keys that the token may not see are null", &json_of::<NodeHotspots>(responses))

@@ -621,7 +621,7 @@ impl Connection {
     }
 }
 
-mod client;
+pub mod client;
 mod peer;
 mod redis;
 #[cfg(test)]

@@ -249,6 +249,11 @@ impl<B: Backend> EventLoop<B> {
             match message {
                 ControlMessage::Request(request) => worker.on_control_request(request),
                 ControlMessage::Connection(accepted) => register_connection(worker, connections, accepted),
+                ControlMessage::ListClients(reply) => {
+                    let clients = connections.iter().filter_map(|connection| connection.client_info(worker.instant()));
+                    // The requester may have timed out.
+                    let _ = reply.send(clients.collect());
+                }
                 ControlMessage::Dialed { to, attempt, dialed } => connections.on_dialed(worker, to, attempt, dialed),
             }
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use sloop_protocol::repair::OutOfSync;
 use sloop_protocol::ring::View;
+use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::CoreId;
@@ -20,6 +21,7 @@ use crate::fair::{Limiter, Tenant};
 use crate::metrics::hotspots::Hotspots;
 use crate::net::dial::{DialRequest, Dialed};
 use crate::net::inbound::Accepted;
+use crate::net::inbound::client::ClientInfo;
 
 /// Maximum number of requests in flight. There is only one control thread, so a higher limit gains nothing.
 pub const MAX_CONTROL_REQUESTS: usize = 1_024;
@@ -117,6 +119,17 @@ impl WorkerHandle {
         Ok(total)
     }
 
+    /// Lists the binary protocol and Redis clients. Fails if a mailbox is full or a worker times out.
+    pub async fn clients(&self) -> Result<Vec<ClientInfo>, ServerError> {
+        let mut clients = Vec::new();
+        for mailbox in self.mailboxes.iter() {
+            let (reply, response) = oneshot::channel();
+            mailbox.send(ControlMessage::ListClients(reply))?;
+            clients.extend(receive_within(DEFAULT_TIMEOUT, response).await?);
+        }
+        Ok(clients)
+    }
+
     /// Sends a new cluster view to every worker. Fails if a mailbox is full, in which case the caller should retry.
     pub fn publish_view(&self, view: &Arc<View>) -> Result<(), ServerError> {
         for core in (0..self.cores.count).map(CoreId) {
@@ -170,7 +183,6 @@ async fn receive_within<T>(limit: Duration, response: Receiver<T>) -> Result<T, 
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::limits::DEFAULT_TIMEOUT;
     use sloop_wire::message::{Get, RequestOptions};
     use sloop_wire::types::Key;
 

@@ -20,6 +20,7 @@ use crate::metrics::hotspots::Hotspots;
 use crate::net::auth::Access;
 use crate::net::dial::Dialed;
 use crate::net::inbound::Accepted;
+use crate::net::inbound::client::ClientInfo;
 use crate::net::link::LinkId;
 use crate::net::notifier::Notifier;
 
@@ -78,6 +79,8 @@ pub enum ControlMessage {
     Request(ControlRequest),
     /// An inbound connection that has completed its handshake.
     Connection(Accepted),
+    /// A request to describe the connections of all clients.
+    ListClients(oneshot::Sender<Vec<ClientInfo>>),
     /// The result of a [`DialRequest`](crate::net::dial::DialRequest). `dialed` has a connection for each lane, or
     /// is `None` if the attempt failed.
     Dialed { to: LinkId, attempt: u64, dialed: Option<[Dialed; 2]> },

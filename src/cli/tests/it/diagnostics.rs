@@ -45,6 +45,8 @@ fn slow_requests_name_their_client_after_a_reload() {
     let from = redis.local_addr().unwrap();
     node.wait_for_log(&format!(r#"key="=db0/k" protocol="redis" token="default" from={from} latency_ms="#));
     assert!(metrics().contains("sloop_token_requests_total{token=\"default\"} "));
+    let connections = node.run(&["cluster", "connections", "--token", "secret"]).ok();
+    assert!(connections.contains(&format!("{from}  redis     default  0")), "{connections}");
     let log = node.kill().stderr;
     assert!(!log.contains("unlogged") && !log.contains("Restart the node"), "{log}");
 }

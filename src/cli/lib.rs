@@ -66,6 +66,7 @@ enum Command {
     Lock(WithGlobalArgs<ClientArgs, data::Lock>),
     Siblings(WithGlobalArgs<ClientArgs, data::Siblings>),
     Keys(WithGlobalArgs<ClientArgs, data::Keys>),
+    Sizes(WithGlobalArgs<ClientArgs, data::Sizes>),
     Dump(WithGlobalArgs<ClientArgs, data::Dump>),
     Load(WithGlobalArgs<ClientArgs, data::Load>),
     Backup(data::Backup),
@@ -96,6 +97,7 @@ impl Command {
                 data::run(options, |client| command.execute(client))
             }
             Command::Keys(WithGlobalArgs { options, command }) => command.run(options),
+            Command::Sizes(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
             Command::Dump(WithGlobalArgs { options, command }) => command.run(options),
             Command::Load(WithGlobalArgs { options, command }) => command.run(options),
             Command::Backup(backup) => backup.run(),

@@ -80,7 +80,7 @@ impl Logger {
             LogFormat::Json => format.json().flatten_event(true).boxed(),
         };
         tracing_subscriber::registry().with(filter).with(format).init();
-        for warning in &config.warnings {
+        for warning in config.warnings() {
             tracing::warn!("{warning}");
         }
         Ok(Logger { lines, level })

@@ -206,6 +206,10 @@ impl Reloader {
         self.tunables.send_replace(tunables(config));
         self.tls.send_replace(config.tls.clone());
         publish_certificate_expiry(&self.metrics, &config.tls);
+        let known = self.current.warnings();
+        for warning in config.warnings().iter().filter(|warning| !known.contains(warning)) {
+            tracing::warn!("{warning}");
+        }
         let changed =
             config.effective_settings().zip(self.initial.effective_settings()).filter(|(now, then)| now.1 != then.1);
         let waiting: Vec<&str> =

@@ -73,8 +73,8 @@ pub(crate) struct Config {
     pub(crate) test_options: TestOptions,
     /// The origin of each setting that was set explicitly.
     pub(crate) origins: BTreeMap<&'static str, Origin>,
-    /// Likely misconfigurations, to be logged.
-    pub(crate) warnings: Vec<String>,
+    /// Warnings about environment variables that are not settings.
+    pub(crate) environment_warnings: Vec<String>,
 }
 
 /// Hidden options of `sloop serve`, for experiments and tests.

@@ -14,6 +14,7 @@ mod host;
 mod settings;
 mod layers;
 mod resolve;
+mod warnings;
 mod flags;
 #[cfg(test)]
 mod tests;
@@ -79,7 +80,7 @@ impl Command {
 fn render_check(config: &Config) -> CommandOutput {
     let mut output = CommandOutput::default();
     let tls_warning = config.tls.server.as_ref().and_then(|server| server.warning());
-    for warning in config.warnings.iter().chain(&tls_warning) {
+    for warning in config.warnings().iter().chain(&tls_warning) {
         output.line(&format!("warning: {warning}"));
     }
     output.line("the configuration is valid");

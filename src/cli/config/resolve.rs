@@ -41,7 +41,7 @@ const WATCHED_SETTINGS: [&str; 7] =
     ["token_file", "acl_file", "cluster_secret_file", "accepted_secret_file", "tls_cert", "tls_key", "tls_ca"];
 
 /// Minimum length of the cluster secret of a node that other machines can reach.
-const MIN_SECRET_CHARS: usize = 16;
+pub(super) const MIN_SECRET_CHARS: usize = 16;
 
 /// Minimum number of distinct characters in that cluster secret. This rules out padding, but not every guessable
 /// secret.
@@ -64,7 +64,7 @@ impl Config {
             WATCHED_SETTINGS.iter().filter_map(|name| Some(PathBuf::from(&layers.get(name)?.text))),
         );
         let tls_files = tls_files(layers)?;
-        let mut config = Config {
+        let config = Config {
             name: layers.parse("name", name)?.unwrap_or_else(|| host.default_node_name()),
             data_dir: layers.parse("data_dir", parse_path)?.unwrap_or_else(|| "./sloop-data".into()),
             listen: layers.parse("listen", listen_address)?.unwrap_or(([127, 0, 0, 1], 7600).into()),
@@ -117,20 +117,13 @@ impl Config {
                 .unwrap_or(Tunables::default().slow_request_threshold),
             test_options: TestOptions::default(),
             origins: layers.settings.iter().map(|(setting, given)| (*setting, given.origin.clone())).collect(),
-            warnings: layers.warnings.clone(),
+            environment_warnings: layers.warnings.clone(),
         };
         config.check_join_or_bootstrap(layers)?;
         config.check_memory(layers, host)?;
         config.check_ports(layers)?;
         config.check_authentication(&config)?;
         config.check_advertised_address(layers)?;
-        let has_no_secret = config.token.is_none() && config.cluster_secret.is_none();
-        if has_no_secret && !config.acl.is_empty() {
-            let warning = "without cluster_secret_file, anyone who can reach this node can join the cluster and read \
-                           all data, regardless of acl_file. Nodes also do not share their statistics, so `sloop \
-                           cluster status` shows dashes";
-            config.warnings.push(warning.to_owned());
-        }
         Ok(config)
     }
 
@@ -195,12 +188,26 @@ impl Config {
         Err(layers.invalid(setting, &reason))
     }
 
+    /// Returns the setting and the address of the first port that other machines can reach.
+    pub(super) fn exposed_listener(&self) -> Option<(&'static str, SocketAddr)> {
+        let Config { listen, http, redis, .. } = *self;
+        let mut listeners = [("listen", listen), ("http", http)].into_iter().chain(redis.map(|redis| ("redis", redis)));
+        listeners.find(|(_, address)| !address.ip().is_loopback())
+    }
+
+    pub(super) fn secrets(&self) -> [(&'static str, Option<&Token>); 3] {
+        [
+            ("token", self.token.as_ref()),
+            ("cluster_secret", self.cluster_secret.as_ref()),
+            ("accepted_secret", self.accepted_secret.as_ref()),
+        ]
+    }
+
     /// Requires an access token and a cluster secret if other machines can reach the addresses in `bound`. That is a
     /// parameter because a running node keeps its addresses when it reloads its configuration.
     pub(crate) fn check_authentication(&self, bound: &Config) -> Result<(), CliError> {
-        let Config { listen, http, redis, .. } = *bound;
-        let mut listeners = [("listen", listen), ("http", http)].into_iter().chain(redis.map(|redis| ("redis", redis)));
-        let exposed = listeners.find(|(_, address)| !address.ip().is_loopback());
+        let listen = bound.listen;
+        let exposed = bound.exposed_listener();
         self.check_secrets(exposed.is_some()).map_err(CliError::usage)?;
         let ((setting, address), missing, files) = match exposed {
             _ if self.insecure => return Ok(()),
@@ -222,12 +229,7 @@ impl Config {
     /// an exposed node is hard to guess, because one recorded handshake or gossip packet lets an attacker test guesses
     /// offline.
     fn check_secrets(&self, is_exposed: bool) -> Result<(), String> {
-        let secrets = [
-            ("token", &self.token),
-            ("cluster_secret", &self.cluster_secret),
-            ("accepted_secret", &self.accepted_secret),
-        ];
-        for (setting, secret) in secrets {
+        for (setting, secret) in self.secrets() {
             let Some(secret) = secret else { continue };
             let text = secret.reveal();
             let hash = TokenHash::of(text.as_bytes());
@@ -248,8 +250,7 @@ impl Config {
                     "{setting} is the same as token, so clients could pose as nodes: use another one. {GENERATE_HINT}"
                 ));
             }
-            let distinct = text.bytes().collect::<BTreeSet<u8>>().len();
-            if is_exposed && !self.insecure && (text.len() < MIN_SECRET_CHARS || distinct < MIN_SECRET_DISTINCT_CHARS) {
+            if is_exposed && !self.insecure && is_guessable(text) {
                 return Err(format!(
                     "{setting} is too short or too simple for a node that other machines can reach, because it could \
                      be guessed offline: use at least {MIN_SECRET_CHARS} random characters. {GENERATE_HINT}"
@@ -258,6 +259,10 @@ impl Config {
         }
         Ok(())
     }
+}
+
+pub(super) fn is_guessable(secret: &str) -> bool {
+    secret.len() < MIN_SECRET_CHARS || BTreeSet::from_iter(secret.bytes()).len() < MIN_SECRET_DISTINCT_CHARS
 }
 
 /// Returns the host names of this machine.

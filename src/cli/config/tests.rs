@@ -119,7 +119,7 @@ fn variables_of_a_kubernetes_service_are_ignored() {
     let warnings = |variables: &[(&str, &str)]| {
         let mut layers = Layers::default();
         layers.add_environment(variables.iter().map(|(name, text)| (format!("SLOOP_{name}"), (*text).to_owned())));
-        Config::resolve(&layers, &host()).unwrap().warnings
+        Config::resolve(&layers, &host()).unwrap().warnings()
     };
     let service = [
         ("SERVICE_HOST", "10.0.0.11"),
@@ -443,5 +443,36 @@ proptest! {
             let again = from_file(&file).expect("what is shown can be used as a file");
             prop_assert_eq!(printed(&again), printed(&config), "{}", file);
         }
+    }
+}
+
+#[test]
+fn weak_settings_cause_warnings() {
+    let warnings = |flags: &str| {
+        let serve = Serve::from_args(&["serve"], &Vec::from_iter(flags.split(' '))).unwrap();
+        Config { environment_warnings: vec![], ..serve.config().unwrap() }.warnings().join("\n")
+    };
+    for flags in ["--token a", "--replicas 1", "--read-quorum local --write-quorum local", "--experiments"] {
+        assert_eq!(warnings(flags), "", "{flags}");
+    }
+    for (flags, expected) in [
+        ("--http 0.0.0.0:1 --token a", "token is easy to guess"),
+        ("--redis 0.0.0.0:1 --token aaaaaaaaaaaaaaaaaaaa", "token is easy to guess"),
+        ("--http 0.0.0.0:1 --token a", "in the command line"),
+        ("--http 0.0.0.0:1 --token a", "not encrypted"),
+        ("--http 0.0.0.0:1 --token a --experiments", "load tests"),
+        ("--http 0.0.0.0:1 --insecure", "anyone may read"),
+        ("--listen 10.0.0.1:1 --insecure --token a", "pose as nodes"),
+        ("--listen 10.0.0.1:1 --insecure --cluster-secret a", "cluster_secret is easy to guess"),
+        ("--cluster-secret a --accepted-secret b", "once the rotation"),
+        ("--replicas 1 --join a:1", "loses keys"),
+        ("--write-quorum 1 --read-quorum 3", "lose acknowledged writes"),
+        ("--read-quorum 1", "miss acknowledged writes"),
+        ("--scrub-interval never", "corruption"),
+        ("--no-hints", "--no-hints"),
+        ("--fifo-repairs", "--fifo-repairs"),
+        ("--disk-delay file", "--disk-delay"),
+    ] {
+        assert!(warnings(flags).contains(expected), "{flags}: {}", warnings(flags));
     }
 }

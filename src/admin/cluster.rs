@@ -210,6 +210,8 @@ pub struct MemberStats {
     pub disk_bytes: Option<u64>,
     /// Free space on the data disk beyond the reserve, in bytes. At 0, the node rejects puts.
     pub writable_bytes: Option<u64>,
+    /// The part of that space that the transfers of a layout change may use. At 0, they pause.
+    pub transferable_bytes: Option<u64>,
     /// Size of the write-ahead log records that have not been flushed to the LSM tree, in bytes.
     pub wal_bytes: Option<u64>,
     /// Number of hints awaiting delivery.

@@ -162,6 +162,9 @@ pub struct TransferProgress {
     pub progress: ChangeProgress,
     /// Whether the current step is waiting for this member.
     pub is_waited_for: bool,
+    /// Whether the member's transfers are paused, because its disk is nearly full.
+    #[serde(default)]
+    pub lacks_space: bool,
     /// Number of transfers: one per gained partition and old replica.
     pub transfers: Option<u64>,
     /// Number of unfinished transfers.

@@ -92,6 +92,8 @@ pub struct LoadSample {
     pub is_out_of_space: bool,
     /// Whether the store rejects puts for lack of space, which it also does after a flush has hit a full disk.
     pub is_disk_full: bool,
+    /// Whether the disk is so nearly full that transfers must leave the rest to puts.
+    pub pauses_transfers: bool,
 }
 
 /// The result of looking up a key in memory.

@@ -95,6 +95,8 @@ pub(crate) struct Throttle {
     pub(crate) is_out_of_space: bool,
     /// Whether the store rejects puts for lack of space.
     pub(crate) is_disk_full: bool,
+    /// Whether transfers must leave the remaining disk space to puts.
+    pub(crate) pauses_transfers: bool,
     adjusted_at: Instant,
 }
 
@@ -113,6 +115,7 @@ impl Throttle {
             is_store_full: false,
             is_out_of_space: false,
             is_disk_full: false,
+            pauses_transfers: false,
             adjusted_at: now,
         }
     }
@@ -197,6 +200,7 @@ impl Throttle {
         self.is_store_full = sample.is_store_full;
         self.is_out_of_space = sample.is_out_of_space;
         self.is_disk_full = sample.is_disk_full;
+        self.pauses_transfers = sample.pauses_transfers;
         self.sample.replies += sample.replies;
         self.sample.slow += sample.slow;
         self.sample.is_disk_behind |= sample.is_disk_behind;

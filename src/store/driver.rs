@@ -134,6 +134,11 @@ impl ShardDriver {
         self.inputs.pop_front()
     }
 
+    /// Sets whether the remaining disk space is kept for puts. The shard learns of it with the next tick.
+    pub fn pause_transfers(&mut self, is_paused: bool) {
+        self.sample.pauses_transfers = is_paused;
+    }
+
     /// Queues the load sample for the period since the last tick, followed by a new tick.
     pub fn on_tick(&mut self) {
         let sample = LoadSample {
@@ -143,6 +148,7 @@ impl ShardDriver {
             is_disk_full: self.engine.admit() == Err(AdmissionError::DiskFull),
             ..std::mem::take(&mut self.sample)
         };
+        self.pause_transfers(sample.pauses_transfers);
         self.queue(Input::LoadSample(sample));
         self.queue(Input::Tick);
     }

@@ -24,6 +24,13 @@ pub(super) fn render(transfers: &TransferStatus) -> CommandOutput {
     output.line(&summary(status));
     let columns = ["NODE", "UP", "DONE", "LEFT", "OF", "COPIED", "PER SECOND", "TIME LEFT"];
     table(&mut output, &columns, status.nodes.iter().map(row));
+    for node in status.nodes.iter().filter(|node| node.lacks_space) {
+        output.line(&format!(
+            "{} has paused its transfers, because its disk is nearly full: free some space, or run `sloop cluster \
+             cancel`.",
+            node.name
+        ));
+    }
     output
 }
 

@@ -78,6 +78,7 @@ fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
         bytes: Some(status.bytes),
         disk_bytes: Some(status.disk_bytes),
         writable_bytes: Some(status.writable_bytes),
+        transferable_bytes: Some(status.transferable_bytes),
         wal_bytes: Some(status.wal_bytes),
         hints: Some(status.hints),
         unowned_partitions: Some(status.unowned_partitions),

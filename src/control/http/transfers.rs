@@ -56,6 +56,7 @@ fn change_status(
             liveness: view.member(record.node).map_or(Liveness::Down, |member| member.liveness).into(),
             progress: completed.into(),
             is_waited_for: completed < required,
+            lacks_space: stats.transferable_bytes == Some(0) && stats.transfers_left.is_some_and(|left| left > 0),
             transfers: stats.transfers,
             left: stats.transfers_left,
             bytes: stats.transfers_bytes,

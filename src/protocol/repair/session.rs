@@ -345,8 +345,12 @@ impl Session {
         let now = state.now.instant;
         let work = self.work(state);
         let is_peer_paused = state.peer_core(self.peer_replica()).is_some_and(|peer| pacing.is_paused(peer, work, now));
-        self.exchange.is_paused =
-            is_peer_paused || !state.is_durable(self.last_batch) || !state.throttle.allows_more_data(now, work);
+        let lacks_space =
+            state.throttle.pauses_transfers && self.kind == SessionKind::Transfer && self.is_filling(state);
+        self.exchange.is_paused = is_peer_paused
+            || lacks_space
+            || !state.is_durable(self.last_batch)
+            || !state.throttle.allows_more_data(now, work);
         if self.exchange.is_paused {
             return;
         }

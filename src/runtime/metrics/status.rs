@@ -28,6 +28,8 @@ pub struct NodeStatus {
     pub disk_bytes: u64,
     /// Free disk space that puts may use.
     pub writable_bytes: u64,
+    /// Free disk space that transfers may use.
+    pub transferable_bytes: u64,
     /// Size of the WAL records that have not been flushed to the LSM tree.
     pub wal_bytes: u64,
     /// Number of hints awaiting delivery.
@@ -102,6 +104,7 @@ impl NodeStatus {
             bytes: self.bytes + other.bytes,
             disk_bytes: self.disk_bytes + other.disk_bytes,
             writable_bytes: self.writable_bytes + other.writable_bytes,
+            transferable_bytes: self.transferable_bytes + other.transferable_bytes,
             wal_bytes: self.wal_bytes + other.wal_bytes,
             hints: self.hints + other.hints,
             unowned_partitions: self.unowned_partitions + other.unowned_partitions,

@@ -256,7 +256,12 @@ impl Node {
     /// Returns a function that reads the node's status. It never blocks, even if the disk hangs.
     pub fn status_reader(&self) -> impl Fn() -> NodeStatus + Send + Sync + use<> {
         let (space, status) = (self.lsm.space(), Arc::clone(&self.status));
-        move || NodeStatus { disk_bytes: space.store_bytes(), writable_bytes: space.headroom(), ..status.sum() }
+        move || NodeStatus {
+            disk_bytes: space.store_bytes(),
+            writable_bytes: space.headroom(),
+            transferable_bytes: space.transfer_headroom(),
+            ..status.sum()
+        }
     }
 
     /// Returns a function that reads the statistics of the LSM trees. It may block.

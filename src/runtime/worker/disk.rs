@@ -75,6 +75,7 @@ impl Worker {
     pub(super) fn update_disk_state(&mut self) {
         let WorkerParts { driver, space, activity, cores, .. } = &mut self.parts;
         driver.engine.set_headroom(space.headroom().div_ceil(cores.count.into()));
+        driver.pause_transfers(space.transfer_headroom() == 0);
         driver.engine.set_compaction_pressure(activity.write_pressure());
         space.record_unflushed(driver.engine.unflushed_data_bytes());
     }

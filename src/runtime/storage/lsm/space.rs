@@ -31,6 +31,9 @@ const RESUME_HEADROOM_BYTES: u64 = 8 * MIB;
 /// never full.
 const MAX_RESUME_BYTES: u64 = 256 * MIB;
 
+/// Transfers leave this much headroom to puts, plus 1/32 of the store's size.
+const PUT_HEADROOM_BYTES: u64 = 16 * MIB;
+
 /// Allowance for small files such as manifests, which every operation writes.
 const METADATA_BYTES: u64 = MIB;
 
@@ -207,6 +210,11 @@ impl DiskSpace {
     /// Returns the size of all trees on disk, as last measured. Never blocks.
     pub fn store_bytes(&self) -> u64 {
         self.store_bytes.load(Relaxed)
+    }
+
+    /// Returns the bytes that the transfers of a layout change may still add. Never blocks.
+    pub fn transfer_headroom(&self) -> u64 {
+        self.headroom().saturating_sub(PUT_HEADROOM_BYTES + self.store_bytes() / 32)
     }
 
     /// Reports how many bytes recovery would have to flush for a shard, which the ballast must cover. Never blocks.

@@ -132,3 +132,30 @@ fn full_node_recovers_when_values_expire() {
     eventually("the space of expired values is reclaimed", || disk_bytes() + 2_000_000 < full);
     eventually("the node accepts puts", || put(&mut scenario).is_ok());
 }
+
+#[test]
+#[ignore = "needs root"]
+fn change_that_lacks_space_leaves_room_for_puts_and_can_be_cancelled() {
+    let small = Mount::tmpfs(72);
+    let mut scenario = Scenario::new(vec![Mount::tmpfs(512)], &[]);
+    let client = scenario.client();
+    let put = |scenario: &mut Scenario| {
+        let (key, value) = scenario.next_entry(100_000);
+        scenario.runtime.block_on(client.put(key, value).into_future()).unwrap();
+    };
+    for _ in 0..600 {
+        put(&mut scenario);
+    }
+    scenario.cluster.add_stopped().data_dir = small.path().join("data");
+    scenario.cluster.start(1);
+    eventually("the join is staged", || scenario.cluster.admin(0, &["plan"]).contains("n1 joins"));
+    scenario.cluster.admin(0, &["commit", "--yes"]);
+    eventually("the transfers pause", || scenario.cluster.admin(0, &["transfers"]).contains("n1 has paused"));
+    scenario.cluster.node(1).flush();
+    for _ in 0..10 {
+        put(&mut scenario);
+    }
+    scenario.cluster.admin(0, &["cancel", "--yes"]);
+    eventually("the copies are deleted", || scenario.cluster.status(0)["nodes"][1]["keys"] == 0);
+    assert_eq!(scenario.cluster.status(0)["nodes"][0]["keys"], 610);
+}

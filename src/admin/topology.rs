@@ -40,6 +40,9 @@ pub struct ChangePlan {
     /// Partitions that lose all of their replicas, in ascending order. A commit must list them in `acceptDataLoss`.
     #[serde(default)]
     pub lost_partitions: Vec<u16>,
+    /// Likely mistakes that do not prevent a commit, such as a lack of disk space or a missing zone.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// Why a commit would be rejected, or null if it would be accepted.
     pub rejection: Option<String>,
 }
@@ -119,6 +122,9 @@ pub enum ChangeKind {
 #[serde(rename_all = "camelCase")]
 pub struct NodePlan {
     pub name: String,
+    /// The node's zone after the change, or empty if it has none.
+    #[serde(default)]
+    pub zone: String,
     /// Number of partitions that the node replicates now.
     pub before: u32,
     /// Number of partitions that the node will replicate.

@@ -223,6 +223,11 @@ impl Commit {
             ),
             None => "committed\n".to_owned(),
         });
+        if self.yes {
+            for warning in &plan.warnings {
+                output.line(&format!("Warning: {warning}"));
+            }
+        }
         if !lost.is_empty() {
             output.line(&format!(
                 "{} partitions start again empty. After the change, fill them from a backup:\n  sloop backup restore \
@@ -336,7 +341,7 @@ fn add_costs(output: &mut CommandOutput, plan: &ChangePlan) {
         let note = if staged.is_committed { " (committed)" } else { "" };
         output.line(&format!("  {}{note}", describe(plan, staged)));
     }
-    table(output, &["NODE", "PARTITIONS", "AFTER", "GAINS", "BYTES", "TIME"], plan.nodes.iter().map(row));
+    table(output, &["NODE", "ZONE", "PARTITIONS", "AFTER", "GAINS", "BYTES", "TIME"], plan.nodes.iter().map(row));
     output.line(&format!(
         "~{} to copy, in ~{} or more at {} per second per node. Every key will have {} {}.",
         format_or_unknown(plan.estimated_bytes, bytes),
@@ -345,6 +350,9 @@ fn add_costs(output: &mut CommandOutput, plan: &ChangePlan) {
         plan.copies,
         if plan.copies == 1 { "replica" } else { "replicas" }
     ));
+    for warning in &plan.warnings {
+        output.line(&format!("Warning: {warning}"));
+    }
     if !plan.lost_partitions.is_empty() {
         output.line(&format!(
             "Warning: {} partitions have no replica left, and all of their keys are lost: {}",
@@ -384,10 +392,11 @@ fn describe(plan: &ChangePlan, staged: &StagedChange) -> String {
     }
 }
 
-fn row(node: &NodePlan) -> [String; 6] {
+fn row(node: &NodePlan) -> [String; 7] {
     let estimate = |text| if node.gains == 0 { "-".to_owned() } else { format!("~{text}") };
     [
         node.name.clone(),
+        if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() },
         node.before.to_string(),
         node.after.to_string(),
         node.gains.to_string(),
@@ -425,9 +434,9 @@ mod tests {
         assert_eq!(
             rendered(plan(None)),
             "staged changes to layout 3:\n  n4 joins\n  n1 gets weight 2 instead of 1\n\
-             NODE  PARTITIONS  AFTER  GAINS  BYTES      TIME\n\
-             n1    16          14     0      -          -\n\
-             n4    0           12     12     ~12.0 MiB  ~0.1 s\n\
+             NODE  ZONE  PARTITIONS  AFTER  GAINS  BYTES      TIME\n\
+             n1    -     16          14     0      -          -\n\
+             n4    -     0           12     12     ~12.0 MiB  ~0.1 s\n\
              ~12.0 MiB to copy, in ~0.1 s or more at 64.0 MiB per second per node. Every key will have 3 replicas.\n\
              Start the change with `sloop cluster commit`, or drop it with `sloop cluster clear`.\n"
         );

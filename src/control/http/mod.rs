@@ -19,6 +19,7 @@ mod dashboard;
 mod experiments;
 mod overview;
 mod cluster_series;
+mod plan_warnings;
 mod topology;
 mod transfers;
 mod repairs;

@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use super::access::AuthorizedRequest;
 use super::cluster::member_name;
 use super::node_stats::{NodeStats, collect_stats};
+use super::plan_warnings::{placement_warnings, space_warning};
 use super::{ApiError, AppState, Phase, Result, request, response};
 
 #[derive(Deserialize)]
@@ -208,7 +209,7 @@ async fn submit(state: &AppState, view: &View, command: AdminCommand) -> Result 
     let stats = collect_stats(node, view, |_| None).await;
     let cores = view.member(view.me).map_or(1, |member| member.cores.count);
     let rate = node.tunables.borrow().background_rate.min(MAX_TRANSFER_BYTES_PER_CORE_SECOND * u64::from(cores));
-    Ok(response::json(&estimate(&plan, MeanPartitionSize::new(view, &stats), rate)))
+    Ok(response::json(&estimate(&plan, view, &stats, rate)))
 }
 
 /// Roughly how fast one core can receive, flush and compact a transfer, however high the rate limit is.
@@ -218,8 +219,15 @@ const MAX_TRANSFER_BYTES_PER_CORE_SECOND: u64 = 128 * 1024 * 1024;
 /// change, and a round trip for each partition.
 const TRANSFER_OVERHEAD_MS: u64 = 500;
 
-/// Adds the estimated size and duration of the transfers to a plan. `rate` is in bytes per second per node.
-fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
+/// Adds the estimated size and duration of the transfers, and warnings. `rate` is in bytes per second per node.
+fn estimate(plan: &Plan, view: &View, stats: &BTreeMap<NodeId, NodeStats>, rate: u64) -> ChangePlan {
+    let mean = MeanPartitionSize::new(view, stats);
+    let mut warnings = placement_warnings(plan);
+    warnings.extend(plan.loads.iter().filter_map(|load| {
+        let available = stats.get(&load.node)?.stats.transferable_bytes?;
+        space_warning(&load.name, mean.estimate_bytes(load.gains.into())?, available)
+    }));
+    warnings.sort_unstable();
     // The old nodes share the sending, and each is subject to the same rate limit.
     let senders = plan.loads.iter().filter(|load| load.before > 0).count().max(1) as u64;
     let sent_per_node = plan.loads.iter().map(|load| u64::from(load.gains)).sum::<u64>().div_ceil(senders);
@@ -229,6 +237,7 @@ fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
     };
     let nodes = plan.loads.iter().map(|load| NodePlan {
         name: load.name.to_string(),
+        zone: load.zone.as_deref().or(load.old_zone.as_deref()).unwrap_or_default().to_owned(),
         before: load.before,
         after: load.after,
         gains: load.gains,
@@ -265,6 +274,7 @@ fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
         nodes,
         partitions_without_majority: plan.without_majority,
         lost_partitions: plan.lost.iter().map(|partition| partition.0).collect(),
+        warnings,
         rejection: plan.error.as_ref().map(ToString::to_string),
     }
 }
@@ -286,7 +296,9 @@ impl MeanPartitionSize {
     pub(super) fn new(view: &View, stats: &BTreeMap<NodeId, NodeStats>) -> MeanPartitionSize {
         let mut totals = MeanPartitionSize::default();
         for (node, partitions) in view.layout.nodes().iter().zip(view.layout.partition_counts()) {
-            if let Some(NodeStats { stats, .. }) = stats.get(&node.id) {
+            if let Some(NodeStats { stats, .. }) = stats.get(&node.id)
+                && view.has_data(&view.layout, node.id)
+            {
                 totals.bytes += stats.bytes.unwrap_or(0);
                 totals.keys += stats.keys.unwrap_or(0);
                 totals.partitions += u64::from(partitions);

@@ -113,6 +113,12 @@ pub struct PlannedLoad {
     pub node: NodeId,
     /// The node's name.
     pub name: Arc<str>,
+    /// The node's zone in the newest layout, or `None` if it is joining.
+    pub old_zone: Option<Arc<str>>,
+    /// The node's zone in the next layout, or `None` if it is leaving.
+    pub zone: Option<Arc<str>>,
+    /// The node's weight in the next layout, or 0 if it is leaving.
+    pub weight: u32,
     /// Number of partitions that the node stores now.
     pub before: u32,
     /// Number of partitions that the node will store.

@@ -136,6 +136,9 @@ impl<'a> Planner<'a> {
             loads.push(PlannedLoad {
                 node,
                 name: self.table.get(node).map_or_else(|| "".into(), |record| Arc::clone(&record.name)),
+                old_zone: base.node(node).map(|node| Arc::clone(&node.zone)),
+                zone: next.node(node).map(|node| Arc::clone(&node.zone)),
+                weight: next.node(node).map_or(0, |node| node.weight),
                 before: count_partitions(base, |partition| base.is_replica(node, partition)),
                 after: count_partitions(next, |partition| next.is_replica(node, partition)),
                 gains: count_partitions(next, |partition| {

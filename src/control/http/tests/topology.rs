@@ -6,6 +6,7 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
 use super::*;
+use crate::http::plan_warnings::placement_warnings;
 
 fn id() -> NodeId {
     NodeId::from_name("node-a")
@@ -17,7 +18,7 @@ pub(super) fn plan() -> Plan {
         |name: &str, kind| StagedChange { node: NodeId::from_name(name), name: name.into(), kind, is_committed: false };
     let load = |name: &str, before, after, gains| {
         let node = NodeId::from_name(name);
-        PlannedLoad { node, name: name.into(), before, after, gains }
+        PlannedLoad { node, name: name.into(), old_zone: None, zone: Some("".into()), weight: 1, before, after, gains }
     };
     Plan {
         current: LayoutId { number: 3, hash: 0xabc },
@@ -54,8 +55,8 @@ async fn plan_reports_changes_costs_and_rejection() {
     assert_eq!((&response["staged"][0]["from"], &response["staged"][0]["to"]), (&json!("1"), &json!("2")));
     assert_eq!(response["staged"][2]["hasJoined"], json!(false));
     // The node has 5 keys with 600 bytes in 16 partitions, so the time is all fixed overhead.
-    let gain =
-        json!({"name": "node-b", "before": 0, "after": 8, "gains": 8, "estimatedBytes": 300, "estimatedMs": 500});
+    let gain = json!({"name": "node-b", "zone": "", "before": 0, "after": 8, "gains": 8, "estimatedBytes": 300,
+                      "estimatedMs": 500});
     assert_eq!((&response["nodes"][0]["name"], &response["nodes"][1]), (&json!("node-a"), &gain), "by name");
     assert_eq!((&response["rate"], &response["estimatedBytes"]), (&json!(1 << 20), &json!(300)));
     assert!(response["rejection"].as_str().unwrap().contains("--name node-c and --join"), "{response}");
@@ -150,4 +151,20 @@ async fn transfers_report_the_change_in_progress() {
         (&json!("transfer"), &json!([])),
         "the member table is empty"
     );
+}
+
+#[test]
+fn plan_warns_of_a_forgotten_or_mistyped_zone() {
+    let warnings = |zone: &str, others, after| {
+        let joining = PlannedLoad { zone: Some(zone.into()), after, ..plan().loads.remove(0) };
+        let zone = Some(Arc::from("eu/a"));
+        let member = PlannedLoad { old_zone: zone.clone(), zone, before: 512, after: others, ..joining.clone() };
+        placement_warnings(&Plan { loads: [vec![member; 6], vec![joining]].concat(), ..plan() })
+    };
+    assert!(warnings("eu/b", 439, 438).is_empty());
+    for (zone, expected) in [("", "has no zone"), ("eu-a", "new region \"eu-a\"")] {
+        let [cause, share] = warnings(zone, 341, 1024).try_into().unwrap();
+        assert!(cause.contains(expected), "{cause}");
+        assert!(share.contains("1024 partitions instead of the 439"), "{share}");
+    }
 }

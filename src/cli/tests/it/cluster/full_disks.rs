@@ -148,7 +148,7 @@ fn change_that_lacks_space_leaves_room_for_puts_and_can_be_cancelled() {
     }
     scenario.cluster.add_stopped().data_dir = small.path().join("data");
     scenario.cluster.start(1);
-    eventually("the join is staged", || scenario.cluster.admin(0, &["plan"]).contains("n1 joins"));
+    eventually("the plan warns", || scenario.cluster.admin(0, &["plan"]).contains("Warning: n1 has room for"));
     scenario.cluster.admin(0, &["commit", "--yes"]);
     eventually("the transfers pause", || scenario.cluster.admin(0, &["transfers"]).contains("n1 has paused"));
     scenario.cluster.node(1).flush();

@@ -2,6 +2,17 @@
 
 use serde::{Deserialize, Serialize};
 
+/// What a `POST` asks for.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct ScrubRequest {
+    /// Instead of starting a scrub, drop the unreadable keys of the `blocked` partitions, and let linearizable keys
+    /// that have lost their majority to corruption continue.
+    #[serde(default)]
+    pub accept_data_loss: bool,
+}
+
 /// The scrub status of all nodes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -20,10 +31,14 @@ pub struct NodeScrub {
     pub name: String,
     /// Cluster ID, in hexadecimal.
     pub cluster: String,
-    /// Whether the store has a corrupt tree that the node has not rebuilt yet.
+    /// Whether the store has a corrupt or unreadable tree.
     pub is_corrupt: bool,
-    /// Whether the rebuild would discard keys that have no other replica. It then waits until a scrub is started.
-    pub needs_approval: bool,
+    /// Whether the disk fails reads with `EIO`. The node retries them for two minutes before it assumes corruption.
+    pub has_read_errors: bool,
+    /// Partitions that keep their unreadable keys until all other replicas can read theirs, or the loss is accepted.
+    pub blocked: Vec<u16>,
+    /// Partitions that may have lost keys for good. They are listed until `unrestoredFiles` is deleted.
+    pub lost: Vec<u16>,
     /// The directory with the corrupt files of keys that could not be restored, or null if there is none.
     pub unrestored_files: Option<String>,
     /// Partitions in which this node has found unreadable keys.

@@ -44,8 +44,8 @@ Event::DiskRollback => f.write_str(
             Event::MajorityDamaged(partition) => write!(
                 f,
                 "a majority of the replicas of partition {partition} have lost data, so its linearizable keys are \
-                 unavailable: run `sloop cluster scrub --start` to continue without the writes that may be lost \
-                 (docs/operating/recover.md)"
+                 unavailable: run `sloop cluster scrub --accept-data-loss` to continue without the writes that may be \
+                 lost (docs/operating/recover.md)"
             ),
 Event::SessionFailed { kind, partition, reason } => {
                 let kind = match kind {

@@ -52,6 +52,8 @@ pub enum Input {
     /// the shard serves no reads from the partition and treats its loads and scans as failed. As the store also rejects
     /// writes to it, the partition stops changing once the records in flight are durable.
     Suspended(Partition),
+    /// The store asks whether it may drop the unreadable keys of this partition. [`Effect::CopiesChecked`] follows.
+    CheckCopies(Partition),
     /// A suspended partition is usable again. If `is_missing`, it lacks keys, and the shard restores them from the
     /// other replicas before it serves reads. The restore ends with [`Effect::Restored`].
     Resumed { partition: Partition, is_missing: bool },
@@ -141,10 +143,13 @@ pub enum Effect {
     /// repeated until [`View::cleaned_up`] includes this node. No input follows.
     CleanedUp { layout: LayoutId },
     /// Report that a partition that has lost keys to corruption ([`Input::Resumed`], [`ShardConfig::missing`]) has been
-    /// restored from the other replicas. No input follows.
+    /// restored from the other replicas. Unless `is_complete`, some of those had lost data too. No input follows.
     ///
     /// [`ShardConfig::missing`]: super::shard::ShardConfig::missing
-    Restored { partition: Partition },
+    Restored { partition: Partition, is_complete: bool },
+    /// Answer [`Input::CheckCopies`]: whether the partition has other replicas, and all of them can read it. No input
+    /// follows.
+    CopiesChecked { partition: Partition, are_intact: bool },
     /// Verify a partition's Merkle tree against the stored data, and correct the tree. No input follows.
     CheckTree { partition: Partition },
     /// Send an RPC to the peer's shard for this partition. The peer has the time until `deadline` for it, counted from

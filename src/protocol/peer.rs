@@ -499,6 +499,8 @@ pub enum Rejection {
     StaleRound(u32),
     /// The peer cannot serve reads of the partition, because it has not received the data, or has lost it.
     NoData,
+    /// The peer has dropped corrupt keys of the partition, and is not a complete source until it has restored them.
+    Restoring,
     /// The peer must not store the partition or coordinate its requests, because it is not one of its holders.
     NotHolder,
     /// The peer has too many requests in progress.

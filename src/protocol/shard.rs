@@ -41,7 +41,7 @@ use super::paxos::recovery::Recovery;
 use super::paxos::source::Barriers;
 use super::paxos::{Paxos, acceptor};
 use super::peer::{AcceptorStatus, GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection};
-use super::repair::{OutOfSync, Repair, SessionInput, serve};
+use super::repair::{OutOfSync, Repair, SessionInput, copy_check, serve};
 use super::replica;
 use super::ring::View;
 use super::state::ShardState;
@@ -157,6 +157,7 @@ impl Shard {
                 repair.on_resumed(state, partition, is_missing);
                 self.recovery.restart(state, partition, is_missing);
             }
+            Input::CheckCopies(partition) => copy_check::start(state, partition),
             Input::AcceptLoss(partition) => self.recovery.accept_loss(partition),
             Input::Saturated(is_saturated) => state.is_saturated = is_saturated,
             Input::PeerSaturated(request) => state.on_peer_saturated(request),
@@ -383,6 +384,7 @@ impl Shard {
             RpcPurpose::TransferCheck(layout) => {
                 repair.transfers.on_checked(state.now.instant, layout, (partition, to), response)
             }
+            RpcPurpose::CopyCheck(layout) => copy_check::on_response(state, layout, (partition, to), response),
             RpcPurpose::Recover(jobs) => self.recovery.on_compared(state, &jobs, to, &response),
             RpcPurpose::Copy(id) => {
                 self.recovery.copies.on_pulled(state, id, response);

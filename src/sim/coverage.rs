@@ -75,6 +75,8 @@ points! {
         TreeCorruption "Merkle tree corrupted",
         BitFlip "bit flipped in a log",
         BlockCorruption "LSM tree block corrupted",
+        ReadErrors "disk reads fail",
+        AllCopiesUnreadable "key unreadable on all nodes",
         DiskLost "disk lost",
         OldImage "restart from an old image",
         RecentImage "restart from a recent image",
@@ -286,7 +288,7 @@ impl Coverage {
             Ok(PeerResponse::Rejected(rejection)) => match rejection {
                 Rejection::LayoutMismatch(_) => CoveragePoint::RejectedLayout,
                 Rejection::StaleRound(_) => CoveragePoint::RejectedRound,
-                Rejection::NoData => CoveragePoint::RejectedLostData,
+                Rejection::NoData | Rejection::Restoring => CoveragePoint::RejectedLostData,
                 Rejection::Overloaded | Rejection::DiskHung => CoveragePoint::RejectedOverloaded,
                 Rejection::DiskFull => CoveragePoint::RejectedDiskFull,
                 Rejection::WalFailed => CoveragePoint::RejectedWalFailed,

@@ -12,7 +12,7 @@ use sloop_protocol::ring::{ChangeStep, View};
 use sloop_store::wal::SpareSegment;
 use sloop_store::{Fetch, QueueRead, UnflushedKey};
 use sloop_wire::ring::{LayoutId, Partition};
-use sloop_wire::types::{CoreId, Instant, NodeId};
+use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 
 /// The index of a node.
 pub(super) type NodeIndex = usize;
@@ -70,9 +70,12 @@ pub(super) enum CoreEvent {
     Scrubbed(Partition),
     /// The rebuild of a corrupt tree has copied everything readable, and suspends this partition.
     Copied(Partition),
-    /// The rebuilt tree replaces the corrupt one, and this settled partition loses its corrupt keys.
-    Rebuilt(Partition),
-    /// The operator accepts that a majority of this partition's replicas has lost data. Only scripts lose that much.
+    /// The other replicas of this settled partition have been checked. If they are intact, it drops its corrupt keys.
+    CopiesChecked {
+        partition: Partition,
+        are_intact: bool,
+    },
+    /// The operator accepts that this partition has lost data. Only scripts lose that much.
     #[cfg(test)]
     AcceptLoss(Partition),
     /// A scan of the LSM tree runs. It includes the unflushed entries that were in memory when the shard requested it.
@@ -167,6 +170,8 @@ pub(super) enum FaultEnd {
     FreeDisk(NodeIndex),
     /// The node, its disk and its store threads return to normal speed.
     SpeedUp(NodeIndex),
+    /// This key is readable again on all nodes that have kept it.
+    Readable(Key),
     /// The network stops dropping, delaying and duplicating messages.
     HealNetwork,
 }

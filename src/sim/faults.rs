@@ -6,7 +6,7 @@ mod rollback;
 use std::time::Duration;
 
 use sloop_protocol::membership::Decision;
-use sloop_wire::types::CoreId;
+use sloop_wire::types::{CoreId, Key};
 
 pub(super) use self::rollback::Rollback;
 use crate::assumptions::{self, MAX_CLOCK_OFFSET_MS};
@@ -29,14 +29,15 @@ enum DiskFault {
     Full,
     SlowNode,
     Hung,
+    ReadErrors,
     CorruptMerkleTree,
     WalFailure,
 }
 
 /// The disk faults, each as often as its weight.
-const DISK_FAULTS: [DiskFault; 12] = {
-    use DiskFault::{CorruptMerkleTree, Full, Hung, Slow, SlowNode, WalFailure};
-    [Slow, Slow, Slow, Slow, Full, Full, Full, SlowNode, SlowNode, Hung, CorruptMerkleTree, WalFailure]
+const DISK_FAULTS: [DiskFault; 13] = {
+    use DiskFault::{CorruptMerkleTree, Full, Hung, ReadErrors, Slow, SlowNode, WalFailure};
+    [Slow, Slow, Slow, Slow, Full, Full, Full, SlowNode, SlowNode, Hung, ReadErrors, CorruptMerkleTree, WalFailure]
 };
 
 /// Injects faults into a cluster. Some faults, such as a lost disk, need the operator to recover from them.
@@ -255,7 +256,11 @@ impl Faults<'_> {
     fn inject_disk_fault(&mut self) {
         let Some(index) = self.random_node() else { return };
         let fault = self.cluster.env.rng.pick(&DISK_FAULTS);
-        if self.cluster.env.rng.per_mille(if fault == DiskFault::Slow { 500 } else { 900 }) {
+        if self.cluster.env.rng.per_mille(if matches!(fault, DiskFault::Slow | DiskFault::ReadErrors) {
+            500
+        } else {
+            900
+        }) {
             return self.break_disk(index, fault);
         }
         // The disks share a storage system. The operator may change the layout meanwhile.
@@ -288,8 +293,14 @@ impl Faults<'_> {
             DiskFault::Hung => {
                 self.cluster.start_fault(index, CoveragePoint::StoreHang);
                 self.cluster.nodes[index].store.is_hung = true;
-                self.cluster.env.checker.model.nodes[index].has_hung_store = true;
+                self.cluster.env.checker.model.nodes[index].has_failing_store = true;
                 self.cluster.end_fault_after(2_000, 20_000, FaultEnd::SpeedUp(index));
+            }
+            DiskFault::ReadErrors => {
+                self.cluster.start_fault(index, CoveragePoint::ReadErrors);
+                self.cluster.nodes[index].store.has_read_errors = true;
+                self.cluster.env.checker.model.nodes[index].has_failing_store = true;
+                self.cluster.end_fault_after(100, 6_000, FaultEnd::SpeedUp(index));
             }
             DiskFault::CorruptMerkleTree => {
                 self.cluster.start_fault(index, CoveragePoint::TreeCorruption);
@@ -365,16 +376,20 @@ impl Faults<'_> {
             return;
         }
         let Cluster { env, nodes, .. } = &mut *self.cluster;
-        match env.rng.below(5) {
+        match env.rng.below(6) {
             0 if nodes[index].flip_bit(env) => {
                 self.cluster.start_fault(index, CoveragePoint::BitFlip);
                 self.cluster.kill(index, false);
                 self.cluster.end_fault_after(5, 500, FaultEnd::Restart(index));
             }
-            4 if nodes[index].corrupt_block(env) => {
+            4 if nodes[index].corrupt_block(env).is_some() => {
                 self.cluster.start_fault(index, CoveragePoint::BlockCorruption);
             }
             0 | 4 => return,
+            5 => {
+                let Some(key) = nodes[index].corrupt_block(env) else { return };
+                self.make_unreadable_everywhere(key);
+            }
             1 => {
                 self.cluster.start_fault(index, CoveragePoint::DiskLost);
                 self.cluster.lose_disk(index);
@@ -386,6 +401,15 @@ impl Faults<'_> {
             }
         }
         self.count_loss();
+    }
+
+    /// Makes a key look corrupt on all nodes for a while, as a long outage of shared storage does.
+    fn make_unreadable_everywhere(&mut self, key: Key) {
+        for index in 0..self.cluster.nodes.len() {
+            self.cluster.start_fault(index, CoveragePoint::AllCopiesUnreadable);
+            self.cluster.nodes[index].store.corrupt_keys.insert(key.clone());
+        }
+        self.cluster.end_fault_after(2_000, 10_000, FaultEnd::Readable(key));
     }
 
     /// Makes a node unresponsive so that the operator can remove it. The node may be paused rather than killed, and
@@ -450,9 +474,16 @@ impl Faults<'_> {
                 let store = &mut self.cluster.nodes[index].store;
                 store.fsync_delay = Duration::ZERO;
                 store.is_hung = false;
-                self.cluster.env.checker.model.nodes[index].has_hung_store = false;
+                store.has_read_errors = false;
+                self.cluster.env.checker.model.nodes[index].has_failing_store = false;
                 self.cluster.env.endpoints[index].extra_latency = Duration::ZERO;
                 self.cluster.record_fault(index);
+            }
+            FaultEnd::Readable(key) => {
+                for index in 0..self.cluster.nodes.len() {
+                    self.cluster.nodes[index].store.corrupt_keys.remove(&key);
+                    self.cluster.record_fault(index);
+                }
             }
             FaultEnd::HealNetwork => {
                 let env = &mut self.cluster.env;

@@ -575,7 +575,7 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
         if unowned > 0 {
             return Some(format!("n{index} has not cleaned up {unowned} partitions"));
         }
-        if !node.store.corrupt_keys.is_empty() {
+        if !node.store.corrupt_keys.is_empty() || !node.store.rebuilding.is_empty() {
             return Some(format!("n{index} has not rebuilt its corrupt tree"));
         }
         let recovering: u64 = node.stats().map(|stats| stats.partitions_recovering).sum();

@@ -70,7 +70,8 @@ impl World {
             Event::World(WorldEvent::NextFault) => self.faults().inject_next(),
             Event::World(WorldEvent::EndFault(end)) => {
                 self.cluster.active_faults -= 1;
-                if self.cluster.are_faults_permanent {
+                // A fault of all nodes must end, or the liveness phase would have no healthy core.
+                if self.cluster.are_faults_permanent && !matches!(end, FaultEnd::Readable(_)) {
                     return;
                 }
                 if let FaultEnd::Reconnect(links) = &end

@@ -67,6 +67,7 @@ impl InMemoryShard {
                     | Effect::PeerResponse { .. }
                     | Effect::SyncLayout(_)
                     | Effect::Restored { .. }
+                    | Effect::CopiesChecked { .. }
                     | Effect::CheckTree { .. }
                     | Effect::CleanedUp { .. }
                     | Effect::StepCompleted { .. } => {

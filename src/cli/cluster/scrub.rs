@@ -1,11 +1,11 @@
 //! `sloop cluster scrub`: starts scrubs, and shows any corruption that they have found.
 
 use argh::FromArgs;
-use serde_json::{Value as Json, json};
-use sloop_admin::scrub::{ClusterScrubs, NodeScrub};
+use serde_json::Value as Json;
+use sloop_admin::scrub::{ClusterScrubs, NodeScrub, ScrubRequest};
 
 use super::list_unresponsive;
-use crate::command::{CliError, CommandOutput};
+use crate::command::{CliError, CommandOutput, confirm};
 use crate::format::{age, bytes, table};
 use crate::http::AdminClient;
 
@@ -13,9 +13,15 @@ use crate::http::AdminClient;
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "scrub", help_triggers("-h", "--help"))]
 pub(super) struct Scrub {
-    /// start a scrub on all nodes now, and accept the loss of keys that the other replicas cannot restore
+    /// start a scrub on all nodes now
     #[argh(switch)]
     start: bool,
+    /// discard the unreadable keys that other replicas may not have, and continue without them
+    #[argh(switch)]
+    accept_data_loss: bool,
+    /// do not ask for confirmation
+    #[argh(switch)]
+    yes: bool,
     /// print the JSON response from /admin/scrub
     #[argh(switch)]
     json: bool,
@@ -24,12 +30,35 @@ pub(super) struct Scrub {
 impl Scrub {
     pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
         let path = "/admin/scrub";
-        let response: Json = if self.start { api.post(path, &json!({})).await? } else { api.get(path).await? };
+        let Scrub { start, accept_data_loss, .. } = self;
+        if start && accept_data_loss {
+            return Err(CliError::usage("--accept-data-loss covers only what has been found: run it after --start"));
+        }
+        if accept_data_loss {
+            confirm(&describe_loss(&api.get(path).await?), self.yes)?;
+        }
+        let response: Json = if start || accept_data_loss {
+            api.post(path, &serde_json::to_value(ScrubRequest { accept_data_loss })?).await?
+        } else {
+            api.get(path).await?
+        };
         if self.json {
             return Ok(CommandOutput::json(&response));
         }
         Ok(render(&serde_json::from_value(response)?))
     }
+}
+
+fn describe_loss(scrubs: &ClusterScrubs) -> String {
+    let blocked = scrubs.nodes.iter().filter(|node| !node.blocked.is_empty());
+    let lines = blocked
+        .map(|node| format!("{} will discard its unreadable keys in partitions {}.\n", node.name, list(&node.blocked)));
+    lines.collect::<String>()
+        + "Writes that only corrupt replicas had will be lost, so a lock can be free again and a counter can go back."
+}
+
+fn list(partitions: &[u16]) -> String {
+    partitions.iter().map(u16::to_string).collect::<Vec<_>>().join(",")
 }
 
 fn render(scrubs: &ClusterScrubs) -> CommandOutput {
@@ -43,7 +72,13 @@ fn render(scrubs: &ClusterScrubs) -> CommandOutput {
 }
 
 fn row(node: &NodeScrub) -> [String; 5] {
-    let health = if node.is_corrupt { "corrupt" } else { "healthy" };
+    let health = match node {
+        NodeScrub { has_read_errors: true, .. } => "unreadable",
+        NodeScrub { is_corrupt: true, .. } => "corrupt",
+        _ if !node.missing.is_empty() => "restoring",
+        _ if !node.lost.is_empty() => "lost keys",
+        _ => "healthy",
+    };
     let Some(scrub) = &node.scrub else {
         return [&node.name, health, "none since startup", "-", "-"].map(str::to_owned);
     };
@@ -56,11 +91,16 @@ fn row(node: &NodeScrub) -> [String; 5] {
 
 fn add_advice(output: &mut CommandOutput, node: &NodeScrub) {
     let name = &node.name;
-    if node.needs_approval {
+    if node.has_read_errors {
+        output.line(&format!("{name} gets read errors from its disk, and keeps trying: check its kernel log"));
+    }
+    if !node.blocked.is_empty() {
         output.line(&format!(
-            "{name} has unreadable keys that no other node stores: run `sloop cluster scrub --start` to discard them"
+            "{name} keeps unreadable keys in partitions {}, because no other replica is known to have them. Start any \
+             node that is down. If a replica is gone for good, run `sloop cluster scrub --accept-data-loss`.",
+            list(&node.blocked)
         ));
-    } else if node.is_corrupt {
+    } else if node.is_corrupt && !node.has_read_errors {
         let until_then = match node.unreadable.len() {
             0 => String::new(),
             count => format!(" Until then, it cannot read some keys of {count} partitions."),
@@ -74,12 +114,17 @@ fn add_advice(output: &mut CommandOutput, node: &NodeScrub) {
         ));
     }
     if let Some(path) = &node.unrestored_files {
-        output.line(&format!("{name} has lost corrupt keys: restore them from a backup, and then delete {path}"));
+        output.line(&format!(
+            "{name} may have lost keys: run `sloop backup restore FILE --partitions {}`, and then delete {path}",
+            list(&node.lost)
+        ));
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -90,7 +135,9 @@ mod tests {
         };
         let node = |name: &str, is_corrupt: bool, unreadable: Json, missing: Json, scrub: Json| {
             json!({"name": name, "cluster": "c", "isCorrupt": is_corrupt, "unreadable": unreadable,
-                   "missing": missing, "scrub": scrub, "needsApproval": name == "n5",
+                   "missing": missing, "scrub": scrub, "hasReadErrors": false,
+                   "blocked": Vec::from_iter((name == "n5").then_some(1)),
+                   "lost": Vec::from_iter((name == "n6").then_some(8)),
                    "unrestoredFiles": (name == "n6").then_some("/d/lsm-damaged")})
         };
         let response = json!({"unresponsive": ["n4"], "nodes": [
@@ -103,16 +150,17 @@ mod tests {
         let text = render(&serde_json::from_value(response).unwrap()).0;
         assert_eq!(
             String::from_utf8(text).unwrap(),
-            "NODE  STORE    LAST SCRUB          READ     CORRUPT FILES\n\
-             n1    healthy  25 % after 1.5 min  3.0 MiB  0\n\
-             n2    corrupt  ended 30.0 s ago    3.0 MiB  1\n\
-             n3    healthy  none since startup  -        -\n\
-             n5    corrupt  none since startup  -        -\n\
-             n6    healthy  none since startup  -        -\n\
+            "NODE  STORE      LAST SCRUB          READ     CORRUPT FILES\n\
+             n1    healthy    25 % after 1.5 min  3.0 MiB  0\n\
+             n2    corrupt    ended 30.0 s ago    3.0 MiB  1\n\
+             n3    restoring  none since startup  -        -\n\
+             n5    corrupt    none since startup  -        -\n\
+             n6    lost keys  none since startup  -        -\n\
              n2 has corrupt data, and is repairing it. Until then, it cannot read some keys of 2 partitions.\n\
              n3 is restoring corrupt partitions from the other replicas (1 left)\n\
-             n5 has unreadable keys that no other node stores: run `sloop cluster scrub --start` to discard them\n\
-             n6 has lost corrupt keys: restore them from a backup, and then delete /d/lsm-damaged\n\
+             n5 keeps unreadable keys in partitions 1, because no other replica is known to have them. Start any node \
+             that is down. If a replica is gone for good, run `sloop cluster scrub --accept-data-loss`.\n\
+             n6 may have lost keys: run `sloop backup restore FILE --partitions 8`, and then delete /d/lsm-damaged\n\
              no response from n4: `sloop cluster status` shows which nodes are down\n"
         );
     }

@@ -366,8 +366,9 @@ fn vocabulary(file: &File) -> Vec<String> {
 
 /// `.ci/run` selects ignored tests by their reason, so a test with any other reason would never run.
 fn tiers(file: &File) -> Vec<String> {
-    let has_tier =
-        |reason: &str| [" = \"slow\"]", " = \"timing\"]", " = \"needs "].iter().any(|tier| reason.starts_with(tier));
+    let has_tier = |reason: &str| {
+        [" = \"slow\"]", " = \"stress\"]", " = \"timing\"]", " = \"needs "].iter().any(|tier| reason.starts_with(tier))
+    };
     file.code()
         .filter(|(_, line)| {
             file.is_rust() && line.trim().strip_prefix("#[ignore").is_some_and(|reason| !has_tier(reason))

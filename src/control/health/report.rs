@@ -80,7 +80,7 @@ impl NodeReport {
                 name,
                 "cannot recover some linearizable keys",
                 "A majority of their replicas have lost data, so acknowledged writes may be missing.",
-                "Stop the applications that hold locks, and accept the loss with `sloop cluster scrub --start`.",
+                "Stop the applications that hold locks, and run `sloop cluster scrub --accept-data-loss`.",
             ));
         } else if !voting.recovering.is_empty() && !voting.is_rejoining {
             findings.push(Kind::NOT_VOTING.of_node(
@@ -131,13 +131,16 @@ fn space_finding(node: &NodeContext, disk: Disk) -> Option<Finding> {
 fn store_findings(name: &str, store: &StoreHealth) -> Vec<Finding> {
     let follow = "Follow the repair with `sloop cluster scrub`, and check the disk.";
     let mut findings = Vec::new();
-    if store.needs_approval {
+    if !store.blocked.is_empty() {
         findings.push(Kind::REPAIR_BLOCKED.of_node(
             name,
             "has corrupt data that it cannot repair",
             "No healthy replica is known to have the unreadable keys.",
             "Check the disk, and start any replicas that are down. `sloop cluster scrub` explains how to continue.",
         ));
+    } else if store.has_read_errors {
+        let cause = "Its disk returns I/O errors. The node keeps the data, and tries again.";
+        findings.push(Kind::STORE_CORRUPT.of_node(name, "cannot read its store", cause, "Check the kernel log."));
     } else if store.is_corrupt || !store.unreadable.is_empty() {
         let cause = "Some files of its store are unreadable.";
         findings.push(Kind::STORE_CORRUPT.of_node(name, "has corrupt data", cause, follow));

@@ -12,7 +12,7 @@ use sloop_admin::cluster::{ClusterStatus, KeyLocation};
 use sloop_admin::connections::NodeConnections;
 use sloop_admin::hotspots::{ClusterHotspots, NodeHotspots};
 use sloop_admin::repairs::{ClusterRepairs, NodeRepairs};
-use sloop_admin::scrub::{ClusterScrubs, NodeScrub};
+use sloop_admin::scrub::{ClusterScrubs, NodeScrub, ScrubRequest};
 use sloop_admin::topology::{ChangePlan, TransferStatus};
 use sloop_wire::limits::MAX_KEY_BYTES;
 use sloop_wire::request::MAX_PAGE_LIMIT;
@@ -323,14 +323,14 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .response(200, "known corruption, and the last scrub", &json_of::<NodeScrub>(responses))
             .errors(&[MALFORMED]),
         Operation::new("post", "/admin/node/scrub", "scrubNode", "cluster", "Start a scrub of this node's store.")
-            .body(&json_of::<EmptyRequest>(requests))
+            .body(&json_of::<ScrubRequest>(requests))
             .response(200, "the scrub has started", &json_of::<NodeScrub>(responses))
             .errors(&[MALFORMED, TOO_SLOW, TOO_LARGE, ENCODED, UNAVAILABLE]),
         cluster("/admin/scrub", "scrubs", "Show the health of every node's store.")
             .response(200, "each node's scrub status", &json_of::<ClusterScrubs>(responses))
             .errors(&[MALFORMED, UNAVAILABLE]),
         Operation::new("post", "/admin/scrub", "scrub", "cluster", "Start a scrub on all nodes.")
-            .body(&json_of::<EmptyRequest>(requests))
+            .body(&json_of::<ScrubRequest>(requests))
             .response(200, "the scrubs have started", &json_of::<ClusterScrubs>(responses))
             .errors(&[MALFORMED, TOO_SLOW, TOO_LARGE, ENCODED, UNAVAILABLE]),
         cluster("/admin/ring/{key}", "ring", "Locate the replicas of a key.")

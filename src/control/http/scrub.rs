@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::body::Body;
-use sloop_admin::scrub::{ClusterScrubs, NodeScrub, ScrubProgress};
+use sloop_admin::scrub::{ClusterScrubs, NodeScrub, ScrubProgress, ScrubRequest};
 use sloop_protocol::ring::View;
 use sloop_runtime::disk::maintenance::{MaintenanceCommand, StoreHealth};
 use sloop_wire::ring::Partition;
@@ -13,7 +13,6 @@ use tokio::time::timeout;
 
 use super::access::AuthorizedRequest;
 use super::node_stats::{fan_out, sort_by_name};
-use super::topology::EmptyRequest;
 use super::{AppState, Result, request, response};
 
 const NODE_PATH: &str = "/admin/node/scrub";
@@ -37,28 +36,30 @@ pub(super) async fn cluster(AuthorizedRequest { state, uri, .. }: AuthorizedRequ
 
 /// Starts a scrub of this node's store.
 pub(super) async fn start_local(request: AuthorizedRequest, body: Body) -> Result {
-    let EmptyRequest {} = request.parse_body(body, "{}").await?;
-    Ok(response::json(&start_scrub(&request.state).await))
+    let scrub: ScrubRequest = request.parse_body(body, "{}").await?;
+    Ok(response::json(&start_scrub(&request.state, scrub).await))
 }
 
 /// Starts a scrub on all nodes.
 pub(super) async fn start(request: AuthorizedRequest, body: Body) -> Result {
-    let EmptyRequest {} = request.parse_body(body, "{}").await?;
+    let scrub: ScrubRequest = request.parse_body(body, "{}").await?;
     let AuthorizedRequest { state, requester, .. } = &request;
     let view = state.view();
-    requester.audit("scrub", &view);
+    requester.audit(if scrub.accept_data_loss { "accept data loss" } else { "scrub" }, &view);
     let view = view?;
-    let others = fan_out(&state.node, &view, Some("{}"), |_| NODE_PATH.to_owned());
-    let (others, _local) = tokio::join!(others, start_scrub(state));
+    let body = if scrub.accept_data_loss { r#"{"acceptDataLoss":true}"# } else { "{}" };
+    let others = fan_out(&state.node, &view, Some(body), |_| NODE_PATH.to_owned());
+    let (others, _local) = tokio::join!(others, start_scrub(state, scrub));
     Ok(response::json(&cluster_scrubs(state, &view, others)))
 }
 
-/// Starts a scrub, and waits until it is running.
-async fn start_scrub(state: &AppState) -> NodeScrub {
+/// Starts a scrub or accepts a loss, and waits until that shows in the status.
+async fn start_scrub(state: &AppState, scrub: ScrubRequest) -> NodeScrub {
+    let command = if scrub.accept_data_loss { MaintenanceCommand::AcceptLoss } else { MaintenanceCommand::Scrub };
     let mut store = state.node.store_health.clone();
     store.mark_unchanged();
     // The maintenance thread only exits when the node shuts down.
-    if state.node.maintenance.send(MaintenanceCommand::Scrub).is_ok() {
+    if state.node.maintenance.send(command).is_ok() {
         let _ = timeout(START_TIMEOUT, store.changed()).await;
     }
     local_scrub(state)
@@ -74,7 +75,9 @@ fn local_scrub(state: &AppState) -> NodeScrub {
         name: state.node.name.to_string(),
         cluster: state.node.cluster.to_string(),
         is_corrupt: *is_corrupt,
-        needs_approval: health.needs_approval,
+        has_read_errors: health.has_read_errors,
+        blocked: numbers(&health.blocked),
+        lost: numbers(&health.lost),
         unrestored_files: health.unrestored_files.as_ref().map(|path| path.display().to_string()),
         unreadable: numbers(unreadable),
         missing: numbers(missing),

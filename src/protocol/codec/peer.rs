@@ -597,7 +597,7 @@ fn get_optional_versions(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {
 }
 
 /// The reason codes of the rejections that carry no data.
-const REJECTION_CODES: [(u8, Rejection); 12] = [
+const REJECTION_CODES: [(u8, Rejection); 13] = [
     (1, Rejection::Overloaded),
     (2, Rejection::DiskFull),
     (3, Rejection::WalFailed),
@@ -610,6 +610,7 @@ const REJECTION_CODES: [(u8, Rejection); 12] = [
     (11, Rejection::NotHolder),
     (12, Rejection::DiskHung),
     (13, Rejection::Unconfirmed),
+    (14, Rejection::Restoring),
 ];
 
 fn put_rejection(out: &mut BytesMut, rejection: Rejection) {

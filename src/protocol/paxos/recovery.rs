@@ -167,9 +167,10 @@ impl Recovery {
         }
     }
 
-    /// Lets a partition that has lost its majority continue. This does not apply to any loss that is found later.
+    /// Lets a partition continue if it has lost its majority, or if the recovery from its present damage finds that.
     pub(crate) fn accept_loss(&mut self, partition: Partition) {
-        if let Some(job) = self.jobs.get_mut(&partition).filter(|job| job.loss == Loss::Reported) {
+        let is_affected = |job: &&mut Job| job.loss == Loss::Reported || job.goal == Goal::Damage;
+        if let Some(job) = self.jobs.get_mut(&partition).filter(is_affected) {
             job.loss = Loss::Accepted;
             job.sources.values_mut().for_each(|source| source.not_before = Instant::default());
         }

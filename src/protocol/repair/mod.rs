@@ -14,6 +14,7 @@
 mod anti_entropy;
 mod cleanup;
 mod comparison;
+pub(crate) mod copy_check;
 mod divergence;
 pub(crate) mod divergent_keys;
 mod pacing;
@@ -228,10 +229,12 @@ impl Repair {
                     self.pacing.on_overloaded(peer, state.now.instant);
                 }
             }
-            FailureReason::Rejected(_, Rejection::NoData) => {
+            FailureReason::Rejected(_, rejection @ (Rejection::NoData | Rejection::Restoring)) => {
                 self.anti_entropy.mark_corrupt(replica);
                 self.transfers.mark_corrupt(replica);
-                state.missing.on_source_corrupt(replica.0, replica.1);
+                if *rejection == Rejection::Restoring {
+                    state.missing.on_source_restoring(replica.0, replica.1);
+                }
             }
             FailureReason::Rejected(_, Rejection::Unreadable) | FailureReason::Unreadable { is_corrupt: true, .. } => {
                 self.anti_entropy.mark_corrupt(replica);

@@ -25,8 +25,8 @@ struct Sources {
     is_readable: bool,
     /// Replicas that have been copied completely.
     copied_replicas: BTreeSet<NodeId>,
-    /// Replicas that are corrupt too, and are themselves being restored.
-    corrupt_replicas: BTreeSet<NodeId>,
+    /// Replicas that have dropped keys too, and are themselves being restored.
+    restoring_replicas: BTreeSet<NodeId>,
 }
 
 impl MissingPartitions {
@@ -75,20 +75,20 @@ impl MissingPartitions {
     /// Records that all data of the replica on `node` has been copied and is durable locally.
     pub(crate) fn on_copied(&mut self, partition: Partition, node: NodeId) {
         if let Some(sources) = self.0.get_mut(&partition) {
-            sources.corrupt_replicas.remove(&node);
+            sources.restoring_replicas.remove(&node);
             sources.copied_replicas.insert(node);
         }
     }
 
     /// Records that the replica on `node` is itself being restored.
-    pub(crate) fn on_source_corrupt(&mut self, partition: Partition, node: NodeId) {
+    pub(crate) fn on_source_restoring(&mut self, partition: Partition, node: NodeId) {
         if let Some(sources) = self.0.get_mut(&partition) {
-            sources.corrupt_replicas.insert(node);
+            sources.restoring_replicas.insert(node);
         }
     }
 
-    /// Finishes the restores that have copied from all sources. A source that is also corrupt is skipped, since it may
-    /// be waiting for this node. Anti-entropy later reconciles the data that both can still read.
+    /// Finishes the restores that have copied from all sources. A source that is being restored too is skipped, since
+    /// it waits for this node. Anti-entropy later reconciles what both have left.
     ///
     /// A partition also stays missing while `lacks_votes`, because only that state survives a restart.
     pub(crate) fn finish_restores(
@@ -108,13 +108,16 @@ impl MissingPartitions {
                 node == view.me
                     || view.member(node).is_none_or(|member| member.is_removed)
                     || sources.copied_replicas.contains(&node)
-                    || sources.corrupt_replicas.contains(&node)
+                    || sources.restoring_replicas.contains(&node)
             });
             sources.is_readable |= has_copied_all && sources.awaits_operator;
             !view.is_write_replica(view.me, partition) || (has_copied_all && !lacks_votes(partition))
         });
-        for (partition, _) in restored {
-            effects.push(Effect::Restored { partition });
+        for (partition, sources) in restored {
+            let is_copied = |node| sources.copied_replicas.contains(&node) && view.has_data(&view.layout, node);
+            let is_complete = !view.is_write_replica(view.me, partition)
+                || view.layout.replicas(partition).all(|node| node == view.me || is_copied(node));
+            effects.push(Effect::Restored { partition, is_complete });
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Serves the Merkle tree comparisons and pull requests of peers.
 
+use sloop_wire::ring::Partition;
+
 use super::comparison::rewound_digests;
 use crate::codec::entries::EncodedEntry;
 use crate::io::{KeyDigest, Scan, ScanMode, ScanPage, ScanResult};
@@ -16,13 +18,16 @@ use crate::state::pending_responses::PendingResponse;
 /// A replica that is being restored never matches. If both sides lacked the same write, equal digests would wrongly
 /// prove that neither lacks any.
 pub(crate) fn compare(state: &ShardState, compare: &Compare, trees: &MerkleTrees) -> PeerResponse {
-    let lacks_data = match compare.level {
-        // A node that has lost its disk differs from all others until a layout change restores it. It still serves leaf
-        // comparisons, which transfers use to copy the writes that it has accepted since the loss.
-        TreeLevel::Root => state.has_lost_data(),
+    if compare.level == TreeLevel::Leaves
+        && let [partition] = *compare.partitions
+        && state.missing.contains(partition)
+    {
         // The peer is about to copy the partition, and must not mistake an incomplete replica for a complete one.
-        TreeLevel::Leaves => matches!(*compare.partitions, [partition] if state.missing.contains(partition)),
-    };
+        return reject(state, partition);
+    }
+    // A node that has lost its disk differs from all others until a layout change restores it. It still serves leaf
+    // comparisons, which transfers use to copy the writes that it has accepted since the loss.
+    let lacks_data = compare.level == TreeLevel::Root && state.has_lost_data();
     if lacks_data || compare.partitions.iter().any(|partition| state.is_on_other_shard(*partition)) {
         return PeerResponse::Rejected(Rejection::NoData);
     }
@@ -43,7 +48,7 @@ pub(crate) fn compare(state: &ShardState, compare: &Compare, trees: &MerkleTrees
 /// Starts the scan for a page that a peer pulls.
 pub(crate) fn on_pull(state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>) {
     if !state.serves(pull.partition, pull.scope) {
-        return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
+        return state.respond(reply_to.requester, reject(state, pull.partition));
     }
     if !state.admit_scan(reply_to, PendingResponse::Scan) {
         return;
@@ -61,7 +66,7 @@ pub(crate) fn on_pull(state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>
 /// Responds to a pull with the result of its scan.
 pub(crate) fn on_scanned(state: &mut ShardState, requester: Requester, pull: &Pull, result: ScanResult) {
     let response = match result {
-        _ if !state.serves(pull.partition, pull.scope) => PeerResponse::Rejected(Rejection::NoData),
+        _ if !state.serves(pull.partition, pull.scope) => reject(state, pull.partition),
         Ok(scanned) if scanned.has_undecodable && pull.scope == PullScope::Votes => {
             PeerResponse::Rejected(Rejection::Undecodable)
         }
@@ -70,6 +75,12 @@ pub(crate) fn on_scanned(state: &mut ShardState, requester: Requester, pull: &Pu
         Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
     state.respond_if_pending(requester, response);
+}
+
+/// Tells a peer that it cannot copy a partition, and whether that is because keys are gone from this replica.
+fn reject(state: &ShardState, partition: Partition) -> PeerResponse {
+    let is_restoring = state.missing.contains(partition) && !state.missing.is_suspended(partition);
+    PeerResponse::Rejected(if is_restoring { Rejection::Restoring } else { Rejection::NoData })
 }
 
 /// Trims a scanned page to the pulled range, and charges it to the throttle.

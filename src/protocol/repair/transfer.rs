@@ -156,8 +156,8 @@ impl Transfers {
 
     /// Whether this shard durably holds all data that it gains in the layout change, if there is one.
     ///
-    /// Corrupt sources are skipped as long as a partition has fewer than W of them, because every acknowledged write is
-    /// then on at least one healthy replica.
+    /// Corrupt sources are skipped as long as fewer than W replicas are corrupt, removed or replaced, because every
+    /// acknowledged write is then on at least one healthy replica.
     pub(crate) fn is_complete(&self, state: &ShardState) -> bool {
         let Some(change) = &state.view.change else { return true };
         if self.layout != Some(change.pending.id()) {
@@ -165,8 +165,13 @@ impl Transfers {
         }
         let min_w = usize::from(state.quorums.min_w);
         self.remaining.keys().all(|&(partition, node)| {
-            let corrupt_sources = self.corrupt_sources.range(sources_of(partition));
-            self.corrupt_sources.contains(&(partition, node)) && corrupt_sources.count() < min_w
+            let is_corrupt = |node| self.corrupt_sources.contains(&(partition, node));
+            let lacks_data = |&node: &NodeId| {
+                is_corrupt(node)
+                    || !state.view.has_data(&change.current, node)
+                    || state.view.member(node).is_none_or(|member| member.is_removed)
+            };
+            is_corrupt(node) && change.current.replicas(partition).filter(lacks_data).count() < min_w
         })
     }
 }

@@ -102,6 +102,7 @@ impl Harness {
                 Effect::PeerRequest { .. }
                 | Effect::SyncLayout(_)
                 | Effect::Restored { .. }
+                | Effect::CopiesChecked { .. }
                 | Effect::CheckTree { .. }
                 | Effect::CleanedUp { .. }
                 | Effect::StepCompleted { .. } => {

@@ -109,6 +109,8 @@ pub(crate) enum RpcPurpose {
     Compare(ComparisonId),
     /// A comparison before a transfer, which finds the gained partitions that are already in sync.
     TransferCheck(LayoutId),
+    /// A scan that shows whether a replica of this layout can read its copy of a partition.
+    CopyCheck(LayoutId),
     /// The comparison of registers for these jobs.
     Recover(Box<[(Partition, JobId)]>),
     /// A page of registers.

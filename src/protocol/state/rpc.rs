@@ -63,6 +63,7 @@ impl PendingRpc {
                     | RpcPurpose::Gc(_)
                     | RpcPurpose::Compare(_)
                     | RpcPurpose::TransferCheck(_)
+                    | RpcPurpose::CopyCheck(_)
                     | RpcPurpose::Recover(_)
             )
     }
@@ -110,7 +111,7 @@ impl RpcPurpose {
             RpcPurpose::Copy(_) => Traffic::Repair,
             RpcPurpose::Push(..) | RpcPurpose::ReadRepair => Traffic::Repair,
             RpcPurpose::Compare(_) | RpcPurpose::TransferCheck(_) | RpcPurpose::Gc(_) => Traffic::Check,
-            RpcPurpose::Announcement => Traffic::Check,
+            RpcPurpose::Announcement | RpcPurpose::CopyCheck(_) => Traffic::Check,
         }
     }
 }

@@ -222,8 +222,8 @@ impl IoContext {
     /// Reports a failed read, and converts its error. Corruption is logged only once, by the maintenance thread.
     fn report_read_error(&self, partition: Partition, error: &LsmError) -> Unreadable {
         let is_corrupt = error.is_corruption();
-        if let Some(path) = error.corrupt_path() {
-            self.report(MaintenanceCommand::Unreadable(partition, path.to_owned()));
+        if let Some(failure) = error.read_failure() {
+            self.report(MaintenanceCommand::Unreadable(Some(partition), failure));
         } else {
             tracing::error!(%error, "cannot read the store");
         }

@@ -17,7 +17,7 @@ use super::scrub::{Scrub, ScrubProgress, ScrubResult};
 use crate::clock::Clock;
 use crate::entropy;
 use crate::storage::data_dir::corruption::{Corruption, kept_trees};
-use crate::storage::lsm::Lsm;
+use crate::storage::lsm::{Lsm, ReadFailure};
 
 /// Interval at which an idle thread checks whether the operator has deleted the corrupt files.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -25,36 +25,47 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a shutdown waits for the current step. Exiting the process in the middle of one is safe.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A message to the maintenance thread. A path is that of a tree, or of one of its files.
+/// A message to the maintenance thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MaintenanceCommand {
-    /// Start a manual scrub. It also approves discarding the unreadable keys that have no other replica, and the loss
-    /// of a majority.
+    /// Start a manual scrub, and try the blocked rebuilds again.
     Scrub,
-    /// A read from this partition has found corruption.
-    Unreadable(Partition, PathBuf),
-    /// A compaction has found corruption.
-    CompactionFailed(PathBuf),
+    /// The operator accepts the losses that have been reported so far.
+    AcceptLoss,
+    /// A read from this partition has failed, or one of a compaction.
+    Unreadable(Option<Partition>, ReadFailure),
     /// Verify this partition's Merkle tree, which is suspected not to match the data.
     CheckTree(Partition),
     /// This suspended partition has settled, with this Merkle tree.
     Settled(Partition, Box<MerkleTree>),
     /// This partition had lost keys to corruption, and has been restored from other replicas.
-    Restored(Partition),
+    Restored {
+        partition: Partition,
+        is_complete: bool,
+    },
+    /// The answer to [`PartitionCommand::CheckCopies`].
+    CopiesChecked {
+        partition: Partition,
+        are_intact: bool,
+    },
     Stop,
 }
 
 /// The health of the store.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct StoreHealth {
-    /// Whether a tree is corrupt and has not been rebuilt yet.
+    /// Whether a tree is corrupt or unreadable.
     pub is_corrupt: bool,
-    /// Whether a rebuild is waiting for a manual scrub, because it would discard keys that have no other replica.
-    pub needs_approval: bool,
+    /// Whether the disk fails reads with `EIO`.
+    pub has_read_errors: bool,
+    /// Partitions that keep their unreadable keys, because the other replicas may not have them.
+    pub blocked: BTreeSet<Partition>,
     /// Partitions that are known to have unreadable keys.
     pub unreadable: BTreeSet<Partition>,
     /// Partitions that have lost keys, and have not been restored from other replicas yet.
     pub missing: BTreeSet<Partition>,
+    /// Partitions that may have lost keys for good.
+    pub lost: BTreeSet<Partition>,
     /// The directory with the corrupt files of keys that could not be restored, until the operator deletes it.
     pub unrestored_files: Option<PathBuf>,
     /// Number of trees rebuilt since the node started.
@@ -149,6 +160,7 @@ impl MaintenanceThread {
                 }
                 self.on_command(command);
             }
+            self.rebuilder.forget_deleted_files();
             self.publish(health);
             let now = self.clock.instant();
             if rebuild_at.is_some_and(|time| time <= now) {
@@ -164,28 +176,23 @@ impl MaintenanceThread {
         match command {
             MaintenanceCommand::Scrub => {
                 self.scrub.start(self.clock.now(), &self.lsm, self.ring, true);
-                for id in self.rebuilder.corruption.trees.clone() {
-                    self.rebuilder.approve(id);
-                }
-                for partition in (0..self.ring.partitions()).map(Partition) {
-                    (self.rebuilder.send)(partition, PartitionCommand::AcceptLoss);
-                }
+                self.rebuilder.blocked.clear();
             }
-            MaintenanceCommand::Unreadable(partition, path) => self.rebuilder.on_unreadable(partition, &path),
-            MaintenanceCommand::CompactionFailed(path) => {
-                // Level 0 of this tree is backing up, and without compaction all writes would eventually stop.
-                if let Some(id) = self.rebuilder.on_corrupt(&path)
-                    && self.lsm.tree(id).levels().write_pressure() > 0
-                {
-                    self.rebuilder.approve(id);
-                }
+            MaintenanceCommand::AcceptLoss => self.rebuilder.accept_loss(),
+            MaintenanceCommand::Unreadable(partition, failure) => {
+                self.rebuilder.on_unreadable(partition, &failure, self.clock.instant());
+            }
+            MaintenanceCommand::CopiesChecked { partition, are_intact } => {
+                self.rebuilder.on_copies_checked(partition, are_intact, self.clock.instant());
             }
             MaintenanceCommand::CheckTree(partition) => {
                 let result = self.scrub.check(partition, &self.lsm, self.ring);
                 self.on_scrub_result(result);
             }
             MaintenanceCommand::Settled(partition, merkle_tree) => self.rebuilder.on_settled(partition, *merkle_tree),
-            MaintenanceCommand::Restored(partition) => self.rebuilder.on_restored(partition),
+            MaintenanceCommand::Restored { partition, is_complete } => {
+                self.rebuilder.on_restored(partition, is_complete)
+            }
             MaintenanceCommand::Stop => {}
         }
     }
@@ -199,22 +206,15 @@ impl MaintenanceThread {
 
     fn on_scrub_result(&mut self, result: ScrubResult) {
         self.scrubbed_bytes += result.bytes();
-        let path = match result {
+        let (partition, failure) = match result {
             ScrubResult::Healthy(_) => return,
             ScrubResult::MerkleMismatch(partition, trees) => {
                 return (self.rebuilder.send)(partition, PartitionCommand::CorrectMerkleTree(trees));
             }
-            ScrubResult::CorruptFile { path, .. } => path,
-            ScrubResult::Unreadable(partition, path) => {
-                self.rebuilder.on_unreadable(partition, &path);
-                path
-            }
+            ScrubResult::CorruptFile { failure, .. } => (None, failure),
+            ScrubResult::Unreadable(partition, failure) => (Some(partition), failure),
         };
-        if let Some(id) = self.rebuilder.on_corrupt(&path)
-            && self.scrub.is_manual
-        {
-            self.rebuilder.approve(id);
-        }
+        self.rebuilder.on_unreadable(partition, &failure, self.clock.instant());
     }
 
     fn publish(&self, sender: &watch::Sender<StoreHealth>) {
@@ -223,14 +223,16 @@ impl MaintenanceThread {
     }
 
     fn health(&self) -> StoreHealth {
-        let Corruption { trees, suspended, missing } = &self.rebuilder.corruption;
-        let is_repaired = trees.is_empty() && missing.is_empty();
+        let Corruption { trees, suspended, missing, lost } = &self.rebuilder.corruption;
+        let has_read_errors = !self.rebuilder.read_errors.is_empty();
         StoreHealth {
-            is_corrupt: !trees.is_empty(),
-            needs_approval: !self.rebuilder.awaiting_approval.is_empty(),
+            is_corrupt: !trees.is_empty() || has_read_errors,
+            has_read_errors,
+            blocked: self.rebuilder.blocked.iter().copied().collect(),
             unreadable: &self.rebuilder.unreadable | suspended,
             missing: missing - suspended,
-            unrestored_files: if is_repaired { kept_trees(&self.data_dir) } else { None },
+            lost: lost.clone(),
+            unrestored_files: if lost.is_empty() { None } else { kept_trees(&self.data_dir) },
             rebuilds: self.rebuilder.rebuilds,
             scrub: self.scrub.progress.clone(),
             scrubbed_bytes: self.scrubbed_bytes,

@@ -1,6 +1,7 @@
 //! Background threads that read, flush, compact and scrub the LSM tree.
 
 pub mod priority;
+mod read_errors;
 mod readers;
 pub mod io_thread;
 pub mod maintenance;

@@ -3,7 +3,6 @@
 //! spread evenly over its interval; a manual one runs immediately.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -11,7 +10,7 @@ use sloop_store::TreeId;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Now, WallTime};
 
-use crate::storage::lsm::{FileStatus, Lsm, TreeFile, VerifiedPartition};
+use crate::storage::lsm::{FileStatus, Lsm, ReadFailure, TreeFile, VerifiedPartition};
 
 /// While request latency is too high, a manual scrub pauses after each step for this multiple of the step's duration.
 const BUSY_PAUSE_FACTOR: u32 = 20;
@@ -33,10 +32,10 @@ enum Step {
 pub(super) enum ScrubResult {
     /// The data is intact. Holds the number of bytes read, or 0 for a partition.
     Healthy(u64),
-    /// A file does not match its checksum.
-    CorruptFile { path: PathBuf, bytes: u64 },
-    /// Some keys of the partition cannot be read from the tree in this directory.
-    Unreadable(Partition, PathBuf),
+    /// A file does not match its checksum, or cannot be read.
+    CorruptFile { failure: ReadFailure, bytes: u64 },
+    /// Some keys of the partition cannot be read.
+    Unreadable(Partition, ReadFailure),
     /// All keys are readable, but do not match the stored Merkle tree.
     MerkleMismatch(Partition, Box<VerifiedPartition>),
 }
@@ -82,7 +81,7 @@ pub(super) struct Scrub {
     /// The remaining steps of the current pass.
     steps: VecDeque<Step>,
     /// Whether an operator has requested the scrub.
-    pub(super) is_manual: bool,
+    is_manual: bool,
     /// When the next step is due, if any.
     pub(super) next_at: Option<Instant>,
     started_at: Instant,
@@ -200,9 +199,9 @@ fn check_file(file: TreeFile) -> ScrubResult {
     match file.verify() {
         Ok(FileStatus::Intact(bytes)) => ScrubResult::Healthy(bytes),
         Ok(FileStatus::Deleted) => ScrubResult::Healthy(0),
-        Ok(FileStatus::Corrupt(bytes)) => ScrubResult::CorruptFile { path: file.path, bytes },
+        Ok(FileStatus::Corrupt(bytes)) => ScrubResult::CorruptFile { failure: ReadFailure::Corrupt(file.path), bytes },
         Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => {
-            ScrubResult::CorruptFile { path: file.path, bytes: 0 }
+            ScrubResult::CorruptFile { failure: ReadFailure::Io(file.path), bytes: 0 }
         }
         Err(error) => {
             tracing::error!(path = %file.path.display(), %error, "cannot verify a file: retrying in the next scrub");
@@ -216,8 +215,10 @@ fn check_partition(lsm: &Lsm, ring: Ring, partition: Partition) -> ScrubResult {
     match tree.verify_partition(ring, partition) {
         Ok(trees) if trees.stored == trees.computed => ScrubResult::Healthy(0),
         Ok(trees) => ScrubResult::MerkleMismatch(partition, Box::new(trees)),
-        Err(error) if error.is_corruption() => ScrubResult::Unreadable(partition, tree.path().to_owned()),
         Err(error) => {
+            if let Some(failure) = error.read_failure() {
+                return ScrubResult::Unreadable(partition, failure);
+            }
             tracing::error!(%partition, %error, "cannot verify a partition: retrying in the next scrub");
             ScrubResult::Healthy(0)
         }

@@ -36,8 +36,8 @@ use sloop_store::{FlushedPositions, PartitionKey, TreeId, TreeMap, keyspace};
 use sloop_wire::ring::{Partition, ShardMap};
 
 pub use self::compaction::{Compaction, Rewrite};
-pub use self::error::LsmError;
 use self::error::error;
+pub use self::error::{LsmError, ReadFailure};
 pub use self::garbage::Footprint;
 pub use self::generation::move_unopenable_trees;
 use self::generation::{Generation, open_keyspace};

@@ -120,6 +120,7 @@ impl Worker {
                 }
             }
             PartitionCommand::AcceptLoss => driver.accept_loss(partition),
+            PartitionCommand::CheckCopies => driver.check_copies(partition),
             PartitionCommand::Suspend => driver.suspend(partition),
             PartitionCommand::Resume { merkle_tree, is_missing } => driver.resume(partition, *merkle_tree, is_missing),
         }

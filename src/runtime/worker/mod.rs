@@ -403,9 +403,12 @@ impl Worker {
                 self.parts.driver.engine.append(append);
                 self.has_appended = true;
             }
-            Effect::Restored { partition } => {
+            Effect::Restored { partition, is_complete } => {
                 // The maintenance thread exits only when the node does.
-                let _ = self.parts.maintenance.send(MaintenanceCommand::Restored(partition));
+                let _ = self.parts.maintenance.send(MaintenanceCommand::Restored { partition, is_complete });
+            }
+            Effect::CopiesChecked { partition, are_intact } => {
+                let _ = self.parts.maintenance.send(MaintenanceCommand::CopiesChecked { partition, are_intact });
             }
             Effect::CheckTree { partition } => {
                 let _ = self.parts.maintenance.send(MaintenanceCommand::CheckTree(partition));

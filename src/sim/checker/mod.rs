@@ -203,17 +203,20 @@ impl Checker {
         self.model.nodes[node].interrupted_at = now;
     }
 
+    pub(super) fn on_resumed(&mut self, now: Instant, node: NodeIndex, partition: Partition) {
+        self.model.record_fault(now, node);
+        self.model.nodes[node].suspended.remove(&partition);
+    }
+
     /// Records that a suspended partition has lost these keys, and is now being restored.
     pub(super) fn on_rebuilt(&mut self, now: Instant, node: NodeIndex, partition: Partition, lost: &BTreeSet<Key>) {
         self.observe(now, &Observation::Rebuilt { node, lost });
-        self.model.record_fault(now, node);
         let node_model = &mut self.model.nodes[node];
         for key in lost {
             node_model.drop_key(key);
         }
         node_model.lost_data_at = now;
         node_model.rebuilt_at = now;
-        node_model.suspended.remove(&partition);
         node_model.missing.insert(partition);
     }
 

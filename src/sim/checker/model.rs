@@ -111,8 +111,8 @@ pub(crate) struct NodeModel {
     pub is_alive: bool,
     /// Whether the node's process, or one of its threads, is paused.
     pub is_paused: bool,
-    /// Whether the threads that read the node's LSM tree are hung.
-    pub has_hung_store: bool,
+    /// Whether reads of the node's LSM tree hang or fail.
+    pub has_failing_store: bool,
     /// Whether a write to one of the node's logs has failed since its last start.
     pub has_failed_wal: bool,
     /// A partition whose Merkle tree has been corrupted by an injected fault.
@@ -367,7 +367,7 @@ impl NodeModel {
             id,
             is_alive: false,
             is_paused: false,
-            has_hung_store: false,
+            has_failing_store: false,
             has_failed_wal: false,
             corrupt_tree: None,
             missing: BTreeSet::new(),
@@ -402,7 +402,7 @@ impl NodeModel {
     }
 
     fn is_working(&self) -> bool {
-        self.is_alive && !self.is_paused && !self.has_hung_store && !self.has_failed_wal
+        self.is_alive && !self.is_paused && !self.has_failing_store && !self.has_failed_wal
     }
 
     /// Whether the node has ever stored a version or a successor of it.

@@ -36,10 +36,14 @@ pub(crate) struct SimStorage {
     pub fsync_delay: Duration,
     /// Whether the I/O threads hang, so that reads, scans and flushes do not complete.
     pub is_hung: bool,
+    /// Whether reads of the running process fail with `EIO`.
+    pub has_read_errors: bool,
     /// Keys whose blocks in the LSM tree are corrupt.
     pub corrupt_keys: BTreeSet<Key>,
     /// Partitions that a rebuild of the running process is working on.
     pub rebuilding: BTreeSet<Partition>,
+    /// Partitions whose rebuild may drop keys whatever the other replicas have.
+    pub approved: BTreeSet<Partition>,
     /// Partitions that have lost their corrupt keys in a rebuild, and have not been restored yet.
     pub missing: BTreeSet<Partition>,
     /// A partition whose stored Merkle tree was corrupted, and has not been corrected by a scrub yet.
@@ -106,7 +110,15 @@ impl SimStorage {
         Some(spare)
     }
 
+    pub(super) fn check_readable(&self) -> Result<(), Unreadable> {
+        if self.has_read_errors {
+            return Err(Unreadable { reason: "I/O error".to_owned(), is_corrupt: false, is_undecodable: false });
+        }
+        Ok(())
+    }
+
     pub(crate) fn get(&self, stored_key: &PartitionKey, mode: LoadMode) -> Result<Option<Arc<VersionSet>>, Unreadable> {
+        self.check_readable()?;
         if self.corrupt_keys.contains(&stored_key.key) {
             return Err(corruption_error());
         }
@@ -114,6 +126,7 @@ impl SimStorage {
     }
 
     pub(crate) fn scan(&self, ring: Ring, scan: Scan, unflushed: Vec<UnflushedKey>) -> Result<ScanPage, Unreadable> {
+        self.check_readable()?;
         if self.corrupt_keys.iter().any(|key| ring.partition(key) == scan.partition) {
             return Err(corruption_error());
         }

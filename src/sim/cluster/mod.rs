@@ -221,7 +221,11 @@ impl Cluster {
         let is_recovering = model.lost_data_at.0 > 0 && node.stats().any(|stats| stats.partitions_recovering > 0);
         let is_replaced =
             node.view().is_none_or(|view| view.layout.contains(view.me) && !view.has_data(&view.layout, view.me));
-        node.store.corrupt_keys.is_empty() && model.missing.is_empty() && !is_recovering && !is_replaced
+        node.store.corrupt_keys.is_empty()
+            && node.store.rebuilding.is_empty()
+            && model.missing.is_empty()
+            && !is_recovering
+            && !is_replaced
     }
 
     /// Returns whether a removed node is still in a layout or a member table.

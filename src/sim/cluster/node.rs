@@ -485,16 +485,16 @@ impl SimNode {
         false
     }
 
-    /// Corrupts the block of a random key in the LSM tree. Returns false if there is no suitable key.
-    pub(crate) fn corrupt_block(&mut self, env: &mut Env) -> bool {
+    /// Corrupts the block of a random key in the LSM tree. Returns the key, if there is a suitable one.
+    pub(crate) fn corrupt_block(&mut self, env: &mut Env) -> Option<Key> {
         let keys = self.store.lsm.keys();
         if keys.is_empty() || !self.has_other_replicas() {
-            return false;
+            return None;
         }
         let stored_key = &keys[env.rng.index(keys.len())];
         self.store.corrupt_keys.insert(stored_key.key.clone());
         self.schedule_scrubs(env);
-        true
+        Some(stored_key.key.clone())
     }
 
     /// Corrupts a leaf of a stored Merkle tree. The process must have exited.

@@ -137,9 +137,14 @@ impl SimWorker {
             CoreEvent::Fetched(fetch) => self.on_fetched(fetch, store, env),
             CoreEvent::Scrubbed(partition) => self.on_scrubbed(partition, store, env),
             CoreEvent::Copied(partition) => self.on_copied(partition, env),
-            CoreEvent::Rebuilt(partition) => self.on_rebuilt(partition, store, env),
+            CoreEvent::CopiesChecked { partition, are_intact } => {
+                self.on_copies_checked(partition, are_intact, store, env)
+            }
             #[cfg(test)]
-            CoreEvent::AcceptLoss(partition) => self.feed(Input::AcceptLoss(partition), env),
+            CoreEvent::AcceptLoss(partition) => {
+                store.approved.extend(store.rebuilding.get(&partition));
+                self.feed(Input::AcceptLoss(partition), env);
+            }
             CoreEvent::Scanned(id, scan, unflushed) => self.on_scanned(id, *scan, unflushed, store, env),
             CoreEvent::QueueRead(read) => self.on_queue_read(*read, store, env),
             CoreEvent::View(view) => {
@@ -331,7 +336,7 @@ impl SimWorker {
         if matches!(&stored, Ok(Some(versions)) if versions.is_head()) {
             env.coverage.hit(CoveragePoint::HeadRead);
         }
-        if stored.is_err() {
+        if stored.as_ref().is_err_and(|error| error.is_corrupt) {
             self.start_rebuild(env.ring().partition(&key), store, env);
         }
         if let Some(fetch) = self.driver.on_fetched(key, stored) {
@@ -350,7 +355,7 @@ impl SimWorker {
     ) {
         let partition = scan.partition;
         let page = store.scan(env.ring(), scan, unflushed);
-        if page.is_err() {
+        if page.as_ref().is_err_and(|error| error.is_corrupt) {
             self.start_rebuild(partition, store, env);
         }
         self.feed(Input::Scanned { scan: id, page }, env);
@@ -358,7 +363,8 @@ impl SimWorker {
 
     fn on_queue_read(&mut self, read: QueueRead, store: &SimStorage, env: &mut Env) {
         let partition = read.partition();
-        self.feed(Input::QueueRead { partition, page: Ok(store.lsm.read_queue(read)) }, env);
+        let page = store.check_readable().map(|()| store.lsm.read_queue(read));
+        self.feed(Input::QueueRead { partition, page }, env);
     }
 
     /// Passes an input to the shard and performs its effects, including those of any inputs that follow from it.
@@ -431,7 +437,8 @@ impl SimWorker {
                 env.coverage.record_append(&append);
                 self.driver.engine.append(append);
             }
-            Effect::Restored { partition } => self.restored.push(partition),
+            Effect::Restored { partition, .. } => self.restored.push(partition),
+            Effect::CopiesChecked { partition, are_intact } => self.schedule_switch(partition, are_intact, env),
             Effect::CheckTree { partition } => {
                 env.schedule(SCRUB_DELAY, Event::Core(self.addr, CoreEvent::Scrubbed(partition)))
             }

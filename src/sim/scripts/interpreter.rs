@@ -175,6 +175,10 @@ impl Script {
                 self.each(&[node], |world, index| world.cluster.nodes[index].store.fsync_delay = duration(time))
             }
             ["corrupt", key, "at", node] => self.corrupt(key, node),
+            ["fix", "the", "disk", "of", node] => {
+                let index = self.node(node);
+                self.world.cluster.nodes[index].store.corrupt_keys.clear();
+            }
             ["accept", "the", "loss", "at", node] => self.accept_loss(node),
             ["clock", "of", node, "is", time, direction @ ("ahead" | "behind")] => {
                 let offset = i64::try_from(duration(time).as_millis()).expect("a short time");
@@ -295,7 +299,7 @@ impl Script {
         self.world.cluster.nodes[index].store.corrupt_keys.insert(key(name));
     }
 
-    /// Lets the script's key continue after a majority has lost data, like `sloop cluster scrub --start`.
+    /// Accepts the loss of the script's key, like `sloop cluster scrub --accept-data-loss`.
     fn accept_loss(&mut self, node: &str) {
         let (node, env) = (self.node(node), &mut self.world.cluster.env);
         let addr = CoreAddr { node, pid: env.endpoints[node].pid.expect("the node runs"), core: CoreId(0) };

@@ -26,7 +26,8 @@
 //! > cut the region of replica1 / drop replica1 to replica2 replica3 (a cut in one direction)
 //! > power off replica2 / take an image of replica2 / restore replica2 (kills it, and puts the image on its disk)
 //! > lose the disk of replica2 / fill the disk of replica2 / corrupt k at replica2
-//! > accept the loss at replica2  lets `=k` continue after corruption on a majority
+//! > accept the loss at replica2  lets it drop corrupt keys that other replicas may lack
+//! > fix the disk of replica2     makes its corrupt keys readable again
 //! > clock of replica1 is 3600s ahead / clock of replica1 is 600s behind
 //! > join new1 by replica1       a node joins through a member
 //! > admin leave replica2 at replica1 / admin remove .. / admin replace .. / admin weight replica2 3 at ..

@@ -621,7 +621,7 @@ fn rejection() -> BoxedStrategy<Rejection> {
     prop_oneof![
         layout_id().prop_map(Rejection::LayoutMismatch),
         any::<u32>().prop_map(Rejection::StaleRound),
-        Just(Rejection::NoData),
+        prop_oneof![Just(Rejection::NoData), Just(Rejection::Restoring)],
         Just(Rejection::NotHolder),
         Just(Rejection::Unconfirmed),
         Just(Rejection::Overloaded),

@@ -262,9 +262,9 @@ impl Scheduler {
         let backoff = if error.is_disk_full() { DISK_FULL_BACKOFF } else { FAILURE_BACKOFF };
         tracing::error!(tree = %tree.id(), %error, ?backoff,
             "compaction failed, so deletes free no space and reads slow down: retrying");
-        if error.is_corruption() {
+        if let Some(failure) = error.read_failure() {
             // The maintenance thread exits only when the node does.
-            let _ = self.config.maintenance.send(MaintenanceCommand::CompactionFailed(tree.path().to_owned()));
+            let _ = self.config.maintenance.send(MaintenanceCommand::Unreadable(None, failure));
         }
         self.reclaimer.postpone(tree.id(), now + backoff);
         now + backoff

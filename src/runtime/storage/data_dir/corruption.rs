@@ -4,7 +4,7 @@
 //! damage        the known corruption; replaced atomically, by rename
 //! lsm-damaged/  corrupt trees that have lost keys, until those have been restored from other replicas
 //!
-//! body of `damage`: three lists, each `count u32, id u16...`: trees, suspended partitions, missing partitions
+//! body of `damage`: four lists, each `count u32, id u16...`: trees, and suspended, missing and lost partitions
 //! ```
 
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ use super::envelope::{Envelope, read_optional};
 use super::{DataDirError, io_error, write_atomically};
 use crate::entropy;
 
-const ENVELOPE: Envelope = Envelope { magic: b"SLOOPDMG", format: 2 };
+const ENVELOPE: Envelope = Envelope { magic: b"SLOOPDMG", format: 3 };
 const FILE: &str = "damage";
 const KEPT_DIR: &str = "lsm-damaged";
 
@@ -36,6 +36,9 @@ pub struct Corruption {
     pub suspended: BTreeSet<Partition>,
     /// Partitions that have lost keys, and have not been restored from other replicas yet.
     pub missing: BTreeSet<Partition>,
+    /// Partitions that have dropped keys which no other replica is known to have. Their files are kept, and the loss is
+    /// reported, until the operator deletes those.
+    pub lost: BTreeSet<Partition>,
 }
 
 impl Corruption {
@@ -60,6 +63,7 @@ impl Corruption {
             put_ids(out, self.trees.iter().map(|tree| tree.0));
             put_ids(out, self.suspended.iter().map(|partition| partition.0));
             put_ids(out, self.missing.iter().map(|partition| partition.0));
+            put_ids(out, self.lost.iter().map(|partition| partition.0));
         });
         write_atomically(&dir.join(FILE), &bytes)
     }
@@ -77,6 +81,7 @@ fn get_corruption(from: &mut Reader) -> Result<Corruption, DecodeError> {
         trees: get_ids(from, TreeId)?,
         suspended: get_ids(from, Partition)?,
         missing: get_ids(from, Partition)?,
+        lost: get_ids(from, Partition)?,
     })
 }
 
@@ -120,14 +125,18 @@ mod tests {
     fn round_trips_and_rejects_flipped_bits() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Corruption::read(dir.path()).unwrap(), Corruption::default());
-        let corruption =
-            Corruption { trees: [TreeId(1)].into(), suspended: [].into(), missing: [3, 517].map(Partition).into() };
+        let corruption = Corruption {
+            trees: [TreeId(1)].into(),
+            suspended: [].into(),
+            missing: [3, 517].map(Partition).into(),
+            lost: [Partition(9)].into(),
+        };
         corruption.write(dir.path()).unwrap();
         assert_eq!(Corruption::read(dir.path()).unwrap(), corruption);
 
         let path = dir.path().join(FILE);
         let bytes = fs::read(&path).unwrap();
-        assert_eq!(hex::encode(&bytes[..30]), "534c4f4f50444d4702000000010000000100000000000200000003000502");
+        assert_eq!(hex::encode(&bytes[..30]), "534c4f4f50444d4703000000010000000100000000000200000003000502");
         for offset in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[offset] ^= 1;

@@ -100,30 +100,45 @@ impl LsmError {
         matches!(self, LsmError::Undecodable { .. })
     }
 
-    /// Returns whether a file is corrupt; see [`LsmError::corrupt_path`].
+    /// Returns whether a checksum has failed or a file is truncated.
     pub fn is_corruption(&self) -> bool {
-        self.corrupt_path().is_some()
+        matches!(self.read_failure(), Some(ReadFailure::Corrupt(_)))
     }
 
-    /// Returns the path of the tree or file if a checksum has failed, a file is truncated, or the disk has returned
-    /// `EIO`. This excludes values that pass their checksum but cannot be decoded, since a rebuild would not fix those.
-    pub fn corrupt_path(&self) -> Option<&Path> {
+    /// Returns whether the data is corrupt, or the disk does not deliver it.
+    pub fn is_unreadable(&self) -> bool {
+        self.read_failure().is_some()
+    }
+
+    /// Returns why and where stored bytes are unreadable. This excludes values that pass their checksum but cannot be
+    /// decoded, since a rebuild would not fix those.
+    pub fn read_failure(&self) -> Option<ReadFailure> {
         match self {
-            LsmError::Fjall { cause, path, .. } if is_corruption(cause) => Some(path),
-            LsmError::Corrupt { path } => Some(path),
+            LsmError::Fjall { cause, path, .. } if os_error(cause) == Some(Errno::IO) => {
+                Some(ReadFailure::Io(path.clone()))
+            }
+            LsmError::Fjall { cause, path, .. } if is_corruption(cause) => Some(ReadFailure::Corrupt(path.clone())),
+            LsmError::Corrupt { path } => Some(ReadFailure::Corrupt(path.clone())),
             _ => None,
         }
     }
+}
+
+/// Why stored bytes are unreadable, with the path of their tree or file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReadFailure {
+    /// A checksum has failed, or a file is truncated.
+    Corrupt(PathBuf),
+    /// The disk has returned `EIO`. The data may well be intact, as during an outage of network storage.
+    Io(PathBuf),
 }
 
 fn is_corruption(cause: &fjall::Error) -> bool {
     match cause {
         fjall::Error::Storage(lsm_tree::Error::Io(cause)) => {
             matches!(cause.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
-                || Errno::from_io_error(cause) == Some(Errno::IO)
         }
-        fjall::Error::Storage(_) => true,
-        cause => os_error(cause) == Some(Errno::IO),
+        cause => matches!(cause, fjall::Error::Storage(_)),
     }
 }
 
@@ -142,10 +157,11 @@ pub(super) fn error(operation: &'static str, path: &Path, cause: fjall::Error) -
     LsmError::Fjall { operation, path: path.to_owned(), cause, hint }
 }
 
-/// Returns advice for an errno that indicates missing resources or permissions rather than corruption.
+/// Returns advice for an errno that does not indicate corruption.
 fn resource_hint(errno: Errno) -> Option<Box<str>> {
     match errno {
         Errno::NOSPC | Errno::DQUOT => Some(" (the disk is full: free some space)".into()),
+        Errno::IO => Some(" (the disk reports errors: check the kernel log, docs/operating/recover.md)".into()),
         Errno::MFILE => {
             let allowed = max_open_files();
             let hint =

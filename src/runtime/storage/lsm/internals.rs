@@ -104,7 +104,7 @@ impl Tree {
             for entry in table.range((from.clone(), Bound::Unbounded)) {
                 let key = match entry.map_err(|cause| self.read_error(cause.into())) {
                     Ok(entry) => entry.key.user_key,
-                    Err(error) if !error.is_corruption() => return Err(error),
+                    Err(error) if !error.is_unreadable() => return Err(error),
                     // Only an index that is not partitioned fails again and again.
                     Err(_) if errors > table.metadata.data_block_count => break,
                     Err(_) => {

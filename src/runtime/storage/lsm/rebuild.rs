@@ -113,7 +113,7 @@ impl Tree {
     fn copy_range(&self, from: Bound<Slice>, chunk: &mut Chunk) -> Result<(), LsmError> {
         for entry in self.data.range::<Slice, _>((from, Bound::Unbounded)) {
             let (key, value) = match self.read_entry(entry) {
-                Err(error) if error.is_corruption() => return self.copy_around_corruption(chunk),
+                Err(error) if error.is_unreadable() => return self.copy_around_corruption(chunk),
                 entry => entry?,
             };
             if chunk.push(key, Some(&value))? {
@@ -134,7 +134,7 @@ impl Tree {
         let is_last = keys.len() < CORRUPT_CHUNK_KEYS;
         for key in keys {
             let value = match self.data.get(&key).map_err(|cause| self.read_error(cause)) {
-                Err(error) if error.is_corruption() => {
+                Err(error) if error.is_unreadable() => {
                     chunk.gaps.push((key.clone(), key.clone()));
                     None
                 }
@@ -246,6 +246,11 @@ impl Rebuild {
         changes.insert(key, (!merkle_tree.is_empty()).then_some(value));
         self.write_batch(&mut changes, 1)?;
         Ok(merkle_tree)
+    }
+
+    /// Returns whether the new keyspace is known to have the same acceptor record for a partition as the old one.
+    pub fn has_copied_acceptor(&self, partition: Partition) -> bool {
+        matches!((self.source.acceptor(partition), self.target.acceptor(partition)), (Ok(old), Ok(new)) if old == new)
     }
 
     /// Hard-links the files of the corrupt tree into the new directory `dir`, so that they outlive the rebuild.

@@ -230,7 +230,7 @@ impl DiskSpace {
 
     /// Schedules the removal of a failed operation's output, if it ran out of space or hit corruption.
     pub(super) fn record_failure(&self, error: &LsmError) {
-        if error.is_disk_full() || error.is_corruption() {
+        if error.is_disk_full() || error.is_unreadable() {
             self.has_orphans.store(true, Relaxed);
         }
     }

@@ -76,7 +76,7 @@ impl Tree {
     /// Recomputes a partition's Merkle tree from its data.
     ///
     /// # Errors
-    /// Fails on an I/O error or a corrupt block; see [`LsmError::is_corruption`].
+    /// Fails on an I/O error or a corrupt block; see [`LsmError::is_unreadable`].
     pub fn verify_partition(&self, ring: Ring, partition: Partition) -> Result<VerifiedPartition, LsmError> {
         let snapshot = self.lsm.database.snapshot();
         let key = keyspace::merkle_key(partition);

@@ -16,7 +16,7 @@ use crate::event::{CoreEvent, Event};
 /// Bounds on the time that a rebuild takes to copy a tree.
 const COPY_TIME: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
 
-/// Bounds on the time from when a partition has settled until the new tree takes over.
+/// Bounds on the time from the check of the other replicas until the new tree takes over.
 const SWITCH_TIME: (Duration, Duration) = (Duration::from_micros(100), Duration::from_millis(300));
 
 impl SimWorker {
@@ -53,21 +53,43 @@ impl SimWorker {
     /// Continues the rebuilds whose partitions have settled.
     pub(super) fn poll_suspended(&mut self, env: &mut Env) {
         for (partition, _) in self.driver.engine.settle() {
-            let latency = env.rng.duration(SWITCH_TIME.0, SWITCH_TIME.1);
-            env.schedule(latency, Event::Core(self.addr, CoreEvent::Rebuilt(partition)));
+            self.driver.check_copies(partition);
+            self.drain_inputs(env);
         }
     }
 
-    pub(super) fn on_rebuilt(&mut self, partition: Partition, store: &mut SimStorage, env: &mut Env) {
+    pub(super) fn schedule_switch(&self, partition: Partition, are_intact: bool, env: &mut Env) {
+        let latency = env.rng.duration(SWITCH_TIME.0, SWITCH_TIME.1);
+        env.schedule(latency, Event::Core(self.addr, CoreEvent::CopiesChecked { partition, are_intact }));
+    }
+
+    /// Resumes a partition. It drops its corrupt keys if it may, and otherwise the rebuild starts over.
+    pub(super) fn on_copies_checked(
+        &mut self,
+        partition: Partition,
+        are_intact: bool,
+        store: &mut SimStorage,
+        env: &mut Env,
+    ) {
         let ring = env.ring();
-        let lost: BTreeSet<Key> = store.corrupt_keys.extract_if(.., |key| ring.partition(key) == partition).collect();
+        let is_approved = store.approved.remove(&partition);
+        let is_dropped = |key: &Key| (are_intact || is_approved) && ring.partition(key) == partition;
+        let lost: BTreeSet<Key> = store.corrupt_keys.extract_if(.., is_dropped).collect();
         let merkle_tree = store.lsm.drop_keys(ring, partition, &lost);
         store.rebuilding.remove(&partition);
         store.corrupt_tree.take_if(|corrupt| *corrupt == partition);
-        store.missing.insert(partition);
-        env.coverage.hit(CoveragePoint::TreeRebuilt);
-        env.checker.on_rebuilt(env.now, self.addr.node, partition, &lost);
-        self.driver.resume(partition, merkle_tree, true);
+        if !lost.is_empty() {
+            store.missing.insert(partition);
+            env.coverage.hit(CoveragePoint::TreeRebuilt);
+            env.checker.on_rebuilt(env.now, self.addr.node, partition, &lost);
+        } else if store.corrupt_partitions(ring).contains(&partition) {
+            self.start_rebuild(partition, store, env);
+        }
+        env.checker.on_resumed(env.now, self.addr.node, partition);
+        self.driver.resume(partition, merkle_tree, store.missing.contains(&partition));
+        if is_approved {
+            self.driver.accept_loss(partition);
+        }
         self.drain_inputs(env);
     }
 }

@@ -112,6 +112,7 @@ fn damaged_replica_waits_for_all_others() {
          > corrupt =k at replica2
          > wait 1s
          > get =k at replica2
+         > accept the loss at replica2
          > wait 10s
          > stored =k at replica2 -> nothing
          > kill replica2
@@ -140,13 +141,16 @@ fn damaged_majority_fails_even_after_restarts() {
          > wait 5s
          > heal
          > wait 20s
-         > stored =k at replica1 -> nothing
-         > stored =k at replica2 -> nothing
-         > get =k at replica3 -> of 2 required
+         > stored =k at replica1 -> 1
+         > stored =k at replica3 -> nothing
+         > get =k at replica3 -> is corrupt
          > kill replica1 replica2 replica3
          > start replica1 replica2 replica3
          > wait 20s
-         > get =k at replica1 -> of 2 required",
+         > get =k at replica3 -> is corrupt
+         > fix the disk of replica1
+         > wait until quiescent
+         > get =k at replica3 -> found 1",
     );
 }
 
@@ -162,8 +166,12 @@ fn damaged_majority_blocks_only_linearizable_keys_until_accepted() {
          > wait 1s
          > get =k at replica1
          > get =k at replica2
-         > wait 5s
          > accept the loss at replica1
+         > accept the loss at replica2
+         > wait 5s
+         # A restart forgets the approval.
+         > kill replica1 replica2
+         > start replica1 replica2
          > heal
          > wait 20s
          > get =k at replica3 -> of 2 required
@@ -178,20 +186,41 @@ fn damaged_majority_blocks_only_linearizable_keys_until_accepted() {
 }
 
 #[test]
-fn damaged_majority_without_linearizable_keys_restores_itself() {
+fn last_copies_are_kept_while_they_are_unreadable() {
     check(
         "cluster hints=off
-         > put k 1 at replica1 -> written
          > cut replica3 from replica1 replica2
+         > put k 1 strict at replica1 -> written
          > corrupt k at replica1
          > corrupt k at replica2
-         > get k at replica1
-         > get k at replica2
-         > wait 5s
          > heal
+         > wait 30s
+         > fix the disk of replica2
          > wait until quiescent
-         > kill replica3
-         > get k at replica1 -> found 1",
+         > stored k at replica1 -> 1
+         > stored k at replica3 -> 1",
+    );
+}
+
+#[test]
+fn replacement_waits_for_a_corrupt_last_copy() {
+    check(
+        "cluster hints=off
+         > cut replica3 from replica1 replica2
+         > put k 1 strict at replica1 -> written
+         > lose the disk of replica2
+         > corrupt k at replica1
+         > heal
+         > wait 5s
+         > admin replace replica2 at replica3
+         > join replica2 by replica3
+         > wait 1s
+         > admin commit at replica3
+         > wait 30s
+         > step at replica2 -> transfer
+         > fix the disk of replica1
+         > wait until quiescent
+         > stored k at replica2 -> 1",
     );
 }
 

@@ -378,7 +378,7 @@ fn corrupt_key_is_restored_without_a_restart() {
          > put k 1 at replica1
          > corrupt k at replica1
          > put k 2 at replica1 -> written
-         # The restore has to wait for every other replica, and reads avoid the partition until then.
+         # The rebuild has to wait for every other replica.
          > kill replica3
          > wait 5s
          > get k q=1 at replica1 -> found 2

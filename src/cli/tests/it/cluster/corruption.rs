@@ -56,14 +56,16 @@ fn repair_survives_a_crash_and_unopenable_tree() {
     eventually("the writes are replicated", || cluster.sum("sloop_keys") == 3.0 * KEYS as f64);
     cluster.node(VICTIM).flush();
 
-    // The restore cannot finish while a replica is down, so the crash is in the middle of the repair.
+    // The rebuild cannot finish while a replica is down, so the crash is in the middle of the repair.
     cluster.kill(OTHER);
     corrupt_first_block(&cluster.data_dir(VICTIM));
     cluster.admin(VICTIM, &["scrub", "--start"]);
-    cluster.node(VICTIM).wait_for_log("restoring its lost keys from other replicas");
+    cluster.node(VICTIM).wait_for_log("the tree stays corrupt");
+    let refused = cluster.sloop(VICTIM, &["cluster", "scrub", "--accept-data-loss"]);
+    assert!(refused.stderr.contains("will discard its unreadable keys in partitions"), "{}", refused.stderr);
     cluster.kill(VICTIM);
     cluster.start(VICTIM);
-    eventually("the partitions are still missing", || cluster.node(VICTIM).metric("sloop_partitions_missing") > 0.0);
+    cluster.node(VICTIM).wait_for_log("the tree stays corrupt");
     cluster.start(OTHER);
     eventually("the keys are restored", || is_healthy(&cluster) && has_all_keys(&cluster));
 

@@ -31,6 +31,7 @@ mod lost_disks;
 mod netns;
 mod operators;
 mod overwrite;
+mod read_errors;
 mod readiness;
 mod redis;
 mod redis_faults;

@@ -58,12 +58,12 @@ fn single_node_discards_keys_only_when_asked() {
     eventually("the corruption is recorded", || health(&node)["isCorrupt"] == true);
     node.kill();
     let node = builder.start_with(&FLAGS);
-    eventually("the rebuild needs approval", || health(&node)["needsApproval"] == true);
+    eventually("the rebuild needs approval", || health(&node)["blocked"][0].is_number());
     assert!(!keys_with_status(&node, 500).is_empty());
     let converge = || node.run(&["wait", "--for", "converged", "--timeout", "0s"]);
     converge().expect_error(1, "`sloop cluster scrub`");
 
-    node.request("POST", "/admin/scrub", &[("Content-Type", "application/json")], b"{}").ok();
+    node.request("POST", "/admin/scrub", &[("Content-Type", "application/json")], br#"{"acceptDataLoss":true}"#).ok();
     eventually("the loss is reported", || {
         health(&node)["unrestoredFiles"].is_string() && node.metric("sloop_partitions_missing") == 0.0
     });

@@ -1,0 +1,22 @@
+// Loaded with LD_PRELOAD. Makes reads of a file fail with EIO while it has the sticky bit.
+
+#define _GNU_SOURCE
+#include <errno.h>
+#include <sys/stat.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+static int fails(int fd) {
+    struct stat status;
+    if (fstat(fd, &status) != 0 || !S_ISREG(status.st_mode) || !(status.st_mode & S_ISVTX)) return 0;
+    errno = EIO;
+    return 1;
+}
+
+ssize_t read(int fd, void *buffer, size_t count) {
+    return fails(fd) ? -1 : syscall(SYS_read, fd, buffer, count);
+}
+
+ssize_t pread64(int fd, void *buffer, size_t count, off64_t offset) {
+    return fails(fd) ? -1 : syscall(SYS_pread64, fd, buffer, count, offset);
+}

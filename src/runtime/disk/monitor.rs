@@ -36,9 +36,8 @@ impl DirectoryMonitor {
             while stopped.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 heartbeats.check_directory(|| {
                     fs::metadata(&node_file).map_err(|error| fault(&node_file, &error))?;
-                    // The WAL never deletes its last segment, but a full disk may keep it from creating the first.
-                    wal.check(heartbeats.has_committed())?;
-                    lsm.check(true)
+                    wal.check()?;
+                    lsm.check()
                 });
             }
         })?;
@@ -57,13 +56,13 @@ impl OpenDirectory {
         Ok(OpenDirectory { handle: File::open(&path)?, path })
     }
 
-    fn check(&self, expects_files: bool) -> Result<(), DirectoryFault> {
+    fn check(&self) -> Result<(), DirectoryFault> {
         let path = &self.path;
         let opened = self.handle.metadata().map_err(|error| fault(path, &error))?;
         let current = fs::metadata(path).map_err(|error| fault(path, &error))?;
         // A listing needs a file descriptor, so its failure says nothing about the disk.
         let is_empty = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
-        if (opened.dev(), opened.ino()) != (current.dev(), current.ino()) || (expects_files && is_empty) {
+        if (opened.dev(), opened.ino()) != (current.dev(), current.ino()) || is_empty {
             return Err(DirectoryFault::Missing(path.clone()));
         }
         access(path, Access::WRITE_OK).map_err(|errno| fault(path, &errno.into()))?;
@@ -93,14 +92,13 @@ mod tests {
         let missing = Err(DirectoryFault::Missing(path.clone()));
         fs::create_dir(&path).unwrap();
         let directory = OpenDirectory::open(path.clone()).unwrap();
-        assert_eq!(directory.check(false), Ok(()));
-        assert_eq!(directory.check(true), missing);
+        assert_eq!(directory.check(), missing);
         fs::write(path.join("segment"), "").unwrap();
-        assert_eq!(directory.check(true), Ok(()));
+        assert_eq!(directory.check(), Ok(()));
 
         fs::rename(&path, parent.path().join("moved")).unwrap();
-        assert_eq!(directory.check(false), missing);
-        fs::create_dir(&path).unwrap();
-        assert_eq!(directory.check(false), missing);
+        assert_eq!(directory.check(), missing);
+        fs::create_dir_all(path.join("other")).unwrap();
+        assert_eq!(directory.check(), missing);
     }
 }

@@ -75,7 +75,6 @@ struct Heartbeat {
     disk_full: AtomicBool,
     voting: watch::Sender<VotingStatus>,
     commit: InFlight,
-    has_committed: AtomicBool,
     /// Whether the worker has written to its WAL since [`Heartbeats::take_wal_activity`].
     has_appended: AtomicBool,
     /// The state of the links to each peer, sorted by node.
@@ -156,14 +155,7 @@ impl Heartbeats {
 
     /// Records that the worker's group commit has completed or failed.
     pub(crate) fn finish_commit(&self, core: CoreId) {
-        let heartbeat = &self.heartbeats[core.index()];
-        heartbeat.commit.finish();
-        heartbeat.has_committed.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns whether any worker has finished a group commit since the node started.
-    pub(crate) fn has_committed(&self) -> bool {
-        self.heartbeats.iter().any(|heartbeat| heartbeat.has_committed.load(Ordering::Relaxed))
+        self.heartbeats[core.index()].commit.finish();
     }
 
     /// Runs a check of the data directory, which may hang, and records its result.

@@ -143,7 +143,7 @@ pub enum Mismatch {
         .found.0, .last.0
     )]
     TruncatedLog { log: LogId, found: Lsn, last: Lsn },
-    /// There are no WAL segments, although a node that has ever flushed keeps at least one.
+    /// There are no WAL segments, although a node that has ever booted keeps at least one.
     #[error("the log is missing: wal has no segments")]
     MissingLog,
 }

@@ -15,6 +15,9 @@ use crate::entropy;
 pub const MIN_BYTES_PER_CORE: u64 = 96 * MIB;
 const MIB: u64 = 1024 * 1024;
 
+/// Size of the first WAL segment of a shard. Later ones grow with the load.
+pub(super) const FIRST_SEGMENT_BYTES: u64 = 4 * MIB;
+
 /// Bounds of the flush size, in bytes. Smaller flushes fill level 0 of the LSM tree with small tables. Larger ones gain
 /// nothing, because the WAL limit is reached first.
 const MIN_FLUSH_BYTES: u64 = 8 * MIB;
@@ -123,7 +126,7 @@ impl MemoryBudget {
             log: WalConfig {
                 id: log,
                 max_write_bytes: 1024 * 1024,
-                min_segment_bytes: 4 * MIB,
+                min_segment_bytes: FIRST_SEGMENT_BYTES,
                 max_segment_bytes: self.max_segment_bytes,
                 retry_delay: Duration::from_secs(1),
             },

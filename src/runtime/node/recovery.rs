@@ -24,7 +24,7 @@ use sloop_wire::types::{ActorId, CoreId, Key, NodeId, WallTime};
 
 use self::corruption::{open_store, read_acceptors, read_merkle_trees, skip_reused_segments, suspend};
 use super::config::{Mismatch, NodeConfig, StartError};
-use super::memory::MemoryBudget;
+use super::memory::{FIRST_SEGMENT_BYTES, MemoryBudget};
 use crate::entropy;
 use crate::storage::data_dir::corruption::Corruption;
 use crate::storage::data_dir::{Boot, DataDir};
@@ -91,6 +91,10 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
             tracing::error!(tree = %tree.id(), path = %tree.path().display(), "a tree is corrupt: rebuilding it");
         }
     }
+    if scan.spares.is_empty() {
+        scan.last += 1;
+        scan.spares.push(create_first_segment(&data_dir.wal_dir(), SegmentId(scan.last))?);
+    }
     // Record this boot, and close the WALs of earlier ones.
     let new_actors =
         (0..config.cores).map(|_| ActorId::new(NodeId::from_name(&config.name), entropy::random_u64())).collect();
@@ -111,7 +115,10 @@ fn find_unflushed(data_dir: &DataDir, lsm: &Lsm) -> Result<(FlushedPositions, Se
         // A boot is recorded only after it has flushed all earlier WALs.
         flushed.closed_below = flushed.closed_below.max(data_dir.identity.boot_count);
     }
-    let scan = find_segments(&data_dir.wal_dir(), &flushed)?;
+    let mut scan = find_segments(&data_dir.wal_dir(), &flushed)?;
+    if scan.last == 0 && data_dir.identity.boot_count > 0 {
+        scan.mismatch = Some(Mismatch::MissingLog);
+    }
     if has_lost_positions {
         skip_reused_segments(&mut flushed, &scan.open);
     }
@@ -288,9 +295,6 @@ fn find_segments(wal_dir: &Path, flushed: &FlushedPositions) -> Result<SegmentSc
             None => fs::remove_file(&path).map_err(failed(&path))?,
         }
     }
-    if scan.last == 0 && !flushed.by_shard.is_empty() {
-        scan.mismatch = Some(Mismatch::MissingLog);
-    }
     Ok(scan)
 }
 
@@ -339,6 +343,15 @@ fn trim_spares(wal_dir: &Path, spares: &mut Vec<SpareSegment>, cores: u16, max_b
         remove_segment(wal_dir, spare.id)?;
     }
     Ok(())
+}
+
+/// Creates a blank segment, so that a node that has booted has one, and can tell if its WAL is deleted.
+fn create_first_segment(wal_dir: &Path, id: SegmentId) -> Result<SpareSegment, StartError> {
+    let path = wal_dir.join(id.to_string());
+    let sync = |path: &Path| fs::File::open(path)?.sync_all();
+    let created = fs::write(&path, vec![0; FIRST_SEGMENT_BYTES as usize]).and_then(|()| sync(&path).and(sync(wal_dir)));
+    created.map_err(|cause| StartError::Segment { path, cause })?;
+    Ok(SpareSegment { id, bytes: FIRST_SEGMENT_BYTES })
 }
 
 /// Deletes a segment whose records have all been flushed. The directory is fsynced, because some file systems reuse the

@@ -251,3 +251,14 @@ fn values_survive_three_kills() {
         node.kill();
     }
 }
+
+#[test]
+fn deleted_log_is_noticed_before_the_first_flush() {
+    let builder = NodeBuilder::new();
+    let node = builder.start();
+    node.put("k", "v");
+    node.kill();
+    fs::remove_dir_all(builder.data_dir().join("wal")).unwrap();
+    let stderr = builder.expect_failure(&[]).stderr;
+    assert!(stderr.contains("the log is missing"), "{stderr}");
+}

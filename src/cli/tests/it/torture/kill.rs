@@ -102,7 +102,7 @@ fn idle_node_shrinks_its_wal_and_survives_kill_9() {
 }
 
 #[test]
-fn checker_detects_a_deleted_wal() {
+fn checker_detects_a_zeroed_wal() {
     let builder = NodeBuilder::new();
     let mut recorder = Recorder::new();
     let node = builder.start_with(&["--listen", &private_listen()]);
@@ -111,7 +111,7 @@ fn checker_detects_a_deleted_wal() {
     node.kill();
     recorder.abort(clients).unwrap();
     for segment in list_files(&builder.data_dir().join("wal")) {
-        fs::remove_file(segment).unwrap();
+        fs::write(&segment, vec![0; fs::metadata(&segment).unwrap().len() as usize]).unwrap();
     }
     let node = builder.start();
     read_all(&mut recorder, node.addr, 0);

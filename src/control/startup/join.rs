@@ -126,6 +126,9 @@ impl JoiningNode<'_> {
             };
             let unreachable: Vec<String> =
                 seeds.iter().filter_map(|seed| self.describe_unreachable(seed, &seeds, &candidates)).collect();
+            // A name for several nodes gains their addresses one by one, and does not say how many there will be.
+            let is_open_ended = seeds.iter().any(|seed| self.count_nodes(seed, &candidates) > 1);
+            self.candidate.min_nodes = if is_open_ended { self.config.replication.n.into() } else { 0 };
             // Deduplicate nodes that have several addresses.
             let others = candidates.into_values().flatten().map(|other| (other.record.data_dir_id, other));
             let mut others: BTreeMap<u128, Candidate> = others.collect();
@@ -183,6 +186,14 @@ impl JoiningNode<'_> {
         address == own || is_alias
     }
 
+    /// Returns how many different nodes have been found at the addresses of a seed, including this one.
+    fn count_nodes(&self, seed: &Lookup, candidates: &BTreeMap<SocketAddr, Result<Candidate, String>>) -> usize {
+        let found = seed.addresses.iter().filter_map(|address| {
+            if self.is_own(*address) { Some(&self.candidate) } else { candidates.get(address)?.as_ref().ok() }
+        });
+        found.map(|candidate| candidate.record.node).collect::<BTreeSet<_>>().len()
+    }
+
     /// Explains why some of a seed's addresses have not responded, or returns `None` if all have.
     fn describe_unreachable(
         &self,
@@ -228,6 +239,11 @@ impl JoiningNode<'_> {
                 "cannot bootstrap a cluster: {name} has partitions = {theirs}, but this node has {}. Use the same \
                  number on all nodes",
                 self.config.partitions
+            ),
+            Decision::TooFew(found) => format!(
+                "waiting for more nodes: join leads to {found} so far, and replicas is {}. For a smaller cluster, \
+                 list each node in join",
+                self.config.replication.n
             ),
             Decision::Alone => "cannot bootstrap a cluster: join has only this node. List all nodes, or \
                                 use --bootstrap instead of --join for a single node"

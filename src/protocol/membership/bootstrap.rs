@@ -27,6 +27,8 @@ pub struct Candidate {
     pub partitions: u16,
     /// The nodes in the `join` list, including the candidate. Empty until all of them have responded.
     pub peers: BTreeSet<NodeId>,
+    /// The number of nodes, including this one, without which the list counts as incomplete.
+    pub min_nodes: usize,
 }
 
 /// What a candidate does next.
@@ -44,12 +46,14 @@ pub enum Decision {
     PartitionsDiffer(Arc<str>, u16),
     /// Do not bootstrap, because the list names no other node.
     Alone,
+    /// Do not bootstrap, because only this many nodes have been found so far.
+    TooFew(usize),
 }
 
 impl Candidate {
     /// Creates a candidate that has not heard from any other node.
     pub fn new(record: MemberRecord, partitions: u16) -> Candidate {
-        Candidate { record, partitions, peers: BTreeSet::new() }
+        Candidate { record, partitions, peers: BTreeSet::new(), min_nodes: 0 }
     }
 
     /// Returns the state that the candidate sends to other nodes.
@@ -72,6 +76,7 @@ impl Candidate {
             record: record.clone(),
             partitions: state.partitions,
             peers: state.up.iter().copied().collect(),
+            min_nodes: 0,
         })
     }
 
@@ -86,6 +91,9 @@ impl Candidate {
         self.peers = others.iter().map(|other| other.record.node).chain([self.record.node]).collect();
         if responses.is_empty() {
             return Decision::Alone;
+        }
+        if self.peers.len() < self.min_nodes {
+            return Decision::TooFew(self.peers.len());
         }
         if let Some(other) = others.iter().find(|other| !other.peers.is_empty() && other.peers != self.peers) {
             return Decision::ListsDiffer(Arc::clone(&other.record.name));
@@ -235,6 +243,17 @@ mod tests {
         assert_eq!(one.decide(&response(&two)), Decision::PartitionsDiffer("n2".into(), 64));
         two.partitions = 16;
         assert_eq!(one.decide(&response(&two)), Decision::Bootstrap);
+    }
+
+    #[test]
+    fn growing_list_bootstraps_only_with_enough_nodes() {
+        let [mut one, mut two, mut three] =
+            ["n1", "n2", "n3"].map(|name| Candidate { min_nodes: 3, ..candidate(name, 1) });
+        two.decide(&[Some(one.clone())]);
+        assert_eq!(one.decide(&[Some(two.clone())]), Decision::TooFew(2));
+        two.decide(&[Some(one.clone()), Some(three.clone())]);
+        three.decide(&[Some(one.clone()), Some(two.clone())]);
+        assert_eq!(one.decide(&[Some(two), Some(three)]), Decision::Bootstrap);
     }
 
     #[test]

@@ -422,7 +422,7 @@ fn log_event(event: MembershipEvent) {
             );
         }
         MembershipEvent::Rollback { name } => {
-            tracing::error!(%name, "detected a rollback: a member was started from an old disk image");
+            tracing::error!(%name, "detected a rollback: ignoring a copy or an old image of a member");
         }
         MembershipEvent::WrongCluster { address, theirs } => {
             tracing::warn!(%address, cluster = %theirs, "a node of another cluster responds at a member's address");

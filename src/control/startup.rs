@@ -277,7 +277,7 @@ async fn check_rejoin(
                 retries += 1;
                 sleep(QUERY_INTERVAL).await;
             }
-            Err(rejection @ (NodeRejection::OldBoot { .. } | NodeRejection::OldImage { .. })) => {
+            Err(rejection @ NodeRejection::OldImage { .. }) => {
                 if let Some(own_record) = own_record {
                     report_rollback(&local, &members, own_record).await;
                 }

@@ -54,8 +54,8 @@ fn is_running_elsewhere(state: &ClusterState, record: &MemberRecord, taken: Sock
 /// Checks whether this node may keep running, given its `own` record and another member's copy of that record.
 pub(super) fn check_running(own: &MemberRecord, remote: &MemberRecord) -> Result<(), NodeRejection> {
     let boot = (own.boot.count, own.boot.id);
-    // If two processes claim to be the same node, the one whose record wins the merge continues.
-    let is_superseded = (remote.identity(), (remote.boot.count, remote.boot.id)) > (own.identity(), boot);
+    // If two data directories claim to be the same node, the one whose record wins the merge continues.
+    let is_superseded = remote.identity() > own.identity();
     // A leaving node marks itself as removed first, and stops only once another member has confirmed the removal.
     let was_removed = !own.is_removed() && own.identity() == remote.identity() && remote.is_removed();
     if is_superseded || was_removed { check_boot(remote, own.data_dir_id, boot) } else { Ok(()) }
@@ -75,12 +75,11 @@ fn check_boot(
         let has_left = record.intent.value == Intent::Leave;
         return Err(if has_left { NodeRejection::Left { name } } else { NodeRejection::Removed { name } });
     }
-    if record.is_rolled_back {
-        return Err(NodeRejection::RolledBack { name });
-    }
     match record.boot.count.cmp(&boot_count) {
-        std::cmp::Ordering::Greater => Err(NodeRejection::OldBoot { name, boot_count, seen: record.boot.count }),
-        std::cmp::Ordering::Equal if record.boot.id != boot_id => Err(NodeRejection::Cloned { name }),
+        std::cmp::Ordering::Greater => Err(NodeRejection::OldImage { name }),
+        std::cmp::Ordering::Equal if record.boot.id != boot_id => {
+            Err(NodeRejection::Cloned { name, address: record.boot.address })
+        }
         _ => Ok(()),
     }
 }

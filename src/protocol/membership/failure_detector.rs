@@ -48,8 +48,7 @@ pub(super) struct FailureDetector {
 
 impl FailureDetector {
     pub(super) fn new(own: &MemberRecord, seed: u64) -> FailureDetector {
-        let epoch = (u64::from(own.generation) << 48) | own.boot.count;
-        let session = Session { epoch, renewals: 0, boot_id: own.boot.id };
+        let session = Session::first(own);
         let swim = Swim::new(Identity { node: own.node, session, address: own.boot.address }, seed);
         FailureDetector {
             me: own.node,

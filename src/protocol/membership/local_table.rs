@@ -101,7 +101,7 @@ impl LocalTable {
     pub(super) fn observe_watermark(&mut self, packet: &Packet) {
         if let Some(record) = self.members.get_mut(packet.sender)
             && packet.watermark > record.watermark.current
-            && packet.sender_boot_id() == Some(record.boot.id)
+            && packet.sender_identity().is_some_and(|sender| sender.session.boot_id == record.boot.id)
         {
             record.watermark.current = packet.watermark;
         }

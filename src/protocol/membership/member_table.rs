@@ -160,8 +160,19 @@ pub struct Watermark {
     pub current: u32,
     /// The value that the latest boot found on disk.
     pub recovered: u32,
-    /// The [`BootInfo::id`] of the boot that wrote the `recovered` value.
-    pub recovered_from: u64,
+    /// The low bits of the ids of the boots before the latest one, newest first, or 0 where unknown.
+    pub ancestors: [u16; 16],
+}
+
+impl Watermark {
+    /// Returns the watermark with which `boot` starts, if this is the one that `previous` has left on disk.
+    pub(super) fn after_restart(self, previous: &BootInfo, boot: &BootInfo) -> Watermark {
+        // A boot that ends early leaves no record.
+        let unrecorded = (previous.count + 1..boot.count).map(|_| 0);
+        let mut ids = unrecorded.chain([previous.id as u16]).chain(self.ancestors);
+        let ancestors = std::array::from_fn(|_| ids.next().unwrap_or(0));
+        Watermark { current: self.current, recovered: self.current, ancestors }
+    }
 }
 
 /// The replicated metadata of one node.
@@ -185,8 +196,6 @@ pub struct MemberRecord {
     pub weight: LwwRegister<u32>,
     pub boot: BootInfo,
     pub watermark: Watermark,
-    /// Whether the node was found running on an old image of its data directory. It then has to be replaced.
-    pub is_rolled_back: bool,
 }
 
 impl MemberRecord {
@@ -206,7 +215,6 @@ impl MemberRecord {
             weight: LwwRegister::new(node, 1),
             boot,
             watermark: Watermark::default(),
-            is_rolled_back: false,
         }
     }
 
@@ -250,7 +258,6 @@ impl MemberRecord {
             self.has_data |= other.has_data;
             self.zone.merge(other.zone);
             self.weight.merge(other.weight);
-            self.is_rolled_back |= other.is_rolled_back;
             if (self.boot.count, self.boot.id, self.watermark) < (other.boot.count, other.boot.id, other.watermark) {
                 self.watermark = other.watermark;
             }
@@ -268,7 +275,7 @@ impl MemberRecord {
         put_str(out, &self.name);
         out.put_u32_le(self.generation);
         out.put_u128_le(self.data_dir_id);
-        out.put_slice(&[self.state as u8, progress.completed as u8, self.has_data.into(), self.is_rolled_back.into()]);
+        out.put_slice(&[self.state as u8, progress.completed as u8, self.has_data.into()]);
         put_u64s(out, &[progress.layout_id.number, progress.layout_id.hash, intent.counter, intent.writer.0]);
         out.put_u8(intent.value as u8);
         out.put_u16_le(progress.cancel_vote.unwrap_or(u16::MAX));
@@ -442,9 +449,9 @@ mod tests {
             },
         );
         let zone = register("[ab]".prop_map(Arc::from));
-        let staged = (state, register(intent), progress, any::<(bool, bool)>());
+        let staged = (state, register(intent), progress, any::<bool>());
         (0..3_u64, "[ab]", 0..2_u32, 0..2_u128, staged, zone, register(1..4_u32), boot).prop_map(
-            |(node, name, generation, data_dir_id, (state, intent, progress, flags), zone, weight, boot)| {
+            |(node, name, generation, data_dir_id, (state, intent, progress, has_data), zone, weight, boot)| {
                 MemberRecord {
                     node: NodeId(node),
                     name: name.into(),
@@ -453,8 +460,7 @@ mod tests {
                     state,
                     intent,
                     progress,
-                    has_data: flags.0,
-                    is_rolled_back: flags.1,
+                    has_data,
                     watermark: Watermark { current: boot.address_version, ..Watermark::default() },
                     zone,
                     weight,

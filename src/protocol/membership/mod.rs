@@ -77,6 +77,7 @@ use self::local_table::LocalTable;
 use self::persister::Persister;
 use self::push_pull::PushPull;
 use self::rejoin::Rejoin;
+use self::rollback::CloneFilter;
 use self::round_trips::RoundTrips;
 use self::state::MembershipState;
 use self::timers::{Env, Timer, Timers};
@@ -297,6 +298,7 @@ fn initial_state(now: Now, config: &MembershipConfig) -> MembershipState {
         clocks: Clocks::new(now),
         round_trips: RoundTrips::default(),
         persister: Persister::new(cluster, now.instant),
+        clones: CloneFilter::default(),
     }
 }
 
@@ -306,8 +308,7 @@ fn own_record(config: &MembershipConfig, previous: Option<&MemberRecord>) -> Mem
         Some(previous) if previous.data_dir_id == config.data_dir_id => previous.clone(),
         _ => MemberRecord::staged(Arc::clone(&config.name), 0, config.data_dir_id, config.boot.clone()),
     };
-    let current = record.watermark.current;
-    record.watermark = Watermark { current, recovered: current, recovered_from: record.boot.id };
+    record.watermark = record.watermark.after_restart(&record.boot, &config.boot);
     record.boot = config.boot.clone();
     if let Some(zone) = &config.zone {
         record.zone.set(record.node, Arc::clone(zone));

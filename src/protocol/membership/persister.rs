@@ -82,8 +82,7 @@ impl Persister {
 
     /// Starts a write if anything has changed, or if the watermark is due to be incremented.
     pub(super) fn write_if_dirty(&mut self, table: &mut LocalTable, layouts: &mut LayoutTracker, env: &mut Env) {
-        // Only other members check the watermark, so a single-node cluster need not increment it.
-        self.needs_write |= table.members().len() > 1 && self.watermark.is_due(env.now.instant);
+        self.needs_write |= self.watermark.is_due(env.now.instant);
         let is_dirty = self.needs_write || table.is_dirty() || layouts.is_dirty();
         if !is_dirty || self.is_backing_off || self.in_flight.is_some() {
             return;

@@ -46,7 +46,7 @@ impl PushPull {
     /// Starts an exchange if a gossip packet shows that its sender has a different layout or member table.
     pub(super) fn on_packet(&mut self, state: &MembershipState, from: SocketAddr, packet: &Packet, env: &mut Env) {
         if packet.layout != state.layouts.active().newest().id() || packet.table_digest != state.table.digest() {
-            let address = state.table.get(packet.sender).map_or(from, |record| record.boot.address);
+            let address = packet.sender_identity().map_or(from, |sender| sender.address);
             self.start_rate_limited(state, packet.sender, address, env);
         }
     }
@@ -79,7 +79,7 @@ impl PushPull {
                 if exchange.announces_departure && is_removed {
                     return Err(NodeRejection::Left { name: state.table.local_record().name.to_string() });
                 }
-                state.merge(&theirs, env)?;
+                state.merge(exchange.to, &theirs, env)?;
             }
             Err(ExchangeError::WrongCluster { theirs }) => {
                 env.report(MembershipEvent::WrongCluster { address: exchange.address, theirs });
@@ -154,7 +154,7 @@ pub(super) fn on_request(
     }
     env.effects.push(Effect::Respond { id, response: Box::new(ours) });
     rollback::report_rejected_image(&state.table, from, theirs, env);
-    state.merge(theirs, env)
+    state.merge(Some(from), theirs, env)
 }
 
 /// Returns the other members that are up, sorted by id.

@@ -10,31 +10,18 @@ use sloop_wire::types::ClusterId;
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum NodeRejection {
     #[error(
-        "this data directory is an old image of node \"{name}\": it has booted {boot_count} times, but its cluster has \
-         seen boot {seen}. Writes acknowledged since would be lost. Start the newest data directory of the node; if \
-         that is lost, start on an empty --data-dir under a new --name with --join"
-    )]
-    OldBoot { name: String, boot_count: u64, seen: u64 },
-    /// The data directory is an old image that was taken during the node's last run.
-    #[error(
         "this data directory is an old image of node \"{name}\": its cluster has seen the node continue after the \
-         image was taken. The rollback would lose acknowledged writes and could bring back deleted keys. Start the \
-         newest data directory of the node; if that is lost, run `sloop cluster replace {name}` and start on an empty \
-         --data-dir"
+         image was taken, so it lacks acknowledged writes. Start the newest data directory of the node. If only that \
+         one is lost, run `sloop cluster replace {name}` and start on another, empty --data-dir. To run a cluster from \
+         images of all nodes, see --force-new-cluster (docs/operating/recover.md)"
     )]
     OldImage { name: String },
-    /// The node has run on an old image, because no member responded when it started.
     #[error(
-        "node \"{name}\" was started from an old image while its peers were unreachable, and its cluster has detected \
-         the rollback: run `sloop cluster replace {name}` and start on an empty --data-dir"
+        "this data directory is a copy, or has been copied: its cluster follows another instance of node \"{name}\", \
+         at {address}. Keep this directory until `sloop cluster status` shows a healthy cluster. To run a cluster from \
+         copies of all nodes, see --force-new-cluster (docs/operating/recover.md)"
     )]
-    RolledBack { name: String },
-    /// A copy of this data directory was booted too, with the same boot count.
-    #[error(
-        "this data directory is a copy: another one of node \"{name}\" was started too, from the same image. Only one \
-         of them may serve: stop this one, and start a new node on an empty --data-dir with --name and --join"
-    )]
-    Cloned { name: String },
+    Cloned { name: String, address: SocketAddr },
     #[error(
         "node \"{name}\" already runs at {address}: stop that node first, or start this one on an empty --data-dir \
          with another --name and --join"

@@ -4,17 +4,23 @@
 //! garbage-collected. The boot count only reveals images from an earlier run. For images from the last run, each node
 //! increments a durable counter, its [`Watermark`](super::Watermark), and sends it with every gossip packet. A node
 //! whose disk has a lower watermark than its peers have seen may not start
-//! ([`LastBoot::check_restart`](super::LastBoot::check_restart)). If it started while no peer was reachable, the first
-//! push-pull exchange reveals the rollback, and the node stops.
+//! ([`LastBoot::check_restart`](super::LastBoot::check_restart)).
+//!
+//! A copy that has started while no peer was reachable is kept out when it meets one. A member follows only a boot that
+//! continues the one it knows. It ignores the packets of any other, and merges nothing from a table that has one, so
+//! even a whole cluster of copies leaves no trace in the original.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::types::{Instant, NodeId};
 
-use super::io::{ClusterState, MembershipEvent};
+use super::io::{ClusterState, MembershipEvent, Packet};
 use super::local_table::LocalTable;
 use super::member_table::{MemberRecord, MemberTable};
+use super::rejection::NodeRejection;
+use super::swim::{Session, Swim};
 use super::timers::Env;
 
 /// Interval between two watermark increments while the node is appending to its WAL. Each increment costs an fsync.
@@ -29,11 +35,18 @@ pub(super) struct WatermarkSchedule {
     incremented_at: Instant,
     /// Whether a shard has appended to its WAL since the last increment.
     has_appended: bool,
+    /// Whether another member has accepted this boot. Until then the watermark stands still, so that a copy that runs
+    /// in isolation cannot catch up with its original.
+    is_accepted: bool,
 }
 
 impl WatermarkSchedule {
     pub(super) fn new(now: Instant) -> WatermarkSchedule {
-        WatermarkSchedule { incremented_at: now, has_appended: false }
+        WatermarkSchedule { incremented_at: now, has_appended: false, is_accepted: false }
+    }
+
+    pub(super) fn on_accepted(&mut self) {
+        self.is_accepted = true;
     }
 
     pub(super) fn on_append(&mut self) {
@@ -43,50 +56,97 @@ impl WatermarkSchedule {
     /// Whether the state should be persisted just to increment the watermark.
     pub(super) fn is_due(&self, now: Instant) -> bool {
         let interval = if self.has_appended { BUSY_INTERVAL } else { IDLE_INTERVAL };
-        now.since(self.incremented_at) >= interval
+        self.is_accepted && now.since(self.incremented_at) >= interval
     }
 
-    /// Returns whether the next write to disk should increment the watermark. Booting alone does not increment it, so
-    /// that starting a copy of the data directory, which is rejected before it stores anything, does not stop the
-    /// original node.
+    /// Returns whether the next write to disk should increment the watermark.
     pub(super) fn take_watermark_increment(&mut self, now: Instant) -> bool {
-        let increments = self.has_appended || self.is_due(now);
+        let increments = (self.is_accepted && self.has_appended) || self.is_due(now);
         if increments {
-            *self = WatermarkSchedule::new(now);
+            self.incremented_at = now;
+            self.has_appended = false;
         }
         increments
     }
 }
 
-/// Flags the nodes that are found to be running from an old image. This must be called before the two tables are
-/// merged, because the merge keeps only the newest boot of each node.
-pub(super) fn detect(table: &mut LocalTable, theirs: &MemberTable, env: &mut Env) {
-    for remote in theirs.iter() {
-        let Some(local) = table.get(remote.node) else { continue };
-        if local.is_rolled_back || local.identity() != remote.identity() {
-            continue;
+/// Keeps the member tables of copies out of this node's.
+#[derive(Debug, Default)]
+pub(super) struct CloneFilter {
+    /// The boot id of the last copy of each node that has been reported.
+    reported: BTreeMap<NodeId, u64>,
+}
+
+impl CloneFilter {
+    /// Returns whether the table that `sender` has sent may be merged. Fails if this node is the copy.
+    pub(super) fn admits(
+        &mut self,
+        (table, swim): (&LocalTable, &Swim),
+        sender: Option<NodeId>,
+        theirs: &MemberTable,
+        env: &mut Env,
+    ) -> Result<bool, NodeRejection> {
+        let mut has_clone = false;
+        let mut rejection = None;
+        for remote in theirs.iter() {
+            let Some(local) = table.get(remote.node).filter(|local| is_other_boot(local, remote)) else { continue };
+            let is_sender = sender == Some(remote.node);
+            if continues(local, remote) {
+                has_clone |= is_sender;
+            } else if local.node == table.local_id() && !is_sender {
+                let name = local.name.to_string();
+                rejection = Some(if local.boot.count > remote.boot.count {
+                    NodeRejection::OldImage { name }
+                } else {
+                    NodeRejection::Cloned { name, address: remote.boot.address }
+                });
+            } else if local.node != table.local_id() && continues(remote, local) {
+                // The copy of an idle node lacks nothing, but it must not displace an original that still runs.
+                has_clone |= swim.is_running_elsewhere(remote);
+            } else {
+                has_clone = true;
+                if self.reported.insert(remote.node, remote.boot.id) != Some(remote.boot.id) {
+                    env.report(MembershipEvent::Rollback { name: Arc::clone(&remote.name) });
+                }
+            }
         }
-        // `remote` may come from an image that ran in isolation, whose watermark says nothing about the real data
-        // directory. It is evidence only if `local` was recovered from that boot, or if the record is this node's own.
-        let is_evidence = local.watermark.recovered_from == remote.boot.id || local.node == table.local_id();
-        let is_rolled_back =
-            remote.is_rolled_back || is_rollback_of(remote, local) || (is_evidence && is_rollback_of(local, remote));
-        // Of two boots with the same count, the one that loses the merge stops without being flagged.
-        let is_fork = local.boot.count == remote.boot.count && local.boot.id != remote.boot.id;
-        if is_rolled_back || is_fork {
-            env.report(MembershipEvent::Rollback { name: Arc::clone(&remote.name) });
-        }
-        if is_rolled_back {
-            table.update(remote.node, |record| record.is_rolled_back = true);
+        // To a cluster of copies, the originals look like copies. Only a member that this node follows may stop it.
+        let records = sender.and_then(|node| table.get(node).zip(theirs.get(node)));
+        let is_known = |(ours, its): (&MemberRecord, &MemberRecord)| {
+            ours.identity() == its.identity() && ours.boot.address == its.boot.address && !ours.is_removed()
+        };
+        let is_trusted = !has_clone && records.is_some_and(is_known);
+        match rejection {
+            Some(rejection) if is_trusted => Err(rejection),
+            rejection => Ok(!has_clone && rejection.is_none()),
         }
     }
 }
 
-/// Whether the boot in `record` is a rollback of the one in `other`: it wins the merge, but recovered a lower watermark
-/// than `other` had reached.
-fn is_rollback_of(record: &MemberRecord, other: &MemberRecord) -> bool {
-    (record.boot.count, record.boot.id) > (other.boot.count, other.boot.id)
-        && record.watermark.recovered < other.watermark.current
+/// Whether two records describe different boots of a data directory that is still in use.
+fn is_other_boot(one: &MemberRecord, other: &MemberRecord) -> bool {
+    one.identity() == other.identity()
+        && (one.boot.count, one.boot.id) != (other.boot.count, other.boot.id)
+        && !one.is_removed()
+        && !other.is_removed()
+}
+
+/// Whether the boot in `later` descends from the one in `earlier`, and has found all that one is known to have written.
+fn continues(later: &MemberRecord, earlier: &MemberRecord) -> bool {
+    let Some(between) = later.boot.count.checked_sub(earlier.boot.count.saturating_add(1)) else { return false };
+    let ancestor = usize::try_from(between).ok().and_then(|index| later.watermark.ancestors.get(index));
+    let is_sibling = earlier.boot.id != 0 && ancestor.is_some_and(|id| *id != 0 && *id != earlier.boot.id as u16);
+    !is_sibling && later.watermark.recovered >= earlier.watermark.current
+}
+
+/// Whether a packet is from the boot in the member table, or from a plain restart of it. Any other sender has to get
+/// into the table first, because SWIM would let it replace the original.
+pub(super) fn is_from_member(table: &LocalTable, packet: &Packet) -> bool {
+    let Some((record, sender)) = table.get(packet.sender).zip(packet.sender_identity()) else { return false };
+    sender.session.boot_id == record.boot.id
+        || (sender.session.epoch > Session::first(record).epoch
+            && sender.address == record.boot.address
+            && packet.watermark >= record.watermark.current)
 }
 
 /// Logs a rollback if the sender is a node that refused to start from an old image. Such a node sends its record from

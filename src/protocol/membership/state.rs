@@ -12,6 +12,7 @@ use super::layout_change::LayoutTracker;
 use super::local_table::LocalTable;
 use super::persister::Persister;
 use super::rejection::NodeRejection;
+use super::rollback::CloneFilter;
 use super::round_trips::RoundTrips;
 use super::timers::Env;
 use super::{admission, rollback};
@@ -24,6 +25,7 @@ pub(super) struct MembershipState {
     pub clocks: Clocks,
     pub round_trips: RoundTrips,
     pub persister: Persister,
+    pub clones: CloneFilter,
 }
 
 impl MembershipState {
@@ -45,18 +47,24 @@ impl MembershipState {
         }
     }
 
-    /// Merges the state of another member, unless it belongs to another cluster. Fails if the state shows that this
-    /// node must stop.
-    pub(super) fn merge(&mut self, theirs: &ClusterState, env: &mut Env) -> Result<(), NodeRejection> {
+    /// Merges the state of another member, unless it belongs to another cluster or to a copy of this one. Fails if the
+    /// state shows that this node must stop. The `sender` of a seed's response is unknown.
+    pub(super) fn merge(
+        &mut self,
+        sender: Option<NodeId>,
+        theirs: &ClusterState,
+        env: &mut Env,
+    ) -> Result<(), NodeRejection> {
         if theirs.cluster != Some(self.cluster.id) || theirs.partitions != self.cluster.partitions {
+            return Ok(());
+        }
+        if !self.clones.admits((&self.table, &self.detector.swim), sender, &theirs.members, env)? {
+            // This node may have a clone too, which looks up to date until the watermark advances.
+            self.persister.watermark.on_append();
             return Ok(());
         }
         if let Some(remote) = theirs.members.get(self.table.local_id()) {
             admission::check_running(self.table.local_record(), remote)?;
-        }
-        rollback::detect(&mut self.table, &theirs.members, env);
-        if self.table.local_record().is_rolled_back {
-            return Err(NodeRejection::RolledBack { name: self.table.local_record().name.to_string() });
         }
         self.table.merge(&theirs.members, env);
         if let Some(layout) = &theirs.layout {
@@ -70,6 +78,12 @@ impl MembershipState {
 
     /// Passes a gossip packet to the clocks, the member table and the failure detector.
     pub(super) fn on_packet(&mut self, packet: &Packet, transport: Transport, env: &mut Env) {
+        if !rollback::is_from_member(&self.table, packet) {
+            return;
+        }
+        if packet.table_digest == self.table.digest() {
+            self.persister.watermark.on_accepted();
+        }
         // After a stall, it is unknown when the packet arrived. Its timestamps would make both nodes look distant.
         let has_stalled = env.timers.overdue_by(env.now.instant) > STALL_THRESHOLD;
         if !has_stalled && self.table.get(packet.sender).is_some_and(|record| !record.is_removed()) {

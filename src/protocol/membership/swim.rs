@@ -25,7 +25,7 @@ use sloop_wire::codec::{DecodeError, Reader, put_u64s, put_variant, unknown_tag}
 use sloop_wire::ring_map::{get_address, put_address};
 use sloop_wire::types::{Instant, NodeId};
 
-use super::Packet;
+use super::{MemberRecord, Packet};
 use crate::ring::Liveness;
 
 /// Maximum size of the SWIM message in a gossip packet. With all headers, such a packet has at most 1,280 bytes, which
@@ -67,6 +67,17 @@ pub(super) struct Session {
     pub renewals: u32,
     /// Random id of the boot.
     pub boot_id: u64,
+}
+
+impl Session {
+    /// Returns the session with which the boot in `record` starts.
+    pub(super) fn first(record: &MemberRecord) -> Session {
+        Session {
+            epoch: (u64::from(record.generation) << 48) | record.boot.count,
+            renewals: 0,
+            boot_id: record.boot.id,
+        }
+    }
 }
 
 /// The sender or the receiver of a packet.
@@ -220,6 +231,12 @@ impl Swim {
     /// Returns the liveness of a node. Unknown nodes are down.
     pub(super) fn liveness(&self, node: NodeId) -> Liveness {
         self.liveness.get(&node).copied().unwrap_or(Liveness::Down)
+    }
+
+    /// Whether another boot of the node in `record` is up or suspect at another address.
+    pub(super) fn is_running_elsewhere(&self, record: &MemberRecord) -> bool {
+        let mut live = self.foca.iter_members().map(Member::id).filter(|live| live.node == record.node);
+        live.any(|live| live.session.boot_id != record.boot.id && live.address != record.boot.address)
     }
 
     /// Returns a number that increases whenever the liveness of any node may have changed.
@@ -420,9 +437,9 @@ impl Packet {
         header.is_ok_and(|header| matches!(header.message, Message::Ack(_) | Message::Feed))
     }
 
-    /// Returns the sender's boot id, or `None` if the payload is malformed.
-    pub(super) fn sender_boot_id(&self) -> Option<u64> {
-        Some(WireCodec.decode_header(&self.payload[..]).ok()?.src.session.boot_id)
+    /// Returns the sender's identity, or `None` if the payload is malformed.
+    pub(super) fn sender_identity(&self) -> Option<Identity> {
+        Some(WireCodec.decode_header(&self.payload[..]).ok()?.src)
     }
 
     /// Returns the address that the sender advertises, or `None` if the packet is malformed or not addressed to `to`.

@@ -87,6 +87,8 @@ pub(super) struct World {
     pub(super) rtt: Duration,
     /// Nodes that cannot reach any other node, or be reached.
     pub(super) isolated: BTreeSet<usize>,
+    /// Nodes that can reach only each other.
+    pub(super) island: BTreeSet<usize>,
     /// Whether nodes commit joins while members hold data.
     pub(super) auto_join: bool,
     last_command_id: u64,
@@ -106,6 +108,7 @@ impl World {
             loss: 0,
             rtt: Duration::ZERO,
             isolated: BTreeSet::new(),
+            island: BTreeSet::new(),
             auto_join: false,
             last_command_id: 0,
             finished: BTreeMap::new(),
@@ -153,6 +156,16 @@ impl World {
     pub(super) fn start_standalone(&mut self, name: &str) -> usize {
         let index = self.add(name);
         self.start(index);
+        index
+    }
+
+    /// Copies a node's data directory to a new machine on the island, without starting it.
+    pub(super) fn copy(&mut self, original: usize) -> usize {
+        let index = self.add(&self.nodes[original].name.clone());
+        let [original, copy] = self.nodes.get_disjoint_mut([original, index]).unwrap();
+        copy.data_dir_id = original.data_dir_id;
+        copy.restore(original.boot_count, original.boot_id, original.disk.clone());
+        self.island.insert(index);
         index
     }
 
@@ -632,6 +645,7 @@ impl World {
 
     fn route(&self, from: usize, to: SocketAddr) -> Option<usize> {
         let index = self.nodes.iter().position(|node| node.address == to && node.membership.is_some())?;
-        (!self.isolated.contains(&from) && !self.isolated.contains(&index)).then_some(index)
+        let is_same_side = self.island.contains(&from) == self.island.contains(&index);
+        (is_same_side && !self.isolated.contains(&from) && !self.isolated.contains(&index)).then_some(index)
     }
 }

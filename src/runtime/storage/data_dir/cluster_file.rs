@@ -11,7 +11,7 @@ use sloop_protocol::membership::PersistedState;
 use super::envelope::{Envelope, read_optional};
 use super::{DataDirError, write_atomically};
 
-const ENVELOPE: Envelope = Envelope { magic: b"SLOOPCLU", format: 4 };
+const ENVELOPE: Envelope = Envelope { magic: b"SLOOPCLU", format: 5 };
 const FILE: &str = "cluster";
 
 /// Reads the persisted membership state. Returns `None` if the node has never written it.
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn header_matches_golden_bytes() {
         let bytes = encode(&state());
-        let golden = "534c4f4f50434c550400000007000000000000000000000000000000090000000000000000000000000000001000";
+        let golden = "534c4f4f50434c550500000007000000000000000000000000000000090000000000000000000000000000001000";
         assert_eq!(hex::encode(&bytes[..46]), golden);
     }
 }

@@ -460,6 +460,7 @@ fn startup_config(config: &Config, address: SocketAddr, bound: SocketAddr, reloa
         data_dir: config.data_dir.clone(),
         join: config.join.clone(),
         bootstrap: config.bootstrap,
+        force_new_cluster: config.force_new_cluster.clone(),
         address,
         has_ephemeral_port: config.listen.port() == 0,
         http,

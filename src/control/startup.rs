@@ -57,6 +57,8 @@ pub struct StartupConfig {
     pub join: Vec<String>,
     /// Whether the node may bootstrap a cluster alone even though it is reachable from other machines.
     pub bootstrap: bool,
+    /// The label of a new cluster to start from the existing data directories.
+    pub force_new_cluster: Option<String>,
     /// The advertised address.
     pub address: SocketAddr,
     /// Whether the node listens on an ephemeral port, in which case no other node can know its address.
@@ -124,6 +126,11 @@ pub enum StartupError {
          lost, run `sloop cluster replace {name}` on another node, and start this node again"
     )]
     DiskMissing { path: PathBuf, name: String, cluster: ClusterId },
+    #[error(
+        "force_new_cluster is set, but this node's cluster is running and accepts its data directory: start without \
+         force_new_cluster, or stop all nodes first"
+    )]
+    ClusterIsRunning,
     /// A thread or socket could not be created.
     #[error("cannot wait for other nodes: {0}")]
     Io(#[from] io::Error),
@@ -147,12 +154,15 @@ pub async fn plan(
     config: &StartupConfig,
     sockets: (&TcpListener, &UdpSocket),
 ) -> Result<(StartupPlan, Resolver), StartupError> {
+    let mut resolver = Resolver::start(&config.join)?;
+    if let Some(label) = &config.force_new_cluster {
+        force_new_cluster(config, label, &mut resolver).await?;
+    }
     let identity = DataDir::read_identity(&config.data_dir)?;
     let state = cluster_file::read(&config.data_dir)?;
     if let Some(state) = &state {
         check_data_dir(config, state, identity.as_ref())?;
     }
-    let mut resolver = Resolver::start(&config.join)?;
     let plan = match (identity, state) {
         (None, None) => join::first_start(config, &mut resolver, sockets).await?,
         (None, Some(state)) => StartupPlan::joining(state),
@@ -166,6 +176,29 @@ pub async fn plan(
         }
     };
     Ok((plan, resolver))
+}
+
+/// Moves the data directory to the cluster that `label` stands for, unless it is empty or belongs to that one already.
+async fn force_new_cluster(config: &StartupConfig, label: &str, resolver: &mut Resolver) -> Result<(), StartupError> {
+    let path = &config.data_dir;
+    let Some((identity, state)) = DataDir::read_identity(path)?.zip(cluster_file::read(path)?) else { return Ok(()) };
+    let forked = state.fork(label);
+    if identity.cluster == forked.cluster {
+        return Ok(());
+    }
+    // Otherwise an earlier attempt was interrupted between the two files.
+    if state.cluster != forked.cluster {
+        check_data_dir(config, &state, Some(&identity))?;
+        if let Ok(true) = check_rejoin(config, &identity, Some(&state), resolver).await {
+            return Err(StartupError::ClusterIsRunning);
+        }
+    }
+    let mut data_dir = DataDir::open(path, new_cluster(identity.partitions))?;
+    cluster_file::write(path, &forked)?;
+    data_dir.set_cluster(forked.cluster)?;
+    tracing::warn!(old = %identity.cluster, new = %forked.cluster, "moved the data directory to a new cluster, which \
+        lacks the writes that came after its images. Start the other nodes with the same force_new_cluster");
+    Ok(())
 }
 
 /// Resolves the advertised address, and returns it with its resolver. If DNS is slow, a restarting node uses its
@@ -243,13 +276,13 @@ pub fn local_identity(config: &StartupConfig, cluster: Option<ClusterId>) -> Loc
     }
 }
 
-/// Asks the members whether this data directory may rejoin the cluster. If none responds, the check passes.
+/// Asks the members whether this data directory may rejoin the cluster. Returns whether any has responded.
 async fn check_rejoin(
     config: &StartupConfig,
     identity: &NodeIdentity,
     state: Option<&PersistedState>,
     resolver: &mut Resolver,
-) -> Result<(), StartupError> {
+) -> Result<bool, StartupError> {
     let me = NodeId::from_name(&config.name);
     let own_record = state.and_then(|state| state.members.get(me));
     let last_boot = LastBoot {
@@ -270,7 +303,7 @@ async fn check_rejoin(
         let addresses = members.iter().chain(seeds.iter().filter(|seed| !members.contains(seed)));
         let mut queries = member_rpc::query_nodes(&local, addresses.copied());
         let response = timeout(QUERY_TIMEOUT, first_response(&mut queries, &seeds)).await;
-        let Some(first) = response.unwrap_or(Ok(None))? else { return Ok(()) };
+        let Some(first) = response.unwrap_or(Ok(None))? else { return Ok(false) };
         match last_boot.check_restart(&merge_other_responses(first, queries).await) {
             // The previous process may have just exited, before any member noticed.
             Err(NodeRejection::AlreadyRunning { .. }) if retries < FAILURE_DETECTION_QUERIES => {
@@ -283,7 +316,7 @@ async fn check_rejoin(
                 }
                 return Err(rejection.into());
             }
-            outcome => return Ok(outcome?),
+            outcome => return Ok(outcome.map(|()| true)?),
         }
     }
 }

@@ -29,6 +29,7 @@ pub(crate) struct Config {
     pub(crate) advertise: Option<String>,
     pub(crate) join: Vec<String>,
     pub(crate) bootstrap: bool,
+    pub(crate) force_new_cluster: Option<String>,
     pub(crate) zone: Option<String>,
     pub(crate) weight: Option<u32>,
     /// The number of partitions, if this node takes part in bootstrapping the cluster.

@@ -74,6 +74,7 @@ impl Config {
             advertise: layers.parse("advertise", host_and_port)?,
             join: layers.parse("join", addresses)?.unwrap_or_default(),
             bootstrap: layers.parse("bootstrap", boolean)?.unwrap_or(false),
+            force_new_cluster: layers.parse("force_new_cluster", name)?,
             zone: layers.parse("zone", zone)?.flatten(),
             weight: layers.parse("weight", |text| integer(text, 1..=MAX_WEIGHT))?,
             partitions: layers.parse("partitions", partitions)?.unwrap_or(DEFAULT_PARTITIONS),

@@ -33,7 +33,7 @@ pub(crate) enum Value {
 }
 
 /// All settings, in the order of the documentation.
-pub(crate) const SETTINGS: [Setting; 45] = [
+pub(crate) const SETTINGS: [Setting; 46] = [
     setting("name", Text(|config| Some(config.name.clone())))
         .help("name of the node in the cluster (default: the host name)"),
     setting("data_dir", Text(|config| text(config.data_dir.display()))).help("data directory (default: ./sloop-data)"),
@@ -48,6 +48,8 @@ pub(crate) const SETTINGS: [Setting; 45] = [
         .help("comma-separated addresses of all nodes in the cluster; use the same list on every node"),
     setting("bootstrap", Flag(|config| config.bootstrap))
         .help("bootstrap a single-node cluster if the data directory is empty"),
+    setting("force_new_cluster", Text(|config| config.force_new_cluster.clone()))
+        .help("start a new cluster from snapshots or clones of the nodes; give all of them the same new label"),
     setting("zone", Text(|config| config.zone.clone()))
         .help("failure domain, such as a rack or an availability zone; replicas are spread across zones"),
     setting("weight", Number(|config| config.weight.map(u64::from)))

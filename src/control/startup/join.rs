@@ -346,6 +346,7 @@ mod tests {
             data_dir: dir.join(name),
             join: vec![],
             bootstrap: false,
+            force_new_cluster: None,
             address,
             has_ephemeral_port: true,
             http: address,

@@ -4,11 +4,12 @@ use core::net::SocketAddr;
 use std::sync::Arc;
 
 use sloop_wire::limits::MAX_NODES;
-use sloop_wire::types::NodeId;
+use sloop_wire::types::{ClusterId, NodeId};
 
 use super::io::{ClusterState, PersistedState};
-use super::member_table::{BootInfo, Intent, LwwRegister, MemberRecord, MemberState};
+use super::member_table::{BootInfo, Intent, LwwRegister, MemberRecord, MemberState, Progress, Watermark};
 use super::rejection::NodeRejection;
+use crate::codec::auth::sha256;
 
 /// What a data directory has recorded about its last boot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +46,27 @@ impl LastBoot {
     }
 }
 
+impl PersistedState {
+    /// Returns this state for a new cluster that starts from images of the old one's data directories. The nodes need
+    /// not talk to each other first: the same `label` gives the same cluster id, also when it is applied again.
+    ///
+    /// The other images may be older than this one, so the result forgets how far the other members had come.
+    #[must_use]
+    pub fn fork(&self, label: &str) -> PersistedState {
+        let hash = sha256(&[&self.context_key.secret().to_le_bytes(), label.as_bytes()].concat());
+        let cluster = ClusterId(u128::from_le_bytes(std::array::from_fn(|index| hash[index])));
+        let mut members = self.members.clone();
+        for node in self.members.iter().map(|record| record.node).filter(|node| *node != self.me) {
+            let Some(record) = members.get_mut(node) else { continue };
+            record.boot.count = record.boot.count.min(1);
+            record.boot.id = 0;
+            record.watermark = Watermark::default();
+            record.progress = Progress::default();
+        }
+        PersistedState { cluster, members, ..self.clone() }
+    }
+}
+
 /// Whether `state` lists the node as up at an address other than `taken`. The node cannot still be running at an
 /// address that the caller has taken over, even if some members have not noticed yet.
 fn is_running_elsewhere(state: &ClusterState, record: &MemberRecord, taken: SocketAddr) -> bool {
@@ -77,7 +99,8 @@ fn check_boot(
     }
     match record.boot.count.cmp(&boot_count) {
         std::cmp::Ordering::Greater => Err(NodeRejection::OldImage { name }),
-        std::cmp::Ordering::Equal if record.boot.id != boot_id => {
+        // A forked cluster has forgotten the id.
+        std::cmp::Ordering::Equal if record.boot.id != 0 && record.boot.id != boot_id => {
             Err(NodeRejection::Cloned { name, address: record.boot.address })
         }
         _ => Ok(()),

@@ -72,8 +72,8 @@ pub enum NodeRejection {
     )]
     SecondCluster { name: String, ours: ClusterId, theirs: ClusterId },
     #[error(
-        "this data directory belongs to cluster {ours}, and --join names a node of cluster {theirs}: start without \
-         --join, or choose an empty --data-dir"
+        "this data directory belongs to cluster {ours}, and --join names a node of cluster {theirs}: correct --join \
+         or --data-dir. With --force-new-cluster, all nodes in --join need the same label"
     )]
     WrongCluster { ours: ClusterId, theirs: ClusterId },
 }

@@ -181,6 +181,17 @@ impl DataDir {
         Ok(actors)
     }
 
+    /// Assigns the directory to another cluster. Its shards get new actors, because the old cluster may have continued
+    /// with the present ones.
+    ///
+    /// # Errors
+    /// Fails if the `node` file cannot be written.
+    pub fn set_cluster(&mut self, cluster: ClusterId) -> Result<(), DataDirError> {
+        self.identity.cluster = cluster;
+        self.identity.clean_shutdown = None;
+        self.write_identity()
+    }
+
     /// Returns each shard's state at the last shutdown, or `None` if that shutdown was unclean or a boot has been
     /// recorded since.
     pub fn shutdown_state(&self) -> Option<&[ShutdownState]> {

@@ -112,6 +112,49 @@ fn transfer_resumes_after_target_and_source_crash() {
     recorder.verify(&cluster.addresses());
 }
 
+/// Writes until the peers of a node have seen its watermark advance.
+fn advance_watermark(cluster: &TestCluster, index: usize) {
+    let file = cluster.data_dir(index).join("cluster");
+    // While it handles writes, the node persists its watermark once per second. Wait for three updates: one may already
+    // have been in flight, and the last may not have been gossiped yet.
+    for _ in 0..3 {
+        let previous = fs::read(&file).unwrap();
+        eventually("the watermark advances", || {
+            cluster.node(index).put("k", "v");
+            fs::read(&file).unwrap() != previous
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn snapshots_of_different_ages_become_a_new_cluster() {
+    let mut cluster = TestCluster::new(3, &[]);
+    cluster.node(0).put("before", "v");
+    cluster.node(0).put("=before", "v");
+    let image = cluster.path("image");
+    cluster.kill(2);
+    copy_dir(&cluster.data_dir(2), &image);
+    cluster.set_flags(&["--force-new-cluster", "monday"]);
+    let stderr = cluster.expect_failure_on(2, &cluster.data_dir(2)).stderr;
+    assert!(stderr.contains("cluster is running"), "{stderr}");
+    cluster.set_flags(&[]);
+    cluster.start(2);
+    advance_watermark(&cluster, 2);
+
+    (0..3).for_each(|index| cluster.kill(index));
+    cluster.local.nodes[2].data_dir = image;
+    cluster.set_flags(&["--force-new-cluster", "monday"]);
+    (0..3).for_each(|index| cluster.start(index));
+    cluster.wait_for_convergence(0);
+    cluster.kill(0);
+    cluster.start(0);
+    cluster.wait_for_layout();
+    for key in ["before", "=before", "k"] {
+        assert_eq!(cluster.node(2).values(key)[0], "v", "{key}");
+    }
+}
+
 #[test]
 fn rollback_within_one_run_is_detected() {
     let mut cluster = TestCluster::new(3, &[]);
@@ -124,15 +167,7 @@ fn rollback_within_one_run_is_detected() {
     // Only this file is copied while the node is running, because the others may change during the copy.
     let file = cluster.data_dir(2).join("cluster");
     let old = fs::read(&file).unwrap();
-    // While it handles writes, the node persists its watermark once per second. Wait for three updates: one may already
-    // have been in flight, and the last may not have been gossiped yet.
-    for _ in 0..3 {
-        let previous = fs::read(&file).unwrap();
-        eventually("the watermark advances", || {
-            cluster.node(2).put("k", "v");
-            fs::read(&file).unwrap() != previous
-        });
-    }
+    advance_watermark(&cluster, 2);
     cluster.kill(2);
     let image = cluster.path("image");
     copy_dir(&cluster.data_dir(2), &image);

@@ -281,7 +281,9 @@ async fn start(
     let (publish, members) = watch::channel(ClusterSnapshot::default());
     let (time_series, history) = watch::channel(TimeSeries::default());
     let (cluster, data_dir) = (node.info.cluster, node.data_dir().to_owned());
-    let identity = startup::local_identity(&startup, Some(cluster));
+    let membership_config = membership_config(config, &node, &startup, plan, join.addresses());
+    let mut identity = startup::local_identity(&startup, Some(cluster));
+    identity.boot_id = membership_config.boot.id;
     let (lsm, ring) = (node.lsm.clone(), node.ring);
     let (store, scrubs) = (node.maintenance.health.clone(), node.maintenance.commands.clone());
     let context = NodeContext {
@@ -311,7 +313,6 @@ async fn start(
         maintenance: scrubs,
         build_merkle_tree: Arc::new(move |range| merkle_snapshot::spawn_build(&lsm, ring, range)),
     };
-    let membership_config = membership_config(config, &node, &startup, plan, join.addresses());
     let gossip = gossip::GossipContext {
         socket,
         identity,

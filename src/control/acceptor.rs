@@ -44,7 +44,7 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// that opens thousands of connections at once is slow.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a client's handshake waits for a node that is still starting. Peers are accepted immediately.
+/// How long a client's handshake waits for a node that is still starting, and a peer's for its own boot to be known.
 const STARTUP_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a connection was rejected.
@@ -242,7 +242,7 @@ impl Acceptor {
             handshake::accept(socket, &mut buffer, handshake, identity, welcome, ticket.on_large_input(), admit)
                 .await?;
         let Some(slot) = slot else {
-            return Ok(member_rpc::serve(&mut socket, &mut buffer, remote.node, &self.node.messages).await?);
+            return Ok(member_rpc::serve(&mut socket, &mut buffer, remote.identity.node, &self.node.messages).await?);
         };
         if handshake.kind == ConnectionKind::Gossip {
             let messages = self.node.messages.clone();
@@ -256,7 +256,15 @@ impl Acceptor {
         if remote.cluster.is_none() {
             return Err(malformed("a node without a cluster cannot send requests").into());
         }
-        self.pass_to_worker(socket, buffer, (peer, slot, Caller::Peer(remote.node)), negotiated)
+        // A node that has just started may be here before the news of its boot.
+        let mut snapshots = self.node.snapshot.clone();
+        let is_member = snapshots.wait_for(|snapshot| {
+            snapshot.view.as_ref().is_some_and(|view| remote.identity.is_member(view) == Some(true))
+        });
+        if !matches!(timeout(STARTUP_WAIT_TIMEOUT, is_member).await, Ok(Ok(_))) {
+            return Err(malformed("the node has been removed, or is a copy of a member").into());
+        }
+        self.pass_to_worker(socket, buffer, (peer, slot, Caller::Peer(remote.identity)), negotiated)
     }
 
     /// Hands a connection over to the worker that its slot belongs to.

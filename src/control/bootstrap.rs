@@ -134,6 +134,6 @@ async fn serve(
         handshake::accept(socket, &mut buffer, &handshake, &identity, welcome, || (), |_| Ok(())).await?;
     match handshake.kind {
         ConnectionKind::Gossip => Ok(member_rpc::receive_gossip(socket, buffer, &messages).await?),
-        _ => member_rpc::serve(&mut socket, &mut buffer, remote.node, &messages).await,
+        _ => member_rpc::serve(&mut socket, &mut buffer, remote.identity.node, &messages).await,
     }
 }

@@ -117,14 +117,20 @@ mod tests {
     use sloop_wire::ring::Ring;
     use sloop_wire::types::{ClusterId, CoreId};
     use tokio::net::TcpListener;
+    use tokio::sync::watch;
 
     use super::*;
     use crate::acceptor::Acceptor;
+    use crate::cluster_snapshot::ClusterSnapshot;
     use crate::listener::Listener;
     use crate::metrics::Metrics;
     use crate::testing;
 
     const LOCAL_SHARDS: ShardMap = ShardMap { count: 1, salt: 9 };
+
+    fn with_member(name: &str) -> watch::Receiver<ClusterSnapshot> {
+        testing::fixed_snapshot(Arc::new(View::standalone(name, LOCAL_SHARDS, 16)))
+    }
 
     /// A dialer and the node that it connects to.
     struct Pair {
@@ -142,7 +148,8 @@ mod tests {
 
         fn with_slots(secret: &[u8], local_slots: u32, remote_slots: u32) -> Pair {
             sloop_testkit::ignore_stalls();
-            let (remote, accepted) = testing::node(Some("token"));
+            let (mut remote, accepted) = testing::node(Some("token"));
+            remote.snapshot = with_member("node-b");
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
             let listener = Listener::unlimited(listener);
@@ -190,7 +197,8 @@ mod tests {
         let lanes = pair.dial(pair.dial_request()).await.expect("the peer accepts");
         for _ in &lanes {
             let accepted = pair.accepted.recv_async().await.unwrap();
-            assert_eq!((accepted.caller, accepted.slot.core()), (Caller::Peer(NodeId::from_name("node-b")), CoreId(1)));
+            assert!(matches!(accepted.caller, Caller::Peer(peer) if peer.node == NodeId::from_name("node-b")));
+            assert_eq!(accepted.slot.core(), CoreId(1));
             let lane = lanes.iter().find(|lane| lane.socket.local_addr().unwrap() == accepted.peer).unwrap();
             assert_eq!(lane.max_in_flight as usize, MAX_PEER_REQUESTS);
             assert!(lane.leftover.is_empty() && accepted.leftover.is_empty());
@@ -256,6 +264,7 @@ mod tests {
                 workers: node.handle(),
                 metrics: Arc::clone(&metrics),
                 identity,
+                snapshot: with_member(if name == "node-a" { "node-b" } else { "node-a" }),
                 ..testing::node(None).0
             };
             let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(2, 8), PeerSlots::new(2, 64));
@@ -304,6 +313,7 @@ mod tests {
                 node: NodeId::from_name(name),
                 name: name.into(),
                 data_dir_id: 1,
+                boot_id: 0,
                 is_removed: false,
                 address,
                 http: address,

@@ -15,6 +15,7 @@ use sloop_protocol::codec::peer_handshake::{
     encode_auth_response, encode_challenge,
 };
 use sloop_runtime::entropy;
+use sloop_runtime::net::inbound::PeerIdentity;
 use sloop_tls::{ServerTls, Socket, TlsConfig, Transport};
 use sloop_wire::DecodeError;
 use sloop_wire::handshake::{
@@ -34,6 +35,8 @@ use super::listener::wait_for_client_hello;
 #[derive(Clone, Debug)]
 pub struct LocalIdentity {
     pub node: NodeId,
+    /// The id of this boot, or 0 until the node has started.
+    pub boot_id: u64,
     /// `None` until the node has joined a cluster.
     pub cluster: Option<ClusterId>,
     /// The cluster secret, which a configuration reload can change.
@@ -66,7 +69,7 @@ impl LocalIdentity {
 /// A node that has proven that it knows the cluster secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AuthenticatedPeer {
-    pub node: NodeId,
+    pub identity: PeerIdentity,
     /// The peer's cluster ID, which matches this node's, or `None` if the peer has not joined a cluster yet.
     pub cluster: Option<ClusterId>,
 }
@@ -124,7 +127,7 @@ pub(crate) async fn dial(
     local: &LocalIdentity,
 ) -> Result<(Socket, Welcome), ConnectionError> {
     socket.set_nodelay(true)?;
-    let secret = local.secret.borrow().clone();
+    let secret = local.secret.borrow().primary();
     let features = local.features();
     let handshake = Handshake { versions: local.versions, features, kind, core, token: Token::default() };
     let mut out = BytesMut::new();
@@ -143,7 +146,8 @@ pub(crate) async fn dial(
         channel_binding: &channel_binding,
         acceptor: to,
     };
-    let request = AuthRequest::new(&secret, transcript, (local.node, local.cluster), entropy::random_bytes());
+    let request =
+        AuthRequest::new(&secret, transcript, (local.node, local.boot_id, local.cluster), entropy::random_bytes());
     out.clear();
     request.encode(&mut out);
     send(&mut socket, &out).await?;
@@ -206,15 +210,19 @@ pub(crate) async fn accept(
     // A joining node may know only this node's address. Peer connections carry requests, so they must name the node
     // that they expect.
     let any_acceptor = Transcript { acceptor: None, ..transcript };
-    let is_authenticated = request.verify(&secret, transcript)
-        || (handshake.kind != ConnectionKind::Peer && request.verify(&secret, any_acceptor));
-    if !is_authenticated {
+    let is_proven = |secret: &Secret| {
+        request.verify(secret, transcript)
+            || (handshake.kind != ConnectionKind::Peer && request.verify(secret, any_acceptor))
+    };
+    // The response uses the dialer's secret, so that a connection depends on only one.
+    let proven = secret.accepted().find(is_proven);
+    let Some(secret) = proven else {
         // The proof covers the name of the expected node, so it also fails after an address was reassigned.
         auth_failures::log_and_delay(peer, "cluster secret, or the peer expects another node at this address").await;
         encode_auth_response(&mut out, &Err(ServerError::Unauthorized));
         send(&mut socket, &out).await?;
         return Err(ConnectionError::AuthenticationFailed);
-    }
+    };
     if local.is_standalone && request.cluster.is_none() {
         let reason = "the node there runs with bootstrap = true, so no other node can join it. Replace bootstrap \
                       with join in its configuration, with the addresses of all nodes, and restart it";
@@ -231,7 +239,8 @@ pub(crate) async fn accept(
     encode_auth_response(&mut out, &Ok(AuthResponse::new(&secret, transcript, &request, welcome)));
     send(&mut socket, &out).await?;
     check_same_cluster(local.cluster, request.cluster)?;
-    Ok((socket, AuthenticatedPeer { node: request.node, cluster: request.cluster }))
+    let identity = PeerIdentity { node: request.node, boot_id: request.boot_id, secret: secret.id() };
+    Ok((socket, AuthenticatedPeer { identity, cluster: request.cluster }))
 }
 
 /// Writes a message and flushes it, because TLS buffers writes.
@@ -325,7 +334,8 @@ mod tests {
     async fn nodes_with_the_same_secret_connect() {
         let (dialed, accepted) = connect_to_member(identity("node-b", Some(OURS), "secret")).await;
         assert_eq!(dialed.unwrap(), welcome());
-        assert_eq!(accepted.unwrap(), AuthenticatedPeer { node: NodeId::from_name("node-b"), cluster: Some(OURS) });
+        let peer = PeerIdentity { node: NodeId::from_name("node-b"), boot_id: 0, secret: Secret::new(b"secret").id() };
+        assert_eq!(accepted.unwrap(), AuthenticatedPeer { identity: peer, cluster: Some(OURS) });
 
         let (dialed, accepted) = connect_to_member(identity("node-c", None, "secret")).await;
         assert!(dialed.is_ok());

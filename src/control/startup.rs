@@ -268,6 +268,7 @@ pub fn local_identity(config: &StartupConfig, cluster: Option<ClusterId>) -> Loc
     let StartupConfig { name, secret, tls, versions, bootstrap, .. } = config;
     LocalIdentity {
         node: NodeId::from_name(name),
+        boot_id: 0,
         cluster,
         secret: secret.clone(),
         tls: tls.clone(),

@@ -85,6 +85,7 @@ pub(super) fn identity(name: &str, secret: &[u8]) -> LocalIdentity {
     let tls = watch::channel(TlsConfig::default()).1;
     LocalIdentity {
         node: NodeId::from_name(name),
+        boot_id: 0,
         cluster: Some(CLUSTER),
         secret,
         tls,

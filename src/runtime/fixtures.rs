@@ -200,6 +200,7 @@ pub(super) fn view(others: &[(&str, SocketAddr, ShardMap)]) -> Arc<View> {
         node: NodeId::from_name(name),
         name: name.into(),
         data_dir_id: 1,
+        boot_id: 0,
         is_removed: false,
         address,
         http: address,

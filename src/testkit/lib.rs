@@ -136,6 +136,7 @@ impl TestCluster {
                 node: NodeId::from_name(&name),
                 name: name.into(),
                 data_dir_id: 0,
+                boot_id: 0,
                 is_removed: false,
                 address,
                 http: address,

@@ -50,7 +50,7 @@ impl Connection {
         let mut hello = [0; 17];
         hello[12] = kind;
         let mut auth_request = bytes::BytesMut::new();
-        AuthRequest { node: NodeId::from_name("peer"), cluster: None, nonce: [1; 32], mac: [2; 32] }
+        AuthRequest { boot_id: 0, node: NodeId::from_name("peer"), cluster: None, nonce: [1; 32], mac: [2; 32] }
             .encode(&mut auth_request);
         transfer(&mut peer, &mut node, &handshake_message(&hello));
         transfer(&mut node, &mut peer, &handshake_message(&[CHALLENGE, 7]));

@@ -26,6 +26,10 @@ pub struct Secret {
     secondary: Option<Keys>,
 }
 
+/// Identifies the secret with which a connection was authenticated. It never leaves the process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SecretId([u8; 16]);
+
 /// The keys that are derived from one secret.
 #[derive(Clone)]
 struct Keys {
@@ -45,6 +49,23 @@ impl Secret {
     #[must_use]
     pub fn with_secondary(self, secondary: &[u8]) -> Secret {
         Secret { secondary: Some(Keys::new(secondary)), ..self }
+    }
+
+    /// Returns the id of the secret with which this node signs.
+    pub fn id(&self) -> SecretId {
+        let mac = self.sign("id", &[]);
+        SecretId(std::array::from_fn(|index| mac[index]))
+    }
+
+    /// Returns the secret with which this node signs, on its own.
+    #[must_use]
+    pub fn primary(&self) -> Secret {
+        Secret { primary: self.primary.clone(), secondary: None }
+    }
+
+    /// Returns each accepted secret on its own.
+    pub fn accepted(&self) -> impl Iterator<Item = Secret> {
+        self.keys().map(|keys| Secret { primary: keys.clone(), secondary: None })
     }
 
     /// Computes the MAC of `parts`, in order. `purpose` provides domain separation.

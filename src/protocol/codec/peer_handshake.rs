@@ -5,7 +5,7 @@
 //! dialer    handshake (kind 1, 2 or 3, no token)
 //! acceptor  "SLOP", length u16, 2 u8, version u16, features u64, challenge 32 bytes
 //!      or   "SLOP", length u16, 1 u8, error
-//! dialer    "SLOP", length u16, node u64, cluster u128, nonce 32 bytes, MAC 32 bytes
+//! dialer    "SLOP", length u16, node u64, boot id u64, cluster u128, nonce 32 bytes, MAC 32 bytes
 //! acceptor  "SLOP", length u16, 3 u8, MAC 32 bytes, welcome as in `handshake`
 //!      or   "SLOP", length u16, 1 u8, error
 //! ```
@@ -64,6 +64,8 @@ pub struct Challenge {
 pub struct AuthRequest {
     /// The dialer's node id.
     pub node: NodeId,
+    /// The id of the dialer's boot, which tells a member from its copies. It is 0 until the node has started.
+    pub boot_id: u64,
     /// The dialer's cluster, or `None` if it has none yet.
     pub cluster: Option<ClusterId>,
     /// The nonce that the acceptor's MAC must cover.
@@ -86,10 +88,10 @@ impl AuthRequest {
     pub fn new(
         secret: &Secret,
         transcript: Transcript<'_>,
-        (node, cluster): (NodeId, Option<ClusterId>),
+        (node, boot_id, cluster): (NodeId, u64, Option<ClusterId>),
         nonce: Nonce,
     ) -> AuthRequest {
-        let request = AuthRequest { node, cluster, nonce, mac: [0; MAC_BYTES] };
+        let request = AuthRequest { node, boot_id, cluster, nonce, mac: [0; MAC_BYTES] };
         let mac =
             secret.sign("dial", &[transcript.challenge, &request.signed_bytes(transcript), transcript.channel_binding]);
         AuthRequest { mac, ..request }
@@ -105,6 +107,7 @@ impl AuthRequest {
     pub fn encode(&self, out: &mut BytesMut) {
         put_message(out, MAX_HANDSHAKE_BYTES, |out| {
             out.put_u64_le(self.node.0);
+            out.put_u64_le(self.boot_id);
             out.put_u128_le(self.cluster.map_or(0, |cluster| cluster.0));
             out.put_slice(&self.nonce);
             out.put_slice(&self.mac);
@@ -119,6 +122,7 @@ impl AuthRequest {
         get_message(from, "authentication request", MAX_HANDSHAKE_BYTES, |body| {
             Ok(AuthRequest {
                 node: NodeId(body.u64("node")?),
+                boot_id: body.u64("boot id")?,
                 cluster: Some(body.u128("cluster")?).filter(|&cluster| cluster != 0).map(ClusterId),
                 nonce: body.array("nonce")?,
                 mac: body.array("MAC")?,
@@ -127,11 +131,12 @@ impl AuthRequest {
     }
 
     /// Returns what the MAC covers besides the challenge and the channel binding: both node ids, the cluster, the
-    /// dialer's nonce, and the kind and features of the connection.
+    /// dialer's boot id and nonce, and the kind and features of the connection.
     fn signed_bytes(&self, Transcript { handshake, acceptor, .. }: Transcript<'_>) -> BytesMut {
         let mut out = BytesMut::with_capacity(64);
         handshake.put_kind_and_core(&mut out);
         out.put_u64_le(self.node.0);
+        out.put_u64_le(self.boot_id);
         out.put_u128_le(self.cluster.map_or(0, |cluster| cluster.0));
         out.put_slice(&self.nonce);
         out.put_u64_le(handshake.features.0);
@@ -239,7 +244,7 @@ mod tests {
 
     fn request(secret: &Secret) -> AuthRequest {
         let handshake = handshake(ConnectionKind::Peer);
-        AuthRequest::new(secret, transcript(&handshake, &CHALLENGE_NONCE), (NodeId(9), Some(ClusterId(7))), NONCE)
+        AuthRequest::new(secret, transcript(&handshake, &CHALLENGE_NONCE), (NodeId(9), 6, Some(ClusterId(7))), NONCE)
     }
 
     fn challenge() -> Challenge {
@@ -316,8 +321,9 @@ mod tests {
     const GOLDEN: [&str; 3] = [
         "534c4f502b0002010000000000000000000101010101010101010101010101010101010101010101010101010101010101",
         concat!(
-            "534c4f5058000900000000000000070000000000000000000000000000000202020202020202020202020202020202020202",
-            "0202020202020202020202025ad793b76bf36635487752f7cb35f51a68af0f5d02dc8f4aa86793fb5d866ef1",
+            "534c4f5060000900000000000000060000000000000007000000000000000000000000000000020202020202020202020202",
+            "02020202020202020202020202020202020202027599917fd6cf39a7460464a2b844a83f8617f4cdf050df630d6b69be45e5",
+            "6e37",
         ),
         concat!(
             "534c4f505d0003460cbf88d20ee72738920713bf1a2d6b64e766acbe51487b3f4df3c108e3ac570100000000000000000007",

@@ -139,6 +139,7 @@ fn to_member(state: &MembershipState, record: &MemberRecord) -> Member {
         node: record.node,
         name: Arc::clone(&record.name),
         data_dir_id: record.data_dir_id,
+        boot_id: record.boot.id,
         is_removed,
         address: record.boot.address,
         http: record.boot.http,

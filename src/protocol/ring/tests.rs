@@ -470,6 +470,7 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
         node: layout_node(index, "", 1).id,
         name: format!("node-{index}").into(),
         data_dir_id: 0,
+        boot_id: 0,
         is_removed: false,
         address: ([127, 0, 0, 1], 7_600).into(),
         http: ([127, 0, 0, 1], 7_601).into(),

@@ -35,6 +35,8 @@ pub struct Member {
     pub name: Arc<str>,
     /// The id of the node's data directory. If a layout has a different id, the node has lost its data for that layout.
     pub data_dir_id: u128,
+    /// Random id of the node's latest boot.
+    pub boot_id: u64,
     /// Whether the node has been or is being removed. Layout changes neither copy from such a node nor wait for it.
     pub is_removed: bool,
     /// The address for clients, peers and gossip.
@@ -114,6 +116,7 @@ impl View {
             node,
             name: name.into(),
             data_dir_id: 0,
+            boot_id: 0,
             is_removed: false,
             address: unknown_address,
             http: unknown_address,

@@ -11,7 +11,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use metrics::Counter;
-use sloop_protocol::codec::auth::{Secret, sha256};
+use sloop_protocol::codec::auth::{Secret, SecretId, sha256};
 use sloop_wire::message::{Change, Put, Request, ServerError, WriteMode};
 use sloop_wire::types::Key;
 
@@ -315,6 +315,16 @@ impl Authenticator {
     pub fn node_token(&self, path: &str) -> Option<String> {
         let mac = self.0.node_secret.as_ref()?.sign(NODE_TOKEN_PURPOSE, &[path.as_bytes()]);
         Some(format!("{NODE_TOKEN_PREFIX}{}", hex::encode(mac)))
+    }
+
+    /// Returns the id of the secret with which this node authenticates its links, if it has one.
+    pub fn secret_id(&self) -> Option<SecretId> {
+        self.0.node_secret.as_ref().map(Secret::id)
+    }
+
+    /// Returns whether a peer that has proven this secret may stay connected.
+    pub fn accepts_secret(&self, id: SecretId) -> bool {
+        self.0.node_secret.as_ref().is_none_or(|secrets| secrets.accepted().any(|secret| secret.id() == id))
     }
 
     fn is_node_token(&self, token: &[u8], path: &str) -> bool {

@@ -13,10 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use sloop_protocol::codec::auth::SecretId;
 use sloop_protocol::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerEnvelope, Probe, decode_peer_request, decode_probe, encode_peer_error, is_probe,
 };
 use sloop_protocol::queueing_delay::QueueingDelay;
+use sloop_protocol::ring::View;
 use sloop_tls::Session;
 use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
 use sloop_wire::handshake::Features;
@@ -55,6 +57,9 @@ const PEER_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a client to make progress reading its responses while the response memory is full.
 const OVERLOADED_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a node that has left the cluster may keep its connections, to finish its last requests.
+const DEPARTURE_GRACE: Duration = Duration::from_secs(1);
+
 /// Decay of the estimate of a client's response size: each smaller response lowers it by `1 / RESPONSE_DECAY_DIVISOR`.
 const RESPONSE_DECAY_DIVISOR: usize = 16;
 
@@ -86,7 +91,22 @@ pub enum Caller {
     /// A client that speaks the Redis protocol, with the hash of the first access token that it has presented.
     Redis(TokenHash),
     /// A worker of another node.
-    Peer(NodeId),
+    Peer(PeerIdentity),
+}
+
+/// What a peer has shown in its handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerIdentity {
+    pub node: NodeId,
+    pub boot_id: u64,
+    pub secret: SecretId,
+}
+
+impl PeerIdentity {
+    /// Returns whether this process is the member of its name, or `None` if the view has no such node.
+    pub fn is_member(self, view: &View) -> Option<bool> {
+        view.member(self.node).map(|member| member.boot_id == self.boot_id && !member.is_removed)
+    }
 }
 
 /// An inbound connection, shared between the event loop and the requests in flight on it.
@@ -106,6 +126,8 @@ pub struct Connection {
     redis: Option<Box<RefCell<RedisSession>>>,
     /// For a peer, the id of the link that this connection is a lane of, once its first probe has arrived.
     link: Cell<Option<CorrelationId>>,
+    /// For a peer, since when it has been missing from the view.
+    departed_at: Cell<Option<Instant>>,
     /// Bytes of memory that are reserved for the incoming request.
     reserved_bytes: Cell<usize>,
     awaits_reservation: Cell<bool>,
@@ -218,6 +240,7 @@ impl Connection {
             stream,
             redis,
             link: Cell::new(None),
+            departed_at: Cell::new(None),
             reserved_bytes: Cell::new(0),
             awaits_reservation: Cell::new(false),
             read_bytes: Cell::new(0),
@@ -254,16 +277,32 @@ impl Connection {
         self.tenant.get()
     }
 
-    /// Re-authenticates the client after a configuration reload. Fails if its access token has been revoked.
+    /// Re-authenticates the caller after a configuration reload. Fails if its access token or secret has been revoked.
     pub fn reauthenticate(&self, authenticator: &Authenticator) -> Result<(), ServerError> {
         let token = match (self.redis(), self.caller) {
             (Some(mut session), _) => session.set_authenticator(authenticator),
             (None, Caller::Client(token)) => token,
+            (None, Caller::Peer(peer)) if !authenticator.accepts_secret(peer.secret) => {
+                return Err(ServerError::Unauthorized);
+            }
             (None, _) => return Ok(()),
         };
         self.access.replace(None);
         self.set_access(authenticator.authenticate(&token)?);
         Ok(())
+    }
+
+    /// Returns whether the caller is a node that has been removed or replaced, or has left.
+    pub fn is_former_member(&self, now: Instant, view: &View) -> bool {
+        let Caller::Peer(peer) = self.caller else { return false };
+        peer.is_member(view).map_or_else(
+            || {
+                let departed_at = self.departed_at.get().unwrap_or(now);
+                self.departed_at.set(Some(departed_at));
+                view.epoch > 0 && now.since(departed_at) >= DEPARTURE_GRACE
+            },
+            |is_member| !is_member,
+        )
     }
 
     fn set_access(&self, access: Arc<Access>) {

@@ -81,6 +81,8 @@ pub struct LinkPool {
     queued_bytes: usize,
     max_queued_bytes: usize,
     dirty: Vec<Rc<Link>>,
+    /// Links that only finish their requests in flight, and since when.
+    replaced: Vec<(Instant, Rc<Link>)>,
     checked_at: Instant,
     probe_interval: Duration,
     stall_timeout: Duration,
@@ -101,6 +103,7 @@ impl LinkPool {
             queued_bytes: 0,
             max_queued_bytes,
             dirty: Vec::new(),
+            replaced: Vec::new(),
             checked_at: Instant::default(),
             probe_interval: Duration::ZERO,
             stall_timeout: STALL_TIMEOUT,
@@ -111,7 +114,7 @@ impl LinkPool {
     /// Applies a new cluster view. Returns the requests that were in flight to members that have left or changed.
     pub fn on_view(&mut self, now: Instant, view: &View, metrics: &WorkerMetrics) -> Vec<PeerRequestId> {
         let is_unchanged = |peer: &Peer| {
-            let member = view.member(peer.member.node);
+            let member = view.member(peer.member.node).filter(|member| !member.is_removed);
             member.is_some_and(|member| member.address == peer.member.address && member.cores == peer.member.cores)
         };
         let removed: Vec<Peer> =
@@ -119,7 +122,7 @@ impl LinkPool {
         let lost = removed.iter().flat_map(|peer| self.remove_peer(peer)).collect();
         let local_cores = view.member(view.me).map_or(1, |me| me.cores.count);
         self.probe_interval = probe_interval(view.members.len().saturating_sub(1), local_cores);
-        for member in view.members.iter().filter(|member| member.node != view.me) {
+        for member in view.members.iter().filter(|member| member.node != view.me && !member.is_removed) {
             match self.peers.get_mut(&member.node) {
                 Some(peer) => {
                     let has_recovered = peer.member.liveness == Liveness::Down && member.liveness != Liveness::Down;
@@ -132,6 +135,15 @@ impl LinkPool {
             }
         }
         lost
+    }
+
+    /// Dials all links again, because the cluster secret has changed. Each stays in use until its replacement is up, so
+    /// that a rotation fails no request.
+    pub fn renew(&mut self, now: Instant) {
+        let links = self.peers.iter().flat_map(|(node, peer)| peer.slots().map(|(core, _)| (*node, core)));
+        for to in links.collect::<Vec<_>>() {
+            self.dial(now, to);
+        }
     }
 
     /// Buffers a request for the peer's shard that serves `partition`.
@@ -147,7 +159,7 @@ impl LinkPool {
         let peer = self.peers.get(&to).ok_or(RpcError::NotConnected)?;
         let sent = match &peer.route(partition).state {
             SlotState::Up(link) => self.enqueue(now, &Rc::clone(link), outbound),
-            SlotState::Down | SlotState::Dialing { .. } => Err(RpcError::NotConnected),
+            SlotState::Down | SlotState::Dialing => Err(RpcError::NotConnected),
         };
         let metrics = &self.peers[&to].metrics;
         match sent {
@@ -212,16 +224,18 @@ impl LinkPool {
     /// Returns whether the pool is still waiting for the result of this attempt.
     pub fn is_dialing(&self, (node, core): LinkId, attempt: u64) -> bool {
         let slot = self.peers.get(&node).and_then(|peer| peer.slots().find(|(to, _)| *to == core));
-        slot.is_some_and(
-            |(_, slot)| matches!(slot.state, SlotState::Dialing { attempt: current } if current == attempt),
-        )
+        slot.is_some_and(|(_, slot)| slot.attempt == Some(attempt))
     }
 
     /// Installs a newly connected link, and probes both lanes. [`LinkPool::is_dialing`] must be true for its attempt.
     pub fn on_up(&mut self, now: Instant, link: &Rc<Link>) {
         self.set_due(link.to, None);
-        self.slot(link.to).state = SlotState::Up(Rc::clone(link));
-        self.peers[&link.to.0].metrics.links.increment(1);
+        let slot = self.slot(link.to);
+        slot.attempt = None;
+        match std::mem::replace(&mut slot.state, SlotState::Up(Rc::clone(link))) {
+            SlotState::Up(replaced) => self.replaced.push((now, replaced)),
+            SlotState::Down | SlotState::Dialing => self.peers[&link.to.0].metrics.links.increment(1),
+        }
         for lane in Lane::ALL {
             self.on_buffered(link, link.enqueue_probe(now, lane, true));
         }
@@ -268,10 +282,12 @@ impl LinkPool {
         while let Some(&(_, to)) = self.due.first().filter(|(due, _)| *due <= now) {
             match self.slot(to).state {
                 SlotState::Down => self.dial(now, to),
-                SlotState::Dialing { .. } => self.on_failed(now, to),
-                SlotState::Up(_) => unreachable!("a link that is up has no timer"),
+                SlotState::Dialing | SlotState::Up(_) => self.on_dial_failed(now, to),
             }
         }
+        let is_done =
+            |(since, link): &mut (Instant, Rc<Link>)| link.in_flight() == 0 || now.since(*since) > DIAL_TIMEOUT;
+        self.replaced.extract_if(.., is_done).for_each(|(_, link)| link.close());
         if now.since(self.checked_at) < CHECK_INTERVAL {
             return;
         }
@@ -359,7 +375,10 @@ impl LinkPool {
         self.attempts += 1;
         let attempt = self.attempts;
         let slot = self.slot(to);
-        slot.state = SlotState::Dialing { attempt };
+        slot.attempt = Some(attempt);
+        if matches!(slot.state, SlotState::Down) {
+            slot.state = SlotState::Dialing;
+        }
         let failures = slot.failures;
         let Member { node, address, cores, .. } = self.peers[&to.0].member;
         let request = DialRequest { from: self.me, attempt, node, address, cores, core: to.1, failures };
@@ -368,12 +387,20 @@ impl LinkPool {
         self.set_due(to, Some(now + DIAL_TIMEOUT));
     }
 
+    /// Handles a dial request that has failed. A link that it was to replace is closed.
+    pub fn on_dial_failed(&mut self, now: Instant, to: LinkId) {
+        let SlotState::Up(link) = &self.slot(to).state else { return self.on_failed(now, to) };
+        link.close();
+        self.set_due(to, None);
+    }
+
     /// Marks a link as down after a failed attempt or a lost connection, and schedules a reconnect.
-    pub fn on_failed(&mut self, now: Instant, to: LinkId) {
+    fn on_failed(&mut self, now: Instant, to: LinkId) {
         self.backoffs += 1;
         let jitter = seahash::hash(&[self.seed, self.backoffs].map(u64::to_le_bytes).concat());
         let slot = self.slot(to);
         slot.state = SlotState::Down;
+        slot.attempt = None;
         let wait = backoff(slot.failures, jitter);
         slot.failures = slot.failures.saturating_add(1);
         self.set_due(to, Some(now + wait));

@@ -17,6 +17,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use sloop_protocol::codec::auth::SecretId;
 use sloop_protocol::io::Input;
 use sloop_wire::types::Instant;
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
@@ -56,6 +57,8 @@ pub struct Connections {
     pub(super) poller: Poller,
     /// The access tokens of the current configuration.
     authenticator: watch::Receiver<Authenticator>,
+    /// The secret with which the links were dialed.
+    secret: Option<SecretId>,
     events: Vec<Readiness>,
     /// Raised whenever a connection or link becomes ready.
     pub(super) signal: Rc<Signal>,
@@ -108,7 +111,9 @@ impl Connections {
     /// those from peers the same amount.
     pub fn new(poller: Poller, authenticator: watch::Receiver<Authenticator>, max_request_bytes: usize) -> Connections {
         let signal = Rc::<Signal>::default();
+        let secret = authenticator.borrow().secret_id();
         Connections {
+            secret,
             open: SlotMap::new(),
             links: SlotMap::new(),
             poller,
@@ -169,7 +174,7 @@ impl Connections {
             }
             None => {}
         }
-        worker.links.on_failed(now, to);
+        worker.links.on_dial_failed(now, to);
     }
 
     fn add_link(&mut self, now: Instant, to: LinkId, dialed: [Dialed; 2]) -> std::io::Result<Rc<Link>> {
@@ -205,16 +210,23 @@ impl Connections {
         }
     }
 
-    /// Re-authenticates all clients after a configuration reload. A client whose access token was revoked gets an error
-    /// and is disconnected.
+    /// Re-authenticates all connections after a configuration reload, and closes those whose access token or secret
+    /// was revoked. A client gets an error first.
     fn reauthenticate(&mut self, worker: &mut Worker) {
         let authenticator = self.authenticator.borrow_and_update();
         for connection in self.open.values().filter(|connection| !connection.is_closed()) {
-            if let Err(revoked) = connection.reauthenticate(&authenticator) {
+            let Err(revoked) = connection.reauthenticate(&authenticator) else { continue };
+            if connection.is_client() {
                 tracing::info!(peer = %connection.peer, "closed a connection: its token was revoked");
                 worker.send_fatal_error(connection, &revoked);
                 connection.drain();
+            } else {
+                tracing::warn!(peer = %connection.peer, "closed a peer connection: its cluster secret was revoked");
+                connection.close();
             }
+        }
+        if std::mem::replace(&mut self.secret, authenticator.secret_id()) != self.secret {
+            worker.links.renew(worker.instant());
         }
     }
 

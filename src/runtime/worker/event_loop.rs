@@ -30,7 +30,7 @@ use crate::entropy;
 use crate::io::{Backend, Watch};
 use crate::metrics::heartbeat::Heartbeats;
 use crate::net::auth::Authenticator;
-use crate::net::inbound::{Accepted, Caller};
+use crate::net::inbound::{Accepted, Caller, PeerIdentity};
 use crate::net::notifier::Notifier;
 use crate::net::poller::Poller;
 use crate::signal::Signal;
@@ -401,7 +401,7 @@ impl<B: Backend> EventLoop<B> {
 
 fn register_connection(worker: &mut Worker, connections: &mut Connections, accepted: Accepted) {
     let peer = accepted.peer;
-    if let Caller::Peer(node) = accepted.caller {
+    if let Caller::Peer(PeerIdentity { node, .. }) = accepted.caller {
         worker.links.on_accepted(worker.instant(), node);
     }
     match connections.register(worker.instant(), accepted) {

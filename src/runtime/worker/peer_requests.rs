@@ -213,7 +213,7 @@ impl Worker {
         self.mark_dirty(connection);
     }
 
-    /// Reports progress to the peers among `connections`, and times out relayed requests.
+    /// Reports progress to the peers among `connections`, disconnects former members, and times out relayed requests.
     pub(super) fn check_inbound_peers<'a>(&mut self, connections: impl Iterator<Item = &'a Rc<Connection>>) {
         let now = self.now.instant;
         if now.since(self.inbound_peers.checked_at) < CHECK_INTERVAL {
@@ -221,6 +221,10 @@ impl Worker {
         }
         let since = std::mem::replace(&mut self.inbound_peers.checked_at, now);
         for connection in connections.filter(|connection| !connection.is_client()) {
+            if connection.is_former_member(now, self.parts.driver.shard.view()) {
+                connection.close();
+                continue;
+            }
             self.response_memory.charge(connection.account, connection.report_progress(since));
             // The poller reports a socket only once a third of its buffer is free, which on a slow network could take
             // longer than the write timeout.

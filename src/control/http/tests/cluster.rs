@@ -17,6 +17,7 @@ fn member(name: &str, http: SocketAddr, liveness: Liveness) -> Member {
         node,
         name: name.into(),
         data_dir_id: 1,
+        boot_id: 0,
         is_removed: false,
         address,
         http,

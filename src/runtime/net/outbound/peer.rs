@@ -51,6 +51,8 @@ pub(super) struct Peer {
 #[derive(Default)]
 pub(super) struct LinkSlot {
     pub(super) state: SlotState,
+    /// The dial request that is in flight. While the link is up, it is for a replacement.
+    pub(super) attempt: Option<u64>,
     /// Number of failed attempts since the last success.
     pub(super) failures: u32,
     /// The time of the next reconnect or dial timeout.
@@ -63,9 +65,7 @@ pub(super) struct LinkSlot {
 pub(super) enum SlotState {
     #[default]
     Down,
-    Dialing {
-        attempt: u64,
-    },
+    Dialing,
     Up(Rc<Link>),
 }
 
@@ -114,7 +114,7 @@ impl Peer {
         let state = |slot: &LinkSlot| match &slot.state {
             SlotState::Up(link) if link.is_verified() => LinkState::Working,
             SlotState::Up(_) if slot.has_stalled => LinkState::Stalled,
-            SlotState::Down | SlotState::Dialing { .. } if slot.failures > 0 => LinkState::Disconnected,
+            SlotState::Down | SlotState::Dialing if slot.failures > 0 => LinkState::Disconnected,
             _ => LinkState::Connecting,
         };
         self.slots.iter().map(state).max().unwrap_or(LinkState::Connecting)
@@ -130,7 +130,7 @@ impl Peer {
         self.probes += 1;
         match &self.slots[self.probes / Lane::ALL.len() % self.slots.len()].state {
             SlotState::Up(link) => Some((link, Lane::ALL[self.probes % Lane::ALL.len()])),
-            SlotState::Down | SlotState::Dialing { .. } => None,
+            SlotState::Down | SlotState::Dialing => None,
         }
     }
 
@@ -138,7 +138,7 @@ impl Peer {
     pub(super) fn links(&self) -> impl Iterator<Item = &Rc<Link>> {
         self.slots.iter().filter_map(|slot| match &slot.state {
             SlotState::Up(link) => Some(link),
-            SlotState::Down | SlotState::Dialing { .. } => None,
+            SlotState::Down | SlotState::Dialing => None,
         })
     }
 

@@ -8,6 +8,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 
 use bytes::{Bytes, BytesMut};
+use sloop_protocol::codec::auth::Secret;
 use sloop_protocol::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, encode_peer_error, encode_peer_response, is_probe,
 };
@@ -22,6 +23,7 @@ use crate::fair::Tenant;
 use crate::fixtures::{TIMEOUT, TestSocket, TestWorker, accepted, key_of, versions, view};
 use crate::net::MAX_PEER_REQUESTS;
 use crate::net::dial::Dialed;
+use crate::net::inbound::{Caller, PeerIdentity};
 use crate::net::slots::ConnectionSlots;
 use crate::worker::mailbox::{ControlRequest, Notice};
 
@@ -41,6 +43,10 @@ struct TestPeer {
 /// Returns an address that nobody listens on. The tests complete dial requests themselves.
 fn unused_address() -> SocketAddr {
     ([127, 0, 0, 1], 9).into()
+}
+
+fn peer_caller(node: NodeId) -> Caller {
+    Caller::Peer(PeerIdentity { node, boot_id: 0, secret: Secret::new(b"cluster").id() })
 }
 
 fn node_b() -> NodeId {

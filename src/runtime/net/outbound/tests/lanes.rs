@@ -4,7 +4,6 @@ use sloop_protocol::codec::peer::{Probe, encode_peer_request, encode_probe};
 
 use super::workers::Pair;
 use super::*;
-use crate::net::inbound::Caller;
 
 const PROBE: Probe = Probe { is_bulk: false, is_padded: false, sent_at_ms: 0 };
 
@@ -123,7 +122,7 @@ fn request_to_paused_peer_is_lost() {
 #[test]
 fn receiver_reports_progress_while_waiting_for_memory() {
     let mut node = TestWorker::with_request_memory(100_000).intercepting();
-    let mut peers = [0, 1].map(|_| node.accept(Caller::Peer(node_b())));
+    let mut peers = [0, 1].map(|_| node.accept(peer_caller(node_b())));
     let mut out = BytesMut::new();
     encode_peer_request(&mut out, CorrelationId(1), SENDER, 1_500, &merge(90_000)).unwrap();
     for peer in &mut peers {

@@ -42,7 +42,7 @@ impl TestPool {
     fn fail(&mut self, request: &DialRequest) {
         let to = (request.node, request.core);
         assert!(self.links.is_dialing(to, request.attempt));
-        self.links.on_failed(self.now, to);
+        self.links.on_dial_failed(self.now, to);
     }
 
     /// Fails nine attempts in a row, which brings the backoff to its maximum.

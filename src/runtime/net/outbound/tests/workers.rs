@@ -28,7 +28,7 @@ fn forward(request: Request) -> PeerRequest {
 impl TestWorker {
     /// Accepts a connection from `node-b`, whose end the test controls.
     fn peer(&mut self) -> TestSocket {
-        self.accept(Caller::Peer(node_b()))
+        self.accept(peer_caller(node_b()))
     }
 
     /// Runs the worker until `count` peer requests have arrived, and returns their tickets.
@@ -81,7 +81,7 @@ impl Pair {
         let mut responder = TestWorker::new().intercepting();
         requester.set_members(&[("node-b", unused_address(), ONE_CORE)]);
         let dial_request = requester.dial_request();
-        let sockets = Lane::ALL.map(|_| responder.accept(Caller::Peer(NodeId::from_name("node-a"))).socket);
+        let sockets = Lane::ALL.map(|_| responder.accept(peer_caller(NodeId::from_name("node-a"))).socket);
         requester.complete_dial(&dial_request, sockets);
         requester.take_inputs();
         Pair { requester, responder }

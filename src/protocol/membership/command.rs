@@ -168,7 +168,7 @@ pub enum CommandError {
         if .names.len() == 1 { "does" } else { "do" }
     )]
     Unresponsive { names: Vec<String> },
-    #[error("{left} nodes would be left, but the replication factor is {n}: add nodes first")]
+    #[error("{left} nodes would be left, but the replication factor is {n}: add nodes first, or cancel a leave")]
     TooFewNodes { left: usize, n: u8 },
     #[error(
         "{partitions} partitions have replicas only on nodes that are removed or replaced: start one of these nodes \
@@ -177,7 +177,8 @@ pub enum CommandError {
     LosesData { partitions: usize },
     #[error(
         "{partitions} partitions would have too few replicas with all of their data, because the change in progress \
-         moves them to the nodes that you remove: run `sloop cluster cancel` first, or start or replace one of them"
+         moves them to the nodes that you remove: start or replace one of them. If they are only joining, run \
+         `sloop cluster cancel` instead"
     )]
     LosesReplicas { partitions: u32 },
     #[error("node \"{name}\" is to be replaced: start it on an empty --data-dir with --name {name} and --join first")]

@@ -163,6 +163,13 @@ impl<'a> Planner<'a> {
                 return Err(CommandError::ChangeInProgress { pending });
             }
             self.check_change_can_finish(&removed)?;
+            // A node that is leaving may be needed to take the place of the dead one.
+            let (left, newest) = (self.nodes_after(staged).len(), self.layouts.newest());
+            if left < newest.replica_count().min(self.layouts.current.replica_count())
+                && self.cancel_waits_for().is_none()
+            {
+                return Err(CommandError::TooFewNodes { left, n: newest.replication().n });
+            }
             return self.check_data_survives(&removed, accepted_loss);
         }
         let base = self.layouts.newest();

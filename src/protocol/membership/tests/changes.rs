@@ -464,6 +464,24 @@ fn one_commit_replaces_a_node_that_died_during_a_change() {
 }
 
 #[test]
+fn removal_that_needs_the_leaving_node_requires_a_cancellation() {
+    let mut world = cluster(1, 4);
+    world.nodes[0].stuck_at = Some(ChangeStep::Transfer);
+    world.command(0, AdminCommand::Leave(world.id(3))).unwrap();
+    world.command(0, AdminCommand::Commit).unwrap();
+    crash(&mut world, 1);
+    world.command(0, AdminCommand::Remove(world.id(1))).unwrap();
+    assert_eq!(world.command(0, AdminCommand::Commit), Err(CommandError::TooFewNodes { left: 2, n: 3 }));
+
+    world.command(0, AdminCommand::Cancel).unwrap();
+    world.command(0, AdminCommand::Commit).unwrap();
+    world.nodes[0].stuck_at = None;
+    world.until("n3 has taken the place of n1", 10, |world| {
+        world.is_idle(3) && !view(world, 0).layout.contains(world.id(1))
+    });
+}
+
+#[test]
 fn cancel_restores_the_layout_and_withdraws_its_changes() {
     let mut world = cluster(1, 5);
     assert_eq!(world.command(0, AdminCommand::Cancel), Err(CommandError::NoChange));

@@ -1,6 +1,6 @@
 //! The commands that stage topology changes, show the plan, and commit or cancel it.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
@@ -251,7 +251,7 @@ impl Cancel {
             )?;
         }
         let mut plan: ChangePlan = api.post("/admin/cluster/cancel", &json!({})).await?;
-        let started = Instant::now();
+        let started = tokio::time::Instant::now();
         while let Some(names) = &plan.cancel_waits_for {
             if started.elapsed() > CANCEL_TIMEOUT {
                 return Err(CliError::failure(describe_cancellation(names)));

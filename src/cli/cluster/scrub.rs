@@ -3,6 +3,7 @@
 use argh::FromArgs;
 use serde_json::Value as Json;
 use sloop_admin::scrub::{ClusterScrubs, NodeScrub, ScrubRequest};
+use sloop_admin::topology::format_partitions;
 
 use super::list_unresponsive;
 use crate::command::{CliError, CommandOutput, confirm};
@@ -51,14 +52,11 @@ impl Scrub {
 
 fn describe_loss(scrubs: &ClusterScrubs) -> String {
     let blocked = scrubs.nodes.iter().filter(|node| !node.blocked.is_empty());
-    let lines = blocked
-        .map(|node| format!("{} will discard its unreadable keys in partitions {}.\n", node.name, list(&node.blocked)));
+    let lines = blocked.map(|node| {
+        format!("{} will discard its unreadable keys in partitions {}.\n", node.name, format_partitions(&node.blocked))
+    });
     lines.collect::<String>()
         + "Writes that only corrupt replicas had will be lost, so a lock can be free again and a counter can go back."
-}
-
-fn list(partitions: &[u16]) -> String {
-    partitions.iter().map(u16::to_string).collect::<Vec<_>>().join(",")
 }
 
 fn render(scrubs: &ClusterScrubs) -> CommandOutput {
@@ -98,7 +96,7 @@ fn add_advice(output: &mut CommandOutput, node: &NodeScrub) {
         output.line(&format!(
             "{name} keeps unreadable keys in partitions {}, because no other replica is known to have them. Start any \
              node that is down. If a replica is gone for good, run `sloop cluster scrub --accept-data-loss`.",
-            list(&node.blocked)
+            format_partitions(&node.blocked)
         ));
     } else if node.is_corrupt && !node.has_read_errors {
         let until_then = match node.unreadable.len() {
@@ -116,7 +114,7 @@ fn add_advice(output: &mut CommandOutput, node: &NodeScrub) {
     if let Some(path) = &node.unrestored_files {
         output.line(&format!(
             "{name} may have lost keys: run `sloop backup restore FILE --partitions {}`, and then delete {path}",
-            list(&node.lost)
+            format_partitions(&node.lost)
         ));
     }
 }

@@ -48,7 +48,8 @@ const _: () = assert!(MAX_NODES * (MAX_RECORD_BYTES + 8) + 2 * MAX_LAYOUT_BYTES 
 
 // Enum variants are encoded as their index in these lists.
 const STATES: [MemberState; 4] = [MemberState::Staged, MemberState::Member, MemberState::Leaving, MemberState::Removed];
-const INTENTS: [Intent; 6] = [Intent::Stay, Intent::Leave, Intent::Remove, Intent::Replace, Intent::Join, Intent::Wait];
+const INTENTS: [Intent; 6] =
+    [Intent::Stay, Intent::Leave, Intent::Remove, Intent::Replace, Intent::JoinCommitted, Intent::JoinCancelled];
 const STEPS: [CompletedStep; 7] = [
     CompletedStep::None,
     CompletedStep::Write,

@@ -131,8 +131,8 @@ fn commit(state: &mut MembershipState, accepted_loss: &BTreeSet<Partition>) -> R
         state.layouts.start_change(&state.table, nodes, replication);
         return Ok(());
     }
-    for change in staged.iter().filter(|change| change.kind.can_follow() && change.kind != ChangeKind::Remove) {
-        stage(state, change.node, |record, me| record.intent.set(me, Intent::Join))?;
+    for change in staged.iter().filter(|change| change.kind.can_be_queued() && change.kind != ChangeKind::Remove) {
+        stage(state, change.node, |record, me| record.intent.set(me, Intent::JoinCommitted))?;
     }
     Ok(())
 }
@@ -245,7 +245,7 @@ impl AutoCommit {
     }
 
     fn needs_operator(&self, state: &MembershipState, joining: NodeId) -> bool {
-        if state.table.get(joining).is_some_and(|record| record.intent.value == Intent::Wait) {
+        if state.table.get(joining).is_some_and(|record| record.intent.value == Intent::JoinCancelled) {
             return true;
         }
         !self.auto_join && state.table.iter().any(|record| record.has_data && !record.is_removed())

@@ -85,7 +85,7 @@ pub(super) fn withdraw(table: &mut LocalTable, current: &Layout, cancelled: &Lay
         match record.intent.value {
             Intent::Leave if is_dropped => record.intent.set(me, Intent::Stay),
             Intent::Remove if is_dropped && record.is_removed() => record.intent.set(me, Intent::Stay),
-            Intent::Stay | Intent::Join if is_added => record.intent.set(me, Intent::Wait),
+            Intent::Stay | Intent::JoinCommitted if is_added => record.intent.set(me, Intent::JoinCancelled),
             _ => {}
         }
         if table.get(record.node) != Some(&record) {

@@ -75,7 +75,7 @@ pub enum ChangeKind {
 
 impl ChangeKind {
     /// Whether the change can be committed during another one, which it then follows.
-    pub(super) fn can_follow(&self) -> bool {
+    pub(super) fn can_be_queued(&self) -> bool {
         matches!(self, ChangeKind::Join | ChangeKind::Remove | ChangeKind::Replace { has_joined: true })
     }
 }

@@ -196,7 +196,7 @@ impl LayoutTracker {
             self.cast(vote);
             if votes.missing().next().is_none() {
                 cancel::withdraw(table, &current, &pending);
-                self.accept(Layouts { current: Arc::new(current.restored()), pending: None }, CompletedStep::Switched);
+                self.accept(Layouts { current: Arc::new(current.reverted()), pending: None }, CompletedStep::Switched);
             }
             return;
         }
@@ -302,7 +302,7 @@ impl LayoutTracker {
         if let Some(pending) = pending {
             env.report(MembershipEvent::ChangeStarted { layout_id: pending.id(), nodes: pending.nodes().len() });
         }
-        if current.id() == previous.restored().id() {
+        if current.id() == previous.reverted().id() {
             env.report(MembershipEvent::ChangeCancelled { layout_id: current.id() });
         } else if current.id() != previous.id() {
             env.report(MembershipEvent::ChangeCompleted { layout_id: current.id(), nodes: current.nodes().len() });

@@ -39,9 +39,9 @@ pub enum Intent {
     /// An empty data directory takes over the name of the node.
     Replace,
     /// The node was committed during another change, and gets its partitions as soon as that one has ended.
-    Join,
+    JoinCommitted,
     /// The join of the node was cancelled, so only an operator may commit it again.
-    Wait,
+    JoinCancelled,
 }
 
 /// The last step of a layout change that a member has completed. It is durable before other members see it.
@@ -232,7 +232,7 @@ impl MemberRecord {
     pub(super) fn is_committed(&self) -> bool {
         matches!(
             (self.state, self.intent.value),
-            (MemberState::Removed, Intent::Remove) | (MemberState::Staged, Intent::Join)
+            (MemberState::Removed, Intent::Remove) | (MemberState::Staged, Intent::JoinCommitted)
         )
     }
 

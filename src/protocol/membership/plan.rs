@@ -41,7 +41,7 @@ impl<'a> Planner<'a> {
                 None => Vec::new(),
             };
             for kind in kinds {
-                let is_committed = kind.can_follow() && record.is_committed();
+                let is_committed = kind.can_be_queued() && record.is_committed();
                 staged.push(StagedChange { node: record.node, name: Arc::clone(&record.name), kind, is_committed });
             }
         }
@@ -76,7 +76,7 @@ impl<'a> Planner<'a> {
     /// Returns the nodes of the next layout if only the joins, removals and replacements in `changes` are applied.
     pub(super) fn nodes_after(&self, changes: &[StagedChange]) -> Vec<LayoutNode> {
         let mut nodes = self.layouts.newest().nodes().to_vec();
-        for change in changes.iter().filter(|change| change.kind.can_follow()) {
+        for change in changes.iter().filter(|change| change.kind.can_be_queued()) {
             nodes.retain(|node| node.id != change.node);
             if change.kind != ChangeKind::Remove {
                 nodes.extend(self.table.get(change.node).map(MemberRecord::to_layout_node));
@@ -94,7 +94,7 @@ impl<'a> Planner<'a> {
         let error = self.check_commit(&staged, &nodes, &BTreeSet::new()).err();
         if self.layouts.pending.is_some() && matches!(error, None | Some(CommandError::LosesData { .. })) {
             // Show only what a commit would apply.
-            staged.retain(|change| change.kind.can_follow());
+            staged.retain(|change| change.kind.can_be_queued());
             nodes = self.nodes_after(&staged);
             next_replication = base.replication();
         }

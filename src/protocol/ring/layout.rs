@@ -147,7 +147,7 @@ impl Layout {
 
     /// Returns the layout that results from cancelling a change from this one. It has the same replicas, and a number
     /// above that of the cancelled layout, so that requests and ballots from the time of the change are outdated.
-    pub(crate) fn restored(&self) -> Layout {
+    pub(crate) fn reverted(&self) -> Layout {
         Layout::new(self.id.number.saturating_add(2), self.replication, self.nodes.clone(), self.replicas.clone())
     }
 

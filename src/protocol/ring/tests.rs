@@ -257,7 +257,7 @@ proptest! {
 
     /// `next` validates every layout that it returns, so this also tests the rules.
     #[test]
-    fn any_clusters_can_follow_each_other(
+    fn any_clusters_can_be_queued_each_other(
         kinds in prop::collection::vec((any_nodes(60), 1..=9_u8), 1..5), partitions in 3..=8_u32,
     ) {
         let mut layout = bootstrapped(1 << partitions);

@@ -107,6 +107,7 @@ pub struct HttpClient {
 
 /// A request from the control thread. If `reply` or `done` is dropped without a result, the worker has exited.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly all messages are client requests")]
 pub enum ControlRequest {
     /// A client request for this worker's shard. Its timeout starts now, unless it has waited through a stall.
     Request {

@@ -485,7 +485,7 @@ fn removal_that_needs_the_leaving_node_requires_a_cancellation() {
 fn cancel_restores_the_layout_and_withdraws_its_changes() {
     let mut world = cluster(1, 5);
     assert_eq!(world.command(0, AdminCommand::Cancel), Err(CommandError::NoChange));
-    let restored = view(&world, 0).layout.restored();
+    let restored = view(&world, 0).layout.reverted();
     world.nodes[0].stuck_at = Some(ChangeStep::Transfer);
     world.command(0, AdminCommand::Leave(world.id(4))).unwrap();
     world.command(0, AdminCommand::Weight(world.id(1), 2)).unwrap();

@@ -141,7 +141,7 @@ pub(super) struct Clear {
     pub(super) json: bool,
 }
 
-/// Cancel the layout change in progress, and return to the previous layout. This is possible until all transfers have
+/// Cancel the layout change in progress. The previous layout stays. This is possible until all transfers have
 /// finished, and loses no writes.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "cancel", help_triggers("-h", "--help"))]

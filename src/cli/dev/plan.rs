@@ -277,6 +277,6 @@ mod tests {
         let _socket = UdpSocket::bind(plan.cluster.nodes[1].addrs.listen).unwrap();
         let error = plan.check_ports().unwrap_err();
         assert!(error.message.starts_with("n2 needs port 7600 for gossip"), "{}", error.message);
-        assert_eq!(error.code, 1);
+        assert_eq!(error.code, 5);
     }
 }

@@ -6,8 +6,8 @@ use sloop_wire::quorum::LOCAL_QUORUM;
 
 use crate::ring::{Layout, ReplicationConfig};
 
-/// The quorum of a forwarded local read from a region without a replica: a majority of N, with the staleness bound of a
-/// local read.
+/// The quorum of a forwarded local request from a region without a replica: a majority of N. A read has the staleness
+/// bound of a local one, and a blind delete reads no more than that majority.
 pub(crate) const FORWARDED_LOCAL_QUORUM: u8 = LOCAL_QUORUM + 1;
 
 /// N, and the default R and W. Where a number is needed, a local quorum counts as a majority of N, which is its size in

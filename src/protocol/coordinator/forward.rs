@@ -124,7 +124,9 @@ impl Forward {
         if let Destination::Majority(quorum) = self.destination(&cx.state.view)
             && let Some(options) = request.options_mut()
         {
-            options.quorum = if self.request.is_write() { quorum } else { FORWARDED_LOCAL_QUORUM };
+            // During a layout change, the default W may be local in only one of the layouts.
+            options.quorum =
+                if self.request.is_write() && options.quorum == 0 { quorum } else { FORWARDED_LOCAL_QUORUM };
         }
         self.network_time = cx.state.forward_network_time(to, self.partition, &request);
         self.due_at = cx.now() + self.network_time;

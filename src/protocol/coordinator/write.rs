@@ -20,7 +20,7 @@ use super::timestamp::{FirstSent, protected_range};
 use crate::causality::{Context, ContextKey, Operation, Replacement, Supersedes, Version, VersionSet, Write};
 use crate::io::Cached;
 use crate::limits::MAX_PENDING_WRITE_BYTES;
-use crate::quorum::{Quorum, Quorums};
+use crate::quorum::{FORWARDED_LOCAL_QUORUM, Quorum, Quorums};
 use crate::state::ShardState;
 use crate::state::key_queues::KeyVersions;
 
@@ -127,14 +127,20 @@ impl PendingWrite {
         let write = quorums.write_capped(self.spec.requested_quorum);
         let to_replace = if self.is_blind() { write.needed() } else { 1 };
         let to_deduplicate = if self.options.retry { write.min_intersecting() } else { 1 };
-        let to_delete = if self.is_blind_delete() { quorums.r } else { 1 };
+        let to_delete = if self.is_blind_delete() { self.delete_quorum(quorums) } else { 1 };
         quorums.read_capped(to_replace.max(to_deduplicate).max(to_delete))
+    }
+
+    /// Returns how many replicas a blind delete must have read.
+    fn delete_quorum(&self, quorums: Quorums) -> u8 {
+        let is_local = self.has_local_quorum(quorums) || self.spec.requested_quorum == FORWARDED_LOCAL_QUORUM;
+        if is_local { self.needed } else { quorums.r }
     }
 
     /// Returns whether the write goes ahead although its read has only this many responses. A delete must not seem to
     /// succeed while reads still find the key.
     pub(super) fn may_proceed_with(&self, state: &ShardState, responses: usize) -> bool {
-        let r = if self.has_local_quorum(state.quorums) { self.needed } else { state.quorums.r };
+        let r = self.delete_quorum(state.quorums);
         (!self.spec.strict || responses >= self.needed.into()) && (!self.is_blind_delete() || responses >= r.into())
     }
 

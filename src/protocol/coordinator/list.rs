@@ -78,7 +78,7 @@ impl Listing {
         if self.is_local(cx.state.quorums) {
             self.fanout.use_local_quorum(cx.state);
         }
-        self.fanout.select_replicas(cx.state, reads_locally);
+        self.fanout.select_replicas(cx.state, reads_locally, false);
         if reads_locally {
             let me = cx.state.view.me;
             self.ask(cx, me);

@@ -276,8 +276,8 @@ impl ShardState {
         self.view.is_up(node) && self.peer_core((partition, node)).is_none_or(|peer| self.peers.is_connected(peer))
     }
 
-    /// Like [`ShardState::can_reach`], for a node that a local quorum depends on, but trusts a working link over the
-    /// failure detector. When a cut heals, gossip from the other side briefly reports this region's nodes as down.
+    /// Like [`ShardState::can_reach`], for a node that a quorum depends on, but trusts a working link over the failure
+    /// detector. Gossip from a node that is partly cut off, or has just reconnected, reports healthy nodes as down.
     pub(crate) fn has_live_link(&self, partition: Partition, node: NodeId) -> bool {
         let Some(member) = self.view.member(node).filter(|member| !member.is_removed) else { return false };
         self.peers.is_connected((node, member.cores.core_of(partition)))

@@ -41,6 +41,7 @@ impl Invariant for FirstReads {
             Observation::Restarted { node, .. } => {
                 self.keys.retain(|(index, _), _| index != node);
                 self.verifications.retain(|(index, _), _| index != node);
+                self.suspect.take_if(|((index, _), ..)| index == node);
             }
             _ => {}
         }

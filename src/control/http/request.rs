@@ -424,7 +424,11 @@ fn parse_json_object<'a, T: Deserialize<'a>>(body: &'a [u8], form: &str) -> Resu
 /// Parses the JSON object of an administrative request. As in JSON Schema, `2.0` counts as an integer.
 pub(super) fn arguments<T: DeserializeOwned>(body: &[u8], form: &str) -> Result<T> {
     let mut fields: serde_json::Map<_, _> = parse_json_object(body, form)?;
-    for field in fields.values_mut() {
+    let values = fields.values_mut().flat_map(|field| match field {
+        serde_json::Value::Array(items) => items.as_mut_slice(),
+        field => std::slice::from_mut(field),
+    });
+    for field in values {
         if let Some(integer) = field.as_f64().and_then(|number| number.to_string().parse::<u32>().ok()) {
             *field = integer.into();
         }

@@ -151,9 +151,12 @@ fn store_findings(name: &str, store: &StoreHealth) -> Vec<Finding> {
         findings.push(Kind::RESTORING.of_node(name, &state, cause, follow));
     }
     if let Some(path) = &store.unrestored_files {
-        let cause = "They were corrupt, and could not be restored from another replica.";
-        let advice = format!("Restore them from a backup, and then delete {}.", path.display());
-        findings.push(Kind::KEYS_LOST.of_node(name, "has lost keys", cause, advice));
+        let cause = "It has dropped corrupt keys while another replica was corrupt or missing too, or there was none.";
+        let advice = format!(
+            "Restore the partitions that `sloop cluster scrub` lists from a backup, and then delete {}.",
+            path.display()
+        );
+        findings.push(Kind::KEYS_LOST.of_node(name, "may have lost keys", cause, advice));
     }
     findings
 }

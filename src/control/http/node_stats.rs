@@ -77,7 +77,8 @@ fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
         tombstones: Some(status.tombstones),
         bytes: Some(status.bytes),
         disk_bytes: Some(status.disk_bytes),
-        writable_bytes: Some(status.writable_bytes),
+        // A disk that cannot be measured counts as almost unlimited.
+        writable_bytes: Some(status.writable_bytes).filter(|bytes| *bytes < u64::MAX / 2),
         transferable_bytes: Some(status.transferable_bytes),
         wal_bytes: Some(status.wal_bytes),
         hints: Some(status.hints),

@@ -68,7 +68,7 @@ fn single_node_discards_keys_only_when_asked() {
         health(&node)["unrestoredFiles"].is_string() && node.metric("sloop_partitions_missing") == 0.0
     });
     converge().expect_code(1);
-    assert!(node.run(&["cluster", "status"]).ok().contains("has lost keys"));
+    assert!(node.run(&["cluster", "status"]).ok().contains("may have lost keys"));
     let lost = keys_with_status(&node, 404);
     assert!((1..=3).contains(&lost.len()), "a block has few keys: {lost:?}");
     assert!(lost.iter().all(|i| unreadable.contains(i)), "{lost:?}");

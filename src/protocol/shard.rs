@@ -298,7 +298,11 @@ impl Shard {
             let is_linearizable =
                 matches!(&request, PeerRequest::Forward(request) if linearizable_key(request).is_some());
             let rejection = match rejection {
-                AdmissionError::Overloaded { .. } if is_linearizable && state.is_wal_stalled() => Rejection::DiskHung,
+                AdmissionError::Overloaded { awaits_flush, .. }
+                    if is_linearizable && (awaits_flush || state.is_wal_stalled()) =>
+                {
+                    Rejection::DiskHung
+                }
                 rejection => rejection.into(),
             };
             return state.respond(reply_to.requester, PeerResponse::Rejected(rejection));

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::io;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
+use flate2::read::MultiGzDecoder;
 use serde_json::Value;
 use sloop_client::{Client, WriteMode};
 
@@ -31,7 +32,7 @@ async fn populate(client: &Client) {
 
 /// Returns the lines of a backup that hold keys.
 fn entries(path: &Path) -> Vec<String> {
-    let text = Command::new("zcat").stdin(File::open(path).unwrap()).run().ok();
+    let text = io::read_to_string(MultiGzDecoder::new(File::open(path).unwrap())).unwrap();
     text.lines().filter(|line| line.contains("siblings")).map(str::to_owned).collect()
 }
 

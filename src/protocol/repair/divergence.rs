@@ -171,9 +171,10 @@ impl Divergence {
         let mut is_confirmed = started.since(self.xor_since) >= RECOMPARE_DELAY;
         for (leaf, xor) in leaves {
             let difference = match previous.get(&leaf) {
-                Some(same) if same.xor == xor => {
+                // A replica inverts its first digest while it is being restored.
+                Some(same) if same.xor == xor || same.xor == !xor => {
                     is_confirmed = true;
-                    *same
+                    LeafDifference { xor, ..*same }
                 }
                 Some(changed) => LeafDifference { xor, in_sync_at, unequal_since: changed.unequal_since },
                 None => LeafDifference { xor, in_sync_at, unequal_since: started },
@@ -204,6 +205,13 @@ mod tests {
     fn match_of_an_earlier_state_resolves_nothing() {
         assert!(!lasting_divergence().is_resolved_by_match(Instant(30)));
         assert!(lasting_divergence().is_resolved_by_match(Instant(40)));
+    }
+
+    #[test]
+    fn restore_does_not_reset_the_age() {
+        let mut divergence = lasting_divergence();
+        divergence.on_leaves_compared([(LeafIndex(0), !1)].into_iter(), Instant(60));
+        assert_eq!(divergence.since(), Instant(10));
     }
 
     #[test]

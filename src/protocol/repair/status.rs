@@ -39,7 +39,7 @@ pub enum RepairState {
     Running,
     /// Queued behind other partitions.
     Waiting,
-    /// Queued behind the repair of the same partition between nearer replicas.
+    /// Queued behind another session for the same partition, or its repair between nearer replicas.
     Deferred,
     /// The background throttle is delaying the repair to protect client latency.
     Throttled,
@@ -92,6 +92,7 @@ impl Repair {
             _ if busy_until.is_some_and(|until| now < until) => RepairState::ReplicaBusy,
             _ if now < divergence.backoff_until => RepairState::Paused,
             _ if !state.throttle.allows(now, SessionKind::Repair.work(state)) => RepairState::Throttled,
+            _ if self.sessions.values().any(|session| session.partition == replica.0) => RepairState::Deferred,
             _ if self.anti_entropy.is_deferred(state, replica, divergence) => RepairState::Deferred,
             _ => RepairState::Waiting,
         }

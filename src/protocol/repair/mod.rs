@@ -231,7 +231,6 @@ impl Repair {
             }
             FailureReason::Rejected(_, rejection @ (Rejection::NoData | Rejection::Restoring)) => {
                 self.anti_entropy.mark_corrupt(replica);
-                self.transfers.mark_corrupt(replica);
                 if *rejection == Rejection::Restoring {
                     state.missing.on_source_restoring(replica.0, replica.1);
                 }

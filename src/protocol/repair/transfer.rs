@@ -31,8 +31,6 @@ pub(crate) struct Transfers {
     pub(super) total: u64,
     /// The sources that have not been copied yet, and the earliest time of the next attempt.
     pub(super) remaining: BTreeMap<PeerReplica, Instant>,
-    /// Sources that cannot read their replica.
-    corrupt_sources: BTreeSet<PeerReplica>,
     /// For each peer core, the partitions to copy whose Merkle roots have not been compared yet.
     awaiting_root_check: BTreeMap<PeerCore, Vec<Partition>>,
     /// The roots that the sources had during this step. A source is complete once the local root equals its root.
@@ -98,7 +96,7 @@ impl Transfers {
         let remote_roots = peer_digests(node, response, &check.local_roots).unwrap_or_default();
         for (i, partition) in check.partitions.iter().enumerate() {
             if remote_roots.get(i) == Some(&check.local_roots[i]) {
-                self.complete((*partition, node));
+                self.remaining.remove(&(*partition, node));
             } else {
                 self.source_roots.extend(remote_roots.get(i).map(|root| ((*partition, node), *root)));
                 self.retry_at((*partition, node), now);
@@ -108,7 +106,7 @@ impl Transfers {
 
     /// Records that a session has copied a partition from one source, and that the data is durable.
     pub(super) fn on_copied(&mut self, source: PeerReplica) {
-        self.complete(source);
+        self.remaining.remove(&source);
         self.copied.push(source.0);
     }
 
@@ -118,7 +116,7 @@ impl Transfers {
             let local_root = trees.summary(partition).root;
             let matching = self.source_roots.extract_if(sources_of(partition), |_, root| *root == local_root);
             for (source, _) in matching.collect::<Vec<_>>() {
-                self.complete(source);
+                self.remaining.remove(&source);
             }
         }
     }
@@ -132,47 +130,24 @@ impl Transfers {
     /// Whether a nearer source has yet to send the partition, after which this one only has to confirm digests.
     fn has_nearer_source(&self, state: &ShardState, (partition, node): PeerReplica) -> bool {
         let distance = state.view.distance(node);
-        self.remaining.range(sources_of(partition)).any(|(other, _)| {
-            state.view.distance(other.1) < distance
-                && state.is_reachable(other.1)
-                && !self.corrupt_sources.contains(other)
-        })
-    }
-
-    fn complete(&mut self, source: PeerReplica) {
-        self.remaining.remove(&source);
-        self.corrupt_sources.remove(&source);
+        self.remaining
+            .range(sources_of(partition))
+            .any(|(other, _)| state.view.distance(other.1) < distance && state.is_reachable(other.1))
     }
 
     pub(super) fn retry_at(&mut self, source: PeerReplica, time: Instant) {
         self.remaining.entry(source).and_modify(|not_before| *not_before = time);
     }
 
-    pub(super) fn mark_corrupt(&mut self, source: PeerReplica) {
-        if self.remaining.contains_key(&source) {
-            self.corrupt_sources.insert(source);
-        }
-    }
-
     /// Whether this shard durably holds all data that it gains in the layout change, if there is one.
     ///
-    /// Corrupt sources are skipped as long as fewer than W replicas are corrupt, removed or replaced, because every
-    /// acknowledged write is then on at least one healthy replica.
+    /// A source that cannot read its replica is waited for, because the error may pass.
     pub(crate) fn is_complete(&self, state: &ShardState) -> bool {
         let Some(change) = &state.view.change else { return true };
         if self.layout != Some(change.pending.id()) {
             return change.step == ChangeStep::Read;
         }
-        let min_w = usize::from(state.quorums.min_w);
-        self.remaining.keys().all(|&(partition, node)| {
-            let is_corrupt = |node| self.corrupt_sources.contains(&(partition, node));
-            let lacks_data = |&node: &NodeId| {
-                is_corrupt(node)
-                    || !state.view.has_data(&change.current, node)
-                    || state.view.member(node).is_none_or(|member| member.is_removed)
-            };
-            is_corrupt(node) && change.current.replicas(partition).filter(lacks_data).count() < min_w
-        })
+        self.remaining.is_empty()
     }
 }
 

@@ -143,7 +143,7 @@ impl Shard {
                 self.poll_recovery(store.merkle_trees());
             }
             Input::Connected(node) => {
-                state.peers.on_connected(node);
+                state.on_connected(node);
                 repair.anti_entropy.on_connected(state, node);
                 delivery::deliver(state);
                 self.poll_recovery(store.merkle_trees());

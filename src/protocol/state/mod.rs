@@ -293,10 +293,12 @@ impl ShardState {
         rank
     }
 
-    /// Returns whether a node's shard for the partition has taken longer to respond than a healthy one would.
+    /// Returns whether a node's shard for the partition is disconnected, or has taken longer to respond than a healthy
+    /// one would.
     pub(crate) fn is_unresponsive(&self, partition: Partition, node: NodeId) -> bool {
-        self.peer_core((partition, node))
-            .is_some_and(|peer| self.peers.health(peer, self.now.instant) == Health::Unresponsive)
+        self.peer_core((partition, node)).is_some_and(|peer| {
+            self.peers.health(peer, self.now.instant) == Health::Unresponsive || !self.peers.is_connected(peer)
+        })
     }
 
     /// Returns how long the node's core for the partition has had requests outstanding without responding to any.

@@ -34,6 +34,8 @@ pub(crate) struct PendingRpc {
     sent_at: Instant,
     /// The time of sending plus the round trips that the RPC needs.
     due_at: Instant,
+    /// Whether a late response counts against the peer's health.
+    is_prompt: bool,
     pub(crate) purpose: RpcPurpose,
 }
 
@@ -141,11 +143,13 @@ impl ShardState {
         };
         let due_at = self.now.instant + network_time;
         let traffic = purpose.traffic();
-        if traffic == Traffic::Request && request.expects_prompt_response() {
+        let is_prompt = traffic == Traffic::Request && request.expects_prompt_response();
+        if is_prompt {
             let is_gateway = matches!(purpose, RpcPurpose::ToGateway(..));
             self.peers.on_request(peer, if is_gateway { due_at + REGION_STRAGGLER_WAIT } else { due_at });
         }
-        self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at: self.now.instant, due_at, purpose });
+        let sent_at = self.now.instant;
+        self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at, due_at, is_prompt, purpose });
         let sender = options.sender.unwrap_or_else(|| SenderState {
             layout: self.view.newest_layout_id(),
             reads_use_layout: self.view.reads_use_newest(),
@@ -204,6 +208,16 @@ impl ShardState {
                     self.peers.on_request(peer, self.now.instant + self.network_time(to));
                 }
                 self.send(to, partition, PeerRequest::Sending(key.clone()), RpcPurpose::Announcement);
+            }
+        }
+    }
+
+    /// Records a new connection to a node. That does not make up for responses that it still owes.
+    pub(crate) fn on_connected(&mut self, node: NodeId) {
+        self.peers.on_connected(node);
+        for id in self.rpcs.pending.keys_where(|rpc| rpc.to == node && rpc.is_prompt) {
+            if let Some(rpc) = self.rpcs.pending.get(&id) {
+                self.peers.on_request(rpc.peer, rpc.due_at.max(self.now.instant));
             }
         }
     }

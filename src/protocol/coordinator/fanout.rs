@@ -68,7 +68,8 @@ impl Fanout {
             return false;
         }
         let view = &*state.view;
-        let is_eligible = |replica| view.is_up(replica) && !view.is_in_local_region(&view.layout, replica);
+        let is_eligible =
+            |replica| state.can_reach(self.partition, replica) && !view.is_in_local_region(&view.layout, replica);
         let ranked = rank_remote_replicas(state, self.partition, is_eligible);
         self.candidates.extend(ranked.iter().map(|(_, replica)| *replica));
         !ranked.is_empty()
@@ -82,14 +83,12 @@ impl Fanout {
     /// Ranks the candidate replicas, and returns the hedge delay for a single-key read from them, without round trips.
     ///
     /// Replicas that are down, have lost their data or are outside a local quorum count as failed, so a request without
-    /// enough candidates fails immediately. One that is down but has a working link is a last resort, unless the read
-    /// `is_optional`, as it is before a put.
-    pub(super) fn select_replicas(&mut self, state: &ShardState, reads_locally: bool, is_optional: bool) -> Duration {
+    /// enough candidates fails immediately. One that is down but has a working link is a last resort.
+    pub(super) fn select_replicas(&mut self, state: &ShardState, reads_locally: bool) -> Duration {
         let view = &*state.view;
-        let trusts_links = self.is_regional || !is_optional;
         let ranked = rank_remote_replicas(state, self.partition, |replica| {
             (!self.is_regional || view.is_in_local_region(&view.layout, replica))
-                && (view.is_up(replica) || (trusts_links && state.has_live_link(self.partition, replica)))
+                && (view.is_up(replica) || state.can_reach(self.partition, replica))
         });
         self.candidates = ranked.iter().map(|(_, replica)| *replica).collect();
         self.network_time = self.candidates.first().map_or(Duration::ZERO, |first| state.network_time(*first));

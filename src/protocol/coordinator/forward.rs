@@ -301,7 +301,7 @@ impl Forward {
                 return self.is_available(state, node);
             }
             self.layouts(view).any(|layout| view.is_in_local_region(layout, node))
-                && state.has_live_link(self.partition, node)
+                && state.can_reach(self.partition, node)
         };
         let mut candidates: Vec<NodeId> = view.layout.replicas(self.partition).collect();
         candidates.retain(|&node| node != view.me && self.has_data(state, node) && is_eligible(node));

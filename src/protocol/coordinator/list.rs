@@ -78,7 +78,7 @@ impl Listing {
         if self.is_local(cx.state.quorums) {
             self.fanout.use_local_quorum(cx.state);
         }
-        self.fanout.select_replicas(cx.state, reads_locally, false);
+        self.fanout.select_replicas(cx.state, reads_locally);
         if reads_locally {
             let me = cx.state.view.me;
             self.ask(cx, me);
@@ -137,7 +137,7 @@ impl Listing {
             let may_respond = if replica == cx.state.view.me {
                 cx.state.view.serves_reads(partition) && !cx.state.is_missing(partition)
             } else {
-                cx.state.view.is_up(replica)
+                cx.state.can_reach(partition, replica)
             };
             if may_respond && !self.awaited.contains(&replica) && !self.responded.contains(&replica) {
                 self.ask(cx, replica);

@@ -204,8 +204,7 @@ impl Read {
 
     /// Selects the other replicas, and asks up to `count` of them.
     fn ask_replicas(&mut self, cx: &mut RequestContext, reads_locally: bool, count: usize) {
-        let is_optional = self.pending_write().is_some_and(|write| !write.is_blind_delete());
-        self.hedge_delay = self.fanout.select_replicas(cx.state, reads_locally, is_optional);
+        self.hedge_delay = self.fanout.select_replicas(cx.state, reads_locally);
         // The timer is needed even if all candidates are asked, since it also finds the slow ones.
         let has_candidates = !self.fanout.candidates.is_empty();
         for _ in 0..count.min(self.fanout.candidates.len()) {

@@ -94,7 +94,7 @@ impl Replication {
             self.send_to_gateways(cx, versions, &mut replicas);
         }
         for &replica in &replicas {
-            if self.can_reach(cx.state, replica) {
+            if cx.state.can_reach(self.write.spec.partition, replica) {
                 self.send(cx, replica, replica, Arc::clone(versions));
             } else {
                 self.send_to_fallback(cx, replica);
@@ -118,14 +118,6 @@ impl Replication {
             let merge = Merge { pass_to: others.clone(), ..self.merge(Arc::clone(versions)) };
             self.send_merge(cx, gateway, merge, RpcPurpose::ToGateway(cx.requester(), others), false);
         }
-    }
-
-    fn can_reach(&self, state: &ShardState, replica: NodeId) -> bool {
-        let partition = self.write.spec.partition;
-        state.can_reach(partition, replica)
-            || (self.quorum.is_regional()
-                && !self.quorum.is_outside(replica)
-                && state.has_live_link(partition, replica))
     }
 
     /// Sends the write for `replica` to the node `to`, which is either that replica or a fallback.
@@ -302,7 +294,7 @@ impl Replication {
     fn stalled_replicas(&self, state: &ShardState) -> Nodes {
         if self.write.delta.is_large() {
             // A large write may take any time, and a second copy would slow it down. If its link stalls, the RPC fails.
-            self.quorum.stalled_replicas(|node| !self.can_reach(state, node))
+            self.quorum.stalled_replicas(|node| !state.can_reach(self.write.spec.partition, node))
         } else {
             self.quorum.stalled_replicas(|node| state.is_unresponsive(self.write.spec.partition, node))
         }

@@ -200,6 +200,7 @@ impl ShardState {
         }
         let previous = std::mem::replace(&mut self.view, view);
         self.end_outdated_ballots(&previous);
+        self.ping_members_reported_down(&previous);
         if !self.rewinds_trees() {
             self.recent_changes.clear();
         }
@@ -271,14 +272,9 @@ impl ShardState {
         self.view.is_up(node) && self.peers.is_node_connected(node)
     }
 
-    /// Returns whether a node is up and its shard for the partition is connected, as far as this shard knows.
+    /// Returns whether a request can reach a node's shard for the partition. A working link counts for more than the
+    /// failure detector, because gossip from a node that is partly cut off reports healthy nodes as down.
     pub(crate) fn can_reach(&self, partition: Partition, node: NodeId) -> bool {
-        self.view.is_up(node) && self.peer_core((partition, node)).is_none_or(|peer| self.peers.is_connected(peer))
-    }
-
-    /// Like [`ShardState::can_reach`], for a node that a quorum depends on, but trusts a working link over the failure
-    /// detector. Gossip from a node that is partly cut off, or has just reconnected, reports healthy nodes as down.
-    pub(crate) fn has_live_link(&self, partition: Partition, node: NodeId) -> bool {
         let Some(member) = self.view.member(node).filter(|member| !member.is_removed) else { return false };
         self.peers.is_connected((node, member.cores.core_of(partition)))
             && (member.liveness != Liveness::Down || !self.is_unresponsive(partition, node))

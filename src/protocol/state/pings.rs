@@ -14,6 +14,7 @@ use super::ShardState;
 use super::continuations::RpcPurpose;
 use crate::limits::{PING_INTERVAL, PING_TIMEOUT};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
+use crate::ring::{Liveness, View};
 
 /// The last ping of each peer core.
 #[derive(Debug, Default)]
@@ -50,6 +51,17 @@ impl ShardState {
         {
             self.pings.0.insert(peer, Ping::Sent(now));
             self.send(node, partition, PeerRequest::Ping(partition), RpcPurpose::Ping(peer));
+        }
+    }
+
+    /// Pings the members that have gone down since the `previous` view, so that no request has to find that out.
+    pub(super) fn ping_members_reported_down(&mut self, previous: &View) {
+        for member in &previous.members {
+            if member.liveness != Liveness::Down && !self.view.is_up(member.node) {
+                for partition in Vec::from_iter(self.partitions()) {
+                    self.ping(partition, member.node);
+                }
+            }
         }
     }
 

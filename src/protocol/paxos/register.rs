@@ -21,6 +21,7 @@ use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 use smallvec::SmallVec;
 
 use super::edit::{Edited, Stored, apply_edit};
+use super::writers::is_node_id;
 use crate::causality::{Ballot, Floor, OperationResult, Register, Verdict, VersionSet};
 use crate::digest::Digest;
 use crate::limits::DEDUP_WINDOW;
@@ -184,8 +185,9 @@ impl<'a> Batch<'a> {
         let now = micros(self.now);
         // If a faulty clock has left `forgotten` in the future, some numbers must still be acceptable.
         let lead = number.saturating_sub(now.max(self.register.forgotten));
-        let is_ahead = Duration::from_micros(lead) > MAX_OPERATION_LEAD;
-        // A proposer with a faster clock may accept the first attempt, so the outcome of a retry is unknown.
+        // A proposer with a faster clock may accept the first attempt, so a retry that is refused has an unknown
+        // outcome. That must not happen merely because two nodes disagree about the time.
+        let is_ahead = Duration::from_micros(lead) > MAX_OPERATION_LEAD && !(is_retry && is_node_id(operation));
         if number <= highest || (is_ahead && is_retry) {
             Err(ServerError::OperationTooOld { forgotten: highest, now, is_retry })
         } else if is_ahead {

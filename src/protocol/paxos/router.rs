@@ -17,7 +17,7 @@ use sloop_wire::request::request_bytes;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
-use super::writers::Writers;
+use super::writers::{Writers, check_client_id};
 use crate::limits::{
     FORWARD_RETRY_DELAY, FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MAX_PENDING_WRITE_BYTES, MIN_BULK_VALUE_BYTES,
     MIN_LARGE_SET_BYTES, PING_INTERVAL, ROUTE_RETRY_DELAY, WAIT_MARGIN, YIELD_TIME,
@@ -103,6 +103,12 @@ impl Router {
     pub(crate) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, key: Key, mut request: Request) {
         let bytes = request.value_bytes();
         if let Err(error) = request.validate() {
+            return state.reply(reply_to.requester, Err(error));
+        }
+        if let Requester::Client(_) = reply_to.requester
+            && let Some(id) = request.operation().and_then(OperationNumber::from_id)
+            && let Err(error) = check_client_id(id, request.options().retry, state.cluster_time())
+        {
             return state.reply(reply_to.requester, Err(error));
         }
         if !state.has_capacity() || self.bytes + bytes > MAX_PENDING_WRITE_BYTES {

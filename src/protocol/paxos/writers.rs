@@ -12,6 +12,27 @@ use smallvec::SmallVec;
 
 use crate::table::Table;
 
+/// The bits that are set in the writers of all nodes.
+const NODE_WRITER_BITS: u64 = 0xffff << 48;
+
+/// Returns whether a node has chosen this id or has checked it with [`check_client_id`], so that its number is the time
+/// on some node's clock.
+pub(super) fn is_node_id(id: OperationNumber) -> bool {
+    id.writer & NODE_WRITER_BITS == NODE_WRITER_BITS
+}
+
+/// Rejects a client's id that could pass for a node's, unless its number is plausible.
+pub(super) fn check_client_id(id: OperationNumber, is_retry: bool, now: WallTime) -> Result<(), ServerError> {
+    let now = now.0.saturating_mul(1_000);
+    if !is_node_id(id) || Duration::from_micros(id.number.saturating_sub(now)) <= MAX_OPERATION_LEAD {
+        Ok(())
+    } else if is_retry {
+        Err(ServerError::OperationTooOld { forgotten: 0, now, is_retry })
+    } else {
+        Err(ServerError::OperationAhead { number: id.number, now })
+    }
+}
+
 /// The writers of one shard. The reusable ones count up from `first`, and the single-use ones count down.
 #[derive(Debug)]
 pub(super) struct Writers {
@@ -64,7 +85,7 @@ impl Writers {
             self.last_number = 0;
         }
         self.last_number = self.last_number.saturating_add(1).max(now);
-        OperationNumber { writer: writer.wrapping_add(self.period << 32), number: self.last_number }
+        OperationNumber { writer: writer.wrapping_add(self.period << 32) | NODE_WRITER_BITS, number: self.last_number }
     }
 
     /// Returns another id for a write that has had no effect because the key rejected its number, or `None` for any
@@ -79,7 +100,7 @@ impl Writers {
             _ => return None,
         };
         self.last_single_use = self.last_single_use.wrapping_sub(1);
-        Some(OperationNumber { writer: self.last_single_use, number })
+        Some(OperationNumber { writer: self.last_single_use | NODE_WRITER_BITS, number })
     }
 }
 
@@ -96,10 +117,17 @@ mod tests {
     }
 
     #[test]
+    fn client_cannot_pass_a_future_number_as_a_nodes() {
+        let id = Writers::new(1, 7).next_id(7, WallTime(3_600_000));
+        assert!(is_node_id(id) && check_client_id(id, true, WallTime(3_600_000)).is_ok());
+        assert!(check_client_id(id, true, WallTime(5)).is_err_and(|error| error.may_have_written()));
+    }
+
+    #[test]
     fn replacement_ids_are_unique_and_affect_no_others() {
         let mut writers = Writers::new(0, 100);
         let too_old = |is_retry| ServerError::OperationTooOld { forgotten: 9_000_000_000, now: 1_000, is_retry };
-        let id = |writer, number| OperationNumber { writer, number };
+        let id = |writer: u64, number| OperationNumber { writer: writer | NODE_WRITER_BITS, number };
         assert_eq!(writers.replacement_id(&too_old(false)), Some(id(99, 9_000_000_001)));
         assert_eq!(writers.replacement_id(&too_old(false)), Some(id(98, 9_000_000_001)));
         assert_eq!(writers.replacement_id(&too_old(true)), None, "an earlier attempt may have been applied");

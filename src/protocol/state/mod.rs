@@ -200,7 +200,9 @@ impl ShardState {
         }
         let previous = std::mem::replace(&mut self.view, view);
         self.end_outdated_ballots(&previous);
-        self.ping_members_reported_down(&previous);
+        for member in previous.members.iter().filter(|member| member.liveness != Liveness::Down) {
+            self.ping_if_down(member.node);
+        }
         if !self.rewinds_trees() {
             self.recent_changes.clear();
         }
@@ -276,8 +278,9 @@ impl ShardState {
     /// failure detector, because gossip from a node that is partly cut off reports healthy nodes as down.
     pub(crate) fn can_reach(&self, partition: Partition, node: NodeId) -> bool {
         let Some(member) = self.view.member(node).filter(|member| !member.is_removed) else { return false };
-        self.peers.is_connected((node, member.cores.core_of(partition)))
-            && (member.liveness != Liveness::Down || !self.is_unresponsive(partition, node))
+        let peer = (node, member.cores.core_of(partition));
+        let is_silent = || self.pings.failed.contains(&peer) || self.is_unresponsive(partition, node);
+        self.peers.is_connected(peer) && !(member.liveness == Liveness::Down && is_silent())
     }
 
     /// Returns a node's rank for replica selection; lower is better.

@@ -4,7 +4,7 @@
 //! ping depends on nothing but the peer's core, so it counts towards the peer's health in place of that request. Paxos
 //! also fails over by pings, because replacing a proposer that is merely slow would start a ballot and slow it further.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
@@ -14,11 +14,15 @@ use super::ShardState;
 use super::continuations::RpcPurpose;
 use crate::limits::{PING_INTERVAL, PING_TIMEOUT};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
-use crate::ring::{Liveness, View};
+use crate::ring::Liveness;
 
-/// The last ping of each peer core.
 #[derive(Debug, Default)]
-pub(super) struct Pings(BTreeMap<PeerCore, Ping>);
+pub(super) struct Pings {
+    /// The last ping of each peer core.
+    last: BTreeMap<PeerCore, Ping>,
+    /// The cores that have responded to nothing since a ping failed.
+    pub(super) failed: BTreeSet<PeerCore>,
+}
 
 #[derive(Clone, Copy, Debug)]
 enum Ping {
@@ -26,14 +30,24 @@ enum Ping {
     Answered(Instant),
 }
 
+impl Pings {
+    /// Restarts the timeout of a ping that is merely queued behind the requests that its peer is answering.
+    pub(super) fn on_response(&mut self, peer: PeerCore, now: Instant) {
+        self.failed.remove(&peer);
+        if let Some(Ping::Sent(at)) = self.last.get_mut(&peer) {
+            *at = now;
+        }
+    }
+}
+
 impl ShardState {
     /// Whether a node is this one, or is reachable and has not left a ping unanswered for [`PING_TIMEOUT`].
     pub(crate) fn answers_pings(&self, partition: Partition, node: NodeId) -> bool {
-        let is_silent = || match self.peer_core((partition, node)).and_then(|peer| self.pings.0.get(&peer)) {
+        let is_overdue = || match self.peer_core((partition, node)).and_then(|peer| self.pings.last.get(&peer)) {
             Some(Ping::Sent(at)) => self.now.instant.since(*at) >= PING_TIMEOUT + self.network_time(node),
             _ => false,
         };
-        node == self.view.me || (self.can_reach(partition, node) && !is_silent())
+        node == self.view.me || (self.can_reach(partition, node) && !is_overdue())
     }
 
     /// Whether to wait for a node. Pings say nothing while a bulk value is in transit, so then only its link counts.
@@ -47,20 +61,18 @@ impl ShardState {
         let is_due = |ping: &Ping| matches!(ping, Ping::Answered(at) if now.since(*at) > PING_INTERVAL / 2);
         if let Some(peer) = self.peer_core((partition, node))
             && node != self.view.me
-            && self.pings.0.get(&peer).is_none_or(is_due)
+            && self.pings.last.get(&peer).is_none_or(is_due)
         {
-            self.pings.0.insert(peer, Ping::Sent(now));
+            self.pings.last.insert(peer, Ping::Sent(now));
             self.send(node, partition, PeerRequest::Ping(partition), RpcPurpose::Ping(peer));
         }
     }
 
-    /// Pings the members that have gone down since the `previous` view, so that no request has to find that out.
-    pub(super) fn ping_members_reported_down(&mut self, previous: &View) {
-        for member in &previous.members {
-            if member.liveness != Liveness::Down && !self.view.is_up(member.node) {
-                for partition in Vec::from_iter(self.partitions()) {
-                    self.ping(partition, member.node);
-                }
+    /// Pings a member that is reported as down, so that no request has to find out whether that is true.
+    pub(super) fn ping_if_down(&mut self, node: NodeId) {
+        if self.view.member(node).is_some_and(|member| member.liveness == Liveness::Down && !member.is_removed) {
+            for partition in Vec::from_iter(self.partitions()) {
+                self.ping(partition, node);
             }
         }
     }
@@ -71,6 +83,9 @@ impl ShardState {
         if *response == Ok(PeerResponse::Rejected(Rejection::Timeout)) {
             return self.send(peer.0, partition, PeerRequest::Ping(partition), RpcPurpose::Ping(peer));
         }
-        self.pings.0.insert(peer, Ping::Answered(self.now.instant));
+        if response.is_err() {
+            self.pings.failed.insert(peer);
+        }
+        self.pings.last.insert(peer, Ping::Answered(self.now.instant));
     }
 }

@@ -215,6 +215,7 @@ impl ShardState {
     /// Records a new connection to a node. That does not make up for responses that it still owes.
     pub(crate) fn on_connected(&mut self, node: NodeId) {
         self.peers.on_connected(node);
+        self.ping_if_down(node);
         for id in self.rpcs.pending.keys_where(|rpc| rpc.to == node && rpc.is_prompt) {
             if let Some(rpc) = self.rpcs.pending.get(&id) {
                 self.peers.on_request(rpc.peer, rpc.due_at.max(self.now.instant));
@@ -248,6 +249,7 @@ impl ShardState {
                 let is_read = matches!(response, PeerResponse::Versions(_) | PeerResponse::DigestMatch);
                 let latency = self.now.instant.since(request.sent_at).saturating_sub(self.rtt(request.to));
                 self.peers.on_response(request.peer, is_read.then_some(latency));
+                self.pings.on_response(request.peer, self.now.instant);
                 if request.due_at > request.sent_at
                     && let RpcPurpose::Coordinator(Requester::Client(client), _)
                     | RpcPurpose::QuorumRead(Requester::Client(client))

@@ -243,7 +243,7 @@ fn delete_succeeds_when_all_replicas_are_undecodable() {
     let mut shard = Shard::new(Instant(0), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view));
 
     let deadline = Instant(0) + DEFAULT_TIMEOUT;
-    let request = Input::Request { id: RequestId(1), request, deadline };
+    let request = Input::Request { id: RequestId(1), tenant: Tenant::SOLE, request, deadline };
     let mut inputs = std::collections::VecDeque::from([request]);
     let mut reply = None;
     while let Some(input) = inputs.pop_front() {

@@ -251,7 +251,7 @@ impl Pool {
         if self.usable_connections().all(|(open, _)| *open != target) {
             let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
             let remote = Arc::clone(&connection.remote);
-            self.table.connections.insert(target, ConnectionHandle { requests, remote: Arc::clone(&remote) });
+            self.table.connections.insert(target, ConnectionHandle::new(requests, Arc::clone(&remote)));
             self.table.default_target.get_or_insert(target);
             let task = connection.run(receiver, Arc::clone(&self.suspect_notifier));
             self.tasks.spawn(async move { TaskResult::Closed { target, remote, is_lost: task.await } });

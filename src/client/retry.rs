@@ -9,7 +9,7 @@ use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, Reply, Request, SendTime, ServerError};
 use sloop_wire::types::NodeId;
-use tokio::sync::oneshot;
+use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::{Instrument, debug, debug_span, trace};
 
@@ -27,6 +27,9 @@ const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum delay between attempts on a linearizable key. Its next proposer is ready within a few round trips.
 const MAX_FAILOVER_DELAY: Duration = Duration::from_millis(40);
+
+/// Growth of the backoff while nodes are overloaded. With the default timeout, a request gets about four attempts.
+const OVERLOAD_BACKOFF_FACTOR: u32 = 4;
 
 /// Maximum number of other nodes on which a request is retried after a quorum error. If they fail too, the cause is not
 /// just one coordinator that is cut off from the cluster.
@@ -148,9 +151,6 @@ impl Client {
         let timeout = self.timeout_for(request.requests().first());
         let deadline = Instant::now() + timeout;
         let needs_proposer = needs_proposer(request);
-        // An attempt with too little time would only turn "nothing was written" into an unknown outcome.
-        let min_attempt_time = if needs_proposer { timeout / 10 } else { Duration::ZERO };
-        let max_backoff = if needs_proposer { MAX_FAILOVER_DELAY } else { MAX_RETRY_DELAY };
         let limit = deadline + MAX_TRANSFER_TIME;
         let mut state = RetryState { timeout, deadline, limit, attempts, has_send_time: true, tried_nodes: Vec::new() };
         let mut backoff = MIN_RETRY_DELAY;
@@ -166,6 +166,7 @@ impl Client {
             // The client's clock stops while its machine is suspended, after which nodes would reject every request as
             // late.
             state.has_send_time &= !matches!(error, Error::Server(ServerError::TooLate { .. }));
+            let is_overloaded = matches!(error, Error::Server(ServerError::Overloaded { .. }));
             let is_quorum_failure = matches!(&error, Error::Server(error) if is_quorum_error(error));
             let mut delay = retry_delay(&error, request, backoff);
             if needs_proposer {
@@ -199,6 +200,8 @@ impl Client {
                 return Err(error);
             };
             let retry_at = Instant::now() + self.with_jitter(delay);
+            // An attempt with too little time would only turn "nothing was written" into an unknown outcome.
+            let min_attempt_time = if needs_proposer || is_overloaded { timeout / 10 } else { Duration::ZERO };
             if retry_at + min_attempt_time >= state.deadline {
                 return Err(error);
             }
@@ -208,7 +211,11 @@ impl Client {
             }
             debug!(delay = ?retry_at - Instant::now(), "retrying");
             sleep_until(retry_at).await;
-            backoff = (backoff * 2).min(max_backoff);
+            backoff = match (is_overloaded, needs_proposer) {
+                (true, _) => delay * OVERLOAD_BACKOFF_FACTOR,
+                (false, true) => (backoff * 2).min(MAX_FAILOVER_DELAY),
+                (false, false) => (backoff * 2).min(MAX_RETRY_DELAY),
+            };
         }
     }
 
@@ -262,6 +269,7 @@ impl Client {
             state.deadline += transfer_time();
             return response.unwrap_or(timed_out);
         };
+        let _slot = take_slot(handle, deadline).await?;
         let first_timer = handle.remote.clock.start_timer();
         let second_timer = OnceLock::new();
         let transfer_time = || {
@@ -372,6 +380,19 @@ impl Client {
     /// Adds up to 100% jitter to a delay, so that clients that failed together do not retry together.
     pub(super) fn with_jitter(&self, delay: Duration) -> Duration {
         delay + delay.mul_f64(self.shared.ids.random_fraction())
+    }
+}
+
+/// Waits for a place on a connection, but only as long as the request would still have time to finish.
+async fn take_slot(handle: &ConnectionHandle, deadline: Instant) -> Result<SemaphorePermit<'_>> {
+    if let Ok(slot) = handle.slots.try_acquire() {
+        return Ok(slot);
+    }
+    let time_left = deadline - Instant::now();
+    match timeout_at(deadline - time_left / 3, handle.slots.acquire()).await {
+        Ok(Ok(slot)) => Ok(slot),
+        // A retry would only join the same queue again.
+        _ => Err(ServerError::Overloaded { retry_after_ms: millis(time_left).into() }.into()),
     }
 }
 

@@ -11,18 +11,23 @@ use sloop_wire::message::{ClientRequest, Request};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Key, NodeId};
 use smallvec::SmallVec;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::connection::{QueuedRequest, SharedConnectionState, needs_proposer};
 use super::error::Result;
 use super::ring::{Target, Topology};
 
+/// Number of attempts per connection. A node accepts a few more requests, which leaves room for hedges and pings.
+const SLOTS: usize = 1_000;
+
 /// A handle to the task that runs an open connection.
 #[derive(Clone, Debug)]
 pub(super) struct ConnectionHandle {
     pub requests: mpsc::Sender<QueuedRequest>,
     pub remote: Arc<SharedConnectionState>,
+    /// Further attempts wait here, where it is still certain that they have not been sent.
+    pub slots: Arc<Semaphore>,
 }
 
 /// A snapshot of the open connections and the ring. The pool publishes a new one on every change.
@@ -206,6 +211,10 @@ impl RoutingTable {
 }
 
 impl ConnectionHandle {
+    pub(super) fn new(requests: mpsc::Sender<QueuedRequest>, remote: Arc<SharedConnectionState>) -> ConnectionHandle {
+        ConnectionHandle { requests, remote, slots: Arc::new(Semaphore::new(SLOTS)) }
+    }
+
     pub(super) fn is_suspect(&self) -> bool {
         self.remote.is_suspect.load(Ordering::Relaxed)
     }
@@ -266,7 +275,7 @@ mod tests {
         let mut receivers = Vec::new();
         for target in open {
             let (requests, receiver) = mpsc::channel(1);
-            table.connections.insert(*target, ConnectionHandle { requests, remote: Arc::default() });
+            table.connections.insert(*target, ConnectionHandle::new(requests, Arc::default()));
             receivers.push(receiver);
         }
         table.default_target = table.connections.contains_key(&SEED).then_some(SEED);

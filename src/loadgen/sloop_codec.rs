@@ -418,7 +418,13 @@ fn request_error(error: &ServerError) -> RequestError {
     RequestError {
         kind,
         message: error.to_string(),
-        is_retryable: matches!(error, ServerError::Overloaded { .. } | ServerError::TooLate { .. }),
+        is_retryable: matches!(
+            error,
+            ServerError::Overloaded { .. }
+                | ServerError::TooLate { .. }
+                | ServerError::NoMajority { .. }
+                | ServerError::QuorumNotMet { .. }
+        ),
     }
 }
 

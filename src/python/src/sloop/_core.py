@@ -28,6 +28,9 @@ T = TypeVar("T")
 
 # Bounds of the exponential backoff between attempts.
 MIN_BACKOFF, MAX_BACKOFF = 0.01, 0.5
+# After this error code the backoff grows faster and without a limit, so that retries add little to an overload.
+OVERLOADED = 100
+OVERLOAD_BACKOFF_FACTOR = 4
 # The maximum for a linearizable key, whose next proposer is ready within a few round trips.
 MAX_LINEARIZABLE_BACKOFF = 0.04
 # A retry on a linearizable key is always safe, so it may start sooner. A waiter would lose its place in the queue.
@@ -174,12 +177,17 @@ class Core:
                 return
             if len(pending) < len(calls):
                 deadline = monotonic() + timeout
+                backoff = min(backoff, MAX_BACKOFF)
             calls = pending
+            is_overloaded = isinstance(calls[0].response, ServerError) and calls[0].response.code == OVERLOADED
             # An attempt with too little time would only turn "nothing was written" into an unknown outcome.
             if monotonic() + backoff + timeout / 10 >= deadline and not self.pool.is_closed:
                 return
             await self.backend.sleep(backoff * random.uniform(0.5, 1))
-            backoff = min(2 * backoff, MAX_LINEARIZABLE_BACKOFF if is_linearizable else MAX_BACKOFF)
+            if is_overloaded:
+                backoff *= OVERLOAD_BACKOFF_FACTOR
+            else:
+                backoff = min(2 * backoff, MAX_LINEARIZABLE_BACKOFF if is_linearizable else MAX_BACKOFF)
 
     async def _attempt(self, calls: list[_Call], deadline: float, waits: bool, ping_timeout: float) -> float:
         """Sends each call to the best node for it, and stores the response or an `Error`.

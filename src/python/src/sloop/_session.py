@@ -157,7 +157,8 @@ class Session:
             exchange = unsent[0]
             index = exchange.sent
             left = exchange.deadline - now + (self._transfer.time_since_progress(now) if self._transfer else 0)
-            if left <= 0:
+            # A request that was sent just before its deadline would have an unknown outcome.
+            if left <= (0 if index else exchange.timeout / 4):
                 self.cancel(exchange, f"could not send the request within {exchange.timeout:.3g} s")
             if exchange.remaining:
                 self._last_id += 1

@@ -11,6 +11,7 @@ use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Effect, Effects, Input};
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
+use sloop_protocol::tenant::Tenant;
 use sloop_store::{Engine, Lookup};
 use sloop_wire::limits::{DEFAULT_PARTITIONS, DEFAULT_TIMEOUT};
 use sloop_wire::message::{ClientRequest, ClientResponse, Request};
@@ -58,7 +59,7 @@ impl SingleShard {
                 unreachable!("a single request")
             };
             let deadline = NOW.instant + DEFAULT_TIMEOUT;
-            self.feed(Input::Request { id: RequestId(id), request, deadline });
+            self.feed(Input::Request { id: RequestId(id), tenant: Tenant::SOLE, request, deadline });
         }
         while let Some(write) = self.engine.next_write(|| SALT) {
             let through = self.engine.on_written(write);

@@ -19,6 +19,7 @@ use super::ingest::Ingest;
 use super::merkle::{LeafDelta, LeafSet};
 use super::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
 use super::ring::{ChangeStep, View};
+use super::tenant::Tenant;
 use crate::ids::{LoadId, Lsn, PeerRequestId, RequestId, ScanId, TicketId};
 
 /// An event that a shard handles.
@@ -27,7 +28,7 @@ use crate::ids::{LoadId, Lsn, PeerRequestId, RequestId, ScanId, TicketId};
 pub enum Input {
     /// A client's request. The shard answers with exactly one [`Effect::Reply`], no later than the first tick after
     /// `deadline`.
-    Request { id: RequestId, request: Request, deadline: Instant },
+    Request { id: RequestId, tenant: Tenant, request: Request, deadline: Instant },
     /// The result of [`Effect::Load`].
     Loaded { load: LoadId, result: LoadResult },
     /// The result of every [`Effect::Append`] up to this LSN: the records have been fsynced.

@@ -8,6 +8,7 @@
 //! The design follows DeCandia et al., "Dynamo: Amazon's Highly Available Key-value Store" (SOSP 2007).
 
 pub mod ids;
+pub mod tenant;
 pub mod limits;
 mod digest;
 pub mod table;
@@ -32,6 +33,7 @@ pub mod store;
 pub mod scan;
 pub mod ingest;
 pub mod gc_queue;
+pub mod admission;
 pub mod shard;
 pub mod coordinator;
 mod replica;

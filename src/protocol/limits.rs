@@ -161,8 +161,8 @@ pub const MAX_EXTRA_REPLICA_WAIT: Duration = Duration::from_millis(25);
 /// Maximum number of reads that have replied and are waiting for the remaining responses before read repair.
 pub const MAX_PENDING_READ_REPAIRS: usize = 4_096;
 
-/// Lower bound on a shard's memory limit for hints, in bytes: about 600,000 hints with short keys.
-pub const MIN_HINT_BYTES: usize = 64 * 1024 * 1024;
+/// Default of a shard's memory limit for hints, in bytes: about 600,000 hints with short keys.
+pub const DEFAULT_HINT_BYTES: usize = 64 * 1024 * 1024;
 
 /// Maximum number of replaced operations that a hint carries. The oldest are dropped first.
 pub const MAX_HINT_OPERATIONS: usize = 1_024;

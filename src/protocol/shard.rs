@@ -1,6 +1,7 @@
 //! The shard: the state machine that one CPU core runs. `Shard::handle` dispatches each input to a component.
 //!
 //! ```text
+//!   admission     decides when a client's request may start
 //!   coordinator   client requests, including those that peers forward
 //!   replica       peer requests for the keys of this shard
 //!   paxos         requests for linearizable keys, and votes on them
@@ -22,10 +23,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use sloop_hedging::peers::Health;
-use sloop_wire::message::Request;
+use sloop_wire::message::{OperationNumber, Request, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
+use super::admission::Admission;
+use super::admission::write_stall::{MAX_RESUMED_BYTES, Write, WriteStall};
 use super::background_work::BackgroundWork;
 use super::causality::VersionSet;
 pub use super::coordinator::staleness::RegionLag;
@@ -40,7 +43,9 @@ use super::merkle::MerkleTrees;
 use super::paxos::recovery::Recovery;
 use super::paxos::source::Barriers;
 use super::paxos::{Paxos, acceptor};
-use super::peer::{AcceptorStatus, GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection};
+use super::peer::{
+    AcceptorStatus, GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection, has_large_value,
+};
 use super::repair::{OutOfSync, Repair, SessionInput, copy_check, serve};
 use super::replica;
 use super::ring::View;
@@ -52,6 +57,7 @@ use super::state::pending_responses::{Fetch, PendingResponse, ReplicaRequest};
 use super::state::rpc::PendingRpc;
 use super::stats::Stats;
 use super::store::{AdmissionError, LocalStore};
+use super::tenant::Tenant;
 use super::view_change::LayoutChangeProgress;
 use crate::ids::{LoadId, Lsn, RequestId, ScanId};
 
@@ -59,6 +65,8 @@ use crate::ids::{LoadId, Lsn, RequestId, ScanId};
 #[derive(Debug)]
 pub struct Shard {
     state: ShardState,
+    admission: Admission,
+    write_stall: WriteStall,
     coordinator: Coordinator,
     paxos: Paxos,
     repair: Repair,
@@ -84,6 +92,8 @@ impl Shard {
     /// Creates a shard from its settings and recovered state.
     pub fn new(now: Instant, config: ShardConfig) -> Shard {
         let mut shard = Shard {
+            admission: Admission::new(config.seed, config.max_queued_bytes),
+            write_stall: WriteStall::default(),
             coordinator: Coordinator::new(config.seed, config.spare_actor),
             paxos: Paxos::new(&config),
             repair: Repair::new(&config),
@@ -103,14 +113,28 @@ impl Shard {
     pub fn handle(&mut self, now: Now, input: Input, store: &mut impl LocalStore, effects: &mut Effects) {
         self.state.now = now;
         std::mem::swap(&mut self.state.effects, effects);
+        let mut counted = self.state.effects.len();
         self.dispatch(input, store);
         if self.repair.has_free_slot {
             self.repair.start_sessions(&mut self.state, store.merkle_trees());
             self.report_progress();
         }
         self.run_local_gc_steps(store.merkle_trees());
-        if self.paxos.has_work(&self.state) {
-            self.paxos.run(&mut self.state, store);
+        let mut budget = MAX_RESUMED_BYTES;
+        // Each reply makes room for another request, which may itself be answered at once.
+        loop {
+            if self.paxos.has_work(&self.state) {
+                self.paxos.run(&mut self.state, store);
+            }
+            for effect in &self.state.effects[counted..] {
+                if let Effect::Reply { id, outcome } = effect {
+                    self.admission.on_reply(now.instant, *id, outcome);
+                }
+            }
+            counted = self.state.effects.len();
+            if !self.continue_waiting_request(store, &mut budget) {
+                break;
+            }
         }
         std::mem::swap(&mut self.state.effects, effects);
     }
@@ -118,9 +142,7 @@ impl Shard {
     fn dispatch(&mut self, input: Input, store: &mut impl LocalStore) {
         let Shard { state, coordinator, repair, gc, .. } = self;
         match input {
-            Input::Request { id, request, deadline } => {
-                self.on_request(ReplyTo { requester: Requester::Client(id), deadline }, request, store);
-            }
+            Input::Request { id, tenant, request, deadline } => self.admit(id, tenant, request, deadline, store),
             Input::PeerRequest { ticket, sender, request, deadline } => {
                 self.on_peer_request(ReplyTo { requester: Requester::Peer(ticket), deadline }, sender, request, store);
             }
@@ -167,7 +189,11 @@ impl Shard {
             }
             Input::LoadSample(sample) => state.throttle.on_load_sample(state.now.instant, sample),
             Input::Draining => self.paxos.on_draining(state),
-            Input::Withdraw(id) => self.paxos.withdraw(state, Requester::Client(id)),
+            Input::Withdraw(id) => {
+                self.admission.withdraw(id);
+                self.write_stall.withdraw(|requester, _| requester == Requester::Client(id));
+                self.paxos.withdraw(state, Requester::Client(id));
+            }
             Input::Tick => self.on_tick(store.merkle_trees()),
         }
     }
@@ -181,6 +207,11 @@ impl Shard {
     /// Changes the limit on background work, in bytes per second, also for work that is in progress.
     pub fn set_background_rate(&mut self, rate: u64) {
         self.state.throttle.set_max_rate(rate);
+    }
+
+    /// Returns whether writes are waiting for room in the store. The caller should then read no further large ones.
+    pub fn has_stalled_writes(&self) -> bool {
+        self.write_stall.len() > 0
     }
 
     /// Returns the shard's current view of the cluster.
@@ -202,6 +233,7 @@ impl Shard {
     pub fn stats(&self) -> Stats {
         let ShardState { hints, view, .. } = &self.state;
         let stats = Stats {
+            requests_queued: (self.admission.queued() + self.write_stall.len()) as u64,
             hints_pending: hints.len() as u64,
             hints_bytes: hints.bytes() as u64,
             partitions_with_lost_hints: hints.incomplete_partitions.len() as u64,
@@ -251,10 +283,80 @@ impl Shard {
         replication_lag(&self.state)
     }
 
+    /// Starts or queues a new client request.
+    #[inline]
+    fn admit(
+        &mut self,
+        id: RequestId,
+        tenant: Tenant,
+        request: Request,
+        deadline: Instant,
+        store: &mut impl LocalStore,
+    ) {
+        let reply_to = ReplyTo { requester: Requester::Client(id), deadline };
+        // Listings are limited by the number of scans.
+        let Some(key) = request.key() else { return self.on_request(reply_to, request, store) };
+        let class = self.admission.classify(&self.state, store.merkle_trees(), tenant, key, &request);
+        // A large write waits for memory in its socket, and may have used up its time there.
+        if has_large_value(&request) && deadline.since(self.state.now.instant) < request.timeout() / 2 {
+            return self.state.reply(reply_to.requester, Err(ServerError::overloaded()));
+        }
+        if !self.admission.admits(&class) {
+            return self.admission.enqueue(self.state.now.instant, id, &class, request, deadline);
+        }
+        self.on_request(reply_to, request, store);
+        if !matches!(self.state.effects.last(), Some(Effect::Reply { id: replied, .. }) if *replied == id) {
+            self.admission.on_started(self.state.now.instant, id, &class);
+        }
+    }
+
+    /// Starts or rejects one request that was waiting for the store or for its window. Returns false if none is ready.
+    #[inline]
+    fn continue_waiting_request(&mut self, store: &mut impl LocalStore, budget: &mut usize) -> bool {
+        let now = self.state.now.instant;
+        if self.write_stall.is_active()
+            && *budget > 0
+            && !store.is_backlogged()
+            && let Some((reply_to, write, may_start)) = self.write_stall.pop(now, budget)
+        {
+            match write {
+                write if !may_start => self.reject_stalled(reply_to.requester, &write),
+                Write::Client(request) => self.on_request(reply_to, *request, store),
+                Write::Peer(sender, request) => self.on_peer_request(reply_to, sender, request, store),
+            }
+        } else if let Some((id, request, deadline)) = self.admission.next_admitted(now) {
+            self.on_request(ReplyTo { requester: Requester::Client(id), deadline }, *request, store);
+        } else if let Some(id) = self.admission.next_rejected() {
+            self.state.reply(Requester::Client(id), Err(ServerError::overloaded()));
+        } else {
+            return false;
+        }
+        true
+    }
+
+    fn reject_stalled(&mut self, requester: Requester, write: &Write) {
+        let is_hung = self.write_stall.is_hung(self.state.now.instant) || self.state.is_wal_stalled();
+        match write {
+            Write::Client(_) => self.state.reply(requester, Err(ServerError::overloaded())),
+            Write::Peer(_, request) if is_hung && is_proposal(request) => {
+                self.state.respond(requester, PeerResponse::Rejected(Rejection::DiskHung));
+            }
+            Write::Peer(..) => self.state.respond(requester, PeerResponse::Rejected(Rejection::Overloaded)),
+        }
+    }
+
     /// Starts a client request. A write that the local store rejects is forwarded to another replica.
     #[inline]
     fn on_request(&mut self, reply_to: ReplyTo, request: Request, store: &mut impl LocalStore) {
         let Shard { state, coordinator, paxos, .. } = self;
+        let needs_store = || linearizable_key(&request).is_none() || state.is_replica(request.partition(state.ring));
+        if request.is_write()
+            && store.is_backlogged()
+            && needs_store()
+            && self.write_stall.on_store_full(state.now.instant)
+        {
+            return self.write_stall.push(state.now.instant, reply_to, Write::Client(Box::new(request)));
+        }
         if let Some(key) = linearizable_key(&request) {
             if matches!(request, Request::Get(_)) && request.validate().is_ok() {
                 let cached = store.get(&key);
@@ -295,11 +397,12 @@ impl Shard {
         if request.is_write()
             && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
         {
-            let is_linearizable =
-                matches!(&request, PeerRequest::Forward(request) if linearizable_key(request).is_some());
             let rejection = match rejection {
+                AdmissionError::Overloaded { .. } if self.write_stall.on_store_full(state.now.instant) => {
+                    return self.write_stall.push(state.now.instant, reply_to, Write::Peer(sender, request));
+                }
                 AdmissionError::Overloaded { awaits_flush, .. }
-                    if is_linearizable && (awaits_flush || state.is_wal_stalled()) =>
+                    if is_proposal(&request) && (awaits_flush || state.is_wal_stalled()) =>
                 {
                     Rejection::DiskHung
                 }
@@ -322,6 +425,10 @@ impl Shard {
             }
             PeerRequest::QuorumRead(key) => paxos.reader.start(state, &mut paxos.router, reply_to, key, cached),
             PeerRequest::Withdraw { key, operation } => {
+                self.write_stall.withdraw(|_, request| {
+                    request.key() == Some(&key)
+                        && request.operation().and_then(OperationNumber::from_id) == Some(operation)
+                });
                 for waiter in paxos.router.forwarded_waiters(&key, operation) {
                     paxos.withdraw(state, waiter);
                 }
@@ -594,6 +701,10 @@ impl Shard {
     }
 
     fn on_tick(&mut self, trees: &MerkleTrees) {
+        self.admission.on_tick(self.state.now.instant);
+        for (requester, write) in self.write_stall.take_expired(self.state.now.instant) {
+            self.reject_stalled(requester, &write);
+        }
         self.state.keys.dedup.expire(self.state.now.instant);
         self.state.recent_changes.expire(self.state.now.instant);
         self.state.network_waits.retain(|id| self.coordinator.contains(&Requester::Client(id)));
@@ -650,7 +761,18 @@ impl Shard {
 
     /// Returns every operation that holds versions of a partition. Omitting one could resurrect deleted values.
     fn in_flight(&self, partition: Partition) -> BTreeSet<InFlight> {
-        let Shard { state, coordinator, paxos, repair, recovery, barriers: _, gc: _, progress: _ } = self;
+        let Shard {
+            state,
+            coordinator,
+            paxos,
+            repair,
+            recovery,
+            barriers: _,
+            gc: _,
+            progress: _,
+            admission: _,
+            write_stall: _,
+        } = self;
         let mut requests = coordinator.requests_of(partition);
         requests.extend(state.pending_responses.matching(|pending| pending.partition(state.ring) == Some(partition)));
         let rpcs = state.rpcs.carrying_versions_of(partition).into_iter().map(InFlight::PeerRequest);
@@ -673,6 +795,11 @@ impl Shard {
 
 /// Introspection for the simulator's invariant checks.
 impl Shard {
+    /// Replaces [`MIN_WINDOW`](crate::admission::MIN_WINDOW), so that a few clients are enough to fill a window.
+    pub fn set_min_window(&mut self, requests: u64) {
+        self.admission.min_window = requests.max(1);
+    }
+
     /// Returns the number of repairs that this shard has started with the shard of `node` that serves a partition.
     pub fn repairs_with(&self, partition: Partition, node: NodeId) -> u64 {
         let group = self.state.peer_core((partition, node)).and_then(|peer| self.repair.anti_entropy.groups.get(&peer));
@@ -747,8 +874,9 @@ impl Shard {
     /// Returns the number of entries in all tables, which drops to 0 on an idle shard. Comparisons are excluded,
     /// because anti-entropy never stops.
     pub fn table_entries(&self) -> usize {
-        let Shard { state, coordinator, paxos, repair, recovery, barriers: _, gc, progress: _ } = self;
-        let requests = coordinator.in_flight() + paxos.in_flight();
+        let Shard { state, coordinator, paxos, repair, recovery, gc, admission, write_stall, .. } = self;
+        let admitted = admission.queued() + admission.in_flight() + write_stall.len();
+        let requests = admitted + coordinator.in_flight() + paxos.in_flight();
         recovery.recovering().count() + state.in_flight() + requests + repair.sessions.len() + gc.in_flight()
     }
 }
@@ -757,6 +885,11 @@ impl Shard {
 #[inline]
 fn linearizable_key(request: &Request) -> Option<Key> {
     request.key().filter(|key| key.is_linearizable() && !matches!(request, Request::Siblings(_))).cloned()
+}
+
+/// Returns whether a peer asks this shard to propose a write.
+fn is_proposal(request: &PeerRequest) -> bool {
+    matches!(request, PeerRequest::Forward(request) if linearizable_key(request).is_some())
 }
 
 /// Returns the reason to reject a peer's request up front, if there is one.

@@ -90,6 +90,8 @@ pub struct Stats {
     pub hints_dropped: u64,
     /// Current number of hints, and their memory in bytes.
     pub hints_pending: u64,
+    /// Requests that are waiting for admission, or for room in the store.
+    pub requests_queued: u64,
     pub hints_bytes: u64,
     /// Partitions for which a hint was dropped, so that only anti-entropy can repair them.
     pub partitions_with_lost_hints: u64,

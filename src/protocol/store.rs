@@ -26,6 +26,12 @@ pub trait LocalStore {
         partition: impl FnOnce() -> Partition,
         is_delete: impl FnOnce() -> bool,
     ) -> Result<(), AdmissionError>;
+
+    /// Returns whether too much data is waiting for the disk.
+    #[inline]
+    fn is_backlogged(&self) -> bool {
+        matches!(self.admit_to(|| Partition(0), || true), Err(AdmissionError::Overloaded { .. }))
+    }
 }
 
 /// A store for tests that caches nothing and accepts every write, so each key is read with an

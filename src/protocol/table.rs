@@ -75,6 +75,15 @@ impl<K: Hash + Eq, V> Table<K, V> {
         }
     }
 
+    pub(super) fn get_or_default(&mut self, key: K) -> &mut V
+    where
+        V: Default,
+    {
+        let hash = self.hasher.hash(&key);
+        let entry = self.entries.entry(hash, |(other, _)| *other == key, |(other, _)| self.hasher.hash(other));
+        &mut entry.or_insert_with(|| (key, V::default())).into_mut().1
+    }
+
     pub(super) fn remove(&mut self, key: &K) -> Option<V> {
         self.remove_if(key, |_| true)
     }

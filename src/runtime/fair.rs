@@ -6,37 +6,11 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
-use sloop_wire::types::NodeId;
+use sloop_protocol::tenant::Tenant;
 use tokio::sync::oneshot;
 
 /// A tenant leaves `1 / HEADROOM_DIVISOR` of the available capacity to the others.
 const HEADROOM_DIVISOR: usize = 8;
-
-/// A party that competes for resources: usually all clients whose access tokens have the same name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Tenant(u64);
-
-impl Tenant {
-    /// The tenant of all clients if at most one access token name is configured. It has no competitors, so it need not
-    /// leave headroom.
-    pub const SOLE: Tenant = Tenant(0);
-
-    /// The other nodes of the cluster.
-    pub const PEERS: Tenant = Tenant(1);
-
-    /// Clients that have not presented a valid access token.
-    pub const UNAUTHENTICATED: Tenant = Tenant(2);
-
-    /// Returns the tenant for an access token name. The result does not change when the tokens are reloaded.
-    pub fn named(name: &str) -> Tenant {
-        Tenant(seahash::hash(name.as_bytes()) | 1 << 63)
-    }
-
-    /// Returns the tenant of one other node, for a resource that the nodes compete for.
-    pub fn of_node(node: NodeId) -> Tenant {
-        Tenant(node.0 | 1 << 63)
-    }
-}
 
 /// A queue that serves tenants in round-robin order, and the items of one tenant in FIFO order.
 #[derive(Debug)]
@@ -311,12 +285,13 @@ impl Drop for Cancellation<'_> {
 #[cfg(test)]
 mod tests {
     use futures_lite::future::{block_on, poll_once};
+    use sloop_wire::types::NodeId;
 
     use super::*;
 
-    const A: Tenant = Tenant(10);
-    const B: Tenant = Tenant(11);
-    const C: Tenant = Tenant(12);
+    const A: Tenant = Tenant::of_node(NodeId(10));
+    const B: Tenant = Tenant::of_node(NodeId(11));
+    const C: Tenant = Tenant::of_node(NodeId(12));
 
     /// Reserves one unit at a time, and returns how many the tenant got.
     fn fill(share: &mut FairShare, tenant: Tenant) -> usize {

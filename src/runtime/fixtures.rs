@@ -16,6 +16,7 @@ use sloop_protocol::limits;
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
 use sloop_protocol::shard::{Shard, ShardConfig};
+use sloop_protocol::tenant::Tenant;
 use sloop_store::{Engine, ShardDriver};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::Features;
@@ -28,7 +29,6 @@ use tokio::sync::watch;
 
 use crate::clock::Clock;
 use crate::disk::io_thread::IoJob;
-use crate::fair::Tenant;
 use crate::metrics::status::{StatusBoard, StatusPublisher};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::auth::{Authenticator, Grant, TokenHash};
@@ -90,8 +90,10 @@ impl TestWorker {
         let view = View::standalone("node-a", CORES, 16);
         let shard = Shard::new(clock.instant(), ShardConfig::new(ContextKey::new(7), id, ActorId(1), view));
         let memory = MemoryBudget::divide_among_workers(MIN_BYTES_PER_CORE, 1).unwrap();
-        let engine =
-            Engine::new(memory.engine_config(ring(), LogId { start: 1, core: id }), vec![], MerkleTrees::default());
+        // The key exists, so that a read of it needs a fetch.
+        let mut trees = MerkleTrees::default();
+        trees.add_key(ring(), &key_of(id), &versions(1, 1));
+        let engine = Engine::new(memory.engine_config(ring(), LogId { start: 1, core: id }), vec![], trees);
         let parts = WorkerParts {
             id,
             clock,
@@ -107,6 +109,8 @@ impl TestWorker {
             metrics: WorkerMetrics::new(Arc::new(NoopRecorder), id),
             status: StatusPublisher::new(Arc::new(StatusBoard::new(CORES.count)), id),
             tunables: watch::channel(Tunables::default()).1,
+            resident_bytes: 1 << 40,
+            max_request_bytes: 65_536,
             max_response_bytes: 65_536,
             max_peer_request_bytes: 1024 * 1024,
             dial_requests: dial_request,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sloop_protocol::causality::ContextKey;
 use sloop_protocol::codec::auth::Secret;
 use sloop_protocol::ids::LogId;
-use sloop_protocol::limits::MIN_HINT_BYTES;
+use sloop_protocol::limits::DEFAULT_HINT_BYTES;
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_store::EngineConfig;
 use sloop_store::wal::log::WalConfig;
@@ -258,7 +258,7 @@ impl RunConfig {
             background_rate: rng.pick(&[64 * kib, 1_024 * kib]),
             anti_entropy_interval: ms(rng.pick(&[1_000, 3_000, 5_000])),
             keeps_hints: !rng.per_mille(250),
-            max_hints_bytes: MIN_HINT_BYTES,
+            max_hints_bytes: DEFAULT_HINT_BYTES,
             tombstone_grace: ms(rng.pick(&[3_000, 3_000, 10_000, 3_600_000])),
             clients: 2 + rng.index(8),
             think_time: Duration::from_micros(rng.pick(&[500, 2_000, 8_000])),

@@ -74,6 +74,9 @@ const TYPICAL_ENTRY_BYTES: u64 = 176;
 const EVICTION_STEPS: usize = 32;
 const BYTES_PER_EVICTION_STEP: u64 = 16;
 
+/// A lower limit causes at most as much work at once as an insertion of this size: about a millisecond.
+const MAX_SHRINK_BYTES: u64 = 128 * 1024;
+
 /// Number of entries after which [`Memtable::evict_partitions`] pauses, which takes a few milliseconds.
 const ENTRIES_PER_SEARCH: usize = 32_768;
 
@@ -414,6 +417,12 @@ impl Memtable {
             }
             self.advance_hand();
         }
+    }
+
+    /// Changes the size limit, and evicts some of the excess.
+    pub fn set_max_bytes(&mut self, max_bytes: u64) {
+        self.max_bytes = max_bytes;
+        self.evict(self.bytes().saturating_sub(max_bytes).min(MAX_SHRINK_BYTES));
     }
 
     /// Evicts the clean entries of some partitions from a part of the index. Start at position 0, and continue at the

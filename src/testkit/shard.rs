@@ -10,6 +10,7 @@ use sloop_protocol::io::{Effect, Input};
 use sloop_protocol::scan::Scanner;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_protocol::store::Uncached;
+use sloop_protocol::tenant::Tenant;
 use sloop_wire::message::{Outcome, Request};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, Key, Now};
@@ -51,7 +52,7 @@ impl InMemoryShard {
         self.responders.insert(id, responder);
         let deadline = now.instant + request.options().timeout();
         self.handle(now, Input::Tick);
-        self.handle(now, Input::Request { id, request, deadline });
+        self.handle(now, Input::Request { id, tenant: Tenant::SOLE, request, deadline });
         reply
     }
 

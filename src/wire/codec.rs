@@ -64,7 +64,7 @@ pub enum InvalidVersionSet {
 pub type Result<T> = std::result::Result<T, DecodeError>;
 
 /// Fields up to this size in bytes are always copied out of the receive buffer, which is cheaper than sharing it.
-pub(crate) const MAX_COPIED_BYTES: usize = 16 * 1024;
+pub const MAX_COPIED_BYTES: usize = 16 * 1024;
 
 /// The wire value for "no staleness bound is known".
 pub(crate) const UNKNOWN_STALENESS: u32 = u32::MAX;

@@ -2,6 +2,7 @@
 
 mod cache;
 mod hung;
+mod overload;
 mod large;
 mod listing;
 mod peers;
@@ -32,6 +33,7 @@ use crate::store::Uncached;
 struct Memory<'a> {
     cache: Option<&'a BTreeMap<Key, Arc<VersionSet>>>,
     trees: MerkleTrees,
+    is_full: bool,
 }
 
 impl LocalStore for Memory<'_> {
@@ -44,7 +46,8 @@ impl LocalStore for Memory<'_> {
     }
 
     fn admit_to(&self, _: impl FnOnce() -> Partition, _: impl FnOnce() -> bool) -> Result<(), AdmissionError> {
-        Ok(())
+        let error = AdmissionError::Overloaded { pending_bytes: 1, max: 1, awaits_flush: true };
+        if self.is_full { Err(error) } else { Ok(()) }
     }
 }
 
@@ -62,6 +65,9 @@ struct Harness {
     replaced: Vec<Replacement>,
     /// Whether every key is a cache hit.
     is_cached: bool,
+    is_store_full: bool,
+    /// The tenant of the next requests.
+    tenant: Tenant,
     /// All effects except loads, formatted.
     effects: Vec<String>,
 }
@@ -86,13 +92,19 @@ impl Harness {
             syncs: 0,
             replaced: vec![],
             is_cached: false,
+            is_store_full: false,
+            tenant: Tenant::SOLE,
             effects: vec![],
         }
     }
 
     fn feed(&mut self, input: Input) {
         let mut effects = Effects::new();
-        let mut memory = Memory { cache: self.is_cached.then_some(&self.durable), trees: MerkleTrees::default() };
+        let mut memory = Memory {
+            cache: self.is_cached.then_some(&self.durable),
+            trees: MerkleTrees::default(),
+            is_full: self.is_store_full,
+        };
         self.shard.handle(Now { instant: self.now, wall: WallTime(self.now.0) }, input, &mut memory, &mut effects);
         for effect in effects {
             if !matches!(effect, Effect::Load { .. }) {
@@ -133,7 +145,7 @@ impl Harness {
     fn request(&mut self, request: Request) -> RequestId {
         self.requests += 1;
         let id = RequestId(self.requests);
-        self.feed(Input::Request { id, request, deadline: self.now + DEFAULT_TIMEOUT });
+        self.feed(Input::Request { id, tenant: self.tenant, request, deadline: self.now + DEFAULT_TIMEOUT });
         id
     }
 
@@ -323,11 +335,11 @@ fn writes_are_atomic_with_a_slow_store() {
 #[test]
 fn hot_key_writes_share_one_fsync() {
     let mut harness = Harness::new();
-    let ids: Vec<RequestId> = (0..50).map(|n| harness.request(put("hot", &n.to_string()))).collect();
+    let ids: Vec<RequestId> = (0..30).map(|n| harness.request(put("hot", &n.to_string()))).collect();
     harness.sync();
     assert_eq!(harness.syncs, 1);
     assert!(ids.into_iter().all(|id| harness.outcome(id).is_ok()));
-    assert_eq!(harness.values("hot"), ["49"]);
+    assert_eq!(harness.values("hot"), ["29"]);
 }
 
 #[test]

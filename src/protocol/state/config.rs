@@ -65,6 +65,8 @@ pub struct ShardConfig {
     pub hinted_handoff: bool,
     /// Memory limit for hints, in bytes.
     pub max_hint_bytes: usize,
+    /// Memory limit for the requests that are waiting for admission or for a lock, in bytes.
+    pub max_queued_bytes: usize,
     /// Maximum percentage of successful requests that may be hedged because a replica is slow; 0 disables such hedges.
     pub hedge_percent: u8,
     /// The age at which tombstones may be garbage-collected, like `gc_grace_seconds` in Cassandra. It must exceed the
@@ -95,7 +97,8 @@ impl ShardConfig {
             anti_entropy_interval: limits::ANTI_ENTROPY_INTERVAL,
             repair_order: RepairOrder::Urgency,
             hinted_handoff: true,
-            max_hint_bytes: limits::MIN_HINT_BYTES,
+            max_hint_bytes: limits::DEFAULT_HINT_BYTES,
+            max_queued_bytes: limits::MAX_PENDING_WRITE_BYTES,
             hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
             tombstone_grace: limits::TOMBSTONE_GRACE,
             saved_clock: None,

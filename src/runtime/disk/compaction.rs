@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use self::scheduler::{Event, Job, Scheduler};
 use super::maintenance::MaintenanceCommand;
-use super::priority::{COMPACTION_NICE, lower_priority};
+use super::priority::{COMPACTION_NICE, run_with_priority};
 use crate::clock::Clock;
 use crate::storage::lsm::Lsm;
 
@@ -58,10 +58,9 @@ impl Compactor {
                 let (jobs, events, exit_guard, clock) =
                     (jobs.clone(), events.clone(), exit_guard.clone(), config.clock);
                 Builder::new().name(format!("compaction-{index}")).spawn(move || {
-                    lower_priority(nice);
                     for job in jobs {
                         // The scheduler has exited if the node is shutting down.
-                        let _ = events.send(job.run(clock));
+                        run_with_priority(nice, || _ = events.send(job.run(clock)));
                     }
                     drop(exit_guard);
                 })?;

@@ -1,5 +1,5 @@
 //! The I/O threads of a worker. Calls into the LSM tree block, so other threads make them: a pool of readers serves
-//! cache misses, one thread scans, and one flushes memtables. No kind of job waits for another.
+//! cache misses, one thread reads large values, one scans, and one flushes memtables. No kind of job waits for another.
 
 use std::io;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use std::time::Duration;
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::ids::ScanId;
-use sloop_protocol::io::{Scan, ScanPage, Unreadable};
+use sloop_protocol::io::{LoadMode, Scan, ScanPage, Unreadable};
 use sloop_store::{DiskError, Fetch, Flush, PartitionKey, QueueRead, UnflushedKey};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};
 
 use super::maintenance::MaintenanceCommand;
-use super::priority::{IO_THREAD_NICE, lower_priority};
+use super::priority::{IO_THREAD_NICE, lower_priority, run_with_priority};
 use super::readers::{Reader, ReaderPool};
 use crate::clock::Clock;
 use crate::storage::lsm::{Lsm, LsmError};
@@ -29,6 +29,10 @@ const NODE_READERS: usize = 256;
 /// Bounds on the size of one worker's reader pool.
 const MIN_READERS: usize = 4;
 const MAX_READERS: usize = 16;
+
+/// Values of this size are all read by one thread. The allocator keeps the buffers that a thread has used, so a pool
+/// of readers would multiply their memory.
+const MIN_BULK_READ_BYTES: usize = 256 * 1024;
 
 /// Interval at which [`wait_while`] checks its condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -42,8 +46,8 @@ pub enum IoJob {
     Scan { id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey> },
     /// Read a page of a garbage collection queue.
     ReadQueue(QueueRead),
-    /// Write a frozen memtable to the LSM tree.
-    Flush(Arc<Flush>),
+    /// Write a frozen memtable to the LSM tree, at a low priority unless that is urgent.
+    Flush { flush: Arc<Flush>, is_urgent: bool },
 }
 
 /// A key and its versions in the LSM tree.
@@ -79,13 +83,14 @@ pub struct IoThreads {
 }
 
 struct Queues {
-    reads: ReaderPool<IoContext>,
+    reads: ReaderPool<PointReader>,
+    values: flume::Sender<Option<Task>>,
     scans: flume::Sender<Option<Task>>,
     writes: flume::Sender<Option<Task>>,
     is_closed: AtomicBool,
 }
 
-/// A job of the scan thread or the flush thread. The flag is set once the worker has exited.
+/// A job of a thread other than the readers. The flag is set once the worker has exited.
 type Task = Box<dyn FnOnce(&IoContext, &AtomicBool) + Send>;
 
 /// A job of the reader pool.
@@ -105,16 +110,22 @@ impl IoThreads {
         let max_readers = (NODE_READERS / usize::from(cores)).clamp(MIN_READERS, MAX_READERS);
         let reader_name = format!("read-{core}");
         let reads = ReaderPool::new(reader_name.clone(), max_readers, context.clock);
+        let (values, value_tasks) = flume::unbounded();
+        let reader = PointReader { context: Arc::clone(&context), values: values.clone() };
         let (scans, scan_tasks) = flume::unbounded();
         let (writes, write_tasks) = flume::unbounded();
-        let queues = Arc::new(Queues { reads, scans, writes, is_closed: AtomicBool::new(false) });
+        let queues = Arc::new(Queues { reads, values, scans, writes, is_closed: AtomicBool::new(false) });
         let mut io = IoThreads { queues, threads: Vec::new() };
-        for (name, tasks) in [(format!("scan-{core}"), scan_tasks), (format!("store-{core}"), write_tasks)] {
+        let threads = [("values", 0, value_tasks), ("scan", IO_THREAD_NICE, scan_tasks), ("store", 0, write_tasks)];
+        for (name, nice, tasks) in threads {
             let (context, queues) = (Arc::clone(&context), Arc::clone(&io.queues));
-            io.threads.push(Builder::new().name(name).spawn(move || context.run_tasks(&tasks, &queues.is_closed))?);
+            io.threads.push(Builder::new().name(format!("{name}-{core}")).spawn(move || {
+                lower_priority(nice);
+                context.run_tasks(&tasks, &queues.is_closed);
+            })?);
         }
         let queues = Arc::clone(&io.queues);
-        io.threads.push(Builder::new().name(reader_name).spawn(move || queues.reads.run(&context))?);
+        io.threads.push(Builder::new().name(reader_name).spawn(move || queues.reads.run(&reader))?);
         Ok(io)
     }
 
@@ -140,7 +151,7 @@ impl Drop for IoThreads {
     fn drop(&mut self) {
         self.queues.is_closed.store(true, Relaxed);
         self.queues.reads.close();
-        for tasks in [&self.queues.scans, &self.queues.writes] {
+        for tasks in [&self.queues.values, &self.queues.scans, &self.queues.writes] {
             // The send fails only if the thread has already exited.
             let _ = tasks.send(None);
         }
@@ -153,41 +164,65 @@ impl Queues {
             IoJob::Fetch(keys) => return self.reads.submit(keys.into_iter().map(Read::Key)),
             IoJob::ReadQueue(read) => return self.reads.submit([Read::Queue(Box::new(read))]),
             IoJob::Scan { id, scan, unflushed } => (&self.scans, Box::new(move |io, _| io.scan(id, scan, unflushed))),
-            IoJob::Flush(flush) => (&self.writes, Box::new(move |io, is_closed| io.write_flush(&flush, is_closed))),
+            IoJob::Flush { flush, is_urgent } => {
+                let nice = if is_urgent { 0 } else { IO_THREAD_NICE };
+                (
+                    &self.writes,
+                    Box::new(move |io, is_closed| run_with_priority(nice, || io.write_flush(&flush, is_closed))),
+                )
+            }
         };
         // The send fails only if the node is stopping.
         let _ = tasks.send(Some(task));
     }
 }
 
-impl Reader for IoContext {
+/// What the threads of the reader pool share.
+struct PointReader {
+    context: Arc<IoContext>,
+    values: flume::Sender<Option<Task>>,
+}
+
+impl Reader for PointReader {
     type Request = Read;
     type Output = Fetched;
 
     fn read(&self, request: Read, batch: &mut Vec<Fetched>) -> usize {
         match request {
-            Read::Key(fetch) => {
-                let fetched = self.fetch(fetch);
-                let bytes = if let (_, Ok(Some(versions))) = &fetched { versions.bytes() } else { 0 };
+            Read::Key(Fetch { key, mode }) => {
+                let mut fetched = self.context.fetch(Fetch { key, mode: LoadMode::Head });
+                let mut bytes = 0;
+                if let (key, Ok(Some(head))) = &fetched
+                    && head.is_head()
+                    && mode == LoadMode::Complete
+                {
+                    let fetch = Fetch { key: key.clone(), mode };
+                    bytes = head.bytes();
+                    if bytes >= MIN_BULK_READ_BYTES {
+                        // The send fails only if the node is stopping.
+                        let _ = self.values.send(Some(Box::new(move |io, _| io.fetch_alone(fetch))));
+                        return 0;
+                    }
+                    fetched = self.context.fetch(fetch);
+                }
                 batch.push(fetched);
                 bytes
             }
             Read::Queue(read) => {
-                self.read_queue(*read);
+                self.context.read_queue(*read);
                 0
             }
         }
     }
 
     fn deliver(&self, fetched: Vec<Fetched>, elapsed: Duration) {
-        (self.on_completion)(IoCompletion::Fetched { fetched, elapsed });
+        (self.context.on_completion)(IoCompletion::Fetched { fetched, elapsed });
     }
 }
 
 impl IoContext {
     /// Runs background tasks in order until the worker has exited.
     fn run_tasks(&self, tasks: &flume::Receiver<Option<Task>>, is_closed: &AtomicBool) {
-        lower_priority(IO_THREAD_NICE);
         while let Ok(Some(task)) = tasks.recv()
             && !is_closed.load(Relaxed)
         {
@@ -217,6 +252,12 @@ impl IoContext {
         let found = self.lsm.tree_of(stored_key.partition).get(&stored_key, mode);
         let found = found.map_err(|error| self.report_read_error(stored_key.partition, &error));
         (stored_key.key, found.map(|versions| versions.map(Arc::new)))
+    }
+
+    fn fetch_alone(&self, fetch: Fetch) {
+        let started_at = self.clock.instant();
+        let fetched = vec![self.fetch(fetch)];
+        (self.on_completion)(IoCompletion::Fetched { fetched, elapsed: self.clock.instant().since(started_at) });
     }
 
     /// Reports a failed read, and converts its error. Corruption is logged only once, by the maintenance thread.
@@ -282,7 +323,7 @@ fn wait_while(mut condition: impl FnMut() -> bool, is_closed: &AtomicBool) -> bo
 #[cfg(test)]
 mod tests {
     use sloop_protocol::ids::{LogId, Lsn};
-    use sloop_protocol::io::{LoadMode, ScanMode};
+    use sloop_protocol::io::ScanMode;
     use sloop_protocol::merkle::LeafSet;
 
     use super::*;
@@ -312,7 +353,7 @@ mod tests {
         let next = || completions.recv_timeout(TIMEOUT).unwrap();
         // The flush thread waits for this reference to be dropped.
         let unreleased = flush();
-        submit(IoJob::Flush(Arc::clone(&unreleased)));
+        submit(IoJob::Flush { flush: Arc::clone(&unreleased), is_urgent: false });
         assert!(matches!(next(), IoCompletion::Flushed { outcome: Ok(()), .. }));
 
         let key = Key::new("a").unwrap();
@@ -338,7 +379,7 @@ mod tests {
         let (threads, completions) = start(dir.path());
         let blocked_scan: Task = Box::new(|_, is_closed| assert!(!wait_while(|| true, is_closed)));
         threads.queues.scans.send(Some(blocked_scan)).unwrap();
-        threads.submitter()(IoJob::Flush(flush()));
+        threads.submitter()(IoJob::Flush { flush: flush(), is_urgent: true });
         assert!(matches!(completions.recv_timeout(TIMEOUT).unwrap(), IoCompletion::Flushed { outcome: Ok(()), .. }));
         threads.stop();
     }

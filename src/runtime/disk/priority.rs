@@ -2,8 +2,10 @@
 //!
 //! If a worker shares its CPU with compaction and flushes, the scheduler preempts it for several milliseconds at a
 //! time, which dominates p99 latency (docs/internals/performance-log.md). Linux has a nice value per thread, and any
-//! thread may raise its own. Background work is not starved: when unflushed data fills its memory, the worker slows
-//! down writes ([`Engine::write_delay`](sloop_store::Engine::write_delay)), which frees CPU time.
+//! thread may raise its own. Background work is not starved: flushes and merges that have fallen behind run at the
+//! normal priority.
+
+use std::thread::{self, Builder};
 
 use rustix::process::nice;
 
@@ -18,5 +20,20 @@ pub const COMPACTION_NICE: i32 = 10;
 pub fn lower_priority(by: i32) {
     if let Err(error) = nice(by) {
         tracing::warn!(%error, "cannot lower the priority of background work: it may slow down requests");
+    }
+}
+
+/// Runs a job on a new thread whose nice value is higher by `nice`, and waits for it. The allocator returns the buffers
+/// of a thread that exits, whereas it keeps those of an idle one. If no thread can be started, the job runs here.
+pub fn run_with_priority(nice: i32, job: impl FnOnce() + Send) {
+    let mut job = Some(job);
+    thread::scope(|scope| {
+        let _ = Builder::new().spawn_scoped(scope, || {
+            lower_priority(nice);
+            job.take().map(|job| job())
+        });
+    });
+    if let Some(job) = job {
+        job();
     }
 }

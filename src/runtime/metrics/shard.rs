@@ -94,13 +94,14 @@ const LABELLED_COUNTERS: [(Family, &str, Getter<Stats>); 35] = [
     (ROUNDS, "abandoned", |stats| stats.rounds_failed),
 ];
 
-const GAUGES: [Metric<Stats>; 15] = [
+const GAUGES: [Metric<Stats>; 16] = [
     ("sloop_dedup_operations", "Operation ids in the deduplication table.", |stats| stats.dedup_operations),
     (
         "sloop_dedup_window_seconds",
         "How long after its value was replaced a retried write is still deduplicated.",
         |stats| stats.dedup_window.as_secs(),
     ),
+    ("sloop_requests_queued", "Requests awaiting admission.", |stats| stats.requests_queued),
     ("sloop_hints", "Hints awaiting delivery.", |stats| stats.hints_pending),
     ("sloop_hints_bytes", "Memory used by hints.", |stats| stats.hints_bytes),
     ("sloop_partitions_with_dropped_hints", "Partitions awaiting repair after a hint was dropped.", |stats| {

@@ -12,10 +12,9 @@ use std::sync::Arc;
 
 use metrics::Counter;
 use sloop_protocol::codec::auth::{Secret, SecretId, sha256};
+use sloop_protocol::tenant::Tenant;
 use sloop_wire::message::{Change, Put, Request, ServerError, WriteMode};
 use sloop_wire::types::Key;
-
-use crate::fair::Tenant;
 
 /// The name under which requests without a valid access token appear in metrics and logs.
 pub const ANONYMOUS: &str = "anonymous";

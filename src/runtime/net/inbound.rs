@@ -19,6 +19,7 @@ use sloop_protocol::codec::peer::{
 };
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_protocol::ring::View;
+use sloop_protocol::tenant::Tenant;
 use sloop_tls::Session;
 use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
 use sloop_wire::handshake::Features;
@@ -31,7 +32,6 @@ use sloop_wire::types::{Instant, Key, NodeId};
 use super::auth::{Access, Authenticator, TokenHash};
 use super::client_status::{ClientStatus, input_age, unread_bytes};
 use super::slots::Slot;
-use crate::fair::Tenant;
 use crate::net::ready_queue::ReadyQueue;
 use crate::net::redis::Session as RedisSession;
 use crate::net::stream::{ReadError, Stream};
@@ -131,6 +131,9 @@ pub struct Connection {
     /// Bytes of memory that are reserved for the incoming request.
     reserved_bytes: Cell<usize>,
     awaits_reservation: Cell<bool>,
+    /// The reservations of the large requests in flight, and the total of those that have finished.
+    kept_reservations: RefCell<Vec<(CorrelationId, usize)>>,
+    finished_reservations: Cell<usize>,
     /// Bytes read since the connection was last scheduled.
     read_bytes: Cell<usize>,
     /// Bytes charged for input that has no memory reservation: buffered bytes and deferred requests.
@@ -182,8 +185,6 @@ pub enum ReceivedRequest {
 pub struct QueuedRequest {
     pub id: CorrelationId,
     pub request: Box<ReceivedRequest>,
-    /// Bytes of reserved memory that the request holds until it is dispatched.
-    pub reserved_bytes: usize,
 }
 
 /// A decoded frame, or the reason why it is invalid. In either case, later frames can still be read. Both variants are
@@ -243,6 +244,8 @@ impl Connection {
             departed_at: Cell::new(None),
             reserved_bytes: Cell::new(0),
             awaits_reservation: Cell::new(false),
+            kept_reservations: RefCell::default(),
+            finished_reservations: Cell::new(0),
             read_bytes: Cell::new(0),
             input_charge: Cell::new(0),
             deferred_requests: RefCell::default(),
@@ -427,6 +430,36 @@ impl Connection {
         self.reserved_bytes.replace(bytes)
     }
 
+    /// Transfers the current reservation, if any, to a request until it has been answered.
+    #[inline]
+    pub fn keep_reservation_for(&self, id: CorrelationId) {
+        if self.has_reservation() {
+            self.kept_reservations.borrow_mut().push((id, self.reserved_bytes.take()));
+        }
+    }
+
+    /// Returns the bytes that were reserved for requests that have been answered.
+    #[inline]
+    pub fn take_finished_reservations(&self) -> usize {
+        self.finished_reservations.take()
+    }
+
+    /// Returns whether a large request is in flight.
+    pub fn has_kept_reservations(&self) -> bool {
+        !self.kept_reservations.borrow().is_empty()
+    }
+
+    /// Ends the reservation of a request, if it has one.
+    #[inline]
+    pub fn finish_reservation(&self, id: CorrelationId) {
+        let mut kept = self.kept_reservations.borrow_mut();
+        if let Some(index) = kept.iter().position(|(other, _)| *other == id) {
+            self.finished_reservations.set(self.finished_reservations.get() + kept.swap_remove(index).1);
+            // Sending the response resumes the connection, and the next read releases the memory.
+            self.is_paused.set(true);
+        }
+    }
+
     pub fn reserved_bytes(&self) -> usize {
         self.reserved_bytes.get()
     }
@@ -516,6 +549,7 @@ impl Connection {
     #[inline]
     pub fn respond_to_client(&self, id: CorrelationId, response: &ClientResponse) -> usize {
         let bytes = self.complete_request(id, |out| encode_response(out, id, response));
+        self.finish_reservation(id);
         self.record_response_bytes(bytes);
         bytes
     }

@@ -21,6 +21,7 @@ use sloop_protocol::codec::peer::{
 use sloop_protocol::ids::PeerRequestId;
 use sloop_protocol::io::SenderState;
 use sloop_protocol::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
+use sloop_protocol::tenant::Tenant;
 use sloop_store::driver::peer_timeout_ms;
 use sloop_wire::codec::DecodeError;
 use sloop_wire::frame::{CorrelationId, Frame};
@@ -32,7 +33,6 @@ use super::dial::Dialed;
 use super::lane::Lane;
 use super::slots::Slot;
 use crate::entropy;
-use crate::fair::Tenant;
 use crate::net::MAX_PEER_REQUESTS;
 use crate::net::ready_queue::ReadyQueue;
 use crate::net::stream::{ReadError, Stream};

@@ -3,7 +3,9 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use crate::fair::{FairQueue, Tenant};
+use sloop_protocol::tenant::Tenant;
+
+use crate::fair::FairQueue;
 use crate::signal::Signal;
 
 /// The ready connections of one kind, served round-robin by tenant and in FIFO order within a tenant.

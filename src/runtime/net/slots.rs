@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use sloop_protocol::tenant::Tenant;
 use sloop_wire::types::CoreId;
 
-use crate::fair::{Limiter, Permit, Tenant};
+use crate::fair::{Limiter, Permit};
 
 /// The number of open connections of one listener, per worker.
 #[derive(Clone, Debug)]

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use rustix::net::sockopt;
 use sloop_tls::Session;
-use sloop_wire::codec::DecodeError;
-use sloop_wire::frame::{Frame, frame_len, next_frame, reserve_frame, xor_kind};
+use sloop_wire::codec::{DecodeError, MAX_COPIED_BYTES};
+use sloop_wire::frame::{Frame, frame_len, next_frame, xor_kind};
 use sloop_wire::handshake::kind_mask;
 use sloop_wire::types::Instant;
 
@@ -17,6 +17,9 @@ use sloop_wire::types::Instant;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const KEEPALIVE_COUNT: u32 = 3;
+
+/// Maximum size of the plaintext in a TLS record, which is decrypted as a whole.
+const TLS_RECORD_BYTES: usize = 16 * 1024;
 
 /// A socket and its buffers. No method blocks; call them when the poller reports that the socket is ready.
 #[derive(Debug)]
@@ -142,6 +145,8 @@ impl Stream {
         if self.tls.as_ref().is_some_and(|tls| tls.borrow().session.peer_has_closed()) {
             return Err(ReadError::Closed);
         }
+        let length = self.prepare_read().min(scratch.len());
+        let scratch = &mut scratch[..length];
         while self.readable.get() {
             match (&self.socket).read(scratch) {
                 Ok(0) => return Err(ReadError::Closed),
@@ -151,9 +156,6 @@ impl Stream {
                     self.readable.set(bytes == scratch.len() || self.hung_up.get());
                     self.read_at.set(now);
                     let mut incoming = self.incoming.borrow_mut();
-                    if self.is_framed {
-                        reserve_frame(&mut incoming, self.max_frame_bytes).expect("a bad length closes the stream");
-                    }
                     match &self.tls {
                         Some(tls) => self.decrypt(&mut tls.borrow_mut(), &scratch[..bytes], &mut incoming)?,
                         None => incoming.extend_from_slice(&scratch[..bytes]),
@@ -166,6 +168,22 @@ impl Stream {
             }
         }
         Ok(0)
+    }
+
+    /// Gives an incomplete large frame a buffer of just its size, which its value will keep. Returns how many bytes may
+    /// be read without outgrowing that buffer.
+    fn prepare_read(&self) -> usize {
+        let frame_bytes = if self.is_framed { self.partial_frame_bytes().unwrap_or(0) } else { 0 };
+        let mut incoming = self.incoming.borrow_mut();
+        if frame_bytes <= MAX_COPIED_BYTES.max(incoming.len()) {
+            return usize::MAX;
+        }
+        let slack = if self.tls.is_some() { TLS_RECORD_BYTES } else { 0 };
+        if incoming.capacity() < frame_bytes + 2 * slack {
+            let received = std::mem::replace(&mut *incoming, BytesMut::with_capacity(frame_bytes + 2 * slack));
+            incoming.extend_from_slice(&received);
+        }
+        frame_bytes - incoming.len() + slack
     }
 
     /// Decrypts what was read, and appends it to `incoming`.

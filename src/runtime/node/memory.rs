@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sloop_protocol::OPERATION_BYTES;
 use sloop_protocol::ids::LogId;
-use sloop_protocol::limits::{MIN_HINT_BYTES, MIN_LARGE_SET_BYTES};
+use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
 use sloop_store::EngineConfig;
 use sloop_store::wal::log::WalConfig;
 use sloop_wire::ring::Ring;
@@ -26,6 +26,9 @@ const MAX_FLUSH_BYTES: u64 = 512 * MIB;
 /// Maximum size of the WAL queue. Queueing more than the disk writes in a tenth of a second only adds latency.
 const MAX_QUEUE_BYTES: u64 = 64 * MIB;
 
+/// Maximum memory of a worker's requests. This is about a second of work.
+const MAX_REQUEST_BYTES: u64 = 32 * MIB;
+
 /// WAL size at which a worker starts a flush. A longer WAL lets one flush absorb more overwrites of the same key.
 /// Recovery replays at most twice this much unless flushes have failed, which took up to 3.1 s on one busy core
 /// (docs/internals/performance-log.md, "Storage").
@@ -37,6 +40,9 @@ const MAX_SEGMENT_BYTES: u64 = 16 * MIB;
 /// Memory that a node needs whatever its settings: code, thread stacks, Merkle trees and compaction buffers.
 const FIXED_BYTES: u64 = 16 * MIB;
 
+/// Room for the copies of the largest value that are in transit. The block cache cannot shrink to make way for them.
+const LARGE_VALUE_BYTES: u64 = 40 * MIB;
+
 /// Maximum size of a worker's deduplication table: 640 MB, or four minutes at 70,000 overwrites per second.
 const MAX_DEDUP_OPERATIONS: u64 = 16_000_000;
 
@@ -46,6 +52,8 @@ const MAX_FLUSH_AGE: Duration = Duration::from_secs(300);
 /// How a node divides its memory. All sizes are in bytes, and per worker unless stated otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryBudget {
+    /// The memory of the whole process at which the caches of all workers shrink. The rest is for bursts.
+    pub resident_bytes: u64,
     /// Size of the unflushed entries at which a flush starts.
     pub flush_bytes: u64,
     /// Writes are rejected when the WAL queue, the memtable and a frozen memtable reach this size together.
@@ -60,11 +68,13 @@ pub struct MemoryBudget {
     pub cache_bytes: u64,
     /// Size of fjall's block cache, for the whole node.
     pub block_cache_bytes: u64,
+    /// Maximum memory of the requests in flight, apart from their large values.
+    pub max_request_bytes: usize,
     /// Maximum size of the responses buffered for slow clients.
     pub max_response_bytes: u64,
     /// Maximum number of operation ids in the deduplication table.
     pub max_dedup_operations: u32,
-    /// Maximum total size of the hints. They exist only while other nodes are down, and do not count towards `memory`.
+    /// Maximum total size of the hints. They exist only while other nodes are down, and displace cached keys.
     pub max_hint_bytes: usize,
 }
 
@@ -81,8 +91,8 @@ pub struct InsufficientMemory {
 
 impl MemoryBudget {
     /// Divides `bytes`, less a fixed 16 MiB, among `cores` workers: 55% for memtables and cached keys (including up to
-    /// 40% for unflushed data), 25% for fjall's block cache, 10% for responses and 5% for deduplication. The rest is
-    /// left for connections, request tables and the allocator.
+    /// 40% for unflushed data), up to 20% for fjall's block cache, 10% each for requests and responses, and 5% for
+    /// deduplication. Connections, hints and the allocator take what they need from the cached keys.
     ///
     /// # Errors
     /// If there is less than [`MIN_BYTES_PER_CORE`] for each worker.
@@ -91,21 +101,24 @@ impl MemoryBudget {
         if bytes < needed {
             return Err(InsufficientMemory { given: bytes, needed, cores });
         }
+        let resident_bytes = bytes / 10 * 9;
         let bytes = bytes - FIXED_BYTES;
         let per_core = bytes / u64::from(cores);
         let max_memtable_bytes = per_core * 2 / 5;
         let flush_bytes = (max_memtable_bytes * 3 / 8).clamp(MIN_FLUSH_BYTES, MAX_FLUSH_BYTES);
         Ok(MemoryBudget {
+            resident_bytes,
             flush_bytes,
             max_memtable_bytes,
             max_queue_bytes: flush_bytes.min(MAX_QUEUE_BYTES),
             max_log_bytes: FLUSH_WAL_BYTES,
             max_segment_bytes: MAX_SEGMENT_BYTES,
             cache_bytes: per_core * 55 / 100,
-            block_cache_bytes: bytes / 4,
+            block_cache_bytes: (bytes - LARGE_VALUE_BYTES) / 5,
+            max_request_bytes: (per_core / 10).min(MAX_REQUEST_BYTES) as usize,
             max_response_bytes: per_core / 10,
             max_dedup_operations: (per_core / 20 / OPERATION_BYTES).min(MAX_DEDUP_OPERATIONS) as u32,
-            max_hint_bytes: usize::try_from(per_core / 5).unwrap_or(usize::MAX).max(MIN_HINT_BYTES),
+            max_hint_bytes: usize::try_from(per_core / 5).unwrap_or(usize::MAX),
         })
     }
 

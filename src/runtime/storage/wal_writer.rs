@@ -20,6 +20,9 @@ use crate::io::{Backend, OpenMode};
 /// small enough not to delay group commits.
 static ZEROS: [u8; 1024 * 1024] = [0; 1024 * 1024];
 
+/// Maximum size of one write, for which the backend makes an aligned copy. Only very large values exceed it.
+const MAX_WRITE_BYTES: usize = 3 * 1024 * 1024;
+
 /// An I/O error on a WAL segment.
 #[derive(Debug, thiserror::Error)]
 pub enum WalIoError {
@@ -201,7 +204,8 @@ async fn write_all<B: Backend>(backend: &B, file: &B::File, path: &Path, bytes: 
     assert!(bytes.len().is_multiple_of(BLOCK) && offset.is_multiple_of(BLOCK as u64));
     let mut done = 0;
     while done < bytes.len() {
-        let written = backend.write_at(file, &bytes[done..], offset + done as u64).await;
+        let end = bytes.len().min(done + MAX_WRITE_BYTES);
+        let written = backend.write_at(file, &bytes[done..end], offset + done as u64).await;
         let written = written.map_err(|cause| WalIoError::new("writing", path, cause))?;
         let whole = written - written % BLOCK;
         if whole == 0 {

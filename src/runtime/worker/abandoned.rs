@@ -6,7 +6,11 @@ use sloop_protocol::io::Input;
 use super::Worker;
 use super::in_flight::{InFlight, Origin, Withdrawable};
 use super::mailbox::WorkerMessage;
+use crate::net::client_status::MIN_STALL;
 use crate::net::inbound::Connection;
+
+/// With more requests in flight than this, checking them on every tick would slow down a busy worker.
+const MAX_CHECKED_PER_TICK: usize = 64;
 
 impl Worker {
     /// Withdraws the writes of clients that have given up. For a put that waits for its key, a hang-up is enough.
@@ -23,6 +27,9 @@ impl Worker {
             client_status.has_given_up(now.since(*started_at)) || (*may_wait && client_status.has_hung_up())
         });
         self.withdraw(writes);
+        if self.requests.len() > MAX_CHECKED_PER_TICK {
+            self.check_abandoned_at = now + MIN_STALL / 4;
+        }
     }
 
     /// Stops writes that are in flight. Each of them still gets an outcome.

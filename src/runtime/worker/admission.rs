@@ -1,24 +1,25 @@
-//! Per-tenant admission control, which sheds load when a worker is overloaded.
+//! Divides a worker's memory for requests, its listing pages and its inbox between tenants.
 //!
-//! The shard and the storage engine limit the requests, write bytes and listing pages in flight, but know nothing about
-//! tenants. The per-tenant shares are below those limits, so a tenant that floods a worker reaches its own limit first.
+//! The worker that receives a request charges its memory. The shard that serves it decides
+//! [when it starts](sloop_protocol::admission).
 
 use std::mem;
 use std::time::Duration;
 
+use sloop_protocol::admission::{REQUEST_BYTES, request_charge};
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::Input;
-use sloop_protocol::limits::MAX_PENDING_WRITE_BYTES;
+use sloop_protocol::tenant::Tenant;
 use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::Instant;
 
 use super::Worker;
 use super::in_flight::Charge;
 use super::mailbox::WorkerMessage;
-use crate::fair::{FairQueue, FairShare, Tenant};
+use crate::fair::{FairQueue, FairShare};
 
-/// Bytes charged for a request in flight, in addition to its value.
-const REQUEST_OVERHEAD_BYTES: usize = 1_024;
+/// Memory that large requests may reserve even if the process has none to spare.
+const MIN_RESERVATION_BYTES: usize = 2 * 1024 * 1024;
 
 /// Maximum number of listing pages that a worker coordinates at once. Replicas also read pages for other coordinators.
 const MAX_LISTING_PAGES: usize = 16;
@@ -35,11 +36,8 @@ const MAX_FORWARDED: usize = 1_024;
 const CONTENTION_PERIOD: Duration = Duration::from_secs(1);
 
 /// Each tenant's usage of one worker.
-pub(super) struct Admission {
+pub(super) struct TenantQuotas {
     bytes: FairShare,
-    /// Cap on the charge for one request, in bytes. On a small node, one value may exceed a tenant's whole share, and
-    /// without the cap it could not run concurrently with any other request of that tenant.
-    max_charge: usize,
     pages: FairShare<WaitingPage>,
     /// Requests from other workers, queued by tenant. The forwarding worker has already charged them.
     forwarded_requests: FairQueue<WorkerMessage>,
@@ -53,13 +51,11 @@ struct WaitingPage {
     deadline: Instant,
 }
 
-impl Admission {
-    /// Creates the admission state of a worker. `max_bytes` must be below the capacity of the WAL queue.
-    pub(super) fn new(max_bytes: usize) -> Admission {
-        let capacity = max_bytes.min(MAX_PENDING_WRITE_BYTES);
-        Admission {
-            bytes: FairShare::new(capacity),
-            max_charge: capacity / 2,
+impl TenantQuotas {
+    /// Creates the admission state of a worker. Its requests may use `max_bytes`.
+    pub(super) fn new(max_bytes: usize) -> TenantQuotas {
+        TenantQuotas {
+            bytes: FairShare::new(max_bytes),
             pages: FairShare::new(MAX_LISTING_PAGES),
             forwarded_requests: FairQueue::default(),
             last_tenant: None,
@@ -120,22 +116,33 @@ impl Worker {
     /// Charges a request to its tenant until it completes. Returns false if the tenant has used up its share.
     #[inline(always)]
     pub(super) fn try_charge(&mut self, id: RequestId, tenant: Tenant, request: &Request) -> bool {
-        // Listing pages are queued even for a sole tenant, so that concurrent listings are not rejected.
-        (tenant == Tenant::SOLE && !matches!(request, Request::ListKeys(_)))
-            || self.try_charge_share(id, tenant, request)
-    }
-
-    fn try_charge_share(&mut self, id: RequestId, tenant: Tenant, request: &Request) -> bool {
         self.record_tenant(tenant);
-        let bytes = match request.value_bytes() {
-            0 => REQUEST_OVERHEAD_BYTES,
-            bytes => (REQUEST_OVERHEAD_BYTES + bytes).min(self.admission.max_charge),
-        };
+        let bytes = request_charge(request);
         let is_admitted = self.admission.bytes.try_reserve(tenant, bytes);
         if is_admitted {
             *self.requests.charge_mut(id) = Some(Charge { tenant, bytes, is_reading_page: false });
         }
         is_admitted
+    }
+
+    /// Returns whether a tenant has so many requests that its Redis connections should stop pipelining. The shards can
+    /// queue more than this, so these connections slow down before any of their requests is rejected.
+    #[inline]
+    pub(super) fn is_congested(&self, tenant: Tenant, undispatched: usize) -> bool {
+        self.admission.bytes.usage(tenant) + undispatched * REQUEST_BYTES >= self.parts.max_request_bytes / 4
+    }
+
+    /// Returns how much memory large requests may reserve. They stay in their sockets while the store has no room for
+    /// them, and come one at a time while the process has outgrown its memory.
+    #[inline]
+    pub(super) fn reservation_limit(&self) -> usize {
+        if self.parts.driver.shard.has_stalled_writes() {
+            0
+        } else if self.resident_memory.is_exhausted() {
+            MIN_RESERVATION_BYTES
+        } else {
+            usize::MAX
+        }
     }
 
     /// Releases the charge of a completed request.
@@ -175,11 +182,11 @@ impl Worker {
     /// Starts the admitted listing pages. They are queued as inputs, because the shard may be in the middle of
     /// completing another page.
     fn start_pages(&mut self) {
-        while let Some((_, _, WaitingPage { id, request, deadline })) = self.admission.pages.admit_next() {
+        while let Some((tenant, _, WaitingPage { id, request, deadline })) = self.admission.pages.admit_next() {
             if let Some(charge) = self.requests.charge_mut(id) {
                 charge.is_reading_page = true;
             }
-            self.parts.driver.queue(Input::Request { id, request, deadline });
+            self.parts.driver.queue(Input::Request { id, tenant, request, deadline });
         }
     }
 }

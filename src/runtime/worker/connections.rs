@@ -196,6 +196,7 @@ impl Connections {
             self.reauthenticate(worker);
         }
         self.poll(worker);
+        self.intake.limit_reservations(worker.reservation_limit());
         let client_quota = if worker.is_contended() { CONTENDED_READ_QUOTA } else { READ_QUOTA };
         let mut served = self.serve_links(worker);
         served += self.serve_ready(worker, &Rc::clone(&self.ready_peers), READ_QUOTA);

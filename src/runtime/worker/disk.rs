@@ -16,6 +16,9 @@ use crate::disk::io_thread::{IoCompletion, IoJob};
 use crate::disk::maintenance::MaintenanceCommand;
 use crate::disk::rebuilder::PartitionCommand;
 
+/// Flushes run at the normal priority for this long after writes have had to slow down for them.
+const URGENT_FLUSH_PERIOD: Duration = Duration::from_secs(60);
+
 impl Worker {
     /// Completes a group commit after its fsync, which lets the shard acknowledge the writes in it.
     pub fn on_written(&mut self, write: WalWrite, elapsed: Duration) {
@@ -34,6 +37,7 @@ impl Worker {
     /// Records that backpressure delays the next group commit, and sends the responses that are ready meanwhile.
     pub fn on_write_delayed(&mut self, delay: Duration) {
         self.parts.metrics.write_delay_seconds.record(delay);
+        self.urgent_flushes_until = self.now.instant + URGENT_FLUSH_PERIOD;
         self.flush();
     }
 
@@ -137,7 +141,7 @@ impl Worker {
     /// Starts a memtable flush if one is due, and completes the checkpoints that earlier flushes have reached.
     pub(super) fn start_flush(&mut self) {
         if let Some(flush) = self.parts.driver.engine.next_flush(self.now.instant) {
-            self.submit_io(IoJob::Flush(flush));
+            self.submit_io(IoJob::Flush { flush, is_urgent: self.now.instant < self.urgent_flushes_until });
         }
         let flushed_lsn = self.parts.driver.engine.flushed_lsn();
         for (_, done) in self.checkpoints.extract_if(.., |(target, _)| *target <= flushed_lsn) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use sloop_protocol::repair::OutOfSync;
 use sloop_protocol::ring::View;
+use sloop_protocol::tenant::Tenant;
 use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};
@@ -17,7 +18,7 @@ use tokio::sync::oneshot::{self, Receiver};
 use tokio::time::{Instant, timeout};
 
 use super::mailbox::{ControlMessage, ControlRequest, HttpClient, Mailbox};
-use crate::fair::{Limiter, Tenant};
+use crate::fair::Limiter;
 use crate::metrics::hotspots::Hotspots;
 use crate::net::dial::{DialRequest, Dialed};
 use crate::net::inbound::Accepted;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_protocol::ids::RequestId;
+use sloop_protocol::tenant::Tenant;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{Outcome, Request};
 use sloop_wire::types::{CoreId, Instant, Key};
@@ -13,7 +14,6 @@ use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::sync::oneshot;
 
 use super::mailbox::HttpClient;
-use crate::fair::Tenant;
 use crate::metrics::worker::{DeadlineClass, OperationKind};
 use crate::net::inbound::Connection;
 

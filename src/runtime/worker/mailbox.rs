@@ -8,6 +8,7 @@ use sloop_protocol::io::SenderState;
 use sloop_protocol::peer::{PeerRequest, PeerResponse};
 use sloop_protocol::repair::OutOfSync;
 use sloop_protocol::ring::{ChangeStep, View};
+use sloop_protocol::tenant::Tenant;
 use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{CoreId, Instant, Key};
@@ -15,7 +16,6 @@ use tokio::sync::oneshot;
 
 use crate::disk::io_thread::IoCompletion;
 use crate::disk::rebuilder::PartitionCommand;
-use crate::fair::Tenant;
 use crate::metrics::hotspots::Hotspots;
 use crate::net::auth::Access;
 use crate::net::dial::Dialed;

@@ -16,6 +16,7 @@ use std::time::Duration;
 use sloop_protocol::ids::Lsn;
 use sloop_protocol::io::{Effect, Effects, Input};
 use sloop_protocol::limits::SATURATION_THRESHOLD;
+use sloop_protocol::tenant::Tenant;
 use sloop_store::{Engine, Fetch, MAX_PREFETCH, ShardDriver};
 use sloop_wire::message::{NodeInfo, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};
@@ -23,17 +24,18 @@ use sloop_wire::types::{CoreId, Instant, Key, Now};
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::{oneshot, watch};
 
-use self::admission::Admission;
+use self::admission::TenantQuotas;
 use self::event_log::EventLog;
 use self::in_flight::{InFlightRequests, Origin};
 use self::mailbox::{ControlRequest, Mailbox, Notice, WorkerMessage};
 use self::peer_requests::InboundPeers;
 use self::request_log::RequestLog;
+use self::resident::ResidentMemory;
 use crate::clock::Clock;
 use crate::disk::io_thread::IoJob;
 use crate::disk::maintenance::MaintenanceCommand;
 use crate::entropy;
-use crate::fair::{FairShare, Tenant};
+use crate::fair::FairShare;
 use crate::metrics::hotspots::{HotKeys, Hotspots};
 use crate::metrics::status::{NodeStatus, StatusPublisher};
 use crate::metrics::worker::WorkerMetrics;
@@ -81,6 +83,10 @@ pub struct WorkerParts {
     pub tunables: watch::Receiver<Tunables>,
     /// Where the worker publishes its key counts and repair progress.
     pub status: StatusPublisher,
+    /// The memory of the whole process at which the cache shrinks, in bytes.
+    pub resident_bytes: u64,
+    /// Maximum memory of the requests in flight, in bytes.
+    pub max_request_bytes: usize,
     /// Maximum bytes of responses buffered for slow clients.
     pub max_response_bytes: usize,
     /// Maximum bytes of requests buffered for slow peers.
@@ -103,7 +109,7 @@ pub struct Worker {
     resumed_at: Option<Instant>,
     effects: Effects,
     requests: InFlightRequests,
-    admission: Admission,
+    admission: TenantQuotas,
     inbound_peers: InboundPeers,
     pub(crate) links: LinkPool,
     batches: SlotMap<DefaultKey, Batch>,
@@ -115,6 +121,7 @@ pub struct Worker {
     dirty_connections: Vec<Rc<Connection>>,
     /// Bytes of responses that have not been sent yet.
     response_memory: FairShare,
+    resident_memory: ResidentMemory,
     hot_keys: HotKeys,
     event_log: EventLog,
     request_log: RequestLog,
@@ -123,6 +130,9 @@ pub struct Worker {
     phase: Phase,
     /// When the worker was last idle.
     idle_at: Instant,
+    urgent_flushes_until: Instant,
+    /// When a tick next looks for abandoned writes.
+    check_abandoned_at: Instant,
     /// If set, collects the peer-related inputs instead of passing them to the shard.
     #[cfg(test)]
     pub(crate) intercepted_inputs: Option<Vec<Input>>,
@@ -135,8 +145,9 @@ impl Worker {
         let mut worker = Worker {
             now: parts.clock.now(),
             resumed_at: None,
-            admission: Admission::new(parts.max_response_bytes),
+            admission: TenantQuotas::new(parts.max_request_bytes),
             response_memory: FairShare::new(parts.max_response_bytes),
+            resident_memory: ResidentMemory::new(parts.resident_bytes),
             parts,
             wal_signal,
             segment_signal,
@@ -154,6 +165,8 @@ impl Worker {
             has_appended: false,
             phase: Phase::Serving,
             idle_at: Instant::default(),
+            urgent_flushes_until: Instant::default(),
+            check_abandoned_at: Instant::default(),
             #[cfg(test)]
             intercepted_inputs: None,
         };
@@ -275,8 +288,13 @@ impl Worker {
         if self.parts.tunables.has_changed().unwrap_or(false) {
             self.apply_tunables();
         }
-        self.withdraw_abandoned_writes();
+        if self.now.instant >= self.check_abandoned_at {
+            self.withdraw_abandoned_writes();
+        }
         self.update_disk_state();
+        if let Some(spare_bytes) = self.resident_memory.poll_spare_bytes(self.now.instant) {
+            self.parts.driver.engine.set_spare_memory(spare_bytes / i64::from(self.parts.cores.count));
+        }
         self.parts.driver.on_tick();
         self.drain_inputs();
         self.report_settled_partitions();
@@ -442,6 +460,7 @@ mod admission;
 mod event_log;
 mod request_log;
 mod requests;
+mod resident;
 mod disk;
 mod peers;
 mod peer_requests;

@@ -13,6 +13,7 @@ use sloop_protocol::ids::TicketId;
 use sloop_protocol::io::{Input, SenderState};
 use sloop_protocol::limits::MAX_PENDING_WRITE_BYTES;
 use sloop_protocol::peer::{PeerRequest, PeerResponse, Rejection};
+use sloop_protocol::tenant::Tenant;
 use sloop_store::driver::peer_request_deadline;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{Reply, ServerError};
@@ -23,7 +24,6 @@ use super::handle::RESPONSE_GRACE;
 use super::mailbox::WorkerMessage;
 use super::requests::SMALL_RESPONSE_BYTES;
 use super::{Phase, Worker};
-use crate::fair::Tenant;
 use crate::net::inbound::Connection;
 use crate::net::lane::{Lane, value_bytes};
 

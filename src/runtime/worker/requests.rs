@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::Input;
+use sloop_protocol::tenant::Tenant;
 use sloop_store::driver::{is_load_sampled, request_deadline};
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::limits::MAX_TIMEOUT;
@@ -21,7 +22,6 @@ use super::handle::RESPONSE_GRACE;
 use super::in_flight::{InFlight, Origin};
 use super::mailbox::WorkerMessage;
 use super::{Phase, Worker};
-use crate::fair::Tenant;
 use crate::metrics::worker::{DeadlineClass, OperationKind};
 use crate::net::batch;
 use crate::net::batch::Batch;
@@ -196,7 +196,7 @@ impl Worker {
             return self.enqueue_page(id, tenant, request, deadline);
         }
         self.requests.mark_withdrawable(id, &request, self.parts.id, tenant);
-        self.feed_shard(Input::Request { id, request, deadline });
+        self.feed_shard(Input::Request { id, tenant, request, deadline });
     }
 
     #[inline(always)]
@@ -270,6 +270,7 @@ impl Worker {
             ring: self.parts.ring,
             metrics: &self.parts.metrics,
             is_throttled: false,
+            is_congested: false,
             access: None,
             client_status: ClientStatus::default(),
         }

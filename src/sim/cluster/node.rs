@@ -9,6 +9,7 @@ use sloop_protocol::Stats;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::Hint;
 use sloop_protocol::limits::DEFAULT_HEDGE_PERCENT;
+use sloop_protocol::limits::MAX_PENDING_WRITE_BYTES;
 use sloop_protocol::membership::{
     BootInfo, Candidate, ClusterState, LastBoot, MemberRecord, MembershipConfig, PersistedState, admit,
 };
@@ -266,6 +267,7 @@ impl SimNode {
             repair_order: RepairOrder::Urgency,
             hinted_handoff: env.config.keeps_hints,
             max_hint_bytes: env.config.max_hints_bytes,
+            max_queued_bytes: MAX_PENDING_WRITE_BYTES,
             hedge_percent: DEFAULT_HEDGE_PERCENT,
             tombstone_grace: env.config.tombstone_grace,
             saved_clock: self.store.lsm.flushed_positions().clock(),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use sloop_protocol::admission::MIN_WINDOW;
 use sloop_protocol::codec::peer;
 use sloop_protocol::ids::{PeerRequestId, RequestId, ScanId, TicketId};
 use sloop_protocol::ingest::Run;
@@ -18,6 +19,7 @@ use sloop_protocol::peer::{PeerRequest, PeerResponse, RpcError};
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_protocol::ring::ChangeStep;
 use sloop_protocol::shard::Shard;
+use sloop_protocol::tenant::Tenant;
 use sloop_store::driver::{
     BUSY_TICK, IDLE_TICK, is_load_sampled, peer_request_deadline, peer_timeout_ms, request_deadline,
 };
@@ -198,8 +200,10 @@ impl SimWorker {
         if number != self.tick {
             return;
         }
-        // A slow node counts as saturated.
-        self.driver.set_saturated(env.endpoints[self.addr.node].extra_latency != Duration::ZERO);
+        // A slow node counts as saturated, and its few clients overload it.
+        let is_slow = env.endpoints[self.addr.node].extra_latency != Duration::ZERO;
+        self.driver.set_saturated(is_slow);
+        self.driver.shard.set_min_window(if is_slow { 1 } else { MIN_WINDOW });
         self.driver.on_tick();
         self.drain_inputs(env);
         self.poll_suspended(env);
@@ -263,7 +267,7 @@ impl SimWorker {
         let timeout = deadline.as_ref().ok().map(|deadline| deadline.since(now));
         env.checker.on_arrived(env.now, caller, (self.addr.node, self.addr.core), timeout);
         match deadline {
-            Ok(deadline) => self.feed(Input::Request { id, request, deadline }, env),
+            Ok(deadline) => self.feed(Input::Request { id, tenant: Tenant::SOLE, request, deadline }, env),
             Err(error) => self.reply(id, Err(error), env),
         }
     }

@@ -29,6 +29,9 @@ pub(super) const MAX_DELAY_PER_MIB: Duration = Duration::from_millis(180);
 /// of CPU time or disk bandwidth. It keeps a commit in every second.
 pub(super) const MAX_STARVED_FLUSH_DELAY: Duration = Duration::from_millis(500);
 
+/// However short memory is, this fraction of the cache remains.
+const MIN_CACHE_DIVISOR: u64 = 16;
+
 const MIB: usize = 1024 * 1024;
 
 impl Engine {
@@ -37,6 +40,15 @@ impl Engine {
     pub fn set_headroom(&mut self, bytes: u64) {
         self.headroom = bytes;
         self.log.limit_segments(self.log_bytes_affordable());
+    }
+
+    /// Lets the memtable grow by `spare_bytes`, up to [`cache_bytes`](super::EngineConfig::cache_bytes). A negative
+    /// number evicts cached keys, but leaves room for the hottest ones.
+    pub fn set_spare_memory(&mut self, spare_bytes: i64) {
+        let dirty_bytes = self.memtable.bytes() - self.memtable.clean_usage().bytes;
+        let min_bytes = dirty_bytes + self.config.cache_bytes / MIN_CACHE_DIVISOR;
+        let max_bytes = self.memtable.bytes().saturating_add_signed(spare_bytes);
+        self.memtable.set_max_bytes(max_bytes.max(min_bytes).min(self.config.cache_bytes));
     }
 
     /// Sets how much writes must slow down for compaction to keep up, from 0 (not at all) to 100.

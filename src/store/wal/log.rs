@@ -84,7 +84,7 @@ pub struct Wal {
     /// The segment size needed for the next record, if no spare segment is large enough.
     needed_segment_bytes: Option<u64>,
     failed: bool,
-    /// The buffer of the last write, retained for reuse.
+    /// The buffer of the last write, retained for reuse unless a large record has inflated it.
     buffer: Vec<u8>,
 }
 
@@ -167,7 +167,9 @@ impl Wal {
     /// Panics if no write is in flight.
     pub fn on_written(&mut self, write: WalWrite) -> (Vec<Append>, Lsn) {
         let in_flight = self.in_flight.take().expect("a write is in flight");
-        self.buffer = write.bytes;
+        if write.bytes.capacity() <= 4 * self.config.max_write_bytes {
+            self.buffer = write.bytes;
+        }
         self.queue_bytes -= in_flight.bytes;
         self.durable_lsn = in_flight.appends.last().expect("a write holds at least one record").lsn;
         (in_flight.appends, self.durable_lsn)
@@ -376,11 +378,12 @@ impl Wal {
         WalWrite { segment: active.file.id, offset: active.offset, bytes, starts_segment: active.offset == 0, records }
     }
 
-    /// Returns the cleared buffer of the last write, shrinking it if a large record had inflated it.
+    /// Returns the cleared buffer of the last write.
     fn empty_buffer(&mut self) -> Vec<u8> {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
-        buffer.shrink_to(4 * self.config.max_write_bytes);
+        // Growing for the padding after a large record would copy it.
+        buffer.reserve(self.queue.front().map_or(0, memory_usage) as usize + 3 * BLOCK);
         buffer
     }
 }

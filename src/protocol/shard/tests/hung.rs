@@ -16,6 +16,7 @@ fn is_overloaded(outcome: Outcome) -> bool {
 #[test]
 fn hung_store_limits_loads_in_flight() {
     let mut harness = hung();
+    harness.shard.set_min_window(MAX_PENDING_REQUESTS as u64);
     let get = |n: usize| Request::Get(Get::new(key(&n.to_string())));
     for n in 0..MAX_PENDING_REQUESTS {
         harness.request(get(n));

@@ -42,7 +42,10 @@ impl Cluster {
     fn call(&mut self, request: Request) -> Outcome {
         self.requests += 1;
         let deadline = Instant(0) + DEFAULT_TIMEOUT;
-        let mut inputs = VecDeque::from([(0, Input::Request { id: RequestId(self.requests), request, deadline })]);
+        let mut inputs = VecDeque::from([(
+            0,
+            Input::Request { id: RequestId(self.requests), tenant: Tenant::SOLE, request, deadline },
+        )]);
         let mut reply = None;
         while let Some((node, input)) = inputs.pop_front() {
             let mut effects = Effects::new();

@@ -66,7 +66,12 @@ fn scans_in_flight_are_limited() {
     let request = |shard: &mut Shard, id: usize, effects: &mut Effects| {
         let (id, request) = (RequestId(id as u64), Request::ListKeys(keys("", None, 1)));
         let deadline = Instant(0) + DEFAULT_TIMEOUT;
-        shard.handle(Now::default(), Input::Request { id, request, deadline }, &mut Uncached::default(), effects);
+        shard.handle(
+            Now::default(),
+            Input::Request { id, tenant: Tenant::SOLE, request, deadline },
+            &mut Uncached::default(),
+            effects,
+        );
     };
     for id in 0..MAX_SCANS_IN_FLIGHT {
         request(&mut shard, id, &mut effects);

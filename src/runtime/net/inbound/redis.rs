@@ -25,7 +25,7 @@ impl Connection {
         let (position, request) = self.redis()?.start(cx.now, self.expected_response_bytes())?;
         self.in_flight.set(self.in_flight.get() + 1);
         let request = Box::new(ReceivedRequest::Client(ClientRequest::Single(request)));
-        Some(QueuedRequest { id: CorrelationId(position), request, reserved_bytes: 0 })
+        Some(QueuedRequest { id: CorrelationId(position), request })
     }
 
     /// Calls [`Session::advance`] on an open connection. Also returns the bytes of the replies that it has buffered.

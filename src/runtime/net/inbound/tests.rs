@@ -78,7 +78,7 @@ fn draining_connection_answers_deferred_requests() {
 
     for &id in &ids[1..] {
         let request = Box::new(ReceivedRequest::Client(ClientRequest::Ping));
-        connection.defer(QueuedRequest { id: CorrelationId(id), request, reserved_bytes: 0 });
+        connection.defer(QueuedRequest { id: CorrelationId(id), request });
     }
     connection.drain();
     connection.respond_to_client(CorrelationId(1), &ClientResponse::Pong);

@@ -14,12 +14,12 @@ use sloop_protocol::codec::peer::{
 };
 use sloop_protocol::io::{Effect, Input, SenderState};
 use sloop_protocol::peer::{PeerRequest, PeerResponse, Traffic};
+use sloop_protocol::tenant::Tenant;
 use sloop_wire::message::ServerError;
 use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::{CorrelationId, Frame};
 
 use super::*;
-use crate::fair::Tenant;
 use crate::fixtures::{TIMEOUT, TestSocket, TestWorker, accepted, key_of, versions, view};
 use crate::net::MAX_PEER_REQUESTS;
 use crate::net::dial::Dialed;

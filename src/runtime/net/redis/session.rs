@@ -41,6 +41,8 @@ pub struct Context<'a> {
     pub metrics: &'a WorkerMetrics,
     /// Whether the tenant's buffered input exceeds its share of memory.
     pub is_throttled: bool,
+    /// Whether the tenant has more requests in flight than the worker needs to stay busy.
+    pub is_congested: bool,
     /// The authorization of the client, unless its token has been revoked.
     pub access: Option<&'a Access>,
     /// Whether the client still waits for its replies.
@@ -143,7 +145,7 @@ impl Session {
             self.steps.shed_collected();
         }
         self.has_barrier &= !self.steps.is_empty();
-        if self.has_barrier || self.steps.is_full(cx.is_throttled) {
+        if self.has_barrier || self.steps.is_full(cx.is_throttled || cx.is_congested) {
             return Next::Blocked;
         }
         if let Some(requests) = &mut self.requests {

@@ -21,8 +21,9 @@ use crate::net::client_status::ClientStatus;
 /// Limit on the bytes of requests and replies that one connection holds in its pipeline.
 pub const MAX_HELD_BYTES: usize = 1024 * 1024;
 
-/// The limit that applies instead while the tenant's input exceeds its share of memory.
+/// The limit that applies instead while the tenant has too much input or too many requests.
 const MAX_THROTTLED_HELD_BYTES: usize = 4 * 1024;
+const MAX_THROTTLED_STEPS: usize = 4;
 
 /// The size that is assumed for the value that an edit returns. It cannot be shed and read again, so few such edits may
 /// run at once.
@@ -90,7 +91,8 @@ impl Steps {
 
     pub(super) fn is_full(&self, is_throttled: bool) -> bool {
         let max_bytes = if is_throttled { MAX_THROTTLED_HELD_BYTES } else { MAX_HELD_BYTES };
-        self.pipeline.len() >= MAX_CLIENT_REQUESTS || self.held_bytes > max_bytes
+        let max_steps = if is_throttled { MAX_THROTTLED_STEPS } else { MAX_CLIENT_REQUESTS };
+        self.pipeline.len() >= max_steps || self.held_bytes > max_bytes
     }
 
     /// Returns the bytes of requests and replies to charge to the tenant. A few small commands need no accounting.
@@ -265,10 +267,8 @@ impl Steps {
 
     /// Frees the memory that a burst of commands has left behind.
     pub(super) fn shrink(&mut self) {
-        if self.is_empty() {
-            self.pipeline.shrink_to(IDLE_STEPS);
-            self.gathers.shrink_to(IDLE_STEPS);
-        }
+        self.pipeline.shrink_to(IDLE_STEPS.max(2 * self.pipeline.len()));
+        self.gathers.shrink_to(IDLE_STEPS);
     }
 }
 

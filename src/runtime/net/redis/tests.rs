@@ -28,6 +28,7 @@ fn session() -> Session {
 
 fn context(metrics: &WorkerMetrics) -> Context<'_> {
     Context {
+        is_congested: false,
         now: START,
         cluster_time: WallTime(1),
         ring: ring(),

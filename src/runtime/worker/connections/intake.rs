@@ -4,13 +4,14 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use sloop_protocol::tenant::Tenant;
 use sloop_store::MAX_PREFETCH;
 use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
 use sloop_wire::message::{ClientRequest, ServerError};
 use sloop_wire::types::{Instant, Key};
 
 use super::ReadStatus;
-use crate::fair::{FairShare, Tenant};
+use crate::fair::FairShare;
 use crate::net::inbound::{Caller, Connection, Disconnect, QueuedRequest, ReceivedRequest};
 use crate::net::redis::{Context, MAX_HELD_BYTES, Next};
 use crate::worker::{Phase, Worker};
@@ -49,6 +50,11 @@ pub(super) struct Intake {
     peer_reservations: FairShare<Rc<Connection>>,
     /// Memory for all other input that outlives an iteration.
     input: FairShare,
+    /// The capacity of each pool.
+    max_bytes: usize,
+    limit: usize,
+    /// Closed connections whose large requests may still be in memory.
+    closed: Vec<Rc<Connection>>,
     /// Requests that were read in this iteration.
     received: VecDeque<(Rc<Connection>, Received)>,
     /// The remaining quota of this iteration.
@@ -90,8 +96,22 @@ impl Intake {
             reservations: FairShare::new(max_bytes),
             peer_reservations: FairShare::new(max_bytes),
             input: FairShare::new(max_bytes),
+            max_bytes,
+            limit: usize::MAX,
+            closed: Vec::new(),
             received: VecDeque::new(),
             quota: READ_QUOTA,
+        }
+    }
+
+    /// Limits the memory that further large requests may reserve to `limit`, if that is less than usual.
+    #[inline]
+    pub(super) fn limit_reservations(&mut self, limit: usize) {
+        if std::mem::replace(&mut self.limit, limit) != limit {
+            for reservations in [&mut self.reservations, &mut self.peer_reservations] {
+                reservations.set_capacity(limit.min(self.max_bytes));
+                admit_waiters(reservations);
+            }
         }
     }
 
@@ -100,6 +120,9 @@ impl Intake {
     pub(super) fn read(&mut self, worker: &mut Worker, connection: &Rc<Connection>, scratch: &mut [u8]) {
         if connection.is_client() {
             worker.record_tenant(connection.tenant());
+        }
+        if let bytes @ 1.. = connection.take_finished_reservations() {
+            release(&mut self.reservations, connection.account, bytes);
         }
         match self.read_requests(worker, connection, scratch) {
             // A request is slow to arrive only if the socket is empty. Otherwise it is waiting for this worker.
@@ -129,17 +152,22 @@ impl Intake {
             let group = self.received.len().min(MAX_PREFETCH);
             worker.prefetch(self.received.iter().take(group).filter_map(|(_, received)| received.key()));
             for (connection, received) in self.received.drain(..group) {
-                dispatch_one(worker, &mut self.input, &mut self.reservations, &connection, received);
+                dispatch_one(worker, &mut self.input, &connection, received);
             }
         }
+        self.closed.retain(|connection| {
+            release(&mut self.reservations, connection.account, connection.take_finished_reservations());
+            connection.has_kept_reservations()
+        });
         requests
     }
 
     /// Releases the memory of a closed connection.
     pub(super) fn release_all(&mut self, connection: &Rc<Connection>) {
         for deferred in connection.take_deferred() {
-            release(&mut self.reservations, connection.account, deferred.reserved_bytes);
+            connection.finish_reservation(deferred.id);
         }
+        self.closed.push(Rc::clone(connection));
         let command_bytes = connection.redis().map_or(0, |mut session| session.set_reservation(0));
         release(&mut self.reservations, connection.account, command_bytes);
         self.release_reservation(connection);
@@ -216,10 +244,14 @@ impl Intake {
         let Some((id, decoded)) = connection.next_request(now)? else { return Ok(Progress::NeedsInput) };
         let received = match decoded {
             Ok(request) => {
-                // A client request may be deferred, so it keeps its reservation. A peer request does not, because one
-                // paused peer would then block the large requests of all others.
-                let reserved_bytes = if connection.is_client() { connection.set_reservation(0) } else { 0 };
-                Received::Request(QueuedRequest { id, request, reserved_bytes })
+                // A peer's request does not keep its reservation, because it may wait for requests to that same peer.
+                // Likewise, a put that waits for a lock must not block the request that releases it.
+                let may_wait =
+                    matches!(&*request, ReceivedRequest::Client(ClientRequest::Single(put)) if put.may_wait());
+                if connection.is_client() && !may_wait {
+                    connection.keep_reservation_for(id);
+                }
+                Received::Request(QueuedRequest { id, request })
             }
             Err(error) => Received::Malformed(id, error),
         };
@@ -240,7 +272,8 @@ impl Intake {
         if let Some(bytes @ 1..) = completed.map(|mut session| session.set_reservation(0)) {
             release(&mut self.reservations, connection.account, bytes);
         }
-        let cx = Context { is_throttled, ..worker.redis_context() };
+        let is_congested = worker.is_congested(connection.tenant(), self.received.len());
+        let cx = Context { is_throttled, is_congested, ..worker.redis_context() };
         let (next, reply_bytes) = connection.advance_redis(cx);
         if connection.has_reservation()
             && let Some(mut session) = connection.redis().filter(|session| session.partial_bytes().is_none())
@@ -374,6 +407,10 @@ fn is_overloaded(worker: &Worker, connection: &Connection) -> bool {
 /// Releases reserved bytes, and schedules the connections whose requests fit now.
 fn release(reservations: &mut FairShare<Rc<Connection>>, account: Tenant, bytes: usize) {
     reservations.release(account, bytes);
+    admit_waiters(reservations);
+}
+
+fn admit_waiters(reservations: &mut FairShare<Rc<Connection>>) {
     while let Some((_, bytes, next)) = reservations.admit_next() {
         next.set_awaiting_reservation(false);
         next.set_reservation(bytes);
@@ -389,25 +426,14 @@ fn charge_input(input: &mut FairShare, connection: &Connection) {
     }
 }
 
-fn dispatch_one(
-    worker: &mut Worker,
-    input: &mut FairShare,
-    reservations: &mut FairShare<Rc<Connection>>,
-    connection: &Rc<Connection>,
-    received: Received,
-) {
+fn dispatch_one(worker: &mut Worker, input: &mut FairShare, connection: &Rc<Connection>, received: Received) {
     match received {
         // Earlier responses of this iteration may have filled the memory.
         Received::Request(request) if is_overloaded(worker, connection) => {
             connection.defer(request);
             charge_input(input, connection);
         }
-        Received::Request(QueuedRequest { id, request, reserved_bytes }) => {
-            if reserved_bytes > 0 {
-                release(reservations, connection.account, reserved_bytes);
-            }
-            worker.on_received_request(connection, id, request);
-        }
+        Received::Request(QueuedRequest { id, request }) => worker.on_received_request(connection, id, request),
         Received::Malformed(id, error) => worker.on_malformed(connection, id, &error),
         Received::Disconnect(disconnect) => on_disconnect(worker, connection, *disconnect),
     }

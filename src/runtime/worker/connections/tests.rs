@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 use rustix::event::PollFlags;
+use sloop_protocol::tenant::Tenant;
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, ListKeys, Reply, Request, RequestOptions, ServerError};
 use sloop_wire::ring::Partition;
@@ -14,11 +15,11 @@ use sloop_wire::types::{CoreId, Key};
 use super::intake::REQUESTS_PER_ITERATION;
 use super::*;
 use crate::disk::io_thread::{IoCompletion, IoJob};
-use crate::fair::Tenant;
 use crate::fixtures::{
     CORES, TestSocket, TestWorker, encode, grant, key_of, pings, pongs, put, redis_commands, ring, versions, wait_for,
 };
 use crate::net::auth::{Grant, TokenHash};
+use crate::worker::admission::TenantQuotas;
 use crate::worker::mailbox::WorkerMessage;
 
 /// A value size so large that a few values fill all socket buffers.
@@ -44,6 +45,16 @@ impl TestWorker {
             received.len() >= count
         });
         received
+    }
+
+    /// Acts as the other worker, which rejects every request.
+    fn reject_forwarded(&mut self) -> usize {
+        let forwarded = self.other.len();
+        for message in self.other.try_iter() {
+            let WorkerMessage::Forward { id, .. } = message else { panic!("only requests are forwarded") };
+            self.worker.on_message(WorkerMessage::Response { id, outcome: Err(ServerError::DiskFull) });
+        }
+        forwarded
     }
 
     /// Acts as an I/O thread that finds a large value for every key.
@@ -249,10 +260,12 @@ fn slow_uploads_queue_for_bounded_memory() {
     assert_eq!(node.responses(&mut other, 1), pongs(1..=1), "small requests need no reservation");
 
     send(&mut node, &mut clients[1], remainders.remove(1));
+    node.run_until("the complete put is forwarded", |node| !node.other.is_empty());
+    assert_eq!(has_reservation(&node)[2..5], [false; 3], "it keeps its memory until it is answered");
+    node.reject_forwarded();
     node.run_until("the next upload is admitted", |node| {
         has_reservation(node)[..5] == [true, false, true, false, false]
     });
-    assert!(!node.other.is_empty(), "the complete put is forwarded");
 
     clients.truncate(3);
     drop(clients.remove(0));
@@ -279,11 +292,13 @@ fn deferred_request_keeps_its_reservation() {
         if is_dropped {
             connection.close();
         }
+        let mut forwarded = 0;
         node.run_until("the reservation is released", |node| {
             client.read_responses();
+            forwarded += node.reject_forwarded();
             node.connections.intake.reservations.usage(Tenant::SOLE) == 0
         });
-        assert_eq!(node.other.is_empty(), is_dropped);
+        assert_eq!(forwarded, usize::from(!is_dropped));
     }
 }
 
@@ -333,6 +348,8 @@ fn protocol_error_follows_earlier_responses() {
 #[test]
 fn large_redis_writes_run_concurrently() {
     let mut node = TestWorker::new();
+    node.worker.parts.max_request_bytes = REQUEST_MEMORY;
+    node.worker.admission = TenantQuotas::new(REQUEST_MEMORY);
     let mut client = node.accept(Caller::Redis(TokenHash::default()));
     let is_forwarded = |name: &u32| CORES.core_of(ring().partition(&Key::new(format!("=db0/{name}")).unwrap())).0 == 1;
     for (i, name) in (0..).filter(is_forwarded).take(2).enumerate() {

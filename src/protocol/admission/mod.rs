@@ -1,0 +1,388 @@
+//! Admission control: a shard starts only as many client requests as it can finish in time.
+//!
+//! Requests that wait for the same resources form a *flow*, and each flow has a window of requests in flight. By
+//! Little's law, a window of throughput × [`TARGET_LATENCY`] keeps the latency at that target, wherever the bottleneck
+//! is. The window is therefore the number of requests that the flow has finished within the last target latency, plus
+//! a constant. This is the rule of FAST TCP (Wei et al., 2006): the window doubles with each round trip while replies
+//! are fast, and flows that share a bottleneck converge to equal shares of it.
+//!
+//! Further requests wait in their flow's queue, where they cost no CPU time. They are rejected once they have used a
+//! quarter of their time, so a request that starts has enough left to finish.
+//!
+//! Requests from peers are not subject to a window, because their sender has admitted the request that they serve.
+
+pub(crate) mod write_stall;
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use sloop_wire::limits::DEFAULT_TIMEOUT;
+use sloop_wire::message::{Outcome, Request, ServerError};
+use sloop_wire::types::{Instant, Key, NodeId};
+
+use crate::ids::RequestId;
+use crate::limits::MIN_LARGE_SET_BYTES;
+use crate::merkle::MerkleTrees;
+use crate::state::ShardState;
+use crate::table::Table;
+use crate::tenant::Tenant;
+
+/// The latency at which a window stops growing, not counting round trips to distant nodes. It is several times the
+/// fsync of a hard disk, and well below the delays after which nodes fail over.
+pub const TARGET_LATENCY: Duration = Duration::from_millis(50);
+
+/// The window of a flow that has finished nothing recently, for each [`TARGET_LATENCY`] that its requests may take.
+pub const MIN_WINDOW: u64 = 32;
+
+/// A large value counts as this many requests towards the minimum window. Writing it may take as many times as long.
+const LARGE_VALUE_FACTOR: u32 = 8;
+
+/// A read that takes this many times its target shrinks the minimum window. Unlike writes, reads gain little from being
+/// batched.
+const SLOW_READ_FACTOR: u32 = 10;
+
+/// Approximate memory of a request without its value, in bytes.
+pub const REQUEST_BYTES: usize = 1_024;
+
+/// Queued requests are counted by key in this many buckets.
+const KEY_BUCKETS: usize = 256;
+
+/// A key is hot if its bucket has this many queued requests more than twice the average.
+const HOT_KEY_REQUESTS: usize = 32;
+
+/// The fixed-point scale of [`Flow::finished`].
+const SCALE: u64 = 1_024;
+
+/// Returns the memory that a request is charged, in bytes. A large value keeps its reservation at its port instead,
+/// unless it waits for a lock.
+#[inline]
+pub fn request_charge(request: &Request) -> usize {
+    let bytes = request.value_bytes();
+    REQUEST_BYTES + if bytes <= MIN_LARGE_SET_BYTES || request.may_wait() { bytes } else { MIN_LARGE_SET_BYTES }
+}
+
+/// Returns the delay after which the sender of an ordinary write moves on to another node, or else the timeout.
+fn max_start_delay(request: &Request) -> Duration {
+    let is_ordinary_write = request.is_write() && request.key().is_some_and(|key| !key.is_linearizable());
+    match request.options().send_time {
+        Some(sent) if is_ordinary_write && sent.max_delay_ms > 0 => Duration::from_millis(sent.max_delay_ms.into()),
+        _ => request.timeout(),
+    }
+}
+
+/// What the requests of a flow have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct FlowId {
+    tenant: Tenant,
+    /// The node that is expected to coordinate them.
+    coordinator: NodeId,
+    kind: Kind,
+    quorum: u8,
+    is_linearizable: bool,
+    is_large: bool,
+    has_hot_key: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Kind {
+    Read,
+    Write,
+    /// A put that waits for its key. Its latency says nothing about the load, so only memory limits these.
+    Waiter,
+}
+
+#[derive(Debug, Default)]
+struct Flow {
+    in_flight: u64,
+    /// Number of finished requests, which decays exponentially with the time constant `target`.
+    finished: u64,
+    /// The target latency and minimum window of the latest request.
+    target: Duration,
+    min_window: u64,
+    /// By how much slow reads have shrunk the minimum window.
+    penalty: u64,
+    queue: VecDeque<Queued>,
+    /// Memory of the queued requests, or of the waiters in flight.
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Queued {
+    id: RequestId,
+    request: Box<Request>,
+    deadline: Instant,
+    expires_at: Instant,
+}
+
+#[derive(Debug)]
+struct Started {
+    flow: FlowId,
+    at: Instant,
+    bytes: usize,
+}
+
+/// A request's flow and limits.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Class {
+    flow: FlowId,
+    target: Duration,
+    min_window: u64,
+    /// The memory to charge while the request is in flight.
+    bytes: usize,
+}
+
+/// The windows and queues of one shard.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    flows: Table<FlowId, Flow>,
+    in_flight: Table<RequestId, Started>,
+    /// The flows that may be able to start a queued request.
+    ready: Vec<FlowId>,
+    totals: QueueTotals,
+    max_bytes: usize,
+    pub(crate) min_window: u64,
+    last_tick: Instant,
+}
+
+/// The totals of all flows.
+#[derive(Debug)]
+struct QueueTotals {
+    bytes: usize,
+    queued: usize,
+    queued_by_key: [usize; KEY_BUCKETS],
+    /// The requests that have left their queue without starting.
+    rejected: Vec<RequestId>,
+}
+
+impl Admission {
+    /// Creates the state for a shard whose queues may hold `max_bytes` together.
+    pub(crate) fn new(seed: u64, max_bytes: usize) -> Admission {
+        Admission {
+            flows: Table::new(seed),
+            in_flight: Table::new(seed),
+            ready: Vec::new(),
+            totals: QueueTotals { bytes: 0, queued: 0, queued_by_key: [0; KEY_BUCKETS], rejected: Vec::new() },
+            max_bytes,
+            min_window: MIN_WINDOW,
+            last_tick: Instant::default(),
+        }
+    }
+
+    /// Returns the number of requests that are waiting to start.
+    pub(crate) fn queued(&self) -> usize {
+        self.totals.queued
+    }
+
+    /// Returns the number of requests that have a slot in a window.
+    pub(crate) fn in_flight(&self) -> usize {
+        self.in_flight.len()
+    }
+
+    /// Assigns a request for `key` to a flow.
+    #[inline]
+    pub(crate) fn classify(
+        &self,
+        state: &ShardState,
+        trees: &MerkleTrees,
+        tenant: Tenant,
+        key: &Key,
+        request: &Request,
+    ) -> Class {
+        let kind = match request {
+            _ if !request.is_write() => Kind::Read,
+            _ if request.may_wait() => Kind::Waiter,
+            _ => Kind::Write,
+        };
+        let partition = state.ring.partition(key);
+        let is_large = if kind == Kind::Read {
+            // Only the partition's average size is known before the value has been read.
+            let summary = trees.summary(partition);
+            summary.bytes > summary.keys.saturating_mul(MIN_LARGE_SET_BYTES as u64)
+        } else {
+            request.value_bytes() >= MIN_LARGE_SET_BYTES
+        };
+        let is_linearizable = key.is_linearizable();
+        let mut coordinator = state.view.me;
+        if (is_linearizable && kind != Kind::Read) || !state.is_replica(partition) {
+            let mut replicas = state.view.layout.replicas(partition);
+            coordinator = replicas.find(|node| state.answers_pings(partition, *node)).unwrap_or(coordinator);
+        }
+        let options = request.options();
+        let mut target = TARGET_LATENCY;
+        let mut min_window = self.min_window;
+        if state.has_distant_members {
+            target += 2 * if is_linearizable {
+                state.network_time(coordinator) + state.write_network_time(coordinator, partition)
+            } else {
+                state.forward_network_time(coordinator, partition, request)
+            };
+            min_window = min_window * micros(target) / micros(TARGET_LATENCY);
+        }
+        if is_large {
+            target += if kind == Kind::Read { Duration::ZERO } else { TARGET_LATENCY * LARGE_VALUE_FACTOR };
+            min_window = min_window.div_ceil(LARGE_VALUE_FACTOR.into());
+        }
+        let has_hot_key =
+            self.totals.queued_by_key[bucket_of(key)] >= HOT_KEY_REQUESTS + 2 * self.totals.queued / KEY_BUCKETS;
+        Class {
+            flow: FlowId { tenant, coordinator, kind, quorum: options.quorum, is_linearizable, is_large, has_hot_key },
+            target: target.min(options.timeout() / 4),
+            min_window,
+            bytes: if kind == Kind::Waiter { request_charge(request) } else { 0 },
+        }
+    }
+
+    /// Returns whether a request may start now. If not, the caller passes it to [`Admission::enqueue`].
+    #[inline]
+    pub(crate) fn admits(&self, class: &Class) -> bool {
+        if self.in_flight.is_empty() {
+            return true;
+        }
+        self.flows.get(&class.flow).is_none_or(|flow| match class.flow.kind {
+            Kind::Waiter => self.has_memory_for(flow),
+            _ => flow.queue.is_empty() && flow.has_room(),
+        })
+    }
+
+    /// A flow may hold as much memory as is still free, so there is always some left for the next one.
+    fn has_memory_for(&self, flow: &Flow) -> bool {
+        flow.bytes + self.totals.bytes < self.max_bytes
+    }
+
+    /// Counts a request that has started against its window, until [`Admission::on_reply`].
+    pub(crate) fn on_started(&mut self, now: Instant, id: RequestId, class: &Class) {
+        let flow = self.flows.get_or_default(class.flow);
+        flow.target = class.target;
+        flow.min_window = class.min_window;
+        flow.in_flight += 1;
+        flow.bytes += class.bytes;
+        self.totals.bytes += class.bytes;
+        self.in_flight.insert(id, Started { flow: class.flow, at: now, bytes: class.bytes });
+    }
+
+    /// Queues a request, or rejects it if its flow has no memory left.
+    pub(crate) fn enqueue(&mut self, now: Instant, id: RequestId, class: &Class, request: Request, deadline: Instant) {
+        if !self.flows.get(&class.flow).is_some_and(|flow| self.has_memory_for(flow)) {
+            return self.totals.rejected.push(id);
+        }
+        let flow = self.flows.get_or_default(class.flow);
+        flow.target = class.target;
+        flow.bytes += self.totals.add(&request);
+        let expires_at = now + (deadline.since(now) / 4).min(DEFAULT_TIMEOUT).min(max_start_delay(&request));
+        flow.queue.push_back(Queued { id, request: Box::new(request), deadline, expires_at });
+    }
+
+    /// Frees the slot of a request, if it has one. Failures do not count as throughput.
+    #[inline]
+    pub(crate) fn on_reply(&mut self, now: Instant, id: RequestId, outcome: &Outcome) {
+        let Some(Started { flow: flow_id, at, bytes }) = self.in_flight.remove(&id) else { return };
+        let flow = self.flows.get_or_default(flow_id);
+        flow.in_flight -= 1;
+        flow.bytes -= bytes;
+        self.totals.bytes -= bytes;
+        let latency = now.since(at);
+        let is_slow_read = flow_id.kind == Kind::Read && latency > flow.target * SLOW_READ_FACTOR;
+        flow.penalty =
+            if is_slow_read { flow.min_window.min(flow.penalty + 1) } else { flow.penalty.saturating_sub(1) };
+        if matches!(outcome, Ok(_) | Err(ServerError::PreconditionFailed { .. })) {
+            // Group commit finishes requests in bursts, so only the part that was done within the target counts.
+            flow.finished += if latency <= flow.target { SCALE } else { SCALE * micros(flow.target) / micros(latency) };
+        }
+        if !flow.queue.is_empty() {
+            self.ready.push(flow_id);
+        }
+    }
+
+    /// Takes a queued request for which there is room now, and counts it against its window.
+    #[inline]
+    pub(crate) fn next_admitted(&mut self, now: Instant) -> Option<(RequestId, Box<Request>, Instant)> {
+        while let Some(&flow_id) = self.ready.last() {
+            let flow = self.flows.get_or_default(flow_id);
+            let has_room = flow.has_room();
+            let Some(Queued { id, request, deadline, expires_at }) = flow.queue.pop_front_if(|_| has_room) else {
+                self.ready.pop();
+                continue;
+            };
+            flow.bytes -= self.totals.remove(&request);
+            if now < expires_at {
+                flow.in_flight += 1;
+                self.in_flight.insert(id, Started { flow: flow_id, at: now, bytes: 0 });
+                return Some((id, request, deadline));
+            }
+            self.totals.rejected.push(id);
+        }
+        None
+    }
+
+    /// Takes a request that has to be answered as overloaded.
+    #[inline]
+    pub(crate) fn next_rejected(&mut self) -> Option<RequestId> {
+        self.totals.rejected.pop()
+    }
+
+    /// Rejects a request if it is still queued.
+    pub(crate) fn withdraw(&mut self, id: RequestId) {
+        if self.in_flight.get(&id).is_some() {
+            return;
+        }
+        self.flows.retain(|flow| {
+            flow.reject_where(&mut self.totals, |queued| queued.id == id);
+            true
+        });
+    }
+
+    /// Ages the windows, rejects the requests that have waited too long, and forgets idle flows.
+    pub(crate) fn on_tick(&mut self, now: Instant) {
+        let elapsed = micros(now.since(std::mem::replace(&mut self.last_tick, now)));
+        self.flows.retain(|flow| {
+            flow.finished = flow.finished.saturating_mul(micros(flow.target)) / (micros(flow.target) + elapsed).max(1);
+            flow.reject_where(&mut self.totals, |queued| now >= queued.expires_at);
+            flow.in_flight > 0 || flow.finished >= SCALE || !flow.queue.is_empty()
+        });
+    }
+}
+
+impl Flow {
+    fn has_room(&self) -> bool {
+        self.in_flight < self.min_window.saturating_sub(self.penalty).max(1) + self.finished / SCALE
+    }
+
+    fn reject_where(&mut self, totals: &mut QueueTotals, is_rejected: impl Fn(&Queued) -> bool) {
+        self.queue.retain(|queued| {
+            let is_rejected = is_rejected(queued);
+            if is_rejected {
+                self.bytes -= totals.remove(&queued.request);
+                totals.rejected.push(queued.id);
+            }
+            !is_rejected
+        });
+    }
+}
+
+impl QueueTotals {
+    /// Counts a queued request, and returns its charge.
+    fn add(&mut self, request: &Request) -> usize {
+        let bytes = request_charge(request);
+        self.bytes += bytes;
+        self.queued += 1;
+        self.queued_by_key[request.key().map_or(0, bucket_of)] += 1;
+        bytes
+    }
+
+    /// Undoes [`QueueTotals::add`].
+    fn remove(&mut self, request: &Request) -> usize {
+        let bytes = request_charge(request);
+        self.bytes -= bytes;
+        self.queued -= 1;
+        self.queued_by_key[request.key().map_or(0, bucket_of)] -= 1;
+        bytes
+    }
+}
+
+fn bucket_of(key: &Key) -> usize {
+    key.ring_hash() as usize % KEY_BUCKETS
+}
+
+fn micros(duration: Duration) -> u64 {
+    duration.as_micros() as u64
+}

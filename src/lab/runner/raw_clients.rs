@@ -23,6 +23,9 @@ const MAX_SAMPLES: u64 = 500_000;
 const PRELOAD_CONNECTIONS: usize = 32;
 const PRELOAD_PIPELINE: u16 = 8;
 
+/// Pipeline depth at a rate above the capacity, so that the excess reaches the nodes instead of waiting in the client.
+const OVERLOAD_PIPELINE: u16 = 512;
+
 /// Returns the index and the workload of each raw client group.
 fn raw_groups<'a>(experiment: &'a Experiment, case: &'a Case) -> impl Iterator<Item = (usize, &'a Workload)> {
     let groups = experiment.clients.iter().zip(&case.clients).enumerate().filter(|(_, (spec, _))| spec.get_ref().raw);
@@ -73,7 +76,10 @@ impl CaseRun<'_, '_> {
                 (Some(Rate::Percent(percent)), Some(capacity)) => Some(capacity * percent / 100.0),
                 _ => None,
             };
-            let config = LoadConfig { samples, rate, ..self.load_config(i)? };
+            let mut config = LoadConfig { samples, rate, ..self.load_config(i)? };
+            if matches!(self.case.clients[i].rate, Some(Rate::Percent(percent)) if percent > 100.0) {
+                config.pipeline = OVERLOAD_PIPELINE;
+            }
             loads.push((i, self.start_load(i, &config, workload.generators(self.experiment.run.seed, 1))?));
         }
         for (i, load) in loads {

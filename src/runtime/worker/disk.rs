@@ -28,6 +28,7 @@ impl Worker {
         metrics.wal_records.increment(write.records as u64);
         metrics.wal_batch_records.record(write.records as f64);
         metrics.wal_bytes.increment(write.bytes.len() as u64);
+        self.parts.activity.record_write();
         self.parts.driver.on_written(write);
         self.drain_inputs();
         self.start_flush();

@@ -1,7 +1,8 @@
 //! Decides when a tree is rewritten to reclaim the space of its garbage.
 //!
 //! Regular compaction follows writes, so it may never reach deleted data, such as a partition that has moved to other
-//! nodes. The reclaimer visits the trees in turn, and rewrites one at a time once a tenth of it is garbage.
+//! nodes. The reclaimer visits the trees in turn, and rewrites one at a time once it has enough garbage. While writes
+//! continue and the disk has room, that is nearly half, so that a rewrite frees about as much as it copies.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use sloop_wire::types::Instant;
 
 use crate::storage::lsm::{Footprint, Levels, Lsm, LsmError, Merge, Rewrite, Tree};
 
-/// The store is *quiet* if nothing has been flushed for this long, or since the node started.
+/// The store is *quiet* if nothing has been written or flushed for this long, or since the node started.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 
 /// Interval between two looks at a tree while the store is not quiet. Constant overwrites refill a small tree with
@@ -19,6 +20,9 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Replaces [`BUSY_INTERVAL`] for a tree that consists mostly of blob files, whose rewrite copies little.
 const BUSY_BLOB_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The share of garbage that triggers a rewrite while the store is not quiet and there is ample disk space.
+const BUSY_GARBAGE_PERCENT: u64 = 45;
 
 /// Minimum garbage that is worth a rewrite while there is ample disk space, in bytes.
 const MIN_GARBAGE_BYTES: u64 = 1024 * 1024;
@@ -51,15 +55,20 @@ impl Situation {
             DiskState::Short => (bytes / 32).max(1),
             // Keys were removed and no more flushes follow, so nothing else would pick up the remainder.
             DiskState::Ample if self.is_quiet && self.footprint.deletions > 0 => (bytes / 20).max(MIN_GARBAGE_BYTES),
-            DiskState::Ample => (bytes / 10).max(MIN_GARBAGE_BYTES),
+            DiskState::Ample if self.is_quiet || self.is_mostly_blobs() => (bytes / 10).max(MIN_GARBAGE_BYTES),
+            DiskState::Ample => (bytes / 100 * BUSY_GARBAGE_PERCENT).max(MIN_GARBAGE_BYTES),
         }
+    }
+
+    fn is_mostly_blobs(&self) -> bool {
+        self.footprint.blob_bytes >= 16 * self.footprint.table_bytes
     }
 
     /// Returns the minimum time between two looks at the tree.
     fn interval(&self) -> Duration {
         if self.is_quiet || self.disk != DiskState::Ample {
             Duration::ZERO
-        } else if self.footprint.blob_bytes >= 16 * self.footprint.table_bytes {
+        } else if self.is_mostly_blobs() {
             BUSY_BLOB_INTERVAL
         } else {
             BUSY_INTERVAL
@@ -120,7 +129,7 @@ impl Reclaimer {
     /// Returns the tree and the error if its Merkle trees cannot be read.
     pub(super) fn poll(&mut self, now: Instant, disk: DiskState) -> Result<(), Box<(Tree, LsmError)>> {
         let flushed_bytes = self.lsm.activity().flushed_bytes();
-        if flushed_bytes != self.flushed_bytes {
+        if self.lsm.activity().take_has_written() || flushed_bytes != self.flushed_bytes {
             self.flushed_bytes = flushed_bytes;
             self.quiet_at = now + QUIET_TIME;
         }

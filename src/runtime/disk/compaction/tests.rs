@@ -95,6 +95,19 @@ fn garbage_is_reclaimed_while_flushes_continue() {
 }
 
 #[test]
+fn little_garbage_waits_until_writes_stop() {
+    let (_dir, lsm) = new_lsm();
+    let mut reclaimer = Reclaimer::new(lsm.clone(), Instant(0));
+    put(&lsm, 1_600, 8_000);
+    lsm.write_flush(&flush_at(entries(400, 8_000).map(|(key, versions)| (key, Some(versions))))).unwrap();
+    for minutes in 1..4 {
+        lsm.activity().record_write();
+        assert_eq!(reclaim(&lsm, &mut reclaimer, Instant(0) + minutes * MINUTE), 0);
+    }
+    assert_eq!(reclaim(&lsm, &mut reclaimer, Instant(0) + 4 * MINUTE), 2);
+}
+
+#[test]
 fn wrong_estimate_causes_only_one_rewrite() {
     let (_dir, lsm) = new_lsm();
     let mut reclaimer = Reclaimer::new(lsm.clone(), Instant(0));

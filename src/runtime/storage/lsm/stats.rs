@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU8, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::time::Duration;
 
 use super::{Levels, Lsm};
@@ -33,12 +33,25 @@ pub struct Activity {
     pub(super) compacted_bytes: AtomicU64,
     stall_micros: AtomicU64,
     write_pressure: AtomicU8,
+    has_written: AtomicBool,
 }
 
 impl Activity {
     /// Returns [`LsmStats::flushed_bytes`].
     pub fn flushed_bytes(&self) -> u64 {
         self.flushed_bytes.load(Relaxed)
+    }
+
+    /// Records a write to the WAL. Under a moderate load, flushes are minutes apart.
+    pub fn record_write(&self) {
+        if !self.has_written.load(Relaxed) {
+            self.has_written.store(true, Relaxed);
+        }
+    }
+
+    /// Returns whether a worker has written to its WAL since the last call.
+    pub fn take_has_written(&self) -> bool {
+        self.has_written.swap(false, Relaxed)
     }
 
     /// Adds to [`LsmStats::stall_time`].

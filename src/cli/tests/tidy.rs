@@ -46,7 +46,7 @@ const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
     ),
     // Only these modules may use hash tables directly, because they do not expose the iteration order.
     ("foldhash", &["src/protocol/table.rs"]),
-    ("hashbrown", &["src/protocol/table.rs", "src/store/memtable.rs"]),
+    ("hashbrown", &["src/protocol/table.rs", "src/store/memtable.rs", "src/store/engine/key_filter.rs"]),
     ("plotters", &["src/lab/plot/"]),
     ("png", &["src/lab/plot/"]),
 ];

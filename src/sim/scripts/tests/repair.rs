@@ -195,7 +195,9 @@ fn interrupted_transfer_resumes() {
 #[test]
 fn divergence_keeps_its_age_until_repaired() {
     let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off anti-entropy=1s");
-    perform(&mut script, "cut replica1 from replica2");
+    // The repair has to read the old version from the hung disk.
+    write(&mut script, 0, 7..8, 10);
+    perform(&mut script, "wait until quiescent / kill replica2 / start replica2 / cut replica1 from replica2");
     write(&mut script, 0, 7..8, 10);
     script.world.cluster.nodes[1].store.is_hung = true;
     perform(&mut script, "heal / wait 10s");

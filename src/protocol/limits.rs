@@ -316,7 +316,7 @@ pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 /// four times per grace period.
 pub const MIN_CLOCK_FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Maximum credit for unthrottled garbage collection, in keys. A shard earns one credit for each tombstone or expiring
+/// Maximum credit for unthrottled garbage collection, in keys. A shard earns credit for each tombstone or expiring
 /// value that it stores. The limit is enough for the writes between two sweeps of a busy partition.
 pub const MAX_GC_CREDIT: u32 = 400_000;
 

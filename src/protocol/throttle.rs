@@ -15,6 +15,7 @@ use std::time::Duration;
 use sloop_wire::types::Instant;
 
 use super::background_work::BackgroundWork;
+use super::gc_queue::GcQueue;
 use super::io::LoadSample;
 use super::limits::{MAX_GC_CREDIT, MAX_PEER_PAUSE};
 use super::pipelining;
@@ -155,9 +156,10 @@ impl Throttle {
         }
     }
 
-    /// Adds credit for collecting one key without being throttled.
-    pub(crate) fn credit_gc(&mut self) {
-        self.gc_credit = (self.gc_credit + 1).min(MAX_GC_CREDIT);
+    /// Adds credit for collecting one key without being throttled. Dropping an expired value is a step of its own.
+    pub(crate) fn credit_gc(&mut self, queue: GcQueue) {
+        let steps = if queue == GcQueue::Expiring { 2 } else { 1 };
+        self.gc_credit = (self.gc_credit + steps).min(MAX_GC_CREDIT);
     }
 
     /// Charges the removal of a key or of its expired values, using credit if there is any.

@@ -143,6 +143,8 @@ struct Scenario {
     of_one_writer: u8,
     /// Whether the key begins with the value 1, which two of three acceptors hold.
     has_value: bool,
+    /// Whether that value expires.
+    has_ttl: bool,
     proposers: Nodes,
     ballots: usize,
     retries: u8,
@@ -169,11 +171,12 @@ const PLAIN: Scenario = Scenario {
     name: "", ops: &[Add, Cas(0, 5), Get], of_one_writer: 0, has_value: false, proposers: A | B, ballots: 3,
     retries: 0, results: 2, batches: false, is_unreduced: false, crashes: 0, may_forget: 0, old: A | B | C,
     new: A | B | C, removed: 0, loses_disk: false, cancels: false, collects: false, quorum_reads: false,
-    mutant: Correct,
+    has_ttl: false, mutant: Correct,
 };
 const MOVE: Scenario = Scenario { new: B | C | D, proposers: A | C, ..PLAIN };
 const CANCEL: Scenario = Scenario { cancels: true, ballots: 2, ..MOVE };
 const COLLECT: Scenario = Scenario { has_value: true, collects: true, ..PLAIN };
+const EXPIRE: Scenario = Scenario { has_ttl: true, ..COLLECT };
 const READ: Scenario = Scenario { ops: &[Add, Get, Get], quorum_reads: true, ballots: 2, ..PLAIN };
 
 const SCENARIOS: &[Scenario] = &[
@@ -194,6 +197,10 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "collect-retry", ops: &[Delete, Add, Get], retries: 1, ballots: 2, ..COLLECT },
     Scenario { name: "collect-forget", ops: &[Delete, Add], may_forget: B | C, ..COLLECT },
     Scenario { name: "collect-move", ops: &[Delete, Add], new: B | C | D, proposers: A | D, ..COLLECT },
+    Scenario { name: "expire", ops: &[Get, Add, Get, Get], crashes: 1, ..EXPIRE },
+    Scenario { name: "expire-retry", ops: &[Lease(2), Get, Get], retries: 1, ballots: 2, ..EXPIRE },
+    Scenario { name: "expire-forget", ops: &[Get, Add, Get], may_forget: B | C, ballots: 2, ..EXPIRE },
+    Scenario { name: "expire-read", ops: &[Get, Get, Get], quorum_reads: true, ballots: 2, ..EXPIRE },
     Scenario { name: "move-forget-b", ops: &[Add, Add], may_forget: B, ballots: 2, ..MOVE },
     Scenario { name: "move-forget-d", ops: &[Add, Add], may_forget: D, ballots: 2, ..MOVE },
     Scenario { name: "cancel", ..CANCEL },
@@ -268,6 +275,10 @@ enum Mutant {
     RoundNotDrained,
     /// Garbage collection drops a tombstone that may not be chosen.
     CollectUnchosen,
+    /// A replica agrees to collect an expired value, but keeps that value.
+    ValueNotDropped,
+    /// A replica agrees to collect an expired value although it has promised a later ballot.
+    ExpiredInOldBallot,
     /// Garbage collection leaves no floor.
     NoFloor,
     /// A transfer does not copy the floor.
@@ -296,7 +307,7 @@ const MUTANTS: &[(Mutant, &str, usize, usize)] = &[
     (BallotWithoutEpoch, "move", 3, 2), (StaleLayout, "remove", 2, 2), (NewDiskVotes, "lost-disk", 2, 2),
     (NoRecovery, "forget", 2, 2), (RecoveryWithoutPromise, "forget", 2, 2), (RecoveryWithoutBarrier, "forget", 2, 2),
     (OwnVoteNotNeeded, "forget", 2, 2), (RecoveryNotRestarted, "move-forget-d", 2, 2),
-    (AcceptNotFenced, "collect", 3, 1),
+    (AcceptNotFenced, "collect", 3, 1), (ValueNotDropped, "expire", 3, 2), (ExpiredInOldBallot, "expire", 4, 3),
     (RoundNotDrained, "collect", 3, 2), (CollectUnchosen, "collect", 4, 3), (NoFloor, "collect-retry", 2, 1),
     (ImageBeforeCollection, "collect-forget", 2, 2), (TransferWithoutFloor, "collect-move", 2, 2),
     (AllIsChosen, "crash", 4, 3), (RecoveryFromReadLayout, "move-forget-d", 2, 2),
@@ -567,8 +578,9 @@ impl World {
         }
         let absent = Register { revision: floor.0, forgotten: floor.1, ..Register::default() };
         let base = if held == 0 { absent } else { self.proposed[held as usize] };
-        // The proposer's clock may say anything.
-        for has_expired in [false, true].into_iter().filter(|has_expired| base.has_ttl || !has_expired) {
+        // The proposer's clock may say anything, unless the value is gone.
+        let is_possible = |has_expired: &bool| if *has_expired { base.has_ttl } else { !self.has_dropped_value(s, at) };
+        for has_expired in [false, true].into_iter().filter(is_possible) {
             let expired = Register { value: 0, has_ttl: false, revision: base.revision + 1, ..base };
             let (mut w, mut register) = (*self, if has_expired { expired } else { base });
             let replies = round.batch.map(|one| if one.op == 0 { Reply::Unknown } else { s.apply(&mut register, one) });
@@ -638,7 +650,7 @@ impl World {
 
     fn check(&mut self, s: &Scenario) {
         let value = u8::from(s.has_value);
-        self.is_broken |= !self.is_explained(s, 0, Spec { value, has_ttl: false, revision: value, is_exact: true });
+        self.is_broken |= !self.is_explained(s, 0, Spec { value, has_ttl: s.has_ttl, revision: value, is_exact: true });
     }
 }
 
@@ -681,7 +693,7 @@ impl World {
             return;
         }
         let is_of_epoch = held == 0 || self.proposed[held as usize].ballot / 64 == stage;
-        if stage != 1 && s.replicas(stage) >> at & 1 == 1 && is_of_epoch {
+        if stage != 1 && s.replicas(stage) >> at & 1 == 1 && is_of_epoch && !self.has_dropped_value(s, at) {
             for (mut w, Try { op, .. }) in self.with_try(s) {
                 if s.ops[op as usize - 1] == Get {
                     w.read = QuorumRead { op, at, register: held, stage, confirmed: 0 };
@@ -828,6 +840,13 @@ impl World {
         }
     }
 
+    /// A replica drops an expired value when it agrees to collect it. The fence keeps out the copies that have it.
+    fn has_dropped_value(&self, s: &Scenario, at: usize) -> bool {
+        let held = self.nodes[at].held;
+        let has_agreed = held == self.tombstone && (self.is_fenced || self.agreed >> at & 1 == 1);
+        has_agreed && self.proposed[held as usize].has_ttl && !s.is(ValueNotDropped)
+    }
+
     /// One round of garbage collection, before any layout change.
     fn collect(&self, s: &Scenario, at: usize, next: Next) {
         let (mut w, node, bit) = (*self, self.nodes[at], 1 << at);
@@ -836,13 +855,16 @@ impl World {
             return;
         }
         let is_chosen = register.ballot == node.ballot && node.round.phase == Phase::Idle;
-        if self.tombstone == 0 && node.held != 0 && register.value == 0 && (is_chosen || s.is(CollectUnchosen)) {
+        let is_dead = register.value == 0 || register.has_ttl;
+        if self.tombstone == 0 && node.held != 0 && is_dead && (is_chosen || s.is(CollectUnchosen)) {
             w.tombstone = node.held;
         }
         let holds_it = w.tombstone != 0 && node.held == w.tombstone;
-        if holds_it && !self.is_fenced && self.agreed & bit == 0 {
+        let is_outbid = register.has_ttl && register.ballot < node.promise && !s.is(ExpiredInOldBallot);
+        if holds_it && !self.is_fenced && self.agreed & bit == 0 && !is_outbid {
             let last_op = register.results.iter().fold(register.forgotten, |last, (op, _)| last.max(*op));
-            w.raise_floor(at, if s.is(NoFloor) { (0, 0) } else { (register.revision, last_op) });
+            let revision = register.revision + u8::from(register.has_ttl);
+            w.raise_floor(at, if s.is(NoFloor) { (0, 0) } else { (revision, last_op) });
             (w.nodes[at].on_disk, w.agreed) = (None, w.agreed | bit);
             if w.agreed == s.old {
                 w.nodes.iter_mut().for_each(|node| node.round.is_old = node.round.phase != Phase::Idle);
@@ -925,6 +947,7 @@ impl World {
             (w.proposed[1], w.proposals) = (Register { ballot: 1, value: 1, revision: 1, ..Register::default() }, 1);
             each(A | C).for_each(|at| (w.nodes[at].held, w.nodes[at].promise) = (1, 1));
             w.voters[1] = A | C;
+            w.proposed[1].has_ttl = s.has_ttl;
         }
         w
     }

@@ -216,8 +216,11 @@ impl VersionSet {
     #[must_use]
     pub fn join<'a>(&'a self, other: &'a VersionSet) -> VersionSet {
         if self.register().is_some() || other.register().is_some() {
-            // A rank identifies one register. The contents only break ties between inconsistent copies.
-            let order = |&side: &&'a VersionSet| (side.rank(), !side.is_head(), &side.versions, &side.history);
+            // A rank identifies one register. An expired value stays dropped, and the contents only break ties between
+            // inconsistent copies.
+            let order = |&side: &&'a VersionSet| {
+                (side.rank(), side.with_values().next().is_none(), !side.is_head(), &side.versions, &side.history)
+            };
             return std::cmp::max_by_key(self, other, order).clone();
         }
         let mut history = self.history.clone();

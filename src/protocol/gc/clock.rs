@@ -6,12 +6,20 @@
 //! It follows a backward jump at once.
 //!
 //! A node cannot distinguish downtime from a forward jump. It saves the GC clock in its store, and after a restart
-//! accepts a gap of up to half a grace period as downtime, so that an ordinary restart does not delay garbage
+//! accepts a gap of up to the [`expiry_delay`] as downtime, so that an ordinary restart does not delay garbage
 //! collection. A longer gap counts as a jump. Without a saved time, the clock is unknown for one grace period.
 
 use std::time::Duration;
 
 use sloop_wire::types::{Instant, WallTime};
+
+/// Upper bound on the [`expiry_delay`]: twice the longest timeout of a request.
+const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(120);
+
+/// Returns the shortest time for which an expired value is kept, unless the disk is full.
+pub(super) fn expiry_delay(grace: Duration) -> Duration {
+    MAX_EXPIRY_DELAY.min(grace / 2)
+}
 
 /// A clock that follows cluster time, but applies forward jumps only after a grace period.
 #[derive(Debug, Default)]
@@ -53,8 +61,9 @@ impl GcClock {
 
     /// Takes a sample of cluster time.
     pub(super) fn observe(&mut self, now: Instant, cluster_time: WallTime) {
-        let is_plausible =
-            self.saved_time.is_some_and(|saved_time| cluster_time <= saved_time.offset_by(millis(self.grace / 2)));
+        let is_plausible = self
+            .saved_time
+            .is_some_and(|saved_time| cluster_time <= saved_time.offset_by(millis(expiry_delay(self.grace))));
         if self.base.is_none() && !is_plausible {
             self.startup = Some((self.saved_time.map(|saved_time| Sample::new(now, saved_time)), now + self.grace));
         }
@@ -105,6 +114,13 @@ mod tests {
         let now = Instant(0) + Duration::from_secs(running);
         clock.observe(now, WallTime(cluster_time * 1_000));
         clock.time(now).unwrap().0 / 1_000
+    }
+
+    #[test]
+    fn restart_cannot_skip_the_expiry_delay() {
+        let mut clock = GcClock::new(Duration::from_secs(3_600), Some(WallTime(1_000_000)));
+        clock.observe(Instant(0), WallTime(1_121_000));
+        assert_eq!(clock.time(Instant(0)), Some(WallTime(1_000_000)));
     }
 
     #[test]

@@ -1,15 +1,11 @@
-//! Reclaims the disk space of expired values while garbage collection rounds cannot run.
+//! Frees the memory and disk space of expired values, without waiting for the grace period or for other nodes.
 //!
-//! A round needs all holders of its partition, so while one is down, expired values would fill the disks of the others.
-//! Each replica therefore drops a *value* on its own once the grace period is over, and keeps the dot and expiry time
-//! of its version. Digests cover neither values nor times, so the replicas stay in sync. Merging a version that has
-//! lost its value drops the value on the other replica too.
+//! Each replica drops a *value* on its own a few minutes after it has expired, and keeps the dot and expiry time of its
+//! version. Digests cover neither values nor times, so the replicas stay in sync. Merging a version that has lost its
+//! value drops the value on the other replica too. A node whose disk is full waits for only a few seconds.
 //!
-//! While rounds can run, a replica waits for a second grace period, so that a round can remove the whole key first.
-//!
-//! The value of a linearizable key only expires by a write, which the partition's leader has its proposer make.
-//!
-//! A node whose disk is full rejects puts, so it shortens the grace period for expired values to a few seconds.
+//! A linearizable key is usually gone by then. Its tombstone is not needed to recognise retries, which the partition's
+//! floor rejects, so a round collects it after the [`expiry_delay`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,15 +13,32 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, WallTime};
 
-use super::clock::millis;
-use super::sweep::is_round_leader;
-use super::{GRACE_WHEN_FULL, GarbageCollector, is_stable, registers};
+use super::clock::{expiry_delay, millis};
+use super::{GRACE_WHEN_FULL, GarbageCollector, is_stable};
+use crate::causality::VersionSet;
 use crate::gc_queue::{Deletion, GcQueue};
+use crate::ids::Lsn;
 use crate::io::Mutation;
 use crate::merkle::LeafDelta;
 use crate::state::ShardState;
 use crate::state::continuations::KeyTask;
 use crate::state::key_queues::KeyVersions;
+
+/// Maximum time until an expired value is dropped. It leaves a round a few sweeps to remove the whole key instead.
+const MAX_DROP_DELAY: Duration = Duration::from_secs(300);
+
+/// Replaces a key's newest versions with a copy without values. Returns that copy, and the LSN that makes it durable.
+pub(super) fn drop_values_of(state: &mut ShardState, key: &Key, versions: &VersionSet) -> (Arc<VersionSet>, Lsn) {
+    let stripped = Arc::new(versions.without_values());
+    let mutation = Mutation::Merge {
+        merged: Arc::clone(&stripped),
+        incoming: Arc::clone(&stripped),
+        replaced: Default::default(),
+        leaf_delta: LeafDelta::between(key, Some(versions), Some(&stripped)),
+    };
+    let lsn = state.append_versions(key.clone(), Some(Arc::clone(&stripped)), mutation);
+    (stripped, lsn)
+}
 
 /// A page of keys whose expired values are being dropped.
 #[derive(Debug)]
@@ -46,7 +59,25 @@ impl GarbageCollector {
         }
         // Rounds can fail even though all participants are up, for example if one has a failed WAL.
         let time_for_rounds = if is_stable(state, partition) { self.grace } else { Duration::ZERO };
-        Some(self.horizon(state)?.offset_by(-millis(time_for_rounds)))
+        let delay = MAX_DROP_DELAY.min(self.grace + time_for_rounds);
+        Some(self.expiry_time(state)?.offset_by(-millis(delay)))
+    }
+
+    /// Returns the latest deletion time in a queue that a round may collect. Of the keys whose grace period is not over
+    /// yet, it takes only the linearizable ones.
+    pub(super) fn collection_horizon(&self, state: &ShardState, queue: GcQueue) -> Option<WallTime> {
+        match queue {
+            GcQueue::Tombstones => self.horizon(state),
+            GcQueue::Expiring => Some(self.expiry_time(state)?.offset_by(-millis(expiry_delay(self.grace)))),
+        }
+    }
+
+    /// Returns the time by which expired values are aged. A new node trusts its first reading, unless a layout change
+    /// has given it values that may be older than that.
+    fn expiry_time(&self, state: &ShardState) -> Option<WallTime> {
+        let now = state.now.instant;
+        let untrusted = self.clock.time_ignoring_restart(now).filter(|_| state.stats.transferred_keys == 0);
+        self.clock.time(now).or(untrusted).filter(|_| state.view.clock.is_reliable)
     }
 
     /// Starts dropping the expired values of a page of keys. Keys that are being written are left to the next sweep.
@@ -58,11 +89,7 @@ impl GarbageCollector {
     ) {
         let mut pending = 0;
         for (key, _) in keys {
-            if key.is_linearizable() {
-                if is_round_leader(state, partition) {
-                    registers::request_rewrite(state, key);
-                }
-            } else if !state.keys.is_busy(state.ring, &key) {
+            if !state.keys.is_busy(state.ring, &key) {
                 state.enqueue(&key, KeyTask::DropValues);
                 pending += 1;
             }
@@ -82,14 +109,7 @@ impl GarbageCollector {
             && page.horizon.is_some_and(|horizon| time <= horizon)
             && !state.wal_failed
         {
-            let stripped = Arc::new(versions.without_values());
-            let mutation = Mutation::Merge {
-                merged: Arc::clone(&stripped),
-                incoming: Arc::clone(&stripped),
-                replaced: Default::default(),
-                leaf_delta: LeafDelta::between(key, Some(versions), Some(&stripped)),
-            };
-            state.append_versions(key.clone(), Some(Arc::clone(&stripped)), mutation);
+            let (stripped, _) = drop_values_of(state, key, versions);
             state.throttle.charge_collected_key(state.now.instant);
             newest = Some(stripped);
         }

@@ -7,6 +7,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key};
 
 use super::clock::millis;
+use super::expired::drop_values_of;
 use super::{GarbageCollector, registers};
 use crate::causality::{AcceptorRecord, VersionSet};
 use crate::ids::Lsn;
@@ -177,6 +178,9 @@ impl Participant {
                 if agrees && key.is_linearizable() {
                     let floor = registers::agree(state, key, &versions, is_leader, grace);
                     agrees = floor.is_some();
+                    if agrees && !state.wal_failed && versions.with_values().next().is_some() {
+                        step.last_lsn = drop_values_of(state, key, &versions).1;
+                    }
                     step.acceptor =
                         step.acceptor.join(AcceptorRecord { floor: floor.unwrap_or_default(), ..step.acceptor });
                 }
@@ -242,7 +246,7 @@ impl PendingStep {
         } else if self.is_purge {
             PeerResponse::Gc(vec![true])
         } else {
-            self.last_lsn = state.raise_acceptor(partition, self.acceptor);
+            self.last_lsn = self.last_lsn.max(state.raise_acceptor(partition, self.acceptor));
             PeerResponse::Gc(self.flags)
         };
         let Some(reply_to) = self.reply_to else { return Some(response) };

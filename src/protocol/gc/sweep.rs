@@ -109,7 +109,9 @@ impl SweepState {
 
     /// Plans a sweep if the queue may have entries up to `horizon`.
     fn plan(&mut self, action: Action, queue: GcQueue, horizon: WallTime) {
-        if let Some(oldest) = self.oldest_deletions[queue as usize].take_if(|oldest| *oldest <= horizon) {
+        let planned = self.sweeps.iter().find(|sweep| sweep.queue == queue && sweep.until.is_none());
+        let oldest = self.oldest_deletions[queue as usize].take_if(|oldest| *oldest <= horizon);
+        if let Some(oldest) = oldest.or(planned.map(|sweep| sweep.from.time)) {
             self.sweeps.push(Sweep { action, queue, from: QueuePosition::first_at(oldest), until: None });
         }
     }
@@ -219,7 +221,7 @@ impl GarbageCollector {
 
     /// Plans the sweeps that are due in a partition.
     fn visit(&mut self, state: &ShardState, partition: Partition) {
-        let horizon = self.horizon(state);
+        let horizons = GcQueue::ALL.map(|queue| (queue, self.collection_horizon(state, queue)));
         // Finding that horizon takes a look at every member, and most partitions of a large cluster are elsewhere.
         let may_drop_values = Action::DropValues.is_possible(state, partition);
         let value_drop_horizon = may_drop_values.then(|| self.value_drop_horizon(state, partition)).flatten();
@@ -228,18 +230,18 @@ impl GarbageCollector {
             return;
         }
         let may_collect = Action::Collect.is_possible(state, partition) && backlog.backoff_until <= state.now.instant;
-        // Only the first action planned for a queue runs. If the disk is full, drop values rather than wait for a
-        // round.
-        if let Some(horizon) = value_drop_horizon
-            && (!may_collect || state.throttle.is_out_of_space)
-        {
+        // The last sweep runs first, so values are dropped only if a round leaves their keys behind.
+        if let Some(horizon) = value_drop_horizon {
             backlog.plan(Action::DropValues, GcQueue::Expiring, horizon);
         }
-        if let Some(horizon) = horizon
-            && may_collect
-        {
-            backlog.plan_future_tombstone_sweep(state, self.grace);
-            for queue in GcQueue::ALL {
+        // If the disk is full, drop values rather than wait for a round, which may fail.
+        let is_urgent = state.throttle.is_out_of_space && !backlog.sweeps.is_empty();
+        for (queue, horizon) in horizons {
+            let Some(horizon) = horizon else { continue };
+            if may_collect && queue == GcQueue::Tombstones {
+                backlog.plan_future_tombstone_sweep(state, self.grace);
+            }
+            if may_collect && !(is_urgent && queue == GcQueue::Expiring) {
                 backlog.plan(Action::Collect, queue, horizon);
             }
         }
@@ -258,12 +260,12 @@ impl GarbageCollector {
             && let quota @ 1.. = state.throttle.gc_quota(state.now.instant, self.page_keys)
             && let Some(partition) = self.waiting_partitions.pop_front()
         {
-            let horizon = self.horizon(state);
+            let horizons = GcQueue::ALL.map(|queue| self.collection_horizon(state, queue));
             let value_drop_horizon = self.value_drop_horizon(state, partition);
             let backlog = self.backlogs.entry(partition).or_default();
             let Some(sweep) = backlog.sweeps.last_mut() else { continue };
             let (horizon, max) = match sweep.action {
-                Action::Collect | Action::Probe => (horizon, self.round_size),
+                Action::Collect | Action::Probe => (horizons[sweep.queue as usize], self.round_size),
                 Action::DropValues => (value_drop_horizon, MAX_VALUE_DROPS_IN_FLIGHT),
             };
             let max = max.min(quota.max(MIN_PAGE_KEYS));
@@ -286,14 +288,19 @@ impl GarbageCollector {
         page: Result<QueuePage, Unreadable>,
     ) {
         state.throttle.charge(state.now.instant, BackgroundWork::Gc, LOOKUP_COST);
+        let horizon = self.horizon(state);
         let backlog = self.backlogs.entry(partition).or_default();
+        let is_expiring = backlog.sweeps.last().is_some_and(|sweep| sweep.queue == GcQueue::Expiring);
         let action = backlog.sweeps.last().map(|sweep| sweep.action);
         let action = action.filter(|action| action.is_possible(state, partition));
-        let (Some(action), Ok(page)) = (action, page) else {
+        let (Some(action), Ok(mut page)) = (action, page) else {
             backlog.cancel_sweeps();
             return self.on_page_done(state, partition);
         };
         backlog.advance(&page);
+        if action == Action::Collect && is_expiring {
+            page.entries.retain(|(position, _)| position.key.is_linearizable() || Some(position.time) <= horizon);
+        }
         self.page_keys -= backlog.page_keys - page.entries.len();
         backlog.page_keys = page.entries.len();
         let keys: Vec<_> = page.entries.into_iter().map(|(position, digest)| (position.key, digest)).collect();

@@ -51,7 +51,7 @@ impl<'a> Batch<'a> {
     /// stored. `now` is the cluster time.
     ///
     /// If the value has expired, the batch starts with a delete. Merely hiding the value would let a proposer with a
-    /// slower clock return it again.
+    /// slower clock return it again. A value that garbage collection has dropped has expired, whatever `now` says.
     pub(crate) fn new(newest: Option<&'a VersionSet>, floor: Floor, now: WallTime) -> Batch<'a> {
         let absent = Register { revision: floor.revision, forgotten: floor.operation, ..Register::default() };
         let register = Cow::Owned(absent);
@@ -64,7 +64,7 @@ impl<'a> Batch<'a> {
             batch.written_at = version.written_at;
             batch.expires_at = version.expires_at();
         }
-        if let Some(expired_at) = batch.expires_at.filter(|expires_at| *expires_at <= now) {
+        if let Some(expired_at) = batch.expires_at.filter(|expires_at| *expires_at <= now || batch.value.is_none()) {
             batch.write(None, None);
             // The grace period of the tombstone starts at the expiry, as for an ordinary key.
             batch.written_at = expired_at;

@@ -359,7 +359,7 @@ impl ShardState {
             self.keys.unsynced_deletions.push_back((lsn, self.ring.partition(&key), deletion));
             // Dropping expired values leaves the digest unchanged, and must not earn GC credit.
             if leaf_delta.digest != 0 {
-                self.throttle.credit_gc();
+                self.throttle.credit_gc(deletion.queue);
             }
         }
         self.watches.on_changed(self.ring, &key);
@@ -405,7 +405,7 @@ impl ShardState {
         let lsn = self.next_lsn(&key);
         for (_, deletion, _) in &ingest.queued {
             self.keys.unsynced_deletions.push_back((lsn, ingest.run.partition(), *deletion));
-            self.throttle.credit_gc();
+            self.throttle.credit_gc(deletion.queue);
         }
         self.stats.ingested_keys += ingest.run.entries().len() as u64;
         self.keys.unsynced_runs.push_back((lsn, Arc::clone(&ingest.run)));

@@ -21,7 +21,11 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
             let Some(rank) = incoming.rank() else { return Ok(()) };
             let proposal = &proposals[&rank];
             let voter = model.nodes[proposal.proposer].id;
-            if proposal.versions.clone().with_voter(voter) != incoming.clone().with_voter(voter) {
+            // The invariant `expiry` checks when a value is dropped.
+            let is_dropped = proposal.version().expires_at().is_some() && incoming.with_values().next().is_none();
+            let expected =
+                if is_dropped { proposal.versions.without_values().into() } else { proposal.versions.clone() };
+            if expected.with_voter(voter) != incoming.clone().with_voter(voter) {
                 return fail_on_key(key, format!("{incoming:?} was proposed as {:?}", proposal.versions));
             }
             // Descent is transitive, so the highest chosen register stands for all of them.

@@ -28,10 +28,12 @@ impl Invariant for Expiry {
             (Observation::Replied { call, outcome: Ok(Reply::Read(result)) }, Some(now)) => {
                 Expiry::check_read(now, call, result)
             }
-            (Observation::Appended { append, .. }, _) if append.key.is_linearizable() => Ok(()),
             (Observation::Appended { node, append: Append { key, mutation, .. }, view, .. }, now) => {
                 match (mutation, now) {
-                    (Mutation::Remove { .. }, now) => check_purge(model, now, (*node, view), key),
+                    // A register has lost its value before it is purged.
+                    (Mutation::Remove { .. }, now) if !key.is_linearizable() => {
+                        check_purge(model, now, (*node, view), key)
+                    }
                     (Mutation::Merge { incoming, .. }, None) => {
                         self.unchecked.extend(stripped(incoming).map(|version| version.dot));
                         Ok(())

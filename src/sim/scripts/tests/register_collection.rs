@@ -32,6 +32,16 @@ fn abandoned_lease_is_collected() {
 }
 
 #[test]
+fn expired_value_needs_neither_a_tombstone_nor_the_grace_period() {
+    let mut script = cluster("linearizable nodes=3 grace=3600s");
+    perform(&mut script, "put =k 1 at replica1 ttl=2s / wait 200s");
+    for replica in ["replica1", "replica2", "replica3"] {
+        assert_eq!(script.perform(&["stored", "=k", "at", replica]).result, "nothing");
+        assert_eq!(stats(&script, script.node(replica)).paxos_rewrites, 0);
+    }
+}
+
+#[test]
 fn single_node_collects_after_a_restart() {
     check(
         "cluster linearizable nodes=1 n=1 r=1 w=1 grace=2s

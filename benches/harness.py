@@ -1,4 +1,4 @@
-"""What the comparisons under YCSB and `redis-benchmark` share: servers, resource accounting, results and plots."""
+"""What the comparisons with Cassandra and Valkey share: servers, resource accounting, results and plots."""
 
 import argparse
 import importlib.util
@@ -217,16 +217,12 @@ class Cluster:
         return now
 
 
-def on_cpus(cpus):
-    return ["taskset", "--cpu-list", cpus] if cpus else []
-
-
-def start_sloop(workspace, options, nodes, cores=1, cpus=None):
+def start_sloop(workspace, options, nodes, cores=1):
     """Starts a cluster with the default settings of `sloop serve`. Each node's Redis port is 2 above its port."""
     directory = workspace.path / "sloop"
     command = [options.sloop, "dev", "--nodes", nodes, "--cores", cores, "--memory", "2GiB", "--log-level", "error"]
     command += ["--base-port", options.port, "--data-dir", directory]
-    process = workspace.spawn("sloop", on_cpus(cpus) + command, stop_signal=signal.SIGTERM)
+    process = workspace.spawn("sloop", command, stop_signal=signal.SIGTERM)
     found = re.findall(r"(\S+) +clients [\d.]+:(\d+) .* process (\d+)", process.wait_for("Ctrl-C"))
     names, ports, pids = zip(*found)
     return Cluster("sloop", list(map(int, pids)), list(map(int, ports)), [directory / name for name in names])
@@ -311,12 +307,12 @@ class Results:
         for row in rows:
             print("| " + " | ".join(cell.ljust(width) for cell, width in zip(row, widths)) + " |")
 
-    def plot_bars(self, part, title):
+    def plot_bars(self, part, title, metrics=METRICS):
         """Plots the median of each metric as a bar, and the range of the rounds as a line."""
         cases, systems = self.distinct("case", part), self.distinct("system", part)
         with plot(self.path.with_suffix(".svg"), title, height=1.5 + 0.48 * len(cases)) as figure:
-            panels = figure.subplots(1, len(METRICS), sharey=True)
-            for axes, (metric, heading) in zip(panels, METRICS.items()):
+            panels = figure.subplots(1, len(metrics), sharey=True)
+            for axes, (metric, heading) in zip(panels, metrics.items()):
                 for i, system in enumerate(systems):
                     for row, case in enumerate(cases):
                         values = self.values(metric, part=part, case=case, system=system)

@@ -1,0 +1,176 @@
+#!/usr/bin/env python3
+"""Compares what a session costs over its whole life on sloop and on Valkey. A run takes about six minutes.
+
+    cargo build --release && benches/compare/sessions.py
+
+It needs matplotlib, and `valkey-server` or `redis-server` 7.2 or later. A session of 300 bytes is created, read,
+extended, read again, and left to expire. Sessions start at a fixed rate, and every reply is checked.
+
+Three sloop nodes are compared with a primary and two replicas. Each write to the primary is followed by `WAITAOF 1 1`,
+so in both systems it is on two disks before it counts as done. Rounds begin once keys are removed as fast as they are
+created. CPU time and bytes cover all three servers and their children. The exit status is 1 if any reply is wrong.
+"""
+
+import random
+import re
+import selectors
+import shutil
+import socket
+import sys
+import time
+from collections import deque
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+# Cargo would take a __pycache__ directory in benches/ for a workspace member.
+sys.dont_write_bytecode = True
+
+import harness  # noqa: E402
+
+CONNECTIONS = 48
+VALUE_BYTES = 300
+TTL_SECONDS = 10
+ROUND_SECONDS = 20
+
+# A session's commands, and its age at each. The second read succeeds only because the session was extended.
+STEPS = [(b"SET", 0), (b"GET", 1), (b"EXPIRE", 5), (b"GET", 11)]
+LIFETIME_SECONDS = 15
+
+# sloop removes a key two to three minutes after it has expired.
+COLLECTION_SECONDS = 180
+
+METRICS = {
+    "cpu_us": "Server CPU µs per session",
+    "written_kib": "KiB written per session",
+    "p99_ms": "p99 latency in ms",
+    "rss_mib": "Resident memory in MiB",
+}
+
+REPLY = re.compile(rb"\$\d+\r\n.*\r\n|\*2\r\n.*\r\n.*\r\n|(?:[-+:]|\$-).*\r\n")
+
+
+def bulk(data):
+    return b"$%d\r\n%s\r\n" % (len(data), data)
+
+
+def command(*words):
+    return b"*%d\r\n" % len(words) + b"".join(map(bulk, words))
+
+
+class Load:
+    """An open-loop generator. Latency counts from the time at which a command was due."""
+
+    def __init__(self, workspace, ports, rate, waits):
+        self.rate, self.waits, self.random = rate, waits, random.Random(1)
+        self.values = self.random.randbytes(4 * harness.MIB).hex().encode()
+        self.selector, self.connections = selectors.DefaultSelector(), []
+        for number in range(CONNECTIONS):
+            stream = workspace.enter_context(socket.create_connection(("127.0.0.1", ports[number % len(ports)])))
+            stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self.connections.append((stream, deque(), bytearray()))
+            self.selector.register(stream, selectors.EVENT_READ, self.connections[-1])
+        self.sent, self.failed, self.started_at = [0] * len(STEPS), 0, time.monotonic()
+
+    def send(self, name, session, due):
+        scrambled = session * 0x9E3779B97F4A7C15 % 2**64
+        key, offset = b"session:%016x" % scrambled, scrambled % (len(self.values) - VALUE_BYTES)
+        value, ttl = self.values[offset : offset + VALUE_BYTES], b"%d" % TTL_SECONDS
+        arguments, reply = {
+            b"SET": ([value, b"EX", ttl], b"+OK"),
+            b"GET": ([], bulk(value)),
+            b"EXPIRE": ([ttl], b":1"),
+        }[name]
+        stream, pending, _ = self.random.choice(self.connections)
+        request = command(name, key, *arguments)
+        if self.waits and name != b"GET":
+            request += command(b"WAITAOF", b"1", b"1", b"0")
+            pending.append((None, reply))
+            reply = b"*2"
+        pending.append((due, reply))
+        stream.sendall(request)
+
+    def receive(self, latencies):
+        for ready, _ in self.selector.select(0):
+            stream, pending, buffer = ready.data
+            buffer += stream.recv(65536) or sys.exit("a server has closed its connection")
+            while reply := REPLY.match(buffer):
+                due, expected = pending.popleft()
+                self.failed += not buffer.startswith(expected)
+                if due:
+                    latencies.append(time.monotonic() - due)
+                del buffer[: reply.end()]
+
+    def run(self, seconds):
+        """Continues the load, and returns the sorted latencies."""
+        latencies, end = [], time.monotonic() + seconds
+        while (now := time.monotonic()) < end:
+            self.receive(latencies)
+            for step, (name, age) in enumerate(STEPS):
+                while (due := self.started_at + age + self.sent[step] / self.rate) <= now:
+                    self.send(name, self.sent[step], due)
+                    self.sent[step] += 1
+            time.sleep(0.001)
+        return sorted(latencies) or sys.exit(f"there was no reply for {seconds} s")
+
+
+def start_peer(workspace, options, program):
+    port, pids = options.port + 30, []
+    for node in range(3):
+        (directory := workspace.path / str(node)).mkdir()
+        words = [program, "--bind", "127.0.0.1", "--port", port + node, "--dir", directory, "--save", ""]
+        words += ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", 0]
+        process = workspace.spawn(f"{program}-{node}", words + (["--replicaof", "127.0.0.1", port] if node else []))
+        process.wait_for("Finished with success" if node else "Ready to accept connections")
+        pids.append(process.pid)
+    return harness.Cluster(program.removesuffix("-server").capitalize(), pids, [port], [workspace.path])
+
+
+def written_kib(cluster):
+    files = [Path(f"/proc/{pid}/io").read_text() for pid in cluster.pids]
+    return sum(int(re.search(r"^write_bytes: (\d+)", text, re.MULTILINE)[1]) for text in files) / 1024
+
+
+def measure_rounds(options, results, cluster, load, warmup_seconds):
+    load.run(LIFETIME_SECONDS if options.quick else warmup_seconds)
+    seconds = 1 if options.quick else ROUND_SECONDS
+    for number in range(1, options.rounds + 1):
+        cpu_seconds, kib = cluster.cpu_seconds(), written_kib(cluster)
+        latencies, sessions = load.run(seconds), options.rate * seconds
+        figures = {
+            "cpu_us": (cluster.cpu_seconds() - cpu_seconds) * 1e6 / sessions,
+            "written_kib": (written_kib(cluster) - kib) / sessions,
+            "p99_ms": latencies[len(latencies) * 99 // 100] * 1000,
+            "rss_mib": cluster.rss_mib(),
+            "failed": load.failed,
+        }
+        results.add("sessions", f"{options.rate:,} per second", cluster.name, number, figures)
+        load.failed = 0
+
+
+def measure(workspace, options, results):
+    program = "valkey-server" if shutil.which("valkey-server") else "redis-server"
+    harness.require({program: "valkey-server"})
+    version = results.setup["versions"][program] = harness.output_of(program, "--version")
+    if tuple(map(int, re.search(r"v=(\d+)\.(\d+)", version).groups())) < (7, 2):
+        sys.exit(f"{program} is too old for WAITAOF: install Valkey, or Redis 7.2 or later")
+    with harness.Workspace(workspace.path) as inner:
+        sloop = harness.start_sloop(inner, options, nodes=3)
+        load = Load(inner, [port + 2 for port in sloop.ports], options.rate, waits=False)
+        measure_rounds(options, results, sloop, load, LIFETIME_SECONDS + COLLECTION_SECONDS)
+    peer = start_peer(workspace, options, program)
+    measure_rounds(options, results, peer, Load(workspace, peer.ports, options.rate, waits=True), LIFETIME_SECONDS)
+
+
+def report(results):
+    results.print_table("sessions", METRICS)
+    results.plot_bars("sessions", "The whole life of a session on three nodes, with writes on two disks", METRICS)
+
+
+def main():
+    parser = harness.option_parser(__doc__, port=18600)
+    parser.add_argument("--rate", type=harness.positive, default=1000, help="new sessions per second (default: 1000)")
+    harness.main("sessions", parser.parse_args(), measure, report)
+
+
+if __name__ == "__main__":
+    main()

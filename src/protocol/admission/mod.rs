@@ -96,6 +96,7 @@ struct Flow {
     in_flight: u64,
     /// Number of finished requests, which decays exponentially with the time constant `target`.
     finished: u64,
+    last_finished_at: Instant,
     /// The target latency and minimum window of the latest request.
     target: Duration,
     min_window: u64,
@@ -111,6 +112,7 @@ struct Queued {
     id: RequestId,
     request: Box<Request>,
     deadline: Instant,
+    queued_at: Instant,
     expires_at: Instant,
 }
 
@@ -268,8 +270,8 @@ impl Admission {
         let flow = self.flows.get_or_default(class.flow);
         flow.target = class.target;
         flow.bytes += self.totals.add(&request);
-        let expires_at = now + (deadline.since(now) / 4).min(DEFAULT_TIMEOUT).min(max_start_delay(&request));
-        flow.queue.push_back(Queued { id, request: Box::new(request), deadline, expires_at });
+        let expires_at = now + (deadline.since(now) / 4).min(max_start_delay(&request));
+        flow.queue.push_back(Queued { id, request: Box::new(request), deadline, queued_at: now, expires_at });
     }
 
     /// Frees the slot of a request, if it has one. Failures do not count as throughput.
@@ -285,6 +287,7 @@ impl Admission {
         flow.penalty =
             if is_slow_read { flow.min_window.min(flow.penalty + 1) } else { flow.penalty.saturating_sub(1) };
         if matches!(outcome, Ok(_) | Err(ServerError::PreconditionFailed { .. })) {
+            flow.last_finished_at = now;
             // Group commit finishes requests in bursts, so only the part that was done within the target counts.
             flow.finished += if latency <= flow.target { SCALE } else { SCALE * micros(flow.target) / micros(latency) };
         }
@@ -299,7 +302,7 @@ impl Admission {
         while let Some(&flow_id) = self.ready.last() {
             let flow = self.flows.get_or_default(flow_id);
             let has_room = flow.has_room();
-            let Some(Queued { id, request, deadline, expires_at }) = flow.queue.pop_front_if(|_| has_room) else {
+            let Some(Queued { id, request, deadline, expires_at, .. }) = flow.queue.pop_front_if(|_| has_room) else {
                 self.ready.pop();
                 continue;
             };
@@ -336,7 +339,11 @@ impl Admission {
         let elapsed = micros(now.since(std::mem::replace(&mut self.last_tick, now)));
         self.flows.retain(|flow| {
             flow.finished = flow.finished.saturating_mul(micros(flow.target)) / (micros(flow.target) + elapsed).max(1);
-            flow.reject_where(&mut self.totals, |queued| now >= queued.expires_at);
+            // A long timeout is no reason to wait for a flow in which nothing succeeds.
+            let is_stuck = now.since(flow.last_finished_at) >= DEFAULT_TIMEOUT;
+            flow.reject_where(&mut self.totals, |queued| {
+                now >= queued.expires_at || (is_stuck && now.since(queued.queued_at) >= DEFAULT_TIMEOUT)
+            });
             flow.in_flight > 0 || flow.finished >= SCALE || !flow.queue.is_empty()
         });
     }

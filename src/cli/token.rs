@@ -20,7 +20,7 @@ const TOKEN_PREFIX: &str = "sloop_";
 const HEADER: &str = "\
 # Client tokens, for the setting acl_file. `sloop token add` adds a line, and `sloop config check` checks all lines.
 # Nodes notice changes to the file within seconds. It contains no secrets.
-# name  token hash  permissions (read,write,metrics,admin)  key prefixes (default: all keys)
+# name  token hash  permissions (read,write,script,metrics,admin)  key prefixes (default: all keys)
 ";
 
 /// Create client tokens.
@@ -38,7 +38,7 @@ struct Add {
     /// name that identifies the token in logs and metrics; several tokens can share a name
     #[argh(positional)]
     name: String,
-    /// comma-separated permissions: read, write, metrics, admin
+    /// comma-separated permissions: read, write, script, metrics, admin
     #[argh(option)]
     rights: Permissions,
     /// restrict the token to keys with this prefix; can be repeated

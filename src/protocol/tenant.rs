@@ -4,7 +4,7 @@ use sloop_wire::types::NodeId;
 
 /// A party that competes for resources: usually all clients whose access tokens have the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Tenant(u64);
+pub struct Tenant(pub u64);
 
 impl Tenant {
     /// The tenant of all clients if at most one access token name is configured. It has no competitors, so it need not

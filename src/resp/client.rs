@@ -1,16 +1,20 @@
 //! The state of a connection, and the commands that do not name keys.
 
 use bytes::{Bytes, BytesMut};
-use sloop_wire::message::{Request, parse_integer};
-use sloop_wire::types::WallTime;
+use sloop_wire::message::{Change, Edit, Program, ProgramEffect, Request, parse_integer};
+use sloop_wire::types::{Key, WallTime};
 
 use crate::database::{Database, Pattern, put_scan, too_long};
 use crate::error::{Error, quote};
 use crate::format::{Format, Gather};
 use crate::parser::{Args, Parsed, Parser, keyword};
-use crate::reply::{OK, Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_map};
-use crate::strings::{MultiKeyCommand, Requests, integer};
+use crate::program;
+use crate::query::Query;
+use crate::reply::{OK, Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_map, put_time};
+use crate::scripts::parse_eval;
+use crate::strings::{MultiKeyCommand, Requests, get, integer, scan_count, scan_cursor};
 use crate::table::{CommandId, Kind};
+use crate::value::ValueType;
 
 /// The version of Redis whose commands sloop follows. Libraries compare it to decide which options they may send.
 const REDIS_VERSION: &str = "7.2.0";
@@ -28,6 +32,14 @@ pub enum Command {
     Reply(Bytes),
     /// Run one request.
     Key(Request, Format),
+    /// Run one get, and reply with a part of its value.
+    Query(Request, Query),
+    /// Move the value of the first key to the second, and reply with [`OK`].
+    Rename(Key, Key),
+    /// Pass the command to [`ScriptCache::run`](crate::ScriptCache::run).
+    Script,
+    /// Pass the command to [`ServerStats::put_info`].
+    Info,
     /// Run one request for each key.
     MultiKey(Requests, Gather),
     /// List some of the keys that match, and reply with [`put_scan`].
@@ -38,6 +50,8 @@ pub enum Command {
         count: usize,
         /// The keys to return.
         pattern: Pattern,
+        /// The type that their values must have.
+        value_type: Option<ValueType>,
     },
     /// List all keys that match, and reply with [`put_keys`](crate::put_keys).
     ListKeys(Pattern),
@@ -62,6 +76,8 @@ pub struct Client {
     pub protocol: Protocol,
     /// The database that keys belong to.
     pub db: Database,
+    /// The [tenant](Program::tenant) of its programs.
+    pub tenant: u64,
     id: u64,
     name: Option<Box<[u8]>>,
 }
@@ -69,24 +85,35 @@ pub struct Client {
 impl Client {
     /// Creates the state of a new connection. `id` is what CLIENT ID and HELLO report.
     pub fn new(id: u64) -> Client {
-        Client { protocol: Protocol::default(), db: Database::default(), id, name: None }
+        Client { protocol: Protocol::default(), db: Database::default(), tenant: 0, id, name: None }
     }
 
     /// Translates a command, and applies it if it only changes the connection's settings. `now` is the cluster time.
-    /// The caller must have verified the command's [`credentials`].
+    /// The caller must have verified the command's [`credentials`], and replaced any EVALSHA of a known script.
     ///
     /// # Errors
     /// The reply to a command that is unsupported or has invalid arguments. The connection remains usable.
     #[inline]
     pub fn command(&mut self, id: CommandId, mut args: Args, now: WallTime) -> Result<Command, Error> {
         id.check(&args)?;
+        let whole = args.clone();
         args.next();
         match id.kind() {
             Kind::Key(command) => {
                 let key = self.db.key(args.required()?)?;
                 let (request, format) = command.translate(id.name(), key, args, now)?;
-                Ok(Command::Key(request, format))
+                Ok(if format.edits_string() {
+                    self.string_edit(&request, format, whole)
+                } else {
+                    Command::Key(request, format)
+                })
             }
+            Kind::Query => Ok(Command::Query(get(self.db.key(args.required()?)?), Query::new(id.name(), &args)?)),
+            Kind::HashWrite => {
+                let edit = self.program(self.db.key(args.required()?)?, ProgramEffect::Write, whole);
+                Ok(Command::Key(Request::Edit(edit), Format::Output))
+            }
+            Kind::Script => self.script(id.name(), args, whole),
             // With one key, only MGET has a reply of its own.
             Kind::MultiKey(command) if args.len() == 1 && command != MultiKeyCommand::Get => {
                 Ok(Command::Key(command.next_request(self.db, &mut args)?, command.format()))
@@ -98,10 +125,39 @@ impl Client {
         }
     }
 
+    fn program(&self, key: Key, effect: ProgramEffect, command: Args) -> Edit {
+        let program = Program { code: program::encode(self.protocol, command), effect, tenant: self.tenant };
+        Edit::new(key, Change::Program(Box::new(program)))
+    }
+
+    /// Turns an edit into a program, which first checks that the value is a string.
+    fn string_edit(&self, request: &Request, format: Format, command: Args) -> Command {
+        let effect = if request.is_delete() { ProgramEffect::Delete } else { ProgramEffect::Write };
+        let key = request.key().expect("an edit has a key").clone();
+        let returns_previous = format == Format::Previous;
+        // The proposer checks the expiry in the options first, so a program that returns a value cannot fail.
+        let edit = Edit { returns_previous, options: request.options(), ..self.program(key, effect, command) };
+        Command::Key(Request::Edit(edit), if returns_previous { format } else { Format::Output })
+    }
+
+    fn script(&self, name: &str, args: Args, command: Args) -> Result<Command, Error> {
+        if name.starts_with("script") {
+            return Ok(Command::Script);
+        }
+        let script = parse_eval(args)?;
+        if name.starts_with("evalsha") {
+            return Err(Error::new("NOSCRIPT No matching script. Please use EVAL."));
+        }
+        let effect = if name == "eval" && script.key.is_some() { ProgramEffect::Write } else { ProgramEffect::Read };
+        // A script without a key runs at the proposer of the empty key, but cannot use that key.
+        let edit = self.program(self.db.key(script.key.unwrap_or_default())?, effect, command);
+        Ok(Command::Key(Request::Edit(Edit { returns_previous: true, ..edit }), Format::Output))
+    }
+
     /// Returns the requests for single keys that the `queued` commands of a MULTI will translate into, without changing
-    /// the connection. Each comes with the number of commands before it that list or flush keys.
+    /// the connection. Each comes with the number of commands before it that list, flush or rename keys.
     pub fn requests_of(&self, mut queued: &[u8], now: WallTime) -> impl Iterator<Item = (Request, usize)> {
-        let mut client = Client { db: self.db, ..Client::new(self.id) };
+        let mut client = Client { name: None, ..*self };
         let mut parser = Parser::with_inline_commands();
         let mut requests: Option<Requests> = None;
         let mut listings = 0;
@@ -113,11 +169,15 @@ impl Client {
                 let Ok(Parsed::Complete { args, bytes }) = parser.parse(queued, usize::MAX) else { return None };
                 queued = &queued[bytes..];
                 match client.command(CommandId::of(&args), args, now) {
-                    Ok(Command::Key(request, _)) => return Some((request, listings)),
+                    Ok(Command::Key(request, _) | Command::Query(request, _)) => return Some((request, listings)),
                     Ok(Command::MultiKey(all, _)) => requests = Some(all),
-                    Ok(Command::Scan { .. } | Command::ListKeys(_) | Command::DbSize(_) | Command::Flush(_)) => {
-                        listings += 1
-                    }
+                    Ok(
+                        Command::Scan { .. }
+                        | Command::ListKeys(_)
+                        | Command::DbSize(_)
+                        | Command::Flush(_)
+                        | Command::Rename(..),
+                    ) => listings += 1,
                     _ => {}
                 }
             }
@@ -139,6 +199,8 @@ impl Client {
             }
             "flushdb" => Command::Flush(vec![self.db.all_keys()]),
             "flushall" => Command::Flush(Database::all().map(Database::all_keys).collect()),
+            "rename" => Command::Rename(self.db.key(args.required()?)?, self.db.key(args.required()?)?),
+            "info" => Command::Info,
             "multi" => Command::Multi,
             "exec" => Command::Exec,
             "discard" => Command::Discard,
@@ -152,21 +214,24 @@ impl Client {
     }
 
     fn scan(&self, mut args: Args) -> Result<Command, Error> {
-        let cursor = quote(args.required()?).parse().map_err(|_| Error::new("ERR invalid cursor"))?;
+        let cursor = scan_cursor(args.required()?)?;
         let mut count = DEFAULT_SCAN_COUNT;
         let mut pattern = self.db.all_keys();
-        let mut wants_strings = true;
+        let mut type_name = None;
         while let Some(option) = args.next() {
             let arg = args.required()?;
             match keyword(option, &["match", "count", "type"]) {
                 Some("match") => pattern = self.db.pattern(arg)?,
-                Some("count") => count = usize::try_from(integer(arg)?).ok().filter(|n| *n > 0).ok_or(Error::SYNTAX)?,
-                Some(_) => wants_strings = arg.eq_ignore_ascii_case(b"string"),
+                Some("count") => count = scan_count(arg)?,
+                Some(_) => type_name = Some(arg),
                 None => return Err(Error::SYNTAX),
             }
         }
-        if wants_strings {
-            return Ok(Command::Scan { cursor, count, pattern });
+        let is_named =
+            |value_type: &ValueType| type_name.is_some_and(|name| keyword(name, &[value_type.name()]).is_some());
+        let value_type = [ValueType::String, ValueType::Hash].into_iter().find(is_named);
+        if type_name.is_none() || value_type.is_some() {
+            return Ok(Command::Scan { cursor, count, pattern, value_type });
         }
         let mut reply = BytesMut::new();
         put_scan(&mut reply, 0, &[]);
@@ -179,16 +244,16 @@ impl Client {
             "ping" if args.len() == 0 => out.extend_from_slice(b"+PONG\r\n"),
             "ping" if args.len() > 1 => return Err(Error::arity(name)),
             "ping" | "echo" => put_bulk(out, args.required()?),
-            "time" => {
-                put_array(out, 2);
-                put_bulk(out, (now.0 / 1_000).to_string());
-                put_bulk(out, (now.0 % 1_000 * 1_000).to_string());
-            }
+            "time" => put_time(out, now),
             "hello" => self.hello(out, Hello::parse(args)?),
-            "info" => put_bulk(out, info(&args)),
             "client|getname" => put_bulk_or_null(out, self.protocol, self.name.as_deref()),
             "client|id" => put_integer(out, self.id.cast_signed()),
             "command" => put_array(out, 0),
+            "config|get" if args.clone().any(|arg| keyword(arg, &["databases"]).is_some()) => {
+                put_map(out, self.protocol, 1);
+                put_bulk(out, "databases");
+                put_bulk(out, Database::all().count().to_string());
+            }
             "command|docs" | "config|get" => put_map(out, self.protocol, 0),
             _ => {
                 self.configure(name, args)?;
@@ -213,7 +278,7 @@ impl Client {
                 }
                 check_printable(&quote(attribute), args.required()?)?;
             }
-            // AUTH has been verified, and there are no functions to flush.
+            // AUTH has been verified, every node serves reads and writes, and there are no functions to flush.
             _ => {}
         }
         Ok(())
@@ -242,27 +307,48 @@ impl Client {
     }
 }
 
-/// Returns the sections of INFO that `args` ask for, with the fields that libraries check when they connect.
-fn info(args: &Args) -> String {
-    let server = format!(
-        "redis_version:{REDIS_VERSION}\r\nsloop_version:{}\r\nredis_mode:standalone\r\narch_bits:{}",
-        env!("CARGO_PKG_VERSION"),
-        usize::BITS
-    );
-    let sections = [
-        ("Server", &server[..]),
-        ("Memory", "maxmemory_policy:noeviction"),
-        ("Persistence", "loading:0"),
-        ("Replication", "role:master"),
-        ("Cluster", "cluster_enabled:0"),
-    ];
-    let mut wanted = Vec::new();
-    for (name, fields) in sections {
-        if args.len() == 0 || args.clone().any(|arg| keyword(arg, &[name, "default", "all", "everything"]).is_some()) {
-            wanted.push(format!("# {name}\r\n{fields}\r\n"));
+/// The figures of a node that `redis-cli --stat` shows.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ServerStats {
+    /// Resident memory in bytes.
+    pub memory_bytes: u64,
+    /// Open Redis connections.
+    pub clients: u64,
+    /// Redis connections since the node started.
+    pub connections: u64,
+    /// Redis commands since the node started.
+    pub commands: u64,
+}
+
+impl ServerStats {
+    /// Appends the reply to an INFO command, which also has the fields that libraries check when they connect.
+    pub fn put_info(self, out: &mut BytesMut, mut args: Args) {
+        args.next();
+        let ServerStats { memory_bytes, clients, connections, commands } = self;
+        let server = format!(
+            "redis_version:{REDIS_VERSION}\r\nsloop_version:{}\r\nredis_mode:standalone\r\narch_bits:{}",
+            env!("CARGO_PKG_VERSION"),
+            usize::BITS
+        );
+        let sections = [
+            ("Server", &server[..]),
+            ("Clients", &format!("connected_clients:{clients}\r\nblocked_clients:0")),
+            ("Memory", &format!("used_memory:{memory_bytes}\r\nmaxmemory_policy:noeviction")),
+            ("Persistence", "loading:0"),
+            ("Stats", &format!("total_connections_received:{connections}\r\ntotal_commands_processed:{commands}")),
+            ("Replication", "role:master"),
+            ("Cluster", "cluster_enabled:0"),
+        ];
+        let mut wanted = Vec::new();
+        for (name, fields) in sections {
+            if args.len() == 0
+                || args.clone().any(|arg| keyword(arg, &[name, "default", "all", "everything"]).is_some())
+            {
+                wanted.push(format!("# {name}\r\n{fields}\r\n"));
+            }
         }
+        put_bulk(out, wanted.join("\r\n"));
     }
-    wanted.join("\r\n")
 }
 
 fn check_name(name: &[u8]) -> Result<&[u8], Error> {

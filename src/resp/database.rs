@@ -67,10 +67,15 @@ impl Database {
     }
 
     pub(crate) fn pattern(self, glob: &[u8]) -> Result<Pattern, Error> {
-        if glob.len() > MAX_PATTERN_BYTES {
-            return Err(too_long("pattern", glob.len(), MAX_PATTERN_BYTES));
-        }
-        Ok(Pattern { db: self, text: Bytes::copy_from_slice(glob), glob: Glob::new(glob) })
+        Ok(Pattern { db: self, glob: checked_glob(glob)?, text: Bytes::copy_from_slice(glob) })
+    }
+}
+
+pub(crate) fn checked_glob(glob: &[u8]) -> Result<Glob, Error> {
+    if glob.len() > MAX_PATTERN_BYTES {
+        Err(too_long("pattern", glob.len(), MAX_PATTERN_BYTES))
+    } else {
+        Ok(Glob::new(glob))
     }
 }
 

@@ -7,6 +7,8 @@ use bytes::BytesMut;
 use sloop_wire::error::error_code;
 use sloop_wire::message::{EditError, ServerError};
 
+use crate::reply::put_line;
+
 /// Maximum number of bytes of an argument that an error repeats.
 const MAX_QUOTED_BYTES: usize = 128;
 
@@ -33,7 +35,9 @@ impl Error {
     pub const EXEC_ABORT: Error = Error::fixed("EXECABORT Transaction discarded because of previous errors.");
     pub(crate) const SYNTAX: Error = Error::fixed("ERR syntax error");
     pub(crate) const NOT_AN_INTEGER: Error = Error::fixed("ERR value is not an integer or out of range");
-    const OVERFLOW: Error = Error::fixed("ERR increment or decrement would overflow");
+    pub(crate) const WRONG_TYPE: Error =
+        Error::fixed("WRONGTYPE Operation against a key holding the wrong kind of value");
+    pub(crate) const OVERFLOW: Error = Error::fixed("ERR increment or decrement would overflow");
 }
 
 impl Error {
@@ -61,6 +65,19 @@ impl Error {
         Error::new(format!("{code} {error}"))
     }
 
+    /// This is not an `ERR`, which phpredis turns into `false`. A rate limiter would then let every request pass.
+    pub(crate) fn unsupported(reason: impl fmt::Display) -> Error {
+        Error::new(format!("UNSUPPORTED {reason}: see docs/redis.md"))
+    }
+
+    pub(crate) fn is_unsupported(&self) -> bool {
+        self.0.starts_with("UNSUPPORTED")
+    }
+
+    pub(crate) fn reply_too_large(max: usize) -> Error {
+        Error::new(format!("ERR the reply would be larger than {max} bytes: ask for less"))
+    }
+
     pub(crate) fn arity(command: &str) -> Error {
         Error::new(format!("ERR wrong number of arguments for '{command}' command"))
     }
@@ -69,11 +86,9 @@ impl Error {
         Error::new(format!("ERR invalid expire time in '{command}' command"))
     }
 
-    /// Appends the error to `out`. Line breaks become spaces, so that quoted input cannot forge a second reply.
+    /// Appends the error to `out`.
     pub fn put(&self, out: &mut BytesMut) {
-        out.extend_from_slice(b"-");
-        out.extend(self.0.bytes().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
-        out.extend_from_slice(b"\r\n");
+        put_line(out, b'-', self.0.as_bytes());
     }
 }
 

@@ -3,11 +3,12 @@
 use bytes::BytesMut;
 use sloop_wire::error::error_code;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
-use sloop_wire::message::{Outcome, Reply, Sibling};
+use sloop_wire::message::{Outcome, Reply, ServerError, Sibling};
 use sloop_wire::types::{Value, WallTime};
 
 use crate::error::Error;
-use crate::reply::{OK, Protocol, put_array, put_bulk_or_null, put_integer};
+use crate::reply::{OK, Protocol, put_array, put_bulk_or_null, put_integer, put_line};
+use crate::value::{ValueType, decode_string};
 
 /// How the result of a command's only request becomes its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +19,7 @@ pub enum Format {
     Exists,
     /// The length of the value, or 0.
     Length,
-    /// `string` or `none`.
+    /// `string`, `hash` or `none`.
     Type,
     /// When the value expires; -1 for never, and -2 if there is no value.
     Expiry {
@@ -40,11 +41,18 @@ pub enum Format {
     Previous,
     /// The number after an addition.
     Sum,
+    /// The output of a program, which is a complete reply.
+    Output,
 }
 
 impl Format {
     fn is_write(self) -> bool {
-        matches!(self, Format::Ok | Format::Applied | Format::Previous | Format::Sum)
+        matches!(self, Format::Ok | Format::Applied | Format::Previous | Format::Sum | Format::Output)
+    }
+
+    /// Whether the command is a write that must leave a hash alone.
+    pub(crate) fn edits_string(self) -> bool {
+        matches!(self, Format::Previous | Format::Sum)
     }
 
     /// Appends the reply or the error. `now` is the cluster time.
@@ -53,12 +61,21 @@ impl Format {
             Ok(reply) => reply,
             Err(error) => return Error::from_server(error, self.is_write()).put(out),
         };
-        let value = value(reply).map(Value::as_bytes);
+        let stored = value(reply);
+        let value = match stored.map(decode_string).transpose() {
+            Ok(value) => value,
+            Err(_) if matches!(self, Format::Exists | Format::Type | Format::Expiry { .. }) => None,
+            Err(error) => return error.put(out),
+        };
         match self {
             Format::Value | Format::Previous => put_bulk_or_null(out, protocol, value),
             Format::Exists | Format::Applied => put_integer(out, is_hit(reply).into()),
             Format::Length => put_integer(out, value.map_or(0, |value| value.len() as i64)),
-            Format::Type => out.extend_from_slice(if is_hit(reply) { b"+string\r\n" } else { b"+none\r\n" }),
+            Format::Type => put_line(out, b'+', stored.map_or("none", |value| ValueType::of(value).name()).as_bytes()),
+            Format::Output => match value {
+                Some(output) => out.extend_from_slice(output),
+                None => Error::from_server(&ServerError::ResultLost, true).put(out),
+            },
             Format::Expiry { unit_ms, is_absolute } => {
                 let since = if is_absolute { 0 } else { now.0 };
                 let unit = u64::from(unit_ms);
@@ -80,7 +97,7 @@ fn found(reply: &Reply) -> Option<&Sibling> {
 }
 
 /// Returns the value that a read or an edit found.
-fn value(reply: &Reply) -> Option<&Value> {
+pub(crate) fn value(reply: &Reply) -> Option<&Value> {
     if let Reply::Edit(edited) = reply { edited.previous.as_ref() } else { found(reply).map(|stored| &stored.value) }
 }
 
@@ -123,9 +140,7 @@ impl Gather {
                     self.values.push((index, value.clone()));
                 }
                 if self.bytes > MAX_RESPONSE_FRAME_BYTES {
-                    self.fail(Error::new(format!(
-                        "ERR the reply would be larger than {MAX_RESPONSE_FRAME_BYTES} bytes: ask for fewer keys"
-                    )));
+                    self.fail(Error::reply_too_large(MAX_RESPONSE_FRAME_BYTES));
                 }
             }
             Err(error) if self.format.is_write() && error_code(&error) >= 100 => {
@@ -156,7 +171,7 @@ impl Gather {
                 put_array(out, self.keys);
                 for i in 0..self.keys {
                     let value = values.next_if(|(index, _)| *index == i);
-                    put_bulk_or_null(out, protocol, value.map(|(_, value)| value.as_bytes()));
+                    put_bulk_or_null(out, protocol, value.and_then(|(_, value)| decode_string(value).ok()));
                 }
             }
             (None, _) => put_integer(out, self.hits),

@@ -1,7 +1,10 @@
-//! The Redis protocol (RESP2 and RESP3) for strings with expiry. This crate does no I/O.
+//! The Redis protocol (RESP2 and RESP3) for strings, small hashes and scripts on one key.
+//! This crate does no I/O.
 //!
 //! A command passes through four steps: [`Parser`] finds its [`Args`] in the input, [`CommandId`] looks up its name,
 //! [`Client::command`] translates it into sloop requests, and [`Format`] or [`Gather`] encodes their results.
+//! A write that depends on the type or the contents of its value becomes a program, which the key's proposer passes to
+//! a [`ProgramRunner`].
 //!
 //! Arguments, replies and error messages are those of Redis 7.2, including the order in which errors are detected.
 //! `docs/redis.md` lists the commands and the differences.
@@ -11,18 +14,30 @@ mod error;
 mod parser;
 mod glob;
 mod database;
+mod value;
 mod format;
 mod strings;
+mod hashes;
+mod query;
 mod table;
+mod cpu_share;
+mod lua;
+mod scripts;
+mod program;
 mod client;
 #[cfg(test)]
 mod tests;
 
-pub use client::{Client, Command, Credentials, credentials};
+pub use client::{Client, Command, Credentials, ServerStats, credentials};
+pub use cpu_share::Clocks;
 pub use database::{Database, Pattern, put_keys, put_scan};
 pub use error::Error;
 pub use format::{Format, Gather};
 pub use parser::{Args, MAX_UNAUTHENTICATED_BYTES, Parsed, Parser};
+pub use program::ProgramRunner;
+pub use query::Query;
 pub use reply::{OK, Protocol, QUEUED, put_array, put_integer};
+pub use scripts::ScriptCache;
 pub use strings::Requests;
 pub use table::CommandId;
+pub use value::ValueType;

@@ -153,6 +153,14 @@ impl<'a> Args<'a> {
         Args { encoded, count }
     }
 
+    /// Returns the elements of `encoded`, if that is exactly one array of bulk strings.
+    pub fn parse(encoded: &'a [u8]) -> Option<Args<'a>> {
+        match Parser::default().parse(encoded, usize::MAX) {
+            Ok(Parsed::Complete { args, bytes }) if bytes == encoded.len() && encoded[0] == b'*' => Some(args),
+            _ => None,
+        }
+    }
+
     /// Returns the remaining arguments as they were sent.
     pub(crate) fn encoded(&self) -> &'a [u8] {
         self.encoded

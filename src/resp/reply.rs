@@ -1,6 +1,7 @@
 //! Encodes the types that replies are made of.
 
 use bytes::BytesMut;
+use sloop_wire::types::WallTime;
 
 /// The reply of a command that succeeded and has no result.
 pub const OK: &[u8] = b"+OK\r\n";
@@ -57,4 +58,24 @@ pub(crate) fn put_bulk_or_null(out: &mut BytesMut, protocol: Protocol, bytes: Op
         (None, Protocol::Resp2) => out.extend_from_slice(b"$-1\r\n"),
         (None, Protocol::Resp3) => out.extend_from_slice(b"_\r\n"),
     }
+}
+
+/// Appends an array of bulk strings.
+pub(crate) fn put_bulks<T: AsRef<[u8]>>(out: &mut BytesMut, items: impl Iterator<Item = T> + Clone) {
+    put_array(out, items.clone().count());
+    for item in items {
+        put_bulk(out, item);
+    }
+}
+
+/// Appends a simple string or an error. Line breaks become spaces, so that the text cannot forge a second reply.
+pub(crate) fn put_line(out: &mut BytesMut, marker: u8, text: &[u8]) {
+    out.extend_from_slice(&[marker]);
+    out.extend(text.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Appends the reply to TIME: seconds and microseconds.
+pub(crate) fn put_time(out: &mut BytesMut, now: WallTime) {
+    put_bulks(out, [now.0 / 1_000, now.0 % 1_000 * 1_000].iter().map(u64::to_string));
 }

@@ -1,16 +1,17 @@
 //! Translates the commands that read and write keys into sloop requests.
 
 use bytes::{Buf, Bytes};
-use sloop_wire::limits::{MAX_TTL, MAX_VALUE_BYTES};
+use sloop_wire::limits::MAX_TTL;
 use sloop_wire::message::{
     Change, Edit, Expiry, Get, Put, Request, RequestOptions, SetCondition, TouchCondition, WriteMode, parse_integer,
 };
 use sloop_wire::types::{Key, Value, WallTime};
 
-use crate::database::{Database, too_long};
+use crate::database::Database;
 use crate::error::{Error, quote};
 use crate::format::{Format, Gather};
 use crate::parser::{Args, keyword};
+use crate::value::{check_string, encode_string};
 
 const MAX_TTL_MS: u64 = MAX_TTL.as_secs() * 1_000;
 
@@ -89,7 +90,7 @@ impl KeyCommand {
         Ok(match self {
             KeyCommand::Read(format) => (get(key), format),
             KeyCommand::Set => {
-                let value = value(args.required()?)?;
+                let value = encode_string(args.required()?)?;
                 let options = SetOptions::parse(args, &["ex", "px", "nx", "xx", "get", "keepttl", "exat", "pxat"])?;
                 let expiry = options.time.map(|(option, time)| option.positive_expiry(time, name, now)).transpose()?;
                 let format = if options.returns_previous { Format::Previous } else { Format::Ok };
@@ -105,8 +106,9 @@ impl KeyCommand {
             }
             KeyCommand::SetEx(option) => {
                 let expiry = option.positive_expiry(args.required()?, name, now)?;
-                (put(key, value(args.required()?)?, Some(expiry)), Format::Ok)
+                (put(key, encode_string(args.required()?)?, Some(expiry)), Format::Ok)
             }
+            KeyCommand::SetNx if args.len() > 1 => return Err(Error::unsupported("MSETNX takes only one key")),
             KeyCommand::SetNx => edit(key, set(args.required()?, SetCondition::IfAbsent)?, None, Format::Applied),
             KeyCommand::GetSet => edit(key, set(args.required()?, SetCondition::Always)?, None, Format::Previous),
             KeyCommand::GetDel => edit(key, Change::Delete, None, Format::Previous),
@@ -213,7 +215,7 @@ impl Requests {
         while let Some(key) = unchecked.next() {
             db.check_key(key)?;
             if command == MultiKeyCommand::Set {
-                check_value(unchecked.next().ok_or_else(|| Error::arity("mset"))?)?;
+                check_string(unchecked.next().ok_or_else(|| Error::arity("mset"))?)?;
             }
         }
         let requests = Requests { db, command, encoded: Bytes::copy_from_slice(args.encoded()), args: args.len() };
@@ -238,7 +240,7 @@ impl MultiKeyCommand {
         let key = db.key(args.required()?)?;
         Ok(match self {
             MultiKeyCommand::Get | MultiKeyCommand::Exists => get(key),
-            MultiKeyCommand::Set => put(key, value(args.required()?)?, None),
+            MultiKeyCommand::Set => put(key, encode_string(args.required()?)?, None),
             MultiKeyCommand::Delete => edit(key, Change::Delete, None, self.format()).0,
         })
     }
@@ -267,23 +269,23 @@ pub(crate) fn integer(arg: &[u8]) -> Result<i64, Error> {
     parse_integer(arg).ok_or(Error::NOT_AN_INTEGER)
 }
 
-fn check_value(arg: &[u8]) -> Result<&[u8], Error> {
-    if arg.len() > MAX_VALUE_BYTES { Err(too_long("value", arg.len(), MAX_VALUE_BYTES)) } else { Ok(arg) }
+pub(crate) fn scan_cursor(arg: &[u8]) -> Result<u64, Error> {
+    quote(arg).parse().map_err(|_| Error::new("ERR invalid cursor"))
 }
 
-fn value(arg: &[u8]) -> Result<Value, Error> {
-    Ok(Value::new(Bytes::copy_from_slice(check_value(arg)?)).expect("the length was checked"))
+pub(crate) fn scan_count(arg: &[u8]) -> Result<usize, Error> {
+    usize::try_from(integer(arg)?).ok().filter(|count| *count > 0).ok_or(Error::SYNTAX)
 }
 
 fn set(arg: &[u8], condition: SetCondition) -> Result<Change, Error> {
-    Ok(Change::Set { value: value(arg)?, condition, keeps_expiry: false })
+    Ok(Change::Set { value: encode_string(arg)?, condition, keeps_expiry: false })
 }
 
 fn options(expiry: Option<Expiry>) -> RequestOptions {
     RequestOptions { expiry, ..RequestOptions::default() }
 }
 
-fn get(key: Key) -> Request {
+pub(crate) fn get(key: Key) -> Request {
     Request::Get(Get::new(key))
 }
 

@@ -10,6 +10,11 @@ use crate::strings::{ExpiryOption, KeyCommand, MultiKeyCommand};
 pub(crate) enum Kind {
     Key(KeyCommand),
     MultiKey(MultiKeyCommand),
+    /// A read that returns a part of its key's value.
+    Query,
+    HashWrite,
+    /// EVAL and its relatives.
+    Script,
     /// Any other supported command. These are rare enough to be dispatched by name.
     Other,
     /// A command that only groups subcommands.
@@ -19,7 +24,7 @@ pub(crate) enum Kind {
     Unknown,
 }
 
-const SCRIPT: Kind = Kind::Unsupported("runs no scripts");
+const FUNCTION: Kind = Kind::Unsupported("has no functions");
 
 const fn read(format: Format) -> Kind {
     Kind::Key(KeyCommand::Read(format))
@@ -63,6 +68,28 @@ const COMMANDS: &[(&str, isize, Kind)] = &[
     ("pttl", 2, read(Format::Expiry { unit_ms: 1, is_absolute: false })),
     ("expiretime", 2, read(Format::Expiry { unit_ms: 1_000, is_absolute: true })),
     ("pexpiretime", 2, read(Format::Expiry { unit_ms: 1, is_absolute: true })),
+    ("evalsha", -3, Kind::Script),
+    ("eval", -3, Kind::Script),
+    ("evalsha_ro", -3, Kind::Script),
+    ("eval_ro", -3, Kind::Script),
+    ("hset", -4, Kind::HashWrite),
+    ("hmset", -4, Kind::HashWrite),
+    ("hsetnx", 4, Kind::HashWrite),
+    ("hdel", -3, Kind::HashWrite),
+    ("hincrby", 4, Kind::HashWrite),
+    ("hget", 3, Kind::Query),
+    ("hmget", -3, Kind::Query),
+    ("hgetall", 2, Kind::Query),
+    ("hexists", 3, Kind::Query),
+    ("hlen", 2, Kind::Query),
+    ("hkeys", 2, Kind::Query),
+    ("hvals", 2, Kind::Query),
+    ("hscan", -3, Kind::Query),
+    ("getrange", 4, Kind::Query),
+    ("msetnx", -3, Kind::Key(KeyCommand::SetNx)),
+    ("rename", 3, Kind::Other),
+    ("readonly", 1, Kind::Other),
+    ("readwrite", 1, Kind::Other),
     ("scan", -2, Kind::Other),
     ("keys", 2, Kind::Other),
     ("dbsize", 1, Kind::Other),
@@ -84,20 +111,14 @@ const COMMANDS: &[(&str, isize, Kind)] = &[
     ("config|get", -3, Kind::Other),
     ("function", -2, Kind::Container),
     ("function|flush", -2, Kind::Other),
-    ("eval", -1, SCRIPT),
-    ("eval_ro", -1, SCRIPT),
-    ("evalsha", -1, SCRIPT),
-    ("evalsha_ro", -1, SCRIPT),
-    ("fcall", -1, SCRIPT),
-    ("fcall_ro", -1, SCRIPT),
-    ("script", -1, SCRIPT),
+    ("script", -2, Kind::Container),
+    ("script|load", 3, Kind::Script),
+    ("script|exists", -3, Kind::Script),
+    ("script|flush", -2, Kind::Script),
+    ("fcall", -1, FUNCTION),
+    ("fcall_ro", -1, FUNCTION),
     ("watch", -1, Kind::Unsupported("cannot watch keys")),
     // The usual first commands of libraries that need other data types, so that the metrics show which one it is.
-    ("hset", -1, Kind::Unknown),
-    ("hget", -1, Kind::Unknown),
-    ("hgetall", -1, Kind::Unknown),
-    ("hmset", -1, Kind::Unknown),
-    ("hmget", -1, Kind::Unknown),
     ("lpush", -1, Kind::Unknown),
     ("rpush", -1, Kind::Unknown),
     ("sadd", -1, Kind::Unknown),
@@ -174,6 +195,21 @@ impl CommandId {
         COMMANDS[self.index()].2
     }
 
+    /// Whether the command may change the keys that it names.
+    pub(crate) fn is_write(self) -> bool {
+        match self.kind() {
+            Kind::Key(command) => !matches!(command, KeyCommand::Read(_)),
+            Kind::MultiKey(command) => matches!(command, MultiKeyCommand::Set | MultiKeyCommand::Delete),
+            kind => matches!(kind, Kind::HashWrite),
+        }
+    }
+
+    /// Whether the command runs or manages scripts.
+    #[inline]
+    pub fn is_script(self) -> bool {
+        matches!(self.kind(), Kind::Script)
+    }
+
     /// Whether sloop implements the command.
     #[inline]
     pub fn is_supported(self) -> bool {
@@ -199,11 +235,7 @@ impl CommandId {
     #[cold]
     fn rejection(self, mut args: Args) -> Error {
         if let Kind::Unsupported(reason) = self.kind() {
-            // phpredis turns `ERR` into `false`, with which a rate limiter would let every request pass.
-            return Error::new(format!(
-                "UNSUPPORTED sloop {reason} ({}): see docs/redis.md",
-                self.name().to_uppercase()
-            ));
+            return Error::unsupported(format!("sloop {reason} ({})", self.name().to_uppercase()));
         }
         let command = args.next().unwrap_or_default();
         let name = match (CommandId::named(command).kind(), args.next()) {

@@ -43,6 +43,7 @@ fn written(put: impl FnOnce(&mut BytesMut)) -> String {
 fn reply(client: &mut Client, line: &str) -> String {
     written(|out| match run(client, line) {
         Ok(Command::Reply(reply)) => out.extend_from_slice(&reply),
+        Ok(Command::Info) => crate::ServerStats::default().put_info(out, args(&encode(line))),
         Ok(other) => panic!("{line}: {other:?}"),
         Err(error) => error.put(out),
     })
@@ -143,9 +144,9 @@ fn ids_match_their_names() {
 #[test]
 fn unsupported_commands_fail_in_one_line() {
     let client = &mut Client::new(1);
-    assert_eq!(reply(client, "evalsha x 0"), "-UNSUPPORTED sloop runs no scripts (EVALSHA): see docs/redis.md\r\n");
+    assert_eq!(reply(client, "fcall x 0"), "-UNSUPPORTED sloop has no functions (FCALL): see docs/redis.md\r\n");
     assert_eq!(reply(client, "WATCH k"), "-UNSUPPORTED sloop cannot watch keys (WATCH): see docs/redis.md\r\n");
-    for (line, name) in [("HSET k secret", "HSET"), ("CONFIG SET a b", "CONFIG SET"), ("x\r\n+OK", "x  +OK")] {
+    for (line, name) in [("SADD k secret", "SADD"), ("CONFIG SET a b", "CONFIG SET"), ("x\r\n+OK", "x  +OK")] {
         let expected = format!("-ERR unknown command '{name}': sloop supports only the commands in docs/redis.md\r\n");
         assert_eq!(reply(client, line), expected);
     }

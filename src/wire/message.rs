@@ -4,6 +4,7 @@ mod edit;
 mod error;
 mod group;
 mod linearizable;
+mod program;
 
 use core::net::SocketAddr;
 use std::time::Duration;
@@ -13,6 +14,7 @@ pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition
 pub use error::{ContextError, Precondition, ServerError, VersionLimit};
 pub use group::Group;
 pub use linearizable::{OperationNumber, context_revision, revision_context};
+pub use program::{ApplyRequest, Interpreter, Program, ProgramEffect};
 
 use super::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap};
 use super::types::{ClusterId, CoreId, Dot, DotList, Key, NodeId, OperationId, Value, WallTime};
@@ -722,9 +724,16 @@ impl Request {
         }
     }
 
-    /// Returns the total size of the values that the request or its parts carry, in bytes.
+    /// Returns the total size of the values and programs that the request or its parts carry, in bytes.
     pub fn value_bytes(&self) -> usize {
-        self.parts().iter().filter_map(Request::value).map(|value| value.len()).sum()
+        let code_bytes = |part: &Request| part.program().map_or(0, |program| program.code.len());
+        self.parts().iter().map(|part| part.value().map_or_else(|| code_bytes(part), Value::len)).sum()
+    }
+
+    /// Returns the program that an edit runs.
+    #[inline]
+    pub fn program(&self) -> Option<&Program> {
+        if let Request::Edit(Edit { change: Change::Program(program), .. }) = self { Some(program) } else { None }
     }
 
     /// Returns the requests of a group, or else this one.
@@ -745,6 +754,7 @@ impl Request {
             return self.is_write() && group.requests.iter().all(|part| part.is_delete() || !part.is_write());
         }
         matches!(self, Request::Delete(_) | Request::Edit(Edit { change: Change::Delete, .. }))
+            || self.program().is_some_and(|program| program.effect != ProgramEffect::Write)
     }
 
     /// Whether the request is a conditional write or an edit, which both depend on the key's current value.

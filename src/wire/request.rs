@@ -23,6 +23,7 @@
 //!           | 5 u8 (if revision), revision u64 | 6 u8 (wait until absent)
 //! change    = 0 u8 (touch), condition u8 | 1 u8 (add), amount i64
 //!           | 2 u8 (set), condition u8, flags u8 (1 keep the expiry), value | 3 u8 (delete)
+//!           | 4 u8 (program), effect u8, tenant u64, length u32, code; between nodes only
 //! context   = length u32, bytes
 //! operation = length u16 (0 none), bytes
 //! value     = length u32, bytes
@@ -36,8 +37,8 @@ use super::codec::{
 use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_REQUEST_FRAME_BYTES, put_frame};
 use crate::limits::{MAX_BATCH_KEYS, MAX_GROUP_REQUESTS, MAX_KEY_BYTES, MAX_PAGE_KEYS};
 use crate::message::{
-    Change, ClientRequest, Delete, Edit, Expiry, Get, Group, ListKeys, Put, Request, RequestOptions, SendTime,
-    SetCondition, TouchCondition, WriteMode,
+    Change, ClientRequest, Delete, Edit, Expiry, Get, Group, ListKeys, Program, ProgramEffect, Put, Request,
+    RequestOptions, SendTime, SetCondition, TouchCondition, WriteMode,
 };
 use crate::ring::Partition;
 use crate::ring_map::{get_layout_id, put_layout_id};
@@ -160,6 +161,7 @@ pub fn request_bytes(request: &Request) -> usize {
                 Change::Add(_) => 8,
                 Change::Set { value, .. } => 2 + 4 + value.len(),
                 Change::Delete => 0,
+                Change::Program(program) => 1 + 8 + 4 + program.code.len(),
             };
             key + options + write_bytes(&WriteMode::Blind) + 1 + change
         }
@@ -245,6 +247,9 @@ pub fn decode_request(mut frame: Frame<'_>) -> Result<ClientRequest> {
         GROUP => return Err(unknown_tag("request kind", GROUP)),
         kind => ClientRequest::Single(get_request(body, kind)?),
     };
+    if matches!(&message, ClientRequest::Single(request) if request.program().is_some()) {
+        return Err(unknown_tag("change", PROGRAM));
+    }
     body.finish()?;
     Ok(message)
 }
@@ -428,6 +433,9 @@ fn get_write_mode(from: &mut Reader) -> Result<WriteMode> {
     }
 }
 
+/// The tag of [`Change::Program`].
+const PROGRAM: u8 = 4;
+
 fn put_change(out: &mut BytesMut, change: &Change) {
     match change {
         Change::Touch(condition) => out.put_slice(&[0, *condition as u8]),
@@ -440,6 +448,11 @@ fn put_change(out: &mut BytesMut, change: &Change) {
             put_bytes32(out, value.as_bytes());
         }
         Change::Delete => out.put_u8(3),
+        Change::Program(program) => {
+            out.put_slice(&[PROGRAM, program.effect as u8]);
+            out.put_u64_le(program.tenant);
+            put_bytes32(out, &program.code);
+        }
     }
 }
 
@@ -465,6 +478,17 @@ fn get_change(from: &mut Reader) -> Result<Change> {
             Change::Set { condition, keeps_expiry: from.flag("set flags")?, value: from.value()? }
         }
         3 => Change::Delete,
+        PROGRAM => {
+            let effect = match from.u8("effect")? {
+                0 => ProgramEffect::Read,
+                1 => ProgramEffect::Delete,
+                2 => ProgramEffect::Write,
+                tag => return Err(unknown_tag("effect", tag)),
+            };
+            let tenant = from.u64("tenant")?;
+            let code = from.bytes32("code", MAX_REQUEST_FRAME_BYTES)?;
+            Change::Program(Box::new(Program { code: from.to_bytes(code), effect, tenant }))
+        }
         tag => return Err(unknown_tag("change", tag)),
     })
 }

@@ -48,7 +48,7 @@ impl Paxos {
         Paxos {
             reader: Reader::new(config.seed),
             router: Router::new(config.seed, random),
-            proposer: Proposer::new(config.seed, ActorId::new(config.view.me, random)),
+            proposer: Proposer::new(config.seed, ActorId::new(config.view.me, random), config.interpreter),
         }
     }
 

@@ -12,13 +12,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_wire::message::{Outcome, QuorumReport, Reply, Request, ServerError};
+use sloop_wire::message::{Interpreter, Outcome, QuorumReport, Reply, Request, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
 use super::register::Batch;
-use super::router::Router;
+use super::router::{Pending, Router};
 use super::tracker::QuorumTracker;
 use crate::causality::Ballot;
 use crate::ids::Lsn;
@@ -49,6 +49,7 @@ struct Shared {
     /// The counter of its last dot.
     last_counter: u64,
     last_round: RoundId,
+    interpreter: Option<&'static dyn Interpreter>,
     /// Each timer is valid while its time is the key's `wake_at`.
     timers: Timers<(Key, Instant)>,
     /// The rounds whose local vote is not durable yet, by LSN.
@@ -107,9 +108,9 @@ struct Context<'a> {
 }
 
 impl Proposer {
-    pub(super) fn new(seed: u64, id: ActorId) -> Proposer {
+    pub(super) fn new(seed: u64, id: ActorId, interpreter: Option<&'static dyn Interpreter>) -> Proposer {
         let (timers, unsynced_votes) = Default::default();
-        let shared = Shared { id, last_counter: 0, last_round: RoundId(0), timers, unsynced_votes };
+        let shared = Shared { id, last_counter: 0, last_round: RoundId(0), interpreter, timers, unsynced_votes };
         Proposer { keys: Table::new(seed), ready: VecDeque::new(), shared }
     }
 
@@ -417,10 +418,11 @@ impl ActiveKey {
             return newest;
         }
         let mut batch = Batch::new(base.as_deref(), record.floor, cx.state.cluster_time());
+        batch.interpreter = cx.shared.interpreter.map(|interpreter| (interpreter, cx.state.view.clock));
         // No lease starts or expires by the local clock alone. A node that reaches another replica soon knows a second.
         if cx.state.view.clock.is_unconfirmed && cx.state.quorums.n > 1 {
             let mut requests = round.requests.iter().chain(&self.waiters).filter_map(|other| cx.router.get(*other));
-            if batch.is_changed() || requests.any(|pending| sets_expiry(&pending.request)) {
+            if batch.is_changed() || requests.any(|pending| may_set_expiry(&pending.request)) {
                 self.fail(cx, None);
                 return newest;
             }
@@ -564,14 +566,26 @@ fn apply(cx: &Context, batch: &mut Batch, waiters: &mut VecDeque<Requester>, req
         } else if let Some(pending) = cx.router.get(requester) {
             let clock = cx.state.view.clock;
             let checked = pending.request.parts().iter().try_for_each(|part| clock.check_expiry(part.options().expiry));
+            let checked = checked.and_then(|()| admit_programs(cx, pending));
             replies.push((requester, checked.and_then(|()| batch.apply(&pending.request))));
         }
     }
     replies
 }
 
-fn sets_expiry(request: &Request) -> bool {
-    request.parts().iter().any(|part| part.options().expiry.is_some())
+fn admit_programs(cx: &Context, pending: &Pending) -> Result<(), ServerError> {
+    let mut programs = pending.request.parts().iter().filter_map(Request::program);
+    let is_within_share =
+        programs.all(|program| cx.shared.interpreter.is_some_and(|interpreter| interpreter.admit(program)));
+    // A retry may already have been applied, so refusing it would leave its outcome unknown.
+    if is_within_share || pending.request.options().retry {
+        pending.is_admitted.set(true);
+    }
+    if pending.is_admitted.get() { Ok(()) } else { Err(ServerError::overloaded()) }
+}
+
+fn may_set_expiry(request: &Request) -> bool {
+    request.parts().iter().any(|part| part.options().expiry.is_some() || part.program().is_some())
 }
 
 /// Returns where a new waiter goes. A retry follows its earlier attempt, so that it gets its reply in the round in

@@ -13,8 +13,9 @@ use bytes::BytesMut;
 use sloop_wire::codec::Reader;
 use sloop_wire::limits::MAX_OPERATION_LEAD;
 use sloop_wire::message::{
-    Delete, Edit, EditError, EditResult, OperationNumber, Outcome, Precondition, Put, QuorumReport, ReadResult, Reply,
-    Request, RequestOptions, ServerError, Sibling, WriteMode, WriteResult, revision_context, write_digest,
+    Change, Delete, Edit, EditError, EditResult, Interpreter, OperationNumber, Outcome, Precondition, Program, Put,
+    QuorumReport, ReadResult, Reply, Request, RequestOptions, ServerError, Sibling, WriteMode, WriteResult,
+    revision_context, write_digest,
 };
 use sloop_wire::response::{get_outcome, outcome_bytes, put_outcome};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
@@ -25,6 +26,7 @@ use super::writers::is_node_id;
 use crate::causality::{Ballot, Floor, OperationResult, Register, Verdict, VersionSet};
 use crate::digest::Digest;
 use crate::limits::DEDUP_WINDOW;
+use crate::ring::ClusterClock;
 
 /// How many of the newest results a register keeps, and for how long. Every round sends and stores all of them, so only
 /// a key with many concurrent writers should have many.
@@ -35,7 +37,7 @@ const RETENTION: [(usize, Duration); 3] =
 const MAX_PREVIOUS_BYTES: usize = 1_024;
 
 /// A register while the requests of one round are applied to it. The replies are valid only if the round succeeds.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Batch<'a> {
     /// Borrowed until something changes, so that reads copy no results.
     register: Cow<'a, Register>,
@@ -44,6 +46,8 @@ pub(crate) struct Batch<'a> {
     expires_at: Option<WallTime>,
     now: WallTime,
     is_changed: bool,
+    /// Runs programs, with the clock that their TTLs are checked against.
+    pub(super) interpreter: Option<(&'static dyn Interpreter, ClusterClock)>,
 }
 
 impl<'a> Batch<'a> {
@@ -55,7 +59,15 @@ impl<'a> Batch<'a> {
     pub(crate) fn new(newest: Option<&'a VersionSet>, floor: Floor, now: WallTime) -> Batch<'a> {
         let absent = Register { revision: floor.revision, forgotten: floor.operation, ..Register::default() };
         let register = Cow::Owned(absent);
-        let mut batch = Batch { register, value: None, written_at: now, expires_at: None, now, is_changed: false };
+        let mut batch = Batch {
+            register,
+            value: None,
+            written_at: now,
+            expires_at: None,
+            now,
+            is_changed: false,
+            interpreter: None,
+        };
         if let Some([version]) = newest.map(VersionSet::as_slice)
             && let Some(register) = version.register()
         {
@@ -119,18 +131,7 @@ impl<'a> Batch<'a> {
         result.decided_at = self.now;
         match request {
             Request::Get(get) => return Ok(Reply::Read(self.read(&get.key))),
-            Request::Group(group) => {
-                let mut outcomes = Vec::with_capacity(group.requests.len());
-                for request in &group.requests {
-                    let mut part = OperationResult::default();
-                    outcomes.push(self.execute(request, &mut part));
-                    if part.is_applied() {
-                        result.verdict = part.verdict;
-                        result.revision = part.revision;
-                    }
-                }
-                return Ok(Reply::Group(outcomes));
-            }
+            Request::Group(group) => return self.execute_group(&group.requests, result),
             Request::Put(Put { key, value, mode, options, .. }) => {
                 result.verdict = self.put(mode.expected_revision(key)?, Some(value), options);
             }
@@ -143,6 +144,28 @@ impl<'a> Batch<'a> {
         result.revision = if result.is_applied() { self.register.revision } else { self.visible_revision() };
         result.expires_at = self.expires_at;
         reply(request, result, false)
+    }
+
+    /// Applies all requests of a group, or none if its programs take too long.
+    fn execute_group(&mut self, requests: &[Request], result: &mut OperationResult) -> Outcome {
+        let before = requests.iter().any(|request| request.program().is_some()).then(|| (self.clone(), result.clone()));
+        let mut outcomes = Vec::with_capacity(requests.len());
+        for request in requests {
+            if let (Some(before), Some((interpreter, _))) = (&before, self.interpreter)
+                && interpreter.is_out_of_time()
+            {
+                (*self, *result) = before.clone();
+                let reason = "the operations on one key take too long, so none was applied: send fewer at once";
+                return Err(ServerError::Malformed { reason: reason.to_owned() });
+            }
+            let mut part = OperationResult::default();
+            outcomes.push(self.execute(request, &mut part));
+            if part.is_applied() {
+                result.verdict = part.verdict;
+                result.revision = part.revision;
+            }
+        }
+        Ok(Reply::Group(outcomes))
     }
 
     /// Returns the versions to propose. `counter` numbers the proposals of the ballot's proposer. If nothing has
@@ -208,10 +231,13 @@ impl<'a> Batch<'a> {
         self.write(value.cloned(), expires_at)
     }
 
-    /// Applies an edit. One that succeeds is always a write, even if it leaves the value and the expiry as they are.
+    /// Applies an edit. Unless it is a program, one that succeeds is a write even if it changes nothing.
     fn edit(&mut self, edit: &Edit, result: &mut OperationResult) {
         // If the expiry is invalid, `reply` finds that out again.
         let Ok(requested) = resolve_expiry(&edit.options, true, self.now) else { return };
+        if let Change::Program(program) = &edit.change {
+            return self.run(program, result);
+        }
         let current = self.value.as_ref().map(|value| Stored { value, expires_at: self.expires_at });
         match apply_edit(&edit.change, requested, current, self.now) {
             Ok(edited) => {
@@ -226,6 +252,21 @@ impl<'a> Batch<'a> {
             Err(EditError::NotAnInteger) => result.verdict = Verdict::NotAnInteger,
             Err(EditError::Overflow) => result.verdict = Verdict::Overflow,
         }
+    }
+
+    /// Runs a program on a copy of the value, and writes that copy if the program has succeeded in changing it.
+    fn run(&mut self, program: &Program, result: &mut OperationResult) {
+        let Some((interpreter, clock)) = self.interpreter else { return };
+        let mut copy = Batch::new(None, Floor::default(), self.now);
+        copy.write(self.value.clone(), self.expires_at);
+        let output = interpreter.run(program, self.now, &mut |request| {
+            clock.check_expiry(request.options().expiry)?;
+            copy.execute(request, &mut OperationResult::default())
+        });
+        if output.is_ok() && (&copy.value, copy.expires_at) != (&self.value, self.expires_at) {
+            result.verdict = self.write(copy.value, copy.expires_at);
+        }
+        result.previous = output.unwrap_or_else(Some);
     }
 
     /// Creates the next revision. Revisions follow the clock if they can, so that they keep rising even after a cluster

@@ -8,6 +8,7 @@
 //! forwards all requests to the earlier replicas, and those of its own clients also to the later ones, which may reach
 //! the winner. There are no cycles, because only the first hop can lead to a later replica.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -55,6 +56,8 @@ pub(super) struct Pending {
     arrived_at: Instant,
     /// Until when a waiting put-if-absent may stay in the queue. The rest of its time is for the round that refuses it.
     pub(super) waits_until: Instant,
+    /// Whether its programs have run here. If they changed nothing, they run again after a prepare.
+    pub(super) is_admitted: Cell<bool>,
     /// From this time on, the request gets no further attempt. A longer deadline is for the attempt in progress.
     retries_until: Instant,
     /// Whether the request or its key is known to have a bulk value.
@@ -127,6 +130,7 @@ impl Router {
             key,
             arrived_at: now,
             waits_until,
+            is_admitted: Cell::new(false),
             retries_until: if is_bulk { reply_to.deadline } else { waits_until + DEFAULT_TIMEOUT },
             is_bulk,
             writer,

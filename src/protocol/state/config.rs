@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_wire::message::Interpreter;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, CoreId, Key, WallTime};
 
@@ -74,6 +75,8 @@ pub struct ShardConfig {
     pub tombstone_grace: Duration,
     /// The time from the last [`Effect::SaveClock`](crate::io::Effect::SaveClock) that reached the disk.
     pub saved_clock: Option<WallTime>,
+    /// Runs the programs that this shard proposes. Without one, they are rejected.
+    pub interpreter: Option<&'static dyn Interpreter>,
 }
 
 impl ShardConfig {
@@ -102,6 +105,7 @@ impl ShardConfig {
             hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
             tombstone_grace: limits::TOMBSTONE_GRACE,
             saved_clock: None,
+            interpreter: None,
         }
     }
 }

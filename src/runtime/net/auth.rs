@@ -13,7 +13,7 @@ use std::sync::Arc;
 use metrics::Counter;
 use sloop_protocol::codec::auth::{Secret, SecretId, sha256};
 use sloop_protocol::tenant::Tenant;
-use sloop_wire::message::{Change, Put, Request, ServerError, WriteMode};
+use sloop_wire::message::{Change, ProgramEffect, Put, Request, ServerError, WriteMode};
 use sloop_wire::types::Key;
 
 /// The name under which requests without a valid access token appear in metrics and logs.
@@ -57,12 +57,15 @@ pub enum Permission {
     Metrics = 0b0100,
     /// Change the cluster. Includes [`Permission::Metrics`].
     Admin = 0b1100,
+    /// Run Lua scripts on the Redis port.
+    Script = 0b1_0000,
 }
 
 impl Permission {
-    const ALL: [(Permission, &str); 4] = [
+    const ALL: [(Permission, &str); 5] = [
         (Permission::Read, "read"),
         (Permission::Write, "write"),
+        (Permission::Script, "script"),
         (Permission::Metrics, "metrics"),
         (Permission::Admin, "admin"),
     ];
@@ -80,7 +83,7 @@ impl fmt::Display for Permission {
 pub struct Permissions(u8);
 
 impl Permissions {
-    pub const ALL: Permissions = Permissions(0b1111);
+    pub const ALL: Permissions = Permissions(0b1_1111);
 
     pub fn of(permissions: &[Permission]) -> Permissions {
         Permissions(permissions.iter().fold(0, |bits, permission| bits | *permission as u8))
@@ -92,7 +95,7 @@ impl Permissions {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is not a permission: use a comma-separated list of read, write, metrics and admin")]
+#[error("\"{0}\" is not a permission: use a comma-separated list of read, write, script, metrics and admin")]
 pub struct UnknownPermission(String);
 
 impl FromStr for Permissions {
@@ -199,9 +202,12 @@ impl Access {
         if let Request::Group(group) = request {
             return group.requests.iter().try_for_each(|request| self.check_restricted(request));
         }
-        self.require(if request.is_write() { Permission::Write } else { Permission::Read })?;
+        let may_write = request.program().map_or(request.is_write(), |program| program.effect != ProgramEffect::Read);
+        self.require(if may_write { Permission::Write } else { Permission::Read })?;
         // The reply to these edits reveals the stored value.
-        if matches!(request, Request::Edit(edit) if edit.returns_previous || matches!(edit.change, Change::Add(_))) {
+        if let Request::Edit(edit) = request
+            && (edit.returns_previous || matches!(edit.change, Change::Add(_) | Change::Program(_)))
+        {
             self.require(Permission::Read)?;
         }
         match request {
@@ -390,7 +396,7 @@ mod tests {
         for text in ["read", "read,write", "metrics", "admin", "read,write,admin"] {
             assert_eq!(text.parse::<Permissions>().unwrap().to_string(), text);
         }
-        assert_eq!("read,write,admin".parse(), Ok(Permissions::ALL), "admin includes metrics");
+        assert_eq!("read,write,script,admin".parse(), Ok(Permissions::ALL), "admin includes metrics");
         assert!(!Permissions::of(&[Permission::Metrics]).has(Permission::Admin));
         assert!("read,fly".parse::<Permissions>().unwrap_err().to_string().starts_with("\"fly\" is not a permission"));
         assert!("".parse::<Permissions>().is_err());

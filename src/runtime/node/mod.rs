@@ -5,6 +5,7 @@
 
 pub mod config;
 mod launch;
+mod interpreter;
 pub mod memory;
 pub mod recovery;
 
@@ -172,6 +173,7 @@ impl Node {
                 spares.iter().skip(id.index()).step_by(usize::from(config.cores)).copied().collect();
             let trees = metadata.merkle_trees.filtered(is_local);
             let shard_config = ShardConfig {
+                interpreter: Some(&interpreter::RedisInterpreter),
                 context_key: node.identity().context_key,
                 core: id,
                 actor,

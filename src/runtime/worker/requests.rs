@@ -269,6 +269,7 @@ impl Worker {
             cluster_time: self.parts.driver.shard.view().clock.time_at(self.now),
             ring: self.parts.ring,
             metrics: &self.parts.metrics,
+            memory_bytes: self.resident_memory.bytes(),
             is_throttled: false,
             is_congested: false,
             access: None,

@@ -45,6 +45,11 @@ impl ResidentMemory {
         self.target_bytes.checked_signed_diff(self.used_bytes)
     }
 
+    /// Returns the last measurement.
+    pub(super) fn bytes(&self) -> u64 {
+        self.used_bytes
+    }
+
     /// Returns whether the cache has not given way fast enough, or has nothing left to give.
     pub(super) fn is_exhausted(&self) -> bool {
         self.used_bytes > self.target_bytes + self.target_bytes / 16

@@ -41,6 +41,7 @@ pub(super) fn request(request: &Request) -> spec::Request {
         Request::Edit(edit) => match &edit.change {
             Change::Touch(_) => spec::Request::Touch { ttl_ms },
             Change::Add(delta) => spec::Request::Add { delta: *delta, ttl_ms },
+            Change::Program(_) => unreachable!("clients cannot send programs"),
             Change::Delete => spec::Request::Delete { condition: Condition::Exists },
             Change::Set { value, condition, keeps_expiry } => {
                 let condition = match condition {

@@ -249,6 +249,7 @@ impl SimNode {
         let (actor, counter) = saved.unwrap_or_else(|| (ActorId(env.rng.next_u64()), 0));
         let acceptors = self.decode_entries(keyspace::ACCEPTOR_PREFIX, keyspace::decode_acceptor).into_iter();
         let shard_config = ShardConfig {
+            interpreter: None,
             context_key: env.config.context_key,
             core: id,
             actor,

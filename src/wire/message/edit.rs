@@ -1,6 +1,6 @@
 //! Edits: writes whose result depends on the current value of a linearizable key.
 
-use super::{QuorumReport, RequestOptions, WriteMode, write_digest};
+use super::{Program, QuorumReport, RequestOptions, WriteMode, write_digest};
 use crate::types::{Key, OperationId, Value, WallTime};
 
 /// Atomically change a linearizable key according to its current value.
@@ -32,6 +32,7 @@ impl Edit {
             Change::Add(amount) => (1, amount.cast_unsigned(), &empty),
             Change::Set { value, condition, keeps_expiry } => (2 + u64::from(*keeps_expiry), *condition as u64, value),
             Change::Delete => (4, 0, &empty),
+            Change::Program(program) => (5, seahash::hash(&program.code), &empty),
         };
         let parts = [kind, argument, write_digest(Some(value), &WriteMode::Blind, self.options.expiry)];
         seahash::hash(parts.map(u64::to_le_bytes).as_flattened())
@@ -59,6 +60,9 @@ pub enum Change {
     },
     /// Delete the value. Does nothing if the key has none.
     Delete,
+    /// Run a program, whose output becomes [`EditResult::previous`]. Only nodes can send this.
+    #[doc(hidden)]
+    Program(Box<Program>),
 }
 
 /// When a [`Change::Touch`] applies. A value that never expires counts as expiring later than any other.

@@ -30,6 +30,7 @@ mod recorder;
 mod redis;
 mod redis_access;
 mod redis_differential;
+mod redis_programs;
 mod regressions;
 mod settings;
 mod sim;

@@ -30,6 +30,11 @@ impl<T: Read + Write> RedisClient<T> {
         self.reply()
     }
 
+    /// Runs a script on the key `k`.
+    pub(crate) fn eval(&mut self, source: &str) -> String {
+        self.call(&format!("EVAL {} 1 k", source.replace(' ', "\t")))
+    }
+
     /// Writes all commands before it reads the first reply.
     pub(crate) fn pipeline<S: AsRef<str>>(&mut self, commands: impl IntoIterator<Item = S>) -> Vec<String> {
         (0..self.send(commands)).map(|_| self.reply()).collect()
@@ -90,7 +95,7 @@ impl<T: Read + Write> RedisClient<T> {
     }
 }
 
-fn start() -> (TestNode, RedisClient) {
+pub(crate) fn start() -> (TestNode, RedisClient) {
     let node = NodeBuilder::new().start_with(&["--redis", "127.0.0.1:0", "--partitions", "64"]);
     let client = RedisClient::connect(node.redis());
     (node, client)
@@ -114,8 +119,8 @@ fn pipelined_commands_behave_as_if_sequential() {
         ("SELECT 3", "OK"),
         ("GET a", "nil"),
         ("SET a other", "OK"),
-        ("HSET h f v", "-ERR unknown command 'HSET'.."),
-        ("EVAL x 0", "-UNSUPPORTED .."),
+        ("SADD s v", "-ERR unknown command 'SADD'.."),
+        ("FCALL x 0", "-UNSUPPORTED .."),
         ("GET b", "nil"),
         ("HELLO 3", "[server sloop version 7.2.0 proto :3 .."),
         ("GET b", "_"),
@@ -125,8 +130,8 @@ fn pipelined_commands_behave_as_if_sequential() {
     assert!(client.is_closed());
     assert_eq!([node.values("=db0/a"), node.values("=db3/a")], [["42"], ["other"]]);
     assert_eq!(node.metric("sloop_redis_rejected_total"), 2.0);
-    assert_eq!(node.metrics().sum_where("sloop_redis_rejected_total", "command=\"hset\""), 1.0);
-    node.wait_for_log("unknown command 'HSET'");
+    assert_eq!(node.metrics().sum_where("sloop_redis_rejected_total", "command=\"sadd\""), 1.0);
+    node.wait_for_log("unknown command 'SADD'");
 }
 
 #[test]

@@ -86,8 +86,10 @@ fn token_owns_one_database_until_revoked() {
         let reply = shop.call(command);
         assert!(reply.starts_with("-NOPERM ") && reply.contains("=db3/"), "{command}: {reply}");
     }
+    assert!(shop.eval("return 1").ends_with("permission \"script\""));
+    shop.check(&[("MULTI", "OK"), ("SCRIPT LOAD x", "-NOPERM .."), ("EXEC", "-EXECABORT ..")]);
     reports.check(&[(&auth_reports, "OK"), ("SELECT 3", "OK")]);
-    for command in ["DEL k", "EXPIRE k 0", "GETDEL k", "FLUSHDB"] {
+    for command in ["DEL k", "EXPIRE k 0", "GETDEL k", "HSET k f v", "RENAME k l", "FLUSHDB"] {
         assert!(reports.call(command).starts_with("-NOPERM "), "{command}");
     }
 

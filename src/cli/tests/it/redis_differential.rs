@@ -41,8 +41,22 @@ const NUMBERS: [&str; 14] = [
 
 const GLOBS: [&str; 10] = ["*", "a*", "?", "*b*", "[a-c]", "[^a]*", "k\\*", "{t}*", "*?c", "\\[k]"];
 
+/// None of these fails after it has written, because only sloop would undo that write.
+const SCRIPTS: [&str; 10] = [
+    "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end",
+    "return redis.call('set', KEYS[1], ARGV[1], 'NX')",
+    "return redis.call('incrby', KEYS[1], ARGV[2]) > 0",
+    "return redis.pcall('getset', KEYS[1], 10 / 4)",
+    "return {redis.pcall('hset', KEYS[1], unpack(ARGV)), redis.pcall('hgetall', KEYS[1])}",
+    "return {redis.call('type', KEYS[1]), redis.call('mget', KEYS[1]), redis.call('exists', KEYS[1])}",
+    "return redis.call('hmget', KEYS[1], 'a', 2 / 2, ARGV[1])",
+    "return {1, 2.9, -2.9, true, false, {KEYS[1]}, tostring(10 / 2), string.format('%d %s', 7.5, 4 / 2), nil, 1}",
+    "table.insert(ARGV, 1, KEYS[1]:sub(1, 0)) return {table.concat(ARGV, ','), math.max(#ARGV, 1)}",
+    "return {redis.status_reply('fine'), redis.error_reply('MY error'), redis.error_reply('short')}",
+];
+
 /// The commands, where the lower-case words stand for random arguments. Repetitions make a command more frequent.
-const TEMPLATES: [&str; 44] = [
+const TEMPLATES: &[&str] = &[
     "GET key",
     "GET key",
     "MGET keys",
@@ -78,6 +92,28 @@ const TEMPLATES: [&str; 44] = [
     "DECR key",
     "INCRBY key number",
     "DECRBY key number",
+    "GETRANGE key number number",
+    "HSET key field value",
+    "HSET key field value field value",
+    "HMSET key field value",
+    "HSETNX key field value",
+    "HINCRBY key field number",
+    "HDEL key field field",
+    "HGET key field",
+    "HMGET key field field",
+    "HGETALL key",
+    "HEXISTS key field",
+    "HLEN key",
+    "HKEYS key",
+    "HVALS key",
+    "HSCAN key 0",
+    "HSCAN key 0 MATCH field",
+    "EVAL script 1 key value number",
+    "EVAL script 1 key value number",
+    "EVAL script 1 key value number",
+    "EVAL_RO script 1 key value number",
+    "EVALSHA 0000000000000000000000000000000000000000 0",
+    "SCRIPT LOAD script",
     "PING",
     "ECHO value",
     "CLIENT GETNAME",
@@ -145,6 +181,8 @@ impl Generator {
     fn argument(&mut self, word: &str) -> String {
         match word {
             "key" => self.pick(&KEYS).to_owned(),
+            "field" => self.pick(&["a", "b", "1", "", "?"]).to_owned(),
+            "script" => self.pick(&SCRIPTS).to_owned(),
             "number" => self.pick(&NUMBERS).to_owned(),
             "ex" | "exat" => self.time(word == "exat", 1),
             "px" | "pxat" => self.time(word == "pxat", 1_000),
@@ -158,7 +196,7 @@ impl Generator {
         let mut commands = Vec::new();
         for _ in 0..self.pick(&[1, 10, 100, 200]) {
             let mut args = Vec::new();
-            let template = self.pick(&TEMPLATES);
+            let template = self.pick(TEMPLATES);
             self.expand(template, &mut args);
             // Redis has an error of its own for an EXEC with arguments.
             if template != "EXEC" && self.one_in(30) {
@@ -171,6 +209,7 @@ impl Generator {
             commands.push(args);
         }
         commands.push(strings(&["EXEC"]));
+        commands.push(strings(&["RENAME", self.pick(&KEYS), self.pick(&KEYS)]));
         // Redis counts an expired key until a command looks at it.
         commands.push(strings(&[&["EXISTS"], &KEYS[..]].concat()));
         let glob = self.pick(&GLOBS);
@@ -181,6 +220,7 @@ impl Generator {
             3 => strings(&["HELLO", "3"]),
             4..8 => strings(&["DBSIZE"]),
             8..12 => strings(&["KEYS", glob]),
+            12..14 => strings(&["SCAN", "0", "TYPE", self.pick(&["hash", "string", "set"]), "COUNT", "1000"]),
             _ => strings(&["SCAN", "0", "MATCH", glob, "COUNT", "1000"]),
         });
         commands
@@ -198,7 +238,8 @@ enum Reply {
 }
 
 impl Reply {
-    /// Removes what may differ between the servers: the elapsed time, the order of listings, and the server's name.
+    /// Removes what may differ between the servers: the elapsed time, the order of listings, the server's name,
+    /// and where a script has failed.
     fn normalize(&mut self, command: &[String], start: i64) {
         let steps = |seconds: i64| (seconds + TIME_STEP / 2) / TIME_STEP;
         match (&*command[0].to_uppercase(), self) {
@@ -208,6 +249,7 @@ impl Reply {
             ("PEXPIRETIME", Reply::Integer(time @ 0..)) => *time = steps(*time / 1_000 - start),
             ("KEYS", Reply::Aggregate(_, keys)) => keys.sort(),
             ("SCAN", Reply::Aggregate(_, parts)) => parts[1].normalize(&strings(&["KEYS"]), start),
+            ("EVAL" | "EVAL_RO", Reply::Line(error)) => error.truncate(error.find(" script: ").unwrap_or(error.len())),
             ("HELLO", Reply::Aggregate(_, fields)) => fields.clear(),
             _ => {}
         }
@@ -257,9 +299,9 @@ impl Connection {
         match (&line[..1], line[1..].parse::<i64>()) {
             (":", Ok(number)) => Reply::Integer(number),
             ("$", Ok(len @ 0..)) => {
-                let mut text = String::new();
-                self.0.by_ref().take(len as u64 + 2).read_to_string(&mut text).unwrap();
-                Reply::Bulk(text)
+                let mut bytes = Vec::new();
+                self.0.by_ref().take(len as u64 + 2).read_to_end(&mut bytes).unwrap();
+                Reply::Bulk(bytes.escape_ascii().to_string())
             }
             ("*", Ok(len)) => Reply::Aggregate(line, (0..len).map(|_| self.read()).collect()),
             ("%", Ok(len)) => Reply::Aggregate(line, (0..2 * len).map(|_| self.read()).collect()),

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use sloop_wire::message::{Change, Expiry, Get, Group, SetCondition, TouchCondition};
+use sloop_wire::message::{ApplyRequest, Change, Expiry, Get, Group, ProgramEffect, SetCondition, TouchCondition};
 
 use super::*;
 use crate::codec::versions::{decode_versions, encode_versions};
@@ -27,6 +27,7 @@ impl TestKey {
 
     fn run_batch(&mut self, requests: &[Request]) -> Vec<Outcome> {
         let mut batch = self.batch();
+        batch.interpreter = Some((&Counter, ClusterClock::default()));
         let outcomes = requests.iter().map(|request| batch.apply(request)).collect();
         if batch.is_changed() {
             let proposal = batch.into_register(Ballot::default(), self.proposals + 1);
@@ -335,5 +336,42 @@ proptest! {
         let outcomes: Vec<Outcome> = requests.iter().map(|request| single.run(request)).collect();
         prop_assert_eq!(batched.run_batch(&requests), outcomes);
         prop_assert_eq!(batched.get(), single.get());
+    }
+}
+
+/// Adds the length of its code to the key, and then fails if the sum is above 2.
+#[derive(Debug)]
+struct Counter;
+
+impl Interpreter for Counter {
+    fn is_out_of_time(&self) -> bool {
+        false
+    }
+
+    fn admit(&self, _: &Program) -> bool {
+        true
+    }
+
+    fn run(&self, program: &Program, _: WallTime, apply: &mut ApplyRequest) -> Result<Option<Value>, Value> {
+        match apply(&Request::Edit(Edit::new(key(), Change::Add(program.code.len() as i64)))) {
+            Ok(Reply::Edit(EditResult { sum: sum @ ..=2, .. })) => Ok(Some(value(&sum.to_string()))),
+            _ => Err(value("failed")),
+        }
+    }
+}
+
+#[test]
+fn program_writes_at_most_once() {
+    let program = |writer, code: &'static str| {
+        let program = Program { code: code.into(), effect: ProgramEffect::Write, tenant: 0 };
+        numbered(Request::Edit(Edit::new(key(), Change::Program(Box::new(program)))), writer, 1)
+    };
+    let mut k = TestKey::new();
+    let first = program(1, "+");
+    for (request, output) in
+        [(&first, "1"), (&retry(&first), "1"), (&program(2, ""), "1"), (&program(3, "++"), "failed")]
+    {
+        let Ok(Reply::Edit(result)) = k.run(request) else { panic!("a program is an edit") };
+        assert_eq!((result.previous, k.proposals), (Some(value(output)), 1));
     }
 }

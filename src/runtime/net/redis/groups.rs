@@ -68,8 +68,8 @@ impl Groups {
             let group = planned.entry(key.clone()).or_insert(Planned { listings, ..Planned::default() });
             if group.listings != listings {
                 return Err(Error::new(
-                    "ERR a key is used both before and after a command that lists or flushes keys: send that command \
-                     outside of MULTI",
+                    "ERR a key is used both before and after a command that lists, flushes or renames keys: send that \
+                     command outside of MULTI",
                 ));
             }
             group.requests.push(request);

@@ -1,9 +1,11 @@
 //! SCAN, KEYS, DBSIZE, FLUSHDB and FLUSHALL, which list the keys of one partition after the other.
 
+use std::collections::VecDeque;
+
 use bytes::{Bytes, BytesMut};
-use sloop_resp::{Error, OK, Pattern, put_integer, put_keys, put_scan};
+use sloop_resp::{Error, OK, Pattern, ValueType, put_integer, put_keys, put_scan};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
-use sloop_wire::message::{Change, Edit, ListKeys, Outcome, Page, Reply, Request, RequestOptions};
+use sloop_wire::message::{Change, Edit, Get, ListKeys, Outcome, Page, Reply, Request, RequestOptions};
 use sloop_wire::pager::{Cursor, Pager};
 use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::{Partition, Ring};
@@ -18,6 +20,7 @@ pub(super) enum Goal {
     Scan {
         cursor: u64,
         count: usize,
+        value_type: Option<ValueType>,
     },
     Keys,
     Count,
@@ -36,6 +39,9 @@ pub(super) struct Listing {
     listed_keys: usize,
     /// The keys that are yet to be returned or deleted.
     keys: Vec<Key>,
+    /// The keys whose type is unknown, and how many of them are being read. Outcomes arrive in order.
+    untyped: VecDeque<Key>,
+    reads: usize,
     key_bytes: usize,
     /// Bytes of the keys in the pages that the pager holds.
     prefetched_bytes: usize,
@@ -57,6 +63,8 @@ impl Listing {
             taken_pages: 0,
             listed_keys: 0,
             keys: Vec::new(),
+            untyped: VecDeque::new(),
+            reads: 0,
             key_bytes: 0,
             prefetched_bytes: 0,
             end: None,
@@ -76,7 +84,7 @@ impl Listing {
                 // A SCAN often needs only one page, so prefetching starts slowly.
                 None if self.requested_pages > 2 * self.taken_pages => break,
                 None => {
-                    let (partition, after) = self.pager.next_request()?;
+                    let Some((partition, after)) = self.pager.next_request() else { break };
                     let prefix = self.prefix.clone();
                     self.requested_pages += 1;
                     return Some(Request::ListKeys(ListKeys {
@@ -89,7 +97,9 @@ impl Listing {
                 }
             }
         }
-        None
+        let key = self.untyped.get(self.reads)?;
+        self.reads += 1;
+        Some(Request::Get(Get::new(key.clone())))
     }
 
     pub(super) fn on_outcome(&mut self, partition: Option<Partition>, outcome: Outcome) {
@@ -100,7 +110,14 @@ impl Listing {
             (Some(partition), Err(error)) => {
                 self.pager.on_result(partition, Err(Error::from_server(&error, false)));
             }
-            (_, Err(error)) => self.fail(Error::from_server(&error, true)),
+            (_, Ok(Reply::Read(found))) => {
+                let (Some(key), Goal::Scan { value_type, .. }) = (self.untyped.pop_front(), self.goal) else { return };
+                self.reads -= 1;
+                if found.siblings.first().map(|found| ValueType::of(&found.value)) == value_type {
+                    self.keys.push(key);
+                }
+            }
+            (_, Err(error)) => self.fail(Error::from_server(&error, self.goal == Goal::Delete)),
             (_, Ok(_)) => {}
         }
     }
@@ -116,7 +133,10 @@ impl Listing {
         for key in page.keys {
             if self.goal != Goal::Count && self.patterns.iter().any(|pattern| pattern.matches(&key)) {
                 self.key_bytes += size_of::<Key>() + key.as_bytes().len();
-                self.keys.push(key);
+                match self.goal {
+                    Goal::Scan { value_type: Some(_), .. } => self.untyped.push_back(key),
+                    _ => self.keys.push(key),
+                }
             }
         }
         match self.goal {
@@ -133,6 +153,7 @@ impl Listing {
 
     pub(super) fn fail(&mut self, error: Error) {
         self.keys = Vec::new();
+        self.untyped = VecDeque::new();
         self.key_bytes = 0;
         self.end = Some(Err(error));
     }

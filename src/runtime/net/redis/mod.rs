@@ -12,7 +12,9 @@
 mod groups;
 mod listing;
 mod pipeline;
+mod rename;
 mod session;
+mod shared;
 mod steps;
 #[cfg(test)]
 mod tests;

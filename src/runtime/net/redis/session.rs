@@ -7,18 +7,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use sloop_protocol::tenant::Tenant;
 use sloop_resp::{
     Args, Client, Command, CommandId, Error, OK, Parsed, Parser, Pattern, QUEUED, Requests, credentials, put_array,
 };
 use sloop_wire::frame::MAX_REQUEST_FRAME_BYTES;
-use sloop_wire::message::{Outcome, Request, ServerError};
+use sloop_wire::message::{Change, Edit, Outcome, Request, ServerError};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, WallTime};
 
 use super::listing::{Goal, Listing};
+use super::rename::Rename;
+use super::shared::{Counters, with_scripts};
 use super::steps::{Steps, Target};
 use crate::metrics::worker::WorkerMetrics;
-use crate::net::auth::{Access, Authenticator, TokenHash};
+use crate::net::auth::{Access, Authenticator, Permission, TokenHash};
 use crate::net::client_status::ClientStatus;
 
 /// Maximum size of a MULTI queue, in bytes, while the tenant's input exceeds its share of memory.
@@ -39,6 +42,8 @@ pub struct Context<'a> {
     pub cluster_time: WallTime,
     pub ring: Ring,
     pub metrics: &'a WorkerMetrics,
+    /// The resident memory of the node.
+    pub memory_bytes: u64,
     /// Whether the tenant's buffered input exceeds its share of memory.
     pub is_throttled: bool,
     /// Whether the tenant has more requests in flight than the worker needs to stay busy.
@@ -47,6 +52,12 @@ pub struct Context<'a> {
     pub access: Option<&'a Access>,
     /// Whether the client still waits for its replies.
     pub client_status: ClientStatus,
+}
+
+impl Context<'_> {
+    fn tenant(&self) -> Tenant {
+        self.access.map_or(Tenant::UNAUTHENTICATED, Access::tenant)
+    }
 }
 
 /// The result of [`Session::advance`].
@@ -88,6 +99,7 @@ pub struct Session {
     /// Bytes of memory that stay reserved for the last command until it is complete. The next one waits for that.
     reserved_bytes: usize,
     steps: Steps,
+    counters: Counters,
 }
 
 /// The commands since MULTI, as they were received.
@@ -117,6 +129,7 @@ impl Session {
             has_barrier: false,
             reserved_bytes: 0,
             steps: Steps::new(),
+            counters: Counters::new(),
         }
     }
 
@@ -173,6 +186,16 @@ impl Session {
                 }
             };
         }
+        if let Some(rename) = &mut self.steps.rename {
+            if let Some(request) = rename.next_request.take() {
+                self.steps.push_request(request, Target::Rename);
+                self.has_barrier = true;
+            } else {
+                rename.put(out);
+                self.steps.rename = None;
+            }
+            return Next::Continue;
+        }
         if !self.exec_queue.is_empty() {
             let mut exec_queue = mem::take(&mut self.exec_queue);
             let next = self.read_command(cx, &mut exec_queue, out);
@@ -207,6 +230,7 @@ impl Session {
         let ends_queue = matches!(id, CommandId::EXEC | CommandId::DISCARD | CommandId::MULTI | CommandId::QUIT);
         let result = match &mut self.multi {
             _ if args.len() == 0 => Ok(Next::Continue),
+            _ if id.is_script() && self.exec_time.is_none() => self.on_script(cx, out, id, args, &input[..bytes]),
             Some(multi) if !ends_queue || id.check(&args).is_err() => {
                 multi.push(cx, id.check(&args), &input[..bytes]).map(|()| self.reply(out, QUEUED))
             }
@@ -232,9 +256,31 @@ impl Session {
         })
     }
 
+    /// Runs or queues a script command. EVALSHA becomes EVAL first, so that an EXEC does not depend on the cache.
+    fn on_script(
+        &mut self,
+        cx: Context,
+        out: &mut BytesMut,
+        id: CommandId,
+        args: Args,
+        encoded: &[u8],
+    ) -> Result<Next, Error> {
+        let allowed = cx.access.ok_or(ServerError::Unauthorized).and_then(|access| access.require(Permission::Script));
+        let checked = id.check(&args).and(allowed.map_err(|error| Error::from_server(&error, false)));
+        let resolve = || with_scripts(cx.tenant(), |scripts| scripts.resolve(id, args.clone()));
+        let resolved = if checked.is_ok() { resolve() } else { None };
+        if let Some(multi) = &mut self.multi {
+            return multi.push(cx, checked, resolved.as_deref().unwrap_or(encoded)).map(|()| self.reply(out, QUEUED));
+        }
+        checked?;
+        let args = resolved.as_deref().and_then(Args::parse).unwrap_or(args);
+        self.run(cx, out, CommandId::of(&args), args)
+    }
+
     fn run(&mut self, cx: Context, out: &mut BytesMut, id: CommandId, args: Args) -> Result<Next, Error> {
         if id.is_supported() {
             cx.metrics.redis.record_command(id);
+            self.counters.commands += 1;
         }
         let mut next = Next::Continue;
         if matches!(id, CommandId::AUTH | CommandId::HELLO)
@@ -251,8 +297,20 @@ impl Session {
             next = Next::Authenticated(access);
             self.token = token;
         }
-        match self.client.command(id, args, self.exec_time.unwrap_or(cx.cluster_time))? {
+        self.client.tenant = cx.tenant().0;
+        match self.client.command(id, args.clone(), self.exec_time.unwrap_or(cx.cluster_time))? {
             Command::Key(request, format) => self.steps.push_grouped(request, Target::Reply(format)),
+            Command::Query(request, query) => self.steps.push_grouped(request, Target::Query(Box::new(query))),
+            Command::Rename(source, target) => {
+                let writes = [&source, &target].map(|key| Request::Edit(Edit::new(key.clone(), Change::Delete)));
+                check_access(cx, writes.into_iter())?;
+                self.steps.rename = Some(Box::new(Rename::new(source, target)));
+                self.has_barrier = true;
+            }
+            Command::Script => _ = self.reply(out, &with_scripts(cx.tenant(), |scripts| scripts.run(id, args))?),
+            Command::Info => {
+                self.steps.push_reply(out, |out| self.counters.totals(cx.memory_bytes).put_info(out, args))
+            }
             Command::MultiKey(requests, gather) => {
                 if self.exec_time.is_none() {
                     check_access(cx, requests.clone())?;
@@ -262,7 +320,9 @@ impl Session {
                 self.requests = Some(requests.enumerate().peekable());
             }
             Command::Reply(reply) => self.steps.push_reply(out, |out| out.extend_from_slice(&reply)),
-            Command::Scan { cursor, count, pattern } => self.list(cx, Goal::Scan { cursor, count }, vec![pattern]),
+            Command::Scan { cursor, count, pattern, value_type } => {
+                self.list(cx, Goal::Scan { cursor, count, value_type }, vec![pattern])
+            }
             Command::ListKeys(pattern) => self.list(cx, Goal::Keys, vec![pattern]),
             Command::DbSize(pattern) => self.list(cx, Goal::Count, vec![pattern]),
             Command::Flush(patterns) => self.list(cx, Goal::Delete, patterns),
@@ -337,13 +397,18 @@ impl Session {
 
     /// Returns whether every command that has begun is complete.
     pub fn is_idle(&self) -> bool {
-        self.steps.is_empty() && self.requests.is_none() && self.steps.listing.is_none() && self.exec_queue.is_empty()
+        self.steps.is_empty()
+            && self.requests.is_none()
+            && self.steps.listing.is_none()
+            && self.steps.rename.is_none()
+            && self.exec_queue.is_empty()
     }
 
     /// Frees the memory that a burst of commands has left behind, and aborts a MULTI that has timed out. Returns true
     /// if it has aborted one.
     pub fn sweep(&mut self, now: Instant) -> bool {
         self.steps.shrink();
+        self.counters.flush();
         let Some(multi) = &mut self.multi else { return false };
         let has_timed_out = multi.commands.len() > MAX_IDLE_QUEUE_BYTES && now.since(multi.started_at) > MULTI_TIMEOUT;
         if has_timed_out {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sloop_resp::{Error, Format, Gather, Protocol};
+use sloop_resp::{Error, Format, Gather, Protocol, Query};
 use sloop_wire::limits::{DEFAULT_TIMEOUT, RETRY_AFTER};
 use sloop_wire::message::{Edit, Outcome, Request, ServerError};
 use sloop_wire::request::request_bytes;
@@ -14,6 +14,7 @@ use sloop_wire::types::{Instant, Key, WallTime};
 use super::groups::Groups;
 use super::listing::Listing;
 use super::pipeline::Pipeline;
+use super::rename::Rename;
 use crate::net::MAX_CLIENT_REQUESTS;
 use crate::net::batch::{key_bytes, value_bytes};
 use crate::net::client_status::ClientStatus;
@@ -33,14 +34,24 @@ const MIN_PREVIOUS_BYTES: usize = 64 * 1024;
 const IDLE_STEPS: usize = 16;
 
 /// Where the outcome of a request goes.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) enum Target {
     /// It is the reply to a command.
     Reply(Format),
+    /// A part of its value is the reply.
+    Query(Box<Query>),
+    /// To [`Steps::rename`].
+    Rename,
     /// To the oldest [`Gather`], under this index.
     Gather(usize),
-    /// To [`Steps::listing`], as a page of this partition or else as a delete.
+    /// To [`Steps::listing`], as a page of this partition or else as the outcome for one key.
     Listing(Option<Partition>),
+}
+
+impl Target {
+    fn bytes(&self) -> usize {
+        if let Target::Query(query) = self { query.bytes() } else { 0 }
+    }
 }
 
 #[derive(Debug)]
@@ -70,6 +81,7 @@ pub(super) struct Steps {
     pub(super) groups: Groups,
     pub(super) gathers: VecDeque<Gather>,
     pub(super) listing: Option<Box<Listing>>,
+    pub(super) rename: Option<Box<Rename>>,
 }
 
 impl Steps {
@@ -82,6 +94,7 @@ impl Steps {
             groups: Groups::default(),
             gathers,
             listing: None,
+            rename: None,
         }
     }
 
@@ -106,7 +119,7 @@ impl Steps {
     }
 
     pub(super) fn push_request(&mut self, request: Request, target: Target) {
-        let (key_hash, bytes) = (request.key().map(Key::ring_hash), request_bytes(&request));
+        let (key_hash, bytes) = (request.key().map(Key::ring_hash), request_bytes(&request) + target.bytes());
         self.held_bytes += bytes;
         self.pipeline.push((Step::Request { request, target, started_at: None, outcome: None }, bytes), key_hash);
     }
@@ -117,7 +130,11 @@ impl Steps {
     pub(super) fn push_grouped(&mut self, request: Request, target: Target) {
         match self.groups.substitute(request) {
             Ok(request) => self.push_request(request, target),
-            Err(key) => self.pipeline.push_finished((Step::Grouped(key, target), 0)),
+            Err(key) => {
+                let bytes = target.bytes();
+                self.held_bytes += bytes;
+                self.pipeline.push_finished((Step::Grouped(key, target), bytes));
+            }
         }
     }
 
@@ -229,11 +246,11 @@ impl Steps {
     /// because a client reports only the first error of an EXEC.
     fn deliver_grouped(&mut self, out: &mut BytesMut, protocol: Protocol, now: WallTime, target: Target, key: &Key) {
         match (self.groups.next_outcome(key), target) {
-            ((Err(error), true), Target::Reply(_)) => Error::from_server(&error, true).put(out),
+            ((Err(error), true), Target::Reply(_) | Target::Query(_)) => Error::from_server(&error, true).put(out),
             ((Err(error), true), Target::Gather(_)) if error.may_have_written() => {
                 self.gathers[0].fail(Error::from_server(&error, true));
             }
-            ((outcome, _), _) => self.deliver(out, protocol, now, target, outcome),
+            ((outcome, _), target) => self.deliver(out, protocol, now, target, outcome),
         }
     }
 
@@ -241,6 +258,8 @@ impl Steps {
     fn deliver(&mut self, out: &mut BytesMut, protocol: Protocol, now: WallTime, target: Target, outcome: Outcome) {
         match target {
             Target::Reply(format) => format.put(out, protocol, &outcome, now),
+            Target::Query(query) => query.put(out, protocol, &outcome),
+            Target::Rename => self.rename.as_mut().expect("a rename outlives its steps").on_outcome(outcome),
             Target::Gather(index) => self.gathers[0].add(index, outcome),
             Target::Listing(page) => {
                 self.listing.as_mut().expect("a listing outlives its steps").on_outcome(page, outcome)

@@ -29,6 +29,7 @@ fn session() -> Session {
 fn context(metrics: &WorkerMetrics) -> Context<'_> {
     Context {
         is_congested: false,
+        memory_bytes: 0,
         now: START,
         cluster_time: WallTime(1),
         ring: ring(),

@@ -1,0 +1,114 @@
+//! The commands that return a part of a value: GETRANGE, and the reads of a hash.
+
+use std::collections::BTreeMap;
+
+use bytes::{Bytes, BytesMut};
+use sloop_wire::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use sloop_wire::message::Outcome;
+use sloop_wire::types::Value;
+
+use crate::database::{checked_glob, too_long};
+use crate::error::Error;
+use crate::format::value;
+use crate::hashes::{check_fields, get};
+use crate::parser::{Args, keyword};
+use crate::reply::{Protocol, put_array, put_bulk, put_bulk_or_null, put_bulks, put_integer, put_map};
+use crate::strings::{integer, scan_count, scan_cursor};
+use crate::value::{decode_hash, decode_string};
+
+/// Computes a reply from the result of a get.
+#[derive(Clone, Debug)]
+pub struct Query {
+    name: &'static str,
+    encoded: Bytes,
+    args: usize,
+}
+
+impl Query {
+    /// Creates the query for the command `name`, whose `args` follow its key.
+    pub(crate) fn new(name: &'static str, args: &Args) -> Result<Query, Error> {
+        check_fields(args.len())?;
+        Ok(Query { name, encoded: Bytes::copy_from_slice(args.encoded()), args: args.len() })
+    }
+
+    /// Returns the size of the arguments in bytes.
+    pub fn bytes(&self) -> usize {
+        self.encoded.len()
+    }
+
+    /// Appends the reply or the error.
+    pub fn put(&self, out: &mut BytesMut, protocol: Protocol, outcome: &Outcome) {
+        let found = outcome.as_ref().map_err(|error| Error::from_server(error, false));
+        if let Err(error) = found.and_then(|found| self.reply(out, protocol, value(found))) {
+            error.put(out);
+        }
+    }
+
+    fn reply(&self, out: &mut BytesMut, protocol: Protocol, value: Option<&Value>) -> Result<(), Error> {
+        let mut args = Args::new(&self.encoded, self.args);
+        let hash = || decode_hash(value);
+        match self.name {
+            "getrange" => {
+                let (start, end) = (integer(args.required()?)?, integer(args.required()?)?);
+                put_bulk(out, range(value.map(decode_string).transpose()?.unwrap_or_default(), start, end));
+            }
+            "hget" => put_bulk_or_null(out, protocol, get(&hash()?, args.required()?)),
+            "hexists" => put_integer(out, get(&hash()?, args.required()?).is_some().into()),
+            "hlen" => put_integer(out, hash()?.len() as i64),
+            "hkeys" => put_bulks(out, hash()?.iter().map(|[field, _]| field)),
+            "hvals" => put_bulks(out, hash()?.iter().map(|[_, value]| value)),
+            "hgetall" => {
+                let hash = hash()?;
+                put_map(out, protocol, hash.len());
+                hash.as_flattened().iter().for_each(|element| put_bulk(out, element));
+            }
+            "hmget" => {
+                let hash: BTreeMap<_, _> = hash()?.into_iter().map(|[field, value]| (field, value)).collect();
+                let values: Vec<_> = args.map(|field| hash.get(field).copied()).collect();
+                if values.iter().flatten().map(|value| value.len()).sum::<usize>() > MAX_VALUE_BYTES {
+                    return Err(Error::reply_too_large(MAX_VALUE_BYTES));
+                }
+                put_array(out, values.len());
+                for value in values {
+                    put_bulk_or_null(out, protocol, value);
+                }
+            }
+            _ => scan(out, args, value)?,
+        }
+        Ok(())
+    }
+}
+
+/// Runs HSCAN, which returns all fields in one page.
+fn scan(out: &mut BytesMut, mut args: Args, value: Option<&Value>) -> Result<(), Error> {
+    scan_cursor(args.required()?)?;
+    let mut hash = decode_hash(value)?;
+    let mut pattern = None;
+    while value.is_some()
+        && let Some(option) = args.next()
+    {
+        match keyword(option, &["match", "count"]).ok_or(Error::SYNTAX)? {
+            "match" => pattern = Some(args.required()?),
+            _ => _ = scan_count(args.required()?)?,
+        }
+    }
+    if let Some(glob) = pattern.filter(|pattern| pattern != b"*").map(checked_glob).transpose()? {
+        if let Some([field, _]) = hash.iter().find(|[field, _]| field.len() > MAX_KEY_BYTES) {
+            return Err(too_long("field to match", field.len(), MAX_KEY_BYTES));
+        }
+        hash.retain(|[field, _]| glob.matches(field));
+    }
+    put_array(out, 2);
+    put_bulk(out, "0");
+    put_bulks(out, hash.as_flattened().iter());
+    Ok(())
+}
+
+/// Returns the bytes from `start` to `end` inclusive. Negative positions count from the end.
+fn range(text: &[u8], start: i64, end: i64) -> &[u8] {
+    if start < 0 && end < start {
+        return b"";
+    }
+    let [start, end] = [start, end].map(|at| if at < 0 { (at + text.len() as i64).max(0) } else { at } as usize);
+    text.get(start..text.len().min(end + 1)).unwrap_or_default()
+}

@@ -53,6 +53,11 @@ impl GatewayRoutes {
         self.0.is_empty()
     }
 
+    /// Returns whether another node is passing the write on to a replica.
+    pub(super) fn is_indirect(&self, replica: NodeId) -> bool {
+        self.0.iter().any(|route| route.replica == replica && route.gateway != replica)
+    }
+
     /// Removes the replicas of one other region from `replicas`, and returns their gateway and the rest of them.
     /// Returns `None` if no two replicas can share a copy.
     pub(super) fn add_region(

@@ -296,7 +296,10 @@ impl Replication {
             // A large write may take any time, and a second copy would slow it down. If its link stalls, the RPC fails.
             self.quorum.stalled_replicas(|node| !state.can_reach(self.write.spec.partition, node))
         } else {
-            self.quorum.stalled_replicas(|node| state.is_unresponsive(self.write.spec.partition, node))
+            // A congested direct link does not delay a write that goes through a gateway.
+            self.quorum.stalled_replicas(|node| {
+                !self.routes.is_indirect(node) && state.is_unresponsive(self.write.spec.partition, node)
+            })
         }
     }
 

@@ -116,7 +116,9 @@ impl FirstReads {
         let Some(view) = &node.view else { return };
         let is_healthy = |index: usize| model.nodes[index].is_healthy_since(call.started_at, QUIET_PERIOD);
         let mut others = view.layout.replicas(partition).filter(|replica| *replica != node.id);
+        let readable_replicas = quorum.n - u8::from(node.has_failing_store);
         if model.changed_at + QUIET_PERIOD < call.started_at
+            && quorum.replicas < readable_replicas
             && others.all(|replica| model.index_of(replica).is_some_and(is_healthy))
         {
             self.suspect = Some((shard_id, key.clone(), quorum.replicas));

@@ -94,7 +94,9 @@ impl Availability<'_> {
         for layout in view.write_layouts() {
             let quorums = Quorums::of(layout);
             let (mut nodes, needed) = self.quorum(layout, partition, quorums.has_local_writes, quorums.w);
-            let is_regional = nodes.len() < layout.replica_count();
+            let is_regional = quorums.has_local_writes
+                && layout.has_several_regions()
+                && nodes.iter().any(|node| view.is_in_local_region(layout, *node));
             let region = view.local_region(layout);
             nodes.extend(fallbacks.iter().filter(|node| !is_regional || region == Some(view.region_of(**node))));
             nodes.retain(|node| self.disk(*node) == Disk::Working);

@@ -20,6 +20,7 @@ pub(super) type Nodes = SmallVec<[NodeId; 3]>;
 #[derive(Debug)]
 pub(super) struct JointQuorum {
     me: NodeId,
+    is_regional: bool,
     /// Whether this node has fsynced the write.
     pub(super) is_locally_durable: bool,
     /// Whether this node is not a replica, and stores the write with a hint.
@@ -84,6 +85,7 @@ impl JointQuorum {
             me: view.me,
             is_locally_durable: false,
             is_fallback: false,
+            is_regional: false,
             writes: SmallVec::new(),
             layouts: SmallVec::new(),
         };
@@ -94,6 +96,11 @@ impl JointQuorum {
     /// Switches to the layouts of `view`, keeping the acknowledgements so far.
     pub(super) fn rebase(&mut self, view: &View, partition: Partition, requested: u8) {
         self.layouts.clear();
+        self.is_regional = view.write_layouts().any(|layout| {
+            layout.has_several_regions()
+                && Quorums::of(layout).is_local_write(requested)
+                && layout.replicas(partition).any(|replica| view.is_in_local_region(layout, replica))
+        });
         for layout in view.write_layouts() {
             self.layouts.push(LayoutQuorum::new(view, layout, partition, requested));
         }
@@ -158,9 +165,9 @@ impl JointQuorum {
         is_replica(&self.layouts, node)
     }
 
-    /// Returns whether the quorum is a local one that leaves out replicas in other regions.
+    /// Returns whether the quorum is a local one to which nodes in other regions cannot contribute.
     pub(super) fn is_regional(&self) -> bool {
-        self.layouts.iter().any(|layout| !layout.outside.is_empty())
+        self.is_regional
     }
 
     /// Returns whether a replica counts towards the quorum in no layout, because it is in another region.

@@ -825,6 +825,11 @@ impl Shard {
             && state.view.layout.replicas(partition).any(is_available)
     }
 
+    /// Returns the keys of a partition that have a write which may be on no other replica.
+    pub fn unreplicated_keys(&self, partition: Partition) -> impl Iterator<Item = &Key> {
+        copy_check::unreplicated_keys(&self.state, partition)
+    }
+
     /// Returns whether a small write is still waiting for replicas more than `age` and a round trip after its reply.
     pub fn has_stragglers_older_than(&self, age: Duration) -> bool {
         self.coordinator.has_stragglers_older_than(self.state.now.instant, age)

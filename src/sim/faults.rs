@@ -383,6 +383,7 @@ impl Faults<'_> {
                 self.cluster.end_fault_after(5, 500, FaultEnd::Restart(index));
             }
             4 if nodes[index].corrupt_block(env).is_some() => {
+                nodes[index].store.is_corruption_permanent = true;
                 self.cluster.start_fault(index, CoveragePoint::BlockCorruption);
             }
             0 | 4 => return,

@@ -153,6 +153,14 @@ impl HintTable {
         self.targets.get(&target).is_some_and(|target_hints| target_hints.keys.contains_key(key))
     }
 
+    /// Returns the keys that have a hint for each of these targets.
+    pub(crate) fn keys_missed_by_all(&self, targets: Vec<NodeId>) -> impl Iterator<Item = &Key> {
+        let fewest = targets.iter().map(|target| self.targets.get(target).map(|hints| &hints.keys));
+        let candidates =
+            fewest.min_by_key(|keys| keys.map(BTreeMap::len)).flatten().into_iter().flat_map(BTreeMap::keys);
+        candidates.filter(move |key| targets.iter().all(|target| self.contains(*target, key)))
+    }
+
     /// Returns whether the key has a hint for any target.
     pub(crate) fn has_hint(&self, key: &Key) -> bool {
         self.targets.values().any(|target_hints| target_hints.keys.contains_key(key))

@@ -4,6 +4,9 @@
 //! the check while it is suspended or being restored. As a node suspends a partition before it asks, at most one
 //! replica at a time drops keys without the operator's approval.
 //!
+//! A write that reached no other replica, as W = 1 allows, has left hints for all of them. The check fails until those
+//! have been delivered, which they cannot be if their key is unreadable.
+//!
 //! The replicas are asked one after another, with pulls that make them scan the partition but return no keys.
 
 use sloop_wire::ring::{LayoutId, Partition};
@@ -27,9 +30,20 @@ pub(crate) fn start(state: &mut ShardState, partition: Partition) {
     };
     let first = other_replicas(state, partition).next();
     match first {
-        Some(node) if other_replicas(state, partition).all(is_usable) => scan(state, partition, node, None),
+        Some(node)
+            if other_replicas(state, partition).all(is_usable)
+                && unreplicated_keys(state, partition).next().is_none() =>
+        {
+            scan(state, partition, node, None)
+        }
         _ => state.effects.push(Effect::CopiesChecked { partition, are_intact: false }),
     }
+}
+
+/// Returns the keys of a partition that have a write which may be on no other replica.
+pub(crate) fn unreplicated_keys(state: &ShardState, partition: Partition) -> impl Iterator<Item = &Key> {
+    let keys = state.hints.keys_missed_by_all(other_replicas(state, partition).collect());
+    keys.filter(move |key| state.ring.partition(key) == partition)
 }
 
 /// Continues a check that started in `layout` with the next page of `node`, or with the next replica.

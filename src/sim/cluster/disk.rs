@@ -40,6 +40,8 @@ pub(crate) struct SimStorage {
     pub has_read_errors: bool,
     /// Keys whose blocks in the LSM tree are corrupt.
     pub corrupt_keys: BTreeSet<Key>,
+    /// Whether the operator knows that they will stay corrupt, and so gives up a write that no other replica has.
+    pub is_corruption_permanent: bool,
     /// Partitions that a rebuild of the running process is working on.
     pub rebuilding: BTreeSet<Partition>,
     /// Partitions whose rebuild may drop keys whatever the other replicas have.

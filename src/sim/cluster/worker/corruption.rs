@@ -72,7 +72,8 @@ impl SimWorker {
         env: &mut Env,
     ) {
         let ring = env.ring();
-        let is_approved = store.approved.remove(&partition);
+        let has_last_copy = self.driver.shard.unreplicated_keys(partition).any(|key| store.corrupt_keys.contains(key));
+        let is_approved = store.approved.remove(&partition) || (has_last_copy && store.is_corruption_permanent);
         let is_dropped = |key: &Key| (are_intact || is_approved) && ring.partition(key) == partition;
         let lost: BTreeSet<Key> = store.corrupt_keys.extract_if(.., is_dropped).collect();
         let merkle_tree = store.lsm.drop_keys(ring, partition, &lost);

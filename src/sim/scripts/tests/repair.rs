@@ -390,3 +390,20 @@ fn corrupt_key_is_restored_without_a_restart() {
          > stored k at replica1 -> 2|3",
     );
 }
+
+#[test]
+fn unreadable_key_that_no_other_replica_has_is_kept() {
+    check(
+        "cluster nodes=3
+         > kill replica2 replica3
+         > wait 5s
+         > put k 1 q=1 at replica1 -> written
+         > wait 3s
+         > corrupt k at replica1
+         > start replica2 replica3
+         > wait 20s
+         > fix the disk of replica1
+         > wait until quiescent
+         > stored k at replica2 -> 1",
+    );
+}

@@ -29,8 +29,11 @@ const SETTLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a failed rebuild starts over.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Interval at which the other replicas are checked again for a blocked rebuild.
+/// Minimum interval at which the other replicas are checked again for a blocked rebuild.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A check makes the other replicas scan a partition, so the pause after it is this many times as long as it took.
+const RECHECK_PAUSE_FACTOR: u32 = 10;
 
 /// What the maintenance thread asks of the worker that serves a partition.
 #[derive(Debug)]
@@ -76,6 +79,7 @@ pub(super) struct Rebuilder {
     pub(super) blocked: VecDeque<Partition>,
     /// The check of the other replicas that is in flight. There is one at a time.
     check: Option<Check>,
+    /// When the next check for a blocked rebuild is due, or when the one in flight has started.
     recheck_at: Instant,
     /// When each tree whose rebuild has failed may try again.
     retry_at: BTreeMap<TreeId, Instant>,
@@ -176,7 +180,7 @@ impl Rebuilder {
         } else if are_intact {
             self.blocked.retain(|other| *other != partition);
         } else {
-            self.recheck_at = now + RECHECK_INTERVAL;
+            self.recheck_at = now + RECHECK_INTERVAL.max(now.since(self.recheck_at) * RECHECK_PAUSE_FACTOR);
         }
         self.next_step_at = now;
     }
@@ -237,6 +241,7 @@ impl Rebuilder {
             return self.rebuild_step(id, now);
         }
         if self.next_recheck_at().is_some_and(|time| time <= now()) {
+            self.recheck_at = now();
             self.check_copies(self.blocked[0], Check::Unblock);
             self.blocked.rotate_left(1);
         }

@@ -28,7 +28,7 @@ import raw
 import sloop
 from checker import Violation
 from clients import MAX_OVERRUN, Client, Recorder, format_writes
-from nodes import NODES, PORT, Cluster, missing_prerequisite, run_in_private_namespaces
+from nodes import NODES, PORT, Cluster, Node, missing_prerequisite, run_in_private_namespaces
 
 CLIENTS = 16
 # Duration of the faults in one round. Then all faults are healed, and the final state of the round's keys is checked.
@@ -45,7 +45,7 @@ class BlackBoxTest:
     def __init__(self, options, directory):
         self.options = options
         self.directory = directory
-        self.cluster = Cluster(options.sloop, directory, options.seed)
+        self.cluster = Cluster([Node(number, options.sloop, directory) for number in range(1, NODES + 1)], options.seed)
         self.violation_counts = collections.Counter()
         self.totals = collections.Counter()
         self.worst_overrun = 0.0, ""

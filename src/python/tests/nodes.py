@@ -16,7 +16,7 @@ import sys
 import time
 
 NODES = 4
-PORT, HTTP_PORT = 7600, 7601
+PORT, HTTP_PORT, REDIS_PORT = 7600, 7601, 7602
 # The required programs, and their Debian packages.
 TOOLS = {"ip": "iproute2", "unshare": "util-linux", "setpriv": "util-linux", "mount": "mount"}
 UNSHARE = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
@@ -92,14 +92,20 @@ class Node:
         )
 
     def start(self, join):
-        command = ["ip", "netns", "exec", self.name, self.binary, "serve", "--name", self.name, "--insecure"]
+        command = [self.binary, "serve", "--name", self.name, "--insecure"]
         command += ["--cores", "1", "--no-pin", "--memory", "128MiB", "--anti-entropy-interval", "1s"]
         command += ["--data-dir", f"{self.directory}/{self.name}"]
         command += ["--listen", f"{self.address}:{PORT}", "--http", f"{self.address}:{HTTP_PORT}"]
+        command += ["--redis", f"{self.address}:{REDIS_PORT}"]
         if join:
             command += ["--join", ",".join(f"{node.address}:{PORT}" for node in join)]
+        self.process = self.spawn(command)
+
+    def spawn(self, command):
+        """Starts a process in the node's namespace."""
+        command = ["ip", "netns", "exec", self.name, *command]
         with open(f"{self.directory}/{self.name}.log", "ab") as log:
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def kill(self):
         self.process.kill()
@@ -134,8 +140,8 @@ def run_queue_delay(schedstat):
 
 
 class Cluster:
-    def __init__(self, binary, directory, seed):
-        self.nodes = [Node(number, binary, directory) for number in range(1, NODES + 1)]
+    def __init__(self, nodes, seed=0):
+        self.nodes = nodes
         self.random = random.Random(f"{seed} faults")
         self.cuts = collections.Counter()
         self.started_at = time.monotonic()
@@ -156,13 +162,13 @@ class Cluster:
         for node in self.nodes:
             node.build_network()
         for node in self.nodes:
-            node.start(join=self._others(node))
+            node.start(join=self.others(node))
 
     def stop(self):
         for node in self.nodes:
             node.kill()
 
-    def _others(self, node):
+    def others(self, node):
         return [other for other in self.nodes if other is not node]
 
     def find_exited(self):
@@ -210,18 +216,18 @@ class Cluster:
     async def _mute(self):
         first = self.random.choice(self.nodes)
         text = f"the other nodes receive nothing from {first.name}"
-        await self._cut("node muted", text, [(first, other) for other in self._others(first)])
+        await self._cut("node muted", text, [(first, other) for other in self.others(first)])
 
     async def _cut(self, kind, text, links):
         """Drops all packets on these directed links for a while. Clients can still reach all nodes."""
         with self._recorded(kind, text):
-            self._change_rules("add", [link for link in links if not self.cuts[link]])
+            self.change_rules("add", [link for link in links if not self.cuts[link]])
             self.cuts.update(links)
             await self._sleep(CUT_SECONDS)
             self.cuts.subtract(links)
-            self._change_rules("del", [link for link in links if not self.cuts[link]])
+            self.change_rules("del", [link for link in links if not self.cuts[link]])
 
-    def _change_rules(self, verb, links):
+    def change_rules(self, verb, links):
         if links:
             ip(*(f"rule {verb} from {first.address} to {other.address} blackhole" for first, other in links))
 
@@ -236,7 +242,7 @@ class Cluster:
         with self._faulty_node() as node, self._recorded("kill -9", f"{node.name} is killed and started again"):
             node.kill()
             await self._sleep(DOWN_SECONDS)
-            node.start(join=self._others(node))
+            node.start(join=self.others(node))
 
     async def _pause(self):
         with self._faulty_node() as node, self._recorded("pause", f"{node.name} is paused (SIGSTOP)"):

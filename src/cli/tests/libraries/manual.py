@@ -1,0 +1,89 @@
+"""Checks docs/redis.md against the code and the tests, and runs its procedures with a real redis-server.
+
+    SLOOP=$PWD/target/release/sloop /var/tmp/sloop-pip-tools/bin/python src/cli/tests/libraries/manual.py
+"""
+
+import contextlib
+import os
+import subprocess
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+
+import redis
+from sessions import HOST, TIMEOUT_SECONDS, Cluster, is_listening, wait_until
+
+ROOT = Path(__file__).resolve().parents[4]
+REDIS_PORT, SLOOP_PORT = 6380, 7602
+
+
+def section(title):
+    return (ROOT / "docs/redis.md").read_text().split(f"\n## {title}\n")[1].split("\n## ")[0]
+
+
+def snippet(language):
+    return section("Moving data").split(f"```{language}\n")[1].split("```")[0]
+
+
+def contents(client):
+    """Returns the value and the expiry time of each key."""
+    read = {b"string": client.get, b"hash": client.hgetall}
+    return {key: (read[client.type(key)](key), client.pexpiretime(key)) for key in client.keys()}
+
+
+class Procedures(unittest.TestCase):
+    def setUp(self):
+        self.directory = self.enterContext(tempfile.TemporaryDirectory(prefix="sloop-manual-"))
+        self.cluster = Cluster(os.environ["SLOOP"], Path(self.directory), self.enterContext(contextlib.ExitStack()))
+        self.cluster.start()
+        self.env = {**os.environ, "REDISCLI_AUTH": self.cluster.token}
+
+    def connect(self, port, db=0):
+        return self.enterContext(redis.Redis(HOST, port, db, self.cluster.token))
+
+    def output(self, *command):
+        return subprocess.check_output(command, env=self.env, text=True, timeout=TIMEOUT_SECONDS)
+
+    def test_data_moves_in_and_out(self):
+        command = ["redis-server", "--bind", HOST, "--port", str(REDIS_PORT), "--requirepass", self.cluster.token]
+        self.cluster.spawn(command, cwd=self.directory, stdout=subprocess.DEVNULL)
+        wait_until("Redis accepts connections", lambda: is_listening(REDIS_PORT))
+        original = self.connect(REDIS_PORT)
+        for i in range(100):
+            original.set(f"string{i}", bytes(range(256)) * i)
+            # Redis writes a hash with more than 64 fields as several commands.
+            original.hset(f"hash{i}", mapping={field: i for field in range(i + 1)})
+        for key in original.keys("*[02468]"):
+            original.expire(key, 3600)
+        self.connect(REDIS_PORT, db=3).set("other", "database")
+        expected = contents(original)
+
+        # Only the addresses, the password and the directory differ from the manual. The last -p takes precedence.
+        move_in = snippet("sh").replace("redis-cli", f"redis-cli -h {HOST} -p {REDIS_PORT}")
+        self.assertIn("errors: 0,", self.output("sh", "-ec", move_in.replace("/var/lib/redis", self.directory)))
+        self.assertEqual(contents(self.connect(SLOOP_PORT)), expected)
+        self.assertEqual(contents(self.connect(SLOOP_PORT, db=3)), {b"other": (b"database", -1)})
+
+        original.flushall()
+        move_out = snippet("python").replace("6379", str(REDIS_PORT))
+        move_out = move_out.replace("Redis(", f"Redis({HOST!r}, password={self.cluster.token!r}, ")
+        self.output(sys.executable, "-c", move_out)
+        self.assertEqual(contents(original), expected)
+
+    def test_redis_cli_inspects_keys(self):
+        client = self.connect(SLOOP_PORT)
+        client.mset({"short": "a", "long": "abc"})
+        client.hset("hash", mapping={"a": 1, "b": 2})
+        cli = ["redis-cli", "-h", HOST, "-p", str(SLOOP_PORT)]
+        self.assertCountEqual(self.output(*cli, "--scan").split(), ["short", "long", "hash"])
+        summary = self.output(*cli, "--bigkeys")
+        self.assertRegex(summary, r"Biggest +string found \W+long\W+ has 3 bytes")
+        self.assertRegex(summary, r"Biggest +hash found \W+hash\W+ has 2 fields")
+        # --stat runs until its output is closed.
+        stat = self.output("sh", "-c", 'stdbuf -oL "$@" --stat -i 0.01 | head -n 4', "sh", *cli)
+        self.assertRegex(stat.splitlines()[3], r"^0 +[\d.]+[BKMG] +\d+ +0 +\d+ \(\+\d+\) +\d+")
+
+
+if __name__ == "__main__":
+    unittest.main()

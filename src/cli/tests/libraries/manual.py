@@ -5,6 +5,7 @@
 
 import contextlib
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -12,7 +13,7 @@ import unittest
 from pathlib import Path
 
 import redis
-from sessions import HOST, TIMEOUT_SECONDS, Cluster, is_listening, wait_until
+from sessions import DRIVERS, HOST, TIMEOUT_SECONDS, Cluster, is_listening, wait_until
 
 ROOT = Path(__file__).resolve().parents[4]
 REDIS_PORT, SLOOP_PORT = 6380, 7602
@@ -83,6 +84,37 @@ class Procedures(unittest.TestCase):
         # --stat runs until its output is closed.
         stat = self.output("sh", "-c", 'stdbuf -oL "$@" --stat -i 0.01 | head -n 4', "sh", *cli)
         self.assertRegex(stat.splitlines()[3], r"^0 +[\d.]+[BKMG] +\d+ +0 +\d+ \(\+\d+\) +\d+")
+
+
+class Tables(unittest.TestCase):
+    def test_bold_libraries_are_those_that_the_tests_run(self):
+        gate = (ROOT / ".ci/run").read_text()
+        pins = gate + Path(__file__).with_name("requirements.txt").read_text()
+        versions = dict(re.findall(r"([\w@/-]+)(?:==|@)(\d+\.\d+)", pins))
+        drivers = {
+            "django": "Django {Django}",
+            "flask-caching": "Flask-Caching {Flask-Caching}",
+            "connect-redis": "connect-redis {connect-redis}",
+            "keyv": "@keyv/redis {@keyv/redis}",
+            # These are not pinned, but come from the distribution. The versions are those of Debian 12.
+            "php": "sessions in phpredis 5.3",
+            "rails": "Rails 6.1",
+        }
+        self.assertCountEqual(" ".join(re.findall(r"^ +redis_libraries (.+)", gate, re.M)).split(), DRIVERS)
+        in_locks_test = ["redis-py {redis}", "limits {limits}"]
+        tested = [drivers[name] for name in DRIVERS] + in_locks_test
+        bold = re.findall(r"\*\*(.+?)\*\*", table("Libraries"))
+        self.assertCountEqual(bold, [name.format_map(versions) for name in tested])
+
+    def test_listed_commands_are_the_supported_ones(self):
+        rows = re.findall(r'^    \("([\w|]+)", -?\d+, (.+)\),$', (ROOT / "src/resp/table.rs").read_text(), re.M)
+        supported = " ".join(name for name, kind in rows if not re.search("Unsupported|Unknown|FUNCTION", kind))
+        listed = set(re.findall(r"[A-Z_]{2,}", table("Commands"))) - {"OK"}
+        self.assertEqual(listed, set(re.findall(r"\w+", supported.upper())))
+
+
+def table(title):
+    return "\n".join(line for line in section(title).splitlines() if line.startswith("|"))
 
 
 if __name__ == "__main__":

@@ -22,9 +22,6 @@ const MAX_CPU_TIME: Duration = Duration::from_millis(4);
 /// time, and must not stop a small script.
 const LAST_SLICE: Duration = Duration::from_millis(1);
 
-/// One instruction can copy or compare all memory, so the limits are checked often.
-const INSTRUCTIONS_PER_CHECK: u32 = 4;
-
 /// The memory of one run, which also bounds the time of one instruction, and the size of a command or a reply.
 const MAX_BYTES: usize = 2 * 1024 * 1024;
 
@@ -60,7 +57,7 @@ pub(crate) struct Sandbox {
 struct Limits {
     clocks: Clocks,
     is_in_last_slice: Cell<bool>,
-    checks: Cell<u32>,
+    instructions: Cell<u32>,
     cpu_deadline: Cell<Duration>,
     /// The monotonic time before which the CPU time cannot have run out.
     earliest_deadline: Cell<Duration>,
@@ -74,14 +71,14 @@ impl Limits {
 
     fn check(&self, lua: &Lua) -> mlua::Result<()> {
         let Clocks { monotonic_time, cpu_time } = self.clocks;
-        self.checks.set(self.checks.get().saturating_sub(1));
+        self.instructions.set(self.instructions.get().saturating_sub(1));
         if monotonic_time() > self.earliest_deadline.get() && cpu_time() > self.cpu_deadline.get() {
             self.start_slice(cpu_time(), LAST_SLICE);
             if self.is_in_last_slice.replace(true) || lua.used_memory() > MAX_IDLE_BYTES {
-                self.checks.set(0);
+                self.instructions.set(0);
             }
         }
-        if self.checks.get() > 0 {
+        if self.instructions.get() > 0 {
             return Ok(());
         }
         Err(raise(Error::new(format!(
@@ -95,10 +92,11 @@ impl Sandbox {
     pub(crate) fn new(clocks: Clocks) -> mlua::Result<Sandbox> {
         let lua = Lua::new_with(StdLib::MATH | StdLib::STRING | StdLib::TABLE, LuaOptions::default())?;
         let runner = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(())?;
-        let (is_in_last_slice, checks, cpu_deadline, earliest_deadline) = Default::default();
-        let limits = Rc::new(Limits { clocks, is_in_last_slice, checks, cpu_deadline, earliest_deadline });
+        let (is_in_last_slice, instructions, cpu_deadline, earliest_deadline) = Default::default();
+        let limits = Rc::new(Limits { clocks, is_in_last_slice, instructions, cpu_deadline, earliest_deadline });
         let shared = Rc::clone(&limits);
-        let triggers = HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_CHECK);
+        // One instruction can copy or compare all memory, so the limits are checked after each.
+        let triggers = HookTriggers::new().every_nth_instruction(1);
         lua.set_global_hook(triggers, move |lua, _| shared.check(lua).map(|()| VmState::Continue))?;
         lua.set_memory_limit(MAX_IDLE_BYTES + MAX_BYTES)?;
         Ok(Sandbox { lua, runner, limits })
@@ -118,7 +116,7 @@ impl Sandbox {
         execute: &mut Execute,
     ) -> mlua::Result<BytesMut> {
         let Sandbox { lua, runner, limits } = self;
-        limits.checks.set(MAX_INSTRUCTIONS / INSTRUCTIONS_PER_CHECK);
+        limits.instructions.set(MAX_INSTRUCTIONS);
         limits.is_in_last_slice.set(false);
         limits.start_slice(started_at, MAX_CPU_TIME.saturating_sub(LAST_SLICE));
         let (keys, args) = (strings(lua, script.key.into_iter())?, strings(lua, script.args)?);

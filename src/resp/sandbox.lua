@@ -5,6 +5,7 @@
 -- hook's error. All shared tables are read-only, so that no state survives a run.
 
 local MAX_ELEMENTS = 4096
+local PIECE_BYTES = 256
 local MAX_FORMAT_BYTES, MAX_FORMAT_ARGUMENTS = 1024, 64
 
 local function unsupported(what)
@@ -54,6 +55,16 @@ local function bounded(operation)
   end
 end
 
+-- Formatting a float is slow, so that happens here, where the hook runs.
+local function concat(list, separator, first, last)
+  local parts = {}
+  for index = first or 1, last or #list do
+    local part = list[index]
+    parts[#parts + 1] = type(part) == "number" and to_string(part) or part or false
+  end
+  return table.concat(parts, separator)
+end
+
 local function unpack(list, first, last)
   check_length((last or #list) + 1.0 - (first or 1))
   return table.unpack(list, first, last)
@@ -86,7 +97,7 @@ local environment = read_only("", {
   math = read_only("math.", numbers),
   string = strings,
   table = read_only("table.", {
-    concat = bounded(table.concat), insert = bounded(table.insert), remove = bounded(table.remove), unpack = unpack,
+    concat = concat, insert = bounded(table.insert), remove = bounded(table.remove), unpack = unpack,
     getn = function(list) return #list end,
   }),
   redis = read_only("redis.", {
@@ -106,13 +117,22 @@ local environment = read_only("", {
   }),
 })
 
+-- Compiling can take quadratic time. The hook runs whenever the compiler asks for the next piece.
+local function in_pieces(text)
+  local offset = 0
+  return function()
+    offset = offset + PIECE_BYTES
+    return string.sub(text, offset - PIECE_BYTES + 1, offset)
+  end
+end
+
 local compiled = {}
 
 return function(source, keys, arguments, execute_command)
   local script, problem = compiled[source]
   if not script then
     -- The local _ENV hides the chunk's upvalue, to which a script could otherwise assign.
-    script, problem = load("local _ENV, KEYS, ARGV = ...; " .. source, "=user_script", "t", environment)
+    script, problem = load(in_pieces("local _ENV, KEYS, ARGV = ...; " .. source), "=user_script", "t", environment)
     if not script then return false, "Error compiling script (new function): " .. problem end
     compiled[source] = script
   end

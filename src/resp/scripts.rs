@@ -101,7 +101,8 @@ impl ScriptCache {
         for byte in Sha1::digest(source) {
             write!(digest, "{byte:02x}").expect("writing to a string succeeds");
         }
-        if self.sources.insert(digest.clone(), source.into()).is_none() {
+        if !self.sources.contains_key(&digest) {
+            self.sources.insert(digest.clone(), source.into());
             self.oldest_first.push_back(digest.clone());
         }
         if let Some(oldest) = self.oldest_first.pop_front_if(|_| self.sources.len() > MAX_SCRIPTS) {

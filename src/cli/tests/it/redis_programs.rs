@@ -16,6 +16,7 @@ fn failed_script_writes_nothing() {
         ("KEYS[1]:find('k')", "-UNSUPPORTED scripts cannot use 'string.find'"),
         ("local t = {} for i = 60, 0, -1 do t[1 << i] = 1 end table.insert(t, 1, 1) error()", "-"),
         ("return math.max('a', 'b')", "-ERR "),
+        ("error(table.concat({1, 10 / 2, 'a'}, ','), 0)", "-ERR 1,5,a"),
         ("while true do end", "-ERR the script was stopped"),
         ("while true do redis.pcall('get') end", "-ERR the script was stopped"),
         ("local function f() return 1 + f() end f()", "-ERR "),

@@ -1,6 +1,6 @@
 //! Sample data for the benchmarks.
 
-use sloop_protocol::causality::{CausalHistory, Supersedes, VersionSet, Write};
+use sloop_replication::causality::{CausalHistory, Supersedes, VersionSet, Write};
 use sloop_wire::message::{Get, Put, Request, RequestOptions, SendTime, WriteMode};
 use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 

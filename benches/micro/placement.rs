@@ -1,8 +1,8 @@
 //! Key placement, layout computation and Merkle trees.
 
 use divan::{Bencher, black_box};
-use sloop_protocol::merkle::{MerkleSnapshot, TokenRange};
-use sloop_protocol::ring::{Layout, LayoutNode, ReplicationConfig};
+use sloop_replication::merkle::{MerkleSnapshot, TokenRange};
+use sloop_replication::ring::{Layout, LayoutNode, ReplicationConfig};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{CoreId, NodeId};

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use divan::counter::{BytesCount, ItemsCount};
 use divan::{Bencher, black_box};
-use sloop_protocol::causality::{Supersedes, VersionSet};
-use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::io::{Append, Mutation};
-use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
-use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
+use sloop_replication::causality::{Supersedes, VersionSet};
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::io::{Append, Mutation};
+use sloop_replication::limits::MIN_LARGE_SET_BYTES;
+use sloop_replication::merkle::{LeafDelta, MerkleTrees};
 use sloop_store::wal::log::WalConfig;
 use sloop_store::wal::record::put_append;
 use sloop_store::wal::{SegmentId, SegmentSalt, SpareSegment};

@@ -4,7 +4,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use sloop_protocol::causality::naive::{Step, World};
+use sloop_replication::causality::naive::{Step, World};
 
 /// Maximum number of steps per input. Histories grow with every write and are compared in full, so longer inputs are
 /// slow and find few new bugs.

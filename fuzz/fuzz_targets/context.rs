@@ -4,7 +4,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use sloop_protocol::causality::{Context, ContextKey};
+use sloop_replication::causality::{Context, ContextKey};
 use sloop_wire::types::Key;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -7,7 +7,7 @@ use std::fmt::Debug;
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
-use sloop_protocol::codec::peer::{
+use sloop_replication::codec::peer::{
     MAX_PEER_FRAME_BYTES, decode_peer_request, decode_peer_response, encode_peer_error, encode_peer_request,
     encode_peer_response,
 };

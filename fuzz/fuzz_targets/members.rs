@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
-use sloop_protocol::codec::auth::Secret;
-use sloop_protocol::codec::gossip::{HEADER_BYTES, decode_packet, encode_packet};
-use sloop_protocol::codec::members::{
+use sloop_replication::codec::auth::Secret;
+use sloop_replication::codec::gossip::{HEADER_BYTES, decode_packet, encode_packet};
+use sloop_replication::codec::members::{
     decode_cluster_state, encode_cluster_state, get_persisted_state, put_persisted_state,
 };
-use sloop_protocol::codec::peer_handshake::{AuthRequest, decode_auth_response, decode_challenge};
+use sloop_replication::codec::peer_handshake::{AuthRequest, decode_auth_response, decode_challenge};
 use sloop_wire::Reader;
 use sloop_wire::ring_map::{get_ring_map, put_ring_map};
 use sloop_wire::types::ClusterId;

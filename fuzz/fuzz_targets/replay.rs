@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use sloop_protocol::causality::{
+use sloop_replication::causality::{
     AcceptorRecord, CreatedVersion, Floor, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write,
 };
-use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::io::{Append, Hint, Mutation};
-use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
-use sloop_protocol::merkle::LeafDelta;
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::io::{Append, Hint, Mutation};
+use sloop_replication::limits::MIN_LARGE_SET_BYTES;
+use sloop_replication::merkle::LeafDelta;
 use sloop_store::keyspace::{HINT_PREFIX, hint_key};
 use sloop_store::recovery::{CorruptPartitions, RecoveryConfig, recover};
 use sloop_store::wal::log::{Wal, WalConfig};

@@ -7,7 +7,7 @@ pub(super) use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use bytesize::ByteSize;
 use serde_json::{Value as Json, json};
-pub(super) use sloop_admin::format::age;
+pub(super) use sloop_admin_api::format::age;
 use sloop_client::{Key, QuorumReport};
 
 use super::command::{CliError, CommandOutput};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
-use sloop_admin::client::{Endpoint, HttpResponse, Request, RequestError, StatusCode};
+use sloop_admin_api::client::{Endpoint, HttpResponse, Request, RequestError, StatusCode};
 use sloop_client::failover::{is_unreachable, race};
 use sloop_tls::ClientTls;
 use tokio::net::lookup_host;

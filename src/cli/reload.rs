@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sloop_control::cluster_snapshot::ClusterSnapshot;
 use sloop_control::metrics::Metrics;
-use sloop_protocol::codec::auth::Secret;
+use sloop_replication::codec::auth::Secret;
 use sloop_runtime::net::auth::{Authenticator, Grant, Permissions, TokenHash};
 use sloop_runtime::tunables::Tunables;
 use sloop_tls::TlsConfig;

@@ -25,7 +25,7 @@ use sloop_control::startup::{StartupConfig, StartupError, StartupPlan};
 use sloop_control::systemd::Notifier;
 use sloop_control::timeseries::TimeSeries;
 use sloop_control::{gossip, health, http, listener, member_rpc, startup, timeseries};
-use sloop_protocol::membership::{BootInfo, MembershipConfig, NodeRejection};
+use sloop_replication::membership::{BootInfo, MembershipConfig, NodeRejection};
 use sloop_runtime::disk::merkle_snapshot;
 use sloop_runtime::entropy;
 use sloop_runtime::metrics::heartbeat::{Heartbeats, WATCHDOG_INTERVAL};

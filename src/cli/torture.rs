@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
-use sloop_cluster::{MAX_NODES, MIN_NODES, OpCounts, TortureConfig, TortureReport, torture};
+use sloop_harness::{MAX_NODES, MIN_NODES, OpCounts, TortureConfig, TortureReport, torture};
 use sloop_runtime::entropy;
 
 use super::command::{CliError, CommandOutput, block_on, print_stderr};

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use argh::FromArgs;
 use serde_json::json;
-use sloop_admin::client::StatusCode;
-use sloop_admin::cluster::{ClusterStatus, MemberState, MemberStatus};
-use sloop_admin::health::Goal;
+use sloop_admin_api::client::StatusCode;
+use sloop_admin_api::cluster::{ClusterStatus, MemberState, MemberStatus};
+use sloop_admin_api::health::Goal;
 use tokio::time::{Instant, sleep};
 
 use super::command::{CliError, CommandOutput, block_on};

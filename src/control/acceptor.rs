@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use sloop_protocol::codec::peer::MAX_PEER_FRAME_BYTES;
+use sloop_replication::codec::peer::MAX_PEER_FRAME_BYTES;
 use sloop_runtime::net::auth::TokenHash;
 use sloop_runtime::net::inbound::{Accepted, Caller};
 use sloop_runtime::net::slots::{ConnectionSlots, Slot};

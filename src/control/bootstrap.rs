@@ -9,8 +9,8 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use sloop_protocol::codec::gossip::{MAX_PACKET_BYTES, cluster_of, decode_packet};
-use sloop_protocol::membership::ClusterState;
+use sloop_replication::codec::gossip::{MAX_PACKET_BYTES, cluster_of, decode_packet};
+use sloop_replication::membership::ClusterState;
 use sloop_wire::handshake::{ConnectionKind, Handshake, Limits, MAX_HANDSHAKE_BYTES, Welcome};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::types::{ClusterId, CoreId, NodeId};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sloop_protocol::membership::{CompletedStep, MemberRecord, MemberState, MemberTable};
-use sloop_protocol::ring::View;
+use sloop_replication::membership::{CompletedStep, MemberRecord, MemberState, MemberTable};
+use sloop_replication::ring::View;
 use sloop_wire::types::NodeId;
 
 /// A snapshot of the cluster as this node sees it.

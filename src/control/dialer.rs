@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use sloop_protocol::ring::MAX_RTT;
+use sloop_replication::ring::MAX_RTT;
 use sloop_runtime::net::dial::{DialRequest, Dialed};
 use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::handshake::ConnectionKind;
@@ -107,7 +107,7 @@ mod tests {
     use std::net::SocketAddr;
     use std::path::Path;
 
-    use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
+    use sloop_replication::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
     use sloop_runtime::net::MAX_PEER_REQUESTS;
     use sloop_runtime::net::inbound::{Accepted, Caller};
     use sloop_runtime::net::slots::ConnectionSlots;
@@ -320,7 +320,7 @@ mod tests {
                 cores,
                 liveness: Liveness::Up,
                 rtt: Duration::ZERO,
-                proximity: sloop_protocol::ring::Proximity::SameZone,
+                proximity: sloop_replication::ring::Proximity::SameZone,
             };
             let node = LayoutNode { id: NodeId::from_name("node-a"), data_dir_id: 1, zone: "a".into(), weight: 1 };
             let layout = Layout::bootstrap(a.node.ring.partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, node);

@@ -1,7 +1,7 @@
 //! Drives the membership state machine on the control thread: gossip packets, push-pull exchanges, timers, and
 //! persisting the `cluster` file.
 //!
-//! [`sloop_protocol::membership`] makes all decisions. Slow operations run as separate tasks, whose results come back
+//! [`sloop_replication::membership`] makes all decisions. Slow operations run as separate tasks, whose results come back
 //! as inputs. Packets are read before timers fire, so that a stalled event loop does not cause false suspicions.
 
 use std::collections::BTreeMap;
@@ -10,12 +10,12 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::codec::gossip::{DropReason, MAX_PACKET_BYTES, cluster_of, decode_packet, encode_packet};
-use sloop_protocol::membership::{
+use sloop_replication::codec::gossip::{DropReason, MAX_PACKET_BYTES, cluster_of, decode_packet, encode_packet};
+use sloop_replication::membership::{
     ClusterState, CommandId, Effect, ExchangeError, Input, MemberRequestId, Membership, MembershipConfig,
     MembershipEvent, NodeRejection, PersistedState, Transport,
 };
-use sloop_protocol::ring::{Liveness, View};
+use sloop_replication::ring::{Liveness, View};
 use sloop_runtime::clock::Clock;
 use sloop_runtime::entropy;
 use sloop_runtime::metrics::heartbeat::Heartbeats;

@@ -1,5 +1,5 @@
 //! Both sides of the node-to-node handshake, a mutual challenge-response that proves knowledge of the cluster secret.
-//! The messages are defined in [`sloop_protocol::codec::peer_handshake`].
+//! The messages are defined in [`sloop_replication::codec::peer_handshake`].
 //!
 //! A node neither reads requests nor reveals anything about its cluster before it has verified the other side. If both
 //! nodes have a certificate, the connection is upgraded to TLS before authentication. Callers must apply a timeout.
@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use sloop_protocol::codec::auth::Secret;
-use sloop_protocol::codec::peer_handshake::{
+use sloop_replication::codec::auth::Secret;
+use sloop_replication::codec::peer_handshake::{
     AuthRequest, AuthResponse, Challenge, Nonce, Transcript, decode_auth_response, decode_challenge,
     encode_auth_response, encode_challenge,
 };

@@ -15,10 +15,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sloop_protocol::codec::gossip::MAX_PACKET_BYTES;
-use sloop_protocol::codec::members::{MAX_MESSAGE_BYTES, decode_cluster_state, encode_cluster_state};
-use sloop_protocol::membership::{AdminCommand, ClusterState, CommandError, Plan};
-use sloop_protocol::ring::MAX_RTT;
+use sloop_replication::codec::gossip::MAX_PACKET_BYTES;
+use sloop_replication::codec::members::{MAX_MESSAGE_BYTES, decode_cluster_state, encode_cluster_state};
+use sloop_replication::membership::{AdminCommand, ClusterState, CommandError, Plan};
+use sloop_replication::ring::MAX_RTT;
 use sloop_tls::Socket;
 use sloop_wire::DecodeError;
 use sloop_wire::handshake::ConnectionKind;

@@ -8,9 +8,9 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, counter, gauge, with_local_recorder};
 use metrics_process::Collector;
 use rustix::fs::statvfs;
-use sloop_admin::health::{ClusterHealth, Finding};
-use sloop_protocol::codec::gossip::DropReason;
-use sloop_protocol::ring::{ChangeStep, Liveness, View};
+use sloop_admin_api::health::{ClusterHealth, Finding};
+use sloop_replication::codec::gossip::DropReason;
+use sloop_replication::ring::{ChangeStep, Liveness, View};
 use sloop_runtime::disk::maintenance::StoreHealth;
 use sloop_runtime::io::IoBackend;
 use sloop_runtime::metrics::lsm::LsmMetrics;
@@ -308,8 +308,8 @@ impl Metrics {
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::shard::Health;
-    use sloop_protocol::shard::RegionLag;
+    use sloop_replication::shard::Health;
+    use sloop_replication::shard::RegionLag;
     use sloop_runtime::metrics::worker::{DeadlineClass, OperationKind};
     use sloop_wire::message::{Request, ServerError};
     use sloop_wire::types::Instant;
@@ -380,7 +380,7 @@ mod tests {
         // An empty tmpfs has no used blocks.
         std::fs::write(dir.path().join("data"), "x").unwrap();
         let watching = metrics.watch_disk(dir.path().to_owned(), Arc::default());
-        let value = |name: &str| sloop_admin::metrics::Metrics::new(metrics.render(0)).get(name).unwrap();
+        let value = |name: &str| sloop_admin_api::metrics::Metrics::new(metrics.render(0)).get(name).unwrap();
         let measured = async {
             while value("sloop_data_disk_size_bytes") == 0.0 {
                 tokio::task::yield_now().await;
@@ -405,7 +405,7 @@ mod tests {
             stall_time: Duration::from_secs(6),
             write_pressure: 70,
         };
-        let value = |name: &str| sloop_admin::metrics::Metrics::new(metrics.render(0)).get(name).unwrap();
+        let value = |name: &str| sloop_admin_api::metrics::Metrics::new(metrics.render(0)).get(name).unwrap();
         let exported = async {
             while value("sloop_lsm_disk_bytes") == 0.0 {
                 tokio::task::yield_now().await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use serde::{Deserialize, Serialize};
-use sloop_protocol::merkle::{MerkleSnapshot, TokenRange};
+use sloop_replication::merkle::{MerkleSnapshot, TokenRange};
 use sloop_runtime::clock::Clock;
 use sloop_runtime::disk::maintenance::{MaintenanceCommand, StoreHealth};
 use sloop_runtime::metrics::heartbeat::Heartbeats;

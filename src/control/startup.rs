@@ -8,9 +8,9 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use sloop_protocol::codec::auth::Secret;
-use sloop_protocol::membership::{ClusterState, LastBoot, MemberRecord, MemberTable, NodeRejection, PersistedState};
-use sloop_protocol::ring::ReplicationConfig;
+use sloop_replication::codec::auth::Secret;
+use sloop_replication::membership::{ClusterState, LastBoot, MemberRecord, MemberTable, NodeRejection, PersistedState};
+use sloop_replication::ring::ReplicationConfig;
 use sloop_runtime::node::config::new_cluster;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_runtime::storage::data_dir::{DataDir, DataDirError, NewIdentity, NodeIdentity};

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use sloop_protocol::causality::ContextKey;
-use sloop_protocol::codec::auth::Secret;
-use sloop_protocol::merkle::MerkleSnapshot;
-use sloop_protocol::ring::View;
-use sloop_protocol::shard::ShardConfig;
+use sloop_replication::causality::ContextKey;
+use sloop_replication::codec::auth::Secret;
+use sloop_replication::merkle::MerkleSnapshot;
+use sloop_replication::ring::View;
+use sloop_replication::shard::ShardConfig;
 use sloop_runtime::clock::Clock;
 use sloop_runtime::disk::maintenance::StoreHealth;
 use sloop_runtime::metrics::heartbeat::Heartbeats;

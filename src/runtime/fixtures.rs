@@ -10,13 +10,13 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use metrics::NoopRecorder;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use sloop_protocol::causality::{ContextKey, Supersedes, VersionSet, Write};
-use sloop_protocol::ids::LogId;
-use sloop_protocol::limits;
-use sloop_protocol::merkle::MerkleTrees;
-use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
-use sloop_protocol::shard::{Shard, ShardConfig};
-use sloop_protocol::tenant::Tenant;
+use sloop_replication::causality::{ContextKey, Supersedes, VersionSet, Write};
+use sloop_replication::ids::LogId;
+use sloop_replication::limits;
+use sloop_replication::merkle::MerkleTrees;
+use sloop_replication::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
+use sloop_replication::shard::{Shard, ShardConfig};
+use sloop_replication::tenant::Tenant;
 use sloop_store::{Engine, ShardDriver};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::Features;
@@ -211,7 +211,7 @@ pub(super) fn view(others: &[(&str, SocketAddr, ShardMap)]) -> Arc<View> {
         cores,
         liveness: Liveness::Up,
         rtt: std::time::Duration::ZERO,
-        proximity: sloop_protocol::ring::Proximity::SameZone,
+        proximity: sloop_replication::ring::Proximity::SameZone,
     };
     let local = member("node-a", ([127, 0, 0, 1], 1).into(), CORES);
     let mut members: Vec<Member> = others.iter().map(|(name, address, cores)| member(name, *address, *cores)).collect();

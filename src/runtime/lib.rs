@@ -1,6 +1,6 @@
 //! The thread-per-core runtime of a node: one worker for each CPU core, with its I/O threads.
 //!
-//! A worker contains no protocol logic. It passes inputs to its shard of the [`protocol`](sloop_protocol) and performs
+//! A worker contains no protocol logic. It passes inputs to its shard of the [protocol](sloop_replication) and performs
 //! the resulting effects. Workers share no mutable state and communicate by messages, so no request waits for a lock.
 //!
 //! Each module below uses only modules above it (`src/cli/tests/tidy.rs` checks this):

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_protocol::limits::BACKGROUND_BYTES_PER_SECOND;
+use sloop_replication::limits::BACKGROUND_BYTES_PER_SECOND;
 
 /// Settings that each worker picks up at its next tick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,9 +10,9 @@
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 
-use sloop_protocol::ReplacedOperation;
-use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::limits::DEDUP_WINDOW;
+use sloop_replication::ReplacedOperation;
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::limits::DEDUP_WINDOW;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::Instant;
 
@@ -167,8 +167,8 @@ impl DedupBlockTracker {
 mod tests {
     use std::convert::Infallible;
 
-    use sloop_protocol::KeyHash;
-    use sloop_protocol::causality::{OperationHash, Replacement};
+    use sloop_replication::KeyHash;
+    use sloop_replication::causality::{OperationHash, Replacement};
     use sloop_wire::ring::Partition;
     use sloop_wire::types::{CoreId, Dot};
 

@@ -16,14 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::causality::VersionSet;
-use sloop_protocol::gc_queue::QueueRange;
-use sloop_protocol::ids::Lsn;
-use sloop_protocol::ingest::Ingest;
-use sloop_protocol::io::{Append, Cached, Mutation, Scan, ScanMode};
-use sloop_protocol::merkle::{KeyContent, LeafDelta, MerkleTree, MerkleTrees, PartitionSummary};
-use sloop_protocol::scan::Scanner;
-use sloop_protocol::store::{AdmissionError, LocalStore};
+use sloop_replication::causality::VersionSet;
+use sloop_replication::gc_queue::QueueRange;
+use sloop_replication::ids::Lsn;
+use sloop_replication::ingest::Ingest;
+use sloop_replication::io::{Append, Cached, Mutation, Scan, ScanMode};
+use sloop_replication::merkle::{KeyContent, LeafDelta, MerkleTree, MerkleTrees, PartitionSummary};
+use sloop_replication::scan::Scanner;
+use sloop_replication::store::{AdmissionError, LocalStore};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, WallTime};
 
@@ -74,7 +74,7 @@ pub struct EngineConfig {
     /// most four times as much.
     pub max_log_bytes: u64,
     /// Size in bytes from which a key's values are stored apart from its head. Tests use less than
-    /// [`MIN_LARGE_SET_BYTES`](sloop_protocol::limits::MIN_LARGE_SET_BYTES).
+    /// [`MIN_LARGE_SET_BYTES`](sloop_replication::limits::MIN_LARGE_SET_BYTES).
     pub min_large_set_bytes: usize,
     /// Capacity of the shard's deduplication table. The LSM tree retains at least this many operations.
     pub dedup_capacity: u32,

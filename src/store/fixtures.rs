@@ -7,12 +7,12 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::causality::{AcceptorRecord, Ballot, Floor, Operation, Supersedes, VersionSet, Write};
-use sloop_protocol::codec::entries::EncodedEntries;
-use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::ingest::IngestBuilder;
-use sloop_protocol::io::{Append, Mutation};
-use sloop_protocol::merkle::{LeafIndex, MerkleTrees};
+use sloop_replication::causality::{AcceptorRecord, Ballot, Floor, Operation, Supersedes, VersionSet, Write};
+use sloop_replication::codec::entries::EncodedEntries;
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::ingest::IngestBuilder;
+use sloop_replication::io::{Append, Mutation};
+use sloop_replication::merkle::{LeafIndex, MerkleTrees};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{ActorId, CoreId, Dot, Key, OperationId, Value, WallTime};
 

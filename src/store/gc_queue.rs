@@ -1,4 +1,4 @@
-//! Storage for the garbage collection queues ([`sloop_protocol::gc_queue`]).
+//! Storage for the garbage collection queues ([`sloop_replication::gc_queue`]).
 //!
 //! The queues are a secondary index over deleted and expiring keys. A flush updates the data and the index atomically,
 //! so they always match in the LSM tree. A read merges the tree with the changes that are still in memory.
@@ -8,8 +8,8 @@ use std::collections::btree_map::Entry;
 use std::convert::Infallible;
 use std::ops::Bound;
 
-use sloop_protocol::gc_queue::{Deletion, GcQueue, QueuePage, QueuePosition, QueueRange};
-use sloop_protocol::limits::MAX_ROUND_BYTES;
+use sloop_replication::gc_queue::{Deletion, GcQueue, QueuePage, QueuePosition, QueueRange};
+use sloop_replication::limits::MAX_ROUND_BYTES;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
@@ -182,9 +182,9 @@ mod tests {
     use std::sync::Arc;
 
     use proptest::prelude::*;
-    use sloop_protocol::causality::{VersionSet, Write};
-    use sloop_protocol::ids::Lsn;
-    use sloop_protocol::merkle::{LeafDelta, key_digest};
+    use sloop_replication::causality::{VersionSet, Write};
+    use sloop_replication::ids::Lsn;
+    use sloop_replication::merkle::{LeafDelta, key_digest};
     use sloop_wire::ring::Ring;
     use sloop_wire::types::{ActorId, Dot, Value, WallTime};
 

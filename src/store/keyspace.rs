@@ -20,13 +20,13 @@
 //! ```
 //! Integers in keys are big-endian, so that the tree sorts them correctly. Integers in values are little-endian.
 
-use sloop_protocol::causality::{AcceptorRecord, OperationHash, Replacement, VersionSet};
-use sloop_protocol::codec::versions::{get_acceptor, put_acceptor};
-use sloop_protocol::gc_queue::{Deletion, GcQueue, QueuePosition};
-use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::io::Hint;
-use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafIndex, MerkleTree, PartitionSummary, RegisterLeaves, key_digest};
-use sloop_protocol::{KeyHash, ReplacedOperation};
+use sloop_replication::causality::{AcceptorRecord, OperationHash, Replacement, VersionSet};
+use sloop_replication::codec::versions::{get_acceptor, put_acceptor};
+use sloop_replication::gc_queue::{Deletion, GcQueue, QueuePosition};
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::io::Hint;
+use sloop_replication::merkle::{LEAVES_PER_TREE, LeafIndex, MerkleTree, PartitionSummary, RegisterLeaves, key_digest};
+use sloop_replication::{KeyHash, ReplacedOperation};
 use sloop_wire::codec::get_dot;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, WallTime};

@@ -31,15 +31,15 @@ use std::sync::Arc;
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::OccupiedEntry;
-use sloop_protocol::ReplacedOperation;
-use sloop_protocol::causality::{AcceptorRecord, Replacement, VersionSet};
-use sloop_protocol::codec::entries::EncodedEntry;
-use sloop_protocol::gc_queue::Deletion;
-use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::ingest::{Ingest, Run};
-use sloop_protocol::io::{Cached, Hint, Scan};
-use sloop_protocol::merkle::{LeafDelta, LeafIndex, key_digest};
-use sloop_protocol::table::SeededHasher;
+use sloop_replication::ReplacedOperation;
+use sloop_replication::causality::{AcceptorRecord, Replacement, VersionSet};
+use sloop_replication::codec::entries::EncodedEntry;
+use sloop_replication::gc_queue::Deletion;
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::ingest::{Ingest, Run};
+use sloop_replication::io::{Cached, Hint, Scan};
+use sloop_replication::merkle::{LeafDelta, LeafIndex, key_digest};
+use sloop_replication::table::SeededHasher;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
 

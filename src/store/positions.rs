@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use sloop_protocol::ids::{LogId, Lsn};
+use sloop_replication::ids::{LogId, Lsn};
 use sloop_wire::Reader;
 use sloop_wire::types::{CoreId, WallTime};
 

@@ -5,9 +5,9 @@
 
 use std::ops::Range;
 
-use sloop_protocol::causality::VersionSet;
-use sloop_protocol::codec::versions::{decode_versions, decode_versions_or_head};
-use sloop_protocol::io::LoadMode;
+use sloop_replication::causality::VersionSet;
+use sloop_replication::codec::versions::{decode_versions, decode_versions_or_head};
+use sloop_replication::io::LoadMode;
 use sloop_wire::DecodeError;
 use sloop_wire::codec::InvalidVersionSet;
 use sloop_wire::types::Key;

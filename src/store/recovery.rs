@@ -9,10 +9,10 @@ pub mod incremental;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sloop_protocol::causality::{Replacement, VersionSet};
-use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::io::{Cached, Unreadable};
-use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
+use sloop_replication::causality::{Replacement, VersionSet};
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::io::{Cached, Unreadable};
+use sloop_replication::merkle::{LeafDelta, MerkleTree, MerkleTrees};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 use smallvec::SmallVec;
@@ -213,7 +213,7 @@ where
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::io::{Append, Hint, Mutation};
+    use sloop_replication::io::{Append, Hint, Mutation};
     use sloop_wire::types::NodeId;
 
     use super::*;

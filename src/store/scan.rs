@@ -11,11 +11,11 @@ use std::iter::Peekable;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use sloop_protocol::causality::VersionSet;
-use sloop_protocol::codec::versions::decode_versions_or_head;
-use sloop_protocol::io::{LoadMode, Scan, ScanMode, ScanPage};
-use sloop_protocol::merkle::LeafIndex;
-use sloop_protocol::scan::Scanner;
+use sloop_replication::causality::VersionSet;
+use sloop_replication::codec::versions::decode_versions_or_head;
+use sloop_replication::io::{LoadMode, Scan, ScanMode, ScanPage};
+use sloop_replication::merkle::LeafIndex;
+use sloop_replication::scan::Scanner;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
 

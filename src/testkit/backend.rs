@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
-use sloop_protocol::causality::ContextKey;
-use sloop_protocol::io::Input;
-use sloop_protocol::ring::{ClusterClock, Layout, Member, View};
-use sloop_protocol::shard::ShardConfig;
+use sloop_replication::causality::ContextKey;
+use sloop_replication::io::Input;
+use sloop_replication::ring::{ClusterClock, Layout, Member, View};
+use sloop_replication::shard::ShardConfig;
 use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{Features, Limits, SUPPORTED_VERSIONS, Welcome};
 use sloop_wire::limits::DEFAULT_PARTITIONS;

@@ -14,7 +14,7 @@ use backend::{Backend, NAME, SharedBackend};
 pub use clock::ignore_stalls;
 use connections::accept;
 pub use shard::InMemoryShard;
-use sloop_protocol::ring::{Layout, LayoutNode, Liveness, Member, ReplicationConfig};
+use sloop_replication::ring::{Layout, LayoutNode, Liveness, Member, ReplicationConfig};
 use sloop_wire::handshake::Token;
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::message::ServerError;
@@ -143,7 +143,7 @@ impl TestCluster {
                 cores: ShardMap { count: cores, salt: index as u64 },
                 liveness: Liveness::Down,
                 rtt: std::time::Duration::ZERO,
-                proximity: sloop_protocol::ring::Proximity::SameZone,
+                proximity: sloop_replication::ring::Proximity::SameZone,
             });
             cluster.restart(index).await?;
         }

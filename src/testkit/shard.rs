@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use sloop_protocol::causality::VersionSet;
-use sloop_protocol::gc_queue::QueuePage;
-use sloop_protocol::ids::RequestId;
-use sloop_protocol::io::{Effect, Input};
-use sloop_protocol::scan::Scanner;
-use sloop_protocol::shard::{Shard, ShardConfig};
-use sloop_protocol::store::Uncached;
-use sloop_protocol::tenant::Tenant;
+use sloop_replication::causality::VersionSet;
+use sloop_replication::gc_queue::QueuePage;
+use sloop_replication::ids::RequestId;
+use sloop_replication::io::{Effect, Input};
+use sloop_replication::scan::Scanner;
+use sloop_replication::shard::{Shard, ShardConfig};
+use sloop_replication::store::Uncached;
+use sloop_replication::tenant::Tenant;
 use sloop_wire::message::{Outcome, Request};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, Key, Now};

@@ -20,7 +20,7 @@ use bytes::{Bytes, BytesMut};
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::io::Errno;
-use sloop_protocol::causality::{Context, ContextKey};
+use sloop_replication::causality::{Context, ContextKey};
 use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{Features, Limits, SUPPORTED_VERSIONS, encode_handshake_reply};
 use sloop_wire::message::{
@@ -234,7 +234,7 @@ fn welcome() -> BytesMut {
 mod tests {
     use std::thread;
 
-    use sloop_cluster::addrs::NodeAddrs;
+    use sloop_harness::addrs::NodeAddrs;
     use sloop_loadgen::driver;
     use sloop_loadgen::driver::{Limit, LoadConfig};
     use sloop_loadgen::sloop_codec::{RequestConfig, SloopCodec};

@@ -11,7 +11,7 @@ use std::{io, thread};
 
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
-use sloop_admin::client::{Endpoint, Request, StatusCode};
+use sloop_admin_api::client::{Endpoint, Request, StatusCode};
 use sloop_client::Client;
 use sloop_loadgen::now;
 use tokio::task::JoinSet;
@@ -83,7 +83,7 @@ pub(crate) fn measure(
     let progress = Arc::new(Progress { acknowledged, ..Progress::default() });
     let shared = progress.clone();
     let load = thread::Builder::new().name("clients".to_owned()).spawn(move || {
-        let runtime = sloop_cluster::runtime()?;
+        let runtime = sloop_harness::runtime()?;
         if is_etcd {
             runtime.block_on(put_to_etcd(addresses, shared));
             return Ok(None);

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use sloop_admin::client::{Endpoint, StatusCode, block_on};
+use sloop_admin_api::client::{Endpoint, StatusCode, block_on};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 

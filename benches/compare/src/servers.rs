@@ -8,9 +8,9 @@ use std::{env, io, thread};
 
 use rustix::process::Signal;
 use serde_json::Value as Json;
-use sloop_admin::metrics::Metrics;
-use sloop_cluster::addrs::NodeAddrs;
-use sloop_cluster::local::{ClusterConfig, LocalCluster};
+use sloop_admin_api::metrics::Metrics;
+use sloop_harness::addrs::NodeAddrs;
+use sloop_harness::local::{ClusterConfig, LocalCluster};
 use sloop_loadgen::driver::{self, Limit, LoadConfig};
 use sloop_loadgen::now;
 use sloop_loadgen::sloop_codec::{RequestConfig, SloopCodec};
@@ -77,7 +77,7 @@ impl Server {
         let mut cluster_config = ClusterConfig::new(sloop.binary.clone(), directory.to_owned(), flags.into());
         // Let the nodes inherit sloop settings from the environment.
         cluster_config.env_filter = |_| true;
-        let mut server = Server::new(sloop_protocol(sloop.requests)?, vec![]);
+        let mut server = Server::new(sloop_replication(sloop.requests)?, vec![]);
         for _ in 0..sloop.nodes {
             let cluster = server.cluster.get_or_insert_with(|| LocalCluster::new(cluster_config.clone()));
             let index = on_cpus(&config.server_cpus, || cluster.add_and_start())?;
@@ -101,7 +101,7 @@ impl Server {
         let addrs = NodeAddrs::allocate()?;
         let mut command = Command::new(env::current_exe()?);
         command.args(["--serve-floor", &addrs.listen.to_string(), "--dir", "."]);
-        Server::new(sloop_protocol(RequestConfig::default())?, vec![addrs]).spawn(vec![command], directory, config)
+        Server::new(sloop_replication(RequestConfig::default())?, vec![addrs]).spawn(vec![command], directory, config)
     }
 
     /// Starts etcd with its default settings: a majority fsyncs each write, and reads are linearizable.
@@ -294,7 +294,7 @@ impl Server {
     }
 }
 
-fn sloop_protocol(requests: RequestConfig) -> io::Result<Protocol> {
+fn sloop_replication(requests: RequestConfig) -> io::Result<Protocol> {
     Ok(Protocol::Sloop(Box::new(SloopCodec::new(Token::default(), requests)?)))
 }
 

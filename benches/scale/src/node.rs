@@ -7,10 +7,10 @@ use std::time::Duration;
 use procfs::process::Process;
 use rustix::process::Signal;
 use serde_json::Value as Json;
-use sloop_admin::client::{Endpoint, StatusCode, block_on};
-use sloop_admin::metrics::Metrics;
-use sloop_cluster::addrs::NodeAddrs;
-use sloop_cluster::local::{ClusterConfig, LocalCluster};
+use sloop_admin_api::client::{Endpoint, StatusCode, block_on};
+use sloop_admin_api::metrics::Metrics;
+use sloop_harness::addrs::NodeAddrs;
+use sloop_harness::local::{ClusterConfig, LocalCluster};
 use sloop_loadgen::now;
 
 use crate::cgroup::Cgroup;

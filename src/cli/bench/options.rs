@@ -226,7 +226,7 @@ impl Bench {
             "warmup": load.warmup.as_secs_f64(),
             "operation_ids": requests.operation_ids,
             "ttl": requests.ttl.map(|ttl| ttl.as_secs_f64()),
-            "quorum": self.quorum.map(sloop_admin::quorum::DefaultQuorum),
+            "quorum": self.quorum.map(sloop_admin_api::quorum::DefaultQuorum),
             "seed": self.seed,
         })
     }

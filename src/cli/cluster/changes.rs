@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
-use sloop_admin::cluster::{ClusterStatus, MemberStatus};
-use sloop_admin::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange, format_partitions};
+use sloop_admin_api::cluster::{ClusterStatus, MemberStatus};
+use sloop_admin_api::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange, format_partitions};
 use sloop_wire::quorum::parse_quorum;
 
 use crate::command::{CliError, CommandOutput, confirm};

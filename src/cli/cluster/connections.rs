@@ -1,7 +1,7 @@
 //! `sloop cluster connections`.
 
 use argh::FromArgs;
-use sloop_admin::connections::NodeConnections;
+use sloop_admin_api::connections::NodeConnections;
 
 use crate::command::CommandOutput;
 use crate::format::{age, bytes, table};

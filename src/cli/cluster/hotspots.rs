@@ -2,7 +2,7 @@
 
 use argh::FromArgs;
 use base64::Engine as _;
-use sloop_admin::hotspots::{ClusterHotspots, HotKey, PartitionSize};
+use sloop_admin_api::hotspots::{ClusterHotspots, HotKey, PartitionSize};
 
 use super::list_unresponsive;
 use crate::command::CommandOutput;

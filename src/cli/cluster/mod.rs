@@ -11,7 +11,7 @@ mod connections;
 
 use argh::FromArgs;
 use serde_json::json;
-use sloop_admin::quorum::DefaultQuorum;
+use sloop_admin_api::quorum::DefaultQuorum;
 
 use self::changes::{Clear, Replicas, ShowPlan, Weight, Zone, render_plan, stage};
 use super::command::{CliError, CommandOutput, block_on};

@@ -1,7 +1,7 @@
 //! `sloop cluster repairs`: shows which replicas are out of sync, and the state of their anti-entropy repair.
 
 use argh::FromArgs;
-use sloop_admin::repairs::{ClusterRepairs, NodeRepairs, RepairState};
+use sloop_admin_api::repairs::{ClusterRepairs, NodeRepairs, RepairState};
 
 use super::list_unresponsive;
 use crate::command::CommandOutput;

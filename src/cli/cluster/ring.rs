@@ -2,7 +2,7 @@
 
 use argh::FromArgs;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use sloop_admin::cluster::KeyLocation;
+use sloop_admin_api::cluster::KeyLocation;
 
 use crate::command::{CliError, CommandOutput};
 use crate::format::{key, table};

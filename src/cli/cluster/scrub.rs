@@ -2,8 +2,8 @@
 
 use argh::FromArgs;
 use serde_json::Value as Json;
-use sloop_admin::scrub::{ClusterScrubs, NodeScrub, ScrubRequest};
-use sloop_admin::topology::format_partitions;
+use sloop_admin_api::scrub::{ClusterScrubs, NodeScrub, ScrubRequest};
+use sloop_admin_api::topology::format_partitions;
 
 use super::list_unresponsive;
 use crate::command::{CliError, CommandOutput, confirm};

@@ -1,8 +1,8 @@
 //! `sloop cluster status`: shows each node's state and data, and any problems with the recommended action.
 
 use argh::FromArgs;
-use sloop_admin::cluster::{ClusterStatus, LayoutSummary, MemberStatus};
-use sloop_admin::health::PartitionHealth;
+use sloop_admin_api::cluster::{ClusterStatus, LayoutSummary, MemberStatus};
+use sloop_admin_api::health::PartitionHealth;
 
 use super::hotspots::{self, skew_warning};
 use crate::command::{CliError, CommandOutput};
@@ -121,7 +121,7 @@ pub(crate) mod tests {
 
     pub(crate) fn cluster(nodes: &[Json]) -> ClusterStatus {
         let layout = json!({"number": 3, "hash": "0", "n": 3, "r": 2, "w": 2, "copies": 3, "partitions": 1024});
-        let health = sloop_admin::health::ClusterHealth::default();
+        let health = sloop_admin_api::health::ClusterHealth::default();
         let cluster = json!({"cluster": "c1", "layout": layout, "self": "n1", "health": health, "nodes": nodes});
         serde_json::from_value(cluster).unwrap()
     }

@@ -1,8 +1,8 @@
 //! `sloop cluster transfers`: shows the progress of the layout change.
 
 use argh::FromArgs;
-use sloop_admin::cluster::{ChangeStep, LayoutChange};
-use sloop_admin::topology::{ChangeStatus, TransferProgress, TransferStatus};
+use sloop_admin_api::cluster::{ChangeStep, LayoutChange};
+use sloop_admin_api::topology::{ChangeStatus, TransferProgress, TransferStatus};
 
 use crate::command::CommandOutput;
 use crate::format::{age, bytes, format_or_unknown, number, table};

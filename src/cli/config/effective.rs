@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use sloop_protocol::repair::RepairOrder;
-use sloop_protocol::ring::ReplicationConfig;
+use sloop_replication::repair::RepairOrder;
+use sloop_replication::ring::ReplicationConfig;
 use sloop_runtime::io::IoBackend;
 use sloop_runtime::net::auth::Grant;
 use sloop_tls::{TlsConfig, TlsFiles};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand, print_subcommands};
-use sloop_protocol::repair::RepairOrder;
+use sloop_replication::repair::RepairOrder;
 use sloop_wire::handshake::{SUPPORTED_VERSIONS, TEST_VERSION, VersionRange};
 
 use super::effective::{Config, TestOptions};

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::limits::{
+use sloop_replication::limits::{
     ANTI_ENTROPY_INTERVAL, BACKGROUND_BYTES_PER_CORE_SECOND, BACKGROUND_BYTES_PER_SECOND, DEFAULT_HEDGE_PERCENT,
     DEFAULT_REPLICATION_FACTOR, LATENCY_OBJECTIVE, SCRUB_INTERVAL, TOMBSTONE_GRACE,
 };
-use sloop_protocol::ring::ReplicationConfig;
+use sloop_replication::ring::ReplicationConfig;
 use sloop_runtime::net::auth::TokenHash;
 use sloop_runtime::node::memory::MIN_BYTES_PER_CORE;
 use sloop_runtime::tunables::Tunables;

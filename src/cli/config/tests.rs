@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use argh::FromArgs;
 use proptest::prelude::*;
-use sloop_protocol::ring::ReplicationConfig;
+use sloop_replication::ring::ReplicationConfig;
 use sloop_runtime::net::auth::TokenHash;
 
 use super::settings::SETTINGS;

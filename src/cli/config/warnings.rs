@@ -1,7 +1,7 @@
 //! Warnings about settings that are valid, but weaken security or durability.
 
-use sloop_protocol::repair::RepairOrder;
-use sloop_protocol::ring::ReplicationConfig;
+use sloop_replication::repair::RepairOrder;
+use sloop_replication::ring::ReplicationConfig;
 use sloop_wire::quorum::LOCAL_QUORUM;
 
 use super::effective::{Config, Origin, TestOptions};

@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use sloop_admin::topology::format_partitions;
+use sloop_admin_api::topology::format_partitions;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Partitions(pub(super) BTreeSet<u16>);

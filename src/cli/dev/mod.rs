@@ -1,7 +1,7 @@
 //! `sloop dev`: runs a cluster of real nodes on this machine, with one command.
 //!
 //! Each node is a child process with its own ports and its own directory under `--data-dir`. Ctrl-C reaches only
-//! `sloop dev`, which then shuts the nodes down. They also shut down if it is killed; see [`sloop_cluster::process`].
+//! `sloop dev`, which then shuts the nodes down. They also shut down if it is killed; see [`sloop_harness::process`].
 
 mod plan;
 mod logs;
@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
-use sloop_admin::cluster::{ClusterStatus, MemberState};
-use sloop_admin::health::Goal;
-use sloop_cluster::local::{LocalCluster, LocalNode};
-use sloop_cluster::process::{NodeProcess, is_clean_exit};
+use sloop_admin_api::cluster::{ClusterStatus, MemberState};
+use sloop_admin_api::health::Goal;
+use sloop_harness::local::{LocalCluster, LocalNode};
+use sloop_harness::process::{NodeProcess, is_clean_exit};
 use tokio::process::ChildStderr;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 
 use argh::FromArgs;
-use sloop_cluster::addrs::NodeAddrs;
-use sloop_cluster::local::{ClusterConfig, LocalCluster, LocalNode};
-use sloop_protocol::membership::PersistedState;
+use sloop_harness::addrs::NodeAddrs;
+use sloop_harness::local::{ClusterConfig, LocalCluster, LocalNode};
+use sloop_replication::membership::PersistedState;
 use sloop_runtime::storage::data_dir::DataDir;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_wire::types::NodeId;

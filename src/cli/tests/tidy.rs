@@ -20,10 +20,10 @@ const SHARED_STATE: [&str; 5] =
 
 /// The path prefixes in which each of these dependencies may be used. Tests are exempt.
 const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
-    ("foca", &["src/protocol/membership"]),
-    ("chacha20poly1305", &["src/protocol/codec/auth.rs"]),
-    ("hmac", &["src/protocol/codec/auth.rs"]),
-    ("sha2", &["src/protocol/codec/auth.rs"]),
+    ("foca", &["src/replication/membership"]),
+    ("chacha20poly1305", &["src/replication/codec/auth.rs"]),
+    ("hmac", &["src/replication/codec/auth.rs"]),
+    ("sha2", &["src/replication/codec/auth.rs"]),
     ("fjall", &["src/runtime/storage/lsm"]),
     ("xxhash_rust", &["src/runtime/storage/lsm"]),
     ("glommio", &["src/runtime/io/uring.rs"]),
@@ -32,23 +32,23 @@ const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
     (
         "tokio",
         &[
-            "src/admin/",
+            "src/admin-api/",
             "src/control/",
             "src/client/",
             "src/testkit/",
             "src/cli/",
             "src/runtime/worker/handle.rs",
             "src/runtime/io/blocking.rs",
-            "src/cluster/",
-            "src/lab/runner/",
+            "src/tools/harness/",
+            "src/tools/lab/runner/",
             "src/tls/",
         ],
     ),
     // Only these modules may use hash tables directly, because they do not expose the iteration order.
-    ("foldhash", &["src/protocol/table.rs"]),
-    ("hashbrown", &["src/protocol/table.rs", "src/store/memtable.rs", "src/store/engine/key_filter.rs"]),
-    ("plotters", &["src/lab/plot/"]),
-    ("png", &["src/lab/plot/"]),
+    ("foldhash", &["src/replication/table.rs"]),
+    ("hashbrown", &["src/replication/table.rs", "src/store/memtable.rs", "src/store/engine/key_filter.rs"]),
+    ("plotters", &["src/tools/lab/plot/"]),
+    ("png", &["src/tools/lab/plot/"]),
 ];
 
 /// What the pure crates must not use: clocks, threads, the disk, the network, randomness and randomly ordered maps.
@@ -68,8 +68,15 @@ const IMPURE: [&str; 12] = [
 ];
 
 /// The crates that do no I/O.
-const PURE: [&str; 7] =
-    ["src/wire/", "src/hedging/", "src/resp/", "src/protocol/", "src/store/", "src/checker/", "src/sim/"];
+const PURE: [&str; 7] = [
+    "src/wire/",
+    "src/hedging/",
+    "src/resp/",
+    "src/replication/",
+    "src/store/",
+    "src/tools/checker/",
+    "src/tools/sim/",
+];
 
 /// Markers of unfinished work. They are split in two, so that this file does not contain them.
 const LEFTOVERS: [&str; 6] = [
@@ -192,8 +199,8 @@ fn shard_layering(file: &File) -> Vec<String> {
     let Some(module) = module(file) else { return vec![] };
     let is_shared = |path: &[String]| SHARED_STATE.iter().any(|shared| path[1..].join("::").starts_with(shared));
     let own = match &module[..] {
-        [top, ..] if top == "protocol" && is_shared(&module) => "state",
-        [top, own, ..] if top == "protocol" && (own == "state" || SHARD_COMPONENTS.contains(&own.as_str())) => own,
+        [top, ..] if top == "replication" && is_shared(&module) => "state",
+        [top, own, ..] if top == "replication" && (own == "state" || SHARD_COMPONENTS.contains(&own.as_str())) => own,
         _ => return vec![],
     };
     let code = file.code_before_tests();
@@ -202,19 +209,21 @@ fn shard_layering(file: &File) -> Vec<String> {
     named.extend(code.split(|c: char| !is_in_path(c)).map(str::to_owned));
     let other_part = |path: &String| match &resolve_path(path, &module)?[..] {
         whole if is_shared(whole) => None,
-        [top, part, ..] if top == "protocol" && part != own => SHARD_COMPONENTS.into_iter().find(|other| other == part),
+        [top, part, ..] if top == "replication" && part != own => {
+            SHARD_COMPONENTS.into_iter().find(|other| other == part)
+        }
         _ => None,
     };
     let others: BTreeSet<&str> = named.iter().filter_map(other_part).collect();
     others.into_iter().map(|part| format!("{}: {own} uses {part}", file.path)).collect()
 }
 
-/// Returns the module path of a file, such as `protocol::state::key_queues`.
+/// Returns the module path of a file, such as `replication::state::key_queues`.
 fn module(file: &File) -> Option<Vec<String>> {
     if file.is_test() {
         return None;
     }
-    let path = file.path.strip_prefix("src/")?.strip_suffix(".rs")?;
+    let path = file.path.strip_prefix("src/tools/").or(file.path.strip_prefix("src/"))?.strip_suffix(".rs")?;
     let path = path.strip_suffix("/mod").or(path.strip_suffix("/lib")).unwrap_or(path);
     Some(path.split('/').map(str::to_owned).collect())
 }
@@ -482,11 +491,11 @@ fn runtime_layers_use_only_lower_ones() {
 fn shard_components_do_not_use_each_other() {
     assert_holds(shard_layering);
     let clean = "use crate::hints::table::DueHint;\nuse super::hints::Hints;\n";
-    assert_can_fail(shard_layering, "src/protocol/state/rpc.rs", "use crate::repair::Repair;\n", clean);
+    assert_can_fail(shard_layering, "src/replication/state/rpc.rs", "use crate::repair::Repair;\n", clean);
     let (wrong, clean) = ("use super::gc::GarbageCollection;\n", "use super::state::ShardState;\n");
-    assert_can_fail(shard_layering, "src/protocol/repair/mod.rs", wrong, clean);
+    assert_can_fail(shard_layering, "src/replication/repair/mod.rs", wrong, clean);
     for wrong in ["use super::super::gc::A;\n", "use crate::{gc::A};\n", "    super::super::gc::a();\n"] {
-        assert_can_fail(shard_layering, "src/protocol/repair/session.rs", wrong, "use super::gc::A;\n");
+        assert_can_fail(shard_layering, "src/replication/repair/session.rs", wrong, "use super::gc::A;\n");
     }
 }
 
@@ -520,7 +529,7 @@ fn dependencies_stay_in_their_modules() {
 #[test]
 fn pure_crates_do_no_io() {
     assert_holds(purity);
-    assert_can_fail(purity, "src/protocol/a.rs", "let now = Instant::now();\n", "let now: Instant = now;\n");
+    assert_can_fail(purity, "src/replication/a.rs", "let now = Instant::now();\n", "let now: Instant = now;\n");
     assert_can_fail(purity, "src/store/engine.rs", "use std::fs::File;\n", "/// as std::fs::File\n");
     assert!(
         purity(&File { path: "src/runtime/storage/data_dir.rs".into(), text: "use std::fs::File;".into() }).is_empty()
@@ -569,14 +578,14 @@ fn architecture_doc_refers_to_existing_code() {
     let text = fs::read_to_string(root.join("docs/internals/architecture.md"))
         .expect("docs/internals/architecture.md is there");
     let is_path = |name: &&str| name.ends_with(".rs") || name.ends_with('/');
-    let exists = |name: &&str| ["src/protocol", "src", "."].iter().any(|top| root.join(top).join(name).exists());
+    let exists = |name: &&str| ["src/replication", "src", "."].iter().any(|top| root.join(top).join(name).exists());
     let named: Vec<&str> = text.split('`').skip(1).step_by(2).filter(is_path).collect();
     assert!(named.len() > 20, "the code map lists files");
     assert_eq!(named.into_iter().filter(|name| !exists(name)).collect::<Vec<_>>(), [""; 0]);
 
     let read = |name: &str| {
         let source = |top: &&str| fs::read_to_string(root.join(top).join(name)).ok();
-        ["src/protocol", "src"].iter().find_map(source).unwrap_or_default()
+        ["src/replication", "src"].iter().find_map(source).unwrap_or_default()
     };
     assert_eq!(undefined_names(&text, read), [""; 0]);
     assert_eq!(undefined_names("`a.rs` (`b`, `c`)", |_| "fn b() { c() }".to_owned()), ["a.rs: c"]);

@@ -1,13 +1,13 @@
 //! Works out which replicas work, and which requests can reach a quorum.
 //!
 //! This follows the routing of real requests: a node passes a request to a coordinator that it can reach, which then
-//! needs a quorum among the nodes that it can reach itself. `sloop_cluster::held_faults` checks that the two agree.
+//! needs a quorum among the nodes that it can reach itself. `sloop_harness::held_faults` checks that the two agree.
 
 use std::collections::BTreeSet;
 
-use sloop_admin::health::{NoQuorum, PartitionHealth};
-use sloop_protocol::quorum::Quorums;
-use sloop_protocol::ring::{Layout, View};
+use sloop_admin_api::health::{NoQuorum, PartitionHealth};
+use sloop_replication::quorum::Quorums;
+use sloop_replication::ring::{Layout, View};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 

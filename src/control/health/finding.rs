@@ -1,7 +1,7 @@
 //! The kinds of findings (docs/operating/monitoring.md).
 
-use sloop_admin::health::Severity::{Critical, Info, Warning};
-use sloop_admin::health::{Finding, Goal, Severity};
+use sloop_admin_api::health::Severity::{Critical, Info, Warning};
+use sloop_admin_api::health::{Finding, Goal, Severity};
 
 /// The name and severity of a finding, and the goals that it blocks.
 #[derive(Clone, Copy, Debug)]

@@ -7,10 +7,10 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use sloop_admin::health::Finding;
-use sloop_protocol::membership::MemberRecord;
-use sloop_protocol::quorum::Quorums;
-use sloop_protocol::ring::{Member, View};
+use sloop_admin_api::health::Finding;
+use sloop_replication::membership::MemberRecord;
+use sloop_replication::quorum::Quorums;
+use sloop_replication::ring::{Member, View};
 use sloop_runtime::metrics::heartbeat::{DirectoryFault, LinkState, Unresponsive};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, NodeId};

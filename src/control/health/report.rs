@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use sloop_admin::format::age;
-use sloop_admin::health::Finding;
-use sloop_protocol::ring::{Member, View};
+use sloop_admin_api::format::age;
+use sloop_admin_api::health::Finding;
+use sloop_replication::ring::{Member, View};
 use sloop_runtime::disk::maintenance::StoreHealth;
 use sloop_runtime::metrics::heartbeat::LinkState;
 use sloop_wire::types::NodeId;

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sloop_admin::cluster::{LayoutChange, Liveness, MemberState, MemberStatus};
-use sloop_admin::format::age;
-use sloop_admin::health::{ClusterHealth, Finding, Goal, NoQuorum};
-use sloop_protocol::quorum::Quorums;
-use sloop_protocol::ring::View;
+use sloop_admin_api::cluster::{LayoutChange, Liveness, MemberState, MemberStatus};
+use sloop_admin_api::format::age;
+use sloop_admin_api::health::{ClusterHealth, Finding, Goal, NoQuorum};
+use sloop_replication::quorum::Quorums;
+use sloop_replication::ring::View;
 use sloop_wire::types::NodeId;
 
 use super::availability::Availability;

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use serde_json::json;
-use sloop_admin::cluster::{MemberState, MemberStatus};
-use sloop_admin::health::{ClusterHealth, Goal, NoQuorum};
-use sloop_protocol::ring::{ChangeStep, Layout, LayoutChange, LayoutNode, Liveness, Member, ReplicationConfig, View};
+use sloop_admin_api::cluster::{MemberState, MemberStatus};
+use sloop_admin_api::health::{ClusterHealth, Goal, NoQuorum};
+use sloop_replication::ring::{
+    ChangeStep, Layout, LayoutChange, LayoutNode, Liveness, Member, ReplicationConfig, View,
+};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::NodeId;

@@ -8,7 +8,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use serde::Serialize;
-use sloop_protocol::merkle::{Digest, SnapshotLeaf};
+use sloop_replication::merkle::{Digest, SnapshotLeaf};
 use sloop_wire::message::ServerError;
 
 use super::access::AuthorizedRequest;

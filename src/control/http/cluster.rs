@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use serde::Serialize;
-use sloop_admin::cluster::{ClusterStatus, KeyLocation, LayoutSummary, MemberState, MemberStatus, ReplicaLocation};
-use sloop_admin::quorum::DefaultQuorum;
-use sloop_protocol::ring::{Liveness, Member, View};
+use sloop_admin_api::cluster::{ClusterStatus, KeyLocation, LayoutSummary, MemberState, MemberStatus, ReplicaLocation};
+use sloop_admin_api::quorum::DefaultQuorum;
+use sloop_replication::ring::{Liveness, Member, View};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 

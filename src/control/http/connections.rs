@@ -1,6 +1,6 @@
 //! Lists the connections of this node's clients.
 
-use sloop_admin::connections::{ClientConnection, NodeConnections};
+use sloop_admin_api::connections::{ClientConnection, NodeConnections};
 
 use super::access::AuthorizedRequest;
 use super::{Result, request, response};

@@ -5,7 +5,7 @@ use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
-use sloop_protocol::membership::CommandError;
+use sloop_replication::membership::CommandError;
 use sloop_wire::message::ServerError;
 
 use super::conditional::revision_tag;

@@ -11,7 +11,7 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
-use sloop_protocol::ring::{Liveness, View};
+use sloop_replication::ring::{Liveness, View};
 use sloop_runtime::clock::Clock;
 use tokio::process::Command;
 use tokio::sync::watch;

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use bytes::Bytes;
-use sloop_admin::hotspots::{ClusterHotspots, HotKey, NodeHotspots, PartitionSize};
-use sloop_protocol::merkle::PartitionSummary;
-use sloop_protocol::ring::View;
+use sloop_admin_api::hotspots::{ClusterHotspots, HotKey, NodeHotspots, PartitionSize};
+use sloop_replication::merkle::PartitionSummary;
+use sloop_replication::ring::View;
 use sloop_wire::message::{ListKeys, Reply, Request, RequestOptions};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::hash_tag;

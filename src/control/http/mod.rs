@@ -46,7 +46,7 @@ use axum::routing::{MethodRouter, get, post};
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use sloop_protocol::ring::View;
+use sloop_replication::ring::View;
 use sloop_runtime::fair::Limiter;
 use sloop_wire::types::WallTime;
 use tokio::sync::{Mutex, Semaphore};

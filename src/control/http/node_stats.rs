@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sloop_admin::client::{Endpoint, HttpResponse, Request, RequestError};
-use sloop_admin::cluster::MemberStats;
-use sloop_protocol::ring::{Liveness, Member, View};
+use sloop_admin_api::client::{Endpoint, HttpResponse, Request, RequestError};
+use sloop_admin_api::cluster::MemberStats;
+use sloop_replication::ring::{Liveness, Member, View};
 use sloop_tls::TlsConfig;
 use sloop_wire::types::NodeId;
 use tokio::sync::Semaphore;

@@ -8,12 +8,12 @@ use std::slice;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
-use sloop_admin::cluster::{ClusterStatus, KeyLocation};
-use sloop_admin::connections::NodeConnections;
-use sloop_admin::hotspots::{ClusterHotspots, NodeHotspots};
-use sloop_admin::repairs::{ClusterRepairs, NodeRepairs};
-use sloop_admin::scrub::{ClusterScrubs, NodeScrub, ScrubRequest};
-use sloop_admin::topology::{ChangePlan, TransferStatus};
+use sloop_admin_api::cluster::{ClusterStatus, KeyLocation};
+use sloop_admin_api::connections::NodeConnections;
+use sloop_admin_api::hotspots::{ClusterHotspots, NodeHotspots};
+use sloop_admin_api::repairs::{ClusterRepairs, NodeRepairs};
+use sloop_admin_api::scrub::{ClusterScrubs, NodeScrub, ScrubRequest};
+use sloop_admin_api::topology::{ChangePlan, TransferStatus};
 use sloop_wire::limits::MAX_KEY_BYTES;
 use sloop_wire::request::MAX_PAGE_LIMIT;
 

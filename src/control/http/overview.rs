@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Serialize;
-use sloop_admin::cluster::ClusterStatus;
-use sloop_protocol::ring::View;
+use sloop_admin_api::cluster::ClusterStatus;
+use sloop_replication::ring::View;
 use sloop_wire::types::NodeId;
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use sloop_protocol::membership::{Plan, PlannedLoad};
+use sloop_replication::membership::{Plan, PlannedLoad};
 use sloop_wire::ring::region_of;
 
 const MIB: u64 = 1024 * 1024;

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use sloop_admin::repairs::{ClusterRepairs, NodeRepairs, PartitionDivergence, ReplicaDivergence};
-use sloop_protocol::ring::View;
+use sloop_admin_api::repairs::{ClusterRepairs, NodeRepairs, PartitionDivergence, ReplicaDivergence};
+use sloop_replication::ring::View;
 
 use super::access::AuthorizedRequest;
 use super::cluster::member_name;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use sloop_admin::cluster::Liveness;
-use sloop_protocol::ring::{self, Member};
+use sloop_admin_api::cluster::Liveness;
+use sloop_replication::ring::{self, Member};
 use sloop_wire::message::Request;
 use tokio::task::JoinSet;
 

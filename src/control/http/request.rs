@@ -13,7 +13,7 @@ use http_body_util::BodyExt;
 use percent_encoding::percent_decode_str;
 use serde::de::{DeserializeOwned, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _};
-use sloop_protocol::merkle::TokenRange;
+use sloop_replication::merkle::TokenRange;
 use sloop_runtime::fair::Permit;
 use sloop_wire::duration::parse_duration;
 use sloop_wire::limits::MAX_VALUE_BYTES;

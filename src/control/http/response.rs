@@ -11,7 +11,7 @@ use axum::response::Response;
 use base64::Engine as _;
 use serde::{Serialize, Serializer};
 use serde_json::ser::Formatter;
-use sloop_protocol::causality::Context;
+use sloop_replication::causality::Context;
 use sloop_runtime::fair::Permit;
 use sloop_wire::message;
 use sloop_wire::message::{

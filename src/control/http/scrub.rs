@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::body::Body;
-use sloop_admin::scrub::{ClusterScrubs, NodeScrub, ScrubProgress, ScrubRequest};
-use sloop_protocol::ring::View;
+use sloop_admin_api::scrub::{ClusterScrubs, NodeScrub, ScrubProgress, ScrubRequest};
+use sloop_replication::ring::View;
 use sloop_runtime::disk::maintenance::{MaintenanceCommand, StoreHealth};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{NodeId, WallTime};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use sloop_admin::topology::{ChangeStatus, TransferProgress, TransferStatus};
-use sloop_protocol::membership::CompletedStep;
-use sloop_protocol::ring::{ChangeStep, LayoutChange, Liveness, View};
+use sloop_admin_api::topology::{ChangeStatus, TransferProgress, TransferStatus};
+use sloop_replication::membership::CompletedStep;
+use sloop_replication::ring::{ChangeStep, LayoutChange, Liveness, View};
 use sloop_wire::types::NodeId;
 
 use super::access::AuthorizedRequest;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
-use sloop_protocol::membership::{
+use sloop_replication::membership::{
     BootInfo, Candidate, ClusterState, Decision, MemberRecord, NodeRejection, PersistedState, admit,
 };
 use sloop_runtime::node::config::new_cluster;
@@ -313,8 +313,8 @@ async fn merged_cluster_state(identity: &LocalIdentity, members: &[SocketAddr]) 
 mod tests {
     use std::path::Path;
 
-    use sloop_protocol::codec::auth::Secret;
-    use sloop_protocol::ring::ReplicationConfig;
+    use sloop_replication::codec::auth::Secret;
+    use sloop_replication::ring::ReplicationConfig;
     use sloop_tls::TlsConfig;
     use sloop_wire::handshake::SUPPORTED_VERSIONS;
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
-use sloop_protocol::ring::{Liveness, View};
+use sloop_replication::ring::{Liveness, View};
 use sloop_runtime::clock::Clock;
 use tokio::sync::watch;
 use tokio::time::sleep;

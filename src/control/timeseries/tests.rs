@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::with_local_recorder;
-use sloop_protocol::peer::Traffic;
+use sloop_replication::peer::Traffic;
 use sloop_runtime::metrics::worker::{DeadlineClass, OperationKind};
 use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::{CoreId, Key};

@@ -8,10 +8,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
-use sloop_protocol::causality::VersionSet;
-use sloop_protocol::gc_queue::QueuePage;
-use sloop_protocol::ids::ScanId;
-use sloop_protocol::io::{LoadMode, Scan, ScanPage, Unreadable};
+use sloop_replication::causality::VersionSet;
+use sloop_replication::gc_queue::QueuePage;
+use sloop_replication::ids::ScanId;
+use sloop_replication::io::{LoadMode, Scan, ScanPage, Unreadable};
 use sloop_store::{DiskError, Fetch, Flush, PartitionKey, QueueRead, UnflushedKey};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};
@@ -322,9 +322,9 @@ fn wait_while(mut condition: impl FnMut() -> bool, is_closed: &AtomicBool) -> bo
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::ids::{LogId, Lsn};
-    use sloop_protocol::io::ScanMode;
-    use sloop_protocol::merkle::LeafSet;
+    use sloop_replication::ids::{LogId, Lsn};
+    use sloop_replication::io::ScanMode;
+    use sloop_replication::merkle::LeafSet;
 
     use super::*;
     use crate::fixtures::TIMEOUT;

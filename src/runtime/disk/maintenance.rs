@@ -7,7 +7,7 @@ use std::thread::Builder;
 use std::time::Duration;
 
 use flume::RecvTimeoutError;
-use sloop_protocol::merkle::MerkleTree;
+use sloop_replication::merkle::MerkleTree;
 use sloop_wire::ring::{Partition, Ring};
 use tokio::sync::watch;
 

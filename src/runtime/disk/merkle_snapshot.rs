@@ -2,7 +2,7 @@
 
 use std::thread::Builder;
 
-use sloop_protocol::merkle::{MerkleSnapshot, TokenRange};
+use sloop_replication::merkle::{MerkleSnapshot, TokenRange};
 use sloop_wire::ring::Ring;
 
 use crate::storage::lsm::{Lsm, LsmError};

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use sloop_protocol::merkle::MerkleTree;
+use sloop_replication::merkle::MerkleTree;
 use sloop_store::TreeId;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Instant;

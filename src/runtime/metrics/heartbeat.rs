@@ -10,7 +10,7 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use metrics::Counter;
-use sloop_protocol::shard::VotingStatus;
+use sloop_replication::shard::VotingStatus;
 use sloop_wire::types::{CoreId, NodeId};
 use tokio::sync::watch;
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use sloop_protocol::merkle::PartitionSummary;
+use sloop_replication::merkle::PartitionSummary;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use metrics::{Gauge, with_local_recorder};
-use sloop_protocol::shard::RegionLag;
+use sloop_replication::shard::RegionLag;
 use sloop_wire::types::Instant;
 
 use super::register::{SharedRecorder, gauge};

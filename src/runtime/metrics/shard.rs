@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use metrics::{Counter, Gauge};
-use sloop_protocol::Stats;
-use sloop_protocol::background_work::BackgroundWork;
-use sloop_protocol::merkle::PartitionSummary;
+use sloop_replication::Stats;
+use sloop_replication::background_work::BackgroundWork;
+use sloop_replication::merkle::PartitionSummary;
 use sloop_wire::types::Instant;
 
 use super::register::{counter, gauge};

@@ -4,8 +4,8 @@
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use sloop_protocol::Stats;
-use sloop_protocol::merkle::PartitionSummary;
+use sloop_replication::Stats;
+use sloop_replication::merkle::PartitionSummary;
 use sloop_wire::types::{CoreId, Instant};
 
 /// Minimum time over which a rate is measured.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, with_local_recorder};
-use sloop_protocol::peer::Traffic;
-use sloop_protocol::shard::Health;
+use sloop_replication::peer::Traffic;
+use sloop_replication::shard::Health;
 use sloop_store::EngineStats;
 use sloop_wire::message::{Outcome, Reply, Request, ServerError};
 use sloop_wire::types::CoreId;

@@ -11,8 +11,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use metrics::Counter;
-use sloop_protocol::codec::auth::{Secret, SecretId, sha256};
-use sloop_protocol::tenant::Tenant;
+use sloop_replication::codec::auth::{Secret, SecretId, sha256};
+use sloop_replication::tenant::Tenant;
 use sloop_wire::message::{Change, ProgramEffect, Put, Request, ServerError, WriteMode};
 use sloop_wire::types::Key;
 

@@ -1,7 +1,7 @@
 //! The two TCP connections of a link. TCP delivers in order, so a small request would wait for seconds behind a large
 //! value on a slow network. Bulk data therefore has a connection of its own.
 
-use sloop_protocol::peer::{PeerResponse, Traffic};
+use sloop_replication::peer::{PeerResponse, Traffic};
 use sloop_wire::response::outcome_bytes;
 
 use super::batch;

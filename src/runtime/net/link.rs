@@ -14,14 +14,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use rustix::net::sockopt::set_socket_linger;
-use sloop_protocol::codec::peer::{
+use sloop_replication::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerRequestTooLarge, Probe, decode_peer_response, encode_peer_request, encode_probe,
     is_probe, is_saturated,
 };
-use sloop_protocol::ids::PeerRequestId;
-use sloop_protocol::io::SenderState;
-use sloop_protocol::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
-use sloop_protocol::tenant::Tenant;
+use sloop_replication::ids::PeerRequestId;
+use sloop_replication::io::SenderState;
+use sloop_replication::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
+use sloop_replication::tenant::Tenant;
 use sloop_store::driver::peer_timeout_ms;
 use sloop_wire::codec::DecodeError;
 use sloop_wire::frame::{CorrelationId, Frame};

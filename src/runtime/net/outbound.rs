@@ -18,11 +18,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::codec::peer::peer_request_bytes;
-use sloop_protocol::ids::PeerRequestId;
-use sloop_protocol::peer::RpcError;
-use sloop_protocol::ring::{Liveness, Member, View};
-use sloop_protocol::shard::Health;
+use sloop_replication::codec::peer::peer_request_bytes;
+use sloop_replication::ids::PeerRequestId;
+use sloop_replication::peer::RpcError;
+use sloop_replication::ring::{Liveness, Member, View};
+use sloop_replication::shard::Health;
 use sloop_wire::backoff::Backoff;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Instant, NodeId};

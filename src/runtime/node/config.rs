@@ -4,9 +4,9 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use sloop_protocol::causality::ContextKey;
-use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::repair::RepairOrder;
+use sloop_replication::causality::ContextKey;
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::repair::RepairOrder;
 use sloop_store::recovery::RecoveryError;
 use sloop_store::wal::{ReplayError, SegmentId};
 use sloop_wire::types::{ClusterId, CoreId};
@@ -70,7 +70,7 @@ pub struct NodeConfig {
 impl NodeConfig {
     /// Returns a configuration with default settings and no authentication.
     pub fn for_test(name: &str, data_dir: &std::path::Path, cores: u16) -> NodeConfig {
-        use sloop_protocol::limits;
+        use sloop_replication::limits;
 
         NodeConfig {
             name: name.to_owned(),

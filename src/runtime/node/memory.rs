@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use sloop_protocol::OPERATION_BYTES;
-use sloop_protocol::ids::LogId;
-use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
+use sloop_replication::OPERATION_BYTES;
+use sloop_replication::ids::LogId;
+use sloop_replication::limits::MIN_LARGE_SET_BYTES;
 use sloop_store::EngineConfig;
 use sloop_store::wal::log::WalConfig;
 use sloop_wire::ring::Ring;

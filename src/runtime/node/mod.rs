@@ -15,9 +15,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
-use sloop_protocol::ids::LogId;
-use sloop_protocol::ring::View;
-use sloop_protocol::shard::{Shard, ShardConfig};
+use sloop_replication::ids::LogId;
+use sloop_replication::ring::View;
+use sloop_replication::shard::{Shard, ShardConfig};
 use sloop_store::wal::SpareSegment;
 use sloop_store::{Engine, Flush, ShardDriver};
 use sloop_wire::message::NodeInfo;

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use bytes::Bytes;
-use sloop_protocol::causality::AcceptorRecord;
-use sloop_protocol::ids::LogId;
-use sloop_protocol::io::{Hint, Unreadable};
-use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
-use sloop_protocol::merkle::MerkleTrees;
+use sloop_replication::causality::AcceptorRecord;
+use sloop_replication::ids::LogId;
+use sloop_replication::io::{Hint, Unreadable};
+use sloop_replication::limits::MIN_LARGE_SET_BYTES;
+use sloop_replication::merkle::MerkleTrees;
 use sloop_store::dedup::LoadedDedupEntries;
 use sloop_store::recovery::incremental::{ReplayBatch, ReplaySegment};
 use sloop_store::recovery::{CorruptPartitions, RecoveryConfig};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use metrics::NoopRecorder;
-use sloop_protocol::limits;
+use sloop_replication::limits;
 use sloop_store::PartitionKey;
 use sloop_wire::limits::{DEFAULT_PARTITIONS, MAX_TIMEOUT};
 use sloop_wire::message::{

@@ -23,7 +23,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, FlockOperation, access};
-use sloop_protocol::causality::ContextKey;
+use sloop_replication::causality::ContextKey;
 use sloop_store::TreeMap;
 use sloop_wire::types::{ActorId, ClusterId};
 
@@ -373,7 +373,7 @@ fn has_no_data(path: &Path) -> Result<bool, DataDirError> {
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::ids::Lsn;
+    use sloop_replication::ids::Lsn;
 
     use super::*;
 

@@ -28,9 +28,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use fjall::{Database, Keyspace, PersistMode};
 use rustix::process::{Resource, getrlimit};
-use sloop_protocol::causality::VersionSet;
-use sloop_protocol::io::LoadMode;
-use sloop_protocol::merkle::MerkleTrees;
+use sloop_replication::causality::VersionSet;
+use sloop_replication::io::LoadMode;
+use sloop_replication::merkle::MerkleTrees;
 use sloop_store::dedup::{BlockId, LoadedDedupEntries};
 use sloop_store::{FlushedPositions, PartitionKey, TreeId, TreeMap, keyspace};
 use sloop_wire::ring::{Partition, ShardMap};

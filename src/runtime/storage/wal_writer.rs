@@ -218,7 +218,7 @@ async fn write_all<B: Backend>(backend: &B, file: &B::File, path: &Path, bytes: 
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::ids::Lsn;
+    use sloop_replication::ids::Lsn;
     use sloop_store::FlushedPositions;
     use sloop_store::fixtures::{TestShard, log_id, wal_config};
     use sloop_store::wal::log::Wal;

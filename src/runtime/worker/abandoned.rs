@@ -1,7 +1,7 @@
 //! Withdraws the linearizable writes in flight whose clients have [given up](crate::net::client_status).
 
-use sloop_protocol::ids::RequestId;
-use sloop_protocol::io::Input;
+use sloop_replication::ids::RequestId;
+use sloop_replication::io::Input;
 
 use super::Worker;
 use super::in_flight::{InFlight, Origin, Withdrawable};

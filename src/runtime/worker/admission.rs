@@ -1,15 +1,15 @@
 //! Divides a worker's memory for requests, its listing pages and its inbox between tenants.
 //!
 //! The worker that receives a request charges its memory. The shard that serves it decides
-//! [when it starts](sloop_protocol::admission).
+//! [when it starts](sloop_replication::admission).
 
 use std::mem;
 use std::time::Duration;
 
-use sloop_protocol::admission::{REQUEST_BYTES, request_charge};
-use sloop_protocol::ids::RequestId;
-use sloop_protocol::io::Input;
-use sloop_protocol::tenant::Tenant;
+use sloop_replication::admission::{REQUEST_BYTES, request_charge};
+use sloop_replication::ids::RequestId;
+use sloop_replication::io::Input;
+use sloop_replication::tenant::Tenant;
 use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::Instant;
 

@@ -17,8 +17,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sloop_protocol::codec::auth::SecretId;
-use sloop_protocol::io::Input;
+use sloop_replication::codec::auth::SecretId;
+use sloop_replication::io::Input;
 use sloop_wire::types::Instant;
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::sync::watch;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use sloop_protocol::io::Input;
-use sloop_protocol::shard::VotingStatus;
-use sloop_protocol::store::AdmissionError;
+use sloop_replication::io::Input;
+use sloop_replication::shard::VotingStatus;
+use sloop_replication::store::AdmissionError;
 use sloop_store::DiskError;
 use sloop_store::wal::{SpareSegment, WalWrite};
 use sloop_wire::message::ServerError;

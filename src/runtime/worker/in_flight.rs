@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::ids::RequestId;
-use sloop_protocol::tenant::Tenant;
+use sloop_replication::ids::RequestId;
+use sloop_replication::tenant::Tenant;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{Outcome, Request};
 use sloop_wire::types::{CoreId, Instant, Key};

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use sloop_protocol::ids::{RequestId, TicketId};
-use sloop_protocol::io::SenderState;
-use sloop_protocol::peer::{PeerRequest, PeerResponse};
-use sloop_protocol::repair::OutOfSync;
-use sloop_protocol::ring::{ChangeStep, View};
-use sloop_protocol::tenant::Tenant;
+use sloop_replication::ids::{RequestId, TicketId};
+use sloop_replication::io::SenderState;
+use sloop_replication::peer::{PeerRequest, PeerResponse};
+use sloop_replication::repair::OutOfSync;
+use sloop_replication::ring::{ChangeStep, View};
+use sloop_replication::tenant::Tenant;
 use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{CoreId, Instant, Key};

@@ -13,10 +13,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::ids::Lsn;
-use sloop_protocol::io::{Effect, Effects, Input};
-use sloop_protocol::limits::SATURATION_THRESHOLD;
-use sloop_protocol::tenant::Tenant;
+use sloop_replication::ids::Lsn;
+use sloop_replication::io::{Effect, Effects, Input};
+use sloop_replication::limits::SATURATION_THRESHOLD;
+use sloop_replication::tenant::Tenant;
 use sloop_store::{Engine, Fetch, MAX_PREFETCH, ShardDriver};
 use sloop_wire::message::{NodeInfo, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};

@@ -3,10 +3,10 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sloop_protocol::ids::PeerRequestId;
-use sloop_protocol::io::Input;
-use sloop_protocol::peer::{PeerResponse, RpcError};
-use sloop_protocol::ring::View;
+use sloop_replication::ids::PeerRequestId;
+use sloop_replication::io::Input;
+use sloop_replication::peer::{PeerResponse, RpcError};
+use sloop_replication::ring::View;
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
@@ -83,7 +83,7 @@ impl Worker {
     }
 
     /// Performs effects as if the shard had returned them, and flushes the results.
-    pub(crate) fn perform_all(&mut self, effects: impl IntoIterator<Item = sloop_protocol::io::Effect>) {
+    pub(crate) fn perform_all(&mut self, effects: impl IntoIterator<Item = sloop_replication::io::Effect>) {
         for effect in effects {
             self.perform_effect(effect);
         }

@@ -6,9 +6,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sloop_protocol::ids::RequestId;
-use sloop_protocol::io::Input;
-use sloop_protocol::tenant::Tenant;
+use sloop_replication::ids::RequestId;
+use sloop_replication::io::Input;
+use sloop_replication::tenant::Tenant;
 use sloop_store::driver::{is_load_sampled, request_deadline};
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::limits::MAX_TIMEOUT;

@@ -1,9 +1,9 @@
 //! Tests of a worker without an event loop: they call its handlers and read its channels.
 
-use sloop_protocol::causality::{ContextKey, VersionSet};
-use sloop_protocol::ids::RequestId;
-use sloop_protocol::quorum::Quorums;
-use sloop_protocol::ring::View;
+use sloop_replication::causality::{ContextKey, VersionSet};
+use sloop_replication::ids::RequestId;
+use sloop_replication::quorum::Quorums;
+use sloop_replication::ring::View;
 use sloop_wire::message::{Expiry, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, WriteMode};
 use sloop_wire::types::Key;
 

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use sloop_protocol::ids::Lsn;
-use sloop_protocol::merkle::MerkleTree;
+use sloop_replication::ids::Lsn;
+use sloop_replication::merkle::MerkleTree;
 use sloop_wire::ring::Partition;
 
 use super::Engine;

@@ -1,6 +1,6 @@
-use sloop_protocol::io::Hint;
-use sloop_protocol::limits::DEDUP_WINDOW;
-use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, LeafSet, PartitionSummary, key_digest};
+use sloop_replication::io::Hint;
+use sloop_replication::limits::DEDUP_WINDOW;
+use sloop_replication::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, LeafSet, PartitionSummary, key_digest};
 use sloop_wire::types::NodeId;
 
 use super::admission::{MAX_DELAY_PER_MIB, MAX_STARVED_FLUSH_DELAY, MAX_WRITE_DELAY};

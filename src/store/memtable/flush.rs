@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use sloop_protocol::ReplacedOperation;
-use sloop_protocol::causality::AcceptorRecord;
-use sloop_protocol::codec::entries::EncodedEntry;
-use sloop_protocol::codec::versions::{encode_head, encode_versions};
-use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::ingest::Run;
-use sloop_protocol::io::Hint;
-use sloop_protocol::merkle::{LeafIndex, MerkleTree};
+use sloop_replication::ReplacedOperation;
+use sloop_replication::causality::AcceptorRecord;
+use sloop_replication::codec::entries::EncodedEntry;
+use sloop_replication::codec::versions::{encode_head, encode_versions};
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::ingest::Run;
+use sloop_replication::io::Hint;
+use sloop_replication::merkle::{LeafIndex, MerkleTree};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId, WallTime};
 
@@ -442,9 +442,9 @@ fn operations_in(block: &[u8], partitions: &PartitionSet) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::KeyHash;
-    use sloop_protocol::causality::{OperationHash, Replacement};
-    use sloop_protocol::io::Mutation;
+    use sloop_replication::KeyHash;
+    use sloop_replication::causality::{OperationHash, Replacement};
+    use sloop_replication::io::Mutation;
     use sloop_wire::types::{ActorId, Dot};
 
     use super::*;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use sloop_protocol::io::Scan;
-use sloop_protocol::merkle::LeafIndex;
+use sloop_replication::io::Scan;
+use sloop_replication::merkle::LeafIndex;
 use sloop_wire::ring::{Partition, Ring};
 
 use super::flush::LeafSlot;

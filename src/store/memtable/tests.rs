@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use sloop_protocol::causality::VersionSet;
+use sloop_replication::causality::VersionSet;
 
 use super::*;
 use crate::fixtures::{TestShard, entries, key, log_id, ring, versions_of, with_value};

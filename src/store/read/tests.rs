@@ -3,9 +3,9 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use sloop_protocol::io::{Scan, ScanMode};
-use sloop_protocol::limits::MIN_LARGE_SET_BYTES;
-use sloop_protocol::merkle::{LeafDelta, LeafSet, key_digest};
+use sloop_replication::io::{Scan, ScanMode};
+use sloop_replication::limits::MIN_LARGE_SET_BYTES;
+use sloop_replication::merkle::{LeafDelta, LeafSet, key_digest};
 
 use super::*;
 use crate::fixtures::{Encoded, TestShard, entries, key, ring, versions_of};

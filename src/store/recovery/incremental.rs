@@ -13,10 +13,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sloop_protocol::causality::VersionSet;
-use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::io::Unreadable;
-use sloop_protocol::merkle::MerkleTree;
+use sloop_replication::causality::VersionSet;
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::io::Unreadable;
+use sloop_replication::merkle::MerkleTree;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 

@@ -3,10 +3,10 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use sloop_protocol::causality::VersionSet;
-use sloop_protocol::codec::versions::encode_versions;
-use sloop_protocol::merkle::LeafSet;
-use sloop_protocol::peer::List;
+use sloop_replication::causality::VersionSet;
+use sloop_replication::codec::versions::encode_versions;
+use sloop_replication::merkle::LeafSet;
+use sloop_replication::peer::List;
 use sloop_wire::DecodeError;
 use sloop_wire::ring::Partition;
 

@@ -7,11 +7,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sloop_protocol::ReplacedOperation;
-use sloop_protocol::causality::VersionSet;
-use sloop_protocol::gc_queue::QueuePage;
-use sloop_protocol::io::{LoadMode, Scan, ScanPage, Unreadable};
-use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
+use sloop_replication::ReplacedOperation;
+use sloop_replication::causality::VersionSet;
+use sloop_replication::gc_queue::QueuePage;
+use sloop_replication::io::{LoadMode, Scan, ScanPage, Unreadable};
+use sloop_replication::merkle::{MerkleTree, MerkleTrees};
 use sloop_wire::DecodeError;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};

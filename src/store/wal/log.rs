@@ -15,9 +15,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use sloop_protocol::causality::Replacement;
-use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::io::{Append, Mutation};
+use sloop_replication::causality::Replacement;
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::io::{Append, Mutation};
 use sloop_wire::types::Instant;
 
 use super::record::{self, BATCH_HEADER_BYTES, BatchHeader};

@@ -31,12 +31,12 @@
 //! and the WAL's id, so that recovery can use it even if the segment header is corrupt.
 
 use bytes::{Buf, BufMut, Bytes};
-use sloop_protocol::causality::{AcceptorRecord, Replacement, VersionSet};
-use sloop_protocol::codec::entries::{EncodedEntry, get_entries, put_entries};
-use sloop_protocol::codec::versions;
-use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::io::{Append, Hint, Mutation};
-use sloop_protocol::merkle::{KeyContent, LeafDelta};
+use sloop_replication::causality::{AcceptorRecord, Replacement, VersionSet};
+use sloop_replication::codec::entries::{EncodedEntry, get_entries, put_entries};
+use sloop_replication::codec::versions;
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::io::{Append, Hint, Mutation};
+use sloop_replication::merkle::{KeyContent, LeafDelta};
 use sloop_wire::codec::{put_bytes16, put_varint};
 use sloop_wire::limits::MAX_KEY_BYTES;
 use sloop_wire::ring::{Partition, Ring};
@@ -368,7 +368,7 @@ fn checksum(salt: SegmentSalt, length: u32, covered: &[u8]) -> u32 {
 mod tests {
     use std::sync::Arc;
 
-    use sloop_protocol::causality::{OperationHash, VersionSet};
+    use sloop_replication::causality::{OperationHash, VersionSet};
     use sloop_wire::types::{ActorId, Dot};
 
     use super::*;

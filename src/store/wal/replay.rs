@@ -19,7 +19,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use sloop_protocol::ids::{LogId, Lsn};
+use sloop_replication::ids::{LogId, Lsn};
 use sloop_wire::DecodeError;
 
 use super::record::{BATCH_HEADER_BYTES, BatchHeader, RawRecord, Record};

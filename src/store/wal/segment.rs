@@ -16,7 +16,7 @@
 use std::fmt;
 
 use bytes::{Buf, BufMut};
-use sloop_protocol::ids::{LogId, Lsn};
+use sloop_replication::ids::{LogId, Lsn};
 use sloop_wire::types::CoreId;
 
 /// The alignment of WAL writes, in bytes. Direct I/O requires the device's block size, and 4 KiB is the largest in

@@ -3,7 +3,7 @@
 use std::process::{Child, Command, Output};
 
 use serde_json::Value;
-use sloop_cluster::process::{self, is_host_variable};
+use sloop_harness::process::{self, is_host_variable};
 
 use crate::harness::{SLOOP, TestNode};
 

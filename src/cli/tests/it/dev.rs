@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
-use sloop_cluster::addrs::probe;
+use sloop_harness::addrs::probe;
 
 use crate::command::{Finished, Run, sloop};
 use crate::harness::{TIMEOUT, eventually, try_exchange};

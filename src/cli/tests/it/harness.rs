@@ -16,10 +16,10 @@ use base64::engine::general_purpose::STANDARD;
 use procfs::process::{FDTarget, Process};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use sloop_admin::client::{Endpoint, Request, block_on};
-use sloop_admin::metrics::Metrics;
-use sloop_cluster::addrs::NodeAddrs;
-use sloop_cluster::process::{NodeCommand, NodeProcess, is_host_variable};
+use sloop_admin_api::client::{Endpoint, Request, block_on};
+use sloop_admin_api::metrics::Metrics;
+use sloop_harness::addrs::NodeAddrs;
+use sloop_harness::process::{NodeCommand, NodeProcess, is_host_variable};
 use sloop_loadgen::now;
 use tempfile::TempDir;
 

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use sloop_protocol::causality::{Context, ContextKey};
+use sloop_replication::causality::{Context, ContextKey};
 use sloop_wire::types::{ActorId, Dot, Key};
 
 use crate::command::Finished;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Condvar, Mutex, PoisonError};
 
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
-use sloop_cluster::addrs::NodeAddrs;
+use sloop_harness::addrs::NodeAddrs;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 

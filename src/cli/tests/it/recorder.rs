@@ -6,7 +6,7 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use sloop_client::Entry;
-use sloop_cluster::clients::{ClientGroup, HistoryRecorder, OpCounts};
+use sloop_harness::clients::{ClientGroup, HistoryRecorder, OpCounts};
 use sloop_loadgen::samples::Sample;
 
 use crate::harness::{TIMEOUT, eventually_within};

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
+use sloop_replication::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
 use sloop_runtime::metrics::status::NodeStatus;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{Key, NodeId};
@@ -24,7 +24,7 @@ fn member(name: &str, http: SocketAddr, liveness: Liveness) -> Member {
         cores,
         liveness,
         rtt: std::time::Duration::ZERO,
-        proximity: sloop_protocol::ring::Proximity::SameZone,
+        proximity: sloop_replication::ring::Proximity::SameZone,
     }
 }
 

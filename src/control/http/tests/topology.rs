@@ -1,7 +1,7 @@
 //! Tests the topology commands: what reaches the gossip task, and how its results are returned.
 
-use sloop_protocol::membership::{ChangeKind, CommandError, Plan, PlannedLoad, StagedChange};
-use sloop_protocol::ring::{ChangeStep, LayoutChange, LayoutNode, ReplicationConfig, View};
+use sloop_replication::membership::{ChangeKind, CommandError, Plan, PlannedLoad, StagedChange};
+use sloop_replication::ring::{ChangeStep, LayoutChange, LayoutNode, ReplicationConfig, View};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 

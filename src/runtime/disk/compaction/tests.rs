@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use sloop_protocol::causality::VersionSet;
+use sloop_replication::causality::VersionSet;
 use sloop_store::fixtures::{self, flush_at, key, ring, with_value};
 use sloop_store::{PartitionKey, TreeMap};
 use sloop_wire::types::Instant;

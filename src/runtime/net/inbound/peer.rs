@@ -1,7 +1,7 @@
 //! What a worker sends on a connection from a peer, which is one lane of the peer's [link](crate::net::link).
 
-use sloop_protocol::codec::peer::{Probe, encode_peer_response, encode_probe};
-use sloop_protocol::peer::PeerResponse;
+use sloop_replication::codec::peer::{Probe, encode_peer_response, encode_probe};
+use sloop_replication::peer::PeerResponse;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::types::Instant;
 

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sloop_protocol::ring::{Member, Proximity};
+use sloop_replication::ring::{Member, Proximity};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Instant, NodeId};
 

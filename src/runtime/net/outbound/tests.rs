@@ -8,13 +8,13 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 
 use bytes::{Bytes, BytesMut};
-use sloop_protocol::codec::auth::Secret;
-use sloop_protocol::codec::peer::{
+use sloop_replication::codec::auth::Secret;
+use sloop_replication::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, encode_peer_error, encode_peer_response, is_probe,
 };
-use sloop_protocol::io::{Effect, Input, SenderState};
-use sloop_protocol::peer::{PeerRequest, PeerResponse, Traffic};
-use sloop_protocol::tenant::Tenant;
+use sloop_replication::io::{Effect, Input, SenderState};
+use sloop_replication::peer::{PeerRequest, PeerResponse, Traffic};
+use sloop_replication::tenant::Tenant;
 use sloop_wire::message::ServerError;
 use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::{CorrelationId, Frame};

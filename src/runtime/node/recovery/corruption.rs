@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sloop_protocol::causality::AcceptorRecord;
-use sloop_protocol::ids::Lsn;
-use sloop_protocol::merkle::MerkleTrees;
+use sloop_replication::causality::AcceptorRecord;
+use sloop_replication::ids::Lsn;
+use sloop_replication::merkle::MerkleTrees;
 use sloop_store::FlushedPositions;
 use sloop_store::wal::SegmentFile;
 use sloop_store::wal::segment::SegmentHeader;

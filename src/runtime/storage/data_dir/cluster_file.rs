@@ -5,8 +5,8 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use sloop_protocol::codec::members::{get_persisted_state, put_persisted_state};
-use sloop_protocol::membership::PersistedState;
+use sloop_replication::codec::members::{get_persisted_state, put_persisted_state};
+use sloop_replication::membership::PersistedState;
 
 use super::envelope::{Envelope, read_optional};
 use super::{DataDirError, write_atomically};
@@ -39,8 +39,8 @@ fn encode(state: &PersistedState) -> Bytes {
 mod tests {
     use std::fs;
 
-    use sloop_protocol::causality::ContextKey;
-    use sloop_protocol::membership::{BootInfo, ClusterState, admit};
+    use sloop_replication::causality::ContextKey;
+    use sloop_replication::membership::{BootInfo, ClusterState, admit};
     use sloop_wire::ring::ShardMap;
     use sloop_wire::types::ClusterId;
 

@@ -10,8 +10,8 @@
 use std::path::Path;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sloop_protocol::causality::ContextKey;
-use sloop_protocol::ids::Lsn;
+use sloop_replication::causality::ContextKey;
+use sloop_replication::ids::Lsn;
 use sloop_store::TreeMap;
 use sloop_wire::codec::put_count;
 use sloop_wire::types::{ActorId, ClusterId};

@@ -99,8 +99,8 @@ mod tests {
     use std::fs;
     use std::ops::Range;
 
-    use sloop_protocol::causality::VersionSet;
-    use sloop_protocol::ids::{LogId, Lsn};
+    use sloop_replication::causality::VersionSet;
+    use sloop_replication::ids::{LogId, Lsn};
     use sloop_store::fixtures::{self, key, log_id, with_value};
     use sloop_store::{PartitionKey, TreeId, TreeMap};
     use sloop_wire::ring::Ring;

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::{OnceLock, PoisonError, RwLockWriteGuard};
 
 use fjall::{Keyspace, Slice};
-use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
+use sloop_replication::merkle::{MerkleTree, MerkleTrees};
 use sloop_store::keyspace;
 use sloop_wire::ring::{Partition, Ring};
 

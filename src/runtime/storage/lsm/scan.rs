@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use fjall::{KvPair, Slice};
-use sloop_protocol::io::{Scan, ScanPage};
+use sloop_replication::io::{Scan, ScanPage};
 use sloop_store::UnflushedKey;
 use sloop_store::keyspace::KeyspaceError;
 use sloop_store::read::ReadTree;

@@ -2,8 +2,8 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use rustix::io::Errno;
-use sloop_protocol::io::{Hint, KeyDigest, Scan, ScanMode};
-use sloop_protocol::merkle::{LeafIndex, LeafSet, key_digest};
+use sloop_replication::io::{Hint, KeyDigest, Scan, ScanMode};
+use sloop_replication::merkle::{LeafIndex, LeafSet, key_digest};
 use sloop_store::fixtures::{TestShard, flush_at, flush_of, key, ring, versions_of, with_value};
 use sloop_store::{Flush, UnflushedKey, fixtures};
 use sloop_wire::types::{ActorId, Dot, Key, NodeId, WallTime};
@@ -166,7 +166,7 @@ fn scan_merges_tree_with_memtable() {
         for (matched, on_page) in matched.iter_mut().zip(&page.matched) {
             *matched |= on_page;
         }
-        merged.extend(page.encoded.iter().map(sloop_protocol::ingest::Run::decode));
+        merged.extend(page.encoded.iter().map(sloop_replication::ingest::Run::decode));
         match page.next {
             Some(next) => after = Some(next),
             None => break,

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use fjall::{Guard, Keyspace, KvPair, Readable};
-use sloop_protocol::causality::{AcceptorRecord, VersionSet};
-use sloop_protocol::codec::versions;
-use sloop_protocol::gc_queue::QueuePage;
-use sloop_protocol::io::{Hint, LoadMode};
-use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
+use sloop_replication::causality::{AcceptorRecord, VersionSet};
+use sloop_replication::codec::versions;
+use sloop_replication::gc_queue::QueuePage;
+use sloop_replication::io::{Hint, LoadMode};
+use sloop_replication::merkle::{MerkleTree, MerkleTrees};
 use sloop_store::dedup::{BlockId, DedupBlock};
 use sloop_store::keyspace::{self, KeyspaceError};
 use sloop_store::read::{ReadTree, read_versions};

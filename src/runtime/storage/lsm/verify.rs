@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use fjall::Readable;
 use rustix::fs::{Advice, fadvise};
-use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
+use sloop_replication::merkle::{MerkleTree, MerkleTrees};
 use sloop_store::keyspace;
 use sloop_wire::ring::{Partition, Ring};
 use xxhash_rust::xxh3::Xxh3;

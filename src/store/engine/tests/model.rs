@@ -2,8 +2,8 @@
 //! order, and make flushes and fetches fail.
 
 use proptest::prelude::{Just, Strategy, any, prop_oneof, proptest};
-use sloop_protocol::codec::versions::decode_versions;
-use sloop_protocol::merkle::LeafDelta;
+use sloop_replication::codec::versions::decode_versions;
+use sloop_replication::merkle::LeafDelta;
 
 use super::*;
 use crate::keyspace::{DATA_PREFIX, MERKLE_PREFIX, PartitionKey, decode_merkle_tree, hint_key, values_key};

@@ -13,8 +13,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use sloop_protocol::causality::VersionSet;
-use sloop_protocol::codec::versions;
+use sloop_replication::causality::VersionSet;
+use sloop_replication::codec::versions;
 use sloop_wire::types::Key;
 use smallvec::SmallVec;
 

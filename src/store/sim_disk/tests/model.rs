@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sloop_protocol::KeyHash;
-use sloop_protocol::causality::{OperationHash, VersionSet};
-use sloop_protocol::ids::Lsn;
-use sloop_protocol::io::{Append, Hint, Mutation};
+use sloop_replication::KeyHash;
+use sloop_replication::causality::{OperationHash, VersionSet};
+use sloop_replication::ids::Lsn;
+use sloop_replication::io::{Append, Hint, Mutation};
 use sloop_wire::types::{CoreId, Key, NodeId};
 
 use super::KEYS;

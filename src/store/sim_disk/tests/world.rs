@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sloop_protocol::causality::{
+use sloop_replication::causality::{
     Context, CreatedVersion, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write,
 };
-use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::io::{Append, Hint, Mutation};
-use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, MerkleTrees, PartitionSummary};
-use sloop_protocol::store::{AdmissionError, LocalStore};
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::io::{Append, Hint, Mutation};
+use sloop_replication::merkle::{LEAVES_PER_TREE, LeafDelta, MerkleTrees, PartitionSummary};
+use sloop_replication::store::{AdmissionError, LocalStore};
 use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId, Value, WallTime};
 

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use sloop_cluster::addrs::NodeAddrs;
-use sloop_cluster::process::{command, is_host_variable};
+use sloop_harness::addrs::NodeAddrs;
+use sloop_harness::process::{command, is_host_variable};
 use sloop_loadgen::now;
 use tempfile::TempDir;
 

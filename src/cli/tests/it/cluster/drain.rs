@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rustix::process::Signal;
-use sloop_cluster::local::LocalNode;
+use sloop_harness::local::LocalNode;
 
 use super::test_cluster::TestCluster;
 use crate::harness::{NodeBuilder, TestNode, eventually, exchange, strings, try_exchange};

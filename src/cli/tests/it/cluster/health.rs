@@ -3,7 +3,7 @@
 use std::fs;
 
 use serde_json::json;
-use sloop_cluster::held_faults;
+use sloop_harness::held_faults;
 
 use super::test_cluster::TestCluster;
 use crate::harness::{SLOOP, TestNode, eventually, run_as_root};
@@ -15,7 +15,7 @@ fn check_random_states(nodes: usize, states: usize) {
     machine::reserve();
     let dir = machine::temp_dir();
     let check = held_faults::run(SLOOP.into(), dir.path(), nodes, states, seed(), &|line| println!("{line}"));
-    if let Err(error) = sloop_cluster::runtime().unwrap().block_on(check) {
+    if let Err(error) = sloop_harness::runtime().unwrap().block_on(check) {
         panic!("{error}\nThe logs are in {}", dir.keep().display());
     }
 }

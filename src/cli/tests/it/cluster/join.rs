@@ -1,7 +1,7 @@
 //! Nodes that form a cluster, and nodes that it rejects.
 
 use rustix::process::Signal;
-use sloop_cluster::addrs::NodeAddrs;
+use sloop_harness::addrs::NodeAddrs;
 
 use super::test_cluster::{ClusterView, SECRET, TestCluster};
 use crate::harness::{Exit, NodeBuilder, copy_dir, eventually};

@@ -4,7 +4,7 @@ use std::fs;
 
 use rustix::process::Signal;
 use sloop_client::Client;
-use sloop_cluster::clients::preloaded_key;
+use sloop_harness::clients::preloaded_key;
 use sloop_loadgen::now;
 
 use super::test_cluster::{TestCluster, TransferTracker};

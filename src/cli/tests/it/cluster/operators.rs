@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use sloop_cluster::clients::preloaded_key;
+use sloop_harness::clients::preloaded_key;
 
 use super::test_cluster::TestCluster;
 use crate::harness::eventually;

@@ -1,6 +1,6 @@
 //! Readiness and `sloop cluster status` while gossip works but the connections between replicas do not.
 
-use sloop_cluster::addrs::NodeAddrs;
+use sloop_harness::addrs::NodeAddrs;
 
 use super::netns::Namespaces;
 use super::test_cluster::TestCluster;

@@ -11,8 +11,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use sloop_client::{Client, Error, Key, Value};
-use sloop_cluster::clients::{ClientGroup, Workload};
-use sloop_cluster::worker::{Worker, WriteContext};
+use sloop_harness::clients::{ClientGroup, Workload};
+use sloop_harness::worker::{Worker, WriteContext};
 use sloop_loadgen::now;
 use tokio::time::sleep_until;
 

@@ -6,10 +6,10 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use sloop_cluster::addrs::NodeAddrs;
-use sloop_cluster::local::{ClusterConfig, LocalCluster, LocalNode};
-use sloop_cluster::network::Cut;
-use sloop_cluster::proxy::{Delays, Traffic};
+use sloop_harness::addrs::NodeAddrs;
+use sloop_harness::local::{ClusterConfig, LocalCluster, LocalNode};
+use sloop_harness::network::Cut;
+use sloop_harness::proxy::{Delays, Traffic};
 use tempfile::TempDir;
 
 use crate::command::{Finished, Run};

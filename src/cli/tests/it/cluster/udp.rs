@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use sloop_cluster::network::Cut;
-use sloop_cluster::proxy::Delays;
+use sloop_harness::network::Cut;
+use sloop_harness::proxy::Delays;
 
 use super::test_cluster::TestCluster;
 use crate::harness::sleep;

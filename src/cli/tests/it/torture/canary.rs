@@ -5,8 +5,8 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use sloop_client::{Key, Value};
-use sloop_cluster::clients::{ClientGroup, Workload};
-use sloop_cluster::worker::{Worker, WriteContext};
+use sloop_harness::clients::{ClientGroup, Workload};
+use sloop_harness::worker::{Worker, WriteContext};
 
 use crate::harness::TIMEOUT;
 use crate::recorder::{Recorder, values};

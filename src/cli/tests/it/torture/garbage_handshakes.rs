@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_loadgen::workload::Rng;
-use sloop_protocol::codec::auth::{NONCE_BYTES, Secret};
-use sloop_protocol::codec::gossip::encode_packet;
-use sloop_protocol::membership::{Packet, Timestamps};
+use sloop_replication::codec::auth::{NONCE_BYTES, Secret};
+use sloop_replication::codec::gossip::encode_packet;
+use sloop_replication::membership::{Packet, Timestamps};
 use sloop_tls::ClientTls;
 use sloop_wire::handshake::{ConnectionKind, Features};
 use sloop_wire::ring::LayoutId;

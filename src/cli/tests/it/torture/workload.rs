@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use sloop_checker::{Action, History, Operation, Outcome, Timestamp, Violation, check_key};
 use sloop_client::{Error, Key, ServerError, Value, WriteMode};
-use sloop_cluster::clients::{ClientGroup, Workload};
-use sloop_cluster::worker::{SINGLE_NODE, Worker, WriteContext};
+use sloop_harness::clients::{ClientGroup, Workload};
+use sloop_harness::worker::{SINGLE_NODE, Worker, WriteContext};
 use sloop_loadgen::workload::Rng;
 
 use crate::machine::runtime;

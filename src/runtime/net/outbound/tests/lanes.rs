@@ -1,6 +1,6 @@
 //! Tests of the two lanes of a link, and of stall detection.
 
-use sloop_protocol::codec::peer::{Probe, encode_peer_request, encode_probe};
+use sloop_replication::codec::peer::{Probe, encode_peer_request, encode_probe};
 
 use super::workers::Pair;
 use super::*;

@@ -1,8 +1,8 @@
 //! Tests of a worker that serves peer requests, which are sent by the test or by a second worker.
 
-use sloop_protocol::codec::peer::{decode_peer_response, encode_peer_request};
-use sloop_protocol::ids::TicketId;
-use sloop_protocol::peer::Rejection;
+use sloop_replication::codec::peer::{decode_peer_response, encode_peer_request};
+use sloop_replication::ids::TicketId;
+use sloop_replication::peer::Rejection;
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, Request, RequestOptions, SendTime};
 
 use super::*;

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use sloop_protocol::causality::VersionSet;
+use sloop_replication::causality::VersionSet;
 use sloop_store::fixtures::{self, flush_at, ring, with_value};
 
 use super::*;

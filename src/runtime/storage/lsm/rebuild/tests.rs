@@ -1,8 +1,8 @@
 use std::fs;
 use std::process::Command;
 
-use sloop_protocol::causality::VersionSet;
-use sloop_protocol::io::LoadMode;
+use sloop_replication::causality::VersionSet;
+use sloop_replication::io::LoadMode;
 use sloop_store::fixtures::{self, TestShard, ring, versions_of};
 use sloop_store::{PartitionKey, TreeId, TreeMap};
 use tempfile::TempDir;

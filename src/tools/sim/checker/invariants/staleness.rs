@@ -1,0 +1,147 @@
+//! Bounded staleness (SAC): every bound that a shard could report for its local copy is true, and so is its replication
+//! lag. A reply is no staler than its client accepts, and not older than the client's context.
+
+use std::cell::LazyCell;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sloop_replication::causality::Context;
+use sloop_replication::quorum::Quorums;
+use sloop_replication::shard::{RegionLag, Shard};
+use sloop_wire::message::{Reply, Request, RequestOptions};
+use sloop_wire::types::{CoreId, Dot};
+
+use super::{CheckResult, Instant, KeyModel, Model, NodeIndex, Observation, fail_on_key};
+use crate::checker::model::{AckedWrites, Call};
+
+/// Tolerance for the latency of a fault-free request and for millisecond clocks.
+const TOLERANCE: Duration = Duration::from_millis(5);
+
+pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+    if let Observation::Tick { node, core, shard, .. } = observation {
+        return check_local_staleness(model, now, (*node, *core), shard);
+    }
+    let Observation::Replied { call, outcome: Ok(Reply::Read(result)) } = observation else { return Ok(()) };
+    let key = call.key();
+    let quorum = result.quorum;
+    let accepted = call.request.options().max_staleness_ms;
+    let replication = model.config.replication_with(quorum.n);
+    if quorum.degraded && accepted.is_none() {
+        return fail_on_key(
+            key,
+            format!("a read with R = {} got responses from only {} replicas", quorum.required, quorum.replicas),
+        );
+    }
+    let has_regions = spans_regions(model, call);
+    if let Some(accepted) = accepted.filter(|accepted| *accepted != RequestOptions::ANY_STALENESS)
+        && (quorum.replicas < replication.r || (has_regions && call.is_local()))
+        && quorum.staleness_ms.is_none_or(|staleness_ms| staleness_ms > accepted)
+    {
+        return fail_on_key(
+            key,
+            format!("a read is {:?} ms stale, but the client accepts only {accepted} ms", quorum.staleness_ms),
+        );
+    }
+    Ok(())
+}
+
+/// Whether every node has known the cluster to have several regions throughout a request.
+fn spans_regions(model: &Model, call: &Call) -> bool {
+    let mut views = model.nodes.iter().filter(|node| node.is_alive).filter_map(|node| node.view.as_deref());
+    model.changed_at < call.started_at && views.all(|view| view.layout.has_several_regions())
+}
+
+/// Returns the writes that a bound has to cover in a layout with `n` replicas.
+fn covered_writes<'a>(
+    model: &'a Model,
+    key_model: &'a KeyModel,
+    n: u8,
+    counts_local_writes: bool,
+) -> impl Iterator<Item = &'a AckedWrites> {
+    let default_w = model.config.replication_with(n).w;
+    let by_w = key_model.acked_in(&model.config, n).filter(move |(w, _)| default_w <= *w).map(|(_, acked)| acked);
+    by_w.chain(key_model.acked_by_region.values().filter(move |_| counts_local_writes))
+}
+
+/// Returns one of `writes` that was acknowledged more than `bound` before `now`, but for which `has_seen` is false.
+fn find_missed_write<'a>(
+    key_model: &KeyModel,
+    writes: impl IntoIterator<Item = &'a AckedWrites>,
+    (now, bound): (Instant, Duration),
+    has_seen: impl Fn(Dot) -> bool,
+) -> Option<Dot> {
+    // Allow for clocks that run up to 1% fast or slow.
+    let cutoff = now.saturating_sub(bound + bound / 50 + TOLERANCE);
+    let dots = writes.into_iter().flatten();
+    let mut old = dots.filter(|(_, acked_at)| **acked_at < cutoff).map(|(dot, _)| *dot);
+    old.find(|dot| !has_seen(*dot) && !key_model.purged.contains(dot))
+}
+
+/// Checks a shard's local copy of each key as if a client had read it.
+fn check_local_staleness(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), shard: &Shard) -> CheckResult {
+    let node_model = &model.nodes[node];
+    // Clients cannot read from a node that has not joined, and one that has been removed is shut down.
+    let n = Quorums::of(&shard.view().layout).n;
+    let has_joined = shard.view().epoch > 0 && model.replication_factors.contains(&n);
+    if !has_joined || node_model.is_removed {
+        return Ok(());
+    }
+    let lags = LazyCell::new(|| shard.replication_lag());
+    for (key, key_model) in &model.keys {
+        let partition = model.ring.partition(key);
+        if node_model.cores.core_of(partition) != core || !shard.view().layout.is_replica(node_model.id, partition) {
+            continue;
+        }
+        // `has_seen` is called for every acknowledged write, so both lookups are hoisted out of it.
+        let stored = node_model.data.get(key).map(|versions| versions.history());
+        let dropped = node_model.dropped.get(key);
+        let has_seen = |dot| stored.into_iter().chain(dropped).any(|history| history.covers(dot));
+        // Computing the bounds is expensive, and none of them can be wrong about a replica that has every write.
+        let mut acked = covered_writes(model, key_model, n, true).flat_map(|acked| acked.keys());
+        if acked.all(|dot| has_seen(*dot) || key_model.purged.contains(dot)) {
+            continue;
+        }
+        let writes = covered_writes(model, key_model, n, shard.view().layout.has_several_regions());
+        if let Some(bound) = shard.local_staleness(partition)
+            && let Some(dot) = find_missed_write(key_model, writes, (now, bound), has_seen)
+        {
+            return fail_on_key(key, format!("n{node} reports a staleness bound of {bound:?}, but lacks {dot}"));
+        }
+        for RegionLag { region, lag } in &*lags {
+            // After a layout change, a region may no longer replicate the keys that it has written.
+            if let Some(lag) = *lag
+                && shard.view().layout.replicas_in(region, partition).next().is_some()
+                && let Some(dot) =
+                    find_missed_write(key_model, key_model.acked_by_region.get(region), (now, lag), has_seen)
+            {
+                return fail_on_key(key, format!("n{node} reports a lag of {lag:?} behind {region}, but lacks {dot}"));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks the session guarantee: a read with a context token returns everything that the token covers. If it cannot,
+/// its reply must say so, and either all replicas have responded or the client accepts any staleness.
+pub(super) fn session(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    let Observation::Replied { call, outcome: Ok(Reply::Read(result)) } = observation else { return Ok(()) };
+    let Request::Get(get) = &call.request else { return Ok(()) };
+    let decode = |token: &Bytes| Context::decode(token, model.config.context_key, &get.key).ok();
+    let Some((after, returned)) = get.after.as_ref().and_then(decode).zip(decode(&result.context)) else {
+        return Ok(());
+    };
+    let quorum = result.quorum;
+    let is_behind = !returned.history().covers_all(after.history());
+    if is_behind != quorum.behind_context {
+        return fail_on_key(
+            &get.key,
+            format!("a read reports behind_context = {}, expected {is_behind}", quorum.behind_context),
+        );
+    }
+    let accepts_any = get.options.max_staleness_ms == Some(RequestOptions::ANY_STALENESS);
+    if is_behind && quorum.replicas < quorum.n && !accepts_any {
+        let (replicas, n) = (quorum.replicas, quorum.n);
+        return fail_on_key(&get.key, format!("a read is behind its context after asking {replicas} of {n} replicas"));
+    }
+    Ok(())
+}

@@ -1,0 +1,112 @@
+//! Shows that the short invariants accept a correct event and reject a wrong one.
+
+use std::sync::Arc;
+
+use sloop_replication::causality::VersionSet;
+use sloop_wire::message::{QuorumReport, Reply, WriteMode, WriteResult};
+use sloop_wire::types::WallTime;
+
+use super::fixture::{Fixture, append_merge, dot, found, get, key, put, version, version_set, written};
+use super::*;
+
+fn value(value: &'static str) -> Arc<VersionSet> {
+    version_set(&[(1, 1)], &[&version(dot(1, 1), Some(value))])
+}
+
+/// Returns the reply to a write that two of three replicas have acknowledged.
+fn acknowledged(deduplicated: bool, zones: u8) -> Reply {
+    let quorum = QuorumReport { n: 3, required: 2, replicas: 2, zones, ..QuorumReport::default() };
+    Reply::Write(WriteResult { quorum, ..written(dot(1, 1), &[], deduplicated) })
+}
+
+fn accepts(invariant: &mut impl Invariant, fixture: &Fixture, call: &Call, reply: Reply) -> bool {
+    invariant.observe(&fixture.model, call.started_at, &Observation::Replied { call, outcome: &Ok(reply) }).is_ok()
+}
+
+#[test]
+fn acknowledged_write_needs_two_copies() {
+    let mut fixture = Fixture::new(3);
+    let call = fixture.call(put("v", WriteMode::Blind, None));
+    for node in 0..2 {
+        fixture.store(node, &value("v"));
+        assert_eq!(accepts(&mut write_quorum::observe, &fixture, &call, acknowledged(false, 1)), node == 1);
+    }
+}
+
+#[test]
+fn reply_reports_no_more_zones_than_have_the_write() {
+    let (mut fixture, mut zones) = (Fixture::new(3), zones::Zones::default());
+    fixture.store(0, &value("v"));
+    zones.observe(&fixture.model, Instant(0), &Observation::ViewChanged { node: 0, view: fixture.view() }).unwrap();
+    let call = fixture.call(put("v", WriteMode::Blind, None));
+    assert_eq!([1, 2].map(|count| accepts(&mut zones, &fixture, &call, acknowledged(false, count))), [true, false]);
+}
+
+#[test]
+fn strict_retry_must_be_deduplicated() {
+    let (mut fixture, mut retry) = (Fixture::new(3), retry::Retry::default());
+    fixture.model.config.store.dedup_capacity = u32::MAX;
+    let mut call = fixture.call(put("v", WriteMode::Blind, Some("id")));
+    assert!(accepts(&mut retry, &fixture, &call, acknowledged(false, 1)));
+    call.started_at = Instant(20);
+    let options = call.request.options_mut().unwrap();
+    (options.retry, options.strict) = (true, true);
+    assert!(accepts(&mut retry, &fixture, &call, acknowledged(true, 1)));
+    assert!(!accepts(&mut retry, &fixture, &call, acknowledged(false, 1)));
+}
+
+#[test]
+fn dot_must_not_name_two_values() {
+    let (fixture, mut unique) = (Fixture::new(3), unique_dot::UniqueDot::default());
+    let verdicts = ["a", "a", "b"].map(|text| {
+        let append = append_merge(&value(text), &value(text));
+        let appended = Observation::Appended { node: 0, append: &append, view: fixture.view(), is_new: true };
+        unique.observe(&fixture.model, Instant(0), &appended).is_ok()
+    });
+    assert_eq!(verdicts, [true, true, false]);
+}
+
+#[test]
+fn purged_value_must_not_return() {
+    let mut model = Fixture::new(3).model;
+    let append = append_merge(&value("v"), &value("v"));
+    let durable = Observation::Durable { node: 0, append: &append };
+    assert!(collection::observe(&model, Instant(0), &durable).is_ok());
+    model.key(&key()).purged.insert(dot(1, 1));
+    assert!(collection::observe(&model, Instant(0), &durable).is_err());
+}
+
+#[test]
+fn expired_value_must_not_be_read() {
+    let mut fixture = Fixture::new(3);
+    fixture.model.cluster_time = Some(WallTime(10_000));
+    let verdicts = [8_000, 7_999].map(|expires_at| {
+        let mut read = found(fixture.context_key, &[(dot(1, 1), "v")], 2);
+        read.siblings[0].expires_at = Some(WallTime(expires_at));
+        accepts(&mut expiry::Expiry::default(), &fixture, &fixture.call(get()), Reply::Read(read))
+    });
+    assert_eq!(verdicts, [true, false]);
+}
+
+#[test]
+fn read_must_be_as_fresh_as_its_client_asks() {
+    let fixture = Fixture::new(3);
+    let mut call = fixture.call(get());
+    call.request.options_mut().unwrap().max_staleness_ms = Some(100);
+    let verdicts = [Some(100), Some(101), None].map(|staleness_ms| {
+        let mut read = found(fixture.context_key, &[], 1);
+        read.quorum.staleness_ms = staleness_ms;
+        accepts(&mut staleness::observe, &fixture, &call, Reply::Read(read))
+    });
+    assert_eq!(verdicts, [true, false, false]);
+}
+
+#[test]
+fn docs_list_every_invariant() {
+    let manual = include_str!("../../../../../docs/internals/simulation.md");
+    let undocumented = all().iter().map(|(name, ..)| *name).find(|name| {
+        let name = format!("`{name}`");
+        !manual.contains(&name)
+    });
+    assert_eq!(undocumented, None);
+}

@@ -1,0 +1,134 @@
+//! The liveness phase, after TigerBeetle's "Simulation Testing for Liveness" (2023).
+//!
+//! Random faults end, so a request that is stuck behind one would succeed in time. Here, a *core* of nodes is healthy,
+//! while the faults of all others are permanent, and so is any layout change that they hold up. Every request that the
+//! core can serve must then succeed.
+
+use std::time::Duration;
+
+use sloop_replication::quorum::Quorums;
+use sloop_replication::ring::{Layout, View};
+use sloop_wire::message::{Delete, Get, ListKeys, Put, Request, RequestOptions, WriteMode};
+use sloop_wire::quorum::LOCAL_QUORUM;
+use sloop_wire::types::NodeId;
+
+use crate::assumptions;
+use crate::cluster::Cluster;
+use crate::event::NodeIndex;
+use crate::world::World;
+
+/// Time by which a WAL write that was doomed to fail has done so.
+const WAL_FAILURE_TIME: Duration = Duration::from_secs(2);
+
+/// Round trips between regions by which a timeout grows. A write may be forwarded twice, and each coordinator may read
+/// before it writes, and wait for a fallback.
+const TIMEOUT_RTTS: u32 = 10;
+
+/// Number of requests that a phase draws.
+const REQUESTS: usize = 60;
+
+/// Turns the current faults into permanent ones outside a random core, waits once, and lets clients use the core.
+pub(super) fn serve_from_core(world: &mut World) {
+    let mut core = world.faults().make_permanent();
+    world.run(WAL_FAILURE_TIME);
+    world.faults().heal(&core);
+    // The model knows only when faults start and end, and must not take the cluster for healthy.
+    world.cluster.env.checker.model.record_global_fault(world.cluster.env.now + Duration::from_secs(3_600));
+    world.run(world.cluster.env.config.quiet_period());
+    core.retain(|index| world.cluster.nodes[*index].is_healthy());
+    require_success(world, &core, RequestOptions::default().timeout());
+}
+
+/// Sends the core random requests that it can serve, each of which must succeed within `timeout`.
+pub(super) fn require_success(world: &mut World, core: &[NodeIndex], timeout: Duration) {
+    let config = &world.cluster.env.config;
+    let (clients, timeout) = (config.clients, timeout + TIMEOUT_RTTS * config.max_exchange_time());
+    for _ in 0..REQUESTS / clients {
+        if core.is_empty() || world.wait(Duration::MAX, |world| world.clients.are_done()).is_none() {
+            break;
+        }
+        world.cluster.env.checker.history.must_succeed = true;
+        for client in 0..clients {
+            let node = world.cluster.env.rng.pick(core);
+            let request = random_request(world, client, timeout);
+            if can_serve(&world.cluster, core, node, &request) {
+                log_replicas(&mut world.cluster, node, &request);
+                world.clients.send(client, node, request, &mut world.cluster.env);
+            }
+        }
+    }
+    let _elapsed = world.wait(Duration::MAX, |world| world.clients.are_done());
+    world.cluster.env.checker.history.must_succeed = false;
+}
+
+/// Returns a request that a node has no reason to reject.
+fn random_request(world: &mut World, client: usize, timeout: Duration) -> Request {
+    let env = &mut world.cluster.env;
+    let (key, value) = world.clients.random_entry(env);
+    let mut options = RequestOptions { timeout_ms: timeout.as_millis() as u32, ..RequestOptions::default() };
+    let mut mode = WriteMode::Blind;
+    if !key.is_linearizable() {
+        options.strict = env.rng.per_mille(200);
+        if env.config.regions.is_some() && assumptions::min_w(&env.config) == 1 && env.rng.per_mille(400) {
+            options.quorum = LOCAL_QUORUM;
+        }
+        if let Some(context) = world.clients.context(client, &key)
+            && env.rng.per_mille(400)
+        {
+            mode = WriteMode::Context(context.clone());
+        }
+    }
+    match env.rng.below(10) {
+        0 if env.config.has_lister => {
+            let partition = env.ring().partition(&key);
+            Request::ListKeys(ListKeys { partition, prefix: "".into(), after: None, limit: 100, options })
+        }
+        0..4 => Request::Get(Get { key, options, after: None }),
+        4 => Request::Delete(Delete { key, mode, operation: None, options }),
+        _ => Request::Put(Put { key, value, mode, operation: None, options }),
+    }
+}
+
+/// Whether the core has the nodes that docs/concepts/guarantees.md asks for, in each layout of a change.
+fn can_serve(cluster: &Cluster, core: &[NodeIndex], node: NodeIndex, request: &Request) -> bool {
+    let Some(view) = cluster.nodes[node].view() else { return false };
+    // A node that has left the cluster is about to stop.
+    view.write_layouts().all(|layout| layout.contains(view.me) && has_quorum(cluster, core, view, layout, request))
+}
+
+fn has_quorum(cluster: &Cluster, core: &[NodeIndex], view: &View, layout: &Layout, request: &Request) -> bool {
+    let (options, partition) = (request.options(), request.partition(cluster.env.ring()));
+    let mut replicas: Vec<NodeId> = layout.replicas(partition).collect();
+    let mut fallbacks = if options.strict { vec![] } else { view.fallbacks(partition) };
+    let Quorums { mut r, mut w, n, .. } = Quorums::of(layout);
+    if options.quorum == LOCAL_QUORUM {
+        let outside = view.outside_local_quorum(layout, partition);
+        replicas.retain(|replica| !outside.contains(replica));
+        fallbacks.retain(|fallback| view.region_of(*fallback) == view.region_of(view.me));
+        r = replicas.len() as u8 / 2 + 1;
+        w = r;
+    }
+    let is_healthy = |id: &&NodeId| {
+        let index = cluster.env.index_of(**id).filter(|index| core.contains(index));
+        index.is_some_and(|index| cluster.has_its_data(index))
+    };
+    let [replicas, fallbacks] = [replicas, fallbacks].map(|nodes| nodes.iter().filter(is_healthy).count() as u8);
+    match request {
+        _ if request.key().is_some_and(|key| key.is_linearizable()) => replicas > n / 2,
+        Request::Delete(Delete { mode: WriteMode::Blind, .. }) => replicas >= r && replicas + fallbacks >= w,
+        Request::Put(_) | Request::Delete(_) => replicas + fallbacks >= w,
+        Request::ListKeys(_) if options.quorum == 0 => replicas >= r.max(n.div_ceil(2)),
+        _ => replicas >= r,
+    }
+}
+
+fn log_replicas(cluster: &mut Cluster, node: NodeIndex, request: &Request) {
+    let Some(view) = cluster.nodes[node].view() else { return };
+    cluster.env.log(|env| {
+        let partition = request.partition(env.ring());
+        let indexes = |nodes: Vec<NodeId>| Vec::from_iter(nodes.into_iter().filter_map(|id| env.index_of(id)));
+        let replicas = Vec::from_iter(view.write_layouts().map(|layout| indexes(layout.replicas(partition).collect())));
+        let (fallbacks, step) = (indexes(view.fallbacks(partition)), view.change.as_ref().map(|change| change.step));
+        format!("n{node} can serve {partition:?}: replicas {replicas:?}, fallbacks {fallbacks:?}, change {step:?}")
+    });
+}

@@ -5,7 +5,7 @@
 use std::ffi::OsString;
 
 use argh::{EarlyExit, FromArgs};
-use sloop_runtime::storage::data_dir;
+use sloop_runtime::data_dir;
 use sloop_wire::handshake::{SUPPORTED_VERSIONS, VersionRange};
 
 use super::help::{self, Help};

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use serde::{Deserialize, Serialize};
 use sloop_replication::merkle::{MerkleSnapshot, TokenRange};
 use sloop_runtime::clock::Clock;
-use sloop_runtime::disk::maintenance::{MaintenanceCommand, StoreHealth};
+use sloop_runtime::disk_threads::maintenance::{MaintenanceCommand, StoreHealth};
 use sloop_runtime::metrics::heartbeat::Heartbeats;
 use sloop_runtime::metrics::status::NodeStatus;
 use sloop_runtime::net::auth::Authenticator;

@@ -9,7 +9,7 @@ use sloop_replication::merkle::MerkleSnapshot;
 use sloop_replication::ring::View;
 use sloop_replication::shard::ShardConfig;
 use sloop_runtime::clock::Clock;
-use sloop_runtime::disk::maintenance::StoreHealth;
+use sloop_runtime::disk_threads::maintenance::StoreHealth;
 use sloop_runtime::metrics::heartbeat::Heartbeats;
 use sloop_runtime::metrics::hotspots::Hotspots;
 use sloop_runtime::metrics::status::NodeStatus;

@@ -28,7 +28,7 @@ use sloop_wire::{CorrelationId, Frame, decode_response, encode_request, next_fra
 use tokio::sync::watch;
 
 use crate::clock::Clock;
-use crate::disk::io_thread::IoJob;
+use crate::disk_threads::io_thread::IoJob;
 use crate::metrics::status::{StatusBoard, StatusPublisher};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::auth::{Authenticator, Grant, TokenHash};

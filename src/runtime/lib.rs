@@ -8,10 +8,11 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`io`] | the executor and the file I/O of a worker, with or without io_uring |
-//! | [`storage`] | the data directory, the write-ahead log (WAL) files and the LSM tree |
+//! | [`data_dir`] | the lock and the metadata files of the data directory |
+//! | [`wal_writer`] | the files of the write-ahead log (WAL) |
 //! | [`metrics`] | Prometheus metrics, node status, hot keys and liveness |
 //! | [`net`] | non-blocking sockets, inbound connections, and outbound links to other nodes |
-//! | [`disk`] | background threads for LSM reads, flushes, compaction and scrubs |
+//! | [`disk_threads`] | background threads for LSM reads, flushes, compaction and scrubs |
 //! | [`worker`] | the event loop, request routing, admission control and group commit |
 //! | [`node`] | startup, crash recovery, the memory budget and graceful shutdown |
 
@@ -23,10 +24,11 @@ pub mod entropy;
 pub mod fair;
 pub mod signal;
 pub mod io;
-pub mod storage;
+pub mod data_dir;
+pub mod wal_writer;
 pub mod metrics;
 pub mod net;
-pub mod disk;
+pub mod disk_threads;
 pub mod worker;
 pub mod node;
 #[cfg(test)]

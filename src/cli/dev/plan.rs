@@ -8,8 +8,8 @@ use argh::FromArgs;
 use sloop_harness::addrs::NodeAddrs;
 use sloop_harness::local::{ClusterConfig, LocalCluster, LocalNode};
 use sloop_replication::membership::PersistedState;
-use sloop_runtime::storage::data_dir::DataDir;
-use sloop_runtime::storage::data_dir::cluster_file;
+use sloop_runtime::data_dir::DataDir;
+use sloop_runtime::data_dir::cluster_file;
 use sloop_wire::types::NodeId;
 
 use crate::command::CliError;

@@ -24,8 +24,8 @@ const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
     ("chacha20poly1305", &["src/replication/codec/auth.rs"]),
     ("hmac", &["src/replication/codec/auth.rs"]),
     ("sha2", &["src/replication/codec/auth.rs"]),
-    ("fjall", &["src/runtime/storage/lsm"]),
-    ("xxhash_rust", &["src/runtime/storage/lsm"]),
+    ("fjall", &["src/lsm"]),
+    ("xxhash_rust", &["src/lsm"]),
     ("glommio", &["src/runtime/io/uring.rs"]),
     // Its channels need no runtime, and connect the control thread with the workers.
     ("tokio::sync", &["src/"]),
@@ -484,7 +484,7 @@ fn assert_can_fail(rule: Rule, path: &str, wrong: &str, clean: &str) {
 fn runtime_layers_use_only_lower_ones() {
     assert_holds(runtime_layering);
     let (wrong, clean) = ("use crate::worker::mailbox::Mail;\n", "use crate::metrics::worker::CoreMetrics;\n");
-    assert_can_fail(runtime_layering, "src/runtime/disk/a.rs", wrong, clean);
+    assert_can_fail(runtime_layering, "src/runtime/disk_threads/a.rs", wrong, clean);
 }
 
 #[test]
@@ -518,11 +518,7 @@ fn dependencies_stay_in_their_modules() {
     let (wrong, clean) = ("    tokio::spawn(task);\n", "use tokio::sync::oneshot;\n");
     assert_can_fail(dependency_confinement, "src/runtime/peers.rs", wrong, clean);
     assert!(
-        dependency_confinement(&File {
-            path: "src/runtime/storage/lsm.rs".into(),
-            text: "use fjall::Database;".into()
-        })
-        .is_empty()
+        dependency_confinement(&File { path: "src/lsm/lib.rs".into(), text: "use fjall::Database;".into() }).is_empty()
     );
 }
 
@@ -531,9 +527,7 @@ fn pure_crates_do_no_io() {
     assert_holds(purity);
     assert_can_fail(purity, "src/replication/a.rs", "let now = Instant::now();\n", "let now: Instant = now;\n");
     assert_can_fail(purity, "src/store/engine.rs", "use std::fs::File;\n", "/// as std::fs::File\n");
-    assert!(
-        purity(&File { path: "src/runtime/storage/data_dir.rs".into(), text: "use std::fs::File;".into() }).is_empty()
-    );
+    assert!(purity(&File { path: "src/runtime/data_dir.rs".into(), text: "use std::fs::File;".into() }).is_empty());
 }
 
 #[test]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use sloop_admin_api::format::age;
 use sloop_admin_api::health::Finding;
 use sloop_replication::ring::{Member, View};
-use sloop_runtime::disk::maintenance::StoreHealth;
+use sloop_runtime::disk_threads::maintenance::StoreHealth;
 use sloop_runtime::metrics::heartbeat::LinkState;
 use sloop_wire::types::NodeId;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::body::Body;
 use sloop_admin_api::scrub::{ClusterScrubs, NodeScrub, ScrubProgress, ScrubRequest};
 use sloop_replication::ring::View;
-use sloop_runtime::disk::maintenance::{MaintenanceCommand, StoreHealth};
+use sloop_runtime::disk_threads::maintenance::{MaintenanceCommand, StoreHealth};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{NodeId, WallTime};
 use tokio::time::timeout;

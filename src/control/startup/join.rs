@@ -8,9 +8,9 @@ use std::time::Duration;
 use sloop_replication::membership::{
     BootInfo, Candidate, ClusterState, Decision, MemberRecord, NodeRejection, PersistedState, admit,
 };
+use sloop_runtime::data_dir::cluster_file;
+use sloop_runtime::data_dir::{DataDir, NewIdentity};
 use sloop_runtime::node::config::new_cluster;
-use sloop_runtime::storage::data_dir::cluster_file;
-use sloop_runtime::storage::data_dir::{DataDir, NewIdentity};
 use sloop_wire::backoff::Backoff;
 use sloop_wire::ring::ShardMap;
 use tokio::sync::watch;

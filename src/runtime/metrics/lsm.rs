@@ -3,7 +3,7 @@
 use metrics::{Counter, Gauge};
 
 use super::register::{counter, gauge};
-use crate::storage::lsm::LsmStats;
+use sloop_lsm::LsmStats;
 
 /// The exported form of [`LsmStats`].
 pub struct LsmMetrics {

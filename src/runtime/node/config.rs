@@ -13,14 +13,14 @@ use sloop_wire::types::{ClusterId, CoreId};
 use tokio::sync::watch;
 
 use super::memory::InsufficientMemory;
+use crate::data_dir::{DataDirError, NewIdentity};
 use crate::entropy;
 use crate::io::IoBackend;
 use crate::io::probe::UringError;
 use crate::net::auth::Authenticator;
-use crate::storage::data_dir::{DataDirError, NewIdentity};
-use crate::storage::lsm::LsmError;
-use crate::storage::wal_writer::WalIoError;
 use crate::tunables::Tunables;
+use crate::wal_writer::WalIoError;
+use sloop_lsm::LsmError;
 
 /// Generates the random identity of a new cluster.
 pub fn new_cluster(partitions: u16) -> NewIdentity {

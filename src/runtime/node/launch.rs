@@ -16,12 +16,12 @@ use sloop_store::driver::BUSY_TICK;
 use sloop_wire::types::CoreId;
 
 use super::config::{NodeConfig, StartError};
+use crate::data_dir::ShutdownState;
 use crate::io::probe::UringError;
 use crate::io::{Backend, Blocking, IoBackend, Uring};
 use crate::net::notifier::Notifier;
 use crate::net::poller::Poller;
-use crate::storage::data_dir::ShutdownState;
-use crate::storage::wal_writer::{self, WalIoError};
+use crate::wal_writer::{self, WalIoError};
 use crate::worker::event_loop::{self, Inbox, WorkerSetup};
 
 /// Number of attempts to start an executor while locked memory is exhausted. The kernel frees a process's locked memory

@@ -29,10 +29,11 @@ use self::launch::{WorkerThread, start_executors};
 use self::memory::MemoryBudget;
 use self::recovery::{Recovered, open};
 use crate::clock::Clock;
-use crate::disk::compaction::{Compactor, CompactorConfig};
-use crate::disk::io_thread::{IoContext, IoJob, IoThreads};
-use crate::disk::maintenance::{Maintenance, MaintenanceConfig};
-use crate::disk::monitor::DirectoryMonitor;
+use crate::data_dir::{DataDir, NodeIdentity};
+use crate::disk_threads::compaction::{Compactor, CompactorConfig};
+use crate::disk_threads::io_thread::{IoContext, IoJob, IoThreads};
+use crate::disk_threads::maintenance::{Maintenance, MaintenanceConfig};
+use crate::disk_threads::monitor::DirectoryMonitor;
 use crate::entropy;
 use crate::io::IoBackend;
 use crate::metrics::heartbeat::Heartbeats;
@@ -40,12 +41,11 @@ use crate::metrics::status::{NodeStatus, StatusBoard, StatusPublisher};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::dial::DialRequest;
 use crate::net::notifier::Notifier;
-use crate::storage::data_dir::{DataDir, NodeIdentity};
-use crate::storage::lsm::{Lsm, LsmStats};
 use crate::worker::WorkerParts;
 use crate::worker::event_loop::{DRAIN_TIMEOUT, DrainResult, Inbox, WorkerSetup};
 use crate::worker::handle::WorkerHandle;
 use crate::worker::mailbox::{ControlMessage, MAILBOX_CAPACITY, Mailbox, NOTICE_CAPACITY, Notice, WorkerMessage};
+use sloop_lsm::{Lsm, LsmStats};
 
 /// A running node: its data directory, its workers and their background threads.
 pub struct Node {

@@ -25,10 +25,10 @@ use sloop_wire::types::{ActorId, CoreId, Key, NodeId, WallTime};
 use self::corruption::{open_store, read_acceptors, read_merkle_trees, skip_reused_segments, suspend};
 use super::config::{Mismatch, NodeConfig, StartError};
 use super::memory::{FIRST_SEGMENT_BYTES, MemoryBudget};
+use crate::data_dir::corruption::Corruption;
+use crate::data_dir::{Boot, DataDir};
 use crate::entropy;
-use crate::storage::data_dir::corruption::Corruption;
-use crate::storage::data_dir::{Boot, DataDir};
-use crate::storage::lsm::{Ballast, Lsm, LsmError, Tree};
+use sloop_lsm::{Ballast, Lsm, LsmError, Tree};
 
 /// The state of a node after recovery.
 pub struct Recovered {

@@ -12,9 +12,9 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::ActorId;
 
 use super::{Worker, WorkerParts};
-use crate::disk::io_thread::{IoCompletion, IoJob};
-use crate::disk::maintenance::MaintenanceCommand;
-use crate::disk::rebuilder::PartitionCommand;
+use crate::disk_threads::io_thread::{IoCompletion, IoJob};
+use crate::disk_threads::maintenance::MaintenanceCommand;
+use crate::disk_threads::rebuilder::PartitionCommand;
 
 /// Flushes run at the normal priority for this long after writes have had to slow down for them.
 const URGENT_FLUSH_PERIOD: Duration = Duration::from_secs(60);

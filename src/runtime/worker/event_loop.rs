@@ -26,6 +26,7 @@ use super::connections::Connections;
 use super::mailbox::{ControlMessage, WorkerMessage};
 use super::schedule::TickSchedule;
 use super::{Phase, Worker, WorkerParts};
+use crate::data_dir::ShutdownState;
 use crate::entropy;
 use crate::io::{Backend, Watch};
 use crate::metrics::heartbeat::Heartbeats;
@@ -34,8 +35,7 @@ use crate::net::inbound::{Accepted, Caller, PeerIdentity};
 use crate::net::notifier::Notifier;
 use crate::net::poller::Poller;
 use crate::signal::Signal;
-use crate::storage::data_dir::ShutdownState;
-use crate::storage::wal_writer::{WalIoError, WalWriter, create_segment};
+use crate::wal_writer::{WalIoError, WalWriter, create_segment};
 
 /// Interval between two checks for connections that have timed out.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);

@@ -14,8 +14,8 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{CoreId, Instant, Key};
 use tokio::sync::oneshot;
 
-use crate::disk::io_thread::IoCompletion;
-use crate::disk::rebuilder::PartitionCommand;
+use crate::disk_threads::io_thread::IoCompletion;
+use crate::disk_threads::rebuilder::PartitionCommand;
 use crate::metrics::hotspots::Hotspots;
 use crate::net::auth::Access;
 use crate::net::dial::Dialed;

@@ -32,8 +32,9 @@ use self::peer_requests::InboundPeers;
 use self::request_log::RequestLog;
 use self::resident::ResidentMemory;
 use crate::clock::Clock;
-use crate::disk::io_thread::IoJob;
-use crate::disk::maintenance::MaintenanceCommand;
+use crate::data_dir::ShutdownState;
+use crate::disk_threads::io_thread::IoJob;
+use crate::disk_threads::maintenance::MaintenanceCommand;
 use crate::entropy;
 use crate::fair::FairShare;
 use crate::metrics::hotspots::{HotKeys, Hotspots};
@@ -46,9 +47,8 @@ use crate::net::inbound::Connection;
 use crate::net::link::OutboundRequest;
 use crate::net::outbound::LinkPool;
 use crate::signal::Signal;
-use crate::storage::data_dir::ShutdownState;
-use crate::storage::lsm::{Activity, DiskSpace};
 use crate::tunables::Tunables;
+use sloop_lsm::{Activity, DiskSpace};
 
 /// The phases of a graceful shutdown. All workers exit together, so that one that has finished draining is still there
 /// to reject the requests that others forward to it.

@@ -11,10 +11,10 @@ use sloop_store::wal::SegmentFile;
 use sloop_store::wal::segment::SegmentHeader;
 use sloop_wire::ring::{Partition, Ring};
 
+use crate::data_dir::DataDir;
+use crate::data_dir::corruption::{Corruption, new_kept_tree_path};
 use crate::node::config::StartError;
-use crate::storage::data_dir::DataDir;
-use crate::storage::data_dir::corruption::{Corruption, new_kept_tree_path};
-use crate::storage::lsm::{Lsm, LsmError, Tree, move_unopenable_trees};
+use sloop_lsm::{Lsm, LsmError, Tree, move_unopenable_trees};
 
 /// Opens the store. A tree that cannot be opened is moved aside, and replaced with an empty one.
 pub(super) fn open_store(data_dir: &DataDir, cache_bytes: u64) -> Result<Lsm, StartError> {

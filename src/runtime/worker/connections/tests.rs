@@ -14,7 +14,7 @@ use sloop_wire::types::{CoreId, Key};
 
 use super::intake::REQUESTS_PER_ITERATION;
 use super::*;
-use crate::disk::io_thread::{IoCompletion, IoJob};
+use crate::disk_threads::io_thread::{IoCompletion, IoJob};
 use crate::fixtures::{
     CORES, TestSocket, TestWorker, encode, grant, key_of, pings, pongs, put, redis_commands, ring, versions, wait_for,
 };

@@ -15,9 +15,9 @@ use super::priority::{IO_THREAD_NICE, lower_priority};
 use super::rebuilder::{PartitionCommand, Rebuilder, SendToWorker};
 use super::scrub::{Scrub, ScrubProgress, ScrubResult};
 use crate::clock::Clock;
+use crate::data_dir::corruption::{Corruption, kept_trees};
 use crate::entropy;
-use crate::storage::data_dir::corruption::{Corruption, kept_trees};
-use crate::storage::lsm::{Lsm, ReadFailure};
+use sloop_lsm::{Lsm, ReadFailure};
 
 /// Interval at which an idle thread checks whether the operator has deleted the corrupt files.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);

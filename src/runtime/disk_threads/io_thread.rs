@@ -20,7 +20,7 @@ use super::maintenance::MaintenanceCommand;
 use super::priority::{IO_THREAD_NICE, lower_priority, run_with_priority};
 use super::readers::{Reader, ReaderPool};
 use crate::clock::Clock;
-use crate::storage::lsm::{Lsm, LsmError};
+use sloop_lsm::{Lsm, LsmError};
 
 /// Number of reader threads that the workers of a node divide among them. An NVMe drive gains little from more reads
 /// in flight.

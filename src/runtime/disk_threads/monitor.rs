@@ -15,8 +15,8 @@ use std::time::Duration;
 use flume::RecvTimeoutError;
 use rustix::fs::{Access, access};
 
+use crate::data_dir::DataDir;
 use crate::metrics::heartbeat::{DirectoryFault, Heartbeats};
-use crate::storage::data_dir::DataDir;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -81,7 +81,7 @@ pub enum DataDirError {
     },
 }
 
-pub(super) fn io_error(operation: &'static str, path: &Path, cause: io::Error) -> DataDirError {
+pub(crate) fn io_error(operation: &'static str, path: &Path, cause: io::Error) -> DataDirError {
     let hint = match cause.kind() {
         io::ErrorKind::PermissionDenied => " (run as the user who owns it, or choose another --data-dir)",
         io::ErrorKind::StorageFull => " (free some space first)",
@@ -305,7 +305,7 @@ impl DataDir {
 }
 
 /// Replaces a file atomically and durably: writes and fsyncs a temporary file, renames it, and fsyncs the directory.
-pub(super) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), DataDirError> {
+pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), DataDirError> {
     let tmp_path = path.with_extension("tmp");
     let write = || -> io::Result<()> {
         let mut file = File::create(&tmp_path)?;

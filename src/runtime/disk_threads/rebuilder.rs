@@ -16,9 +16,9 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Instant;
 
 use super::read_errors::{Outcome, ReadErrors};
-use crate::storage::data_dir::DataDirError;
-use crate::storage::data_dir::corruption::{Corruption, kept_trees, new_kept_tree_path, remove_kept_trees};
-use crate::storage::lsm::{Lsm, LsmError, ReadFailure, Rebuild, VerifiedPartition};
+use crate::data_dir::DataDirError;
+use crate::data_dir::corruption::{Corruption, kept_trees, new_kept_tree_path, remove_kept_trees};
+use sloop_lsm::{Lsm, LsmError, ReadFailure, Rebuild, VerifiedPartition};
 
 /// Pause between two steps, in which the flushes that have been waiting for a chunk get their turn.
 const STEP_PAUSE: Duration = Duration::from_millis(5);

@@ -5,7 +5,7 @@ use std::thread::Builder;
 use sloop_replication::merkle::{MerkleSnapshot, TokenRange};
 use sloop_wire::ring::Ring;
 
-use crate::storage::lsm::{Lsm, LsmError};
+use sloop_lsm::{Lsm, LsmError};
 
 /// Starts building the snapshot of a range of ring tokens. The returned channel yields the snapshot or an error
 /// message.

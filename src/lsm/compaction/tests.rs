@@ -5,8 +5,8 @@ use sloop_replication::causality::VersionSet;
 use sloop_store::fixtures::{self, flush_at, ring, with_value};
 
 use super::*;
-use crate::storage::lsm::options::MIN_BLOB_BYTES;
-use crate::storage::lsm::tests::{dir_size, new_lsm, nth_key, only_tree, open, random_bytes};
+use crate::options::MIN_BLOB_BYTES;
+use crate::tests::{dir_size, new_lsm, nth_key, only_tree, open, random_bytes};
 
 /// Flushes the keys with incompressible values, and Merkle trees that count only these keys.
 fn put(lsm: &Lsm, keys: Range<usize>, value_bytes: usize) {

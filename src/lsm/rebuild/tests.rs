@@ -8,8 +8,8 @@ use sloop_store::{PartitionKey, TreeId, TreeMap};
 use tempfile::TempDir;
 
 use super::*;
-use crate::storage::lsm::tests::{new_lsm, only_tree, open};
-use crate::storage::lsm::{FileStatus, Lsm, move_unopenable_trees};
+use crate::tests::{new_lsm, only_tree, open};
+use crate::{FileStatus, Lsm, move_unopenable_trees};
 
 type Entries = BTreeMap<PartitionKey, VersionSet>;
 

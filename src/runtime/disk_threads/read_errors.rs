@@ -7,7 +7,7 @@ use std::time::Duration;
 use sloop_store::TreeId;
 use sloop_wire::types::Instant;
 
-use crate::storage::lsm::{FileStatus, Tree, TreeFile};
+use sloop_lsm::{FileStatus, Tree, TreeFile};
 
 /// Interval at which an unreadable file is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

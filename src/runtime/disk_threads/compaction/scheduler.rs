@@ -8,8 +8,8 @@ use sloop_wire::types::Instant;
 use super::CompactorConfig;
 use super::reclaim::{DiskState, Reclaimer};
 use crate::clock::Clock;
-use crate::disk::maintenance::MaintenanceCommand;
-use crate::storage::lsm::{Compaction, DueMerge, LsmError, Merge, Tree};
+use crate::disk_threads::maintenance::MaintenanceCommand;
+use sloop_lsm::{Compaction, DueMerge, LsmError, Merge, Tree};
 
 /// Interval at which the scheduler looks for work. It also does so whenever a merge has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

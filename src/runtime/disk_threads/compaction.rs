@@ -18,7 +18,7 @@ use self::scheduler::{Event, Job, Scheduler};
 use super::maintenance::MaintenanceCommand;
 use super::priority::{COMPACTION_NICE, run_with_priority};
 use crate::clock::Clock;
-use crate::storage::lsm::Lsm;
+use sloop_lsm::Lsm;
 
 /// How long a shutdown waits for running merges. fjall cannot cancel one, but exiting the process is safe.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,7 +3,7 @@
 use divan::counter::BytesCount;
 use divan::{Bencher, black_box};
 use sloop_replication::causality::Supersedes;
-use sloop_replication::codec::versions::{decode_versions, encode_versions};
+use sloop_replication::causality::encoding::{decode_versions, encode_versions};
 
 use crate::fixtures::{dot, siblings, write};
 

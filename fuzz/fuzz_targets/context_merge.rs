@@ -5,4 +5,4 @@
 
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|bytes: &[u8]| sloop_replication::adversary::run(bytes));
+fuzz_target!(|bytes: &[u8]| sloop_replication::causality::adversary::run(bytes));

@@ -5,8 +5,8 @@
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
+use sloop_replication::causality::encoding::{decode_versions, encode_versions, get_versions};
 use sloop_replication::codec::layout::{get_layout, put_layout};
-use sloop_replication::codec::versions::{decode_versions, encode_versions, get_versions};
 use sloop_wire::Reader;
 
 fuzz_target!(|bytes: &[u8]| {

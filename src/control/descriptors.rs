@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sloop_lsm::{max_open_files, max_open_tables};
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 use sloop_runtime::net::slots::{ConnectionSlots, Slot};
 use sloop_wire::message::ServerError;
 use sloop_wire::types::{CoreId, NodeId};

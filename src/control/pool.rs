@@ -9,7 +9,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 use sloop_runtime::fair::FairShare;
 use sloop_wire::message::ServerError;
 use tokio::sync::{Mutex, Notify};

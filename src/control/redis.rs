@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use rustix::net::sockopt::{set_tcp_keepidle, set_tcp_keepintvl};
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 use sloop_resp::{Args, CommandId, Error, MAX_UNAUTHENTICATED_BYTES, OK, Parsed, Parser, credentials};
 use sloop_runtime::net::auth::TokenHash;
 use sloop_runtime::net::inbound::Caller;

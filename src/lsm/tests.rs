@@ -166,7 +166,7 @@ fn scan_merges_tree_with_memtable() {
         for (matched, on_page) in matched.iter_mut().zip(&page.matched) {
             *matched |= on_page;
         }
-        merged.extend(page.encoded.iter().map(sloop_replication::ingest::Run::decode));
+        merged.extend(page.encoded.iter().map(sloop_replication::io::ingest::Run::decode));
         match page.next {
             Some(next) => after = Some(next),
             None => break,

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use fjall::{Guard, Keyspace, KvPair, Readable};
+use sloop_replication::causality::deletion::QueuePage;
+use sloop_replication::causality::encoding;
 use sloop_replication::causality::{AcceptorRecord, VersionSet};
-use sloop_replication::codec::versions;
-use sloop_replication::gc_queue::QueuePage;
 use sloop_replication::io::{Hint, LoadMode};
 use sloop_replication::merkle::{MerkleTree, MerkleTrees};
 use sloop_store::dedup::{BlockId, DedupBlock};
@@ -196,7 +196,7 @@ impl Tree {
     pub(super) fn read_versions(&self, entry: Guard) -> Result<Option<(PartitionKey, VersionSet)>, LsmError> {
         let (key, value) = self.read_entry(entry)?;
         let key = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
-        let versions = versions::decode_versions_or_head(&value).map_err(|cause| self.on_skipped(&key.key, cause));
+        let versions = encoding::decode_versions_or_head(&value).map_err(|cause| self.on_skipped(&key.key, cause));
         Ok(versions.ok().map(|versions| (key, versions)))
     }
 

@@ -3,6 +3,13 @@
 //! Most effects have a result, which always comes back as an input, even after a failure. The documentation of each
 //! effect names that input.
 
+pub mod event;
+pub mod ingest;
+pub mod scan;
+pub(crate) mod stats;
+pub mod store;
+pub mod tenant;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,15 +19,15 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
 use super::causality::{AcceptorRecord, Replacement, VersionSet};
-use super::codec::entries::EncodedEntries;
-use super::event::{Event, FailureReason};
-use super::gc_queue::{QueuePage, QueueRange};
-use super::ingest::Ingest;
 use super::merkle::{LeafDelta, LeafSet};
 use super::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
 use super::ring::{ChangeStep, View};
-use super::tenant::Tenant;
+use crate::causality::deletion::{QueuePage, QueueRange};
+use crate::causality::entries::EncodedEntries;
 use crate::ids::{LoadId, Lsn, PeerRequestId, RequestId, ScanId, TicketId};
+use crate::io::event::{Event, FailureReason};
+use crate::io::ingest::Ingest;
+use crate::io::tenant::Tenant;
 
 /// An event that a shard handles.
 #[derive(Clone, Debug)]

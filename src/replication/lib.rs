@@ -6,45 +6,42 @@
 //! [`shard`] per CPU core, and one [`membership`] state machine per node.
 //!
 //! The design follows DeCandia et al., "Dynamo: Amazon's Highly Available Key-value Store" (SOSP 2007).
+//!
+//! A module uses only those that are declared before it (`src/cli/tests/tidy.rs` checks this).
 
+// Data, and the rules for it.
 pub mod ids;
-pub mod tenant;
 pub mod limits;
-mod digest;
-pub mod table;
-pub mod queueing_delay;
-mod state;
-mod dedup;
-mod timers;
-mod pipelining;
-mod stats;
-pub mod background_work;
-pub mod throttle;
-mod hints;
-mod view_change;
+pub mod collections;
 pub mod causality;
 pub mod ring;
-pub mod merkle;
 pub mod quorum;
+pub mod merkle;
+
+// What a shard exchanges with its peers and with the runtime.
 pub mod peer;
-pub mod event;
 pub mod io;
-pub mod store;
-pub mod scan;
-pub mod ingest;
-pub mod gc_queue;
+
+// What it remembers between two inputs.
+pub mod throttle;
+mod hints;
+mod staleness;
+mod ballots;
+mod state;
+
+// The protocols.
 pub mod admission;
-pub mod shard;
-pub mod coordinator;
-mod replica;
 mod paxos;
+mod replica;
+pub mod coordinator;
 pub mod repair;
 mod gc;
+
+// The two state machines, and the encoding of their messages.
+pub mod shard;
 pub mod membership;
 pub mod codec;
-#[cfg(any(test, feature = "test-util"))]
-pub mod adversary;
 
-pub use self::dedup::{KeyHash, OPERATION_BYTES, ReplacedOperation};
-pub use self::repair::divergent_keys::VERIFICATION_TTL;
-pub use self::stats::Stats;
+pub use self::causality::dedup::{KeyHash, OPERATION_BYTES, ReplacedOperation};
+pub use self::io::stats::Stats;
+pub use self::staleness::divergent_keys::VERIFICATION_TTL;

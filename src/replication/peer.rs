@@ -3,18 +3,21 @@
 //! Every request completes with a [`PeerResponse`] or an [`RpcError`]. Data is sent as a [`VersionSet`], which is
 //! either the delta of a write or all versions of a key, and the receiver merges it into its own.
 
+pub mod background_work;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
 use sloop_wire::message::{OperationNumber, Outcome, Request};
+use sloop_wire::request::request_bytes;
 use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{Key, NodeId, WallTime};
 
-use super::background_work::BackgroundWork;
 use super::causality::{AcceptorRecord, Ballot, CausalHistory, OperationHash, Replacement, VersionSet};
-use super::codec::entries::EncodedEntries;
 use super::limits::MIN_LARGE_SET_BYTES;
 use super::merkle::{LEAVES_PER_TREE, LeafSet, RegisterLeaves};
+use crate::causality::entries::EncodedEntries;
+use crate::peer::background_work::BackgroundWork;
 
 /// A request to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,7 +156,7 @@ pub enum TreeLevel {
     Leaves,
 }
 
-/// A request for one page of the versions that the sender lacks, in [storage order](super::scan::storage_position).
+/// A request for one page of the versions that the sender lacks, in [storage order](crate::io::scan::storage_position).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pull {
     /// The partition.
@@ -539,4 +542,27 @@ pub enum RpcError {
     NotAccepted,
     /// The connection was lost, or has stopped moving bytes. The peer may have applied the request.
     Lost,
+}
+
+/// An upper estimate of a request's size without its payload.
+const OVERHEAD_BYTES: usize = 256;
+
+/// Estimates the size of a request in bytes, without encoding it.
+pub fn peer_request_bytes(request: &PeerRequest) -> usize {
+    let payload_bytes = match request {
+        PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => merge.versions.bytes() + size_of_val(&*merge.replaced),
+        PeerRequest::Forward(request) => request_bytes(request),
+        PeerRequest::Pull(pull) => 8 * (pull.known.len() + pull.skipped.len()),
+        PeerRequest::List(list) => list.prefix.len(),
+        PeerRequest::Recover(partitions) => partitions.iter().map(|(_, leaves)| 2 + 8 * leaves.encode().count()).sum(),
+        PeerRequest::Gc(gc) => match &gc.step {
+            GcStep::Agree(keys) => keys.iter().map(|(key, _)| key.as_bytes().len() + 10).sum(),
+            GcStep::Drain | GcStep::Fence | GcStep::Hide(_) | GcStep::Purge(_) => 0,
+        },
+        PeerRequest::Fetch { .. } | PeerRequest::Compare(_) => 0,
+        PeerRequest::Vote(vote) => vote.register().map_or(0, |register| register.bytes()),
+        PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => 0,
+        PeerRequest::Withdraw { .. } => 0,
+    };
+    OVERHEAD_BYTES + payload_bytes
 }

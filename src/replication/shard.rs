@@ -5,8 +5,7 @@
 //!   coordinator   client requests, including those that peers forward
 //!   replica       peer requests for the keys of this shard
 //!   paxos         requests for linearizable keys, and votes on them
-//!   hints         hinted handoff of the writes that replicas missed while they were down
-//!   repair        anti-entropy, cleanup, and the transfers of a layout change
+//!   repair        hint replay, anti-entropy, cleanup, and the transfers of a layout change
 //!   gc            garbage collection of tombstones
 //!       └── all of them share `state`: the keys in use, the WAL, disk reads and RPCs
 //! ```
@@ -17,6 +16,9 @@
 //! - A key has a single newest version set, on which every write and merge builds (`ShardState::enqueue`,
 //!   `ShardState::append_versions`).
 //! - Nothing is acknowledged before it has been fsynced (`KeyQueues::on_durable`, and `on_durable` of the writes).
+
+mod layout_change;
+mod introspection;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,16 +31,12 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
 use super::admission::Admission;
 use super::admission::write_stall::{MAX_RESUMED_BYTES, Write, WriteStall};
-use super::background_work::BackgroundWork;
 use super::causality::VersionSet;
+use super::coordinator::Coordinator;
 pub use super::coordinator::staleness::RegionLag;
-use super::coordinator::staleness::{own_replica_bound, replication_lag};
-use super::coordinator::{Coordinator, fanout};
-use super::event::SessionKind;
+use super::coordinator::staleness::replication_lag;
 use super::gc::{GarbageCollector, StepInput};
-use super::hints::delivery;
 use super::io::{Cached, Effect, Effects, Input, LoadResult, ScanResult, SenderState, Unreadable};
-use super::limits::MAX_CONCURRENT_SESSIONS;
 use super::merkle::MerkleTrees;
 use super::paxos::recovery::Recovery;
 use super::paxos::source::Barriers;
@@ -55,11 +53,12 @@ use super::state::continuations::{InFlight, KeyTask, LoadPurpose, ReplyTo, Reque
 use super::state::key_queues::KeyVersions;
 use super::state::pending_responses::{Fetch, PendingResponse, ReplicaRequest};
 use super::state::rpc::PendingRpc;
-use super::stats::Stats;
-use super::store::{AdmissionError, LocalStore};
-use super::tenant::Tenant;
-use super::view_change::LayoutChangeProgress;
 use crate::ids::{LoadId, Lsn, RequestId, ScanId};
+use crate::io::stats::Stats;
+use crate::io::store::{AdmissionError, LocalStore};
+use crate::io::tenant::Tenant;
+use crate::repair::hint_replay;
+use crate::shard::layout_change::LayoutChangeProgress;
 
 /// The replication protocol for the partitions that map to one CPU core.
 #[derive(Debug)]
@@ -167,7 +166,7 @@ impl Shard {
             Input::Connected(node) => {
                 state.on_connected(node);
                 repair.anti_entropy.on_connected(state, node);
-                delivery::deliver(state);
+                hint_replay::deliver(state);
                 self.poll_recovery(store.merkle_trees());
             }
             Input::Suspended(partition) => {
@@ -489,7 +488,7 @@ impl Shard {
                 proposer.on_response(state, router, (&key, round, is_accept), to, response)
             }
             RpcPurpose::Ping(peer) => state.on_ping_response(partition, peer, &response),
-            RpcPurpose::Hint(hint) => delivery::on_response(state, &hint, &response),
+            RpcPurpose::Hint(hint) => hint_replay::on_response(state, &hint, &response),
             RpcPurpose::ReadRepair | RpcPurpose::Announcement | RpcPurpose::Withdrawal => {}
             RpcPurpose::Compare(id) => repair.anti_entropy.on_compared(state, id, response),
             RpcPurpose::TransferCheck(layout) => {
@@ -523,7 +522,7 @@ impl Shard {
                 self.on_key_loaded(load, &key, result);
                 self.recovery.run_copies(&mut self.state);
             }
-            LoadPurpose::Hint(hint) => delivery::on_loaded(state, hint, result),
+            LoadPurpose::Hint(hint) => hint_replay::on_loaded(state, hint, result),
             LoadPurpose::Push(id, key) => repair.on_session_input(state, id, SessionInput::Loaded(key, result)),
             LoadPurpose::Agree(partition, round, index) => {
                 gc.on_step_input(state, partition, round, StepInput::Loaded(index, result))
@@ -674,6 +673,7 @@ impl Shard {
             gc.abort_rounds(state);
         }
         let previous = state.set_view(view);
+        state.end_outdated_ballots(&previous);
         // This visits every partition.
         if !state.view.has_same_topology(&previous) {
             repair.on_view(state);
@@ -683,7 +683,7 @@ impl Shard {
             state.reject_outdated();
         }
         coordinator.on_view(state, &previous);
-        delivery::deliver(state);
+        hint_replay::deliver(state);
         progress.enter_step(state);
     }
 
@@ -712,7 +712,7 @@ impl Shard {
         self.state.respond_without_slow_replicas();
         let Shard { state, coordinator, repair, .. } = self;
         coordinator.on_timers(state);
-        delivery::deliver(state);
+        hint_replay::deliver(state);
         repair.on_tick(state, trees);
         let lacks_votes = |partition| state.acceptor_statuses.get(partition) == AcceptorStatus::Damaged;
         state.missing.finish_restores(&state.view, lacks_votes, &mut state.effects);
@@ -790,99 +790,6 @@ impl Shard {
             .chain(sessions)
             .chain(copies)
             .collect()
-    }
-}
-
-/// Introspection for the simulator's invariant checks.
-impl Shard {
-    /// Replaces [`MIN_WINDOW`](crate::admission::MIN_WINDOW), so that a few clients are enough to fill a window.
-    pub fn set_min_window(&mut self, requests: u64) {
-        self.admission.min_window = requests.max(1);
-    }
-
-    /// Returns the number of repairs that this shard has started with the shard of `node` that serves a partition.
-    pub fn repairs_with(&self, partition: Partition, node: NodeId) -> u64 {
-        let group = self.state.peer_core((partition, node)).and_then(|peer| self.repair.anti_entropy.groups.get(&peer));
-        group.map_or(0, |group| group.repairs)
-    }
-
-    /// Returns the highest number of consecutive repairs with one peer core that skipped an older divergence.
-    pub fn max_repairs_skipped(&self) -> u64 {
-        self.repair.anti_entropy.groups.values().map(|group| group.oldest_skipped).max().unwrap_or(0)
-    }
-
-    /// Returns whether the next read of a key with R + W ≤ N must wait for an extra replica, and such a replica is
-    /// available.
-    pub fn needs_extra_replica(&self, key: &Key) -> bool {
-        let state = &self.state;
-        let partition = state.ring.partition(key);
-        let is_available = |node: NodeId| {
-            node != state.view.me && state.can_reach(partition, node) && state.view.has_data(&state.view.layout, node)
-        };
-        let divergence = state.divergence_of(key);
-        divergence.is_some_and(|divergence| divergence.may_be_stale)
-            && state.is_readable_replica(partition)
-            && state.view.layout.replicas(partition).any(is_available)
-    }
-
-    /// Returns the keys of a partition that have a write which may be on no other replica.
-    pub fn unreplicated_keys(&self, partition: Partition) -> impl Iterator<Item = &Key> {
-        copy_check::unreplicated_keys(&self.state, partition)
-    }
-
-    /// Returns whether a small write is still waiting for replicas more than `age` and a round trip after its reply.
-    pub fn has_stragglers_older_than(&self, age: Duration) -> bool {
-        self.coordinator.has_stragglers_older_than(self.state.now.instant, age)
-    }
-
-    /// Returns the hedge delay for reads of a partition and the p99 latency of its fastest remote replica, or `None` if
-    /// no remote replica is available. Both exclude round trips.
-    pub fn read_hedge_delay(&self, partition: Partition) -> Option<(Duration, Duration)> {
-        fanout::read_hedge_delay(&self.state, partition)
-    }
-
-    /// Returns the staleness bound for a read of the local replica alone, or `None` if none is proven.
-    pub fn local_staleness(&self, partition: Partition) -> Option<Duration> {
-        own_replica_bound(&self.state, partition)
-    }
-
-    /// Returns the key's verification tag if a read from all replicas has recently found the local one up to date.
-    pub fn verification_tag(&self, key: &Key) -> Option<u32> {
-        self.state.divergence.verification_tag(key, self.state.now.instant)
-    }
-
-    /// Returns the partition and peers of each repair session, or `None` if no further repair can start at the moment.
-    pub fn sessions(&self) -> Option<Vec<(Partition, &[NodeId])>> {
-        let Shard { state, repair, .. } = self;
-        let repairs =
-            repair.sessions.values().filter(|session| session.kind == SessionKind::Repair && !session.is_extra).count();
-        let is_allowed = state.throttle.allows(state.now.instant, BackgroundWork::Repair);
-        let may_start = repairs < MAX_CONCURRENT_SESSIONS && is_allowed && state.has_capacity() && !state.wal_failed;
-        if !may_start {
-            return None;
-        }
-        Some(repair.sessions.values().map(|session| (session.partition, &session.peers[..])).collect())
-    }
-
-    /// Returns whether this shard compares Merkle trees as of an earlier time, because some replicas are distant.
-    pub fn rewinds_trees(&self) -> bool {
-        self.state.rewinds_trees()
-    }
-
-    /// Returns whether this shard has compared all the partitions that it shares with the core of `node` that serves
-    /// `partition`.
-    pub fn has_compared(&self, partition: Partition, node: NodeId) -> bool {
-        let group = self.state.peer_core((partition, node)).and_then(|peer| self.repair.anti_entropy.groups.get(&peer));
-        group.is_some_and(|group| group.compared_at.is_some())
-    }
-
-    /// Returns the number of entries in all tables, which drops to 0 on an idle shard. Comparisons are excluded,
-    /// because anti-entropy never stops.
-    pub fn table_entries(&self) -> usize {
-        let Shard { state, coordinator, paxos, repair, recovery, gc, admission, write_stall, .. } = self;
-        let admitted = admission.queued() + admission.in_flight() + write_stall.len();
-        let requests = admitted + coordinator.in_flight() + paxos.in_flight();
-        recovery.recovering().count() + state.in_flight() + requests + repair.sessions.len() + gc.in_flight()
     }
 }
 

@@ -10,21 +10,22 @@
 //! Garbage collection must keep up with clients however low the rate is. Each delete or expiring write therefore earns
 //! the credit to collect one key, and only a backlog beyond that is throttled.
 
+pub(crate) mod pipelining;
+
 use std::time::Duration;
 
 use sloop_wire::types::Instant;
 
-use super::background_work::BackgroundWork;
-use super::gc_queue::GcQueue;
 use super::io::LoadSample;
 use super::limits::{MAX_GC_CREDIT, MAX_PEER_PAUSE};
-use super::pipelining;
-use super::stats::Stats;
+use crate::causality::deletion::GcQueue;
+use crate::io::stats::Stats;
+use crate::peer::background_work::BackgroundWork;
 
 /// Fixed cost of copying a key, in bytes. Merging takes about 10 µs even for a tiny value.
 pub const KEY_COST: u64 = 1_024;
 
-/// Fixed cost of a key that is [ingested in bulk](crate::ingest), in bytes.
+/// Fixed cost of a key that is [ingested in bulk](crate::io::ingest), in bytes.
 const INGESTED_KEY_COST: u64 = 32;
 
 /// Cost of removing a key without reading it, in bytes.

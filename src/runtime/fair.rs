@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 use tokio::sync::oneshot;
 
 /// A tenant leaves `1 / HEADROOM_DIVISOR` of the available capacity to the others.

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use sloop_replication::causality::VersionSet;
 use sloop_replication::ids::{LoadId, RequestId, ScanId};
+use sloop_replication::io::store::AdmissionError;
 use sloop_replication::io::{Effects, Input, LoadMode, LoadSample, Scan, ScanPage, Unreadable};
 use sloop_replication::merkle::MerkleTree;
 use sloop_replication::peer::{PeerRequest, Rejection};
 use sloop_replication::shard::Shard;
-use sloop_replication::store::AdmissionError;
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};

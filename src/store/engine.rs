@@ -17,13 +17,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_replication::causality::VersionSet;
-use sloop_replication::gc_queue::QueueRange;
+use sloop_replication::causality::deletion::QueueRange;
 use sloop_replication::ids::Lsn;
-use sloop_replication::ingest::Ingest;
+use sloop_replication::io::ingest::Ingest;
+use sloop_replication::io::scan::Scanner;
+use sloop_replication::io::store::{AdmissionError, LocalStore};
 use sloop_replication::io::{Append, Cached, Mutation, Scan, ScanMode};
 use sloop_replication::merkle::{KeyContent, LeafDelta, MerkleTree, MerkleTrees, PartitionSummary};
-use sloop_replication::scan::Scanner;
-use sloop_replication::store::{AdmissionError, LocalStore};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, WallTime};
 

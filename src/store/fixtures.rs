@@ -7,10 +7,10 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_replication::causality::entries::EncodedEntries;
 use sloop_replication::causality::{AcceptorRecord, Ballot, Floor, Operation, Supersedes, VersionSet, Write};
-use sloop_replication::codec::entries::EncodedEntries;
 use sloop_replication::ids::{LogId, Lsn};
-use sloop_replication::ingest::IngestBuilder;
+use sloop_replication::io::ingest::IngestBuilder;
 use sloop_replication::io::{Append, Mutation};
 use sloop_replication::merkle::{LeafIndex, MerkleTrees};
 use sloop_wire::ring::{Partition, Ring};

@@ -1,4 +1,4 @@
-//! Storage for the garbage collection queues ([`sloop_replication::gc_queue`]).
+//! Storage for the garbage collection queues ([`sloop_replication::causality::deletion`]).
 //!
 //! The queues are a secondary index over deleted and expiring keys. A flush updates the data and the index atomically,
 //! so they always match in the LSM tree. A read merges the tree with the changes that are still in memory.
@@ -8,7 +8,7 @@ use std::collections::btree_map::Entry;
 use std::convert::Infallible;
 use std::ops::Bound;
 
-use sloop_replication::gc_queue::{Deletion, GcQueue, QueuePage, QueuePosition, QueueRange};
+use sloop_replication::causality::deletion::{Deletion, GcQueue, QueuePage, QueuePosition, QueueRange};
 use sloop_replication::limits::MAX_ROUND_BYTES;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;

@@ -20,9 +20,9 @@
 //! ```
 //! Integers in keys are big-endian, so that the tree sorts them correctly. Integers in values are little-endian.
 
+use sloop_replication::causality::deletion::{Deletion, GcQueue, QueuePosition};
+use sloop_replication::causality::encoding::{get_acceptor, put_acceptor};
 use sloop_replication::causality::{AcceptorRecord, OperationHash, Replacement, VersionSet};
-use sloop_replication::codec::versions::{get_acceptor, put_acceptor};
-use sloop_replication::gc_queue::{Deletion, GcQueue, QueuePosition};
 use sloop_replication::ids::{LogId, Lsn};
 use sloop_replication::io::Hint;
 use sloop_replication::merkle::{LEAVES_PER_TREE, LeafIndex, MerkleTree, PartitionSummary, RegisterLeaves, key_digest};

@@ -32,14 +32,14 @@ use std::sync::Arc;
 use hashbrown::HashTable;
 use hashbrown::hash_table::OccupiedEntry;
 use sloop_replication::ReplacedOperation;
+use sloop_replication::causality::deletion::Deletion;
+use sloop_replication::causality::entries::EncodedEntry;
 use sloop_replication::causality::{AcceptorRecord, Replacement, VersionSet};
-use sloop_replication::codec::entries::EncodedEntry;
-use sloop_replication::gc_queue::Deletion;
+use sloop_replication::collections::table::SeededHasher;
 use sloop_replication::ids::{LogId, Lsn};
-use sloop_replication::ingest::{Ingest, Run};
+use sloop_replication::io::ingest::{Ingest, Run};
 use sloop_replication::io::{Cached, Hint, Scan};
 use sloop_replication::merkle::{LeafDelta, LeafIndex, key_digest};
-use sloop_replication::table::SeededHasher;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
 

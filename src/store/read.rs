@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use sloop_replication::causality::VersionSet;
-use sloop_replication::codec::versions::{decode_versions, decode_versions_or_head};
+use sloop_replication::causality::encoding::{decode_versions, decode_versions_or_head};
 use sloop_replication::io::LoadMode;
 use sloop_wire::DecodeError;
 use sloop_wire::codec::InvalidVersionSet;

@@ -12,10 +12,10 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use sloop_replication::causality::VersionSet;
-use sloop_replication::codec::versions::decode_versions_or_head;
+use sloop_replication::causality::encoding::decode_versions_or_head;
+use sloop_replication::io::scan::Scanner;
 use sloop_replication::io::{LoadMode, Scan, ScanMode, ScanPage};
 use sloop_replication::merkle::LeafIndex;
-use sloop_replication::scan::Scanner;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
 

@@ -5,7 +5,7 @@ use std::mem::take;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use sloop_replication::queueing_delay::QueueingDelay;
+use sloop_replication::admission::queueing_delay::QueueingDelay;
 use sloop_wire::frame::MAX_REQUEST_FRAME_BYTES;
 use sloop_wire::handshake::{
     Features, Handshake, HandshakeReply, SUPPORTED_VERSIONS, Token, Welcome, encode_handshake_reply,

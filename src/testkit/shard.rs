@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use sloop_replication::causality::VersionSet;
-use sloop_replication::gc_queue::QueuePage;
+use sloop_replication::causality::deletion::QueuePage;
 use sloop_replication::ids::RequestId;
+use sloop_replication::io::scan::Scanner;
+use sloop_replication::io::store::Uncached;
+use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Effect, Input};
-use sloop_replication::scan::Scanner;
 use sloop_replication::shard::{Shard, ShardConfig};
-use sloop_replication::store::Uncached;
-use sloop_replication::tenant::Tenant;
 use sloop_wire::message::{Outcome, Request};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, Key, Now};

@@ -8,22 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-/// The layers of `src/runtime`, lowest first. A layer may only use the ones before it.
-const RUNTIME_LAYERS: [&str; 7] = ["io", "storage", "metrics", "net", "disk", "worker", "node"];
-
-/// The components of a shard. They share `state`, which uses none of them, and they do not use each other.
-const SHARD_COMPONENTS: [&str; 6] = ["coordinator", "repair", "gc", "hints", "replica", "view_change"];
-
-/// Modules of shard components that define fields of the shard state. They belong to the same layer as `state`.
-const SHARED_STATE: [&str; 5] =
-    ["hints::table", "gc::fences", "repair::divergent_keys", "repair::restore", "repair::sync_proofs"];
+/// In these crates, a module may only use those that `lib.rs` declares before it.
+const LAYERED_CRATES: [&str; 2] = ["replication", "runtime"];
 
 /// The path prefixes in which each of these dependencies may be used. Tests are exempt.
 const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
     ("foca", &["src/replication/membership"]),
     ("chacha20poly1305", &["src/replication/codec/auth.rs"]),
     ("hmac", &["src/replication/codec/auth.rs"]),
-    ("sha2", &["src/replication/codec/auth.rs"]),
+    ("sha2", &["src/replication/codec/auth.rs", "src/replication/membership/admission.rs"]),
     ("fjall", &["src/lsm"]),
     ("xxhash_rust", &["src/lsm"]),
     ("glommio", &["src/runtime/io/uring.rs"]),
@@ -45,8 +38,8 @@ const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
         ],
     ),
     // Only these modules may use hash tables directly, because they do not expose the iteration order.
-    ("foldhash", &["src/replication/table.rs"]),
-    ("hashbrown", &["src/replication/table.rs", "src/store/memtable.rs", "src/store/engine/key_filter.rs"]),
+    ("foldhash", &["src/replication/collections/table.rs"]),
+    ("hashbrown", &["src/replication/collections/table.rs", "src/store/memtable.rs", "src/store/engine/key_filter.rs"]),
     ("plotters", &["src/tools/lab/plot/"]),
     ("png", &["src/tools/lab/plot/"]),
 ];
@@ -176,46 +169,20 @@ fn uses_path(line: &str, word: &str) -> bool {
     })
 }
 
-fn runtime_layering(file: &File) -> Vec<String> {
-    let layer_of =
-        |path: &str, end: &str| RUNTIME_LAYERS.iter().position(|layer| path.starts_with(&format!("{layer}{end}")));
-    let Some(own) = file.path.strip_prefix("src/runtime/").and_then(|path| layer_of(path, "/")) else {
+fn layering(file: &File) -> Vec<String> {
+    let Some(module) = module(file).filter(|module| LAYERED_CRATES.contains(&module[0].as_str())) else {
         return vec![];
     };
-    let layers = |line: &str| line.split("crate::").skip(1).filter_map(|path| layer_of(path, "::")).max();
-    file.code()
-        .take_while(|(_, line)| !file.is_test() && *line != "mod tests {")
-        .filter_map(|(line_number, line)| Some((line_number, layers(line).filter(|layer| *layer > own)?)))
-        .map(|(line_number, layer)| {
-            file.violation(
-                line_number,
-                format!("{} uses the higher layer {}", RUNTIME_LAYERS[own], RUNTIME_LAYERS[layer]),
-            )
-        })
-        .collect()
-}
-
-fn shard_layering(file: &File) -> Vec<String> {
-    let Some(module) = module(file) else { return vec![] };
-    let is_shared = |path: &[String]| SHARED_STATE.iter().any(|shared| path[1..].join("::").starts_with(shared));
-    let own = match &module[..] {
-        [top, ..] if top == "replication" && is_shared(&module) => "state",
-        [top, own, ..] if top == "replication" && (own == "state" || SHARD_COMPONENTS.contains(&own.as_str())) => own,
-        _ => return vec![],
-    };
+    let Some(own) = module.get(1) else { return vec![] };
+    let lib = fs::read_to_string(format!("{ROOT}/src/{}/lib.rs", module[0])).expect("a crate has a lib.rs");
+    let layer = |name: &String| lib.find(&format!("mod {name};"));
     let code = file.code_before_tests();
     let mut named = imported(&code);
     // Code can also use paths that it does not import.
     named.extend(code.split(|c: char| !is_in_path(c)).map(str::to_owned));
-    let other_part = |path: &String| match &resolve_path(path, &module)?[..] {
-        whole if is_shared(whole) => None,
-        [top, part, ..] if top == "replication" && part != own => {
-            SHARD_COMPONENTS.into_iter().find(|other| other == part)
-        }
-        _ => None,
-    };
-    let others: BTreeSet<&str> = named.iter().filter_map(other_part).collect();
-    others.into_iter().map(|part| format!("{}: {own} uses {part}", file.path)).collect()
+    let used: BTreeSet<String> = named.iter().filter_map(|path| resolve_path(path, &module)?.get(1).cloned()).collect();
+    let higher = used.into_iter().filter(|other| layer(other) > layer(own));
+    higher.map(|other| format!("{}: {own} uses the higher layer {other}", file.path)).collect()
 }
 
 /// Returns the module path of a file, such as `replication::state::key_queues`.
@@ -481,21 +448,11 @@ fn assert_can_fail(rule: Rule, path: &str, wrong: &str, clean: &str) {
 }
 
 #[test]
-fn runtime_layers_use_only_lower_ones() {
-    assert_holds(runtime_layering);
-    let (wrong, clean) = ("use crate::worker::mailbox::Mail;\n", "use crate::metrics::worker::CoreMetrics;\n");
-    assert_can_fail(runtime_layering, "src/runtime/disk_threads/a.rs", wrong, clean);
-}
-
-#[test]
-fn shard_components_do_not_use_each_other() {
-    assert_holds(shard_layering);
-    let clean = "use crate::hints::table::DueHint;\nuse super::hints::Hints;\n";
-    assert_can_fail(shard_layering, "src/replication/state/rpc.rs", "use crate::repair::Repair;\n", clean);
-    let (wrong, clean) = ("use super::gc::GarbageCollection;\n", "use super::state::ShardState;\n");
-    assert_can_fail(shard_layering, "src/replication/repair/mod.rs", wrong, clean);
+fn modules_use_only_lower_layers() {
+    assert_holds(layering);
+    assert_can_fail(layering, "src/runtime/net/a.rs", "use crate::worker::A;\n", "use crate::metrics::worker::A;\n");
     for wrong in ["use super::super::gc::A;\n", "use crate::{gc::A};\n", "    super::super::gc::a();\n"] {
-        assert_can_fail(shard_layering, "src/replication/repair/session.rs", wrong, "use super::gc::A;\n");
+        assert_can_fail(layering, "src/replication/state/rpc.rs", wrong, "use super::gc::A;\n");
     }
 }
 

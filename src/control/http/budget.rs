@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use hyper::body::{Frame, SizeHint};
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 use sloop_runtime::fair::{Limiter, Permit};
 use sloop_wire::message::ServerError;
 use tokio::time::{Instant, timeout_at};

@@ -12,6 +12,7 @@
 //! Requests from peers are not subject to a window, because their sender has admitted the request that they serve.
 
 pub(crate) mod write_stall;
+pub mod queueing_delay;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,12 +21,12 @@ use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::types::{Instant, Key, NodeId};
 
+use crate::collections::table::Table;
 use crate::ids::RequestId;
+use crate::io::tenant::Tenant;
 use crate::limits::MIN_LARGE_SET_BYTES;
 use crate::merkle::MerkleTrees;
 use crate::state::ShardState;
-use crate::table::Table;
-use crate::tenant::Tenant;
 
 /// The latency at which a window stops growing, not counting round trips to distant nodes. It is several times the
 /// fsync of a hard disk, and well below the delays after which nodes fail over.

@@ -10,10 +10,9 @@ use sloop_wire::message::Request;
 use sloop_wire::types::Instant;
 
 use super::{REQUEST_BYTES, max_start_delay};
-use crate::codec::peer::peer_request_bytes;
 use crate::io::SenderState;
 use crate::limits::MAX_PENDING_WRITE_BYTES;
-use crate::peer::PeerRequest;
+use crate::peer::{PeerRequest, peer_request_bytes};
 use crate::state::continuations::{ReplyTo, Requester};
 
 /// A store that has accepted no write for this long counts as hung, and its writes are rejected without waiting.

@@ -27,6 +27,13 @@ mod register;
 mod context;
 #[cfg(any(test, feature = "test-util"))]
 pub mod naive;
+#[cfg(any(test, feature = "test-util"))]
+pub mod adversary;
+pub(crate) mod dedup;
+pub(crate) mod digest;
+pub mod deletion;
+pub mod encoding;
+pub mod entries;
 #[cfg(test)]
 mod tests;
 

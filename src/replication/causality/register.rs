@@ -189,7 +189,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::codec::versions::{decode_versions, decode_versions_or_head, encode_head, encode_versions};
+    use crate::causality::encoding::{decode_versions, decode_versions_or_head, encode_head, encode_versions};
 
     /// Generates registers in which, as in a cluster, the dot determines everything else.
     fn register() -> impl Strategy<Value = VersionSet> {

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::context::{VisibleOperation, encode_token, fit_in_token};
 use super::{CausalHistory, Context, ContextKey, DotRange, Operation, OperationHash, Version};
-use crate::digest::Digest;
+use crate::causality::digest::Digest;
 use crate::limits::MIN_LARGE_SET_BYTES;
 
 /// The versions of a key that no write has replaced, and the history of all dots seen so far. The delta of a write has

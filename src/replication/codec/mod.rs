@@ -1,12 +1,10 @@
-//! The formats that only nodes use: peer RPCs, gossip, layouts and stored versions.
+//! The formats that only nodes use: peer RPCs, gossip and layouts.
 //!
 //! They share the framing and the primitives of [`sloop_wire`]. The state machines never call this module.
 
-pub mod versions;
 pub mod layout;
 pub mod auth;
 pub mod peer_handshake;
-pub mod entries;
 pub mod gossip;
 pub mod members;
 pub mod peer;

@@ -48,7 +48,7 @@
 //! 0x2a  probe     flags u8 (1 bulk lane), send time u32, optional padding. It is echoed; id 0 reports progress
 //! ```
 //! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf. `sets` defines bitmaps and sets of
-//! partitions, [`versions`](super::versions) defines versions and replacements, [`entries`](super::entries)
+//! partitions, [`versions`](crate::causality::encoding) defines versions and replacements, [`entries`](crate::causality::entries)
 //! defines entries, and the other fields are those of the client protocol. Both sides are authenticated cluster
 //! members, so a frame in either direction may be as large as the largest client response.
 
@@ -60,23 +60,23 @@ use sloop_wire::error::{get_error, put_error};
 use sloop_wire::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, put_frame, xor_kind};
 use sloop_wire::limits::MAX_REPLICATION_FACTOR;
 use sloop_wire::message::{OperationNumber, ServerError};
-use sloop_wire::request::{get_range, get_request, put_range, put_request, request_bytes};
+use sloop_wire::request::{get_range, get_request, put_range, put_request};
 use sloop_wire::response::{ERROR_KIND, get_outcome, limit_size, put_outcome};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::ring_map::{get_layout_id, put_layout_id};
 use sloop_wire::types::{NodeId, WallTime};
 
-use super::entries::{get_entries, put_entries};
 use super::sets::{get_bitmap, get_partitions, put_bitmap, put_partitions};
-use super::versions::{
+use crate::causality::encoding::{
     get_acceptor, get_ballot, get_history, get_replacements, get_versions, put_acceptor, put_ballot, put_history,
     put_replacements, put_versions,
 };
-use crate::background_work::BackgroundWork;
+use crate::causality::entries::{get_entries, put_entries};
 use crate::causality::{CausalHistory, OperationHash, VersionSet};
 use crate::io::SenderState;
 use crate::limits::{MAX_PAGE_ENTRIES, MAX_RECOVERY_PARTITIONS};
 use crate::merkle::{LeafSet, RegisterLeaves};
+use crate::peer::background_work::BackgroundWork;
 use crate::peer::{
     AcceptorState, AcceptorStatus, BeforeWrite, Compare, Confirm, GcRequest, GcStep, List, Merge, Page, PeerRequest,
     PeerResponse, Pull, PullScope, PulledPage, Rejection, TreeLevel, Vote, VoteKind,
@@ -141,9 +141,6 @@ const ACCEPTOR_STATUSES: [AcceptorStatus; 3] =
 /// Added to the kind of a response if the responding worker is saturated.
 const SATURATED: u8 = 0x10;
 
-/// An upper estimate of a request's size without its payload.
-const OVERHEAD_BYTES: usize = 256;
-
 /// Padding of a probe in bytes. It exceeds a jumbo frame, so TCP has to send at least one full-sized packet.
 const PROBE_BYTES: usize = 9 * 1024;
 
@@ -180,26 +177,6 @@ pub struct Probe {
 pub struct PeerRequestTooLarge {
     /// Size of the encoded request in bytes.
     pub bytes: usize,
-}
-
-/// Estimates the size of a request in bytes, without encoding it.
-pub fn peer_request_bytes(request: &PeerRequest) -> usize {
-    let payload_bytes = match request {
-        PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => merge.versions.bytes() + size_of_val(&*merge.replaced),
-        PeerRequest::Forward(request) => request_bytes(request),
-        PeerRequest::Pull(pull) => 8 * (pull.known.len() + pull.skipped.len()),
-        PeerRequest::List(list) => list.prefix.len(),
-        PeerRequest::Recover(partitions) => partitions.iter().map(|(_, leaves)| 2 + 8 * leaves.encode().count()).sum(),
-        PeerRequest::Gc(gc) => match &gc.step {
-            GcStep::Agree(keys) => keys.iter().map(|(key, _)| key.as_bytes().len() + 10).sum(),
-            GcStep::Drain | GcStep::Fence | GcStep::Hide(_) | GcStep::Purge(_) => 0,
-        },
-        PeerRequest::Fetch { .. } | PeerRequest::Compare(_) => 0,
-        PeerRequest::Vote(vote) => vote.register().map_or(0, |register| register.bytes()),
-        PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => 0,
-        PeerRequest::Withdraw { .. } => 0,
-    };
-    OVERHEAD_BYTES + payload_bytes
 }
 
 /// Appends a request to `out` as one frame.

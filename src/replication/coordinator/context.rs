@@ -9,10 +9,10 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::late_writes::LateWrites;
 use super::regions::StalledGateways;
+use crate::collections::timers::Timers;
 use crate::peer::PeerRequest;
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, RequestRpc, Requester, RpcPurpose};
-use crate::timers::Timers;
 
 /// What the coordinator does with a request after the request has handled an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use sloop_wire::types::{Key, NodeId};
 
-use crate::hints::table::HintDelivery;
+use crate::hints::HintDelivery;
 use crate::io::Mutation;
 use crate::state::ShardState;
 use crate::state::continuations::Requester;

@@ -24,11 +24,11 @@ use super::staleness::counts_local_writes;
 use crate::causality::VersionSet;
 use crate::io::{ScanPage, ScanResult, Unreadable};
 use crate::limits::{LIST_HEDGE_DELAY, MAX_SCANS_IN_FLIGHT};
+use crate::paxos::rules::Nodes;
 use crate::peer::{List, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::{Quorum, QuorumStatus, Quorums};
 use crate::ring::Layout;
 use crate::state::ShardState;
-use crate::state::ballots::Nodes;
 use crate::state::continuations::{RequestRpc, ScanPurpose};
 
 /// A request for one page of a listing.
@@ -353,7 +353,7 @@ mod tests {
     use super::*;
     use crate::causality::{Supersedes, Write};
     use crate::io::ScanMode;
-    use crate::scan::Scanner;
+    use crate::io::scan::Scanner;
 
     type Replica = BTreeMap<Key, Arc<VersionSet>>;
 

@@ -44,6 +44,8 @@ use sloop_wire::types::{ActorId, Instant, NodeId};
 use write::PendingWrite;
 
 use crate::causality::VersionSet;
+use crate::collections::table::Table;
+use crate::io::store::AdmissionError;
 use crate::io::{Cached, LoadResult, ScanResult, Unreadable};
 use crate::limits::MAX_PENDING_READ_REPAIRS;
 use crate::peer::{PeerResponse, PeerResult, Rejection};
@@ -52,8 +54,6 @@ use crate::state::ShardState;
 use crate::state::continuations::{KeyTask, ReplyTo, RequestRpc, Requester};
 use crate::state::key_queues::KeyVersions;
 use crate::state::request_table::RequestTable;
-use crate::store::AdmissionError;
-use crate::table::Table;
 
 /// The client requests that a shard is handling, including those forwarded by peers.
 #[derive(Debug)]

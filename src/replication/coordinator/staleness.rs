@@ -4,7 +4,7 @@
 //! A write is acknowledged by W of N replicas, so any N - W + 1 replicas together have every acknowledged write. The
 //! same holds for a local write, with the replicas of one region for N and their majority for W. If the local replica
 //! was read, it can stand in for a replica that did not respond, as of the time when the two were last proven in sync
-//! ([`SyncProofs`](crate::repair::sync_proofs::SyncProofs)).
+//! ([`SyncProofs`](crate::staleness::sync_proofs::SyncProofs)).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
 
 use crate::quorum::{FORWARDED_LOCAL_QUORUM, Quorum};
-use crate::repair::sync_proofs::{Proofs, age};
 use crate::ring::LayoutNode;
+use crate::staleness::sync_proofs::{Proofs, age};
 use crate::state::ShardState;
 
 /// How far a shard is behind one region.

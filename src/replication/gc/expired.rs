@@ -16,7 +16,7 @@ use sloop_wire::types::{Key, WallTime};
 use super::clock::{expiry_delay, millis};
 use super::{GRACE_WHEN_FULL, GarbageCollector, is_stable};
 use crate::causality::VersionSet;
-use crate::gc_queue::{Deletion, GcQueue};
+use crate::causality::deletion::{Deletion, GcQueue};
 use crate::ids::Lsn;
 use crate::io::Mutation;
 use crate::merkle::LeafDelta;

@@ -9,8 +9,8 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::{GarbageCollector, round_participants};
-use crate::event::{Event, FailureReason};
 use crate::io::Effect;
+use crate::io::event::{Event, FailureReason};
 use crate::limits::{MAX_DRAIN_RETRY_DELAY, MAX_ROUND_KEYS, ROUND_KEYS_STEP, ROUND_TIMEOUT};
 use crate::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::state::ShardState;

@@ -67,7 +67,6 @@
 mod cleanup_report;
 mod clock;
 mod expired;
-pub(crate) mod fences;
 mod participant;
 mod leader;
 mod registers;

@@ -1,4 +1,4 @@
-//! Reads the keys that are due for collection from the store's queues ([`gc_queue`](crate::gc_queue)).
+//! Reads the keys that are due for collection from the store's queues ([`gc_queue`](crate::causality::deletion)).
 //!
 //! A *sweep* reads the due entries of one queue page by page, and handles each page before it reads the next.
 //! Concurrent sweeps of different partitions take turns between pages.
@@ -17,12 +17,12 @@ use sloop_wire::types::{Instant, WallTime};
 
 use super::clock::millis;
 use super::{GRACE_WHEN_FULL, GarbageCollector, is_stable};
-use crate::background_work::BackgroundWork;
-use crate::gc_queue::{GcQueue, QueuePage, QueuePosition, QueueRange};
+use crate::causality::deletion::{GcQueue, QueuePage, QueuePosition, QueueRange};
 use crate::io::{Effect, Unreadable};
 use crate::limits::{
     MAX_CLOCK_SKEW, MAX_CONCURRENT_SWEEPS, MAX_SWEEP_INTERVAL, MAX_VALUE_DROPS_IN_FLIGHT, ROUND_BACKOFF,
 };
+use crate::peer::background_work::BackgroundWork;
 use crate::state::ShardState;
 use crate::throttle::LOOKUP_COST;
 

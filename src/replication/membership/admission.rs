@@ -3,13 +3,13 @@
 use core::net::SocketAddr;
 use std::sync::Arc;
 
+use sha2::{Digest, Sha256};
 use sloop_wire::limits::MAX_NODES;
 use sloop_wire::types::{ClusterId, NodeId};
 
 use super::io::{ClusterState, PersistedState};
 use super::member_table::{BootInfo, Intent, LwwRegister, MemberRecord, MemberState, Progress, Watermark};
 use super::rejection::NodeRejection;
-use crate::codec::auth::sha256;
 
 /// What a data directory has recorded about its last boot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl PersistedState {
     /// The other images may be older than this one, so the result forgets how far the other members had come.
     #[must_use]
     pub fn fork(&self, label: &str) -> PersistedState {
-        let hash = sha256(&[&self.context_key.secret().to_le_bytes(), label.as_bytes()].concat());
+        let hash = Sha256::digest([&self.context_key.secret().to_le_bytes(), label.as_bytes()].concat());
         let cluster = ClusterId(u128::from_le_bytes(std::array::from_fn(|index| hash[index])));
         let mut members = self.members.clone();
         for node in self.members.iter().map(|record| record.node).filter(|node| *node != self.me) {

@@ -14,8 +14,8 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, TAG_BITS, WallTime, hash_tag};
 
 use crate::causality::VersionSet;
-use crate::digest::Digest;
-use crate::gc_queue::{Deletion, GcQueue};
+use crate::causality::deletion::{Deletion, GcQueue};
+use crate::causality::digest::Digest;
 
 /// Number of leaves per tree. 1,024 trees take 512 KiB, which fits in a CPU cache and adds little to a flush. With 10
 /// million keys, a leaf covers about 150.

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId};
 
-use crate::background_work::BackgroundWork;
 use crate::causality::VersionSet;
 use crate::ids::Lsn;
 use crate::io::{Cached, KeyDigest, Scan, ScanMode, ScanResult};
 use crate::limits::{DIGESTS_PER_PAGE, MAX_CONCURRENT_SESSIONS, MAX_SESSION_KEYS_IN_FLIGHT};
 use crate::merkle::LeafSet;
+use crate::peer::background_work::BackgroundWork;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Pull, PullScope};
 use crate::state::ShardState;
 use crate::state::continuations::{CopyId, KeyTask, RpcPurpose, ScanPurpose};

@@ -7,6 +7,7 @@
 //!   proposer   runs one round at a time for each key, with all requests that have arrived since the last one
 //!   tracker    sends a prepare or an accept, and counts the votes
 //!   acceptor   votes for the rounds of other nodes
+//!   rules      epochs, majorities and promises; `records` stores the promises
 //!   register   what a batch of requests does to a key
 //!   recovery   copies registers and promises after a start, after damage, in a layout change and in a new ballot
 //! ```
@@ -22,16 +23,18 @@ pub(crate) mod recovery;
 pub(crate) mod source;
 mod router;
 mod writers;
+mod records;
+pub(crate) mod rules;
 
 use proposer::Proposer;
 use reader::Reader;
 use router::Router;
 use sloop_wire::types::{ActorId, Instant};
 
+use crate::io::store::LocalStore;
 use crate::state::ShardState;
 use crate::state::config::ShardConfig;
 use crate::state::continuations::Requester;
-use crate::store::LocalStore;
 
 /// The requests for linearizable keys that a shard is handling.
 #[derive(Debug)]

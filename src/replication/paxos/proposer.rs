@@ -21,16 +21,16 @@ use super::register::Batch;
 use super::router::{Pending, Router};
 use super::tracker::QuorumTracker;
 use crate::causality::Ballot;
+use crate::collections::table::Table;
+use crate::collections::timers::Timers;
 use crate::ids::Lsn;
 use crate::io::Cached;
+use crate::io::store::LocalStore;
 use crate::limits::{HUNG_DISK_TIMEOUT, MAX_BALLOT_DELAY, MIN_BALLOT_DELAY, PING_INTERVAL};
 use crate::peer::{PeerResponse, PeerResult, Rejection, Vote, VoteKind};
 use crate::state::ShardState;
 use crate::state::continuations::{KeyTask, Requester, RoundId};
 use crate::state::key_queues::KeyVersions;
-use crate::store::LocalStore;
-use crate::table::Table;
-use crate::timers::Timers;
 
 /// The keys for which this shard has requests to propose.
 #[derive(Debug)]

@@ -19,15 +19,15 @@ use smallvec::SmallVec;
 use super::register::Batch;
 use super::router::Router;
 use crate::causality::Floor;
+use crate::collections::table::Table;
+use crate::collections::timers::Timers;
 use crate::io::{Cached, LoadMode, LoadResult};
 use crate::limits::PING_INTERVAL;
+use crate::paxos::rules::Nodes;
 use crate::peer::{Confirm, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::state::ShardState;
-use crate::state::ballots::Nodes;
 use crate::state::continuations::{LoadPurpose, ReplyTo, Requester, RpcPurpose};
 use crate::state::key_queues::KeyVersions;
-use crate::table::Table;
-use crate::timers::Timers;
 
 /// The quorum reads in progress.
 #[derive(Debug)]

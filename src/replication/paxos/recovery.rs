@@ -21,9 +21,9 @@ use smallvec::SmallVec;
 
 use super::copy::{Copies, Progress};
 use crate::causality::{AcceptorRecord, Ballot};
-use crate::event::Event;
 use crate::ids::Lsn;
 use crate::io::Effect;
+use crate::io::event::Event;
 use crate::limits::{
     DOWN_SOURCE_WAIT, MAX_RECOVERY_PARTITIONS, RECOVERY_BACKOFF, SESSION_BACKOFF, UNRESPONSIVE_SOURCE_WAIT,
 };

@@ -23,8 +23,8 @@ use smallvec::SmallVec;
 
 use super::edit::{Edited, Stored, apply_edit};
 use super::writers::is_node_id;
+use crate::causality::digest::Digest;
 use crate::causality::{Ballot, Floor, OperationResult, Register, Verdict, VersionSet};
-use crate::digest::Digest;
 use crate::limits::DEDUP_WINDOW;
 use crate::ring::ClusterClock;
 

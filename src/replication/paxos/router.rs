@@ -19,17 +19,17 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::writers::{Writers, check_client_id};
+use crate::collections::timers::Timers;
+use crate::io::store::{AdmissionError, LocalStore};
 use crate::limits::{
     FORWARD_RETRY_DELAY, FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MAX_PENDING_WRITE_BYTES, MIN_BULK_VALUE_BYTES,
     MIN_LARGE_SET_BYTES, PING_INTERVAL, ROUTE_RETRY_DELAY, WAIT_MARGIN, YIELD_TIME,
 };
+use crate::paxos::rules::Nodes;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
 use crate::state::ShardState;
-use crate::state::ballots::Nodes;
 use crate::state::continuations::{ReplyTo, Requester, RpcPurpose};
 use crate::state::request_table::RequestTable;
-use crate::store::{AdmissionError, LocalStore};
-use crate::timers::Timers;
 
 /// The requests without a reply.
 #[derive(Debug)]

@@ -7,9 +7,9 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
 use crate::limits::{MIN_BULK_VALUE_BYTES, PING_INTERVAL};
+use crate::paxos::rules::Nodes;
 use crate::peer::{PeerRequest, Vote};
 use crate::state::ShardState;
-use crate::state::ballots::Nodes;
 use crate::state::continuations::{RoundId, RpcPurpose};
 
 /// A request for votes, and who has given them.

@@ -10,7 +10,7 @@ use sloop_wire::message::{OperationNumber, ServerError};
 use sloop_wire::types::{Key, WallTime};
 use smallvec::SmallVec;
 
-use crate::table::Table;
+use crate::collections::table::Table;
 
 /// The bits that are set in the writers of all nodes.
 const NODE_WRITER_BITS: u64 = 0xffff << 48;

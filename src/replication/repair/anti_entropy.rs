@@ -18,16 +18,16 @@ use sloop_wire::types::{Instant, NodeId, Now};
 
 use super::comparison::{CutoffMargin, compare_request, differing_leaves, peer_digests, rewound_digests};
 use super::divergence::{Certainty, Divergence};
-use super::divergent_keys::DivergentLeaves;
 use super::{PeerReplica, RepairOrder};
 use crate::io::Effect;
+use crate::io::stats::Stats;
 use crate::limits::{FAST_COMPARE_INTERVAL, MAX_PARTITIONS_PER_COMPARISON, RECOMPARE_DELAY, REWOUND_COMPARE_PERIOD};
 use crate::merkle::{LeafSet, MerkleTrees};
 use crate::peer::{PeerResponse, PeerResult, RpcError, TreeLevel};
+use crate::staleness::divergent_keys::DivergentLeaves;
 use crate::state::ShardState;
 use crate::state::config::ShardConfig;
 use crate::state::continuations::{ComparisonId, RpcPurpose};
-use crate::stats::Stats;
 
 /// Compares this shard's partitions with the other replicas, and tracks those that have diverged.
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId, WallTime};
 
-use crate::event::FailureReason;
+use crate::io::event::FailureReason;
 use crate::limits::{MAX_CUTOFF_MARGIN, MIN_CUTOFF_MARGIN};
 use crate::merkle::{LeafIndex, MerkleTrees, combine_digests};
 use crate::peer::{Compare, PeerRequest, PeerResponse, PeerResult, TreeLevel};

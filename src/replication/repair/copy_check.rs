@@ -13,9 +13,9 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{Key, NodeId};
 
 use super::anti_entropy::other_replicas;
-use crate::background_work::BackgroundWork;
 use crate::io::Effect;
 use crate::merkle::LeafSet;
+use crate::peer::background_work::BackgroundWork;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Pull, PullScope};
 use crate::state::ShardState;
 use crate::state::continuations::RpcPurpose;

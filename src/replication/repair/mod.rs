@@ -1,4 +1,4 @@
-//! Keeps replicas in sync in the background: anti-entropy repair, the transfers of a layout change, and cleanup.
+//! Keeps replicas in sync in the background: hint replay, anti-entropy, the transfers of a layout change, and cleanup.
 //!
 //! ```text
 //!   anti_entropy.rs   compares Merkle trees periodically, and confirms divergence ──┐
@@ -16,17 +16,15 @@ mod cleanup;
 mod comparison;
 pub(crate) mod copy_check;
 mod divergence;
-pub(crate) mod divergent_keys;
 mod pacing;
 mod priority;
-pub(crate) mod restore;
 mod schedule;
 pub(crate) mod serve;
 mod session;
 mod status;
-pub(crate) mod sync_proofs;
 mod transfer;
 mod window;
+pub(crate) mod hint_replay;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -42,8 +40,6 @@ use sloop_wire::types::NodeId;
 pub use status::{OutOfSync, RepairState};
 use transfer::Transfers;
 
-use super::background_work::BackgroundWork;
-use super::event::{Event, FailureReason, SessionKind};
 use super::io::Effect;
 use super::limits::SESSION_BACKOFF;
 use super::merkle::MerkleTrees;
@@ -52,7 +48,9 @@ use super::state::ShardState;
 pub use super::state::config::RepairOrder;
 use super::state::config::ShardConfig;
 use super::state::continuations::SessionId;
-use super::stats::Stats;
+use crate::io::event::{Event, FailureReason, SessionKind};
+use crate::io::stats::Stats;
+use crate::peer::background_work::BackgroundWork;
 
 /// Another node's replica of a partition.
 type PeerReplica = (Partition, NodeId);

@@ -6,9 +6,9 @@ use std::time::Duration;
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::types::Instant;
 
-use crate::background_work::BackgroundWork;
 use crate::limits::{MAX_PEER_PAUSE, SESSION_BACKOFF};
-use crate::pipelining::MessageSize;
+use crate::peer::background_work::BackgroundWork;
+use crate::throttle::pipelining::MessageSize;
 
 /// When this shard may next ask each peer core for data.
 #[derive(Debug, Default)]

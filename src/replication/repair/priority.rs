@@ -22,9 +22,9 @@ use sloop_wire::types::{Instant, NodeId};
 use super::anti_entropy::{AntiEntropy, other_replicas};
 use super::divergence::{Certainty, Divergence};
 use super::{PeerReplica, RepairOrder};
-use crate::background_work::BackgroundWork;
-use crate::event::SessionKind;
+use crate::io::event::SessionKind;
 use crate::limits::{MAX_REPAIR_CANDIDATES, MAX_REPAIR_DEFERRAL};
+use crate::peer::background_work::BackgroundWork;
 use crate::ring::Proximity;
 use crate::state::ShardState;
 

@@ -1,7 +1,7 @@
 //! Schedules repair sessions: transfers first, then repairs, then cleanup, within the concurrency limits.
 //!
 //! Each kind of session has a few slots, and a peer core gets one of those for repairs. A session with a distant node
-//! mostly waits for the network, so all kinds share some [extra](crate::pipelining) slots, which are limited in bytes.
+//! mostly waits for the network, so all kinds share some [extra](crate::throttle::pipelining) slots, which are limited in bytes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use sloop_wire::ring::Partition;
 
 use super::session::Session;
 use super::{PeerReplica, Repair};
-use crate::event::SessionKind;
+use crate::io::event::SessionKind;
 use crate::limits::{MAX_CONCURRENT_CLEANUPS, MAX_CONCURRENT_SESSIONS, MAX_EXTRA_SESSIONS};
 use crate::merkle::MerkleTrees;
 use crate::state::ShardState;

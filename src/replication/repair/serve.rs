@@ -3,12 +3,12 @@
 use sloop_wire::ring::Partition;
 
 use super::comparison::rewound_digests;
-use crate::codec::entries::EncodedEntry;
+use crate::causality::entries::EncodedEntry;
+use crate::io::scan::storage_position;
 use crate::io::{KeyDigest, Scan, ScanMode, ScanPage, ScanResult};
 use crate::limits::{DIGESTS_SERVED_PER_PAGE, MIN_LARGE_SET_BYTES, PAGE_BYTES};
 use crate::merkle::{MerkleTrees, combine_digests, key_digest};
 use crate::peer::{Compare, PeerResponse, Pull, PullScope, PulledPage, Rejection, TreeLevel, skip_hash};
-use crate::scan::storage_position;
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester, ScanPurpose};
 use crate::state::pending_responses::PendingResponse;

@@ -4,7 +4,7 @@
 //! For each window, the session sends the digests of its own keys. The peer responds with pages of the keys whose
 //! versions differ, and says which digests it matched. The session merges the pages and pushes the unmatched keys.
 //!
-//! While the local replica is being filled, the keys that it lacks are [ingested in bulk](crate::ingest). A key is
+//! While the local replica is being filled, the keys that it lacks are [ingested in bulk](crate::io::ingest). A key is
 //! known to be absent if the scan of the window did not find it and it has not been written since.
 //!
 //! A transfer only pulls, and a repair both pulls and pushes. A cleanup pushes each window to every replica in turn,
@@ -23,15 +23,15 @@ use super::cleanup::may_delete;
 use super::comparison::{compare_request, differing_leaves, peer_digests};
 use super::pacing::PeerPacing;
 use super::window::{SplitPage, Window};
-use crate::background_work::BackgroundWork;
 use crate::causality::VersionSet;
-use crate::event::{FailureReason, SessionKind};
 use crate::ids::Lsn;
+use crate::io::event::{FailureReason, SessionKind};
+use crate::io::scan::storage_position;
 use crate::io::{Cached, KeyDigest, LoadMode, Scan, ScanMode, ScanPage, ScanResult, Unreadable};
 use crate::limits::{DIGESTS_PER_PAGE, MAX_SESSION_KEYS_IN_FLIGHT, MIN_LARGE_SET_BYTES, PAGE_BYTES};
 use crate::merkle::{LeafIndex, LeafSet, MerkleTrees, key_digest};
+use crate::peer::background_work::BackgroundWork;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Pull, PullScope, PulledPage, Traffic, TreeLevel, skip_hash};
-use crate::scan::storage_position;
 use crate::state::ShardState;
 use crate::state::continuations::{KeyTask, LoadPurpose, RpcPurpose, ScanPurpose, SessionId};
 use crate::state::key_queues::KeyVersions;

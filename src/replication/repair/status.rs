@@ -8,7 +8,7 @@ use sloop_wire::types::{CoreId, NodeId};
 use super::divergence::{Certainty, Divergence};
 use super::priority::age_key;
 use super::{PeerReplica, Repair};
-use crate::event::SessionKind;
+use crate::io::event::SessionKind;
 use crate::state::ShardState;
 
 /// A partition whose local replica differs from another replica.

@@ -2,7 +2,7 @@
 //! each partition that its node gains from every old replica that has not been removed from the cluster.
 //!
 //! There is one repair session per partition and source, which starts once all members are known to write to both
-//! layouts. The nearest source sends the data, which is [ingested in bulk](crate::ingest), and the others send what
+//! layouts. The nearest source sends the data, which is [ingested in bulk](crate::io::ingest), and the others send what
 //! it lacked. Progress is not persisted: after a restart, the Merkle trees show what has already arrived.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,11 +8,11 @@ use sloop_wire::types::Key;
 
 use crate::causality::VersionSet;
 use crate::ids::Lsn;
-use crate::ingest::{Ingest, IngestBuilder};
 use crate::io::KeyDigest;
+use crate::io::ingest::{Ingest, IngestBuilder};
+use crate::io::scan::storage_position;
 use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::PulledPage;
-use crate::scan::storage_position;
 use crate::state::ShardState;
 use crate::throttle::{copy_cost, ingest_cost};
 
@@ -116,7 +116,7 @@ mod tests {
 
     use super::*;
     use crate::causality::ContextKey;
-    use crate::codec::entries::EncodedEntry;
+    use crate::causality::entries::EncodedEntry;
     use crate::ring::View;
     use crate::state::config::ShardConfig;
     use crate::state::continuations::KeyTask;

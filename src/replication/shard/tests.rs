@@ -19,15 +19,15 @@ use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{CoreId, Dot, NodeId, OperationId, Value};
 
 use super::*;
+use crate::causality::dedup::ReplacedOperation;
+use crate::causality::deletion::QueuePage;
 use crate::causality::{CausalHistory, Context, ContextKey, DotRange, Replacement, Version, VersionSet};
-use crate::dedup::ReplacedOperation;
-use crate::gc_queue::QueuePage;
 use crate::ids::RequestId;
+use crate::io::scan::Scanner;
+use crate::io::store::Uncached;
 use crate::io::{Append, Hint, Mutation};
 use crate::limits::{DEDUP_WINDOW, MAX_PENDING_REQUESTS, MAX_PENDING_WRITE_BYTES};
 use crate::merkle::MerkleTrees;
-use crate::scan::Scanner;
-use crate::store::Uncached;
 
 /// The part of a [`Harness`] that the shard reads directly. Without `cache`, every key is a cache miss.
 struct Memory<'a> {

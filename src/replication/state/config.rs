@@ -8,8 +8,8 @@ use sloop_wire::message::Interpreter;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, CoreId, Key, WallTime};
 
+use crate::causality::dedup::ReplacedOperation;
 use crate::causality::{AcceptorRecord, ContextKey};
-use crate::dedup::ReplacedOperation;
 use crate::io::Hint;
 use crate::limits;
 use crate::ring::View;

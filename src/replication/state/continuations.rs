@@ -8,7 +8,7 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use crate::causality::VersionSet;
-use crate::hints::table::HintDelivery;
+use crate::hints::HintDelivery;
 use crate::ids::{LoadId, PeerRequestId, RequestId, TicketId};
 use crate::limits::FORWARD_DEADLINE_MARGIN;
 use crate::peer::{Pull, Traffic};

@@ -13,16 +13,16 @@ use smallvec::SmallVec;
 
 use super::ShardState;
 use super::continuations::{KeyTask, LoadPurpose, Requester};
+use crate::causality::dedup::DedupTable;
+use crate::causality::deletion::Deletion;
+use crate::causality::entries::EncodedEntry;
 use crate::causality::{Operation, Replacement, Version, VersionSet};
-use crate::codec::entries::EncodedEntry;
-use crate::dedup::DedupTable;
-use crate::gc_queue::Deletion;
+use crate::collections::table::Table;
 use crate::ids::{LoadId, Lsn};
-use crate::ingest::{Ingest, Run};
+use crate::io::ingest::{Ingest, Run};
 use crate::io::{Append, Cached, Effect, LoadMode, Mutation};
 use crate::limits::HUNG_DISK_TIMEOUT;
 use crate::merkle::LeafDelta;
-use crate::table::Table;
 
 /// A key's versions on one replica, or `None` if the replica does not have the key.
 pub(crate) type KeyVersions = Option<Arc<VersionSet>>;
@@ -446,7 +446,7 @@ impl ShardState {
         self.allocate_lsn()
     }
 
-    pub(super) fn allocate_lsn(&mut self) -> Lsn {
+    pub(crate) fn allocate_lsn(&mut self) -> Lsn {
         if self.keys.durable_lsn == self.keys.last_lsn {
             self.keys.progress_at = self.now.instant;
         }

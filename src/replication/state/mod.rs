@@ -4,66 +4,61 @@
 //! This module does not depend on the logic of those components (coordinator, replica, hints, repair and garbage
 //! collection). It refers to them only through [`continuations`].
 
-mod acceptors;
 pub(crate) mod actor;
-pub(crate) mod ballots;
 pub(crate) mod rpc;
-mod gateway;
-mod network_time;
-mod offers;
-mod pings;
 mod recent_changes;
 pub(crate) mod key_queues;
 pub(crate) mod pending_responses;
 pub(crate) mod config;
 mod store_reads;
-mod voting;
 mod watches;
 pub(crate) mod continuations;
 pub(crate) mod request_table;
+pub(crate) mod fences;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::dedup::DedupTable;
-use super::hints::table::HintTable;
-use crate::gc::fences::Fences;
-use crate::repair::divergent_keys::{DivergentKeys, DivergentLeaves};
-use crate::repair::restore::MissingPartitions;
-use crate::repair::sync_proofs::SyncProofs;
-use crate::table::Table;
-use actor::Actor;
-use config::ShardConfig;
-use continuations::Requester;
-use gateway::PassedWrites;
-use key_queues::KeyQueues;
-use network_time::NetworkWaits;
-use offers::Offers;
-use pending_responses::PendingResponse;
-use pings::Pings;
-use recent_changes::RecentChanges;
-use request_table::RequestTable;
-use rpc::Rpcs;
+use crate::ballots::Ballots;
+use crate::ballots::acceptor_status::AcceptorStatuses;
+use crate::causality::dedup::DedupTable;
+use crate::collections::table::Table;
+use crate::hints::HintTable;
+use crate::staleness::divergent_keys::{DivergentKeys, DivergentLeaves};
+use crate::staleness::missing_partitions::MissingPartitions;
+use crate::staleness::sync_proofs::SyncProofs;
+use crate::state::actor::Actor;
+use crate::state::config::ShardConfig;
+use crate::state::continuations::Requester;
+use crate::state::fences::Fences;
+use crate::state::key_queues::KeyQueues;
+use crate::state::pending_responses::PendingResponse;
+use crate::state::recent_changes::RecentChanges;
+use crate::state::request_table::RequestTable;
+use crate::state::rpc::Rpcs;
+use crate::state::rpc::gateway::PassedWrites;
+use crate::state::rpc::network_time::NetworkWaits;
+use crate::state::rpc::offers::Offers;
+use crate::state::rpc::pings::Pings;
+use crate::state::store_reads::StoreReads;
+use crate::state::watches::Watches;
 use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::{Health, PeerCore, PeerTracker, Rank};
 use sloop_wire::message::{Outcome, Reply, ServerError};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, Now, WallTime};
-use store_reads::StoreReads;
-use voting::AcceptorStatuses;
-use watches::Watches;
 
 use super::causality::{AcceptorRecord, ContextKey, VersionSet};
-use super::event::Event;
 use super::ids::Lsn;
 use super::io::{Effect, Effects, Hint, Mutation};
 use super::limits::MAX_PENDING_REQUESTS;
 use super::peer::PeerResponse;
 use super::quorum::Quorums;
 use super::ring::{ChangeStep, Liveness, View};
-use super::stats::Stats;
 use super::throttle::Throttle;
+use crate::io::event::Event;
+use crate::io::stats::Stats;
 
 /// The state that all components of a shard share.
 #[derive(Debug)]
@@ -90,7 +85,7 @@ pub(crate) struct ShardState {
     pub(crate) is_saturated: bool,
     pub(crate) keys: KeyQueues,
     /// The newest acceptor record of each partition that has one, and the LSN that makes it durable.
-    acceptor_records: Table<Partition, (AcceptorRecord, Lsn)>,
+    pub(crate) acceptor_records: Table<Partition, (AcceptorRecord, Lsn)>,
     pub(crate) watches: Watches,
     pub(crate) hints: HintTable,
     pub(crate) peers: PeerTracker,
@@ -98,7 +93,7 @@ pub(crate) struct ShardState {
     pub(crate) recent_changes: RecentChanges,
     pub(crate) missing: MissingPartitions,
     pub(crate) acceptor_statuses: AcceptorStatuses,
-    pub(crate) ballots: ballots::Ballots,
+    pub(crate) ballots: Ballots,
     /// Partitions whose replicas have diverged, so that reads ask all replicas and repair them.
     pub(crate) divergence: DivergentKeys,
     pub(crate) hedge_budget: HedgeBudget,
@@ -157,7 +152,7 @@ impl ShardState {
             peers: PeerTracker::default(),
             sync_proofs: SyncProofs::default(),
             recent_changes: RecentChanges::default(),
-            ballots: ballots::Ballots::new(seed),
+            ballots: Ballots::new(seed),
             acceptor_statuses: AcceptorStatuses::new(config.is_first_boot, &missing),
             missing: MissingPartitions::new(missing),
             divergence: DivergentKeys::default(),
@@ -199,7 +194,6 @@ impl ShardState {
             self.sync_proofs.clear(self.now.instant);
         }
         let previous = std::mem::replace(&mut self.view, view);
-        self.end_outdated_ballots(&previous);
         for member in previous.members.iter().filter(|member| member.liveness != Liveness::Down) {
             self.ping_if_down(member.node);
         }

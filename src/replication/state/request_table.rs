@@ -3,7 +3,7 @@
 use sloop_wire::types::Instant;
 
 use super::continuations::{ReplyTo, Requester};
-use crate::table::Table;
+use crate::collections::table::Table;
 
 /// Requests in progress, by requester.
 #[derive(Debug)]

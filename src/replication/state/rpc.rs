@@ -3,6 +3,11 @@
 //! An RPC has no timeout here, because only its link knows whether it is still moving. It ends with the peer's
 //! response, or when the link fails it for lack of progress.
 
+pub(crate) mod gateway;
+pub(crate) mod network_time;
+pub(crate) mod offers;
+pub(crate) mod pings;
+
 use std::time::Duration;
 
 use sloop_hedging::peers::PeerCore;
@@ -11,12 +16,12 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::ShardState;
 use super::continuations::{RequestRpc, Requester, RpcPurpose};
-use super::offers::Offered;
+use crate::collections::table::Table;
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
 use crate::limits::{FIRST_ANNOUNCEMENT_DELAY, PEER_REQUEST_TIMEOUT, REGION_STRAGGLER_WAIT};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, Traffic};
-use crate::table::Table;
+use crate::state::rpc::offers::Offered;
 
 /// The RPCs in flight.
 #[derive(Debug)]
@@ -119,7 +124,7 @@ impl RpcPurpose {
 }
 
 impl ShardState {
-    /// Sends an RPC to a peer. Background work only [offers](super::offers) a large merge at first.
+    /// Sends an RPC to a peer. Background work only [offers](crate::state::rpc::offers) a large merge at first.
     pub(crate) fn send(&mut self, to: NodeId, partition: Partition, request: PeerRequest, purpose: RpcPurpose) {
         self.send_with(to, partition, request, purpose, SendOptions::default());
     }

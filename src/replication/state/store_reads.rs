@@ -7,10 +7,10 @@ use sloop_wire::types::Key;
 
 use super::ShardState;
 use super::continuations::{LoadPurpose, ScanPurpose};
+use crate::collections::table::Table;
 use crate::ids::{LoadId, ScanId};
+use crate::io::store::AdmissionError;
 use crate::io::{Effect, LoadMode, LoadResult, Scan, ScanResult, Unreadable};
-use crate::store::AdmissionError;
-use crate::table::Table;
 
 /// The loads and scans in flight.
 #[derive(Debug)]

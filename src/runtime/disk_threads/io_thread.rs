@@ -9,7 +9,7 @@ use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
 use sloop_replication::causality::VersionSet;
-use sloop_replication::gc_queue::QueuePage;
+use sloop_replication::causality::deletion::QueuePage;
 use sloop_replication::ids::ScanId;
 use sloop_replication::io::{LoadMode, Scan, ScanPage, Unreadable};
 use sloop_store::{DiskError, Fetch, Flush, PartitionKey, QueueRead, UnflushedKey};

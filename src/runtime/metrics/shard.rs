@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge};
 use sloop_replication::Stats;
-use sloop_replication::background_work::BackgroundWork;
 use sloop_replication::merkle::PartitionSummary;
+use sloop_replication::peer::background_work::BackgroundWork;
 use sloop_wire::types::Instant;
 
 use super::register::{counter, gauge};

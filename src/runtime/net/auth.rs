@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use metrics::Counter;
 use sloop_replication::codec::auth::{Secret, SecretId, sha256};
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 use sloop_wire::message::{Change, ProgramEffect, Put, Request, ServerError, WriteMode};
 use sloop_wire::types::Key;
 

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use sloop_replication::admission::queueing_delay::QueueingDelay;
 use sloop_replication::codec::auth::SecretId;
 use sloop_replication::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerEnvelope, Probe, decode_peer_request, decode_probe, encode_peer_error, is_probe,
 };
-use sloop_replication::queueing_delay::QueueingDelay;
+use sloop_replication::io::tenant::Tenant;
 use sloop_replication::ring::View;
-use sloop_replication::tenant::Tenant;
 use sloop_tls::Session;
 use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
 use sloop_wire::handshake::Features;

@@ -20,8 +20,8 @@ use sloop_replication::codec::peer::{
 };
 use sloop_replication::ids::PeerRequestId;
 use sloop_replication::io::SenderState;
+use sloop_replication::io::tenant::Tenant;
 use sloop_replication::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
-use sloop_replication::tenant::Tenant;
 use sloop_store::driver::peer_timeout_ms;
 use sloop_wire::codec::DecodeError;
 use sloop_wire::frame::{CorrelationId, Frame};

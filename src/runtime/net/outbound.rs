@@ -18,9 +18,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_replication::codec::peer::peer_request_bytes;
 use sloop_replication::ids::PeerRequestId;
-use sloop_replication::peer::RpcError;
+use sloop_replication::peer::{RpcError, peer_request_bytes};
 use sloop_replication::ring::{Liveness, Member, View};
 use sloop_replication::shard::Health;
 use sloop_wire::backoff::Backoff;

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 
 use crate::fair::FairQueue;
 use crate::signal::Signal;

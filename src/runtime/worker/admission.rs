@@ -9,7 +9,7 @@ use std::time::Duration;
 use sloop_replication::admission::{REQUEST_BYTES, request_charge};
 use sloop_replication::ids::RequestId;
 use sloop_replication::io::Input;
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::Instant;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use sloop_replication::io::Input;
+use sloop_replication::io::store::AdmissionError;
 use sloop_replication::shard::VotingStatus;
-use sloop_replication::store::AdmissionError;
 use sloop_store::DiskError;
 use sloop_store::wal::{SpareSegment, WalWrite};
 use sloop_wire::message::ServerError;

@@ -3,7 +3,7 @@
 use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
-use sloop_replication::event::Event;
+use sloop_replication::io::event::Event;
 use sloop_wire::types::{CoreId, Instant};
 
 /// Minimum time between two log lines for the same kind of event, per worker.
@@ -52,7 +52,7 @@ impl EventLog {
 
 #[cfg(test)]
 mod tests {
-    use sloop_replication::event::{FailureReason, SessionKind};
+    use sloop_replication::io::event::{FailureReason, SessionKind};
     use sloop_wire::ring::Partition;
 
     use super::*;

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_replication::io::tenant::Tenant;
 use sloop_replication::repair::OutOfSync;
 use sloop_replication::ring::View;
-use sloop_replication::tenant::Tenant;
 use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};

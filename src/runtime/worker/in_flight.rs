@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_replication::ids::RequestId;
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{Outcome, Request};
 use sloop_wire::types::{CoreId, Instant, Key};

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use sloop_replication::ids::{RequestId, TicketId};
 use sloop_replication::io::SenderState;
+use sloop_replication::io::tenant::Tenant;
 use sloop_replication::peer::{PeerRequest, PeerResponse};
 use sloop_replication::repair::OutOfSync;
 use sloop_replication::ring::{ChangeStep, View};
-use sloop_replication::tenant::Tenant;
 use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{CoreId, Instant, Key};

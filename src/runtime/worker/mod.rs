@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_replication::ids::Lsn;
+use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Effect, Effects, Input};
 use sloop_replication::limits::SATURATION_THRESHOLD;
-use sloop_replication::tenant::Tenant;
 use sloop_store::{Engine, Fetch, MAX_PREFETCH, ShardDriver};
 use sloop_wire::message::{NodeInfo, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use sloop_replication::codec::peer::{PeerEnvelope, Probe, peer_request_bytes};
+use sloop_replication::codec::peer::{PeerEnvelope, Probe};
 use sloop_replication::ids::TicketId;
+use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Input, SenderState};
 use sloop_replication::limits::MAX_PENDING_WRITE_BYTES;
-use sloop_replication::peer::{PeerRequest, PeerResponse, Rejection};
-use sloop_replication::tenant::Tenant;
+use sloop_replication::peer::{PeerRequest, PeerResponse, Rejection, peer_request_bytes};
 use sloop_store::driver::peer_request_deadline;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{Reply, ServerError};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sloop_replication::ids::RequestId;
 use sloop_replication::io::Input;
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 use sloop_store::driver::{is_load_sampled, request_deadline};
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::limits::MAX_TIMEOUT;

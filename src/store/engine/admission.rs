@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_replication::store::AdmissionError;
+use sloop_replication::io::store::AdmissionError;
 
 use super::Engine;
 use crate::DiskError;

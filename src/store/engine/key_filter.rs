@@ -5,7 +5,7 @@
 //! of the keys that it had at startup has been read or removed.
 
 use hashbrown::HashTable;
-use sloop_replication::table::SeededHasher;
+use sloop_replication::collections::table::SeededHasher;
 use sloop_wire::ring::Partition;
 
 /// Maximum memory per fingerprint in bytes, just after its table has grown.

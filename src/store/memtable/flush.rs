@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 use sloop_replication::ReplacedOperation;
 use sloop_replication::causality::AcceptorRecord;
-use sloop_replication::codec::entries::EncodedEntry;
-use sloop_replication::codec::versions::{encode_head, encode_versions};
+use sloop_replication::causality::encoding::{encode_head, encode_versions};
+use sloop_replication::causality::entries::EncodedEntry;
 use sloop_replication::ids::{LogId, Lsn};
-use sloop_replication::ingest::Run;
 use sloop_replication::io::Hint;
+use sloop_replication::io::ingest::Run;
 use sloop_replication::merkle::{LeafIndex, MerkleTree};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId, WallTime};

@@ -1,4 +1,4 @@
-//! The runs of a flush: keys that were [ingested in bulk](sloop_replication::ingest), and have no memtable entries.
+//! The runs of a flush: keys that were [ingested in bulk](sloop_replication::io::ingest), and have no memtable entries.
 //!
 //! The runs of a partition are disjoint and ascending, so together they form one sorted sequence. A memtable entry is
 //! always newer than a run that has the same key.
@@ -7,9 +7,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
 
-use sloop_replication::codec::entries::EncodedEntry;
-use sloop_replication::ingest::{Run, RunPosition};
+use sloop_replication::causality::entries::EncodedEntry;
 use sloop_replication::io::Scan;
+use sloop_replication::io::ingest::{Run, RunPosition};
 use sloop_replication::merkle::LeafIndex;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use proptest::prelude::*;
 use sloop_replication::causality::VersionSet;
-use sloop_replication::codec::versions::encode_versions;
+use sloop_replication::causality::encoding::encode_versions;
 use sloop_replication::merkle::LeafSet;
 use sloop_replication::peer::List;
 use sloop_wire::DecodeError;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sloop_replication::ReplacedOperation;
 use sloop_replication::causality::VersionSet;
-use sloop_replication::gc_queue::QueuePage;
+use sloop_replication::causality::deletion::QueuePage;
 use sloop_replication::io::{LoadMode, Scan, ScanPage, Unreadable};
 use sloop_replication::merkle::{MerkleTree, MerkleTrees};
 use sloop_wire::DecodeError;

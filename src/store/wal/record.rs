@@ -31,9 +31,9 @@
 //! and the WAL's id, so that recovery can use it even if the segment header is corrupt.
 
 use bytes::{Buf, BufMut, Bytes};
+use sloop_replication::causality::encoding;
+use sloop_replication::causality::entries::{EncodedEntry, get_entries, put_entries};
 use sloop_replication::causality::{AcceptorRecord, Replacement, VersionSet};
-use sloop_replication::codec::entries::{EncodedEntry, get_entries, put_entries};
-use sloop_replication::codec::versions;
 use sloop_replication::ids::{LogId, Lsn};
 use sloop_replication::io::{Append, Hint, Mutation};
 use sloop_replication::merkle::{KeyContent, LeafDelta};
@@ -220,7 +220,7 @@ impl RawRecord {
         // A large value keeps its whole segment in memory, but the segment stays there until it is flushed anyway.
         let mut reader = Reader::shared(&self.payload);
         if self.kind == ACCEPTOR {
-            let record = Record::Acceptor(reader.partition()?, versions::get_acceptor(&mut reader)?);
+            let record = Record::Acceptor(reader.partition()?, encoding::get_acceptor(&mut reader)?);
             return reader.finish().map(|()| record);
         }
         let key = Key::new(reader.bytes16("key", MAX_KEY_BYTES)?)?;
@@ -232,7 +232,7 @@ impl RawRecord {
             }
             DELIVERED => Record::Delivered { key, target: NodeId(reader.u64("target")?) },
             DROP => Record::Drop { key, leaf_delta: get_leaf_delta(&mut reader)? },
-            REPLACED => Record::Replaced { key, replaced: versions::get_replacements(&mut reader)? },
+            REPLACED => Record::Replaced { key, replaced: encoding::get_replacements(&mut reader)? },
             INGEST => {
                 let entries = get_entries(&mut reader)?.iter().map(EncodedEntry::decode).collect::<Result<_, _>>()?;
                 Record::Ingest { key, entries }
@@ -248,7 +248,7 @@ impl RawRecord {
 
 fn get_versions_record(from: &mut Reader, key: Key, is_full_state: bool) -> Result<Record, DecodeError> {
     let leaf_delta = get_leaf_delta(from)?;
-    let versions = versions::get_versions(from)?;
+    let versions = encoding::get_versions(from)?;
     Ok(Record::Versions { key, versions, is_full_state, leaf_delta })
 }
 
@@ -303,17 +303,17 @@ pub fn put_append(out: &mut Vec<u8>, salt: SegmentSalt, append: &Append) {
         match &append.mutation {
             Mutation::Merge { incoming, leaf_delta, .. } => {
                 put_leaf_delta(out, *leaf_delta);
-                versions::put_versions(out, incoming);
+                encoding::put_versions(out, incoming);
             }
             Mutation::Ingest(ingest) => put_entries(out, ingest.run.entries()),
             Mutation::Remove { leaf_delta } => put_leaf_delta(out, *leaf_delta),
-            Mutation::Replaced(replaced) => versions::put_replacements(out, replaced),
+            Mutation::Replaced(replaced) => encoding::put_replacements(out, replaced),
             Mutation::Hint(Hint { target, counted }) => {
                 out.put_u64_le(target.0);
                 out.put_u8(u8::from(*counted));
             }
             Mutation::HintDelivered { target } => out.put_u64_le(target.0),
-            Mutation::Acceptor(_, record) => versions::put_acceptor(out, *record),
+            Mutation::Acceptor(_, record) => encoding::put_acceptor(out, *record),
         }
     });
 }

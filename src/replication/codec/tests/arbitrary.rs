@@ -21,7 +21,6 @@ use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, LengthError, NodeId, OperationId, Value, WallTime};
 
-use crate::background_work::BackgroundWork;
 use crate::causality::{Ballot, Register};
 use crate::causality::{
     CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
@@ -29,6 +28,7 @@ use crate::causality::{
 use crate::codec::peer::PeerEnvelope;
 use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet, RegisterLeaves};
+use crate::peer::background_work::BackgroundWork;
 use crate::peer::{
     AcceptorState, AcceptorStatus, BeforeWrite, Compare, Confirm, GcRequest, GcStep, List, Merge, PeerRequest,
     PeerResponse, Pull, PullScope, Rejection, TreeLevel, Vote, VoteKind,

@@ -18,7 +18,6 @@ use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
 use smallvec::smallvec;
 
 use super::*;
-use crate::background_work::BackgroundWork;
 use crate::causality::{
     Ballot, CausalHistory, DotRange, Operation, OperationHash, OperationResult, Register, ReplacedRetry, Replacement,
     Verdict, Version, VersionExtras, VersionSet,
@@ -29,6 +28,7 @@ use crate::codec::peer::{
 };
 use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet};
+use crate::peer::background_work::BackgroundWork;
 use crate::peer::{
     BeforeWrite, Compare, Confirm, GcRequest, GcStep, List, Merge, Page as PeerPage, PeerRequest, PeerResponse, Pull,
     Rejection, TreeLevel, Vote, VoteKind,

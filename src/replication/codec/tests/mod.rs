@@ -25,7 +25,7 @@ use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use self::arbitrary::{client_request, client_response, handshake, handshake_reply, server_error, versions};
 use super::peer::{PeerEnvelope, encode_peer_request};
-use super::versions::{decode_versions, encode_versions, get_versions};
+use crate::causality::encoding::{decode_versions, encode_versions, get_versions};
 use crate::causality::{Operation, Supersedes, VersionSet, Write};
 
 fn key(name: &str) -> Key {

@@ -7,10 +7,10 @@ use super::*;
 use crate::causality::{Version, VersionSet};
 use crate::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerRequestTooLarge, decode_peer_request, decode_peer_response, encode_peer_error,
-    encode_peer_response, is_saturated, peer_request_bytes,
+    encode_peer_response, is_saturated,
 };
 use crate::io::SenderState;
-use crate::peer::{Merge, PeerRequest, PeerResponse, Rejection};
+use crate::peer::{Merge, PeerRequest, PeerResponse, Rejection, peer_request_bytes};
 
 fn peer_response_frame(response: &PeerResponse) -> BytesMut {
     let mut out = BytesMut::new();

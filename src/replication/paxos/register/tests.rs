@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use sloop_wire::message::{ApplyRequest, Change, Expiry, Get, Group, ProgramEffect, SetCondition, TouchCondition};
 
 use super::*;
-use crate::codec::versions::{decode_versions, encode_versions};
+use crate::causality::encoding::{decode_versions, encode_versions};
 
 const START: WallTime = WallTime(1_000_000);
 

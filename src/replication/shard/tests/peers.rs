@@ -3,9 +3,9 @@
 use sloop_wire::message::Expiry;
 
 use super::*;
-use crate::event::Event;
 use crate::ids::TicketId;
 use crate::io::SenderState;
+use crate::io::event::Event;
 use crate::merkle::key_digest;
 use crate::peer::{GcRequest, GcStep, Merge};
 use crate::ring;

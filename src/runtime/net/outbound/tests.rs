@@ -12,9 +12,9 @@ use sloop_replication::codec::auth::Secret;
 use sloop_replication::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, encode_peer_error, encode_peer_response, is_probe,
 };
+use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Effect, Input, SenderState};
 use sloop_replication::peer::{PeerRequest, PeerResponse, Traffic};
-use sloop_replication::tenant::Tenant;
 use sloop_wire::message::ServerError;
 use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::{CorrelationId, Frame};

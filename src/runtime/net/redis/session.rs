@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 use sloop_resp::{
     Args, Client, Command, CommandId, Error, OK, Parsed, Parser, Pattern, QUEUED, Requests, credentials, put_array,
 };

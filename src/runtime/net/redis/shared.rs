@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, PoisonError};
 
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 use sloop_resp::{ScriptCache, ServerStats};
 
 static SCRIPTS: Mutex<BTreeMap<Tenant, ScriptCache>> = Mutex::new(BTreeMap::new());

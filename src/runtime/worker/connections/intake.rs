@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 use sloop_store::MAX_PREFETCH;
 use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
 use sloop_wire::message::{ClientRequest, ServerError};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 use rustix::event::PollFlags;
-use sloop_replication::tenant::Tenant;
+use sloop_replication::io::tenant::Tenant;
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, ListKeys, Reply, Request, RequestOptions, ServerError};
 use sloop_wire::ring::Partition;

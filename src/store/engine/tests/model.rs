@@ -2,7 +2,7 @@
 //! order, and make flushes and fetches fail.
 
 use proptest::prelude::{Just, Strategy, any, prop_oneof, proptest};
-use sloop_replication::codec::versions::decode_versions;
+use sloop_replication::causality::encoding::decode_versions;
 use sloop_replication::merkle::LeafDelta;
 
 use super::*;

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use sloop_replication::causality::VersionSet;
-use sloop_replication::codec::versions;
+use sloop_replication::causality::encoding;
 use sloop_wire::types::Key;
 use smallvec::SmallVec;
 
@@ -74,7 +74,7 @@ impl<'a> Encoded<'a> {
         buffer.extend_from_slice(&[0; WORD]);
         buffer.extend_from_slice(key);
         if let (Some(small), None) = (versions, out_of_line) {
-            versions::put_versions(buffer, small);
+            encoding::put_versions(buffer, small);
         }
         let length = |bytes: usize| u16::try_from(bytes).expect("an entry has a few KiB at most").to_le_bytes();
         let versions_bytes = buffer.len() - WORD - key.len();
@@ -148,7 +148,7 @@ impl<'a> Entry<'a> {
     /// Calls `read` with the versions in the LSM tree's encoding, or with `None` if the key is absent.
     pub(crate) fn with_encoded_versions<T>(self, read: impl FnOnce(Option<&[u8]>) -> T) -> T {
         match self.out_of_line() {
-            Some(large) => read(Some(&versions::encode_versions(&large))),
+            Some(large) => read(Some(&encoding::encode_versions(&large))),
             None => {
                 self.with_bytes(self.versions_range(), |bytes| read(if bytes.is_empty() { None } else { Some(bytes) }))
             }
@@ -161,7 +161,7 @@ impl<'a> Entry<'a> {
         if range.is_empty() {
             return self.out_of_line();
         }
-        let versions = self.with_bytes(range, versions::decode_versions);
+        let versions = self.with_bytes(range, encoding::decode_versions);
         Some(Arc::new(versions.expect("a slot holds valid versions")))
     }
 
@@ -243,7 +243,7 @@ mod tests {
             entry.set_age(Age { generation: Age::MAX_GENERATION, is_referenced: true });
             prop_assert_eq!((entry.key(), &entry.versions()), (key(&name), &versions));
             let stored = entry.with_encoded_versions(|bytes| bytes.map(bytes::Bytes::copy_from_slice));
-            prop_assert_eq!(stored, versions.as_deref().map(versions::encode_versions));
+            prop_assert_eq!(stored, versions.as_deref().map(encoding::encode_versions));
             let shorter = &name[..name.len() - 1];
             let others = [shorter.to_owned(), format!("{shorter}b"), format!("b{}", &name[1..]), format!("{name}\0")];
             prop_assert!(entry.has_key(name.as_bytes()) && !others.iter().any(|other| entry.has_key(other.as_bytes())));

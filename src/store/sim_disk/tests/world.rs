@@ -9,9 +9,9 @@ use sloop_replication::causality::{
     Context, CreatedVersion, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write,
 };
 use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::io::store::{AdmissionError, LocalStore};
 use sloop_replication::io::{Append, Hint, Mutation};
 use sloop_replication::merkle::{LEAVES_PER_TREE, LeafDelta, MerkleTrees, PartitionSummary};
-use sloop_replication::store::{AdmissionError, LocalStore};
 use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId, Value, WallTime};
 

@@ -8,6 +8,7 @@ use sloop_replication::ReplacedOperation;
 use sloop_replication::Stats;
 use sloop_replication::ids::LogId;
 use sloop_replication::io::Hint;
+use sloop_replication::io::store::LocalStore;
 use sloop_replication::limits::DEFAULT_HEDGE_PERCENT;
 use sloop_replication::limits::MAX_PENDING_WRITE_BYTES;
 use sloop_replication::membership::{
@@ -17,7 +18,6 @@ use sloop_replication::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, Partition
 use sloop_replication::repair::RepairOrder;
 use sloop_replication::ring::View;
 use sloop_replication::shard::{Shard, ShardConfig};
-use sloop_replication::store::LocalStore;
 use sloop_store::dedup::LoadedDedupEntries;
 use sloop_store::engine::Engine;
 use sloop_store::keyspace::KeyspaceError;

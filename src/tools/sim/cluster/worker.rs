@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sloop_replication::admission::MIN_WINDOW;
+use sloop_replication::admission::queueing_delay::QueueingDelay;
 use sloop_replication::codec::peer;
 use sloop_replication::ids::{PeerRequestId, RequestId, ScanId, TicketId};
-use sloop_replication::ingest::Run;
+use sloop_replication::io::ingest::Run;
+use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Append, Effect, Effects, Input, Mutation, Scan, SenderState};
 use sloop_replication::limits::LATENCY_OBJECTIVE;
 use sloop_replication::peer::{PeerRequest, PeerResponse, RpcError};
-use sloop_replication::queueing_delay::QueueingDelay;
 use sloop_replication::ring::ChangeStep;
 use sloop_replication::shard::Shard;
-use sloop_replication::tenant::Tenant;
 use sloop_store::driver::{
     BUSY_TICK, IDLE_TICK, is_load_sampled, peer_request_deadline, peer_timeout_ms, request_deadline,
 };

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use sloop_replication::causality::VersionSet;
+use sloop_replication::io::store::LocalStore;
 use sloop_replication::merkle::{LeafDelta, MerkleTree, MerkleTrees};
-use sloop_replication::store::LocalStore;
 use sloop_store::Engine;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};

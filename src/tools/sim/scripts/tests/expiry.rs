@@ -1,6 +1,6 @@
 //! TTLs: all nodes expire values by the same cluster time, and garbage-collect them together.
 
-use sloop_replication::background_work::BackgroundWork;
+use sloop_replication::peer::background_work::BackgroundWork;
 
 use super::check;
 use crate::scripts::interpreter::Script;

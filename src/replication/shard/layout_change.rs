@@ -3,15 +3,15 @@
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::Instant;
 
-use super::io::Effect;
-use super::limits::STEP_REPORT_INTERVAL;
-use super::ring::ChangeStep;
-use super::state::ShardState;
 use crate::ids::Lsn;
+use crate::io::Effect;
+use crate::limits::STEP_REPORT_INTERVAL;
+use crate::ring::ChangeStep;
+use crate::state::ShardState;
 
 /// The current step of the layout change, or `None` if no change is in progress.
 #[derive(Debug, Default)]
-pub(super) struct LayoutChangeProgress(Option<CurrentStep>);
+pub(crate) struct LayoutChangeProgress(Option<CurrentStep>);
 
 #[derive(Debug)]
 struct CurrentStep {
@@ -24,7 +24,7 @@ struct CurrentStep {
 
 impl LayoutChangeProgress {
     /// Starts tracking the layout change step of the current view, unless that step is already being tracked.
-    pub(super) fn enter_step(&mut self, state: &ShardState) {
+    pub(crate) fn enter_step(&mut self, state: &ShardState) {
         let entered = state.view.change.as_ref().map(|change| (change.pending.id(), change.step));
         if self.0.as_ref().map(|current| (current.layout, current.step)) != entered {
             let last_lsn_before = state.keys.last_lsn();
@@ -39,7 +39,7 @@ impl LayoutChangeProgress {
 
     /// Reports the step once it is complete: all earlier writes are durable or, for the transfer step, all gained
     /// partitions have been streamed. The report is repeated, since it may get lost.
-    pub(super) fn report(&mut self, state: &mut ShardState, has_transferred_all: bool) {
+    pub(crate) fn report(&mut self, state: &mut ShardState, has_transferred_all: bool) {
         let Some(current) = &mut self.0 else { return };
         if state.now.instant < current.next_report_at {
             return;

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use sloop_wire::types::{Instant, NodeId};
 
-use super::ShardState;
-use super::continuations::{ReplyTo, Requester, RpcPurpose};
-use super::rpc::SendOptions;
 use crate::ids::TicketId;
 use crate::io::SenderState;
 use crate::limits::{MIN_REGION_BYTES_PER_SECOND, REGION_STRAGGLER_WAIT};
 use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult};
+use crate::state::ShardState;
+use crate::state::continuations::{ReplyTo, Requester, RpcPurpose};
+use crate::state::rpc::SendOptions;
 
 /// The writes that this shard has passed on and not yet responded to, by the ticket of the coordinator's request.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ struct PassedWrite {
 }
 
 impl PassedWrites {
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 }

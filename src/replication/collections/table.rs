@@ -1,7 +1,7 @@
 //! A deterministic hash map: its iteration order is never observable, because lists of keys are returned sorted.
 //!
 //! A shard looks up a key several times per request, and hashing is faster than comparing strings in a tree. The hash
-//! function depends on a random seed ([`ShardConfig`](super::shard::ShardConfig)), which prevents hash flooding.
+//! function depends on a random seed ([`ShardConfig`](crate::shard::ShardConfig)), which prevents hash flooding.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -11,7 +11,7 @@ use foldhash::fast::FoldHasher;
 use hashbrown::HashTable;
 
 /// A hash map with a seeded hash function and no observable order.
-pub(super) struct Table<K, V> {
+pub(crate) struct Table<K, V> {
     entries: HashTable<(K, V)>,
     hasher: SeededHasher,
 }
@@ -38,32 +38,32 @@ impl SeededHasher {
 }
 
 impl<K: Hash + Eq, V> Table<K, V> {
-    pub(super) fn new(seed: u64) -> Table<K, V> {
+    pub(crate) fn new(seed: u64) -> Table<K, V> {
         Table { entries: HashTable::new(), hasher: SeededHasher::new(seed) }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    pub(super) fn contains(&self, key: &K) -> bool {
+    pub(crate) fn contains(&self, key: &K) -> bool {
         self.get(key).is_some()
     }
 
-    pub(super) fn get(&self, key: &K) -> Option<&V> {
+    pub(crate) fn get(&self, key: &K) -> Option<&V> {
         self.entries.find(self.hasher.hash(key), |(other, _)| other == key).map(|(_, value)| value)
     }
 
-    pub(super) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+    pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         self.entries.find_mut(self.hasher.hash(key), |(other, _)| other == key).map(|(_, value)| value)
     }
 
     /// Inserts a value, and returns the value that it replaced.
-    pub(super) fn insert(&mut self, key: K, value: V) -> Option<V> {
+    pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         let hash = self.hasher.hash(&key);
         match self.entries.find_mut(hash, |(other, _)| *other == key) {
             Some((_, previous)) => Some(std::mem::replace(previous, value)),
@@ -75,7 +75,7 @@ impl<K: Hash + Eq, V> Table<K, V> {
         }
     }
 
-    pub(super) fn get_or_default(&mut self, key: K) -> &mut V
+    pub(crate) fn get_or_default(&mut self, key: K) -> &mut V
     where
         V: Default,
     {
@@ -84,12 +84,12 @@ impl<K: Hash + Eq, V> Table<K, V> {
         &mut entry.or_insert_with(|| (key, V::default())).into_mut().1
     }
 
-    pub(super) fn remove(&mut self, key: &K) -> Option<V> {
+    pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
         self.remove_if(key, |_| true)
     }
 
     /// Removes a key if its value satisfies the predicate, and returns the value.
-    pub(super) fn remove_if(&mut self, key: &K, predicate: impl FnOnce(&V) -> bool) -> Option<V> {
+    pub(crate) fn remove_if(&mut self, key: &K, predicate: impl FnOnce(&V) -> bool) -> Option<V> {
         let hash = self.hasher.hash(key);
         let entry = self.entries.find_entry(hash, |(other, _)| other == key).ok()?;
         if !predicate(&entry.get().1) {
@@ -100,12 +100,12 @@ impl<K: Hash + Eq, V> Table<K, V> {
     }
 
     /// Keeps the entries for which `keep` returns true. It may modify the values, and sees them in arbitrary order.
-    pub(super) fn retain(&mut self, mut keep: impl FnMut(&mut V) -> bool) {
+    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&mut V) -> bool) {
         self.entries.retain(|(_, value)| keep(value));
     }
 
     /// Returns the keys whose values satisfy the predicate, sorted.
-    pub(super) fn keys_where(&self, predicate: impl Fn(&V) -> bool) -> Vec<K>
+    pub(crate) fn keys_where(&self, predicate: impl Fn(&V) -> bool) -> Vec<K>
     where
         K: Clone + Ord,
     {
@@ -116,7 +116,7 @@ impl<K: Hash + Eq, V> Table<K, V> {
     }
 
     /// Returns the minimum of `f` over all values.
-    pub(super) fn min_of<T: Ord>(&self, f: impl Fn(&V) -> T) -> Option<T> {
+    pub(crate) fn min_of<T: Ord>(&self, f: impl Fn(&V) -> T) -> Option<T> {
         self.entries.iter().map(|(_, value)| f(value)).min()
     }
 }

@@ -333,7 +333,7 @@ fn get_value(from: &mut Reader) -> Result<Value> {
     Ok(Value::new(from.to_bytes(value))?)
 }
 
-pub(super) fn put_history(out: &mut impl BufMut, history: &CausalHistory) {
+pub(crate) fn put_history(out: &mut impl BufMut, history: &CausalHistory) {
     put_varint(out, history.ranges().len() as u64);
     for DotRange { actor, after, through } in history.ranges() {
         out.put_u64_le(actor.0);
@@ -348,7 +348,7 @@ pub(super) fn put_history(out: &mut impl BufMut, history: &CausalHistory) {
 }
 
 /// Decodes a causal history into `history`, which must be empty.
-pub(super) fn get_history(from: &mut Reader, history: &mut CausalHistory) -> Result<()> {
+pub(crate) fn get_history(from: &mut Reader, history: &mut CausalHistory) -> Result<()> {
     for _ in 0..from.varint_count("ranges", UNLIMITED, MIN_RANGE_BYTES)? {
         let actor = ActorId(from.u64("actor")?);
         let after = from.varint("range start")?;

@@ -10,18 +10,18 @@ use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId};
 
-use super::ShardState;
-use super::continuations::RpcPurpose;
 use crate::limits::{PING_INTERVAL, PING_TIMEOUT};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::ring::Liveness;
+use crate::state::ShardState;
+use crate::state::continuations::RpcPurpose;
 
 #[derive(Debug, Default)]
-pub(super) struct Pings {
+pub(crate) struct Pings {
     /// The last ping of each peer core.
     last: BTreeMap<PeerCore, Ping>,
     /// The cores that have responded to nothing since a ping failed.
-    pub(super) failed: BTreeSet<PeerCore>,
+    pub(crate) failed: BTreeSet<PeerCore>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ enum Ping {
 
 impl Pings {
     /// Restarts the timeout of a ping that is merely queued behind the requests that its peer is answering.
-    pub(super) fn on_response(&mut self, peer: PeerCore, now: Instant) {
+    pub(crate) fn on_response(&mut self, peer: PeerCore, now: Instant) {
         self.failed.remove(&peer);
         if let Some(Ping::Sent(at)) = self.last.get_mut(&peer) {
             *at = now;
@@ -69,7 +69,7 @@ impl ShardState {
     }
 
     /// Pings a member that is reported as down, so that no request has to find out whether that is true.
-    pub(super) fn ping_if_down(&mut self, node: NodeId) {
+    pub(crate) fn ping_if_down(&mut self, node: NodeId) {
         if self.view.member(node).is_some_and(|member| member.liveness == Liveness::Down && !member.is_removed) {
             for partition in Vec::from_iter(self.partitions()) {
                 self.ping(partition, node);

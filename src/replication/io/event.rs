@@ -132,12 +132,12 @@ mod tests {
 
     use super::*;
     use crate::causality::ContextKey;
-    use crate::gc_queue::{QueuePage, QueuePosition};
+    use crate::causality::deletion::{QueuePage, QueuePosition};
+    use crate::io::store::Uncached;
     use crate::io::{Effect, Input, ScanPage};
     use crate::peer::{GcStep, PeerRequest};
     use crate::ring::{ClusterClock, ReplicationConfig, View};
     use crate::shard::{Shard, ShardConfig};
-    use crate::store::Uncached;
 
     /// Runs one shard of a three-node cluster whose peers answer with `respond`, and returns its first event. Every
     /// garbage collection queue has a key that is due.

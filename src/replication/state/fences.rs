@@ -10,10 +10,10 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key};
 
 use crate::causality::VersionSet;
+use crate::collections::table::Table;
 use crate::io::{ScanPage, SenderState};
 use crate::merkle::key_digest;
 use crate::peer::{PeerRequest, Vote, VoteKind};
-use crate::table::Table;
 
 /// The fences and hidden keys of one shard.
 #[derive(Debug)]

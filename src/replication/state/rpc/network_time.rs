@@ -10,8 +10,8 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId};
 use smallvec::SmallVec;
 
-use super::ShardState;
 use crate::ids::RequestId;
+use crate::state::ShardState;
 
 impl ShardState {
     /// Returns the RTT to a node.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sloop_wire::types::Instant;
 
-use super::background_work::BackgroundWork;
+use crate::peer::background_work::BackgroundWork;
 
 /// Statistics of the repairs that a shard has started under one repair order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -100,8 +100,8 @@ pub struct Stats {
     pub comparisons_equal: u64,
     /// Partitions that were still out of sync in a second comparison.
     pub partitions_differed: u64,
-    /// Repairs under [`RepairOrder::Urgency`](super::repair::RepairOrder::Urgency), and under
-    /// [`RepairOrder::Fifo`](super::repair::RepairOrder::Fifo).
+    /// Repairs under [`RepairOrder::Urgency`](crate::repair::RepairOrder::Urgency), and under
+    /// [`RepairOrder::Fifo`](crate::repair::RepairOrder::Fifo).
     pub repairs_by_urgency: RepairCounts,
     pub repairs_by_age: RepairCounts,
     /// Keys that anti-entropy pulled to this shard, and pushed to peers.

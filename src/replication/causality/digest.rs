@@ -5,23 +5,23 @@ const INITIAL_STATE: [u64; 4] =
     [0x16f1_1fe8_9b0d_677c, 0xb480_a793_d8e6_c86c, 0x6fe2_e5aa_f078_ebc9, 0x14f9_94a4_c525_9381];
 
 /// Hashes numbers one by one. The result equals [`seahash::hash`] of their little-endian bytes.
-pub(super) struct Digest(seahash::State);
+pub(crate) struct Digest(seahash::State);
 
 impl Digest {
-    pub(super) fn new() -> Digest {
+    pub(crate) fn new() -> Digest {
         let [a, b, c, d] = INITIAL_STATE;
         Digest(seahash::State::new(a, b, c, d))
     }
 
     /// Appends numbers to the hashed input.
-    pub(super) fn add<const N: usize>(mut self, numbers: [u64; N]) -> Digest {
+    pub(crate) fn add<const N: usize>(mut self, numbers: [u64; N]) -> Digest {
         for number in numbers {
             self.0.push(number);
         }
         self
     }
 
-    pub(super) fn finish(self) -> u64 {
+    pub(crate) fn finish(self) -> u64 {
         self.0.finalize()
     }
 }

@@ -6,10 +6,10 @@
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
-use super::ShardState;
 use crate::causality::AcceptorRecord;
 use crate::ids::Lsn;
 use crate::io::{Append, Effect, Mutation};
+use crate::state::ShardState;
 
 impl ShardState {
     /// Returns the newest acceptor record of a partition, which may not be durable yet.

@@ -38,12 +38,12 @@ pub(crate) struct Offers {
 
 /// A merge that waits for the response to its offer.
 #[derive(Debug)]
-pub(super) struct Offered {
-    pub(super) merge: Merge,
+pub(crate) struct Offered {
+    pub(crate) merge: Merge,
     /// The sender's state at the time of the offer. A newer one could get old versions past a fence.
-    pub(super) sender: SenderState,
-    pub(super) traffic: Traffic,
-    pub(super) timeout: Duration,
+    pub(crate) sender: SenderState,
+    pub(crate) traffic: Traffic,
+    pub(crate) timeout: Duration,
 }
 
 #[derive(Debug)]
@@ -56,25 +56,25 @@ struct Sending {
 /// The sender's side.
 impl Offers {
     /// Withholds a merge, and returns the offer to send in its place.
-    pub(super) fn offer(&mut self, id: PeerRequestId, offered: Offered) -> PeerRequest {
+    pub(crate) fn offer(&mut self, id: PeerRequestId, offered: Offered) -> PeerRequest {
         let offer = Merge { versions: Arc::new(offered.merge.versions.with_empty_values()), ..offered.merge.clone() };
         self.offered.insert(id, offered);
         PeerRequest::Offer(offer)
     }
 
     /// Starts to announce a large merge or accept, from `announce_at` on.
-    pub(super) fn on_sent(&mut self, id: PeerRequestId, receivers: Vec<NodeId>, key: &Key, announce_at: Instant) {
+    pub(crate) fn on_sent(&mut self, id: PeerRequestId, receivers: Vec<NodeId>, key: &Key, announce_at: Instant) {
         self.sending.insert(id, Sending { receivers, key: key.clone(), announce_at });
     }
 
     /// Records that an RPC has completed, and returns the withheld merge if it was an offer.
-    pub(super) fn on_response(&mut self, id: PeerRequestId) -> Option<Offered> {
+    pub(crate) fn on_response(&mut self, id: PeerRequestId) -> Option<Offered> {
         self.sending.remove(&id);
         self.offered.remove(&id)
     }
 
     /// Returns the receivers and keys of the announcements that are due, and drops the expired expectations.
-    pub(super) fn on_tick(&mut self, now: Instant) -> Vec<(Vec<NodeId>, Key)> {
+    pub(crate) fn on_tick(&mut self, now: Instant) -> Vec<(Vec<NodeId>, Key)> {
         self.expected.retain(|_, until| now < *until);
         let mut due = Vec::new();
         for sending in self.sending.values_mut().filter(|sending| now >= sending.announce_at) {
@@ -109,7 +109,7 @@ impl Offers {
     }
 
     /// Records a WAL record that leaves a key with large versions.
-    pub(super) fn on_large_write(&mut self, lsn: Lsn, key: Key) {
+    pub(crate) fn on_large_write(&mut self, lsn: Lsn, key: Key) {
         if self.written.len() == RECENT_LARGE_WRITES {
             self.written.pop_front();
         }

@@ -12,8 +12,8 @@ use sloop_wire::message::{ClientResponse, Reply, WriteResult};
 use sloop_wire::response::{decode_response, encode_response};
 use sloop_wire::types::{ActorId, Dot, Key, Value};
 
+use crate::causality::encoding::{decode_versions, encode_versions};
 use crate::causality::{Context, ContextKey, DotRange, Supersedes, VersionSet, Write};
-use crate::codec::versions::{decode_versions, encode_versions};
 
 const REPLICAS: usize = 3;
 

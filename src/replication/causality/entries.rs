@@ -10,8 +10,8 @@ use sloop_wire::codec::{Reader, Result, put_bytes16, put_bytes32};
 use sloop_wire::limits::MAX_KEY_BYTES;
 use sloop_wire::types::Key;
 
-use super::versions::{decode_versions, put_versions};
 use crate::causality::VersionSet;
+use crate::causality::encoding::{decode_versions, put_versions};
 
 /// Keys and their encoded versions in one buffer. The lengths are valid, but only [`EncodedEntry::decode`] validates
 /// the contents.
@@ -21,7 +21,7 @@ pub struct EncodedEntries {
     count: usize,
 }
 
-/// A key and its versions, in the encoding of [`versions`](super::versions).
+/// A key and its versions, in the encoding of [`versions`](crate::causality::encoding).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EncodedEntry<'a> {
     /// The bytes of the key.

@@ -18,9 +18,9 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Dot, Instant, Key};
 
 use crate::causality::{OperationHash, Replacement, VersionSet};
+use crate::collections::table::SeededHasher;
 use crate::ids::Lsn;
 use crate::limits::DEDUP_WINDOW;
-use crate::table::SeededHasher;
 
 /// Memory per entry of the deduplication table in bytes, including its share of the index.
 pub const OPERATION_BYTES: u64 = 40;

@@ -1,4 +1,4 @@
-//! The in-memory index of a shard's hints.
+//! Hinted handoff (Dynamo, §4.6): the index of a shard's hints, which `repair/hint_replay.rs` delivers.
 //!
 //! A hint names only a key and a target; the data is the key's versions, which are stored like any others. A hint is
 //! durable until its target has the data, so delivery resumes after a restart. A hint that counted towards W is never
@@ -12,14 +12,14 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use crate::causality::Replacement;
-use crate::dedup::{KeyHash, ReplacedOperation};
+use crate::causality::dedup::{KeyHash, ReplacedOperation};
 use crate::ids::Lsn;
 use crate::io::Hint;
 use crate::limits::{
     HINT_RETRY_DELAY, LOCAL_HINTS_IN_FLIGHT, MAX_BACKGROUND_BYTES_IN_FLIGHT, MAX_HINT_OPERATIONS, MAX_HINTS_IN_FLIGHT,
     MIN_HINTS_IN_FLIGHT, OFFER_RETRY_DELAY,
 };
-use crate::pipelining::MessageSize;
+use crate::throttle::pipelining::MessageSize;
 
 /// Memory per hint in bytes, excluding its key.
 const HINT_BYTES: usize = 96;

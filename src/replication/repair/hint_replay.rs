@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use sloop_wire::types::NodeId;
 
-use crate::background_work::BackgroundWork;
+use crate::peer::background_work::BackgroundWork;
 
-use crate::hints::table::HintDelivery;
+use crate::hints::HintDelivery;
 use crate::io::{LoadMode, LoadResult, Mutation};
 use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult};
 use crate::state::ShardState;

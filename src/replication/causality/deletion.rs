@@ -80,7 +80,7 @@ pub struct QueueRange {
 /// The first entries of a [`QueueRange`].
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct QueuePage {
-    /// The entries in order, each with its [`key_digest`](super::merkle::key_digest). May be empty even though more of
+    /// The entries in order, each with its [`key_digest`](crate::merkle::key_digest). May be empty even though more of
     /// the range follows.
     pub entries: Vec<(QueuePosition, u64)>,
     /// Where to continue: the queue has no further entry before this position, which may lie beyond the range. `None`

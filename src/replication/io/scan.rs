@@ -7,12 +7,12 @@ use std::sync::Arc;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
 
-use super::causality::VersionSet;
-use super::codec::entries::EncodedEntry;
-use super::io::{KeyDigest, Scan, ScanMode, ScanPage};
-use super::limits::{MIN_LARGE_SET_BYTES, PAGE_BYTES};
-use super::merkle::{LeafIndex, LeafSet, key_digest};
-use super::peer::List;
+use crate::causality::VersionSet;
+use crate::causality::entries::EncodedEntry;
+use crate::io::{KeyDigest, Scan, ScanMode, ScanPage};
+use crate::limits::{MIN_LARGE_SET_BYTES, PAGE_BYTES};
+use crate::merkle::{LeafIndex, LeafSet, key_digest};
+use crate::peer::List;
 
 /// The size of a value that is read but not sent is divided by this before it counts towards the page size.
 const READ_COST_DIVISOR: usize = 16;

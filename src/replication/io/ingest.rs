@@ -9,12 +9,12 @@ use std::sync::Arc;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
+use crate::causality::deletion::Deletion;
+use crate::causality::entries::{EncodedEntries, EncodedEntry};
 use crate::causality::{Replacement, VersionSet};
-use crate::codec::entries::{EncodedEntries, EncodedEntry};
-use crate::gc_queue::Deletion;
 use crate::merkle::{LeafDelta, LeafIndex, MerkleTree};
 
-/// The position of a key in [storage order](crate::scan::storage_position).
+/// The position of a key in [storage order](crate::io::scan::storage_position).
 pub type RunPosition<'a> = (LeafIndex, &'a [u8]);
 
 /// Keys of one partition with their validated versions, in storage order. There is at least one.

@@ -39,7 +39,10 @@ const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
     ),
     // Only these modules may use hash tables directly, because they do not expose the iteration order.
     ("foldhash", &["src/replication/collections/table.rs"]),
-    ("hashbrown", &["src/replication/collections/table.rs", "src/store/memtable.rs", "src/store/engine/key_filter.rs"]),
+    (
+        "hashbrown",
+        &["src/replication/collections/table.rs", "src/store/memtable/mod.rs", "src/store/engine/key_filter.rs"],
+    ),
     ("plotters", &["src/tools/lab/plot/"]),
     ("png", &["src/tools/lab/plot/"]),
 ];
@@ -452,7 +455,7 @@ fn modules_use_only_lower_layers() {
     assert_holds(layering);
     assert_can_fail(layering, "src/runtime/net/a.rs", "use crate::worker::A;\n", "use crate::metrics::worker::A;\n");
     for wrong in ["use super::super::gc::A;\n", "use crate::{gc::A};\n", "    super::super::gc::a();\n"] {
-        assert_can_fail(layering, "src/replication/state/rpc.rs", wrong, "use super::gc::A;\n");
+        assert_can_fail(layering, "src/replication/state/rpc/mod.rs", wrong, "use super::gc::A;\n");
     }
 }
 
@@ -471,7 +474,7 @@ fn no_import_cycles() {
 fn dependencies_stay_in_their_modules() {
     assert_holds(dependency_confinement);
     let clean = "let glommio = 1; // glommio::yield_if_needed\n";
-    assert_can_fail(dependency_confinement, "src/store/engine.rs", "use glommio::io::DmaFile;\n", clean);
+    assert_can_fail(dependency_confinement, "src/store/engine/mod.rs", "use glommio::io::DmaFile;\n", clean);
     let (wrong, clean) = ("    tokio::spawn(task);\n", "use tokio::sync::oneshot;\n");
     assert_can_fail(dependency_confinement, "src/runtime/peers.rs", wrong, clean);
     assert!(
@@ -483,8 +486,8 @@ fn dependencies_stay_in_their_modules() {
 fn pure_crates_do_no_io() {
     assert_holds(purity);
     assert_can_fail(purity, "src/replication/a.rs", "let now = Instant::now();\n", "let now: Instant = now;\n");
-    assert_can_fail(purity, "src/store/engine.rs", "use std::fs::File;\n", "/// as std::fs::File\n");
-    assert!(purity(&File { path: "src/runtime/data_dir.rs".into(), text: "use std::fs::File;".into() }).is_empty());
+    assert_can_fail(purity, "src/store/engine/mod.rs", "use std::fs::File;\n", "/// as std::fs::File\n");
+    assert!(purity(&File { path: "src/runtime/data_dir/mod.rs".into(), text: "use std::fs::File;".into() }).is_empty());
 }
 
 #[test]

@@ -13,7 +13,7 @@
 //!
 //! Each round measures the servers one after the other, case by case, and reverses their order every time, so the
 //! ratios stay valid on a machine whose speed drifts. Each measurement starts with a warm-up on separate connections.
-//! With the default settings, a run takes about 40 minutes.
+//! With the default settings, a run takes about 25 minutes.
 //!
 //! - **sloop is**: sloop's throughput divided by that of the other server, as the median, minimum and maximum of all
 //!   rounds. `unknown` means that the rounds of one server differ by more than a factor of 1.5, so other programs
@@ -21,17 +21,6 @@
 //! - **server us/op**: CPU time of the server per operation, including all its nodes, threads and children. This is
 //!   comparable even if the disk or the generator is the bottleneck.
 //! - **generator us/op**: CPU time of the load generator per operation, which shows whether it was the bottleneck.
-//! - **floor**: a minimal server that speaks sloop's protocol, with a hash map and a log ([`baseline_server`]). `0.60
-//!   x` means that sloop reaches 60 % of what is possible with one thread. Its CPU time is the cost of the kernel and
-//!   the protocol.
-//! - **bare**: no server, only group commit ([`disk_baseline`]). `0.40 x` means that sloop reaches 40 % of what the
-//!   disk can do for the same number of writers.
-//!
-//! To measure or profile the baseline server with other tools, run it alone. Its 64 MiB log stays in `--dir`:
-//!
-//! ```sh
-//! cargo run --release -p sloop-compare -- --serve-floor 127.0.0.1:7700 --dir target
-//! ```
 //!
 //! With `--nodes 3`, sloop and etcd have three nodes each (`sloop x3` in the table), all on the same CPUs. Connections
 //! are distributed over the nodes, and `put-1` uses only the first one.
@@ -49,23 +38,19 @@
 //!
 //! All servers run for the whole benchmark, and are idle while another one is measured.
 
-mod disk_baseline;
 mod case;
 mod config;
 mod runner;
 mod etcd;
 mod failover;
-mod baseline_server;
 mod http;
 mod http2;
-mod log;
 mod summary;
 mod servers;
 mod process;
 mod resp;
 
 use std::io;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
@@ -83,17 +68,16 @@ use sloop_loadgen::workload::Distribution;
 use crate::case::Case;
 use crate::config::RunConfig;
 use crate::etcd::MAX_VALUE_BYTES;
-use crate::log::Log;
-use crate::runner::{Backend, Target};
+use crate::runner::Target;
 use crate::servers::{Server, SloopConfig};
 use crate::summary::{CaseResult, MemoryUsage, TargetResult, table};
 
 /// Compare sloop with other durable stores, with the same keys and workload, on this machine.
 #[derive(FromArgs, Debug)]
 struct Options {
-    /// what to compare with: redis, etcd, floor, bare, cores=N for sloop with N data cores, no-operation-ids for sloop
-    /// with writes that have no operation ids, or the path of another build of sloop (redis,floor,bare)
-    #[argh(option, default = "String::from(\"redis,floor,bare\")")]
+    /// what to compare with: redis, etcd, cores=N for sloop with N data cores, no-operation-ids for sloop
+    /// with writes that have no operation ids, or the path of another build of sloop (redis)
+    #[argh(option, default = "String::from(\"redis\")")]
     peer: String,
     /// cases, as WORKLOAD-CONNECTIONS or WORKLOAD-CONNECTIONS-pREQUESTS
     #[argh(option, default = "String::from(\"put-1,put-64,put-256,get-64,put-64-p16,get-64-p16\")")]
@@ -146,9 +130,6 @@ struct Options {
     /// print one JSON object, with the result of every round
     #[argh(switch)]
     json: bool,
-    /// only run the baseline server (floor), on this address
-    #[argh(option)]
-    serve_floor: Option<SocketAddr>,
 }
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
@@ -160,11 +141,7 @@ const INCONCLUSIVE_ADVICE: &str = "no conclusion for these cases: other programs
 
 fn main() -> ExitCode {
     let options: Options = argh::from_env();
-    let result = match options.serve_floor {
-        Some(address) => baseline_server::serve(address, &directory(&options)).map(|()| vec![]),
-        None => run(&options),
-    };
-    let problems = result.unwrap_or_else(|error| vec![error.to_string()]);
+    let problems = run(&options).unwrap_or_else(|error| vec![error.to_string()]);
     for problem in &problems {
         note(problem);
     }
@@ -188,7 +165,7 @@ fn run(options: &Options) -> io::Result<Vec<String>> {
         return measure_failovers(&mut targets, options, &config);
     }
     let mut memories = vec![];
-    for target in targets.iter_mut().filter(|target| target.server().is_some()) {
+    for target in &mut targets {
         note(&format!("loading {} keys into {}", config.keys, target.name));
         let empty = target.resident_bytes();
         target.preload(&config)?;
@@ -205,7 +182,7 @@ fn run(options: &Options) -> io::Result<Vec<String>> {
             measure(&mut targets, result, round, &config)?;
         }
     }
-    for (memory, target) in memories.iter_mut().zip(targets.iter().filter(|target| target.server().is_some())) {
+    for (memory, target) in memories.iter_mut().zip(&targets) {
         memory.resident_bytes[2] = target.resident_bytes();
     }
     if options.json {
@@ -223,11 +200,10 @@ fn measure_failovers(targets: &mut [Target], options: &Options, config: &RunConf
     let mut problems = vec![];
     for (fault, signal, tries) in [("kills", Signal::KILL, options.kills), ("pauses", Signal::STOP, options.pauses)] {
         for target in targets.iter_mut().filter(|_| tries > 0) {
-            let name = target.name.clone();
-            let Some(server) = target.server_mut().filter(|server| server.has_consensus() && server.nodes() >= 3)
-            else {
+            let Target { name, server, .. } = target;
+            if !server.has_consensus() || server.nodes() < 3 {
                 return Err(io::Error::other(format!("{name} cannot fail over: use --nodes 3 --peer etcd")));
-            };
+            }
             let (result, is_exact) = failover::measure(server, signal, tries, config)?;
             println!("{}", json!({ "server": name, fault: tries, "result": result }));
             if !is_exact {
@@ -250,11 +226,6 @@ fn problems(results: &[CaseResult]) -> Vec<String> {
     problems
 }
 
-/// Returns the directory for the servers' files.
-fn directory(options: &Options) -> PathBuf {
-    options.dir.clone().unwrap_or_else(|| Path::new(ROOT).join("target"))
-}
-
 fn run_config(options: &Options) -> io::Result<RunConfig> {
     let stop = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM, SIGHUP] {
@@ -272,15 +243,14 @@ fn run_config(options: &Options) -> io::Result<RunConfig> {
 
 /// Starts sloop, followed by the other targets.
 fn start_targets(options: &Options, config: &RunConfig) -> io::Result<Vec<Target>> {
-    let parent = directory(options);
+    let parent = options.dir.clone().unwrap_or_else(|| Path::new(ROOT).join("target"));
     let ours = SloopConfig {
         binary: binary(options)?,
         cores: options.cores,
         nodes: sloop_nodes(options),
         requests: RequestConfig::default(),
     };
-    let start_ours = |directory: &Path| Ok(Backend::Server(Box::new(Server::sloop(&ours, directory, config)?)));
-    let mut targets = vec![Target::start("sloop", &parent, start_ours)?];
+    let mut targets = vec![Target::start("sloop", &parent, |directory| Server::sloop(&ours, directory, config))?];
     for peer in options.peer.split(',').map(str::trim).filter(|peer| !peer.is_empty()) {
         // Another build is named after its file, unless that would be ambiguous.
         let name = peer.rsplit('/').next().filter(|file| *file != "sloop").unwrap_or(peer);
@@ -296,18 +266,15 @@ fn start_peer(
     directory: &Path,
     options: &Options,
     config: &RunConfig,
-) -> io::Result<Backend> {
-    let server = match peer {
-        "bare" => return Ok(Backend::Disk(Log::new(directory)?)),
-        "floor" => Server::baseline(directory, config)?,
-        "redis" => Server::redis(directory, config)?,
+) -> io::Result<Server> {
+    match peer {
+        "redis" => Server::redis(directory, config),
         "etcd" if options.value_size > MAX_VALUE_BYTES => {
-            return Err(io::Error::other(format!("--value-size: choose at most {MAX_VALUE_BYTES} bytes")));
+            Err(io::Error::other(format!("--value-size: choose at most {MAX_VALUE_BYTES} bytes")))
         }
-        "etcd" => Server::etcd(options.nodes.max(1), directory, config)?,
-        _ => Server::sloop(&other_sloop(peer, ours.clone())?, directory, config)?,
-    };
-    Ok(Backend::Server(Box::new(server)))
+        "etcd" => Server::etcd(options.nodes.max(1), directory, config),
+        _ => Server::sloop(&other_sloop(peer, ours.clone())?, directory, config),
+    }
 }
 
 /// Returns the configuration of a sloop variant: a different number of cores (`cores=2`), no operation ids, or another
@@ -318,7 +285,7 @@ fn other_sloop(peer: &str, mut sloop: SloopConfig) -> io::Result<SloopConfig> {
     } else if let Some(Ok(cores)) = peer.strip_prefix("cores=").map(str::parse) {
         sloop.cores = cores;
     } else {
-        let choices = "redis, etcd, floor, bare, cores=N, no-operation-ids, or the path of another build of sloop";
+        let choices = "redis, etcd, cores=N, no-operation-ids, or the path of another build of sloop";
         let unknown = |_| io::Error::other(format!("there is no such peer or file. For --peer, choose {choices}"));
         sloop.binary = Path::new(peer).canonicalize().map_err(unknown)?;
     }

@@ -11,9 +11,7 @@ use tempfile::TempDir;
 
 use crate::case::Case;
 use crate::config::RunConfig;
-use crate::disk_baseline::measure_group_commit;
-use crate::log::Log;
-use crate::process::{on_cpus, own_cpu};
+use crate::process::own_cpu;
 use crate::servers::Server;
 
 /// Number of connections and pipeline depth during the preload.
@@ -23,25 +21,19 @@ const PRELOAD_CONCURRENCY: (usize, u16) = (16, 64);
 #[derive(Clone, Debug)]
 pub(crate) struct Measurement {
     pub stats: RunStats,
-    /// CPU time per operation of all server nodes, in microseconds. `None` for the disk baseline.
+    /// CPU time per operation of all server nodes, in microseconds. `None` if no operation succeeded.
     pub server_cpu_us: Option<f64>,
     /// CPU time per operation of the load generator, in microseconds.
     pub generator_cpu_us: Option<f64>,
 }
 
-/// A server or baseline that the benchmark measures.
+/// A server that the benchmark measures.
 pub(crate) struct Target {
     /// The name in the report.
     pub name: String,
     /// Declared before the directory, so that processes are killed before their files are removed.
-    backend: Backend,
+    pub server: Server,
     _directory: TempDir,
-}
-
-pub(crate) enum Backend {
-    Server(Box<Server>),
-    /// Group commit without a server ([`disk_baseline`](crate::disk_baseline)).
-    Disk(Log),
 }
 
 impl Target {
@@ -49,48 +41,32 @@ impl Target {
     pub(crate) fn start(
         name: &str,
         parent: &Path,
-        start: impl FnOnce(&Path) -> io::Result<Backend>,
+        start: impl FnOnce(&Path) -> io::Result<Server>,
     ) -> io::Result<Target> {
         fs::create_dir_all(parent)?;
         let directory = tempfile::Builder::new().prefix("compare-").tempdir_in(parent)?;
-        let backend =
+        let server =
             start(directory.path()).map_err(|error| io::Error::other(format!("{name} does not start: {error}")))?;
-        Ok(Target { name: name.to_owned(), backend, _directory: directory })
+        Ok(Target { name: name.to_owned(), server, _directory: directory })
     }
 
-    pub(crate) fn server(&self) -> Option<&Server> {
-        match &self.backend {
-            Backend::Server(server) => Some(server),
-            Backend::Disk(_) => None,
-        }
-    }
-
-    /// Returns whether the target can run a case. The disk baseline can only write, and etcd has no add.
+    /// Returns whether the target can run a case. Redis has no linearizable keys, and etcd has no add.
     pub(crate) fn supports(&self, case: &Case) -> bool {
-        match (self.server(), case.workload.as_str()) {
-            (None, workload) => workload == "put",
-            (Some(server), "=add") => server.has_consensus() && !server.is_etcd(),
-            (Some(server), workload) => server.has_consensus() || !workload.starts_with('='),
+        match case.workload.as_str() {
+            "=add" => self.server.has_consensus() && !self.server.is_etcd(),
+            workload => self.server.has_consensus() || !workload.starts_with('='),
         }
     }
 
-    pub(crate) fn server_mut(&mut self) -> Option<&mut Server> {
-        match &mut self.backend {
-            Backend::Server(server) => Some(server),
-            Backend::Disk(_) => None,
-        }
-    }
-
-    /// Returns the resident memory of all nodes in bytes, which is 0 for the disk baseline.
+    /// Returns the resident memory of all nodes in bytes.
     pub(crate) fn resident_bytes(&self) -> u64 {
-        self.server().map_or(0, |server| server.usage().resident_bytes)
+        self.server.usage().resident_bytes
     }
 
     /// Writes every key once.
     pub(crate) fn preload(&mut self, config: &RunConfig) -> io::Result<()> {
-        let Backend::Server(server) = &mut self.backend else { return Ok(()) };
         let workload = Workload::named("put", config.keys, config.value_bytes).expect("it is built in");
-        preload(server, &workload, config)
+        preload(&mut self.server, &workload, config)
     }
 
     /// Runs a warm-up and one measurement. The same seed repeats the same keys.
@@ -102,39 +78,19 @@ impl Target {
         config: &RunConfig,
     ) -> io::Result<Measurement> {
         let workload = case.workload(distribution, config.keys, config.value_bytes);
-        match &mut self.backend {
-            Backend::Server(server) => {
-                let concurrency = (case.connections, case.pipeline);
-                if case.workload == "=get" {
-                    preload(server, &workload, config)?;
-                }
-                server.run_load(
-                    &workload,
-                    concurrency,
-                    Limit::Time(config.warmup),
-                    workload.generators(!seed, 1),
-                    config,
-                )?;
-                let server_before = server.usage().cpu;
-                let generator_before = own_cpu()?;
-                let generators = workload.generators(seed, 1);
-                let stats =
-                    server.run_load(&workload, concurrency, Limit::Time(config.duration), generators, config)?;
-                let server_cpu_us = micros_per_operation(server.usage().cpu.saturating_sub(server_before), &stats);
-                let generator_cpu_us = micros_per_operation(own_cpu()? - generator_before, &stats);
-                Ok(Measurement { stats, server_cpu_us, generator_cpu_us })
-            }
-            Backend::Disk(log) => {
-                let mut generator = workload.generators(seed, 1).remove(0);
-                let writers = case.connections * usize::from(case.pipeline);
-                let stats = on_cpus(&config.server_cpus, || {
-                    measure_group_commit(log, writers, &mut generator, config.warmup)?;
-                    measure_group_commit(log, writers, &mut generator, config.duration)
-                })?;
-                config.check_interrupted()?;
-                Ok(Measurement { stats, server_cpu_us: None, generator_cpu_us: None })
-            }
+        let server = &mut self.server;
+        let concurrency = (case.connections, case.pipeline);
+        if case.workload == "=get" {
+            preload(server, &workload, config)?;
         }
+        server.run_load(&workload, concurrency, Limit::Time(config.warmup), workload.generators(!seed, 1), config)?;
+        let server_before = server.usage().cpu;
+        let generator_before = own_cpu()?;
+        let generators = workload.generators(seed, 1);
+        let stats = server.run_load(&workload, concurrency, Limit::Time(config.duration), generators, config)?;
+        let server_cpu_us = micros_per_operation(server.usage().cpu.saturating_sub(server_before), &stats);
+        let generator_cpu_us = micros_per_operation(own_cpu()? - generator_before, &stats);
+        Ok(Measurement { stats, server_cpu_us, generator_cpu_us })
     }
 }
 

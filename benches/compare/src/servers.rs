@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
-use std::{env, io, thread};
+use std::{io, thread};
 
 use rustix::process::Signal;
 use serde_json::Value as Json;
@@ -77,7 +77,8 @@ impl Server {
         let mut cluster_config = ClusterConfig::new(sloop.binary.clone(), directory.to_owned(), flags.into());
         // Let the nodes inherit sloop settings from the environment.
         cluster_config.env_filter = |_| true;
-        let mut server = Server::new(sloop_replication(sloop.requests)?, vec![]);
+        let codec = SloopCodec::new(Token::default(), sloop.requests)?;
+        let mut server = Server::new(Protocol::Sloop(Box::new(codec)), vec![]);
         for _ in 0..sloop.nodes {
             let cluster = server.cluster.get_or_insert_with(|| LocalCluster::new(cluster_config.clone()));
             let index = on_cpus(&config.server_cpus, || cluster.add_and_start())?;
@@ -94,14 +95,6 @@ impl Server {
         command.args(["--bind", &addrs.listen.ip().to_string(), "--port", &addrs.listen.port().to_string()]);
         command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", "", "--dir", "."]);
         Server::new(Protocol::Resp, vec![addrs]).spawn(vec![command], directory, config)
-    }
-
-    /// Starts the [`baseline_server`](crate::baseline_server) as a second process of this program.
-    pub(crate) fn baseline(directory: &Path, config: &RunConfig) -> io::Result<Server> {
-        let addrs = NodeAddrs::allocate()?;
-        let mut command = Command::new(env::current_exe()?);
-        command.args(["--serve-floor", &addrs.listen.to_string(), "--dir", "."]);
-        Server::new(sloop_replication(RequestConfig::default())?, vec![addrs]).spawn(vec![command], directory, config)
     }
 
     /// Starts etcd with its default settings: a majority fsyncs each write, and reads are linearizable.
@@ -208,11 +201,10 @@ impl Server {
     /// Checks that a node accepts requests and has found the other nodes.
     fn probe(&self, NodeAddrs { listen, http, .. }: NodeAddrs) -> Result<(), String> {
         match &self.protocol {
-            Protocol::Sloop(codec) if self.cluster.is_some() => {
+            Protocol::Sloop(codec) => {
                 driver::probe(listen, None, &**codec)?;
                 probe_sloop_status(http, self.nodes())
             }
-            Protocol::Sloop(codec) => driver::probe(listen, None, &**codec),
             Protocol::Resp => driver::probe(listen, None, &RespCodec::default()),
             Protocol::Etcd => {
                 driver::probe(listen, None, &EtcdCodec::new())?;
@@ -292,10 +284,6 @@ impl Server {
         let sloop_pids = nodes.filter_map(|node| Some(node.process.as_ref()?.id()));
         usage(sloop_pids.chain(self.processes.iter().map(Process::pid)))
     }
-}
-
-fn sloop_replication(requests: RequestConfig) -> io::Result<Protocol> {
-    Ok(Protocol::Sloop(Box::new(SloopCodec::new(Token::default(), requests)?)))
 }
 
 /// Checks that a sloop node is ready, and sees this many members that are up.

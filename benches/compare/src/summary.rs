@@ -8,7 +8,6 @@ use sloop_loadgen::workload::Distribution;
 
 use crate::case::Case;
 use crate::runner::{Measurement, Target};
-use crate::servers::Server;
 
 /// Maximum ratio between the fastest and the slowest round of a target. Beyond it, other load on the machine has
 /// distorted the results too much for a comparison.
@@ -110,7 +109,7 @@ impl CaseResult {
     pub(crate) fn new(case: &Case, distribution: Distribution, targets: &[Target]) -> CaseResult {
         let mut results = vec![];
         for target in targets.iter().filter(|target| target.supports(case)) {
-            let nodes = target.server().map_or(1, Server::nodes);
+            let nodes = target.server.nodes();
             results.push(TargetResult { name: target.name.clone(), nodes, rounds: vec![] });
         }
         CaseResult { case: case.clone(), distribution, targets: results }
@@ -258,11 +257,11 @@ mod tests {
     #[test]
     fn noisy_rounds_give_no_ratio() {
         let result =
-            put_64(vec![target("sloop", &[100, 150]), target("redis", &[80, 160]), target("floor", &[200, 220])]);
-        let [ours, redis, floor] = &result.targets[..] else { unreachable!("there are three") };
+            put_64(vec![target("sloop", &[100, 150]), target("redis", &[80, 160]), target("etcd", &[200, 220])]);
+        let [ours, redis, etcd] = &result.targets[..] else { unreachable!("there are three") };
         assert_eq!(throughput_ratio(ours, redis), None);
-        assert!(throughput_ratio(ours, floor).is_some(), "a factor of 1.5 is allowed");
-        assert_eq!(throughput_ratio(redis, floor), None);
+        assert!(throughput_ratio(ours, etcd).is_some(), "a factor of 1.5 is allowed");
+        assert_eq!(throughput_ratio(redis, etcd), None);
 
         let warnings: Vec<String> = result.noise_warnings().collect();
         let expected = "put-64 uniform: redis did 40 operations/s in one round and 80 in another, \

@@ -7,8 +7,8 @@ use bytesize::ByteSize;
 use serde_json::json;
 use sloop_lab::plot::{Axis, Figure, LegendEntry, Panel, Shape};
 
-use crate::config::{Config, MIN_DATA_RATIO};
-use crate::run::{Run, Sample};
+use super::config::{Config, MIN_DATA_RATIO};
+use super::run::{Run, Sample};
 
 const MAX_RESIDENT_RATIO: f64 = 1.2;
 const MAX_RESTART_SECONDS: f64 = 10.0;

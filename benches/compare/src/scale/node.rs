@@ -13,10 +13,10 @@ use sloop_harness::addrs::NodeAddrs;
 use sloop_harness::local::{ClusterConfig, LocalCluster};
 use sloop_loadgen::now;
 
-use crate::cgroup::Cgroup;
-use crate::config::{CLIENTS, Config, WRITES_PER_CLIENT};
-use crate::process::{self, Generator, threads};
-use crate::run::{ColdReads, Restarts, Run, Sample, sample_until_exit};
+use super::cgroup::Cgroup;
+use super::config::{CLIENTS, Config, WRITES_PER_CLIENT};
+use super::process::{self, Generator, threads};
+use super::run::{ColdReads, Restarts, Run, Sample, sample_until_exit};
 
 const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -8,10 +8,10 @@ use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
 
-use crate::cgroup::Cgroup;
-use crate::config::{CLIENTS, Config, KEY_BYTES, WRITES_PER_CLIENT};
-use crate::process::{self, Generator};
-use crate::run::{ColdReads, Run, Sample, sample_until_exit};
+use super::cgroup::Cgroup;
+use super::config::{CLIENTS, Config, KEY_BYTES, WRITES_PER_CLIENT};
+use super::process::{self, Generator};
+use super::run::{ColdReads, Run, Sample, sample_until_exit};
 
 /// Number of possible keys, which is so large that practically every random key is new.
 const KEY_SPACE: u64 = 1_000_000_000_000_000;

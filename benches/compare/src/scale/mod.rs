@@ -1,9 +1,9 @@
 //! Fills one sloop node with much more data than it has memory, and does the same with RocksDB's `db_bench`.
 //!
 //! ```sh
-//! cargo build --release --bin sloop && cargo build -p sloop-scale
-//! sudo target/debug/sloop-scale --sloop target/release/sloop --value-size 100
-//! sudo target/debug/sloop-scale --sloop target/release/sloop --value-size 4KiB
+//! cargo build --release --bin sloop && cargo build -p sloop-compare
+//! sudo target/debug/sloop-compare scale --sloop target/release/sloop --value-size 100
+//! sudo target/debug/sloop-compare scale --sloop target/release/sloop --value-size 4KiB
 //! ```
 //!
 //! Each store runs in a control group that limits its memory, page cache included, which is why the benchmark needs
@@ -23,7 +23,6 @@ mod rocksdb;
 mod run;
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::{fs, io};
@@ -32,12 +31,13 @@ use argh::FromArgs;
 use bytesize::ByteSize;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-use crate::cgroup::Cgroup;
-use crate::config::{Config, KEY_BYTES, MIN_DATA_RATIO};
+use self::cgroup::Cgroup;
+use self::config::{Config, KEY_BYTES, MIN_DATA_RATIO};
 
-/// Benchmark sloop and RocksDB with much more data than memory.
+/// Benchmark sloop and RocksDB with much more data than memory. Only the options after `scale` apply.
 #[derive(FromArgs, Debug)]
-struct Options {
+#[argh(subcommand, name = "scale")]
+pub(crate) struct Options {
     /// a release build of sloop
     #[argh(option)]
     sloop: PathBuf,
@@ -62,24 +62,13 @@ struct Options {
     /// directory for the stores' files, which must be on a disk (target)
     #[argh(option, default = "PathBuf::from(\"target\")")]
     dir: PathBuf,
-    /// directory for the results (benches/scale/runs)
-    #[argh(option, default = "PathBuf::from(\"benches/scale/runs\")")]
+    /// directory for the results (benches/compare/runs)
+    #[argh(option, default = "PathBuf::from(\"benches/compare/runs\")")]
     out: PathBuf,
 }
 
-fn main() -> ExitCode {
-    match benchmark(&argh::from_env()) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("scale: {error}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-/// Measures the stores, and returns whether sloop has passed all checks.
-fn benchmark(options: &Options) -> io::Result<bool> {
+/// Measures the stores, and returns a description of each check that sloop has failed.
+pub(crate) fn benchmark(options: &Options) -> io::Result<Vec<String>> {
     let config = config(options)?;
     if !options.no_rocksdb {
         rocksdb::check_installed()?;
@@ -101,7 +90,8 @@ fn benchmark(options: &Options) -> io::Result<bool> {
         report::save(&options.out, &config, &runs)?;
         println!("{}", runs[1].summary_line());
     }
-    Ok(checks.iter().all(|(has_passed, _)| *has_passed))
+    let failed = checks.iter().filter(|(has_passed, _)| !*has_passed);
+    Ok(failed.map(|(_, description)| format!("failed check: {description}")).collect())
 }
 
 fn config(options: &Options) -> io::Result<Config> {

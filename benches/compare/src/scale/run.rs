@@ -9,8 +9,8 @@ use procfs::process::{Process, Stat};
 use serde::Serialize;
 use sloop_loadgen::now;
 
-use crate::config::Config;
-use crate::process::{Generator, disk_usage, threads};
+use super::config::Config;
+use super::process::{Generator, disk_usage, threads};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -1,11 +1,10 @@
 //! The settings of a comparison.
 
-use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rustix::thread::CpuSet;
+
+use crate::interrupt::Interrupt;
 
 /// Settings that apply to all targets.
 #[derive(Clone, Debug)]
@@ -18,12 +17,5 @@ pub(crate) struct RunConfig {
     /// Duration of the warm-up before each measurement.
     pub warmup: Duration,
     pub server_cpus: CpuSet,
-    /// Set by Ctrl-C.
-    pub stop: Arc<AtomicBool>,
-}
-
-impl RunConfig {
-    pub(crate) fn check_interrupted(&self) -> io::Result<()> {
-        if self.stop.load(Ordering::Relaxed) { Err(io::Error::other("stopped")) } else { Ok(()) }
-    }
+    pub interrupt: Interrupt,
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use sloop_admin_api::client::{Endpoint, StatusCode, block_on};
 
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// Long enough for a node that is short of memory and under full load.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a GET request, and returns the response body.
 ///

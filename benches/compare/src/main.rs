@@ -47,6 +47,7 @@ mod etcd;
 mod failover;
 mod http;
 mod http2;
+mod interrupt;
 mod summary;
 mod servers;
 mod process;
@@ -56,21 +57,19 @@ mod scale;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use argh::FromArgs;
 use rustix::process::Signal;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde_json::json;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use sloop_loadgen::sloop_codec::RequestConfig;
 use sloop_loadgen::workload::Distribution;
 
 use crate::case::Case;
 use crate::config::RunConfig;
 use crate::etcd::MAX_VALUE_BYTES;
+use crate::interrupt::Interrupt;
 use crate::runner::Target;
 use crate::servers::{Server, SloopConfig};
 use crate::summary::{CaseResult, MemoryUsage, TargetResult, table};
@@ -236,17 +235,13 @@ fn problems(results: &[CaseResult]) -> Vec<String> {
 }
 
 fn run_config(options: &Options) -> io::Result<RunConfig> {
-    let stop = Arc::new(AtomicBool::new(false));
-    for signal in [SIGINT, SIGTERM, SIGHUP] {
-        signal_hook::flag::register(signal, stop.clone())?;
-    }
     Ok(RunConfig {
         keys: options.keys.max(1),
         value_bytes: options.value_size,
         duration: options.duration,
         warmup: options.warmup,
         server_cpus: parse_cpus(options.server_cpus.as_deref())?,
-        stop,
+        interrupt: Interrupt::register()?,
     })
 }
 

@@ -1,4 +1,4 @@
-//! Runs a server as a child process on given CPUs, and measures its resource usage.
+//! Runs child processes on given CPUs, and measures their resource usage.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -7,8 +7,12 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use sloop_harness::local::LocalCluster;
 
-/// A running server other than sloop. Dropping it kills the server and all its children.
+/// Number of bytes to print from the end of the log when a sloop node exits.
+const LOG_TAIL_BYTES: u64 = 4_096;
+
+/// A child process other than a sloop node. Dropping it kills the process and all its children.
 #[derive(Debug)]
 pub(crate) struct Process {
     child: Child,
@@ -24,10 +28,9 @@ pub(crate) struct ResourceUsage {
 }
 
 impl Process {
-    /// Starts a command, discarding its standard output. It gets its own process group, so that Ctrl-C reaches only the
-    /// benchmark.
-    pub(crate) fn start(mut command: Command) -> io::Result<Process> {
-        Ok(Process { child: command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).spawn()? })
+    /// Starts a command in its own process group, so that Ctrl-C reaches only the benchmark.
+    pub(crate) fn start(command: &mut Command) -> io::Result<Process> {
+        Ok(Process { child: command.process_group(0).stdin(Stdio::null()).spawn()? })
     }
 
     pub(crate) fn try_wait(&mut self) -> io::Result<Option<ExitStatus>> {
@@ -35,7 +38,7 @@ impl Process {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        // The server may already have exited.
+        // The process may already have exited.
         let _ = kill_process_group(Pid::from_child(&self.child), signal);
     }
 
@@ -49,6 +52,12 @@ impl Drop for Process {
         self.signal(Signal::KILL);
         let _ = self.child.wait();
     }
+}
+
+/// Fails with the end of its log if a sloop node has exited.
+pub(crate) fn check_nodes_running(cluster: &mut LocalCluster) -> io::Result<()> {
+    let Some((_, status, process)) = cluster.reap()? else { return Ok(()) };
+    Err(io::Error::other(format!("a node exited ({status}):\n{}", process.log_tail(LOG_TAIL_BYTES)?)))
 }
 
 /// Calls `work` with the thread pinned to these CPUs. Processes that it spawns inherit the affinity.
@@ -88,7 +97,7 @@ fn process_tree(pid: u32) -> Vec<procfs::process::Process> {
     std::iter::once(root).chain(children.flat_map(process_tree)).collect()
 }
 
-fn from_ticks(ticks: u64) -> Duration {
+pub(crate) fn from_ticks(ticks: u64) -> Duration {
     Duration::from_secs_f64(ticks as f64 / procfs::ticks_per_second() as f64)
 }
 
@@ -106,7 +115,7 @@ mod tests {
         command.args(["-c", "while :; do :; done & while :; do :; done"]);
         let mut first_cpu = CpuSet::new();
         first_cpu.set(0);
-        let process = on_cpus(&first_cpu, || Process::start(command)).unwrap();
+        let process = on_cpus(&first_cpu, || Process::start(&mut command)).unwrap();
         let start = now();
         while usage([process.pid()]).cpu < Duration::from_millis(100) || process_tree(process.pid()).len() < 2 {
             assert!(start.elapsed() < Duration::from_secs(30), "{:?}", usage([process.pid()]));

@@ -1,10 +1,10 @@
 //! The servers that can be compared. Each of them fsyncs a write before it responds.
 
+use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
-use std::{io, thread};
 
 use rustix::process::Signal;
 use serde_json::Value as Json;
@@ -21,19 +21,14 @@ use sloop_wire::handshake::Token;
 use crate::config::RunConfig;
 use crate::etcd::EtcdCodec;
 use crate::http;
-use crate::process::{Process, ResourceUsage, on_cpus, usage};
+use crate::process::{Process, ResourceUsage, check_nodes_running, on_cpus, usage};
 use crate::resp::RespCodec;
 
 /// Maximum time for a server to start accepting requests.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
 /// Counts the rounds of consensus that a node of sloop has led.
 const ROUNDS_METRIC: &str = "sloop_paxos_rounds_total";
-
-/// Number of bytes to print from the end of the log when a sloop node exits.
-const LOG_TAIL_BYTES: u64 = 4_096;
 
 /// The database size at which etcd stops accepting writes. The default of 2 GiB would end a long comparison, because
 /// nothing is compacted.
@@ -119,8 +114,8 @@ impl Server {
     }
 
     fn start_process(&self, mut command: Command, config: &RunConfig) -> io::Result<Process> {
-        command.current_dir(&self.directory);
-        on_cpus(&config.server_cpus, || Process::start(command))
+        command.current_dir(&self.directory).stdout(Stdio::null());
+        on_cpus(&config.server_cpus, || Process::start(&mut command))
     }
 
     fn wait_until_ready(&mut self, config: &RunConfig) -> io::Result<()> {
@@ -134,20 +129,19 @@ impl Server {
         check: impl Fn(&Server) -> Result<T, String>,
     ) -> io::Result<T> {
         let start = now();
-        loop {
+        config.interrupt.wait_for(|| {
             let reason = match check(self) {
-                Ok(value) => return Ok(value),
+                Ok(value) => return Ok(Some(value)),
                 Err(reason) => reason,
             };
-            config.check_interrupted()?;
             if self.failed.is_none() {
                 self.check_running()?;
             }
             if start.elapsed() > STARTUP_TIMEOUT {
                 return Err(io::Error::other(format!("not ready after {STARTUP_TIMEOUT:?}: {reason}")));
             }
-            pause();
-        }
+            Ok(None)
+        })
     }
 
     /// Returns the leader of etcd, or the only node of sloop that is proposing.
@@ -216,10 +210,8 @@ impl Server {
     }
 
     fn check_running(&mut self) -> io::Result<()> {
-        if let Some(cluster) = &mut self.cluster
-            && let Some((_, status, process)) = cluster.reap()?
-        {
-            return Err(io::Error::other(format!("a node exited ({status}):\n{}", process.log_tail(LOG_TAIL_BYTES)?)));
+        if let Some(cluster) = &mut self.cluster {
+            check_nodes_running(cluster)?;
         }
         for process in &mut self.processes {
             if let Some(status) = process.try_wait()? {
@@ -267,13 +259,10 @@ impl Server {
             Protocol::Resp => driver::start(&load, generators, &RespCodec::default(), None)?,
             Protocol::Etcd => driver::start(&load, generators, &EtcdCodec::new(), None)?,
         };
-        while !handle.is_finished() {
-            if config.check_interrupted().is_err() {
-                handle.stop();
-            }
-            pause();
+        if let Err(error) = config.interrupt.wait_for(|| Ok(handle.is_finished().then_some(()))) {
+            handle.stop();
+            return Err(error);
         }
-        config.check_interrupted()?;
         self.check_running()?;
         handle.join()
     }
@@ -321,11 +310,6 @@ fn etcd_command(members: &[NodeAddrs], index: usize) -> Command {
     command.args(["--quota-backend-bytes", &ETCD_QUOTA_BYTES.to_string()]);
     command.args(["--logger", "zap", "--log-level", "error"]);
     command
-}
-
-fn pause() {
-    #[expect(clippy::disallowed_methods, reason = "polls with a pause")]
-    thread::sleep(POLL_INTERVAL);
 }
 
 #[cfg(test)]

@@ -23,16 +23,14 @@ mod rocksdb;
 mod run;
 
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::{fs, io};
 
 use argh::FromArgs;
 use bytesize::ByteSize;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use self::cgroup::Cgroup;
 use self::config::{Config, KEY_BYTES, MIN_DATA_RATIO};
+use crate::interrupt::Interrupt;
 
 /// Benchmark sloop and RocksDB with much more data than memory. Only the options after `scale` apply.
 #[derive(FromArgs, Debug)]
@@ -95,10 +93,6 @@ pub(crate) fn benchmark(options: &Options) -> io::Result<Vec<String>> {
 }
 
 fn config(options: &Options) -> io::Result<Config> {
-    let stop = Arc::new(AtomicBool::new(false));
-    for signal in [SIGINT, SIGTERM, SIGHUP] {
-        signal_hook::flag::register(signal, Arc::clone(&stop))?;
-    }
     let limit = options.limit.as_u64();
     let value_bytes = options.value_size.as_u64();
     let data = options.data.map_or(MIN_DATA_RATIO * limit, |size| size.as_u64());
@@ -108,6 +102,6 @@ fn config(options: &Options) -> io::Result<Config> {
         keys: data.div_ceil(KEY_BYTES + value_bytes),
         value_bytes,
         reads: options.reads,
-        stop,
+        interrupt: Interrupt::register()?,
     })
 }

@@ -2,12 +2,10 @@
 
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 use procfs::process::Process;
 use rustix::process::Signal;
 use serde_json::Value as Json;
-use sloop_admin_api::client::{Endpoint, StatusCode, block_on};
 use sloop_admin_api::metrics::Metrics;
 use sloop_harness::addrs::NodeAddrs;
 use sloop_harness::local::{ClusterConfig, LocalCluster};
@@ -17,11 +15,8 @@ use super::cgroup::Cgroup;
 use super::config::{CLIENTS, Config, WRITES_PER_CLIENT};
 use super::process::{self, Generator, threads};
 use super::run::{ColdReads, Restarts, Run, Sample, sample_until_exit};
-
-const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Number of bytes to print from the end of the log if the node exits.
-const LOG_TAIL_BYTES: u64 = 2_048;
+use crate::http;
+use crate::process::check_nodes_running;
 
 /// Fills a node, restarts it after SIGKILL and after SIGTERM, and reads random keys.
 pub(crate) fn measure(binary: &Path, config: &Config, cgroup: &Cgroup, directory: &Path) -> io::Result<Run> {
@@ -32,7 +27,7 @@ pub(crate) fn measure(binary: &Path, config: &Config, cgroup: &Cgroup, directory
     let mut node = Node { cluster, config };
     node.start()?;
     // If the node has died, its log says more than the error of a client.
-    let samples = node.fill().or_else(|error| node.check_running().and(Err(error)))?;
+    let samples = node.fill().or_else(|error| check_nodes_running(&mut node.cluster).and(Err(error)))?;
     let restarts = Restarts { after_kill: node.restart(Signal::KILL)?, after_stop: node.restart(Signal::TERM)? };
     Ok(Run { name: "sloop", samples, reads: node.read()?, restarts: Some(restarts) })
 }
@@ -47,13 +42,15 @@ impl Node<'_> {
     fn start(&mut self) -> io::Result<f64> {
         let start = now();
         self.cluster.start(0)?;
-        self.config.wait_for(|| self.check_running().map(|()| self.get("/health/ready").ok()))?;
+        self.config
+            .interrupt
+            .wait_for(|| check_nodes_running(&mut self.cluster).map(|()| self.get("/health/ready").ok()))?;
         Ok(start.elapsed().as_secs_f64())
     }
 
     fn restart(&mut self, signal: Signal) -> io::Result<f64> {
         self.cluster.nodes[0].signal(signal);
-        self.config.wait_for(|| self.cluster.reap())?;
+        self.config.interrupt.wait_for(|| self.cluster.reap())?;
         self.start()
     }
 
@@ -74,7 +71,7 @@ impl Node<'_> {
     fn read(&self) -> io::Result<ColdReads> {
         let reads = self.config.reads;
         let mut generator = self.bench(&format!("--workload get --distribution uniform --operations {reads}"))?;
-        let report: Json = serde_json::from_str(&self.config.wait_for(|| generator.try_output())?)?;
+        let report: Json = serde_json::from_str(&self.config.interrupt.wait_for(|| generator.try_output())?)?;
         let number = |pointer: &str| {
             let missing = || io::Error::other(format!("sloop bench reported no {pointer}: {report}"));
             report.pointer(pointer).and_then(Json::as_f64).ok_or_else(missing)
@@ -95,20 +92,10 @@ impl Node<'_> {
     }
 
     fn get(&self, path: &str) -> io::Result<String> {
-        let endpoint = Endpoint::new(self.cluster.nodes[0].addrs.http);
-        match block_on(endpoint.get(path, HTTP_TIMEOUT)) {
-            Ok(response) if response.status == StatusCode::OK => Ok(String::from_utf8_lossy(&response.body).into()),
-            Ok(response) => Err(io::Error::other(format!("{path}: {}", response.status))),
-            Err(error) => Err(io::Error::other(format!("{path}: {error}"))),
-        }
+        http::get(self.cluster.nodes[0].addrs.http, path).map_err(io::Error::other)
     }
 
     fn process(&self) -> io::Result<Process> {
         process::open(self.cluster.nodes[0].process.as_ref().expect("the node is running").id())
-    }
-
-    fn check_running(&mut self) -> io::Result<()> {
-        let Some((_, status, process)) = self.cluster.reap()? else { return Ok(()) };
-        Err(io::Error::other(format!("the node exited ({status}):\n{}", process.log_tail(LOG_TAIL_BYTES)?)))
     }
 }

@@ -4,14 +4,14 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use procfs::process::{Process, Task};
 
 /// A running load generator. Dropping it kills the process.
 #[derive(Debug)]
 pub(crate) struct Generator {
-    child: Child,
+    child: crate::process::Process,
     stdout: File,
     stderr: File,
 }
@@ -19,12 +19,12 @@ pub(crate) struct Generator {
 impl Generator {
     pub(crate) fn start(command: &mut Command) -> io::Result<Generator> {
         let (stdout, stderr) = (tempfile::tempfile()?, tempfile::tempfile()?);
-        let child = command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?).spawn()?;
+        let child = crate::process::Process::start(command.stdout(stdout.try_clone()?).stderr(stderr.try_clone()?))?;
         Ok(Generator { child, stdout, stderr })
     }
 
     pub(crate) fn id(&self) -> u32 {
-        self.child.id()
+        self.child.pid()
     }
 
     /// Returns the standard output if the process has exited, or an error if it has failed.
@@ -36,14 +36,6 @@ impl Generator {
         let errors = contents(&mut self.stderr)?;
         let last_line = errors.trim_end().rsplit(['\n', '\r']).next().unwrap_or_default();
         Err(io::Error::other(format!("the load generator failed ({status}): {last_line}")))
-    }
-}
-
-impl Drop for Generator {
-    fn drop(&mut self) {
-        // The process may already have exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -41,7 +41,7 @@ pub(crate) fn measure(config: &Config, cgroup: &Cgroup, directory: &Path) -> io:
     let reads = config.reads.div_ceil(CLIENTS).min(writes);
     let read = format!("--benchmarks=readrandom --use_existing_db=1 --reads={reads} --perf_level=2 --histogram=1");
     let mut generator = db_bench(config, cgroup, directory, &read)?;
-    let output = config.wait_for(|| generator.try_output())?;
+    let output = config.interrupt.wait_for(|| generator.try_output())?;
     let reads = parse_reads(&output).ok_or_else(|| io::Error::other(format!("unknown db_bench output: {output}")))?;
     Ok(Run { name: "RocksDB", samples, reads, restarts: None })
 }

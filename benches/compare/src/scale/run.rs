@@ -11,6 +11,7 @@ use sloop_loadgen::now;
 
 use super::config::Config;
 use super::process::{Generator, disk_usage, threads};
+use crate::process::from_ticks;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -38,7 +39,7 @@ impl Sample {
     /// Measures a store from outside. `compaction_threads` is the name prefix of its compaction threads.
     pub(crate) fn of(process: &Process, directory: &Path, compaction_threads: &str) -> io::Result<Sample> {
         let ticks = |stat: Stat| stat.utime + stat.stime;
-        let seconds = |ticks: u64| ticks as f64 / procfs::ticks_per_second() as f64;
+        let seconds = |ticks: u64| from_ticks(ticks).as_secs_f64();
         let compaction = threads(process, compaction_threads).flat_map(|thread| thread.stat());
         let stat = process.stat().map_err(io::Error::other)?;
         Ok(Sample {
@@ -61,7 +62,7 @@ pub(crate) fn sample_until_exit(
     let start = now();
     let mut due = SAMPLE_INTERVAL;
     let mut samples = vec![];
-    config.wait_for(|| {
+    config.interrupt.wait_for(|| {
         let output = generator.try_output()?;
         if output.is_none() && start.elapsed() >= due {
             let sample = sample()?;

@@ -2,10 +2,10 @@
 //! same keys and workload.
 //!
 //! ```sh
-//! cargo run --release -p sloop-compare -- --server-cpus 0 --generator-cpus 1
-//! cargo run --release -p sloop-compare -- --cases put-64 --rounds 3 --duration 5s --json > put.json
-//! cargo run --release -p sloop-compare -- --nodes 3 --peer etcd,redis --cases put-64,get-64 --keys 100000
-//! cargo run --release -p sloop-compare -- --peer /tmp/sloop-before,cores=2,no-operation-ids --cases put-64
+//! benches/run custom --server-cpus 0 --generator-cpus 1
+//! benches/run custom --cases put-64 --rounds 3 --duration 5s --json > put.json
+//! benches/run custom --nodes 3 --peer etcd,redis --cases put-64,get-64 --keys 100000
+//! benches/run custom --peer /tmp/sloop-before,cores=2,no-operation-ids --cases put-64
 //! ```
 //! The benchmark starts sloop and the other servers on loopback addresses, in new directories below `--dir`, which
 //! should be on a disk rather than in memory. It writes the same keys to all servers, and then measures them with the
@@ -56,7 +56,7 @@ mod scale;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use argh::FromArgs;
@@ -114,9 +114,9 @@ struct Options {
     /// cpus of the generator (all)
     #[argh(option)]
     generator_cpus: Option<String>,
-    /// binary of sloop (built from this source)
-    #[argh(option)]
-    sloop: Option<PathBuf>,
+    /// binary of sloop (target/release/sloop)
+    #[argh(option, default = "PathBuf::from(\"target/release/sloop\")")]
+    sloop: PathBuf,
     /// data cores of each sloop node (1)
     #[argh(option, default = "1")]
     cores: usize,
@@ -248,12 +248,12 @@ fn run_config(options: &Options) -> io::Result<RunConfig> {
 /// Starts sloop, followed by the other targets.
 fn start_targets(options: &Options, config: &RunConfig) -> io::Result<Vec<Target>> {
     let parent = options.dir.clone().unwrap_or_else(|| Path::new(ROOT).join("target"));
-    let ours = SloopConfig {
-        binary: binary(options)?,
-        cores: options.cores,
-        nodes: sloop_nodes(options),
-        requests: RequestConfig::default(),
-    };
+    let binary = options
+        .sloop
+        .canonicalize()
+        .map_err(|error| io::Error::other(format!("--sloop {}: {error}", options.sloop.display())))?;
+    let ours =
+        SloopConfig { binary, cores: options.cores, nodes: sloop_nodes(options), requests: RequestConfig::default() };
     let mut targets = vec![Target::start("sloop", &parent, |directory| Server::sloop(&ours, directory, config))?];
     for peer in options.peer.split(',').map(str::trim).filter(|peer| !peer.is_empty()) {
         // Another build is named after its file, unless that would be ambiguous.
@@ -298,20 +298,6 @@ fn other_sloop(peer: &str, mut sloop: SloopConfig) -> io::Result<SloopConfig> {
 
 fn sloop_nodes(options: &Options) -> usize {
     options.sloop_nodes.unwrap_or(options.nodes).max(1)
-}
-
-/// Returns the binary given with `--sloop`, or else builds one from this source tree.
-fn binary(options: &Options) -> io::Result<PathBuf> {
-    if let Some(path) = &options.sloop {
-        return path.canonicalize().map_err(|error| io::Error::other(format!("--sloop {}: {error}", path.display())));
-    }
-    note("building sloop");
-    let mut cargo = Command::new("cargo");
-    cargo.args(["build", "--release", "--quiet", "--bin", "sloop"]).current_dir(ROOT).stdout(Stdio::null());
-    if !cargo.status()?.success() {
-        return Err(io::Error::other("cannot build sloop: fix the build, or name a binary with --sloop"));
-    }
-    Path::new(ROOT).join("target/release/sloop").canonicalize()
 }
 
 /// Measures one case on all targets that support it. Every other round reverses their order.

@@ -1,15 +1,14 @@
 //! Fills one sloop node with much more data than it has memory, and does the same with RocksDB's `db_bench`.
 //!
 //! ```sh
-//! cargo build --release --bin sloop && cargo build -p sloop-compare
-//! sudo target/debug/sloop-compare scale --sloop target/release/sloop --value-size 100
-//! sudo target/debug/sloop-compare scale --sloop target/release/sloop --value-size 4KiB
+//! benches/run scale --value-size 100
+//! benches/run scale --value-size 4KiB
 //! ```
 //!
 //! Each store runs in a control group that limits its memory, page cache included, which is why the benchmark needs
 //! root. The store receives new keys with incompressible values from 16 writers, each with 64 writes in flight, and
 //! fsyncs every write before it acknowledges it. It is then restarted, and reads random keys. `sloop bench` and
-//! `db_bench` (Debian package `rocksdb-tools`) generate the load, so this program needs no optimised build.
+//! `db_bench` (Debian package `rocksdb-tools`) generate the load.
 //!
 //! The samples of every second, a summary and a plot go to `scale-VALUE_SIZE.{csv,json,svg}` in `--out`. The exit
 //! status is 1 if sloop fails one of the checks in [`report`].

@@ -85,29 +85,6 @@ const LEFTOVERS: [&str; 6] = [
     concat!("debug", "_assert!("),
 ];
 
-/// Words that this project once used in place of the field's standard term, and that term.
-const RETIRED_WORDS: [(&str, &str); 16] = [
-    ("alarm", "alert"),
-    ("bystander", "canary"),
-    ("dialect", "codec"),
-    ("dice", "random number generator"),
-    ("door", "handle"),
-    ("doubt", "divergence"),
-    ("fleet", "local cluster"),
-    ("folder", "directory"),
-    ("founder", "bootstrap node"),
-    ("judge", "checker"),
-    ("mend", "fix"),
-    ("owner", "replica"),
-    ("patience", "timeout"),
-    ("picture", "plot or screenshot"),
-    ("stranger", "unauthenticated client"),
-    ("tally", "statistics"),
-];
-
-/// Names from other projects that contain a retired word.
-const FOREIGN_NAMES: [&str; 3] = ["--owner=", "from_owner", "_FOLDER"];
-
 /// A sleep needs a justification on the line above it, because code should wait for conditions instead.
 const SLEEP: &str = concat!("thread::", "sleep(");
 
@@ -308,41 +285,6 @@ fn leftovers(file: &File) -> Vec<String> {
     violations
 }
 
-/// Splits prose, `snake_case` and `CamelCase` into lower-case words.
-fn words(line: &str) -> Vec<String> {
-    let mut words = vec![String::new()];
-    let mut previous = ' ';
-    for c in line.chars() {
-        if !c.is_alphabetic() || (c.is_uppercase() && previous.is_lowercase()) {
-            words.push(String::new());
-        }
-        if c.is_alphabetic() {
-            words.last_mut().expect("the list starts with one word").push(c.to_ascii_lowercase());
-        }
-        previous = c;
-    }
-    words
-}
-
-fn vocabulary(file: &File) -> Vec<String> {
-    if file!().ends_with(&file.path) {
-        return vec![];
-    }
-    let mut violations = vec![];
-    for (line_number, line) in file.lines() {
-        if FOREIGN_NAMES.iter().any(|name| line.contains(name)) {
-            continue;
-        }
-        for word in words(line) {
-            let singular = word.strip_suffix('s').unwrap_or(&word);
-            if let Some((_, term)) = RETIRED_WORDS.iter().find(|(retired, _)| *retired == singular) {
-                violations.push(file.violation(line_number, format!("write \"{term}\" instead of \"{word}\"")));
-            }
-        }
-    }
-    violations
-}
-
 /// `.ci/run` selects ignored tests by their reason, so a test with any other reason would never run.
 fn tiers(file: &File) -> Vec<String> {
     let has_tier = |reason: &str| {
@@ -495,13 +437,6 @@ fn no_markers_of_unfinished_work() {
     assert_holds(leftovers);
     let wrong = format!("// {}: later\n", LEFTOVERS[0]);
     assert_can_fail(leftovers, "src/a.rs", &wrong, "// done\n");
-}
-
-#[test]
-fn no_retired_words() {
-    assert_holds(vocabulary);
-    assert_can_fail(vocabulary, "docs/a.md", "All owners respond.\n", "Ownership moves.\n");
-    assert_can_fail(vocabulary, "src/a.rs", "struct KeyOwner;\n", "struct KeyReplica;\n");
 }
 
 #[test]

@@ -446,6 +446,16 @@ fn every_ignored_test_has_a_tier() {
 }
 
 #[test]
+fn every_model_has_a_tier() {
+    let script = fs::read_to_string(format!("{ROOT}/.ci/run")).expect(".ci/run exists");
+    let models: Vec<File> = files().into_iter().filter(|file| file.is_under(&["src/tools/models/"])).collect();
+    assert!(!models.is_empty(), "src/tools/models has no files");
+    for model in models {
+        assert!(script.contains(&model.path), ".ci/run does not run {}", model.path);
+    }
+}
+
+#[test]
 fn every_sleep_has_a_reason() {
     assert_holds(sleeps);
     let clean = format!("#[expect(clippy::disallowed_methods, reason = \"polls\")]\n{SLEEP}wait);\n");

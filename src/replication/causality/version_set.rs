@@ -91,7 +91,7 @@ impl VersionSet {
 
     /// Returns the siblings that readers see at `now`. Of several duplicates, only the one with the lowest dot is
     /// visible. All are stored until a write replaces them: if a replica kept only one, another might replace exactly
-    /// that one and lose the value (docs/internals/architecture.md, "How versions replace each other").
+    /// that one and lose the value (docs/internals/replication.md, "How versions replace each other").
     pub fn visible(&self, now: WallTime) -> impl Iterator<Item = (&Version, &Value)> {
         let is_first = move |i: usize| {
             let is_duplicate = |earlier: &Version| earlier.is_live(now) && earlier.is_duplicate_of(&self.versions[i]);

@@ -518,10 +518,10 @@ fn fallback_order_depends_on_partition() {
     assert!(orders.len() >= 20, "{} orders of 64 partitions", orders.len());
 }
 
-/// The table in docs/internals/architecture.md matches the computed layouts.
+/// The table in docs/internals/replication.md matches the computed layouts.
 #[test]
 fn documented_balance_table_is_current() {
-    let documented = include_str!("../../../docs/internals/architecture.md");
+    let documented = include_str!("../../../docs/internals/replication.md");
     let cluster = |nodes| bootstrapped(1_024).next(uniform_nodes(0..nodes, 1), REPLICATION);
     let mut missing = vec![];
     for nodes in [3, 4, 5, 10, 100] {

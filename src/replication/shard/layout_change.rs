@@ -1,4 +1,4 @@
-//! A shard's progress through the steps of a layout change (docs/internals/architecture.md, "Layout changes").
+//! A shard's progress through the steps of a layout change (docs/internals/replication.md, "Layout changes").
 
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::Instant;

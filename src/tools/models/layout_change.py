@@ -1,4 +1,4 @@
-"""An exhaustive model of one layout change, which may be cancelled (docs/internals/architecture.md).
+"""An exhaustive model of one layout change, which may be cancelled (docs/internals/replication.md).
 
 It checks that a read after an acknowledged write sees that write, that no node returns to the old layout if any node
 reads from the new one, and that the change always ends. Each weaker rule in MUTANTS must break one of these.

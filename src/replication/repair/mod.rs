@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   anti_entropy.rs   compares Merkle trees periodically, and confirms divergence ──┐
-//!   transfer.rs       partitions gained in a layout change, from every old replica ─┤
-//!   cleanup.rs        data of partitions that this node does not replicate ─────────┤
+//!   streaming/        partitions gained in a layout change, from every old replica ─┤
+//!                     data of partitions that this node does not replicate ─────────┤
 //!   schedule.rs       picks the next session; priority.rs orders the repairs ◀──────┘
 //!        ▼
 //!   session.rs        exchanges the keys of one partition ◀──▶ serve.rs, on the peer
@@ -12,7 +12,6 @@
 //! that has already arrived then costs only its 8-byte digest.
 
 mod anti_entropy;
-mod cleanup;
 mod comparison;
 pub(crate) mod copy_check;
 mod divergence;
@@ -22,7 +21,7 @@ mod schedule;
 pub(crate) mod serve;
 mod session;
 mod status;
-mod transfer;
+mod streaming;
 mod window;
 pub(crate) mod hint_replay;
 
@@ -30,7 +29,6 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use anti_entropy::AntiEntropy;
-use cleanup::Cleanup;
 use pacing::PeerPacing;
 pub use priority::OLDEST_ONE_IN;
 use session::Session;
@@ -38,7 +36,8 @@ pub(crate) use session::SessionInput;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 pub use status::{OutOfSync, RepairState};
-use transfer::Transfers;
+use streaming::cleanup::Cleanup;
+use streaming::transfer::Transfers;
 
 use super::io::Effect;
 use super::limits::SESSION_BACKOFF;

@@ -19,9 +19,9 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
 
 use super::PeerReplica;
-use super::cleanup::may_delete;
 use super::comparison::{compare_request, differing_leaves, peer_digests};
 use super::pacing::PeerPacing;
+use super::streaming::cleanup::may_delete;
 use super::window::{SplitPage, Window};
 use crate::causality::VersionSet;
 use crate::ids::Lsn;

@@ -14,18 +14,18 @@ use crate::state::ShardState;
 
 /// Finds the partitions that need a cleanup session.
 #[derive(Debug, Default)]
-pub(super) struct Cleanup {
+pub(crate) struct Cleanup {
     /// The partitions of this shard that this node does not replicate.
     unreplicated_partitions: Vec<Partition>,
     next_check: Instant,
     /// Number of unowned partitions that held keys at the last check.
-    pub(super) partitions_with_data: u64,
+    pub(crate) partitions_with_data: u64,
     /// The unowned partitions with keys whose cleanup session has not ended yet.
-    pub(super) pending: Vec<Partition>,
+    pub(crate) pending: Vec<Partition>,
 }
 
 impl Cleanup {
-    pub(super) fn on_view(&mut self, state: &ShardState) {
+    pub(crate) fn on_view(&mut self, state: &ShardState) {
         let unreplicated_partitions: Vec<Partition> =
             state.partitions().filter(|partition| is_unowned(state, *partition)).collect();
         if state.view.epoch == 0 || unreplicated_partitions != self.unreplicated_partitions {
@@ -39,7 +39,7 @@ impl Cleanup {
     }
 
     /// Checks every [`CLEANUP_INTERVAL`] which unowned partitions hold keys.
-    pub(super) fn on_tick(
+    pub(crate) fn on_tick(
         &mut self,
         state: &ShardState,
         trees: &MerkleTrees,
@@ -64,7 +64,7 @@ impl Cleanup {
 }
 
 /// Whether a key that all replicas have acknowledged may be deleted now.
-pub(super) fn may_delete(state: &ShardState, key: &Key) -> bool {
+pub(crate) fn may_delete(state: &ShardState, key: &Key) -> bool {
     is_unowned(state, state.ring.partition(key))
         && state.view.change.is_none()
         && !state.wal_failed

@@ -13,11 +13,11 @@ use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{Instant, NodeId};
 
-use super::PeerReplica;
-use super::comparison::{compare_request, local_digests, peer_digests};
 use crate::limits::PEER_REQUEST_TIMEOUT;
 use crate::merkle::MerkleTrees;
 use crate::peer::{PeerResult, TreeLevel};
+use crate::repair::PeerReplica;
+use crate::repair::comparison::{compare_request, local_digests, peer_digests};
 use crate::ring::{ChangeStep, LayoutChange};
 use crate::state::ShardState;
 use crate::state::continuations::RpcPurpose;
@@ -28,9 +28,9 @@ pub(crate) struct Transfers {
     /// The pending layout, or `None` outside of the transfer step.
     layout: Option<LayoutId>,
     /// Number of transfers, including those that are complete.
-    pub(super) total: u64,
+    pub(crate) total: u64,
     /// The sources that have not been copied yet, and the earliest time of the next attempt.
-    pub(super) remaining: BTreeMap<PeerReplica, Instant>,
+    pub(crate) remaining: BTreeMap<PeerReplica, Instant>,
     /// For each peer core, the partitions to copy whose Merkle roots have not been compared yet.
     awaiting_root_check: BTreeMap<PeerCore, Vec<Partition>>,
     /// The roots that the sources had during this step. A source is complete once the local root equals its root.
@@ -50,7 +50,7 @@ struct TransferCheck {
 
 impl Transfers {
     /// Finds the partitions to copy, and their sources.
-    pub(super) fn on_view(&mut self, state: &ShardState) {
+    pub(crate) fn on_view(&mut self, state: &ShardState) {
         let Some(change) = state.view.change.as_ref().filter(|change| change.step == ChangeStep::Transfer) else {
             *self = Transfers::default();
             return;
@@ -74,7 +74,7 @@ impl Transfers {
 
     /// Compares the roots with each source core in one request. Partitions that are empty, or were copied before a
     /// restart, then need no session.
-    pub(super) fn on_tick(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
+    pub(crate) fn on_tick(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
         let Some(layout) = self.layout else { return };
         for ((node, _), partitions) in std::mem::take(&mut self.awaiting_root_check) {
             let partitions: Arc<[Partition]> = partitions.into();
@@ -105,13 +105,13 @@ impl Transfers {
     }
 
     /// Records that a session has copied a partition from one source, and that the data is durable.
-    pub(super) fn on_copied(&mut self, source: PeerReplica) {
+    pub(crate) fn on_copied(&mut self, source: PeerReplica) {
         self.remaining.remove(&source);
         self.copied.push(source.0);
     }
 
     /// Completes the other sources of the copied partitions if they held exactly what this shard has now.
-    pub(super) fn complete_matching(&mut self, trees: &MerkleTrees) {
+    pub(crate) fn complete_matching(&mut self, trees: &MerkleTrees) {
         while let Some(partition) = self.copied.pop() {
             let local_root = trees.summary(partition).root;
             let matching = self.source_roots.extract_if(sources_of(partition), |_, root| *root == local_root);
@@ -122,7 +122,7 @@ impl Transfers {
     }
 
     /// Returns the sources that may be copied now.
-    pub(super) fn due(&self, state: &ShardState) -> impl Iterator<Item = PeerReplica> {
+    pub(crate) fn due(&self, state: &ShardState) -> impl Iterator<Item = PeerReplica> {
         let due = self.remaining.iter().filter(|(_, not_before)| state.now.instant >= **not_before);
         due.map(|(source, _)| *source).filter(|source| !self.has_nearer_source(state, *source))
     }
@@ -135,7 +135,7 @@ impl Transfers {
             .any(|(other, _)| state.view.distance(other.1) < distance && state.is_reachable(other.1))
     }
 
-    pub(super) fn retry_at(&mut self, source: PeerReplica, time: Instant) {
+    pub(crate) fn retry_at(&mut self, source: PeerReplica, time: Instant) {
         self.remaining.entry(source).and_modify(|not_before| *not_before = time);
     }
 

@@ -1,4 +1,3 @@
-
 use super::*;
 
 const TARGET: NodeId = NodeId(1);

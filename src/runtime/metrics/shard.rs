@@ -19,7 +19,7 @@ pub(super) type Metric<T> = (&'static str, &'static str, Getter<T>);
 /// The name, help text and label name of a metric that has one label besides `core`.
 type Family = (&'static str, &'static str, &'static str);
 
-const COUNTERS: [Metric<Stats>; 26] = [
+const COUNTERS: [Metric<Stats>; 25] = [
     ("sloop_quorum_failures_total", "Requests that failed to reach their quorum.", |stats| stats.quorum_failures),
     ("sloop_requests_forwarded_total", "Requests forwarded to a replica of the key.", |stats| stats.forwarded),
     ("sloop_stale_reads_total", "Reads that found a stale replica.", |stats| stats.stale_reads),
@@ -29,7 +29,6 @@ const COUNTERS: [Metric<Stats>; 26] = [
     ("sloop_divergent_reads_total", "Reads sent to all replicas of a divergent partition.", |stats| {
         stats.divergent_partition_reads
     }),
-    ("sloop_read_repairs_total", "Keys sent to stale replicas by read repair.", |stats| stats.read_repairs),
     ("sloop_hints_stored_total", "Hints stored for unavailable replicas.", |stats| stats.hints_stored),
     ("sloop_hints_delivered_total", "Hints delivered to their replicas.", |stats| stats.hints_delivered),
     ("sloop_hints_dropped_total", "Hints dropped because hint memory was full.", |stats| stats.hints_dropped),
@@ -155,7 +154,7 @@ const COMPARISONS: Family =
     ("sloop_anti_entropy_comparisons_total", "Comparisons of all partitions shared with a peer's core.", "outcome");
 const FOUND: Family = ("sloop_stale_replicas_found_total", "Stale replicas detected, by mechanism.", "cause");
 const REPAIRED: Family = ("sloop_replica_repairs_total", "Keys copied between replicas, by mechanism.", "cause");
-const SPENT: Family = ("sloop_background_bytes_total", "Cost of background work: bytes, plus 1 KiB per key.", "work");
+const SPENT: Family = ("sloop_background_bytes_total", "Cost of background work: bytes, plus a fee per key.", "work");
 const ROUNDS: Family = ("sloop_tombstone_collections_total", "Garbage collection rounds led by the core.", "outcome");
 
 pub struct ShardMetrics {

@@ -292,7 +292,7 @@ fn replay_forged(mut bytes: &[u8]) {
     }
 }
 
-/// Encodes a record as described in docs/internals/storage.md.
+/// Encodes a record as described in src/store/wal/record.rs.
 fn put_frame(out: &mut Vec<u8>, salt: SegmentSalt, lsn: u64, kind: u8, payload: &[u8]) {
     let length = u32::try_from(payload.len()).expect("two bytes of length").to_le_bytes();
     let covered = [&lsn.to_le_bytes()[..], &[kind], payload].concat();

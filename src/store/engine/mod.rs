@@ -57,7 +57,7 @@ const MIN_SHRINK_BYTES: u64 = 1024 * 1024;
 /// The key filter may use this fraction of the cache's size.
 const FILTER_DIVISOR: u64 = 6;
 
-/// The limits of a shard's engine. The `memory` setting is divided among the first three (docs/internals/storage.md).
+/// The limits of a shard's engine. The `memory` setting is divided among the first three.
 #[derive(Clone, Copy, Debug)]
 pub struct EngineConfig {
     /// Writes are rejected while the WAL queue, the dirty entries and the frozen flush together use this many bytes.

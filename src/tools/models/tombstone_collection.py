@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""An exhaustive model of one round of tombstone garbage collection (../garbage-collection.md).
+"""An exhaustive model of one round of tombstone garbage collection (docs/internals/garbage-collection.md).
 
 It explores every interleaving for one key, whose value is deleted and collected while stale copies of it are on disks,
 in memory and in transit. The protocol must never let the value reach a replica that has purged the tombstone, and each

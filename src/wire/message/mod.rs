@@ -368,7 +368,7 @@ pub struct QuorumReport {
     pub degraded: bool,
     /// The staleness bound of a read: it reflects every write that W replicas had acknowledged more than this many
     /// milliseconds earlier. 0 if enough replicas responded, and `None` if no bound is known
-    /// (docs/concepts/consistency.md).
+    /// (docs/concepts/staleness.md).
     pub staleness_ms: Option<u32>,
     /// Whether the reply is missing a write that is included in the context passed in [`Get::after`].
     pub behind_context: bool,

@@ -12,7 +12,7 @@ use crate::harness::TIMEOUT;
 use crate::recorder::{Recorder, values};
 use crate::timing::Timing;
 
-/// Maximum latency. A worker thread that does not respond for this long counts as hung (docs/clients/http.md).
+/// Maximum latency. A worker thread that does not respond for this long counts as hung.
 const MAX_LATENCY: Duration = Duration::from_secs(2);
 
 /// Maximum p99 latency. The node is a debug build, and shares two cores with the other clients and another test.

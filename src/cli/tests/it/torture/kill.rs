@@ -124,7 +124,7 @@ fn checker_detects_a_zeroed_wal() {
 fn has_recycled_segment(builder: &NodeBuilder) -> bool {
     let mut indexes = vec![];
     for path in list_files(&builder.data_dir().join("wal")) {
-        // The index of a segment is at byte 32 of its header (docs/internals/storage.md, "Segment format"). A spare
+        // The index of a segment is at byte 32 of its header (src/store/wal/segment.rs). A spare
         // segment has no header yet, and may be renamed at any time.
         let mut header = [0; 40];
         let read = fs::File::open(path).and_then(|mut file| file.read_exact(&mut header));

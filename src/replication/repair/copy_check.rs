@@ -4,8 +4,8 @@
 //! the check while it is suspended or being restored. As a node suspends a partition before it asks, at most one
 //! replica at a time drops keys without the operator's approval.
 //!
-//! A write that reached no other replica, as W = 1 allows, has left hints for all of them. The check fails until those
-//! have been delivered, which they cannot be if their key is unreadable.
+//! The check also fails while a key has hints for all other replicas, since its last write may be on this node alone.
+//! The hints of an unreadable key stay until the disk works again or the operator accepts the loss.
 //!
 //! The replicas are asked one after another, with pulls that make them scan the partition but return no keys.
 

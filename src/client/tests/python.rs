@@ -5,7 +5,8 @@ use super::*;
 /// Runs a Python script and asserts that it succeeds.
 async fn python(script: &str, arguments: &[&str]) {
     let mut command = std::process::Command::new("python3");
-    command.arg("-B").arg(format!("{}/../python/tests/{script}", env!("CARGO_MANIFEST_DIR"))).args(arguments);
+    let path = format!("{}/../tools/system-tests/api/{script}", env!("CARGO_MANIFEST_DIR"));
+    command.arg("-B").arg(path).args(arguments);
     let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));

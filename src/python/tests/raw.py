@@ -1,4 +1,4 @@
-"""Requests exactly as they are given, for the tests of nodes: conformance.py and blackbox.py.
+"""Requests exactly as they are given, for these tests and those in src/tools/system-tests.
 
 Unlike the clients, this module does not check arguments, route or retry. It shares only their decoder.
 """

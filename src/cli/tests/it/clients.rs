@@ -17,13 +17,13 @@ fn node_passes_python_protocol_checks() {
     run_script("python3", "conformance.py", &node.addr.to_string());
 }
 
-/// Runs a script from `src/python/tests` with this interpreter, and asserts that it succeeds.
+/// Runs a script from `src/tools/system-tests/api` with this interpreter, and asserts that it succeeds.
 fn run_script(python: &str, script: &str, argument: &str) {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../python/tests").join(script);
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tools/system-tests/api").join(script);
     Command::new(python).arg("-B").arg(script).arg(argument).run().ok();
 }
 
-/// Runs the tests of the Python client, which start their own nodes, and those of the black-box test's checker.
+/// Runs the tests of the Python client, which start their own nodes.
 #[test]
 #[ignore = "needs pytest"]
 fn python_tests_pass() {

@@ -1,6 +1,6 @@
 """Runs redis-py's Lock and the rate limiter of Flask-Limiter against three nodes that are killed, paused and cut off.
 
-    sudo /var/tmp/sloop-pip-tools/bin/python src/cli/tests/libraries/locks.py --sloop target/release/sloop
+    sudo /var/tmp/sloop-pip-tools/bin/python src/tools/system-tests/libraries/locks.py --sloop target/release/sloop
 
 The test fails if a lock has two holders within their leases, or if more attempts pass a limit than it allows.
 """
@@ -24,8 +24,8 @@ import limits
 import redis
 from sessions import wait_until
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "python/tests"))
-from nodes import HTTP_PORT, REDIS_PORT, Cluster, Node, missing_prerequisite, run_in_private_namespaces
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from namespaces import HTTP_PORT, REDIS_PORT, Cluster, Node, missing_prerequisite, run_in_private_namespaces
 
 LEASE_SECONDS = 1
 LIMIT = limits.parse("10/day")

@@ -1,7 +1,7 @@
 """Checks a node and its OpenAPI document with Schemathesis and a client from openapi-python-client.
 
     pip install -r src/python/tests/requirements.txt
-    python3 src/python/tests/openapi.py http://127.0.0.1:7601
+    python3 src/tools/system-tests/api/openapi.py http://127.0.0.1:7601
 
 The node gets random writes and cluster changes, so it must be a test node.
 """

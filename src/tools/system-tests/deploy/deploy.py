@@ -1,7 +1,8 @@
 """Runs the containers of the files in docs/deploy, and the commands of docs/operating/kubernetes.md.
 
     .ci/run setup
-    sudo /var/tmp/sloop-pip-tools/bin/python src/cli/tests/deploy/deploy.py --sloop target/release/sloop compose restart
+    sudo /var/tmp/sloop-pip-tools/bin/python src/tools/system-tests/deploy/deploy.py \\
+        --sloop target/release/sloop compose restart
 
 Containers run under runc with the command, environment, user, mounts and memory limit that the files give them, without
 capabilities or io_uring. `kubernetes.py` stands in for the control plane and the kubelet. Everything happens in private

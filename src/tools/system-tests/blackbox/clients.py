@@ -8,7 +8,7 @@ import random
 import raw
 import sloop
 from checker import BLIND, CONTEXT, DONE, REJECTED, SIBLING, Attempt, KeyHistory, Read, Violation, Write
-from nodes import PORT, run_queue_delay
+from namespaces import PORT, run_queue_delay
 from sloop._protocol import ANY_CORE, handshake
 
 HOT_KEYS, COLD_KEYS = 50, 500

@@ -2,7 +2,7 @@
 
     .ci/run setup
     NODE_PATH=/var/tmp/sloop-node-libraries/node_modules /var/tmp/sloop-pip-tools/bin/python \\
-        src/cli/tests/libraries/sessions.py --sloop target/release/sloop django connect-redis
+        src/tools/system-tests/libraries/sessions.py --sloop target/release/sloop django connect-redis
 
 The test fails if a session is lost, or is still there after its logout. Each library runs in two processes, like two
 application servers, one of them with TLS. A driver gets the URL as its argument, and answers each line of its input:

@@ -1,7 +1,7 @@
 // Takes a screenshot of one mock state, and prints the page's problems.
 //
-//   node src/cli/tests/dashboard/screenshot.mjs STATE [VIEW] [--phone] [--light] [--still] [--size WxH] [--whole]
-//     [--out FILE]
+//   node src/tools/system-tests/dashboard/screenshot.mjs STATE [VIEW] [--phone] [--light] [--still]
+//     [--size WxH] [--whole] [--out FILE]
 
 import { launchBrowser, openPage } from './browser.mjs'
 import { startMockServer } from './mock_server.mjs'

@@ -1,6 +1,6 @@
 // Serves the dashboard with mock data, so that each state can be viewed without a cluster.
 //
-//   node src/cli/tests/dashboard/mock_server.mjs [PORT]          then open http://127.0.0.1:PORT/?state=down
+//   node src/tools/system-tests/dashboard/mock_server.mjs [PORT]    then open http://127.0.0.1:PORT/?state=down
 //
 // The states are below. To work on the page, edit src/control/dashboard/ and reload.
 

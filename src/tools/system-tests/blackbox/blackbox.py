@@ -1,7 +1,7 @@
 """A Jepsen-style black-box test: real processes, network partitions, pauses and crashes, and a checker that shares no
 code with sloop.
 
-    sudo python3 src/python/tests/blackbox.py --duration 10m --seed 7 --sloop target/release/sloop
+    sudo python3 src/tools/system-tests/blackbox/blackbox.py --duration 10m --seed 7 --sloop target/release/sloop
 
 The exit code is 0 if all guarantees held, 1 if one was violated, and 2 if the test cannot run on this machine.
 docs/internals/testing.md lists the checks.
@@ -22,13 +22,15 @@ import tempfile
 import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "python/src"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "python/tests"))
 
 import raw
 import sloop
 from checker import Violation
 from clients import MAX_OVERRUN, Client, Recorder, format_writes
-from nodes import NODES, PORT, Cluster, Node, missing_prerequisite, run_in_private_namespaces
+from namespaces import NODES, PORT, Cluster, Node, missing_prerequisite, run_in_private_namespaces
 
 CLIENTS = 16
 # Duration of the faults in one round. Then all faults are healed, and the final state of the round's keys is checked.

@@ -1,6 +1,6 @@
 """Checks docs/redis.md against the code and the tests, and runs its procedures with a real redis-server.
 
-    SLOOP=$PWD/target/release/sloop /var/tmp/sloop-pip-tools/bin/python src/cli/tests/libraries/manual.py
+    SLOOP=$PWD/target/release/sloop /var/tmp/sloop-pip-tools/bin/python src/tools/system-tests/libraries/manual.py
 """
 
 import contextlib

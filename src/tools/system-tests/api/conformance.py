@@ -1,6 +1,6 @@
 """Tests a running node against docs/reference/protocol.md, with valid and invalid requests.
 
-    python3 src/python/tests/conformance.py 127.0.0.1:7600 [TOKEN]
+    python3 src/tools/system-tests/api/conformance.py 127.0.0.1:7600 [TOKEN]
 
 Every test uses new keys, so the script can run repeatedly on the same node. The Rust tests run it against a real node
 and against the in-memory one.
@@ -15,7 +15,8 @@ import unittest
 from functools import partial
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "python/src"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "python/tests"))
 
 import raw
 from raw import Connection

@@ -18,6 +18,9 @@ from datetime import date
 from pathlib import Path
 from statistics import median
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src/tools/system-tests"))
+import launcher
+
 ROOT = Path(__file__).resolve().parent.parent
 MIB = 1 << 20
 STARTUP_SECONDS = 600
@@ -106,16 +109,15 @@ def output_of(*command):
 class Process:
     """A child process whose output goes to a file. It is killed if this script dies."""
 
-    def __init__(self, name, command, log, env, stop_signal):
-        self.name, self.log, self.stop_signal = name, log, stop_signal
-        inherited = {key: value for key, value in os.environ.items() if not key.startswith("SLOOP_")}
+    def __init__(self, name, command, log, env):
+        self.name, self.log = name, log
         with log.open("w") as output:
             self.child = subprocess.Popen(
                 ["setpriv", "--pdeathsig", "KILL", *map(str, command)],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env=inherited | env,
+                env=launcher.ENV | env,
                 process_group=0,
             )
         self.pid = self.child.pid
@@ -145,7 +147,7 @@ class Process:
 
     def stop(self):
         if self.child.poll() is None:
-            os.killpg(self.pid, self.stop_signal)
+            os.killpg(self.pid, signal.SIGKILL)
             self.child.wait()
 
 
@@ -159,8 +161,8 @@ class Workspace(ExitStack):
             sys.exit(f"{parent} is in memory, where fsync costs nothing: pass a directory on a disk as --dir")
         self.path = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="bench-", dir=parent))).absolute()
 
-    def spawn(self, name, command, env=None, stop_signal=signal.SIGKILL):
-        process = Process(name, command, self.path / f"{name}.log", env or {}, stop_signal)
+    def spawn(self, name, command, env=None):
+        process = Process(name, command, self.path / f"{name}.log", env or {})
         self.callback(process.stop)
         return process
 
@@ -219,13 +221,14 @@ class Cluster:
 
 def start_sloop(workspace, options, nodes, cores=1):
     """Starts a cluster with the default settings of `sloop serve`. Each node's Redis port is 2 above its port."""
-    directory = workspace.path / "sloop"
-    command = [options.sloop, "dev", "--nodes", nodes, "--cores", cores, "--memory", "2GiB", "--log-level", "error"]
-    command += ["--base-port", options.port, "--data-dir", directory]
-    process = workspace.spawn("sloop", command, stop_signal=signal.SIGTERM)
-    found = re.findall(r"(\S+) +clients [\d.]+:(\d+) .* process (\d+)", process.wait_for("Ctrl-C"))
-    names, ports, pids = zip(*found)
-    return Cluster("sloop", list(map(int, pids)), list(map(int, ports)), [directory / name for name in names])
+    ports = [options.port + 10 * i for i in range(nodes)]
+    addresses = [("127.0.0.1", port) for port in ports]
+    settings = ["--cores", cores, "--memory", "2GiB", "--log-level", "error"]
+    started = workspace.enter_context(launcher.cluster(options.sloop, workspace.path, addresses, *settings))
+    for node in started:
+        node.wait_until_ready()
+    pids = [node.process.pid for node in started]
+    return Cluster("sloop", pids, ports, [workspace.path / node.name for node in started])
 
 
 def alternate(rounds, items):

@@ -17,13 +17,16 @@ import asyncio
 import itertools
 import multiprocessing
 import platform
-import subprocess
 import sys
-import tempfile
 import time
-from contextlib import ExitStack
 from importlib.metadata import version
+from pathlib import Path
 from statistics import median
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+# Cargo would take benches/__pycache__ for a member of the workspace.
+sys.dont_write_bytecode = True
+import harness  # noqa: E402
 
 CLIENTS = ["sloop", "redis-py", "redis-py with hiredis"]
 KEYS = [f"user:{n:011}" for n in range(10_000)]
@@ -99,14 +102,6 @@ def in_new_process(function, *arguments):
         return pool.apply(run, (function, *arguments))
 
 
-def start(stack, command, ready):
-    """Starts a server that runs until `stack` is closed, and waits until it prints `ready`."""
-    process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
-    stack.callback(process.terminate)
-    if not any(ready in line for line in process.stdout):
-        raise SystemExit(f"{command[0]} did not start: choose another --port if this one is in use")
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sloop", default="target/release/sloop", help="the binary (%(default)s)")
@@ -116,12 +111,11 @@ def main():
     options = parser.parse_args()
     print(f"Python {platform.python_version()}, redis-py {version('redis')}, hiredis {version('hiredis')}\n")
 
-    with ExitStack() as stack:
-        directory = stack.enter_context(tempfile.TemporaryDirectory())
-        sloop = [options.sloop, "dev", "--base-port", str(options.port), "--data-dir", f"{directory}/sloop"]
-        start(stack, [*sloop, "--log-level", "error"], "Ctrl-C")
-        redis = ["redis-server", "--bind", "127.0.0.1", "--port", str(options.port + 9), "--dir", directory]
-        start(stack, [*redis, "--save", "", "--appendonly", "yes", "--appendfsync", "always"], "Ready to accept")
+    with harness.Workspace(harness.ROOT / "target") as workspace:
+        harness.start_sloop(workspace, options, nodes=3)
+        redis = ["redis-server", "--bind", "127.0.0.1", "--port", options.port + 9, "--dir", workspace.path]
+        redis += ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
+        workspace.spawn("redis", redis).wait_for("Ready to accept")
         for name in CLIENTS[:2]:
             in_new_process(load, name, options.port)
 

@@ -10,7 +10,7 @@ import threading
 import pytest
 
 import sloop
-from harness import LIMIT, SLOOP, Blocking, Proxy, local_cluster, run_sloop, wait_until
+from harness import LIMIT, SLOOP, Blocking, Proxy, local_cluster, run_sloop, sees, wait_until
 from sloop._session import Session
 
 
@@ -24,7 +24,7 @@ def new_directory(tmp_path_factory):
 def node(new_directory):
     """A single node with two cores."""
     with local_cluster(new_directory(), 1, "--cores", "2") as [node]:
-        wait_until(lambda: node.sees(1))
+        wait_until(lambda: sees(node, 1))
         yield node
 
 
@@ -42,7 +42,7 @@ def secure_nodes(new_directory):
     with local_cluster(directory, 2, *options, "--tls-required") as nodes:
         context = ssl.create_default_context(cafile=directory / "tls/ca.pem")
         context.check_hostname = False
-        wait_until(lambda: all(node.sees(2, token=token, ssl_context=context) for node in nodes))
+        wait_until(lambda: all(sees(node, 2, token=token, ssl_context=context) for node in nodes))
         yield nodes
 
 

@@ -14,12 +14,12 @@ import threading
 import time
 from pathlib import Path
 
+import launcher
 import sloop
 from sloop import _protocol as wire
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 SLOOP = os.environ.get("SLOOP", REPOSITORY / "target/debug/sloop")
-HTTP_PORT, REDIS_PORT = 7601, 7602
 
 # The limit for anything that should happen at once. It only matters if a test fails.
 LIMIT = 60
@@ -37,54 +37,27 @@ def run_sloop(*arguments, cwd):
     return subprocess.run([SLOOP, *arguments], cwd=cwd, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-class Node:
-    """A process that listens on the default ports of its own loopback address."""
-
-    def __init__(self, name, ip, directory, options):
-        self.name, self.ip, self.directory = name, ip, directory
-        self.command = ["setpriv", "--pdeathsig", "KILL", SLOOP, "serve", "--name", name, "--data-dir", name]
-        self.command += ["--listen", f"{ip}:{sloop.DEFAULT_PORT}", "--http", f"{ip}:{HTTP_PORT}"]
-        self.command += ["--redis", f"{ip}:{REDIS_PORT}", "--no-pin", "--memory", "256MiB", "--partitions", "128"]
-        self.command += [option.format(name=name) for option in options]
-        self.start()
-
-    def start(self):
-        env = {name: value for name, value in os.environ.items() if not name.startswith("SLOOP_")}
-        with open(self.directory / f"{self.name}.log", "ab") as log:
-            self.process = subprocess.Popen(self.command, cwd=self.directory, env=env, stdout=log, stderr=log)
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait()
-
-    def sees(self, count, **options):
-        """Returns whether the node serves clients, and sees this many live nodes in the ring."""
-        assert self.process.poll() is None, (self.directory / f"{self.name}.log").read_text()
-        with (
-            contextlib.suppress(sloop.Unavailable),
-            sloop.Client(self.ip, routing=False, timeout=1, **options) as client,
-        ):
-            return sum(node.up for node in client.ring().nodes) == count
-
-    def replicas_of(self, key):
-        """Returns the nodes and cores that replicate a key, as this node reports them."""
-        output = run_sloop("cluster", "ring", key, "--http", f"{self.ip}:{HTTP_PORT}", cwd=self.directory)
-        return [(name, int(core)) for name, core in re.findall(r"^replica +(\S+) .* core (\d+)", output, re.MULTILINE)]
+def sees(node, count, **options):
+    """Returns whether the node serves clients, and sees this many live nodes in the ring."""
+    assert node.process.poll() is None, node.log.read_text()
+    with (
+        contextlib.suppress(sloop.Unavailable),
+        sloop.Client(node.ip, routing=False, timeout=1, **options) as client,
+    ):
+        return sum(member.up for member in client.ring().nodes) == count
 
 
-@contextlib.contextmanager
+def replicas_of(node, key):
+    """Returns the nodes and cores that replicate a key, as this node reports them."""
+    output = run_sloop("cluster", "ring", key, "--http", f"{node.ip}:{launcher.HTTP_PORT}", cwd=node.directory)
+    return [(name, int(core)) for name, core in re.findall(r"^replica +(\S+) .* core (\d+)", output, re.MULTILINE)]
+
+
 def local_cluster(directory, size, *options):
-    """Starts the nodes n1, n2 and so on. In `options`, "{name}" stands for a node's name."""
+    """Returns a `launcher.cluster` whose nodes listen on the default ports of their own loopback addresses."""
     subnet = f"127.{random.randrange(1, 255)}.{random.randrange(255)}"
-    ips = [f"{subnet}.{number}" for number in range(1, size + 1)]
-    if size > 1:
-        options += "--join", ",".join(f"{ip}:{sloop.DEFAULT_PORT}" for ip in ips)
-    with contextlib.ExitStack() as stack:
-        nodes = []
-        for number, ip in enumerate(ips, 1):
-            nodes.append(Node(f"n{number}", ip, directory, options))
-            stack.callback(nodes[-1].kill)
-        yield nodes
+    addresses = [(f"{subnet}.{number}", sloop.DEFAULT_PORT) for number in range(1, size + 1)]
+    return launcher.cluster(SLOOP, directory, addresses, "--memory", "256MiB", "--partitions", "128", *options)
 
 
 class Blocking:

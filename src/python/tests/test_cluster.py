@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from harness import LIMIT, local_cluster, wait_until
+from harness import LIMIT, local_cluster, replicas_of, sees, wait_until
 from sloop import WriteMode
 from sloop._config import Address
 from sloop._hashing import core_of, partition_of
@@ -21,7 +21,7 @@ def cluster(new_directory):
 
 @pytest.fixture
 def nodes(cluster):
-    wait_until(lambda: all(node.sees(4) for node in cluster.values()))
+    wait_until(lambda: all(sees(node, 4) for node in cluster.values()))
     return cluster
 
 
@@ -44,8 +44,8 @@ def test_requests_go_to_the_replicas_core(connect, nodes, destinations, key):
     assert destinations[names[0]][0] == "n1"
 
     for name in names:
-        wait_for_route(client, destinations, f"={name}", nodes["n1"].replicas_of(f"={name}")[:1])
-        replicas = nodes["n1"].replicas_of(name)
+        wait_for_route(client, destinations, f"={name}", replicas_of(nodes["n1"], f"={name}")[:1])
+        replicas = replicas_of(nodes["n1"], name)
         assert targets(ring, name) == replicas
         wait_for_route(client, destinations, name, replicas)
         client.put(name, "1")

@@ -9,7 +9,8 @@ from datetime import datetime, timedelta
 import pytest
 
 import sloop
-from harness import HTTP_PORT, REDIS_PORT, wait_until
+from harness import wait_until
+from launcher import HTTP_PORT, REDIS_PORT
 from sloop import ArgumentError, ArgumentTypeError, WriteMode
 
 

@@ -9,7 +9,7 @@ import pytest
 
 import raw
 import sloop
-from harness import DROP_REQUEST, DROP_RESPONSE, LIMIT, Fault, Proxy, local_cluster, wait_until
+from harness import DROP_REQUEST, DROP_RESPONSE, LIMIT, Fault, Proxy, local_cluster, sees, wait_until
 from sloop import WriteMode, _commands
 from sloop import _protocol as wire
 
@@ -167,7 +167,7 @@ def test_paused_address_of_a_name_is_skipped(connect, node, in_order, hosts):
 @pytest.fixture(scope="module")
 def foreign_node(new_directory):
     with local_cluster(new_directory(), 1, "--cores", "1") as [node]:
-        wait_until(lambda: node.sees(1))
+        wait_until(lambda: sees(node, 1))
         yield node
 
 

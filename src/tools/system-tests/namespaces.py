@@ -15,8 +15,9 @@ import subprocess
 import sys
 import time
 
+import launcher
+
 NODES = 4
-PORT, HTTP_PORT, REDIS_PORT = 7600, 7601, 7602
 # The required programs, and their Debian packages.
 TOOLS = {"ip": "iproute2", "unshare": "util-linux", "setpriv": "util-linux", "mount": "mount"}
 UNSHARE = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
@@ -62,14 +63,11 @@ def ip(*lines, namespace=None):
     subprocess.run(["ip", *where, "-batch", "-"], input="\n".join(lines), text=True, check=True)
 
 
-class Node:
+class Node(launcher.Node):
     def __init__(self, number, binary, directory):
-        self.name = f"ex{number}"
-        self.binary = binary
-        self.directory = directory
         self.subnet = f"10.22.{number}"
-        self.address = f"{self.subnet}.1"
-        self.process = None
+        options = ["--insecure", "--cores", "1", "--memory", "128MiB", "--anti-entropy-interval", "1s"]
+        super().__init__(binary, directory, f"ex{number}", f"{self.subnet}.1", launcher.PORT, options)
         # Whether the node is killed or paused, which exempts it from another such fault.
         self.is_faulty = False
         self.pauses = []
@@ -85,31 +83,15 @@ class Node:
         )
         ip(
             "link set lo up",
-            f"addr add {self.address}/24 dev eth0",
+            f"addr add {self.ip}/24 dev eth0",
             "link set eth0 up",
             f"route add default via {router}",
             namespace=self.name,
         )
 
-    def start(self, join):
-        command = [self.binary, "serve", "--name", self.name, "--insecure"]
-        command += ["--cores", "1", "--no-pin", "--memory", "128MiB", "--anti-entropy-interval", "1s"]
-        command += ["--data-dir", f"{self.directory}/{self.name}"]
-        command += ["--listen", f"{self.address}:{PORT}", "--http", f"{self.address}:{HTTP_PORT}"]
-        command += ["--redis", f"{self.address}:{REDIS_PORT}"]
-        if join:
-            command += ["--join", ",".join(f"{node.address}:{PORT}" for node in join)]
-        self.process = self.spawn(command)
-
     def spawn(self, command):
         """Starts a process in the node's namespace."""
-        command = ["ip", "netns", "exec", self.name, *command]
-        with open(f"{self.directory}/{self.name}.log", "ab") as log:
-            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait()
+        return super().spawn(["ip", "netns", "exec", self.name, *command])
 
     def unacknowledged(self):
         """Returns the node's TCP connections that have unacknowledged data in their send queue."""
@@ -161,15 +143,13 @@ class Cluster:
         ip("link set lo up")
         for node in self.nodes:
             node.build_network()
+            node.peers = [peer for peer in self.nodes if peer is not node]
         for node in self.nodes:
-            node.start(join=self.others(node))
+            node.start()
 
     def stop(self):
         for node in self.nodes:
             node.kill()
-
-    def others(self, node):
-        return [other for other in self.nodes if other is not node]
 
     def find_exited(self):
         """Describes a node that has exited unexpectedly, or returns None if there is none."""
@@ -216,7 +196,7 @@ class Cluster:
     async def _mute(self):
         first = self.random.choice(self.nodes)
         text = f"the other nodes receive nothing from {first.name}"
-        await self._cut("node muted", text, [(first, other) for other in self.others(first)])
+        await self._cut("node muted", text, [(first, other) for other in first.peers])
 
     async def _cut(self, kind, text, links):
         """Drops all packets on these directed links for a while. Clients can still reach all nodes."""
@@ -229,7 +209,7 @@ class Cluster:
 
     def change_rules(self, verb, links):
         if links:
-            ip(*(f"rule {verb} from {first.address} to {other.address} blackhole" for first, other in links))
+            ip(*(f"rule {verb} from {first.ip} to {other.ip} blackhole" for first, other in links))
 
     @contextlib.contextmanager
     def _faulty_node(self):
@@ -242,7 +222,7 @@ class Cluster:
         with self._faulty_node() as node, self._recorded("kill -9", f"{node.name} is killed and started again"):
             node.kill()
             await self._sleep(DOWN_SECONDS)
-            node.start(join=self.others(node))
+            node.start()
 
     async def _pause(self):
         with self._faulty_node() as node, self._recorded("pause", f"{node.name} is paused (SIGSTOP)"):

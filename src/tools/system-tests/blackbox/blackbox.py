@@ -30,7 +30,7 @@ import raw
 import sloop
 from checker import Violation
 from clients import MAX_OVERRUN, Client, Recorder, format_writes
-from namespaces import NODES, PORT, Cluster, Node, missing_prerequisite, run_in_private_namespaces
+from namespaces import NODES, Cluster, Node, missing_prerequisite, run_in_private_namespaces
 
 CLIENTS = 16
 # Duration of the faults in one round. Then all faults are healed, and the final state of the round's keys is checked.
@@ -94,7 +94,7 @@ class BlackBoxTest:
     def query(self, node, requests):
         """Returns a node's responses to these requests in order, or None if any of them fails."""
         try:
-            with raw.Connection(f"{node.address}:{PORT}") as connection:
+            with raw.Connection(f"{node.ip}:{node.port}") as connection:
                 return connection.pipeline(requests)
         except (OSError, sloop.Error):
             return None

@@ -8,7 +8,7 @@ import random
 import raw
 import sloop
 from checker import BLIND, CONTEXT, DONE, REJECTED, SIBLING, Attempt, KeyHistory, Read, Violation, Write
-from namespaces import PORT, run_queue_delay
+from namespaces import run_queue_delay
 from sloop._protocol import ANY_CORE, handshake
 
 HOT_KEYS, COLD_KEYS = 50, 500
@@ -45,7 +45,7 @@ class Connection:
         self.writer = None
 
     async def open(self):
-        reader, self.writer = await asyncio.open_connection(self.node.address, PORT)
+        reader, self.writer = await asyncio.open_connection(self.node.ip, self.node.port)
         self.writer.write(handshake(b"", ANY_CORE))
         head = await reader.readexactly(6)
         raw.Reader(await reader.readexactly(int.from_bytes(head[4:], "little"))).handshake_reply()

@@ -25,7 +25,8 @@ import redis
 from sessions import wait_until
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-from namespaces import HTTP_PORT, REDIS_PORT, Cluster, Node, missing_prerequisite, run_in_private_namespaces
+from launcher import REDIS_PORT
+from namespaces import Cluster, Node, missing_prerequisite, run_in_private_namespaces
 
 LEASE_SECONDS = 1
 LIMIT = limits.parse("10/day")
@@ -101,32 +102,27 @@ class Workload:
 
 class SloopNode(Node):
     def connect(self):
-        return redis.Redis.from_url(f"redis://{self.address}:{REDIS_PORT}", socket_timeout=TIMEOUT_SECONDS)
+        return redis.Redis.from_url(f"redis://{self.ip}:{REDIS_PORT}", socket_timeout=TIMEOUT_SECONDS)
 
     def wait_for_failover(self, failed):
         """Returns at once, because there is no primary."""
-
-    def wait_until_ready(self):
-        for condition in ["ready", "no-transfers"]:
-            command = [self.binary, "wait", "--for", condition, "--http", f"{self.address}:{HTTP_PORT}"]
-            subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
 
 
 class ValkeyNode(Node):
     """A server and a Sentinel. Only cuts affect the Sentinel, because a pause would disable it for 30 s (TILT mode)."""
 
-    def start(self, join):
+    def start(self):
         directory = Path(self.directory, self.name)
         if not directory.exists():
             directory.mkdir()
-            self.addresses = [node.address for node in [self, *join]]
+            self.addresses = [node.ip for node in [self, *self.peers]]
             primary = f"{min(self.addresses)} {REDIS_PORT}"
-            role = "" if self.address == min(self.addresses) else f"replicaof {primary}"
+            role = "" if self.ip == min(self.addresses) else f"replicaof {primary}"
             common = f"dir {directory}\nprotected-mode no"
             (directory / "server.conf").write_text(common + VALKEY + role)
             (directory / "sentinel.conf").write_text(common + SENTINEL.format(primary=primary))
             self.spawn([self.binary, directory / "sentinel.conf", "--sentinel"])
-            self.sentinel = redis.Redis(self.address, SENTINEL_PORT)
+            self.sentinel = redis.Redis(self.ip, SENTINEL_PORT)
             # With the default periods, a former primary accepts commands for another 8 s or more after it is back.
             periods = "SENTINEL DEBUG publish-period 200 info-period 200".split()
             wait_for_reply("Sentinel has started", lambda: self.sentinel.execute_command(*periods))
@@ -140,7 +136,7 @@ class ValkeyNode(Node):
         return self.sentinel.sentinel_masters()["main"]
 
     def wait_for_failover(self, failed):
-        wait_for_reply(f"{failed.name} is not the primary", lambda: self.primary()["ip"] != failed.address)
+        wait_for_reply(f"{failed.name} is not the primary", lambda: self.primary()["ip"] != failed.ip)
 
     def wait_until_ready(self):
         wait_for_reply(f"{self.name} sees a primary with two replicas", self.is_ready)
@@ -167,7 +163,7 @@ def wait_for_reply(description, condition):
 def killed(cluster, node):
     node.kill()
     yield
-    node.start(cluster.others(node))
+    node.start()
 
 
 @contextlib.contextmanager
@@ -199,7 +195,7 @@ def inject_faults(cluster, workload, options):
         node = cluster.nodes[(number + number // 3) % 3]
         with fault(cluster, node):
             time.sleep(options.fault_seconds)
-            for other in cluster.others(node):
+            for other in node.peers:
                 other.wait_for_failover(node)
             workload.wait_for_progress()
         wait_until_healthy(cluster)

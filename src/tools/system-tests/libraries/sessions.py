@@ -31,6 +31,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+import launcher
+
 DRIVERS = {
     "django": [sys.executable, "-B", "django_driver.py"],
     "flask-caching": [sys.executable, "-B", "flask_driver.py"],
@@ -88,7 +91,6 @@ class Cluster:
         self.cleanup = cleanup
         self.token = os.urandom(16).hex()
         self.ca = str(directory / "tls/ca.pem")
-        self.nodes = {}
         self.has_killed = False
 
     def spawn(self, command, **options):
@@ -97,13 +99,13 @@ class Cluster:
         self.cleanup.callback(process.kill)
         return process
 
-    def run(self, *arguments):
-        subprocess.run([self.binary, *arguments], check=True, stdout=subprocess.DEVNULL)
-
     def start(self):
-        self.run("tls", "init", self.directory / "tls", *(f"n{port},{HOST}" for port in self.PORTS))
-        for port in self.PORTS:
-            self.start_node(port)
+        names = [f"n{number},{HOST}" for number in [1, 2, 3]]
+        subprocess.check_output([self.binary, "tls", "init", self.directory / "tls", *names])
+        options = ["--token", self.token, "--cores", "1", "--memory", "128MiB", "--partitions", "64"]
+        options += ["--tls-cert", "tls/{name}.pem", "--tls-key", "tls/{name}-key.pem", "--tls-ca", self.ca]
+        addresses = [(HOST, port) for port in self.PORTS]
+        self.nodes = self.cleanup.enter_context(launcher.cluster(self.binary, self.directory, addresses, *options))
         self.wait_until_ready()
         servers = [f"    server n{port} {HOST}:{port + 2} port {port + 1}\n" for port in self.PORTS]
         (self.directory / "haproxy.cfg").write_text(HAPROXY + "".join(servers))
@@ -111,25 +113,14 @@ class Cluster:
             self.spawn(["/usr/sbin/haproxy", "-db", "-f", self.directory / "haproxy.cfg"], stderr=log)
         wait_until("HAProxy accepts connections", lambda: is_listening(BALANCER_PORT))
 
-    def start_node(self, port):
-        name = f"n{port}"
-        command = [self.binary, "serve", "--name", name, "--data-dir", name, "--token", self.token]
-        command += ["--cores", "1", "--no-pin", "--memory", "128MiB", "--partitions", "64"]
-        command += ["--listen", f"{HOST}:{port}", "--http", f"{HOST}:{port + 1}", "--redis", f"{HOST}:{port + 2}"]
-        command += ["--join", ",".join(f"{HOST}:{other}" for other in self.PORTS if other != port)]
-        command += ["--tls-cert", f"tls/{name}.pem", "--tls-key", f"tls/{name}-key.pem", "--tls-ca", self.ca]
-        with open(self.directory / f"{name}.log", "ab") as log:
-            self.nodes[port] = self.spawn(command, cwd=self.directory, stdout=log, stderr=log)
-
-    def kill_node(self, port):
-        assert self.nodes[port].poll() is None, f"n{port} has exited on its own"
+    def kill_node(self, node):
+        assert node.process.poll() is None, f"{node.name} has exited on its own"
         self.has_killed = True
-        self.nodes[port].kill()
-        self.nodes[port].wait()
+        node.kill()
 
     def wait_until_ready(self):
-        for port, condition in itertools.product(self.PORTS, ["ready", "no-transfers"]):
-            self.run("wait", "--for", condition, "--http", f"{HOST}:{port + 1}", "--token", self.token)
+        for node in self.nodes:
+            node.wait_until_ready("--token", self.token)
 
 
 class Driver:
@@ -235,10 +226,10 @@ def kill_each_node(cluster, applications, runs):
                 raise run.exception()
 
     wait_for_logouts()
-    for port in cluster.PORTS:
-        cluster.kill_node(port)
+    for node in cluster.nodes:
+        cluster.kill_node(node)
         wait_for_logouts()
-        cluster.start_node(port)
+        node.start()
         cluster.wait_until_ready()
         wait_for_logouts()
 

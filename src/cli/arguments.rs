@@ -9,6 +9,7 @@ use sloop_runtime::data_dir;
 use sloop_wire::handshake::{SUPPORTED_VERSIONS, VersionRange};
 
 use super::help::{self, Help};
+use super::man;
 
 /// Maximum number of typing errors in a command for which the right one is suggested.
 const MAX_TYPOS: usize = 2;
@@ -22,6 +23,8 @@ pub(super) fn parse<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> R
     let output = match words[..] {
         ["--version" | "-V"] => version(),
         ["__complete", ref words @ ..] => help::completions::<T>(words),
+        ["__man", "sloop.1"] => man::commands_page::<T>(),
+        ["__man", "sloop.toml.5"] => man::settings_page(),
         ["add", ..] => return T::from_args(&["sloop"], &escape_negative_number(words)),
         ["backup", ..] => return T::from_args(&["sloop"], &escape_dash(resolve_command::<T>(words)?)),
         _ => return T::from_args(&["sloop"], &resolve_command::<T>(words)?),

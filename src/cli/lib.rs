@@ -9,7 +9,6 @@ mod terminal;
 mod command;
 mod arguments;
 mod help;
-#[cfg(test)]
 mod man;
 mod secret;
 mod token;

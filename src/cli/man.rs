@@ -1,9 +1,9 @@
-//! Generates the man pages in `systemd/package/` from the help texts of the commands and settings, and checks that they
-//! are up to date. `SLOOP_GOLDEN=write cargo test man_page` rewrites them.
+//! Generates the man pages from the help texts of the commands and settings.
+//!
+//! `systemd/package/build` calls `sloop __man PAGE`.
 
-use std::fmt::Write;
+use argh::FromArgs;
 
-use crate::Sloop;
 use crate::config::{SETTINGS, Value};
 use crate::help::{Help, Row};
 
@@ -156,27 +156,29 @@ fn title(name: &str, section: u8, manual: &str) -> String {
     format!(".TH {name} {section} \"\" \"sloop {}\" \"{manual}\"\n.nh\n.ad l\n", env!("CARGO_PKG_VERSION"))
 }
 
-fn commands_page() -> String {
+/// Returns sloop(1).
+pub(super) fn commands_page<T: FromArgs>() -> String {
     let mut page = title("SLOOP", 1, "User Commands") + COMMANDS_HEADER;
-    for row in Help::of::<Sloop>(&[]).unwrap().commands {
-        write_command(&mut page, &[&row.name]);
+    for row in Help::of::<T>(&[]).expect("every command has a help text").commands {
+        write_command::<T>(&mut page, &[&row.name]);
     }
     page + COMMANDS_FOOTER
 }
 
-fn write_command(page: &mut String, command: &[&str]) {
-    let help = Help::of::<Sloop>(command).unwrap();
+fn write_command<T: FromArgs>(page: &mut String, command: &[&str]) {
+    let help = Help::of::<T>(command).expect("every command has a help text");
     let name = escape(&format!("sloop {}", command.join(" ")));
-    write!(page, ".SS {name}\n{}\n.PP\n{}\n", escape(&help.about), escape(&help.usage)).unwrap();
+    page.push_str(&format!(".SS {name}\n{}\n.PP\n{}\n", escape(&help.about), escape(&help.usage)));
     for Row { name, about } in help.arguments.iter().chain(&help.options).filter(|row| !row.name.contains("help")) {
-        write!(page, ".TP\n.B {}\n{}\n", escape(name), escape(about)).unwrap();
+        page.push_str(&format!(".TP\n.B {}\n{}\n", escape(name), escape(about)));
     }
     for row in &help.commands {
-        write_command(page, &[command, &[&row.name]].concat());
+        write_command::<T>(page, &[command, &[&row.name]].concat());
     }
 }
 
-fn settings_page() -> String {
+/// Returns sloop.toml(5).
+pub(super) fn settings_page() -> String {
     let mut page = title("SLOOP.TOML", 5, "File Formats") + SETTINGS_HEADER;
     for setting in &SETTINGS {
         let kind = match setting.value {
@@ -190,7 +192,7 @@ fn settings_page() -> String {
         for other in SETTINGS.iter().rev() {
             help = help.replace(&other.option(), other.name);
         }
-        write!(page, ".TP\n\\fB{}\\fP ({kind})\n{}\n", setting.name, escape(&help)).unwrap();
+        page.push_str(&format!(".TP\n\\fB{}\\fP ({kind})\n{}\n", setting.name, escape(&help)));
     }
     page + SETTINGS_FOOTER
 }
@@ -200,16 +202,4 @@ fn escape(text: &str) -> String {
     let text = text.replace('\\', "\\e").replace('-', "\\-");
     let lines = text.lines().map(|line| if line.starts_with(['.', '\'']) { format!("\\&{line}") } else { line.into() });
     lines.collect::<Vec<_>>().join("\n")
-}
-
-#[test]
-fn man_pages_are_up_to_date() {
-    for (name, page) in [("sloop.1", commands_page()), ("sloop.toml.5", settings_page())] {
-        let path = format!("{}/../../systemd/package/{name}", env!("CARGO_MANIFEST_DIR"));
-        if std::env::var("SLOOP_GOLDEN").is_ok_and(|mode| mode == "write") {
-            std::fs::write(&path, &page).unwrap();
-        }
-        let packaged = std::fs::read_to_string(path).unwrap();
-        assert!(packaged == page, "{name} is out of date: run `SLOOP_GOLDEN=write cargo test man_page`");
-    }
 }

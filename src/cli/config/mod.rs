@@ -27,9 +27,7 @@ pub(crate) use self::effective::{Config, LogFormat};
 pub(crate) use self::flags::Serve;
 pub(crate) use self::host::{Host, try_claim_cpus};
 pub(crate) use self::layers::Layers;
-pub(crate) use self::settings::Setting;
-#[cfg(test)]
-pub(crate) use self::settings::{SETTINGS, Value};
+pub(crate) use self::settings::{SETTINGS, Setting, Value};
 pub(crate) use self::snapshot::FileSnapshot;
 pub(crate) use self::values::rate as parse_rate;
 use super::command::{CliError, CommandOutput};

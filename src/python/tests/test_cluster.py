@@ -20,7 +20,9 @@ def cluster(new_directory):
 
 
 @pytest.fixture
-def nodes(cluster):
+def nodes(cluster, monkeypatch):
+    # Reads go to the nearest replica, and a busy machine must not make a node look distant.
+    monkeypatch.setattr("sloop._routing.MIN_RTT_MS", 1000 * LIMIT)
     wait_until(lambda: all(sees(node, 4) for node in cluster.values()))
     return cluster
 

@@ -1,8 +1,8 @@
 //! Drives the membership state machine on the control thread: gossip packets, push-pull exchanges, timers, and
 //! persisting the `cluster` file.
 //!
-//! [`sloop_replication::membership`] makes all decisions. Slow operations run as separate tasks, whose results come back
-//! as inputs. Packets are read before timers fire, so that a stalled event loop does not cause false suspicions.
+//! [`sloop_replication::membership`] makes all decisions. Slow operations run as separate tasks, whose results come
+//! back as inputs. Packets are read before timers fire, so that a stalled event loop does not cause false suspicions.
 
 use std::collections::BTreeMap;
 use std::io;

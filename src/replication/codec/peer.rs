@@ -48,9 +48,10 @@
 //! 0x2a  probe     flags u8 (1 bulk lane), send time u32, optional padding. It is echoed; id 0 reports progress
 //! ```
 //! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf. `sets` defines bitmaps and sets of
-//! partitions, [`versions`](crate::causality::encoding) defines versions and replacements, [`entries`](crate::causality::entries)
-//! defines entries, and the other fields are those of the client protocol. Both sides are authenticated cluster
-//! members, so a frame in either direction may be as large as the largest client response.
+//! partitions, [`versions`](crate::causality::encoding) defines versions and replacements,
+//! [`entries`](crate::causality::entries) defines entries, and the other fields are those of the client protocol. Both
+//! sides are authenticated cluster members, so a frame in either direction may be as large as the largest client
+//! response.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
 //! Schedules repair sessions: transfers first, then repairs, then cleanup, within the concurrency limits.
 //!
 //! Each kind of session has a few slots, and a peer core gets one of those for repairs. A session with a distant node
-//! mostly waits for the network, so all kinds share some [extra](crate::throttle::pipelining) slots, which are limited in bytes.
+//! mostly waits for the network, so all kinds share some [extra](crate::throttle::pipelining) slots, which are limited
+//! in bytes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

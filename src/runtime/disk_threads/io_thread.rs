@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
+use sloop_lsm::{Lsm, LsmError};
 use sloop_replication::causality::VersionSet;
 use sloop_replication::causality::deletion::QueuePage;
 use sloop_replication::ids::ScanId;
@@ -20,7 +21,6 @@ use super::maintenance::MaintenanceCommand;
 use super::priority::{IO_THREAD_NICE, lower_priority, run_with_priority};
 use super::readers::{Reader, ReaderPool};
 use crate::clock::Clock;
-use sloop_lsm::{Lsm, LsmError};
 
 /// Number of reader threads that the workers of a node divide among them. An NVMe drive gains little from more reads
 /// in flight.

@@ -7,6 +7,7 @@ use std::thread::Builder;
 use std::time::Duration;
 
 use flume::RecvTimeoutError;
+use sloop_lsm::{Lsm, ReadFailure};
 use sloop_replication::merkle::MerkleTree;
 use sloop_wire::ring::{Partition, Ring};
 use tokio::sync::watch;
@@ -17,7 +18,6 @@ use super::scrub::{Scrub, ScrubProgress, ScrubResult};
 use crate::clock::Clock;
 use crate::data_dir::corruption::{Corruption, kept_trees};
 use crate::entropy;
-use sloop_lsm::{Lsm, ReadFailure};
 
 /// Interval at which an idle thread checks whether the operator has deleted the corrupt files.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);

@@ -2,10 +2,9 @@
 
 use std::thread::Builder;
 
+use sloop_lsm::{Lsm, LsmError};
 use sloop_replication::merkle::{MerkleSnapshot, TokenRange};
 use sloop_wire::ring::Ring;
-
-use sloop_lsm::{Lsm, LsmError};
 
 /// Starts building the snapshot of a range of ring tokens. The returned channel yields the snapshot or an error
 /// message.

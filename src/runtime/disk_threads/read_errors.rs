@@ -4,10 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sloop_lsm::{FileStatus, Tree, TreeFile};
 use sloop_store::TreeId;
 use sloop_wire::types::Instant;
-
-use sloop_lsm::{FileStatus, Tree, TreeFile};
 
 /// Interval at which an unreadable file is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

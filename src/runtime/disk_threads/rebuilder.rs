@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sloop_lsm::{Lsm, LsmError, ReadFailure, Rebuild, VerifiedPartition};
 use sloop_replication::merkle::MerkleTree;
 use sloop_store::TreeId;
 use sloop_wire::ring::{Partition, Ring};
@@ -18,7 +19,6 @@ use sloop_wire::types::Instant;
 use super::read_errors::{Outcome, ReadErrors};
 use crate::data_dir::DataDirError;
 use crate::data_dir::corruption::{Corruption, kept_trees, new_kept_tree_path, remove_kept_trees};
-use sloop_lsm::{Lsm, LsmError, ReadFailure, Rebuild, VerifiedPartition};
 
 /// Pause between two steps, in which the flushes that have been waiting for a chunk get their turn.
 const STEP_PAUSE: Duration = Duration::from_millis(5);

@@ -6,11 +6,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use rustix::io::Errno;
+use sloop_lsm::{FileStatus, Lsm, ReadFailure, TreeFile, VerifiedPartition};
 use sloop_store::TreeId;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Now, WallTime};
-
-use sloop_lsm::{FileStatus, Lsm, ReadFailure, TreeFile, VerifiedPartition};
 
 /// While request latency is too high, a manual scrub pauses after each step for this multiple of the step's duration.
 const BUSY_PAUSE_FACTOR: u32 = 20;

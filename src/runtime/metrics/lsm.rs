@@ -1,9 +1,9 @@
 //! The metrics of the node's LSM trees. They cover all trees together, since a large node has hundreds.
 
 use metrics::{Counter, Gauge};
+use sloop_lsm::LsmStats;
 
 use super::register::{counter, gauge};
-use sloop_lsm::LsmStats;
 
 /// The exported form of [`LsmStats`].
 pub struct LsmMetrics {

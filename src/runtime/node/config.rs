@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sloop_lsm::LsmError;
 use sloop_replication::causality::ContextKey;
 use sloop_replication::ids::{LogId, Lsn};
 use sloop_replication::repair::RepairOrder;
@@ -20,7 +21,6 @@ use crate::io::probe::UringError;
 use crate::net::auth::Authenticator;
 use crate::tunables::Tunables;
 use crate::wal_writer::WalIoError;
-use sloop_lsm::LsmError;
 
 /// Generates the random identity of a new cluster.
 pub fn new_cluster(partitions: u16) -> NewIdentity {

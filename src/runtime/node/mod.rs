@@ -15,6 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
+use sloop_lsm::{Lsm, LsmStats};
 use sloop_replication::ids::LogId;
 use sloop_replication::ring::View;
 use sloop_replication::shard::{Shard, ShardConfig};
@@ -45,7 +46,6 @@ use crate::worker::WorkerParts;
 use crate::worker::event_loop::{DRAIN_TIMEOUT, DrainResult, Inbox, WorkerSetup};
 use crate::worker::handle::WorkerHandle;
 use crate::worker::mailbox::{ControlMessage, MAILBOX_CAPACITY, Mailbox, NOTICE_CAPACITY, Notice, WorkerMessage};
-use sloop_lsm::{Lsm, LsmStats};
 
 /// A running node: its data directory, its workers and their background threads.
 pub struct Node {

@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_lsm::{Activity, DiskSpace};
 use sloop_replication::ids::Lsn;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Effect, Effects, Input};
@@ -48,7 +49,6 @@ use crate::net::link::OutboundRequest;
 use crate::net::outbound::LinkPool;
 use crate::signal::Signal;
 use crate::tunables::Tunables;
-use sloop_lsm::{Activity, DiskSpace};
 
 /// The phases of a graceful shutdown. All workers exit together, so that one that has finished draining is still there
 /// to reject the requests that others forward to it.

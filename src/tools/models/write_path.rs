@@ -1,5 +1,6 @@
 //! An exhaustive model of writes to one ordinary key on three replicas (R = W = 2), as `write.rs` and `timestamp.rs` in
-//! `src/replication/coordinator` implement them. `.ci/run models` runs it. It exits with 0 if all results are as expected.
+//! `src/replication/coordinator` implement them. `.ci/run models` runs it. It exits with 0 if all results are as
+//! expected.
 //!
 //! A scenario lists operations in the order in which they start: `b` is a blind put, `c` a quorum read and then a put
 //! with its context, and `s` a put of a sibling. A capital letter is sent twice, and only its attempts count as late.

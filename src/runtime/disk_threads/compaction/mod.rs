@@ -14,11 +14,12 @@ use std::path::PathBuf;
 use std::thread::Builder;
 use std::time::Duration;
 
+use sloop_lsm::Lsm;
+
 use self::scheduler::{Event, Job, Scheduler};
 use super::maintenance::MaintenanceCommand;
 use super::priority::{COMPACTION_NICE, run_with_priority};
 use crate::clock::Clock;
-use sloop_lsm::Lsm;
 
 /// How long a shutdown waits for running merges. fjall cannot cancel one, but exiting the process is safe.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

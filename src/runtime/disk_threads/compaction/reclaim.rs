@@ -6,10 +6,9 @@
 
 use std::time::Duration;
 
+use sloop_lsm::{Footprint, Levels, Lsm, LsmError, Merge, Rewrite, Tree};
 use sloop_store::TreeId;
 use sloop_wire::types::Instant;
-
-use sloop_lsm::{Footprint, Levels, Lsm, LsmError, Merge, Rewrite, Tree};
 
 /// The store is *quiet* if nothing has been written or flushed for this long, or since the node started.
 const QUIET_TIME: Duration = Duration::from_secs(10);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sloop_lsm::{Compaction, DueMerge, LsmError, Merge, Tree};
 use sloop_store::TreeId;
 use sloop_wire::types::Instant;
 
@@ -9,7 +10,6 @@ use super::CompactorConfig;
 use super::reclaim::{DiskState, Reclaimer};
 use crate::clock::Clock;
 use crate::disk_threads::maintenance::MaintenanceCommand;
-use sloop_lsm::{Compaction, DueMerge, LsmError, Merge, Tree};
 
 /// Interval at which the scheduler looks for work. It also does so whenever a merge has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sloop_lsm::{Lsm, LsmError, Tree, move_unopenable_trees};
 use sloop_replication::causality::AcceptorRecord;
 use sloop_replication::ids::Lsn;
 use sloop_replication::merkle::MerkleTrees;
@@ -14,7 +15,6 @@ use sloop_wire::ring::{Partition, Ring};
 use crate::data_dir::DataDir;
 use crate::data_dir::corruption::{Corruption, new_kept_tree_path};
 use crate::node::config::StartError;
-use sloop_lsm::{Lsm, LsmError, Tree, move_unopenable_trees};
 
 /// Opens the store. A tree that cannot be opened is moved aside, and replaced with an empty one.
 pub(super) fn open_store(data_dir: &DataDir, cache_bytes: u64) -> Result<Lsm, StartError> {

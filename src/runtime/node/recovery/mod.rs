@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use bytes::Bytes;
+use sloop_lsm::{Ballast, Lsm, LsmError, Tree};
 use sloop_replication::causality::AcceptorRecord;
 use sloop_replication::ids::LogId;
 use sloop_replication::io::{Hint, Unreadable};
@@ -28,7 +29,6 @@ use super::memory::{FIRST_SEGMENT_BYTES, MemoryBudget};
 use crate::data_dir::corruption::Corruption;
 use crate::data_dir::{Boot, DataDir};
 use crate::entropy;
-use sloop_lsm::{Ballast, Lsm, LsmError, Tree};
 
 /// The state of a node after recovery.
 pub struct Recovered {

@@ -248,8 +248,8 @@ impl HintTable {
         target_hints.pause_until = now + HINT_RETRY_DELAY;
     }
 
-    /// Records that the target is getting the key from another node. The hint is offered again later.
-    pub(crate) fn on_declined(&mut self, delivery: &HintDelivery, now: Instant) {
+    /// Tries one hint again later, because its key is unreadable or the target is getting it from another node.
+    pub(crate) fn postpone(&mut self, delivery: &HintDelivery, now: Instant) {
         self.finish(delivery);
         self.hint_mut(delivery).not_before = now + OFFER_RETRY_DELAY;
     }

@@ -41,7 +41,7 @@ fn deliver_to(state: &mut ShardState, target: NodeId) {
 pub(crate) fn on_loaded(state: &mut ShardState, hint: HintDelivery, result: LoadResult) {
     let partition = state.ring.partition(&hint.key);
     match result {
-        Err(_) => state.hints.on_failed(&hint, state.now.instant),
+        Err(_) => state.hints.postpone(&hint, state.now.instant),
         Ok(None) => on_delivered(state, &hint),
         Ok(Some(versions)) if state.view.is_write_replica(hint.target, partition) => {
             let cost = copy_cost(hint.key.as_bytes().len(), versions.bytes());
@@ -62,7 +62,7 @@ pub(crate) fn on_response(state: &mut ShardState, hint: &HintDelivery, response:
         on_delivered(state, hint);
         deliver_to(state, hint.target);
     } else if *response == Ok(PeerResponse::Wanted(false)) {
-        state.hints.on_declined(hint, state.now.instant);
+        state.hints.postpone(hint, state.now.instant);
     } else {
         state.hints.on_failed(hint, state.now.instant);
     }

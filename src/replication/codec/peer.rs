@@ -35,6 +35,7 @@
 //! 0xa5  digests   count u32, digests (u64 each)
 //! 0xa6  page      flags u8 (1 next), [key], count u32, pairs (key, versions)
 //! 0xa7  gc        bitmap
+//! 0xa8  ack
 //! 0xa9  replaced  replacements, versions
 //! 0xaa  pulled    pause_ms u16, flags u8 (1 next), [key], bitmap (matched), entries
 //! 0xab  wanted    flags u8 (1 wanted)
@@ -110,6 +111,7 @@ const REJECTED: u8 = 0xa4;
 const DIGESTS: u8 = 0xa5;
 const PAGE: u8 = 0xa6;
 const GC_RESPONSE: u8 = 0xa7;
+const ACK: u8 = 0xa8;
 const REPLACED: u8 = 0xa9;
 const PULLED: u8 = 0xaa;
 const WANTED: u8 = 0xab;
@@ -460,6 +462,7 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
     match response {
         PeerResponse::Stored => out.put_u8(STORED),
         PeerResponse::Wanted(is_wanted) => out.put_slice(&[WANTED, u8::from(*is_wanted)]),
+        PeerResponse::Ack => out.put_u8(ACK),
         PeerResponse::DigestMatch => out.put_u8(DIGEST_MATCH),
         PeerResponse::Versions(versions) => {
             out.put_u8(VERSIONS);
@@ -526,6 +529,7 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
     let body = &mut frame.body;
     let response = match kind {
         WANTED => Ok(PeerResponse::Wanted(body.flag("flags")?)),
+        ACK => Ok(PeerResponse::Ack),
         DIGEST_MATCH => Ok(PeerResponse::DigestMatch),
         VERSIONS => Ok(PeerResponse::Versions(get_optional_versions(body)?)),
         REPLACED => Ok(PeerResponse::Replaced {

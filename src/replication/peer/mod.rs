@@ -53,14 +53,14 @@ pub enum PeerRequest {
     Gc(Box<GcRequest>),
     /// Vote in a phase of a Paxos round. Refused with [`PeerResponse::Outbid`].
     Vote(Vote),
-    /// Show that the shard of this partition is running. Answered by [`PeerResponse::Stored`].
+    /// Show that the shard of this partition is running. Answered by [`PeerResponse::Ack`].
     Ping(Partition),
     /// Confirm the register of a quorum read. Answered by [`PeerResponse::DigestMatch`] or [`Rejection::Unconfirmed`].
     Confirm(Confirm),
     /// Read a linearizable key without its proposer. Answered by [`PeerResponse::Outcome`] or
     /// [`Rejection::Unconfirmed`].
     QuorumRead(Key),
-    /// Fail the forwarded attempts of a waiting put, whose client has hung up. Answered by [`PeerResponse::Stored`].
+    /// Fail the forwarded attempts of a waiting put, whose client has hung up. Answered by [`PeerResponse::Ack`].
     Withdraw { key: Key, operation: OperationNumber },
 }
 
@@ -317,6 +317,8 @@ impl Merge {
 pub enum PeerResponse {
     /// The versions have been merged and fsynced.
     Stored,
+    /// The shard has handled a request that neither reads nor writes data.
+    Ack,
     /// Whether to send the offered versions. False if the receiver is already getting the key from another node.
     Wanted(bool),
     /// Sent instead of [`PeerResponse::Versions`] if the receiver knows that an operation

@@ -431,9 +431,9 @@ impl Shard {
                 for waiter in paxos.router.forwarded_waiters(&key, operation) {
                     paxos.withdraw(state, waiter);
                 }
-                state.respond(reply_to.requester, PeerResponse::Stored);
+                state.respond(reply_to.requester, PeerResponse::Ack);
             }
-            PeerRequest::Ping(_) => state.respond(reply_to.requester, PeerResponse::Stored),
+            PeerRequest::Ping(_) => state.respond(reply_to.requester, PeerResponse::Ack),
             PeerRequest::Fetch { key, known, before_write } => {
                 replica::on_fetch(state, reply_to, Fetch { key, known, before_write }, cached)
             }

@@ -164,6 +164,7 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
         PeerResponse::Outbid(promise) => format!("has promised ballot {}", ballot(*promise)),
         PeerResponse::Wanted(true) => "wanted".to_owned(),
         PeerResponse::Wanted(false) => "already receiving it".to_owned(),
+        PeerResponse::Ack => "ack".to_owned(),
         PeerResponse::DigestMatch => "digest matches".to_owned(),
         PeerResponse::Versions(None) => "nothing".to_owned(),
         PeerResponse::Versions(Some(stored)) => format!("has {}", versions(stored)),

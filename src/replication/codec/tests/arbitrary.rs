@@ -648,6 +648,7 @@ pub(super) fn peer_response() -> BoxedStrategy<PeerResponse> {
             .prop_map(|(versions, replaced)| PeerResponse::Replaced { versions: Arc::new(versions), replaced }),
         vec((node_ids(), merge_response()), 0..3).prop_map(PeerResponse::PerReplica),
         any::<bool>().prop_map(PeerResponse::Wanted),
+        Just(PeerResponse::Ack),
         Just(PeerResponse::DigestMatch),
         ballot().prop_map(PeerResponse::Outbid),
         (any::<u32>(), digests()).prop_map(|(by_ms, digests)| PeerResponse::Rewound { by_ms, digests: digests.into() }),

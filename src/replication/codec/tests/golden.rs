@@ -573,6 +573,7 @@ fn peer_responses() -> Vec<Sample> {
         ("per-replica", Ok(PeerResponse::PerReplica(per_replica))),
         ("wanted", Ok(PeerResponse::Wanted(true))),
         ("outbid", Ok(PeerResponse::Outbid(BALLOT))),
+        ("ack", Ok(PeerResponse::Ack)),
         ("digest-match", Ok(PeerResponse::DigestMatch)),
         ("versions", Ok(PeerResponse::Versions(Some(Arc::clone(&versions))))),
         ("versions-none", Ok(PeerResponse::Versions(None))),

@@ -316,8 +316,7 @@ impl Model {
 
     pub(crate) fn access_of(&self, node: NodeIndex, request: &PeerRequest) -> PartitionAccess {
         let partition = request.partition(self.ring);
-        // A ping names a partition only to choose a core.
-        let is_suspended = self.nodes[node].suspended.contains(&partition) && !matches!(request, PeerRequest::Ping(_));
+        let is_suspended = self.nodes[node].suspended.contains(&partition);
         PartitionAccess { partition, is_read: request.is_read(), is_suspended }
     }
 

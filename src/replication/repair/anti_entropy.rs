@@ -251,7 +251,8 @@ impl AntiEntropy {
         if !succeeded {
             return;
         }
-        if divergence.certainty == Certainty::Suspected {
+        // Once a comparison has found a difference, only another one can end it.
+        if divergence.certainty == Certainty::Suspected && divergence.xor == 0 {
             self.divergences.remove(&replica);
             return;
         }

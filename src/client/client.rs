@@ -19,6 +19,10 @@ use super::ring::{Topology, is_unroutable};
 use super::routing::{PoolCommand, RoutingTable};
 use super::writers::Writers;
 
+/// Maximum number of requests that wait for a place on a connection. Each takes about 6 KiB, so without a limit, an
+/// overloaded cluster would cost the application gigabytes within one timeout.
+const MAX_BACKLOG: usize = 32_768;
+
 /// A connection pool to a cluster, which any number of tasks can share. Cloning is cheap, and the connections close
 /// when the last clone is dropped.
 #[derive(Clone, Debug)]
@@ -33,6 +37,8 @@ pub(super) struct Shared {
     pub(super) writers: Writers,
     /// Limits the requests that wait for a lock at a node, so that they leave room on the connection for its release.
     pub(super) lock_waiters: Semaphore,
+    /// Limits the requests that wait for a place on a connection.
+    pub(super) backlog: Semaphore,
     pub(super) table: watch::Receiver<Arc<RoutingTable>>,
     pub(super) commands: mpsc::Sender<PoolCommand>,
     pub(super) hedger: Arc<Hedger>,
@@ -69,7 +75,9 @@ impl ClientConfig {
         let (published, table) = watch::channel(Arc::default());
         tokio::spawn(Pool::new(self.clone(), connection, command_receiver, published).run());
         let hedger = Arc::new(Hedger::new(self.hedge_percent));
-        Ok(Client { shared: Arc::new(Shared { config: self, ids, writers, lock_waiters, table, commands, hedger }) })
+        let backlog = Semaphore::new(MAX_BACKLOG);
+        let shared = Shared { config: self, ids, writers, lock_waiters, backlog, table, commands, hedger };
+        Ok(Client { shared: Arc::new(shared) })
     }
 }
 

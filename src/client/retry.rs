@@ -9,7 +9,7 @@ use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, Reply, Request, SendTime, ServerError};
 use sloop_wire::types::NodeId;
-use tokio::sync::{SemaphorePermit, oneshot};
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::{Instrument, debug, debug_span, trace};
 
@@ -269,7 +269,7 @@ impl Client {
             state.deadline += transfer_time();
             return response.unwrap_or(timed_out);
         };
-        let _slot = take_slot(handle, deadline).await?;
+        let _slot = take_slot(&handle.slots, &self.shared.backlog, deadline).await?;
         let first_timer = handle.remote.clock.start_timer();
         let second_timer = OnceLock::new();
         let transfer_time = || {
@@ -383,17 +383,23 @@ impl Client {
     }
 }
 
-/// Waits for a place on a connection, but only as long as the request would still have time to finish.
-async fn take_slot(handle: &ConnectionHandle, deadline: Instant) -> Result<SemaphorePermit<'_>> {
-    if let Ok(slot) = handle.slots.try_acquire() {
+/// Waits for one of a connection's `slots`, but only if the `backlog` has room, and only as long as the request would
+/// still have time to finish.
+async fn take_slot<'a>(slots: &'a Semaphore, backlog: &Semaphore, deadline: Instant) -> Result<SemaphorePermit<'a>> {
+    if let Ok(slot) = slots.try_acquire() {
         return Ok(slot);
     }
     let time_left = deadline - Instant::now();
-    match timeout_at(deadline - time_left / 3, handle.slots.acquire()).await {
-        Ok(Ok(slot)) => Ok(slot),
-        // A retry would only join the same queue again.
-        _ => Err(ServerError::Overloaded { retry_after_ms: millis(time_left).into() }.into()),
+    let give_up_at = deadline - time_left / 3;
+    if let Ok(_place) = backlog.try_acquire()
+        && let Ok(Ok(slot)) = timeout_at(give_up_at, slots.acquire()).await
+        // A busy runtime may poll this task long after the slot was granted.
+        && Instant::now() <= give_up_at
+    {
+        return Ok(slot);
     }
+    // A retry would only join the same queue again.
+    Err(ServerError::Overloaded { retry_after_ms: millis(time_left).into() }.into())
 }
 
 /// Sends a request with its timeout, and waits for the response. If the caller gives up while the request is still
@@ -519,4 +525,31 @@ fn prepare_attempt(
         }
     }
     request
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(3);
+
+    #[tokio::test(start_paused = true)]
+    async fn full_backlog_rejects_without_waiting() {
+        let started = Instant::now();
+        let full = Semaphore::new(0);
+        assert!(!take_slot(&full, &full, started + TIMEOUT).await.unwrap_err().may_have_written());
+        assert_eq!(Instant::now(), started);
+        assert!(take_slot(&Semaphore::new(1), &full, started + TIMEOUT).await.is_ok(), "other connections still work");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_that_is_polled_too_late_is_not_sent() {
+        let slots = Semaphore::new(0);
+        let backlog = Semaphore::new(1);
+        let mut waiting = pin!(take_slot(&slots, &backlog, Instant::now() + TIMEOUT));
+        assert!(timeout_at(Instant::now(), &mut waiting).await.is_err());
+        slots.add_permits(1);
+        tokio::time::advance(TIMEOUT).await;
+        assert!(!waiting.await.unwrap_err().may_have_written());
+    }
 }

@@ -5,9 +5,14 @@
 //! at a time. Target sizes are derived from the last level, like RocksDB's dynamic level sizes, and level 0 skips the
 //! levels that are too small for it. The number of levels in use therefore follows the ratio of a tree to its flushes.
 
+use std::cmp::Reverse;
+
 /// Number of level 0 tables that triggers a compaction. Fewer, larger merges take less CPU time per key, but every
 /// table costs a cold read one more look at a Bloom filter.
 pub(super) const L0_COMPACTION_TRIGGER: usize = 12;
+
+/// Number of flushes over which the merges of level 0 in all trees are spread.
+const STAGGERED_FLUSHES: usize = 8;
 
 /// Number of level 0 tables that are worth merging when there are no flushes, since a scan reads from each of them.
 const L0_IDLE_TRIGGER: usize = 6;
@@ -85,6 +90,23 @@ impl Levels {
             return None;
         }
         Some(DueMerge { merge: self.level_0_merge(running)?, percent_full: self.percent_full(0) })
+    }
+
+    /// Returns an early merge of level 0 in one of `trees`, with its index, if too many would otherwise be due at once.
+    /// Each tree comes with its running merges.
+    ///
+    /// A flush adds a table to every tree, so they would all be merged together, and halve the throughput meanwhile.
+    /// Instead they take turns, starting early enough for the last one to be on time. They then stay staggered.
+    pub fn staggering_merge(trees: &[(Levels, &[Merge])]) -> Option<(usize, DueMerge)> {
+        let mut waiting: Vec<_> = trees.iter().enumerate().collect();
+        waiting.retain(|(_, (_, running))| !running.iter().any(|merge| merge.drains_level_0()));
+        waiting.sort_by_key(|(_, (levels, _))| Reverse(levels.level_0_tables));
+        let merges_per_flush = trees.len().div_ceil(STAGGERED_FLUSHES);
+        let tables = waiting.iter().map(|(_, (levels, _))| levels.level_0_tables);
+        let tables_at_turn = tables.enumerate().map(|(rank, tables)| tables + rank / merges_per_flush).max()?;
+        let percent_full = (100 * tables_at_turn / L0_COMPACTION_TRIGGER) as u64;
+        let (index, (fullest, running)) = waiting[0];
+        (percent_full >= 100).then_some((index, DueMerge { merge: fullest.level_0_merge(running)?, percent_full }))
     }
 
     /// Returns how much writes must slow down for compaction to keep up, from 0 (not at all) to 100.
@@ -182,6 +204,22 @@ mod tests {
             assert_eq!((levels.debt_bytes(), levels.size(EMPTY_LEVEL)), (0, 0));
         }
         written.div_ceil(flushes * FLUSH_BYTES)
+    }
+
+    #[test]
+    fn trees_that_fill_together_are_merged_in_turn() {
+        let mut trees = [(Levels::default(), &[][..]); 8];
+        for flush in 0..200 {
+            for (levels, _) in &mut trees {
+                levels.level_0_tables += 1;
+            }
+            if let Some((index, _)) = Levels::staggering_merge(&trees) {
+                let tables = std::mem::take(&mut trees[index].0.level_0_tables);
+                assert!(flush < L0_COMPACTION_TRIGGER || tables == L0_COMPACTION_TRIGGER, "flush {flush}: {tables}");
+            }
+            assert_eq!(Levels::staggering_merge(&trees), None, "flush {flush}");
+            assert!(trees.iter().all(|(levels, _)| levels.due_merges(&[]).is_empty()), "flush {flush}");
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_lsm::{Compaction, DueMerge, LsmError, Merge, Tree};
+use sloop_lsm::{Compaction, DueMerge, Levels, LsmError, Merge, Tree};
 use sloop_store::TreeId;
 use sloop_wire::types::Instant;
 
@@ -177,13 +177,17 @@ impl Scheduler {
     fn survey(&self, now: Instant) -> Vec<Task> {
         let mut tasks = Vec::new();
         let mut pressure = 0;
+        let trees = self.config.lsm.trees().zip(&self.trees);
+        let all: Vec<_> = trees.map(|(tree, schedule)| (tree.levels(), &schedule.running[..])).collect();
+        let early = Levels::staggering_merge(&all);
         for (tree, schedule) in self.config.lsm.trees().zip(&self.trees) {
-            let levels = tree.levels();
+            let (levels, _) = all[tree.id().index()];
             // Slower writes would not help a compaction that fails.
             if schedule.level_0_retry_at <= now {
                 pressure = pressure.max(levels.write_pressure());
             }
             let mut due = levels.due_merges(&schedule.running);
+            due.extend(early.filter(|(index, _)| *index == tree.id().index()).map(|(_, merge)| merge));
             if self.reclaimer.is_quiet(now) {
                 due.extend(levels.idle_merge(&schedule.running));
             }

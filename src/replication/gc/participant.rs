@@ -70,14 +70,14 @@ impl Participant {
     /// Discards the keys of a round that its leader has abandoned.
     pub(super) fn discard_abandoned_keys(&mut self, now: Instant) {
         if now > self.expires_at && self.pending.is_none() {
-            self.keys.clear();
+            self.keys = Vec::new();
         }
     }
 
     /// Undoes everything that the round has set up, except its fence.
     pub(super) fn release(&mut self, state: &mut ShardState, partition: Partition) {
         state.fences.stop_watching(partition);
-        for (key, _) in self.keys.drain(..) {
+        for (key, _) in std::mem::take(&mut self.keys) {
             state.fences.unhide(&key);
         }
         self.drain_barrier = None;
@@ -223,7 +223,7 @@ impl Participant {
         let step = self.pending.take_if(|step| step.loads_in_flight == 0)?;
         if step.is_purge {
             // The keys stay hidden for a while, because reads in flight may still find them.
-            self.keys.clear();
+            self.keys = Vec::new();
         }
         step.finish(state, partition)
     }

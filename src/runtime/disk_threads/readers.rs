@@ -30,7 +30,12 @@ const SLOW_IO_WAIT: Duration = Duration::from_micros(10);
 /// Number of queued reads per active thread at which another thread is worth waking even if no read blocks.
 const BACKLOG_PER_THREAD: usize = 16;
 
-/// If no read has started for this long, queued reads get another thread even though reads are fast on average.
+/// Number of threads that keep a worker busy if no read blocks. Each further one would only take about 1 MiB from the
+/// cache, which the allocator keeps for it.
+const MAX_FAST_THREADS: usize = 2;
+
+/// If no read has started for this long, queued reads get another thread even though reads are fast on average. It
+/// is multiplied by the cube of the number of active threads, since a busy CPU also stalls them all.
 const STALL_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// Number of reads over which the I/O wait is averaged.
@@ -122,8 +127,9 @@ impl Load {
 
     /// Returns whether `queued` reads need a thread in addition to the `active` ones.
     fn needs_thread(&self, queued: usize, active: usize, now: Instant) -> bool {
-        let is_backlogged = queued > active * BACKLOG_PER_THREAD;
-        let is_stalled = self.last_progress.is_none_or(|progress| now.since(progress) >= STALL_TIMEOUT);
+        let is_backlogged = active < MAX_FAST_THREADS && queued > active * BACKLOG_PER_THREAD;
+        let timeout = STALL_TIMEOUT * active.pow(3) as u32;
+        let is_stalled = self.last_progress.is_none_or(|progress| now.since(progress) >= timeout);
         queued > 0 && active < self.max_depth && (self.is_slow() || is_backlogged || is_stalled)
     }
 }
@@ -320,7 +326,7 @@ mod tests {
     fn backlog_of_fast_reads_uses_several_threads() {
         let load = load_after([(FAST, 100); 100]);
         let threads = |queued| (0..).find(|active| !load.needs_thread(queued, *active, Instant(0))).unwrap();
-        assert_eq!([0, 1, 16, 17, 64].map(threads), [0, 1, 1, 2, 4]);
+        assert_eq!([0, 1, 16, 17, 64].map(threads), [0, 1, 1, 2, 2]);
     }
 
     #[test]
@@ -328,6 +334,8 @@ mod tests {
         let load = load_after([(FAST, 100); 100]);
         assert!(!load.needs_thread(1, 1, Instant(0) + STALL_TIMEOUT / 2));
         assert!(load.needs_thread(1, 1, Instant(0) + STALL_TIMEOUT));
+        assert!(!load.needs_thread(1, 2, Instant(0) + STALL_TIMEOUT));
+        assert!(load.needs_thread(1, 2, Instant(0) + 8 * STALL_TIMEOUT));
     }
 
     /// Runs each request, which is a function.

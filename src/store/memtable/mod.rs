@@ -244,7 +244,9 @@ impl Memtable {
                 (slot, self.unflushed.add_key(partition, self.slab.pages(), (leaf, slot), bytes))
             }
         };
-        self.entry(slot).write(&encoded, Age { generation: self.generation, is_referenced: found.is_some() }, position);
+        // A key that garbage collection has removed is unlikely to be read.
+        let is_referenced = found.is_some() && versions.is_some();
+        self.entry(slot).write(&encoded, Age { generation: self.generation, is_referenced }, position);
         self.dirty.add(bytes);
         self.buffer = buffer;
         self.evict(bytes);

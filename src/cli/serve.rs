@@ -35,7 +35,6 @@ use sloop_runtime::net::slots::ConnectionSlots;
 use sloop_runtime::node::Node;
 use sloop_runtime::node::config::NodeConfig;
 use sloop_runtime::worker::event_loop::DRAIN_TIMEOUT;
-use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use tokio::process::Command;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
@@ -472,7 +471,6 @@ fn startup_config(config: &Config, address: SocketAddr, bound: SocketAddr, reloa
         replication: config.replication,
         secret: reload.cluster_secret.subscribe(),
         tls: reload.tls.subscribe(),
-        versions: config.test_options.versions.unwrap_or(SUPPORTED_VERSIONS),
     }
 }
 

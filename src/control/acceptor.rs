@@ -21,8 +21,8 @@ use sloop_runtime::net::{MAX_CLIENT_REQUESTS, MAX_PEER_REQUESTS};
 use sloop_tls::{Socket, Transport};
 use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{
-    ConnectionKind, Features, Handshake, HandshakeReply, Limits, MAX_HANDSHAKE_BYTES, VersionRange, Welcome,
-    encode_handshake_reply,
+    ConnectionKind, Features, Handshake, HandshakeReply, Limits, MAX_HANDSHAKE_BYTES, SUPPORTED_VERSIONS, VersionRange,
+    Welcome, encode_handshake_reply,
 };
 use sloop_wire::message::ServerError;
 use sloop_wire::types::CoreId;
@@ -189,8 +189,8 @@ impl Acceptor {
         } else if is_encrypted {
             return Err(malformed("peer connections start in plaintext and then upgrade to TLS").into());
         }
-        let VersionRange { min, max } = self.node.identity.versions;
-        if self.node.identity.versions.negotiate(handshake.versions).is_none() {
+        let VersionRange { min, max } = SUPPORTED_VERSIONS;
+        if SUPPORTED_VERSIONS.negotiate(handshake.versions).is_none() {
             return Err(ServerError::UnsupportedVersion { min, max }.into());
         }
         let slot = tenant.map(|tenant| self.client_slots.take(tenant, handshake.core)).transpose();
@@ -208,11 +208,11 @@ impl Acceptor {
         peer: SocketAddr,
     ) -> Result<(), AcceptError> {
         let welcome = self.welcome(handshake, slot.core());
-        let negotiated = (welcome.version, welcome.features);
+        let features = welcome.features;
         timeout(STARTUP_WAIT_TIMEOUT, self.node.wait_until_serving()).await.map_err(|_| AcceptError::Timeout)?;
         handshake::send(&mut socket, &encode_reply(&Ok(welcome))).await?;
         let caller = Caller::Client(TokenHash::of(handshake.token.as_bytes()));
-        self.pass_to_worker(socket, buffer, (peer, slot, caller), negotiated)
+        self.pass_to_worker(socket, buffer, (peer, slot, caller), features)
     }
 
     /// Authenticates another node, and dispatches its connection by kind. Only then does the connection take a slot, so
@@ -228,7 +228,7 @@ impl Acceptor {
         let Transport::Plain(socket) = socket else { unreachable!("`authenticate` rejects peers that start with TLS") };
         let core = handshake.core.filter(|core| core.0 < self.node.cores.count).unwrap_or(CoreId(0));
         let welcome = self.welcome(handshake, core);
-        let negotiated = (welcome.version, welcome.features);
+        let features = welcome.features;
         let mut slot = None;
         let admit = |node| {
             // A membership exchange is short and ends within this function, so it counts as a handshake.
@@ -264,7 +264,7 @@ impl Acceptor {
         if !matches!(timeout(STARTUP_WAIT_TIMEOUT, is_member).await, Ok(Ok(_))) {
             return Err(malformed("the node has been removed, or is a copy of a member").into());
         }
-        self.pass_to_worker(socket, buffer, (peer, slot, Caller::Peer(remote.identity)), negotiated)
+        self.pass_to_worker(socket, buffer, (peer, slot, Caller::Peer(remote.identity)), features)
     }
 
     /// Hands a connection over to the worker that its slot belongs to.
@@ -273,7 +273,7 @@ impl Acceptor {
         socket: Socket,
         buffer: BytesMut,
         (peer, slot, caller): (SocketAddr, Slot, Caller),
-        (version, features): (u16, Features),
+        features: Features,
     ) -> Result<(), AcceptError> {
         let (socket, tls) = socket.into_parts();
         let socket = socket.into_std()?;
@@ -286,7 +286,6 @@ impl Acceptor {
             peer,
             slot,
             caller,
-            version,
             features,
         })?)
     }
@@ -304,7 +303,7 @@ impl Acceptor {
             ),
         };
         Welcome {
-            version: self.node.identity.versions.negotiate(handshake.versions).expect("the version was checked"),
+            version: SUPPORTED_VERSIONS.negotiate(handshake.versions).expect("the version was checked"),
             features,
             cluster: self.node.cluster,
             core,
@@ -333,7 +332,7 @@ fn malformed(reason: impl Into<String>) -> ServerError {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::handshake::{SUPPORTED_VERSIONS, Token, decode_handshake_reply};
+    use sloop_wire::handshake::{Token, decode_handshake_reply};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;

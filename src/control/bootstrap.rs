@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use sloop_replication::codec::gossip::{MAX_PACKET_BYTES, cluster_of, decode_packet};
 use sloop_replication::membership::ClusterState;
-use sloop_wire::handshake::{ConnectionKind, Handshake, Limits, MAX_HANDSHAKE_BYTES, Welcome};
+use sloop_wire::handshake::{ConnectionKind, Handshake, Limits, MAX_HANDSHAKE_BYTES, SUPPORTED_VERSIONS, Welcome};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::types::{ClusterId, CoreId, NodeId};
 use tokio::net::TcpStream;
@@ -118,7 +118,7 @@ async fn serve(
     if !matches!(handshake.kind, ConnectionKind::Membership | ConnectionKind::Gossip) {
         return Ok(());
     }
-    let Some(version) = identity.versions.negotiate(handshake.versions) else { return Ok(()) };
+    let Some(version) = SUPPORTED_VERSIONS.negotiate(handshake.versions) else { return Ok(()) };
     let welcome = Welcome {
         version,
         features: handshake.features.intersection(identity.features()),

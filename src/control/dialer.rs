@@ -91,14 +91,7 @@ impl Dialer {
         }
         let (socket, tls) = socket.into_parts();
         let max_in_flight = welcome.limits.in_flight;
-        Ok(Dialed {
-            socket: socket.into_std()?,
-            tls,
-            leftover: buffer.freeze(),
-            max_in_flight,
-            version: welcome.version,
-            slot,
-        })
+        Ok(Dialed { socket: socket.into_std()?, tls, leftover: buffer.freeze(), max_in_flight, slot })
     }
 }
 

@@ -19,7 +19,7 @@ use sloop_runtime::net::inbound::PeerIdentity;
 use sloop_tls::{ServerTls, Socket, TlsConfig, Transport};
 use sloop_wire::DecodeError;
 use sloop_wire::handshake::{
-    ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, Token, VersionRange, Welcome,
+    ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, SUPPORTED_VERSIONS, Token, Welcome,
 };
 use sloop_wire::message::ServerError;
 use sloop_wire::ring::ShardMap;
@@ -43,7 +43,6 @@ pub struct LocalIdentity {
     pub secret: watch::Receiver<Secret>,
     /// The TLS settings, which a configuration reload can change.
     pub tls: watch::Receiver<TlsConfig>,
-    pub versions: VersionRange,
     /// Whether the node runs with `bootstrap = true`, in which case no other node may join it.
     pub is_standalone: bool,
 }
@@ -129,7 +128,7 @@ pub(crate) async fn dial(
     socket.set_nodelay(true)?;
     let secret = local.secret.borrow().primary();
     let features = local.features();
-    let handshake = Handshake { versions: local.versions, features, kind, core, token: Token::default() };
+    let handshake = Handshake { versions: SUPPORTED_VERSIONS, features, kind, core, token: Token::default() };
     let mut out = BytesMut::new();
     handshake.encode(&mut out);
     socket.write_all(&out).await?;

@@ -99,7 +99,7 @@ async fn admit(
     let Ok(slot) = acceptor.client_slots.take(tenant, None) else {
         return Err(client.reject(Error::MAX_CLIENTS).await);
     };
-    acceptor.pass_to_worker(client.socket, client.input, (peer, slot, Caller::Redis(token)), (0, Features::default()))
+    acceptor.pass_to_worker(client.socket, client.input, (peer, slot, Caller::Redis(token)), Features::default())
 }
 
 /// A connection that has no worker yet.

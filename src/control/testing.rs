@@ -20,7 +20,6 @@ use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_runtime::worker::mailbox::{ControlMessage, ControlRequest, MAILBOX_CAPACITY};
 use sloop_testkit::InMemoryShard;
 use sloop_tls::TlsConfig;
-use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, NodeId, Now, WallTime};
 use tokio::sync::watch;
@@ -89,7 +88,6 @@ pub(super) fn identity(name: &str, secret: &[u8]) -> LocalIdentity {
         cluster: Some(CLUSTER),
         secret,
         tls,
-        versions: SUPPORTED_VERSIONS,
         is_standalone: false,
     }
 }

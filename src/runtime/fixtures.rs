@@ -20,7 +20,6 @@ use sloop_replication::shard::{Shard, ShardConfig};
 use sloop_store::{Engine, ShardDriver};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::Features;
-use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Put, RequestOptions, WriteMode};
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, NodeId, Value, WallTime};
@@ -249,9 +248,8 @@ pub(super) fn accepted() -> (TestSocket, Accepted) {
     let (socket, peer) = listener.accept().unwrap();
     let slot = ConnectionSlots::new(1, 1).take(Tenant::SOLE, None).unwrap();
     let caller = Caller::Client(TokenHash::default());
-    let version = SUPPORTED_VERSIONS.max;
     let features = Features::default();
-    let accepted = Accepted { socket, tls: None, leftover: Bytes::new(), peer, slot, caller, version, features };
+    let accepted = Accepted { socket, tls: None, leftover: Bytes::new(), peer, slot, caller, features };
     (TestSocket { socket: client, buffer: BytesMut::new() }, accepted)
 }
 

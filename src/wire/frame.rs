@@ -72,12 +72,6 @@ impl<'a> Frame<'a> {
         FRAME_HEADER_BYTES + self.body.remaining()
     }
 
-    /// XORs `mask` into the frame's kind.
-    #[must_use]
-    pub fn xor_kind(self, mask: u8) -> Frame<'a> {
-        Frame { kind: self.kind ^ mask, ..self }
-    }
-
     #[inline]
     fn read(total: usize, mut from: Reader<'a>) -> Frame<'a> {
         let mut header = || Ok::<_, DecodeError>((from.u32("length")?, from.u64("id")?, from.u8("kind")?));
@@ -151,13 +145,6 @@ pub fn put_frame(out: &mut BytesMut, id: CorrelationId, rest: impl FnOnce(&mut B
     rest(out);
     let length = u32::try_from(out.len() - start - LENGTH_BYTES).expect("the caller has checked the size");
     out[start..start + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
-}
-
-/// XORs `mask` into the kind of an encoded frame. Does nothing if `frame` is empty.
-pub fn xor_kind(frame: &mut [u8], mask: u8) {
-    if let Some(kind) = frame.get_mut(FRAME_HEADER_BYTES - 1) {
-        *kind ^= mask;
-    }
 }
 
 /// Size of the length, id and kind that precede the body of a frame.

@@ -51,15 +51,6 @@ pub struct VersionRange {
 /// The protocol versions that this build supports.
 pub const SUPPORTED_VERSIONS: VersionRange = VersionRange { min: 1, max: 1 };
 
-/// A fake next protocol version for testing rolling upgrades. It renumbers the frame kinds between nodes, and is
-/// available only in builds with debug assertions. Tests select it with the hidden option `--protocol`.
-pub const TEST_VERSION: u16 = SUPPORTED_VERSIONS.max + 1;
-
-/// Returns the mask that this protocol version XORs into the kind of each frame between nodes.
-pub fn kind_mask(version: u16) -> u8 {
-    if cfg!(debug_assertions) && version == TEST_VERSION { 0x10 } else { 0 }
-}
-
 impl VersionRange {
     /// Returns the highest version that both sides support, if any.
     pub fn negotiate(self, other: VersionRange) -> Option<u16> {

@@ -11,7 +11,6 @@ use sloop_replication::ring::ReplicationConfig;
 use sloop_runtime::io::IoBackend;
 use sloop_runtime::net::auth::Grant;
 use sloop_tls::{TlsConfig, TlsFiles};
-use sloop_wire::handshake::VersionRange;
 
 use super::snapshot::FileSnapshot;
 use crate::secret::Token;
@@ -87,8 +86,6 @@ pub(crate) struct TestOptions {
     pub(crate) repair_order: RepairOrder,
     /// `--disk-delay`: a file that contains the latency to add to each WAL write, in milliseconds.
     pub(crate) disk_delay: Option<PathBuf>,
-    /// `--protocol`, in debug builds: overrides the supported protocol versions, to test upgrades.
-    pub(crate) versions: Option<VersionRange>,
 }
 
 /// The log format: human-readable text, or one JSON object per line.

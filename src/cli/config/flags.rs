@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand, print_subcommands};
 use sloop_replication::repair::RepairOrder;
-use sloop_wire::handshake::{SUPPORTED_VERSIONS, TEST_VERSION, VersionRange};
 
 use super::effective::{Config, TestOptions};
 use super::host::Host;
@@ -37,9 +36,6 @@ impl FromArgs for Serve {
                 "-h" | "--help" => return Err(EarlyExit { output: help(name), status: Ok(()) }),
                 "--config" => serve.file = Some(parse_path(&value()?).map_err(|why| format!("--config: {why}\n"))?),
                 "--end-with-stdin" => serve.exit_on_stdin_eof = true,
-                "--protocol" if cfg!(debug_assertions) => {
-                    serve.test_options.versions = Some(parse_versions(&value()?)?)
-                }
                 "--no-hints" => serve.test_options.no_hints = true,
                 "--disk-delay" => serve.test_options.disk_delay = Some(value()?.into()),
                 "--fifo-repairs" => serve.test_options.repair_order = RepairOrder::Fifo,
@@ -59,18 +55,6 @@ impl FromArgs for Serve {
 
 impl SubCommand for Serve {
     const COMMAND: &'static CommandInfo = &CommandInfo { name: "serve", short: &'\0', description: ABOUT };
-}
-
-/// Parses a version range such as `1-2`.
-fn parse_versions(text: &str) -> Result<VersionRange, String> {
-    if let Some((min, max)) = text.split_once('-')
-        && let (Ok(min), Ok(max)) = (min.parse(), max.parse())
-        && min >= SUPPORTED_VERSIONS.min
-        && max <= TEST_VERSION
-    {
-        return Ok(VersionRange { min, max });
-    }
-    Err(format!("--protocol {text}: give two versions up to {TEST_VERSION}\n"))
 }
 
 /// Returns the setting that an option names, and its value if the option is a switch.

@@ -87,12 +87,11 @@ impl Config {
 
 impl TestOptions {
     fn warnings(&self) -> impl Iterator<Item = String> {
-        let TestOptions { no_hints, repair_order, disk_delay, versions } = self;
+        let TestOptions { no_hints, repair_order, disk_delay } = self;
         let options = [
             (*no_hints, "--no-hints leaves replicas without the writes that they miss until a repair"),
             (*repair_order == RepairOrder::Fifo, "--fifo-repairs delays urgent repairs"),
             (disk_delay.is_some(), "--disk-delay slows down every write"),
-            (versions.is_some(), "--protocol overrides the supported protocol versions"),
         ];
         options.into_iter().filter(|(is_set, _)| *is_set).map(|(_, effect)| format!("{effect}: use it only in tests"))
     }

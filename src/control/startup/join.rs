@@ -316,7 +316,6 @@ mod tests {
     use sloop_replication::codec::auth::Secret;
     use sloop_replication::ring::ReplicationConfig;
     use sloop_tls::TlsConfig;
-    use sloop_wire::handshake::SUPPORTED_VERSIONS;
 
     use super::super::{StartupPlan, plan};
     use super::*;
@@ -357,7 +356,6 @@ mod tests {
             replication: ReplicationConfig::default(),
             secret: watch::channel(Secret::new(b"secret")).1,
             tls: watch::channel(TlsConfig::default()).1,
-            versions: SUPPORTED_VERSIONS,
         };
         NewNode { config, sockets: (listener, socket) }
     }

@@ -15,7 +15,6 @@ use sloop_runtime::data_dir::cluster_file;
 use sloop_runtime::data_dir::{DataDir, DataDirError, NewIdentity, NodeIdentity};
 use sloop_runtime::node::config::new_cluster;
 use sloop_tls::TlsConfig;
-use sloop_wire::handshake::VersionRange;
 use sloop_wire::types::{ClusterId, NodeId};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -74,7 +73,6 @@ pub struct StartupConfig {
     pub replication: ReplicationConfig,
     pub secret: watch::Receiver<Secret>,
     pub tls: watch::Receiver<TlsConfig>,
-    pub versions: VersionRange,
 }
 
 /// How a node starts.
@@ -265,14 +263,13 @@ fn check_data_dir(
 
 /// Builds the identity that the node presents in handshakes.
 pub fn local_identity(config: &StartupConfig, cluster: Option<ClusterId>) -> LocalIdentity {
-    let StartupConfig { name, secret, tls, versions, bootstrap, .. } = config;
+    let StartupConfig { name, secret, tls, bootstrap, .. } = config;
     LocalIdentity {
         node: NodeId::from_name(name),
         boot_id: 0,
         cluster,
         secret: secret.clone(),
         tls: tls.clone(),
-        versions: *versions,
         is_standalone: *bootstrap,
     }
 }

@@ -59,7 +59,7 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 use sloop_wire::codec::{Reader, Result, flag, put_key, put_list, put_option, put_variant, unknown_tag};
 use sloop_wire::error::{get_error, put_error};
-use sloop_wire::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, put_frame, xor_kind};
+use sloop_wire::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, put_frame};
 use sloop_wire::limits::MAX_REPLICATION_FACTOR;
 use sloop_wire::message::{OperationNumber, ServerError};
 use sloop_wire::request::{get_range, get_request, put_range, put_request};
@@ -416,7 +416,8 @@ pub fn encode_peer_response(out: &mut BytesMut, id: CorrelationId, response: &Pe
         out.truncate(start);
         return encode_peer_response(out, id, &PeerResponse::Rejected(Rejection::Unreadable), is_saturated);
     }
-    xor_kind(&mut out[start..], flag(is_saturated, SATURATED));
+    let kind = &mut out[start + FRAME_HEADER_BYTES - 1];
+    *kind ^= flag(is_saturated, SATURATED);
 }
 
 /// Appends a probe, or its echo.

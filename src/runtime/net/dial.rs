@@ -33,8 +33,6 @@ pub struct Dialed {
     pub leftover: Bytes,
     /// The peer's limit on requests in flight on this connection.
     pub max_in_flight: u32,
-    /// The negotiated protocol version.
-    pub version: u16,
     /// Counts the connection against the limit for peer connections until it is dropped.
     pub slot: Slot,
 }

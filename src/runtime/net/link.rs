@@ -76,9 +76,9 @@ struct LaneState {
 
 impl LaneState {
     fn new(now: Instant, dialed: Dialed) -> std::io::Result<LaneState> {
-        let Dialed { socket, tls, leftover, version, slot, .. } = dialed;
-        let mut stream = Stream::new(now, socket, tls, &leftover, MAX_PEER_FRAME_BYTES, IDLE_BUFFER_BYTES)?;
-        stream.configure_for_peer(version)?;
+        let Dialed { socket, tls, leftover, slot, .. } = dialed;
+        let stream = Stream::new(now, socket, tls, &leftover, MAX_PEER_FRAME_BYTES, IDLE_BUFFER_BYTES)?;
+        stream.enable_keepalive()?;
         Ok(LaneState { stream, probed_at: Cell::new(None), is_verified: Cell::new(false), _slot: slot })
     }
 }

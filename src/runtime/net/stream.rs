@@ -9,8 +9,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use rustix::net::sockopt;
 use sloop_tls::Session;
 use sloop_wire::codec::{DecodeError, MAX_COPIED_BYTES};
-use sloop_wire::frame::{Frame, frame_len, next_frame, xor_kind};
-use sloop_wire::handshake::kind_mask;
+use sloop_wire::frame::{Frame, frame_len, next_frame};
 use sloop_wire::types::Instant;
 
 /// TCP keepalive settings, which detect within about 20 seconds that an idle peer's machine or network has failed.
@@ -45,8 +44,6 @@ pub struct Stream {
     closed: Cell<bool>,
     /// When bytes last arrived.
     read_at: Cell<Instant>,
-    /// Bits that the protocol version XORs into the kind byte of each frame.
-    kind_mask: u8,
 }
 
 /// The TLS state of a connection.
@@ -99,16 +96,14 @@ impl Stream {
             hung_up: Cell::new(false),
             closed: Cell::new(false),
             read_at: Cell::new(now),
-            kind_mask: 0,
         })
     }
 
-    /// Enables TCP keepalive, and the frame encoding of the negotiated protocol `version`.
+    /// Enables TCP keepalive.
     ///
     /// # Errors
     /// If a socket option cannot be set.
-    pub fn configure_for_peer(&mut self, version: u16) -> std::io::Result<()> {
-        self.kind_mask = kind_mask(version);
+    pub fn enable_keepalive(&self) -> std::io::Result<()> {
         sockopt::set_socket_keepalive(&self.socket, true)?;
         sockopt::set_tcp_keepidle(&self.socket, KEEPALIVE_IDLE)?;
         sockopt::set_tcp_keepintvl(&self.socket, KEEPALIVE_INTERVAL)?;
@@ -202,7 +197,6 @@ impl Stream {
     /// If the frame header is invalid. Nothing after it can be read.
     pub fn next_frame<T>(&self, read: impl FnOnce(Frame<'_>) -> T) -> Result<Option<T>, DecodeError> {
         let mut incoming = self.incoming.borrow_mut();
-        let read = |frame: Frame<'_>| read(frame.xor_kind(self.kind_mask));
         let read = next_frame(&mut incoming, self.max_frame_bytes, read)?;
         if read.is_some() && incoming.is_empty() {
             self.shrink_empty(&mut incoming);
@@ -244,7 +238,6 @@ impl Stream {
         let mut outgoing = self.outgoing.borrow_mut();
         let before = outgoing.len();
         encode(&mut outgoing);
-        xor_kind(&mut outgoing[before..], self.kind_mask);
         outgoing.len() - before
     }
 

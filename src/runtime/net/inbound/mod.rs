@@ -77,8 +77,6 @@ pub struct Accepted {
     /// Counts the connection against the connection limit until it is dropped.
     pub slot: Slot,
     pub caller: Caller,
-    /// The negotiated protocol version.
-    pub version: u16,
     /// The negotiated optional features.
     pub features: Features,
 }
@@ -210,7 +208,7 @@ impl Connection {
         accepted: Accepted,
         ready_queue: Rc<ReadyQueue<Self>>,
     ) -> io::Result<Rc<Connection>> {
-        let Accepted { socket, tls, leftover, peer, slot, caller, version, features } = accepted;
+        let Accepted { socket, tls, leftover, peer, slot, caller, features } = accepted;
         let (max_frame_bytes, max_unsent_bytes, max_in_flight) = match caller {
             Caller::Client(_) | Caller::Redis(_) => {
                 (MAX_REQUEST_FRAME_BYTES, MAX_UNSENT_CLIENT_BYTES, MAX_CLIENT_REQUESTS)
@@ -227,7 +225,7 @@ impl Connection {
                 redis = Some(Box::new(RefCell::new(RedisSession::new(slot.id(), peer, token_hash))));
             }
             Caller::Peer(_) => {
-                stream.configure_for_peer(version)?;
+                stream.enable_keepalive()?;
                 tenant = Tenant::PEERS;
             }
         }

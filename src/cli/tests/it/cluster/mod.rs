@@ -43,4 +43,3 @@ mod test_cluster;
 mod tombstones;
 mod topology;
 mod udp;
-mod upgrade;

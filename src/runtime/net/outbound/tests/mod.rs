@@ -110,7 +110,7 @@ impl TestWorker {
     fn complete_dial(&mut self, request: &DialRequest, sockets: [TcpStream; 2]) {
         let lanes = sockets.map(|socket| {
             let slot = ConnectionSlots::new(1, 1).take(Tenant::SOLE, None).unwrap();
-            Dialed { socket, tls: None, leftover: Bytes::new(), max_in_flight: u32::MAX, version: 1, slot }
+            Dialed { socket, tls: None, leftover: Bytes::new(), max_in_flight: u32::MAX, slot }
         });
         self.connections.on_dialed(&mut self.worker, (request.node, request.core), request.attempt, Some(lanes));
     }

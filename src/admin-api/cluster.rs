@@ -14,6 +14,8 @@ use crate::quorum::DefaultQuorum;
 pub struct ClusterStatus {
     /// Cluster ID, in hexadecimal.
     pub cluster: String,
+    /// The cluster version, whose formats the nodes write.
+    pub version: u16,
     pub layout: LayoutSummary,
     /// The layout change in progress, or null if there is none.
     pub change: Option<LayoutChange>,
@@ -115,6 +117,8 @@ pub struct MemberStatus {
     pub http: String,
     /// The version of sloop that the node runs, or null if it did not respond.
     pub version: Option<String>,
+    /// The newest cluster version that the node supported when it last started, or null if unknown.
+    pub max_cluster_version: Option<u16>,
     pub state: MemberState,
     pub liveness: Liveness,
     /// Whether the node passes its readiness check, or null if unknown.

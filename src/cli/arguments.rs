@@ -5,7 +5,7 @@
 use std::ffi::OsString;
 
 use argh::{EarlyExit, FromArgs};
-use sloop_runtime::data_dir;
+use sloop_replication::ids::ClusterVersion;
 use sloop_wire::handshake::{SUPPORTED_VERSIONS, VersionRange};
 
 use super::help::{self, Help};
@@ -66,15 +66,15 @@ fn unknown_command(word: &str, name: &str, group: &Help) -> String {
     }
 }
 
-/// Returns the version of the binary, its protocol and its data format (docs/operating/upgrade.md).
+/// Returns the version of the binary, and the protocol and cluster versions that it supports.
 fn version() -> String {
     let VersionRange { min, max } = SUPPORTED_VERSIONS;
     let protocol = if min == max { max.to_string() } else { format!("{min} to {max}") };
     format!(
-        "sloop {} (commit {}, protocol {protocol}, data format {})\n",
+        "sloop {} (commit {}, protocol {protocol}, cluster version {})\n",
         env!("CARGO_PKG_VERSION"),
         env!("BUILD_COMMIT"),
-        data_dir::FORMAT
+        ClusterVersion::LATEST
     )
 }
 
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn help_and_version_succeed_but_usage_errors_fail() {
-        let is_whole = |text: &str| text.starts_with("sloop 0.") && text.contains(", protocol 1, data format ");
+        let is_whole = |text: &str| text.starts_with("sloop 0.") && text.contains(", protocol 1, cluster version ");
         let exit = |words: &[&str]| greet(words).unwrap_err();
         assert!(exit(&["--version"]).status.is_ok() && is_whole(&exit(&["--version"]).output));
         assert!(exit(&["--help"]).status.is_ok() && exit(&["--help"]).output.contains("--times"));

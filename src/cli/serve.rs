@@ -25,6 +25,7 @@ use sloop_control::startup::{StartupConfig, StartupError, StartupPlan};
 use sloop_control::systemd::Notifier;
 use sloop_control::timeseries::TimeSeries;
 use sloop_control::{gossip, health, http, listener, member_rpc, startup, timeseries};
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::membership::{BootInfo, MembershipConfig, NodeRejection};
 use sloop_runtime::data_dir::NewIdentity;
 use sloop_runtime::data_dir::cluster_file;
@@ -495,6 +496,7 @@ fn membership_config(
             address: startup.address,
             http: startup.http,
             shard_map: node.cores,
+            max_version: ClusterVersion::LATEST,
         },
         zone: config.zone.as_deref().map(Arc::from),
         weight: config.weight,

@@ -100,6 +100,7 @@ mod tests {
     use std::net::SocketAddr;
     use std::path::Path;
 
+    use sloop_replication::ids::ClusterVersion;
     use sloop_replication::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
     use sloop_runtime::net::MAX_PEER_REQUESTS;
     use sloop_runtime::net::inbound::{Accepted, Caller};
@@ -321,6 +322,7 @@ mod tests {
                 vec![member(("node-a", cores_a), addresses[0]), member(("node-b", cores_b), addresses[1])];
             members.sort_unstable_by_key(|member| member.node);
             Arc::new(View {
+                version: ClusterVersion::FIRST,
                 me: NodeId::from_name(me),
                 epoch: 1,
                 layout: Arc::new(layout),

@@ -427,6 +427,9 @@ fn log_event(event: MembershipEvent) {
         MembershipEvent::WrongCluster { address, theirs } => {
             tracing::warn!(%address, cluster = %theirs, "a node of another cluster responds at a member's address");
         }
+        MembershipEvent::UnsupportedVersion { version } => {
+            tracing::error!(%version, "ignoring nodes with a newer cluster version: upgrade this node to join them");
+        }
         MembershipEvent::UdpFails { name, address } => {
             let port = address.port();
             tracing::warn!(

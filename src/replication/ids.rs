@@ -1,4 +1,4 @@
-//! Identifiers that are local to one node. Each has its own type, so the compiler rejects a mix-up.
+//! Identifiers that clients never see. Each has its own type, so the compiler rejects a mix-up.
 
 use std::fmt;
 
@@ -48,5 +48,30 @@ impl Lsn {
     #[must_use]
     pub fn next(self) -> Lsn {
         Lsn(self.0 + 1)
+    }
+}
+
+/// Selects the formats that a cluster stores and sends between its nodes (docs/internals/formats.md).
+///
+/// A build reads the formats of all versions up to [`ClusterVersion::LATEST`], and writes those of its cluster's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClusterVersion(pub u16);
+
+impl ClusterVersion {
+    /// The formats of sloop 0.1.0.
+    pub const FIRST: ClusterVersion = ClusterVersion(1);
+
+    /// The newest version that this build supports.
+    pub const LATEST: ClusterVersion = ClusterVersion(1);
+
+    /// Whether this build reads the formats of the version.
+    pub fn is_supported(self) -> bool {
+        (ClusterVersion::FIRST..=ClusterVersion::LATEST).contains(&self)
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
     }
 }

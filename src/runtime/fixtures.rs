@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use metrics::NoopRecorder;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sloop_replication::causality::{ContextKey, Supersedes, VersionSet, Write};
-use sloop_replication::ids::LogId;
+use sloop_replication::ids::{ClusterVersion, LogId};
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::limits;
 use sloop_replication::merkle::MerkleTrees;
@@ -219,6 +219,7 @@ pub(super) fn view(others: &[(&str, SocketAddr, ShardMap)]) -> Arc<View> {
     let layout_node = LayoutNode { id: NodeId::from_name("node-a"), data_dir_id: 1, zone: "a".into(), weight: 1 };
     let layout = Arc::new(Layout::bootstrap(ring().partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, layout_node));
     Arc::new(View {
+        version: ClusterVersion::FIRST,
         me: NodeId::from_name("node-a"),
         epoch: 1,
         layout,

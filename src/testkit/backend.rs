@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use sloop_replication::causality::ContextKey;
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::io::Input;
 use sloop_replication::ring::{ClusterClock, Layout, Member, View};
 use sloop_replication::shard::ShardConfig;
@@ -87,8 +88,17 @@ impl Backend {
             Some(layout) => {
                 let layout = Arc::clone(layout);
                 let members = self.members.clone();
-                View { me, epoch: 1, layout, change: None, members, clock: ClusterClock::default(), cleaned_up: None }
-                    .ring_map(known, with_regions)
+                View {
+                    me,
+                    epoch: 1,
+                    version: ClusterVersion::LATEST,
+                    layout,
+                    change: None,
+                    members,
+                    clock: ClusterClock::default(),
+                    cleaned_up: None,
+                }
+                .ring_map(known, with_regions)
             }
         }
     }

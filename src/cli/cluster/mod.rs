@@ -3,6 +3,7 @@
 pub(crate) mod status;
 mod ring;
 mod changes;
+mod upgrade;
 mod transfers;
 mod repairs;
 mod scrub;
@@ -41,6 +42,7 @@ enum Subcommand {
     Commit(changes::Commit),
     Clear(Clear),
     Cancel(changes::Cancel),
+    FinalizeUpgrade(upgrade::Finalize),
     Transfers(transfers::Show),
     Repairs(repairs::Show),
     Scrub(scrub::Scrub),
@@ -73,6 +75,7 @@ impl Command {
                 Subcommand::Commit(commit) => commit.run(api).await,
                 Subcommand::Clear(Clear { json }) => stage(api, "clear", &json!({}), json).await,
                 Subcommand::Cancel(cancel) => cancel.run(api).await,
+                Subcommand::FinalizeUpgrade(finalize) => finalize.run(api).await,
                 Subcommand::Transfers(transfers::Show { json }) => {
                     api.show("/admin/cluster/transfers", json, transfers::render).await
                 }

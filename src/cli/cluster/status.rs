@@ -122,7 +122,8 @@ pub(crate) mod tests {
     pub(crate) fn cluster(nodes: &[Json]) -> ClusterStatus {
         let layout = json!({"number": 3, "hash": "0", "n": 3, "r": 2, "w": 2, "copies": 3, "partitions": 1024});
         let health = sloop_admin_api::health::ClusterHealth::default();
-        let cluster = json!({"cluster": "c1", "layout": layout, "self": "n1", "health": health, "nodes": nodes});
+        let cluster =
+            json!({"cluster": "c1", "version": 1, "layout": layout, "self": "n1", "health": health, "nodes": nodes});
         serde_json::from_value(cluster).unwrap()
     }
 

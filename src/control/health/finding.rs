@@ -59,6 +59,7 @@ impl Kind {
     pub(super) const NODE_STAGED: Kind = Kind("node_staged", Info, &[]);
     pub(super) const CATCHING_UP: Kind = Kind("catching_up", Info, UNCONVERGED);
     pub(super) const TOO_FEW_NODES: Kind = Kind("too_few_nodes", Info, &[]);
+    pub(super) const UPGRADING: Kind = Kind("upgrading", Info, &[]);
 
     pub(super) fn name(self) -> &'static str {
         self.0

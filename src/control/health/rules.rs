@@ -52,6 +52,7 @@ pub(crate) fn assess(view: &View, nodes: &[MemberStatus], reports: &Reports) -> 
         findings.extend(nodes.iter().filter_map(divergence));
     }
     findings.extend(rules.too_few_nodes());
+    findings.extend(rules.upgrade());
     findings.sort_by_key(|finding| finding.severity);
     ClusterHealth { partitions, findings }
 }
@@ -284,6 +285,21 @@ impl Rules<'_> {
                 format!("Each key has {} of {n} replicas", layout.replica_count()),
                 "The cluster has too few nodes.",
                 format!("Add {} more: `sloop serve --join {seed}`.", n - self.nodes.len()),
+            )
+        })
+    }
+
+    /// Reports that some nodes support a newer version than the cluster's.
+    fn upgrade(&self) -> Option<Finding> {
+        let members = self.nodes.iter().filter(|node| node.state != MemberState::Removed);
+        let versions: Vec<u16> = members.filter_map(|node| node.max_cluster_version).collect();
+        let newest = *versions.iter().max()?;
+        let upgraded = versions.iter().filter(|version| **version == newest).count();
+        (newest > self.view.version.0).then(|| {
+            Kind::UPGRADING.of_cluster(
+                format!("The upgrade from cluster version {} to {newest} is not finalized", self.view.version),
+                format!("{upgraded} of {} nodes support it.", versions.len()),
+                "When all do, and you no longer need to downgrade, run `sloop cluster finalize-upgrade`.",
             )
         })
     }

@@ -110,6 +110,7 @@ pub(crate) fn cluster_status(
             address: member.address.to_string(),
             http: member.http.to_string(),
             version: stats.map(|stats| stats.version.clone()),
+            max_cluster_version: record.map(|record| record.boot.max_version.0),
             state,
             liveness: member.liveness.into(),
             ready: is_ready(node, view, member, stats),
@@ -133,6 +134,7 @@ pub(crate) fn cluster_status(
     let reports: Reports = stats.iter().map(|(node, stats)| (*node, &stats.health)).collect();
     ClusterStatus {
         cluster: node.cluster.to_string(),
+        version: view.version.0,
         layout: LayoutSummary {
             id: layout.id().into(),
             n: replication.n,

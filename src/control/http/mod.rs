@@ -240,6 +240,7 @@ fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
         ("/admin/cluster/commit", Policy::Cluster, post(topology::commit)),
         ("/admin/cluster/clear", Policy::Cluster, post(topology::clear)),
         ("/admin/cluster/cancel", Policy::Cluster, post(topology::cancel)),
+        ("/admin/cluster/finalize-upgrade", Policy::Cluster, post(topology::finalize_upgrade)),
         ("/admin/cluster/transfers", Policy::Cluster, get(transfers::transfers)),
         ("/admin/ring/", Policy::Cluster, ring.clone()),
         ("/admin/ring/{*key}", Policy::Cluster, ring),

@@ -355,6 +355,11 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         command("replicas", "Stage a new replication factor.").required_body(&json_of::<ReplicasRequest>(requests)),
         command("commit", "Commit all staged changes.").body(&json_of::<CommitRequest>(requests)),
         command("cancel", "Cancel the layout change in progress.").body(&json_of::<EmptyRequest>(requests)),
+        command("finalize-upgrade", "Raise the cluster version, which rules out a downgrade.").body(&json_of::<
+            EmptyRequest,
+        >(
+            requests
+        )),
         command("clear", "Discard all staged changes except joins.").body(&json_of::<EmptyRequest>(requests)),
     ]
 }

@@ -142,6 +142,11 @@ pub(super) async fn cancel(request: AuthorizedRequest, body: Body) -> Result {
     request.execute(AdminCommand::Cancel).await
 }
 
+pub(super) async fn finalize_upgrade(request: AuthorizedRequest, body: Body) -> Result {
+    let EmptyRequest {} = request.parse_body(body, "{}").await?;
+    request.execute(AdminCommand::FinalizeUpgrade).await
+}
+
 impl AuthorizedRequest {
     /// Parses the JSON object in the body of an admin request. An empty body counts as `{}`.
     pub(super) async fn parse_body<T: DeserializeOwned>(&self, body: Body, form: &str) -> Result<T> {
@@ -197,6 +202,7 @@ fn command_line(command: &AdminCommand, view: &View) -> String {
         }
         AdminCommand::Clear => "clear".to_owned(),
         AdminCommand::Cancel => "cancel".to_owned(),
+        AdminCommand::FinalizeUpgrade => "finalize-upgrade".to_owned(),
     }
 }
 

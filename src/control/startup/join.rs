@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::membership::{
     BootInfo, Candidate, ClusterState, Decision, MemberRecord, NodeRejection, PersistedState, admit,
 };
@@ -53,6 +54,7 @@ pub(super) async fn first_start(
         address: config.address,
         http: config.http,
         shard_map: ShardMap { count: config.cores, salt: new_ids.salt },
+        max_version: ClusterVersion::LATEST,
     };
     let mut record = MemberRecord::staged(config.name.as_str().into(), 0, new_ids.data_dir_id, boot);
     if let Some(zone) = &config.zone {
@@ -418,6 +420,7 @@ mod tests {
             address: node.config.address,
             http: node.config.http,
             shard_map: ShardMap { count: 1, salt: 0 },
+            max_version: ClusterVersion::LATEST,
         };
         let other = Candidate::new(MemberRecord::staged("n2".into(), 0, 2, boot.clone()), 16).cluster_state();
         let state = ClusterState { cluster: Some(cluster), context_key: Some(context_key), partitions, ..other };

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //! packet = header  body (encrypted)  tag 16 bytes, over header and body
-//! header = "SLGP"  format u16  cluster u128  nonce 24 bytes
+//! header = "SLGP"  cluster version u16  cluster u128  nonce 24 bytes
 //! body   = sender u64  layout (number u64, hash u64)  table digest u64  watermark u32
 //!          timestamps (sent at u64, echo u64, echo received at u64, cluster time u64 or 0)
 //!          SWIM payload (up to the end)
 //! ```
-//! A node drops packets that have another format, belong to another cluster, or fail authentication.
+//! A node drops packets that have a newer cluster version, belong to another cluster, or fail authentication.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_wire::codec::{DecodeError, Reader, put_u64s};
@@ -15,10 +15,10 @@ use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{ClusterId, NodeId, WallTime};
 
 use super::auth::{NONCE_BYTES, Secret, TAG_BYTES};
+use crate::ids::ClusterVersion;
 use crate::membership::{MAX_SWIM_PAYLOAD_BYTES, Packet, Timestamps};
 
 const MAGIC: &[u8; 4] = b"SLGP";
-const FORMAT: u16 = 7;
 
 /// Size of the unencrypted header in bytes.
 pub const HEADER_BYTES: usize = 4 + 2 + 16 + NONCE_BYTES;
@@ -37,7 +37,7 @@ const _: () = assert!(HEADER_BYTES + FIELDS_BYTES + MAX_SWIM_PAYLOAD_BYTES + TAG
 pub enum DropReason {
     /// The packet is corrupt, or is not a gossip packet.
     Malformed,
-    /// The packet is from an incompatible version of sloop.
+    /// The packet has a cluster version that this binary does not support.
     Format,
     /// The packet belongs to another cluster.
     WrongCluster,
@@ -49,7 +49,7 @@ pub enum DropReason {
 pub fn encode_packet(cluster: ClusterId, packet: &Packet, secret: &Secret, nonce: &[u8; NONCE_BYTES]) -> Bytes {
     let mut out = BytesMut::with_capacity(HEADER_BYTES + FIELDS_BYTES + packet.payload.len() + TAG_BYTES);
     out.put_slice(MAGIC);
-    out.put_u16_le(FORMAT);
+    out.put_u16_le(packet.version.0);
     out.put_u128_le(cluster.0);
     out.put_slice(nonce);
     put_u64s(&mut out, &[packet.sender.0, packet.layout.number, packet.layout.hash, packet.table_digest]);
@@ -72,10 +72,11 @@ pub fn cluster_of(bytes: &[u8]) -> Option<ClusterId> {
 /// Decrypts and decodes a packet of this cluster.
 ///
 /// # Errors
-/// A [`DropReason`] if the packet is malformed, is not for this cluster and format, or fails authentication.
+/// A [`DropReason`] if the packet is malformed, is too new or for another cluster, or fails authentication.
 pub fn decode_packet(cluster: ClusterId, bytes: &[u8], secret: &Secret) -> Result<Packet, DropReason> {
-    let format = bytes.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk()).ok_or(DropReason::Malformed)?;
-    if *format != FORMAT.to_le_bytes() {
+    let version = bytes.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk()).ok_or(DropReason::Malformed)?;
+    let version = ClusterVersion(u16::from_le_bytes(*version));
+    if !version.is_supported() {
         return Err(DropReason::Format);
     }
     if !(HEADER_BYTES + FIELDS_BYTES + TAG_BYTES..=MAX_PACKET_BYTES).contains(&bytes.len()) {
@@ -91,10 +92,10 @@ pub fn decode_packet(cluster: ClusterId, bytes: &[u8], secret: &Secret) -> Resul
     if !secret.decrypt(nonce, header, &mut body, tag) {
         return Err(DropReason::Unauthenticated);
     }
-    decode_body(&body).map_err(|_| DropReason::Malformed)
+    decode_body(version, &body).map_err(|_| DropReason::Malformed)
 }
 
-fn decode_body(body: &[u8]) -> Result<Packet, DecodeError> {
+fn decode_body(version: ClusterVersion, body: &[u8]) -> Result<Packet, DecodeError> {
     let mut from = Reader::new(body);
     let sender = NodeId(from.u64("sender")?);
     let layout = LayoutId { number: from.u64("layout")?, hash: from.u64("layout")? };
@@ -108,7 +109,7 @@ fn decode_body(body: &[u8]) -> Result<Packet, DecodeError> {
         cluster_time: Some(time()?).filter(|time| time.0 > 0),
     };
     let payload = Bytes::copy_from_slice(from.take("payload", from.remaining())?);
-    Ok(Packet { sender, layout, table_digest, watermark, payload, timestamps })
+    Ok(Packet { version, sender, layout, table_digest, watermark, payload, timestamps })
 }
 
 #[cfg(test)]
@@ -127,7 +128,15 @@ mod tests {
             echo_received_at: WallTime(10),
             cluster_time: Some(WallTime(13)),
         };
-        Packet { sender: NodeId(1), layout, table_digest: 4, watermark: 12, payload: payload.into(), timestamps }
+        Packet {
+            version: ClusterVersion::FIRST,
+            sender: NodeId(1),
+            layout,
+            table_digest: 4,
+            watermark: 12,
+            payload: payload.into(),
+            timestamps,
+        }
     }
 
     fn secret() -> Secret {
@@ -146,8 +155,8 @@ mod tests {
         assert_eq!(decode(CLUSTER, &bytes, b"other"), Err(DropReason::Unauthenticated));
         assert_eq!(decode(ClusterId(8), &bytes, b"cluster"), Err(DropReason::WrongCluster));
         assert_eq!(decode(CLUSTER, &bytes[..40], b"cluster"), Err(DropReason::Malformed));
-        let older = [&bytes[..4], &2_u16.to_le_bytes(), &[0; MAX_PACKET_BYTES]].concat();
-        assert_eq!(decode(CLUSTER, &older, b"cluster"), Err(DropReason::Format));
+        let newer = [&bytes[..4], &u16::MAX.to_le_bytes(), &[0; MAX_PACKET_BYTES]].concat();
+        assert_eq!(decode(CLUSTER, &newer, b"cluster"), Err(DropReason::Format));
         for index in 0..bytes.len() {
             let mut flipped = bytes.to_vec();
             flipped[index] ^= 1;
@@ -184,9 +193,9 @@ mod tests {
     }
 
     const GOLDEN: &str = concat!(
-        "534c47500700070000000000000000000000000000000b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b4a6ebd12",
+        "534c47500100070000000000000000000000000000000b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b4a6ebd12",
         "00bb764636be0498f07b7dc7dee1eb827210325f1bb87695da26785d7d17d42bbf3b83ffa9d636a8a2dd8d6424bcf593eb69",
-        "228f65b3aea6e5c93a644ba0994cc584ea1ee17b6d5fa9fbd11732766f100ca9",
+        "228f65b3aea6e5c93a644ba0994cc584a0eb2d49425a3088f0c2dc5e886630fe",
     );
 
     proptest! {

@@ -1,21 +1,24 @@
 //! The formats of the cluster state, as members exchange it and as a node persists it.
 //!
 //! ```text
-//! message   = length u32 (of what follows)  0 u8  state
+//! message   = length u32 (of what follows)  state
 //! state     = cluster u128 (0 for none)  [context key u128, with a cluster]  partitions u16  members
 //!             count u32, nodes that are up (u64 each)  current layout  pending layout
-//! members   = staged replication (counter u64, writer u64, 0 u8 | 1 u8, n u8, r u8, w u8)  count u32, records
+//! members   = cluster version u16  staged replication (counter u64, writer u64, 0 u8 | 1 u8, n u8, r u8, w u8)
+//!             count u32, records
 //! record    = name text16  generation u32  data directory id u128  state u8
 //!             intent (counter u64, writer u64, u8)
-//!             progress (number u64, hash u64, step u8, cancel vote u16 (0 for none))  has data u8
+//!             progress (number u64, hash u64, step u8, cancel vote u16 (0 for none))  has data u8  min version u16
 //!             zone (counter u64, writer u64, text16)  weight (counter u64, writer u64, u32)
-//!             boot (count u64, id u64, address version u32, address, http address, cores u16, salt u64)
+//!             boot (count u64, id u64, address version u32, address, http address, cores u16, salt u64,
+//!                   max version u16)
 //!             watermark (current u32, recovered u32, 16 ancestors of u16)
 //! address   = 4 or 6 u8, 4 or 16 bytes, port u16
 //! layout    = 0 u8  |  1 u8, as in `layout`
 //! persisted = cluster u128  context key u128  partitions u16  node u64  members  current layout  pending layout
 //! ```
-//! A record's node id is the hash of its name, so it is not encoded.
+//! A record's node id is the hash of its name, so it is not encoded. The fields up to the cluster version never
+//! change, so that an old binary can tell why it cannot read the rest.
 
 use std::sync::Arc;
 
@@ -28,6 +31,7 @@ use sloop_wire::types::{ClusterId, NodeId};
 
 use super::layout::{MAX_LAYOUT_BYTES, get_layout, get_replication, put_layout, put_replication};
 use crate::causality::ContextKey;
+use crate::ids::ClusterVersion;
 use crate::membership::{
     BootInfo, ClusterState, CompletedStep, Intent, LwwRegister, MemberRecord, MemberState, MemberTable, PersistedState,
     Progress, Watermark,
@@ -38,10 +42,7 @@ use crate::ring::{Layout, ReplicationConfig};
 /// cluster.
 pub const MAX_MESSAGE_BYTES: usize = 6 * 1024 * 1024;
 
-/// The tag of a push-pull message, which is currently the only kind.
-const PUSH_PULL: u8 = 0;
-
-const MIN_RECORD_BYTES: usize = 2 + 4 + 16 + 1 + 17 + 19 + 1 + 18 + 20 + 20 + 14 + 10 + 40;
+const MIN_RECORD_BYTES: usize = 2 + 4 + 16 + 1 + 17 + 19 + 3 + 18 + 20 + 20 + 14 + 12 + 40;
 const MAX_RECORD_BYTES: usize = MIN_RECORD_BYTES + MAX_NODE_NAME_BYTES + MAX_ZONE_BYTES + 2 * 12;
 
 const _: () = assert!(MAX_NODES * (MAX_RECORD_BYTES + 8) + 2 * MAX_LAYOUT_BYTES + 128 <= MAX_MESSAGE_BYTES);
@@ -80,7 +81,8 @@ pub fn get_persisted_state(from: &mut Reader) -> Result<PersistedState> {
     let context_key = ContextKey::new(from.u128("context key")?);
     let partitions = get_partitions(from)?;
     let me = NodeId(from.u64("node")?);
-    let members = get_members(from)?;
+    let version = ClusterVersion(from.u16("cluster version")?);
+    let members = get_members(from, version)?;
     if members.get(me).is_none() {
         return Err(unknown_tag("node", 0_u8));
     }
@@ -92,7 +94,6 @@ pub fn get_persisted_state(from: &mut Reader) -> Result<PersistedState> {
 pub fn encode_cluster_state(out: &mut BytesMut, state: &ClusterState) {
     let start = out.len();
     out.put_u32_le(0);
-    out.put_u8(PUSH_PULL);
     out.put_u128_le(state.cluster.map_or(0, |cluster| cluster.0));
     if let Some(context_key) = state.context_key {
         out.put_u128_le(context_key.secret());
@@ -108,40 +109,44 @@ pub fn encode_cluster_state(out: &mut BytesMut, state: &ClusterState) {
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
 }
 
-/// Decodes the request or the response of a push-pull exchange, without its length prefix.
+/// Decodes the request or the response of a push-pull exchange, without its length prefix. If its cluster version is
+/// too new, the result has that version, but no members or layouts.
 ///
 /// # Errors
 /// A [`DecodeError`](sloop_wire::codec::DecodeError) if the message is malformed or exceeds a limit.
 pub fn decode_cluster_state(bytes: &[u8]) -> Result<Box<ClusterState>> {
     let mut from = Reader::new(bytes);
-    match from.u8("message kind")? {
-        PUSH_PULL => {}
-        tag => return Err(unknown_tag("message kind", tag)),
-    }
     let cluster = Some(from.u128("cluster")?).filter(|&cluster| cluster != 0).map(ClusterId);
-    let state = ClusterState {
+    let mut state = ClusterState {
         cluster,
         context_key: if cluster.is_some() { Some(ContextKey::new(from.u128("context key")?)) } else { None },
         partitions: if cluster.is_some() { get_partitions(&mut from)? } else { from.u16("partitions")? },
-        members: get_members(&mut from)?,
-        up: from.list("nodes that are up", MAX_NODES, 8, |from| Ok(NodeId(from.u64("node")?)))?,
-        layout: get_optional_layout(&mut from)?,
-        pending: get_optional_layout(&mut from)?,
+        ..ClusterState::default()
     };
+    state.members.version = ClusterVersion(from.u16("cluster version")?);
+    if state.members.version > ClusterVersion::LATEST {
+        return Ok(Box::new(state));
+    }
+    state.members = get_members(&mut from, state.members.version)?;
+    state.up = from.list("nodes that are up", MAX_NODES, 8, |from| Ok(NodeId(from.u64("node")?)))?;
+    state.layout = get_optional_layout(&mut from)?;
+    state.pending = get_optional_layout(&mut from)?;
     from.finish()?;
     Ok(Box::new(state))
 }
 
 fn put_members(out: &mut BytesMut, members: &MemberTable) {
+    out.put_u16_le(members.version.0);
     put_register(out, &members.replication, |out, staged| put_option(out, *staged, put_replication));
     put_list(out, members.iter(), put_record);
 }
 
-fn get_members(from: &mut Reader) -> Result<MemberTable> {
+fn get_members(from: &mut Reader, version: ClusterVersion) -> Result<MemberTable> {
     let replication = get_register(from, "replication", |from| from.option("replication", get_replication))?;
     replication.value.map_or(Ok(()), ReplicationConfig::validate)?;
     let mut members: MemberTable = from.list("members", MAX_NODES, MIN_RECORD_BYTES, get_record)?;
     members.replication = replication;
+    members.version = version;
     Ok(members)
 }
 
@@ -155,6 +160,7 @@ fn put_record(out: &mut BytesMut, record: &MemberRecord) {
     put_variant(out, &STEPS, record.progress.completed);
     out.put_u16_le(record.progress.cancel_vote.unwrap_or(0));
     out.put_u8(u8::from(record.has_data));
+    out.put_u16_le(record.min_version.0);
     put_register(out, &record.zone, |out, zone| put_text(out, zone, MAX_ZONE_BYTES));
     put_register(out, &record.weight, |out, weight| out.put_u32_le(*weight));
     put_u64s(out, &[record.boot.count, record.boot.id]);
@@ -163,6 +169,7 @@ fn put_record(out: &mut BytesMut, record: &MemberRecord) {
     put_address(out, record.boot.http);
     out.put_u16_le(record.boot.shard_map.count);
     out.put_u64_le(record.boot.shard_map.salt);
+    out.put_u16_le(record.boot.max_version.0);
     out.put_u32_le(record.watermark.current);
     out.put_u32_le(record.watermark.recovered);
     for id in record.watermark.ancestors {
@@ -194,6 +201,7 @@ fn get_record(from: &mut Reader) -> Result<MemberRecord> {
             cancel_vote: Some(from.u16("cancel vote")?).filter(|&voters| voters > 0),
         },
         has_data: from.flag("has data")?,
+        min_version: ClusterVersion(from.u16("min version")?),
         zone: get_register(from, "zone", |from| Ok(from.text("zone", MAX_ZONE_BYTES)?.into()))?,
         weight: get_register(from, "weight", get_weight)?,
         boot: BootInfo {
@@ -203,6 +211,7 @@ fn get_record(from: &mut Reader) -> Result<MemberRecord> {
             address: get_address(from)?,
             http: get_address(from)?,
             shard_map: ShardMap { count: from.u16("cores")?, salt: from.u64("salt")? },
+            max_version: ClusterVersion(from.u16("max version")?),
         },
         watermark: get_watermark(from)?,
     };
@@ -259,6 +268,7 @@ mod tests {
                 cancel_vote: Some(3),
             },
             has_data: true,
+            min_version: ClusterVersion(13),
             zone: LwwRegister { counter: 3, writer, value: "a".into() },
             weight: LwwRegister { counter: 4, writer, value: 5 },
             boot: BootInfo {
@@ -268,6 +278,7 @@ mod tests {
                 address: address.parse().unwrap(),
                 http: address.parse().unwrap(),
                 shard_map: ShardMap { count: 8, salt: 9 },
+                max_version: ClusterVersion(14),
             },
             watermark: Watermark { current: 11, recovered: 10, ancestors: [12; 16] },
         }
@@ -311,6 +322,17 @@ mod tests {
     }
 
     #[test]
+    fn state_of_a_newer_version_is_recognized() {
+        let mut newer = cluster_state();
+        newer.members.version = ClusterVersion(u16::MAX);
+        let mut bytes = encoded(&newer);
+        bytes[40..].fill(0xff);
+        let state = decode_cluster_state(&bytes[4..]).unwrap();
+        assert_eq!((state.cluster, state.members.version), (newer.cluster, newer.members.version));
+        assert!(state.members.is_empty());
+    }
+
+    #[test]
     fn staged_replication_must_be_valid() {
         for (r, is_valid) in [(5, true), (6, false)] {
             let mut state = cluster_state();
@@ -333,37 +355,37 @@ mod tests {
 
     const GOLDEN_MESSAGES: [&str; 2] = [
         concat!(
-            "7702000000070000000000000000000000000000000b00000000000000000000000000000002000000000000000000000000",
-            "0000000000000200000006006e6f64652d610100000002000000000000000000000000000000020200000000000000090000",
-            "0000000000030300000000000000040000000000000002030001030000000000000009000000000000000100610400000000",
-            "0000000900000000000000050000000600000000000000070000000000000008000000047f000001b01d047f000001b01d08",
-            "0009000000000000000b0000000a0000000c000c000c000c000c000c000c000c000c000c000c000c000c000c000c000c0006",
-            "006e6f64652d6201000000020000000000000000000000000000000202000000000000000900000000000000030300000000",
-            "0000000400000000000000020300010300000000000000090000000000000001006104000000000000000900000000000000",
-            "0500000006000000000000000700000000000000080000000600000000000000000000000000000001b01d06000000000000",
-            "00000000000000000001b01d080009000000000000000b0000000a0000000c000c000c000c000c000c000c000c000c000c00",
-            "0c000c000c000c000c000c000100000001000000000000000101000000000000000e848e2ccce53366030202010000000100",
-            "000000000000020000000000000000000000000000000100000001007a020000000000000001020000000000000071e98134",
-            "461b0bec030202020000000100000000000000020000000000000000000000000000000100000001007a0200000000000000",
-            "020000000000000000000000000000000100000001007a040000000100000000000100",
+            "80020000070000000000000000000000000000000b0000000000000000000000000000000200010000000000000000000000",
+            "000000000000000200000006006e6f64652d6101000000020000000000000000000000000000000202000000000000000900",
+            "0000000000000303000000000000000400000000000000020300010d00030000000000000009000000000000000100610400",
+            "0000000000000900000000000000050000000600000000000000070000000000000008000000047f000001b01d047f000001",
+            "b01d080009000000000000000e000b0000000a0000000c000c000c000c000c000c000c000c000c000c000c000c000c000c00",
+            "0c000c0006006e6f64652d620100000002000000000000000000000000000000020200000000000000090000000000000003",
+            "03000000000000000400000000000000020300010d0003000000000000000900000000000000010061040000000000000009",
+            "000000000000000500000006000000000000000700000000000000080000000600000000000000000000000000000001b01d",
+            "0600000000000000000000000000000001b01d080009000000000000000e000b0000000a0000000c000c000c000c000c000c",
+            "000c000c000c000c000c000c000c000c000c000c000100000001000000000000000101000000000000000e848e2ccce53366",
+            "030202010000000100000000000000020000000000000000000000000000000100000001007a020000000000000001020000",
+            "000000000071e98134461b0bec03020202000000010000000000000002000000000000000000000000000000010000000100",
+            "7a0200000000000000020000000000000000000000000000000100000001007a040000000100000000000100",
         ),
-        "2e00000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000",
+        "2f0000000000000000000000000000000000000000000100000000000000000000000000000000000000000000000000000000",
     ];
 
     const GOLDEN_PERSISTED_STATE: &str = concat!(
-        "070000000000000000000000000000000b00000000000000000000000000000002006fdfab42b6c7a9e60000000000000000",
-        "0000000000000000000200000006006e6f64652d610100000002000000000000000000000000000000020200000000000000",
-        "0900000000000000030300000000000000040000000000000002030001030000000000000009000000000000000100610400",
-        "0000000000000900000000000000050000000600000000000000070000000000000008000000047f000001b01d047f000001",
-        "b01d080009000000000000000b0000000a0000000c000c000c000c000c000c000c000c000c000c000c000c000c000c000c00",
-        "0c0006006e6f64652d6201000000020000000000000000000000000000000202000000000000000900000000000000030300",
-        "0000000000000400000000000000020300010300000000000000090000000000000001006104000000000000000900000000",
-        "0000000500000006000000000000000700000000000000080000000600000000000000000000000000000001b01d06000000",
-        "00000000000000000000000001b01d080009000000000000000b0000000a0000000c000c000c000c000c000c000c000c000c",
-        "000c000c000c000c000c000c000c000101000000000000000e848e2ccce53366030202010000000100000000000000020000",
-        "000000000000000000000000000100000001007a020000000000000001020000000000000071e98134461b0bec0302020200",
-        "00000100000000000000020000000000000000000000000000000100000001007a0200000000000000020000000000000000",
-        "000000000000000100000001007a040000000100000000000100",
+        "070000000000000000000000000000000b00000000000000000000000000000002006fdfab42b6c7a9e60100000000000000",
+        "00000000000000000000000200000006006e6f64652d61010000000200000000000000000000000000000002020000000000",
+        "000009000000000000000303000000000000000400000000000000020300010d000300000000000000090000000000000001",
+        "006104000000000000000900000000000000050000000600000000000000070000000000000008000000047f000001b01d04",
+        "7f000001b01d080009000000000000000e000b0000000a0000000c000c000c000c000c000c000c000c000c000c000c000c00",
+        "0c000c000c000c0006006e6f64652d6201000000020000000000000000000000000000000202000000000000000900000000",
+        "0000000303000000000000000400000000000000020300010d00030000000000000009000000000000000100610400000000",
+        "0000000900000000000000050000000600000000000000070000000000000008000000060000000000000000000000000000",
+        "0001b01d0600000000000000000000000000000001b01d080009000000000000000e000b0000000a0000000c000c000c000c",
+        "000c000c000c000c000c000c000c000c000c000c000c000c000101000000000000000e848e2ccce533660302020100000001",
+        "00000000000000020000000000000000000000000000000100000001007a020000000000000001020000000000000071e981",
+        "34461b0bec030202020000000100000000000000020000000000000000000000000000000100000001007a02000000000000",
+        "00020000000000000000000000000000000100000001007a040000000100000000000100",
     );
 
     proptest! {

@@ -16,6 +16,7 @@ use super::member_table::{Intent, MemberRecord, MemberState};
 use super::plan::Planner;
 use super::state::MembershipState;
 use super::timers::{Env, Timer};
+use super::upgrade;
 use crate::ring::{LayoutNode, ReplicationConfig};
 
 /// How long joins are batched before an automatic commit, per node in the layout. One layout for several joins saves
@@ -39,6 +40,7 @@ pub(super) fn on_command(state: &mut MembershipState, id: CommandId, command: Ad
         AdminCommand::CommitWithLoss(accepted_loss) => commit(state, &accepted_loss),
         AdminCommand::Clear => clear(state),
         AdminCommand::Cancel => state.layouts.request_cancel(&state.table),
+        AdminCommand::FinalizeUpgrade => finalize_upgrade(state),
     };
     match result {
         Ok(()) => {
@@ -150,6 +152,12 @@ fn clear(state: &mut MembershipState) -> Result<(), CommandError> {
             })?;
         }
     }
+    Ok(())
+}
+
+fn finalize_upgrade(state: &mut MembershipState) -> Result<(), CommandError> {
+    let version = upgrade::target(state.table.members(), |record| state.detector.is_up(record.node))?;
+    state.persister.requested_version = version;
     Ok(())
 }
 

@@ -10,6 +10,8 @@ use sloop_wire::types::{ClusterId, NodeId};
 use super::io::{ClusterState, PersistedState};
 use super::member_table::{BootInfo, Intent, LwwRegister, MemberRecord, MemberState, Progress, Watermark};
 use super::rejection::NodeRejection;
+use super::upgrade;
+use crate::ids::ClusterVersion;
 
 /// What a data directory has recorded about its last boot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,8 +34,10 @@ impl LastBoot {
     /// Checks whether the node may restart, given the cluster state that a running member has sent.
     ///
     /// # Errors
-    /// [`NodeRejection`] if the node was removed or replaced, is already running, or the directory is an old image.
+    /// [`NodeRejection`] if the node was removed or replaced, is already running, the directory is an old image, or
+    /// the binary is too old.
     pub fn check_restart(&self, state: &ClusterState) -> Result<(), NodeRejection> {
+        upgrade::check_supported(state.members.version, ClusterVersion::LATEST)?;
         let Some(record) = state.members.get(self.node) else { return Ok(()) };
         check_boot(record, self.data_dir_id, (self.boot_count, self.boot_id))?;
         if is_running_elsewhere(state, record, self.address) {
@@ -62,6 +66,7 @@ impl PersistedState {
             record.boot.id = 0;
             record.watermark = Watermark::default();
             record.progress = Progress::default();
+            record.min_version = ClusterVersion::FIRST;
         }
         PersistedState { cluster, members, ..self.clone() }
     }
@@ -113,13 +118,14 @@ fn check_boot(
 /// # Errors
 /// [`NodeRejection::NameTaken`] if another node has the name. A node that is down releases its name if it is staged to
 /// be replaced, or is not in a layout. [`NodeRejection::TableFull`] if the name is new, and the member table already
-/// has [`MAX_NODES`] records.
+/// has [`MAX_NODES`] records. [`NodeRejection::UnsupportedVersion`] if the binary is too old.
 pub fn admit(
     name: &str,
     data_dir_id: u128,
     mut boot: BootInfo,
     state: ClusterState,
 ) -> Result<PersistedState, NodeRejection> {
+    upgrade::check_supported(upgrade::proposed(&state.members), boot.max_version)?;
     let me = NodeId::from_name(name);
     let layouts = [&state.layout, &state.pending];
     let is_in_layout = layouts.into_iter().flatten().any(|layout| layout.contains(me));
@@ -149,6 +155,7 @@ pub fn admit(
     }
     let mut members = state.members;
     members.merge_record(MemberRecord {
+        min_version: members.version,
         zone,
         weight,
         ..MemberRecord::staged(name.into(), generation, data_dir_id, boot)

@@ -118,8 +118,9 @@ impl Candidate {
         context_key: ContextKey,
         replication: ReplicationConfig,
     ) -> ClusterState {
-        let members: MemberTable =
+        let mut members: MemberTable =
             std::iter::once(self).chain(others).map(|candidate| candidate.record.clone()).collect();
+        members.version = members.iter().map(|record| record.boot.max_version).min().unwrap_or(members.version);
         let alone = Layout::bootstrap(self.partitions, replication, self.record.to_layout_node());
         let nodes = members.iter().map(MemberRecord::to_layout_node).collect();
         let layout = Arc::new(members.next_layout(&alone, nodes, replication));
@@ -141,11 +142,20 @@ mod tests {
 
     use super::super::BootInfo;
     use super::*;
+    use crate::ids::ClusterVersion;
 
     fn candidate(name: &str, data_dir_id: u128) -> Candidate {
         let address = ([127, 0, 0, 1], 7_600).into();
         let shard_map = ShardMap { count: 1, salt: 0 };
-        let boot = BootInfo { count: 0, id: 0, address_version: 0, address, http: address, shard_map };
+        let boot = BootInfo {
+            count: 0,
+            id: 0,
+            address_version: 0,
+            address,
+            http: address,
+            shard_map,
+            max_version: ClusterVersion::LATEST,
+        };
         Candidate::new(MemberRecord::staged(name.into(), 0, data_dir_id, boot), 16)
     }
 

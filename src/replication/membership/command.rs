@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
+use crate::ids::ClusterVersion;
 use crate::ring::ReplicationConfig;
 
 /// Matches a response to its [`AdminCommand`].
@@ -41,6 +42,8 @@ pub enum AdminCommand {
     Clear,
     /// Ask the members to abandon the layout change in progress, and to return to the current layout.
     Cancel,
+    /// Raise the cluster version to the newest one that the members support. They can then no longer be downgraded.
+    FinalizeUpgrade,
 }
 
 /// One staged change of a node.
@@ -183,6 +186,10 @@ pub enum CommandError {
     LosesReplicas { partitions: u32 },
     #[error("node \"{name}\" is to be replaced: start it on an empty --data-dir with --name {name} and --join first")]
     ReplacementMissing { name: Arc<str> },
+    #[error("all members must be up to finalize an upgrade: start {}, or complete the removal", .names.join(", "))]
+    DownDuringUpgrade { names: Vec<String> },
+    #[error("cluster version {version} needs a newer binary on {}: upgrade all nodes first", .names.join(", "))]
+    NotUpgraded { names: Vec<String>, version: ClusterVersion },
     /// R or W does not fit the replication factor.
     #[error("{reason}")]
     Quorums { reason: String },

@@ -13,6 +13,7 @@ use super::command::{AdminCommand, CommandError, CommandId, Plan};
 use super::member_table::{CompletedStep, MemberTable};
 use super::rejection::NodeRejection;
 use crate::causality::ContextKey;
+use crate::ids::ClusterVersion;
 use crate::ring::{ChangeStep, Layout, Liveness, View};
 
 /// Identifies a push-pull exchange that this node has started.
@@ -26,6 +27,8 @@ pub struct MemberRequestId(pub u64);
 /// A gossip packet. The cluster id is in the header that the codec adds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet {
+    /// The sender's cluster version, which determines the format of the packet.
+    pub version: ClusterVersion,
     /// The node that sent the packet.
     pub sender: NodeId,
     /// The newest layout that the sender uses.
@@ -223,6 +226,8 @@ pub enum MembershipEvent {
     Rollback { name: Arc<str> },
     /// A node of another cluster responded where a member was expected.
     WrongCluster { address: SocketAddr, theirs: ClusterId },
+    /// A node has a cluster version that this binary does not support. Its state is ignored.
+    UnsupportedVersion { version: ClusterVersion },
     /// A member replies over TCP, but never over UDP.
     UdpFails { name: Arc<str>, address: SocketAddr },
     /// A member that was only reachable over TCP now replies over UDP.

@@ -8,6 +8,8 @@ use sloop_wire::types::NodeId;
 use super::io::{MembershipEvent, Packet};
 use super::member_table::{CompletedStep, MemberRecord, MemberState, MemberTable, Progress};
 use super::timers::Env;
+use super::upgrade;
+use crate::ids::ClusterVersion;
 use crate::ring::ReplicationConfig;
 
 /// This node's copy of the member table. It always has a record for this node, and the progress and watermark in that
@@ -130,6 +132,31 @@ impl LocalTable {
             env.report(MembershipEvent::StepCompleted { layout_id, completed });
         }
         true
+    }
+
+    /// Publishes this node's minimum version, which has become durable. Returns whether it is new.
+    pub(super) fn publish_min_version(&mut self, version: ClusterVersion) -> bool {
+        let is_new = version > self.local_record().min_version;
+        if is_new {
+            self.update(self.me, |own| own.min_version = version);
+        }
+        is_new
+    }
+
+    /// Raises the cluster version as far as all members have accepted it.
+    pub(super) fn advance_version(&mut self) {
+        // A node that has left is not a member, but has yet to announce that in a format that it supports.
+        let accepted = upgrade::accepted_by_all(&self.members).min(self.local_record().min_version);
+        if accepted > self.members.version {
+            self.members.version = accepted;
+            self.on_changed();
+        }
+    }
+
+    /// Returns the version whose formats this node writes. The others do not wait for a node that they have not heard
+    /// of yet, so one that has just joined may lag behind.
+    pub(super) fn version(&self) -> ClusterVersion {
+        self.members.version.min(self.local_record().min_version)
     }
 
     fn on_changed(&mut self) {

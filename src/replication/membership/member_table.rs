@@ -12,6 +12,7 @@ use sloop_wire::limits::MAX_NODES;
 use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::types::NodeId;
 
+use crate::ids::ClusterVersion;
 use crate::ring::{Layout, LayoutNode, ReplicationConfig};
 
 /// The state of a node in the cluster. A node only moves forward through these states.
@@ -144,11 +145,14 @@ pub struct BootInfo {
     pub http: SocketAddr,
     /// How the node distributes partitions over its cores.
     pub shard_map: ShardMap,
+    /// The newest cluster version that the running binary supports.
+    pub max_version: ClusterVersion,
 }
 
 impl BootInfo {
     fn merge_order(&self) -> impl Ord + use<> {
-        (self.count, self.id, self.address_version, self.address, self.http, self.shard_map.count, self.shard_map.salt)
+        let BootInfo { count, id, address_version, address, http, shard_map, max_version } = *self;
+        (count, id, address_version, address, http, shard_map.count, shard_map.salt, max_version)
     }
 }
 
@@ -190,6 +194,9 @@ pub struct MemberRecord {
     pub progress: Progress,
     /// Whether the node has ever stored data. Once set, it is never cleared.
     pub has_data: bool,
+    /// The cluster version that a binary must support to open the node's data directory. It only increases, and is
+    /// durable before other members see it.
+    pub min_version: ClusterVersion,
     /// The node's failure domain, such as a rack or an availability zone.
     pub zone: LwwRegister<Arc<str>>,
     /// The node's share of the partitions, relative to the weights of other nodes; at least 1.
@@ -211,6 +218,7 @@ impl MemberRecord {
             intent: LwwRegister::new(node, Intent::Stay),
             progress: Progress::default(),
             has_data: false,
+            min_version: ClusterVersion::FIRST,
             zone: LwwRegister::new(node, Arc::from("")),
             weight: LwwRegister::new(node, 1),
             boot,
@@ -256,6 +264,7 @@ impl MemberRecord {
             self.intent.merge(other.intent);
             self.progress.merge(other.progress);
             self.has_data |= other.has_data;
+            self.min_version = self.min_version.max(other.min_version);
             self.zone.merge(other.zone);
             self.weight.merge(other.weight);
             if (self.boot.count, self.boot.id, self.watermark) < (other.boot.count, other.boot.id, other.watermark) {
@@ -293,6 +302,8 @@ impl MemberRecord {
         }
         out.put_u16_le(boot.shard_map.count);
         out.put_u64_le(boot.shard_map.salt);
+        out.put_u16_le(self.min_version.0);
+        out.put_u16_le(boot.max_version.0);
     }
 }
 
@@ -307,11 +318,17 @@ pub struct MemberTable {
     records: BTreeMap<NodeId, MemberRecord>,
     /// The N, R and W that an operator has last asked for. They are staged while the newest layout has others.
     pub(crate) replication: LwwRegister<Option<ReplicationConfig>>,
+    /// The version whose formats the members may write. It only increases.
+    pub(crate) version: ClusterVersion,
 }
 
 impl Default for MemberTable {
     fn default() -> MemberTable {
-        MemberTable { records: BTreeMap::new(), replication: LwwRegister::new(NodeId(0), None) }
+        MemberTable {
+            records: BTreeMap::new(),
+            replication: LwwRegister::new(NodeId(0), None),
+            version: ClusterVersion::FIRST,
+        }
     }
 }
 
@@ -374,6 +391,7 @@ impl MemberTable {
             self.merge_record(record.clone());
         }
         self.replication.merge(other.replication.clone());
+        self.version = self.version.max(other.version);
     }
 
     /// Returns a hash of the table, or 0 if it has no records.
@@ -388,6 +406,7 @@ impl MemberTable {
         let LwwRegister { counter, writer, value } = self.replication;
         put_u64s(&mut bytes, &[counter, writer.0]);
         bytes.extend(value.map_or([0; 3], |ReplicationConfig { n, r, w }| [n, r, w]));
+        bytes.put_u16_le(self.version.0);
         seahash::hash(&bytes)
     }
 }
@@ -430,6 +449,7 @@ mod tests {
                     address: ([127, 0, 0, 1], port).into(),
                     http: ([127, 0, 0, 1], port + 1).into(),
                     shard_map: ShardMap { count: cores, salt: id },
+                    max_version: ClusterVersion(port),
                 }
             });
         let intent = prop::sample::select(&[Intent::Stay, Intent::Leave, Intent::Remove, Intent::Replace]);
@@ -461,6 +481,7 @@ mod tests {
                     intent,
                     progress,
                     has_data,
+                    min_version: ClusterVersion(boot.shard_map.count),
                     watermark: Watermark { current: boot.address_version, ..Watermark::default() },
                     zone,
                     weight,
@@ -472,8 +493,10 @@ mod tests {
 
     fn tables() -> impl Strategy<Value = MemberTable> {
         let replication = register(prop::option::of((1..4_u8).prop_map(ReplicationConfig::majority)));
-        let table = |(records, replication)| MemberTable { replication, ..MemberTable::from_iter(records) };
-        let tables = (prop::collection::vec(record(), 1..5), replication).prop_map(table);
+        let table =
+            |(records, replication, version)| MemberTable { replication, version, ..MemberTable::from_iter(records) };
+        let tables =
+            (prop::collection::vec(record(), 1..5), replication, (1..3_u16).prop_map(ClusterVersion)).prop_map(table);
         prop_oneof![1 => Just(MemberTable::default()), 4 => tables]
     }
 

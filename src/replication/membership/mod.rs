@@ -25,9 +25,10 @@
 
 mod member_table;
 mod rejection;
+mod command;
+mod upgrade;
 mod admission;
 mod bootstrap;
-mod command;
 mod io;
 mod swim;
 mod clocks;
@@ -255,11 +256,12 @@ impl Membership {
         let env = &mut Env { now, effects, timers: &mut self.timers };
         let Some(write) = state.persister.finish_write(is_durable, env) else { return };
         let has_progressed = state.table.on_persisted(write.progress, write.watermark, env);
+        let has_new_version = state.table.publish_min_version(write.min_version);
         let has_new_layouts = state.layouts.activate(write.layouts, &mut state.table, env);
         for id in write.commands {
             admin::respond(state, id, env);
         }
-        if state.persister.take_broadcast() || has_progressed || has_new_layouts {
+        if state.persister.take_broadcast() || has_progressed || has_new_version || has_new_layouts {
             self.push_pull.broadcast(state, env);
         }
     }
@@ -270,6 +272,7 @@ impl Membership {
         let env = &mut Env { now, effects, timers: &mut self.timers };
         state.layouts.promote_staged(&mut state.table);
         state.layouts.advance(&mut state.table);
+        state.table.advance_version();
         self.auto_commit.schedule(state, env);
         state.persister.write_if_dirty(&mut state.table, &mut state.layouts, env);
         self.views.publish(state, env);
@@ -283,7 +286,11 @@ fn initial_state(now: Now, config: &MembershipConfig) -> MembershipState {
             assert!(persisted.me == me && persisted.cluster == config.cluster, "the state belongs to another node");
             (persisted.members, persisted.layout, persisted.pending)
         }
-        None => (MemberTable::default(), None, None),
+        None => {
+            let mut members = MemberTable::default();
+            members.version = config.boot.max_version;
+            (members, None, None)
+        }
     };
     let own = own_record(config, members.get(me));
     members.merge_record(own.clone());
@@ -299,6 +306,7 @@ fn initial_state(now: Now, config: &MembershipConfig) -> MembershipState {
         round_trips: RoundTrips::default(),
         persister: Persister::new(cluster, now.instant),
         clones: CloneFilter::default(),
+        reported_version: None,
     }
 }
 

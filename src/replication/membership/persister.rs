@@ -12,6 +12,8 @@ use super::local_table::LocalTable;
 use super::member_table::Progress;
 use super::rollback::WatermarkSchedule;
 use super::timers::{Env, Timer};
+use super::upgrade;
+use crate::ids::ClusterVersion;
 
 /// The delay before a failed write is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -22,6 +24,7 @@ pub(super) struct StateWrite {
     pub layouts: Layouts,
     pub progress: Progress,
     pub watermark: u32,
+    pub min_version: ClusterVersion,
     /// The admin commands to respond to.
     pub commands: Vec<CommandId>,
 }
@@ -30,6 +33,8 @@ pub(super) struct StateWrite {
 pub(super) struct Persister {
     cluster: Cluster,
     pub watermark: WatermarkSchedule,
+    /// The version that an operator has asked this node to finalize.
+    pub requested_version: ClusterVersion,
     in_flight: Option<StateWrite>,
     /// Whether a write is needed even if the table and the layouts are clean.
     needs_write: bool,
@@ -47,6 +52,7 @@ impl Persister {
         Persister {
             cluster,
             watermark: WatermarkSchedule::new(now),
+            requested_version: ClusterVersion::FIRST,
             in_flight: None,
             needs_write: false,
             is_backing_off: false,
@@ -89,12 +95,14 @@ impl Persister {
         }
         self.needs_write = false;
 
-        // The new progress and watermark go into the copy only, so that no other member sees them before the fsync.
+        // Changes to this node's record go into the copy only, so that no other member sees them before the fsync.
         let me = table.local_id();
         let mut members = table.take_snapshot();
         let (layouts, progress) = layouts.take_snapshot();
+        let proposed = upgrade::proposed(&members).max(self.requested_version);
         let own = members.get_mut(me).expect("a node is in its own member table");
         own.progress.merge(progress);
+        own.min_version = own.min_version.max(proposed.min(own.boot.max_version));
         if self.watermark.take_watermark_increment(env.now.instant) {
             own.watermark.current = own.watermark.current.saturating_add(1);
         }
@@ -102,6 +110,7 @@ impl Persister {
             layouts: layouts.clone(),
             progress: own.progress,
             watermark: own.watermark.current,
+            min_version: own.min_version,
             commands: std::mem::take(&mut self.commands),
         });
 

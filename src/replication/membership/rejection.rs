@@ -5,6 +5,8 @@ use core::net::SocketAddr;
 use sloop_wire::limits::MAX_NODES;
 use sloop_wire::types::ClusterId;
 
+use crate::ids::ClusterVersion;
+
 /// Why a node may not serve. Its data directory is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
@@ -76,4 +78,9 @@ pub enum NodeRejection {
          or --data-dir. With --force-new-cluster, all nodes in --join need the same label"
     )]
     WrongCluster { ours: ClusterId, theirs: ClusterId },
+    #[error(
+        "the cluster has been upgraded to cluster version {version}, but this binary supports versions up to \
+         {supported}: install the release that the other nodes run (docs/operating/upgrade.md)"
+    )]
+    UnsupportedVersion { version: ClusterVersion, supported: ClusterVersion },
 }

@@ -7,7 +7,7 @@ use sloop_wire::types::NodeId;
 
 use super::clocks::{Clocks, measure_rtt};
 use super::failure_detector::{FailureDetector, STALL_THRESHOLD};
-use super::io::{Cluster, ClusterState, Packet, Transport};
+use super::io::{Cluster, ClusterState, MembershipEvent, Packet, Transport};
 use super::layout_change::LayoutTracker;
 use super::local_table::LocalTable;
 use super::persister::Persister;
@@ -16,6 +16,7 @@ use super::rollback::CloneFilter;
 use super::round_trips::RoundTrips;
 use super::timers::Env;
 use super::{admission, rollback};
+use crate::ids::ClusterVersion;
 
 pub(super) struct MembershipState {
     pub cluster: Cluster,
@@ -26,6 +27,8 @@ pub(super) struct MembershipState {
     pub round_trips: RoundTrips,
     pub persister: Persister,
     pub clones: CloneFilter,
+    /// The unsupported cluster version that was last reported.
+    pub reported_version: Option<ClusterVersion>,
 }
 
 impl MembershipState {
@@ -56,6 +59,14 @@ impl MembershipState {
         env: &mut Env,
     ) -> Result<(), NodeRejection> {
         if theirs.cluster != Some(self.cluster.id) || theirs.partitions != self.cluster.partitions {
+            return Ok(());
+        }
+        let version = theirs.members.version;
+        if version > self.table.local_record().boot.max_version {
+            // This is no reason to stop, because the state may come from an upgraded copy of the cluster.
+            if self.reported_version.replace(version) != Some(version) {
+                env.report(MembershipEvent::UnsupportedVersion { version });
+            }
             return Ok(());
         }
         if !self.clones.admits((&self.table, &self.detector.swim), sender, &theirs.members, env)? {
@@ -128,6 +139,7 @@ impl MembershipState {
     pub(super) fn run_swim_actions(&mut self, reply_to: Option<(NodeId, Transport)>, env: &mut Env) {
         let now = env.now;
         let wrap = |to, payload| Packet {
+            version: self.table.version(),
             sender: self.table.local_id(),
             layout: self.layouts.active().newest().id(),
             table_digest: self.table.digest(),

@@ -63,6 +63,7 @@ impl ViewPublisher {
         state.clocks.update(env.now);
         let clock = state.clocks.cluster_clock(members.iter().filter(|member| !member.is_removed).count());
 
+        let version = state.table.version();
         let active = state.layouts.active();
         let read_layout = match &active.pending {
             Some(pending) if state.layouts.step() == ChangeStep::Read => pending,
@@ -72,7 +73,7 @@ impl ViewPublisher {
         let cleaned_up = unchanged.map_or_else(|| cleaned_up(state, previous), |view| view.cleaned_up.clone());
         if let Some(view) = previous {
             let has_same_layout = is_same_step && view.layout.id() == read_layout.id() && view.cleaned_up == cleaned_up;
-            if has_same_members && has_same_layout && view.clock == clock {
+            if has_same_members && has_same_layout && view.clock == clock && view.version == version {
                 return;
             }
             report_liveness_changes(view, &members, env);
@@ -86,7 +87,8 @@ impl ViewPublisher {
         let epoch = previous.map_or(1, |view| view.epoch + 1);
         let layout = Arc::clone(read_layout);
         let members = members.into_owned();
-        let view = Arc::new(View { me: state.table.local_id(), epoch, layout, change, members, clock, cleaned_up });
+        let me = state.table.local_id();
+        let view = Arc::new(View { me, epoch, version, layout, change, members, clock, cleaned_up });
         self.published = Some(Arc::clone(&view));
         env.effects.push(Effect::View(view));
     }

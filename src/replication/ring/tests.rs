@@ -8,6 +8,7 @@ use sloop_wire::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap, regio
 use sloop_wire::types::{CoreId, Key, NodeId, hash_tag};
 
 use super::*;
+use crate::ids::ClusterVersion;
 
 fn key(n: u32) -> Key {
     Key::new(n.to_le_bytes()).unwrap()
@@ -482,6 +483,7 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
     let mut members: Vec<Member> = (0..7).map(member).collect();
     members.sort_by_key(|member| member.node);
     View {
+        version: ClusterVersion::FIRST,
         me: layout_node(0, "", 1).id,
         epoch: 1,
         layout: layout.into(),

@@ -15,6 +15,7 @@ use smallvec::SmallVec;
 
 use super::holders::rendezvous_rank;
 use super::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig};
+use crate::ids::ClusterVersion;
 
 /// The state of a member according to the local failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -56,6 +57,8 @@ pub struct View {
     pub me: NodeId,
     /// Increases with each new view, starting at 1. It is 0 until the node knows its cluster.
     pub epoch: u64,
+    /// The version whose formats this node writes.
+    pub version: ClusterVersion,
     /// The layout that reads use. Its replicas coordinate requests.
     pub layout: Arc<Layout>,
     pub change: Option<Arc<LayoutChange>>,
@@ -128,6 +131,7 @@ impl View {
         View {
             me: node,
             epoch: 0,
+            version: ClusterVersion::FIRST,
             layout,
             change: None,
             members: vec![me],
@@ -398,8 +402,17 @@ mod tests {
         let View { members, .. } = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
         let members = vec![Member { node: ME, data_dir_id: local_data_dir, ..members[0].clone() }];
         let change = Some(Arc::new(LayoutChange { current, pending, step }));
-        View { me: ME, epoch: 1, layout: reads, change, members, clock: ClusterClock::default(), cleaned_up: None }
-            .serves_reads(Partition(0))
+        View {
+            me: ME,
+            epoch: 1,
+            version: ClusterVersion::FIRST,
+            layout: reads,
+            change,
+            members,
+            clock: ClusterClock::default(),
+            cleaned_up: None,
+        }
+        .serves_reads(Partition(0))
     }
 
     #[test]
@@ -431,6 +444,7 @@ mod tests {
             let view = View {
                 me: ME,
                 epoch: 1,
+                version: ClusterVersion::FIRST,
                 layout: reads,
                 change,
                 members,

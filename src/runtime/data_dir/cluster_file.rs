@@ -1,6 +1,7 @@
 //! The `cluster` file of a data directory, which holds the context key, the member table and the layouts.
 //!
 //! A joining node writes this file before the `node` file, so that an interrupted join resumes as the same node.
+//! Its header has the node's minimum cluster version, which keeps older binaries out of the whole directory.
 
 use std::path::Path;
 
@@ -11,7 +12,7 @@ use sloop_replication::membership::PersistedState;
 use super::envelope::{Envelope, read_optional};
 use super::{DataDirError, write_atomically};
 
-const ENVELOPE: Envelope = Envelope { magic: b"SLOOPCLU", format: 5 };
+const ENVELOPE: Envelope = Envelope { magic: b"SLOOPCLU" };
 const FILE: &str = "cluster";
 
 /// Reads the persisted membership state. Returns `None` if the node has never written it.
@@ -32,7 +33,8 @@ pub fn write(dir: &Path, state: &PersistedState) -> Result<(), DataDirError> {
 }
 
 fn encode(state: &PersistedState) -> Bytes {
-    ENVELOPE.encode(|out| put_persisted_state(out, state))
+    let own = state.members.get(state.me).expect("a node is in its own member table");
+    ENVELOPE.encode(own.min_version, |out| put_persisted_state(out, state))
 }
 
 #[cfg(test)]
@@ -40,6 +42,7 @@ mod tests {
     use std::fs;
 
     use sloop_replication::causality::ContextKey;
+    use sloop_replication::ids::ClusterVersion;
     use sloop_replication::membership::{BootInfo, ClusterState, admit};
     use sloop_wire::ring::ShardMap;
     use sloop_wire::types::ClusterId;
@@ -55,6 +58,7 @@ mod tests {
             address,
             http: address,
             shard_map: ShardMap { count: 1, salt: 2 },
+            max_version: ClusterVersion::LATEST,
         };
         let context_key = Some(ContextKey::new(9));
         let cluster_state =
@@ -86,7 +90,7 @@ mod tests {
     #[test]
     fn header_matches_golden_bytes() {
         let bytes = encode(&state());
-        let golden = "534c4f4f50434c550500000007000000000000000000000000000000090000000000000000000000000000001000";
+        let golden = "534c4f4f50434c550100000007000000000000000000000000000000090000000000000000000000000000001000";
         assert_eq!(hex::encode(&bytes[..46]), golden);
     }
 }

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::{BufMut, BytesMut};
+use sloop_replication::ids::ClusterVersion;
 use sloop_store::TreeId;
 use sloop_wire::codec::put_count;
 use sloop_wire::limits::MAX_PARTITIONS;
@@ -22,7 +23,7 @@ use super::envelope::{Envelope, read_optional};
 use super::{DataDirError, io_error, write_atomically};
 use crate::entropy;
 
-const ENVELOPE: Envelope = Envelope { magic: b"SLOOPDMG", format: 3 };
+const ENVELOPE: Envelope = Envelope { magic: b"SLOOPDMG" };
 const FILE: &str = "damage";
 const KEPT_DIR: &str = "lsm-damaged";
 
@@ -59,7 +60,7 @@ impl Corruption {
     /// # Errors
     /// Returns [`DataDirError::Io`] if the file cannot be written.
     pub fn write(&self, dir: &Path) -> Result<(), DataDirError> {
-        let bytes = ENVELOPE.encode(|out| {
+        let bytes = ENVELOPE.encode(ClusterVersion::FIRST, |out| {
             put_ids(out, self.trees.iter().map(|tree| tree.0));
             put_ids(out, self.suspended.iter().map(|partition| partition.0));
             put_ids(out, self.missing.iter().map(|partition| partition.0));
@@ -136,7 +137,7 @@ mod tests {
 
         let path = dir.path().join(FILE);
         let bytes = fs::read(&path).unwrap();
-        assert_eq!(hex::encode(&bytes[..30]), "534c4f4f50444d4703000000010000000100000000000200000003000502");
+        assert_eq!(hex::encode(&bytes[..30]), "534c4f4f50444d4701000000010000000100000000000200000003000502");
         for offset in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[offset] ^= 1;

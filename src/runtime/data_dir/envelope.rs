@@ -1,13 +1,15 @@
 //! The framing that the `node`, `cluster` and `damage` files share: a header and a checksum around the body.
 //!
 //! ```text
-//! magic [u8; 8]   format u32   body   crc32c u32 over all preceding bytes
+//! magic [u8; 8]   version u32   body   crc32c u32 over all preceding bytes
 //! ```
+//! Only a binary that supports that cluster version reads the body.
 
 use std::path::Path;
 use std::{fs, io};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use sloop_replication::ids::ClusterVersion;
 use sloop_wire::{DecodeError, Reader};
 
 use super::{DataDirError, io_error};
@@ -15,16 +17,14 @@ use super::{DataDirError, io_error};
 /// The header of one kind of file.
 pub(super) struct Envelope {
     pub magic: &'static [u8; 8],
-    /// The only format version that this build reads and writes.
-    pub format: u32,
 }
 
 impl Envelope {
     /// Returns the contents of a file whose body is written by `put_body`.
-    pub(super) fn encode(&self, put_body: impl FnOnce(&mut BytesMut)) -> Bytes {
+    pub(super) fn encode(&self, version: ClusterVersion, put_body: impl FnOnce(&mut BytesMut)) -> Bytes {
         let mut out = BytesMut::new();
         out.put_slice(self.magic);
-        out.put_u32_le(self.format);
+        out.put_u32_le(version.0.into());
         put_body(&mut out);
         out.put_u32_le(crc32c::crc32c(&out));
         out.freeze()
@@ -38,13 +38,13 @@ impl Envelope {
         get_body: impl FnOnce(&mut Reader) -> Result<T, DecodeError>,
     ) -> Result<T, DataDirError> {
         let corrupt = |reason: &str| DataDirError::Corrupt { path: path.to_owned(), reason: reason.to_owned() };
-        let (format, rest) = self.split_header(bytes).ok_or_else(|| corrupt("it was not written by sloop"))?;
-        if format != self.format {
-            return Err(DataDirError::Format { path: path.to_owned(), found: format, known: self.format });
-        }
+        let (version, rest) = self.split_header(bytes).ok_or_else(|| corrupt("it was not written by sloop"))?;
         let (body, checksum) = rest.split_last_chunk::<4>().ok_or_else(|| corrupt("it is truncated"))?;
         if crc32c::crc32c(&bytes[..bytes.len() - checksum.len()]) != u32::from_le_bytes(*checksum) {
             return Err(corrupt("its checksum does not match"));
+        }
+        if !u16::try_from(version).is_ok_and(|version| ClusterVersion(version).is_supported()) {
+            return Err(DataDirError::UnsupportedVersion { path: path.to_owned(), version });
         }
         let mut reader = Reader::new(body);
         let value = get_body(&mut reader).map_err(|error| corrupt(&error.to_string()))?;
@@ -52,10 +52,10 @@ impl Envelope {
         Ok(value)
     }
 
-    /// Returns the format version and the bytes after it, or `None` if the bytes do not start with this header.
+    /// Returns the version and the bytes after it, or `None` if the bytes do not start with this header.
     pub(super) fn split_header<'a>(&self, bytes: &'a [u8]) -> Option<(u32, &'a [u8])> {
-        let (format, rest) = bytes.strip_prefix(self.magic)?.split_first_chunk()?;
-        Some((u32::from_le_bytes(*format), rest))
+        let (version, rest) = bytes.strip_prefix(self.magic)?.split_first_chunk()?;
+        Some((u32::from_le_bytes(*version), rest))
     }
 }
 

@@ -24,10 +24,11 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, FlockOperation, access};
 use sloop_replication::causality::ContextKey;
+use sloop_replication::ids::ClusterVersion;
 use sloop_store::TreeMap;
 use sloop_wire::types::{ActorId, ClusterId};
 
-pub use self::node_file::{FORMAT, NodeIdentity, ShutdownState};
+pub use self::node_file::{NodeIdentity, ShutdownState};
 
 /// The reason why a data directory cannot be used. Its contents are unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -58,18 +59,17 @@ pub enum DataDirError {
         /// Why it was not recognized.
         reason: String,
     },
-    /// The file was written by an incompatible version of sloop.
+    /// The file was written after an upgrade to a newer release had been finalized.
     #[error(
-        "{path} has format {found}, but this version of sloop reads format {known}: use the version that wrote it, \
-         or move the data with a backup or by replacing the node (docs/operating/upgrade.md)"
+        "{path} has the format of cluster version {version}, but this binary supports versions up to {}: install the \
+         release that wrote it, or a later one (docs/operating/upgrade.md)",
+        ClusterVersion::LATEST
     )]
-    Format {
+    UnsupportedVersion {
         /// The file.
         path: PathBuf,
-        /// The file's format version.
-        found: u32,
-        /// The format version that this build supports.
-        known: u32,
+        /// The cluster version that the file requires.
+        version: u32,
     },
     /// The file is corrupt.
     #[error("{path} is corrupt ({reason}): treat the disk as lost (docs/operating/recover.md)")]
@@ -487,16 +487,12 @@ mod tests {
 
         drop(boot(dir.path(), &[1]));
         let good = fs::read(dir.path().join("node")).unwrap();
-        for offset in 12..good.len() {
+        for offset in 8..good.len() {
             let mut flipped = good.clone();
             flipped[offset] ^= 4;
             fs::write(dir.path().join("node"), &flipped).unwrap();
             assert!(matches!(open(dir.path()), Err(DataDirError::Corrupt { .. })), "byte {offset}");
         }
-        let mut newer = good.clone();
-        newer[8] = 99;
-        fs::write(dir.path().join("node"), &newer).unwrap();
-        assert!(matches!(open(dir.path()), Err(DataDirError::Format { found: 99, .. })));
 
         fs::remove_file(dir.path().join("node")).unwrap();
         fs::write(dir.path().join("wal/00000001.seg"), b"data").unwrap();

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_replication::causality::ContextKey;
-use sloop_replication::ids::Lsn;
+use sloop_replication::ids::{ClusterVersion, Lsn};
 use sloop_store::TreeMap;
 use sloop_wire::codec::put_count;
 use sloop_wire::types::{ActorId, ClusterId};
@@ -20,10 +20,7 @@ use sloop_wire::{DecodeError, Reader};
 use super::envelope::Envelope;
 use super::{DataDirError, NewIdentity};
 
-/// The format version of the data directory. A directory with any other version is rejected.
-pub const FORMAT: u32 = 12;
-
-const ENVELOPE: Envelope = Envelope { magic: b"SLOOPNOD", format: FORMAT };
+const ENVELOPE: Envelope = Envelope { magic: b"SLOOPNOD" };
 
 /// Maximum number of past actors in the file. An older actor is displayed as a number instead of the node's name.
 pub(super) const MAX_ACTORS: usize = 4_096;
@@ -85,7 +82,7 @@ pub(super) fn new_identity(new: NewIdentity) -> NodeIdentity {
 }
 
 pub(super) fn encode(identity: &NodeIdentity) -> Bytes {
-    ENVELOPE.encode(|out| put_identity(out, identity))
+    ENVELOPE.encode(ClusterVersion::FIRST, |out| put_identity(out, identity))
 }
 
 fn put_identity(out: &mut BytesMut, identity: &NodeIdentity) {
@@ -174,7 +171,7 @@ mod tests {
         identity.boot_count = 2;
         identity.clean_shutdown = Some(vec![ShutdownState { actor: ActorId(3), counter: 4, last_lsn: Lsn(5) }]);
         identity.actors = vec![ActorId(3)];
-        let golden = "534c4f4f504e4f440c00000007000000000000000000000000000000\
+        let golden = "534c4f4f504e4f440100000007000000000000000000000000000000\
                       06000000000000000000000000000000080000000000000000000000\
                       000000000004090000000000000008000200000000000000000000000000000000000000000000000101\
                       000000030000000000000004000000000000000500000000000000010000000300000000000000";

@@ -27,7 +27,7 @@ pub const BLOCK: usize = 4_096;
 pub const MIN_SEGMENT_BYTES: u64 = 2 * BLOCK as u64;
 
 const MAGIC: [u8; 8] = *b"sloopwal";
-pub(super) const FORMAT: u32 = 2;
+pub(super) const FORMAT: u32 = 1;
 const FIELDS_BYTES: usize = 64;
 
 /// A segment's number, which determines its file name. It is unique across all shards of a node, and never changes.
@@ -182,11 +182,11 @@ mod tests {
 
     #[test]
     fn header_matches_golden_bytes() {
-        let expected = "736c6f6f7077616c 02000000 0201 0000 0102030405060708 0300000000000000 0400000000000000 \
+        let expected = "736c6f6f7077616c 01000000 0201 0000 0102030405060708 0300000000000000 0400000000000000 \
                         0500000000000000 0000010000000000 0600000000000000"
             .replace(' ', "");
         assert_eq!(hex::encode(&block()[..64]), expected);
-        assert_eq!(hex::encode(&block()[64..68]), "c5e1e43e");
+        assert_eq!(hex::encode(&block()[64..68]), "3cf1d799");
         assert_eq!(block()[68..], [0; BLOCK - 68]);
         assert_eq!(SegmentHeader::read(&block()), Ok(header()));
     }

@@ -240,6 +240,7 @@ pub(super) fn membership_event(event: &MembershipEvent) -> String {
         MembershipEvent::ChangeSuperseded { .. }
         | MembershipEvent::InvalidLayout { .. }
         | MembershipEvent::WrongCluster { .. }
+        | MembershipEvent::UnsupportedVersion { .. }
         | MembershipEvent::UdpFails { .. }
         | MembershipEvent::UdpWorks { .. }
         | MembershipEvent::EventLoopStalled { .. }

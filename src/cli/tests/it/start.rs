@@ -134,7 +134,7 @@ fn unknown_format_is_rejected_and_unchanged() {
     newer[end..].copy_from_slice(&crc);
     fs::write(&path, &newer).unwrap();
 
-    assert_startup_fails(&builder, &[], &["format 77"]);
+    assert_startup_fails(&builder, &[], &["cluster version 77"]);
     assert_eq!(fs::read(&path).unwrap(), newer, "the file is unchanged");
 
     fs::write(&path, original).unwrap();

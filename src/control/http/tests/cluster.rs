@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
 use sloop_runtime::metrics::status::NodeStatus;
 use sloop_wire::ring::ShardMap;
@@ -36,6 +37,7 @@ fn view(mut members: Vec<Member>) -> Arc<View> {
     let layout = Arc::new(first.next(nodes, ReplicationConfig::default()));
     members.sort_unstable_by_key(|member| member.node);
     Arc::new(View {
+        version: ClusterVersion::FIRST,
         me: NodeId::from_name("node-a"),
         epoch: 1,
         layout,

@@ -102,7 +102,7 @@ fn get_paths(document: &Json) -> Vec<String> {
 }
 
 /// Returns a valid request for each topology command.
-fn topology_requests() -> [(&'static str, Json); 9] {
+fn topology_requests() -> [(&'static str, Json); 10] {
     let node = json!({"node": "node-a"});
     [
         ("/admin/cluster/leave", node.clone()),
@@ -113,6 +113,7 @@ fn topology_requests() -> [(&'static str, Json); 9] {
         ("/admin/cluster/replicas", json!({"replicas": 5})),
         ("/admin/cluster/commit", json!({})),
         ("/admin/cluster/cancel", json!({})),
+        ("/admin/cluster/finalize-upgrade", json!({})),
         ("/admin/cluster/clear", json!({})),
     ]
 }

@@ -3,6 +3,7 @@
 mod changes;
 mod clones;
 mod regions;
+mod upgrades;
 mod world;
 
 use core::net::SocketAddr;
@@ -17,6 +18,7 @@ use super::{
     AdminCommand, BootInfo, ClusterState, Input, LastBoot, MemberRecord, MemberState, MembershipEvent, NodeRejection,
     PersistedState, admit,
 };
+use crate::ids::ClusterVersion;
 use crate::ring::Liveness;
 
 const SEEDS: std::ops::Range<u64> = 0..20;
@@ -361,7 +363,15 @@ fn a_name_belongs_to_one_node() {
 
 /// Returns the boot of a new node at this address.
 fn first_boot(address: SocketAddr) -> BootInfo {
-    BootInfo { count: 0, id: 0, address_version: 0, address, http: address, shard_map: ShardMap { count: 1, salt: 1 } }
+    BootInfo {
+        count: 0,
+        id: 0,
+        address_version: 0,
+        address,
+        http: address,
+        shard_map: ShardMap { count: 1, salt: 1 },
+        max_version: ClusterVersion::LATEST,
+    }
 }
 
 /// Tries to admit a node with a new data directory at this address.

@@ -12,6 +12,7 @@ use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{ClusterId, CoreId, Instant, NodeId, Now, WallTime};
 
 use crate::causality::ContextKey;
+use crate::ids::ClusterVersion;
 use crate::membership::{
     AdminCommand, BootInfo, Candidate, ClusterState, CommandError, CommandId, CompletedStep, Effect, ExchangeError,
     ExchangeId, Input, MemberRecord, MemberRequestId, MemberState, Membership, MembershipConfig, MembershipEvent,
@@ -42,6 +43,8 @@ pub(super) struct TestNode {
     pub(super) data_dir_id: u128,
     pub(super) boot_count: u64,
     pub(super) boot_id: u64,
+    /// The newest cluster version that the node's binary supports.
+    pub(super) max_version: ClusterVersion,
     pub(super) disk: Option<PersistedState>,
     /// The state that is being written to disk.
     writing: Option<PersistedState>,
@@ -66,6 +69,12 @@ pub(super) struct TestNode {
 }
 
 impl TestNode {
+    /// Returns the cluster version that a binary must support to open the data directory.
+    pub(super) fn min_version(&self) -> Option<ClusterVersion> {
+        let disk = self.disk.as_ref()?;
+        Some(disk.members.get(disk.me)?.min_version)
+    }
+
     /// Replaces the node's data directory with an image.
     pub(super) fn restore(&mut self, boot_count: u64, boot_id: u64, disk: Option<PersistedState>) {
         self.boot_count = boot_count;
@@ -91,6 +100,8 @@ pub(super) struct World {
     pub(super) island: BTreeSet<usize>,
     /// Whether nodes commit joins while members hold data.
     pub(super) auto_join: bool,
+    /// The newest cluster version that the binary of a new node supports.
+    pub(super) max_version: ClusterVersion,
     last_command_id: u64,
     /// The hash of every layout that has ever been current, by its number.
     finished: BTreeMap<u64, u64>,
@@ -110,6 +121,7 @@ impl World {
             isolated: BTreeSet::new(),
             island: BTreeSet::new(),
             auto_join: false,
+            max_version: ClusterVersion::FIRST,
             last_command_id: 0,
             finished: BTreeMap::new(),
         }
@@ -135,6 +147,7 @@ impl World {
             data_dir_id: u128::from(self.rng.next_u64()),
             boot_count: 0,
             boot_id: 0,
+            max_version: self.max_version,
             disk: None,
             writing: None,
             has_data: false,
@@ -212,6 +225,7 @@ impl World {
             address,
             http,
             shard_map: ShardMap { count: 2, salt: index as u64 },
+            max_version: self.nodes[index].max_version,
         }
     }
 
@@ -473,6 +487,11 @@ impl World {
 
     /// Checks the invariants of a published view.
     fn check_view(&mut self, index: usize, view: &View) {
+        for node in &self.nodes {
+            let is_replica = view.layout.nodes().iter().any(|replica| replica.data_dir_id == node.data_dir_id);
+            let is_safe = node.min_version().is_none_or(|version| version >= view.version);
+            assert!(is_safe || !is_replica, "n{index} writes formats that {} may be unable to read", node.name);
+        }
         for member in view.members.iter().filter(|member| member.is_removed && member.node != view.me) {
             assert_eq!(member.liveness, Liveness::Down, "n{index} would ask {}, which was removed", member.name);
         }

@@ -177,7 +177,7 @@ fn newer_format_is_rejected() {
     let error = replay(&files, &FlushedPositions::default()).unwrap_err().to_string();
     assert_eq!(
         error,
-        "00000000.seg has log format 9, but this version of sloop reads format 2: use the version that wrote it"
+        "00000000.seg has log format 9, but this version of sloop reads format 1: use the version that wrote it"
     );
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sloop_replication::ReplacedOperation;
 use sloop_replication::Stats;
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::ids::LogId;
 use sloop_replication::io::Hint;
 use sloop_replication::io::store::LocalStore;
@@ -169,7 +170,15 @@ impl SimNode {
     fn boot_info(&self, count: u64) -> BootInfo {
         let address = address(self.index);
         let http = SocketAddr::new(address.ip(), address.port() + 1);
-        BootInfo { count, id: self.boot_id, address_version: 0, address, http, shard_map: self.cores }
+        BootInfo {
+            count,
+            id: self.boot_id,
+            address_version: 0,
+            address,
+            http,
+            shard_map: self.cores,
+            max_version: ClusterVersion::LATEST,
+        }
     }
 
     /// Runs crash recovery and starts the process.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use sloop_loadgen::workload::Rng;
 use sloop_replication::codec::auth::{NONCE_BYTES, Secret};
 use sloop_replication::codec::gossip::encode_packet;
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::membership::{Packet, Timestamps};
 use sloop_tls::ClientTls;
 use sloop_wire::handshake::{ConnectionKind, Features};
@@ -150,6 +151,7 @@ async fn connect(address: SocketAddr, message: &[u8], should_close: bool) {
 fn gossip_packet(node: &TestNode) -> Vec<u8> {
     let cluster = node.get("/admin/node").ok()["cluster"].as_str().map(|id| u128::from_str_radix(id, 16));
     let packet = Packet {
+        version: ClusterVersion::FIRST,
         sender: NodeId(4),
         layout: LayoutId { number: 1, hash: 2 },
         table_digest: 5,

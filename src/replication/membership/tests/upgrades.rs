@@ -1,0 +1,128 @@
+//! Upgrades and downgrades. The world checks that no view has a version below which a replica could be downgraded.
+
+use std::time::Duration;
+
+use super::world::World;
+use super::{SEEDS, last_boot_of, seconds};
+use crate::ids::ClusterVersion;
+use crate::membership::{AdminCommand, CommandError, Input, MembershipEvent, NodeRejection};
+
+const OLD: ClusterVersion = ClusterVersion::FIRST;
+const NEW: ClusterVersion = ClusterVersion(ClusterVersion::LATEST.0 + 1);
+
+/// Restarts a node with a binary for `version`, or with its present one if the data directory requires that.
+fn install(world: &mut World, index: usize, version: ClusterVersion) {
+    world.kill(index);
+    if world.nodes[index].min_version() <= Some(version) {
+        world.nodes[index].max_version = version;
+    }
+    world.start(index);
+    world.run(seconds(5));
+}
+
+fn upgraded(seed: u64) -> World {
+    let mut world = World::cluster(seed, 3);
+    for index in 0..3 {
+        install(&mut world, index, NEW);
+    }
+    world
+}
+
+fn all_use(world: &World, version: ClusterVersion) -> bool {
+    world.live().all(|node| node.view.as_ref().is_some_and(|view| view.version == version))
+}
+
+#[test]
+fn nodes_can_be_downgraded_until_the_upgrade_is_finalized() {
+    let mut world = upgraded(1);
+    assert!(all_use(&world, OLD) && world.nodes.iter().all(|node| node.min_version() == Some(OLD)));
+
+    world.command(0, AdminCommand::FinalizeUpgrade).unwrap();
+    world.until("all use the new version", 5, |world| all_use(world, NEW));
+    world.kill_all();
+    world.start_all();
+    world.until("all use it again", 5, |world| all_use(world, NEW));
+}
+
+#[test]
+fn finalizing_needs_all_members_up_and_upgraded() {
+    let mut world = upgraded(2);
+    let names = vec!["n2".to_owned()];
+    install(&mut world, 2, OLD);
+    for index in 0..3 {
+        let error = CommandError::NotUpgraded { names: names.clone(), version: NEW };
+        assert_eq!(world.command(index, AdminCommand::FinalizeUpgrade), Err(error));
+    }
+    install(&mut world, 2, NEW);
+    world.kill(2);
+    world.run(seconds(10));
+    assert_eq!(world.command(0, AdminCommand::FinalizeUpgrade), Err(CommandError::DownDuringUpgrade { names }));
+}
+
+#[test]
+fn concurrent_downgrade_only_delays_the_upgrade() {
+    let mut downgrades = 0;
+    for seed in SEEDS {
+        let mut world = upgraded(seed);
+        world.send_command(0, AdminCommand::FinalizeUpgrade);
+        world.run(Duration::from_millis(2 * seed));
+        install(&mut world, 2, OLD);
+        let installed = world.nodes[2].max_version;
+        assert!(world.agree(3) && all_use(&world, installed), "seed {seed}");
+        downgrades += u64::from(installed == OLD);
+
+        install(&mut world, 2, NEW);
+        assert!(all_use(&world, NEW), "seed {seed}");
+    }
+    assert!((1..SEEDS.end).contains(&downgrades), "{downgrades} downgrades came first");
+}
+
+#[test]
+fn old_node_may_leave_but_not_join_a_delayed_upgrade() {
+    let mut world = upgraded(5);
+    world.max_version = NEW;
+    world.join("n3", 0).unwrap();
+    world.until("all agree", 20, |world| world.agree(4));
+    world.send_command(0, AdminCommand::FinalizeUpgrade);
+    install(&mut world, 3, OLD);
+    world.max_version = OLD;
+    assert!(world.join("old", 0).is_err());
+
+    world.command(0, AdminCommand::Leave(world.id(3))).unwrap();
+    world.command(0, AdminCommand::Commit).unwrap();
+    world.until("the others use the new version", 60, |world| world.cluster_state(0).members.version == NEW);
+    assert_eq!(world.nodes[3].disk.as_ref().unwrap().members.version, OLD);
+}
+
+#[test]
+fn new_cluster_has_the_newest_version_and_rejects_old_binaries() {
+    for nodes in [1, 3] {
+        let mut world = World::new(3);
+        world.max_version = NEW;
+        if nodes == 1 {
+            world.start_standalone("n0");
+        } else {
+            world.bootstrap(nodes);
+        }
+        world.until("all use the new version", 5, |world| all_use(world, NEW));
+
+        world.max_version = OLD;
+        assert_eq!(world.join("old", 0), Err(NodeRejection::UnsupportedVersion { version: NEW, supported: OLD }));
+        let restart = last_boot_of(&world, 0).check_restart(&world.cluster_state(0));
+        assert!(matches!(restart, Err(NodeRejection::UnsupportedVersion { .. })), "{restart:?}");
+    }
+}
+
+#[test]
+fn upgraded_copy_does_not_stop_the_original() {
+    let mut copy = upgraded(4);
+    copy.command(0, AdminCommand::FinalizeUpgrade).unwrap();
+    copy.until("the copy uses the new version", 5, |world| all_use(world, NEW));
+
+    let mut world = World::cluster(4, 3);
+    let id = world.stray_request(0);
+    world.handle(0, Input::Request { id, from: copy.id(1), request: Box::new(copy.cluster_state(1)) });
+    world.run(seconds(2));
+    assert!(world.agree(3) && all_use(&world, OLD));
+    assert!(world.nodes[0].events.contains(&MembershipEvent::UnsupportedVersion { version: NEW }));
+}

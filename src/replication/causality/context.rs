@@ -2,7 +2,7 @@
 //! *context token*, and send it back with their next write.
 //!
 //! ```text
-//! format u8 (3), cluster u32, key u32, logical_time u64,
+//! format u8 (1), cluster u32, key u32, logical_time u64,
 //! count u32, and for each: actor u64, after u64, through u64   dots that the client has seen
 //! count u32, and for each: operation u64, logical_time u64     replaced operations
 //! count u32, and for each: operation u64, is_retry u8          operations of the visible versions
@@ -26,7 +26,7 @@ use smallvec::{SmallVec, smallvec};
 use super::{CausalHistory, DotRange, OperationHash, ReplacedRetry};
 use crate::limits::MAX_REPLACED_OPERATIONS;
 
-const FORMAT: u8 = 3;
+const FORMAT: u8 = 1;
 const RANGE_BYTES: usize = 24;
 const REPLACED_BYTES: usize = 16;
 const VISIBLE_BYTES: usize = 9;

@@ -209,7 +209,7 @@ pub enum ContextError {
     #[error("the context is corrupt or forged ({bytes} bytes): send it exactly as you received it")]
     Corrupt { bytes: usize },
     /// The context comes from a newer or older version of sloop.
-    #[error("the context has format {format}, but this node reads format 3: read the key again")]
+    #[error("the context has format {format}, but this node reads format 1: read the key again")]
     Format { format: u8 },
     /// The context comes from another cluster.
     #[error("the context comes from another cluster, or from before a restore into a new one: read the key again")]

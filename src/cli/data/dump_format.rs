@@ -77,9 +77,6 @@ struct SiblingJson {
     value_base64: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     expires_at_millis: Option<u64>,
-    /// The write timestamp, which older dumps contain. It is ignored.
-    #[serde(default, skip_serializing, rename = "lwwMillis")]
-    _written_at: Option<u64>,
 }
 
 pub(super) fn header(manifest: Manifest) -> String {
@@ -105,7 +102,7 @@ pub(super) fn values(entry: &Entry) -> Vec<SavedValue> {
 
 fn sibling(saved: &SavedValue) -> SiblingJson {
     let (value, value_base64) = encode_text_or_base64(saved.value.as_bytes());
-    SiblingJson { value, value_base64, expires_at_millis: saved.expires_at.map(|time| time.0), _written_at: None }
+    SiblingJson { value, value_base64, expires_at_millis: saved.expires_at.map(|time| time.0) }
 }
 
 fn encode(line: &impl Serialize) -> String {

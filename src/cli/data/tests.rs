@@ -425,8 +425,6 @@ fn dump_format_is_stable() {
     let values = vec![value(&[0, 1, 2, 0xff], Some(1_728_000_000_000)), value("zwei Äpfel\n".as_bytes(), None)];
     let expected = dump_format::Line::Key(Key::new(&b"\xff"[..]).unwrap(), values);
     assert_eq!(dump_format::parse(golden.as_bytes()).unwrap(), expected);
-    let earlier = golden.replace("}]}", ",\"lwwMillis\":7}]}");
-    assert_eq!(dump_format::parse(earlier.as_bytes()).unwrap(), expected, "dumps of earlier versions have times");
 }
 
 #[tokio::test]

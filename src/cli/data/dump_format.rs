@@ -121,15 +121,14 @@ fn encode_text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
 
 /// Parses one line of a dump.
 pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
-    if let Ok(HeaderJson { format, manifest, .. }) = serde_json::from_slice(line) {
-        let error = format!("the dump has format {format}, but this version of sloop reads format {FORMAT}");
-        return if format == FORMAT { Ok(Line::Header(manifest)) } else { Err(error) };
+    if let Ok(HeaderJson { format: FORMAT, manifest, .. }) = serde_json::from_slice(line) {
+        return Ok(Line::Header(manifest));
     }
     if let Ok(TrailerJson { keys, manifest }) = serde_json::from_slice(line) {
         return Ok(Line::Trailer { keys, manifest });
     }
     let KeyJson { key, key_base64, siblings } =
-        serde_json::from_slice(line).map_err(|error| format!("not a line of a dump: {error}"))?;
+        serde_json::from_slice(line).map_err(|error| parse_error(line, &error))?;
     let key = Key::new(decode_text_or_base64("the key", key, key_base64)?).map_err(|error| error.to_string())?;
     let value = |sibling: SiblingJson| {
         let value = Value::new(decode_text_or_base64("a value", sibling.value, sibling.value_base64)?);
@@ -137,6 +136,20 @@ pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
         Ok(SavedValue { value: value.map_err(|error| error.to_string())?, expires_at })
     };
     Ok(Line::Key(key, siblings.into_iter().map(value).collect::<Result<_, String>>()?))
+}
+
+/// Explains why a line is invalid. It may be the header of a later format, which can have any other fields.
+fn parse_error(line: &[u8], error: &serde_json::Error) -> String {
+    #[derive(Deserialize)]
+    struct AnyHeader {
+        format: u32,
+    }
+    match serde_json::from_slice(line) {
+        Ok(AnyHeader { format }) if format != FORMAT => {
+            format!("the dump has format {format}, but this version of sloop reads format {FORMAT}")
+        }
+        _ => format!("not a line of a dump: {error}"),
+    }
 }
 
 fn decode_text_or_base64(what: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {

@@ -364,7 +364,7 @@ async fn invalid_dump_reports_line_number() {
         (String::new(), "line 1: the dump is incomplete: its last line is missing"),
         ("a,b,c\n".to_owned(), "line 1: not a line of a dump: "),
         (
-            "{\"sloop\":\"dump\",\"format\":2}\n".to_owned(),
+            "{\"sloop\":\"dump\",\"format\":2,\"new\":true}\n".to_owned(),
             "line 1: the dump has format 2, but this version of sloop reads format 1",
         ),
         ("{\"keys\":0}\n".to_owned(), "line 1: this is not a dump: "),

@@ -284,7 +284,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 /// read the next frame.
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
-    if !matches!(frame.kind, MERGE..=LIST | OFFER..=WITHDRAW) {
+    if !matches!(frame.kind, MERGE | FETCH | FORWARD..=LIST | OFFER..=WITHDRAW) {
         return Err(unknown_tag("request kind", frame.kind));
     }
     let layout = get_layout_id(body)?;
@@ -327,10 +327,11 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
         PING => PeerRequest::Ping(body.partition()?),
         RECOVER => PeerRequest::Recover(get_recover(body)?),
         GC_REQUEST => PeerRequest::Gc(Box::new(get_gc_request(body)?)),
-        _ => {
+        LIST => {
             let (partition, prefix, after, limit) = get_range(body)?;
             PeerRequest::List(Box::new(List { partition, prefix, after, limit }))
         }
+        kind => return Err(unknown_tag("request kind", kind)),
     };
     body.finish()?;
     Ok(PeerEnvelope { sender, timeout_ms, request })

@@ -104,6 +104,14 @@ fn oversized_outcome_becomes_an_error() {
 }
 
 #[test]
+fn unassigned_request_kinds_are_rejected() {
+    for kind in [0x23_u8, 0x2b, 0x7f] {
+        let error = DecodeError::UnknownTag { what: "request kind", tag: kind.into() };
+        assert_eq!(decode_one(raw_frame(kind, &[0; 64]), decode_peer_request), Err(error));
+    }
+}
+
+#[test]
 fn peer_error_round_trips() {
     let error = ServerError::Malformed { reason: "request kind: unknown tag 47".to_owned() };
     let mut out = BytesMut::new();

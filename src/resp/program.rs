@@ -84,7 +84,11 @@ struct Run<'a, 'b> {
 impl Run<'_, '_> {
     fn start(mut self) -> Result<Option<Value>, Error> {
         let (protocol, code) = self.program.code.split_first().ok_or(Error::SYNTAX)?;
-        let protocol = if *protocol == Protocol::Resp3 as u8 { Protocol::Resp3 } else { Protocol::Resp2 };
+        let protocol = match *protocol {
+            2 => Protocol::Resp2,
+            3 => Protocol::Resp3,
+            _ => return Err(Error::SYNTAX),
+        };
         let command = Args::parse(code).ok_or(Error::SYNTAX)?;
         let id = CommandId::of(&command);
         let mut args = command.clone();

@@ -4,7 +4,7 @@
 //! hash   = MARKER, a RESP array of fields and values
 //! string = its bytes, after another MARKER if they begin with one
 //! ```
-//! Any other value, which another port may have written, is a string too.
+//! Any other value that begins with MARKER is reserved for later types, and cannot be read as a string or a hash.
 
 use bytes::{Bytes, BytesMut};
 use sloop_wire::limits::MAX_VALUE_BYTES;
@@ -56,8 +56,8 @@ impl ValueType {
 pub(crate) fn decode_string(value: &Value) -> Result<&[u8], Error> {
     match value.as_bytes().strip_prefix(MARKER) {
         Some(escaped) if escaped.starts_with(MARKER) => Ok(escaped),
-        Some(_) if ValueType::of(value) == ValueType::Hash => Err(Error::WRONG_TYPE),
-        _ => Ok(value.as_bytes()),
+        Some(_) => Err(Error::WRONG_TYPE),
+        None => Ok(value.as_bytes()),
     }
 }
 
@@ -93,6 +93,19 @@ pub(crate) fn encode_hash(hash: &Hash) -> Result<Value, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn encoding_matches_golden_bytes() {
+        assert_eq!(encode_hash(&vec![[b"f", b"v"]]).unwrap().as_bytes(), b"\xffsloop*2\r\n$1\r\nf\r\n$1\r\nv\r\n");
+        assert_eq!(encode_string(b"\xffsloop!").unwrap().as_bytes(), b"\xffsloop\xffsloop!");
+    }
+
+    #[test]
+    fn unknown_type_is_rejected() {
+        let value = Value::new(Bytes::from_static(b"\xffsloop~1\r\n$1\r\nv\r\n")).unwrap();
+        assert_eq!(decode_string(&value), Err(Error::WRONG_TYPE));
+        assert_eq!(decode_hash(Some(&value)), Err(Error::WRONG_TYPE));
+    }
 
     #[test]
     fn string_cannot_pass_for_a_hash() {

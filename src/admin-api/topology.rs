@@ -38,10 +38,8 @@ pub struct ChangePlan {
     /// Partitions that lose half of their replicas or more. Their linearizable keys may lose acknowledged writes.
     pub partitions_without_majority: usize,
     /// Partitions that lose all of their replicas, in ascending order. A commit must list them in `acceptDataLoss`.
-    #[serde(default)]
     pub lost_partitions: Vec<u16>,
     /// Likely mistakes that do not prevent a commit, such as a lack of disk space or a missing zone.
-    #[serde(default)]
     pub warnings: Vec<String>,
     /// Why a commit would be rejected, or null if it would be accepted.
     pub rejection: Option<String>,
@@ -71,7 +69,6 @@ pub struct StagedChange {
     /// For a replacement under the same name, whether the new node has joined.
     pub has_joined: Option<bool>,
     /// Whether the change was committed during another one, and starts by itself after it.
-    #[serde(default)]
     pub is_committed: bool,
 }
 
@@ -123,7 +120,6 @@ pub enum ChangeKind {
 pub struct NodePlan {
     pub name: String,
     /// The node's zone after the change, or empty if it has none.
-    #[serde(default)]
     pub zone: String,
     /// Number of partitions that the node replicates now.
     pub before: u32,
@@ -169,7 +165,6 @@ pub struct TransferProgress {
     /// Whether the current step is waiting for this member.
     pub is_waited_for: bool,
     /// Whether the member's transfers are paused, because its disk is nearly full.
-    #[serde(default)]
     pub lacks_space: bool,
     /// Number of transfers: one per gained partition and old replica.
     pub transfers: Option<u64>,

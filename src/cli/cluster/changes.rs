@@ -410,19 +410,19 @@ mod tests {
     use super::*;
 
     fn plan(rejection: Option<&str>) -> Json {
-        let staged =
-            json!([{"node": "n4", "change": "join"}, {"node": "n1", "change": "weight", "from": "1", "to": "2"}]);
+        let staged = json!([{"node": "n4", "change": "join", "isCommitted": false},
+                            {"node": "n1", "change": "weight", "from": "1", "to": "2", "isCommitted": false}]);
         let load = |name: &str, before: u32, after: u32, gains: u32| {
             let size = u64::from(gains) << 20;
             let time = gains * 10;
             json!({"name": name, "before": before, "after": after, "gains": gains, "estimatedBytes": size,
-                   "estimatedMs": time})
+                   "estimatedMs": time, "zone": ""})
         };
         json!({"stored": {"number": 3, "hash": "a"}, "pending": null, "copies": 3, "rate": 64 << 20,
                "readQuorum": 2, "writeQuorum": 2,
                "staged": staged, "nodes": [load("n1", 16, 14, 0), load("n4", 0, 12, 12)],
                "estimatedBytes": 12 << 20, "estimatedMs": 120, "partitionsWithoutMajority": 0,
-               "rejection": rejection})
+               "lostPartitions": [], "warnings": [], "rejection": rejection})
     }
 
     fn rendered(plan: Json) -> String {
@@ -470,7 +470,7 @@ mod tests {
     #[test]
     fn replacement_explains_how_to_start_the_node() {
         let mut replaced = plan(None);
-        replaced["staged"] = json!([{"node": "n2", "change": "replace", "from": null, "to": null, "hasJoined": false}]);
+        replaced["staged"] = json!([{"node": "n2", "change": "replace", "hasJoined": false, "isCommitted": false}]);
         assert!(rendered(replaced.clone()).contains("--name n2, --join"));
         replaced["staged"][0]["hasJoined"] = json!(true);
         assert!(rendered(replaced).contains("n2 is replaced by an empty node of the same name"));

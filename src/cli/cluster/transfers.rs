@@ -80,13 +80,14 @@ mod tests {
     #[test]
     fn transfers_show_pending_nodes_and_progress() {
         let done = json!({"name": "n1", "liveness": "up", "progress": "transfer", "isWaitedFor": false, "transfers": 0,
-                          "left": 0, "bytes": 0, "rate": 0, "estimatedLeftBytes": 0, "estimatedLeftMs": 0});
+                          "left": 0, "bytes": 0, "rate": 0, "estimatedLeftBytes": 0, "estimatedLeftMs": 0,
+                          "lacksSpace": false});
         let busy = json!({"name": "n4", "liveness": "up", "progress": "write", "isWaitedFor": true, "transfers": 36,
                           "left": 9, "bytes": 9 << 20, "rate": 1 << 20, "estimatedLeftBytes": 3 << 20,
-                          "estimatedLeftMs": 3_000});
+                          "estimatedLeftMs": 3_000, "lacksSpace": false});
         let down = json!({"name": "n5", "liveness": "down", "progress": "write", "isWaitedFor": true, "transfers": null,
                           "left": null, "bytes": null, "rate": null, "estimatedLeftBytes": null,
-                          "estimatedLeftMs": null});
+                          "estimatedLeftMs": null, "lacksSpace": false});
         let change = json!({"from": {"number": 3, "hash": "a"}, "to": {"number": 4, "hash": "b"}, "step": "transfer",
                             "nodes": [done, busy, down], "estimatedLeftMs": 3_000});
         assert_eq!(

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::de::value::StrDeserializer;
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// What works in a cluster, and what does not.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -68,7 +69,14 @@ pub struct Finding {
     /// Recommended action.
     pub advice: String,
     /// The conditions of `sloop wait` that do not hold while the finding lasts.
+    #[serde(deserialize_with = "known_goals")]
     pub blocks: Vec<Goal>,
+}
+
+/// Deserializes a list of goals, and skips those that a later version has added.
+fn known_goals<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Goal>, D::Error> {
+    let names = Vec::<String>::deserialize(deserializer)?;
+    Ok(names.iter().filter_map(|name| Goal::deserialize(StrDeserializer::<D::Error>::new(name)).ok()).collect())
 }
 
 impl fmt::Display for Finding {
@@ -85,6 +93,7 @@ impl fmt::Display for Finding {
 pub enum Severity {
     Critical,
     Warning,
+    #[serde(other)]
     Info,
 }
 

@@ -179,6 +179,15 @@ mod tests {
     }
 
     #[test]
+    fn finding_of_a_later_version_still_blocks() {
+        let mut cluster = converged();
+        let finding = json!({"name": "new", "severity": "new", "summary": "A", "cause": "B.", "advice": "C.",
+                             "blocks": ["new", "ready"], "new": 1});
+        cluster.health.findings.push(serde_json::from_value(finding).unwrap());
+        assert!(cluster.health.blocker(Goal::Ready).is_some());
+    }
+
+    #[test]
     fn unknown_goal_lists_the_valid_ones() {
         let error = parse_choice("--for", "readdy", GOALS).unwrap_err();
         assert_eq!((error.code, &*error.message), (2, "--for readdy: choose ready, converged, no-transfers"));

@@ -54,6 +54,7 @@ pub(super) enum Disk {
     #[default]
     Working,
     Full,
+    #[serde(other)]
     Failed,
 }
 

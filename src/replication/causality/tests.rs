@@ -2,7 +2,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use sloop_wire::codec::InvalidVersionSet;
 use sloop_wire::limits::{MAX_CLOCK_ENTRIES, MAX_CONTEXT_BYTES, MAX_SIBLINGS, MAX_VALUE_BYTES, MAX_VERSION_SET_BYTES};
-use sloop_wire::message::{ContextError, VersionLimit};
+use sloop_wire::message::{Change, ContextError, Edit, Expiry, VersionLimit, WriteMode};
 use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use super::naive::{Step, World};
@@ -492,6 +492,19 @@ fn oversized_count_allocates_nothing() {
     let mut token = Context::default().encode(context_key(), &key("k")).to_vec();
     token[17..21].copy_from_slice(&u32::MAX.to_le_bytes());
     assert_eq!(Context::decode_unverified(&token), Err(ContextError::Corrupt { bytes: 37 }));
+}
+
+/// These hashes are stored, so a retry is recognized after an upgrade only if they stay the same.
+#[test]
+fn operation_hashes_are_stable() {
+    let id = OperationId::new("id").unwrap();
+    let value = Value::new(Bytes::from_static(b"v")).unwrap();
+    let mode = WriteMode::Context(Bytes::from_static(b"token"));
+    let operation = Operation::from_request(Some(id), Some(&value), &mode, Some(Expiry::After(9))).unwrap();
+    assert_eq!(operation.digest, 0x7618_2dc6_4b59_da6d);
+    assert_eq!(operation.hash().0, 0x1ac5_c38d_196d_f4ae);
+    assert_eq!(Edit::new(key("=k"), Change::Add(5)).digest(), 0xc028_75e3_27b0_5e6d);
+    assert_eq!(crate::KeyHash::of(&key("cart:17")).0, 0xa5aa_f2c0_5e3d_f5bb);
 }
 
 /// Clients may keep context tokens indefinitely, so this encoding must stay readable.

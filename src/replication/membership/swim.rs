@@ -538,6 +538,18 @@ mod tests {
         assert_eq!(hex::encode(out), golden);
     }
 
+    /// foca itself frames the updates, with a big-endian count. A later foca must still read them.
+    #[test]
+    fn golden_updates_are_applied() {
+        let updates = "000103000000000000000100000000000000020000000300000000000000047f000001b01d050001";
+        let mut payload = vec![];
+        WireCodec.encode_header(&headers()[8], &mut payload).unwrap();
+        payload.extend(hex::decode(updates).unwrap());
+        let mut swim = Swim::new(identity(2, "[::1]:7600"), 1);
+        swim.on_payload(&payload);
+        assert_eq!(swim.liveness(NodeId(3)), Liveness::Suspect);
+    }
+
     proptest! {
         #[test]
         fn arbitrary_payloads_do_not_panic(noise in prop::collection::vec(any::<u8>(), 0..300)) {

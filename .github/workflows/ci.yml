@@ -40,8 +40,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: [timing, interop, stress, mutants, explore, release, models, arm64, distributions]
+        tier: [timing, interop, stress, upgrade, mutants, explore, release, models, arm64, distributions]
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
       - run: rustup update stable
       - run: .ci/run setup ${{ matrix.tier }}

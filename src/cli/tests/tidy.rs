@@ -288,7 +288,9 @@ fn leftovers(file: &File) -> Vec<String> {
 /// `.ci/run` selects ignored tests by their reason, so a test with any other reason would never run.
 fn tiers(file: &File) -> Vec<String> {
     let has_tier = |reason: &str| {
-        [" = \"slow\"]", " = \"stress\"]", " = \"timing\"]", " = \"needs "].iter().any(|tier| reason.starts_with(tier))
+        [" = \"slow\"]", " = \"stress\"]", " = \"timing\"]", " = \"upgrade\"]", " = \"needs "]
+            .iter()
+            .any(|tier| reason.starts_with(tier))
     };
     file.code()
         .filter(|(_, line)| {

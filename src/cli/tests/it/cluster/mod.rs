@@ -43,3 +43,4 @@ mod test_cluster;
 mod tombstones;
 mod topology;
 mod udp;
+mod upgrade;

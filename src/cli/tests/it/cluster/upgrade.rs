@@ -1,0 +1,104 @@
+//! Upgrades and downgrades between a release and this build, under load. `.ci/run upgrade` builds the releases.
+
+use std::path::{Path, PathBuf};
+
+use sloop_harness::ClientWorkload;
+use sloop_harness::clients::{ClientGroup, GroupConfig};
+use sloop_replication::ids::ClusterVersion;
+
+use super::test_cluster::TestCluster;
+use crate::harness::{SLOOP, eventually};
+use crate::recorder::Recorder;
+
+/// Number of writes that the clients complete with each mix of binaries.
+const WRITES_PER_STEP: u64 = 1_000;
+
+/// Three nodes, and clients of ordinary and linearizable keys.
+struct LoadedCluster {
+    cluster: TestCluster,
+    recorder: Recorder,
+    clients: [ClientGroup; 2],
+}
+
+impl LoadedCluster {
+    fn start(program: &Path) -> LoadedCluster {
+        let mut cluster = TestCluster::empty(&[]);
+        cluster.local.config.program = program.into();
+        let cluster = cluster.with_nodes(3, |_| {});
+        let addresses = cluster.addresses();
+        let mut recorder = Recorder::new();
+        recorder.preload(&addresses, 300, 100);
+        let workload = ClientWorkload::Registers("=");
+        let registers = GroupConfig { id: 0, clients: 3, workload, options: Default::default(), schedule: None };
+        let clients = [recorder.start_clients(&addresses), recorder.start(&addresses, &registers).unwrap()];
+        LoadedCluster { cluster, recorder, clients }
+    }
+
+    fn serve(&mut self) {
+        self.recorder.collect().unwrap();
+        let writes = self.recorder.counts().writes + WRITES_PER_STEP;
+        self.recorder.wait_until(&self.clients[0], "the clients make progress", |counts| counts.writes >= writes);
+        self.recorder.assert_no_failures();
+    }
+
+    /// Restarts each node with `program`. One of them is killed, so that its log is replayed.
+    fn rolling_restart(&mut self, program: &Path) {
+        self.cluster.local.config.program = program.into();
+        for index in 0..3 {
+            if index == 1 {
+                self.cluster.kill(index);
+            } else {
+                self.cluster.stop(index);
+            }
+            self.serve();
+            self.cluster.start(index);
+            self.cluster.sloop(index, &["wait", "--for", "ready", "--timeout", "60s"]).ok();
+            self.cluster.wait_for_convergence(index);
+            self.serve();
+        }
+    }
+
+    fn version(&self, index: usize) -> ClusterVersion {
+        ClusterVersion(self.cluster.status(index)["version"].as_u64().unwrap().try_into().unwrap())
+    }
+
+    fn verify(mut self) -> TestCluster {
+        for clients in self.clients {
+            self.recorder.stop(clients);
+        }
+        self.recorder.assert_no_failures();
+        self.recorder.verify(&self.cluster.addresses());
+        self.cluster
+    }
+}
+
+#[test]
+#[ignore = "upgrade"]
+fn upgrade_and_downgrade_fail_no_request() {
+    let old = PathBuf::from(std::env::var_os("SLOOP_TEST_OLD_BINARY").expect("SLOOP_TEST_OLD_BINARY is set"));
+    let new = Path::new(SLOOP);
+    assert!(std::fs::read(&old).unwrap() != std::fs::read(new).unwrap(), "the binaries are the same");
+
+    let mut loaded = LoadedCluster::start(&old);
+    let old_version = loaded.version(0);
+    for program in [new, &old, new] {
+        loaded.rolling_restart(program);
+        assert_eq!(loaded.version(0), old_version);
+    }
+
+    loaded.cluster.admin(0, &["finalize-upgrade", "--yes"]);
+    eventually("all nodes use the new formats", || (0..3).all(|index| loaded.version(index) == ClusterVersion::LATEST));
+    loaded.rolling_restart(new);
+    let mut cluster = loaded.verify();
+
+    cluster.stop(0);
+    cluster.local.config.program = old;
+    if old_version == ClusterVersion::LATEST {
+        cluster.start(0);
+    } else {
+        for data_dir in [cluster.data_dir(0), cluster.path("empty")] {
+            let exit = cluster.expect_failure_on(0, &data_dir);
+            assert!(exit.stderr.contains(&format!("supports versions up to {old_version}")), "{}", exit.stderr);
+        }
+    }
+}

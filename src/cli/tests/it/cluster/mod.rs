@@ -35,6 +35,7 @@ mod read_errors;
 mod readiness;
 mod redis;
 mod redis_faults;
+mod releases;
 mod repair_priority;
 mod restart;
 mod secrets;

@@ -1,0 +1,172 @@
+//! Reads the data directories and the backup of every release, which `tests/releases/generate.py` has recorded.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use flate2::read::GzDecoder;
+use serde::Deserialize;
+use serde_json::json;
+use sloop_admin_api::scrub::ClusterScrubs;
+
+use super::test_cluster::TestCluster;
+use crate::harness::{NodeBuilder, TestNode, base64, eventually, list_files};
+use crate::redis::RedisClient;
+
+/// The CRC-32C of each release's files. Never change an entry: users have such data, so fix the code that reads it.
+const CHECKSUMS: &[(&str, u32)] = &[("0.1.0", 0xe6f54cc9)];
+
+/// The contents of `expected.json`.
+#[derive(Deserialize)]
+struct Expected {
+    /// Minimum number of hints that n0 and n1 store for n2.
+    hints: f64,
+    keys: BTreeMap<String, ExpectedKey>,
+    /// Redis commands and their replies, one for each Redis key.
+    redis: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct ExpectedKey {
+    /// The sorted values of the siblings, or none if the key was deleted.
+    values: Vec<String>,
+    /// How many times the text of a large value is repeated.
+    repeat: Option<usize>,
+    expires_at_millis: Option<u64>,
+    revision: Option<u64>,
+    context: Option<String>,
+}
+
+impl Expected {
+    fn load(release: &Path) -> Expected {
+        println!("reading {}", release.display());
+        serde_json::from_slice(&fs::read(release.join("expected.json")).unwrap()).unwrap()
+    }
+
+    /// Reads every key through this node, and checks that there are no others.
+    fn check_reads(&self, node: &TestNode) {
+        eventually("the node votes in all partitions", || node.metric("sloop_paxos_partitions_recovering") == 0.0);
+        let mut live_keys = self.redis.len();
+        for (key, expected) in &self.keys {
+            let repeat = expected.repeat.unwrap_or(1);
+            let values: Vec<String> = expected.values.iter().map(|value| value.repeat(repeat)).collect();
+            assert_eq!(node.values(key), values, "{key}");
+            if !values.is_empty() {
+                let found = node.get(&format!("/kv/{key}")).ok();
+                assert_eq!(found["siblings"][0]["expiresAtMillis"].as_u64(), expected.expires_at_millis, "{key}");
+                live_keys += 1;
+            }
+        }
+        let mut redis = RedisClient::connect(node.redis());
+        for (command, reply) in &self.redis {
+            assert_eq!(redis.call(command), *reply, "{command}");
+        }
+        let listing = node.run(&["keys"]).ok();
+        assert_eq!(listing.lines().count(), live_keys, "{listing}");
+    }
+
+    /// Writes with the contexts and revisions that the release's clients received.
+    fn check_writes(&self, node: &TestNode) {
+        for (key, expected) in &self.keys {
+            if let Some(context) = &expected.context {
+                node.put_json(key, &json!({"valueBase64": base64("concurrent"), "context": "none"})).ok();
+                node.put_json(key, &json!({"valueBase64": base64("merged"), "context": context})).ok();
+                assert_eq!(node.values(key), ["concurrent", "merged"], "{key}");
+            }
+            if let Some(revision) = expected.revision {
+                let etag = format!("\"{revision}\"");
+                for status in [200, 412] {
+                    let reply = node.request("PUT", &format!("/kv/{key}"), &[("If-Match", etag.as_str())], b"swapped");
+                    assert_eq!(reply.status, status, "{key}: {}", reply.json());
+                }
+                assert_eq!(node.values(key), ["swapped"], "{key}");
+            }
+        }
+    }
+}
+
+/// Returns the directory of each release.
+fn releases() -> Vec<PathBuf> {
+    let entries = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases")).unwrap();
+    let mut releases: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
+    releases.retain(|path| path.join("expected.json").exists());
+    releases.sort();
+    assert!(!releases.is_empty(), "tests/releases contains no release");
+    releases
+}
+
+/// Scrubs all nodes, and asserts that their files match their checksums, and their keys their Merkle trees.
+fn check_scrub(cluster: &TestCluster) {
+    for node in cluster.nodes() {
+        node.flush();
+    }
+    cluster.admin(0, &["scrub", "--start"]);
+    eventually("all nodes have finished a scrub", || {
+        let report: ClusterScrubs = serde_json::from_value(cluster.node(0).get("/admin/scrub").ok()).unwrap();
+        let mut finished = 0;
+        for node in &report.nodes {
+            let Some(scrub) = &node.scrub else { continue };
+            assert!(!node.is_corrupt && scrub.corrupt_files == 0 && scrub.corrected_trees == 0, "{node:?}");
+            finished += usize::from(scrub.ended_age_ms.is_some());
+        }
+        finished == cluster.nodes().count()
+    });
+    assert_eq!(cluster.sum("sloop_store_rebuilds_total"), 0.0);
+}
+
+#[test]
+fn recorded_files_are_unchanged() {
+    let releases = releases();
+    for release in &releases {
+        let name = release.file_name().unwrap().to_str().unwrap();
+        let bytes: Vec<u8> = list_files(release).iter().flat_map(|path| fs::read(path).unwrap()).collect();
+        let checksum = crc32c::crc32c(&bytes);
+        assert!(CHECKSUMS.contains(&(name, checksum)), "{name} is new or has changed: checksum {checksum:#010x}");
+    }
+    assert_eq!(releases.len(), CHECKSUMS.len(), "a release is missing");
+}
+
+#[test]
+fn cluster_starts_on_data_of_every_release() {
+    for release in releases() {
+        let expected = Expected::load(&release);
+        // A periodic scrub could correct a Merkle tree before the test sees the mismatch.
+        let mut cluster = TestCluster::empty(&["--scrub-interval", "never", "--anti-entropy-interval", "200ms"]);
+        let archive = File::open(release.join("cluster.tar.gz")).unwrap();
+        tar::Archive::new(GzDecoder::new(archive)).unpack(cluster.path("")).unwrap();
+        for _ in 0..3 {
+            let node = cluster.add_stopped();
+            node.addrs = node.addrs.with_redis();
+        }
+
+        // The hints are counted before any request, because reading a linearizable key can add one.
+        cluster.start(0);
+        cluster.start(1);
+        eventually("the hints are loaded", || cluster.sum("sloop_hints") >= expected.hints);
+
+        // n2 still has values that were replaced or deleted while it was down.
+        cluster.start(2);
+        cluster.wait_until_stable();
+        eventually("the hints are delivered", || cluster.sum("sloop_hints_delivered_total") >= expected.hints);
+        cluster.wait_for_hint_delivery();
+        cluster.wait_for_convergence(0);
+        check_scrub(&cluster);
+        for node in cluster.nodes() {
+            expected.check_reads(node);
+        }
+        expected.check_writes(cluster.node(2));
+    }
+}
+
+#[test]
+fn backup_of_every_release_is_restored() {
+    for release in releases() {
+        let expected = Expected::load(&release);
+        let backup = release.join("backup.gz");
+        let node = NodeBuilder::new().start_with(&["--redis", "127.0.0.1:0", "--partitions", "64"]);
+        node.run(&["backup", "verify", backup.to_str().unwrap()]).ok();
+        node.run(&["backup", "restore", backup.to_str().unwrap()]).ok();
+        expected.check_reads(&node);
+    }
+}

@@ -256,8 +256,9 @@ impl Proposer {
             {
                 *highest = higher(highest.take(), register);
                 tracker.on_response(cx.state, from, is_vote);
-                if is_fenced && !tracker.may_reach_quorum(cx.state) {
+                if is_fenced {
                     // This shard now knows the GC round that it had forgotten in a restart, so it can try again itself.
+                    // The remaining acceptors may be unresponsive, so it does not wait for them.
                     cx.state.end_ballot(active.partition);
                 }
                 active.count_votes(cx);

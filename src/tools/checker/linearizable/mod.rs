@@ -7,6 +7,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -14,6 +15,9 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of steps without getting any further, after which the check fails.
 const MAX_FUTILE_STEPS: usize = 200_000;
+
+/// Number of such steps after which the search guesses which unknown adds have taken effect.
+const STEPS_BEFORE_GUESS: usize = 1_000;
 
 /// An operation that has, or may have, observed or changed the key. Operations with equal times are concurrent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -273,7 +277,11 @@ pub fn check(operations: &[Operation], clock_error: Duration) -> Result<(), Unex
             continue;
         }
         spares.push(prefix.unknown.clone());
-        for next in search.extend(&prefix) {
+        let mut longer = search.extend(&prefix);
+        if futile_steps == STEPS_BEFORE_GUESS {
+            longer.extend(longest.open.iter().filter_map(|i| search.guess_adds(&longest, *i)));
+        }
+        for next in longer {
             queue.entry((next.length, next.unknown.len())).or_default().push(next);
         }
         futile_steps += 1;
@@ -332,6 +340,29 @@ impl Search<'_> {
             longer.push(self.append(prefix, i, next));
         }
         longer
+    }
+
+    /// Appends an operation that reports a sum, after unknown adds that lead to it. There may be too many subsets to
+    /// try, so this takes the largest deltas that fit, which is exact if each exceeds all smaller ones together.
+    fn guess_adds(&self, prefix: &Prefix, index: usize) -> Option<Prefix> {
+        let delta = |i: usize| if let Request::Add { delta, .. } = self.operations[i].request { delta } else { 0 };
+        let number = |value: &Option<String>| value.as_deref().map_or(Some(0), |text| text.parse::<i64>().ok());
+        let (Reply::Read { value, .. } | Reply::Found { value } | Reply::Written { value, .. }) =
+            self.operations[index].reply.as_ref()?
+        else {
+            return None;
+        };
+        let mut missing = number(value)?.checked_sub(delta(index))?.checked_sub(number(&prefix.register.value)?)?;
+        let mut adds = prefix.unknown.clone();
+        adds.sort_by_key(|i| Reverse(delta(*i)));
+        adds.retain(|i| {
+            let fits = (1..=missing).contains(&delta(*i));
+            missing -= if fits { delta(*i) } else { 0 };
+            fits
+        });
+        adds.into_iter().chain([index]).try_fold(prefix.clone(), |prefix, i| {
+            Some(self.append(&prefix, i, prefix.register.step(&self.operations[i], self.clock_error)?))
+        })
     }
 
     fn append(&self, prefix: &Prefix, index: usize, register: Register) -> Prefix {

@@ -199,3 +199,14 @@ fn random_histories_pass_until_one_read_changes() {
         assert!(check(&history).is_err(), "seed {seed}");
     }
 }
+
+#[test]
+fn sum_of_many_unknown_adds_is_explained() {
+    let deltas = || (0..30).map(|power| 4_i64.pow(power));
+    let add = |delta| Operation { start: 0, end: 0, request: Request::Add { delta, ttl_ms: None }, reply: None };
+    let mut operations: Vec<Operation> = deltas().map(add).collect();
+    let value = Some(deltas().step_by(2).sum::<i64>().to_string());
+    let reply = Some(Reply::Read { value, revision: 1 });
+    operations.push(Operation { start: 1, end: 2, request: Request::Get, reply });
+    assert_eq!(check(&operations), Ok(()));
+}

@@ -24,6 +24,9 @@ use crate::ring::{Layout, View};
 use crate::state::continuations::RequestRpc;
 use crate::state::{MaybeWritten, ShardState};
 
+/// A timer that fires this late shows that this node was paused.
+const MIN_PAUSE: Duration = Duration::from_millis(250);
+
 /// A request that another node coordinates. Its next phase, if any, is to coordinate the request locally after all.
 #[derive(Debug)]
 pub(super) struct Forward {
@@ -43,6 +46,8 @@ pub(super) struct Forward {
     network_time: Duration,
     /// The time by which the network can have delivered that coordinator's response.
     due_at: Instant,
+    /// When the latest timer should fire.
+    wake_at: Instant,
     /// The request's R or W.
     needed: u8,
     /// Whether this node may coordinate the request itself. False if, for example, its disk is full.
@@ -88,6 +93,7 @@ impl Forward {
             started_at: state.now.instant,
             network_time: Duration::ZERO,
             due_at: state.now.instant,
+            wake_at: state.now.instant,
             needed,
             may_run_locally: local_error.is_none(),
             last_error: local_error,
@@ -142,8 +148,13 @@ impl Forward {
         }
         self.last_tried = Some(to);
         self.in_flight += 1;
-        cx.set_timer(self.network_time + self.hedge_delay());
+        self.set_timer(cx, self.network_time + self.hedge_delay());
         cx.send(to, self.partition, PeerRequest::Forward(request), RequestRpc::Forward { id: self.id });
+    }
+
+    fn set_timer(&mut self, cx: &mut RequestContext, delay: Duration) {
+        self.wake_at = cx.now() + delay;
+        cx.set_timer(delay);
     }
 
     /// Relays a coordinator's outcome to the client, or fails over if another coordinator may succeed.
@@ -201,6 +212,11 @@ impl Forward {
             return Progress::Pending;
         }
         self.ping_coordinator(cx.state);
+        if cx.now().since(self.wake_at) >= MIN_PAUSE {
+            // The coordinator may have been waiting for this very node.
+            self.set_timer(cx, self.network_time + self.hedge_delay());
+            return Progress::Pending;
+        }
         let elapsed = cx.now().since(self.started_at + self.network_time);
         let is_silent = self.last_tried.is_none_or(|node| cx.state.is_unresponsive(self.partition, node));
         let is_unresponsive = elapsed > FORWARD_RETRY_DELAY || is_silent;
@@ -213,7 +229,7 @@ impl Forward {
             Some(&next) => is_unresponsive || cx.state.may_hedge(self.partition, next),
         };
         if !may_hedge {
-            cx.set_timer(self.hedge_delay());
+            self.set_timer(cx, self.hedge_delay());
             return Progress::Pending;
         }
         self.hedged = true;

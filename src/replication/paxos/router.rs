@@ -16,7 +16,7 @@ use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::{OperationNumber, Outcome, Reply, Request, SendTime, ServerError};
 use sloop_wire::request::request_bytes;
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Instant, Key, NodeId};
+use sloop_wire::types::{ActorId, Instant, Key, NodeId};
 
 use super::writers::{Writers, check_client_id};
 use crate::collections::timers::Timers;
@@ -463,8 +463,7 @@ fn candidates(state: &ShardState, partition: Partition, requester: Requester) ->
     let Some(position) = replicas.iter().position(|node| *node == view.me) else {
         return if is_from_client { replicas } else { Nodes::new() };
     };
-    let ended = state.ballots.ended(partition).filter(|ended| state.now.instant.since(ended.at) < YIELD_TIME);
-    let winner = ended.and_then(|ended| ended.outbid_by);
+    let winner = recent_winner(state, partition);
     let yields = winner.is_some_and(|winner| replicas[..position].iter().any(|node| winner.belongs_to(*node)));
     match (is_from_client, yields) {
         (true, false) => {}
@@ -502,9 +501,19 @@ fn admit(
         return Err(None);
     }
     if request.is_write() {
-        store.admit_to(|| partition, || request.is_delete()).map_err(|error| error.to_server_error(state.core))?;
+        return store
+            .admit_to(|| partition, || request.is_delete())
+            .map_err(|error| Some(error.to_server_error(state.core)));
     }
-    Ok(())
+    // Another replica has taken over the writes that this one cannot store, and reads must not keep ending its ballots.
+    let has_given_way = recent_winner(state, partition).is_some()
+        && matches!(store.admit_to(|| partition, || true), Err(AdmissionError::Overloaded { .. }));
+    if has_given_way { Err(None) } else { Ok(()) }
+}
+
+/// Returns the proposer that has ended this shard's last ballot within the [`YIELD_TIME`].
+fn recent_winner(state: &ShardState, partition: Partition) -> Option<ActorId> {
+    state.ballots.ended(partition).filter(|ended| state.now.instant.since(ended.at) < YIELD_TIME)?.outbid_by
 }
 
 fn set_id(request: &mut Request, id: OperationNumber) {

@@ -226,9 +226,9 @@ impl Recovery {
     }
 
     fn send_comparisons(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
-        let mut batches: BTreeMap<PeerCore, Vec<_>> = BTreeMap::new();
-        // Until all members know the new layout, they may collect tombstones without this node.
-        for (&partition, job) in self.jobs.iter_mut().filter(|(other, _)| !state.view.must_not_store(**other)) {
+        // A request says only once whether its sender is restricted.
+        let mut batches: BTreeMap<(PeerCore, bool), Vec<_>> = BTreeMap::new();
+        for (&partition, job) in &mut self.jobs {
             for (&node, source) in &mut job.sources {
                 if source.stage == Stage::Due
                     && state.now.instant >= source.not_before
@@ -239,11 +239,12 @@ impl Recovery {
                     // After damage, the tree may cover keys that the store has lost.
                     let tree = if job.goal == Goal::Damage { None } else { trees.tree(partition) };
                     let leaves = tree.map_or_else(RegisterLeaves::default, |tree| tree.registers().clone());
-                    batches.entry(peer).or_default().push(((partition, job.id), (partition, leaves)));
+                    let is_restricted = state.view.is_restricted(state.view.me, partition);
+                    batches.entry((peer, is_restricted)).or_default().push(((partition, job.id), (partition, leaves)));
                 }
             }
         }
-        for ((node, _), batch) in batches {
+        for (((node, _), _), batch) in batches {
             for chunk in batch.chunks(MAX_RECOVERY_PARTITIONS) {
                 let (jobs, leaves): (Vec<_>, Vec<_>) = chunk.iter().cloned().unzip();
                 state.send(node, jobs[0].0, PeerRequest::Recover(leaves.into()), RpcPurpose::Recover(jobs.into()));

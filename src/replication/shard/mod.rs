@@ -834,6 +834,10 @@ fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &Pee
     if needs_holder && state.view.must_not_store(request.partition(state.ring)) {
         return Some(Rejection::NotHolder);
     }
+    // For the same reason, a restricted node may copy registers only from one that knows its layout.
+    if matches!(request, PeerRequest::Recover(_)) && sender.is_restricted && sender.layout != local_layout {
+        return Some(Rejection::NotHolder);
+    }
     state.fences.rejecting_fence(state.ring, sender, request).map(Rejection::StaleRound)
 }
 

@@ -207,7 +207,7 @@ impl Forward {
         if self.in_flight == 0 {
             return self.send_to_next(cx);
         }
-        if cx.now() < self.due_at {
+        if cx.now() < self.wake_at {
             // The timer belongs to an earlier coordinator.
             return Progress::Pending;
         }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use sloop_replication::limits::DEDUP_WINDOW;
+use sloop_replication::quorum::Quorums;
 use sloop_wire::message::{Reply, Request};
 use sloop_wire::types::{Dot, Value};
 
@@ -24,7 +25,11 @@ impl Invariant for Retry {
         let Observation::Replied { call, outcome: Ok(Reply::Write(written)) } = observation else { return Ok(()) };
         let Request::Put(put) = &call.request else { return Ok(()) };
         let quorum = written.quorum;
-        if quorum.replicas < quorum.required || quorum.required <= quorum.n / 2 {
+        // During a layout change, the reply may show the new layout's quorum, but a retry reads the old replicas.
+        let Some(view) = &model.nodes[call.node].view else { return Ok(()) };
+        let asked = Quorums::of(&view.layout).write_capped(put.options.quorum);
+        let is_majority = quorum.required > quorum.n / 2 && asked.needed() > asked.replication_factor() / 2;
+        if quorum.replicas < quorum.required || !is_majority {
             return Ok(());
         }
         let attempt = Attempt { dot: written.dot, started_at: call.started_at, replied_at: now };

@@ -215,6 +215,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         node(path, id, summary).response(200, when_ok, &status).response(503, "the check failed", &status)
     };
     let plan = json_of::<ChangePlan>(responses);
+    let empty = json_of::<EmptyRequest>(requests);
     let experiments = json_of::<Vec<ExperimentRun>>(responses);
     let command = |id, summary| {
         let command = Operation::new("post", &format!("/admin/cluster/{id}"), id, "cluster", summary);
@@ -354,13 +355,9 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         node_command("zone", "Stage a new zone for a node.", json_of::<ZoneRequest>(requests)),
         command("replicas", "Stage a new replication factor.").required_body(&json_of::<ReplicasRequest>(requests)),
         command("commit", "Commit all staged changes.").body(&json_of::<CommitRequest>(requests)),
-        command("cancel", "Cancel the layout change in progress.").body(&json_of::<EmptyRequest>(requests)),
-        command("finalize-upgrade", "Raise the cluster version, which rules out a downgrade.").body(&json_of::<
-            EmptyRequest,
-        >(
-            requests
-        )),
-        command("clear", "Discard all staged changes except joins.").body(&json_of::<EmptyRequest>(requests)),
+        command("cancel", "Cancel the layout change in progress.").body(&empty),
+        command("finalize-upgrade", "Raise the cluster version, which rules out a downgrade.").body(&empty),
+        command("clear", "Discard all staged changes except joins.").body(&empty),
     ]
 }
 

@@ -399,20 +399,10 @@ mod tests {
         let current = layout(1, current.0, current.1);
         let pending = layout(2, pending.0, pending.1);
         let reads = Arc::clone(if step == ChangeStep::Read { &pending } else { &current });
-        let View { members, .. } = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
-        let members = vec![Member { node: ME, data_dir_id: local_data_dir, ..members[0].clone() }];
+        let base = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
+        let members = vec![Member { node: ME, data_dir_id: local_data_dir, ..base.members[0].clone() }];
         let change = Some(Arc::new(LayoutChange { current, pending, step }));
-        View {
-            me: ME,
-            epoch: 1,
-            version: ClusterVersion::FIRST,
-            layout: reads,
-            change,
-            members,
-            clock: ClusterClock::default(),
-            cleaned_up: None,
-        }
-        .serves_reads(Partition(0))
+        View { me: ME, epoch: 1, layout: reads, change, members, ..base }.serves_reads(Partition(0))
     }
 
     #[test]
@@ -440,17 +430,8 @@ mod tests {
                 Arc::clone(if change.is_none_or(|step| step == ChangeStep::Read) { &pending } else { &current });
             let both = (Arc::clone(&current), Arc::clone(&pending));
             let change = change.map(|step| Arc::new(LayoutChange { current: both.0, pending: both.1, step }));
-            let View { members, .. } = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
-            let view = View {
-                me: ME,
-                epoch: 1,
-                version: ClusterVersion::FIRST,
-                layout: reads,
-                change,
-                members,
-                clock: ClusterClock::default(),
-                cleaned_up: None,
-            };
+            let base = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
+            let view = View { me: ME, epoch: 1, layout: reads, change, ..base };
             [current.id(), lower, pending.id(), higher].map(|id| view.is_outdated(id))
         };
         assert_eq!(outdated(Some(ChangeStep::Write)), [true, false, false, true], "the lower hash may win yet");

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use sloop_replication::ReplacedOperation;
 use sloop_replication::Stats;
-use sloop_replication::ids::ClusterVersion;
-use sloop_replication::ids::LogId;
+use sloop_replication::ids::{ClusterVersion, LogId};
 use sloop_replication::io::Hint;
 use sloop_replication::io::store::LocalStore;
 use sloop_replication::limits::DEFAULT_HEDGE_PERCENT;

@@ -367,14 +367,15 @@ fn bench(command: &mut Command, load: &BenchRequest) {
 
 /// Formats the line that announces that the node is ready.
 fn ready_line(
-    Config { name, cores, .. }: &Config,
+    Config { name, cores, tls, .. }: &Config,
     (listen, http): (SocketAddr, SocketAddr),
     redis: Option<&RedisPort>,
     data_dir: &Path,
 ) -> String {
     let redis = redis.map_or(String::new(), |port| format!(", redis on {}", port.address));
+    let scheme = if tls.is_required { "https" } else { "http" };
     format!(
-        "sloop {} \"{name}\" is ready: clients on {listen}, http on http://{http}{redis}, {cores} {}, data in {}",
+        "sloop {} \"{name}\" is ready: clients on {listen}, http on {scheme}://{http}{redis}, {cores} {}, data in {}",
         env!("CARGO_PKG_VERSION"),
         if *cores == 1 { "core" } else { "cores" },
         data_dir.display(),

@@ -178,7 +178,8 @@ pub fn is_clean_exit(status: ExitStatus) -> bool {
 
 fn parse_ready_line(output: &str) -> Option<NodeAddrs> {
     let (_, rest) = output.split_once("clients on ")?;
-    let (listen, rest) = rest.split_once(", http on http://")?;
+    let (listen, rest) = rest.split_once(", http on ")?;
+    let (_scheme, rest) = rest.split_once("://")?;
     let (http, rest) = rest.split_once(", ")?;
     let (next, _) = rest.split_once(',')?;
     let redis = next.strip_prefix("redis on ").map(str::parse).transpose().ok()?;

@@ -268,12 +268,24 @@ impl AntiEntropy {
 
     /// Tells the read path which keys of these partitions need read repair.
     fn update_divergent_keys<'a>(&self, state: &mut ShardState, partitions: impl IntoIterator<Item = &'a Partition>) {
-        if self.order == RepairOrder::Urgency {
-            for partition in partitions {
-                let leaves = self.divergent_leaves(state, *partition);
-                state.divergence.set(*partition, leaves);
-            }
+        if self.order != RepairOrder::Urgency {
+            return;
         }
+        // This runs after most comparisons, so a look at each replica of each partition would be quadratic in N.
+        // Every replica that is comparable has a group.
+        let mut overdue = self.groups.iter().filter(|(_, group)| !self.is_recent(group, state.now.instant));
+        let is_any_overdue = overdue.any(|((node, _), _)| is_comparable(state, *node));
+        for &partition in partitions {
+            let mut divergences = self.divergences.range((partition, NodeId(0))..=(partition, NodeId(u64::MAX)));
+            let may_differ = is_any_overdue || divergences.next().is_some();
+            let leaves = if may_differ { self.divergent_leaves(state, partition) } else { DivergentLeaves::default() };
+            state.divergence.set(partition, leaves);
+        }
+    }
+
+    /// Returns whether a group's last comparison is recent enough for reads to rely on it.
+    fn is_recent(&self, group: &PartitionGroup, now: Instant) -> bool {
+        group.compared_at.is_some_and(|time| now.since(time) < 2 * self.interval)
     }
 
     /// Returns the leaves that may differ from another replica, ignoring replicas that a read could not use.
@@ -284,8 +296,8 @@ impl AntiEntropy {
         for node in other_replicas(state, partition) {
             let divergence = self.divergences.get(&(partition, node));
             let divergence = divergence.filter(|divergence| divergence.is_persistent(now, self.interval));
-            let compared_at = state.peer_core((partition, node)).and_then(|peer| self.groups.get(&peer)?.compared_at);
-            if divergence.is_none() && compared_at.is_some_and(|time| now.since(time) < 2 * self.interval) {
+            let group = state.peer_core((partition, node)).and_then(|peer| self.groups.get(&peer));
+            if divergence.is_none() && group.is_some_and(|group| self.is_recent(group, now)) {
                 replicas_in_sync += 1;
             } else if is_comparable(state, node) {
                 leaves.0 |= divergence.map_or(LeafSet::ALL, Divergence::leaf_set).0;

@@ -8,14 +8,15 @@
 //!
 //! A request's *network time* is what its round trips to other sites take. All delays here are added to it.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::PeerTracker;
+use sloop_hedging::{DEFAULT_HEDGE_DELAY, MAX_HEDGE_DELAY};
 use sloop_wire::message::{ClientRequest, ClientResponse, Reply, Request};
 use sloop_wire::types::{CoreId, Instant as Micros, NodeId};
 use smallvec::SmallVec;
@@ -55,6 +56,9 @@ pub(super) struct Hedger {
 struct HedgeState {
     nodes: PeerTracker,
     budget: HedgeBudget,
+    /// Each node's moving average for reads and writes, without the known network time. It covers what `nodes` has
+    /// too few reads to show, such as round trips to a region to which this client has no connection.
+    mean_latencies: BTreeMap<NodeId, Duration>,
     /// Time of the last hedged request.
     hedged_at: Micros,
     /// No probe is sent before this time.
@@ -85,12 +89,13 @@ impl Hedger {
         request: &ClientRequest,
         replicas: impl Iterator<Item = NodeId>,
         network_time: Duration,
+        time_left: Duration,
     ) -> HedgePlan {
         if !self.is_enabled {
             return HedgePlan::default();
         }
         let now = self.now();
-        self.state().plan(request, replicas.collect(), network_time, now)
+        self.state().plan(request, replicas.collect(), network_time, time_left, now)
     }
 
     /// Waits for `first`, the response from `node`, and hedges the request if it takes longer than `hedge_after`.
@@ -108,7 +113,13 @@ impl Hedger {
         second: impl Fn() -> Option<(NodeId, F)>,
     ) -> (Result<ClientResponse>, bool) {
         let due_at = Instant::now() + network_time;
-        let on_response = |node, result, due_at| self.on_response(node, result, due_at + transfer_time());
+        let on_response = |node, result: Result<ClientResponse>, due_at: Instant| {
+            let due_at = due_at + transfer_time();
+            if matches!(result, Ok(ClientResponse::Single(Ok(Reply::Read(_) | Reply::Write(_))))) {
+                self.state().record_latency(node, due_at.elapsed());
+            }
+            self.on_response(node, result, due_at)
+        };
         let mut first = pin!(first);
         let mut hedge_at = Instant::now();
         self.state().nodes.on_request(peer(node), self.now() + network_time);
@@ -220,9 +231,17 @@ impl HedgeState {
         HedgeState {
             nodes: PeerTracker::default(),
             budget: HedgeBudget::new(percent),
+            mean_latencies: BTreeMap::new(),
             hedged_at: Micros(0),
             probe_at: Micros(0),
         }
+    }
+
+    /// Updates a node's mean latency, with the weights of TCP's smoothed round-trip time (RFC 6298).
+    fn record_latency(&mut self, node: NodeId, latency: Duration) {
+        let latency = latency.min(MAX_HEDGE_DELAY);
+        let mean = self.mean_latencies.entry(node).or_insert(latency);
+        *mean = (7 * *mean + latency) / 8;
     }
 
     /// Takes one hedge from the budget. A client with little traffic earns almost no budget and could not hedge when a
@@ -240,9 +259,14 @@ impl HedgeState {
         request: &ClientRequest,
         replicas: SmallVec<[NodeId; 3]>,
         network_time: Duration,
+        time_left: Duration,
         now: Micros,
     ) -> HedgePlan {
         let delay = self.nodes.hedge_delay(replicas.iter().map(|replica| peer(*replica)));
+        // The fastest node sets the standard, so that a slow one stands out.
+        let usual = self.mean_latencies.values().min().copied();
+        let max_wait = (time_left / 2).saturating_sub(network_time);
+        let write_delay = (4 * usual.unwrap_or_default()).min(max_wait).max(4 * delay);
         let hedge_after = match request {
             // Leave half of the timeout for the second node.
             ClientRequest::Single(Request::Get(get)) if get.options.timeout_ms > 0 => {
@@ -254,10 +278,10 @@ impl HedgeState {
                 if request.operation().is_some()
                     && request.value().is_some_and(|value| value.len() > LARGE_FRAME_BYTES) =>
             {
-                Some(network_time + LARGE_WRITE_HEDGE_AFTER.max(4 * delay))
+                Some(network_time + LARGE_WRITE_HEDGE_AFTER.max(write_delay))
             }
             ClientRequest::Single(request) if request.operation().is_some() => {
-                Some(network_time + WRITE_HEDGE_AFTER.max(4 * delay))
+                Some(network_time + WRITE_HEDGE_AFTER.max(write_delay))
             }
             _ => None,
         };
@@ -319,8 +343,8 @@ fn combine_responses(
 mod tests {
     use std::cell::Cell;
 
-    use sloop_wire::message::{Get, ServerError};
-    use sloop_wire::types::Key;
+    use sloop_wire::message::{Delete, Get, ServerError, WriteMode, WriteResult};
+    use sloop_wire::types::{Key, OperationId};
     use tokio::sync::Notify;
 
     use super::*;
@@ -370,7 +394,7 @@ mod tests {
         let hedger = Hedger::new(100);
         let get = ClientRequest::Single(Request::Get(Get::new(Key::new("a").unwrap())));
         let network_time = 2 * UNRESPONSIVE_AFTER;
-        let plan = || hedger.plan(&get, [A, B].into_iter(), network_time);
+        let plan = || hedger.plan(&get, [A, B].into_iter(), network_time, Duration::MAX);
         for _ in 0..10 {
             let first = async {
                 tokio::time::sleep(network_time).await;
@@ -382,6 +406,36 @@ mod tests {
                 hedger.race(false, plan().hedge_after, network_time, Duration::default, (A, first), second).await;
             assert!(!is_hedged);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_is_hedged_only_if_it_is_slower_than_usual() {
+        let hedger = Hedger::new(2);
+        let delete = ClientRequest::Single(Request::Delete(Delete {
+            key: Key::new("a").unwrap(),
+            mode: WriteMode::Blind,
+            operation: Some(OperationId::new(vec![1]).unwrap()),
+            options: Default::default(),
+        }));
+        let is_hedged = async |millis, deadline_ms| {
+            // An idle client may hedge every request.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let first = async {
+                tokio::time::sleep(Duration::from_millis(millis)).await;
+                Ok(ClientResponse::Single(Ok(Reply::Write(WriteResult::default()))))
+            };
+            let hedge_after = hedger
+                .plan(&delete, [A, B].into_iter(), Duration::ZERO, Duration::from_millis(deadline_ms))
+                .hedge_after;
+            let second = || Some((B, std::future::pending()));
+            hedger.race(true, hedge_after, Duration::ZERO, Duration::default, (A, first), second).await.1
+        };
+        assert!(is_hedged(170, 5_000).await, "nothing is known yet");
+        assert!(!is_hedged(170, 5_000).await);
+        assert!(is_hedged(1_000, 5_000).await);
+        assert!(is_hedged(300, 500).await, "half of the time is left for the second node");
+        hedger.state().record_latency(B, Duration::from_millis(1));
+        assert!(is_hedged(170, 5_000).await, "another node is much faster");
     }
 
     #[test]
@@ -404,6 +458,7 @@ mod tests {
                     &ClientRequest::Single(Request::Get(get)),
                     [A, B].into_iter().collect(),
                     Duration::ZERO,
+                    Duration::MAX,
                     Micros(7),
                 )
                 .hedge_after
@@ -417,7 +472,9 @@ mod tests {
     fn unresponsive_node_is_probed_until_it_recovers() {
         let mut state = HedgeState::new(2);
         let get = ClientRequest::Single(Request::Get(Get::new(Key::new("a").unwrap())));
-        let plan = |state: &mut HedgeState, now| state.plan(&get, [A, B].into_iter().collect(), Duration::ZERO, now);
+        let plan = |state: &mut HedgeState, now| {
+            state.plan(&get, [A, B].into_iter().collect(), Duration::ZERO, Duration::MAX, now)
+        };
         let sent_at = Micros(7);
         state.nodes.on_request(peer(A), sent_at);
         assert_eq!((plan(&mut state, sent_at).avoided.len(), plan(&mut state, sent_at).probe), (0, None));

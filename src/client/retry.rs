@@ -247,8 +247,11 @@ impl Client {
         let replicas = || table.replicas(request).filter(|replica| !outside.contains(replica));
         // A hedge could make a second node propose, and its ballot would end that of the first.
         let needs_proposer = needs_proposer(request);
-        let HedgePlan { avoided, probe, hedge_after } =
-            if needs_proposer { HedgePlan::default() } else { hedger.plan(request, replicas(), network_time) };
+        let HedgePlan { avoided, probe, hedge_after } = if needs_proposer {
+            HedgePlan::default()
+        } else {
+            hedger.plan(request, replicas(), network_time, deadline - Instant::now())
+        };
         let tried_nodes = [&tried_nodes[..], &outside].concat();
         if let Some(node) = probe {
             self.probe(&table, request, node, hedge_after.unwrap_or(DEFAULT_HEDGE_DELAY + network_time));

@@ -41,7 +41,7 @@ struct Run {
     /// name of a built-in experiment, path of a TOML file, or "all"
     #[argh(positional)]
     name: String,
-    /// run the shorter variant of the experiment, which takes less than a minute
+    /// run the shorter variant of the experiment, which takes about a minute
     #[argh(switch)]
     quick: bool,
     /// comma-separated addresses of existing nodes to use instead of starting a cluster; no faults are injected

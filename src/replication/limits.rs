@@ -91,7 +91,7 @@ pub const FAST_COMPARE_INTERVAL: Duration = Duration::from_millis(250);
 /// are already about two round trips old when they arrive.
 pub const REWOUND_COMPARE_PERIOD: Duration = Duration::from_millis(200);
 
-/// How much longer than the one-way delay a comparison allows a write to reach all replicas. The margin starts at the
+/// How much longer than the network delay a comparison allows a write to reach all replicas. The margin starts at the
 /// minimum, and grows while the trees differ, in case of slow disks or skewed clocks.
 pub const MIN_CUTOFF_MARGIN: Duration = Duration::from_millis(50);
 /// The largest such margin. It exceeds the clock offsets that cluster time leaves uncorrected.

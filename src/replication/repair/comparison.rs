@@ -12,7 +12,7 @@ use crate::merkle::{LeafIndex, MerkleTrees, combine_digests};
 use crate::peer::{Compare, PeerRequest, PeerResponse, PeerResult, TreeLevel};
 use crate::state::ShardState;
 
-/// How much time a comparison allows a write to reach all replicas, beyond the one-way delay. Too little makes healthy
+/// How much time a comparison allows a write to reach all replicas, beyond the network delay. Too little makes healthy
 /// replicas differ, and too much makes the staleness bounds needlessly large.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CutoffMargin(Duration);
@@ -29,7 +29,10 @@ impl CutoffMargin {
         if !state.rewinds_trees() {
             return None;
         }
-        let delay = state.view.max_rtt() / 2 + self.0;
+        // The timestamp of a blind write precedes its quorum read.
+        let rtt = state.view.max_rtt();
+        let read_time = if state.quorums.is_local_write(0) { Duration::ZERO } else { rtt };
+        let delay = read_time + rtt / 2 + self.0;
         Some(WallTime(state.cluster_time().0.saturating_sub(delay.as_millis() as u64)))
     }
 

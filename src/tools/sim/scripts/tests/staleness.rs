@@ -35,18 +35,19 @@ fn lags(script: &Script) -> [Duration; 2] {
     [0, 1].map(|region| lags[region].lag.expect("every partition has a proof"))
 }
 
-/// Makes 50 local writes per second to one key, through all nodes in turn, while node 0 serves local reads that accept
+/// Makes 50 blind writes per second to one key, through all nodes in turn, while node 0 serves local reads that accept
 /// [`LIMIT`]. Returns the percentage of the time for which that node could answer them alone.
-fn percent_within_limit(script: &mut Script, steps: usize) -> usize {
+fn percent_within_limit(script: &mut Script, steps: usize, write_quorum: u8) -> usize {
     let mut within_limit = 0;
     for step in 0..steps {
         let world = &mut script.world;
-        let options = RequestOptions { quorum: LOCAL_QUORUM, ..RequestOptions::default() };
+        let options = RequestOptions { quorum: write_quorum, ..RequestOptions::default() };
         let value = Value::new(world.cluster.env.now.0.to_string().into_bytes()).unwrap();
         let put = Put { key: key(), value, mode: WriteMode::Blind, operation: None, options };
         world.clients.send(1 + step % (CLIENTS - 1), step % 6, Request::Put(put), &mut world.cluster.env);
         if step % 25 == 0 {
-            let options = RequestOptions { max_staleness_ms: Some(LIMIT.as_millis() as u32), ..options };
+            let max_staleness_ms = Some(LIMIT.as_millis() as u32);
+            let options = RequestOptions { quorum: LOCAL_QUORUM, max_staleness_ms, ..options };
             let get = Get { key: key(), options, after: None };
             world.clients.send(0, 0, Request::Get(get), &mut world.cluster.env);
         }
@@ -60,8 +61,20 @@ fn percent_within_limit(script: &mut Script, steps: usize) -> usize {
 #[test]
 fn hot_key_has_recent_proofs() {
     let mut script = cluster(TWO_REGIONS);
-    let percent = percent_within_limit(&mut script, 200);
+    let percent = percent_within_limit(&mut script, 200, LOCAL_QUORUM);
     assert!(percent >= 90, "{percent}%");
+}
+
+#[test]
+fn blind_writes_across_regions_cause_no_mismatches() {
+    let mut script = cluster(TWO_REGIONS);
+    let mismatches = |script: &Script| -> u64 {
+        let stats = script.world.cluster.nodes.iter().flat_map(|node| node.stats());
+        stats.map(|stats| stats.comparisons - stats.comparisons_equal).sum()
+    };
+    let before = mismatches(&script);
+    percent_within_limit(&mut script, 100, 0);
+    assert_eq!(mismatches(&script), before);
 }
 
 #[test]
@@ -70,7 +83,7 @@ fn proofs_adapt_to_a_skewed_clock() {
     // The cutoff of node 0 is too recent at first.
     script.world.cluster.env.endpoints[0].clock.jump(150);
     script.world.cluster.record_fault(0);
-    percent_within_limit(&mut script, 200);
+    percent_within_limit(&mut script, 200, LOCAL_QUORUM);
     let bound = bound(&script, 0);
     assert!(bound.is_some_and(|bound| bound < 3 * LIMIT), "{bound:?}");
 }
@@ -100,7 +113,7 @@ fn proof_predates_the_writes_left_out() {
     script.world.cluster.env.endpoints[0].clock.jump(-800);
     script.world.cluster.record_fault(0);
     script.world.cluster.env.network.slow.extend([0, 2, 4].map(|to| ((1, to), Duration::from_millis(600))));
-    percent_within_limit(&mut script, 100);
+    percent_within_limit(&mut script, 100, LOCAL_QUORUM);
     assert!(bound(&script, 0).is_some_and(|bound| bound > LIMIT));
 }
 

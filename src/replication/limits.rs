@@ -88,7 +88,7 @@ pub const FAST_COMPARE_WINDOW: Duration = Duration::from_secs(10);
 pub const FAST_COMPARE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time from the start of one comparison to the next during `FAST_COMPARE_WINDOW`, if trees are rewound. Their proofs
-/// are already about two round trips old when they arrive.
+/// are already two or three round trips old when they arrive.
 pub const REWOUND_COMPARE_PERIOD: Duration = Duration::from_millis(200);
 
 /// How much longer than the network delay a comparison allows a write to reach all replicas. The margin starts at the
@@ -97,7 +97,7 @@ pub const MIN_CUTOFF_MARGIN: Duration = Duration::from_millis(50);
 /// The largest such margin. It exceeds the clock offsets that cluster time leaves uncorrected.
 pub const MAX_CUTOFF_MARGIN: Duration = Duration::from_millis(1_600);
 
-/// How long a shard can undo a change for a comparison: the largest margin plus the largest round trip.
+/// How long a shard can undo a change for a comparison: the largest margin plus two round trips of 700 ms.
 pub const RECENT_CHANGE_RETENTION: Duration = Duration::from_secs(3);
 
 /// Memory limit for the changes that a shard can undo, in bytes. At the limit it forgets the older half.

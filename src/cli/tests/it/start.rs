@@ -218,6 +218,8 @@ fn missing_segment_prevents_startup_until_restored() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1"]);
     node.put("a", "1");
+    // Without a second segment, the whole log would be missing.
+    eventually("the spare segment is ready", || node.metric("sloop_wal_segments") >= 2.0);
     node.terminate();
     let segment = used_segment(&builder);
     let moved = builder.data_dir().with_extension("moved");

@@ -220,6 +220,13 @@ impl TestNode {
         self.process.try_wait().unwrap().is_none()
     }
 
+    /// Prints the exit status and the log of a node that has exited, which a failed request would not explain.
+    pub(crate) fn report_exit(&mut self) {
+        if let (Ok(Some(status)), Ok(log)) = (self.process.try_wait(), self.process.log_tail(16 * 1_024)) {
+            eprintln!("the node at {} has exited ({status}):\n{log}", self.http);
+        }
+    }
+
     /// Waits until the node has logged `text`.
     pub(crate) fn wait_for_log(&self, text: &str) {
         eventually(&format!("the node logs {text:?}"), || self.log().contains(text));
@@ -372,7 +379,8 @@ pub(crate) fn request(to: SocketAddr, method: &str, path: &str, headers: &[(&str
         request = request.header(*name, *value);
     }
     let endpoint = Endpoint { max_response_bytes: usize::MAX, ..Endpoint::new(to) };
-    let response = block_on(endpoint.send(request, body.to_vec().into(), TIMEOUT)).expect("the node responds");
+    let response = block_on(endpoint.send(request, body.to_vec().into(), TIMEOUT))
+        .unwrap_or_else(|error| panic!("{method} {path} at {to}: {error:?}"));
     let headers =
         response.headers.iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap_or_default().to_owned()));
     Reply { status: response.status.as_u16(), headers: headers.collect(), body: response.body.into() }

@@ -30,6 +30,14 @@ pub(super) struct TestCluster {
     dir: TempDir,
 }
 
+impl Drop for TestCluster {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.processes.iter_mut().flatten().for_each(TestNode::report_exit);
+        }
+    }
+}
+
 impl TestCluster {
     /// Creates a cluster without nodes. `flags` are additional options of all nodes.
     pub(super) fn empty(flags: &[&str]) -> TestCluster {

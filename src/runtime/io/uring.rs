@@ -1,13 +1,13 @@
 //! The default backend: a glommio executor, which does file I/O through io_uring.
 
 use std::future::poll_fn;
-use std::io;
-use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{fs, io};
 
 use futures_lite::AsyncRead;
 use glommio::io::{Directory, DmaFile, OpenOptions};
@@ -80,11 +80,19 @@ impl Backend for Uring {
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<DmaFile> {
         let mut options = OpenOptions::new();
         options.read(true).write(true);
-        match mode {
-            OpenMode::Durable => options.custom_flags(OFlags::DSYNC.bits().cast_signed()),
-            OpenMode::CreateNew => options.create_new(true),
-        };
-        options.dma_open(path).await.map_err(to_io_error)
+        let held = options.clone().create_new(mode == OpenMode::CreateNew).buffered_open(path).await;
+        let held = held.map_err(to_io_error)?;
+        if mode == OpenMode::Durable {
+            options.custom_flags(OFlags::DSYNC.bits().cast_signed());
+        }
+        // `dma_open` panics if its path disappears while it runs, so it gets the path of an open descriptor.
+        let reopened = async { options.dma_open(descriptor_path(&held)?).await }.await;
+        let _ = held.close().await;
+        match reopened {
+            Ok(file) => Ok(file),
+            // /proc may be inaccessible, or there was no second descriptor left.
+            Err(_) => options.dma_open(path).await.map_err(to_io_error),
+        }
     }
 
     async fn write_at(&self, file: &DmaFile, bytes: &[u8], offset: u64) -> io::Result<usize> {
@@ -121,6 +129,12 @@ impl Backend for Uring {
 
 fn builder() -> LocalExecutorBuilder {
     LocalExecutorBuilder::default().ring_depth(128).io_memory(64 * 1024).preempt_timer(PREEMPT_NEVER)
+}
+
+/// Returns the path of a descriptor in /proc. It contains the process id, because io_uring cannot resolve /proc/self
+/// before Linux 5.12.
+fn descriptor_path(file: &impl AsRawFd) -> io::Result<PathBuf> {
+    Ok(fs::canonicalize("/proc/self/fd")?.join(file.as_raw_fd().to_string()))
 }
 
 fn to_io_error(error: GlommioError<()>) -> io::Error {
@@ -300,6 +314,39 @@ mod tests {
         drop(hogs);
         assert!(is_woken, "the executor was not woken, or never stalled: {stalls:?} stalls");
         executor.join().unwrap();
+    }
+
+    #[test]
+    #[ignore = "needs io_uring"]
+    fn directory_may_move_at_any_step_of_an_open() {
+        let executor = builder().make().unwrap();
+        for mode in [OpenMode::Durable, OpenMode::CreateNew] {
+            for step in 0.. {
+                let parent = tempfile::tempdir().unwrap();
+                let directory = parent.path().join("wal");
+                let path = directory.join("segment");
+                fs::create_dir(&directory).unwrap();
+                if matches!(mode, OpenMode::Durable) {
+                    fs::write(&path, [0; 4_096]).unwrap();
+                }
+                let mut open = std::pin::pin!(Uring.open(&path, mode));
+                let mut polls = 0;
+                let opened = executor.run(poll_fn(|context| {
+                    if polls == step {
+                        fs::rename(&directory, parent.path().join("moved")).unwrap();
+                    }
+                    polls += 1;
+                    open.as_mut().poll(context)
+                }));
+                match opened {
+                    Ok(file) => executor.run(Uring.close(file)),
+                    Err(error) => assert!(polls > step && error.kind() == io::ErrorKind::NotFound, "{error}"),
+                }
+                if polls <= step {
+                    break;
+                }
+            }
+        }
     }
 
     #[test]

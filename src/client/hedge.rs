@@ -56,9 +56,9 @@ pub(super) struct Hedger {
 struct HedgeState {
     nodes: PeerTracker,
     budget: HedgeBudget,
-    /// Each node's moving average for reads and writes, without the known network time. It covers what `nodes` has
-    /// too few reads to show, such as round trips to a region to which this client has no connection.
-    mean_latencies: BTreeMap<NodeId, Duration>,
+    /// Each node's mean latency for writes, without the known network time. `nodes` tracks only reads, which say
+    /// nothing about fsyncs, or about round trips to a region that only writes have to reach.
+    write_latencies: BTreeMap<NodeId, Duration>,
     /// Time of the last hedged request.
     hedged_at: Micros,
     /// No probe is sent before this time.
@@ -113,13 +113,7 @@ impl Hedger {
         second: impl Fn() -> Option<(NodeId, F)>,
     ) -> (Result<ClientResponse>, bool) {
         let due_at = Instant::now() + network_time;
-        let on_response = |node, result: Result<ClientResponse>, due_at: Instant| {
-            let due_at = due_at + transfer_time();
-            if matches!(result, Ok(ClientResponse::Single(Ok(Reply::Read(_) | Reply::Write(_))))) {
-                self.state().record_latency(node, due_at.elapsed());
-            }
-            self.on_response(node, result, due_at)
-        };
+        let on_response = |node, result, due_at: Instant| self.on_response(node, result, due_at + transfer_time());
         let mut first = pin!(first);
         let mut hedge_at = Instant::now();
         self.state().nodes.on_request(peer(node), self.now() + network_time);
@@ -179,7 +173,9 @@ impl Hedger {
 
     /// Forgets the latency of a disconnected node, so that the next request reconnects to it.
     pub(super) fn forget(&self, node: NodeId) {
-        self.state().nodes.remove(node);
+        let mut state = self.state();
+        state.nodes.remove(node);
+        state.write_latencies.remove(&node);
     }
 
     /// Returns the client's monotonic clock for [`SendTime`](sloop_wire::message::SendTime), in milliseconds.
@@ -206,6 +202,9 @@ impl Hedger {
         };
         let is_read = matches!(response, ClientResponse::Single(Ok(Reply::Read(_))));
         state.nodes.on_response(peer(node), is_read.then(|| due_at.elapsed()));
+        if matches!(response, ClientResponse::Single(Ok(Reply::Write(_)))) {
+            state.record_write(node, due_at.elapsed());
+        }
         if !matches!(response, ClientResponse::Single(Err(_))) {
             state.budget.on_success();
         }
@@ -231,16 +230,16 @@ impl HedgeState {
         HedgeState {
             nodes: PeerTracker::default(),
             budget: HedgeBudget::new(percent),
-            mean_latencies: BTreeMap::new(),
+            write_latencies: BTreeMap::new(),
             hedged_at: Micros(0),
             probe_at: Micros(0),
         }
     }
 
-    /// Updates a node's mean latency, with the weights of TCP's smoothed round-trip time (RFC 6298).
-    fn record_latency(&mut self, node: NodeId, latency: Duration) {
+    /// Updates a node's mean write latency, with the weights of TCP's smoothed round-trip time (RFC 6298).
+    fn record_write(&mut self, node: NodeId, latency: Duration) {
         let latency = latency.min(MAX_HEDGE_DELAY);
-        let mean = self.mean_latencies.entry(node).or_insert(latency);
+        let mean = self.write_latencies.entry(node).or_insert(latency);
         *mean = (7 * *mean + latency) / 8;
     }
 
@@ -263,10 +262,6 @@ impl HedgeState {
         now: Micros,
     ) -> HedgePlan {
         let delay = self.nodes.hedge_delay(replicas.iter().map(|replica| peer(*replica)));
-        // The fastest node sets the standard, so that a slow one stands out.
-        let usual = self.mean_latencies.values().min().copied();
-        let max_wait = (time_left / 2).saturating_sub(network_time);
-        let write_delay = (4 * usual.unwrap_or_default()).min(max_wait).max(4 * delay);
         let hedge_after = match request {
             // Leave half of the timeout for the second node.
             ClientRequest::Single(Request::Get(get)) if get.options.timeout_ms > 0 => {
@@ -274,14 +269,15 @@ impl HedgeState {
                 Some((timeout / 2).min(network_time + 2 * delay))
             }
             ClientRequest::Single(Request::Get(_)) => Some(network_time + 2 * delay),
-            ClientRequest::Single(request)
-                if request.operation().is_some()
-                    && request.value().is_some_and(|value| value.len() > LARGE_FRAME_BYTES) =>
-            {
-                Some(network_time + LARGE_WRITE_HEDGE_AFTER.max(write_delay))
-            }
             ClientRequest::Single(request) if request.operation().is_some() => {
-                Some(network_time + WRITE_HEDGE_AFTER.max(write_delay))
+                let is_large = request.value().is_some_and(|value| value.len() > LARGE_FRAME_BYTES);
+                let min_wait = if is_large { LARGE_WRITE_HEDGE_AFTER } else { WRITE_HEDGE_AFTER };
+                let max_wait = (time_left / 2).saturating_sub(network_time);
+                // The fastest replica sets the standard, so that a slow one stands out. Without routing, any node may.
+                let known =
+                    self.write_latencies.iter().filter(|(node, _)| replicas.is_empty() || replicas.contains(node));
+                let usual = known.map(|(_, mean)| *mean).min().unwrap_or_default();
+                Some(network_time + (4 * usual).min(max_wait).max(4 * delay).max(min_wait))
             }
             _ => None,
         };
@@ -343,7 +339,7 @@ fn combine_responses(
 mod tests {
     use std::cell::Cell;
 
-    use sloop_wire::message::{Delete, Get, ServerError, WriteMode, WriteResult};
+    use sloop_wire::message::{Delete, Get, ReadResult, ServerError, WriteMode, WriteResult};
     use sloop_wire::types::{Key, OperationId};
     use tokio::sync::Notify;
 
@@ -434,8 +430,18 @@ mod tests {
         assert!(!is_hedged(170, 5_000).await);
         assert!(is_hedged(1_000, 5_000).await);
         assert!(is_hedged(300, 500).await, "half of the time is left for the second node");
-        hedger.state().record_latency(B, Duration::from_millis(1));
-        assert!(is_hedged(170, 5_000).await, "another node is much faster");
+
+        let respond_at_once =
+            |node, reply| drop(hedger.on_response(node, Ok(ClientResponse::Single(Ok(reply))), Instant::now()));
+        let (context, quorum) = Default::default();
+        respond_at_once(B, Reply::Read(ReadResult { siblings: vec![], context, quorum, replica_names: vec![] }));
+        assert!(!is_hedged(170, 5_000).await, "reads say nothing about writes");
+        respond_at_once(NodeId(3), Reply::Write(WriteResult::default()));
+        assert!(!is_hedged(170, 5_000).await, "the faster node is not a replica");
+        respond_at_once(B, Reply::Write(WriteResult::default()));
+        assert!(is_hedged(170, 5_000).await, "another replica is much faster");
+        hedger.forget(B);
+        assert!(!is_hedged(170, 5_000).await, "that replica is gone");
     }
 
     #[test]

@@ -5,8 +5,10 @@
 //! only if it falls behind. While reads wait for the disk, each thread wakes another before it blocks, until the disk
 //! has as many reads in flight as the pool has threads. Threads start on demand and exit when idle.
 //!
-//! Elapsed time alone cannot tell a slow disk from a busy CPU, on which more threads would only add context switches.
-//! A read therefore counts as slow only if its thread blocked; preemption does not count.
+//! Elapsed time cannot tell a slow disk from a busy CPU, on which more threads would only add context switches. Neither
+//! can blocking, since a reader also blocks on a lock whose holder was preempted. A read therefore counts as slow only
+//! if the kernel has charged disk input to its thread. Where it keeps no such count, as with FUSE, only a backlog or a
+//! stall adds threads.
 
 #![expect(clippy::disallowed_types, reason = "a worker takes the lock once per batch of misses, and no I/O holds it")]
 
@@ -104,6 +106,9 @@ impl<T> State<T> {
 struct Load {
     /// Exponential moving average of the time that a read waits for the disk.
     io_wait: Duration,
+    /// Number of reads that have waited for the disk since reads became slow. Each allows one more thread, so that a
+    /// single outlier does not start them all.
+    disk_reads: usize,
     /// When a thread last started a read or was woken, or `None` if that thread has since finished its batch.
     last_progress: Option<Instant>,
     /// Maximum number of concurrent reads. The size of a value is unknown until it has been read, so this limit drops
@@ -113,11 +118,12 @@ struct Load {
 
 impl Load {
     fn new() -> Load {
-        Load { io_wait: Duration::ZERO, last_progress: None, max_depth: 1 }
+        Load { io_wait: Duration::ZERO, disk_reads: 0, last_progress: None, max_depth: 1 }
     }
 
     fn record(&mut self, io_wait: Duration, bytes: usize) {
         self.io_wait = (self.io_wait * (IO_WAIT_WINDOW - 1) + io_wait) / IO_WAIT_WINDOW;
+        self.disk_reads = if self.is_slow() { self.disk_reads + usize::from(!io_wait.is_zero()) } else { 0 };
         self.max_depth = (TARGET_BYTES / bytes.max(1)).clamp(1, self.max_depth + 1);
     }
 
@@ -127,29 +133,28 @@ impl Load {
 
     /// Returns whether `queued` reads need a thread in addition to the `active` ones.
     fn needs_thread(&self, queued: usize, active: usize, now: Instant) -> bool {
+        let waits_for_disk = self.is_slow() && active <= self.disk_reads;
         let is_backlogged = active < MAX_FAST_THREADS && queued > active * BACKLOG_PER_THREAD;
         let timeout = STALL_TIMEOUT * active.pow(3) as u32;
         let is_stalled = self.last_progress.is_none_or(|progress| now.since(progress) >= timeout);
-        queued > 0 && active < self.max_depth && (self.is_slow() || is_backlogged || is_stalled)
+        queued > 0 && active < self.max_depth && (waits_for_disk || is_backlogged || is_stalled)
     }
 }
 
-/// Detects that the calling thread has blocked, by counting its voluntary context switches.
-struct BlockDetector {
-    switches: Option<c_long>,
+/// The number of blocks that the calling thread has read from a disk, as opposed to the page cache.
+struct DiskInput {
+    blocks: Option<c_long>,
 }
 
-impl BlockDetector {
-    fn start() -> BlockDetector {
-        BlockDetector {
-            switches: getrusage(UsageWho::RUSAGE_THREAD).ok().map(|usage| usage.voluntary_context_switches()),
-        }
+impl DiskInput {
+    fn measure() -> DiskInput {
+        DiskInput { blocks: getrusage(UsageWho::RUSAGE_THREAD).ok().map(|usage| usage.block_reads()) }
     }
 
-    /// Returns whether the thread has blocked since the last call, or true if `getrusage` fails.
-    fn has_blocked(&mut self) -> bool {
-        let before = std::mem::replace(self, BlockDetector::start()).switches;
-        before.is_none() || before != self.switches
+    /// Returns whether the thread has read from a disk since the last call, or true if `getrusage` fails.
+    fn has_grown(&mut self) -> bool {
+        let before = std::mem::replace(self, DiskInput::measure()).blocks;
+        before.is_none() || before != self.blocks
     }
 }
 
@@ -241,7 +246,7 @@ impl<R: Reader> ReaderPool<R> {
         let mut batch_bytes = 0;
         let mut oldest = None;
         let mut last_start = None;
-        let mut detector = BlockDetector::start();
+        let mut disk_input = DiskInput::measure();
         let mut state = self.lock();
         let batch_start = self.clock.instant();
         let mut now = batch_start;
@@ -255,7 +260,7 @@ impl<R: Reader> ReaderPool<R> {
             let bytes = reader.read(request, &mut batch);
             now = self.clock.instant();
             let latency = now.since(started_at);
-            let io_wait = if latency >= MIN_DISK_LATENCY && detector.has_blocked() { latency } else { Duration::ZERO };
+            let io_wait = if latency >= MIN_DISK_LATENCY && disk_input.has_grown() { latency } else { Duration::ZERO };
             batch_bytes += bytes;
             state = self.lock();
             state.load.record(io_wait, bytes);
@@ -290,6 +295,10 @@ impl<R: Reader> ReaderPool<R> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use rustix::fs::{Advice, fadvise};
+
     use super::*;
     use crate::fixtures::TIMEOUT;
 
@@ -314,6 +323,11 @@ mod tests {
         assert_eq!(depth(load_after([(FAST, 100); 100].into_iter().chain([(COLD, 100)]))), 1);
         assert!(depth(load_after([(COLD, 100); 16])) >= 16);
         assert_eq!(depth(load_after([(COLD, 100); 100].into_iter().chain([(FAST, 100); 48]))), 1);
+    }
+
+    #[test]
+    fn one_very_slow_read_adds_one_thread() {
+        assert_eq!(depth(load_after([(FAST, 100); 100].into_iter().chain([(100 * COLD, 100), (FAST, 100)]))), 2);
     }
 
     #[test]
@@ -353,21 +367,27 @@ mod tests {
         fn deliver(&self, _: Vec<()>, _: Duration) {}
     }
 
+    fn is_slow_after(read: fn()) -> bool {
+        let pool = ReaderPool::<Caller>::new("read".to_owned(), 1, Clock::start());
+        pool.submit([read; 100]);
+        while pool.read_batch(&Caller).is_some() {}
+        pool.lock().load.is_slow()
+    }
+
     #[test]
-    fn reads_are_slow_only_if_they_block() {
-        let is_slow_after = |read: fn()| {
-            let pool = ReaderPool::<Caller>::new("read".to_owned(), 1, Clock::start());
-            pool.submit([read; 100]);
-            while pool.read_batch(&Caller).is_some() {}
-            pool.lock().load.is_slow()
-        };
-        assert!(is_slow_after(|| thread::park_timeout(COLD)));
-        assert!(!is_slow_after(|| {
-            let clock = Clock::start();
-            let end = clock.instant() + COLD;
-            while clock.instant() < end {
-                std::hint::spin_loop();
-            }
+    fn reads_that_block_without_disk_input_are_not_slow() {
+        assert!(!is_slow_after(|| thread::park_timeout(COLD)));
+    }
+
+    #[test]
+    #[ignore = "needs a build directory on a disk"]
+    fn reads_from_the_disk_are_slow() {
+        assert!(is_slow_after(|| {
+            let file = tempfile::tempfile_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+            file.write_all_at(&[1; 4_096], 0).unwrap();
+            file.sync_data().unwrap();
+            fadvise(&file, 0, None, Advice::DontNeed).unwrap();
+            file.read_exact_at(&mut [0; 4_096], 0).unwrap();
         }));
     }
 

@@ -2,6 +2,7 @@
 
 require "active_support"
 require "active_support/cache"
+require "openssl"
 
 # Rails treats a failure as a cache miss, and only tells the error handler about it.
 errors = []
@@ -22,5 +23,9 @@ $stdin.each_line do |line|
     cache.delete(id)
   end
   puts errors.empty? ? answer : "error #{errors.inspect}"
+rescue OpenSSL::SSL::SSLError => error
+  # Neither redis-rb 4 nor Rails handles a connection that is lost during the TLS handshake.
+  puts "error #{error.inspect}"
+ensure
   errors.clear
 end

@@ -501,7 +501,7 @@ fn membership_config(
         },
         zone: config.zone.as_deref().map(Arc::from),
         weight: config.weight,
-        persisted: plan.state,
+        persisted: Some(plan.state),
         replication: config.replication,
         auto_join: config.auto_join,
         seeds,

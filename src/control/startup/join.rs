@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     DNS_TIMEOUT, FAILURE_DETECTION_QUERIES, LOG_INTERVAL, MAX_QUERIED_MEMBERS, QUERY_INTERVAL, QUERY_TIMEOUT,
-    StartupConfig, StartupError, StartupPlan, local_identity, merge_other_responses,
+    StartupConfig, StartupError, local_identity, merge_other_responses,
 };
 use crate::bootstrap::BootstrapServer;
 use crate::dns::{Lookup, Resolver};
@@ -33,12 +33,13 @@ const LISTEN_BEFORE_BOOTSTRAP: Duration = Duration::from_millis(1_500);
 /// Backoff between rounds of seed discovery. Each round queries all seeds once.
 const DISCOVERY_BACKOFF: Backoff = Backoff { min: Duration::from_millis(100), max: Duration::from_secs(2) };
 
-/// Joins or bootstraps a cluster. Waits indefinitely for the seeds, and serves other nodes in the meantime.
+/// Joins or bootstraps a cluster, and writes the `cluster` file. Waits indefinitely for the seeds, and serves other
+/// nodes in the meantime.
 pub(super) async fn first_start(
     config: &StartupConfig,
     resolver: &mut Resolver,
     sockets: (&TcpListener, &UdpSocket),
-) -> Result<StartupPlan, StartupError> {
+) -> Result<PersistedState, StartupError> {
     if config.join.is_empty() && !config.bootstrap && !config.address.ip().is_loopback() {
         return Err(StartupError::NoSeeds { path: config.data_dir.clone() });
     }
@@ -94,18 +95,27 @@ enum Discovery {
 }
 
 impl JoiningNode<'_> {
-    async fn run(mut self, resolver: &mut Resolver) -> Result<StartupPlan, StartupError> {
-        if self.config.join.is_empty() && !self.is_contacted_by_cluster().await {
-            return Ok(StartupPlan { data_dir_ids: self.new_ids, state: None });
-        }
-        // Validate the directory now, because the wait may be long.
-        drop(DataDir::open(&self.config.data_dir, self.new_ids)?);
-        resolver.wait_for_first_results(DNS_TIMEOUT).await;
-        let state = self.find_cluster(resolver).await?;
-        let persisted = self.request_admission(state).await?;
-        tracing::info!(cluster = %persisted.cluster, nodes = persisted.members.len() - 1, "joining");
-        cluster_file::write(&self.config.data_dir, &persisted)?;
-        Ok(StartupPlan::joining(persisted))
+    async fn run(mut self, resolver: &mut Resolver) -> Result<PersistedState, StartupError> {
+        // Validate and lock the directory now, because the wait may be long.
+        let data_dir = DataDir::open(&self.config.data_dir, self.new_ids)?;
+        let persisted = if self.config.join.is_empty() && !self.is_contacted_by_cluster().await {
+            // A single node creates its layout when it boots.
+            self.request_admission(ClusterState { layout: None, ..self.bootstrap(&[]) }).await?
+        } else {
+            resolver.wait_for_first_results(DNS_TIMEOUT).await;
+            let state = self.find_cluster(resolver).await?;
+            let persisted = self.request_admission(state).await?;
+            tracing::info!(cluster = %persisted.cluster, nodes = persisted.members.len() - 1, "joining");
+            persisted
+        };
+        cluster_file::write(data_dir.path(), &persisted)?;
+        Ok(persisted)
+    }
+
+    /// Returns the state of a new cluster of this node and `others`.
+    fn bootstrap(&self, others: &[Candidate]) -> ClusterState {
+        let NewIdentity { cluster, context_key, .. } = self.new_ids;
+        self.candidate.bootstrap(others, cluster, context_key, self.config.replication)
     }
 
     /// Returns whether an existing cluster treats this node as a member, which means that its data directory was lost
@@ -140,8 +150,7 @@ impl JoiningNode<'_> {
             self.log(&decision, &unreachable);
             if decision == Decision::Bootstrap {
                 let others: Vec<Candidate> = responses.into_iter().flatten().collect();
-                let NewIdentity { cluster, context_key, .. } = self.new_ids;
-                return Ok(self.candidate.bootstrap(&others, cluster, context_key, self.config.replication));
+                return Ok(self.bootstrap(&others));
             }
             // Once all seeds are up, the next round decides, so there is no need to back off.
             retries = if decision == Decision::Retry { retries + 1 } else { 0 };
@@ -388,8 +397,9 @@ mod tests {
             _ = n2.plan() => panic!("n2 waits for n1"),
             _ = n3.plan() => panic!("n3 waits for n1"),
         };
-        assert_eq!(plan.state, cluster_file::read(&n1.config.data_dir).unwrap(), "a restart continues the bootstrap");
-        let layout = plan.state.unwrap().layout.unwrap();
+        let stored = cluster_file::read(&n1.config.data_dir).unwrap().unwrap();
+        assert_eq!(plan.state, stored, "a restart continues the bootstrap");
+        let layout = plan.state.layout.unwrap();
         let mut records: Vec<_> = layout.nodes().iter().map(|record| (&*record.zone, record.weight)).collect();
         records.sort_unstable();
         assert_eq!(records, [("", 1), ("", 1), ("east", 2)]);
@@ -405,7 +415,9 @@ mod tests {
         assert!(!node.config.data_dir.exists(), "nothing was changed");
 
         node.config.bootstrap = true;
-        assert!(node.plan().await.unwrap().state.is_none());
+        let state = node.plan().await.unwrap().state;
+        assert_eq!(cluster_file::read(&node.config.data_dir).unwrap().as_ref(), Some(&state));
+        assert_ne!(node.plan().await.unwrap().state.cluster, state.cluster, "an interrupted bootstrap starts over");
     }
 
     #[tokio::test]
@@ -422,11 +434,11 @@ mod tests {
             shard_map: ShardMap { count: 1, salt: 0 },
             max_version: ClusterVersion::LATEST,
         };
-        let other = Candidate::new(MemberRecord::staged("n2".into(), 0, 2, boot.clone()), 16).cluster_state();
-        let state = ClusterState { cluster: Some(cluster), context_key: Some(context_key), partitions, ..other };
+        let other = Candidate::new(MemberRecord::staged("n2".into(), 0, 2, boot.clone()), partitions);
+        let state = other.bootstrap(&[], cluster, context_key, node.config.replication);
         std::fs::create_dir(&node.config.data_dir).unwrap();
         cluster_file::write(&node.config.data_dir, &admit("n1", 1, boot, state).unwrap()).unwrap();
-        assert!(node.plan().await.unwrap().state.is_some());
+        assert_eq!(node.plan().await.unwrap().state.cluster, cluster);
 
         node.config.bootstrap = true;
         let error = node.plan().await.unwrap_err().to_string();

@@ -80,19 +80,19 @@ pub struct StartupConfig {
 pub struct StartupPlan {
     /// The IDs with which to initialize the data directory if it is empty.
     pub data_dir_ids: NewIdentity,
-    /// The node's membership state; `None` if it bootstraps a cluster alone.
-    pub state: Option<PersistedState>,
+    /// The node's membership state, as it is in the `cluster` file.
+    pub state: PersistedState,
 }
 
 impl StartupPlan {
-    /// Returns the plan for joining a cluster, or for resuming an interrupted join.
-    pub(super) fn joining(state: PersistedState) -> StartupPlan {
+    /// Returns the plan for the node that `state` belongs to.
+    fn new(state: PersistedState) -> StartupPlan {
         let member = state.members.get(state.me).expect("the persisted state includes the local node");
         let data_dir_id = member.data_dir_id;
         let salt = member.boot.shard_map.salt;
         let PersistedState { cluster, context_key, partitions, .. } = state;
         let data_dir_ids = NewIdentity { cluster, context_key, data_dir_id, partitions, salt };
-        StartupPlan { data_dir_ids, state: Some(state) }
+        StartupPlan { data_dir_ids, state }
     }
 }
 
@@ -157,23 +157,23 @@ pub async fn plan(
         force_new_cluster(config, label, &mut resolver).await?;
     }
     let identity = DataDir::read_identity(&config.data_dir)?;
-    let state = cluster_file::read(&config.data_dir)?;
+    // An interrupted bootstrap of a single node starts over, because no other node knows of it.
+    let state = cluster_file::read(&config.data_dir)?.filter(|state| identity.is_some() || state.layout.is_some());
     if let Some(state) = &state {
         check_data_dir(config, state, identity.as_ref())?;
     }
-    let plan = match (identity, state) {
+    let state = match (identity, state) {
         (None, None) => join::first_start(config, &mut resolver, sockets).await?,
-        (None, Some(state)) => StartupPlan::joining(state),
-        // Without the `cluster` file, the node would assume that it is the only member.
-        (Some(_), None) if !config.join.is_empty() => {
+        (None, Some(state)) => state,
+        (Some(_), None) => {
             return Err(StartupError::NoClusterFile { path: config.data_dir.clone(), name: config.name.clone() });
         }
-        (Some(identity), state) => {
-            check_rejoin(config, &identity, state.as_ref(), &mut resolver).await?;
-            StartupPlan { data_dir_ids: new_cluster(identity.partitions), state }
+        (Some(identity), Some(state)) => {
+            check_rejoin(config, &identity, &state, &mut resolver).await?;
+            state
         }
     };
-    Ok((plan, resolver))
+    Ok((StartupPlan::new(state), resolver))
 }
 
 /// Moves the data directory to the cluster that `label` stands for, unless it is empty or belongs to that one already.
@@ -187,7 +187,7 @@ async fn force_new_cluster(config: &StartupConfig, label: &str, resolver: &mut R
     // Otherwise an earlier attempt was interrupted between the two files.
     if state.cluster != forked.cluster {
         check_data_dir(config, &state, Some(&identity))?;
-        if let Ok(true) = check_rejoin(config, &identity, Some(&state), resolver).await {
+        if let Ok(true) = check_rejoin(config, &identity, &state, resolver).await {
             return Err(StartupError::ClusterIsRunning);
         }
     }
@@ -278,20 +278,20 @@ pub fn local_identity(config: &StartupConfig, cluster: Option<ClusterId>) -> Loc
 async fn check_rejoin(
     config: &StartupConfig,
     identity: &NodeIdentity,
-    state: Option<&PersistedState>,
+    state: &PersistedState,
     resolver: &mut Resolver,
 ) -> Result<bool, StartupError> {
-    let me = NodeId::from_name(&config.name);
-    let own_record = state.and_then(|state| state.members.get(me));
+    let me = state.me;
+    let own_record = state.members.get(me).expect("the persisted state includes the local node");
     let last_boot = LastBoot {
         node: me,
         data_dir_id: identity.data_dir_id,
         boot_count: identity.boot_count,
         boot_id: identity.boot_id,
-        watermark: own_record.map_or(0, |member| member.watermark.current),
+        watermark: own_record.watermark.current,
         address: config.address,
     };
-    let records = state.into_iter().flat_map(|state| state.members.iter()).filter(|member| member.node != me);
+    let records = state.members.iter().filter(|member| member.node != me);
     let members: Vec<SocketAddr> = records.map(|member| member.boot.address).take(MAX_QUERIED_MEMBERS).collect();
     resolver.wait_for_first_results(DNS_TIMEOUT).await;
     let seeds: Vec<SocketAddr> = resolver.addresses().into_iter().filter(|seed| *seed != config.address).collect();
@@ -309,9 +309,7 @@ async fn check_rejoin(
                 sleep(QUERY_INTERVAL).await;
             }
             Err(rejection @ NodeRejection::OldImage { .. }) => {
-                if let Some(own_record) = own_record {
-                    report_rollback(&local, &members, own_record).await;
-                }
+                report_rollback(&local, &members, own_record).await;
                 return Err(rejection.into());
             }
             outcome => return Ok(outcome.map(|()| true)?),

@@ -1,6 +1,8 @@
 //! The `cluster` file of a data directory, which holds the context key, the member table and the layouts.
 //!
-//! A joining node writes this file before the `node` file, so that an interrupted join resumes as the same node.
+//! A new node writes this file before the `node` file, so an interrupted join resumes as the same node, and a directory
+//! that has only the `node` file has lost this one.
+//!
 //! Its header has the node's minimum cluster version, which keeps older binaries out of the whole directory.
 
 use std::path::Path;

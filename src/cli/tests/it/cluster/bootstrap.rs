@@ -72,8 +72,11 @@ fn member_without_cluster_file_fails_to_start() {
     let builder = NodeBuilder::new();
     builder.start().terminate();
     fs::remove_file(builder.data_dir().join("cluster")).unwrap();
-    let exit = builder.expect_failure(&["--join", "127.0.0.1:1"]);
-    assert!(exit.stderr.contains("the file \"cluster\" is missing"), "{}", exit.stderr);
+    // The first node of a cluster need not have a join list.
+    for args in [&["--join", "127.0.0.1:1"][..], &[]] {
+        let exit = builder.expect_failure(args);
+        assert!(exit.stderr.contains("the file \"cluster\" is missing"), "{}", exit.stderr);
+    }
 }
 
 #[test]

@@ -91,8 +91,14 @@ fn upgrade_and_downgrade_fail_no_request() {
     loaded.rolling_restart(new);
     let mut cluster = loaded.verify();
 
-    cluster.stop(0);
+    // The client of the old release still works.
     cluster.local.config.program = old;
+    for key in ["old-client", "=old-client"] {
+        cluster.sloop(0, &["put", key, "value"]).ok();
+        assert_eq!(cluster.sloop(1, &["get", key]).ok().trim_end(), "value");
+    }
+
+    cluster.stop(0);
     if old_version == ClusterVersion::LATEST {
         cluster.start(0);
     } else {

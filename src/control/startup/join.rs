@@ -99,7 +99,7 @@ impl JoiningNode<'_> {
         // Validate and lock the directory now, because the wait may be long.
         let data_dir = DataDir::open(&self.config.data_dir, self.new_ids)?;
         let persisted = if self.config.join.is_empty() && !self.is_contacted_by_cluster().await {
-            // A single node creates its layout when it boots.
+            // A single node creates its layout when it boots. Until then, `plan` ignores this state.
             self.request_admission(ClusterState { layout: None, ..self.bootstrap(&[]) }).await?
         } else {
             resolver.wait_for_first_results(DNS_TIMEOUT).await;

@@ -135,10 +135,10 @@ pub enum StartupError {
     #[error("{path}: the files \"node\" and \"cluster\" belong to different nodes: put back the original files")]
     MismatchedFiles { path: PathBuf },
     #[error(
-        "{path} has data, but the file \"cluster\" is missing: put it back, or run `sloop cluster replace {name}` on \
-         another node and start on an empty --data-dir"
+        "{path} has data, but the file \"cluster\" is missing: put it back, or treat the disk as lost \
+         (docs/operating/recover.md)"
     )]
-    NoClusterFile { path: PathBuf, name: String },
+    NoClusterFile { path: PathBuf },
     #[error(
         "{address} has another cluster secret: set the same cluster_secret on all nodes. While you change it, set \
          accepted_secret to the other one"
@@ -165,9 +165,8 @@ pub async fn plan(
     let state = match (identity, state) {
         (None, None) => join::first_start(config, &mut resolver, sockets).await?,
         (None, Some(state)) => state,
-        (Some(_), None) => {
-            return Err(StartupError::NoClusterFile { path: config.data_dir.clone(), name: config.name.clone() });
-        }
+        // Without the `cluster` file, the node knows neither the other members nor the formats of its data.
+        (Some(_), None) => return Err(StartupError::NoClusterFile { path: config.data_dir.clone() }),
         (Some(identity), Some(state)) => {
             check_rejoin(config, &identity, &state, &mut resolver).await?;
             state

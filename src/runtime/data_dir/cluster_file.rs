@@ -1,7 +1,7 @@
 //! The `cluster` file of a data directory, which holds the context key, the member table and the layouts.
 //!
-//! A new node writes this file before the `node` file, so an interrupted join resumes as the same node, and a directory
-//! that has only the `node` file has lost this one.
+//! A new node writes this file before the `node` file, so an interrupted join resumes as the same node. If only the
+//! `node` file exists, the `cluster` file was lost.
 //!
 //! Its header has the node's minimum cluster version, which keeps older binaries out of the whole directory.
 

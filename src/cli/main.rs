@@ -1,5 +1,6 @@
 //! The entry point of the `sloop` binary.
 
+use std::ffi::c_long;
 use std::process::ExitCode;
 
 /// The allocator. During a memtable flush, the I/O thread frees entries that a worker allocated one by one. With
@@ -7,6 +8,47 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// How long the allocator keeps free pages. The cache shrinks until resident memory falls, which would take seconds
+/// with the default delay.
+const PURGE_DELAY_MS: c_long = 10;
+
 fn main() -> ExitCode {
+    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, PURGE_DELAY_MS);
     sloop_cli::main(std::env::args_os())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Barrier, mpsc};
+    use std::thread;
+
+    fn resident_bytes() -> usize {
+        let pages = procfs::process::Process::myself().unwrap().statm().unwrap().resident;
+        usize::try_from(pages * procfs::page_size()).unwrap()
+    }
+
+    /// Reader threads take turns to fill the block cache, and evict each other's blocks.
+    #[test]
+    fn idle_threads_do_not_keep_memory_that_others_have_freed() {
+        const THREADS: usize = 8;
+        const CACHE_BYTES: usize = 32 << 20;
+        const BLOCK_BYTES: usize = 4_096;
+
+        let before = resident_bytes();
+        let (sender, caches) = mpsc::channel();
+        let measured = Barrier::new(THREADS + 1);
+        let growth = thread::scope(|scope| {
+            for _ in 0..THREADS {
+                scope.spawn(|| {
+                    sender.send(vec![vec![1_u8; BLOCK_BYTES]; CACHE_BYTES / BLOCK_BYTES]).unwrap();
+                    measured.wait();
+                });
+                drop(caches.recv().unwrap());
+            }
+            let growth = resident_bytes().saturating_sub(before);
+            measured.wait();
+            growth
+        });
+        assert!(growth < THREADS * CACHE_BYTES / 2, "resident memory has grown by {} MiB", growth >> 20);
+    }
 }

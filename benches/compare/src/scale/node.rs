@@ -59,7 +59,7 @@ impl Node<'_> {
         // The keys are numbered in order, but a node sorts them by their hashes.
         let generator = self.bench(&format!("--preload --operations 0 --pipeline {WRITES_PER_CLIENT}"))?;
         sample_until_exit(self.config, generator, || {
-            let sample = Sample::of(&process, &self.cluster.nodes[0].data_dir, "compact")?;
+            let sample = Sample::of(&process, &self.cluster.nodes[0].data_dir)?;
             let metrics = Metrics::new(self.get("/metrics")?);
             let writes = metrics.sum_where("sloop_operations_total", r#"kind="put",outcome="ok""#) as u64;
             let debt_bytes = metrics.get("sloop_compaction_debt_bytes").map(|bytes| bytes as u64);

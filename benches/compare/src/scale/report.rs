@@ -59,17 +59,14 @@ pub(crate) fn save(directory: &Path, config: &Config, runs: &[Run]) -> io::Resul
 }
 
 fn csv(runs: &[Run]) -> String {
-    let mut text = String::from(
-        "store,seconds,writes,resident_bytes,disk_bytes,debt_bytes,written_bytes,cpu_seconds,compaction_cpu_seconds\n",
-    );
+    let mut text =
+        String::from("store,seconds,writes,resident_bytes,disk_bytes,debt_bytes,written_bytes,cpu_seconds\n");
     for Run { name, samples, .. } in runs {
         for sample in samples {
             let Sample { seconds, writes, resident_bytes, disk_bytes, written_bytes, cpu_seconds, .. } = sample;
             let debt = sample.debt_bytes.map(|bytes| bytes.to_string()).unwrap_or_default();
             text += &format!(
-                "{name},{seconds:.2},{writes},{resident_bytes},{disk_bytes},{debt},{written_bytes},{cpu_seconds:.2},\
-                 {:.2}\n",
-                sample.compaction_cpu_seconds
+                "{name},{seconds:.2},{writes},{resident_bytes},{disk_bytes},{debt},{written_bytes},{cpu_seconds:.2}\n"
             );
         }
     }

@@ -31,7 +31,7 @@ pub(crate) fn measure(config: &Config, cgroup: &Cgroup, directory: &Path) -> io:
     );
     let generator = db_bench(config, cgroup, directory, &fill)?;
     let process = process::open(generator.id())?;
-    let mut samples = sample_until_exit(config, generator, || Sample::of(&process, directory, "rocksdb:low"))?;
+    let mut samples = sample_until_exit(config, generator, || Sample::of(&process, directory))?;
     add_writes(&mut samples, &fs::read_to_string(directory.join("report.csv"))?);
     if samples.is_empty() {
         return Err(io::Error::other("db_bench reported no writes: increase --data"));

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use procfs::process::{Process, Stat};
+use procfs::process::Process;
 use serde::Serialize;
 use sloop_loadgen::now;
 
 use super::config::Config;
-use super::process::{Generator, disk_usage, threads};
+use super::process::{Generator, disk_usage};
 use crate::process::from_ticks;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,23 +30,18 @@ pub(crate) struct Sample {
     /// Compaction debt, which only sloop reports.
     pub debt_bytes: Option<u64>,
     pub cpu_seconds: f64,
-    pub compaction_cpu_seconds: f64,
     /// Bytes that the process has caused to be written to the disk.
     pub written_bytes: u64,
 }
 
 impl Sample {
-    /// Measures a store from outside. `compaction_threads` is the name prefix of its compaction threads.
-    pub(crate) fn of(process: &Process, directory: &Path, compaction_threads: &str) -> io::Result<Sample> {
-        let ticks = |stat: Stat| stat.utime + stat.stime;
-        let seconds = |ticks: u64| from_ticks(ticks).as_secs_f64();
-        let compaction = threads(process, compaction_threads).flat_map(|thread| thread.stat());
+    /// Measures a store from outside.
+    pub(crate) fn of(process: &Process, directory: &Path) -> io::Result<Sample> {
         let stat = process.stat().map_err(io::Error::other)?;
         Ok(Sample {
             resident_bytes: stat.rss * procfs::page_size(),
             disk_bytes: disk_usage(directory),
-            compaction_cpu_seconds: seconds(compaction.map(ticks).sum()),
-            cpu_seconds: seconds(ticks(stat)),
+            cpu_seconds: from_ticks(stat.utime + stat.stime).as_secs_f64(),
             written_bytes: process.io().map_err(io::Error::other)?.write_bytes,
             ..Sample::default()
         })
@@ -125,7 +120,6 @@ pub(crate) struct Summary {
     pub disk_bytes_per_key: f64,
     pub written_bytes_per_key: f64,
     pub cpu_us_per_write: f64,
-    pub compaction_cpu_us_per_write: f64,
     pub cold_reads: ColdReads,
     pub restart_seconds: Option<Restarts>,
 }
@@ -161,7 +155,6 @@ impl Run {
             disk_bytes_per_key: last.disk_bytes as f64 / writes,
             written_bytes_per_key: last.written_bytes as f64 / writes,
             cpu_us_per_write: last.cpu_seconds * 1e6 / writes,
-            compaction_cpu_us_per_write: last.compaction_cpu_seconds * 1e6 / writes,
             cold_reads: self.reads,
             restart_seconds: self.restarts,
         }

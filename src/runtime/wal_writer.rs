@@ -16,9 +16,9 @@ use sloop_wire::types::CoreId;
 
 use crate::io::{Backend, OpenMode};
 
-/// The buffer from which new segments are zero-filled. It is large enough to reach the disk's full throughput, and
-/// small enough not to delay group commits.
-static ZEROS: [u8; 1024 * 1024] = [0; 1024 * 1024];
+/// The buffer from which new segments are zero-filled. A group commit can wait behind one such write for every log on
+/// the same disk, so a larger buffer adds latency. A smaller one makes the fill much slower.
+static ZEROS: [u8; 256 * 1024] = [0; 256 * 1024];
 
 /// Maximum size of one write, for which the backend makes an aligned copy. Only very large values exceed it.
 const MAX_WRITE_BYTES: usize = 3 * 1024 * 1024;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use sloop_checker::ViolationKind;
 
-use super::workload::{check, read_all, start_clients, verify};
+use super::workload::{check, read_all, start_clients, verify, write_hot_keys};
 use crate::harness::{NodeBuilder, eventually_within, list_files};
 use crate::machine::private_listen;
 use crate::recorder::Recorder;
@@ -105,11 +105,10 @@ fn idle_node_shrinks_its_wal_and_survives_kill_9() {
 fn checker_detects_a_zeroed_wal() {
     let builder = NodeBuilder::new();
     let mut recorder = Recorder::new();
-    let node = builder.start_with(&["--listen", &private_listen()]);
-    let (clients, _) = start_clients(&mut recorder, node.addr, 0, REQUEST_TIMEOUT);
-    recorder.wait_until(&clients, "enough writes are acknowledged", |counts| counts.writes >= 200);
+    let node = builder.start();
+    // Large values or a delete would start a flush, after which the node notices the loss and refuses to start.
+    write_hot_keys(&mut recorder, node.addr, 0);
     node.kill();
-    recorder.abort(clients).unwrap();
     for segment in list_files(&builder.data_dir().join("wal")) {
         fs::write(&segment, vec![0; fs::metadata(&segment).unwrap().len() as usize]).unwrap();
     }

@@ -49,6 +49,18 @@ pub(super) fn start_clients(
     (ClientGroup::spawn(&[node], clients, None).unwrap(), timeouts)
 }
 
+/// Writes one small value to each hot key of one generation.
+pub(super) fn write_hot_keys(recorder: &mut Recorder, node: SocketAddr, generation: u32) {
+    let mut worker = new_worker(recorder, node, Duration::from_secs(30));
+    runtime().block_on(async move {
+        for key in hot_keys(generation) {
+            let value = unique_value(&worker, 0, 100);
+            worker.write(&key, Some(value), WriteContext::BLIND).await.expect("a running node accepts writes");
+        }
+    });
+    recorder.collect().unwrap();
+}
+
 /// Reads all keys of one generation, with a get and as local versions.
 pub(super) fn read_all(recorder: &mut Recorder, node: SocketAddr, generation: u32) {
     let mut worker = new_worker(recorder, node, Duration::from_secs(30));

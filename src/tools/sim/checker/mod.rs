@@ -197,6 +197,15 @@ impl Checker {
         }
     }
 
+    /// Records that a scrub has corrected a partition's Merkle tree, unless the partition is suspended. The engine then
+    /// keeps the old tree until the partition resumes with a new one.
+    pub(super) fn on_scrubbed(&mut self, node: NodeIndex, partition: Partition) {
+        let node_model = &mut self.model.nodes[node];
+        if !node_model.suspended.contains(&partition) {
+            node_model.corrupt_tree.take_if(|corrupt| *corrupt == partition);
+        }
+    }
+
     pub(super) fn on_suspended(&mut self, now: Instant, node: NodeIndex, partition: Partition) {
         self.model.record_fault(now, node);
         self.model.nodes[node].suspended.insert(partition);
@@ -206,6 +215,7 @@ impl Checker {
     pub(super) fn on_resumed(&mut self, now: Instant, node: NodeIndex, partition: Partition) {
         self.model.record_fault(now, node);
         self.model.nodes[node].suspended.remove(&partition);
+        self.model.nodes[node].corrupt_tree.take_if(|corrupt| *corrupt == partition);
     }
 
     /// Records that a suspended partition has lost these keys, and is now being restored.

@@ -27,7 +27,7 @@ impl SimWorker {
             return self.start_rebuild(partition, store, env);
         }
         let (stored, computed) = store.lsm.verify_partition(env.ring(), partition);
-        env.checker.model.nodes[self.addr.node].corrupt_tree.take_if(|corrupt| *corrupt == partition);
+        env.checker.on_scrubbed(self.addr.node, partition);
         if stored == computed {
             store.corrupt_tree.take_if(|corrupt| *corrupt == partition);
             return;

@@ -465,8 +465,8 @@ impl Engine {
     /// from the `stored` one. The difference is applied in memory, preserving later writes, and persisted by the next
     /// flush.
     ///
-    /// Returns false if the same difference has already been corrected. A scrub can report it again until the
-    /// correction is flushed, and it must not be applied twice. A suspended partition gets a new tree anyway.
+    /// Returns false if the same difference has already been corrected, because a scrub can report it again until the
+    /// next flush. Also ignores a suspended partition: its rebuild replaces the tree, or else a later scrub fixes it.
     pub fn correct_merkle_tree(&mut self, partition: Partition, stored: &MerkleTree, found: &MerkleTree) -> bool {
         if self.suspension.contains(partition) {
             return false;

@@ -60,7 +60,7 @@ pub struct PartitionDivergence {
     pub partition: u16,
     /// Name of the other replica.
     pub replica: String,
-    /// Time since the divergence was detected.
+    /// Age of the oldest known difference.
     pub age_ms: u64,
     /// Number of Merkle tree leaves that differ.
     pub leaves: u64,

@@ -247,8 +247,7 @@ pub const MAX_EXTRA_SESSIONS: usize = 32;
 pub const MAX_CONCURRENT_CLEANUPS: usize = 4;
 
 /// Backoff after a repair session that left a partition divergent, or after a peer core was overloaded. Twice the
-/// maximum must be less than a minute, because the age of a divergence is derived from the last two sessions, and an
-/// alert fires when it reaches a minute.
+/// maximum must be less than a minute, so that one failed session does not raise the alert for a divergence that old.
 pub const SESSION_BACKOFF: Backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(16) };
 
 /// Maximum number of partitions whose registers one request compares. Each takes up to 522 bytes.

@@ -256,8 +256,7 @@ impl AntiEntropy {
             self.divergences.remove(&replica);
             return;
         }
-        divergence.lost_hint = false;
-        divergence.certainty = Certainty::Seen;
+        divergence.on_session_succeeded(state.now.instant);
         if !has_copied && divergence.on_empty_session() {
             state.effects.push(Effect::CheckTree { partition: replica.0 });
         }

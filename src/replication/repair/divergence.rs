@@ -25,7 +25,7 @@ pub(super) struct Divergence {
     /// XOR of the two roots, which is constant while the same keys differ in the same way. 0 until the roots have been
     /// compared.
     pub(super) xor: u64,
-    /// When a comparison first found that XOR.
+    /// When a comparison first found that XOR, or when a session last succeeded if that is later.
     xor_since: Instant,
     /// Number of repair sessions that have not resolved the divergence.
     pub(super) sessions: u32,
@@ -49,6 +49,9 @@ struct LeafDifference {
     in_sync_at: Option<Instant>,
     /// The leaf has differed in every comparison since this time, with no repair in between.
     unequal_since: Instant,
+    /// Whether the same difference was found twice, or the leaf has differed for [`LEAF_MISMATCH_TIMEOUT`]. The
+    /// difference then keeps its age, however it changes, until the leaf matches or a session succeeds.
+    needs_repair: bool,
 }
 
 /// How certain it is that two replicas differ.
@@ -58,7 +61,7 @@ pub(super) enum Certainty {
     Suspected,
     /// The digests differ, but writes in flight or the last repair may explain that.
     Seen,
-    /// The same difference was found twice, or a leaf has differed for [`LEAF_MISMATCH_TIMEOUT`].
+    /// A leaf needs a repair, or the digests differ and a hint was lost.
     Confirmed,
 }
 
@@ -130,8 +133,16 @@ impl Divergence {
     pub(super) fn on_session_ended(&mut self, now: Instant) {
         self.sessions += 1;
         self.backoff_until = now + SESSION_BACKOFF.delay(self.sessions);
+    }
+
+    /// Records a successful session. Any difference that remains has to be confirmed again.
+    pub(super) fn on_session_succeeded(&mut self, now: Instant) {
+        self.lost_hint = false;
+        self.certainty = Certainty::Seen;
+        self.xor_since = now;
         for leaf in self.leaves.values_mut() {
             leaf.unequal_since = now;
+            leaf.needs_repair = false;
         }
     }
 
@@ -153,9 +164,17 @@ impl Divergence {
             self.xor = xor;
             self.xor_since = started;
         }
+        if self.is_unchanged(started) && self.has_current_leaves() {
+            self.leaves.values_mut().for_each(|leaf| leaf.needs_repair = true);
+        }
     }
 
-    /// Records the differing leaves with their XORs. Returns true if writes in flight cannot explain the difference.
+    /// Whether the roots have differed in the same way for longer than a write is in flight.
+    fn is_unchanged(&self, as_of: Instant) -> bool {
+        as_of.since(self.xor_since) >= RECOMPARE_DELAY
+    }
+
+    /// Records the differing leaves with their XORs. Returns whether any of them needs a repair.
     ///
     /// Writes in flight give a different XOR each time, whereas a lost write gives the same one. In a leaf that always
     /// has writes in flight the two cannot be told apart, so such a leaf is repaired from time to time.
@@ -168,22 +187,22 @@ impl Divergence {
         // rewound further than that one, it may only be showing an earlier state of the same difference.
         let in_sync_at = self.leaves_compared_at.replace(started).or(self.in_sync_at).min(Some(started));
         let previous = std::mem::take(&mut self.leaves);
-        let mut is_confirmed = started.since(self.xor_since) >= RECOMPARE_DELAY;
         for (leaf, xor) in leaves {
-            let difference = match previous.get(&leaf) {
+            let mut difference = match previous.get(&leaf) {
                 // A replica inverts its first digest while it is being restored.
                 Some(same) if same.xor == xor || same.xor == !xor => {
-                    is_confirmed = true;
-                    LeafDifference { xor, ..*same }
+                    LeafDifference { xor, needs_repair: true, ..*same }
                 }
-                Some(changed) => LeafDifference { xor, in_sync_at, unequal_since: changed.unequal_since },
-                None => LeafDifference { xor, in_sync_at, unequal_since: started },
+                Some(changed) if changed.needs_repair => LeafDifference { xor, ..*changed },
+                Some(changed) => LeafDifference { xor, in_sync_at, ..*changed },
+                None => LeafDifference { xor, in_sync_at, unequal_since: started, needs_repair: false },
             };
-            is_confirmed |= started.since(difference.unequal_since) >= LEAF_MISMATCH_TIMEOUT;
+            difference.needs_repair |=
+                self.is_unchanged(started) || started.since(difference.unequal_since) >= LEAF_MISMATCH_TIMEOUT;
             self.leaves.insert(leaf, difference);
         }
         self.in_sync_at = self.leaves.values().map(|leaf| leaf.in_sync_at).min().unwrap_or(in_sync_at);
-        is_confirmed
+        self.leaves.values().any(|leaf| leaf.needs_repair)
     }
 }
 
@@ -191,12 +210,17 @@ impl Divergence {
 mod tests {
     use super::*;
 
+    /// Records a comparison in which only leaf 0 differed, and returns whether the difference is confirmed.
+    fn compare_leaves(divergence: &mut Divergence, xor: u64, started: Instant) -> bool {
+        divergence.on_roots_compared(xor, started);
+        divergence.on_leaves_compared([(LeafIndex(0), xor)].into_iter(), started)
+    }
+
     /// Returns a divergence that began after time 10, and whose leaf 0 has differed in the same way at 20 and 40.
     fn lasting_divergence() -> Divergence {
         let mut divergence = Divergence::new(Instant(20), Some(Instant(10)), Certainty::Seen);
         for time in [20, 40] {
-            divergence.on_roots_compared(1, Instant(time));
-            divergence.on_leaves_compared([(LeafIndex(0), 1)].into_iter(), Instant(time));
+            compare_leaves(&mut divergence, 1, Instant(time));
         }
         divergence
     }
@@ -210,14 +234,36 @@ mod tests {
     #[test]
     fn restore_does_not_reset_the_age() {
         let mut divergence = lasting_divergence();
-        divergence.on_leaves_compared([(LeafIndex(0), !1)].into_iter(), Instant(60));
+        divergence.on_session_succeeded(Instant(50));
+        compare_leaves(&mut divergence, !1, Instant(60));
+        assert_eq!(divergence.since(), Instant(10));
+    }
+
+    #[test]
+    fn confirmed_difference_keeps_its_age_until_a_repair_succeeds() {
+        let mut divergence = lasting_divergence();
+        divergence.on_session_ended(Instant(50));
+        assert!(compare_leaves(&mut divergence, 2, Instant(60)));
+        assert_eq!(divergence.since(), Instant(10));
+        divergence.on_session_succeeded(Instant(70));
+        assert!(!compare_leaves(&mut divergence, 3, Instant(80)));
+        assert_eq!(divergence.since(), Instant(60));
+    }
+
+    #[test]
+    fn unchanged_roots_confirm_a_difference() {
+        let mut divergence = Divergence::new(Instant(20), Some(Instant(10)), Certainty::Seen);
+        assert!(!compare_leaves(&mut divergence, 1, Instant(20)));
+        divergence.on_roots_compared(1, Instant(20) + RECOMPARE_DELAY);
+        assert!(compare_leaves(&mut divergence, 2, Instant(40) + RECOMPARE_DELAY));
         assert_eq!(divergence.since(), Instant(10));
     }
 
     #[test]
     fn earlier_state_does_not_reset_the_age() {
         let mut divergence = lasting_divergence();
-        divergence.on_leaves_compared([(LeafIndex(0), 2)].into_iter(), Instant(15));
+        divergence.on_session_succeeded(Instant(50));
+        compare_leaves(&mut divergence, 2, Instant(15));
         assert_eq!(divergence.since(), Instant(15));
     }
 }

@@ -23,6 +23,9 @@ use crate::scripts::interpreter::{CLIENTS, Script};
 
 const SECOND: Duration = Duration::from_secs(1);
 
+/// The age of a divergence at which a node is reported as out of sync.
+const ALERT_THRESHOLD: Duration = Duration::from_secs(60);
+
 pub(super) fn cluster(settings: &str) -> Script {
     Script::start(&settings.split(' ').collect::<Vec<_>>())
 }
@@ -192,18 +195,34 @@ fn interrupted_transfer_resumes() {
     }
 }
 
-#[test]
-fn divergence_keeps_its_age_until_repaired() {
+/// Creates a cluster of two nodes in which the second has missed a write to key 7, and cannot be repaired.
+fn pair_with_stuck_repair() -> Script {
     let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off anti-entropy=1s");
     // The repair has to read the old version from the hung disk.
     write(&mut script, 0, 7..8, 10);
-    perform(&mut script, "wait until quiescent / kill replica2 / start replica2 / cut replica1 from replica2");
-    write(&mut script, 0, 7..8, 10);
+    perform(&mut script, "wait until quiescent / kill replica2 / start replica2");
     script.world.cluster.nodes[1].store.is_hung = true;
-    perform(&mut script, "heal / wait 10s");
+    miss_write(&mut script);
+    script
+}
+
+/// Writes key 7 on node 0, and drops its message to node 1.
+fn miss_write(script: &mut Script) {
+    script.world.cluster.env.network.cut.insert((0, 1));
+    write(script, 0, 7..8, 10);
+    script.world.cluster.env.network.cut.clear();
+}
+
+#[test]
+fn divergence_keeps_its_age_until_repaired() {
+    let mut script = pair_with_stuck_repair();
+    script.world.run(10 * SECOND);
     let since = stats(&script, 0).differing_since;
     assert!(since.is_some());
-    for _ in 0..300 {
+    for step in 0..300 {
+        if step % 50 == 0 {
+            miss_write(&mut script);
+        }
         script.world.run(SECOND / 10);
         let stats = stats(&script, 0);
         assert_eq!((stats.partitions_differing, stats.differing_since), (1, since));
@@ -213,6 +232,19 @@ fn divergence_keeps_its_age_until_repaired() {
     let stats = stats(&script, 0);
     assert_eq!((stats.partitions_differing, stats.differing_since), (0, None));
     assert!(since < stats.in_sync_at);
+}
+
+#[test]
+fn replica_that_keeps_missing_writes_raises_the_divergence_alert() {
+    let mut script = pair_with_stuck_repair();
+    let now = |script: &Script| script.world.cluster.env.clocks(0).instant;
+    let end = now(&script) + LEAF_MISMATCH_TIMEOUT + ALERT_THRESHOLD + 5 * SECOND;
+    while now(&script) < end {
+        miss_write(&mut script);
+        script.world.run(RECOMPARE_DELAY / 4);
+    }
+    let age = now(&script).since(stats(&script, 0).differing_since.unwrap());
+    assert!(age >= ALERT_THRESHOLD, "{age:?}");
 }
 
 #[test]
@@ -234,23 +266,23 @@ fn divergence_age_includes_the_downtime_of_a_peer_that_returns_with_more_cores()
 
 #[test]
 fn hot_key_raises_no_divergence_alert() {
-    let (alert_threshold, pause) = (60 * SECOND, Duration::from_millis(700));
+    let pause = Duration::from_millis(700);
     let mut script = cluster("nodes=2 n=2 r=1 w=1 anti-entropy=300ms");
     // Each write reaches replica2 only after the next write has started.
     perform(&mut script, "slow replica1 to replica2 by 1500ms");
     let mut mismatches = 0;
-    for _ in 0..160 {
+    for _ in 0..240 {
         write(&mut script, 0, 7..8, 10);
         script.world.run(pause);
         // The comparison requests of replica1 are delayed as much as its writes, so only replica2 sees the divergence.
         let (stats, now) = (stats(&script, 1), script.world.cluster.env.clocks(1).instant);
         mismatches += stats.partitions_differing;
         assert!(
-            stats.differing_since.is_none_or(|since| now.since(since) < alert_threshold),
+            stats.differing_since.is_none_or(|since| now.since(since) < ALERT_THRESHOLD),
             "{:?}",
             stats.differing_since
         );
-        assert!(now.since(stats.in_sync_at.unwrap_or_default()) < alert_threshold, "{:?}", stats.in_sync_at);
+        assert!(now.since(stats.in_sync_at.unwrap_or_default()) < ALERT_THRESHOLD, "{:?}", stats.in_sync_at);
     }
     assert!(mismatches > 0, "every comparison found the replicas in sync");
 }

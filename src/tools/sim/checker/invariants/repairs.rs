@@ -184,6 +184,11 @@ impl Invariant for DivergenceAge {
         {
             self.forget(model.ring.partition(&append.key));
         }
+        if let Observation::Restarted { node, .. } = observation
+            && let Some(partition) = model.nodes[*node].corrupt_tree
+        {
+            self.forget(partition);
+        }
         let Observation::Tick { node, core, shard, divergences, .. } = observation else {
             return clear_on_restart(&mut self.0, observation);
         };
@@ -197,8 +202,8 @@ impl Invariant for DivergenceAge {
 }
 
 impl DivergenceAge {
-    /// Forgets the leaves of a partition in which a key was removed. That can undo a repair between two checks, and
-    /// leave the same digests as before.
+    /// Forgets the leaves of a partition whose digests may change and change back between two checks: removing a key
+    /// can undo a repair, and a scrub corrects a corrupt tree.
     fn forget(&mut self, partition: Partition) {
         for last in self.0.values_mut() {
             last.leaves.retain(|(other, _), _| *other != partition);

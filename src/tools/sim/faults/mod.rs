@@ -335,6 +335,10 @@ impl Faults<'_> {
         if env.rng.per_mille(500) {
             env.endpoints[index].clock.jump(offset_ms);
             self.cluster.start_fault(index, CoveragePoint::ClockJump);
+            let members = self.cluster.members();
+            let env = &mut self.cluster.env;
+            let set_back = members.iter().filter(|member| env.endpoints[**member].clock.was_set_back).count();
+            env.checker.history.were_most_clocks_set_back |= 2 * set_back > members.len();
         } else {
             env.endpoints[index].clock.drift(env.now, drift_ppm);
             self.cluster.start_fault(index, CoveragePoint::ClockDrift);

@@ -24,6 +24,8 @@ pub(crate) struct History {
     pub timeline: Timeline,
     /// Whether the requests that clients send now must succeed.
     pub must_succeed: bool,
+    /// Whether the wall clocks of a majority of the members have jumped backwards.
+    pub were_most_clocks_set_back: bool,
     ring: Ring,
     keys: BTreeMap<Key, KeyLog>,
     /// For each request in flight other than a listing, the index of its operation.
@@ -60,7 +62,14 @@ pub(super) struct Exchange<'a> {
 impl History {
     pub(super) fn new(ring: Ring, clock_error: Duration) -> History {
         let timeline = Timeline { clock_error, ..Timeline::default() };
-        History { timeline, must_succeed: false, ring, keys: BTreeMap::new(), in_flight: BTreeMap::new() }
+        History {
+            timeline,
+            must_succeed: false,
+            were_most_clocks_set_back: false,
+            ring,
+            keys: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+        }
     }
 
     /// Returns when the first attempt of a write was sent, if there has been one.
@@ -84,9 +93,12 @@ impl History {
     /// Records a reply. Fails if it contradicts the request, or an earlier reply to the same operation.
     pub(super) fn on_received(&mut self, now: Instant, exchange: &Exchange<'_>) -> CheckResult {
         let &Exchange { caller, request, region, started_at, outcome } = exchange;
-        // The guarantees let a resent write fail after the cluster time has gone back, which this reply proves.
+        // The guarantees let a resent write fail after the cluster time has gone back. The reply proves that only
+        // if the proposer has already learned the new time.
         let has_time_gone_back = match outcome {
-            Some(Err(ServerError::OperationTooOld { forgotten, now, is_retry: true })) => forgotten > now,
+            Some(Err(ServerError::OperationTooOld { forgotten, now, is_retry: true })) => {
+                forgotten > now || self.were_most_clocks_set_back
+            }
             _ => false,
         };
         let mut options = Options {

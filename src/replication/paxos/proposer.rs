@@ -420,14 +420,6 @@ impl ActiveKey {
         }
         let mut batch = Batch::new(base.as_deref(), record.floor, cx.state.cluster_time());
         batch.interpreter = cx.shared.interpreter.map(|interpreter| (interpreter, cx.state.view.clock));
-        // No lease starts or expires by the local clock alone. A node that reaches another replica soon knows a second.
-        if cx.state.view.clock.is_unconfirmed && cx.state.quorums.n > 1 {
-            let mut requests = round.requests.iter().chain(&self.waiters).filter_map(|other| cx.router.get(*other));
-            if batch.is_changed() || requests.any(|pending| may_set_expiry(&pending.request)) {
-                self.fail(cx, None);
-                return newest;
-            }
-        }
         let mut waiters = self.waiters.clone();
         round.replies = apply(cx, &mut batch, &mut waiters, &round.requests);
         let needs_accept = batch.is_changed() || !is_chosen;
@@ -583,10 +575,6 @@ fn admit_programs(cx: &Context, pending: &Pending) -> Result<(), ServerError> {
         pending.is_admitted.set(true);
     }
     if pending.is_admitted.get() { Ok(()) } else { Err(ServerError::overloaded()) }
-}
-
-fn may_set_expiry(request: &Request) -> bool {
-    request.parts().iter().any(|part| part.options().expiry.is_some() || part.program().is_some())
 }
 
 /// Returns where a new waiter goes. A retry follows its earlier attempt, so that it gets its reply in the round in

@@ -112,7 +112,7 @@ impl Reader {
         };
         let progress = match cached {
             _ if !state.view.reads_use_newest() || !state.has_capacity() => Progress::Unconfirmed,
-            _ if !state.may_propose(read.partition) => read.delegate(state),
+            _ if !state.is_voting_replica(read.partition) => read.delegate(state),
             Cached::Hit(register) => read.confirm(state, register),
             Cached::Miss => {
                 state.load(LoadPurpose::QuorumRead(reply_to.requester), read.key.clone(), LoadMode::Complete);

@@ -445,7 +445,7 @@ impl Pending {
     /// Returns the error that says whether anything may have been written.
     fn no_majority(&self, state: &ShardState) -> ServerError {
         let needed = state.quorums.n / 2 + 1;
-        let got = u8::from(needed > 1 && state.may_propose(self.partition));
+        let got = u8::from(needed > 1 && state.is_voting_replica(self.partition));
         if self.request.is_write() && !self.may_have_written {
             ServerError::NoMajority { needed, got }
         } else {

@@ -44,9 +44,17 @@ impl ShardState {
         })
     }
 
-    /// Whether this node may propose in a partition.
-    pub(crate) fn may_propose(&self, partition: Partition) -> bool {
+    /// Whether this node counts towards a majority of a partition.
+    pub(crate) fn is_voting_replica(&self, partition: Partition) -> bool {
         self.is_replica(partition) && self.may_vote(partition)
+    }
+
+    /// Whether this node may propose in a partition.
+    ///
+    /// A proposer expires values, checks operation numbers and evicts results by its time, so it must know a clock
+    /// besides its own. A node that reaches another replica soon does.
+    pub(crate) fn may_propose(&self, partition: Partition) -> bool {
+        self.is_voting_replica(partition) && (self.quorums.n == 1 || !self.view.clock.is_unconfirmed)
     }
 
     /// Promises a ballot, which ends a lower one of this shard. Returns the LSN that makes the promise durable. The WAL

@@ -189,6 +189,26 @@ fn waiter_survives_the_crash_of_its_proposer() {
 }
 
 #[test]
+fn retry_succeeds_although_a_replica_knows_only_its_own_wrong_clock() {
+    for direction in ["behind", "ahead"] {
+        check(&format!(
+            "cluster linearizable partitions=1
+             > kill replica1
+             > clock of replica1 is 3600s {direction}
+             > cut replica1 from replica2 replica3
+             > start replica1
+             > wait 601s
+             > put =k 1 op 1:601000 at replica2 by ann -> written
+             > pause the membership of replica1
+             > heal
+             > wait 2s
+             > put =k 2 op 2:603000 retry at replica1 by bob -> written
+             > put =k 1 op 1:601000 retry at replica2 by ann -> deduplicated"
+        ));
+    }
+}
+
+#[test]
 fn retry_of_a_waiter_keeps_its_place() {
     check(
         "cluster linearizable

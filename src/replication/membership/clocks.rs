@@ -27,6 +27,10 @@ const MIN_OFFSET_MS: u64 = 1_000;
 /// While the cluster time follows the local clock, changes below this many milliseconds are not published to shards.
 const MIN_CORRECTION_MS: u64 = 100;
 
+/// Smaller changes of the cluster time are not jumps. Jitter keeps moving it by about [`MIN_OFFSET_MS`] on a node whose
+/// clock is off by that much.
+const MIN_JUMP_MS: u64 = 2 * MIN_OFFSET_MS;
+
 /// The measured clocks of all members.
 #[derive(Debug)]
 pub struct Clocks {
@@ -44,6 +48,8 @@ pub struct Clocks {
     cluster: i64,
     /// By how many seconds another clock that this node has measured disputes that time.
     dispute_seconds: u64,
+    /// See [`ClusterClock::steady_since`].
+    steady_since: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -64,6 +70,7 @@ impl Clocks {
             own_base,
             cluster: own_base,
             dispute_seconds: 0,
+            steady_since: now.instant,
         }
     }
 
@@ -96,8 +103,12 @@ impl Clocks {
 
     /// Recomputes the cluster time, taking into account that this node's wall clock may have been stepped.
     pub(super) fn update(&mut self, now: Now) {
+        let before = self.cluster;
         self.own_base = base(now);
         self.update_median();
+        if self.cluster >= before.saturating_add_unsigned(MIN_JUMP_MS) {
+            self.steady_since = now.instant;
+        }
     }
 
     /// Records which members are up, and forgets nodes that are not members, for which `liveness` returns `None`.
@@ -116,9 +127,13 @@ impl Clocks {
 
     /// Returns the cluster time. It is reliable if the clocks of a majority of the `members` are known.
     pub fn cluster_clock(&self, members: usize) -> ClusterClock {
-        let is_reliable = members < 2 * (self.up.len() + 1);
-        let dispute_seconds = if self.confirmed.is_empty() { self.dispute_seconds } else { 0 };
-        ClusterClock { offset_ms: Some(self.cluster), is_reliable, is_unconfirmed: self.up.is_empty(), dispute_seconds }
+        ClusterClock {
+            offset_ms: Some(self.cluster),
+            is_reliable: members < 2 * (self.up.len() + 1),
+            is_unconfirmed: self.up.is_empty(),
+            dispute_seconds: if self.confirmed.is_empty() { self.dispute_seconds } else { 0 },
+            steady_since: self.steady_since,
+        }
     }
 
     /// Returns whether the clocks that this node has measured give the right time even if one of them is wrong.

@@ -453,7 +453,9 @@ impl ActiveKey {
         cx.state.stats.paxos_accepts += 1;
         cx.state.stats.paxos_rewrites += u64::from(is_rewrite);
         cx.shared.last_counter += 1;
-        let register = Arc::new(batch.into_register(ballot, cx.shared.last_counter)).with_voter(cx.state.view.me);
+        let steady_for = cx.state.now.instant.since(cx.state.view.clock.steady_since);
+        let register = batch.into_register(ballot, cx.shared.last_counter, steady_for);
+        let register = Arc::new(register).with_voter(cx.state.view.me);
         let (newest, lsn) = cx.state.merge(&self.key, &register, newest);
         self.request_votes(cx, ballot, VoteKind::Accept { register, is_rewrite }, lsn);
         newest

@@ -10,7 +10,7 @@ use sloop_wire::message::{Expiry, ServerError};
 use sloop_wire::message::{RingMap, RingNode, RingRegions};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap, region_of};
-use sloop_wire::types::{ActorId, NodeId, Now, WallTime};
+use sloop_wire::types::{ActorId, Instant, NodeId, Now, WallTime};
 use smallvec::SmallVec;
 
 use super::holders::rendezvous_rank;
@@ -81,6 +81,8 @@ pub struct ClusterClock {
     pub is_unconfirmed: bool,
     /// By how many seconds another clock differs from this time, if too few clocks are known to outvote it.
     pub dispute_seconds: u64,
+    /// When cluster time last jumped forward by 2 s or more, or else when this node started.
+    pub steady_since: Instant,
 }
 
 impl ClusterClock {

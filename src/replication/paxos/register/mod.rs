@@ -170,10 +170,13 @@ impl<'a> Batch<'a> {
 
     /// Returns the versions to propose. `counter` numbers the proposals of the ballot's proposer. If nothing has
     /// changed, they differ from the previous ones only in their rank.
-    pub(crate) fn into_register(self, ballot: Ballot, counter: u64) -> VersionSet {
+    ///
+    /// `steady_for` is the time since [`ClusterClock::steady_since`]. No result counts as older than that, so that a
+    /// jump of the cluster time evicts none early.
+    pub(crate) fn into_register(self, ballot: Ballot, counter: u64, steady_for: Duration) -> VersionSet {
         let mut register = Register { ballot, ..self.register.into_owned() };
         if self.is_changed {
-            evict_results(&mut register, self.now);
+            evict_results(&mut register, self.now, steady_for);
         }
         register.into_versions(counter, self.value, self.written_at, self.expires_at)
     }
@@ -367,13 +370,13 @@ fn digest_of(request: &Request) -> u64 {
 }
 
 /// Evicts the results that [`RETENTION`] does not cover.
-fn evict_results(register: &mut Register, now: WallTime) {
+fn evict_results(register: &mut Register, now: WallTime, steady_for: Duration) {
     // A number that is ahead of the clock stays for longer, since evicting it would lock out other writers.
     let recency = |result: &OperationResult| (micros(result.decided_at).max(result.number), result.writer);
     let mut newest_first: SmallVec<[_; 16]> = register.results.iter().map(recency).collect();
     newest_first.sort_unstable_by_key(|recency| Reverse(*recency));
     let first_evicted = newest_first.into_iter().enumerate().find(|(index, (time, _))| {
-        let age = Duration::from_micros(micros(now).saturating_sub(*time));
+        let age = Duration::from_micros(micros(now).saturating_sub(*time)).min(steady_for);
         !RETENTION.iter().any(|(count, max_age)| index < count && age < *max_age)
     });
     if let Some((_, cutoff)) = first_evicted {

@@ -30,7 +30,7 @@ impl TestKey {
         batch.interpreter = Some((&Counter, ClusterClock::default()));
         let outcomes = requests.iter().map(|request| batch.apply(request)).collect();
         if batch.is_changed() {
-            let proposal = batch.into_register(Ballot::default(), self.proposals + 1);
+            let proposal = batch.into_register(Ballot::default(), self.proposals + 1, Duration::MAX);
             self.proposals += 1;
             self.stored = Some(decode_versions(&encode_versions(&proposal)).unwrap());
         }
@@ -185,7 +185,7 @@ fn rewrite_changes_only_the_rank() {
     k.sleep(1_000);
     let ballot = Ballot { count: 5, ..Ballot::default() };
     let expected = Register { ballot, ..k.register().clone() }.into_versions(9, None, START, None);
-    assert_eq!(k.batch().into_register(ballot, 9), expected);
+    assert_eq!(k.batch().into_register(ballot, 9, Duration::MAX), expected);
 }
 
 #[test]

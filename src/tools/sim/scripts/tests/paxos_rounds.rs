@@ -209,6 +209,23 @@ fn retry_succeeds_although_a_replica_knows_only_its_own_wrong_clock() {
 }
 
 #[test]
+fn results_do_not_age_when_the_cluster_time_jumps() {
+    check(
+        "cluster linearizable partitions=1
+         > wait 601s
+         > put =k 1 op 1:5 at replica1 by ann -> written
+         > clock of replica1 is 3600s ahead
+         > clock of replica2 is 3600s ahead
+         > wait 10s
+         > put =k 2 at replica1 -> written
+         > put =k 1 op 1:5 retry at replica1 by ann -> deduplicated
+         > wait 601s
+         > put =k 3 at replica1 -> written
+         > put =k 1 op 1:5 retry at replica1 by ann -> too old",
+    );
+}
+
+#[test]
 fn retry_of_a_waiter_keeps_its_place() {
     check(
         "cluster linearizable

@@ -20,14 +20,11 @@ pub(crate) struct Clock {
     base_at: Instant,
     drift_ppm: i64,
     offset_ms: i64,
-    /// Whether the wall clock has ever jumped backwards.
-    pub was_set_back: bool,
 }
 
 impl Clock {
     /// Sets the offset of the wall clock, in milliseconds.
     pub(crate) fn jump(&mut self, offset_ms: i64) {
-        self.was_set_back |= offset_ms < self.offset_ms;
         self.offset_ms = offset_ms;
     }
 

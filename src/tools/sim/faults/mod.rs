@@ -6,7 +6,7 @@ mod rollback;
 use std::time::Duration;
 
 use sloop_replication::membership::Decision;
-use sloop_wire::types::{CoreId, Key};
+use sloop_wire::types::{CoreId, Key, WallTime};
 
 pub(super) use self::rollback::Rollback;
 use crate::assumptions::{self, MAX_CLOCK_OFFSET_MS};
@@ -21,6 +21,9 @@ const MAX_DOWN: usize = 2;
 
 /// Chance per thousand that a node with an empty disk starts before its network is up.
 const OFFLINE_PER_MILLE: u64 = 250;
+
+/// The median clock counts as set back from this many milliseconds on. Drift lets one wrong clock move it by less.
+const MIN_SETBACK_MS: i64 = 10_000;
 
 /// A fault of a node's storage that destroys no data.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -333,16 +336,23 @@ impl Faults<'_> {
         let offset_ms = draw(MAX_CLOCK_OFFSET_MS);
         let drift_ppm = draw(MAX_DRIFT_PPM);
         if env.rng.per_mille(500) {
-            env.endpoints[index].clock.jump(offset_ms);
+            let before = self.median_clock();
+            self.cluster.env.endpoints[index].clock.jump(offset_ms);
+            self.cluster.env.checker.history.was_median_clock_set_back |=
+                self.median_clock().offset_by(MIN_SETBACK_MS) <= before;
             self.cluster.start_fault(index, CoveragePoint::ClockJump);
-            let members = self.cluster.members();
-            let env = &mut self.cluster.env;
-            let set_back = members.iter().filter(|member| env.endpoints[**member].clock.was_set_back).count();
-            env.checker.history.were_most_clocks_set_back |= 2 * set_back > members.len();
         } else {
             env.endpoints[index].clock.drift(env.now, drift_ppm);
             self.cluster.start_fault(index, CoveragePoint::ClockDrift);
         }
+    }
+
+    /// Returns the median of the members' wall clocks, or the earlier of the two in the middle.
+    fn median_clock(&self) -> WallTime {
+        let mut clocks: Vec<_> =
+            self.cluster.members().iter().map(|node| self.cluster.env.clocks(*node).wall).collect();
+        clocks.sort_unstable();
+        clocks.get(clocks.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 
     /// Whether a node may lose data now. A run that saves the loss for a layout change starts one instead.

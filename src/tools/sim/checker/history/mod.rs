@@ -24,8 +24,8 @@ pub(crate) struct History {
     pub timeline: Timeline,
     /// Whether the requests that clients send now must succeed.
     pub must_succeed: bool,
-    /// Whether the wall clocks of a majority of the members have jumped backwards.
-    pub were_most_clocks_set_back: bool,
+    /// Whether the median of the members' wall clocks has jumped backwards.
+    pub was_median_clock_set_back: bool,
     ring: Ring,
     keys: BTreeMap<Key, KeyLog>,
     /// For each request in flight other than a listing, the index of its operation.
@@ -65,7 +65,7 @@ impl History {
         History {
             timeline,
             must_succeed: false,
-            were_most_clocks_set_back: false,
+            was_median_clock_set_back: false,
             ring,
             keys: BTreeMap::new(),
             in_flight: BTreeMap::new(),
@@ -97,7 +97,7 @@ impl History {
         // if the proposer has already learned the new time.
         let has_time_gone_back = match outcome {
             Some(Err(ServerError::OperationTooOld { forgotten, now, is_retry: true })) => {
-                forgotten > now || self.were_most_clocks_set_back
+                forgotten > now || self.was_median_clock_set_back
             }
             _ => false,
         };

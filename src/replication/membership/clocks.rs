@@ -130,7 +130,7 @@ impl Clocks {
         ClusterClock {
             offset_ms: Some(self.cluster),
             is_reliable: members < 2 * (self.up.len() + 1),
-            is_unconfirmed: self.up.is_empty(),
+            is_unconfirmed: self.up.is_empty() && (self.down.is_empty() || self.dispute_seconds > 0),
             dispute_seconds: if self.confirmed.is_empty() { self.dispute_seconds } else { 0 },
             steady_since: self.steady_since,
         }
@@ -275,12 +275,15 @@ mod tests {
     }
 
     #[test]
-    fn isolated_node_remembers_that_its_clock_is_disputed() {
-        let mut clocks = Clocks::new(time(0, 0));
-        cluster_offset(&mut clocks, &[HOUR, HOUR]);
-        clocks.update_members(|_| Some(Liveness::Down));
-        clocks.update_median();
-        assert_eq!(clocks.cluster_clock(3).dispute_seconds, 3_600);
+    fn isolated_node_remembers_whether_its_clock_is_disputed() {
+        for (offset, expected) in [(HOUR, (true, 3_600)), (0, (false, 0))] {
+            let mut clocks = Clocks::new(time(0, 0));
+            cluster_offset(&mut clocks, &[offset, offset]);
+            clocks.update_members(|_| Some(Liveness::Down));
+            clocks.update_median();
+            let clock = clocks.cluster_clock(3);
+            assert_eq!((clock.is_unconfirmed, clock.dispute_seconds), expected);
+        }
     }
 
     #[test]

@@ -77,7 +77,8 @@ pub struct ClusterClock {
     pub offset_ms: Option<i64>,
     /// Whether the clocks of a majority of members are known. If not, cluster time may follow a wrong local clock.
     pub is_reliable: bool,
-    /// Whether only the local clock is known, so that the time may be far ahead or behind.
+    /// Whether the time rests on the local clock alone, so that it may be far ahead or behind. The last known clock of
+    /// a member that is down counts if it agrees.
     pub is_unconfirmed: bool,
     /// By how many seconds another clock differs from this time, if too few clocks are known to outvote it.
     pub dispute_seconds: u64,

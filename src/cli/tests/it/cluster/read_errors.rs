@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::test_cluster::TestCluster;
-use crate::harness::{eventually, eventually_within, list_files};
+use crate::harness::{eventually, eventually_within, list_files, sleep};
 
 /// Returns keys of both kinds.
 fn keys() -> impl Iterator<Item = String> {
@@ -88,6 +88,8 @@ fn lasting_errors_are_repaired_only_from_intact_replicas() {
         let cluster = start_cluster();
         start_fault(&cluster, nodes);
         eventually_within(Duration::from_secs(300), "the errors count as corruption", || {
+            // Starting the CLI in a tight loop would starve the rebuild, which has a low priority.
+            sleep(Duration::from_secs(1));
             let report = cluster.admin(0, &["scrub"]);
             if nodes == 1 {
                 !report.contains("unreadable")

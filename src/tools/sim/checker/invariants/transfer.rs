@@ -76,7 +76,7 @@ fn check_copied(model: &Model, node: NodeIndex, core: CoreId, values: &[SourceVa
         let rank_at = |node: &NodeModel| node.data.get(key).and_then(|versions| versions.rank());
         let is_copied =
             if key.is_linearizable() { rank_at(receiver) >= rank_at(replica) } else { receiver.has_seen(key, *dot) };
-        let is_collected = model.keys[key].purged.contains(dot);
+        let is_collected = model.keys[key].purged.contains(dot) || model.keys[key].collected.contains(dot);
         if is_intact && !is_collected && receiver.cores.core_of(partition) == core && !is_copied {
             return fail_on_key(key, format!("n{node} completes its transfers, but lacks {dot} of n{source}"));
         }

@@ -87,9 +87,9 @@ pub(crate) struct KeyModel {
     acked_by_quorum: BTreeMap<u8, AckedWrites>,
     /// The writes that a local quorum has acknowledged, by region.
     pub acked_by_region: BTreeMap<String, AckedWrites>,
-    /// Every version in the causal history of the key at the time it was garbage-collected.
+    /// Every version in the causal history of an ordinary key at the time it was garbage-collected.
     pub purged: BTreeSet<Dot>,
-    /// The versions in `purged` that were still stored when they were collected: tombstones and expired values.
+    /// The versions that a key of either kind still had when it was collected: tombstones and expired values.
     pub collected: BTreeSet<Dot>,
 }
 

@@ -60,9 +60,10 @@ fn repair_survives_a_crash_and_unopenable_tree() {
     cluster.kill(OTHER);
     corrupt_first_block(&cluster.data_dir(VICTIM));
     cluster.admin(VICTIM, &["scrub", "--start"]);
-    cluster.node(VICTIM).wait_for_log("the tree stays corrupt");
-    let refused = cluster.sloop(VICTIM, &["cluster", "scrub", "--accept-data-loss"]);
-    assert!(refused.stderr.contains("will discard its unreadable keys in partitions"), "{}", refused.stderr);
+    eventually("the rebuild needs approval", || {
+        let refused = cluster.sloop(VICTIM, &["cluster", "scrub", "--accept-data-loss"]);
+        refused.stderr.contains("will discard its unreadable keys in partitions")
+    });
     cluster.kill(VICTIM);
     cluster.start(VICTIM);
     cluster.node(VICTIM).wait_for_log("the tree stays corrupt");

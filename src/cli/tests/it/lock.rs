@@ -53,7 +53,7 @@ fn command_runs_alone_with_an_increasing_token() {
 #[test]
 fn signals_reach_the_command() {
     let node = NodeBuilder::new().start();
-    let (holder, _) = start(&node, &["--ttl", "1m"], "trap 'exit 9' TERM; sleep 600 & echo started; wait");
+    let (holder, _) = start(&node, &["--ttl", "1m"], "trap 'exit 9' TERM; sh -c 'echo started; exec sleep 600' & wait");
     kill_process(Pid::from_child(&holder), Signal::TERM).unwrap();
     Finished::wait(holder).expect_code(9);
     try_lock(&node).ok();

@@ -46,9 +46,10 @@ fn large_node_cannot_exhaust_file_descriptors() {
 
     node.wait_for_log("too few file descriptors for the connections with other nodes");
     assert_eq!(node.get("/health/live").status, 200);
-    node.put("key", "value");
+    // The large node may have become a replica by now.
+    node.put("key?w=1", "value");
     node.flush();
-    assert_eq!(node.values("key"), ["value"]);
+    assert_eq!(node.values("key?r=1"), ["value"]);
 }
 
 #[test]

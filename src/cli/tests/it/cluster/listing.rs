@@ -16,7 +16,10 @@ fn listing_is_complete_despite_a_node_failure() {
     let keys = (0..3_000).map(|i| format!("live/{i:05}"));
     let deleted = (0..200).map(|i| format!("deleted/{i}"));
     put_all(&addresses, keys.clone().chain(deleted.clone()), 10);
+    // A fallback may have acknowledged a write in place of a slow replica.
+    cluster.wait_for_convergence(0);
     delete_all(&addresses, deleted);
+    cluster.wait_for_convergence(0);
 
     runtime().block_on(async {
         let client = Client::connect(addresses.iter().map(SocketAddr::to_string).collect::<Vec<_>>()).await.unwrap();

@@ -161,9 +161,7 @@ fn rollback_within_one_run_is_detected() {
     // After this write the member table no longer changes, so the `cluster` file changes only when the watermark
     // advances.
     cluster.node(2).put("k", "v");
-    eventually("all nodes hold data", || {
-        cluster.status(2)["nodes"].as_array().unwrap().iter().all(|node| node["holdsData"] == true)
-    });
+    cluster.wait_until_all_hold_data(2);
     // Only this file is copied while the node is running, because the others may change during the copy.
     let file = cluster.data_dir(2).join("cluster");
     let old = fs::read(&file).unwrap();

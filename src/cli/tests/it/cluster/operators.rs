@@ -15,6 +15,7 @@ const KEYS: u64 = 1_000;
 fn five_nodes() -> TestCluster {
     let cluster = TestCluster::new(5, &[]);
     Recorder::new().preload(&cluster.addresses(), KEYS, 10);
+    cluster.wait_for_convergence(0);
     cluster
 }
 

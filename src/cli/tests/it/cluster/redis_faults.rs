@@ -200,6 +200,7 @@ fn rolling_restart_loses_no_increment() {
             cluster.stop(index);
             cluster.start(index);
             cluster.wait_until_stable();
+            cluster.sloop(index, &["wait", "--for", "ready", "--timeout", "60s"]).ok();
         }));
     }
     assert_increments_count(&cluster, &rounds);

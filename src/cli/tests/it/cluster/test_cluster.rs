@@ -241,6 +241,13 @@ impl TestCluster {
         });
     }
 
+    /// Waits until this node knows that all members hold data. Until one does, new nodes join without a commit.
+    pub(super) fn wait_until_all_hold_data(&self, index: usize) {
+        eventually("all nodes hold data", || {
+            self.status(index)["nodes"].as_array().unwrap().iter().all(|node| node["holdsData"] == true)
+        });
+    }
+
     pub(super) fn wait_for_hint_delivery(&self) {
         eventually("all hints are delivered", || self.sum("sloop_hints") == 0.0);
     }

@@ -38,6 +38,7 @@ pub(super) fn preloaded_cluster(new: fn(usize, &[&str]) -> TestCluster) -> (Test
     let cluster = new(3, &["--background-rate", &rate, "--latency-objective", "10s"]);
     let mut recorder = Recorder::new();
     recorder.preload(&cluster.addresses(), key_count(), VALUE_BYTES);
+    cluster.wait_until_all_hold_data(0);
     (cluster, recorder)
 }
 
@@ -158,6 +159,7 @@ fn bulk_transfer_resumes_after_a_kill() {
     for i in 0..KEYS {
         cluster.node(0).put(&key(i), &value(i));
     }
+    cluster.wait_until_all_hold_data(0);
     let new = cluster.add();
     cluster.admin(0, &["commit", "--yes"]);
     let mut stored = 0.0;

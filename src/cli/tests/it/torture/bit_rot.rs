@@ -89,7 +89,13 @@ impl Dataset {
         crate::harness::try_exchange(node.http, b"GET /kv/ HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
         match (node.is_running(), read_error) {
             (false, _) => Effect::Wrong(format!("the node exited: {}", node.kill().stderr)),
-            (true, Some(error)) => Effect::Unreadable(format!("{error} {}", node.kill().stderr)),
+            (true, Some(error)) => {
+                // For a suspended partition, only the log names the files.
+                if error.contains("is corrupt on this node") {
+                    node.wait_for_log("/lsm");
+                }
+                Effect::Unreadable(format!("{error} {}", node.kill().stderr))
+            }
             (true, None) => Effect::Harmless,
         }
     }

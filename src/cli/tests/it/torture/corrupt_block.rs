@@ -65,7 +65,10 @@ fn single_node_discards_keys_only_when_asked() {
 
     node.request("POST", "/admin/scrub", &[("Content-Type", "application/json")], br#"{"acceptDataLoss":true}"#).ok();
     eventually("the loss is reported", || {
-        health(&node)["unrestoredFiles"].is_string() && node.metric("sloop_partitions_missing") == 0.0
+        let health = health(&node);
+        health["unrestoredFiles"].is_string()
+            && health["missing"].as_array().is_some_and(Vec::is_empty)
+            && node.metric("sloop_partitions_missing") == 0.0
     });
     converge().expect_code(1);
     assert!(node.run(&["cluster", "status"]).ok().contains("may have lost keys"));

@@ -31,7 +31,7 @@ const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum duration of a round of faults.
 const MAX_ROUND_TIME: Duration = Duration::from_secs(60);
 
-/// Time for nodes to reconnect after a pause or a restart.
+/// Time for nodes to reconnect after a pause, a restart or a broken connection.
 const RECONNECT_TIME: Duration = Duration::from_millis(100);
 
 /// Time limit for becoming quiescent after the last fault.
@@ -490,7 +490,9 @@ pub(super) fn has_one_layout(world: &World) -> bool {
 /// Waits, after all faults have ended, until the cluster is quiescent, and then checks the invariants of that state.
 fn quiesce(world: &mut World) -> Result<(), LivenessFailure> {
     world.operator.wake(&mut world.cluster.env);
-    let _reconnected = world.wait(RECONNECT_TIME + 3 * world.cluster.env.config.max_rtt(), |_| false);
+    // A connection that a fault has broken may fail seconds after that fault has ended.
+    let Env { now, last_disconnect_at, config, .. } = &world.cluster.env;
+    let _reconnected = world.wait(last_disconnect_at.since(*now) + RECONNECT_TIME + 3 * config.max_rtt(), |_| false);
     let finished = world.wait(QUIESCENCE_TIMEOUT, |world| world.clients.are_done() && world.operator.is_done());
     require_finished(world, finished, || format!("requests or admin commands did not finish: {:?}", world.operator))?;
     let agreed = world.wait(QUIESCENCE_TIMEOUT, |world| {

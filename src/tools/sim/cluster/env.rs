@@ -87,6 +87,8 @@ pub(crate) struct Env {
     pub trace: Trace,
     /// Peer requests without a response, by receiver.
     pub in_flight: BTreeMap<NodeIndex, BTreeMap<TicketId, ReplyTo>>,
+    /// When the last of the connections that have broken so far is detected as dead. This may be in the future.
+    pub last_disconnect_at: Instant,
     /// For each pair of regions, when the link will have carried all bulk messages so far.
     pub bulk_sent_at: BTreeMap<(usize, usize), Instant>,
     /// Total size of the peer requests and responses between regions.
@@ -113,6 +115,7 @@ impl Env {
             coverage: Coverage::default(),
             trace,
             in_flight: BTreeMap::new(),
+            last_disconnect_at: Instant::default(),
             bulk_sent_at: BTreeMap::new(),
             bytes_between_regions: 0,
             command_results: BTreeMap::new(),

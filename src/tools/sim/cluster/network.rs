@@ -92,6 +92,7 @@ impl Env {
 
     /// Fails a request after `wait`, when its sender detects the broken connection, and then reconnects.
     fn fail_request(&mut self, reply_to: CoreAddr, peer: NodeIndex, request: PeerRequestId, wait: Duration) {
+        self.last_disconnect_at = self.last_disconnect_at.max(self.now + wait);
         self.schedule(wait, Event::Core(reply_to, CoreEvent::PeerResponse { request, response: Err(RpcError::Lost) }));
         self.schedule(wait + Duration::from_millis(1), Event::World(WorldEvent::Reconnect(reply_to.node, peer)));
     }

@@ -141,8 +141,8 @@ pub enum Input {
     Command { id: CommandId, command: AdminCommand },
     /// A shard has completed a step of the change to this pending layout. It may report that more than once.
     StepCompleted { core: CoreId, layout_id: LayoutId, step: ChangeStep },
-    /// A shard has nothing left of the partitions that it does not hold in this layout. It may report that more than
-    /// once.
+    /// A shard has nothing left of the partitions that it does not hold in this layout. It must repeat this until the
+    /// view confirms it.
     CleanedUp { core: CoreId, layout_id: LayoutId },
     /// Replaces the seed addresses.
     Seeds(Vec<SocketAddr>),

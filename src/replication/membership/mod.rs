@@ -210,12 +210,18 @@ impl Membership {
             Input::PeerLayout(layout_id) => self.push_pull.on_peer_layout(state, layout_id, env),
             Input::Persisted(is_durable) => self.on_persisted(now, is_durable, effects),
             Input::HasData(has_data) => self.decommission.on_data_report(state, has_data),
-            Input::Appended => state.persister.watermark.on_append(),
+            Input::Appended => state.persister.watermark.request_increment(),
             Input::Command { id, command } => admin::on_command(state, id, command, env),
             Input::StepCompleted { core, layout_id, step } => {
                 state.layouts.on_step_completed(&state.table, core, layout_id, step);
             }
-            Input::CleanedUp { core, layout_id } => state.layouts.on_cleaned_up(&state.table, core, layout_id),
+            Input::CleanedUp { core, layout_id } => {
+                // An earlier image has keys that garbage collection would overlook, so peers must be able to detect it.
+                let is_alone = state.table.iter().filter(|record| !record.is_removed()).count() == 1;
+                if is_alone || state.persister.watermark.can_advance() {
+                    state.layouts.on_cleaned_up(&state.table, core, layout_id);
+                }
+            }
             Input::Seeds(seeds) => self.rejoin.set_seeds(seeds),
             Input::AddressChanged(address) => state.change_address(address, env),
             Input::Leave => {

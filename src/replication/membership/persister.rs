@@ -103,6 +103,11 @@ impl Persister {
         let own = members.get_mut(me).expect("a node is in its own member table");
         own.progress.merge(progress);
         own.min_version = own.min_version.max(proposed.min(own.boot.max_version));
+        // Peers rely on a completed step, so they should reject images from before it. `Input::Appended` may arrive
+        // too late for that.
+        if own.progress != table.local_record().progress {
+            self.watermark.request_increment();
+        }
         if self.watermark.take_watermark_increment(env.now.instant) {
             own.watermark.current = own.watermark.current.saturating_add(1);
         }

@@ -33,8 +33,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct WatermarkSchedule {
     incremented_at: Instant,
-    /// Whether a shard has appended to its WAL since the last increment.
-    has_appended: bool,
+    /// Whether an image from the time of the last increment is out of date, usually because of a WAL append.
+    needs_increment: bool,
     /// Whether another member has accepted this boot. Until then the watermark stands still, so that a copy that runs
     /// in isolation cannot catch up with its original.
     is_accepted: bool,
@@ -42,29 +42,33 @@ pub(super) struct WatermarkSchedule {
 
 impl WatermarkSchedule {
     pub(super) fn new(now: Instant) -> WatermarkSchedule {
-        WatermarkSchedule { incremented_at: now, has_appended: false, is_accepted: false }
+        WatermarkSchedule { incremented_at: now, needs_increment: false, is_accepted: false }
     }
 
     pub(super) fn on_accepted(&mut self) {
         self.is_accepted = true;
     }
 
-    pub(super) fn on_append(&mut self) {
-        self.has_appended = true;
+    pub(super) fn can_advance(&self) -> bool {
+        self.is_accepted
+    }
+
+    pub(super) fn request_increment(&mut self) {
+        self.needs_increment = true;
     }
 
     /// Whether the state should be persisted just to increment the watermark.
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        let interval = if self.has_appended { BUSY_INTERVAL } else { IDLE_INTERVAL };
+        let interval = if self.needs_increment { BUSY_INTERVAL } else { IDLE_INTERVAL };
         self.is_accepted && now.since(self.incremented_at) >= interval
     }
 
     /// Returns whether the next write to disk should increment the watermark.
     pub(super) fn take_watermark_increment(&mut self, now: Instant) -> bool {
-        let increments = (self.is_accepted && self.has_appended) || self.is_due(now);
+        let increments = (self.is_accepted && self.needs_increment) || self.is_due(now);
         if increments {
             self.incremented_at = now;
-            self.has_appended = false;
+            self.needs_increment = false;
         }
         increments
     }

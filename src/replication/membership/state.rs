@@ -71,7 +71,7 @@ impl MembershipState {
         }
         if !self.clones.admits((&self.table, &self.detector.swim), sender, &theirs.members, env)? {
             // This node may have a clone too, which looks up to date until the watermark advances.
-            self.persister.watermark.on_append();
+            self.persister.watermark.request_increment();
             return Ok(());
         }
         if let Some(remote) = theirs.members.get(self.table.local_id()) {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use sloop_wire::limits::MAX_NODES;
 use sloop_wire::ring::ShardMap;
-use sloop_wire::types::{ClusterId, NodeId};
+use sloop_wire::types::{ClusterId, CoreId, NodeId};
 
 use self::world::{CLUSTER, TestNode, World};
 use super::{
@@ -260,6 +260,34 @@ fn image_from_last_run_is_rejected_by_watermark() {
             assert_eq!(last_boot_of(&world, 2).check_restart(&world.cluster_state(index)), Ok(()));
         }
     }
+}
+
+#[test]
+fn image_from_before_an_announced_cleanup_is_rejected() {
+    let mut world = World::cluster(4, 3);
+    let layout_id = world.nodes[2].view.as_ref().unwrap().layout.id();
+    let clean_up = |world: &mut World| {
+        for core in [0, 1].map(CoreId) {
+            world.handle(2, Input::CleanedUp { core, layout_id });
+        }
+    };
+    let knows = |world: &World, index: usize| world.nodes[index].view.as_ref().unwrap().has_cleaned_up(world.id(2));
+    world.kill(2);
+    world.isolated.insert(2);
+    world.start(2);
+    world.run(seconds(1));
+    clean_up(&mut world);
+    world.run(seconds(1));
+    assert!(!knows(&world, 2), "the watermark cannot advance yet");
+
+    world.isolated.clear();
+    world.run(seconds(10));
+    let image = last_boot_of(&world, 2);
+    clean_up(&mut world);
+    world.until("a peer knows of the cleanup", 5, |world| knows(world, 0));
+    let result = image.check_restart(&world.cluster_state(0));
+    assert!(matches!(result, Err(NodeRejection::OldImage { .. })), "{result:?}");
+    assert_eq!(last_boot_of(&world, 2).check_restart(&world.cluster_state(0)), Ok(()));
 }
 
 #[test]

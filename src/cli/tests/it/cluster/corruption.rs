@@ -50,7 +50,8 @@ fn is_healthy(cluster: &TestCluster) -> bool {
 fn repair_survives_a_crash_and_unopenable_tree() {
     const KEYS: u64 = 400;
     const OTHER: usize = 2;
-    let mut cluster = TestCluster::new(3, &[]);
+    // A rebuild handles one partition at a time, at a low priority, which is slow while other tests use the CPUs.
+    let mut cluster = TestCluster::new(3, &["--partitions", "64"]);
     put_all(&cluster.addresses(), (0..KEYS).map(key), VALUE_BYTES);
     let has_all_keys = |cluster: &TestCluster| cluster.node(VICTIM).metric("sloop_keys") == KEYS as f64;
     eventually("the writes are replicated", || cluster.sum("sloop_keys") == 3.0 * KEYS as f64);

@@ -144,9 +144,11 @@ fn serve_a_thousand_clients(timing: Timing) {
     require_descriptors(1_000);
     let node = NodeBuilder::new().start();
     let mut clients: Vec<TcpStream> = (0..1_000).map(|_| connect(node.http, timing)).collect();
-    let put = b"PUT /kv/k HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 5\r\n\r\nhello";
+    // On a busy machine, the last requests wait for longer than the default timeout.
+    let query = if timing == Timing::Checked { "" } else { "?deadline_ms=60000" };
+    let put = format!("PUT /kv/k{query} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 5\r\n\r\nhello");
     for client in &mut clients {
-        client.write_all(put).unwrap();
+        client.write_all(put.as_bytes()).unwrap();
     }
     for client in &mut clients {
         assert_eq!(status(client), "HTTP/1.1 200");

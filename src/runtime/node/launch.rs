@@ -17,7 +17,7 @@ use sloop_wire::types::CoreId;
 
 use super::config::{NodeConfig, StartError};
 use crate::data_dir::ShutdownState;
-use crate::io::probe::UringError;
+use crate::io::probe::{self, UringError};
 use crate::io::{Backend, Blocking, IoBackend, Uring};
 use crate::net::notifier::Notifier;
 use crate::net::poller::Poller;
@@ -80,7 +80,10 @@ impl Launcher<'_> {
     fn start(&self, backend: IoBackend) -> Result<Vec<Executor>, StartError> {
         let cores = (0..).map(CoreId).take(self.inboxes.len());
         match backend {
-            IoBackend::Uring => cores.map(|core| self.start_uring(core)).collect(),
+            IoBackend::Uring => {
+                probe::block_device(self.wal_dir).map_err(StartError::Uring)?;
+                cores.map(|core| self.start_uring(core)).collect()
+            }
             IoBackend::Blocking => {
                 cores.map(|core| self.start_executor::<Blocking>(core, StartError::Thread)).collect()
             }

@@ -1,6 +1,7 @@
 //! Selection of the I/O backend on hosts with and without io_uring.
 
-use std::thread;
+use std::os::unix::fs::MetadataExt;
+use std::{fs, thread};
 
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 use serde_json::{Value, json};
@@ -75,6 +76,33 @@ fn falls_back_if_memlock_is_exhausted() {
         let logged = assert_backend(&NodeBuilder::new(), "auto", "blocking");
         assert!(logged.contains("ulimit -l"), "{logged}");
     });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn falls_back_only_if_sysfs_lists_the_disk_without_describing_it() {
+    machine::require_root();
+    let major = rustix::fs::major(fs::metadata(NodeBuilder::new().data_dir().parent().unwrap()).unwrap().dev());
+    let disk = "mkdir -p $d/queue $d/slaves; cd $d/queue; echo write back >write_cache; echo 0 >rotational
+        echo 512 | tee minimum_io_size optimal_io_size logical_block_size physical_block_size >max_sectors_kb
+        echo 65536 >max_segment_size";
+    let cases = [
+        (disk.to_owned(), "io_uring"),
+        // A partition, such as the sixteenth of another disk.
+        ("mkdir $d".to_owned(), "blocking"),
+        ("ln -s $d $d".to_owned(), "blocking"),
+        (format!("{disk}; echo none >write_cache"), "blocking"),
+        (format!("{disk}; echo -1 >logical_block_size"), "blocking"),
+        (format!("{disk}; rmdir ../slaves"), "blocking"),
+    ];
+    for (populate, expected) in cases {
+        let device = format!("/sys/dev/block/{major}:0");
+        let script =
+            format!("mount -t tmpfs none /sys; mkdir -p /sys/dev/block; d={device}; ({populate}); exec \"$@\"");
+        let builder = NodeBuilder::new().with_wrapper(&["unshare", "-m", "sh", "-ec", &script, "sh"]);
+        let logged = assert_backend(&builder, "auto", expected);
+        assert_eq!(logged.contains(&device), expected == "blocking", "{logged}");
+    }
 }
 
 #[test]

@@ -116,7 +116,16 @@ impl Drop for WorkDir {
 }
 
 fn summary(report: &TortureReport) -> String {
-    let TortureReport { faults, delayed_messages, quiescent_checks, counts, failures, elapsed } = report;
+    let TortureReport {
+        faults,
+        delayed_messages,
+        quiescent_checks,
+        checked_backups,
+        failed_backups,
+        counts,
+        failures,
+        elapsed,
+    } = report;
     let OpCounts { reads, writes, failed, unknown, slowest, .. } = counts;
     let mut text = format!("{:.0} s\n", elapsed.as_secs_f64());
     for (kind, count) in faults {
@@ -128,6 +137,7 @@ fn summary(report: &TortureReport) -> String {
         counts.total(),
         slowest.as_secs_f64()
     );
+    text += &format!("checked {checked_backups} complete backups; {failed_backups} others reported an error\n");
     text += &format!("quiesced {quiescent_checks} times; {} violations\n", failures.len());
     for failure in failures.iter().take(MAX_PRINTED_VIOLATIONS) {
         text += &format!("  {failure}\n");
@@ -147,6 +157,7 @@ fn to_json(config: &TortureConfig, report: &TortureReport, kept_dir: Option<&Pat
         "faults": report.faults,
         "delayed_messages": report.delayed_messages,
         "quiescent_checks": report.quiescent_checks,
+        "backups": {"checked": report.checked_backups, "failed": report.failed_backups},
         "operations": {"reads": reads, "writes": writes, "failed": failed, "unknown": unknown},
         "slowest_ms": u64::try_from(slowest.as_millis()).unwrap_or(u64::MAX),
         "violations": report.failures,

@@ -467,7 +467,7 @@ impl History {
                 Outcome::Written { .. } | Outcome::Reply(Reply::Written { .. }) => counts.written += 1,
                 Outcome::Read { .. }
                 | Outcome::Listed { .. }
-                | Outcome::Reply(Reply::Read { .. } | Reply::Found { .. }) => counts.read += 1,
+                | Outcome::Reply(Reply::Read { .. } | Reply::Found { .. } | Reply::Omitted {}) => counts.read += 1,
                 Outcome::Rejected | Outcome::Reply(Reply::Refused { .. }) => counts.rejected += 1,
                 Outcome::Unknown => counts.unknown += 1,
             }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use sloop_checker::{Action, Event, History, Outcome, Timestamp, Violation, check, jsonl};
+use sloop_checker::{Action, Event, History, OpId, Options, Outcome, Timestamp, Violation, check, jsonl};
 use sloop_client::{Key, Value};
 use sloop_loadgen::now;
 use sloop_loadgen::samples::{OpResult, Sample};
@@ -237,7 +237,8 @@ impl HistoryRecorder {
             let workload = match &group.workload {
                 ClientWorkload::HotKeys => Builtin::HotKeys(hot_keys::Client { preloaded_keys: self.preloaded_keys }),
                 ClientWorkload::Registers(prefix) => Builtin::Registers(prefix),
-                ClientWorkload::Redis => Builtin::Redis(redis::Client::default()),
+                ClientWorkload::Expiring => Builtin::Expiring,
+                ClientWorkload::Redis(keys) => Builtin::Redis(redis::Client::new(*keys)),
                 ClientWorkload::Ycsb(config) => Builtin::Ycsb(ycsb::Client::new(config)),
                 ClientWorkload::Carts(config) => Builtin::Carts(cart::Client::new(config)),
                 ClientWorkload::Script(script) => {
@@ -320,6 +321,22 @@ impl HistoryRecorder {
             writeln!(file, "{}", jsonl::encode_event(timestamp, &event))?;
         }
         self.history.record_at(timestamp, event).map_err(io::Error::other)
+    }
+
+    /// Records operations of a new client that all lasted from `start` to `end`.
+    pub(crate) fn record_batch(
+        &mut self,
+        start: Instant,
+        end: Instant,
+        operations: Vec<(Key, Action, Outcome)>,
+    ) -> io::Result<()> {
+        self.clients += 1;
+        for (number, (key, action, outcome)) in (1..).zip(operations) {
+            let id = OpId { client: self.clients, number };
+            self.record(start, Event::Begin { id, key, action, options: Options::default() })?;
+            self.record(end, Event::End { id, outcome })?;
+        }
+        self.collect()
     }
 
     /// Reads all keys of the history through each of these nodes. Call [`HistoryRecorder::collect`] afterwards.

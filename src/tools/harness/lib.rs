@@ -11,6 +11,7 @@ pub mod network;
 pub mod proxy;
 pub mod process;
 pub mod local;
+mod redis_keys;
 pub mod worker;
 mod workloads;
 pub mod clients;
@@ -19,6 +20,7 @@ pub mod event_log;
 mod nemesis;
 mod quiesce;
 mod topology;
+mod backups;
 pub mod torture;
 pub mod held_faults;
 
@@ -41,7 +43,7 @@ use self::local::{ClusterConfig, LocalCluster, LocalNode, Membership};
 use self::process::is_clean_exit;
 use self::proxy::Proxy;
 pub use self::torture::{TortureConfig, TortureReport};
-pub use self::workloads::{Carts, ClientWorkload, KeySpace, ReadAfterWrite, Script, Step, Verb, Ycsb};
+pub use self::workloads::{Carts, ClientWorkload, KeySpace, ReadAfterWrite, RedisKeys, Script, Step, Verb, Ycsb};
 
 /// Minimum number of nodes for `sloop torture`, which uses a replication factor of 3.
 pub const MIN_NODES: usize = 3;
@@ -94,6 +96,10 @@ pub struct TestRun<'a> {
     deadline: Cell<Duration>,
     /// Number of times that the cluster was quiesced and all keys were read.
     quiescent_checks: Cell<u64>,
+    /// Number of backups that were complete, and are part of the history.
+    checked_backups: Cell<u64>,
+    /// Number of backups that reported an error.
+    failed_backups: Cell<u64>,
 }
 
 impl<'a> TestRun<'a> {
@@ -109,6 +115,8 @@ impl<'a> TestRun<'a> {
             active_faults: Cell::default(),
             deadline: Cell::default(),
             quiescent_checks: Cell::default(),
+            checked_backups: Cell::default(),
+            failed_backups: Cell::default(),
         }
     }
 

@@ -1,7 +1,8 @@
 //! `sloop torture`: injects random faults into a local cluster, and checks the history of its clients.
 //!
 //! Up to two transient faults and one topology change overlap. The seed determines the faults, but not the timing of
-//! the processes. At the end, the cluster recovers, all keys are read through every node, and the history is checked.
+//! the processes. Backups are taken meanwhile. At the end, the cluster recovers, all keys are read through every node
+//! and backed up once more, and the history is checked.
 //!
 //! A node loses its disk only after all replicas have converged, so with W = 2 every write survives on some replica.
 //! Only one disk is lost at a time, so a majority of the replicas of each linearizable key keep theirs.
@@ -18,7 +19,7 @@ use crate::event_log::EventLog;
 use crate::faults::{FAULTS, TOPOLOGY_CHANGES};
 use crate::local::ClusterConfig;
 use crate::proxy::Delays;
-use crate::workloads::ClientWorkload;
+use crate::workloads::{ClientWorkload, RedisKeys};
 use crate::{Error, POLL_INTERVAL, Result, TestRun};
 
 /// The options of all nodes, which share one machine. Anti-entropy runs often, and tombstones are garbage-collected
@@ -32,6 +33,9 @@ const CLIENTS: u32 = 12;
 /// Number of clients for linearizable keys, in each protocol. The cost of checking a key grows exponentially with its
 /// concurrency.
 const REGISTER_CLIENTS: u32 = 8;
+
+/// Number of clients for each of hashes, leases and ordinary keys with TTLs.
+const FEATURE_CLIENTS: u32 = 4;
 
 /// Number of keys that are written once, before the run, and the size of their values.
 const PRELOADED_KEYS: u64 = 300;
@@ -66,6 +70,10 @@ pub struct TortureReport {
     pub delayed_messages: u64,
     /// Number of times that the cluster was quiesced and all keys were read.
     pub quiescent_checks: u64,
+    /// Number of backups that were complete, and were checked. The last one is of the recovered cluster.
+    pub checked_backups: u64,
+    /// Number of backups that reported an error, which they may during faults.
+    pub failed_backups: u64,
     pub counts: OpCounts,
     /// The error that ended the run early, if any, followed by the violations in the history.
     pub failures: Vec<String>,
@@ -101,6 +109,8 @@ pub async fn run(config: &TortureConfig, progress: &dyn Fn(&str)) -> Result<Tort
         faults: run.log.fault_counts(),
         delayed_messages: run.cluster.borrow().delayed_messages(),
         quiescent_checks: run.quiescent_checks.get(),
+        checked_backups: run.checked_backups.get(),
+        failed_backups: run.failed_backups.get(),
         counts: recorder.counts().clone(),
         failures,
         elapsed,
@@ -126,10 +136,17 @@ async fn inject_and_recover(run: &TestRun<'_>, config: &TortureConfig, rng: &mut
         run.inject_faults(rng.split()),
         run.inject_faults(rng.split()),
         run.inject_changes(config.nodes, rng.split()),
+        run.take_backups(&config.dir),
         monitor(run),
     )?;
     run.log.progress("faults have ended, waiting for the cluster to recover")?;
-    run.quiesce().await
+    run.quiesce().await?;
+    match run.take_backup(&config.dir).await {
+        Err(Error::Retryable(reason)) => {
+            Err(Error::Failed(format!("the cluster is idle, but a backup failed: {reason}")))
+        }
+        result => result,
+    }
 }
 
 async fn start_nodes_and_clients(run: &TestRun<'_>, config: &TortureConfig) -> Result<()> {
@@ -144,15 +161,21 @@ async fn start_nodes_and_clients(run: &TestRun<'_>, config: &TortureConfig) -> R
     }
     let mut groups = vec![recorder.start_hot_keys(&run.addresses(), CLIENTS)?];
     let mut clients = CLIENTS;
-    let mut workloads = vec![ClientWorkload::Registers("="), ClientWorkload::Redis];
+    let mut workloads = vec![
+        (ClientWorkload::Registers("="), REGISTER_CLIENTS),
+        (ClientWorkload::Redis(RedisKeys::Strings), REGISTER_CLIENTS),
+        (ClientWorkload::Redis(RedisKeys::Hashes), FEATURE_CLIENTS),
+        (ClientWorkload::Redis(RedisKeys::Leases), FEATURE_CLIENTS),
+        (ClientWorkload::Expiring, FEATURE_CLIENTS),
+    ];
     if config.has_control {
-        workloads.push(ClientWorkload::Registers("control-"));
+        workloads.push((ClientWorkload::Registers("control-"), REGISTER_CLIENTS));
     }
-    for workload in workloads {
+    for (workload, count) in workloads {
         let options = RequestOptions::default();
-        let group = GroupConfig { id: 0, clients: REGISTER_CLIENTS, workload, options, schedule: None };
+        let group = GroupConfig { id: 0, clients: count, workload, options, schedule: None };
         groups.push(recorder.start(&run.addresses(), &group)?);
-        clients += REGISTER_CLIENTS;
+        clients += count;
     }
     run.recorder.replace(recorder);
     run.client_groups.replace(groups);

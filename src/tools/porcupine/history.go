@@ -13,13 +13,15 @@ import (
 // The end of an operation whose outcome is unknown, even if its client gave up earlier.
 const never = math.MaxInt64
 
+var errExpiry = errors.New("the model has neither touch nor expiry")
+
 type event struct {
 	At    int64
 	Op    [2]uint32
 	Key   string
 	Call  json.RawMessage
 	End   string
-	Reply *struct{ Read, Found, Written, Refused *result }
+	Reply *struct{ Read, Found, Omitted, Written, Refused *result }
 }
 
 type result struct {
@@ -39,7 +41,8 @@ type keyRevision struct {
 	revision uint64
 }
 
-// readHistory returns the calls on each key, without those that were rejected and the gets that had no reply.
+// readHistory returns the calls on each key, without those that were rejected and the gets that had no reply. The model
+// has no time, so keys that ever get a TTL are left out.
 //
 // A condition names a revision, which is replaced with the value that a get returned under that name. This requires
 // that such a key never has the same value twice, as in the histories of `sloop torture`.
@@ -47,6 +50,7 @@ func readHistory(from io.Reader) (map[string][]porcupine.Operation, error) {
 	history := map[string][]porcupine.Operation{}
 	values := map[keyRevision]register{}
 	open := map[[2]uint32]porcupine.Operation{}
+	expiring := map[string]bool{}
 	decoder := json.NewDecoder(from)
 	for line := 1; decoder.More(); line++ {
 		var e event
@@ -57,7 +61,9 @@ func readHistory(from io.Reader) (map[string][]porcupine.Operation, error) {
 		switch {
 		case e.Call != nil:
 			in, err := parseCall(e.Call, e.Key, values)
-			if err != nil {
+			if err == errExpiry {
+				expiring[e.Key] = true
+			} else if err != nil {
 				return nil, fmt.Errorf("line %d: %w", line, err)
 			}
 			open[e.Op] = porcupine.Operation{
@@ -73,6 +79,8 @@ func readHistory(from io.Reader) (map[string][]porcupine.Operation, error) {
 				values[keyRevision{key, read.Revision}] = out.result
 			} else if found := e.Reply.Found; found != nil {
 				out = output{refused: true, result: registerOf(found.Value)}
+			} else if e.Reply.Omitted != nil {
+				out.result = register{}
 			} else if written := e.Reply.Written; written != nil {
 				out.result = registerOf(written.Value)
 			}
@@ -88,6 +96,9 @@ func readHistory(from io.Reader) (map[string][]porcupine.Operation, error) {
 			history[key] = append(history[key], operation)
 		}
 	}
+	for key := range expiring {
+		delete(history, key)
+	}
 	return history, nil
 }
 
@@ -95,7 +106,7 @@ func parseCall(text json.RawMessage, key string, values map[keyRevision]register
 	if string(text) == `"get"` {
 		return input{kind: get}, nil
 	}
-	var call struct{ Put, Delete, Add *write }
+	var call struct{ Put, Delete, Add, Touch *write }
 	if err := json.Unmarshal(text, &call); err != nil {
 		return input{}, err
 	}
@@ -105,8 +116,10 @@ func parseCall(text json.RawMessage, key string, values map[keyRevision]register
 	} else if call.Add != nil {
 		w, kind = call.Add, add
 	}
-	if w == nil || w.TTLMs != nil {
-		return input{}, errors.New("the model has neither touch nor expiry")
+	if call.Touch != nil || w != nil && w.TTLMs != nil {
+		return input{}, errExpiry
+	} else if w == nil {
+		return input{}, fmt.Errorf("unsupported call %s", text)
 	}
 	in := input{kind: kind, next: registerOf(w.Value), delta: w.Delta}
 	if w.Condition == nil || string(w.Condition) == `"always"` {

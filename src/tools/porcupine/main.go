@@ -1,5 +1,5 @@
 // Command porcupine checks the calls in a sloop history (docs/reference/history-format.md) for linearizability, key by
-// key, with Porcupine. It shares no code with sloop, and its model knows nothing about revisions.
+// key, with Porcupine. It shares no code with sloop, and its model knows nothing about revisions or TTLs.
 //
 //	porcupine [-control] [-timeout 1m] HISTORY
 //

@@ -42,6 +42,7 @@ func TestLastOperationIsTheViolation(t *testing.T) {
 		"stale GET":        {{putA, written}, {`"get"`, foundA}, {putB, written}, {`"get"`, foundA}},
 		"refused SETNX":    {{setnx, written}, {setnx, found}, {del, written}, {setnx, found}},
 		"repeated DEL":     {{putA, written}, {del, written}, {del, refused}, {del, written}},
+		"backup lacks key": {{putA, written}, {`"get"`, `"reply":{"omitted":{}}`}},
 		"lost add":         {{`{"put":{"value":"5"}}`, written}, {addOne, `"reply":{"written":{"value":"5"}}`}},
 	} {
 		if err := checkSequence(t, operations[:len(operations)-1]...); err != nil {
@@ -50,6 +51,17 @@ func TestLastOperationIsTheViolation(t *testing.T) {
 		if checkSequence(t, operations...) == nil {
 			t.Errorf("%s was accepted", name)
 		}
+	}
+}
+
+func TestKeysWithATTLAreLeftOut(t *testing.T) {
+	history, err := readHistory(strings.NewReader(`
+		{"at":1,"op":[1,1],"key":"=a","call":{"put":{"value":"1","ttlMs":50}}}
+		{"at":2,"op":[1,1],"reply":{"written":{"revision":0}}}
+		{"at":3,"op":[1,2],"key":"=b","call":{"touch":{"ttlMs":null}}}
+		{"at":4,"op":[1,3],"key":"=c","call":{"put":{"value":"1"}}}`))
+	if err != nil || len(history) != 1 || len(history["=c"]) != 1 {
+		t.Errorf("%v, %v", history, err)
 	}
 }
 

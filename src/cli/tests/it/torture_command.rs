@@ -43,7 +43,12 @@ fn short_run_passes_and_leaves_only_history() {
     assert!(report["operations"]["writes"].as_u64().unwrap() > 100, "{report}");
     assert!(report["violations"].as_array().unwrap().is_empty() && report["directory"].is_null(), "{report}");
     assert!(output.stderr.contains(" reads, "), "the command shows its progress: {output:?}");
-    assert!(std::fs::read_to_string(&history).unwrap().contains(r#""found":"#), "Redis clients read their values");
+    assert!(report["backups"]["checked"].as_u64().unwrap() > 0, "{report}");
+    let events = std::fs::read_to_string(&history).unwrap();
+    for text in [r#""found":"#, r#""omitted":"#, r#""touch":"#, "=db0/hash-", "expiring-"] {
+        assert!(events.contains(text), "the history has no {text}");
+    }
+    sloop(&["check"]).arg(&history).run().expect_code(0);
     assert_eq!(list_files(dir.path()), [history], "all other files are deleted");
     assert!(!is_used(&data));
 }

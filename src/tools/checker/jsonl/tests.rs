@@ -79,6 +79,7 @@ fn encoding_matches_golden_lines() {
             end(Outcome::Listed { present: false, level: AchievedLevel { degraded: false, ..LEVEL } }),
             r#"{"at":9,"op":[3,17],"end":"unlisted","level":{"n":3,"quorum":2,"replicas":1,"fallbacks":1}}"#,
         ),
+        (end(Outcome::Reply(Reply::Omitted {})), r#"{"at":9,"op":[3,17],"reply":{"omitted":{}}}"#),
         (end(Outcome::Rejected), r#"{"at":9,"op":[3,17],"end":"rejected"}"#),
         (end(Outcome::Unknown), r#"{"at":9,"op":[3,17],"end":"unknown"}"#),
         (Event::Quiescent, r#"{"at":9,"quiescent":true}"#),

@@ -87,6 +87,9 @@ pub enum Reply {
     /// The request changed nothing, and found a value whose revision is not reported, as on the Redis port. A get
     /// reports the value, and a put-if-absent does not.
     Found { value: Option<String> },
+    /// A backup lacks the key, so it had no value, or one whose TTL had ended. Unlike a get, a backup does not make an
+    /// expiry final: a renewal that is already in flight may still succeed.
+    Omitted {},
     /// The request created this revision, or 0 if it is not reported. `value`, if any, is the sum of an add or the
     /// value that another request replaced.
     Written { revision: u64, value: Option<String> },
@@ -121,7 +124,7 @@ struct Register {
 impl Register {
     /// Returns the register after `operation`, or `None` if its reply is impossible in this state.
     fn step(&self, operation: &Operation, clock_error: Duration) -> Option<Register> {
-        if self.value.is_some() && self.expiry.1 < operation.start {
+        if self.value.is_some() && self.expiry.1 < operation.start && operation.reply != Some(Reply::Omitted {}) {
             return None;
         }
         let expiry = operation.expiry(clock_error);
@@ -134,6 +137,7 @@ impl Register {
                 let fits = *value == self.value || value.is_none() && request.condition() == Condition::Revision(0);
                 (self.value.is_some() && fits).then(|| self.clone())
             }
+            Some(Reply::Omitted {}) => (self.value.is_none() || self.expiry.0 <= operation.end).then(|| self.clone()),
             Some(Reply::Refused { revision }) => {
                 let observed = self.observe(*revision)?;
                 observed.satisfy(request.condition()).is_none().then_some(observed)
@@ -224,7 +228,7 @@ impl Operation {
     }
 
     fn is_read_only(&self) -> bool {
-        matches!(self.reply, Some(Reply::Read { .. } | Reply::Found { .. } | Reply::Refused { .. }))
+        matches!(self.reply, Some(Reply::Read { .. } | Reply::Found { .. } | Reply::Omitted {} | Reply::Refused { .. }))
     }
 }
 

@@ -153,6 +153,19 @@ fn later_writes_keep_or_replace_the_ttl() {
     }
 }
 
+#[test]
+fn backup_omits_only_what_may_be_gone() {
+    let omitted = |start, end| Operation { start, end, request: Request::Get, reply: Some(Reply::Omitted {}) };
+    assert_last_violates(&[written(0, 1, put("a"), 10), written(5, 6, DELETE, 0), omitted(2, 5), omitted(2, 4)]);
+    let renew = written(8_000, 20_000, Request::Touch { ttl_ms: None }, 20);
+    let renewed = [written(0, 1, lease(10), 10), renew, read(30_000, 30_001, "1", 20), omitted(12_000, 13_000)];
+    assert_last_violates(&[&renewed[..], &[omitted(7_000, 8_999)]].concat());
+    // The last read proves that the shorter TTL never took effect.
+    let shorten = unknown(2, Request::Touch { ttl_ms: Some(1) });
+    let later_read = [read(9_000, 9_001, "1", 10)];
+    assert_last_violates(&[&[written(0, 1, put("1"), 10), shorten, omitted(5_000, 6_000)], &later_read[..]].concat());
+}
+
 /// Runs random requests against a sequential register, and records them with overlapping times and lost replies.
 fn random_history(seed: u64, count: u64) -> Vec<Operation> {
     let mut rng = SplitMix64::seed_from_u64(seed);

@@ -6,6 +6,7 @@ use sloop_client::{Error, Key, Result, ServerError, WriteMode, WriteResult};
 use sloop_loadgen::samples::OpResult;
 
 use super::{PendingOp, Worker};
+use crate::redis_keys;
 
 impl Worker {
     /// Reads a key, and returns its revision. That is 0 for an ordinary key, which is read from a single replica so
@@ -13,11 +14,12 @@ impl Worker {
     pub(crate) async fn get(&mut self, key: &Key) -> Result<u64> {
         let client = self.connect().await?;
         let op = self.begin(key, "get", Action::Call(Request::Get), 0);
-        let get = if key.is_linearizable() { client.get(key) } else { client.get(key).quorum(1) };
+        let get = client.get(&redis_keys::stored_key(key));
+        let get = if key.is_linearizable() { get } else { get.quorum(1) };
         let entry = get.await.inspect_err(|error| self.fail(&op, error))?;
         let revision = entry.revision();
-        let value = entry.latest().map(|latest| String::from_utf8_lossy(latest.value.as_bytes()).into_owned());
-        self.end_call(&op, Reply::Read { value, revision });
+        let value = entry.latest().map(|latest| &latest.value);
+        self.end_call(&op, redis_keys::reply_to_get(key, value, revision));
         Ok(revision)
     }
 

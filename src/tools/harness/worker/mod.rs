@@ -229,11 +229,23 @@ impl Worker {
         value: Option<Value>,
         context: WriteContext,
     ) -> Result<(WriteResult, WriteContext)> {
+        self.write_with_ttl(key, value, context, None).await
+    }
+
+    /// Like [`Worker::write`], but gives a value a time to live in milliseconds.
+    pub(crate) async fn write_with_ttl(
+        &mut self,
+        key: &Key,
+        value: Option<Value>,
+        context: WriteContext,
+        ttl_ms: Option<u64>,
+    ) -> Result<(WriteResult, WriteContext)> {
         let client = self.connect().await?;
-        let op = self.begin_write(key, value.as_ref(), context.replaces);
-        let request = match value {
-            Some(value) => client.put(key, value),
-            None => client.delete(key),
+        let op = self.begin_write(key, value.as_ref(), context.replaces, ttl_ms);
+        let request = match (value, ttl_ms) {
+            (Some(value), Some(ttl_ms)) => client.put(key, value).ttl(Duration::from_millis(ttl_ms)),
+            (Some(value), None) => client.put(key, value),
+            (None, _) => client.delete(key),
         };
         let result = request.quorum(self.options.write_quorum).deadline(self.timeout()).context(context.mode).await;
         let written = self.end_write(&op, result)?;
@@ -273,7 +285,7 @@ impl Worker {
             Err(error) => return vec![error],
         };
         let ops: Vec<_> =
-            entries.iter().map(|(key, value)| self.begin_write(key, Some(value), Replaces::Current)).collect();
+            entries.iter().map(|(key, value)| self.begin_write(key, Some(value), Replaces::Current, None)).collect();
         let results = client.put_many(entries.to_vec()).await;
         ops.iter().zip(results).filter_map(|(op, result)| self.end_write(op, result).err()).collect()
     }
@@ -318,9 +330,9 @@ impl Worker {
         op
     }
 
-    fn begin_write(&mut self, key: &Key, value: Option<&Value>, replaces: Replaces) -> PendingOp {
+    fn begin_write(&mut self, key: &Key, value: Option<&Value>, replaces: Replaces, ttl_ms: Option<u64>) -> PendingOp {
         let kind = if value.is_some() { "put" } else { "delete" };
-        let action = Action::Write { value: value.map(self.fingerprint), replaces, ttl_ms: None };
+        let action = Action::Write { value: value.map(self.fingerprint), replaces, ttl_ms };
         self.begin(key, kind, action, self.options.write_quorum)
     }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod hot_keys;
 mod registers;
+mod expiring;
 pub(crate) mod redis;
 pub(crate) mod ycsb;
 pub(crate) mod script;
@@ -18,6 +19,7 @@ use tokio::sync::watch;
 pub use self::cart::Carts;
 pub use self::hot_keys::preloaded_key;
 pub use self::read_after_write::ReadAfterWrite;
+pub use self::redis::RedisKeys;
 pub use self::script::{Script, Step, Verb};
 pub use self::ycsb::{KeySpace, Ycsb};
 use crate::worker::{GroupState, NextOp, Phase, Worker};
@@ -38,8 +40,10 @@ pub enum ClientWorkload {
     HotKeys,
     /// Treats the keys with this prefix as linearizable registers and counters.
     Registers(&'static str),
+    /// Puts values with TTLs on ordinary keys, and reads them before and after they expire.
+    Expiring,
     /// Sends commands to the [Redis ports](crate::local::ClusterConfig::has_redis) of a local cluster.
-    Redis,
+    Redis(RedisKeys),
     /// Reads and writes in the proportions of a YCSB workload.
     Ycsb(Arc<Ycsb>),
     /// Runs a fixed list of operations.
@@ -54,6 +58,7 @@ pub enum ClientWorkload {
 pub(crate) enum Builtin {
     HotKeys(hot_keys::Client),
     Registers(&'static str),
+    Expiring,
     Redis(redis::Client),
     Ycsb(ycsb::Client),
     Script(script::Client),
@@ -66,6 +71,7 @@ impl Workload for Builtin {
         match self {
             Builtin::HotKeys(client) => client.step(worker).await,
             Builtin::Registers(prefix) => registers::step(worker, prefix).await,
+            Builtin::Expiring => expiring::step(worker).await,
             Builtin::Redis(client) => client.step(worker).await,
             Builtin::Ycsb(client) => client.step(worker).await,
             Builtin::Carts(client) => client.step(worker).await,

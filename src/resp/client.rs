@@ -155,21 +155,20 @@ impl Client {
     }
 
     /// Returns the requests for single keys that the `queued` commands of a MULTI will translate into, without changing
-    /// the connection. Each comes with the number of commands before it that list, flush or rename keys.
-    pub fn requests_of(&self, mut queued: &[u8], now: WallTime) -> impl Iterator<Item = (Request, usize)> {
+    /// the connection. `None` stands for a command that lists, flushes or renames keys, in several steps.
+    pub fn requests_of(&self, mut queued: &[u8], now: WallTime) -> impl Iterator<Item = Option<Request>> {
         let mut client = Client { name: None, ..*self };
         let mut parser = Parser::with_inline_commands();
         let mut requests: Option<Requests> = None;
-        let mut listings = 0;
         std::iter::from_fn(move || {
             loop {
                 if let Some(request) = requests.as_mut().and_then(Requests::next) {
-                    return Some((request, listings));
+                    return Some(Some(request));
                 }
                 let Ok(Parsed::Complete { args, bytes }) = parser.parse(queued, usize::MAX) else { return None };
                 queued = &queued[bytes..];
                 match client.command(CommandId::of(&args), args, now) {
-                    Ok(Command::Key(request, _) | Command::Query(request, _)) => return Some((request, listings)),
+                    Ok(Command::Key(request, _) | Command::Query(request, _)) => return Some(Some(request)),
                     Ok(Command::MultiKey(all, _)) => requests = Some(all),
                     Ok(
                         Command::Scan { .. }
@@ -177,7 +176,7 @@ impl Client {
                         | Command::DbSize(_)
                         | Command::Flush(_)
                         | Command::Rename(..),
-                    ) => listings += 1,
+                    ) => return Some(None),
                     _ => {}
                 }
             }

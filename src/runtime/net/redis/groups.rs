@@ -30,8 +30,6 @@ struct Planned {
     requests: Vec<Request>,
     /// Number of its requests that the command has yet to reach.
     remaining: usize,
-    /// Number of listings that precede its first request.
-    listings: usize,
 }
 
 #[derive(Debug)]
@@ -42,13 +40,26 @@ struct Completed {
 }
 
 impl Groups {
-    /// Finds the groups of a command. `requests` yields each with the number of listings that precede it, and is called
-    /// twice so that only the requests that share a key are held in memory.
+    /// Finds the groups of a command. `requests` yields `None` for a RENAME or a listing, and is called twice so that
+    /// only the requests that share a key are held in memory.
     ///
     /// # Errors
-    /// If the groups are too large, or if a listing would have to run in the middle of one.
-    pub(super) fn plan<I: Iterator<Item = (Request, usize)>>(&mut self, requests: impl Fn() -> I) -> Result<(), Error> {
-        let mut hashes: Vec<u64> = requests().filter_map(|(request, _)| request.key().map(Key::ring_hash)).collect();
+    /// If the groups are too large, or if a RENAME or a listing is not alone. Their steps cannot be part of a group.
+    pub(super) fn plan<I: Iterator<Item = Option<Request>>>(&mut self, requests: impl Fn() -> I) -> Result<(), Error> {
+        let mut hashes = Vec::new();
+        let mut ungroupable = 0;
+        for request in requests() {
+            match request {
+                Some(request) => hashes.extend(request.key().map(Key::ring_hash)),
+                None => ungroupable += 1,
+            }
+        }
+        if ungroupable > 0 && ungroupable + hashes.len() > 1 {
+            return Err(Error::new(
+                "ERR a command that lists, flushes or renames keys must be the only command on keys in its MULTI: \
+                 send it separately",
+            ));
+        }
         hashes.sort_unstable();
         let shared: Vec<u64> = hashes.chunk_by(u64::eq).filter(|run| run.len() > 1).flatten().copied().collect();
         if shared.is_empty() {
@@ -60,18 +71,12 @@ impl Groups {
                 shared.len()
             )));
         }
-        let mut planned = BTreeMap::new();
-        for (request, listings) in requests() {
+        let mut planned: BTreeMap<Key, Planned> = BTreeMap::new();
+        for request in requests().flatten() {
             let Some(key) = request.key().filter(|key| shared.binary_search(&key.ring_hash()).is_ok()) else {
                 continue;
             };
-            let group = planned.entry(key.clone()).or_insert(Planned { listings, ..Planned::default() });
-            if group.listings != listings {
-                return Err(Error::new(
-                    "ERR a key is used both before and after a command that lists, flushes or renames keys: send that \
-                     command outside of MULTI",
-                ));
-            }
+            let group = planned.entry(key.clone()).or_default();
             group.requests.push(request);
             group.remaining += 1;
         }

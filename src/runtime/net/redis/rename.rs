@@ -1,5 +1,5 @@
-//! RENAME, which reads the source, writes the target, and deletes the source unless it has changed. A failure can leave
-//! both keys, but never neither.
+//! RENAME, which reads the source, writes the target, and deletes the source unless it has changed. It writes each key
+//! at most once. A failure or a concurrent write can leave both keys, but never neither.
 
 use bytes::BytesMut;
 use sloop_resp::{Error, OK};
@@ -8,25 +8,29 @@ use sloop_wire::message::{
 };
 use sloop_wire::types::Key;
 
-/// How often a source that keeps changing is copied.
-const MAX_COPIES: u32 = 8;
-
 /// A RENAME in progress. It is complete when it has no next request, and none is in flight.
 #[derive(Debug)]
 pub(super) struct Rename {
     source: Key,
     target: Key,
     pub(super) next_request: Option<Request>,
-    /// The revision of the source that is being copied.
-    revision: u64,
-    copies: u32,
+    phase: Phase,
     error: Option<Error>,
+}
+
+/// The request whose outcome comes next.
+#[derive(Clone, Copy, Debug)]
+enum Phase {
+    Read,
+    /// The write of the target, with the value of this revision of the source.
+    Copy(u64),
+    Delete,
 }
 
 impl Rename {
     pub(super) fn new(source: Key, target: Key) -> Rename {
         let next_request = Some(Request::Get(Get::new(source.clone())));
-        Rename { source, target, next_request, revision: 0, copies: 0, error: None }
+        Rename { source, target, next_request, phase: Phase::Read, error: None }
     }
 
     pub(super) fn on_outcome(&mut self, outcome: Outcome) {
@@ -37,37 +41,34 @@ impl Rename {
     }
 
     fn request_after(&mut self, outcome: Outcome) -> Result<Option<Request>, Error> {
-        let key = self.source.clone();
         let mut options = RequestOptions::default();
-        Ok(match outcome {
-            Ok(Reply::Read(found)) => match found.siblings.into_iter().next() {
-                None if self.copies == 0 => return Err(Error::new("ERR no such key")),
-                None => {
-                    return Err(Error::new("UNCERTAIN the source was deleted after it had been copied to the target"));
+        match (self.phase, outcome) {
+            (Phase::Read, Ok(reply)) => {
+                let found = if let Reply::Read(read) = reply { read.siblings.into_iter().next() } else { None };
+                let found = found.ok_or(Error::new("ERR no such key"))?;
+                if self.source == self.target {
+                    return Ok(None);
                 }
-                Some(_) if key == self.target => None,
-                Some(found) => {
-                    self.copies += 1;
-                    self.revision = found.dot.counter;
-                    options.expiry = found.expires_at.map(Expiry::At);
-                    let change =
-                        Change::Set { value: found.value, condition: SetCondition::Always, keeps_expiry: false };
-                    Some(Request::Edit(Edit { options, ..Edit::new(self.target.clone(), change) }))
-                }
-            },
-            Ok(Reply::Edit(_)) => Some(Request::Delete(Delete {
-                key,
-                mode: WriteMode::Revision(self.revision),
-                operation: None,
-                options,
-            })),
-            Ok(_) => None,
-            Err(ServerError::PreconditionFailed { .. }) if self.copies < MAX_COPIES => {
-                Some(Request::Get(Get::new(key)))
+                self.phase = Phase::Copy(found.dot.counter);
+                options.expiry = found.expires_at.map(Expiry::At);
+                let change = Change::Set { value: found.value, condition: SetCondition::Always, keeps_expiry: false };
+                Ok(Some(Request::Edit(Edit { options, ..Edit::new(self.target.clone(), change) })))
             }
-            Err(error) if self.copies == 0 => return Err(Error::from_server(&error, false)),
-            Err(error) => return Err(Error::new(format!("UNCERTAIN both keys may exist: {error}"))),
-        })
+            (Phase::Copy(revision), Ok(_)) => {
+                self.phase = Phase::Delete;
+                let (key, mode) = (self.source.clone(), WriteMode::Revision(revision));
+                Ok(Some(Request::Delete(Delete { key, mode, operation: None, options })))
+            }
+            (Phase::Delete, Ok(_)) => Ok(None),
+            (Phase::Read, Err(error)) => Err(Error::from_server(&error, false)),
+            (Phase::Copy(_), Err(error)) => Err(Error::from_server(&error, true)),
+            (Phase::Delete, Err(ServerError::PreconditionFailed { .. })) => Err(Error::new(
+                "UNCERTAIN the target was written, but the source changed meanwhile and was left as it is: check both",
+            )),
+            (Phase::Delete, Err(error)) => {
+                Err(Error::new(format!("UNCERTAIN the target was written, but the source may still exist: {error}")))
+            }
+        }
     }
 
     /// Appends the reply of a complete RENAME.

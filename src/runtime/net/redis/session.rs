@@ -314,7 +314,7 @@ impl Session {
             Command::MultiKey(requests, gather) => {
                 if self.exec_time.is_none() {
                     check_access(cx, requests.clone())?;
-                    self.steps.groups.plan(|| requests.clone().map(|request| (request, 0)))?;
+                    self.steps.groups.plan(|| requests.clone().map(Some))?;
                 }
                 self.steps.gathers.push_back(gather);
                 self.requests = Some(requests.enumerate().peekable());
@@ -337,7 +337,7 @@ impl Session {
                     return Err(Error::EXEC_ABORT);
                 }
                 let requests = || self.client.requests_of(&multi.commands, cx.cluster_time);
-                check_access(cx, requests().map(|(request, _)| request))
+                check_access(cx, requests().flatten())
                     .and_then(|()| self.steps.groups.plan(requests))
                     .map_err(|error| Error::new(format!("EXECABORT Transaction discarded because of: {error}")))?;
                 self.exec_time = Some(cx.cluster_time);

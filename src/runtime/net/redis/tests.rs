@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use metrics::{Counter, NoopRecorder};
-use sloop_wire::message::{Outcome, QuorumReport, ReadResult, Reply, Request, ServerError};
+use sloop_wire::message::{
+    EditResult, Outcome, Precondition, QuorumReport, ReadResult, Reply, Request, ServerError, Sibling, WriteResult,
+};
 use sloop_wire::types::{CoreId, Instant, WallTime};
 
 use super::{Context, Next, Session};
@@ -120,11 +122,63 @@ fn reads_of_an_uncertain_group_are_uncertain() {
 
 #[test]
 fn exec_that_cannot_be_atomic_runs_nothing() {
-    for (command, reason) in [("FLUSHDB", "before and after"), ("GET other", "NOPERM")] {
+    for (first, second, reason) in [
+        ("RENAME app:a app:k", "DEL app:k", "only command"),
+        ("SET app:a 1", "RENAME app:a app:k", "only command"),
+        ("RENAME app:a app:k", "RENAME app:k app:b", "only command"),
+        ("SET app:a 1", "FLUSHDB", "only command"),
+        ("FLUSHALL", "SET app:a 1", "only command"),
+        ("DEL app:a", "KEYS app:*", "only command"),
+        ("SCAN 0", "DBSIZE", "only command"),
+        ("SET app:a 1", "GET other", "NOPERM"),
+    ] {
         let mut session = session();
-        let (replies, _) = run(&mut session, &["MULTI", "SET app:a 1", command, "GET app:a", "EXEC"], false);
-        assert!(replies.contains("-EXECABORT ") && replies.contains(reason) && session.is_idle(), "{replies}");
+        let (replies, _) = run(&mut session, &["MULTI", first, second, "EXEC"], false);
+        let is_aborted = replies.contains("-EXECABORT ") && replies.contains(reason);
+        assert!(is_aborted && session.is_idle(), "{first}, {second}: {replies}");
     }
+}
+
+/// Runs commands that end in a RENAME, whose writes get these outcomes. Returns the replies.
+fn rename(commands: &[&str], writes: Vec<Outcome>) -> String {
+    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
+    let (siblings, quorum) = (vec![Sibling::default()], QuorumReport::default());
+    let found = Reply::Read(ReadResult { siblings, context: Bytes::new(), quorum, replica_names: vec![] });
+    let mut session = session();
+    let (mut replies, _) = run(&mut session, commands, false);
+    for outcome in std::iter::once(Ok(found)).chain(writes) {
+        let (position, _) = session.start(START, 0).unwrap();
+        session.on_outcome(context(&metrics), &mut BytesMut::new(), position, outcome, false);
+        replies += &run(&mut session, &[], false).0;
+    }
+    assert!(session.is_idle(), "the RENAME continues with {:?}", session.start(START, 0));
+    replies
+}
+
+fn edited() -> Outcome {
+    Ok(Reply::Edit(EditResult::default()))
+}
+
+#[test]
+fn rename_copies_a_changing_source_once() {
+    let changed = ServerError::PreconditionFailed { precondition: Precondition::Unchanged, context: Bytes::new() };
+    let reply = rename(&["RENAME app:s app:t"], vec![edited(), Err(changed)]);
+    assert!(reply.starts_with("-UNCERTAIN the target was written, but "), "{reply}");
+}
+
+#[test]
+fn rename_says_whether_it_may_have_written() {
+    for (error, code) in [(ServerError::DiskFull, "-TRYAGAIN "), (ServerError::ResultLost, "-UNCERTAIN ")] {
+        let reply = rename(&["RENAME app:s app:t"], vec![Err(error)]);
+        assert!(reply.starts_with(code), "{reply}");
+    }
+}
+
+#[test]
+fn exec_runs_a_rename_on_its_own() {
+    let deleted = Ok(Reply::Write(WriteResult::default()));
+    let replies = rename(&["MULTI", "SELECT 0", "RENAME app:s app:t", "EXEC"], vec![edited(), deleted]);
+    assert!(replies.ends_with("*2\r\n+OK\r\n+OK\r\n"), "{replies}");
 }
 
 #[test]

@@ -84,8 +84,8 @@ impl Listing {
         self
     }
 
-    /// Also lists the linearizable keys whose delete may have failed, which a get may still return. Use this if you go
-    /// on to read or delete each key.
+    /// Also lists the linearizable keys whose delete or expiry is not known to be final, which a get may still return.
+    /// Use this if you go on to read or delete each key.
     pub fn strict(mut self) -> Listing {
         self.options.strict = true;
         self

@@ -4,6 +4,7 @@ use std::mem;
 
 use sloop_client::{Client, Entry, Error, Key, LOCAL_QUORUM, Listing, ReplicaState, Result, ServerError};
 use sloop_wire::ring::Partition;
+use sloop_wire::types::WallTime;
 
 use super::dump_format::{self, SavedValue};
 use super::partitions::Partitions;
@@ -100,8 +101,11 @@ impl Entries {
             results.push(entry.map(|entry| self.values_of(&entry)));
         }
         let states = self.client.replica_states_in_partition(&registers).await?;
-        for (key, replicas) in registers.iter().zip(states) {
-            results.push(self.newest_value(key, &replicas).await);
+        if !registers.is_empty() {
+            let now = WallTime(self.client.info().await?.time_ms);
+            for (key, replicas) in registers.iter().zip(states) {
+                results.push(self.newest_value(key, &replicas, now).await);
+            }
         }
         let mut entries = vec![];
         for (key, result) in others.into_iter().chain(registers).zip(results) {
@@ -121,9 +125,9 @@ impl Entries {
         dump_format::values(entry)
     }
 
-    /// Returns the value of a linearizable key from its replicas' copies. If they differ, a majority decides, and
-    /// without one the time of the write.
-    async fn newest_value(&mut self, key: &Key, replicas: &[ReplicaState]) -> Result<Vec<SavedValue>> {
+    /// Returns the value of a linearizable key from its replicas' copies. If they differ, a majority decides. A smaller
+    /// quorum can do without one, and then takes the last write. `now` is the cluster time.
+    async fn newest_value(&mut self, key: &Key, replicas: &[ReplicaState], now: WallTime) -> Result<Vec<SavedValue>> {
         let copies = Vec::from_iter(replicas.iter().filter_map(|replica| replica.versions.as_ref().ok()));
         let newest = copies.iter().flat_map(|copy| &copy.versions).max_by_key(|one| (one.written_at, one.dot));
         let needed = if self.quorum == LOCAL_QUORUM { 1 } else { usize::from(self.quorum) };
@@ -133,13 +137,12 @@ impl Entries {
         if is_missed || (is_disputed && 2 * copies.len() > replicas.len()) {
             match self.client.get(key).await {
                 Ok(entry) => return Ok(self.values_of(&entry)),
-                Err(error) if is_missed => return Err(error),
+                Err(error) if is_missed || 2 * needed > replicas.len() => return Err(error),
                 Err(_) => {}
             }
         }
-        Ok(Vec::from_iter(
-            newest.and_then(|one| Some(SavedValue { value: one.value.clone()?, expires_at: one.expires_at })),
-        ))
+        let saved = newest.and_then(|one| Some(SavedValue { value: one.value.clone()?, expires_at: one.expires_at }));
+        Ok(Vec::from_iter(saved.filter(|saved| saved.expires_at.is_none_or(|expires_at| now < expires_at))))
     }
 
     fn may_skip(&self, error: &Error, retries: &Retries) -> bool {

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use sloop_wire::message::{Outcome, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
-use sloop_wire::types::{Instant, NodeId};
+use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::late_writes::LateWrites;
 use super::regions::StalledGateways;
 use crate::collections::timers::Timers;
 use crate::peer::PeerRequest;
 use crate::state::ShardState;
-use crate::state::continuations::{ReplyTo, RequestRpc, Requester, RpcPurpose};
+use crate::state::continuations::{GetId, ReplyTo, RequestRpc, Requester, RpcPurpose};
 
 /// What the coordinator does with a request after the request has handled an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +42,12 @@ pub(super) struct Shared {
     pub(super) pending_write_bytes: usize,
     /// Number of listings in the table. Each may hold a page from several replicas.
     pub(super) listings: usize,
+    /// The listing and the key of each get that has no outcome yet.
+    pub(super) gets: BTreeMap<GetId, (Requester, Key)>,
+    /// The gets that the shard has yet to start.
+    pub(super) unstarted_gets: Vec<(ReplyTo, Key)>,
+    /// Number of gets since startup.
+    get_count: u64,
 }
 
 /// Everything that a request can use while it handles an input.
@@ -74,6 +80,14 @@ impl RequestContext<'_> {
     /// Sends an RPC whose response goes to the request's `on_response`.
     pub(super) fn send(&mut self, to: NodeId, partition: Partition, request: PeerRequest, rpc: RequestRpc) {
         self.state.send(to, partition, request, RpcPurpose::Coordinator(self.reply_to.requester, rpc));
+    }
+
+    /// Reads a linearizable key as a client would. The outcome goes to the request's `on_get`.
+    pub(super) fn get(&mut self, key: Key) {
+        self.shared.get_count += 1;
+        let id = GetId(self.shared.get_count);
+        self.shared.gets.insert(id, (self.reply_to.requester, key.clone()));
+        self.shared.unstarted_gets.push((ReplyTo { requester: Requester::Listing(id), ..self.reply_to }, key));
     }
 
     /// Sends the request's only reply.

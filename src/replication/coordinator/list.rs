@@ -4,21 +4,24 @@
 //! lists the keys that have a value, up to the *horizon*: the end of the shortest replica page. Beyond the horizon,
 //! that replica may have further keys, or newer versions of keys that the other replicas have returned.
 //!
-//! The newest register may be a delete that a minority has accepted, and that will never be chosen. A *strict* listing
-//! therefore leaves out a deleted linearizable key only if a majority has voted for the delete.
+//! The newest register of a linearizable key may be a delete or an expiry that a minority has accepted, and that will
+//! never be chosen. If the replicas differ, a listing that reads a majority therefore lets a get decide. A *strict*
+//! listing leaves the gets to its caller. It omits a key only if a majority has voted for a register without a value,
+//! so it does not depend on a clock either.
 //!
 //! In a layout change, nodes that are a step ahead choose registers with a majority of the new replicas alone. A
 //! coordinator that still reads from the old replicas therefore adds the registers of at least half of the new ones.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sloop_wire::message::{ListKeys, Page, QuorumReport, Reply, ServerError};
+use sloop_wire::message::{ListKeys, Page, QuorumReport, ServerError};
 use sloop_wire::types::{Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
 use super::context::{Progress, RequestContext};
 use super::fanout::{Fanout, on_layout_mismatch};
+use super::pending_page::PendingPage;
 use super::responses::merge_all;
 use super::staleness::counts_local_writes;
 use crate::causality::VersionSet;
@@ -53,6 +56,13 @@ struct ReplicaPage {
     entries: Vec<(Key, Arc<VersionSet>)>,
     /// The last key scanned, if the replica may have more after it.
     next: Option<Key>,
+}
+
+impl ReplicaPage {
+    fn get(&self, key: &Key) -> Option<&VersionSet> {
+        let index = self.entries.binary_search_by(|(other, _)| other.cmp(key)).ok()?;
+        Some(&self.entries[index].1)
+    }
 }
 
 impl Listing {
@@ -247,21 +257,17 @@ impl Listing {
 
     fn check_quorum(&mut self, cx: &mut RequestContext) -> Progress {
         match self.fanout.quorum.status() {
-            QuorumStatus::Pending => return Progress::Pending,
-            QuorumStatus::Impossible => cx.fail_quorum(self.error()),
-            QuorumStatus::Reached => {
-                if !self.check_pending_quorum(cx) {
-                    return Progress::Pending;
-                }
-                let page = self.take_page(cx.state);
-                cx.reply(Ok(Reply::Keys(page)));
+            QuorumStatus::Reached if self.check_pending_quorum(cx) => Progress::NextPhase,
+            QuorumStatus::Reached | QuorumStatus::Pending => Progress::Pending,
+            QuorumStatus::Impossible => {
+                cx.fail_quorum(self.error());
+                Progress::Done
             }
         }
-        Progress::Done
     }
 
-    /// Merges the replica pages into the reply.
-    fn take_page(&mut self, state: &ShardState) -> Page {
+    /// Merges the replica pages of a listing that has reached its quorum.
+    pub(super) fn into_page(mut self, state: &ShardState) -> PendingPage {
         let is_current = state.quorums.intersects_writes(self.fanout.quorum.report().replicas.into())
             && !counts_local_writes(state, effective_quorum(&self.request, state.quorums), self.fanout.quorum);
         let quorum = QuorumReport {
@@ -269,32 +275,53 @@ impl Listing {
             staleness_ms: is_current.then_some(0),
             ..self.fanout.quorum.report()
         };
-        let unconfirmed = if self.request.options.strict { self.unconfirmed_deletes(state) } else { BTreeSet::new() };
+        let is_strict = self.request.options.strict;
+        // A get needs a majority, which a smaller quorum must be able to do without.
+        let reads_majority = !self.is_local(state.quorums) && self.fanout.quorum.needed() > state.quorums.n / 2;
+        let unconfirmed = if is_strict || reads_majority { self.unconfirmed_absences(state) } else { BTreeSet::new() };
         let (keys, next) = merge_pages(&mut self.pages, &unconfirmed, self.request.limit.into(), state.cluster_time());
-        Page { keys, next, quorum }
+        let undecided = if is_strict { BTreeSet::new() } else { unconfirmed };
+        PendingPage::new(Page { keys, next, quorum }, &undecided)
     }
 
-    /// Returns the linearizable keys whose newest register is a delete that the pages do not show to be chosen.
-    fn unconfirmed_deletes(&self, state: &ShardState) -> BTreeSet<Key> {
-        let mut copies: BTreeMap<&Key, Vec<(NodeId, &VersionSet)>> = BTreeMap::new();
-        for (node, page) in self.responded.iter().zip(&self.pages) {
-            for (key, versions) in page.entries.iter().filter(|(key, _)| key.is_linearizable()) {
-                copies.entry(key).or_default().push((*node, versions));
-            }
-        }
+    /// Returns the linearizable keys whose newest register has no live value, but for which a get may still find one.
+    fn unconfirmed_absences(&self, state: &ShardState) -> BTreeSet<Key> {
+        let now = state.cluster_time();
         let mut unconfirmed = BTreeSet::new();
-        for (key, copies) in copies {
-            let Some((_, newest)) = copies.iter().max_by_key(|(_, copy)| copy.rank()) else { continue };
-            let is_vote = |(node, copy): &&(NodeId, &VersionSet)| {
-                let register = copy.register().filter(|register| register.ballot.epoch == state.epoch());
-                copy.rank() == newest.rank() && register.is_some_and(|register| register.voter == Some(*node))
+        for (key, copy) in self.pages.iter().flat_map(|page| &page.entries) {
+            if !key.is_linearizable() || copy.visible(now).next().is_some() {
+                continue;
+            }
+            let mut ranks = self.pages.iter().map(|page| page.get(key).and_then(VersionSet::rank));
+            if ranks.clone().any(|rank| rank > copy.rank()) {
+                continue;
+            }
+            let is_confirmed = if self.request.options.strict {
+                copy.with_values().next().is_none() && self.is_chosen(state, key, copy)
+            } else {
+                ranks.all(|rank| rank == copy.rank())
             };
-            let voters: Nodes = copies.iter().filter(is_vote).map(|(node, _)| *node).collect();
-            if newest.with_values().next().is_none() && !state.is_majority(self.fanout.partition, &voters) {
+            if !is_confirmed {
                 unconfirmed.insert(key.clone());
             }
         }
         unconfirmed
+    }
+
+    /// Returns whether the pages show that a majority has voted for a register.
+    fn is_chosen(&self, state: &ShardState, key: &Key, newest: &VersionSet) -> bool {
+        let mut voters = Nodes::new();
+        for (node, page) in self.responded.iter().zip(&self.pages) {
+            if let Some(copy) = page.get(key)
+                && let Some(register) = copy.register()
+                && copy.rank() == newest.rank()
+                && register.ballot.epoch == state.epoch()
+                && register.voter == Some(*node)
+            {
+                voters.push(*node);
+            }
+        }
+        state.is_majority(self.fanout.partition, &voters)
     }
 
     /// Returns the error for a listing that has not reached its quorum.
@@ -344,6 +371,8 @@ fn merge_pages(
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use bytes::Bytes;
     use proptest::prelude::*;
     use sloop_wire::message::RequestOptions;

@@ -10,7 +10,7 @@
 //!   get            [Forward] ─▶ Read ─▶ [read repair]
 //!   put, delete    [Forward] ─▶ [Read] ─▶ PendingWrite ─┬─▶ LocalWrite (N = 1)
 //!                                                       └─▶ Replication
-//!   list           [Forward] ─▶ Listing
+//!   list           [Forward] ─▶ Listing ─▶ PendingPage
 //! ```
 
 mod context;
@@ -20,6 +20,7 @@ mod read;
 mod responses;
 mod read_repair;
 pub(super) mod staleness;
+mod pending_page;
 mod list;
 mod write;
 mod local_write;
@@ -36,9 +37,10 @@ use context::{Progress, RequestContext, Shared};
 use forward::Forward;
 use list::Listing;
 use local_write::LocalWrite;
+use pending_page::PendingPage;
 use read::{Read, ReadPurpose};
 use replicate::Replication;
-use sloop_wire::message::{Delete, Put, Request, ServerError};
+use sloop_wire::message::{Delete, Get, Put, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant, NodeId};
 use write::PendingWrite;
@@ -75,6 +77,7 @@ enum ActiveRequest {
     Forward(Box<Forward>),
     Read(Box<Read>),
     List(Box<Listing>),
+    PendingPage(Box<PendingPage>),
     /// The retry of a blind write that is waiting for [`MIN_RETRY_AGE`](sloop_wire::limits::MIN_RETRY_AGE).
     EarlyRetry(Box<PendingWrite>),
     /// A write that is waiting for the store to load its key.
@@ -93,10 +96,14 @@ impl ActiveRequest {
         }
     }
 
+    fn is_listing(&self) -> bool {
+        matches!(self, ActiveRequest::List(_) | ActiveRequest::PendingPage(_))
+    }
+
     /// Returns the partition whose versions the request holds or is about to hold. A forwarded request holds none.
     fn partition(&self) -> Option<Partition> {
         match self {
-            ActiveRequest::Forward(_) => None,
+            ActiveRequest::Forward(_) | ActiveRequest::PendingPage(_) => None,
             ActiveRequest::Read(read) => Some(read.fanout.partition),
             ActiveRequest::List(listing) => Some(listing.fanout.partition),
             ActiveRequest::EarlyRetry(write) | ActiveRequest::PendingWrite(write) => Some(write.spec.partition),
@@ -164,6 +171,7 @@ impl ActiveRequest {
             }
             ActiveRequest::Read(read) => read.timeout_error(cx.state),
             ActiveRequest::List(listing) => listing.error(),
+            ActiveRequest::PendingPage(page) => page.error(),
             ActiveRequest::EarlyRetry(write) | ActiveRequest::PendingWrite(write) => write.quorum_error(),
             ActiveRequest::LocalWrite(_) => ServerError::QuorumNotMet { needed: 1, got: 0 },
             ActiveRequest::Replicate(replication) => return replication.on_deadline(cx),
@@ -363,6 +371,11 @@ impl Coordinator {
                 _ if self.read_repairs.len() >= MAX_PENDING_READ_REPAIRS => read.repair(state),
                 _ => _ = self.read_repairs.insert(reply_to.requester, read),
             },
+            (Progress::NextPhase, ActiveRequest::List(listing)) => {
+                let mut page = Box::new(listing.into_page(state));
+                let progress = page.start(&mut self.context(state, reply_to));
+                self.advance(state, reply_to, ActiveRequest::PendingPage(page), progress);
+            }
             (Progress::NextPhase, ActiveRequest::EarlyRetry(write)) => {
                 self.prepare_write(state, reply_to, *write, Cached::Miss)
             }
@@ -463,6 +476,25 @@ impl Coordinator {
             ActiveRequest::List(listing) if listing.fanout.attempt == attempt => listing.on_local_page(cx, page),
             _ => Progress::Pending,
         });
+    }
+
+    /// Returns a get that a listing needs, which the caller must start.
+    #[inline]
+    pub(super) fn next_get(&mut self) -> Option<(ReplyTo, Request)> {
+        let (reply_to, key) = self.shared.unstarted_gets.pop()?;
+        Some((reply_to, Request::Get(Get::new(key))))
+    }
+
+    /// Passes the outcomes of such gets to their listings.
+    #[inline]
+    pub(super) fn finish_gets(&mut self, state: &mut ShardState) {
+        while let Some((id, outcome)) = state.finished_gets.pop() {
+            let Some((requester, key)) = self.shared.gets.remove(&id) else { continue };
+            self.dispatch(state, requester, |request, cx| match request {
+                ActiveRequest::PendingPage(page) => page.on_get(cx, &key, outcome),
+                _ => Progress::Pending,
+            });
+        }
     }
 
     /// Returns whether a write that is waiting for its key needs the values that `head` omits.
@@ -614,7 +646,7 @@ impl Coordinator {
     pub(super) fn in_flight(&self) -> usize {
         let shared = &self.shared;
         let requests = self.requests.len() + self.read_repairs.len() + shared.late_writes.len();
-        requests + shared.awaiting_layout.len() + shared.pending_write_bytes
+        requests + shared.awaiting_layout.len() + shared.gets.len() + shared.pending_write_bytes
     }
 
     fn context<'a>(&'a mut self, state: &'a mut ShardState, reply_to: ReplyTo) -> RequestContext<'a> {
@@ -625,7 +657,7 @@ impl Coordinator {
     fn insert(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: ActiveRequest) {
         state.coordinated_requests += 1;
         self.shared.pending_write_bytes += request.pending_write_bytes();
-        self.shared.listings += usize::from(matches!(request, ActiveRequest::List(_)));
+        self.shared.listings += usize::from(request.is_listing());
         self.requests.insert(reply_to, request);
     }
 
@@ -634,7 +666,7 @@ impl Coordinator {
         let (reply_to, request) = self.requests.remove(requester)?;
         state.coordinated_requests -= 1;
         self.shared.pending_write_bytes -= request.pending_write_bytes();
-        self.shared.listings -= usize::from(matches!(request, ActiveRequest::List(_)));
+        self.shared.listings -= usize::from(request.is_listing());
         Some((reply_to, request))
     }
 }

@@ -191,7 +191,7 @@ impl Reader {
 
 impl Read {
     fn is_from_client(&self) -> bool {
-        matches!(self.reply_to.requester, Requester::Client(_))
+        self.reply_to.requester.is_origin()
     }
 
     fn confirm(&mut self, state: &mut ShardState, register: KeyVersions) -> Progress {

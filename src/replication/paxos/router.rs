@@ -190,7 +190,7 @@ impl Router {
                 Err(error) => pending.on_failed(error),
             }
         }
-        if matches!(requester, Requester::Client(_)) && pending.start_over(state) {
+        if requester.is_origin() && pending.start_over(state) {
             self.timers.set(now, now + ROUTE_RETRY_DELAY, (requester, pending.attempt));
         } else {
             self.fail(state, requester);
@@ -459,7 +459,7 @@ fn candidates(state: &ShardState, partition: Partition, requester: Requester) ->
     let view = &*state.view;
     let mut replicas: Nodes =
         view.layout.replicas(partition).filter(|node| view.has_data(&view.layout, *node)).collect();
-    let is_from_client = matches!(requester, Requester::Client(_));
+    let is_from_client = requester.is_origin();
     let Some(position) = replicas.iter().position(|node| *node == view.me) else {
         return if is_from_client { replicas } else { Nodes::new() };
     };

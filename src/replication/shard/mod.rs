@@ -122,9 +122,13 @@ impl Shard {
         let mut budget = MAX_RESUMED_BYTES;
         // Each reply makes room for another request, which may itself be answered at once.
         loop {
+            while let Some((reply_to, get)) = self.coordinator.next_get() {
+                self.on_request(reply_to, get, store);
+            }
             if self.paxos.has_work(&self.state) {
                 self.paxos.run(&mut self.state, store);
             }
+            self.coordinator.finish_gets(&mut self.state);
             for effect in &self.state.effects[counted..] {
                 if let Effect::Reply { id, outcome } = effect {
                     self.admission.on_reply(now.instant, *id, outcome);

@@ -22,7 +22,20 @@ pub(crate) enum Requester {
     Peer(TicketId),
     /// This node as the gateway of a peer's write, for its own copy.
     OwnCopy(TicketId),
+    /// A listing on this shard, which reads a linearizable key.
+    Listing(GetId),
 }
+
+impl Requester {
+    /// Returns whether the request has started on this node, so that no other node looks for a replica to serve it.
+    pub(crate) fn is_origin(self) -> bool {
+        matches!(self, Requester::Client(_) | Requester::Listing(_))
+    }
+}
+
+/// The id of a get that a listing has started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct GetId(pub(crate) u64);
 
 /// The recipient and the deadline of a reply.
 #[derive(Clone, Copy, Debug)]

@@ -28,7 +28,7 @@ use sloop_wire::types::{CoreId, Key, NodeId, Now, WallTime};
 
 use self::actor::Actor;
 use self::config::ShardConfig;
-use self::continuations::Requester;
+use self::continuations::{GetId, Requester};
 use self::fences::Fences;
 use self::key_queues::KeyQueues;
 use self::pending_responses::PendingResponse;
@@ -110,6 +110,8 @@ pub(crate) struct ShardState {
     pub(crate) coordinated_requests: usize,
     /// Forwarded writes that another coordinator may have applied.
     maybe_written: BTreeMap<Requester, MaybeWritten>,
+    /// The outcomes of the gets of listings, until the coordinator takes them.
+    pub(crate) finished_gets: Vec<(GetId, Outcome)>,
     pub(crate) fences: Fences,
     pub(crate) stats: Stats,
 }
@@ -167,6 +169,7 @@ impl ShardState {
             pending_responses: RequestTable::new(seed),
             coordinated_requests: 0,
             maybe_written: BTreeMap::new(),
+            finished_gets: Vec::new(),
             fences: Fences::new(seed),
             stats: Stats::default(),
         }
@@ -385,6 +388,7 @@ impl ShardState {
         }
         match requester {
             Requester::Client(id) => self.effects.push(Effect::Reply { id, outcome }),
+            Requester::Listing(id) => self.finished_gets.push((id, outcome)),
             Requester::Peer(_) | Requester::OwnCopy(_) => {
                 self.respond(requester, PeerResponse::Outcome(Box::new(outcome)))
             }
@@ -396,7 +400,7 @@ impl ShardState {
         match requester {
             Requester::Peer(ticket) => self.effects.push(Effect::PeerResponse { ticket, response }),
             Requester::OwnCopy(ticket) => self.on_passed_on(ticket, self.view.me, Ok(response)),
-            Requester::Client(_) => unreachable!("only peers get responses, and {requester:?} is a client"),
+            Requester::Client(_) | Requester::Listing(_) => unreachable!("{requester:?} is not a peer"),
         }
     }
 }

@@ -98,6 +98,8 @@ fn backup_saves_what_a_minority_has() {
     let saved = |path: &str| BTreeSet::from_iter(entries(Path::new(path)));
     cluster.sloop(0, &["backup", "create", full]).ok();
 
+    // Only a majority can make an expiry final.
+    cluster.sloop(0, &["put", "=expired", "linearizable", "--ttl", "1ms"]).ok();
     cluster.kill(3);
     cluster.kill(2);
     cluster.sloop(0, &["backup", "create", minority, "--quorum", "1"]).ok();

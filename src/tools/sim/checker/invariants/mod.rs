@@ -9,7 +9,7 @@ mod collection;
 mod holders;
 mod unique_dot;
 mod quorum_overlap;
-mod strict_listing;
+mod listing;
 mod staleness;
 mod first_reads;
 mod repairs;
@@ -83,7 +83,7 @@ pub(super) fn all() -> Invariants {
         ("holders", All, Box::new(holders::observe)),
         ("unique_dot", Ordinary, Box::new(unique_dot::UniqueDot::default())),
         ("quorum_overlap", Ordinary, Box::new(quorum_overlap::observe)),
-        ("strict_listing", All, Box::new(strict_listing::observe)),
+        ("listing", All, Box::new(listing::observe)),
         ("staleness", Ordinary, Box::new(staleness::observe)),
         ("session", Ordinary, Box::new(staleness::session)),
         ("first_reads", Ordinary, Box::new(first_reads::FirstReads::default())),

@@ -57,21 +57,6 @@ fn reader_without_a_vote_does_not_wait_for_a_paused_acceptor() {
 }
 
 #[test]
-fn strict_listing_is_not_misled_by_a_failed_delete() {
-    check(
-        "cluster linearizable hints=off
-> put =k 1 at replica1 -> written
-> clog replica1 to replica2 replica3
-> delete =k ms=100 at replica1 -> 1 of 2 required
-> kill replica1
-> heal
-> start replica1
-> wait 3s
-> list =k strict at replica1 -> listed \"=k\"",
-    );
-}
-
-#[test]
 fn late_pings_do_not_fail_a_large_write() {
     check(
         "cluster linearizable rtt=20ms,20ms,20ms mbit=20

@@ -1,5 +1,5 @@
-//! A strict listing, on which backups rely, leaves out a linearizable key only for a delete that cannot be undone any
-//! more, because a majority has stored it.
+//! A listing leaves out a linearizable key only for a delete or an expiry that a majority has stored. This holds if it
+//! reads a majority, or if it is strict and reads half of the replicas.
 
 use sloop_wire::message::{Reply, Request};
 
@@ -8,7 +8,9 @@ use super::{CheckResult, Instant, Model, Observation, Proposal, fail_on_key};
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied { call, outcome: Ok(Reply::Keys(page)) } = observation else { return Ok(()) };
     let Request::ListKeys(list) = &call.request else { return Ok(()) };
-    if !list.options.strict || call.is_local() || page.quorum.required < page.quorum.n.div_ceil(2) {
+    let (is_strict, quorum) = (list.options.strict, page.quorum);
+    let needed = if is_strict { quorum.n.div_ceil(2) } else { quorum.n / 2 + 1 };
+    if call.is_local() || quorum.required < needed {
         return Ok(());
     }
     for (key, key_model) in &model.keys {
@@ -17,15 +19,16 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
             && page.next.as_ref().is_none_or(|next| key <= next)
             && !page.keys.contains(key);
         let removes_value = |proposal: &Proposal| {
-            proposal.version().expires_at().is_some()
-                || (proposal.version().is_tombstone() && proposal.is_majority(&proposal.stored_by))
+            // Only a strict listing asks for the majority of the layout in which the register was proposed.
+            let is_spread = !is_strict && proposal.stored_by.len() >= needed.into();
+            !proposal.is_permanent() && (is_spread || proposal.is_majority(&proposal.stored_by))
         };
         let register = &key_model.register;
         if is_left_out
             && let Some(chosen) = register.chosen().rfind(|chosen| chosen.chosen_at < Some(call.started_at))
             && !register.proposals.range(chosen.rank()..).any(|(_, proposal)| removes_value(proposal))
         {
-            return fail_on_key(key, "a strict listing misses the key, although no majority has its delete");
+            return fail_on_key(key, "a listing misses the key, although no majority has its delete or expiry");
         }
     }
     Ok(())

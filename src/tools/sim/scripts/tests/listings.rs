@@ -1,0 +1,52 @@
+//! Listings of linearizable keys, whose replicas may hold proposals that were never chosen.
+
+use super::check;
+
+/// Runs `commands` after each kind of write that ends a value has failed, and remains on replica1 alone.
+fn check_after_failed_writes(commands: &str) {
+    for write in ["delete =k", "touch =k ttl=50ms", "put =k 2 ttl=50ms"] {
+        check(&format!(
+            "cluster linearizable hints=off
+> put =k 1 at replica1 -> written
+> clog replica1 to replica2 replica3
+> {write} ms=100 at replica1 -> 1 of 2 required
+{commands}"
+        ));
+    }
+}
+
+#[test]
+fn strict_listing_is_not_misled_by_a_failed_write() {
+    check_after_failed_writes(
+        "> list =k strict at replica2 -> listed \"=k\"
+> kill replica1
+> get =k at replica2 -> found 1",
+    );
+}
+
+#[test]
+fn listing_keeps_a_key_that_a_get_finds() {
+    check_after_failed_writes("> list =k at replica2 -> listed \"=k\"");
+}
+
+#[test]
+fn key_that_a_listing_omits_does_not_return() {
+    check_after_failed_writes(
+        "> heal
+> list =k at replica1 -> listed nothing
+> kill replica1
+> get =k at replica2 -> found nothing",
+    );
+}
+
+#[test]
+fn strict_listing_does_not_rely_on_the_clock() {
+    check(
+        "cluster linearizable
+> put =k 1 ttl=50ms at replica1 -> written
+> list =k at replica2 -> listed nothing
+> list =k strict at replica2 -> listed \"=k\"
+> get =k at replica2 -> found nothing
+> list =k strict at replica2 -> listed nothing",
+    );
+}

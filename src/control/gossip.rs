@@ -219,7 +219,7 @@ impl Gossip {
         let Some(offset) = self.membership.clocks().offset(node) else { return };
         self.context.snapshot.send_if_modified(|snapshot| {
             if let Some(member) = snapshot.view.as_ref().and_then(|view| view.member(node)) {
-                self.context.metrics.set_clock_offset(&member.name, offset);
+                self.context.metrics.set_clock_offset(&member.name, offset.ms);
                 snapshot.clock_offsets.insert(node, offset);
             }
             // A new clock offset is not worth waking the receivers.

@@ -86,7 +86,7 @@ pub const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long an overloaded node asks clients to wait before they retry: about one group commit on a busy disk.
 pub const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// Minimum time to live of a value. Clock skew of less than a second is not corrected, so nodes may disagree for that
+/// Minimum time to live of a value. Clock skew of up to half a second is not corrected, so nodes may disagree for that
 /// long on whether a value has expired.
 pub const MIN_TTL: Duration = Duration::from_millis(1);
 

@@ -59,6 +59,15 @@ pub struct Now {
     pub wall: WallTime,
 }
 
+impl Now {
+    /// Returns the wall clock minus the monotonic clock, in milliseconds. It changes only if the wall clock is stepped,
+    /// or the monotonic clock stands still.
+    #[inline]
+    pub fn wall_offset_ms(self) -> i64 {
+        self.wall.0.checked_signed_diff(self.instant.0 / 1_000).unwrap_or(i64::MAX)
+    }
+}
+
 /// A field is too short or too long. Nothing was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what} has {bytes} bytes, but must have {min} to {max}")]

@@ -121,11 +121,7 @@ pub(crate) fn cluster_status(
             cores: member.cores.count,
             start_count: record.map(|record| record.boot.count),
             holds_data: record.map(|record| record.has_data),
-            clock_offset_ms: if member.node == view.me {
-                Some(0)
-            } else {
-                snapshot.clock_offsets.get(&member.node).copied()
-            },
+            clock_offset_ms: snapshot.clock_offset_ms(member.node),
             rtt_ms: view.is_up(member.node).then(|| super::node_stats::millis(member.rtt)),
             stats: stats.map(|stats| stats.stats).unwrap_or_default(),
         });

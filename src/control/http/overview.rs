@@ -108,7 +108,7 @@ impl OverviewCache {
         self.activities = activities.collect();
         for (node, activity) in &mut self.activities {
             let samples = std::mem::take(&mut activity.samples);
-            let offset = if *node == view.me { Some(0) } else { snapshot.clock_offsets.get(node).copied() };
+            let offset = snapshot.clock_offset_ms(*node);
             // If the clock offset is still unknown, the samples are dropped and requested again next time.
             if let (Some(member), Some(offset)) = (view.member(*node), offset) {
                 self.series.add((*node, &member.name), offset, &samples);

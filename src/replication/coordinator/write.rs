@@ -207,7 +207,7 @@ impl PendingWrite {
         let dot = state.actor.next_dot(before);
         let written_at = first_sent.timestamp(state);
         // Validated only here, because a retry of a successful write may arrive after its value has expired.
-        state.view.clock.check_expiry(options.expiry)?;
+        state.view.clock.check_expiry(options.expiry, state.now)?;
         let expires_at = match options.expiry {
             Some(ttl @ Expiry::After(_)) => Some(ttl.resolve(written_at)?),
             Some(time) => Some(time.resolve(state.cluster_time())?),

@@ -53,7 +53,7 @@ impl GarbageCollector {
     /// Returns the cutoff for dropping values without a round: those that expired at or before this time may be
     /// dropped.
     pub(super) fn value_drop_horizon(&self, state: &ShardState, partition: Partition) -> Option<WallTime> {
-        if state.throttle.is_out_of_space && state.view.clock.is_reliable {
+        if state.throttle.is_out_of_space && state.view.clock.is_reliable() {
             let time = self.clock.time_ignoring_restart(state.now.instant)?;
             return Some(time.offset_by(-millis(self.grace.min(GRACE_WHEN_FULL))));
         }
@@ -77,7 +77,7 @@ impl GarbageCollector {
     fn expiry_time(&self, state: &ShardState) -> Option<WallTime> {
         let now = state.now.instant;
         let untrusted = self.clock.time_ignoring_restart(now).filter(|_| state.stats.transferred_keys == 0);
-        self.clock.time(now).or(untrusted).filter(|_| state.view.clock.is_reliable)
+        self.clock.time(now).or(untrusted).filter(|_| state.view.clock.is_reliable())
     }
 
     /// Starts dropping the expired values of a page of keys. Keys that are being written are left to the next sweep.

@@ -154,7 +154,7 @@ impl GarbageCollector {
     /// Runs the timers of the rounds that this shard leads, and starts the sweeps that are due.
     pub(super) fn on_tick(&mut self, state: &mut ShardState) {
         self.record_new_entries(state);
-        if state.view.epoch > 0 && state.view.clock.is_reliable {
+        if state.view.epoch > 0 && state.view.clock.is_reliable() {
             self.clock.observe(state.now.instant, state.cluster_time());
         }
         self.advance_rounds(state);
@@ -185,7 +185,7 @@ impl GarbageCollector {
     /// Returns the latest deletion time whose grace period is over. Returns `None` if the time cannot be trusted, for
     /// example because this node is partitioned from the cluster.
     fn horizon(&self, state: &ShardState) -> Option<WallTime> {
-        if !state.view.clock.is_reliable {
+        if !state.view.clock.is_reliable() {
             return None;
         }
         Some(self.clock.time(state.now.instant)?.offset_by(-millis(self.grace)))

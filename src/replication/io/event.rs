@@ -149,7 +149,7 @@ mod tests {
         let mut members: Vec<_> = views.iter().map(|view| view.members[0].clone()).collect();
         members.sort_by_key(|member| member.node);
         let layout = Arc::new(views[0].layout.next(nodes, ReplicationConfig { n: 2, r: 1, w: 1 }));
-        let clock = ClusterClock { is_reliable: true, ..ClusterClock::default() };
+        let clock = ClusterClock { offset_ms: Some(0), ..ClusterClock::default() };
         let view = View { layout, members, clock, epoch: 1, ..views[0].clone() };
         let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
         let mut shard = Shard::new(Instant(0), ShardConfig { tombstone_grace: Duration::from_secs(4), ..config });

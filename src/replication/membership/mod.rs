@@ -56,7 +56,7 @@ use std::sync::Arc;
 
 pub use admission::{LastBoot, admit};
 pub use bootstrap::{Candidate, Decision};
-pub use clocks::Clocks;
+pub use clocks::{ClockOffset, Clocks};
 pub use command::{AdminCommand, ChangeKind, CommandError, CommandId, Plan, PlannedLoad, StagedChange};
 pub use io::{
     ClusterState, Effect, ExchangeError, ExchangeId, Input, MemberRequestId, MembershipEvent, Packet, PersistedState,

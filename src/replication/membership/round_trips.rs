@@ -63,12 +63,20 @@ impl RoundTrips {
         up.map(|(_, member)| member.estimator.upper_bound()).max().unwrap_or_default()
     }
 
-    /// Returns the nodes among `up` from which to request a sample now, longest waiting first.
-    pub(super) fn take_due(&mut self, now: Instant, up: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
+    /// Returns the nodes among `up` from which to request a sample now, longest waiting first. A sample also measures
+    /// a node's clock, so it is due as well if `is_clock_outdated`.
+    pub(super) fn take_due(
+        &mut self,
+        now: Instant,
+        up: impl Iterator<Item = NodeId>,
+        is_clock_outdated: impl Fn(NodeId) -> bool,
+    ) -> Vec<NodeId> {
         let mut due = Vec::new();
         for node in up {
             let member = self.members.entry(node).or_default();
-            if now >= member.sample_at && (member.is_outdated || !member.estimator.is_settled()) {
+            if now >= member.sample_at
+                && (member.is_outdated || !member.estimator.is_settled() || is_clock_outdated(node))
+            {
                 due.push(node);
             }
         }

@@ -55,13 +55,13 @@ impl ViewPublisher {
         let members = unchanged.map_or_else(|| Cow::Owned(members(state)), |view| Cow::Borrowed(&view.members[..]));
         let has_same_members = unchanged.is_some() || previous.is_some_and(|view| view.members == *members);
         if !has_same_members {
-            state.clocks.update_members(|node| {
+            state.clocks.update_members(members.iter().filter(|member| !member.is_removed).count(), |node| {
                 let member = &members[members.binary_search_by_key(&node, |member| member.node).ok()?];
                 if member.is_removed { None } else { Some(member.liveness) }
             });
         }
         state.clocks.update(env.now);
-        let clock = state.clocks.cluster_clock(members.iter().filter(|member| !member.is_removed).count());
+        let clock = state.clocks.cluster_clock(env.now.instant);
 
         let version = state.table.version();
         let active = state.layouts.active();

@@ -418,8 +418,15 @@ impl ActiveKey {
             self.prepare(cx, ballot, &newest);
             return newest;
         }
-        let mut batch = Batch::new(base.as_deref(), record.floor, cx.state.cluster_time());
-        batch.interpreter = cx.shared.interpreter.map(|interpreter| (interpreter, cx.state.view.clock));
+        let (now, uncertainty) = (cx.state.cluster_time(), cx.state.view.clock.uncertainty_at(cx.state.now));
+        let lease_end = base.as_ref().and_then(|base| base.with_values().next()?.0.expires_at());
+        if lease_end.is_some_and(|lease_end| uncertainty.is_end_in_doubt(lease_end, now)) {
+            self.fail(cx, Some(&ServerError::ClocksDisagree));
+            return newest;
+        }
+        let mut batch = Batch::new(base.as_deref(), record.floor, now);
+        batch.uncertainty = uncertainty;
+        batch.interpreter = cx.shared.interpreter;
         let mut waiters = self.waiters.clone();
         round.replies = apply(cx, &mut batch, &mut waiters, &round.requests);
         let needs_accept = batch.is_changed() || !is_chosen;
@@ -524,6 +531,11 @@ impl ActiveKey {
                 Ok(Reply::Read(read)) => read.quorum = QuorumReport { zones: 0, staleness_ms: Some(0), ..quorum },
                 Ok(Reply::Write(write)) => write.quorum = quorum,
                 Ok(Reply::Edit(edit)) => edit.quorum = quorum,
+                // Another replica may know the time.
+                Err(error @ ServerError::ClocksDisagree) => {
+                    cx.router.try_next(requester, Some(error.clone()));
+                    continue;
+                }
                 _ => {}
             }
             cx.router.reply(cx.state, requester, outcome);
@@ -559,10 +571,7 @@ fn apply(cx: &Context, batch: &mut Batch, waiters: &mut VecDeque<Requester>, req
         if must_wait(batch, requester) {
             waiters.insert(queue_position(cx.router, waiters, requester), requester);
         } else if let Some(pending) = cx.router.get(requester) {
-            let clock = cx.state.view.clock;
-            let checked = pending.request.parts().iter().try_for_each(|part| clock.check_expiry(part.options().expiry));
-            let checked = checked.and_then(|()| admit_programs(cx, pending));
-            replies.push((requester, checked.and_then(|()| batch.apply(&pending.request))));
+            replies.push((requester, admit_programs(cx, pending).and_then(|()| batch.apply(&pending.request))));
         }
     }
     replies

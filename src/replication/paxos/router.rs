@@ -215,7 +215,10 @@ impl Router {
                 Err(ServerError::QuorumNotMet { .. }) => (None, true),
                 Err(ServerError::NoMajority { .. } | ServerError::ShuttingDown) => (None, false),
                 Err(
-                    error @ (ServerError::DiskFull | ServerError::WalFailed { .. } | ServerError::Unreadable { .. }),
+                    error @ (ServerError::DiskFull
+                    | ServerError::WalFailed { .. }
+                    | ServerError::Unreadable { .. }
+                    | ServerError::ClocksDisagree),
                 ) => (Some(error), false),
                 outcome => return self.reply(state, requester, outcome),
             },
@@ -419,7 +422,8 @@ impl Pending {
         }
         self.attempt += 1;
         self.proposer = None;
-        self.may_start_over |= error.is_none();
+        // The next round of gossip may remove a doubt about the time.
+        self.may_start_over |= matches!(error, None | Some(ServerError::ClocksDisagree));
         self.error = error.or(self.error.take());
     }
 
@@ -499,6 +503,13 @@ fn admit(
     let responds = |node| state.is_responsive(partition, node, *is_bulk);
     if is_hung || !state.may_propose(partition) || !state.is_majority_where(partition, responds) {
         return Err(None);
+    }
+    // Nor should a ballot begin only to refuse a TTL that another replica can grant.
+    let (now, uncertainty) = (state.cluster_time(), state.view.clock.uncertainty_at(state.now));
+    if let Some(Ok(expires_at)) = request.options().expiry.map(|expiry| expiry.resolve(now))
+        && uncertainty.lease_end(expires_at, now).is_none()
+    {
+        return Err(Some(ServerError::ClocksDisagree));
     }
     if request.is_write() {
         return store

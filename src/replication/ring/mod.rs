@@ -4,10 +4,12 @@ mod holders;
 mod layout;
 mod placement;
 mod validate;
+mod clock;
 mod view;
 #[cfg(test)]
 mod tests;
 
+pub use clock::{ClusterClock, MIN_CLOCK_STEP_MS, Uncertainty};
 pub use layout::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig};
 pub use sloop_hedging::distance::{Distance, MAX_RTT, Proximity};
-pub use view::{ClusterClock, Liveness, Member, View};
+pub use view::{Liveness, Member, View};

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_hedging::distance::{Distance, Proximity};
-use sloop_wire::message::{Expiry, ServerError};
 use sloop_wire::message::{RingMap, RingNode, RingRegions};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap, region_of};
-use sloop_wire::types::{ActorId, Instant, NodeId, Now, WallTime};
+use sloop_wire::types::{ActorId, NodeId};
 use smallvec::SmallVec;
 
+use super::clock::ClusterClock;
 use super::holders::rendezvous_rank;
 use super::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig};
 use crate::ids::ClusterVersion;
@@ -68,47 +68,6 @@ pub struct View {
     /// The members that store nothing but the partitions that they [hold](Layout::holders) in `layout`, sorted by id.
     /// It is `None` until all members have finished the change to that layout, and during the next change.
     pub cleaned_up: Option<Vec<NodeId>>,
-}
-
-/// Cluster time, which is the median of the members' wall clocks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ClusterClock {
-    /// Cluster time minus the local monotonic clock, in milliseconds. If `None`, the node uses its own wall clock.
-    pub offset_ms: Option<i64>,
-    /// Whether the clocks of a majority of members are known. If not, cluster time may follow a wrong local clock.
-    pub is_reliable: bool,
-    /// Whether the time rests on the local clock alone, so that it may be far ahead or behind. The last known clock of
-    /// a member that is down counts if it agrees.
-    pub is_unconfirmed: bool,
-    /// By how many seconds another clock differs from this time, if too few clocks are known to outvote it.
-    pub dispute_seconds: u64,
-    /// When cluster time last jumped forward by 2 s or more, or else when this node started.
-    pub steady_since: Instant,
-}
-
-impl ClusterClock {
-    /// Checks that a value with this expiry would live about as long as requested, whichever clock is the wrong one.
-    ///
-    /// # Errors
-    /// [`ServerError::ClocksDisagree`] if the time is disputed by more than 5% of a TTL.
-    #[inline]
-    pub fn check_expiry(self, expiry: Option<Expiry>) -> Result<(), ServerError> {
-        match expiry {
-            Some(Expiry::After(ttl_ms)) if self.dispute_seconds > ttl_ms / 20 / 1_000 => {
-                Err(ServerError::ClocksDisagree)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Converts a reading of the local clocks to cluster time.
-    #[inline]
-    pub fn time_at(self, now: Now) -> WallTime {
-        match self.offset_ms {
-            Some(offset_ms) => WallTime(now.instant.0 / 1_000).offset_by(offset_ms),
-            None => now.wall,
-        }
-    }
 }
 
 impl View {
@@ -378,7 +337,7 @@ mod tests {
             change(&mut changed);
             changed.has_same_topology(&view)
         };
-        assert!(is_same_after(|view| view.clock.is_reliable = true));
+        assert!(is_same_after(|view| view.clock.dispute_seconds = 1));
         assert!(is_same_after(|view| view.members[0].liveness = Liveness::Suspect));
         assert!(!is_same_after(|view| view.members[0].liveness = Liveness::Down));
         assert!(!is_same_after(|view| view.members[0].cores.count = 2));

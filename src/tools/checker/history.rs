@@ -9,7 +9,7 @@ use sloop_wire::message;
 use sloop_wire::quorum::format_quorum;
 use sloop_wire::types::{Key, Value};
 
-use crate::linearizable::{Reply, Request};
+use crate::linearizable::{ExpiryError, Reply, Request};
 
 /// A point in time, in microseconds on one clock that all clients share. Events with equal timestamps are concurrent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,15 +45,24 @@ pub struct Timeline {
     pub quiescent: BTreeSet<Timestamp>,
     /// The most by which the clocks of two nodes differ. The default is 2 s, the accuracy of the cluster time.
     pub clock_error: Duration,
+    /// The most by which the value of a linearizable key expires early, if that is less than `clock_error`. The default
+    /// is 2 s, which holds while only a minority of the clocks is wrong.
+    pub lease_error: Duration,
 }
 
 impl Default for Timeline {
     fn default() -> Timeline {
-        Timeline { quiescent: BTreeSet::new(), clock_error: Duration::from_secs(2) }
+        let accuracy = Duration::from_secs(2);
+        Timeline { quiescent: BTreeSet::new(), clock_error: accuracy, lease_error: accuracy }
     }
 }
 
 impl Timeline {
+    /// Returns how far the expiry of a linearizable key may be from the end of its TTL.
+    pub fn expiry_error(&self) -> ExpiryError {
+        ExpiryError { early: self.lease_error.min(self.clock_error), late: self.clock_error }
+    }
+
     /// Returns when the cluster was first quiescent after `time`, or [`Timestamp::NEVER`].
     pub fn quiescence_after(&self, time: Timestamp) -> Timestamp {
         self.quiescent.range(time + Duration::from_micros(1)..).next().copied().unwrap_or(Timestamp::NEVER)

@@ -19,7 +19,7 @@ pub(crate) fn check(key: &Key, operations: &[Operation], timeline: &Timeline) ->
         calls.push(linearizable::Operation { start: operation.start.0, end: operation.end.0, request, reply });
     }
     let mut violations = vec![];
-    if let Err(Unexplained { operation, related, message }) = linearizable::check(&calls, timeline.clock_error) {
+    if let Err(Unexplained { operation, related, message }) = linearizable::check(&calls, timeline.expiry_error()) {
         let related = related.into_iter().map(|i| sources[i]);
         let message = format!("is not linearizable: {message}");
         violations.push(Violation::new(key, ViolationKind::NotLinearizable, sources[operation], related, message));
@@ -63,7 +63,7 @@ fn may_be_listed(calls: &[linearizable::Operation], listing: &Operation, present
         };
         let is_delete = matches!(call.request, Request::Delete { .. });
         let fits = present != is_delete;
-        let may_have_expired = call.expiry(timeline.clock_error).0 <= listing.end.0;
+        let may_have_expired = call.expiry(timeline.expiry_error()).0 <= listing.end.0;
         call.start <= listing.end.0
             && (fits && end >= last_write || !present && may_have_expired && end >= last_overwrite)
     };

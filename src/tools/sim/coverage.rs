@@ -58,6 +58,7 @@ points! {
         Pause "process paused",
         ControlPause "control thread paused",
         CorePause "core paused",
+        Suspend "machine suspended",
         Restart "process restarted cleanly",
         Rolling "rolling restart",
         CutOneWay "link cut in one direction",

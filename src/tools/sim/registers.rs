@@ -217,7 +217,8 @@ impl Registers {
 
     fn put(&mut self, key: Key, mode: WriteMode, rng: &mut SimRng) -> Request {
         let is_lease = key == self.keys[0];
-        let expiry = if is_lease { Some(Expiry::After(rng.pick(&[50, 300]))) } else { random_expiry(rng) };
+        let expiry =
+            if is_lease { Some(Expiry::After(rng.pick(&[50, 50, 300, 300, 3_000]))) } else { random_expiry(rng) };
         let options = RequestOptions { expiry, ..RequestOptions::default() };
         Request::Put(Put { key, value: self.next_value(rng), mode, operation: None, options })
     }
@@ -262,5 +263,5 @@ fn delete(key: Key, mode: WriteMode) -> Request {
 }
 
 fn random_expiry(rng: &mut SimRng) -> Option<Expiry> {
-    rng.per_mille(150).then(|| Expiry::After(rng.pick(&[20, 200, 1_000])))
+    rng.per_mille(150).then(|| Expiry::After(rng.pick(&[20, 200, 1_000, 4_000, 8_000])))
 }

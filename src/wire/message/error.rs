@@ -65,11 +65,10 @@ pub enum ServerError {
     /// No majority responded before a write of a linearizable key was proposed. Nothing was written.
     #[error("nothing was written, because too few replicas responded for a quorum: {got} of {needed}")]
     NoMajority { needed: u8, got: u8 },
-    /// A write would give a linearizable key an expiry, but its proposer knows only two clocks, which differ. Nothing
-    /// was written.
+    /// The request would start a TTL, or end one of a linearizable key, but the time is in doubt. Nothing was written.
     #[error(
-        "nothing was written, because a TTL needs the time, and the clocks of two nodes differ too much: fix \
-         NTP, or start a third node"
+        "nothing was written, because a TTL needs the time, and the nodes' clocks disagree or too few are known: fix \
+         NTP, or start the nodes that are down"
     )]
     ClocksDisagree,
     /// Too few replicas responded before the deadline. A write may still become visible later.

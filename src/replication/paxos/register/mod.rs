@@ -14,8 +14,8 @@ use sloop_wire::codec::Reader;
 use sloop_wire::limits::MAX_OPERATION_LEAD;
 use sloop_wire::message::{
     Change, Delete, Edit, EditError, EditResult, Interpreter, OperationNumber, Outcome, Precondition, Program, Put,
-    QuorumReport, ReadResult, Reply, Request, RequestOptions, ServerError, Sibling, WriteMode, WriteResult,
-    revision_context, write_digest,
+    QuorumReport, ReadResult, Reply, Request, RequestOptions, ServerError, Sibling, WriteMode,
+    WriteResult, revision_context, write_digest,
 };
 use sloop_wire::response::{get_outcome, outcome_bytes, put_outcome};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
@@ -26,7 +26,7 @@ use super::writers::is_node_id;
 use crate::causality::digest::Digest;
 use crate::causality::{Ballot, Floor, OperationResult, Register, Verdict, VersionSet};
 use crate::limits::DEDUP_WINDOW;
-use crate::ring::ClusterClock;
+use crate::ring::Uncertainty;
 
 /// How many of the newest results a register keeps, and for how long. Every round sends and stores all of them, so only
 /// a key with many concurrent writers should have many.
@@ -46,8 +46,11 @@ pub(crate) struct Batch<'a> {
     expires_at: Option<WallTime>,
     now: WallTime,
     is_changed: bool,
-    /// Runs programs, with the clock that their TTLs are checked against.
-    pub(super) interpreter: Option<(&'static dyn Interpreter, ClusterClock)>,
+    /// How wrong `now` may be.
+    pub(super) uncertainty: Uncertainty,
+    pub(super) interpreter: Option<&'static dyn Interpreter>,
+    /// Why the current request cannot be decided by the time that this node knows, if that has turned out.
+    clock_error: Option<ServerError>,
 }
 
 impl<'a> Batch<'a> {
@@ -66,7 +69,9 @@ impl<'a> Batch<'a> {
             expires_at: None,
             now,
             is_changed: false,
+            uncertainty: Uncertainty::default(),
             interpreter: None,
+            clock_error: None,
         };
         if let Some([version]) = newest.map(VersionSet::as_slice)
             && let Some(register) = version.register()
@@ -115,7 +120,14 @@ impl<'a> Batch<'a> {
             return if is_same { reply(request, result, is_retry) } else { Err(ServerError::OperationReused) };
         }
         let mut result = OperationResult { writer, number, digest, ..OperationResult::default() };
+        // A group or a program may run into a clock error halfway, and must then have no effect.
+        let may_fail = self.uncertainty != Uncertainty::default();
+        let before = may_fail.then(|| self.clone());
         let outcome = self.execute(request, &mut result);
+        if let (Some(error), Some(before)) = (self.clock_error.take(), before) {
+            *self = before;
+            return Err(error);
+        }
         // The first attempt of a rejected retry may still be on its way, and must be rejected too.
         if result.is_applied() || is_retry {
             if matches!(request, Request::Group(_)) {
@@ -151,7 +163,7 @@ impl<'a> Batch<'a> {
         let before = requests.iter().any(|request| request.program().is_some()).then(|| (self.clone(), result.clone()));
         let mut outcomes = Vec::with_capacity(requests.len());
         for request in requests {
-            if let (Some(before), Some((interpreter, _))) = (&before, self.interpreter)
+            if let (Some(before), Some(interpreter)) = (&before, self.interpreter)
                 && interpreter.is_out_of_time()
             {
                 (*self, *result) = before.clone();
@@ -171,8 +183,8 @@ impl<'a> Batch<'a> {
     /// Returns the versions to propose. `counter` numbers the proposals of the ballot's proposer. If nothing has
     /// changed, they differ from the previous ones only in their rank.
     ///
-    /// `steady_for` is the time since [`ClusterClock::steady_since`]. No result counts as older than that, so that a
-    /// jump of the cluster time evicts none early.
+    /// `steady_for` is the time since the cluster time last jumped forward. No result counts as older than that, so
+    /// that such a jump evicts none early.
     pub(crate) fn into_register(self, ballot: Ballot, counter: u64, steady_for: Duration) -> VersionSet {
         let mut register = Register { ballot, ..self.register.into_owned() };
         if self.is_changed {
@@ -225,7 +237,7 @@ impl<'a> Batch<'a> {
 
     /// Applies a put, or a delete if there is no `value`, unless the key's revision differs from `expected`.
     fn put(&mut self, expected: Option<u64>, value: Option<&Value>, options: &RequestOptions) -> Verdict {
-        let Ok(expires_at) = resolve_expiry(options, false, self.now) else {
+        let Ok(expires_at) = self.resolve_lease(options, false) else {
             return Verdict::Rejected;
         };
         if expected.is_some_and(|expected| expected != self.visible_revision()) {
@@ -237,7 +249,7 @@ impl<'a> Batch<'a> {
     /// Applies an edit. Unless it is a program, one that succeeds is a write even if it changes nothing.
     fn edit(&mut self, edit: &Edit, result: &mut OperationResult) {
         // If the expiry is invalid, `reply` finds that out again.
-        let Ok(requested) = resolve_expiry(&edit.options, true, self.now) else { return };
+        let Ok(requested) = self.resolve_lease(&edit.options, true) else { return };
         if let Change::Program(program) = &edit.change {
             return self.run(program, result);
         }
@@ -259,17 +271,27 @@ impl<'a> Batch<'a> {
 
     /// Runs a program on a copy of the value, and writes that copy if the program has succeeded in changing it.
     fn run(&mut self, program: &Program, result: &mut OperationResult) {
-        let Some((interpreter, clock)) = self.interpreter else { return };
+        let Some(interpreter) = self.interpreter else { return };
         let mut copy = Batch::new(None, Floor::default(), self.now);
         copy.write(self.value.clone(), self.expires_at);
-        let output = interpreter.run(program, self.now, &mut |request| {
-            clock.check_expiry(request.options().expiry)?;
-            copy.execute(request, &mut OperationResult::default())
-        });
+        copy.uncertainty = self.uncertainty;
+        let output =
+            interpreter.run(program, self.now, &mut |request| copy.execute(request, &mut OperationResult::default()));
+        self.clock_error = self.clock_error.take().or(copy.clock_error);
         if output.is_ok() && (&copy.value, copy.expires_at) != (&self.value, self.expires_at) {
             result.verdict = self.write(copy.value, copy.expires_at);
         }
         result.previous = output.unwrap_or_else(Some);
+    }
+
+    /// Returns the expiry time that a write asks for, allowing for the uncertainty of the time.
+    fn resolve_lease(&mut self, options: &RequestOptions, may_be_past: bool) -> Result<Option<WallTime>, ServerError> {
+        let Some(expires_at) = resolve_expiry(options, may_be_past, self.now)? else { return Ok(None) };
+        let Some(lease_end) = self.uncertainty.lease_end(expires_at, self.now) else {
+            self.clock_error = Some(ServerError::ClocksDisagree);
+            return Err(ServerError::ClocksDisagree);
+        };
+        Ok(Some(lease_end))
     }
 
     /// Creates the next revision. Revisions follow the clock if they can, so that they keep rising even after a cluster

@@ -27,7 +27,7 @@ impl TestKey {
 
     fn run_batch(&mut self, requests: &[Request]) -> Vec<Outcome> {
         let mut batch = self.batch();
-        batch.interpreter = Some((&Counter, ClusterClock::default()));
+        batch.interpreter = Some(&Counter);
         let outcomes = requests.iter().map(|request| batch.apply(request)).collect();
         if batch.is_changed() {
             let proposal = batch.into_register(Ballot::default(), self.proposals + 1, Duration::MAX);

@@ -109,6 +109,15 @@ pub struct Unexplained {
     pub message: String,
 }
 
+/// How far a value's expiry may be from the end of its TTL.
+#[derive(Clone, Copy, Debug)]
+pub struct ExpiryError {
+    /// The most by which it expires early.
+    pub early: Duration,
+    /// The most by which it expires late.
+    pub late: Duration,
+}
+
 /// The state of the sequential model.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Register {
@@ -123,11 +132,11 @@ struct Register {
 
 impl Register {
     /// Returns the register after `operation`, or `None` if its reply is impossible in this state.
-    fn step(&self, operation: &Operation, clock_error: Duration) -> Option<Register> {
+    fn step(&self, operation: &Operation, expiry_error: ExpiryError) -> Option<Register> {
         if self.value.is_some() && self.expiry.1 < operation.start && operation.reply != Some(Reply::Omitted {}) {
             return None;
         }
-        let expiry = operation.expiry(clock_error);
+        let expiry = operation.expiry(expiry_error);
         let request = &operation.request;
         match &operation.reply {
             None => self.write(request, expiry),
@@ -204,7 +213,7 @@ impl Request {
 
 impl Operation {
     /// Returns the earliest and the latest time at which the TTL of this write ends, or `u64::MAX` for never.
-    pub(crate) fn expiry(&self, clock_error: Duration) -> (u64, u64) {
+    pub(crate) fn expiry(&self, error: ExpiryError) -> (u64, u64) {
         let (Request::Put { ttl_ms: Some(ttl_ms), .. }
         | Request::Add { ttl_ms: Some(ttl_ms), .. }
         | Request::Touch { ttl_ms: Some(ttl_ms) }) = self.request
@@ -212,9 +221,9 @@ impl Operation {
             return (u64::MAX, u64::MAX);
         };
         let ttl = ttl_ms.saturating_mul(1_000);
-        let error = u64::try_from(clock_error.as_micros()).unwrap_or(u64::MAX);
+        let [early, late] = [error.early, error.late].map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
         let end = if self.reply.is_some() { self.end } else { u64::MAX };
-        (self.start.saturating_add(ttl).saturating_sub(error), end.saturating_add(ttl).saturating_add(error))
+        (self.start.saturating_add(ttl).saturating_sub(early), end.saturating_add(ttl).saturating_add(late))
     }
 
     /// Returns the revision in the reply, unless there is none or it is 0.
@@ -250,18 +259,18 @@ struct Prefix {
 struct Search<'a> {
     operations: &'a [Operation],
     by_start: Vec<usize>,
-    clock_error: Duration,
+    expiry_error: ExpiryError,
 }
 
-/// Checks the operations on one key, which has no value at first. Values expire within `clock_error` of their TTL.
+/// Checks the operations on one key, which has no value at first. Values expire within `expiry_error` of their TTL.
 ///
 /// # Errors
 /// Returns [`Unexplained`] if the operations are not linearizable, or if so many outcomes are unknown that the search
 /// gives up.
-pub fn check(operations: &[Operation], clock_error: Duration) -> Result<(), Unexplained> {
+pub fn check(operations: &[Operation], expiry_error: ExpiryError) -> Result<(), Unexplained> {
     let mut by_start: Vec<usize> = (0..operations.len()).collect();
     by_start.sort_by_key(|i| operations[*i].start);
-    let search = Search { operations, by_start, clock_error };
+    let search = Search { operations, by_start, expiry_error };
     let mut longest = search.admit(Prefix::default());
     // The longest prefix comes first, and then the one that has used the fewest unknown writes.
     let mut queue = BTreeMap::from([((0, 0), vec![longest.clone()])]);
@@ -336,7 +345,7 @@ impl Search<'_> {
             if is_duplicate || operation.revision().is_some_and(|revision| revision > next_revision) {
                 continue;
             }
-            let Some(next) = register.step(operation, self.clock_error) else { continue };
+            let Some(next) = register.step(operation, self.expiry_error) else { continue };
             // A read that fits the current state loses nothing by coming first.
             if operation.is_read_only() && next == *register {
                 return vec![self.append(prefix, i, next)];
@@ -365,7 +374,7 @@ impl Search<'_> {
             fits
         });
         adds.into_iter().chain([index]).try_fold(prefix.clone(), |prefix, i| {
-            Some(self.append(&prefix, i, prefix.register.step(&self.operations[i], self.clock_error)?))
+            Some(self.append(&prefix, i, prefix.register.step(&self.operations[i], self.expiry_error)?))
         })
     }
 

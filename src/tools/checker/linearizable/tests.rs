@@ -4,7 +4,8 @@ use rand_xoshiro::SplitMix64;
 use super::*;
 
 fn check(operations: &[Operation]) -> Result<(), Unexplained> {
-    super::check(operations, Duration::from_millis(1))
+    let error = Duration::from_millis(1);
+    super::check(operations, ExpiryError { early: error, late: error })
 }
 
 fn lease(ttl_ms: u64) -> Request {

@@ -85,7 +85,8 @@ impl Operation {
 /// Returns the kinds of violations, with a clock error of 5 ms. A history that starts with a call has a `=` key.
 fn kinds(operations: &[Operation]) -> Vec<ViolationKind> {
     let key = Key::new(if matches!(operations[0].action, Action::Call(_)) { "=k" } else { "k" }).unwrap();
-    let timeline = Timeline { quiescent: [at(QUIESCENT)].into(), clock_error: Duration::from_millis(5) };
+    let timeline =
+        Timeline { quiescent: [at(QUIESCENT)].into(), clock_error: Duration::from_millis(5), ..Timeline::default() };
     check_key(&key, operations, &timeline).iter().map(|violation| violation.kind).collect()
 }
 

@@ -265,9 +265,9 @@ mod tests {
             let reply = Some(parse_reply(request, text).unwrap());
             operations.push(Operation { start, end: start + 1, request: request.clone(), reply });
         }
-        let clock_error = sloop_checker::Timeline::default().clock_error;
-        assert_eq!(check(&operations[..commands.len() - 1], clock_error), Ok(()));
-        assert!(check(&operations, clock_error).is_err());
+        let expiry_error = sloop_checker::Timeline::default().expiry_error();
+        assert_eq!(check(&operations[..commands.len() - 1], expiry_error), Ok(()));
+        assert!(check(&operations, expiry_error).is_err());
     }
 
     fn set(value: &str, ttl_ms: Option<u64>) -> Request {

@@ -55,6 +55,15 @@ impl Checker {
         }
     }
 
+    /// Records that a node's clock has jumped or drifts. Leases are guaranteed only while such nodes are a minority.
+    pub(super) fn on_wrong_clock(&mut self, node: NodeIndex) {
+        self.model.wrong_clocks.insert(node);
+        let mut views = self.model.nodes.iter().filter_map(|node| node.view.as_deref());
+        if !views.all(|view| self.model.are_most_clocks_correct(view)) {
+            self.history.timeline.lease_error = Duration::MAX;
+        }
+    }
+
     /// Passes an observation to the invariants, without changing the model.
     pub(super) fn observe(&mut self, now: Instant, observation: &Observation<'_>) {
         if self.violation.is_some() {
@@ -184,6 +193,9 @@ impl Checker {
     pub(super) fn on_view_change(&mut self, now: Instant, node: NodeIndex, view: &Arc<View>) {
         self.observe(now, &Observation::ViewChanged { node, view });
         self.model.set_view(node, now, view);
+        if !self.model.are_most_clocks_correct(view) {
+            self.history.timeline.lease_error = Duration::MAX;
+        }
     }
 
     pub(super) fn on_restart(&mut self, now: Instant, node: NodeIndex, recovered: &RecoveredState) {

@@ -20,12 +20,23 @@ pub(crate) struct Clock {
     base_at: Instant,
     drift_ppm: i64,
     offset_ms: i64,
+    /// The time that the wall clock has counted during suspends, in milliseconds.
+    suspended_ms: u64,
 }
 
 impl Clock {
     /// Sets the offset of the wall clock, in milliseconds.
     pub(crate) fn jump(&mut self, offset_ms: i64) {
         self.offset_ms = offset_ms;
+    }
+
+    /// Makes the monotonic clock continue from where it was at the virtual time `since`, as it does when a machine
+    /// resumes from a suspend. The wall clock is unaffected.
+    pub(crate) fn on_suspended(&mut self, now: Instant, since: Instant) {
+        let lost_ms = self.instant(now).since(self.instant(since)).as_millis() as u64;
+        self.base = self.instant(now).saturating_sub(Duration::from_millis(lost_ms));
+        self.base_at = now;
+        self.suspended_ms += lost_ms;
     }
 
     /// Sets the drift of both clocks, in parts per million. A positive drift makes them run fast.
@@ -45,7 +56,8 @@ impl Clock {
     /// Reads both clocks at the virtual time `now`.
     pub(crate) fn now(&self, now: Instant) -> Now {
         let instant = self.instant(now);
-        Now { instant, wall: WallTime((START_WALL_TIME_MS + instant.0 / 1_000).saturating_add_signed(self.offset_ms)) }
+        let wall = WallTime(START_WALL_TIME_MS + instant.0 / 1_000 + self.suspended_ms).offset_by(self.offset_ms);
+        Now { instant, wall }
     }
 
     /// Returns the virtual time that passes while these clocks advance by `wait`.
@@ -79,6 +91,14 @@ mod tests {
         assert_eq!(clock.instant(Instant(3_000_000)), Instant(3_000_000));
         clock.jump(-500);
         assert_eq!(clock.now(Instant(3_000_000)).wall, WallTime(START_WALL_TIME_MS + 2_500));
+    }
+
+    #[test]
+    fn suspend_stops_only_the_monotonic_clock() {
+        let mut clock = Clock::default();
+        clock.on_suspended(Instant(5_000_000), Instant(1_000_000));
+        let Now { instant, wall } = clock.now(Instant(6_000_000));
+        assert_eq!((instant, wall), (Instant(2_000_000), WallTime(START_WALL_TIME_MS + 6_000)));
     }
 
     proptest! {

@@ -33,7 +33,7 @@ pub(super) use self::node::{DiskImage, PauseScope, SimNode};
 use crate::checker::Observation;
 use crate::checker::model::NodeModel;
 use crate::coverage::CoveragePoint;
-use crate::event::{CoreEvent, Event, FaultEnd, NodeIndex, WorldEvent};
+use crate::event::{CoreEvent, Event, FaultEnd, MembersEvent, NodeIndex, WorldEvent};
 use crate::rng::SimRng;
 use crate::run_config::RunConfig;
 use crate::trace::Trace;
@@ -129,7 +129,18 @@ impl Cluster {
             PauseScope::Worker(_) => CoveragePoint::CorePause,
         };
         self.start_fault(index, fault);
-        self.nodes[index].paused = Some(Pause { scope, queued: Vec::new() });
+        self.start_pause(index, Pause { scope, queued: Vec::new(), suspended_at: None });
+    }
+
+    /// Suspends a node's machine. Until it resumes, its monotonic clock stands still and it receives no gossip.
+    pub(super) fn suspend(&mut self, index: NodeIndex) {
+        self.start_fault(index, CoveragePoint::Suspend);
+        self.env.checker.history.have_clocks_stopped = true;
+        self.start_pause(index, Pause { scope: PauseScope::All, queued: Vec::new(), suspended_at: Some(self.env.now) });
+    }
+
+    fn start_pause(&mut self, index: NodeIndex, pause: Pause) {
+        self.nodes[index].paused = Some(pause);
         self.env.checker.model.nodes[index].is_paused = true;
         self.env.schedule(LINK_TIMEOUT, Event::World(WorldEvent::CheckLinks(index)));
     }
@@ -152,7 +163,12 @@ impl Cluster {
         let model = &mut self.env.checker.model.nodes[index];
         model.is_paused = false;
         model.resumed_at = self.env.now;
-        let Some(paused) = self.nodes[index].paused.take() else { return };
+        let Some(mut paused) = self.nodes[index].paused.take() else { return };
+        if let Some(since) = paused.suspended_at {
+            model.clock_stopped_until = Some(self.env.now);
+            self.env.endpoints[index].clock.on_suspended(self.env.now, since);
+            paused.queued.retain(|event| !matches!(event, Event::Members(_, _, MembersEvent::Packet(..))));
+        }
         let was_removed = if self.nodes[index].is_removed { ", and was removed" } else { "" };
         self.env.log(|_| format!("-- n{index}: continues{was_removed}"));
         let is_timer = |event: &Event| matches!(event, Event::Core(_, CoreEvent::Tick(_) | CoreEvent::Timers(_)));

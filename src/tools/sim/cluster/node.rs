@@ -24,7 +24,7 @@ use sloop_store::keyspace::KeyspaceError;
 use sloop_store::wal::SpareSegment;
 use sloop_store::{PartitionKey, TreeMap, keyspace};
 use sloop_wire::ring::{Partition, ShardMap};
-use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
+use sloop_wire::types::{ActorId, CoreId, Instant, Key, NodeId};
 
 use super::control::SimControl;
 use super::disk::SimStorage;
@@ -414,6 +414,8 @@ pub(crate) struct Pause {
     pub scope: PauseScope,
     /// The events that have arrived during the pause.
     pub queued: Vec<Event>,
+    /// When the machine was suspended, if that is the cause of the pause.
+    pub suspended_at: Option<Instant>,
 }
 
 impl Pause {

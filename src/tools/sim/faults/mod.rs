@@ -25,6 +25,9 @@ const OFFLINE_PER_MILLE: u64 = 250;
 /// The median clock counts as set back from this many milliseconds on. Drift lets one wrong clock move it by less.
 const MIN_SETBACK_MS: i64 = 10_000;
 
+/// The shortest and the longest suspend of a machine.
+const SUSPEND_TIME: (Duration, Duration) = (Duration::from_millis(2_500), Duration::from_secs(6));
+
 /// A fault of a node's storage that destroys no data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DiskFault {
@@ -330,10 +333,26 @@ impl Faults<'_> {
     }
 
     fn inject_clock_fault(&mut self) {
-        let Some(index) = self.random_node() else { return };
+        let Some(mut index) = self.random_node() else { return };
+        if self.cluster.env.rng.per_mille(250) {
+            self.cluster.suspend(index);
+            // Unlike other faults, a short suspend would show nothing.
+            let time = self.cluster.env.rng.duration(SUSPEND_TIME.0, SUSPEND_TIME.1);
+            self.cluster.active_faults += 1;
+            return self.cluster.env.schedule(time, Event::World(WorldEvent::EndFault(FaultEnd::Resume(index))));
+        }
+        let members = self.cluster.members().len();
         let env = &mut self.cluster.env;
+        // Leases are checked only while most clocks are correct, so that must be the usual case.
+        let wrong = &env.checker.model.wrong_clocks;
+        if 2 * (wrong.len() + 1) >= members && env.rng.per_mille(850) {
+            let Some(&same) = wrong.iter().find(|other| self.cluster.nodes[**other].paused.is_none()) else { return };
+            index = same;
+        }
+        env.checker.on_wrong_clock(index);
+        let max_offset_ms = if env.rng.per_mille(250) { MIN_SETBACK_MS / 2 } else { MAX_CLOCK_OFFSET_MS };
         let mut draw = |max: i64| env.rng.below(2 * max.unsigned_abs()).cast_signed() - max;
-        let offset_ms = draw(MAX_CLOCK_OFFSET_MS);
+        let offset_ms = draw(max_offset_ms);
         let drift_ppm = draw(MAX_DRIFT_PPM);
         if env.rng.per_mille(500) {
             let before = self.median_clock();

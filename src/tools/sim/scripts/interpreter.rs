@@ -166,6 +166,7 @@ impl Script {
                 self.each(&[node], |world, index| world.cluster.pause(index, PauseScope::Control))
             }
             ["pause", nodes @ ..] => self.each(nodes, |world, index| world.cluster.pause(index, PauseScope::All)),
+            ["suspend", node] => self.each(&[node], |world, index| world.cluster.suspend(index)),
             ["resume", nodes @ ..] => self.each(nodes, |world, index| world.cluster.resume(index)),
             ["lose", "the", "disk", "of", node] => self.each(&[node], |world, index| world.cluster.lose_disk(index)),
             ["fill", "the", "disk", "of", nodes @ ..] => {
@@ -185,6 +186,7 @@ impl Script {
                 self.world.cluster.env.checker.history.timeline.clock_error += duration(time);
                 let ahead = if *direction == "ahead" { offset } else { -offset };
                 self.each(&[node], |world, index| world.cluster.env.endpoints[index].clock.jump(ahead));
+                self.each(&[node], |world, index| world.cluster.env.checker.on_wrong_clock(index));
                 self.each(&[node], |world, index| world.cluster.record_fault(index));
             }
             ["cut", node, "from", others @ ..] => {

@@ -26,6 +26,8 @@ pub(crate) struct History {
     pub must_succeed: bool,
     /// Whether the median of the members' wall clocks has jumped backwards.
     pub was_median_clock_set_back: bool,
+    /// Whether a monotonic clock has stood still, after which staleness bounds are not guaranteed.
+    pub have_clocks_stopped: bool,
     ring: Ring,
     keys: BTreeMap<Key, KeyLog>,
     /// For each request in flight other than a listing, the index of its operation.
@@ -66,6 +68,7 @@ impl History {
             timeline,
             must_succeed: false,
             was_median_clock_set_back: false,
+            have_clocks_stopped: false,
             ring,
             keys: BTreeMap::new(),
             in_flight: BTreeMap::new(),
@@ -118,7 +121,12 @@ impl History {
         if let Some(Ok(Reply::Read(ReadResult { context, .. }) | Reply::Write(WriteResult { context, .. }))) = outcome {
             log.contexts.entry(context.clone()).or_insert(operation.id);
         }
-        let result = outcome.and_then(|outcome| attempts.on_reply(&operation.action, &calls::ungrouped(outcome)));
+        let mut result = outcome.and_then(|outcome| attempts.on_reply(&operation.action, &calls::ungrouped(outcome)));
+        if self.have_clocks_stopped
+            && let Some(checker::Outcome::Read { level, .. }) = &mut result
+        {
+            level.stale_ms = None;
+        }
         attempts.finished += 1;
         match (&operation.outcome, result) {
             (checker::Outcome::Unknown, result) => {

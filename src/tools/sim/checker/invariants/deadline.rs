@@ -45,9 +45,12 @@ pub(super) struct ExpiredRequests {
 }
 
 impl Invariant for ExpiredRequests {
-    fn observe(&mut self, _: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
             Observation::Arrived { caller, core, call, is_started } => {
+                if let Some(delays) = self.delays.get_mut(&(caller.client, call.node, *core)) {
+                    delays.retain(|(arrived_at, _)| model.nodes[call.node].has_clock_run_since(*arrived_at));
+                }
                 return self.check_arrival(now, (caller.client, *core), call, *is_started);
             }
             // A restart closes all connections to the node.

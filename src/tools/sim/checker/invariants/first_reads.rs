@@ -86,7 +86,7 @@ impl FirstReads {
         let mut verifications = BTreeMap::new();
         for (key, tag) in model.keys.keys().filter_map(|key| Some((key, tag_of(key)?))) {
             let since = before.get(key).filter(|(old, _)| *old == tag).map_or(now, |(_, since)| *since);
-            if now.since(since) > VERIFICATION_TTL + TOLERANCE {
+            if now.since(since) > VERIFICATION_TTL + TOLERANCE && model.nodes[shard_id.0].has_clock_run_since(since) {
                 return fail_on_key(key, format!("n{} has treated the key as verified for too long", shard_id.0));
             }
             verifications.insert(key.clone(), (tag, since));

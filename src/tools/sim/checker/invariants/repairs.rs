@@ -218,7 +218,10 @@ impl DivergenceAge {
         reported: &[OutOfSync],
         has_compared: impl Fn(Partition, NodeId) -> bool,
     ) -> CheckResult {
-        let before = self.0.remove(&shard_id).filter(|last| model.nodes[shard_id.0].view_changed_at < last.checked_at);
+        let node = &model.nodes[shard_id.0];
+        let is_comparable =
+            |last: &LastCheck| node.view_changed_at < last.checked_at && node.has_clock_run_since(last.checked_at);
+        let before = self.0.remove(&shard_id).filter(is_comparable);
         let may_have_rewound = before.as_ref().is_some_and(|last| last.may_have_rewound);
         let max_rewind = if may_have_rewound { RECENT_CHANGE_RETENTION } else { Duration::ZERO };
         let (checked_at, before) = before.map_or((now, BTreeMap::new()), |last| (last.checked_at, last.leaves));

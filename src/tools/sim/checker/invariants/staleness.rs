@@ -83,7 +83,8 @@ fn check_local_staleness(model: &Model, now: Instant, (node, core): (NodeIndex, 
     // Clients cannot read from a node that has not joined, and one that has been removed is shut down.
     let n = Quorums::of(&shard.view().layout).n;
     let has_joined = shard.view().epoch > 0 && model.replication_factors.contains(&n);
-    if !has_joined || node_model.is_removed {
+    // The guarantees promise bounds only for clocks that keep running.
+    if !has_joined || node_model.is_removed || node_model.clock_stopped_until.is_some() {
         return Ok(());
     }
     let lags = LazyCell::new(|| shard.replication_lag());

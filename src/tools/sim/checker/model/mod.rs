@@ -43,6 +43,8 @@ pub(crate) struct Model {
     pub slow: Option<(NodeIndex, Instant)>,
     /// The median of all wall clocks, or `None` if some node may not have measured it yet.
     pub cluster_time: Option<WallTime>,
+    /// The nodes whose clock has ever jumped or drifted.
+    pub wrong_clocks: BTreeSet<NodeIndex>,
 }
 
 /// A client request in flight.
@@ -111,6 +113,8 @@ pub(crate) struct NodeModel {
     pub is_alive: bool,
     /// Whether the node's process, or one of its threads, is paused.
     pub is_paused: bool,
+    /// When the node last resumed from a suspend, unless it has restarted since.
+    pub clock_stopped_until: Option<Instant>,
     /// Whether reads of the node's LSM tree hang or fail.
     pub has_failing_store: bool,
     /// Whether a write to one of the node's logs has failed since its last start.
@@ -185,6 +189,7 @@ impl Model {
             rezoned_at: None,
             slow: None,
             cluster_time: None,
+            wrong_clocks: BTreeSet::new(),
         }
     }
 
@@ -288,6 +293,7 @@ impl Model {
         let node_model = &mut self.nodes[node];
         node_model.is_alive = true;
         node_model.is_restored = false;
+        node_model.clock_stopped_until = None;
         node_model.has_failed_wal = false;
         let dropped: Vec<Key> =
             node_model.data.keys().filter(|key| !recovered.data.contains_key(*key)).cloned().collect();
@@ -352,6 +358,13 @@ impl Model {
         self.changed_at + quiet < time && !self.is_changing() && members.all(|node| node.is_healthy_since(time, quiet))
     }
 
+    /// Whether only a minority of the members in a view has ever had a wrong clock.
+    pub(crate) fn are_most_clocks_correct(&self, view: &View) -> bool {
+        let members = view.members.iter().filter(|member| !member.is_removed);
+        let is_wrong = |id: NodeId| self.wrong_clocks.iter().any(|index| self.nodes[*index].id == id);
+        2 * members.clone().filter(|member| is_wrong(member.node)).count() < members.count()
+    }
+
     /// Whether any running node knows of a layout change in progress.
     pub(crate) fn is_changing(&self) -> bool {
         let views = self.nodes.iter().filter(|node| node.is_alive).filter_map(|node| node.view.as_ref());
@@ -366,6 +379,7 @@ impl NodeModel {
             id,
             is_alive: false,
             is_paused: false,
+            clock_stopped_until: None,
             has_failing_store: false,
             has_failed_wal: false,
             corrupt_tree: None,
@@ -398,6 +412,11 @@ impl NodeModel {
     /// Whether the node is running, and no fault has affected it since `started_at - quiet`.
     pub(crate) fn is_healthy_since(&self, started_at: Instant, quiet: Duration) -> bool {
         self.is_working() && self.last_fault_at + quiet < started_at
+    }
+
+    /// Whether the node's monotonic clock has kept running since `time`, so that it can tell how long ago that was.
+    pub(crate) fn has_clock_run_since(&self, time: Instant) -> bool {
+        self.clock_stopped_until.is_none_or(|until| until <= time)
     }
 
     fn is_working(&self) -> bool {

@@ -204,7 +204,7 @@ fn ttl_is_rejected_only_if_two_clocks_differ_by_much_of_it() {
          > clock of replica1 is 10s behind
          > start replica1 replica2
          > wait 5s
-         > put k 1 ttl=60s at replica1 -> clocks of two nodes differ
+         > put k 1 ttl=60s at replica1 -> clocks disagree
          > put k 1 ttl=3600s at replica1 -> written",
     );
 }
@@ -218,7 +218,7 @@ fn lease_is_rejected_while_two_clocks_disagree() {
              > clock of replica1 is 600s {direction}
              > start replica1 replica2
              > wait 5s
-             > claim =k 1 ttl=300s at replica1 -> clocks of two nodes differ
+             > claim =k 1 ttl=300s at replica1 -> clocks disagree
              > get =k at replica2 -> found nothing
              > put =k 2 at replica1 -> written
              > start replica3

@@ -7,6 +7,7 @@ mod edits;
 mod expiry;
 mod gateways;
 mod holders;
+mod leases;
 mod listings;
 mod local_quorums;
 mod overwrites;

@@ -1,0 +1,125 @@
+//! The cluster time as a shard sees it, and the rule by which it grants and ends leases.
+
+use sloop_wire::message::{Expiry, ServerError};
+use sloop_wire::types::{Instant, Now, WallTime};
+
+/// Smaller changes of the wall clock against the monotonic clock are ignored, in milliseconds.
+pub const MIN_CLOCK_STEP_MS: u64 = 100;
+
+/// A TTL is refused unless it is at least this many times as long as the doubt about the time.
+const MIN_TTL_PER_DOUBT: u64 = 20;
+
+/// Cluster time, which is the median of the members' wall clocks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClusterClock {
+    /// Cluster time minus the local monotonic clock, in milliseconds. If `None`, the node uses its own wall clock.
+    pub offset_ms: Option<i64>,
+    /// The [`Now::wall_offset_ms`] for which the other fields were computed, to within [`MIN_CLOCK_STEP_MS`].
+    pub wall_offset_ms: Option<i64>,
+    /// How wrong the time may be, in whole seconds and rounded down.
+    pub uncertainty: Uncertainty,
+    /// Whether the time rests on the local clock alone, so that it may be far ahead or behind. The last known clock of
+    /// a member that is down counts if it agrees.
+    pub is_unconfirmed: bool,
+    /// By how many seconds another clock differs from this time, if too few clocks are known to outvote it.
+    pub dispute_seconds: u64,
+    /// When cluster time last jumped forward by 2 s or more, or else when this node started.
+    pub steady_since: Instant,
+}
+
+impl ClusterClock {
+    /// Converts a reading of the local clocks to cluster time.
+    #[inline]
+    pub fn time_at(self, now: Now) -> WallTime {
+        match self.offset_ms {
+            Some(offset_ms) => WallTime(now.instant.0 / 1_000).offset_by(offset_ms),
+            None => now.wall,
+        }
+    }
+
+    /// Returns whether the time has been measured and is not ahead, so that whatever is due by it is really due.
+    pub(crate) fn is_reliable(self) -> bool {
+        self.offset_ms.is_some() && self.uncertainty.ahead_ms == 0
+    }
+
+    /// Returns how wrong [`ClusterClock::time_at`] may be.
+    #[inline]
+    pub(crate) fn uncertainty_at(self, now: Now) -> Uncertainty {
+        Uncertainty { behind_ms: self.uncertainty.behind_ms.saturating_add(self.lost_ms(now)), ..self.uncertainty }
+    }
+
+    /// Checks that the value of an ordinary key would live about as long as requested, whichever of the known clocks
+    /// is wrong. Such a key stays writable in any partition, so unknown clocks do not count.
+    ///
+    /// # Errors
+    /// [`ServerError::ClocksDisagree`] if the time is disputed by more than 5% of a TTL.
+    #[inline]
+    pub(crate) fn check_expiry(self, expiry: Option<Expiry>, now: Now) -> Result<(), ServerError> {
+        let Some(Expiry::After(ttl_ms)) = expiry else { return Ok(()) };
+        let dispute_seconds = self.dispute_seconds.max(self.lost_ms(now) / 1_000);
+        if dispute_seconds > ttl_ms / MIN_TTL_PER_DOUBT / 1_000 { Err(ServerError::ClocksDisagree) } else { Ok(()) }
+    }
+
+    /// Returns for how long the monotonic clock may have stood still since this was computed. After a suspend, a shard
+    /// can get a request before it gets a new view.
+    fn lost_ms(self, now: Now) -> u64 {
+        let step_ms = self.wall_offset_ms.map_or(0, |before| now.wall_offset_ms().saturating_sub(before));
+        u64::try_from(step_ms).ok().filter(|step_ms| *step_ms > MIN_CLOCK_STEP_MS).unwrap_or(0)
+    }
+}
+
+/// The most by which the cluster time differs from the true time, provided that most members have correct clocks.
+///
+/// A lease starts at the latest time that this allows, and ends by the earliest, as with Spanner's TrueTime (Corbett et
+/// al., 2012, §3).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Uncertainty {
+    /// By how many milliseconds it may be ahead.
+    pub ahead_ms: u64,
+    /// By how many milliseconds it may be behind.
+    pub behind_ms: u64,
+}
+
+impl Uncertainty {
+    /// The uncertainty of a node that knows too few clocks to bound the time.
+    pub const UNBOUNDED: Uncertainty = Uncertainty { ahead_ms: u64::MAX, behind_ms: u64::MAX };
+
+    /// Returns whether `expires_at` has passed by the cluster time `now`, but may not really have.
+    pub(crate) fn is_end_in_doubt(self, expires_at: WallTime, now: WallTime) -> bool {
+        now.0.checked_sub(expires_at.0).is_some_and(|ago_ms| ago_ms < self.ahead_ms)
+    }
+
+    /// Returns the expiry time to store for a lease that should last until `expires_at` by the cluster time `now`.
+    /// Returns `None` if it might end early, or more than 5% late.
+    pub(crate) fn lease_end(self, expires_at: WallTime, now: WallTime) -> Option<WallTime> {
+        if expires_at <= now {
+            return (!self.is_end_in_doubt(expires_at, now)).then_some(expires_at);
+        }
+        let is_accurate = self.ahead_ms.saturating_add(self.behind_ms) <= (expires_at.0 - now.0) / MIN_TTL_PER_DOUBT;
+        is_accurate.then(|| WallTime(expires_at.0.saturating_add(self.behind_ms)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: WallTime = WallTime(1_000_000);
+
+    #[test]
+    fn lease_is_extended_by_the_doubt_or_refused() {
+        let ttl_ms =
+            |uncertainty: Uncertainty, ttl_ms| Some(uncertainty.lease_end(NOW.offset_by(ttl_ms), NOW)?.0 - NOW.0);
+        let behind = Uncertainty { ahead_ms: 0, behind_ms: 3_000 };
+        assert_eq!([ttl_ms(behind, 59_000), ttl_ms(behind, 60_000)], [None, Some(63_000)]);
+        assert_eq!([ttl_ms(Uncertainty::default(), 1), ttl_ms(Uncertainty::UNBOUNDED, 900_000)], [Some(1), None]);
+    }
+
+    #[test]
+    fn lease_ends_only_by_the_earliest_time() {
+        let ahead = Uncertainty { ahead_ms: 3_000, behind_ms: 0 };
+        let is_in_doubt = |offset_ms| ahead.is_end_in_doubt(NOW.offset_by(offset_ms), NOW);
+        assert_eq!([-3_000, -2_999, 0, 1].map(is_in_doubt), [false, true, true, false]);
+        assert_eq!(ahead.lease_end(NOW.offset_by(-1), NOW), None);
+    }
+}

@@ -1,0 +1,102 @@
+//! Leases: a minority of wrong clocks never makes the value of a linearizable key expire early.
+
+use super::check;
+
+#[test]
+fn resumed_node_grants_a_full_lease() {
+    check(
+        "cluster linearizable
+         > wait 5s
+         > put =k 1 at replica1 -> written
+         > delete =k at replica1
+         > suspend replica1
+         > wait 15s
+         > resume replica1
+         > put =k 2 if-absent ttl=12s at replica1 -> written
+         > wait 10s
+         > get =k at replica2 -> found 2
+         > wait 4s
+         > get =k at replica2 -> found nothing",
+    );
+}
+
+#[test]
+fn resumed_node_shortens_no_ttl_of_an_ordinary_key() {
+    check(
+        "cluster
+         > wait 5s
+         > suspend replica1
+         > wait 15s
+         > resume replica1
+         > put k 1 as-sibling ttl=12s at replica1 -> clocks disagree
+         > wait 1s
+         > put k 1 ttl=12s at replica1 -> written
+         > wait 10s
+         > get k at replica2 -> found 1",
+    );
+}
+
+/// The two replicas are a majority of the key, and their clocks agree.
+#[test]
+fn two_wrong_clocks_of_five_neither_grant_nor_end_a_lease() {
+    for direction in ["behind", "ahead"] {
+        check(&format!(
+            "cluster nodes=5 linearizable
+             > put =k 1 ttl=300s at replica1 -> written
+             > kill replica1 replica2
+             > clock of replica1 is 600s {direction}
+             > clock of replica2 is 600s {direction}
+             > cut replica1 from replica3 spare1 spare2
+             > cut replica2 from replica3 spare1 spare2
+             > start replica1 replica2
+             > wait 5s
+             > get =k at replica1
+             > put =k 2 ttl=300s at replica1 -> clocks disagree
+             > heal
+             > wait 12s
+             > get =k at replica3 -> found 1"
+        ));
+    }
+}
+
+#[test]
+fn keys_without_a_ttl_need_no_majority_of_clocks() {
+    check(
+        "cluster nodes=5 linearizable
+         > kill replica1 replica2 replica3 spare1 spare2
+         > start replica1 replica2
+         > wait 5s
+         > put =k 1 at replica1 -> written
+         > get =k at replica2 -> found 1",
+    );
+}
+
+#[test]
+fn minority_grants_leases_by_the_clocks_that_it_remembers() {
+    check(
+        "cluster nodes=5 linearizable
+         > wait 5s
+         > kill replica3 spare1 spare2
+         > wait 30s
+         > put =k 1 ttl=8s at replica1 -> written
+         > wait 9s
+         > get =k at replica2 -> found nothing",
+    );
+}
+
+#[test]
+fn long_lease_is_extended_by_a_small_doubt() {
+    check(
+        "cluster linearizable
+         > kill replica1 replica2 replica3
+         > clock of replica1 is 5s behind
+         > start replica1 replica2
+         > wait 5s
+         > put =k 1 ttl=120s at replica1 -> written
+         > start replica3
+         > wait 118s
+         > get =k at replica2 -> found 1
+         > wait 4s
+         > get =k at replica2 -> found nothing",
+    );
+}

@@ -136,6 +136,7 @@ fn status(error: &ServerError) -> StatusCode {
         ServerError::VersionLimit(_)
         | ServerError::OperationReused
         | ServerError::OperationTooOld { .. }
+        | ServerError::LeaseFromFuture { .. }
         | ServerError::EditRejected(_) => StatusCode::CONFLICT,
         ServerError::PreconditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
         ServerError::Unreadable { .. }

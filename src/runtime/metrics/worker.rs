@@ -363,6 +363,7 @@ fn outcome_label(outcome: &Outcome) -> usize {
             | ServerError::VersionLimit(_)
             | ServerError::WrongKeyKind { .. }
             | ServerError::OperationAhead { .. }
+            | ServerError::LeaseFromFuture { .. }
             | ServerError::OperationTooOld { .. }
             | ServerError::AlreadyExpired { .. }
             | ServerError::OperationReused

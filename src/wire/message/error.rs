@@ -71,6 +71,13 @@ pub enum ServerError {
          NTP, or start the nodes that are down"
     )]
     ClocksDisagree,
+    /// A lease cannot be acquired, and waiting is pointless: its holder got it while the clocks were ahead, by at least
+    /// `ahead_seconds`, so it lasts that much longer than its TTL. Nothing was written.
+    #[error(
+        "nothing was written, because the key has a lease that was written {ahead_seconds} s in the future and expires \
+         in {remaining_seconds} s: check the nodes' clocks, and delete the key once its holder has stopped"
+    )]
+    LeaseFromFuture { ahead_seconds: u64, remaining_seconds: u64 },
     /// Too few replicas responded before the deadline. A write may still become visible later.
     #[error("quorum not met: {got} of {needed} required replicas responded before the deadline")]
     QuorumNotMet { needed: u8, got: u8 },

@@ -412,6 +412,10 @@ fn simple_error() -> BoxedStrategy<ServerError> {
         precondition_failed(),
         any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::NoMajority { needed, got }),
         Just(ServerError::ClocksDisagree),
+        any::<(u64, u64)>().prop_map(|(ahead_seconds, remaining_seconds)| ServerError::LeaseFromFuture {
+            ahead_seconds,
+            remaining_seconds
+        }),
         any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::QuorumNotMet { needed, got }),
         any::<u32>().prop_map(|retry_after_ms| ServerError::Overloaded { retry_after_ms }),
         any::<u32>().prop_map(|waited_ms| ServerError::TooLate { waited_ms }),

@@ -14,7 +14,7 @@ use sloop_wire::codec::Reader;
 use sloop_wire::limits::MAX_OPERATION_LEAD;
 use sloop_wire::message::{
     Change, Delete, Edit, EditError, EditResult, Interpreter, OperationNumber, Outcome, Precondition, Program, Put,
-    QuorumReport, ReadResult, Reply, Request, RequestOptions, ServerError, Sibling, WriteMode,
+    QuorumReport, ReadResult, Reply, Request, RequestOptions, ServerError, SetCondition, Sibling, WriteMode,
     WriteResult, revision_context, write_digest,
 };
 use sloop_wire::response::{get_outcome, outcome_bytes, put_outcome};
@@ -102,6 +102,7 @@ impl<'a> Batch<'a> {
     /// Returns whether `request` is a waiting put-if-absent whose outcome depends on the current value going away.
     pub(crate) fn must_wait(&self, request: &Request) -> bool {
         self.value.is_some()
+            && self.lease_from_future().is_none()
             && matches!(request, Request::Put(Put { mode: WriteMode::WaitUntilAbsent, .. }))
             && operation_of(request).is_ok_and(|operation| self.look_up(operation, false) == Ok(None))
     }
@@ -121,7 +122,7 @@ impl<'a> Batch<'a> {
         }
         let mut result = OperationResult { writer, number, digest, ..OperationResult::default() };
         // A group or a program may run into a clock error halfway, and must then have no effect.
-        let may_fail = self.uncertainty != Uncertainty::default();
+        let may_fail = self.uncertainty != Uncertainty::default() || self.lease_from_future().is_some();
         let before = may_fail.then(|| self.clone());
         let outcome = self.execute(request, &mut result);
         if let (Some(error), Some(before)) = (self.clock_error.take(), before) {
@@ -237,7 +238,7 @@ impl<'a> Batch<'a> {
 
     /// Applies a put, or a delete if there is no `value`, unless the key's revision differs from `expected`.
     fn put(&mut self, expected: Option<u64>, value: Option<&Value>, options: &RequestOptions) -> Verdict {
-        let Ok(expires_at) = self.resolve_lease(options, false) else {
+        let Ok(expires_at) = self.resolve_lease(options, false, expected == Some(0)) else {
             return Verdict::Rejected;
         };
         if expected.is_some_and(|expected| expected != self.visible_revision()) {
@@ -249,7 +250,8 @@ impl<'a> Batch<'a> {
     /// Applies an edit. Unless it is a program, one that succeeds is a write even if it changes nothing.
     fn edit(&mut self, edit: &Edit, result: &mut OperationResult) {
         // If the expiry is invalid, `reply` finds that out again.
-        let Ok(requested) = self.resolve_lease(&edit.options, true) else { return };
+        let is_if_absent = matches!(edit.change, Change::Set { condition: SetCondition::IfAbsent, .. });
+        let Ok(requested) = self.resolve_lease(&edit.options, true, is_if_absent) else { return };
         if let Change::Program(program) = &edit.change {
             return self.run(program, result);
         }
@@ -274,6 +276,7 @@ impl<'a> Batch<'a> {
         let Some(interpreter) = self.interpreter else { return };
         let mut copy = Batch::new(None, Floor::default(), self.now);
         copy.write(self.value.clone(), self.expires_at);
+        copy.written_at = self.written_at;
         copy.uncertainty = self.uncertainty;
         let output =
             interpreter.run(program, self.now, &mut |request| copy.execute(request, &mut OperationResult::default()));
@@ -284,14 +287,31 @@ impl<'a> Batch<'a> {
         result.previous = output.unwrap_or_else(Some);
     }
 
-    /// Returns the expiry time that a write asks for, allowing for the uncertainty of the time.
-    fn resolve_lease(&mut self, options: &RequestOptions, may_be_past: bool) -> Result<Option<WallTime>, ServerError> {
+    /// Returns the expiry time that a write asks for, allowing for the uncertainty of the time. A write with a TTL that
+    /// requires the key to be absent acquires a lock.
+    fn resolve_lease(
+        &mut self,
+        options: &RequestOptions,
+        may_be_past: bool,
+        is_if_absent: bool,
+    ) -> Result<Option<WallTime>, ServerError> {
         let Some(expires_at) = resolve_expiry(options, may_be_past, self.now)? else { return Ok(None) };
-        let Some(lease_end) = self.uncertainty.lease_end(expires_at, self.now) else {
-            self.clock_error = Some(ServerError::ClocksDisagree);
-            return Err(ServerError::ClocksDisagree);
+        let error = match (self.uncertainty.lease_end(expires_at, self.now), self.lease_from_future()) {
+            (None, _) => ServerError::ClocksDisagree,
+            (_, Some(error)) if is_if_absent => error,
+            (lease_end, _) => return Ok(lease_end),
         };
-        Ok(Some(lease_end))
+        self.clock_error = Some(error.clone());
+        Err(error)
+    }
+
+    /// Returns the error for those who wait for the current value, if it has a TTL and was written far in the future.
+    fn lease_from_future(&self) -> Option<ServerError> {
+        let remaining_ms = self.expires_at?.0.saturating_sub(self.now.0);
+        let ahead = Duration::from_millis(self.written_at.0.saturating_sub(self.now.0));
+        let error =
+            ServerError::LeaseFromFuture { ahead_seconds: ahead.as_secs(), remaining_seconds: remaining_ms / 1_000 };
+        (ahead > MAX_OPERATION_LEAD).then_some(error)
     }
 
     /// Creates the next revision. Revisions follow the clock if they can, so that they keep rising even after a cluster

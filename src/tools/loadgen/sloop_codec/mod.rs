@@ -397,6 +397,7 @@ fn request_error(error: &ServerError) -> RequestError {
         ServerError::PreconditionFailed { .. } => "precondition failed",
         ServerError::NoMajority { .. } => "no majority",
         ServerError::ClocksDisagree => "clocks disagree",
+        ServerError::LeaseFromFuture { .. } => "lease from the future",
         ServerError::EditRejected(_) => "edit rejected",
         ServerError::ResultLost => "result lost",
         ServerError::QuorumNotMet { .. } => "quorum not met",

@@ -100,3 +100,22 @@ fn long_lease_is_extended_by_a_small_doubt() {
          > get =k at replica2 -> found nothing",
     );
 }
+
+#[test]
+fn waiter_learns_of_a_lease_from_the_future() {
+    let set_clocks = |time: &str| -> String {
+        (1..=3).map(|replica| format!("> clock of replica{replica} is {time} ahead\n")).collect()
+    };
+    check(&format!(
+        "cluster linearizable
+         {}> wait 5s
+         > put =k 1 if-absent ttl=10s at replica1 -> written
+         {}> wait 15s
+         > put =k 2 if-absent wait ttl=10s at replica2 -> in the future
+         > claim =k 2 ttl=10s at replica2 -> in the future
+         > delete =k at replica2
+         > put =k 2 if-absent ttl=10s at replica2 -> written",
+        set_clocks("3600s"),
+        set_clocks("0s")
+    ));
+}

@@ -311,6 +311,9 @@ pub const MAX_VALUE_DROPS_IN_FLIGHT: usize = 32;
 /// A tombstone with a timestamp further in the future than this was written by a faulty clock.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
+/// The clock skew, and the latency that a node cannot measure, up to which a late blind write keeps later writes.
+pub const LATE_WRITE_MARGIN: Duration = Duration::from_millis(15);
+
 /// Minimum interval between flushes of the garbage collection clock. While tombstones are pending, a shard flushes it
 /// four times per grace period.
 pub const MIN_CLOCK_FLUSH_INTERVAL: Duration = Duration::from_secs(2);

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_admin_api::cluster::{LayoutChange, Liveness, MemberState, MemberStatus};
 use sloop_admin_api::format::age;
 use sloop_admin_api::health::{ClusterHealth, Finding, Goal, NoQuorum};
+use sloop_replication::limits::LATE_WRITE_MARGIN;
+use sloop_replication::membership::ClockOffset;
 use sloop_replication::quorum::Quorums;
 use sloop_replication::ring::View;
 use sloop_wire::types::NodeId;
@@ -13,9 +15,6 @@ use super::availability::Availability;
 use super::finding::Kind;
 use super::readiness::CHECK_NETWORK;
 use super::report::Reports;
-
-/// Minimum clock offset that is reported. NTP keeps clocks within a few milliseconds.
-const MAX_CLOCK_OFFSET_MS: u64 = 1_000;
 
 /// Under load, a few hints are always pending, and replicas always differ briefly.
 const NORMAL_HINTS: u64 = 100;
@@ -28,8 +27,13 @@ const MAX_IN_SYNC_AGE_MS: u64 = 300_000;
 /// Maximum number of nodes that one finding names.
 const MAX_NAMES: usize = 6;
 
-/// Decides the health of a cluster. `nodes` are the members of `view`.
-pub(crate) fn assess(view: &View, nodes: &[MemberStatus], reports: &Reports) -> ClusterHealth {
+/// Decides the health of a cluster. `nodes` are the members of `view`, and `clocks` the offsets of the other members.
+pub(crate) fn assess(
+    view: &View,
+    nodes: &[MemberStatus],
+    reports: &Reports,
+    clocks: &BTreeMap<NodeId, ClockOffset>,
+) -> ClusterHealth {
     let availability = Availability { view, reports };
     let (partitions, faulty) = availability.count();
     let rules = Rules { view, nodes, reports, faulty };
@@ -46,7 +50,7 @@ pub(crate) fn assess(view: &View, nodes: &[MemberStatus], reports: &Reports) -> 
     }
     findings.extend(rules.under_replicated(partitions.under_replicated, availability.wanted_replicas()));
     findings.extend(rules.outdated_layouts());
-    findings.extend(rules.clock_skew());
+    findings.extend(rules.clock_skew(clocks));
     // Otherwise the replicas are expected to differ, for a reason that has its own finding.
     if rules.faulty.is_empty() && view.change.is_none() {
         findings.extend(nodes.iter().filter_map(divergence));
@@ -256,24 +260,33 @@ impl Rules<'_> {
         })
     }
 
-    /// Reports each node whose clock deviates from the median of all clocks.
-    fn clock_skew(&self) -> impl Iterator<Item = Finding> {
-        let mut offsets: Vec<i64> = self.nodes.iter().filter_map(|node| node.clock_offset_ms).collect();
-        offsets.sort_unstable();
-        let median = offsets.get(offsets.len().saturating_sub(1) / 2).copied().unwrap_or(0);
-        self.nodes.iter().filter_map(move |node| {
-            let skew = node.clock_offset_ms?.saturating_sub(median);
-            (skew.unsigned_abs() >= MAX_CLOCK_OFFSET_MS).then(|| {
-                let direction = if skew < 0 { "behind" } else { "ahead of" };
-                let state = format!("has a clock that is {} {direction} the others", age(skew.unsigned_abs()));
-                Kind::CLOCK_SKEW.of_node(
-                    &node.name,
-                    &state,
-                    "It uses the median of all clocks instead.",
-                    "Fix its NTP.",
-                )
-            })
-        })
+    /// Reports the clocks that differ by more than late writes tolerate, whatever the error of the measurements. Of two
+    /// such clocks, the one that is further from the median is to blame.
+    fn clock_skew(&self, clocks: &BTreeMap<NodeId, ClockOffset>) -> Vec<Finding> {
+        let offset_of =
+            |node| if node == self.view.me { Some(ClockOffset::default()) } else { clocks.get(&node).copied() };
+        let mut offsets: Vec<_> = self.nodes.iter().filter_map(|node| Some((node, offset_of(id(node))?))).collect();
+        offsets.sort_by_key(|(_, offset)| offset.ms);
+        let median = offsets.get(offsets.len().saturating_sub(1) / 2).map_or(0, |(_, offset)| offset.ms);
+        let margin_ms = LATE_WRITE_MARGIN.as_millis() as u64;
+        let mut findings = Vec::new();
+        for (node, offset) in &offsets {
+            let skew_ms = offset.ms.abs_diff(median);
+            let is_to_blame = offsets.iter().any(|(_, other)| {
+                let least_ms =
+                    offset.ms.abs_diff(other.ms).saturating_sub(offset.error_ms.saturating_add(other.error_ms));
+                least_ms > margin_ms && other.ms.abs_diff(median) <= skew_ms
+            });
+            if is_to_blame {
+                let skew = if skew_ms < 1_000 { format!("{skew_ms} ms") } else { age(skew_ms) };
+                let direction = if offset.ms < median { "behind" } else { "ahead of" };
+                let state = format!("has a clock that is {skew} {direction} the others");
+                let effect =
+                    format!("If clocks differ by over {margin_ms} ms, a late blind write can replace a newer one.");
+                findings.push(Kind::CLOCK_SKEW.of_node(&node.name, &state, &effect, "Fix its NTP."));
+            }
+        }
+        findings
     }
 
     fn too_few_nodes(&self) -> Option<Finding> {

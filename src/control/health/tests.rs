@@ -1,10 +1,12 @@
 //! Tests the health of clusters that are described by a view and reports.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::json;
 use sloop_admin_api::cluster::{MemberState, MemberStatus};
 use sloop_admin_api::health::{ClusterHealth, Goal, NoQuorum};
+use sloop_replication::membership::ClockOffset;
 use sloop_replication::ring::{
     ChangeStep, Layout, LayoutChange, LayoutNode, Liveness, Member, ReplicationConfig, View,
 };
@@ -24,6 +26,7 @@ struct Cluster {
     view: View,
     nodes: Vec<MemberStatus>,
     reports: Vec<NodeReport>,
+    clocks: BTreeMap<NodeId, ClockOffset>,
 }
 
 fn id(index: usize) -> NodeId {
@@ -53,7 +56,7 @@ impl Cluster {
         };
         let nodes = serde_json::from_value((0..count).map(status).collect()).unwrap();
         let view = View { epoch: 1, layout, members, ..standalone(0) };
-        Cluster { view, nodes, reports: vec![NodeReport::default(); count] }
+        Cluster { view, nodes, reports: vec![NodeReport::default(); count], clocks: BTreeMap::new() }
     }
 
     fn member(&mut self, index: usize) -> &mut Member {
@@ -72,7 +75,7 @@ impl Cluster {
 
     fn health(&self) -> ClusterHealth {
         let reports = self.reports.iter().enumerate().map(|(i, report)| (id(i), report));
-        assess(&self.view, &self.nodes, &reports.filter(|(node, _)| self.view.is_up(*node)).collect())
+        assess(&self.view, &self.nodes, &reports.filter(|(node, _)| self.view.is_up(*node)).collect(), &self.clocks)
     }
 
     fn findings(&self) -> Vec<String> {
@@ -185,10 +188,19 @@ fn staged_node_makes_small_layout_under_replicated() {
 #[test]
 fn clock_skew_is_measured_from_the_median() {
     let mut cluster = Cluster::new(3);
-    for (node, offset) in cluster.nodes.iter_mut().zip([0, 9_000, 9_900]) {
-        node.clock_offset_ms = Some(offset);
-    }
+    cluster.clocks =
+        [(id(1), ClockOffset { ms: 9_000, error_ms: 1 }), (id(2), ClockOffset { ms: 9_200, error_ms: 200 })].into();
     assert!(cluster.health().findings.len() == 1 && cluster.says("n0 has a clock that is 9.0 s behind"));
+}
+
+#[test]
+fn clock_skew_is_reported_once_it_provably_exceeds_the_margin() {
+    let mut cluster = Cluster::new(3);
+    for (offsets, error_ms, count) in [([0, 16], 1, 0), ([0, 90], 80, 0), ([-10, 10], 1, 2), ([0, 20], 1, 1)] {
+        cluster.clocks = [1, 2].map(id).into_iter().zip(offsets.map(|ms| ClockOffset { ms, error_ms })).collect();
+        assert_eq!(cluster.health().findings.len(), count, "{offsets:?}");
+    }
+    assert!(cluster.says("n2 has a clock that is 20 ms ahead of the others"));
 }
 
 #[test]

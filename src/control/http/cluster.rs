@@ -141,7 +141,7 @@ pub(crate) fn cluster_status(
         },
         change: view.change.as_deref().map(Into::into),
         local_node: node.name.to_string(),
-        health: health::assess(view, &nodes, &reports),
+        health: health::assess(view, &nodes, &reports, &snapshot.clock_offsets),
         nodes,
     }
 }

@@ -11,12 +11,12 @@ use sloop_wire::limits::MIN_RETRY_AGE;
 use sloop_wire::message::RequestOptions;
 use sloop_wire::types::{Instant, WallTime};
 
+use crate::limits::LATE_WRITE_MARGIN;
 use crate::state::ShardState;
 
-/// Writes within this time of each other count as simultaneous, so that ordinary clock skew creates no siblings. The
-/// rest of [`MIN_RETRY_AGE`] is a margin for the latency that a node cannot measure.
-const SKEW_ALLOWANCE_MS: u64 = 10;
-const _: () = assert!(2 * SKEW_ALLOWANCE_MS < MIN_RETRY_AGE.as_millis() as u64);
+/// Writes within this time of each other count as simultaneous, so that ordinary clock skew creates no siblings.
+const SKEW_ALLOWANCE_MS: u64 = MIN_RETRY_AGE.saturating_sub(LATE_WRITE_MARGIN).as_millis() as u64;
+const _: () = assert!(SKEW_ALLOWANCE_MS < LATE_WRITE_MARGIN.as_millis() as u64);
 
 /// When the first attempt of a write was sent. That may be before this node's monotonic clock started.
 #[derive(Clone, Copy, Debug)]

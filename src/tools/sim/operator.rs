@@ -26,6 +26,9 @@ const MAX_ATTEMPTS: u32 = 60;
 /// While faults are injected, the operator tries to cancel one in this many commits.
 const CANCEL_ONE_IN: u64 = 4;
 
+/// While faults are injected, a spare node joins right after one in this many commits.
+const JOIN_ONE_IN: u64 = 3;
+
 /// The operator's state: a queue of goals, and the command in flight.
 #[derive(Debug, Default)]
 pub(super) struct Operator {
@@ -113,9 +116,8 @@ impl Operator {
         let index = members[cluster.env.rng.index(members.len())];
         let view = cluster.nodes[index].view();
         let replication_factor = view.map_or(cluster.env.config.replication.n, |view| view.layout.replication().n);
-        let max_nodes = cluster.env.config.nodes + cluster.env.config.spares;
         let (goal, fault) = match cluster.env.rng.below(10) {
-            0..4 if cluster.nodes.len() < max_nodes => (Goal::Join(cluster.add_node()), CoveragePoint::Join),
+            0..4 if has_spare(cluster) => (Goal::Join(cluster.add_node()), CoveragePoint::Join),
             4 | 5 if members.len() > replication_factor.into() => (Goal::Leave(index), CoveragePoint::Leave),
             6 | 7 => (Goal::Weight(index, cluster.env.rng.between(1, 4) as u32), CoveragePoint::Weight),
             8 => (Goal::Zone(index, cluster.env.rng.below(3) as u32), CoveragePoint::Zone),
@@ -180,7 +182,12 @@ impl Operator {
 
     fn on_outcome(&mut self, goal: Goal, outcome: Result<(), CommandError>, cluster: &mut Cluster) {
         match (goal, outcome) {
-            (Goal::Commit, Ok(())) => self.must_commit = false,
+            (Goal::Commit, Ok(())) => {
+                self.must_commit = false;
+                if cluster.is_injecting_faults && has_spare(cluster) && cluster.env.rng.below(JOIN_ONE_IN) == 0 {
+                    self.goals.push_back(Goal::Join(cluster.add_node()));
+                }
+            }
             // The node that knew of the removal has lost the staged change, or another change has overridden it.
             (
                 Goal::Commit,
@@ -312,11 +319,26 @@ impl Operator {
     /// Sends a cancellation without waiting for its outcome. The delay varies widely, so that it meets every step.
     fn cancel_soon(&mut self, cluster: &mut Cluster) {
         let Some(member) = random_member(cluster, None) else { return };
+        let max_ms = 16 << cluster.env.rng.below(7);
+        let delay = Duration::from_millis(cluster.env.rng.between(2, max_ms));
+        self.cancel_at(member, delay, cluster);
+    }
+
+    /// Cuts off a node that has joined during a layout change, and sends it a cancellation. The change does not wait
+    /// for that node, so it may finish meanwhile.
+    fn cancel_at_bystander(&mut self, index: NodeIndex, cluster: &mut Cluster) {
+        let others = (0..cluster.nodes.len()).filter(|other| *other != index);
+        let links: Vec<_> = others.flat_map(|other| [(index, other), (other, index)]).collect();
+        cluster.start_fault(index, CoveragePoint::Isolated);
+        cluster.env.network.cut.extend(&links);
+        cluster.end_fault_after(1_000, 4_000, FaultEnd::Reconnect(links));
+        self.cancel_at(index, Duration::from_millis(1), cluster);
+    }
+
+    fn cancel_at(&mut self, member: NodeIndex, delay: Duration, cluster: &mut Cluster) {
         self.commands += 1;
         let command = MembersEvent::Command(CommandId(self.commands), AdminCommand::Cancel);
         let pid = cluster.env.endpoints[member].pid.expect("the member is running");
-        let max_ms = 16 << cluster.env.rng.below(7);
-        let delay = Duration::from_millis(cluster.env.rng.between(2, max_ms));
         cluster.env.log(|_| format!("-- operator command at n{member} in {delay:?}: Cancel"));
         cluster.env.schedule(delay, Event::Members(member, pid, command));
     }
@@ -329,6 +351,7 @@ impl Operator {
         if cluster.nodes[index].is_running() {
             return self.count_attempt(goal);
         }
+        let is_bystander = goal == Goal::Join(index) && state.pending.is_some();
         if cluster.nodes[index].join(state).is_none() {
             if goal == Goal::Rejoin(index) && cluster.is_in_layout(index) {
                 // The node was not in the layout when the members accepted its replacement, but has been added since.
@@ -343,8 +366,14 @@ impl Operator {
         self.complete_goal(goal, cluster);
         if !cluster.start(index) {
             self.replace(index);
+        } else if is_bystander && cluster.is_injecting_faults && cluster.env.rng.per_mille(500) {
+            self.cancel_at_bystander(index, cluster);
         }
     }
+}
+
+fn has_spare(cluster: &Cluster) -> bool {
+    cluster.nodes.len() < cluster.env.config.nodes + cluster.env.config.spares
 }
 
 fn healthy_members(cluster: &Cluster) -> Vec<NodeIndex> {

@@ -309,6 +309,7 @@ mod tests {
                 data_dir_id: 1,
                 boot_id: 0,
                 is_removed: false,
+                is_rolled_back: false,
                 address,
                 http: address,
                 cores,

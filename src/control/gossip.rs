@@ -168,6 +168,7 @@ impl Gossip {
                         Input::StepCompleted { core, layout_id, step }
                     }
                     Notice::CleanedUp { core, layout_id } => Input::CleanedUp { core, layout_id },
+                    Notice::RolledBack => Input::RolledBack,
                 }),
                 () = sleep(wait) => {}
             }

@@ -205,6 +205,7 @@ pub(super) fn view(others: &[(&str, SocketAddr, ShardMap)]) -> Arc<View> {
         data_dir_id: 1,
         boot_id: 0,
         is_removed: false,
+        is_rolled_back: false,
         address,
         http: address,
         cores,

@@ -138,6 +138,7 @@ impl TestCluster {
                 data_dir_id: 0,
                 boot_id: 0,
                 is_removed: false,
+                is_rolled_back: false,
                 address,
                 http: address,
                 cores: ShardMap { count: cores, salt: index as u64 },

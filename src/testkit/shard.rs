@@ -71,6 +71,7 @@ impl InMemoryShard {
                     | Effect::CopiesChecked { .. }
                     | Effect::CheckTree { .. }
                     | Effect::CleanedUp { .. }
+                    | Effect::RolledBack
                     | Effect::StepCompleted { .. } => {
                         unreachable!("a standalone node has no peers")
                     }

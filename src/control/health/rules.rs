@@ -171,6 +171,11 @@ impl Rules<'_> {
 
     fn down(&self, node: &MemberStatus, no_quorum: NoQuorum) -> Finding {
         let MemberStatus { name, address, partitions, .. } = node;
+        if self.view.member(id(node)).is_some_and(|member| member.is_rolled_back) {
+            let cause = "It has run from an old disk image or a snapshot, and lacks writes that it has acknowledged.";
+            let advice = format!("Run `sloop cluster replace {name}`, and start it on an empty data directory.");
+            return Kind::NODE_DOWN.of_node(name, "was rolled back", cause, advice);
+        }
         let is_member = node.state == MemberState::Member;
         let blocks_change = self.view.change.is_some() && self.has_partitions(node);
         let cause = if blocks_change {

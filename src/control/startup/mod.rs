@@ -282,6 +282,9 @@ async fn check_rejoin(
 ) -> Result<bool, StartupError> {
     let me = state.me;
     let own_record = state.members.get(me).expect("the persisted state includes the local node");
+    if own_record.is_rolled_back() {
+        return Err(NodeRejection::OldImage { name: own_record.name.to_string() }.into());
+    }
     let last_boot = LastBoot {
         node: me,
         data_dir_id: identity.data_dir_id,

@@ -5,7 +5,7 @@ pub(crate) mod acceptor_status;
 use std::collections::BTreeMap;
 
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{ActorId, Instant, Key};
+use sloop_wire::types::{ActorId, Dot, Instant, Key};
 
 use crate::causality::Ballot;
 use crate::collections::table::Table;
@@ -13,6 +13,12 @@ use crate::collections::table::Table;
 /// The proposer's state of each partition.
 #[derive(Debug)]
 pub(crate) struct Ballots {
+    /// The proposer's id in its ballots and dots.
+    pub(crate) proposer: ActorId,
+    /// The counter of its last dot.
+    last_counter: u64,
+    /// That counter when the shard last removed a register. It is never 0, which stands for an unknown parent.
+    removed_through: u64,
     current: Table<Partition, Current>,
     ended: BTreeMap<Partition, Ended>,
     pub(crate) keys_in_rounds: Table<Key, ()>,
@@ -40,14 +46,42 @@ pub(crate) struct Ended {
 }
 
 impl Ballots {
-    pub(crate) fn new(seed: u64) -> Ballots {
+    pub(crate) fn new(seed: u64, proposer: ActorId) -> Ballots {
         Ballots {
+            proposer,
+            last_counter: 1,
+            removed_through: 1,
             current: Table::new(seed),
             ended: BTreeMap::new(),
             keys_in_rounds: Table::new(seed),
             has_ended: false,
             rewrites: Vec::new(),
         }
+    }
+
+    /// Returns the counter of a new proposal. Its step depends on the time, so that a node that has been rolled back is
+    /// unlikely to repeat a dot, which no digest would reveal.
+    pub(crate) fn next_counter(&mut self, now: Instant) -> u64 {
+        self.last_counter += 1 + now.0 % (1 << 16);
+        self.last_counter
+    }
+
+    /// Returns the parent of a proposal in `ballot` that builds on a register of this rank.
+    pub(crate) fn parent(&self, ballot: Ballot, base: Option<(Ballot, Dot)>) -> u64 {
+        match base {
+            Some((base_ballot, dot)) if base_ballot == ballot => dot.counter,
+            // Other replicas may still have a register that this shard has removed.
+            _ => self.removed_through,
+        }
+    }
+
+    pub(crate) fn on_register_removed(&mut self) {
+        self.removed_through = self.last_counter;
+    }
+
+    /// Whether this shard has proposed `dot`, but does not remember it.
+    pub(crate) fn has_forgotten(&self, dot: Dot) -> bool {
+        dot.actor == self.proposer && dot.counter > self.last_counter
     }
 
     /// Returns the ballot in which this shard proposes.
@@ -95,9 +129,11 @@ impl Ballots {
         }
     }
 
-    /// Returns the partitions in which this shard has a ballot.
-    pub(crate) fn partitions(&self) -> Vec<Partition> {
-        self.current.keys_where(|_| true)
+    /// Ends the ballots in all partitions.
+    pub(crate) fn end_all(&mut self, now: Instant) {
+        for partition in self.current.keys_where(|_| true) {
+            self.end(partition, Ended { at: now, outbid_by: None });
+        }
     }
 
     pub(crate) fn begin(&mut self, partition: Partition, ballot: Ballot) {

@@ -182,6 +182,38 @@ impl VersionSet {
         let version = self.versions.first()?;
         Some((version.register()?.ballot, version.dot))
     }
+
+    /// Records in a proposal that its ballot has no proposal for the key with a counter between `parent` and its own.
+    #[must_use]
+    pub fn with_parent(mut self, parent: u64) -> VersionSet {
+        if let Some(version) = self.versions.first_mut() {
+            version.logical_time = parent;
+        }
+        self
+    }
+
+    /// Returns whether two registers of one ballot were each proposed without knowledge of the other. This proves that
+    /// their proposer was rolled back.
+    pub fn is_fork_of(&self, other: &VersionSet) -> bool {
+        let (Some(a), Some(b)) = (self.versions.first(), other.versions.first()) else { return false };
+        let (Some(ours), Some(theirs)) = (a.register(), b.register()) else { return false };
+        if ours.ballot != theirs.ballot {
+            return false;
+        }
+        if a.dot == b.dot {
+            let id = |result: &OperationResult| (result.writer, result.number, result.digest);
+            return ours.revision != theirs.revision || ours.results.iter().map(id).ne(theirs.results.iter().map(id));
+        }
+        let (lower, higher) = if a.dot < b.dot { (a, b) } else { (b, a) };
+        // Release 0.1.0 records no parent.
+        higher.logical_time > 0 && higher.logical_time < lower.dot.counter
+    }
+
+    /// Returns whether this copy of a register is the vote of a node other than its proposer.
+    pub fn is_seconded(&self) -> bool {
+        let Some(Register { ballot, voter: Some(voter), .. }) = self.register() else { return false };
+        !ballot.proposer.belongs_to(*voter)
+    }
 }
 
 #[cfg(test)]
@@ -216,6 +248,26 @@ mod tests {
         let [a, b] = [1, 2].map(|at| Register::default().into_versions(1, None, WallTime(at), None));
         assert_eq!(a.rank(), b.rank());
         assert_eq!(a.join(&b), b.join(&a));
+    }
+
+    #[test]
+    fn fork_skips_a_proposal_or_reuses_its_dot() {
+        let proposal = |parent, counter, revision| {
+            let register = Register { revision, ..Register::default() };
+            register.into_versions(counter, None, WallTime(1), None).with_parent(parent)
+        };
+        let stored = proposal(3, 5, 1);
+        for (other, is_fork) in [
+            (proposal(3, 5, 1), false),
+            (proposal(5, 9, 2), false),
+            (proposal(7, 9, 2), false),
+            (proposal(0, 9, 2), false),
+            (proposal(3, 4, 2), true),
+            (proposal(3, 5, 2), true),
+            (proposal(3, 9, 2), true),
+        ] {
+            assert_eq!((stored.is_fork_of(&other), other.is_fork_of(&stored)), (is_fork, is_fork), "{other:?}");
+        }
     }
 
     proptest! {

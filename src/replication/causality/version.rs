@@ -15,7 +15,8 @@ pub struct Version {
     pub value: Option<Value>,
     /// When the write was first sent, in cluster time.
     pub written_at: WallTime,
-    /// A Lamport time, higher than that of every version that the writer had seen.
+    /// A Lamport time, higher than that of every version that the writer had seen. A register has the counter of its
+    /// [parent](super::VersionSet::with_parent) here instead.
     pub logical_time: u64,
     /// Rarely used fields, boxed to keep the version small. `None` if all are empty.
     pub extras: Option<Box<VersionExtras>>,

@@ -10,9 +10,6 @@ use crate::peer::{PeerResponse, PeerResult, Rejection, RpcError};
 /// Something that an operator may need to know about. `Display` gives the log message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Another node has a version that this shard once created but no longer has, so the data directory was restored
-    /// from an old image.
-    DiskRollback,
     /// A majority of a partition's replicas has lost data, so its linearizable keys wait for the operator.
     MajorityDamaged(Partition),
     /// A repair session has failed. The partition is retried after a backoff.
@@ -38,16 +35,13 @@ pub enum Event {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-Event::DiskRollback => f.write_str(
-"detected a rollback: the data directory is an old image. Deleted keys may return, so replace this node",
-),
             Event::MajorityDamaged(partition) => write!(
                 f,
                 "a majority of the replicas of partition {partition} have lost data, so its linearizable keys are \
                  unavailable: run `sloop cluster scrub --accept-data-loss` to continue without the writes that may be \
                  lost (docs/operating/recover.md)"
             ),
-Event::SessionFailed { kind, partition, reason } => {
+            Event::SessionFailed { kind, partition, reason } => {
                 let kind = match kind {
                     SessionKind::Transfer => "transfer",
                     SessionKind::Repair => "repair",

@@ -150,6 +150,8 @@ pub enum Effect {
     /// Report that this shard has nothing left of the partitions that it does not hold in this layout. The report is
     /// repeated until [`View::cleaned_up`] includes this node. No input follows.
     CleanedUp { layout: LayoutId },
+    /// Report that this node has been rolled back, so that it stops. The report is repeated. No input follows.
+    RolledBack,
     /// Report that a partition that has lost keys to corruption ([`Input::Resumed`], [`ShardConfig::missing`]) has been
     /// restored from the other replicas. Unless `is_complete`, some of those had lost data too. No input follows.
     ///

@@ -82,7 +82,7 @@ pub struct Stats {
     pub hedges_denied_saturated: u64,
     /// Reads that replied with fewer than R responses because the client accepts staleness.
     pub degraded_reads: u64,
-    /// Disk rollbacks, each detected from a version that this shard once created but no longer has.
+    /// 1 once the shard knows that its node was rolled back.
     pub rollbacks: u64,
     /// Hints that were stored, delivered, and dropped.
     pub hints_stored: u64,

@@ -43,7 +43,7 @@ impl LastBoot {
         if is_running_elsewhere(state, record, self.address) {
             return Err(NodeRejection::AlreadyRunning { name: record.name.to_string(), address: record.boot.address });
         }
-        if self.watermark < record.watermark.current {
+        if self.watermark < record.watermark.current || self.watermark == Watermark::ROLLED_BACK {
             return Err(NodeRejection::OldImage { name: record.name.to_string() });
         }
         Ok(())
@@ -67,6 +67,9 @@ impl PersistedState {
             record.watermark = Watermark::default();
             record.progress = Progress::default();
             record.min_version = ClusterVersion::FIRST;
+        }
+        if let Some(own) = members.get_mut(self.me).filter(|own| own.is_rolled_back()) {
+            own.watermark = Watermark::default();
         }
         PersistedState { cluster, members, ..self.clone() }
     }
@@ -101,6 +104,9 @@ fn check_boot(
     if record.state == MemberState::Removed {
         let has_left = record.intent.value == Intent::Leave;
         return Err(if has_left { NodeRejection::Left { name } } else { NodeRejection::Removed { name } });
+    }
+    if record.is_rolled_back() {
+        return Err(NodeRejection::OldImage { name });
     }
     match record.boot.count.cmp(&boot_count) {
         std::cmp::Ordering::Greater => Err(NodeRejection::OldImage { name }),

@@ -144,6 +144,8 @@ pub enum Input {
     /// A shard has nothing left of the partitions that it does not hold in this layout. It must repeat this until the
     /// view confirms it.
     CleanedUp { core: CoreId, layout_id: LayoutId },
+    /// A shard has found that this node was rolled back.
+    RolledBack,
     /// Replaces the seed addresses.
     Seeds(Vec<SocketAddr>),
     /// This node has a new address.

@@ -13,7 +13,7 @@ use crate::ids::ClusterVersion;
 use crate::ring::ReplicationConfig;
 
 /// This node's copy of the member table. It always has a record for this node, and the progress and watermark in that
-/// record are durable.
+/// record are durable, apart from the mark of a rollback.
 #[derive(Debug)]
 pub(super) struct LocalTable {
     me: NodeId,
@@ -99,13 +99,16 @@ impl LocalTable {
     }
 
     /// Records the watermark in a gossip packet, unless the packet is from a different boot than the sender's record.
-    /// Watermarks are not part of the digest, and are persisted along with the next change.
+    /// Ordinary watermarks are not part of the digest, and are persisted along with the next change.
     pub(super) fn observe_watermark(&mut self, packet: &Packet) {
         if let Some(record) = self.members.get_mut(packet.sender)
             && packet.watermark > record.watermark.current
             && packet.sender_identity().is_some_and(|sender| sender.session.boot_id == record.boot.id)
         {
             record.watermark.current = packet.watermark;
+            if record.is_rolled_back() {
+                self.on_changed();
+            }
         }
     }
 
@@ -119,7 +122,7 @@ impl LocalTable {
     /// Publishes this node's progress and watermark, which have become durable. Returns whether the progress is new.
     pub(super) fn on_persisted(&mut self, progress: Progress, watermark: u32, env: &mut Env) -> bool {
         let own = self.members.get_mut(self.me).expect("a node is in its own member table");
-        own.watermark.current = watermark;
+        own.watermark.current = own.watermark.current.max(watermark);
         if own.progress == progress {
             return false;
         }

@@ -169,6 +169,9 @@ pub struct Watermark {
 }
 
 impl Watermark {
+    /// The current value of a data directory that has run after a rollback. No boot can continue from it.
+    pub(super) const ROLLED_BACK: u32 = u32::MAX;
+
     /// Returns the watermark with which `boot` starts, if this is the one that `previous` has left on disk.
     pub(super) fn after_restart(self, previous: &BootInfo, boot: &BootInfo) -> Watermark {
         // A boot that ends early leaves no record.
@@ -236,6 +239,16 @@ impl MemberRecord {
         self.state == MemberState::Removed
     }
 
+    /// Whether the node has run after a rollback, so that no copy of its data directory has all that it acknowledged.
+    /// It stays down until it is replaced or removed.
+    pub fn is_rolled_back(&self) -> bool {
+        self.watermark.current == Watermark::ROLLED_BACK
+    }
+
+    pub(super) fn mark_rolled_back(&mut self) {
+        self.watermark.current = Watermark::ROLLED_BACK;
+    }
+
     /// Whether an operator has committed the node's removal, or has committed its join during another change.
     pub(super) fn is_committed(&self) -> bool {
         matches!(
@@ -260,6 +273,7 @@ impl MemberRecord {
         if (self.identity(), &self.name) < (other.identity(), &other.name) {
             *self = other;
         } else if self.identity() == other.identity() && self.name == other.name {
+            let is_rolled_back = self.is_rolled_back() || other.is_rolled_back();
             self.state = self.state.max(other.state);
             self.intent.merge(other.intent);
             self.progress.merge(other.progress);
@@ -273,11 +287,14 @@ impl MemberRecord {
             if self.boot.merge_order() < other.boot.merge_order() {
                 self.boot = other.boot;
             }
+            if is_rolled_back {
+                self.mark_rolled_back();
+            }
         }
     }
 
-    /// Encodes the record for the digest of the member table. The watermark is left out: it changes every second, and
-    /// gossip packets spread it without a push-pull exchange.
+    /// Encodes the record for the digest of the member table. The watermark is left out unless it marks a rollback: it
+    /// changes every second, and gossip packets spread it without a push-pull exchange.
     fn encode(&self, out: &mut Vec<u8>) {
         let MemberRecord { intent, progress, zone, weight, boot, .. } = self;
         out.put_u64_le(self.node.0);
@@ -304,6 +321,9 @@ impl MemberRecord {
         out.put_u64_le(boot.shard_map.salt);
         out.put_u16_le(self.min_version.0);
         out.put_u16_le(boot.max_version.0);
+        if self.is_rolled_back() {
+            out.put_u32_le(self.watermark.current);
+        }
     }
 }
 
@@ -482,7 +502,10 @@ mod tests {
                     progress,
                     has_data,
                     min_version: ClusterVersion(boot.shard_map.count),
-                    watermark: Watermark { current: boot.address_version, ..Watermark::default() },
+                    watermark: Watermark {
+                        current: [0, 1, Watermark::ROLLED_BACK][(boot.address_version + generation) as usize],
+                        ..Watermark::default()
+                    },
                     zone,
                     weight,
                     boot,

@@ -154,11 +154,26 @@ impl Membership {
             return;
         }
         match self.dispatch(now, input, effects) {
-            Ok(()) => self.reconcile(now, effects),
-            Err(rejection) => {
-                self.is_stopped = true;
-                effects.push(Effect::Stop(rejection));
-            }
+            Ok(()) => {}
+            Err(NodeRejection::OldImage { .. }) => self.on_rollback(now, effects),
+            Err(rejection) => self.stop(rejection, effects),
+        }
+        if !self.is_stopped {
+            self.reconcile(now, effects);
+        }
+    }
+
+    fn stop(&mut self, rejection: NodeRejection, effects: &mut Vec<Effect>) {
+        self.is_stopped = true;
+        effects.push(Effect::Stop(rejection));
+    }
+
+    /// Marks this node's record, and tells the other members. The node stops once the mark is on its disk.
+    fn on_rollback(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        let state = &mut self.state;
+        if !state.table.local_record().is_rolled_back() {
+            state.table.update(state.table.local_id(), MemberRecord::mark_rolled_back);
+            self.push_pull.broadcast(state, &mut Env { now, effects, timers: &mut self.timers });
         }
     }
 
@@ -209,6 +224,7 @@ impl Membership {
             Input::Response { exchange, result } => self.push_pull.on_response(state, exchange, result, env)?,
             Input::PeerLayout(layout_id) => self.push_pull.on_peer_layout(state, layout_id, env),
             Input::Persisted(is_durable) => self.on_persisted(now, is_durable, effects),
+            Input::RolledBack => self.on_rollback(now, effects),
             Input::HasData(has_data) => self.decommission.on_data_report(state, has_data),
             Input::Appended => state.persister.watermark.request_increment(),
             Input::Command { id, command } => admin::on_command(state, id, command, env),
@@ -260,7 +276,16 @@ impl Membership {
     fn on_persisted(&mut self, now: Now, is_durable: bool, effects: &mut Vec<Effect>) {
         let state = &mut self.state;
         let env = &mut Env { now, effects, timers: &mut self.timers };
-        let Some(write) = state.persister.finish_write(is_durable, env) else { return };
+        let write = state.persister.finish_write(is_durable, env);
+        let own = state.table.local_record();
+        // A disk that fails must not keep the node running.
+        if own.is_rolled_back() && write.as_ref().is_none_or(|write| write.watermark == Watermark::ROLLED_BACK) {
+            let name = own.name.to_string();
+            state.detector.swim.leave();
+            state.run_swim_actions(None, env);
+            return self.stop(NodeRejection::OldImage { name }, effects);
+        }
+        let Some(write) = write else { return };
         let has_progressed = state.table.on_persisted(write.progress, write.watermark, env);
         let has_new_version = state.table.publish_min_version(write.min_version);
         let has_new_layouts = state.layouts.activate(write.layouts, &mut state.table, env);

@@ -43,9 +43,15 @@ struct Exchange {
 }
 
 impl PushPull {
-    /// Starts an exchange if a gossip packet shows that its sender has a different layout or member table.
+    /// Starts an exchange if a gossip packet shows that its sender has a different layout or member table. So does a
+    /// watermark that has gone back: the packet may just be late, but the sender can tell from the table.
     pub(super) fn on_packet(&mut self, state: &MembershipState, from: SocketAddr, packet: &Packet, env: &mut Env) {
-        if packet.layout != state.layouts.active().newest().id() || packet.table_digest != state.table.digest() {
+        let is_behind =
+            state.table.get(packet.sender).is_some_and(|record| packet.watermark < record.watermark.current);
+        if is_behind
+            || packet.layout != state.layouts.active().newest().id()
+            || packet.table_digest != state.table.digest()
+        {
             let address = packet.sender_identity().map_or(from, |sender| sender.address);
             self.start_rate_limited(state, packet.sender, address, env);
         }

@@ -7,15 +7,15 @@ use sloop_wire::types::ClusterId;
 
 use crate::ids::ClusterVersion;
 
-/// Why a node may not serve. Its data directory is unchanged.
+/// Why a node may not serve. Its data is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum NodeRejection {
     #[error(
-        "this data directory is an old image of node \"{name}\": its cluster has seen the node continue after the \
-         image was taken, so it lacks acknowledged writes. Start the newest data directory of the node. If only that \
-         one is lost, run `sloop cluster replace {name}` and start on another, empty --data-dir. To run a cluster from \
-         images of all nodes, see --force-new-cluster (docs/operating/recover.md)"
+        "detected a rollback: this is an old image or a snapshot of node \"{name}\", which lacks writes that the node \
+         has acknowledged. Start the newest data directory of the node. If that one is lost or rejected too, run \
+         `sloop cluster replace {name}` and start on another, empty --data-dir. To run a cluster from images of all \
+         nodes, see --force-new-cluster (docs/operating/recover.md)"
     )]
     OldImage { name: String },
     #[error(

@@ -2,13 +2,18 @@
 //!
 //! Such a node lacks writes that it has acknowledged, and may hold values whose tombstones have since been
 //! garbage-collected. The boot count only reveals images from an earlier run. For images from the last run, each node
-//! increments a durable counter, its [`Watermark`](super::Watermark), and sends it with every gossip packet. A node
+//! increments a durable counter, its [`Watermark`], and sends it with every gossip packet. A node
 //! whose disk has a lower watermark than its peers have seen may not start
 //! ([`LastBoot::check_restart`](super::LastBoot::check_restart)).
 //!
 //! A copy that has started while no peer was reachable is kept out when it meets one. A member follows only a boot that
-//! continues the one it knows. It ignores the packets of any other, and merges nothing from a table that has one, so
-//! even a whole cluster of copies leaves no trace in the original.
+//! continues the one it knows. It ignores the packets and the table of any other, so even a whole cluster of copies
+//! leaves no trace in the original.
+//!
+//! If two members follow different boots of a third, each of these boots may lack what the other has acknowledged. The
+//! members then [mark](MemberRecord::is_rolled_back) that node's record, which stops both. A running node that learns
+//! of its own rollback marks its record too, on its disk as well. That includes a virtual machine that was reverted to
+//! a snapshot, whose peers have seen a higher watermark from the same boot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,10 +23,11 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::io::{ClusterState, MembershipEvent, Packet};
 use super::local_table::LocalTable;
-use super::member_table::{MemberRecord, MemberTable};
+use super::member_table::{MemberRecord, MemberTable, Watermark};
 use super::rejection::NodeRejection;
 use super::swim::{Session, Swim};
 use super::timers::Env;
+use crate::ring::Liveness;
 
 /// Interval between two watermark increments while the node is appending to its WAL. Each increment costs an fsync.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
@@ -82,32 +88,50 @@ pub(super) struct CloneFilter {
 }
 
 impl CloneFilter {
-    /// Returns whether the table that `sender` has sent may be merged. Fails if this node is the copy.
-    pub(super) fn admits(
+    /// Checks the table that `sender` has sent. Returns `None` if it must not be merged, and otherwise the nodes of
+    /// which the two tables follow different boots. Fails if this node is the copy.
+    pub(super) fn admit(
         &mut self,
         (table, swim): (&LocalTable, &Swim),
         sender: Option<NodeId>,
         theirs: &MemberTable,
         env: &mut Env,
-    ) -> Result<bool, NodeRejection> {
+    ) -> Result<Option<Vec<NodeId>>, NodeRejection> {
+        let records = sender.and_then(|node| table.get(node).zip(theirs.get(node)));
+        let records = records.filter(|(ours, its)| ours.identity() == its.identity() && !ours.is_removed());
+        let is_at_known_address = records.is_some_and(|(ours, its)| ours.boot.address == its.boot.address);
         let mut has_clone = false;
+        let mut disputed = Vec::new();
         let mut rejection = None;
         for remote in theirs.iter() {
-            let Some(local) = table.get(remote.node).filter(|local| is_other_boot(local, remote)) else { continue };
+            let Some(local) = table.get(remote.node).filter(|local| is_same_data_dir(local, remote)) else { continue };
             let is_sender = sender == Some(remote.node);
-            if continues(local, remote) {
+            let is_me = local.node == table.local_id();
+            if (local.boot.count, local.boot.id) == (remote.boot.count, remote.boot.id) {
+                if is_me && remote.watermark.current > local.watermark.current {
+                    return Err(NodeRejection::OldImage { name: local.name.to_string() });
+                }
+            } else if continues(local, remote) {
                 has_clone |= is_sender;
-            } else if local.node == table.local_id() && !is_sender {
+            } else if is_me && !is_sender {
                 let name = local.name.to_string();
-                rejection = Some(if local.boot.count > remote.boot.count {
+                rejection = Some(if local.boot.count > remote.boot.count || remote.is_rolled_back() {
                     NodeRejection::OldImage { name }
                 } else {
                     NodeRejection::Cloned { name, address: remote.boot.address }
                 });
-            } else if local.node != table.local_id() && continues(remote, local) {
+            } else if !is_me && continues(remote, local) {
                 // The copy of an idle node lacks nothing, but it must not displace an original that still runs.
                 has_clone |= swim.is_running_elsewhere(remote);
             } else {
+                // A sender at a new address may be a copy that has started together with a copy of this member.
+                let may_be_copies = !is_at_known_address
+                    && remote.boot.count >= local.boot.count
+                    && swim.liveness(local.node) != Liveness::Down;
+                if records.is_some() && !is_sender && !may_be_copies {
+                    disputed.push(local.node);
+                    continue;
+                }
                 has_clone = true;
                 if self.reported.insert(remote.node, remote.boot.id) != Some(remote.boot.id) {
                     env.report(MembershipEvent::Rollback { name: Arc::clone(&remote.name) });
@@ -115,24 +139,16 @@ impl CloneFilter {
             }
         }
         // To a cluster of copies, the originals look like copies. Only a member that this node follows may stop it.
-        let records = sender.and_then(|node| table.get(node).zip(theirs.get(node)));
-        let is_known = |(ours, its): (&MemberRecord, &MemberRecord)| {
-            ours.identity() == its.identity() && ours.boot.address == its.boot.address && !ours.is_removed()
-        };
-        let is_trusted = !has_clone && records.is_some_and(is_known);
         match rejection {
-            Some(rejection) if is_trusted => Err(rejection),
-            rejection => Ok(!has_clone && rejection.is_none()),
+            Some(rejection) if is_at_known_address && !has_clone => Err(rejection),
+            rejection => Ok((!has_clone && rejection.is_none()).then_some(disputed)),
         }
     }
 }
 
-/// Whether two records describe different boots of a data directory that is still in use.
-fn is_other_boot(one: &MemberRecord, other: &MemberRecord) -> bool {
-    one.identity() == other.identity()
-        && (one.boot.count, one.boot.id) != (other.boot.count, other.boot.id)
-        && !one.is_removed()
-        && !other.is_removed()
+/// Whether two records describe the same data directory, and it is still in use.
+fn is_same_data_dir(one: &MemberRecord, other: &MemberRecord) -> bool {
+    one.identity() == other.identity() && !one.is_removed() && !other.is_removed()
 }
 
 /// Whether the boot in `later` descends from the one in `earlier`, and has found all that one is known to have written.
@@ -147,10 +163,10 @@ fn continues(later: &MemberRecord, earlier: &MemberRecord) -> bool {
 /// into the table first, because SWIM would let it replace the original.
 pub(super) fn is_from_member(table: &LocalTable, packet: &Packet) -> bool {
     let Some((record, sender)) = table.get(packet.sender).zip(packet.sender_identity()) else { return false };
-    sender.session.boot_id == record.boot.id
-        || (sender.session.epoch > Session::first(record).epoch
-            && sender.address == record.boot.address
-            && packet.watermark >= record.watermark.current)
+    let is_restart = sender.session.epoch > Session::first(record).epoch
+        && sender.address == record.boot.address
+        && (record.watermark.current..Watermark::ROLLED_BACK).contains(&packet.watermark);
+    !record.is_rolled_back() && (sender.session.boot_id == record.boot.id || is_restart)
 }
 
 /// Logs a rollback if the sender is a node that refused to start from an old image. Such a node sends its record from

@@ -10,6 +10,7 @@ use super::failure_detector::{FailureDetector, STALL_THRESHOLD};
 use super::io::{Cluster, ClusterState, MembershipEvent, Packet, Transport};
 use super::layout_change::LayoutTracker;
 use super::local_table::LocalTable;
+use super::member_table::MemberRecord;
 use super::persister::Persister;
 use super::rejection::NodeRejection;
 use super::rollback::CloneFilter;
@@ -69,13 +70,17 @@ impl MembershipState {
             }
             return Ok(());
         }
-        if !self.clones.admits((&self.table, &self.detector.swim), sender, &theirs.members, env)? {
+        let Some(disputed) = self.clones.admit((&self.table, &self.detector.swim), sender, &theirs.members, env)?
+        else {
             // This node may have a clone too, which looks up to date until the watermark advances.
             self.persister.watermark.request_increment();
             return Ok(());
-        }
+        };
         if let Some(remote) = theirs.members.get(self.table.local_id()) {
             admission::check_running(self.table.local_record(), remote)?;
+        }
+        for node in disputed {
+            self.table.update(node, MemberRecord::mark_rolled_back);
         }
         self.table.merge(&theirs.members, env);
         if let Some(layout) = &theirs.layout {

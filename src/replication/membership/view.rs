@@ -125,6 +125,9 @@ fn reflects_active_step(view: &View, layouts: &LayoutTracker) -> bool {
 
 fn report_liveness_changes(previous: &View, members: &[Member], env: &mut Env) {
     for member in members {
+        if member.is_rolled_back && previous.member(member.node).is_none_or(|before| !before.is_rolled_back) {
+            env.report(MembershipEvent::Rollback { name: Arc::clone(&member.name) });
+        }
         // Treat a new member as previously down, so that no change is reported if it still is.
         let before = previous.member(member.node).map_or(Liveness::Down, |before| before.liveness);
         if member.liveness != before {
@@ -143,10 +146,15 @@ fn to_member(state: &MembershipState, record: &MemberRecord) -> Member {
         data_dir_id: record.data_dir_id,
         boot_id: record.boot.id,
         is_removed,
+        is_rolled_back: record.is_rolled_back(),
         address: record.boot.address,
         http: record.boot.http,
         cores: record.boot.shard_map,
-        liveness: if is_removed { Liveness::Down } else { state.detector.liveness(record.node) },
+        liveness: if is_removed || record.is_rolled_back() {
+            Liveness::Down
+        } else {
+            state.detector.liveness(record.node)
+        },
         rtt: if is_removed { Duration::ZERO } else { state.round_trips.rtt(record.node) },
         proximity: Proximity::between(&state.table.local_record().zone.value, &record.zone.value),
     }

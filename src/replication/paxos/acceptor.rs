@@ -1,5 +1,6 @@
 //! The acceptor: votes for the prepares and accepts of other nodes.
 
+use crate::causality::VersionSet;
 use crate::io::Cached;
 use crate::peer::{PeerResponse, Rejection, Vote, VoteKind};
 use crate::state::ShardState;
@@ -53,10 +54,23 @@ fn vote(state: &mut ShardState, reply_to: ReplyTo, request: Vote, mut newest: Ke
         VoteKind::Prepare { .. } => PeerResponse::Versions(newest.clone()),
         VoteKind::Accept { register, .. } => {
             state.offers.on_merge(&key, &register);
+            if let Some(refusal) = newest.as_deref().and_then(|stored| refusal(stored, &register)) {
+                state.respond(reply_to.requester, refusal);
+                return newest;
+            }
             newest = state.merge(&key, &register.with_voter(state.view.me), newest).0;
             PeerResponse::Stored
         }
     };
     state.respond_once_durable(reply_to, response, promise_lsn.max(state.lsn_of(&key)));
     newest
+}
+
+/// Returns the response to an accept if a merge would not keep its `proposal`.
+fn refusal(stored: &VersionSet, proposal: &VersionSet) -> Option<PeerResponse> {
+    if stored.is_fork_of(proposal) {
+        return Some(PeerResponse::Rejected(Rejection::Unconfirmed));
+    }
+    let (ballot, _) = stored.rank()?;
+    (stored.rank() > proposal.rank()).then_some(PeerResponse::Outbid(ballot))
 }

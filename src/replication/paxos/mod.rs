@@ -29,7 +29,7 @@ pub(crate) mod rules;
 use proposer::Proposer;
 use reader::Reader;
 use router::Router;
-use sloop_wire::types::{ActorId, Instant};
+use sloop_wire::types::Instant;
 
 use crate::io::store::LocalStore;
 use crate::state::ShardState;
@@ -46,12 +46,10 @@ pub(crate) struct Paxos {
 
 impl Paxos {
     pub(crate) fn new(config: &ShardConfig) -> Paxos {
-        // The spare actor is random for each start, but may itself create dots later.
-        let random = seahash::hash([config.spare_actor.0, config.seed].map(u64::to_le_bytes).as_flattened());
         Paxos {
             reader: Reader::new(config.seed),
-            router: Router::new(config.seed, random),
-            proposer: Proposer::new(config.seed, ActorId::new(config.view.me, random), config.interpreter),
+            router: Router::new(config.seed, config.random_id()),
+            proposer: Proposer::new(config.seed, config.interpreter),
         }
     }
 

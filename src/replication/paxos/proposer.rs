@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use sloop_wire::message::{Interpreter, Outcome, QuorumReport, Reply, Request, ServerError};
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
+use sloop_wire::types::{Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
 use super::register::Batch;
@@ -44,10 +44,6 @@ pub(crate) struct Proposer {
 /// What the rounds of all keys use.
 #[derive(Debug)]
 struct Shared {
-    /// The proposer's id in its ballots and dots.
-    id: ActorId,
-    /// The counter of its last dot.
-    last_counter: u64,
     last_round: RoundId,
     interpreter: Option<&'static dyn Interpreter>,
     /// Each timer is valid while its time is the key's `wake_at`.
@@ -108,9 +104,9 @@ struct Context<'a> {
 }
 
 impl Proposer {
-    pub(super) fn new(seed: u64, id: ActorId, interpreter: Option<&'static dyn Interpreter>) -> Proposer {
+    pub(super) fn new(seed: u64, interpreter: Option<&'static dyn Interpreter>) -> Proposer {
         let (timers, unsynced_votes) = Default::default();
-        let shared = Shared { id, last_counter: 0, last_round: RoundId(0), interpreter, timers, unsynced_votes };
+        let shared = Shared { last_round: RoundId(0), interpreter, timers, unsynced_votes };
         Proposer { keys: Table::new(seed), ready: VecDeque::new(), shared }
     }
 
@@ -230,7 +226,13 @@ impl Proposer {
         from: NodeId,
         response: PeerResult,
     ) {
-        if is_accept && response != Ok(PeerResponse::Stored) {
+        if self.reveals_rollback(state, key, round, &response) {
+            return state.on_rollback();
+        }
+        // The acceptor has got the key's next proposal first.
+        let is_overtaken = matches!(response, Ok(PeerResponse::Outbid(ballot))
+            if state.ballots.current(state.ring.partition(key)) == Some(ballot));
+        if is_accept && response != Ok(PeerResponse::Stored) && !is_overtaken {
             state.store_hint(from, key.clone(), false);
         }
         let is_fenced = matches!(response, Ok(PeerResponse::Rejected(Rejection::StaleRound(_))));
@@ -264,6 +266,20 @@ impl Proposer {
                 active.count_votes(cx);
             }
         });
+    }
+
+    /// Whether an acceptor knows of a proposal or a ballot that this shard has forgotten.
+    fn reveals_rollback(&self, state: &ShardState, key: &Key, round: RoundId, response: &PeerResult) -> bool {
+        match response {
+            Ok(PeerResponse::Rejected(Rejection::Unconfirmed)) => true,
+            Ok(PeerResponse::Outbid(ballot)) if ballot.proposer == state.ballots.proposer => {
+                // As long as a round lasts, its proposal is the key's newest.
+                let is_in_round = |active: &ActiveKey| active.is_in(round) && active.ballot == Some(*ballot);
+                *ballot > state.acceptor(state.ring.partition(key)).promise
+                    || self.keys.get(key).is_some_and(is_in_round)
+            }
+            _ => false,
+        }
     }
 
     /// Counts the local votes that have become durable.
@@ -361,7 +377,7 @@ impl ActiveKey {
             return;
         }
         if let Some(ended) = cx.state.ballots.ended(self.partition) {
-            let random = seahash::hash(&(cx.shared.id.0 ^ ended.at.0).to_le_bytes());
+            let random = seahash::hash(&(cx.state.ballots.proposer.0 ^ ended.at.0).to_le_bytes());
             let spread = MAX_BALLOT_DELAY.saturating_sub(MIN_BALLOT_DELAY);
             let delay =
                 (ended.at + MIN_BALLOT_DELAY + spread * (random % 256) as u32 / 256).since(cx.state.now.instant);
@@ -373,7 +389,7 @@ impl ActiveKey {
             return self.fail(cx, None);
         }
         let current = cx.state.ballots.current(self.partition);
-        let Some(ballot) = current.or_else(|| cx.state.begin_ballot(self.partition, cx.shared.id)) else {
+        let Some(ballot) = current.or_else(|| cx.state.begin_ballot(self.partition)) else {
             return self.fail(cx, None);
         };
         cx.shared.last_round.0 += 1;
@@ -396,7 +412,7 @@ impl ActiveKey {
     fn on_register(&mut self, cx: &mut Context, newest: KeyVersions) -> KeyVersions {
         let Some(round) = &mut self.round else { return newest };
         let (ballot, partition) = (round.ballot, self.partition);
-        let base = higher(newest.clone(), round.highest.take());
+        let base = base_of(cx.state, newest.clone(), round.highest.take());
         let base_ballot = base.as_ref().and_then(|base| base.register()).map(|register| register.ballot);
         let record = cx.state.acceptor(partition);
         if !cx.state.may_propose(partition) {
@@ -445,7 +461,8 @@ impl ActiveKey {
         for (requester, _) in round.replies.iter().filter(|(_, outcome)| outcome.is_ok()) {
             cx.router.on_proposed(*requester);
         }
-        self.accept(cx, ballot, batch, newest)
+        let parent = cx.state.ballots.parent(ballot, base.as_ref().and_then(|base| base.rank()));
+        self.accept(cx, ballot, parent, batch, newest)
     }
 
     fn prepare(&mut self, cx: &mut Context, ballot: Ballot, newest: &KeyVersions) {
@@ -455,13 +472,20 @@ impl ActiveKey {
         self.request_votes(cx, ballot, kind, lsn);
     }
 
-    fn accept(&mut self, cx: &mut Context, ballot: Ballot, batch: Batch, newest: KeyVersions) -> KeyVersions {
+    fn accept(
+        &mut self,
+        cx: &mut Context,
+        ballot: Ballot,
+        parent: u64,
+        batch: Batch,
+        newest: KeyVersions,
+    ) -> KeyVersions {
         let is_rewrite = !batch.is_changed();
         cx.state.stats.paxos_accepts += 1;
         cx.state.stats.paxos_rewrites += u64::from(is_rewrite);
-        cx.shared.last_counter += 1;
+        let counter = cx.state.ballots.next_counter(cx.state.now.instant);
         let steady_for = cx.state.now.instant.since(cx.state.view.clock.steady_since);
-        let register = batch.into_register(ballot, cx.shared.last_counter, steady_for);
+        let register = batch.into_register(ballot, counter, steady_for).with_parent(parent);
         let register = Arc::new(register).with_voter(cx.state.view.me);
         let (newest, lsn) = cx.state.merge(&self.key, &register, newest);
         self.request_votes(cx, ballot, VoteKind::Accept { register, is_rewrite }, lsn);
@@ -595,6 +619,16 @@ fn queue_position(router: &Router, waiters: &VecDeque<Requester>, requester: Req
     let Some(retry) = request(requester).filter(|request| request.options().retry) else { return waiters.len() };
     let is_same = |waiter: &Requester| request(*waiter).is_some_and(|other| other.operation() == retry.operation());
     waiters.iter().position(is_same).map_or(waiters.len(), |index| index + 1)
+}
+
+/// Returns the register to build on, given the local one and the highest that a prepare has found.
+fn base_of(state: &mut ShardState, local: KeyVersions, found: KeyVersions) -> KeyVersions {
+    let Some(theirs) = &found else { return local };
+    if !state.detect_fork(local.as_deref(), theirs) {
+        return higher(local, found);
+    }
+    // Rank says nothing about which side of a fork was chosen, but that takes a vote besides the proposer's.
+    if theirs.is_seconded() && !local.as_ref().is_some_and(|ours| ours.is_seconded()) { found } else { local }
 }
 
 /// Returns the register with the higher ballot and dot.

@@ -1,7 +1,7 @@
 //! Epochs, majorities and promises, and when this shard may vote (docs/internals/paxos.md).
 
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{ActorId, NodeId};
+use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
 
 use crate::ballots::Ended;
@@ -74,9 +74,9 @@ impl ShardState {
     }
 
     /// Begins a ballot above this node's promise. Returns `None` if that promise is from a later epoch.
-    pub(crate) fn begin_ballot(&mut self, partition: Partition, proposer: ActorId) -> Option<Ballot> {
+    pub(crate) fn begin_ballot(&mut self, partition: Partition) -> Option<Ballot> {
         let count = self.acceptor(partition).promise.count.checked_add(1)?;
-        let ballot = Ballot { epoch: self.epoch(), count, proposer };
+        let ballot = Ballot { epoch: self.epoch(), count, proposer: self.ballots.proposer };
         self.promise_to(partition, ballot).ok()?;
         self.ballots.begin(partition, ballot);
         self.stats.paxos_ballots += 1;
@@ -88,18 +88,11 @@ impl ShardState {
         self.ballots.end(partition, Ended { at: self.now.instant, outbid_by: None });
     }
 
-    /// Ends the ballots in all partitions.
-    pub(crate) fn end_all_ballots(&mut self) {
-        for partition in self.ballots.partitions() {
-            self.end_ballot(partition);
-        }
-    }
-
     /// Ends all ballots if the layouts that vote are not those of the `previous` view.
     pub(crate) fn end_outdated_ballots(&mut self, previous: &View) {
         if self.view.layout.id() != previous.layout.id() || self.view.newest_layout_id() != previous.newest_layout_id()
         {
-            self.end_all_ballots();
+            self.ballots.end_all(self.now.instant);
         }
     }
 
@@ -107,6 +100,7 @@ impl ShardState {
     pub(crate) fn may_vote(&self, partition: Partition) -> bool {
         self.view.epoch > 0
             && !self.wal_failed
+            && !self.is_rolled_back
             && self.acceptor_statuses.get(partition) == AcceptorStatus::Recovered
             && !self.is_missing(partition)
             && self.view.serves_reads(partition)

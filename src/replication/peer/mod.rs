@@ -356,7 +356,7 @@ pub enum PeerResponse {
     /// For [`GcStep::Agree`], whether the receiver holds each key with the given digest. For every other step, one flag
     /// that says whether the step is complete.
     Gc(Vec<bool>),
-    /// The receiver does not vote, because it has promised this higher ballot.
+    /// The receiver does not vote, because it has promised this higher ballot, or has a higher register of it.
     Outbid(Ballot),
     /// The receiver rejected the request.
     Rejected(Rejection),
@@ -522,7 +522,8 @@ pub enum Rejection {
     Unreadable,
     /// The peer's stored versions of the key cannot be decoded. The next merge replaces them.
     Undecodable,
-    /// The peer cannot confirm a quorum read, which therefore needs other replicas or the proposer.
+    /// The peer cannot confirm a quorum read, which therefore needs other replicas or the proposer. In response to an
+    /// accept, it means that the proposal is a [fork](VersionSet::is_fork_of) of the peer's register.
     Unconfirmed,
     /// The peer is shutting down.
     ShuttingDown,

@@ -473,6 +473,7 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
         data_dir_id: 0,
         boot_id: 0,
         is_removed: false,
+        is_rolled_back: false,
         address: ([127, 0, 0, 1], 7_600).into(),
         http: ([127, 0, 0, 1], 7_601).into(),
         cores: ShardMap { count: 2, salt: index },

@@ -40,6 +40,8 @@ pub struct Member {
     pub boot_id: u64,
     /// Whether the node has been or is being removed. Layout changes neither copy from such a node nor wait for it.
     pub is_removed: bool,
+    /// Whether the node has run after a rollback. It counts as down until it is replaced.
+    pub is_rolled_back: bool,
     /// The address for clients, peers and gossip.
     pub address: SocketAddr,
     pub http: SocketAddr,
@@ -83,6 +85,7 @@ impl View {
             data_dir_id: 0,
             boot_id: 0,
             is_removed: false,
+            is_rolled_back: false,
             address: unknown_address,
             http: unknown_address,
             cores,

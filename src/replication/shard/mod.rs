@@ -660,7 +660,7 @@ impl Shard {
         let Shard { state, coordinator, .. } = self;
         state.wal_failed = true;
         state.actor.replace(actor);
-        state.end_all_ballots();
+        state.ballots.end_all(state.now.instant);
         for requester in state.keys.on_wal_failed() {
             if state.pending_responses.contains(&requester) {
                 state.respond_if_pending(requester, PeerResponse::Rejected(Rejection::WalFailed));
@@ -705,6 +705,9 @@ impl Shard {
     }
 
     fn on_tick(&mut self, trees: &MerkleTrees) {
+        if self.state.is_rolled_back {
+            self.state.effects.push(Effect::RolledBack);
+        }
         self.admission.on_tick(self.state.now.instant);
         for (requester, write) in self.write_stall.take_expired(self.state.now.instant) {
             self.reject_stalled(requester, &write);

@@ -109,3 +109,10 @@ impl ShardConfig {
         }
     }
 }
+
+impl ShardConfig {
+    /// Returns a number that is random for each start. So is the spare actor, but that may itself create dots later.
+    pub(crate) fn random_id(&self) -> u64 {
+        seahash::hash([self.spare_actor.0, self.seed].map(u64::to_le_bytes).as_flattened())
+    }
+}

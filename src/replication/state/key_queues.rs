@@ -8,11 +8,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use sloop_wire::ring::{Partition, Ring};
-use sloop_wire::types::{Instant, Key};
+use sloop_wire::types::{Instant, Key, NodeId};
 use smallvec::SmallVec;
 
 use super::ShardState;
-use super::continuations::{KeyTask, LoadPurpose, Requester};
+use super::continuations::{KeyTask, LoadPurpose, Requester, RpcPurpose};
 use crate::causality::dedup::DedupTable;
 use crate::causality::deletion::Deletion;
 use crate::causality::entries::EncodedEntry;
@@ -23,6 +23,7 @@ use crate::io::ingest::{Ingest, Run};
 use crate::io::{Append, Cached, Effect, LoadMode, Mutation};
 use crate::limits::HUNG_DISK_TIMEOUT;
 use crate::merkle::LeafDelta;
+use crate::peer::PeerRequest;
 
 /// A key's versions on one replica, or `None` if the replica does not have the key.
 pub(crate) type KeyVersions = Option<Arc<VersionSet>>;
@@ -228,9 +229,15 @@ impl ShardState {
     }
 
     /// Merges `incoming` into the key's newest versions, and appends the result to the WAL if anything changed.
-    /// Duplicates of replaced operations are left out. Returns the newest versions and the LSN that makes them durable.
+    /// Duplicates of replaced operations are left out, and so is a fork of a register. Returns the newest versions and
+    /// the LSN that makes them durable.
     pub(crate) fn merge(&mut self, key: &Key, incoming: &Arc<VersionSet>, newest: KeyVersions) -> (KeyVersions, Lsn) {
-        self.detect_rollback(incoming);
+        if self.detect_fork(newest.as_deref(), incoming) {
+            if let Some(vote) = newest.as_ref().filter(|newest| newest.is_seconded()) {
+                self.settle_fork(key, vote);
+            }
+            return (newest, self.lsn_of(key));
+        }
         let mut incoming = Arc::clone(incoming);
         let mut merged = Self::join(newest.as_deref(), &incoming);
         let mut replaced = merged.replacements(&incoming, newest.as_deref());
@@ -263,6 +270,20 @@ impl ShardState {
         let mutation = Mutation::Merge { merged: Arc::clone(&merged), incoming, replaced, leaf_delta };
         let lsn = self.append_versions(key.clone(), Some(Arc::clone(&merged)), mutation);
         (Some(merged), lsn)
+    }
+
+    /// Shows this shard's side of a fork to the proposer, which then stops, and rewrites it in a higher ballot.
+    fn settle_fork(&mut self, key: &Key, vote: &Arc<VersionSet>) {
+        let partition = self.ring.partition(key);
+        let is_proposer = |node: &NodeId| vote.rank().is_some_and(|(ballot, _)| ballot.proposer.belongs_to(*node));
+        let proposer = self.view.layout.replicas(partition).find(is_proposer);
+        if let Some(proposer) = proposer
+            && proposer != self.view.me
+            && !vote.is_head()
+        {
+            self.send(proposer, partition, PeerRequest::merge(key, vote, None), RpcPurpose::ReadRepair);
+        }
+        self.ballots.request_rewrite(key.clone());
     }
 
     /// Removes from `replaced` the operations that the deduplication table already has at the same or a later logical
@@ -418,6 +439,9 @@ impl ShardState {
     pub(crate) fn append_removal(&mut self, key: Key, leaf_delta: LeafDelta) -> Lsn {
         let partition = self.ring.partition(&key);
         self.actor.record_key_removal(partition);
+        if key.is_linearizable() {
+            self.ballots.on_register_removed();
+        }
         self.recent_changes.forget_key(partition, &key);
         self.append_versions(key, None, Mutation::Remove { leaf_delta })
     }

@@ -24,7 +24,7 @@ use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::{Health, PeerCore, PeerTracker, Rank};
 use sloop_wire::message::{Outcome, Reply, ServerError};
 use sloop_wire::ring::{Partition, Ring};
-use sloop_wire::types::{CoreId, Key, NodeId, Now, WallTime};
+use sloop_wire::types::{ActorId, CoreId, Key, NodeId, Now, WallTime};
 
 use self::actor::Actor;
 use self::config::ShardConfig;
@@ -48,7 +48,6 @@ use crate::causality::{AcceptorRecord, ContextKey, VersionSet};
 use crate::collections::table::Table;
 use crate::hints::HintTable;
 use crate::ids::Lsn;
-use crate::io::event::Event;
 use crate::io::stats::Stats;
 use crate::io::{Effect, Effects, Hint, Mutation};
 use crate::limits::MAX_PENDING_REQUESTS;
@@ -80,6 +79,8 @@ pub(crate) struct ShardState {
     pub(crate) quorums: Quorums,
     /// Whether a WAL write has failed, after which this shard rejects writes.
     pub(crate) wal_failed: bool,
+    /// Whether this node is known to have been rolled back. It no longer votes, and is about to exit.
+    pub(crate) is_rolled_back: bool,
     /// Whether this core's CPU is saturated. The shard then stops hedging slow replicas, and flags its replies as
     /// saturated.
     pub(crate) is_saturated: bool,
@@ -127,6 +128,7 @@ pub(crate) struct MaybeWritten {
 
 impl ShardState {
     pub(crate) fn new(now: Now, config: ShardConfig) -> ShardState {
+        let proposer = ActorId::new(config.view.me, config.random_id());
         let ShardConfig { view, dedup_entries, missing, seed, .. } = config;
         let hints =
             HintTable::new(config.hinted_handoff, config.max_hint_bytes, config.hints, &dedup_entries, missing.clone());
@@ -146,6 +148,7 @@ impl ShardState {
             has_distant_members: !view.max_rtt().is_zero(),
             view,
             wal_failed: false,
+            is_rolled_back: false,
             is_saturated: false,
             keys: KeyQueues::new(seed, DedupTable::new(now.instant, config.dedup_capacity, seed, &dedup_entries)),
             acceptor_records,
@@ -154,7 +157,7 @@ impl ShardState {
             peers: PeerTracker::default(),
             sync_proofs: SyncProofs::default(),
             recent_changes: RecentChanges::default(),
-            ballots: Ballots::new(seed),
+            ballots: Ballots::new(seed, proposer),
             acceptor_statuses: AcceptorStatuses::new(config.is_first_boot, &missing),
             missing: MissingPartitions::new(missing),
             divergence: DivergentKeys::default(),
@@ -195,6 +198,9 @@ impl ShardState {
         self.has_distant_members = !view.max_rtt().is_zero();
         if view.layout.id() != self.view.layout.id() {
             self.sync_proofs.clear(self.now.instant);
+        }
+        if view.member(view.me).is_some_and(|own| own.is_rolled_back) {
+            self.on_rollback();
         }
         let previous = std::mem::replace(&mut self.view, view);
         for member in previous.members.iter().filter(|member| member.liveness != Liveness::Down) {
@@ -357,11 +363,31 @@ impl ShardState {
         Some(lsn)
     }
 
-    /// Checks versions from another node for evidence that the local disk was rolled back, and logs an event if so.
+    /// Checks versions from another node for dots that this shard has created and forgotten.
     pub(crate) fn detect_rollback(&mut self, versions: &VersionSet) {
-        if self.actor.renew_if_rolled_back(versions) {
+        let is_forgotten_proposal = versions.rank().is_some_and(|(_, dot)| self.ballots.has_forgotten(dot));
+        if self.actor.renew_if_rolled_back(versions) || is_forgotten_proposal {
+            self.on_rollback();
+        }
+    }
+
+    /// Returns whether `incoming` is a [fork](VersionSet::is_fork_of) of the `local` register, and checks both for
+    /// evidence that this node was rolled back.
+    pub(crate) fn detect_fork(&mut self, local: Option<&VersionSet>, incoming: &VersionSet) -> bool {
+        self.detect_rollback(incoming);
+        let Some(local) = local.filter(|local| local.is_fork_of(incoming)) else { return false };
+        if !local.is_seconded() && local.register().is_some_and(|register| register.voter == Some(self.view.me)) {
+            self.on_rollback();
+        }
+        true
+    }
+
+    /// Stops voting and proposing for good, and asks for the node to be stopped.
+    pub(crate) fn on_rollback(&mut self) {
+        if !std::mem::replace(&mut self.is_rolled_back, true) {
             self.stats.rollbacks += 1;
-            self.effects.push(Effect::Event(Event::DiskRollback));
+            self.ballots.end_all(self.now.instant);
+            self.effects.push(Effect::RolledBack);
         }
     }
 

@@ -27,7 +27,7 @@ impl EventLog {
     pub(super) fn log(&mut self, now: Instant, core: CoreId, event: &Event) {
         if let Some(suppressed) = self.admit(now, event) {
             match event {
-                Event::DiskRollback | Event::MajorityDamaged(_) => tracing::error!(%core, suppressed, "{event}"),
+                Event::MajorityDamaged(_) => tracing::error!(%core, suppressed, "{event}"),
                 _ => tracing::warn!(%core, suppressed, "{event}"),
             }
         }

@@ -96,6 +96,8 @@ pub enum Notice {
     StepCompleted { core: CoreId, layout_id: LayoutId, step: ChangeStep },
     /// The shard has completed its cleanup for `layout_id`. It repeats the notice until the view confirms it.
     CleanedUp { core: CoreId, layout_id: LayoutId },
+    /// The shard has found that the node was rolled back. It repeats the notice.
+    RolledBack,
 }
 
 /// The sender of an HTTP request.

@@ -417,6 +417,8 @@ impl Worker {
                 // The shard repeats this too.
                 let _ = self.parts.notices.try_send(Notice::CleanedUp { core: self.parts.id, layout_id });
             }
+            // And this.
+            Effect::RolledBack => _ = self.parts.notices.try_send(Notice::RolledBack),
             Effect::Append(append) => {
                 self.parts.driver.engine.append(append);
                 self.has_appended = true;

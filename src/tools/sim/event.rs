@@ -125,6 +125,8 @@ pub(super) enum MembersEvent {
     Reached(CoreId, LayoutId, ChangeStep),
     /// A shard has completed its cleanup for a layout.
     CleanedUp(CoreId, LayoutId),
+    /// A shard has found that the node was rolled back.
+    RolledBack,
     /// A shard has found that a peer uses a different layout.
     PeerLayoutDiffers(LayoutId),
     Command(CommandId, AdminCommand),

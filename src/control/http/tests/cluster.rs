@@ -20,6 +20,7 @@ fn member(name: &str, http: SocketAddr, liveness: Liveness) -> Member {
         data_dir_id: 1,
         boot_id: 0,
         is_removed: false,
+        is_rolled_back: false,
         address,
         http,
         cores,

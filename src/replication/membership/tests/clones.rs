@@ -1,8 +1,8 @@
 //! Copies of data directories that start while they cannot reach their cluster, and meet it later.
 
-use super::world::World;
+use super::world::{CLUSTER, World};
 use super::{SEEDS, last_boot_of, seconds};
-use crate::membership::{AdminCommand, Input, MembershipEvent};
+use crate::membership::{AdminCommand, Input, MembershipEvent, NodeRejection};
 use crate::ring::Liveness;
 
 const ORIGINALS: [usize; 3] = [0, 1, 2];
@@ -188,4 +188,87 @@ fn restarts_that_no_member_has_seen_are_accepted() {
         world.run(seconds(5));
         assert_originals_serve(&world);
     }
+}
+
+/// Starts n0 from an old image that only n1 can recognize, while n1 is down. Returns once the others follow n0.
+fn follow_old_image(seed: u64, nodes: usize, is_cold: bool) -> World {
+    let mut world = World::cluster(seed, nodes);
+    world.run(seconds(1));
+    let (boot_count, boot_id, disk) = (world.nodes[0].boot_count, world.nodes[0].boot_id, world.nodes[0].disk.clone());
+    (2..nodes).for_each(|index| world.kill(index));
+    if is_cold {
+        world.kill(0);
+        world.start(0);
+    }
+    for _ in 0..3 {
+        world.handle(0, Input::Appended);
+        world.handle(1, Input::Appended);
+        world.run(seconds(2));
+    }
+    world.kill(1);
+    world.kill(0);
+    world.nodes[0].restore(boot_count, boot_id, disk);
+    (0..nodes).filter(|index| *index != 1).for_each(|index| world.start(index));
+    world.run(seconds(3));
+    assert_eq!(world.sees(2, 0), Some(Liveness::Up));
+    world
+}
+
+/// Asserts that all nodes but n0 accept each other's connections, and have the same member table.
+#[track_caller]
+fn assert_others_agree(world: &World, nodes: usize) {
+    for index in 1..nodes {
+        assert_eq!(world.nodes[index].rejection, None, "n{index}");
+        let members = world.cluster_state(index).members;
+        for other in 1..nodes {
+            assert_eq!(members.get(world.id(other)).unwrap().boot.id, world.nodes[other].boot_id, "n{index}, n{other}");
+            assert_eq!(world.sees(index, other), Some(Liveness::Up), "n{index} of n{other}");
+        }
+        assert_eq!(members.digest(), world.cluster_state(1).members.digest(), "n{index}");
+        assert_eq!(world.sees(index, 0), Some(Liveness::Down), "n{index}");
+    }
+}
+
+#[test]
+fn old_image_that_some_members_follow_stops_and_divides_nobody() {
+    for seed in 0..16 {
+        let (nodes, is_cold, is_cut_off, has_moved) = (3 + 2 * (seed & 1), seed & 2 > 0, seed & 4 > 0, seed & 8 > 0);
+        println!("seed {seed}");
+        let mut world = follow_old_image(seed as u64, nodes, is_cold);
+        if is_cut_off {
+            world.isolated.insert(0);
+        }
+        // At a new address, n1 would look like a copy that has come with a copy of n0.
+        if has_moved && (is_cut_off || !is_cold) {
+            world.nodes[1].address.set_port(9_999);
+        }
+        world.start(1);
+        world.run(seconds(10));
+        assert_others_agree(&world, nodes);
+
+        world.isolated.clear();
+        world.until_stopped(0, 10);
+        assert!(last_boot_of(&world, 0).check_restart(&world.cluster_state(2)).is_err());
+        world.command(2, AdminCommand::Replace { node: world.id(0), by: None }).unwrap();
+        world.join("n0", 2).unwrap();
+        world.until("the replacement is up", 10, |world| world.sees(1, 0) == Some(Liveness::Up));
+    }
+}
+
+#[test]
+fn old_image_remembers_that_it_was_rejected() {
+    let mut world = follow_old_image(1, 3, false);
+    world.start(1);
+    world.until_stopped(0, 10);
+    world.kill_all();
+    world.nodes[0].rejection = None;
+    world.start(0);
+    assert!(matches!(world.until_stopped(0, 1), NodeRejection::OldImage { .. }));
+    assert!(world.nodes[0].view.is_none());
+
+    let mut forked = world.nodes[0].disk.as_ref().unwrap().fork("label");
+    forked.cluster = CLUSTER;
+    world.nodes[0].disk = Some(forked);
+    world.start(0);
+    world.until("it serves a new cluster", 1, |world| world.nodes[0].view.is_some());
 }

@@ -132,7 +132,7 @@ impl Harness {
                 Effect::ReadQueue(range) => {
                     self.feed(Input::QueueRead { partition: range.partition, page: Ok(QueuePage::default()) });
                 }
-                Effect::SaveClock { .. } | Effect::Event(_) => {}
+                Effect::SaveClock { .. } | Effect::RolledBack | Effect::Event(_) => {}
                 Effect::Scan { id: scan, scan: other_id } => {
                     let page = Scanner::read(self.shard.state.ring, &other_id, &self.durable);
                     self.feed(Input::Scanned { scan, page: Ok(page) });

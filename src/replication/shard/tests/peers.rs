@@ -5,7 +5,6 @@ use sloop_wire::message::Expiry;
 use super::*;
 use crate::ids::TicketId;
 use crate::io::SenderState;
-use crate::io::event::Event;
 use crate::merkle::key_digest;
 use crate::peer::{GcRequest, GcStep, Merge};
 use crate::ring;
@@ -195,7 +194,7 @@ fn rollback_is_reported_and_retires_the_actor() {
 
     let mut harness = Harness::new();
     harness.receive_request(PeerRequest::merge(&key("a"), &original.durable[&key("a")], None));
-    assert!(harness.effects.contains(&format!("{:?}", Effect::Event(Event::DiskRollback))), "{:?}", harness.effects);
+    assert!(harness.effects.contains(&format!("{:?}", Effect::RolledBack)), "{:?}", harness.effects);
     assert_eq!(harness.shard.stats().rollbacks, 1);
     assert_ne!(harness.write(put("b", "1")).dot.actor, lost.actor);
 }

@@ -114,6 +114,7 @@ impl SimControl {
             }
             MembersEvent::Reached(core, layout_id, step) => Some(Input::StepCompleted { core, layout_id, step }),
             MembersEvent::CleanedUp(core, layout_id) => Some(Input::CleanedUp { core, layout_id }),
+            MembersEvent::RolledBack => Some(Input::RolledBack),
             MembersEvent::PeerLayoutDiffers(layout_id) => Some(Input::PeerLayout(layout_id)),
             MembersEvent::Command(id, command) => Some(Input::Command { id, command }),
         };
@@ -187,6 +188,10 @@ impl SimControl {
                     env.log(|_| format!("n{} must exit: {rejection}", self.node));
                     if matches!(rejection, NodeRejection::Left { .. }) {
                         env.coverage.hit(CoveragePoint::NodeLeft);
+                    }
+                    let is_copy = matches!(rejection, NodeRejection::OldImage { .. } | NodeRejection::Cloned { .. });
+                    if is_copy && env.checker.model.nodes[self.node].reverted_at.is_none() {
+                        env.checker.report(env.now, "rollback", format!("n{} is mistaken for an old image", self.node));
                     }
                     must_stop = true;
                 }

@@ -142,6 +142,21 @@ impl Env {
         Some(next.remove())
     }
 
+    /// Replaces the pending events of a node with those that it has in `snapshot`, apart from requests.
+    #[cfg(test)]
+    pub(super) fn revert_events(&mut self, node: NodeIndex, snapshot: Env) {
+        use crate::event::{CoreAddr, CoreEvent};
+        let is_for_node = |event: &Event| match event {
+            Event::Core(_, CoreEvent::ClientRequest { .. } | CoreEvent::PeerRequest { .. }) => false,
+            Event::Core(CoreAddr { node: to, .. }, _) | Event::Members(to, ..) => *to == node,
+            _ => false,
+        };
+        self.queue.retain(|_, event| !is_for_node(event));
+        for ((at, _), event) in snapshot.queue.into_iter().filter(|(_, event)| is_for_node(event)) {
+            self.schedule(at.since(snapshot.now), event);
+        }
+    }
+
     /// Draws the latency of one network hop, without any injected faults.
     pub(crate) fn network_latency(&mut self) -> Duration {
         self.rng.duration(self.config.network_latency, 2 * self.config.network_latency)

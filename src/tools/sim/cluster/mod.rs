@@ -121,6 +121,24 @@ impl Cluster {
         self.env.checker.model.lose_disk(self.env.now, index);
     }
 
+    /// Reverts the memory and the disk of an idle node to `snapshot`, which is a replay of this run up to an earlier
+    /// time. The node's clocks are not set back.
+    #[cfg(test)]
+    pub(super) fn revert(&mut self, index: NodeIndex, mut snapshot: Cluster) {
+        self.nodes[index] = snapshot.nodes.swap_remove(index);
+        let (now, model) = (self.env.now, &mut self.env.checker.model);
+        model.lose_disk(now, index);
+        model.nodes[index] = NodeModel {
+            reverted_at: Some(now),
+            interrupted_at: now,
+            lost_data_at: now,
+            ..snapshot.env.checker.model.nodes.swap_remove(index)
+        };
+        self.record_fault(index);
+        self.env.revert_events(index, snapshot.env);
+        self.env.break_connections(index);
+    }
+
     /// Pauses a node or one of its threads. Its events are queued until it resumes.
     pub(super) fn pause(&mut self, index: NodeIndex, scope: PauseScope) {
         let fault = match scope {

@@ -11,7 +11,7 @@ use sloop_wire::types::{CoreId, Key, WallTime};
 
 use super::parser::{argument, duration, key, request};
 use super::transcript::Transcript;
-use crate::cluster::{DiskImage, NetworkFaults, PauseScope};
+use crate::cluster::{Cluster, DiskImage, NetworkFaults, PauseScope};
 use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex};
 use crate::regions::{MBIT, Regions};
 use crate::run::{form_cluster, has_cleaned_up, has_one_layout, pending_work};
@@ -52,6 +52,9 @@ pub(super) struct Script {
     traced_key: Key,
     started_at: WallTime,
     images: BTreeMap<NodeIndex, DiskImage>,
+    snapshot: Option<Cluster>,
+    /// The settings, and then each command so far.
+    history: Vec<String>,
 }
 
 impl Script {
@@ -66,8 +69,17 @@ impl Script {
         world.run(SETTLE_TIME + world.cluster.env.config.measuring_time());
         let transcript = Transcript::new(world.cluster.env.trace.lines().len(), &traced_key, partition);
         let (started_at, images) = (world.cluster.env.true_time(), BTreeMap::new());
-        let mut script =
-            Script { world, transcript, names: Vec::new(), admin_commands: 0, traced_key, started_at, images };
+        let mut script = Script {
+            world,
+            transcript,
+            names: Vec::new(),
+            admin_commands: 0,
+            traced_key,
+            started_at,
+            images,
+            snapshot: None,
+            history: vec![settings.join(" ")],
+        };
         let replicas = script.replicas();
         let view = script.world.cluster.nodes[0].view().expect("the cluster has formed").clone();
         let mut spares: Vec<NodeIndex> = (0..view.members.len()).filter(|index| !replicas.contains(index)).collect();
@@ -85,6 +97,16 @@ impl Script {
         script
     }
 
+    /// Returns a copy of the cluster. Processes cannot be cloned, but a script is deterministic.
+    fn replay(&self) -> Cluster {
+        let mut lines = self.history.iter().map(|line| line.split_whitespace().collect::<Vec<_>>());
+        let mut script = Script::start(&lines.next().expect("the settings come first"));
+        for command in lines {
+            script.perform(&command);
+        }
+        script.world.cluster
+    }
+
     fn name_node(&mut self, index: NodeIndex, name: String) {
         self.transcript.add_alias(self.world.cluster.nodes[index].name.clone(), &name);
         self.names.push(name);
@@ -98,6 +120,7 @@ impl Script {
     }
 
     pub(super) fn perform(&mut self, command: &[&str]) -> Output {
+        let line = command.join(" ");
         let (command, settle_time) = match command {
             [command @ .., "at", "once"] => (command, Duration::ZERO),
             [.., "async"] | ["take", "an", "image", ..] => (command, Duration::ZERO),
@@ -128,9 +151,14 @@ impl Script {
             ["wait", "until", node, "has", "purged", key] => {
                 self.wait_until(|script| script.stored_values(key, node), "nothing");
             }
+            ["wait", "until", node, "has", "exited"] => {
+                let index = self.node(node);
+                self.wait(|world| !world.cluster.nodes[index].is_running());
+            }
             ["wait", time] => drop(self.world.run(duration(time))),
             _ => self.inject_fault(command),
         }
+        self.history.push(line);
         self.world.run(settle_time);
         self.world.cluster.env.checker.check_history(self.world.cluster.env.now);
         let violation = &self.world.cluster.env.checker.violation;
@@ -153,6 +181,11 @@ impl Script {
                 let (index, cluster) = (self.node(node), &mut self.world.cluster);
                 cluster.kill(index, false);
                 cluster.nodes[index].restore(self.images.remove(&index).expect("an image"), &mut cluster.env);
+            }
+            ["snapshot"] => self.snapshot = Some(self.replay()),
+            ["revert", node] => {
+                let (index, snapshot) = (self.node(node), self.snapshot.take().expect("a snapshot"));
+                self.world.cluster.revert(index, snapshot);
             }
             ["drain", node] => self.interrupt(node, CoreEvent::Drain),
             ["give", "up", "at", node] => {

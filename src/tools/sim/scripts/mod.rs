@@ -25,6 +25,7 @@
 //! > cut replica1 from replica2 replica3 / clog replica1 to replica2 / slow replica1 to replica2 by 1s / heal
 //! > cut the region of replica1 / drop replica1 to replica2 replica3 (a cut in one direction)
 //! > power off replica2 / take an image of replica2 / restore replica2 (kills it, and puts the image on its disk)
+//! > snapshot / revert replica2   puts its memory and its disk back, like a hypervisor
 //! > lose the disk of replica2 / fill the disk of replica2 / corrupt k at replica2
 //! > accept the loss at replica2  lets it drop corrupt keys that other replicas may lack
 //! > fix the disk of replica2     makes its corrupt keys readable again
@@ -33,7 +34,7 @@
 //! > admin leave replica2 at replica1 / admin remove .. / admin replace .. / admin weight replica2 3 at ..
 //! > admin zone replica2 eu/a at replica1 / admin replicas 5 at replica1
 //! > admin commit at replica1    requests and admin commands take 500 ms of virtual time, or none with "at once"
-//! > wait 2s / wait until quiescent / wait until cleaned up
+//! > wait 2s / wait until quiescent / wait until cleaned up / wait until replica2 has exited
 //! > replicas                    which nodes store the key k, or hints for it
 //! > stored k at replica1 -> 1|2 the values that a node stores for a key
 //! > step at replica1 -> write   the node's step in a layout change

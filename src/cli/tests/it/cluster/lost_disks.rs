@@ -7,6 +7,7 @@ use sloop_client::Client;
 use sloop_harness::clients::preloaded_key;
 use sloop_loadgen::now;
 
+use super::join::assert_rejected;
 use super::test_cluster::{TestCluster, TransferTracker};
 use super::topology::{assert_efficient_transfer, dataset_bytes, key_count, preloaded_cluster};
 use crate::harness::{copy_dir, eventually};
@@ -177,6 +178,38 @@ fn rollback_within_one_run_is_detected() {
     assert_eq!(cluster.node(0).metric("sloop_member_rollbacks_total"), 1.0);
     cluster.start(2);
     cluster.wait_for_liveness();
+}
+
+#[test]
+#[ignore = "slow"]
+fn old_image_that_a_member_has_accepted_is_stopped() {
+    let mut cluster = TestCluster::new(3, &[]);
+    cluster.node(0).put("k", "v");
+    cluster.wait_until_all_hold_data(0);
+    let file = cluster.data_dir(0).join("cluster");
+    cluster.kill(2);
+    advance_watermark(&cluster, 0);
+    let old = fs::read(&file).unwrap();
+    advance_watermark(&cluster, 0);
+    advance_watermark(&cluster, 1);
+    cluster.kill(1);
+    cluster.kill(0);
+    fs::write(file, old).unwrap();
+    for index in [0, 2, 1] {
+        cluster.start(index);
+    }
+
+    assert_rejected(&cluster.take(0).wait(), "sloop cluster replace n0");
+    for index in [1, 2] {
+        eventually("the status names the cause, and nothing else about links", || {
+            let status = cluster.admin(index, &["status"]);
+            status.contains("n0 was rolled back") && !status.contains("cannot reach")
+        });
+        cluster.node(index).put("=k", "v");
+    }
+    cluster.kill(1);
+    cluster.kill(2);
+    assert_rejected(&cluster.spawn(0).wait(), "sloop cluster replace n0");
 }
 
 #[test]

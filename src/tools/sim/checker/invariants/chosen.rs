@@ -3,6 +3,9 @@
 //!
 //! Descent is judged by content, not by what the proposer has read: a descendant accounts for every operation of its
 //! ancestor, and has either a higher revision or the same value.
+//!
+//! A node that was reverted to a snapshot of its memory cannot know what it has forgotten. It may propose anything, but
+//! only a descendant may be chosen.
 
 use sloop_replication::causality::OperationResult;
 use sloop_replication::io::{Append, Mutation};
@@ -28,22 +31,28 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
             if expected.with_voter(voter) != incoming.clone().with_voter(voter) {
                 return fail_on_key(key, format!("{incoming:?} was proposed as {:?}", proposal.versions));
             }
-            // Descent is transitive, so the highest chosen register stands for all of them.
-            let mut lower = proposals.range(..rank).map(|(_, lower)| lower);
-            match lower.rfind(|lower| lower.chosen_at.is_some()) {
-                Some(chosen) if *is_new => check_descent(key, chosen, proposal),
-                _ => Ok(()),
-            }
+            if *is_new { check_against_chosen(model, key, proposal) } else { Ok(()) }
         }
         Observation::Chosen { key, rank } => {
             let proposals = &model.keys[*key].register.proposals;
-            proposals.range(rank..).try_for_each(|(_, higher)| check_descent(key, &proposals[rank], higher))
+            check_against_chosen(model, key, &proposals[rank])?;
+            proposals.range(rank..).try_for_each(|(_, higher)| check_descent(model, key, &proposals[rank], higher))
         }
         _ => Ok(()),
     }
 }
 
-fn check_descent(key: &Key, chosen: &Proposal, proposal: &Proposal) -> CheckResult {
+/// Checks a proposal against the highest chosen register below it, which stands for all since descent is transitive.
+fn check_against_chosen(model: &Model, key: &Key, proposal: &Proposal) -> CheckResult {
+    let mut lower = model.keys[key].register.proposals.range(..proposal.rank()).map(|(_, lower)| lower);
+    lower.rfind(|lower| lower.chosen_at.is_some()).map_or(Ok(()), |chosen| check_descent(model, key, chosen, proposal))
+}
+
+fn check_descent(model: &Model, key: &Key, chosen: &Proposal, proposal: &Proposal) -> CheckResult {
+    let is_after_revert = model.nodes[proposal.proposer].reverted_at.is_some_and(|at| at <= proposal.proposed_at);
+    if is_after_revert && proposal.chosen_at.is_none() {
+        return Ok(());
+    }
     let (old, new) = (chosen.register(), proposal.register());
     let is_accounted_for = |result: &OperationResult| match new.results.iter().find(|new| new.writer == result.writer) {
         Some(listed) if listed.number == result.number => {

@@ -128,6 +128,8 @@ pub(crate) struct NodeModel {
     pub is_removed: bool,
     /// Whether the node's disk was overwritten with an old image since its last start.
     pub is_restored: bool,
+    /// When the node's memory and disk were reverted to a snapshot, if ever.
+    pub reverted_at: Option<Instant>,
     /// When the node last exited or suspended a partition, which ends its ballots.
     pub interrupted_at: Instant,
     /// When the node last lost data that it had stored durably.
@@ -387,6 +389,7 @@ impl NodeModel {
             suspended: BTreeSet::new(),
             is_removed: false,
             is_restored: false,
+            reverted_at: None,
             interrupted_at: Instant(0),
             lost_data_at: Instant(0),
             is_view_lost: false,

@@ -433,6 +433,7 @@ impl SimWorker {
                 self.notify_members(MembersEvent::Reached(self.addr.core, layout_id, step), env);
             }
             Effect::CleanedUp { layout } => self.notify_members(MembersEvent::CleanedUp(self.addr.core, layout), env),
+            Effect::RolledBack => self.notify_members(MembersEvent::RolledBack, env),
             Effect::Append(append) => {
                 for append in split_by_key(&append) {
                     env.checker.on_append(env.now, self.addr.node, self.driver.shard.view(), &append);

@@ -18,6 +18,7 @@ mod regions;
 mod register_collection;
 mod repair;
 mod requests;
+mod snapshots;
 mod staleness;
 mod tombstones;
 mod zones;

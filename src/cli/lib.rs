@@ -86,11 +86,19 @@ impl Command {
             Command::Serve(serve) => serve::run(*serve),
             Command::Config(config) => config.run(),
             Command::Token(token) => token.run(),
-            Command::Put(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
+            Command::Put(WithGlobalArgs { options, command }) => {
+                data::run_write(options, |client| command.execute(client))
+            }
             Command::Get(WithGlobalArgs { options, command }) => command.run(options),
-            Command::Del(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
-            Command::Touch(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
-            Command::Add(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
+            Command::Del(WithGlobalArgs { options, command }) => {
+                data::run_write(options, |client| command.execute(client))
+            }
+            Command::Touch(WithGlobalArgs { options, command }) => {
+                data::run_write(options, |client| command.execute(client))
+            }
+            Command::Add(WithGlobalArgs { options, command }) => {
+                data::run_write(options, |client| command.execute(client))
+            }
             Command::Lock(WithGlobalArgs { options, command }) => command.run(&options),
             Command::Siblings(WithGlobalArgs { options, command }) => {
                 data::run(options, |client| command.execute(client))

@@ -33,7 +33,7 @@ impl Touch {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
         let ttl = if self.ttl == "never" { None } else { Some(parse_duration_arg("--ttl", &self.ttl)?) };
-        let touched = client.touch(&key, ttl).await.map_err(|error| write_error(&key, error))?;
+        let touched = client.touch(&key, ttl).await.map_err(write_error)?;
         if !touched.applied {
             return Err(CliError::negative(format!("not found: \"{}\"", escape(key.as_bytes()))));
         }
@@ -72,7 +72,7 @@ impl Add {
         if let Some(ttl) = self.ttl.filter(|ttl| ttl != "never") {
             add = add.ttl(parse_duration_arg("--ttl", &ttl)?);
         }
-        let added = add.await.map_err(|error| write_error(&key, error))?;
+        let added = add.await.map_err(write_error)?;
         if self.json {
             return Ok(edit_json(&key, &added, Some(added.sum)));
         }

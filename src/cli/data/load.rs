@@ -69,7 +69,8 @@ impl Load {
         let result = loader.load(&mut dump, |key| key.as_bytes().starts_with(&prefix)).await;
         let loaded = loader.stats;
         if let Err(CliError { message, code }) = result {
-            return Err(CliError { message: format!("{message} ({} keys were loaded)", loaded.keys), code });
+            let error = CliError { message: format!("{message} ({} keys were loaded)", loaded.keys), code };
+            return Err(error.with_hint("Writes that were in flight may still take effect"));
         }
         loaded.check()?;
         let mut notes = Vec::from_iter(dump.manifest.quorum_note());

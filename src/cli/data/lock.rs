@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use argh::FromArgs;
 use sloop_client::{Client, Error, Key, ServerError};
+use sloop_wire::message::describe_failed_write;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::retry::RETRY_DELAY;
@@ -154,6 +155,9 @@ async fn acquire(
         (Err(Error::Server(ServerError::Malformed { reason })), None) => {
             Err(CliError::usage(format!("--ttl: {reason}")))
         }
-        (Err(error), None) => Err(CliError::failure(format!("cannot acquire the lock {key}: {error}"))),
+        (Err(error), None) => {
+            let message = format!("cannot acquire the lock {key}: {error}");
+            Err(CliError::failure(describe_failed_write(&message, error.may_have_written())))
+        }
     }
 }

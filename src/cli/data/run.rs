@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde_json::{Value as Json, json};
 use sloop_client::{Client, ClientConfig, Error, Key, ServerError};
+use sloop_wire::message::describe_failed_write;
 
 use crate::command::{CliError, CommandOutput, block_on, print_stderr};
 use crate::options::{ClientArgs, TOKEN_HINT, connect_error, parse_duration_arg, token};
@@ -33,8 +34,27 @@ pub(crate) fn run<F: Future<Output = Result<CommandResult, CliError>>>(
     node: ClientArgs,
     command: impl FnOnce(Client) -> F,
 ) -> Result<CommandOutput, CliError> {
-    let result =
-        block_on(async { command(client_config(&node)?.connect().await.map_err(explain_connect_error)?).await })?;
+    connect_and_run(&node, explain_connect_error, command)
+}
+
+/// Like [`run`], for a command that writes.
+pub(crate) fn run_write<F: Future<Output = Result<CommandResult, CliError>>>(
+    node: ClientArgs,
+    command: impl FnOnce(Client) -> F,
+) -> Result<CommandOutput, CliError> {
+    let explain = |error| {
+        let error = explain_connect_error(error);
+        CliError { message: describe_failed_write(&error.message, false), ..error }
+    };
+    connect_and_run(&node, explain, command)
+}
+
+fn connect_and_run<F: Future<Output = Result<CommandResult, CliError>>>(
+    node: &ClientArgs,
+    explain: fn(Error) -> CliError,
+    command: impl FnOnce(Client) -> F,
+) -> Result<CommandOutput, CliError> {
+    let result = block_on(async { command(client_config(node)?.connect().await.map_err(explain)?).await })?;
     for note in &result.notes {
         print_stderr(&format!("sloop: note: {note}"));
     }
@@ -63,16 +83,16 @@ pub(super) fn explain_connect_error(error: Error) -> CliError {
     }
 }
 
-/// Converts the error of a write to `key`, and adds what is known about a linearizable key.
-pub(super) fn write_error(key: &Key, error: Error) -> CliError {
+/// Converts the error of a write. It says whether the write may still take effect, and what is known about a
+/// linearizable key.
+pub(super) fn write_error(error: Error) -> CliError {
     let revision = if let Error::Server(error) = &error { error.revision() } else { None };
-    let is_uncertain = key.is_linearizable() && error.may_have_written();
+    let message = describe_failed_write(&error.to_string(), error.may_have_written());
     let error = match error {
-        Error::Server(ServerError::PreconditionFailed { .. }) => CliError::negative(error),
-        error => error.into(),
+        Error::Server(ServerError::PreconditionFailed { .. }) => CliError::negative(message),
+        _ => CliError::failure(message),
     };
     match revision {
-        _ if is_uncertain => error.with_hint("The write may or may not have been applied"),
         Some(0) => error.with_hint("The key has no value"),
         Some(revision) => error.with_hint(format!("The key's revision is {revision}")),
         None => error,

@@ -352,7 +352,11 @@ async fn truncated_dump_loads_partially_and_fails() {
     let cut = &dump[..dump.len() - "{\"keys\":250}\n".len()];
     let to = Shell::start().await;
     let result = to.load(&[], cut).await.unwrap_err();
-    assert_eq!(result, "line 252: the dump is incomplete: its last line is missing (250 keys were loaded)");
+    assert_eq!(
+        result,
+        "line 252: the dump is incomplete: its last line is missing (250 keys were loaded)\n\
+         Writes that were in flight may still take effect"
+    );
     assert_eq!(to.dump(&[]).await, dump);
 }
 

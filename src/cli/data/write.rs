@@ -79,7 +79,8 @@ impl Put {
             Some("never") => {}
             Some(ttl) => put = put.ttl(options::parse_duration_arg("--ttl", ttl)?),
             None if has_read => {
-                let advice = "The put reads the key to keep its expiry. Set --ttl, or --ttl never, to skip that";
+                let advice =
+                    "Nothing was written. The put first reads the key to keep its expiry, unless you set --ttl";
                 let entry = client.get(&key).await.map_err(|error| CliError::from(error).with_hint(advice))?;
                 if let Some(expires_at) = entry.expires_at() {
                     put = put.expires_at(expires_at);
@@ -136,7 +137,7 @@ async fn write(
     write: Operation<WriteResult>,
     is_json: bool,
 ) -> Result<CommandResult, CliError> {
-    let written = write.await.map_err(|error| write_error(key, error))?;
+    let written = write.await.map_err(write_error)?;
     let replaced = written.superseded.len();
     if is_json {
         return Ok(CommandResult::json(&written_json(key, tombstone, &written)));
@@ -250,7 +251,8 @@ impl Del {
         }
         let mut deleted = 0;
         if let Err(error) = self.delete_listed(client, prefix, &mut deleted).await {
-            let advice = format!("{deleted} keys were deleted. Run the command again for the rest");
+            let advice =
+                format!("{deleted} keys were deleted, and more deletes may still take effect. Run the command again");
             return Err(CliError::from(error).with_hint(advice));
         }
         if self.json {

@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
 use sloop_replication::membership::CommandError;
-use sloop_wire::message::ServerError;
+use sloop_wire::message::{ServerError, describe_failed_write};
 
 use super::conditional::revision_tag;
 use super::{BASE64, CONTEXT, Phase, context_header};
@@ -45,8 +45,8 @@ pub(super) enum ApiError {
     ExperimentRunning,
     #[error("there is no node \"{name}\": `sloop cluster status` lists the nodes")]
     NoSuchNode { name: String },
-    #[error("the write may or may not have been applied: {0}")]
-    UnknownOutcome(ServerError),
+    #[error("{}", describe_failed_write(&.error.to_string(), .error.may_have_written()))]
+    WriteFailed { error: ServerError, is_linearizable: bool },
     #[error(transparent)]
     CommandRejected(#[from] CommandError),
     #[error(transparent)]
@@ -77,13 +77,22 @@ impl ApiError {
             }
             ApiError::Busy | ApiError::ExperimentRunning | ApiError::CommandRejected(_) => StatusCode::CONFLICT,
             ApiError::NotReady(_) => StatusCode::SERVICE_UNAVAILABLE,
-            ApiError::UnknownOutcome(_) => StatusCode::GATEWAY_TIMEOUT,
-            ApiError::Failed(error) => status(error),
+            ApiError::WriteFailed { error, is_linearizable: true } if error.may_have_written() => {
+                StatusCode::GATEWAY_TIMEOUT
+            }
+            ApiError::Failed(error) | ApiError::WriteFailed { error, .. } => status(error),
+        }
+    }
+
+    fn server_error(&self) -> Option<&ServerError> {
+        match self {
+            ApiError::Failed(error) | ApiError::WriteFailed { error, .. } => Some(error),
+            _ => None,
         }
     }
 
     fn details(&self) -> Json {
-        let (ApiError::Failed(error) | ApiError::UnknownOutcome(error)) = self else { return json!({}) };
+        let Some(error) = self.server_error() else { return json!({}) };
         match error {
             ServerError::QuorumNotMet { needed, got } | ServerError::NoMajority { needed, got } => {
                 json!({"needed": needed, "got": got})
@@ -104,15 +113,15 @@ impl ApiError {
     }
 
     fn header(&self) -> Option<(HeaderName, HeaderValue)> {
-        match self {
-            ApiError::Failed(ServerError::Unauthorized) => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
-            ApiError::UnsupportedEncoding { .. } => Some((ACCEPT_ENCODING, HeaderValue::from_static("identity"))),
-            ApiError::Failed(ServerError::Overloaded { retry_after_ms }) => {
+        if let ApiError::UnsupportedEncoding { .. } = self {
+            return Some((ACCEPT_ENCODING, HeaderValue::from_static("identity")));
+        }
+        match self.server_error()? {
+            ServerError::Unauthorized => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
+            ServerError::Overloaded { retry_after_ms } => {
                 Some((RETRY_AFTER, HeaderValue::from(retry_after_ms.div_ceil(1_000))))
             }
-            ApiError::Failed(ServerError::PreconditionFailed { context, .. }) => {
-                Some((CONTEXT.clone(), context_header(context)?))
-            }
+            ServerError::PreconditionFailed { context, .. } => Some((CONTEXT.clone(), context_header(context)?)),
             _ => None,
         }
     }
@@ -161,7 +170,10 @@ impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut body = self.details();
         body["error"] = self.to_string().into();
-        let revision = if let ApiError::Failed(error) = &self { error.revision() } else { None };
+        if let ApiError::WriteFailed { error, .. } = &self {
+            body["mayHaveWritten"] = error.may_have_written().into();
+        }
+        let revision = self.server_error().and_then(ServerError::revision);
         if let Some(revision) = revision {
             body["revision"] = revision.into();
         }

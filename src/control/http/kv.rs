@@ -137,9 +137,7 @@ pub(super) async fn send_write(state: &AppState, requester: &Requester, mut requ
     {
         options.retry = true;
     }
-    state.request(requester, request).await.map_err(|error| {
-        if is_linearizable && error.may_have_written() { ApiError::UnknownOutcome(error) } else { error.into() }
-    })
+    state.request(requester, request).await.map_err(|error| ApiError::WriteFailed { error, is_linearizable })
 }
 
 /// Picks the representation: raw if `Accept` lists the raw media type and does not rank JSON higher, otherwise JSON.

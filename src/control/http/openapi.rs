@@ -133,6 +133,7 @@ fn describe_envelopes(schemas: &mut Map<String, Value>) {
 fn error() -> Value {
     json!({"type": "object", "required": ["error"], "properties": {
         "error": {"type": "string", "description": "What is wrong, and what to do."},
+        "mayHaveWritten": {"type": "boolean", "description": "Whether a write may still take effect. Default: false."},
         "needed": {"type": "integer", "description": "Replicas that the quorum requires, if it was not met."},
         "got": {"type": "integer", "description": "Replicas that responded in time."},
         "asked": {"type": "integer", "description": "The requested R or W, if it exceeds the replication factor."},

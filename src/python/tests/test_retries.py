@@ -60,6 +60,13 @@ def test_pipeline_stops_for_a_key_after_an_unknown_outcome(proxied, proxy, key):
     assert not proxied.get(key)
 
 
+def test_failed_write_says_whether_it_may_take_effect(proxied, proxy, key):
+    for code, text in [(201, "may still take effect"), (101, "nothing was written")]:
+        proxy.faults.append(Fault(False, code))
+        with pytest.raises(sloop.ServerError, match=text):
+            proxied.put(key, "1")
+
+
 def test_pipeline_times_out_only_once(connect, node):
     pipeline = connect(f"{node.ip}:1", timeout=0.05).pipeline().add("=key").add("=key")
     first, second = map(str, pipeline.execute(raise_on_error=False))

@@ -175,6 +175,18 @@ impl ServerError {
     }
 }
 
+/// Returns the message of a failed write, followed by whether the write may still take effect. An error alone cannot
+/// say that, because reads fail with the same errors.
+pub fn describe_failed_write(message: &str, may_have_written: bool) -> String {
+    if may_have_written {
+        format!("{message}. The write may or may not have been applied, and may still take effect")
+    } else if message.to_ascii_lowercase().contains("nothing was written") {
+        message.to_owned()
+    } else {
+        format!("{message}. Nothing was written")
+    }
+}
+
 fn too_stale_message(max_staleness_ms: u32, staleness_ms: Option<u32>) -> String {
     let age = match staleness_ms {
         Some(staleness_ms) => format!("may be up to {staleness_ms} ms old"),

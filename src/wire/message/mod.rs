@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition, parse_integer};
-pub use error::{ContextError, Precondition, ServerError, VersionLimit};
+pub use error::{ContextError, Precondition, ServerError, VersionLimit, describe_failed_write};
 pub use group::Group;
 pub use linearizable::{OperationNumber, context_revision, revision_context};
 pub use program::{ApplyRequest, Interpreter, Program, ProgramEffect};

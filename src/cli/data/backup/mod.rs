@@ -275,7 +275,8 @@ impl Restore {
         };
         let mut loader = Loader::new(client.clone(), keep, self.rate);
         let loaded = loader.load(&mut dump, is_wanted).await;
-        loaded.map_err(|error| error.with_hint("The restore is incomplete: run it again for the rest"))?;
+        let hint = "The restore is incomplete: run it again for the rest. Writes in flight may still take effect";
+        loaded.map_err(|error| error.with_hint(hint))?;
         // A stream reveals its final floor only now.
         wait_for_floor(&client, &dump.manifest, &prefix).await?;
         loader.stats.check()?;

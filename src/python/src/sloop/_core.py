@@ -71,9 +71,12 @@ class _Call:
         elif not error.nothing_written:
             self.may_have_written = True
             request.flags |= wire.RETRY
+            error.args = (f"{error}; the write may or may not have been applied, and may still take effect",)
         elif self.may_have_written and not (request.is_linearizable and code in FINAL_CODES):
             error.nothing_written = False
             error.args = (f"an earlier attempt may have been applied; the last one failed: {error}",)
+        elif "nothing was written" not in str(error).lower():
+            error.args = (f"{error}; nothing was written",)
         if code in (wire.OPERATION_AHEAD, wire.OPERATION_TOO_OLD):
             # The next attempt gets an ID with the corrected time, unless this one has to be kept.
             error.retryable = self.writer is not None and not self.may_have_written

@@ -3,6 +3,7 @@
 use std::thread;
 
 use super::test_cluster::TestCluster;
+use crate::command::{Run, sloop};
 use crate::http::assert_error;
 use crate::redis::RedisClient;
 
@@ -30,6 +31,19 @@ fn http_tells_refusals_from_unknown_outcomes() {
     assert_eq!(cluster.node(0).get("/kv/=lock?deadline_ms=300").status, 503);
     let failed = cluster.node(0).request("PUT", "/kv/=lock?deadline_ms=300", &[], b"bob");
     assert!(matches!(failed.status, 503 | 504), "{failed:?}");
+    assert_eq!(failed.json()["mayHaveWritten"], failed.status == 504);
+
+    // An ordinary key has no status of its own for an unknown outcome.
+    let (unknown, nothing) = ("may still take effect", "Nothing was written");
+    let put = |path| cluster.node(0).request("PUT", path, &[], b"bob");
+    let [missed, impossible] = ["/kv/k?deadline_ms=300", "/kv/k?w=9"].map(put);
+    assert_error(&missed, 503, unknown);
+    assert_error(&impossible, 400, nothing);
+    assert!(missed.json()["mayHaveWritten"] == true && impossible.json()["mayHaveWritten"] == false);
+    cluster.sloop(0, &["put", "k", "bob", "--deadline", "1s"]).expect_error(5, unknown);
+    cluster.sloop(0, &["del", "k", "--quorum", "9"]).expect_error(5, nothing);
+    sloop(&["put", "k", "bob", "--addr", "127.0.0.1:1"]).run().expect_error(5, nothing);
+
     cluster.start(1);
     cluster.start(2);
     let read = cluster.node(0).get("/kv/=lock?deadline_ms=30000").ok();

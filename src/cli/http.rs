@@ -14,6 +14,7 @@ use tokio::time;
 
 use super::command::{CliError, CommandOutput};
 use super::options::{AdminArgs, TOKEN_HINT, tls_error, token};
+use super::terminal::escape;
 
 /// Timeout for a GET. The node itself waits up to a second for other nodes.
 pub(super) const GET_TIMEOUT: Duration = Duration::from_secs(3);
@@ -86,9 +87,14 @@ impl AdminClient {
         self.send(path, None, timeout).await
     }
 
-    /// Sends a GET request, and parses a successful response.
-    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
+    /// Sends a GET request, and returns the body of a successful response.
+    pub(super) async fn get_json(&self, path: &str) -> Result<Json, CliError> {
         self.parse(&self.get_response(path, GET_TIMEOUT).await?)
+    }
+
+    /// Sends a GET request, and converts a successful response with [`printable`].
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
+        printable(self.get_json(path).await?)
     }
 
     /// Sends a GET request, and formats a successful response with `render`, or as JSON if `is_json` is set.
@@ -98,16 +104,17 @@ impl AdminClient {
         is_json: bool,
         render: impl FnOnce(&T) -> CommandOutput,
     ) -> Result<CommandOutput, CliError> {
-        if is_json { Ok(CommandOutput::json(&self.get(path).await?)) } else { Ok(render(&self.get(path).await?)) }
+        let response = self.get_json(path).await?;
+        Ok(if is_json { CommandOutput::json(&response) } else { render(&printable(response)?) })
     }
 
-    /// Sends a POST request, and parses a successful response.
-    pub(super) async fn post<T: DeserializeOwned>(&self, path: &str, body: &Json) -> Result<T, CliError> {
+    /// Sends a POST request, and returns the body of a successful response.
+    pub(super) async fn post(&self, path: &str, body: &Json) -> Result<Json, CliError> {
         self.parse(&self.send(path, Some(body.to_string()), POST_TIMEOUT).await?)
     }
 
     /// Parses a successful response, and turns any other status into an error.
-    pub(super) fn parse<T: DeserializeOwned>(&self, response: &HttpResponse) -> Result<T, CliError> {
+    pub(super) fn parse(&self, response: &HttpResponse) -> Result<Json, CliError> {
         if response.status != StatusCode::OK {
             return Err(self.rejected(response));
         }
@@ -128,9 +135,28 @@ impl AdminClient {
     fn rejected(&self, response: &HttpResponse) -> CliError {
         let body: Option<Json> = serde_json::from_slice(&response.body).ok();
         let reason = body.as_ref().and_then(|body| body["error"].as_str()).unwrap_or("no reason given");
+        let reason = escape(reason.as_bytes());
         let url = self.url();
         let status = response.status;
         let advice = if status == StatusCode::UNAUTHORIZED { format!("; {TOKEN_HINT}") } else { String::new() };
         CliError::failure(format!("the node at {url} rejected the request: {reason} ({status}){advice}"))
+    }
+}
+
+/// Converts a response for display. All of its strings are escaped, so that a name such as a zone's cannot forge a line
+/// of output, wherever the node or the command puts it.
+pub(super) fn printable<T: DeserializeOwned>(response: Json) -> Result<T, CliError> {
+    serde_json::from_value(escape_strings(response))
+        .map_err(|error| CliError::failure(format!("the response is not from a sloop node: {error}")))
+}
+
+fn escape_strings(json: Json) -> Json {
+    match json {
+        Json::String(text) => escape(text.as_bytes()).into(),
+        Json::Array(items) => items.into_iter().map(escape_strings).collect(),
+        Json::Object(fields) => {
+            fields.into_iter().map(|(name, value)| (escape(name.as_bytes()), escape_strings(value))).collect()
+        }
+        other => other,
     }
 }

@@ -10,7 +10,7 @@ use sloop_admin_api::health::Goal;
 use tokio::time::{Instant, sleep};
 
 use super::command::{CliError, CommandOutput, block_on};
-use super::http::{AdminClient, GET_TIMEOUT};
+use super::http::{AdminClient, GET_TIMEOUT, printable};
 use super::options::{AdminArgs, parse_choice, parse_duration_arg};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -88,7 +88,7 @@ pub(super) async fn poll_cluster(
         Ok(response) => response,
         Err(error) => return Ok(Err(error)),
     };
-    match api.parse(&response) {
+    match api.parse(&response).and_then(printable) {
         Err(error) if response.status == StatusCode::SERVICE_UNAVAILABLE => Ok(Err(CliError::negative(error.message))),
         cluster => cluster.map(Ok),
     }

@@ -10,7 +10,7 @@ use sloop_wire::quorum::parse_quorum;
 
 use crate::command::{CliError, CommandOutput, confirm};
 use crate::format::{age, bytes, format_or_unknown, table};
-use crate::http::AdminClient;
+use crate::http::{AdminClient, printable};
 
 /// How long `cancel` waits for the members to agree.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -208,7 +208,7 @@ impl Commit {
             add_costs(&mut costs, &plan);
             confirm(String::from_utf8_lossy(&costs.0).trim_end(), self.yes)?;
         }
-        let response: Json = api.post("/admin/cluster/commit", &json!({"acceptDataLoss": lost})).await?;
+        let response = api.post("/admin/cluster/commit", &json!({"acceptDataLoss": lost})).await?;
         if self.json {
             return Ok(CommandOutput::json(&response));
         }
@@ -250,7 +250,7 @@ impl Cancel {
                 self.yes,
             )?;
         }
-        let mut plan: ChangePlan = api.post("/admin/cluster/cancel", &json!({})).await?;
+        let mut plan: ChangePlan = printable(api.post("/admin/cluster/cancel", &json!({})).await?)?;
         let started = tokio::time::Instant::now();
         while let Some(names) = &plan.cancel_waits_for {
             if started.elapsed() > CANCEL_TIMEOUT {
@@ -292,15 +292,15 @@ pub(super) async fn stage(
     body: &Json,
     is_json: bool,
 ) -> Result<CommandOutput, CliError> {
-    let response: Json = api.post(&format!("/admin/cluster/{command}"), body).await?;
-    if is_json { Ok(CommandOutput::json(&response)) } else { Ok(render_plan(&serde_json::from_value(response)?)) }
+    let response = api.post(&format!("/admin/cluster/{command}"), body).await?;
+    if is_json { Ok(CommandOutput::json(&response)) } else { Ok(render_plan(&printable(response)?)) }
 }
 
 /// Describes the node's data and the `consequence` of the change, and asks for confirmation unless `yes` is set. Fails
 /// if the node does not exist.
 async fn confirm_change(api: &AdminClient, name: &str, consequence: &str, yes: bool) -> Result<(), CliError> {
     let cluster: ClusterStatus = api.get("/admin/cluster").await?;
-    let unknown = || CliError::failure(format!("there is no node \"{name}\": `sloop cluster status` lists the nodes"));
+    let unknown = || CliError::failure(format!("there is no node {name:?}: `sloop cluster status` lists the nodes"));
     let MemberStatus { partitions, stats, .. } = cluster.node(name).ok_or_else(unknown)?;
     let data = match (stats.keys, stats.bytes) {
         (Some(keys), Some(size)) => format!(": {keys} keys, {}", bytes(size)),

@@ -8,7 +8,7 @@ use sloop_admin_api::topology::format_partitions;
 use super::list_unresponsive;
 use crate::command::{CliError, CommandOutput, confirm};
 use crate::format::{age, bytes, table};
-use crate::http::AdminClient;
+use crate::http::{AdminClient, printable};
 
 /// Show whether any node has corrupt data. By default, each node scrubs its entire store once a week.
 #[derive(FromArgs, Debug)]
@@ -41,12 +41,12 @@ impl Scrub {
         let response: Json = if start || accept_data_loss {
             api.post(path, &serde_json::to_value(ScrubRequest { accept_data_loss })?).await?
         } else {
-            api.get(path).await?
+            api.get_json(path).await?
         };
         if self.json {
             return Ok(CommandOutput::json(&response));
         }
-        Ok(render(&serde_json::from_value(response)?))
+        Ok(render(&printable(response)?))
     }
 }
 

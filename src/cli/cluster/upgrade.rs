@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use argh::FromArgs;
-use serde_json::{Value as Json, json};
+use serde_json::json;
 use sloop_admin_api::cluster::{ClusterStatus, MemberState};
 use tokio::time::{Instant, sleep};
 
@@ -36,7 +36,7 @@ impl Finalize {
             &format!("The cluster version changes from {version} to {target}. Nodes cannot be downgraded afterwards."),
             self.yes,
         )?;
-        let _: Json = api.post("/admin/cluster/finalize-upgrade", &json!({})).await?;
+        api.post("/admin/cluster/finalize-upgrade", &json!({})).await?;
         let started = Instant::now();
         while api.get::<ClusterStatus>("/admin/cluster").await?.version < target {
             if started.elapsed() > TIMEOUT {

@@ -23,7 +23,7 @@ pub(super) fn name(text: &str) -> Result<String, String> {
     if (1..=MAX_NAME_BYTES).contains(&text.len()) && text.chars().all(allowed) {
         Ok(text.to_owned())
     } else {
-        Err(format!("\"{text}\" is not a name: 1 to {MAX_NAME_BYTES} letters, digits, dots, dashes and underscores"))
+        Err(format!("{text:?} is not a name: 1 to {MAX_NAME_BYTES} letters, digits, dots, dashes and underscores"))
     }
 }
 
@@ -33,7 +33,7 @@ pub(super) fn listen_address(text: &str) -> Result<SocketAddr, String> {
         return Ok(SocketAddr::from(([127, 0, 0, 1], port)));
     }
     text.parse().map_err(|_| {
-        format!("\"{text}\" is not an IP address with a port, such as 10.0.0.5:7600. Set host names in advertise")
+        format!("{text:?} is not an IP address with a port, such as 10.0.0.5:7600. Set host names in advertise")
     })
 }
 
@@ -42,7 +42,7 @@ pub(super) fn host_and_port(text: &str) -> Result<String, String> {
     if is_address(text) {
         Ok(text.to_owned())
     } else {
-        Err(format!("\"{text}\" is not an address such as 10.0.0.5:7600"))
+        Err(format!("{text:?} is not an address such as 10.0.0.5:7600"))
     }
 }
 
@@ -65,14 +65,14 @@ where
 {
     match text.parse() {
         Ok(number) if allowed.contains(&number) => Ok(number),
-        _ => Err(format!("\"{text}\" is not an integer from {} to {}", allowed.start(), allowed.end())),
+        _ => Err(format!("{text:?} is not an integer from {} to {}", allowed.start(), allowed.end())),
     }
 }
 
 pub(super) fn partitions(text: &str) -> Result<u16, String> {
     match integer(text, MIN_PARTITIONS..=MAX_BOOTSTRAP_PARTITIONS) {
         Ok(count) if count.is_power_of_two() => Ok(count),
-        _ => Err(format!("\"{text}\" is not a power of two from {MIN_PARTITIONS} to {MAX_BOOTSTRAP_PARTITIONS}")),
+        _ => Err(format!("{text:?} is not a power of two from {MIN_PARTITIONS} to {MAX_BOOTSTRAP_PARTITIONS}")),
     }
 }
 
@@ -80,14 +80,14 @@ pub(super) fn boolean(text: &str) -> Result<bool, String> {
     match text {
         "true" => Ok(true),
         "false" => Ok(false),
-        _ => Err(format!("\"{text}\" is neither true nor false")),
+        _ => Err(format!("{text:?} is neither true nor false")),
     }
 }
 
 pub(super) fn byte_size(text: &str) -> Result<u64, String> {
     text.parse::<bytesize::ByteSize>()
         .map(|size| size.0)
-        .map_err(|_| format!("\"{text}\" is not a size such as \"64MiB\" or \"2GiB\""))
+        .map_err(|_| format!("{text:?} is not a size such as \"64MiB\" or \"2GiB\""))
 }
 
 /// The value that disables a periodic task when given as its interval.
@@ -110,7 +110,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) fn duration_or_zero(text: &str) -> Result<Duration, String> {
-    parse_duration(text).map_err(|error| format!("\"{text}\" is not a duration such as \"20ms\" or \"10m\": {error}"))
+    parse_duration(text).map_err(|error| format!("{text:?} is not a duration such as \"20ms\" or \"10m\": {error}"))
 }
 
 pub(super) fn duration_or_never(text: &str) -> Result<Option<Duration>, String> {
@@ -122,7 +122,7 @@ pub(super) fn io_backend(text: &str) -> Result<Option<IoBackend>, String> {
         "auto" => Ok(None),
         "io_uring" => Ok(Some(IoBackend::Uring)),
         "blocking" => Ok(Some(IoBackend::Blocking)),
-        _ => Err(format!("\"{text}\" is not an I/O backend: use auto, io_uring or blocking")),
+        _ => Err(format!("{text:?} is not an I/O backend: use auto, io_uring or blocking")),
     }
 }
 
@@ -130,7 +130,7 @@ pub(super) fn log_format(text: &str) -> Result<LogFormat, String> {
     match text {
         "text" => Ok(LogFormat::Text),
         "json" => Ok(LogFormat::Json),
-        _ => Err(format!("\"{text}\" is neither text nor json")),
+        _ => Err(format!("{text:?} is neither text nor json")),
     }
 }
 
@@ -144,7 +144,7 @@ pub(super) fn log_level(text: &str) -> Result<String, String> {
     if text.split(',').all(known) && text.parse::<Targets>().is_ok() {
         Ok(text.to_owned())
     } else {
-        Err(format!("\"{text}\" is not one of {}, alone or by module", levels.join(", ")))
+        Err(format!("{text:?} is not one of {}, alone or by module", levels.join(", ")))
     }
 }
 

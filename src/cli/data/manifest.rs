@@ -49,7 +49,7 @@ impl Manifest {
 
     /// Returns a warning if the keys were not read with the default quorum.
     pub(super) fn quorum_note(&self) -> Option<String> {
-        let quorum = self.quorum.as_ref()?;
+        let quorum = escape(self.quorum.as_ref()?.as_bytes());
         Some(format!("the keys were saved with --quorum {quorum}, so writes that only other replicas had are missing"))
     }
 

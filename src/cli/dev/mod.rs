@@ -124,7 +124,7 @@ impl DevCluster {
     /// Sends an admin command to the node `via`, and retries until the node accepts it.
     async fn cluster_command(&mut self, via: usize, command: &str, body: &Json) -> Result<(), CliError> {
         let client = self.admin_client(&self.cluster.nodes[via]);
-        while let Err(error) = client.post::<Json>(&format!("/admin/cluster/{command}"), body).await {
+        while let Err(error) = client.post(&format!("/admin/cluster/{command}"), body).await {
             self.wait_before_retry(&error.message).await?;
         }
         Ok(())

@@ -168,6 +168,22 @@ fn untrusted_text_is_escaped_only_on_terminals() {
 }
 
 #[test]
+fn names_cannot_forge_lines_of_output() {
+    const FORGED: &str = "eu\nforged/a\rforged";
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&[&ONE_CORE[..], &["--name", "n1"]].concat());
+    let commands: [&[&str]; 4] = [&["zone", "n1", FORGED], &["plan"], &["weight", FORGED, "2"], &["commit"]];
+    let runs = commands.map(|command| node.run(&[&["cluster"], command].concat()));
+    assert!(runs[1].stdout.contains("eu\\nforged"), "{}", runs[1].stdout);
+    let rejected = builder.expect_failure(&["--name", FORGED]).stderr;
+    for output in runs.iter().flat_map(|run| [&run.stdout, &run.stderr]).chain([&rejected]) {
+        assert!(!output.contains("\nforged") && !output.contains('\r'), "{output}");
+    }
+    let plan = node.run(&["cluster", "zone", "n1", FORGED, "--json"]).ok();
+    assert!(plan.contains(&serde_json::to_string(FORGED).unwrap()), "JSON has the exact name: {plan}");
+}
+
+#[test]
 fn logs_escape_untrusted_text() {
     let builder = NodeBuilder::new().with_wrapper(&["env", "SLOOP_\u{202e}\r\nERROR=1"]);
     let log = builder.start_with(&ONE_CORE).terminate().stderr;

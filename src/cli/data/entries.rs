@@ -2,13 +2,14 @@
 
 use std::mem;
 
-use sloop_client::{Client, Entry, Error, Key, LOCAL_QUORUM, Listing, ReplicaState, Result, ServerError};
+use sloop_client::{Client, Entry, Error, Key, LOCAL_QUORUM, Listing, ReplicaState, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::WallTime;
 
 use super::dump_format::{self, SavedValue};
 use super::partitions::Partitions;
 use super::retry::{Retries, with_retries};
+use super::run::key_error;
 use crate::command::CliError;
 
 /// Maximum number of keys in a batch.
@@ -24,6 +25,31 @@ pub(super) struct ReadOptions {
     pub(super) quorum: Option<u8>,
     pub(super) skip_unreadable: bool,
 }
+
+/// Why [`Entries::next`] has failed.
+#[derive(Debug)]
+pub(super) struct ReadError {
+    /// The key that could not be read, unless it was the listing that failed.
+    key: Option<Key>,
+    error: Error,
+}
+
+impl From<Error> for ReadError {
+    fn from(error: Error) -> ReadError {
+        ReadError { key: None, error }
+    }
+}
+
+impl ReadError {
+    pub(super) fn explain(self) -> CliError {
+        match &self.key {
+            Some(key) => key_error(key, &self.error),
+            None => self.error.into(),
+        }
+    }
+}
+
+type Batch = Vec<(Key, Vec<SavedValue>)>;
 
 /// Iterates over the keys of a listing with their values, in hash order. That order is the same on every cluster,
 /// regardless of its partitions and nodes.
@@ -45,7 +71,7 @@ pub(super) struct Entries {
 }
 
 impl Entries {
-    pub(super) async fn open(client: &Client, listing: Listing, options: ReadOptions) -> Result<Entries> {
+    pub(super) async fn open(client: &Client, listing: Listing, options: ReadOptions) -> Result<Entries, Error> {
         let quorum = match options.quorum {
             Some(quorum) => quorum,
             None => with_retries(|| client.cluster_wide_quorum()).await?,
@@ -64,7 +90,7 @@ impl Entries {
     }
 
     /// Returns the next batch of live keys, or `None` at the end.
-    pub(super) async fn next(&mut self) -> Result<Option<Vec<(Key, Vec<SavedValue>)>>> {
+    pub(super) async fn next(&mut self) -> Result<Option<Batch>, ReadError> {
         if self.keys.is_empty() {
             self.keys = self.next_partition().await?;
             // The sort is stable, so keys with the same hash stay in listing order.
@@ -80,7 +106,7 @@ impl Entries {
         let mut entries = loop {
             match self.read(&batch, &retries).await {
                 Ok(entries) => break entries,
-                Err(error) => retries.wait(error).await?,
+                Err(ReadError { key, error }) => retries.wait(error).await.map_err(|error| ReadError { key, error })?,
             }
         };
         let bytes: usize = entries.iter().flat_map(|(_, values)| values).map(|saved| saved.value.len()).sum();
@@ -92,7 +118,7 @@ impl Entries {
     }
 
     /// Reads keys of one partition.
-    async fn read(&mut self, keys: &[Key], retries: &Retries) -> Result<Vec<(Key, Vec<SavedValue>)>> {
+    async fn read(&mut self, keys: &[Key], retries: &Retries) -> Result<Batch, ReadError> {
         // A get of a linearizable key needs a majority, so any other quorum has to ask the replicas themselves.
         let (registers, others): (Vec<Key>, Vec<Key>) =
             keys.iter().cloned().partition(|key| key.is_linearizable() && self.options.quorum.is_some());
@@ -113,7 +139,8 @@ impl Entries {
                 Err(error) if self.may_skip(&error, retries) => {
                     self.skipped.0.insert(self.partition(keys).ok_or(error)?.0);
                 }
-                values => entries.push((key, values?)),
+                Err(error) => return Err(ReadError { key: Some(key), error }),
+                Ok(values) => entries.push((key, values)),
             }
         }
         entries.sort_by_key(|(key, _)| (key.ring_hash(), key.clone()));
@@ -127,7 +154,12 @@ impl Entries {
 
     /// Returns the value of a linearizable key from its replicas' copies. If they differ, a majority decides. A smaller
     /// quorum can do without one, and then takes the last write. `now` is the cluster time.
-    async fn newest_value(&mut self, key: &Key, replicas: &[ReplicaState], now: WallTime) -> Result<Vec<SavedValue>> {
+    async fn newest_value(
+        &mut self,
+        key: &Key,
+        replicas: &[ReplicaState],
+        now: WallTime,
+    ) -> Result<Vec<SavedValue>, Error> {
         let copies = Vec::from_iter(replicas.iter().filter_map(|replica| replica.versions.as_ref().ok()));
         let newest = copies.iter().flat_map(|copy| &copy.versions).max_by_key(|one| (one.written_at, one.dot));
         let needed = if self.quorum == LOCAL_QUORUM { 1 } else { usize::from(self.quorum) };
@@ -152,7 +184,7 @@ impl Entries {
     }
 
     /// Returns all keys of the next non-empty partition, in byte order.
-    async fn next_partition(&mut self) -> Result<Vec<Key>> {
+    async fn next_partition(&mut self) -> Result<Vec<Key>, Error> {
         let mut keys = mem::take(&mut self.page);
         while let Some(page) = self.next_page().await? {
             if !keys.is_empty() && self.partition(&keys) != self.partition(&page) {
@@ -168,7 +200,7 @@ impl Entries {
         Some(self.listing.cursor()?.ring().partition(keys.first()?))
     }
 
-    async fn next_page(&mut self) -> Result<Option<Vec<Key>>> {
+    async fn next_page(&mut self) -> Result<Option<Vec<Key>>, Error> {
         let mut retries = Retries::default();
         loop {
             match self.listing.next_page().await {
@@ -197,7 +229,7 @@ fn is_unreadable(error: &Error) -> bool {
 }
 
 /// Converts an error of [`Entries::next`], and names the options that get past it.
-pub(super) fn read_error(error: Error) -> CliError {
+pub(super) fn read_error(failure: ReadError) -> CliError {
     let hint = "To save what is left, use --quorum local or --quorum 1, and if that fails too, add --skip-unreadable";
-    if is_unreadable(&error) { CliError::from(error).with_hint(hint) } else { error.into() }
+    if is_unreadable(&failure.error) { failure.explain().with_hint(hint) } else { failure.explain() }
 }

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use super::dump_format::{self, Line, SavedValue};
 use super::manifest::Manifest;
 use super::retry::with_retries;
-use super::run::{CommandResult, input, run};
+use super::run::{CommandResult, input, key_error, run};
 use super::throttle::Throttle;
 use crate::command::{CliError, CommandOutput};
 use crate::format::parse_prefix_option;
@@ -218,6 +218,7 @@ impl Loader {
                 self.stats.oversized_keys.push(key.to_string());
                 Ok(())
             }
+            Err(error @ sloop_client::Error::Server(ServerError::ReplyTooLarge { .. })) => Err(key_error(&key, &error)),
             Err(error) => Err(CliError::failure(format!("key {key}: {}", CliError::from(error).message))),
         }
     }

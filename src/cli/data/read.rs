@@ -12,7 +12,7 @@ use sloop_wire::message::context_revision;
 use sloop_wire::quorum::parse_quorum;
 use sloop_wire::types::WallTime;
 
-use super::run::{CommandResult, revision_fields, run};
+use super::run::{CommandResult, key_error, revision_fields, run};
 use crate::command::{CliError, CommandOutput};
 use crate::format::{BASE64, context, key, key_fields, merge_json, quorum_fields};
 use crate::options;
@@ -71,7 +71,7 @@ impl Get {
         if self.revision && !key.is_linearizable() {
             return Err(CliError::usage("only a linearizable key, which starts with \"=\", has a revision"));
         }
-        let mut get = client.get(key).quorum(self.quorum.unwrap_or(0));
+        let mut get = client.get(&key).quorum(self.quorum.unwrap_or(0));
         if self.verbose {
             get = get.with_replica_names();
         }
@@ -83,7 +83,7 @@ impl Get {
         if let Some(text) = &self.after {
             get = get.after(context("--after", text)?);
         }
-        let entry = get.await?;
+        let entry = get.await.map_err(|error| key_error(&key, &error))?;
         Ok(self.show(&entry))
     }
 
@@ -170,14 +170,15 @@ pub(crate) struct Siblings {
 impl Siblings {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
-        let replicas = client.replica_states(key.as_bytes()).await?;
+        let replicas = client.replica_states(key.as_bytes()).await.map_err(|error| key_error(&key, &error))?;
         let mut result = CommandResult::default();
         let versions = versions(&replicas);
         let now = Clock::start().now().wall;
         if self.json {
+            let entry = client.get(&key).await.map_err(|error| key_error(&key, &error))?;
             let fields = json!({
                 "siblings": versions.iter().map(|version| version_json(version, now)).collect::<Vec<_>>(),
-                "context": BASE64.encode(client.get(key.as_bytes()).await?.context()),
+                "context": BASE64.encode(entry.context()),
             });
             result.output.line(&merge_json(fields, key_fields(&key)).to_string());
         } else {

@@ -99,6 +99,18 @@ pub(super) fn write_error(error: Error) -> CliError {
     }
 }
 
+/// Converts the error of reading `key`, which it names.
+pub(super) fn key_error(key: &Key, error: &Error) -> CliError {
+    let failure = CliError::failure(format!("cannot read the key {key}: {error}"));
+    match error {
+        Error::Server(ServerError::ReplyTooLarge { .. }) => failure.with_hint(format!(
+            "Its siblings are too large together. Replace them with `sloop put --hex {0}`, or `sloop del --hex {0}`",
+            hex::encode(key.as_bytes())
+        )),
+        _ => failure,
+    }
+}
+
 /// Returns the JSON fields that only a linearizable key has.
 pub(super) fn revision_fields(revision: Option<u64>) -> Json {
     revision.map_or_else(|| json!({}), |revision| json!({ "revision": revision }))

@@ -10,7 +10,7 @@ use serde_json::json;
 use sloop_client::Client;
 use sloop_wire::quorum::parse_quorum;
 
-use super::entries::{Entries, ReadOptions};
+use super::entries::{Entries, ReadError, ReadOptions};
 use super::run::CommandResult;
 use super::throttle::Throttle;
 use crate::command::CliError;
@@ -100,7 +100,7 @@ impl Sizes {
         let mut entries = Entries::open(&client, parts.swap_remove(0), options).await?;
         let mut throttle = Throttle::new(self.rate);
         let mut breakdown = Breakdown::default();
-        while let Some(batch) = entries.next().await? {
+        while let Some(batch) = entries.next().await.map_err(ReadError::explain)? {
             for (key, values) in &batch {
                 throttle.admit(key, values).await;
                 let key = key.as_bytes();

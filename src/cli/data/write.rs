@@ -13,7 +13,7 @@ use sloop_wire::quorum::{LOCAL_QUORUM, parse_quorum};
 use sloop_wire::types::Dot;
 use tokio::task::JoinSet;
 
-use super::run::{CommandResult, input, revision_fields, write_error};
+use super::run::{CommandResult, input, key_error, revision_fields, write_error};
 use crate::command::{CliError, confirm};
 use crate::format::{BASE64, context, key, key_fields, merge_json, parse_prefix_option, quorum_fields};
 use crate::options;
@@ -253,7 +253,7 @@ impl Del {
         if let Err(error) = self.delete_listed(client, prefix, &mut deleted).await {
             let advice =
                 format!("{deleted} keys were deleted, and more deletes may still take effect. Run the command again");
-            return Err(CliError::from(error).with_hint(advice));
+            return Err(error.with_hint(advice));
         }
         if self.json {
             return Ok(CommandResult::json(&json!({ "keys": deleted })));
@@ -261,7 +261,7 @@ impl Del {
         Ok(CommandResult { notes: vec![format!("{deleted} keys were deleted")], ..CommandResult::default() })
     }
 
-    async fn delete_listed(&self, client: &Client, prefix: Vec<u8>, deleted: &mut u64) -> Result<(), Error> {
+    async fn delete_listed(&self, client: &Client, prefix: Vec<u8>, deleted: &mut u64) -> Result<(), CliError> {
         let mut listing = client.list(prefix).strict().quorum(self.read_quorum());
         while let Some(page) = listing.next_page().await? {
             for keys in page.chunks(DELETE_BATCH_KEYS) {
@@ -272,10 +272,10 @@ impl Del {
     }
 
     /// Reads the keys and deletes exactly the values that it has read.
-    async fn delete_batch(&self, client: &Client, keys: &[Key], deleted: &mut u64) -> Result<(), Error> {
+    async fn delete_batch(&self, client: &Client, keys: &[Key], deleted: &mut u64) -> Result<(), CliError> {
         let mut deletes = JoinSet::new();
-        for entry in client.get_many_with_quorum(keys, self.read_quorum()).await {
-            let entry = entry?;
+        for (key, entry) in keys.iter().zip(client.get_many_with_quorum(keys, self.read_quorum()).await) {
+            let entry = entry.map_err(|error| key_error(key, &error))?;
             if !entry.is_absent() {
                 let quorum = self.quorum.filter(|_| !entry.key().is_linearizable()).unwrap_or(0);
                 deletes.spawn(client.delete(entry.key()).context(&entry).quorum(quorum).into_future());
@@ -285,6 +285,6 @@ impl Del {
         *deleted += results.iter().filter(|result| result.is_ok()).count() as u64;
         // A linearizable key that has changed since the read keeps its new value, like an ordinary one.
         let is_failure = |error: &Error| !matches!(error, Error::Server(ServerError::PreconditionFailed { .. }));
-        results.into_iter().filter_map(Result::err).find(is_failure).map_or(Ok(()), Err)
+        results.into_iter().filter_map(Result::err).find(is_failure).map_or(Ok(()), |error| Err(error.into()))
     }
 }

@@ -408,14 +408,20 @@ fn get_nodes(from: &mut Reader) -> Result<Vec<NodeId>> {
     from.list("nodes", MAX_WRITE_REPLICAS, 8, |from| from.u64("node").map(NodeId))
 }
 
-/// Appends a response to `out` as one frame. A response that is too large becomes a rejection, or an error if it is the
-/// outcome of a forwarded request. `is_saturated` tells the peer not to send hedged requests to this worker.
+/// Appends a response to `out` as one frame. A response that is too large becomes a rejection, or an error if a client
+/// waits for its contents. `is_saturated` tells the peer not to send hedged requests to this worker.
 pub fn encode_peer_response(out: &mut BytesMut, id: CorrelationId, response: &PeerResponse, is_saturated: bool) {
     let start = out.len();
     put_frame(out, id, |out| put_response(out, response));
-    if out.len() - start > MAX_PEER_FRAME_BYTES {
+    let bytes = out.len() - start;
+    if bytes > MAX_PEER_FRAME_BYTES {
         out.truncate(start);
-        return encode_peer_response(out, id, &PeerResponse::Rejected(Rejection::Unreadable), is_saturated);
+        let too_large = ServerError::ReplyTooLarge { bytes: bytes as u64, max: MAX_PEER_FRAME_BYTES as u64 };
+        let failure = match response {
+            PeerResponse::Versions(_) => PeerResponse::Outcome(Box::new(Err(too_large))),
+            _ => PeerResponse::Rejected(Rejection::Unreadable),
+        };
+        return encode_peer_response(out, id, &failure, is_saturated);
     }
     let kind = &mut out[start + FRAME_HEADER_BYTES - 1];
     *kind ^= flag(is_saturated, SATURATED);

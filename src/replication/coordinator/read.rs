@@ -43,6 +43,8 @@ pub(super) struct Read {
     /// The local replica's versions. Peers whose digest matches do not send theirs.
     local: KeyVersions,
     local_error: Option<Unreadable>,
+    /// The error of a replica whose versions do not fit into a frame.
+    remote_error: Option<ServerError>,
     /// Number of replicas to ask once the local versions have been loaded.
     deferred_requests: Option<usize>,
     /// For each replica, when it was last proven in sync with the local one. The proofs are captured when the read
@@ -97,6 +99,7 @@ impl Read {
             responses_in_reply: 0,
             local: None,
             local_error: None,
+            remote_error: None,
             deferred_requests: None,
             sync_proofs: Proofs::new(),
             hedge_delay: Duration::ZERO,
@@ -372,6 +375,10 @@ impl Read {
                 self.is_operation_replaced = true;
                 Some(versions)
             }
+            Ok(PeerResponse::Outcome(outcome)) => {
+                self.remote_error = outcome.err();
+                return false;
+            }
             _ => return false,
         };
         self.add_response(from, versions);
@@ -447,7 +454,7 @@ impl Read {
         }
         let error = match self.local_error.take() {
             Some(Unreadable { reason, .. }) => ServerError::Unreadable { reason },
-            None => self.fanout.quorum.unmet_error(),
+            None => self.unmet_error(),
         };
         cx.fail_quorum(error);
         Progress::Done
@@ -530,7 +537,15 @@ impl Read {
         {
             return error;
         }
-        self.fanout.quorum.unmet_error()
+        self.unmet_error()
+    }
+
+    /// Explains why too few replicas have responded.
+    fn unmet_error(&self) -> ServerError {
+        match &self.remote_error {
+            Some(error) if self.pending_write().is_none() => error.clone(),
+            _ => self.fanout.quorum.unmet_error(),
+        }
     }
 
     /// Returns whether the read involves only this node, regardless of the layout.

@@ -336,7 +336,7 @@ pub enum PeerResponse {
     DigestMatch,
     /// The key's versions, or `None` if the receiver does not have the key.
     Versions(Option<Arc<VersionSet>>),
-    /// The result of a forwarded request.
+    /// The result of a forwarded request, or the error that replaces versions that exceed a frame.
     Outcome(Box<Outcome>),
     /// Digests of Merkle trees, in the order of the request.
     Digests(Vec<u64>),

@@ -10,7 +10,7 @@ use crate::codec::peer::{
     encode_peer_response, is_saturated,
 };
 use crate::io::SenderState;
-use crate::peer::{Merge, PeerRequest, PeerResponse, Rejection, peer_request_bytes};
+use crate::peer::{Merge, PeerRequest, PeerResponse, peer_request_bytes};
 
 fn peer_response_frame(response: &PeerResponse) -> BytesMut {
     let mut out = BytesMut::new();
@@ -92,7 +92,8 @@ fn versions_larger_than_a_frame_are_rejected() {
 
     let decoded =
         decode_one(peer_response_frame(&PeerResponse::Versions(Some(large_versions(7)))), decode_peer_response);
-    assert_eq!(decoded, Ok(Ok(PeerResponse::Rejected(Rejection::Unreadable))));
+    let Ok(Ok(PeerResponse::Outcome(outcome))) = decoded else { panic!("{decoded:?}") };
+    assert!(matches!(*outcome, Err(ServerError::ReplyTooLarge { .. })), "{outcome:?}");
 }
 
 #[test]

@@ -1,6 +1,9 @@
 //! A put without a context replaces every acknowledged value, whichever node coordinates it.
 
+use sloop_client::{Client, WriteMode};
+
 use super::test_cluster::TestCluster;
+use crate::machine::runtime;
 
 const KEYS: usize = 100;
 
@@ -22,4 +25,36 @@ fn blind_put_through_stale_replica_replaces_value() {
     for key in &keys {
         assert_eq!(cluster.node(0).values(key), ["new"], "{key}");
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn key_with_too_many_bytes_of_siblings_is_named_and_can_be_replaced() {
+    let mut cluster = TestCluster::new(2, &["--no-hints"]);
+    // Each node accepts 40 MiB while the other one is down.
+    for (up, down) in [(0, 1), (1, 0)] {
+        cluster.kill(down);
+        if up == 1 {
+            cluster.start(up);
+        }
+        runtime().block_on(async {
+            let client = Client::connect(cluster.node(up).addr.to_string()).await.unwrap();
+            for byte in 0..4 {
+                let put = client.put("big", vec![byte; 10 << 20]).context(WriteMode::RestoredSibling);
+                put.quorum(1).await.unwrap();
+            }
+        });
+    }
+    cluster.start(0);
+    cluster.wait_for_liveness();
+
+    let backup = cluster.path("backup");
+    let commands: [&[&str]; 4] =
+        [&["get", "big"], &["sizes"], &["backup", "create", backup.to_str().unwrap()], &["del", "--all", "--yes"]];
+    for command in commands {
+        let failed = cluster.sloop(0, &[command, &["--deadline", "60s"]].concat()).expect_error(5, "key \"big\"");
+        assert!(failed.stderr.contains("`sloop put --hex 626967`"), "{}", failed.stderr);
+    }
+    cluster.sloop(0, &["put", "--hex", "626967", "small", "--deadline", "60s"]).ok();
+    assert_eq!(cluster.sloop(0, &["get", "big", "--deadline", "60s"]).ok(), "small");
 }

@@ -283,9 +283,6 @@ pub const SCRUB_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// quarters of it.
 pub const LATENCY_OBJECTIVE: Duration = Duration::from_millis(20);
 
-/// Maximum pause that a peer may request between two pages.
-pub const MAX_PEER_PAUSE: Duration = Duration::from_secs(10);
-
 /// How often a shard checks for data in partitions that its node does not replicate.
 pub const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 

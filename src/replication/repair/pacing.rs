@@ -6,7 +6,7 @@ use std::time::Duration;
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::types::Instant;
 
-use crate::limits::{MAX_PEER_PAUSE, SESSION_BACKOFF};
+use crate::limits::SESSION_BACKOFF;
 use crate::peer::background_work::BackgroundWork;
 use crate::throttle::pipelining::MessageSize;
 
@@ -43,7 +43,7 @@ impl PeerPacing {
     /// Resets the backoff of a peer core that has sent a page, and starts the pause that it requested.
     pub(super) fn on_page(&mut self, peer: PeerCore, work: BackgroundWork, pause: Duration, now: Instant) {
         self.overloaded_peers.remove(&peer);
-        self.paused_until.insert((peer, work), now + pause.min(MAX_PEER_PAUSE));
+        self.paused_until.insert((peer, work), now + pause);
     }
 
     /// Returns when one session may probe an overloaded peer core, or `None` if it is not known to be overloaded.

@@ -6,7 +6,7 @@ use super::comparison::rewound_digests;
 use crate::causality::entries::EncodedEntry;
 use crate::io::scan::storage_position;
 use crate::io::{KeyDigest, Scan, ScanMode, ScanPage, ScanResult};
-use crate::limits::{DIGESTS_SERVED_PER_PAGE, MIN_LARGE_SET_BYTES, PAGE_BYTES};
+use crate::limits::{DIGESTS_SERVED_PER_PAGE, MIN_LARGE_SET_BYTES};
 use crate::merkle::{MerkleTrees, combine_digests, key_digest};
 use crate::peer::{Compare, PeerResponse, Pull, PullScope, PulledPage, Rejection, TreeLevel, skip_hash};
 use crate::state::ShardState;
@@ -54,7 +54,7 @@ pub(crate) fn on_pull(state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>
         return;
     }
     let mode = if pull.wants_versions() {
-        ScanMode::Versions { known: pull.known.clone(), max_bytes: PAGE_BYTES }
+        ScanMode::Versions { known: pull.known.clone(), max_bytes: state.throttle.page_bytes() }
     } else {
         ScanMode::Digests { max: DIGESTS_SERVED_PER_PAGE }
     };

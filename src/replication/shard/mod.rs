@@ -209,7 +209,7 @@ impl Shard {
 
     /// Changes the limit on background work, in bytes per second, also for work that is in progress.
     pub fn set_background_rate(&mut self, rate: u64) {
-        self.state.throttle.set_max_rate(rate);
+        self.state.throttle.set_max_rate(self.state.now.instant, rate);
     }
 
     /// Returns whether writes are waiting for room in the store. The caller should then read no further large ones.

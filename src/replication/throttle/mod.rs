@@ -17,7 +17,7 @@ use std::time::Duration;
 use sloop_wire::types::Instant;
 
 use super::io::LoadSample;
-use super::limits::{MAX_GC_CREDIT, MAX_PEER_PAUSE};
+use super::limits::{MAX_GC_CREDIT, PAGE_BYTES};
 use crate::causality::deletion::GcQueue;
 use crate::io::stats::Stats;
 use crate::peer::background_work::BackgroundWork;
@@ -52,8 +52,12 @@ const LONG_ADJUST_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum number of slow replies that lowers the rate. A single one is not attributed to background work.
 const MIN_SLOW_REPLIES: u32 = 2;
 
-/// Maximum overdraft, so that copying one large value does not stop all other work for minutes.
-const MAX_DEBT: Duration = MAX_PEER_PAUSE;
+/// Maximum overdraft due to a lowered rate, so that a large value that is copied during a moment of high latency does
+/// not stop all other work for minutes. What the work costs at the maximum rate is always paid in full.
+const MAX_SLOWDOWN_DEBT: Duration = Duration::from_secs(10);
+
+/// A page is small enough that the maximum rate pays for this many per second.
+const MIN_PAGES_PER_SECOND: u64 = 4;
 
 /// Work for peers gets this much less overdraft than local work.
 const PEER_OVERDRAFT_PENALTY: Duration = Duration::from_millis(80);
@@ -84,6 +88,8 @@ pub(crate) struct Throttle {
     rate: u64,
     /// The time at which the bucket is out of debt.
     paid_until: Instant,
+    /// That time, had the rate never been lowered.
+    paid_until_at_max_rate: Instant,
     last_charged: [Instant; BackgroundWork::ALL.len()],
     /// Total cost of each kind of work, in bytes.
     spent_bytes: [u64; BackgroundWork::ALL.len()],
@@ -110,6 +116,7 @@ impl Throttle {
             max_rate,
             rate: max_rate,
             paid_until: now,
+            paid_until_at_max_rate: now,
             last_charged: [now; BackgroundWork::ALL.len()],
             spent_bytes: [0; BackgroundWork::ALL.len()],
             gc_credit: 0,
@@ -122,11 +129,24 @@ impl Throttle {
         }
     }
 
-    /// Changes the maximum rate. The current rate stays the same fraction of it.
-    pub(crate) fn set_max_rate(&mut self, max_rate: u64) {
+    /// Changes the maximum rate. The current rate stays the same fraction of it. A higher rate also pays off the
+    /// debt sooner.
+    pub(crate) fn set_max_rate(&mut self, now: Instant, max_rate: u64) {
+        if max_rate > self.max_rate {
+            for until in [&mut self.paid_until, &mut self.paid_until_at_max_rate] {
+                let micros = until.since(now).as_micros() * u128::from(self.max_rate) / u128::from(max_rate);
+                *until = now + Duration::from_micros(micros as u64);
+            }
+        }
         let scaled = u128::from(self.rate) * u128::from(max_rate) / u128::from(self.max_rate);
         self.rate = u64::try_from(scaled).unwrap_or(max_rate).max(1);
         self.max_rate = max_rate.max(1);
+    }
+
+    /// Returns the size in bytes at which a page for a peer ends. Several sessions pull before any page is charged, so
+    /// full pages would exceed a low rate for minutes.
+    pub(crate) fn page_bytes(&self) -> usize {
+        usize::try_from(self.max_rate.div_ceil(MIN_PAGES_PER_SECOND)).unwrap_or(usize::MAX).min(PAGE_BYTES)
     }
 
     /// Returns how many bytes must be in flight to reach the current rate across a round trip of `rtt`.
@@ -192,8 +212,10 @@ impl Throttle {
             }
             _ => self.rate,
         };
-        let paid_until = self.paid_until.max(now) + Duration::from_micros(cost.saturating_mul(1_000_000) / rate);
-        self.paid_until = paid_until.min(now + MAX_DEBT);
+        let paid_at =
+            |until: Instant, rate| until.max(now) + Duration::from_micros(cost.saturating_mul(1_000_000) / rate);
+        self.paid_until_at_max_rate = paid_at(self.paid_until_at_max_rate, self.max_rate);
+        self.paid_until = paid_at(self.paid_until, rate).min(now + MAX_SLOWDOWN_DEBT).max(self.paid_until_at_max_rate);
         self.last_charged[work as usize] = now;
         self.spent_bytes[work as usize] += cost;
     }
@@ -273,6 +295,17 @@ mod tests {
         assert!(all.iter().all(|spent| *spent >= 4 * 64 * 1_024), "{all:?}");
     }
 
+    #[test]
+    fn large_values_are_paid_in_full_until_the_rate_is_raised() {
+        let now = Instant(0);
+        let mut throttle = Throttle::new(now, RATE);
+        throttle.charge(now, BackgroundWork::Transfer, 100 * RATE);
+        assert_eq!(throttle.paid_until.since(now), Duration::from_secs(100));
+        throttle.set_max_rate(now, 50 * RATE);
+        throttle.charge(now, BackgroundWork::Transfer, 50 * RATE);
+        assert_eq!(throttle.paid_until.since(now), Duration::from_secs(3));
+    }
+
     fn sample(replies: u32, slow: u32) -> LoadSample {
         LoadSample { replies, slow, ..LoadSample::default() }
     }
@@ -328,6 +361,6 @@ mod tests {
         throttle.charge(now, BackgroundWork::Repair, RATE / 4);
         assert_eq!(throttle.paid_until.since(now), Duration::from_secs(5));
         throttle.charge(now, BackgroundWork::Repair, RATE);
-        assert_eq!(throttle.paid_until.since(now), MAX_DEBT, "other work must not starve");
+        assert_eq!(throttle.paid_until.since(now), MAX_SLOWDOWN_DEBT, "other work must not starve");
     }
 }

@@ -278,3 +278,17 @@ fn replication_factor_changes_under_load() {
     cluster.wait_for_convergence(0);
     recorder.verify(&cluster.addresses());
 }
+
+#[test]
+fn transfer_stays_within_the_lowest_background_rate() {
+    const RATE: f64 = 65_536.0;
+    let mut cluster = TestCluster::new(1, &["--background-rate", "64KiB", "--partitions", "16"]);
+    Recorder::new().preload(&cluster.addresses(), 1_000, 4_096);
+    let joined = cluster.add();
+    let started = now();
+    cluster.admin(0, &["commit", "--yes"]);
+    let transferred = || cluster.node(joined).metric("sloop_transfer_bytes_total");
+    eventually("the first pages arrive", || transferred() > 3.0 * RATE);
+    // The pages of all sessions that have started together take a few seconds to pay for.
+    assert!(transferred() < RATE * ((now() - started).as_secs_f64() + 4.0), "{} bytes", transferred());
+}

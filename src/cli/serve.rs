@@ -27,8 +27,8 @@ use sloop_control::timeseries::TimeSeries;
 use sloop_control::{gossip, health, http, listener, member_rpc, startup, timeseries};
 use sloop_replication::ids::ClusterVersion;
 use sloop_replication::membership::{BootInfo, MembershipConfig, NodeRejection};
-use sloop_runtime::data_dir::NewIdentity;
 use sloop_runtime::data_dir::cluster_file;
+use sloop_runtime::data_dir::{NewIdentity, lacks_inodes};
 use sloop_runtime::disk_threads::merkle_snapshot;
 use sloop_runtime::entropy;
 use sloop_runtime::metrics::heartbeat::{Heartbeats, WATCHDOG_INTERVAL};
@@ -81,6 +81,14 @@ fn serve(config: Config, metrics: Arc<Metrics>, reload: Reloader) -> Result<Comm
     result
 }
 
+/// Explains a failed start on a file system without inodes, for which the kernel reports "No space left on device".
+fn with_inode_hint(error: CliError, data_dir: &Path) -> CliError {
+    if !absolute(data_dir).is_ok_and(|path| lacks_inodes(&path)) {
+        return error;
+    }
+    error.with_hint(format!("The file system of {} has no free inodes: delete some files on it", data_dir.display()))
+}
+
 /// Runs the control thread, from binding the ports until shutdown.
 async fn run_control_thread(
     mut config: Config,
@@ -115,7 +123,9 @@ async fn run_control_thread(
     // Waiting for a cluster and crash recovery can both take a long time. Handle signals during that time as well,
     // because the kernel applies no default action for PID 1, as in a container.
     let Started { node, binary, context, time_series, gossip, membership_config } = tokio::select! {
-        started = start(&config, sockets, addresses, &reload, &metrics, &gate) => started?,
+        started = start(&config, sockets, addresses, &reload, &metrics, &gate) => {
+            started.map_err(|error| with_inode_hint(error, &config.data_dir))?
+        }
         () = signals.next() => {
             tracing::info!("stopped before startup was complete");
             return Ok(CommandOutput::default());

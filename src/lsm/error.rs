@@ -9,7 +9,7 @@ use sloop_store::keyspace::KeyspaceError;
 use sloop_wire::DecodeError;
 use sloop_wire::types::Key;
 
-use super::max_open_files;
+use super::{Shortage, max_open_files};
 
 /// An operation on the LSM tree failed.
 #[derive(Debug, thiserror::Error)]
@@ -90,6 +90,14 @@ impl LsmError {
         }
     }
 
+    /// Returns what the file system has run out of, if it has refused the operation for that reason.
+    pub(super) fn shortage(&self) -> Option<Shortage> {
+        match self {
+            LsmError::Fjall { cause, path, .. } => Shortage::of(path, os_error(cause)?),
+            _ => None,
+        }
+    }
+
     /// Classifies the error of a flush for the engine.
     pub fn kind(&self) -> DiskError {
         if self.is_disk_full() { DiskError::Full } else { DiskError::Io }
@@ -153,14 +161,16 @@ fn os_error(cause: &(dyn std::error::Error + 'static)) -> Option<Errno> {
 }
 
 pub(super) fn error(operation: &'static str, path: &Path, cause: fjall::Error) -> LsmError {
-    let hint = os_error(&cause).and_then(resource_hint).unwrap_or_else(|| hint(&cause).into());
+    let hint = os_error(&cause).and_then(|errno| resource_hint(path, errno)).unwrap_or_else(|| hint(&cause).into());
     LsmError::Fjall { operation, path: path.to_owned(), cause, hint }
 }
 
 /// Returns advice for an errno that does not indicate corruption.
-fn resource_hint(errno: Errno) -> Option<Box<str>> {
+fn resource_hint(path: &Path, errno: Errno) -> Option<Box<str>> {
+    if let Some(shortage) = Shortage::of(path, errno) {
+        return Some(format!(" (the disk {shortage}: free some space)").into());
+    }
     match errno {
-        Errno::NOSPC | Errno::DQUOT => Some(" (the disk is full: free some space)".into()),
         Errno::IO => Some(" (the disk reports errors: check the kernel log, docs/operating/recover.md)".into()),
         Errno::MFILE => {
             let allowed = max_open_files();

@@ -45,7 +45,7 @@ pub use self::levels::{DueMerge, Levels, Merge};
 use self::options::tree_options;
 use self::rebuild::Mirror;
 pub use self::rebuild::Rebuild;
-pub use self::space::{Ballast, DiskSpace};
+pub use self::space::{Ballast, DiskSpace, Shortage, lacks_inodes};
 pub use self::stats::{Activity, LsmStats};
 pub use self::tree::{Tree, TreeSize};
 pub use self::verify::{FileStatus, TreeFile, VerifiedPartition};

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::{fs, io};
 
 use rustix::fs::{FallocateFlags, StatVfs, fallocate, statvfs};
+use rustix::io::Errno;
 
 use super::{Lsm, LsmError, Tree};
 
@@ -43,6 +44,45 @@ const TOMBSTONE_DIVISOR: u64 = 16;
 /// With at least this much free space, the ballast covers only what crash recovery needs. Otherwise it covers all WAL
 /// segments, so that a running node can also flush them if another process fills the disk.
 const AMPLE_FREE_BYTES: u64 = 4096 * MIB;
+
+/// With fewer free inodes than this, they are what a failed operation lacked. It may have removed some files since.
+const MIN_FREE_INODES: u64 = 16;
+
+/// What a file system has run out of. It displays as a predicate, such as "is full".
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, thiserror::Error)]
+pub enum Shortage {
+    /// Free blocks.
+    #[default]
+    #[error("is full")]
+    Space,
+    /// Free inodes, so that no file can be created.
+    #[error("has no free inodes (`df -i`)")]
+    Inodes,
+    /// The quota of the user, the group or the project.
+    #[error("has reached its quota")]
+    Quota,
+}
+
+impl Shortage {
+    /// Explains why writing `path` has just failed with `errno`. Returns `None` if that has another kind of cause.
+    pub fn of(path: &Path, errno: Errno) -> Option<Shortage> {
+        match errno {
+            Errno::DQUOT => Some(Shortage::Quota),
+            Errno::NOSPC if lacks_inodes(path) => Some(Shortage::Inodes),
+            Errno::NOSPC => Some(Shortage::Space),
+            _ => None,
+        }
+    }
+}
+
+/// Returns whether the file system of `path`, which need not exist, has free space but next to no inodes. Some file
+/// systems allocate inodes from their free space, and others report none at all.
+pub fn lacks_inodes(path: &Path) -> bool {
+    let disk = path.ancestors().find_map(|ancestor| statvfs(ancestor).ok());
+    disk.is_some_and(|disk| {
+        disk.f_files > 0 && disk.f_favail < MIN_FREE_INODES && disk.f_bavail.saturating_mul(disk.f_frsize) > MIB
+    })
+}
 
 /// The ballast file of a data directory.
 #[derive(Debug)]
@@ -152,6 +192,7 @@ pub struct DiskSpace {
     /// Whether a failed flush or compaction has left files behind.
     has_orphans: AtomicBool,
     is_ballast_failing: AtomicBool,
+    last_shortage: Mutex<Shortage>,
 }
 
 #[derive(Debug, Default)]
@@ -224,12 +265,28 @@ impl DiskSpace {
         }
     }
 
+    /// Records why the file system has refused a write.
+    pub fn record_shortage(&self, shortage: Shortage) {
+        *self.last_shortage.lock().unwrap_or_else(PoisonError::into_inner) = shortage;
+    }
+
+    /// Returns what the disk lacks, provided that the node rejects puts. Never touches the disk.
+    pub fn shortage(&self) -> Shortage {
+        if self.headroom() == 0 {
+            return Shortage::Space;
+        }
+        *self.last_shortage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(super) fn start_flush(&self) -> RwLockReadGuard<'_, ()> {
         self.flushes.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Schedules the removal of a failed operation's output, if it ran out of space or hit corruption.
     pub(super) fn record_failure(&self, error: &LsmError) {
+        if let Some(shortage) = error.shortage() {
+            self.record_shortage(shortage);
+        }
         if error.is_disk_full() || error.is_unreadable() {
             self.has_orphans.store(true, Relaxed);
         }

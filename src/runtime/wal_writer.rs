@@ -9,6 +9,8 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use rustix::io::Errno;
+use sloop_lsm::Shortage;
 use sloop_store::DiskError;
 use sloop_store::wal::log::WalWrite;
 use sloop_store::wal::segment::{BLOCK, SegmentId, SpareSegment};
@@ -27,8 +29,10 @@ const MAX_WRITE_BYTES: usize = 3 * 1024 * 1024;
 #[derive(Debug, thiserror::Error)]
 pub enum WalIoError {
     /// The disk or the user's quota is full, so a new segment was not created. Existing segments are still writable.
-    #[error("the disk is full: cannot write {}: {cause}", .path.display())]
+    #[error("the disk {shortage}: cannot write {}: {cause}", .path.display())]
     DiskFull {
+        /// What the disk lacks.
+        shortage: Shortage,
         /// The file.
         path: PathBuf,
         /// The OS error.
@@ -68,9 +72,9 @@ impl WalIoError {
 
     fn new(operation: &'static str, path: &Path, cause: io::Error) -> WalIoError {
         let path = path.to_owned();
-        match cause.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => WalIoError::DiskFull { path, cause },
-            _ => WalIoError::Failed { operation, path, cause },
+        match Errno::from_io_error(&cause).and_then(|errno| Shortage::of(&path, errno)) {
+            Some(shortage) => WalIoError::DiskFull { shortage, path, cause },
+            None => WalIoError::Failed { operation, path, cause },
         }
     }
 }
@@ -323,10 +327,12 @@ mod tests {
     #[test]
     fn full_disk_is_distinguished_from_other_errors() {
         let error = |code| WalIoError::new("writing", Path::new("x"), io::Error::from_raw_os_error(code));
-        let full = error(rustix::io::Errno::NOSPC.raw_os_error());
+        let full = error(Errno::NOSPC.raw_os_error());
         assert_eq!(full.to_string(), "the disk is full: cannot write x: No space left on device (os error 28)");
         assert_eq!(full.kind(), DiskError::Full);
-        assert_eq!(error(rustix::io::Errno::DQUOT.raw_os_error()).kind(), DiskError::Full);
-        assert_eq!(error(rustix::io::Errno::IO.raw_os_error()).kind(), DiskError::Io);
+        let over_quota = error(Errno::DQUOT.raw_os_error());
+        assert!(over_quota.to_string().starts_with("the disk has reached its quota"), "{over_quota}");
+        assert_eq!(over_quota.kind(), DiskError::Full);
+        assert_eq!(error(Errno::IO.raw_os_error()).kind(), DiskError::Io);
     }
 }

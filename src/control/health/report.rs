@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use sloop_admin_api::format::age;
 use sloop_admin_api::health::Finding;
+use sloop_lsm::Shortage;
 use sloop_replication::ring::{Member, View};
 use sloop_runtime::disk_threads::maintenance::StoreHealth;
 use sloop_runtime::metrics::heartbeat::LinkState;
@@ -119,7 +120,12 @@ fn space_finding(node: &NodeContext, disk: Disk) -> Option<Finding> {
     let advice = "Delete keys, enlarge the disk, or add nodes.";
     if disk == Disk::Full {
         let cause = "It stores no puts, but still serves reads and deletes.";
-        return Some(Kind::DISK_FULL.of_node(&node.name, "has a full disk", cause, advice));
+        let (summary, advice) = match (node.status)().shortage {
+            Shortage::Space => ("has a full disk", advice),
+            Shortage::Inodes => ("has no free inodes", "Delete other files on its file system: `df -i` counts them."),
+            Shortage::Quota => ("has reached its disk quota", "Raise the quota, or delete other files under it."),
+        };
+        return Some(Kind::DISK_FULL.of_node(&node.name, summary, cause, advice));
     }
     let size = *node.time_series.borrow().current.levels.get("diskSize")?;
     let writable = (node.status)().writable_bytes as f64 / size;

@@ -23,6 +23,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, FlockOperation, access};
+pub use sloop_lsm::lacks_inodes;
 use sloop_replication::causality::ContextKey;
 use sloop_replication::ids::ClusterVersion;
 use sloop_store::TreeMap;

@@ -4,6 +4,7 @@
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use sloop_lsm::Shortage;
 use sloop_replication::Stats;
 use sloop_replication::merkle::PartitionSummary;
 use sloop_wire::types::{CoreId, Instant};
@@ -28,6 +29,8 @@ pub struct NodeStatus {
     pub disk_bytes: u64,
     /// Free disk space that puts may use.
     pub writable_bytes: u64,
+    /// What the disk lacks, if the node rejects puts.
+    pub shortage: Shortage,
     /// Free disk space that transfers may use.
     pub transferable_bytes: u64,
     /// Size of the WAL records that have not been flushed to the LSM tree.
@@ -104,6 +107,7 @@ impl NodeStatus {
             bytes: self.bytes + other.bytes,
             disk_bytes: self.disk_bytes + other.disk_bytes,
             writable_bytes: self.writable_bytes + other.writable_bytes,
+            shortage: self.shortage,
             transferable_bytes: self.transferable_bytes + other.transferable_bytes,
             wal_bytes: self.wal_bytes + other.wal_bytes,
             hints: self.hints + other.hints,

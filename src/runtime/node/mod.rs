@@ -264,6 +264,7 @@ impl Node {
         move || NodeStatus {
             disk_bytes: space.store_bytes(),
             writable_bytes: space.headroom(),
+            shortage: space.shortage(),
             transferable_bytes: space.transfer_headroom(),
             ..status.sum()
         }

@@ -376,6 +376,9 @@ impl<B: Backend> EventLoop<B> {
                 tracing::error!(core = %self.id, %error, "cannot create a WAL segment: retrying");
             }
             let mut worker = self.worker();
+            if let Err(WalIoError::DiskFull { shortage, .. }) = &result {
+                worker.parts.space.record_shortage(*shortage);
+            }
             worker.on_segment(result.map_err(|error| error.kind()));
             worker.flush();
         }

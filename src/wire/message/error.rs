@@ -85,7 +85,10 @@ pub enum ServerError {
     #[error("the node is overloaded: retry after {retry_after_ms} ms")]
     Overloaded { retry_after_ms: u32 },
     /// The disk is full. Nothing was written; reads and deletes still work.
-    #[error("the disk of this node is full: delete keys or free some space, and writes resume automatically")]
+    #[error(
+        "the disk of this node is full, or out of inodes or quota (`sloop cluster status` says which): delete keys or \
+         free some space, and writes resume automatically"
+    )]
     DiskFull,
     /// The write-ahead log of this core has failed, so it rejects writes until the node restarts. A write that was in
     /// flight may still become visible. Reads are not affected.

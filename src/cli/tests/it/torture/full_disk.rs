@@ -8,7 +8,7 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use sloop_client::{Client, Error, ServerError};
 
 use super::mount::Mount;
-use crate::harness::{NodeBuilder, TestNode, eventually};
+use crate::harness::{NodeBuilder, TestNode, eventually, run_as_root};
 use crate::machine::runtime;
 use crate::settings::seeded_rng;
 
@@ -96,6 +96,25 @@ fn full_disk_rejects_writes_and_serves_reads() {
         writer.check(&node);
     }
     println!("{} acknowledged writes on {DISK_MIB} MiB of ext4", writer.acknowledged.len());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn lack_of_inodes_is_named() {
+    let disk = Mount::tmpfs(512);
+    run_as_root(&["mount", "-o", "remount,nr_inodes=500", disk.path().to_str().unwrap()]);
+    let node = NodeBuilder::at(disk.path().join("data")).start_with(&["--cores", "1", "--memory", "96MiB"]);
+    let mut writer = Writer::default();
+    let mut files = 0;
+    eventually("the status names the inodes", || {
+        while fs::write(disk.path().join(files.to_string()), "").is_ok() {
+            files += 1;
+        }
+        writer.write(&node) == 507 && node.run(&["cluster", "status"]).ok().contains("has no free inodes")
+    });
+    node.wait_for_log("the disk has no free inodes");
+    let exit = NodeBuilder::at(disk.path().join("other")).expect_failure(&[]);
+    assert!(exit.stderr.contains("has no free inodes"), "{}", exit.stderr);
 }
 
 #[test]

@@ -382,8 +382,8 @@ fn put_vote(out: &mut BytesMut, Vote { key, ballot, kind }: &Vote) {
             put_ballot(out, *ballot);
             put_option(out, *known, |out, digest| out.put_u64_le(digest));
         }
-        VoteKind::Accept { register, is_rewrite } => {
-            out.put_u8((*is_rewrite).into());
+        VoteKind::Accept { register, fits_reserve } => {
+            out.put_u8((*fits_reserve).into());
             put_versions(out, register);
         }
     }
@@ -395,9 +395,9 @@ fn get_prepare(from: &mut Reader) -> Result<Vote> {
 }
 
 fn get_accept(from: &mut Reader) -> Result<Vote> {
-    let (key, is_rewrite, register) = (from.key()?, from.flag("flags")?, Arc::new(get_versions(from)?));
+    let (key, fits_reserve, register) = (from.key()?, from.flag("flags")?, Arc::new(get_versions(from)?));
     let ballot = register.register().ok_or(unknown_tag("number of registers", 0_u8))?.ballot;
-    Ok(Vote { key, ballot, kind: VoteKind::Accept { register, is_rewrite } })
+    Ok(Vote { key, ballot, kind: VoteKind::Accept { register, fits_reserve } })
 }
 
 fn put_nodes(out: &mut BytesMut, nodes: &[NodeId]) {

@@ -443,6 +443,7 @@ impl ActiveKey {
         let mut batch = Batch::new(base.as_deref(), record.floor, now);
         batch.uncertainty = uncertainty;
         batch.interpreter = cx.shared.interpreter;
+        batch.is_disk_full = cx.state.throttle.is_disk_full || cx.router.lacks_acceptors(cx.state, partition);
         let mut waiters = self.waiters.clone();
         round.replies = apply(cx, &mut batch, &mut waiters, &round.requests);
         let needs_accept = batch.is_changed() || !is_chosen;
@@ -480,15 +481,15 @@ impl ActiveKey {
         batch: Batch,
         newest: KeyVersions,
     ) -> KeyVersions {
-        let is_rewrite = !batch.is_changed();
+        let fits_reserve = batch.fits_reserve();
         cx.state.stats.paxos_accepts += 1;
-        cx.state.stats.paxos_rewrites += u64::from(is_rewrite);
+        cx.state.stats.paxos_rewrites += u64::from(!batch.is_changed());
         let counter = cx.state.ballots.next_counter(cx.state.now.instant);
         let steady_for = cx.state.now.instant.since(cx.state.view.clock.steady_since);
         let register = batch.into_register(ballot, counter, steady_for).with_parent(parent);
         let register = Arc::new(register).with_voter(cx.state.view.me);
         let (newest, lsn) = cx.state.merge(&self.key, &register, newest);
-        self.request_votes(cx, ballot, VoteKind::Accept { register, is_rewrite }, lsn);
+        self.request_votes(cx, ballot, VoteKind::Accept { register, fits_reserve }, lsn);
         newest
     }
 
@@ -558,6 +559,10 @@ impl ActiveKey {
                 // Another replica may know the time.
                 Err(error @ ServerError::ClocksDisagree) => {
                     cx.router.try_next(requester, Some(error.clone()));
+                    continue;
+                }
+                Err(ServerError::DiskFull) => {
+                    cx.router.on_disk_full(cx.state, requester);
                     continue;
                 }
                 _ => {}

@@ -174,7 +174,7 @@ impl Router {
                 self.timers.set(now, now + PING_INTERVAL + state.network_time(node), (requester, pending.attempt));
                 return None;
             }
-            match admit(state, store, &self.full_acceptors, pending) {
+            match admit(state, store, lacks_acceptors(state, &self.full_acceptors, partition), pending) {
                 Ok(()) => {
                     pending.proposer = Some(node);
                     if now < pending.waits_until {
@@ -214,9 +214,9 @@ impl Router {
             Ok(PeerResponse::Outcome(outcome)) => match *outcome {
                 Err(ServerError::QuorumNotMet { .. }) => (None, true),
                 Err(ServerError::NoMajority { .. } | ServerError::ShuttingDown) => (None, false),
+                Err(ServerError::DiskFull) => return self.on_disk_full(state, requester),
                 Err(
-                    error @ (ServerError::DiskFull
-                    | ServerError::WalFailed { .. }
+                    error @ (ServerError::WalFailed { .. }
                     | ServerError::Unreadable { .. }
                     | ServerError::ClocksDisagree),
                 ) => (Some(error), false),
@@ -231,6 +231,25 @@ impl Router {
         };
         pending.may_apply = may_apply;
         self.try_next(requester, error);
+    }
+
+    /// Handles a proposer's refusal of a request for lack of space.
+    pub(super) fn on_disk_full(&mut self, state: &mut ShardState, requester: Requester) {
+        let Some((_, pending)) = self.requests.get_mut(requester) else { return };
+        pending.may_apply = false;
+        // No replica had space, so this one has run the request to see whether it needs any. If the others did the
+        // same, they would keep ending the ballot in which reads and deletes run.
+        let was_last_resort = pending.request.options().retry && !pending.may_have_written && !pending.may_start_over;
+        if was_last_resort && pending.request.may_shrink() {
+            self.reply(state, requester, Err(ServerError::DiskFull));
+        } else {
+            self.try_next(requester, Some(ServerError::DiskFull));
+        }
+    }
+
+    /// Returns whether too few acceptors of a partition have disk space for a new value.
+    pub(super) fn lacks_acceptors(&self, state: &ShardState, partition: Partition) -> bool {
+        lacks_acceptors(state, &self.full_acceptors, partition)
     }
 
     /// Records that a request has changed a register that this shard proposes.
@@ -482,7 +501,7 @@ fn candidates(state: &ShardState, partition: Partition, requester: Requester) ->
 fn admit(
     state: &ShardState,
     store: &impl LocalStore,
-    full_acceptors: &BTreeMap<NodeId, Instant>,
+    lacks_acceptors: bool,
     Pending { request, partition, is_bulk, .. }: &Pending,
 ) -> Result<(), Option<ServerError>> {
     let partition = *partition;
@@ -491,10 +510,8 @@ fn admit(
     }
     // With a full disk, this node leaves reads and deletes to the replica that gets the puts. It takes them as retries,
     // so that they still work when all disks are full.
-    let age = |node| full_acceptors.get(&node).map_or(Duration::MAX, |at| state.now.instant.since(*at));
-    let has_space = |node| age(node) > FULL_ACCEPTOR_MEMORY;
     if (state.throttle.is_disk_full && (needs_space(request) || !request.options().retry))
-        || (!full_acceptors.is_empty() && needs_space(request) && !state.is_majority_where(partition, has_space))
+        || (lacks_acceptors && needs_space(request))
     {
         return Err(Some(ServerError::DiskFull));
     }
@@ -513,13 +530,18 @@ fn admit(
     }
     if request.is_write() {
         return store
-            .admit_to(|| partition, || request.is_delete())
+            .admit_to(|| partition, || request.may_shrink())
             .map_err(|error| Some(error.to_server_error(state.core)));
     }
     // Another replica has taken over the writes that this one cannot store, and reads must not keep ending its ballots.
     let has_given_way = recent_winner(state, partition).is_some()
         && matches!(store.admit_to(|| partition, || true), Err(AdmissionError::Overloaded { .. }));
     if has_given_way { Err(None) } else { Ok(()) }
+}
+
+fn lacks_acceptors(state: &ShardState, full_acceptors: &BTreeMap<NodeId, Instant>, partition: Partition) -> bool {
+    let age = |node| full_acceptors.get(&node).map_or(Duration::MAX, |at| state.now.instant.since(*at));
+    !full_acceptors.is_empty() && !state.is_majority_where(partition, |node| age(node) > FULL_ACCEPTOR_MEMORY)
 }
 
 /// Returns the proposer that has ended this shard's last ballot within the [`YIELD_TIME`].
@@ -534,5 +556,5 @@ fn set_id(request: &mut Request, id: OperationNumber) {
 }
 
 fn needs_space(request: &Request) -> bool {
-    request.is_write() && !request.is_delete()
+    request.is_write() && !request.may_shrink()
 }

@@ -99,8 +99,8 @@ pub enum VoteKind {
     Accept {
         /// The proposal.
         register: Arc<VersionSet>,
-        /// Whether only its ballot is new. Reads depend on such a rewrite, so a full disk does not refuse it.
-        is_rewrite: bool,
+        /// Whether even a full disk accepts it: only its ballot is new, which reads depend on, or it frees space.
+        fits_reserve: bool,
     },
 }
 
@@ -442,13 +442,13 @@ impl PeerRequest {
         }
     }
 
-    /// Returns whether the request is a write without a new value, which a node accepts even if its disk is full.
-    pub fn is_delete(&self) -> bool {
+    /// Returns whether the request is a write that a node admits even if its disk is full.
+    pub fn may_shrink(&self) -> bool {
         match self {
             PeerRequest::Merge(merge) => merge.versions.with_values().next().is_none(),
-            PeerRequest::Forward(request) => request.is_delete(),
-            PeerRequest::Vote(Vote { kind: VoteKind::Accept { register, is_rewrite }, .. }) => {
-                *is_rewrite || register.with_values().next().is_none()
+            PeerRequest::Forward(request) => request.may_shrink(),
+            PeerRequest::Vote(Vote { kind: VoteKind::Accept { register, fits_reserve }, .. }) => {
+                *fits_reserve || register.with_values().next().is_none()
             }
             _ => false,
         }

@@ -368,7 +368,7 @@ impl Shard {
             return paxos.router.on_request(state, reply_to, key, request);
         }
         if request.is_write()
-            && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
+            && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.may_shrink())
         {
             let error = rejection.to_server_error(state.core);
             return match (rejection, request.validate()) {
@@ -398,7 +398,7 @@ impl Shard {
             reply_to = state.pass_on(reply_to, sender, merge);
         }
         if request.is_write()
-            && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
+            && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.may_shrink())
         {
             let rejection = match rejection {
                 AdmissionError::Overloaded { .. } if self.write_stall.on_store_full(state.now.instant) => {

@@ -748,13 +748,24 @@ impl Request {
         self.parts().iter().any(|part| matches!(part, Request::Put(_) | Request::Delete(_) | Request::Edit(_)))
     }
 
-    /// Whether the request is a delete, which a node accepts even if its disk is full.
+    /// Whether the request is a delete, or a program or group that can only read and delete.
     pub fn is_delete(&self) -> bool {
         if let Request::Group(group) = self {
             return self.is_write() && group.requests.iter().all(|part| part.is_delete() || !part.is_write());
         }
         matches!(self, Request::Delete(_) | Request::Edit(Edit { change: Change::Delete, .. }))
             || self.program().is_some_and(|program| program.effect != ProgramEffect::Write)
+    }
+
+    /// Whether the request may delete or shrink its key's value, so that a node admits it even if its disk is full.
+    /// The proposer of a program or a group finds out by running it.
+    pub fn may_shrink(&self) -> bool {
+        matches!(
+            self,
+            Request::Delete(_)
+                | Request::Edit(Edit { change: Change::Delete | Change::Program(_), .. })
+                | Request::Group(_)
+        )
     }
 
     /// Whether the request is a conditional write or an edit, which both depend on the key's current value.

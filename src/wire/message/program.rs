@@ -24,7 +24,7 @@ pub struct Program {
 pub enum ProgramEffect {
     /// It needs no permission to write.
     Read = 0,
-    /// It may run on a full disk.
+    /// It stores no value.
     Delete = 1,
     /// Anything.
     Write = 2,

@@ -518,10 +518,10 @@ fn ballot() -> BoxedStrategy<Ballot> {
 
 fn vote() -> BoxedStrategy<Vote> {
     let accept = (key(), ballot(), option::of(value()), 1..1_000_u64, any::<bool>()).prop_map(
-        |(key, ballot, value, revision, is_rewrite)| {
+        |(key, ballot, value, revision, fits_reserve)| {
             let register = Register { ballot, revision, ..Register::default() };
             let register = Arc::new(register.into_versions(revision, value, WallTime(1), None));
-            Vote { key, ballot, kind: VoteKind::Accept { register, is_rewrite } }
+            Vote { key, ballot, kind: VoteKind::Accept { register, fits_reserve } }
         },
     );
     let prepare = (key(), ballot(), any::<Option<u64>>()).prop_map(|(key, ballot, known)| Vote {

@@ -520,7 +520,7 @@ fn peer_requests() -> Vec<Sample> {
         ("offer", PeerRequest::Offer(Merge::new(&key("cart:17"), &Arc::new(two_versions().with_empty_values()), None))),
         ("sending", PeerRequest::Sending(key("cart:17"))),
         ("prepare", vote(VoteKind::Prepare { known: Some(0x1234) })),
-        ("accept", vote(VoteKind::Accept { register, is_rewrite: true })),
+        ("accept", vote(VoteKind::Accept { register, fits_reserve: true })),
         ("confirm", PeerRequest::Confirm(Confirm { key: key("=k"), epoch: 2, digest: Some(7) })),
         ("quorum-read", PeerRequest::QuorumRead(key("=k"))),
         ("withdraw", PeerRequest::Withdraw { key: key("=k"), operation: OperationNumber { writer: 7, number: 9 } }),

@@ -25,7 +25,7 @@ use super::edit::{Edited, Stored, apply_edit};
 use super::writers::is_node_id;
 use crate::causality::digest::Digest;
 use crate::causality::{Ballot, Floor, OperationResult, Register, Verdict, VersionSet};
-use crate::limits::DEDUP_WINDOW;
+use crate::limits::{DEDUP_WINDOW, MIN_LARGE_SET_BYTES};
 use crate::ring::Uncertainty;
 
 /// How many of the newest results a register keeps, and for how long. Every round sends and stores all of them, so only
@@ -46,6 +46,10 @@ pub(crate) struct Batch<'a> {
     expires_at: Option<WallTime>,
     now: WallTime,
     is_changed: bool,
+    /// The revision, and the size of the value in bytes, that the batch started with.
+    base: (u64, usize),
+    /// Whether to refuse the writes after which the register would not [fit the reserve](Batch::fits_reserve).
+    pub(super) is_disk_full: bool,
     /// How wrong `now` may be.
     pub(super) uncertainty: Uncertainty,
     pub(super) interpreter: Option<&'static dyn Interpreter>,
@@ -69,6 +73,8 @@ impl<'a> Batch<'a> {
             expires_at: None,
             now,
             is_changed: false,
+            base: (floor.revision, 0),
+            is_disk_full: false,
             uncertainty: Uncertainty::default(),
             interpreter: None,
             clock_error: None,
@@ -77,6 +83,7 @@ impl<'a> Batch<'a> {
             && let Some(register) = version.register()
         {
             batch.register = Cow::Borrowed(register);
+            batch.base = (register.revision, version.value.as_ref().map_or(0, Value::len));
             batch.value = version.value.clone();
             batch.written_at = version.written_at;
             batch.expires_at = version.expires_at();
@@ -92,6 +99,14 @@ impl<'a> Batch<'a> {
     /// Returns whether the register differs from the one that the batch started with.
     pub(crate) fn is_changed(&self) -> bool {
         self.is_changed
+    }
+
+    /// Returns whether a full disk may store the register: it is unchanged or has no value, or its value is small and
+    /// has shrunk or was not written. A large one never qualifies, because it is stored beside its old copy at first.
+    pub(super) fn fits_reserve(&self) -> bool {
+        let Some(value) = self.value.as_ref().filter(|_| self.is_changed) else { return true };
+        let (revision, bytes) = self.base;
+        value.len() < MIN_LARGE_SET_BYTES && (value.len() < bytes || self.register.revision == revision)
     }
 
     /// Returns when the current value expires, or `None` if it has no TTL or there is none.
@@ -123,10 +138,10 @@ impl<'a> Batch<'a> {
         let mut result = OperationResult { writer, number, digest, ..OperationResult::default() };
         // A group or a program may run into a clock error halfway, and must then have no effect.
         let may_fail = self.uncertainty != Uncertainty::default() || self.lease_from_future().is_some();
-        let before = may_fail.then(|| self.clone());
+        let before = (may_fail || self.is_disk_full).then(|| self.clone());
         let outcome = self.execute(request, &mut result);
-        if let (Some(error), Some(before)) = (self.clock_error.take(), before) {
-            *self = before;
+        if let (Some(error), Some(before)) = (self.clock_error.take(), &before) {
+            *self = before.clone();
             return Err(error);
         }
         // The first attempt of a rejected retry may still be on its way, and must be rejected too.
@@ -135,6 +150,13 @@ impl<'a> Batch<'a> {
                 result.previous = encode_reply(&outcome);
             }
             self.record(result);
+        }
+        if let Some(before) = before
+            && self.is_disk_full
+            && !self.fits_reserve()
+        {
+            *self = before;
+            return Err(ServerError::DiskFull);
         }
         outcome
     }

@@ -375,3 +375,17 @@ fn program_writes_at_most_once() {
         assert_eq!((result.previous, k.proposals), (Some(value(output)), 1));
     }
 }
+
+#[test]
+fn full_disk_refuses_only_the_writes_that_need_space() {
+    let large = "x".repeat(MIN_LARGE_SET_BYTES);
+    for (old, new, fits) in [("ab", "a", true), ("ab", "cd", false), (&format!("{large}x"), &large, false)] {
+        let mut k = TestKey::new();
+        k.run(&put(1, 1, old, WriteMode::Blind)).unwrap();
+        let mut batch = k.batch();
+        batch.is_disk_full = true;
+        let outcome = batch.apply(&retry(&put(1, 2, new, WriteMode::Blind)));
+        assert_eq!(outcome.err(), (!fits).then_some(ServerError::DiskFull));
+        assert!(batch.is_changed() == fits && batch.fits_reserve(), "a refusal leaves no trace");
+    }
+}

@@ -1,5 +1,6 @@
 //! Clusters that fill their own disks, and recover without an operator.
 
+use std::fs::File;
 use std::time::Duration;
 
 use sloop_client::{Client, Error, ServerError};
@@ -9,6 +10,7 @@ use tokio::runtime::Runtime;
 use super::test_cluster::TestCluster;
 use crate::harness::{TestNode, eventually, eventually_within, strings, unprivileged_wrapper};
 use crate::machine::runtime;
+use crate::redis::RedisClient;
 use crate::settings::seeded_rng;
 use crate::torture::mount::Mount;
 
@@ -113,6 +115,37 @@ fn full_node_allows_backup_and_deletes() {
     let keys = scenario.keys.iter().filter(|key| key.starts_with("1/1")).count();
     assert!(output.contains(&format!("is complete: {keys} keys")), "{output}");
     scenario.recover_by_deleting(1_000);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn full_disks_accept_scripts_and_transactions_that_free_space() {
+    const RELEASE: &str = "if redis.call('get',KEYS[1])=='ann' then return redis.call('del',KEYS[1]) end return 0";
+    let disks = [96; 3].map(Mount::tmpfs);
+    let mut paths = disks.iter().map(|disk| disk.path().join("data"));
+    let cluster =
+        TestCluster::empty(&["--redis", "127.0.0.1:0"]).with_nodes(3, |node| node.data_dir = paths.next().unwrap());
+    let mut clients: Vec<_> = cluster.nodes().map(|node| RedisClient::connect(node.redis())).collect();
+    for (db, client) in clients.iter_mut().enumerate() {
+        let commands = [&format!("SELECT {db}"), "SET k ann", "SET other bob", "HSET h a 1 b 2"];
+        assert_eq!(client.pipeline(commands), ["OK", "OK", "OK", ":2"]);
+    }
+    for disk in &disks {
+        // The node keeps its reserve.
+        let filler = File::options().write(true).open(disk.fill()).unwrap();
+        filler.set_len(filler.metadata().unwrap().len() - (8 << 20)).unwrap();
+    }
+    eventually("all disks are full", || cluster.status_text(0).matches("has a full disk").count() == 3);
+
+    for client in &mut clients {
+        for refused in [client.eval("return redis.call('set',KEYS[1],'annie')"), client.call("HSET h c 3")] {
+            assert!(refused.starts_with("-TRYAGAIN the disk"), "{refused}");
+        }
+        assert_eq!(client.eval(&RELEASE.replace("ann", "bob")), ":0");
+        assert_eq!(client.eval(RELEASE), ":1");
+        assert_eq!(client.pipeline(["HDEL h a", "HGETALL h", "GET k"]), [":1", "[b 2]", "nil"]);
+        assert_eq!(client.pipeline(["MULTI", "SET other robert", "DEL other", "EXEC"])[3], "[OK :1]");
+    }
 }
 
 #[test]

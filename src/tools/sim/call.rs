@@ -28,6 +28,9 @@ pub(super) fn send_to_node(
 ) -> CoreAddr {
     let CallId { client, number } = caller;
     env.log(|_| format!("c{client} request n{node}: {}", trace_format::request(request)));
+    if request.parts().iter().any(|part| part.program().is_some()) {
+        env.coverage.hit(CoveragePoint::CheckedProgram);
+    }
     env.checker.on_invoked(env.now, caller, node, request);
     let mut frame = BytesMut::new();
     encode_request(&mut frame, CorrelationId(number), &ClientRequest::Single(request.clone()))

@@ -127,6 +127,7 @@ points! {
         CheckedOperation "operation with a known outcome",
         UnknownOperation "operation with an unknown outcome",
         RepeatedOperation "operation sent more than once",
+        CheckedProgram "request with a program",
         CheckedVote "vote of an acceptor",
         CheckedLiveness "request that had to succeed",
         CheckedRoundTrips "linearizable request without faults",

@@ -9,6 +9,7 @@
 //!   trace          the event log of a run
 //!   run_config     sizes, latencies and fault rates, drawn from the seed
 //!   assumptions    the limits within which faults are injected
+//!   programs       Redis commands and scripts, and their interpreter
 //!   checker        the history of the clients, the model and the invariants
 //!   trace_format   one-line descriptions of messages
 //!   cluster        nodes, disks and the network
@@ -34,6 +35,7 @@ pub mod coverage;
 pub mod trace;
 mod run_config;
 mod assumptions;
+mod programs;
 mod checker;
 mod trace_format;
 mod cluster;

@@ -10,9 +10,10 @@ use sloop_wire::message::{
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, OperationId, Value};
 
-use crate::checker::calls::ungrouped;
+use crate::checker::calls::plain_outcome;
 use crate::checker::counter;
 use crate::cluster::Env;
+use crate::programs::{self, KEY_PREFIX};
 use crate::rng::SimRng;
 
 /// Number of keys apart from the counters. The first is the lock, and the second gets most other requests.
@@ -63,7 +64,7 @@ pub(super) enum FollowUp {
 
 impl Registers {
     pub(super) fn new(clients: usize, ring: Ring) -> Registers {
-        let names = (0..).map(|i| Key::new(format!("=k{i}")).expect("a short key"));
+        let names = (0..).map(|i| Key::new(format!("{KEY_PREFIX}k{i}")).expect("a short key"));
         let keys = names.filter(|key| ring.partition(key) < Partition(PARTITIONS)).take(KEYS).collect();
         let writers = (1..=clients as u64).map(|id| Writer { id, ..Writer::default() }).collect();
         Registers { keys, resting: BTreeMap::new(), writers, last_writer: clients as u64, puts: 0, adds: 0 }
@@ -84,11 +85,7 @@ impl Registers {
             }
             0..30 => Request::Get(Get::new(key)),
             30..33 => Request::Get(Get::new(counter::key(self.adds))),
-            33..45 => {
-                let add = self.adds;
-                self.adds += 1;
-                Request::Edit(Edit::new(counter::key(add), Change::Add(counter::delta(add))))
-            }
+            33..45 => self.add_to_counter(&mut env.rng),
             45..55 => self.acquire_lock(&mut env.rng),
             _ => self.random_write(client, key, &mut env.rng),
         };
@@ -119,7 +116,7 @@ impl Registers {
         env: &mut Env,
     ) -> Option<FollowUp> {
         let key = request.key().expect("a linearizable request has a key");
-        let outcome = outcome.map(ungrouped);
+        let outcome = outcome.map(|outcome| plain_outcome(request, outcome));
         let outcome = outcome.as_ref();
         let revision = match outcome {
             Some(Ok(Reply::Read(found))) => Some(found.revision()),
@@ -169,6 +166,16 @@ impl Registers {
         writer.clock_offset = now.cast_signed() - (env.true_time().0 * 1_000).cast_signed();
     }
 
+    fn add_to_counter(&mut self, rng: &mut SimRng) -> Request {
+        let add = self.adds;
+        self.adds += 1;
+        let (key, delta) = (counter::key(add), counter::delta(add));
+        if counter::is_hash(add) {
+            return programs::add_to_hash(&key, delta, rng);
+        }
+        edit_or_program(Edit::new(key, Change::Add(delta)), rng)
+    }
+
     fn acquire_lock(&mut self, rng: &mut SimRng) -> Request {
         let mode = if rng.per_mille(500) { WriteMode::WaitUntilAbsent } else { WriteMode::Absent };
         self.put(self.keys[0].clone(), mode, rng)
@@ -197,7 +204,7 @@ impl Registers {
         let expiry = if change == Change::Delete { None } else { random_expiry(rng) };
         let returns_previous = !matches!(change, Change::Add(_)) && rng.per_mille(700);
         let options = RequestOptions { expiry, ..RequestOptions::default() };
-        let edit = Request::Edit(Edit { key: key.clone(), change, returns_previous, operation: None, options });
+        let edit = edit_or_program(Edit { key: key.clone(), change, returns_previous, operation: None, options }, rng);
         if returns_previous || rng.per_mille(400) {
             return edit;
         }
@@ -256,6 +263,11 @@ impl Writer {
         self.last_number = now.max(self.last_number + 1);
         OperationNumber { writer: self.id, number: self.last_number }.into()
     }
+}
+
+fn edit_or_program(edit: Edit, rng: &mut SimRng) -> Request {
+    let program = if rng.per_mille(500) { programs::from_edit(&edit, rng) } else { None };
+    program.unwrap_or(Request::Edit(edit))
 }
 
 fn delete(key: Key, mode: WriteMode) -> Request {

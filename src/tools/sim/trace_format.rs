@@ -13,6 +13,8 @@ use sloop_wire::message::{
 use sloop_wire::quorum::format_quorum;
 use sloop_wire::types::{Dot, Key, NodeId, OperationId, Value};
 
+use crate::programs;
+
 pub(super) fn request(request: &Request) -> String {
     match request {
         Request::Get(get) => {
@@ -36,6 +38,10 @@ pub(super) fn request(request: &Request) -> String {
         Request::Edit(edit) => {
             let change = match &edit.change {
                 Change::Set { value: new, condition, .. } => format!("Set({}, {condition:?})", value(Some(new))),
+                Change::Program(program) => {
+                    let args: Vec<_> = programs::command(program).iter().map(|arg| arg.trim_end_matches('.')).collect();
+                    format!("Program({})", args.join(" "))
+                }
                 change => format!("{change:?}"),
             };
             format!("edit {} {change}{}{}", edit.key, operation_id(request), options(edit.options))

@@ -4,6 +4,8 @@ use sloop_checker::linearizable::{self as spec, Condition};
 use sloop_wire::message::{Change, Expiry, Outcome, Reply, Request, ServerError, SetCondition, WriteMode};
 use sloop_wire::types::{Key, Value};
 
+use crate::programs;
+
 pub(super) fn ttl_ms(request: &Request) -> Option<u64> {
     match request.options().expiry? {
         Expiry::After(ms) => Some(ms),
@@ -11,17 +13,21 @@ pub(super) fn ttl_ms(request: &Request) -> Option<u64> {
     }
 }
 
-/// Returns a value without its padding.
+/// Returns a value without its padding, or that of the only field of a hash.
 pub(crate) fn text(value: &Value) -> String {
-    String::from_utf8_lossy(value.as_bytes()).trim_end_matches('.').to_owned()
+    programs::last_line(&String::from_utf8_lossy(value.as_bytes())).trim_end_matches('.').to_owned()
 }
 
-/// Translates the outcome of a group, which in the workload is a get and an edit. If it is atomic, it behaves like an
-/// edit that returns the previous value.
-pub(crate) fn ungrouped(outcome: &Outcome) -> Outcome {
-    let Ok(Reply::Group(outcomes)) = outcome else { return outcome.clone() };
+/// Translates the outcome of a program or a group into that of a plain edit. In the workload, a group is a get and an
+/// edit. If it is atomic, it behaves like an edit that returns the previous value.
+pub(crate) fn plain_outcome(request: &Request, outcome: &Outcome) -> Outcome {
+    let outcomes = match outcome {
+        Ok(Reply::Group(outcomes)) => outcomes,
+        Ok(Reply::Edit(result)) if request.program().is_some() => return programs::equivalent_outcome(result),
+        _ => return outcome.clone(),
+    };
     let [Ok(Reply::Read(found)), edited] = &outcomes[..] else { panic!("a group was answered with {outcomes:?}") };
-    let mut outcome = edited.clone();
+    let mut outcome = plain_outcome(&request.parts()[1], edited);
     if let Ok(Reply::Edit(edited)) = &mut outcome {
         edited.previous = found.siblings.first().map(|sibling| sibling.value.clone());
     }
@@ -41,7 +47,7 @@ pub(super) fn request(request: &Request) -> spec::Request {
         Request::Edit(edit) => match &edit.change {
             Change::Touch(_) => spec::Request::Touch { ttl_ms },
             Change::Add(delta) => spec::Request::Add { delta: *delta, ttl_ms },
-            Change::Program(_) => unreachable!("clients cannot send programs"),
+            Change::Program(program) => self::request(&programs::equivalent_request(&edit.key, program)),
             Change::Delete => spec::Request::Delete { condition: Condition::Exists },
             Change::Set { value, condition, keeps_expiry } => {
                 let condition = match condition {
@@ -74,6 +80,10 @@ pub(super) fn reply(request: &spec::Request, outcome: &Outcome) -> Option<spec::
             let is_add = matches!(request, spec::Request::Add { .. });
             let value = if is_add { Some(edited.sum.to_string()) } else { edited.previous.as_ref().map(text) };
             spec::Reply::Written { revision: edited.revision, value }
+        }
+        // A program that sets the expiry that the value already has is not a write.
+        Ok(Reply::Edit(edited)) if matches!(request, spec::Request::Touch { .. }) && edited.previous.is_some() => {
+            spec::Reply::Read { value: edited.previous.as_ref().map(text), revision: edited.revision }
         }
         Ok(Reply::Edit(edited)) => spec::Reply::Refused { revision: edited.revision },
         Err(failure @ ServerError::PreconditionFailed { .. }) => spec::Reply::Refused { revision: failure.revision()? },

@@ -7,11 +7,16 @@ use sloop_wire::types::Key;
 /// Number of adds to one counter: as many digits as fit into an `i64`.
 const DIGITS: u64 = 31;
 
-const PREFIX: &str = "=counter";
+const PREFIX: &str = "=db0/counter";
 
 /// Returns the key of the add with this number.
 pub(crate) fn key(add: u64) -> Key {
     Key::new(format!("{PREFIX}{}", add / DIGITS)).expect("a short key")
+}
+
+/// Whether the add with this number goes to a field of a Redis hash.
+pub(crate) fn is_hash(add: u64) -> bool {
+    add / DIGITS % 2 == 1
 }
 
 /// Returns the amount of the add with this number.

@@ -32,6 +32,7 @@ use super::env::{Env, address};
 use super::worker::SimWorker;
 use crate::checker::RecoveredState;
 use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex, Pid};
+use crate::programs::SimInterpreter;
 
 /// One node, whether or not it is running.
 pub(crate) struct SimNode {
@@ -257,7 +258,7 @@ impl SimNode {
         let (actor, counter) = saved.unwrap_or_else(|| (ActorId(env.rng.next_u64()), 0));
         let acceptors = self.decode_entries(keyspace::ACCEPTOR_PREFIX, keyspace::decode_acceptor).into_iter();
         let shard_config = ShardConfig {
-            interpreter: None,
+            interpreter: Some(&SimInterpreter),
             context_key: env.config.context_key,
             core: id,
             actor,

@@ -121,7 +121,8 @@ impl History {
         if let Some(Ok(Reply::Read(ReadResult { context, .. }) | Reply::Write(WriteResult { context, .. }))) = outcome {
             log.contexts.entry(context.clone()).or_insert(operation.id);
         }
-        let mut result = outcome.and_then(|outcome| attempts.on_reply(&operation.action, &calls::ungrouped(outcome)));
+        let mut result =
+            outcome.and_then(|outcome| attempts.on_reply(&operation.action, &calls::plain_outcome(request, outcome)));
         if self.have_clocks_stopped
             && let Some(checker::Outcome::Read { level, .. }) = &mut result
         {

@@ -18,7 +18,7 @@ use crate::coverage::CoveragePoint;
 use crate::event::{CallId, ClientEvent, CoreEvent, Event, NodeIndex};
 use crate::lister::Lister;
 use crate::regions::LARGE_VALUE_BYTES;
-use crate::registers::{FollowUp, Registers};
+use crate::registers::{FollowUp, Registers, as_retry};
 use crate::rng::SimRng;
 use crate::run_config::RunConfig;
 
@@ -135,6 +135,48 @@ impl Clients {
         }
     }
 
+    /// Makes a client send a request for a key that a node is collecting, often to that node.
+    pub(super) fn race(&mut self, collector: NodeIndex, key: Key, env: &mut Env) {
+        let serving = env.serving();
+        if serving.is_empty() {
+            return;
+        }
+        let Some(client) = self.free_client(env) else { return };
+        let node =
+            if serving.contains(&collector) && env.rng.per_mille(500) { collector } else { env.rng.pick(&serving) };
+        let request = if key.is_linearizable() {
+            self.registers.request_for(client, key, env)
+        } else if env.rng.per_mille(400) {
+            self.request_for(client, key, env)
+        } else {
+            let mode = self.random_mode(client, &key, env);
+            self.write_request(client, key, mode, env)
+        };
+        self.send(client, node, request, env);
+    }
+
+    /// Returns a client that can send an extra request. During faults all of them may be stuck, and one then hangs up.
+    fn free_client(&mut self, env: &mut Env) -> Option<usize> {
+        if self.are_erratic {
+            // The faults go on until the clients are done.
+            self.remaining_calls = self.remaining_calls.checked_sub(1)?;
+        }
+        let idle: Vec<usize> = (0..self.clients.len()).filter(|i| self.clients[*i].pending.is_none()).collect();
+        if !idle.is_empty() {
+            return Some(env.rng.pick(&idle));
+        }
+        if !self.are_erratic {
+            return None;
+        }
+        let client = env.rng.index(self.clients.len());
+        let &(number, _, node) = self.clients[client].pending.as_ref()?;
+        let max_delay = 2 * env.config.network_latency + env.endpoints[node].extra_latency;
+        self.in_transit_until = self.in_transit_until.max(env.now + max_delay);
+        env.coverage.hit(CoveragePoint::HangUp);
+        self.finish_request(client, number, Err(CoveragePoint::TimedOut), env);
+        Some(client)
+    }
+
     /// Returns a key of either kind, and a new, small value for it.
     pub(super) fn random_entry(&mut self, env: &mut Env) -> (Key, Value) {
         if env.rng.per_mille(env.config.linearizable) {
@@ -207,7 +249,7 @@ impl Clients {
             }
             Some(Planned::CompareAndSet(key)) => self.registers.compare_and_set(client, key, env),
             None if env.rng.per_mille(env.config.linearizable) => self.registers.random_request(client, env),
-            None => self.random_request(client, env),
+            None => self.request_for(client, random_key(env), env),
         };
         self.send(client, node, request, env);
     }
@@ -299,8 +341,7 @@ impl Clients {
         env.schedule(wait, Event::Client(client, ClientEvent::Next));
     }
 
-    fn random_request(&mut self, client: usize, env: &mut Env) -> Request {
-        let key = random_key(env);
+    fn request_for(&mut self, client: usize, key: Key, env: &mut Env) -> Request {
         let retryable = &self.clients[client].retryable;
         match env.rng.below(100) {
             0..40 => {
@@ -338,7 +379,7 @@ impl Clients {
             let value = Value::new(bytes).expect("a small value");
             // Some values expire during the run, and some after its end.
             let expires = env.rng.per_mille(env.config.expiring);
-            let expiry = expires.then(|| Expiry::After(env.rng.pick(&[1_000, 3_000, 8_000, 1_800_000])));
+            let expiry = expires.then(|| Expiry::After(env.rng.pick(&env.config.ttls_ms)));
             Request::Put(Put { key, value, mode, operation, options: RequestOptions { expiry, ..options } })
         };
         if has_id {
@@ -368,12 +409,6 @@ impl Clients {
 fn random_key(env: &mut Env) -> Key {
     let index = if env.rng.per_mille(300) { 0 } else { env.rng.below(env.config.keys) };
     Key::new(format!("k{index}")).expect("a short key")
-}
-
-/// Marks a write as a retry.
-fn as_retry(mut request: Request) -> Request {
-    request.options_mut().expect("a write has request options").retry = true;
-    request
 }
 
 fn random_value_size(env: &mut Env) -> u64 {

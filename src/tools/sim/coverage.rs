@@ -91,6 +91,8 @@ points! {
         Zone "zone changed",
         Replicas "replicas changed",
         AfterForward "fault right after a forward",
+        RacedSweep "request races a sweep",
+        RacedRound "request races a collection round",
         AllDisks "same fault on all disks",
         HangUp "client hangs up",
         Idle "clients idle",

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sloop_replication::causality::deletion::QueuePage;
 use sloop_replication::ids::{PeerRequestId, ScanId, TicketId};
 use sloop_replication::io::Scan;
 use sloop_replication::membership::{AdminCommand, CommandId, ExchangeId, Transport};
@@ -82,6 +83,8 @@ pub(super) enum CoreEvent {
     Scanned(ScanId, Box<Scan>, Vec<UnflushedKey>),
     /// A read of a garbage collection queue runs against the LSM tree.
     QueueRead(Box<QueueRead>),
+    /// The result of such a read reaches the shard late.
+    QueuePage(Partition, Box<QueuePage>),
     View(Arc<View>),
     /// A connection to a peer is ready.
     PeerConnected(NodeId),
@@ -148,6 +151,8 @@ pub(super) enum WorldEvent {
     NextFault,
     /// The first node has just forwarded a write to the second.
     Forwarded(NodeIndex, NodeIndex),
+    /// A step of garbage collection on this node is about to act on these keys.
+    Collecting(NodeIndex, Vec<Key>),
     EndFault(FaultEnd),
     /// Two nodes reconnect if they can.
     Reconnect(NodeIndex, NodeIndex),

@@ -79,14 +79,23 @@ impl Registers {
         let retryable: Vec<&Request> = retryable.collect();
         let request = match env.rng.below(100) {
             0..6 if !retryable.is_empty() => {
-                let mut retry = retryable[env.rng.index(retryable.len())].clone();
-                retry.options_mut().expect("a write has request options").retry = true;
-                return retry;
+                return as_retry(env.rng.pick(&retryable).clone());
             }
             0..30 => Request::Get(Get::new(key)),
             30..33 => Request::Get(Get::new(counter::key(self.adds))),
             33..45 => self.add_to_counter(&mut env.rng),
             45..55 => self.acquire_lock(&mut env.rng),
+            _ => self.random_write(client, key, &mut env.rng),
+        };
+        self.complete(client, request, env)
+    }
+
+    /// Returns a get, a new write or a late retry for a key.
+    pub(super) fn request_for(&mut self, client: usize, key: Key, env: &mut Env) -> Request {
+        let earlier = self.writers[client].retryable.iter().find(|write| write.key() == Some(&key));
+        let request = match (env.rng.below(10), earlier) {
+            (0..2, Some(earlier)) => return as_retry(earlier.clone()),
+            (0..4, _) => Request::Get(Get::new(key)),
             _ => self.random_write(client, key, &mut env.rng),
         };
         self.complete(client, request, env)
@@ -263,6 +272,12 @@ impl Writer {
         self.last_number = now.max(self.last_number + 1);
         OperationNumber { writer: self.id, number: self.last_number }.into()
     }
+}
+
+/// Marks a write as a retry.
+pub(super) fn as_retry(mut request: Request) -> Request {
+    request.options_mut().expect("a write has request options").retry = true;
+    request
 }
 
 fn edit_or_program(edit: Edit, rng: &mut SimRng) -> Request {

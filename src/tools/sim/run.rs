@@ -71,6 +71,9 @@ const IMAGE_AGE_RTTS: u32 = 20;
 /// Time between killing a node and starting it from an image, long enough for all its packets to arrive.
 const RESTORE_TIME: Duration = Duration::from_millis(200);
 
+/// Time after the grace period for which clients go on racing the collection of what a round of faults has left.
+const RACE_TIME: Duration = Duration::from_secs(1);
+
 /// The inputs of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -226,19 +229,26 @@ pub(super) fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
         let calls = world.cluster.env.config.calls;
         world.clients.start(calls, &mut world.cluster.env);
         world.faults().start_schedule();
-        world.clients.are_erratic = world.cluster.is_injecting_faults;
+        let has_faults = world.cluster.is_injecting_faults;
+        world.clients.are_erratic = has_faults;
+        if has_faults {
+            world.cluster.env.races_until = Instant(u64::MAX);
+        }
         // Ignore a timeout: if no node replies, the clients take longer than this to finish.
         let _elapsed = world.wait(MAX_ROUND_TIME, |world| world.clients.are_done());
         if world.cluster.env.checker.violation.is_none() {
             world.clients.stop();
+            world.cluster.env.races_until = Instant(0);
             // A rollback needs all other nodes to be healthy.
-            if world.cluster.is_injecting_faults
-                && world.cluster.env.config.fault_mix.rollbacks == 0
-                && world.cluster.env.rng.per_mille(500)
-            {
+            if has_faults && world.cluster.env.config.fault_mix.rollbacks == 0 && world.cluster.env.rng.per_mille(500) {
                 liveness::serve_from_core(world);
             }
             world.faults().end_all();
+            // This is costly, because a replica keeps the keys of a round that comes to nothing for a minute.
+            if has_faults && has_short_grace(world) && world.cluster.env.rng.per_mille(200) {
+                let env = &mut world.cluster.env;
+                env.races_until = env.now + env.config.tombstone_grace + RACE_TIME;
+            }
             quiesce(world)?;
         }
         if world.cluster.env.checker.violation.is_some() {
@@ -499,6 +509,9 @@ fn quiesce(world: &mut World) -> Result<(), LivenessFailure> {
         has_one_layout(world) && !world.cluster.has_pending_removal() && !world.cluster.has_lost_data()
     });
     require_finished(world, agreed, || format!("a layout change did not finish: {}", describe_layouts(world)))?;
+    wait_for_quiescence(world)?;
+    world.cluster.env.races_until = Instant(0);
+    let _elapsed = world.wait(Duration::MAX, |world| world.clients.are_done());
     wait_for_quiescence(world)?;
     world.clients.finish_retries();
     world.cluster.env.checker.history.timeline.quiescent.insert(Timestamp(world.cluster.env.now.0 - 1));

@@ -200,6 +200,8 @@ pub(crate) struct RunConfig {
     pub deletes: u64,
     /// Puts with a TTL, per thousand puts.
     pub expiring: u64,
+    /// The TTLs of ordinary keys, in milliseconds.
+    pub ttls_ms: [u64; 4],
     /// Requests for linearizable keys, per thousand requests.
     pub linearizable: u64,
     /// Whether the run includes the phases that slow down, pause or roll back a single node.
@@ -267,6 +269,7 @@ impl RunConfig {
             rounds: rng.between(1, 2),
             deletes: rng.pick(&[50, 150, 400]),
             expiring: rng.pick(&[0, 100, 300]),
+            ttls_ms: [1_000, 3_000, 8_000, 1_800_000],
             has_single_node_phases: true,
             has_lister: rng.per_mille(500),
             fault_interval: ms(rng.pick(&[20, 60, 200])),
@@ -293,11 +296,15 @@ impl RunConfig {
         let none = FaultMix::default();
         let all = self.fault_mix;
         match scenario {
-            Scenario::Default => self.draw_faults(rng),
+            Scenario::Default => {
+                self.draw_faults(rng);
+                self.maybe_hasten_collection(rng);
+            }
             Scenario::Five => {
                 self.replication = ReplicationConfig { n: 3, r: 2, w: 2 };
                 self.nodes = 5;
                 self.draw_faults(rng);
+                self.maybe_hasten_collection(rng);
             }
             Scenario::Twelve => {
                 self.nodes = 12;
@@ -327,6 +334,7 @@ impl RunConfig {
                 self.fault_mix.losses = 0;
                 self.deletes = 500;
                 self.tombstone_grace = Duration::from_secs(3);
+                self.maybe_hasten_collection(rng);
             }
             Scenario::Small => self.shrink(rng),
             Scenario::Regions => self.spread_over_regions(rng),
@@ -347,6 +355,19 @@ impl RunConfig {
             self.fault_mix.members = 12;
             self.spares = 3;
         }
+    }
+
+    /// In half of the runs, makes keys expire and become due for collection while clients and faults are still active.
+    /// The cache is so small that collection has to read them from disk.
+    fn maybe_hasten_collection(&mut self, rng: &mut SimRng) {
+        if !rng.per_mille(500) {
+            return;
+        }
+        self.tombstone_grace = Duration::from_millis(rng.pick(&[200, 600]));
+        self.keys = rng.pick(&[12, 24, 60]);
+        self.expiring = rng.pick(&[500, 900]);
+        self.ttls_ms = [20, 100, 500, 1_800_000];
+        self.store.cache_bytes = rng.pick(&[1_024, 4_096]);
     }
 
     /// Reduces the run to three nodes and a few requests, with as many faults per second as in other scenarios.
@@ -451,6 +472,11 @@ impl RunConfig {
     /// Whether the clocks agree, and every node can tell how long a request has been in transit.
     pub(crate) fn has_correct_clocks(&self) -> bool {
         self.fault_mix.clocks == 0
+    }
+
+    /// Returns the shortest time for which a replica keeps an expired value.
+    pub(crate) fn min_expiry_delay(&self) -> Duration {
+        (self.tombstone_grace / 2).min(Duration::from_secs(10))
     }
 
     /// Whether the deduplication tables are too small for the run.

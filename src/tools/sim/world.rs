@@ -82,6 +82,12 @@ impl World {
                 self.faults().end_fault(end);
             }
             Event::World(WorldEvent::Forwarded(from, to)) => self.faults().interrupt_forward(from, to),
+            Event::World(WorldEvent::Collecting(index, keys)) => {
+                for key in keys {
+                    self.clients.race(index, key, &mut self.cluster.env);
+                }
+                self.faults().interrupt_collection();
+            }
             Event::World(WorldEvent::Reconnect(from, to)) => self.cluster.env.connect(from, to),
             Event::World(WorldEvent::CheckLinks(index)) => self.cluster.check_links(index),
             Event::World(WorldEvent::RollBack) => self.faults().continue_rollback(),

@@ -82,6 +82,8 @@ pub(crate) struct Env {
     pub network: NetworkFaults,
     /// Whether the fault injector is waiting for a node to forward a write.
     pub awaits_forward: bool,
+    /// Until when clients race garbage collection.
+    pub races_until: Instant,
     pub checker: Checker,
     pub coverage: Coverage,
     pub trace: Trace,
@@ -111,6 +113,7 @@ impl Env {
             endpoints: Vec::new(),
             network: NetworkFaults::default(),
             awaits_forward: false,
+            races_until: Instant(0),
             checker,
             coverage: Coverage::default(),
             trace,

@@ -3,6 +3,7 @@
 //! ```text
 //!   env        virtual time, randomness, the event queue, the checker and the trace
 //!   network    message latency, bandwidth, loss, duplication and partitions
+//!   races      delays of garbage collection, during which clients use its keys
 //!   clock      the clocks of a node, which drift and jump
 //!   node       a disk, and a process while the node is running
 //!     worker     one shard and its storage engine, with events in place of `runtime`
@@ -14,6 +15,7 @@
 mod clock;
 mod env;
 mod network;
+mod races;
 mod disk;
 mod worker;
 mod control;

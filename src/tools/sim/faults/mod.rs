@@ -231,6 +231,13 @@ impl Faults<'_> {
         }
     }
 
+    /// Sometimes injects a fault between two steps of garbage collection.
+    pub(super) fn interrupt_collection(&mut self) {
+        if self.cluster.is_injecting_faults && self.cluster.env.rng.per_mille(100) {
+            self.inject_random_fault();
+        }
+    }
+
     fn isolate(&mut self, node: NodeIndex) {
         let others = (0..self.cluster.nodes.len()).filter(|index| *index != node);
         let links = others.flat_map(|index| [(node, index), (index, node)]).collect();

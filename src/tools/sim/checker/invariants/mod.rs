@@ -80,6 +80,7 @@ pub(super) fn all() -> Invariants {
         ("corruption", All, Box::new(restart::corruption)),
         ("expiry", All, Box::new(expiry::Expiry::default())),
         ("collection", Ordinary, Box::new(collection::observe)),
+        ("garbage", All, Box::new(collection::Garbage::default())),
         ("holders", All, Box::new(holders::observe)),
         ("unique_dot", Ordinary, Box::new(unique_dot::UniqueDot::default())),
         ("quorum_overlap", Ordinary, Box::new(quorum_overlap::observe)),

@@ -1,12 +1,15 @@
 //! Shows that the short invariants accept a correct event and reject a wrong one.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sloop_replication::causality::VersionSet;
+use sloop_replication::io::Mutation;
+use sloop_replication::merkle::LeafDelta;
 use sloop_wire::message::{QuorumReport, Reply, WriteMode, WriteResult};
 use sloop_wire::types::WallTime;
 
-use super::fixture::{Fixture, append_merge, dot, found, get, key, put, version, version_set, written};
+use super::fixture::{Fixture, append, append_merge, dot, found, get, key, put, version, version_set, written};
 use super::*;
 
 fn value(value: &'static str) -> Arc<VersionSet> {
@@ -74,6 +77,28 @@ fn purged_value_must_not_return() {
     assert!(collection::observe(&model, Instant(0), &durable).is_ok());
     model.key(&key()).purged.insert(dot(1, 1));
     assert!(collection::observe(&model, Instant(0), &durable).is_err());
+}
+
+#[test]
+fn only_garbage_may_be_removed() {
+    let mut fixture = Fixture::new(3);
+    fixture.model.config.tombstone_grace = Duration::from_secs(10);
+    let tombstone = version_set(&[(1, 1)], &[&version(dot(1, 1), None)]);
+    let (purge, drop) =
+        (append(Mutation::Remove { leaf_delta: LeafDelta::default() }), append_merge(&tombstone, &tombstone));
+    let mut is_allowed = |stored, append, now_ms| {
+        fixture.store(0, stored);
+        fixture.model.nodes[0].latest_time = WallTime(now_ms);
+        let mut garbage = collection::Garbage::default();
+        let appended = Observation::Appended { node: 0, append, view: fixture.view(), is_new: false };
+        garbage.observe(&fixture.model, Instant(0), &appended).unwrap();
+        garbage.observe(&fixture.model, Instant(0), &Observation::Durable { node: 0, append }).is_ok()
+    };
+    let permanent = value("v");
+    assert!(is_allowed(&tombstone, &purge, 10_000));
+    assert!(!is_allowed(&tombstone, &purge, 9_000));
+    assert!(!is_allowed(&permanent, &purge, 10_000));
+    assert!(!is_allowed(&permanent, &drop, 10_000));
 }
 
 #[test]

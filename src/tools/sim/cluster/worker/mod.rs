@@ -149,6 +149,7 @@ impl SimWorker {
             }
             CoreEvent::Scanned(id, scan, unflushed) => self.on_scanned(id, *scan, unflushed, store, env),
             CoreEvent::QueueRead(read) => self.on_queue_read(*read, store, env),
+            CoreEvent::QueuePage(partition, page) => self.feed(Input::QueueRead { partition, page: Ok(*page) }, env),
             CoreEvent::View(view) => {
                 let is_first = self.driver.shard.view().epoch == 0;
                 self.feed(Input::View(view), env);
@@ -212,12 +213,16 @@ impl SimWorker {
         let wait = if self.is_idle { IDLE_TICK } else { BUSY_TICK };
         self.schedule_tick(wait, env);
         env.checker.model.cluster_time = env.cluster_time();
-        let node_model = &mut env.checker.model.nodes[self.addr.node];
-        node_model.latest_time = self.driver.shard.cluster_time().max(node_model.latest_time);
-        node_model.has_failed_wal |= self.driver.engine.wal_failed();
+        self.record_time(env);
+        env.checker.model.nodes[self.addr.node].has_failed_wal |= self.driver.engine.wal_failed();
         let (CoreAddr { node, core, .. }, shard, engine) = (self.addr, &self.driver.shard, &self.driver.engine);
         let (stats, divergences) = (&shard.stats(), &shard.out_of_sync());
         env.checker.observe(env.now, &Observation::Tick { node, core, shard, engine, stats, divergences });
+    }
+
+    fn record_time(&self, env: &mut Env) {
+        let node_model = &mut env.checker.model.nodes[self.addr.node];
+        node_model.latest_time = self.driver.shard.cluster_time().max(node_model.latest_time);
     }
 
     /// Estimates how long a request has been queued on its way here. Returns zero if it carries no send time.
@@ -276,6 +281,12 @@ impl SimWorker {
         self.wake(env);
         let peer::PeerEnvelope { sender, timeout_ms, request } =
             peer::decode_peer_request(Frame::owned(frame)).expect("nodes encode valid requests");
+        if let PeerRequest::Gc(step) = &request
+            && let Some(delay) = env.race_round(self.addr.node, step.partition)
+        {
+            let event = CoreEvent::PeerRequest { reply_to, frame: frame.clone() };
+            return env.schedule(delay, Event::Core(self.addr, event));
+        }
         let access = env.checker.model.access_of(self.addr.node, &request);
         let vote = Vote::requested_by(&request, reply_to.addr.node, env.now);
         self.peer_requests.insert(reply_to.ticket, (reply_to, access, vote));
@@ -368,6 +379,12 @@ impl SimWorker {
     fn on_queue_read(&mut self, read: QueueRead, store: &SimStorage, env: &mut Env) {
         let partition = read.partition();
         let page = store.check_readable().map(|()| store.lsm.read_queue(read));
+        if let Ok(page) = &page
+            && let Some(delay) = env.race_sweep(self.addr.node, page)
+        {
+            let event = CoreEvent::QueuePage(partition, Box::new(page.clone()));
+            return env.schedule(delay, Event::Core(self.addr, event));
+        }
         self.feed(Input::QueueRead { partition, page }, env);
     }
 
@@ -435,6 +452,7 @@ impl SimWorker {
             Effect::CleanedUp { layout } => self.notify_members(MembersEvent::CleanedUp(self.addr.core, layout), env),
             Effect::RolledBack => self.notify_members(MembersEvent::RolledBack, env),
             Effect::Append(append) => {
+                self.record_time(env);
                 for append in split_by_key(&append) {
                     env.checker.on_append(env.now, self.addr.node, self.driver.shard.view(), &append);
                     self.unsynced.push_back(append);

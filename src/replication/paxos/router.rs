@@ -12,6 +12,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use sloop_hedging::distance::SAMPLE_INTERVAL;
 use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::{OperationNumber, Outcome, Reply, Request, SendTime, ServerError};
 use sloop_wire::request::request_bytes;
@@ -441,8 +442,7 @@ impl Pending {
         }
         self.attempt += 1;
         self.proposer = None;
-        // The next round of gossip may remove a doubt about the time.
-        self.may_start_over |= matches!(error, None | Some(ServerError::ClocksDisagree));
+        self.may_start_over |= error.is_none();
         self.error = error.or(self.error.take());
     }
 
@@ -453,9 +453,11 @@ impl Pending {
             self.mark_as_retry();
             return true;
         }
+        let age = state.now.instant.since(self.arrived_at);
+        // A doubt about the time that outlasts new measurements of the clocks needs an operator.
+        self.may_start_over |= self.error == Some(ServerError::ClocksDisagree) && age < 2 * SAMPLE_INTERVAL;
         let is_reachable = |node| node == state.view.me || state.can_reach(self.partition, node);
-        let may_succeed = state.now.instant.since(self.arrived_at) < FORWARD_RETRY_DELAY
-            || state.is_majority_where(self.partition, is_reachable);
+        let may_succeed = age < FORWARD_RETRY_DELAY || state.is_majority_where(self.partition, is_reachable);
         may_succeed && (std::mem::take(&mut self.may_start_over) || self.error.is_none())
     }
 
@@ -523,9 +525,8 @@ fn admit(
     }
     // Nor should a ballot begin only to refuse a TTL that another replica can grant.
     let (now, uncertainty) = (state.cluster_time(), state.view.clock.uncertainty_at(state.now));
-    if let Some(Ok(expires_at)) = request.options().expiry.map(|expiry| expiry.resolve(now))
-        && uncertainty.lease_end(expires_at, now).is_none()
-    {
+    let mut expiries = request.parts().iter().filter_map(|part| part.options().expiry?.resolve(now).ok());
+    if expiries.any(|expires_at| uncertainty.lease_end(expires_at, now).is_none()) {
         return Err(Some(ServerError::ClocksDisagree));
     }
     if request.is_write() {

@@ -117,7 +117,7 @@ impl<'a> Batch<'a> {
     /// Returns whether `request` is a waiting put-if-absent whose outcome depends on the current value going away.
     pub(crate) fn must_wait(&self, request: &Request) -> bool {
         self.value.is_some()
-            && self.lease_from_future().is_none()
+            && (request.options().expiry.is_none() || self.lease_from_future().is_none())
             && matches!(request, Request::Put(Put { mode: WriteMode::WaitUntilAbsent, .. }))
             && operation_of(request).is_ok_and(|operation| self.look_up(operation, false) == Ok(None))
     }
@@ -317,11 +317,11 @@ impl<'a> Batch<'a> {
         may_be_past: bool,
         is_if_absent: bool,
     ) -> Result<Option<WallTime>, ServerError> {
-        let Some(expires_at) = resolve_expiry(options, may_be_past, self.now)? else { return Ok(None) };
+        let Some(expires_at) = resolve_expiry(options, true, self.now)? else { return Ok(None) };
         let error = match (self.uncertainty.lease_end(expires_at, self.now), self.lease_from_future()) {
             (None, _) => ServerError::ClocksDisagree,
             (_, Some(error)) if is_if_absent => error,
-            (lease_end, _) => return Ok(lease_end),
+            (lease_end, _) => return resolve_expiry(options, may_be_past, self.now).and(Ok(lease_end)),
         };
         self.clock_error = Some(error.clone());
         Err(error)
@@ -330,7 +330,8 @@ impl<'a> Batch<'a> {
     /// Returns the error for those who wait for the current value, if it has a TTL and was written far in the future.
     fn lease_from_future(&self) -> Option<ServerError> {
         let remaining_ms = self.expires_at?.0.saturating_sub(self.now.0);
-        let ahead = Duration::from_millis(self.written_at.0.saturating_sub(self.now.0));
+        let latest = self.now.0.saturating_add(self.uncertainty.behind_ms);
+        let ahead = Duration::from_millis(self.written_at.0.saturating_sub(latest));
         let error =
             ServerError::LeaseFromFuture { ahead_seconds: ahead.as_secs(), remaining_seconds: remaining_ms / 1_000 };
         (ahead > MAX_OPERATION_LEAD).then_some(error)

@@ -122,6 +122,33 @@ fn without_deduplicated(mut outcome: Outcome) -> Outcome {
 }
 
 #[test]
+fn doubt_about_the_time_refuses_all_of_a_request() {
+    let mut k = TestKey::new();
+    k.run(&put(1, 1, "a", WriteMode::Blind)).unwrap();
+    let touch = expiring(Request::Edit(Edit::new(key(), Change::Touch(TouchCondition::Always))), Expiry::After(1_000));
+    let requests = vec![Request::Edit(Edit::new(key(), Change::Delete)), touch];
+    let group = Group { key: key(), requests, operation: None, options: RequestOptions::default() };
+    let maybe_expired = expiring(put(2, 1, "b", WriteMode::Blind), Expiry::At(START.offset_by(-1_000)));
+    for request in [numbered(Request::Group(group), 2, 1), maybe_expired] {
+        let mut batch = k.batch();
+        batch.uncertainty = Uncertainty { ahead_ms: 5_000, behind_ms: 0 };
+        assert_eq!((batch.apply(&request), batch.is_changed()), (Err(ServerError::ClocksDisagree), false));
+    }
+}
+
+#[test]
+fn slow_proposer_blames_no_lease_for_being_from_the_future() {
+    let mut k = TestKey::new();
+    let lock = |writer| expiring(put(writer, 1, "held", WriteMode::Absent), Expiry::After(86_400_000));
+    k.run(&lock(1)).unwrap();
+    k.sleep(-120);
+    assert!(matches!(k.run(&lock(2)), Err(ServerError::LeaseFromFuture { ahead_seconds: 120, .. })));
+    let mut batch = k.batch();
+    batch.uncertainty = Uncertainty { ahead_ms: 0, behind_ms: 120_000 };
+    assert!(matches!(batch.apply(&lock(2)), Err(ServerError::PreconditionFailed { .. })));
+}
+
+#[test]
 fn retried_group_is_not_applied_again() {
     for (token, is_stored) in [("t".to_owned(), true), ("t".repeat(MAX_PREVIOUS_BYTES), false)] {
         let mut register = TestKey::new();

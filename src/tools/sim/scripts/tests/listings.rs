@@ -25,6 +25,17 @@ fn strict_listing_is_not_misled_by_a_failed_write() {
 }
 
 #[test]
+fn strict_listing_is_not_misled_by_a_failed_write_that_repair_has_spread() {
+    check_after_failed_writes(
+        "> kill replica1
+> heal
+> start replica1
+> wait 3s
+> list =k strict at replica1 -> listed \"=k\"",
+    );
+}
+
+#[test]
 fn listing_keeps_a_key_that_a_get_finds() {
     check_after_failed_writes("> list =k at replica2 -> listed \"=k\"");
 }

@@ -152,8 +152,8 @@ impl Entries {
         dump_format::values(entry)
     }
 
-    /// Returns the value of a linearizable key from its replicas' copies. If they differ, a majority decides. A smaller
-    /// quorum can do without one, and then takes the last write. `now` is the cluster time.
+    /// Returns the value of a linearizable key from its replicas' copies. If they differ or have no value, a majority
+    /// decides. A smaller quorum can do without one, and then takes the last write. `now` is the cluster time.
     async fn newest_value(
         &mut self,
         key: &Key,
@@ -166,15 +166,17 @@ impl Entries {
         // The key was listed, so if no copy has it, a replica that has not responded does.
         let is_missed = copies.len() < needed || newest.is_none();
         let is_disputed = copies.windows(2).any(|pair| pair[0].versions != pair[1].versions);
-        if is_missed || (is_disputed && 2 * copies.len() > replicas.len()) {
+        let saved = newest.and_then(|one| Some(SavedValue { value: one.value.clone()?, expires_at: one.expires_at }));
+        let saved = saved.filter(|saved| saved.expires_at.is_none_or(|expires_at| now < expires_at));
+        // Even equal copies do not prove that a key is gone, because repair also spreads what was never chosen.
+        if is_missed || ((is_disputed || saved.is_none()) && 2 * copies.len() > replicas.len()) {
             match self.client.get(key).await {
                 Ok(entry) => return Ok(self.values_of(&entry)),
                 Err(error) if is_missed || 2 * needed > replicas.len() => return Err(error),
                 Err(_) => {}
             }
         }
-        let saved = newest.and_then(|one| Some(SavedValue { value: one.value.clone()?, expires_at: one.expires_at }));
-        Ok(Vec::from_iter(saved.filter(|saved| saved.expires_at.is_none_or(|expires_at| now < expires_at))))
+        Ok(Vec::from_iter(saved))
     }
 
     fn may_skip(&self, error: &Error, retries: &Retries) -> bool {

@@ -545,6 +545,7 @@ impl Shard {
             // The stored versions are lost, so the key starts out empty. They may have had dots of the current actor.
             Err(unreadable) if unreadable.is_undecodable => {
                 self.state.actor.record_key_removal(self.state.ring.partition(key));
+                self.state.ballots.on_register_removed();
                 self.recovery.on_undecodable(&mut self.state, key);
                 None
             }

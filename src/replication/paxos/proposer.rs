@@ -256,7 +256,7 @@ impl Proposer {
                 && *id == round
                 && tracker.request.is_accept() == is_accept
             {
-                *highest = higher(highest.take(), register);
+                *highest = later(highest.take(), register);
                 tracker.on_response(cx.state, from, is_vote);
                 if is_fenced {
                     // This shard now knows the GC round that it had forgotten in a restart, so it can try again itself.
@@ -412,7 +412,10 @@ impl ActiveKey {
     fn on_register(&mut self, cx: &mut Context, newest: KeyVersions) -> KeyVersions {
         let Some(round) = &mut self.round else { return newest };
         let (ballot, partition) = (round.ballot, self.partition);
-        let base = base_of(cx.state, newest.clone(), round.highest.take());
+        if let Some(found) = &round.highest {
+            cx.state.detect_fork(newest.as_deref(), found);
+        }
+        let base = later(newest.clone(), round.highest.take());
         let base_ballot = base.as_ref().and_then(|base| base.register()).map(|register| register.ballot);
         let record = cx.state.acceptor(partition);
         if !cx.state.may_propose(partition) {
@@ -626,17 +629,28 @@ fn queue_position(router: &Router, waiters: &VecDeque<Requester>, requester: Req
     waiters.iter().position(is_same).map_or(waiters.len(), |index| index + 1)
 }
 
-/// Returns the register to build on, given the local one and the highest that a prepare has found.
-fn base_of(state: &mut ShardState, local: KeyVersions, found: KeyVersions) -> KeyVersions {
-    let Some(theirs) = &found else { return local };
-    if !state.detect_fork(local.as_deref(), theirs) {
-        return higher(local, found);
+/// Returns the register to build on: the one with the higher ballot and dot, or the side of a fork that may be chosen.
+fn later(a: KeyVersions, b: KeyVersions) -> KeyVersions {
+    if let (Some(ours), Some(theirs)) = (&a, &b)
+        && ours.is_fork_of(theirs)
+    {
+        // Rank says nothing about which side was chosen, but that takes a vote besides the proposer's.
+        return if theirs.is_seconded() && !ours.is_seconded() { b } else { a };
     }
-    // Rank says nothing about which side of a fork was chosen, but that takes a vote besides the proposer's.
-    if theirs.is_seconded() && !local.as_ref().is_some_and(|ours| ours.is_seconded()) { found } else { local }
+    std::cmp::max_by_key(b, a, |register| register.as_ref().and_then(|register| register.rank()))
 }
 
-/// Returns the register with the higher ballot and dot.
-fn higher(a: KeyVersions, b: KeyVersions) -> KeyVersions {
-    std::cmp::max_by_key(b, a, |register| register.as_ref().and_then(|register| register.rank()))
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::causality::Register;
+
+    #[test]
+    fn prepare_takes_the_side_of_a_fork_that_has_a_second_vote() {
+        let proposal =
+            |counter| Arc::new(Register::default().into_versions(counter, None, WallTime(1), None).with_parent(1));
+        let (chosen, stale) = (Some(proposal(2).with_voter(NodeId(u64::MAX))), Some(proposal(3)));
+        assert_eq!(later(chosen.clone(), stale.clone()), chosen);
+        assert_eq!(later(stale, chosen.clone()), chosen);
+    }
 }

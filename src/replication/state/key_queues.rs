@@ -233,8 +233,10 @@ impl ShardState {
     /// the LSN that makes them durable.
     pub(crate) fn merge(&mut self, key: &Key, incoming: &Arc<VersionSet>, newest: KeyVersions) -> (KeyVersions, Lsn) {
         if self.detect_fork(newest.as_deref(), incoming) {
-            if let Some(vote) = newest.as_ref().filter(|newest| newest.is_seconded()) {
-                self.settle_fork(key, vote);
+            match &newest {
+                Some(ours) if ours.is_seconded() || !incoming.is_seconded() => self.settle_fork(key, ours),
+                // The other side may be chosen, so no write may build on this one without a prepare.
+                _ => self.end_ballot(self.ring.partition(key)),
             }
             return (newest, self.lsn_of(key));
         }

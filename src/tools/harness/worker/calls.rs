@@ -14,7 +14,7 @@ impl Worker {
     pub(crate) async fn get(&mut self, key: &Key) -> Result<u64> {
         let client = self.connect().await?;
         let op = self.begin(key, "get", Action::Call(Request::Get), 0);
-        let get = client.get(&redis_keys::stored_key(key));
+        let get = client.get(redis_keys::stored_key(key));
         let get = if key.is_linearizable() { get } else { get.quorum(1) };
         let entry = get.await.inspect_err(|error| self.fail(&op, error))?;
         let revision = entry.revision();

@@ -110,7 +110,12 @@ fn build_page(state: &mut ShardState, pull: &Pull, scanned: ScanPage) -> PulledP
     let next = next.filter(|next| through.is_none_or(|through| storage_position(state.ring, next) < through));
     let now = state.now.instant;
     // The bytes that are sent have usually been read too, and must not be charged twice.
-    state.throttle.charge(now, pull.work, read_bytes.max(entries.bytes() as u64));
+    let cost = read_bytes.max(entries.bytes() as u64);
+    match pull.scope {
+        PullScope::All => state.throttle.charge(now, pull.work, cost),
+        // Requests wait for copies of registers, so these do not pause.
+        PullScope::Registers | PullScope::Votes => state.throttle.charge_unthrottled(now, pull.work, cost),
+    }
     let pause_ms = u16::try_from(state.throttle.peer_pull_delay(now, pull.work).as_millis()).unwrap_or(u16::MAX);
     PulledPage { entries, matched, next, pause_ms }
 }

@@ -88,7 +88,7 @@ pub(crate) struct Throttle {
     rate: u64,
     /// The time at which the bucket is out of debt.
     paid_until: Instant,
-    /// That time, had the rate never been lowered.
+    /// The time at which the throttled work would be paid for at the maximum rate.
     paid_until_at_max_rate: Instant,
     last_charged: [Instant; BackgroundWork::ALL.len()],
     /// Total cost of each kind of work, in bytes.
@@ -206,16 +206,21 @@ impl Throttle {
 
     /// Charges `cost` bytes to the bucket.
     pub(crate) fn charge(&mut self, now: Instant, work: BackgroundWork, cost: u64) {
+        self.paid_until_at_max_rate = self.paid_until_at_max_rate.max(now) + time_to_pay(cost, self.max_rate);
+        self.charge_unthrottled(now, work, cost);
+    }
+
+    /// Charges work that does not wait for the bucket. Nothing bounds such work, so its debt is limited to
+    /// [`MAX_SLOWDOWN_DEBT`].
+    pub(crate) fn charge_unthrottled(&mut self, now: Instant, work: BackgroundWork, cost: u64) {
         let rate = match work {
             BackgroundWork::Hints | BackgroundWork::Restore => {
                 self.rate.max(self.max_rate / MIN_URGENT_RATE_DIVISOR).max(1)
             }
             _ => self.rate,
         };
-        let paid_at =
-            |until: Instant, rate| until.max(now) + Duration::from_micros(cost.saturating_mul(1_000_000) / rate);
-        self.paid_until_at_max_rate = paid_at(self.paid_until_at_max_rate, self.max_rate);
-        self.paid_until = paid_at(self.paid_until, rate).min(now + MAX_SLOWDOWN_DEBT).max(self.paid_until_at_max_rate);
+        let paid_until = self.paid_until.max(now) + time_to_pay(cost, rate);
+        self.paid_until = paid_until.min(now + MAX_SLOWDOWN_DEBT).max(self.paid_until_at_max_rate);
         self.last_charged[work as usize] = now;
         self.spent_bytes[work as usize] += cost;
     }
@@ -261,6 +266,10 @@ pub fn ingest_cost(keys: u64, bytes: u64) -> u64 {
     keys.saturating_mul(INGESTED_KEY_COST).saturating_add(bytes)
 }
 
+fn time_to_pay(cost: u64, rate: u64) -> Duration {
+    Duration::from_micros(cost.saturating_mul(1_000_000) / rate)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -304,6 +313,13 @@ mod tests {
         throttle.set_max_rate(now, 50 * RATE);
         throttle.charge(now, BackgroundWork::Transfer, 50 * RATE);
         assert_eq!(throttle.paid_until.since(now), Duration::from_secs(3));
+    }
+
+    #[test]
+    fn unthrottled_work_does_not_starve_the_rest() {
+        let mut throttle = Throttle::new(Instant(0), RATE);
+        throttle.charge_unthrottled(Instant(0), BackgroundWork::Repair, 100 * RATE);
+        assert_eq!(throttle.paid_until.since(Instant(0)), MAX_SLOWDOWN_DEBT);
     }
 
     fn sample(replies: u32, slow: u32) -> LoadSample {

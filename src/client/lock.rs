@@ -285,13 +285,16 @@ impl Holder {
         self.revision = match put.send_as(&self.writer).await {
             Ok(written) => Some(written.revision()),
             Err(Error::Server(ServerError::PreconditionFailed { .. })) => None,
-            Err(error) if error.may_have_written() => match self.read_revision().await? {
-                None if !waits => return Err(error),
-                None => {
+            Err(error) if error.may_have_written() => match self.read_revision().await {
+                Ok(Some(revision)) => Some(revision),
+                Ok(None) if waits => {
                     sleep(RETRY_DELAY).await;
                     None
                 }
-                revision => revision,
+                // A waiter continues after an outage, so it has to see that error.
+                Err(outage) if waits => return Err(outage),
+                // The error of the read would claim that nothing was written.
+                Ok(None) | Err(_) => return Err(error),
             },
             Err(error) => {
                 self.revision = None;

@@ -45,7 +45,7 @@ const TOMBSTONE_DIVISOR: u64 = 16;
 /// segments, so that a running node can also flush them if another process fills the disk.
 const AMPLE_FREE_BYTES: u64 = 4096 * MIB;
 
-/// With fewer free inodes than this, they are what a failed operation lacked. It may have removed some files since.
+/// Below this many free inodes, a failure is attributed to them. The failed operation may have freed a few.
 const MIN_FREE_INODES: u64 = 16;
 
 /// What a file system has run out of. It displays as a predicate, such as "is full".
@@ -75,7 +75,7 @@ impl Shortage {
     }
 }
 
-/// Returns whether the file system of `path`, which need not exist, has free space but next to no inodes. Some file
+/// Returns whether the file system of `path`, which need not exist, has free space but almost no inodes. Some file
 /// systems allocate inodes from their free space, and others report none at all.
 pub fn lacks_inodes(path: &Path) -> bool {
     let disk = path.ancestors().find_map(|ancestor| statvfs(ancestor).ok());

@@ -104,7 +104,8 @@ pub(super) fn key_error(key: &Key, error: &Error) -> CliError {
     let failure = CliError::failure(format!("cannot read the key {key}: {error}"));
     match error {
         Error::Server(ServerError::ReplyTooLarge { .. }) => failure.with_hint(format!(
-            "Its siblings are too large together. Replace them with `sloop put --hex {0}`, or `sloop del --hex {0}`",
+            "Its siblings are too large together. Replace them with `sloop put --hex {0} VALUE`, or \
+             `sloop del --hex {0}`",
             hex::encode(key.as_bytes())
         )),
         _ => failure,

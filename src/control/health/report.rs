@@ -119,8 +119,12 @@ impl NodeReport {
 fn space_finding(node: &NodeContext, disk: Disk) -> Option<Finding> {
     let advice = "Delete keys, enlarge the disk, or add nodes.";
     if disk == Disk::Full {
-        let cause = "It stores no puts, but still serves reads and deletes.";
-        let (summary, advice) = match (node.status)().shortage {
+        let shortage = (node.status)().shortage;
+        let cause = match shortage {
+            Shortage::Space => "It stores no puts, but still serves reads and deletes.",
+            Shortage::Inodes | Shortage::Quota => "It stores no puts, but still serves reads.",
+        };
+        let (summary, advice) = match shortage {
             Shortage::Space => ("has a full disk", advice),
             Shortage::Inodes => ("has no free inodes", "Delete other files on its file system: `df -i` counts them."),
             Shortage::Quota => ("has reached its disk quota", "Raise the quota, or delete other files under it."),

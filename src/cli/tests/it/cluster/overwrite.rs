@@ -53,7 +53,7 @@ fn key_with_too_many_bytes_of_siblings_is_named_and_can_be_replaced() {
         [&["get", "big"], &["sizes"], &["backup", "create", backup.to_str().unwrap()], &["del", "--all", "--yes"]];
     for command in commands {
         let failed = cluster.sloop(0, &[command, &["--deadline", "60s"]].concat()).expect_error(5, "key \"big\"");
-        assert!(failed.stderr.contains("`sloop put --hex 626967`"), "{}", failed.stderr);
+        assert!(failed.stderr.contains("`sloop put --hex 626967 VALUE`"), "{}", failed.stderr);
     }
     cluster.sloop(0, &["put", "--hex", "626967", "small", "--deadline", "60s"]).ok();
     assert_eq!(cluster.sloop(0, &["get", "big", "--deadline", "60s"]).ok(), "small");

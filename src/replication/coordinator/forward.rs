@@ -144,7 +144,7 @@ impl Forward {
         if let Some(options) = request.options_mut() {
             options.age_ms = FirstSent::new(*options, cx.reply_to.deadline).age_ms(cx.now());
             options.timeout_ms = u32::try_from(cx.time_left().as_millis()).unwrap_or(u32::MAX).max(1);
-            options.send_time = Some(SendTime { sent_at_ms: (cx.now().0 / 1_000) as u32, max_delay_ms });
+            options.send_time = Some(SendTime { sent_at_ms: cx.state.sent_at_ms(), max_delay_ms });
         }
         self.last_tried = Some(to);
         self.in_flight += 1;

@@ -426,7 +426,7 @@ impl Pending {
         let max_delay_ms = if is_limited { u16::try_from(max_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
             options.timeout_ms = u32::try_from(reply_to.deadline.since(now).as_millis()).unwrap_or(u32::MAX).max(1);
-            options.send_time = Some(SendTime { sent_at_ms: (now.0 / 1_000) as u32, max_delay_ms });
+            options.send_time = Some(SendTime { sent_at_ms: state.sent_at_ms(), max_delay_ms });
         }
         (self.proposer, self.may_apply) = (Some(to), true);
         state.stats.forwarded += 1;

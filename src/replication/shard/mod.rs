@@ -110,7 +110,7 @@ impl Shard {
     /// Handles one input, and appends the resulting effects to `effects` in order.
     #[inline]
     pub fn handle(&mut self, now: Now, input: Input, store: &mut impl LocalStore, effects: &mut Effects) {
-        self.state.now = now;
+        self.state.set_now(now);
         std::mem::swap(&mut self.state.effects, effects);
         let mut counted = self.state.effects.len();
         self.dispatch(input, store);
@@ -225,6 +225,11 @@ impl Shard {
     /// Returns the cluster time as of the last input.
     pub fn cluster_time(&self) -> WallTime {
         self.state.cluster_time()
+    }
+
+    /// Returns how far the send times of this shard's requests are ahead of the monotonic clock.
+    pub fn suspended_for(&self) -> Duration {
+        self.state.suspended_for
     }
 
     /// Returns when the shard next needs [`Input::Timers`], for example to hedge a request.

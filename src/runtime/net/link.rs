@@ -233,26 +233,28 @@ impl Link {
         Ok(bytes)
     }
 
-    /// Buffers a probe on a lane unless one is outstanding, and returns its size in bytes.
-    pub(super) fn enqueue_probe(&self, now: Instant, lane: Lane, is_padded: bool) -> usize {
+    /// Buffers a probe on a lane unless one is outstanding, and returns its size in bytes. Like that of a request,
+    /// its send time includes the time that the node was `suspended_for`.
+    pub(super) fn enqueue_probe(&self, now: Instant, suspended_for: Duration, lane: Lane, is_padded: bool) -> usize {
         let state = &self.lanes[lane.index()];
         if state.probed_at.get().is_some() {
             return 0;
         }
         state.probed_at.set(Some(now));
-        let probe = Probe { is_bulk: lane == Lane::Bulk, is_padded, sent_at_ms: (now.0 / 1_000) as u32 };
+        let probe =
+            Probe { is_bulk: lane == Lane::Bulk, is_padded, sent_at_ms: ((now + suspended_for).0 / 1_000) as u32 };
         state.stream.enqueue(|out| encode_probe(out, self.probe_id, probe))
     }
 
     /// Probes the silent lanes if a request is slow, and returns the number of bytes buffered. Its response may come on
     /// either lane.
-    pub(super) fn probe_silent_lanes(&self, now: Instant) -> usize {
+    pub(super) fn probe_silent_lanes(&self, now: Instant, suspended_for: Duration) -> usize {
         let is_old = |time: Instant| now.since(time) >= SILENCE_BEFORE_PROBE;
         if !self.in_flight.borrow().values().any(|sent| is_old(sent.sent_at)) {
             return 0;
         }
         let silent = Lane::ALL.into_iter().filter(|lane| is_old(self.stream(*lane).read_at()));
-        silent.map(|lane| self.enqueue_probe(now, lane, false)).sum()
+        silent.map(|lane| self.enqueue_probe(now, suspended_for, lane, false)).sum()
     }
 
     /// Returns whether a padded probe has been echoed on both lanes.

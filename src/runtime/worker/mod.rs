@@ -301,6 +301,7 @@ impl Worker {
         self.expire_forwarded();
         self.expire_pages();
         let shard = &self.parts.driver.shard;
+        self.links.suspended_for = shard.suspended_for();
         self.links.on_tick(self.now.instant, |peer| shard.health_of(peer));
         self.shrink_idle_wal();
         self.start_flush();

@@ -84,6 +84,8 @@ pub struct LinkPool {
     replaced: Vec<(Instant, Rc<Link>)>,
     checked_at: Instant,
     probe_interval: Duration,
+    /// See [`sloop_replication::shard::Shard::suspended_for`].
+    pub suspended_for: Duration,
     stall_timeout: Duration,
     metrics_by_name: BTreeMap<Arc<str>, Rc<PeerMetrics>>,
 }
@@ -105,6 +107,7 @@ impl LinkPool {
             replaced: Vec::new(),
             checked_at: Instant::default(),
             probe_interval: Duration::ZERO,
+            suspended_for: Duration::ZERO,
             stall_timeout: STALL_TIMEOUT,
             metrics_by_name: BTreeMap::new(),
         }
@@ -236,7 +239,7 @@ impl LinkPool {
             SlotState::Down | SlotState::Dialing => self.peers[&link.to.0].metrics.links.increment(1),
         }
         for lane in Lane::ALL {
-            self.on_buffered(link, link.enqueue_probe(now, lane, true));
+            self.on_buffered(link, link.enqueue_probe(now, self.suspended_for, lane, true));
         }
     }
 
@@ -295,9 +298,9 @@ impl LinkPool {
         for (node, peer) in &mut self.peers {
             peer.close_stalled_links(now, self.stall_timeout);
             if let Some((link, lane)) = peer.next_probe(now, self.probe_interval) {
-                probed.push((Rc::clone(link), link.enqueue_probe(now, lane, true)));
+                probed.push((Rc::clone(link), link.enqueue_probe(now, self.suspended_for, lane, true)));
             }
-            probed.extend(peer.links().map(|link| (Rc::clone(link), link.probe_silent_lanes(now))));
+            probed.extend(peer.links().map(|link| (Rc::clone(link), link.probe_silent_lanes(now, self.suspended_for))));
             peer.publish_metrics();
             peer.metrics.set_health(health(*node));
         }

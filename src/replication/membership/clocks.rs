@@ -365,7 +365,7 @@ mod tests {
     }
 
     /// Returns by how many seconds the cluster time may be ahead and behind.
-    fn doubt(clocks: &Clocks, now: Now) -> (u64, u64) {
+    fn uncertainty(clocks: &Clocks, now: Now) -> (u64, u64) {
         let Uncertainty { ahead_ms, behind_ms } = clocks.cluster_clock(now.instant).uncertainty_at(now);
         (ahead_ms / 1_000, behind_ms / 1_000)
     }
@@ -381,12 +381,16 @@ mod tests {
 
     #[test]
     fn time_is_certain_if_more_clocks_agree_than_can_be_wrong() {
-        let doubt_of = |members, offsets: &[i64]| doubt(&clocks_of(members, offsets), time(0, 0));
-        assert_eq!([doubt_of(1, &[]), doubt_of(3, &[0]), doubt_of(3, &[HOUR, HOUR])], [(0, 0); 3]);
-        assert_eq!([doubt_of(5, &[0, 0, HOUR]), doubt_of(5, &[-HOUR, 0, 0, HOUR])], [(0, 0); 2]);
-        assert_eq!([doubt_of(2, &[HOUR]), doubt_of(3, &[HOUR]), doubt_of(5, &[0, HOUR])].map(|doubt| doubt.0), [0; 3]);
-        assert!(doubt_of(2, &[HOUR]).1 >= 3_599 && doubt_of(3, &[HOUR]).1 >= 3_599);
-        assert_eq!(doubt_of(5, &[0, -HOUR]), (3_600, 0), "the two clocks that agree may be the wrong ones");
+        let uncertainty_of = |members, offsets: &[i64]| uncertainty(&clocks_of(members, offsets), time(0, 0));
+        assert_eq!([uncertainty_of(1, &[]), uncertainty_of(3, &[0]), uncertainty_of(3, &[HOUR, HOUR])], [(0, 0); 3]);
+        assert_eq!([uncertainty_of(5, &[0, 0, HOUR]), uncertainty_of(5, &[-HOUR, 0, 0, HOUR])], [(0, 0); 2]);
+        assert_eq!(
+            [uncertainty_of(2, &[HOUR]), uncertainty_of(3, &[HOUR]), uncertainty_of(5, &[0, HOUR])]
+                .map(|uncertainty| uncertainty.0),
+            [0; 3]
+        );
+        assert!(uncertainty_of(2, &[HOUR]).1 >= 3_599 && uncertainty_of(3, &[HOUR]).1 >= 3_599);
+        assert_eq!(uncertainty_of(5, &[0, -HOUR]), (3_600, 0), "the two clocks that agree may be the wrong ones");
         for (members, offsets) in [(3, &[][..]), (5, &[0])] {
             assert_eq!(clocks_of(members, offsets).cluster_clock(START).uncertainty, Uncertainty::UNBOUNDED);
         }
@@ -395,19 +399,19 @@ mod tests {
     #[test]
     fn old_measurements_prove_less() {
         let clocks = clocks_of(3, &[0, 0]);
-        assert_eq!([90_000, 500_000].map(|ms| doubt(&clocks, time(ms, 0))), [(0, 0), (5, 5)]);
+        assert_eq!([90_000, 500_000].map(|ms| uncertainty(&clocks, time(ms, 0))), [(0, 0), (5, 5)]);
         assert_eq!([10_000, 90_000].map(|ms| clocks.is_outdated(time(ms, 0).instant, OTHER)), [false, true]);
     }
 
     #[test]
-    fn suspend_leaves_the_time_in_doubt_until_a_peer_is_measured() {
+    fn suspend_leaves_the_time_uncertain_until_a_peer_is_measured() {
         let mut clocks = clocks_of(3, &[0, 0]);
         let resumed = time(10, 15_000);
-        assert_eq!(doubt(&clocks, resumed), (0, 15), "a shard notices before the control thread does");
+        assert_eq!(uncertainty(&clocks, resumed), (0, 15), "a shard notices before the control thread does");
         clocks.update(resumed);
-        assert_eq!(doubt(&clocks, resumed), (0, 15));
+        assert_eq!(uncertainty(&clocks, resumed), (0, 15));
         measure(&mut clocks, resumed, OTHER, 0);
-        assert_eq!(doubt(&clocks, resumed), (0, 0));
+        assert_eq!(uncertainty(&clocks, resumed), (0, 0));
         assert_eq!(clocks.cluster_clock(resumed.instant).time_at(resumed), resumed.wall);
     }
 
@@ -420,10 +424,10 @@ mod tests {
             OTHER,
             Timestamps { sent_at: theirs, cluster_time: Some(theirs), ..Default::default() },
         );
-        assert!(doubt(&clocks, resumed).1 >= 14);
+        assert!(uncertainty(&clocks, resumed).1 >= 14);
         measure(&mut clocks, resumed, OTHER, 15_000);
         assert_eq!(clocks.cluster_clock(resumed.instant).time_at(resumed), theirs);
-        assert_eq!(doubt(&clocks, resumed).1, 0);
+        assert_eq!(uncertainty(&clocks, resumed).1, 0);
     }
 
     #[test]

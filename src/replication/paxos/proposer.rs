@@ -439,7 +439,7 @@ impl ActiveKey {
         }
         let (now, uncertainty) = (cx.state.cluster_time(), cx.state.view.clock.uncertainty_at(cx.state.now));
         let expires_at = base.as_ref().and_then(|base| base.with_values().next()?.0.expires_at());
-        if expires_at.is_some_and(|expires_at| uncertainty.is_end_in_doubt(expires_at, now)) {
+        if expires_at.is_some_and(|expires_at| uncertainty.is_end_uncertain(expires_at, now)) {
             self.fail(cx, Some(&ServerError::ClocksDisagree));
             return newest;
         }

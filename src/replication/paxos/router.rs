@@ -454,7 +454,7 @@ impl Pending {
             return true;
         }
         let age = state.now.instant.since(self.arrived_at);
-        // A doubt about the time that outlasts new measurements of the clocks needs an operator.
+        // Uncertainty about the time that outlasts new measurements of the clocks needs an operator.
         self.may_start_over |= self.error == Some(ServerError::ClocksDisagree) && age < 2 * SAMPLE_INTERVAL;
         let is_reachable = |node| node == state.view.me || state.can_reach(self.partition, node);
         let may_succeed = age < FORWARD_RETRY_DELAY || state.is_majority_where(self.partition, is_reachable);

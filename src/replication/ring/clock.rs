@@ -6,8 +6,8 @@ use sloop_wire::types::{Instant, Now, WallTime};
 /// Smaller changes of the wall clock against the monotonic clock are ignored, in milliseconds.
 pub const MIN_CLOCK_STEP_MS: u64 = 100;
 
-/// A TTL is refused unless it is at least this many times as long as the doubt about the time.
-const MIN_TTL_PER_DOUBT: u64 = 20;
+/// A TTL is rejected unless it is at least this many times as long as the uncertainty about the time.
+const MIN_TTL_PER_UNCERTAINTY: u64 = 20;
 
 /// Cluster time, which is the median of the members' wall clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,7 +57,11 @@ impl ClusterClock {
     pub(crate) fn check_expiry(self, expiry: Option<Expiry>, now: Now) -> Result<(), ServerError> {
         let Some(Expiry::After(ttl_ms)) = expiry else { return Ok(()) };
         let dispute_seconds = self.dispute_seconds.max(self.lost_ms(now) / 1_000);
-        if dispute_seconds > ttl_ms / MIN_TTL_PER_DOUBT / 1_000 { Err(ServerError::ClocksDisagree) } else { Ok(()) }
+        if dispute_seconds > ttl_ms / MIN_TTL_PER_UNCERTAINTY / 1_000 {
+            Err(ServerError::ClocksDisagree)
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns for how long the monotonic clock may have stood still since this was computed. After a suspend, a shard
@@ -85,7 +89,7 @@ impl Uncertainty {
     pub const UNBOUNDED: Uncertainty = Uncertainty { ahead_ms: u64::MAX, behind_ms: u64::MAX };
 
     /// Returns whether `expires_at` has passed by the cluster time `now`, but may not really have.
-    pub(crate) fn is_end_in_doubt(self, expires_at: WallTime, now: WallTime) -> bool {
+    pub(crate) fn is_end_uncertain(self, expires_at: WallTime, now: WallTime) -> bool {
         now.0.checked_sub(expires_at.0).is_some_and(|ago_ms| ago_ms < self.ahead_ms)
     }
 
@@ -93,9 +97,10 @@ impl Uncertainty {
     /// Returns `None` if it might end early, or more than 5% late.
     pub(crate) fn lease_end(self, expires_at: WallTime, now: WallTime) -> Option<WallTime> {
         if expires_at <= now {
-            return (!self.is_end_in_doubt(expires_at, now)).then_some(expires_at);
+            return (!self.is_end_uncertain(expires_at, now)).then_some(expires_at);
         }
-        let is_accurate = self.ahead_ms.saturating_add(self.behind_ms) <= (expires_at.0 - now.0) / MIN_TTL_PER_DOUBT;
+        let is_accurate =
+            self.ahead_ms.saturating_add(self.behind_ms) <= (expires_at.0 - now.0) / MIN_TTL_PER_UNCERTAINTY;
         is_accurate.then(|| WallTime(expires_at.0.saturating_add(self.behind_ms)))
     }
 }
@@ -107,7 +112,7 @@ mod tests {
     const NOW: WallTime = WallTime(1_000_000);
 
     #[test]
-    fn lease_is_extended_by_the_doubt_or_refused() {
+    fn lease_is_extended_by_the_uncertainty_or_rejected() {
         let ttl_ms =
             |uncertainty: Uncertainty, ttl_ms| Some(uncertainty.lease_end(NOW.offset_by(ttl_ms), NOW)?.0 - NOW.0);
         let behind = Uncertainty { ahead_ms: 0, behind_ms: 3_000 };
@@ -118,8 +123,8 @@ mod tests {
     #[test]
     fn lease_ends_only_by_the_earliest_time() {
         let ahead = Uncertainty { ahead_ms: 3_000, behind_ms: 0 };
-        let is_in_doubt = |offset_ms| ahead.is_end_in_doubt(NOW.offset_by(offset_ms), NOW);
-        assert_eq!([-3_000, -2_999, 0, 1].map(is_in_doubt), [false, true, true, false]);
+        let is_uncertain = |offset_ms| ahead.is_end_uncertain(NOW.offset_by(offset_ms), NOW);
+        assert_eq!([-3_000, -2_999, 0, 1].map(is_uncertain), [false, true, true, false]);
         assert_eq!(ahead.lease_end(NOW.offset_by(-1), NOW), None);
     }
 }

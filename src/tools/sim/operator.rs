@@ -326,7 +326,7 @@ impl Operator {
 
     /// Cuts off a node that has joined during a layout change, and sends it a cancellation. The change does not wait
     /// for that node, so it may finish meanwhile.
-    fn cancel_at_bystander(&mut self, index: NodeIndex, cluster: &mut Cluster) {
+    fn cancel_at_outsider(&mut self, index: NodeIndex, cluster: &mut Cluster) {
         let others = (0..cluster.nodes.len()).filter(|other| *other != index);
         let links: Vec<_> = others.flat_map(|other| [(index, other), (other, index)]).collect();
         cluster.start_fault(index, CoveragePoint::Isolated);
@@ -351,7 +351,7 @@ impl Operator {
         if cluster.nodes[index].is_running() {
             return self.count_attempt(goal);
         }
-        let is_bystander = goal == Goal::Join(index) && state.pending.is_some();
+        let is_outsider = goal == Goal::Join(index) && state.pending.is_some();
         if cluster.nodes[index].join(state).is_none() {
             if goal == Goal::Rejoin(index) && cluster.is_in_layout(index) {
                 // The node was not in the layout when the members accepted its replacement, but has been added since.
@@ -366,8 +366,8 @@ impl Operator {
         self.complete_goal(goal, cluster);
         if !cluster.start(index) {
             self.replace(index);
-        } else if is_bystander && cluster.is_injecting_faults && cluster.env.rng.per_mille(500) {
-            self.cancel_at_bystander(index, cluster);
+        } else if is_outsider && cluster.is_injecting_faults && cluster.env.rng.per_mille(500) {
+            self.cancel_at_outsider(index, cluster);
         }
     }
 }

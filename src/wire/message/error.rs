@@ -65,7 +65,7 @@ pub enum ServerError {
     /// No majority responded before a write of a linearizable key was proposed. Nothing was written.
     #[error("nothing was written, because too few replicas responded for a quorum: {got} of {needed}")]
     NoMajority { needed: u8, got: u8 },
-    /// The request would start a TTL, or end one of a linearizable key, but the time is in doubt. Nothing was written.
+    /// The request would start a TTL, or end one of a linearizable key, but the time is uncertain. Nothing was written.
     #[error(
         "nothing was written, because a TTL needs the time, and the nodes' clocks disagree or too few are known: fix \
          NTP, or start the nodes that are down"

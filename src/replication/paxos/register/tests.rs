@@ -122,7 +122,7 @@ fn without_deduplicated(mut outcome: Outcome) -> Outcome {
 }
 
 #[test]
-fn doubt_about_the_time_refuses_all_of_a_request() {
+fn uncertainty_about_the_time_rejects_all_of_a_request() {
     let mut k = TestKey::new();
     k.run(&put(1, 1, "a", WriteMode::Blind)).unwrap();
     let touch = expiring(Request::Edit(Edit::new(key(), Change::Touch(TouchCondition::Always))), Expiry::After(1_000));

@@ -98,7 +98,7 @@ fn minority_grants_leases_by_the_clocks_that_it_remembers() {
 }
 
 #[test]
-fn long_lease_is_extended_by_a_small_doubt() {
+fn long_lease_is_extended_by_a_small_uncertainty() {
     check(
         "cluster linearizable
          > kill replica1 replica2 replica3

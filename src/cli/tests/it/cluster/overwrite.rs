@@ -27,8 +27,9 @@ fn blind_put_through_stale_replica_replaces_value() {
     }
 }
 
+/// Needs idle CPUs, because unoptimised nodes have to exchange 40 MiB without a timeout.
 #[test]
-#[ignore = "slow"]
+#[ignore = "stress"]
 fn key_with_too_many_bytes_of_siblings_is_named_and_can_be_replaced() {
     let mut cluster = TestCluster::new(2, &["--no-hints"]);
     // Each node accepts 40 MiB while the other one is down.

@@ -124,8 +124,10 @@ impl CloneFilter {
                 // The copy of an idle node lacks nothing, but it must not displace an original that still runs.
                 has_clone |= swim.is_running_elsewhere(remote);
             } else {
-                // A sender at a new address may be a copy that has started together with a copy of this member.
+                // A sender at a new address may be a copy that has started together with a copy of this member, unless
+                // it has already given up on both boots.
                 let may_be_copies = !is_at_known_address
+                    && !remote.is_rolled_back()
                     && remote.boot.count >= local.boot.count
                     && swim.liveness(local.node) != Liveness::Down;
                 if records.is_some() && !is_sender && !may_be_copies {

@@ -231,15 +231,14 @@ fn assert_others_agree(world: &World, nodes: usize) {
 
 #[test]
 fn old_image_that_some_members_follow_stops_and_divides_nobody() {
-    for seed in 0..16 {
+    for seed in 0..64 {
         let (nodes, is_cold, is_cut_off, has_moved) = (3 + 2 * (seed & 1), seed & 2 > 0, seed & 4 > 0, seed & 8 > 0);
         println!("seed {seed}");
         let mut world = follow_old_image(seed as u64, nodes, is_cold);
         if is_cut_off {
             world.isolated.insert(0);
         }
-        // At a new address, n1 would look like a copy that has come with a copy of n0.
-        if has_moved && (is_cut_off || !is_cold) {
+        if has_moved {
             world.nodes[1].address.set_port(9_999);
         }
         world.start(1);

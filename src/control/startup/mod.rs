@@ -168,11 +168,27 @@ pub async fn plan(
         // Without the `cluster` file, the node knows neither the other members nor the formats of its data.
         (Some(_), None) => return Err(StartupError::NoClusterFile { path: config.data_dir.clone() }),
         (Some(identity), Some(state)) => {
-            check_rejoin(config, &identity, &state, &mut resolver).await?;
-            state
+            let outcome = check_rejoin(config, &identity, &state, &mut resolver).await;
+            if let Err(StartupError::Rejected(NodeRejection::OldImage { .. })) = outcome
+                && let Err(error) = mark_old_image(&config.data_dir, state.clone())
+            {
+                tracing::warn!("cannot record that the data directory is an old image: {error}");
+            }
+            outcome.map(|_| state)?
         }
     };
     Ok((StartupPlan::new(state), resolver))
+}
+
+/// Records in a data directory that the members have rejected its `state`.
+fn mark_old_image(path: &Path, mut state: PersistedState) -> Result<(), DataDirError> {
+    let _lock = DataDir::open(path, new_cluster(state.partitions))?;
+    // A previous process may have kept writing until just now, in which case the members were right to know more.
+    if cluster_file::read(path)?.as_ref() != Some(&state) {
+        return Ok(());
+    }
+    state.mark_rolled_back();
+    cluster_file::write(path, &state)
 }
 
 /// Moves the data directory to the cluster that `label` stands for, unless it is empty or belongs to that one already.

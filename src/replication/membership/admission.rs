@@ -73,6 +73,13 @@ impl PersistedState {
         }
         PersistedState { cluster, members, ..self.clone() }
     }
+
+    /// Records that this is an old image, so that it stays out of its cluster even if no member can be asked.
+    pub fn mark_rolled_back(&mut self) {
+        if let Some(own) = self.members.get_mut(self.me) {
+            own.mark_rolled_back();
+        }
+    }
 }
 
 /// Whether `state` lists the node as up at an address other than `taken`. The node cannot still be running at an

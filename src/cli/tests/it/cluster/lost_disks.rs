@@ -178,6 +178,10 @@ fn rollback_within_one_run_is_detected() {
     assert_eq!(cluster.node(0).metric("sloop_member_rollbacks_total"), 1.0);
     cluster.start(2);
     cluster.wait_for_liveness();
+
+    // The image stays out even if nobody can tell it so.
+    (0..3).for_each(|index| cluster.kill(index));
+    assert!(cluster.expect_failure_on(2, &image).stderr.contains("an old image"));
 }
 
 #[test]

@@ -44,7 +44,7 @@ use self::watches::Watches;
 use crate::ballots::Ballots;
 use crate::ballots::acceptor_status::AcceptorStatuses;
 use crate::causality::dedup::DedupTable;
-use crate::causality::{AcceptorRecord, ContextKey, VersionSet};
+use crate::causality::{AcceptorRecord, ContextKey, Register, VersionSet};
 use crate::collections::table::Table;
 use crate::hints::HintTable;
 use crate::ids::Lsn;
@@ -396,7 +396,10 @@ impl ShardState {
     pub(crate) fn detect_fork(&mut self, local: Option<&VersionSet>, incoming: &VersionSet) -> bool {
         self.detect_rollback(incoming);
         let Some(local) = local.filter(|local| local.is_fork_of(incoming)) else { return false };
-        if !local.is_seconded() && local.register().is_some_and(|register| register.voter == Some(self.view.me)) {
+        // A replacement has the id of its predecessor, and may copy its votes. These are from an earlier layout.
+        let is_own =
+            |register: &Register| register.voter == Some(self.view.me) && register.ballot.epoch == self.epoch();
+        if !local.is_seconded() && local.register().is_some_and(is_own) {
             self.on_rollback();
         }
         true

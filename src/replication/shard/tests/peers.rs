@@ -3,6 +3,7 @@
 use sloop_wire::message::Expiry;
 
 use super::*;
+use crate::causality::{Ballot, Register};
 use crate::ids::TicketId;
 use crate::io::SenderState;
 use crate::merkle::key_digest;
@@ -197,6 +198,22 @@ fn rollback_is_reported_and_retires_the_actor() {
     assert!(harness.effects.contains(&format!("{:?}", Effect::RolledBack)), "{:?}", harness.effects);
     assert_eq!(harness.shard.stats().rollbacks, 1);
     assert_ne!(harness.write(put("b", "1")).dot.actor, lost.actor);
+}
+
+#[test]
+fn fork_stops_its_proposer_but_not_a_replacement() {
+    for is_replacement in [false, true] {
+        let mut harness = Harness::new();
+        let (me, epoch) = (harness.shard.state.view.me, harness.shard.state.epoch() - u64::from(is_replacement));
+        let ballot = Ballot { epoch, count: 1, proposer: ActorId::new(me, 99) };
+        for counter in [2, 3] {
+            let side = Register { ballot, ..Register::default() }.into_versions(counter, None, WallTime(1), None);
+            let side = Arc::new(side.with_parent(1)).with_voter(me);
+            harness.receive_request(PeerRequest::merge(&key("=a"), &side, None));
+            harness.sync();
+        }
+        assert_eq!(harness.shard.stats().rollbacks, u64::from(!is_replacement));
+    }
 }
 
 impl Harness {

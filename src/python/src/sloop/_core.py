@@ -133,7 +133,8 @@ class Core:
             if raise_on_error and isinstance(error := call.response, Error):
                 if error.nothing_written and any(each.may_have_had_effect for each in calls):
                     error.nothing_written = False
-                    error.args = (f"{error}; other writes of the pipeline may have been applied",)
+                    cause = str(error).removesuffix("; nothing was written")
+                    error.args = (f"one request failed ({cause}); other writes of the pipeline may have been applied",)
                 raise error
         return [call.response for call in calls]
 

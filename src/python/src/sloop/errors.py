@@ -76,7 +76,8 @@ class ServerError(Error):
     """
 
     def __init__(self, code: int, first: int, second: int, message: str) -> None:
-        super().__init__(f"{message} (code {code})")
+        hint = "; it may also be out of inodes or quota" if code == 101 else ""
+        super().__init__(f"{message}{hint} (code {code})")
         self.code = code
         self.first = first
         self.second = second

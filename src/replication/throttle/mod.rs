@@ -53,7 +53,7 @@ const LONG_ADJUST_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_SLOW_REPLIES: u32 = 2;
 
 /// Maximum overdraft due to a lowered rate, so that a large value that is copied during a moment of high latency does
-/// not stop all other work for minutes. What the work costs at the maximum rate is always paid in full.
+/// not stop all other work for minutes. What throttled work costs at the maximum rate is always paid in full.
 const MAX_SLOWDOWN_DEBT: Duration = Duration::from_secs(10);
 
 /// A page is small enough that the maximum rate pays for this many per second.

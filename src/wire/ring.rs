@@ -2,9 +2,9 @@
 //!
 //! The ring is the 64-bit seahash space, divided into equally sized partitions (Dynamo, §6.2, strategy 3). Their number
 //! is a power of two, so the top bits of a hash are the partition. Within a node, each partition belongs to one core.
-//! Every node shuffles the partitions with its own salt before it deals them to its cores, so that partitions which
-//! share a busy core on one replica rarely share one on the others. All of this uses integer arithmetic, because nodes
-//! must agree on the result.
+//! A node shuffles the partitions with a salt before it deals them to its cores. New nodes take their cluster's salt,
+//! so a partition has the same core on all nodes with the same number of cores. All of this uses integer arithmetic,
+//! because nodes must agree on the result.
 
 use std::fmt;
 
@@ -74,7 +74,7 @@ impl Ring {
 pub struct ShardMap {
     /// Number of cores, from 1.
     pub count: u16,
-    /// The node's random salt. Peers and clients learn it in the handshake.
+    /// The node's salt, which is fixed at its first start. Peers and clients learn it in the handshake.
     pub salt: u64,
 }
 

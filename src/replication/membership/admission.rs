@@ -126,7 +126,7 @@ fn check_boot(
 }
 
 /// Admits a node with an empty data directory to the cluster that `state` describes, and returns its initial state.
-/// `boot` has the node's addresses, and a count of 0.
+/// `boot` has the node's addresses, and a count of 0. Its salt is replaced with the cluster's.
 ///
 /// # Errors
 /// [`NodeRejection::NameTaken`] if another node has the name. A node that is down releases its name if it is staged to
@@ -162,10 +162,11 @@ pub fn admit(
             return Err(NodeRejection::NameTaken { name, address: record.boot.address, is_up, is_in_layout });
         }
     };
-    // The layout has evened out the node's cores under the old salt, and a replacement receives the same partitions.
-    if let Some(record) = state.members.get(me) {
-        boot.shard_map.salt = record.boot.shard_map.salt;
-    }
+    boot.shard_map.salt = match state.members.get(me) {
+        // The members already know this data directory, and a layout may have evened out its cores.
+        Some(record) if record.generation == generation => record.boot.shard_map.salt,
+        _ => state.members.cluster_salt().unwrap_or(boot.shard_map.salt),
+    };
     let mut members = state.members;
     members.merge_record(MemberRecord {
         min_version: members.version,

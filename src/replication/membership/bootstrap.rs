@@ -107,7 +107,7 @@ impl Candidate {
     }
 
     /// Creates a cluster of this candidate and `others`, after [`Decision::Bootstrap`]. Every node, including this one,
-    /// then enters it with [`admit`](super::admit).
+    /// then enters it with [`admit`](super::admit). This candidate's salt becomes the cluster's.
     ///
     /// # Panics
     /// If the number of partitions or `replication` violate a rule of [`Layout::validate`].
@@ -118,8 +118,12 @@ impl Candidate {
         context_key: ContextKey,
         replication: ReplicationConfig,
     ) -> ClusterState {
-        let mut members: MemberTable =
+        let mut records: Vec<MemberRecord> =
             std::iter::once(self).chain(others).map(|candidate| candidate.record.clone()).collect();
+        for record in &mut records {
+            record.boot.shard_map.salt = self.record.boot.shard_map.salt;
+        }
+        let mut members = MemberTable::from_iter(records);
         members.version = members.iter().map(|record| record.boot.max_version).min().unwrap_or(members.version);
         let alone = Layout::bootstrap(self.partitions, replication, self.record.to_layout_node());
         let nodes = members.iter().map(MemberRecord::to_layout_node).collect();

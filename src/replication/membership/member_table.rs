@@ -2,6 +2,7 @@
 //! commutative, associative and idempotent.
 
 use core::net::{IpAddr, SocketAddr};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
@@ -356,6 +357,17 @@ impl MemberTable {
     /// Returns the record of a node, or `None` if it never joined.
     pub fn get(&self, node: NodeId) -> Option<&MemberRecord> {
         self.records.get(&node)
+    }
+
+    /// Returns the salt for a new node, or `None` if there are no members. All members have the same one, except for
+    /// those that version 0.1.0 has created. The most common salt wins, and among equals the lowest, so that nodes
+    /// agree even if they join at the same time.
+    pub(super) fn cluster_salt(&self) -> Option<u64> {
+        let mut counts = BTreeMap::<u64, usize>::new();
+        for record in self.iter().filter(|record| !record.is_removed()) {
+            *counts.entry(record.boot.shard_map.salt).or_default() += 1;
+        }
+        counts.into_iter().min_by_key(|(_, count)| Reverse(*count)).map(|(salt, _)| salt)
     }
 
     /// Computes the layout of `nodes` that follows `previous`, with even loads on the cores of each member.

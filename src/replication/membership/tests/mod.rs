@@ -14,6 +14,7 @@ use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{ClusterId, CoreId, NodeId};
 
 use self::world::{CLUSTER, TestNode, World};
+use super::member_table::Intent;
 use super::{
     AdminCommand, BootInfo, ClusterState, Input, LastBoot, MemberRecord, MemberState, MembershipEvent, NodeRejection,
     PersistedState, admit,
@@ -405,6 +406,40 @@ fn first_boot(address: SocketAddr) -> BootInfo {
 /// Tries to admit a node with a new data directory at this address.
 fn try_join(name: &str, address: SocketAddr, state: ClusterState) -> Result<PersistedState, NodeRejection> {
     admit(name, 99, first_boot(address), state)
+}
+
+fn salts(state: &ClusterState) -> Vec<u64> {
+    state.members.iter().map(|record| record.boot.shard_map.salt).collect()
+}
+
+#[test]
+fn all_nodes_get_the_salt_of_the_bootstrap_node() {
+    let mut world = World::cluster(1, 1);
+    world.join("n1", 0).unwrap();
+    assert_eq!(salts(&world.cluster_state(1)), [0, 0]);
+
+    let mut world = World::new(1);
+    world.bootstrap(3);
+    world.enter(2, world.cluster_state(0)).unwrap();
+    assert_eq!(salts(&world.cluster_state(2)), [0, 0, 0]);
+}
+
+#[test]
+fn new_node_gets_the_most_common_salt() {
+    let cluster = World::cluster(1, 3).cluster_state(0);
+    for (old, expected) in [([7, 5, 9], 5), ([7, 5, 7], 7)] {
+        let mut state = ClusterState { up: Vec::new(), ..cluster.clone() };
+        for (name, salt) in ["n0", "n1", "n2"].into_iter().zip(old) {
+            let record = state.members.get_mut(NodeId::from_name(name)).unwrap();
+            record.boot.shard_map.salt = salt;
+            record.intent.set(record.node, Intent::Replace);
+        }
+        // The second name is that of a replacement.
+        for name in ["n3", "n2"] {
+            let admitted = try_join(name, ([10, 9, 9, 9], 7_600).into(), state.clone()).unwrap();
+            assert_eq!(admitted.members.get(admitted.me).unwrap().boot.shard_map.salt, expected, "{name} in {old:?}");
+        }
+    }
 }
 
 #[test]

@@ -218,13 +218,15 @@ impl World {
     fn boot_info(&self, index: usize, count: u64, boot_id: u64) -> BootInfo {
         let address = self.nodes[index].address;
         let http = SocketAddr::new(address.ip(), address.port() + 1_000);
+        let admitted = self.nodes[index].disk.as_ref().and_then(|disk| disk.members.get(disk.me));
+        let salt = admitted.map_or(index as u64, |record| record.boot.shard_map.salt);
         BootInfo {
             count,
             id: boot_id,
             address_version: 0,
             address,
             http,
-            shard_map: ShardMap { count: 2, salt: index as u64 },
+            shard_map: ShardMap { count: 2, salt },
             max_version: self.nodes[index].max_version,
         }
     }

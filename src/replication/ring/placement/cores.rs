@@ -236,11 +236,11 @@ mod tests {
     }
 
     /// Returns the highest ratio between a node's fullest core and its mean.
-    fn imbalance(layout: &Layout, count: u16) -> f64 {
+    fn imbalance(layout: &Layout, count: u16, salt: fn(NodeId) -> u64) -> f64 {
         let mut loads = vec![vec![0_u32; count.into()]; layout.nodes().len()];
         for partition in (0..layout.partitions()).map(Partition) {
             for node in layout.replica_indices(partition).iter().map(|node| usize::from(*node)) {
-                loads[node][ShardMap { count, salt: layout.nodes()[node].id.0 }.core_of(partition).index()] += 1;
+                loads[node][ShardMap { count, salt: salt(layout.nodes()[node].id) }.core_of(partition).index()] += 1;
             }
         }
         let ratio = |cores: &Vec<u32>| {
@@ -249,17 +249,26 @@ mod tests {
         loads.iter().map(ratio).fold(0.0, f64::max)
     }
 
-    /// Bootstraps a cluster with the documented number of partitions, adds a node, and removes another.
-    fn assert_even_through_changes(size: u64, count: u16, zones: u64) {
+    /// Bootstraps a cluster with the documented number of partitions, adds a node, and removes another. Returns the
+    /// highest imbalance of the three layouts.
+    fn imbalance_through_changes(size: u64, count: u16, zones: u64, salt: fn(NodeId) -> u64) -> f64 {
         let partitions = (4 * u16::try_from(size + 1).unwrap() * count).next_power_of_two().max(1_024);
         let replication = ReplicationConfig::default();
         let mut layout = Layout::bootstrap(partitions, replication, nodes(0..1, zones).remove(0));
+        let mut highest = 0.0;
         for members in [0..size, 0..size + 1, 1..size + 1] {
-            let next = layout.next(nodes(members.clone(), zones), replication);
-            layout = next.balance_cores(&layout, |node| ShardMap { count, salt: node.0 });
-            let imbalance = imbalance(&layout, count);
-            assert!(imbalance <= 1.15, "nodes {members:?} of {count} cores in {zones} zones: {imbalance}");
+            let next = layout.next(nodes(members, zones), replication);
+            layout = next.balance_cores(&layout, |node| ShardMap { count, salt: salt(node) });
+            highest = imbalance(&layout, count, salt).max(highest);
         }
+        highest
+    }
+
+    /// Checks a cluster with one salt, and one with a salt for each node, as version 0.1.0 has created them.
+    fn assert_even_through_changes(size: u64, count: u16, zones: u64) {
+        let shared = imbalance_through_changes(size, count, zones, |_| 42);
+        let separate = imbalance_through_changes(size, count, zones, |node| node.0);
+        assert!(shared.max(separate) <= 1.15, "{size} nodes of {count} cores in {zones} zones: {shared}, {separate}");
     }
 
     #[test]

@@ -72,6 +72,10 @@ pub(super) struct Process {
     pub(super) control: SimControl,
 }
 
+fn empty_store(cores: ShardMap) -> SimStorage {
+    SimStorage::new(TreeMap { count: TreeMap::count_for(cores.count), salt: cores.salt })
+}
+
 impl SimNode {
     /// Creates a node with an empty disk.
     pub(crate) fn new(index: NodeIndex, name: &str, cores: ShardMap, env: &mut Env) -> SimNode {
@@ -83,7 +87,7 @@ impl SimNode {
             data_dir_id: u128::from(env.rng.next_u64()),
             boot_count: 0,
             boot_id: 0,
-            store: SimStorage::new(TreeMap { count: TreeMap::count_for(cores.count), salt: cores.salt }),
+            store: empty_store(cores),
             persisted: None,
             process: None,
             pid: 0,
@@ -118,7 +122,10 @@ impl SimNode {
     /// name.
     pub(crate) fn join(&mut self, cluster: ClusterState) -> Option<()> {
         let state = admit(&self.name, self.data_dir_id, self.boot_info(0), cluster).ok()?;
-        self.data_dir_id = state.members.get(state.me)?.data_dir_id;
+        let record = state.members.get(state.me)?;
+        self.data_dir_id = record.data_dir_id;
+        self.cores.salt = record.boot.shard_map.salt;
+        self.store = empty_store(self.cores);
         self.persisted = Some(state);
         Some(())
     }
@@ -201,6 +208,7 @@ impl SimNode {
         endpoint.pid = Some(pid);
         endpoint.ready_workers = 0;
         endpoint.cores = self.cores;
+        env.checker.model.nodes[index].cores = self.cores;
         let recovered = self.read_state();
         env.checker.model.nodes[index].corrupt_tree = self.store.corrupt_tree;
         env.checker.on_restart(env.now, index, &recovered);

@@ -554,7 +554,6 @@ impl Faults<'_> {
         if !node.is_running() && env.rng.per_mille(200) {
             let count = node.cores.count % 3 + 1;
             node.set_cores(count);
-            env.checker.model.nodes[index].cores = node.cores;
             env.log(|_| format!("n{index} now has {count} cores"));
             env.coverage.hit(CoveragePoint::CoresChanged);
         }

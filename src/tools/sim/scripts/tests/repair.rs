@@ -257,7 +257,6 @@ fn divergence_age_includes_the_downtime_of_a_peer_that_returns_with_more_cores()
     write(&mut script, 0, 7..8, 10);
     perform(&mut script, "wait 10s");
     script.world.cluster.nodes[1].set_cores(2);
-    script.world.cluster.env.checker.model.nodes[1].cores = script.world.cluster.nodes[1].cores;
     script.world.start(1);
     script.wait(|world| world.cluster.nodes[0].stats().any(|stats| stats.partitions_differing > 0));
     let stats = stats(&script, 0);

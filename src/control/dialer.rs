@@ -335,14 +335,14 @@ mod tests {
         };
         a.node.handle().publish_view(&view("node-a")).unwrap();
         b.node.handle().publish_view(&view("node-b")).unwrap();
-        a.wait_for_connections("node-b", 4).await;
-        b.wait_for_connections("node-a", 4).await;
+        a.wait_for_connections("node-b", 2).await;
+        b.wait_for_connections("node-a", 2).await;
 
         b.stop().await;
         a.wait_for_connections("node-b", 0).await;
 
         let b = FullNode::start("node-b", dir_b.path(), listener_b, testing::CLUSTER);
-        a.wait_for_connections("node-b", 4).await;
+        a.wait_for_connections("node-b", 2).await;
         b.stop().await;
         a.stop().await;
     }

@@ -396,9 +396,9 @@ impl Worker {
 
     fn perform_effect(&mut self, effect: Effect) {
         match effect {
-            Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline } => {
+            Effect::PeerRequest { to, id, sender, request, traffic, deadline, .. } => {
                 let outbound = OutboundRequest { id, sender, deadline, request: &request, traffic };
-                self.send_peer_request((to, partition), &outbound);
+                self.send_peer_request(to, &outbound);
             }
             Effect::PeerResponse { ticket, response } => self.respond(ticket, response),
             Effect::SyncLayout(layout_id) => self.report_layout_mismatch(layout_id),

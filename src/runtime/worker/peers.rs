@@ -7,7 +7,7 @@ use sloop_replication::ids::PeerRequestId;
 use sloop_replication::io::Input;
 use sloop_replication::peer::{PeerResponse, RpcError};
 use sloop_replication::ring::View;
-use sloop_wire::ring::{LayoutId, Partition};
+use sloop_wire::ring::LayoutId;
 use sloop_wire::types::NodeId;
 
 use super::Worker;
@@ -16,7 +16,7 @@ use crate::net::link::{Link, OutboundRequest, ReceivedResponse};
 
 impl Worker {
     /// Sends a request to a peer, or fails it immediately.
-    pub(super) fn send_peer_request(&mut self, to: (NodeId, Partition), outbound: &OutboundRequest<'_>) {
+    pub(super) fn send_peer_request(&mut self, to: NodeId, outbound: &OutboundRequest<'_>) {
         if let Err(error) = self.links.request(self.now.instant, to, outbound) {
             self.parts.driver.queue(Input::PeerResponse { request: outbound.id, response: Err(error) });
         }

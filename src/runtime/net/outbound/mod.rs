@@ -1,6 +1,6 @@
-//! A worker's connection pool. It has one link to each peer, whose receiving worker relays each request to the right
-//! shard, so the number of connections grows linearly with cores and nodes. Links are dialed eagerly, so that the first
-//! request does not wait for a handshake, and reconnect with exponential backoff.
+//! A worker's connection pool. It has one link to each peer, so the number of connections grows linearly with cores and
+//! nodes. Links are dialed eagerly, so that the first request does not wait for a handshake, and reconnect with
+//! exponential backoff.
 //!
 //! ```text
 //!        the node joins the view             connected
@@ -10,7 +10,7 @@
 //!                              Down ◀──────────────────┘
 //! ```
 //! If a link is down or full, a request fails immediately without being sent. The shard then tries another peer, and
-//! nothing queues up for an unresponsive one. The links to a member are closed if it leaves, or changes its address or
+//! nothing queues up for an unresponsive one. The link to a member is closed if it leaves, or changes its address or
 //! its number of cores.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,13 +23,12 @@ use sloop_replication::peer::{RpcError, peer_request_bytes};
 use sloop_replication::ring::{Liveness, Member, View};
 use sloop_replication::shard::Health;
 use sloop_wire::backoff::Backoff;
-use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Instant, NodeId};
 
-use self::peer::{LinkSlot, Peer, SlotState, linked_cores, probe_interval};
+use self::peer::{DialState, Peer, linked_core, probe_interval};
 use super::dial::DialRequest;
 use super::lane::Lane;
-use super::link::{Link, LinkId, OutboundRequest, ReceivedResponse};
+use super::link::{Link, OutboundRequest, ReceivedResponse};
 use crate::metrics::heartbeat::LinkState;
 use crate::metrics::worker::{PeerMetrics, WorkerMetrics};
 
@@ -70,7 +69,7 @@ pub struct LinkPool {
     me: CoreId,
     peers: BTreeMap<NodeId, Peer>,
     /// The next reconnect or dial timeout of each link that is not up.
-    due: BTreeSet<(Instant, LinkId)>,
+    due: BTreeSet<(Instant, NodeId)>,
     dial_requests: flume::Sender<DialRequest>,
     attempts: u64,
     /// The random seed for jitter.
@@ -142,26 +141,20 @@ impl LinkPool {
     /// Dials all links again, because the cluster secret has changed. Each stays in use until its replacement is up, so
     /// that a rotation fails no request.
     pub fn renew(&mut self, now: Instant) {
-        let links = self.peers.iter().flat_map(|(node, peer)| peer.slots().map(|(core, _)| (*node, core)));
-        for to in links.collect::<Vec<_>>() {
-            self.dial(now, to);
+        for node in Vec::from_iter(self.peers.keys().copied()) {
+            self.dial(now, node);
         }
     }
 
-    /// Buffers a request for the peer's shard that serves `partition`.
+    /// Buffers a request for a peer.
     ///
     /// # Errors
     /// [`RpcError::NotConnected`] if the link is down, or [`RpcError::NotAccepted`] if it is full.
-    pub fn request(
-        &mut self,
-        now: Instant,
-        (to, partition): (NodeId, Partition),
-        outbound: &OutboundRequest<'_>,
-    ) -> Result<(), RpcError> {
+    pub fn request(&mut self, now: Instant, to: NodeId, outbound: &OutboundRequest<'_>) -> Result<(), RpcError> {
         let peer = self.peers.get(&to).ok_or(RpcError::NotConnected)?;
-        let sent = match &peer.route(partition).state {
-            SlotState::Up(link) => self.enqueue(now, &Rc::clone(link), outbound),
-            SlotState::Down | SlotState::Dialing => Err(RpcError::NotConnected),
+        let sent = match peer.link() {
+            Some(link) => self.enqueue(now, &Rc::clone(link), outbound),
+            None => Err(RpcError::NotConnected),
         };
         let metrics = &self.peers[&to].metrics;
         match sent {
@@ -224,26 +217,26 @@ impl LinkPool {
     }
 
     /// Returns whether the pool is still waiting for the result of this attempt.
-    pub fn is_dialing(&self, (node, core): LinkId, attempt: u64) -> bool {
-        let slot = self.peers.get(&node).and_then(|peer| peer.slots().find(|(to, _)| *to == core));
-        slot.is_some_and(|(_, slot)| slot.attempt == Some(attempt))
+    pub fn is_dialing(&self, node: NodeId, attempt: u64) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.attempt == Some(attempt))
     }
 
     /// Installs a newly connected link, and probes both lanes. [`LinkPool::is_dialing`] must be true for its attempt.
     pub fn on_up(&mut self, now: Instant, link: &Rc<Link>) {
-        self.set_due(link.to, None);
-        let slot = self.slot(link.to);
-        slot.attempt = None;
-        match std::mem::replace(&mut slot.state, SlotState::Up(Rc::clone(link))) {
-            SlotState::Up(replaced) => self.replaced.push((now, replaced)),
-            SlotState::Down | SlotState::Dialing => self.peers[&link.to.0].metrics.links.increment(1),
+        let (node, _) = link.to;
+        self.set_due(node, None);
+        let peer = self.peer(node);
+        peer.attempt = None;
+        match std::mem::replace(&mut peer.dial_state, DialState::Up(Rc::clone(link))) {
+            DialState::Up(replaced) => self.replaced.push((now, replaced)),
+            DialState::Down | DialState::Dialing => peer.metrics.links.increment(1),
         }
         for lane in Lane::ALL {
             self.on_buffered(link, link.enqueue_probe(now, self.suspended_for, lane, true));
         }
     }
 
-    /// Returns the state of the links to each peer, sorted by node.
+    /// Returns the state of the link to each peer, sorted by node.
     pub fn states(&self) -> impl Iterator<Item = (NodeId, LinkState)> + Clone {
         self.peers.iter().map(|(node, peer)| (*node, peer.state()))
     }
@@ -252,28 +245,24 @@ impl LinkPool {
     pub fn on_accepted(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get(&node) else { return };
         let soon = now + MIN_BACKOFF;
-        let is_waiting =
-            |slot: &LinkSlot| matches!(slot.state, SlotState::Down) && slot.due.is_some_and(|due| due > soon);
-        let waiting: Vec<CoreId> = peer.slots().filter(|(_, slot)| is_waiting(slot)).map(|(core, _)| core).collect();
-        for core in waiting {
-            self.set_due((node, core), Some(soon));
+        if matches!(peer.dial_state, DialState::Down) && peer.due.is_some_and(|due| due > soon) {
+            self.set_due(node, Some(soon));
         }
     }
 
     /// Schedules a reconnect for a closed link, and returns the requests that were in flight on it.
     pub fn on_lost(&mut self, now: Instant, link: &Rc<Link>) -> Vec<PeerRequestId> {
         self.send(link);
-        let (node, core) = link.to;
+        let (node, _) = link.to;
         if let Some(peer) = self.peers.get_mut(&node)
-            && let Some(slot) = peer.slot_mut(core)
-            && matches!(&slot.state, SlotState::Up(up) if Rc::ptr_eq(up, link))
+            && peer.link().is_some_and(|up| Rc::ptr_eq(up, link))
         {
             if now.since(link.connected_at) > STABLE_LINK_AGE {
-                slot.failures = 0;
+                peer.failures = 0;
             }
             peer.metrics.links.decrement(1);
             peer.metrics.links_lost.increment(1);
-            self.on_failed(now, (node, core));
+            self.on_failed(now, node);
         }
         link.take_in_flight()
     }
@@ -281,10 +270,10 @@ impl LinkPool {
     /// Redials links whose backoff has expired, sends probes, and closes links that have stalled. `health` returns a
     /// peer's health and p99 read latency, for the metrics.
     pub fn on_tick(&mut self, now: Instant, health: impl Fn(NodeId) -> (Health, Duration)) {
-        while let Some(&(_, to)) = self.due.first().filter(|(due, _)| *due <= now) {
-            match self.slot(to).state {
-                SlotState::Down => self.dial(now, to),
-                SlotState::Dialing | SlotState::Up(_) => self.on_dial_failed(now, to),
+        while let Some(&(_, node)) = self.due.first().filter(|(due, _)| *due <= now) {
+            match self.peer(node).dial_state {
+                DialState::Down => self.dial(now, node),
+                DialState::Dialing | DialState::Up(_) => self.on_dial_failed(now, node),
             }
         }
         let is_done =
@@ -296,11 +285,11 @@ impl LinkPool {
         self.checked_at = now;
         let mut probed = Vec::new();
         for (node, peer) in &mut self.peers {
-            peer.close_stalled_links(now, self.stall_timeout);
+            peer.close_stalled_link(now, self.stall_timeout);
             if let Some((link, lane)) = peer.next_probe(now, self.probe_interval) {
                 probed.push((Rc::clone(link), link.enqueue_probe(now, self.suspended_for, lane, true)));
             }
-            probed.extend(peer.links().map(|link| (Rc::clone(link), link.probe_silent_lanes(now, self.suspended_for))));
+            probed.extend(peer.link().map(|link| (Rc::clone(link), link.probe_silent_lanes(now, self.suspended_for))));
             peer.publish_metrics();
             peer.metrics.set_health(health(*node));
         }
@@ -329,11 +318,11 @@ impl LinkPool {
     }
 
     fn add_peer(&mut self, now: Instant, member: &Member, (me, local_cores): (NodeId, u16), metrics: &WorkerMetrics) {
-        let cores = linked_cores((me, self.me), local_cores, member.cores.count);
+        let core = linked_core((me, self.me), local_cores, member.cores.count);
         // The workers' probes are staggered, so that the node notices a failure early.
         let next_probe_at = now + self.probe_interval * (u32::from(self.me.0) + 1) / u32::from(local_cores);
         let metrics = self.metrics_of(&member.name, metrics);
-        self.peers.insert(member.node, Peer::new(member.clone(), cores, next_probe_at, metrics));
+        self.peers.insert(member.node, Peer::new(member.clone(), core, next_probe_at, metrics));
         self.dial_now(now, member.node);
     }
 
@@ -343,82 +332,76 @@ impl LinkPool {
         Rc::clone(self.metrics_by_name.entry(label).or_insert_with_key(|label| Rc::new(metrics.peer(label))))
     }
 
-    /// Dials all links to a peer that are down, ignoring their backoff.
+    /// Dials a peer if its link is down, ignoring the backoff.
     fn dial_now(&mut self, now: Instant, node: NodeId) {
-        let down = self.peers[&node].slots().filter(|(_, slot)| matches!(slot.state, SlotState::Down));
-        let down: Vec<LinkId> = down.map(|(core, _)| (node, core)).collect();
-        for to in down {
-            self.slot(to).failures = 0;
-            self.dial(now, to);
+        let peer = self.peer(node);
+        if matches!(peer.dial_state, DialState::Down) {
+            peer.failures = 0;
+            self.dial(now, node);
         }
     }
 
-    /// Closes a peer's links, and returns their requests in flight. Pending dial results will be dropped as stale.
+    /// Closes a peer's link, and returns its requests in flight. A pending dial result will be dropped as stale.
     fn remove_peer(&mut self, peer: &Peer) -> Vec<PeerRequestId> {
-        let mut lost = vec![];
-        for (core, slot) in peer.slots() {
-            if let Some(due) = slot.due {
-                self.due.remove(&(due, (peer.member.node, core)));
-            }
-            if let SlotState::Up(link) = &slot.state {
-                lost.extend(link.take_in_flight());
-                link.close();
-                self.send(link);
-                peer.metrics.links.decrement(1);
-                peer.metrics.links_lost.increment(1);
-            }
+        if let Some(due) = peer.due {
+            self.due.remove(&(due, peer.member.node));
         }
         peer.metrics.requests_in_flight.set(0);
         peer.metrics.queued_bytes.set(0);
+        let Some(link) = peer.link() else { return Vec::new() };
+        let lost = link.take_in_flight();
+        link.close();
+        self.send(link);
+        peer.metrics.links.decrement(1);
+        peer.metrics.links_lost.increment(1);
         lost
     }
 
-    fn dial(&mut self, now: Instant, to: LinkId) {
+    fn dial(&mut self, now: Instant, node: NodeId) {
         self.attempts += 1;
-        let attempt = self.attempts;
-        let slot = self.slot(to);
-        slot.attempt = Some(attempt);
-        if matches!(slot.state, SlotState::Down) {
-            slot.state = SlotState::Dialing;
+        let (from, attempt) = (self.me, self.attempts);
+        let peer = self.peer(node);
+        peer.attempt = Some(attempt);
+        if matches!(peer.dial_state, DialState::Down) {
+            peer.dial_state = DialState::Dialing;
         }
-        let failures = slot.failures;
-        let Member { node, address, cores, .. } = self.peers[&to.0].member;
-        let request = DialRequest { from: self.me, attempt, node, address, cores, core: to.1, failures };
+        let Member { address, cores, .. } = peer.member;
+        let request = DialRequest { from, attempt, node, address, cores, core: peer.core, failures: peer.failures };
         // If the dialer has exited, this request times out like any other.
         let _ = self.dial_requests.send(request);
-        self.set_due(to, Some(now + DIAL_TIMEOUT));
+        self.set_due(node, Some(now + DIAL_TIMEOUT));
     }
 
     /// Handles a dial request that has failed. A link that it was to replace is closed.
-    pub fn on_dial_failed(&mut self, now: Instant, to: LinkId) {
-        let SlotState::Up(link) = &self.slot(to).state else { return self.on_failed(now, to) };
+    pub fn on_dial_failed(&mut self, now: Instant, node: NodeId) {
+        let Some(link) = self.peer(node).link() else { return self.on_failed(now, node) };
         link.close();
-        self.set_due(to, None);
+        self.set_due(node, None);
     }
 
     /// Marks a link as down after a failed attempt or a lost connection, and schedules a reconnect.
-    fn on_failed(&mut self, now: Instant, to: LinkId) {
+    fn on_failed(&mut self, now: Instant, node: NodeId) {
         self.backoffs += 1;
         let jitter = seahash::hash(&[self.seed, self.backoffs].map(u64::to_le_bytes).concat());
-        let slot = self.slot(to);
-        slot.state = SlotState::Down;
-        slot.attempt = None;
-        let wait = backoff(slot.failures, jitter);
-        slot.failures = slot.failures.saturating_add(1);
-        self.set_due(to, Some(now + wait));
+        let peer = self.peer(node);
+        peer.dial_state = DialState::Down;
+        peer.attempt = None;
+        let wait = backoff(peer.failures, jitter);
+        peer.failures = peer.failures.saturating_add(1);
+        self.set_due(node, Some(now + wait));
     }
 
-    fn slot(&mut self, (node, core): LinkId) -> &mut LinkSlot {
-        self.peers.get_mut(&node).and_then(|peer| peer.slot_mut(core)).expect("the link belongs to a known peer")
+    fn peer(&mut self, node: NodeId) -> &mut Peer {
+        self.peers.get_mut(&node).expect("the link belongs to a known peer")
     }
 
-    fn set_due(&mut self, to: LinkId, due: Option<Instant>) {
-        let before = std::mem::replace(&mut self.slot(to).due, due);
+    fn set_due(&mut self, node: NodeId, due: Option<Instant>) {
+        let before = std::mem::replace(&mut self.peer(node).due, due);
         if let Some(before) = before {
-            self.due.remove(&(before, to));
+            self.due.remove(&(before, node));
         }
         if let Some(due) = due {
-            self.due.insert((due, to));
+            self.due.insert((due, node));
         }
     }
 }

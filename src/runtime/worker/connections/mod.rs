@@ -163,7 +163,7 @@ impl Connections {
 
     /// Handles the result of a dial request, which is `None` if it failed. Drops the results of stale attempts.
     pub fn on_dialed(&mut self, worker: &mut Worker, to: LinkId, attempt: u64, dialed: Option<[Dialed; 2]>) {
-        if !worker.links.is_dialing(to, attempt) {
+        if !worker.links.is_dialing(to.0, attempt) {
             return;
         }
         let now = worker.instant();
@@ -174,7 +174,7 @@ impl Connections {
             }
             None => {}
         }
-        worker.links.on_dial_failed(now, to);
+        worker.links.on_dial_failed(now, to.0);
     }
 
     fn add_link(&mut self, now: Instant, to: LinkId, dialed: [Dialed; 2]) -> std::io::Result<Rc<Link>> {

@@ -16,7 +16,7 @@ use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Effect, Input, SenderState};
 use sloop_replication::peer::{PeerRequest, PeerResponse, Traffic};
 use sloop_wire::message::ServerError;
-use sloop_wire::ring::{LayoutId, ShardMap};
+use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::{CorrelationId, Frame};
 
 use super::*;
@@ -117,7 +117,7 @@ impl TestWorker {
 
     /// Returns the link to `node-b`.
     fn link(&self) -> Rc<Link> {
-        Rc::clone(self.worker.links.peers[&node_b()].links().next().expect("the link is up"))
+        Rc::clone(self.worker.links.peers[&node_b()].link().expect("the link is up"))
     }
 
     fn request_to(&mut self, to: NodeId, id: u64, request: PeerRequest, timeout: Duration) {

@@ -40,9 +40,8 @@ impl TestPool {
     }
 
     fn fail(&mut self, request: &DialRequest) {
-        let to = (request.node, request.core);
-        assert!(self.links.is_dialing(to, request.attempt));
-        self.links.on_dial_failed(self.now, to);
+        assert!(self.links.is_dialing(request.node, request.attempt));
+        self.links.on_dial_failed(self.now, request.node);
     }
 
     /// Fails nine attempts in a row, which brings the backoff to its maximum.
@@ -76,15 +75,14 @@ fn every_peer_is_dialed_eagerly() {
     pool.set_members(&members);
     let mut dialed: Vec<_> = pool.dial_requests().iter().map(|dial| (dial.from, dial.node, dial.core)).collect();
     dialed.sort_unstable();
-    let mut expected: Vec<_> = (0..2).map(|core| (CoreId(3), node_b(), CoreId(core))).collect();
-    expected.push((CoreId(3), NodeId::from_name("node-c"), CoreId(0)));
+    let mut expected = [(CoreId(3), node_b(), CoreId(1)), (CoreId(3), NodeId::from_name("node-c"), CoreId(0))];
     expected.sort_unstable();
     assert_eq!(dialed, expected);
 
     pool.set_members(&members);
     assert_eq!(pool.dial_requests(), [], "nothing is dialed twice");
     pool.set_members(&[("node-b", unused_address(), ShardMap { count: 2, salt: 8 })]);
-    assert_eq!(pool.dial_requests().len(), 2, "a peer that restarts with another salt is redialed");
+    assert_eq!(pool.dial_requests().len(), 1, "a peer that restarts with another salt is redialed");
     pool.set_members(&[("node-b", unused_address(), ShardMap { count: 64, salt: 8 })]);
     assert_eq!(pool.dial_requests().len(), 1, "a large peer gets one link");
 }
@@ -120,8 +118,8 @@ fn unanswered_dial_times_out_and_is_retried() {
     let (mut pool, first) = TestPool::dialing(1);
     let (wait, second) = pool.wait();
     assert!(wait >= DIAL_TIMEOUT && wait < DIAL_TIMEOUT + MAX_BACKOFF);
-    assert!(!pool.links.is_dialing((first.node, first.core), first.attempt));
-    assert!(pool.links.is_dialing((second.node, second.core), second.attempt));
+    assert!(!pool.links.is_dialing(first.node, first.attempt));
+    assert!(pool.links.is_dialing(second.node, second.attempt));
 }
 
 #[test]

@@ -101,6 +101,8 @@ pub struct WorkerMetrics {
     pub connections_opened: Counter,
     pub connections_dropped: Counter,
     pub malformed_frames: Counter,
+    pub cross_core_client_requests: Counter,
+    pub cross_core_peer_requests: Counter,
     pub peer_round_trip_seconds: Histogram,
     pub shard: ShardMetrics,
     pub lag: LagMetrics,
@@ -223,6 +225,10 @@ impl WorkerMetrics {
             let labels = [("core", core.to_owned()), ("class", class.to_owned()), ("outcome", outcome.to_owned())];
             counter("sloop_deadlines_total", "Requests by deadline class and outcome.", &labels)
         };
+        let cross_core = |source: &str| {
+            let labels = [("core", core.to_owned()), ("source", source.to_owned())];
+            counter("sloop_cross_core_requests_total", "Requests relayed to another core of this node.", &labels)
+        };
         let counter = |name, help| counter(name, help, labels);
         let gauge = |name, help| gauge(name, help, labels);
         let histogram = |name, help| histogram(name, help, labels);
@@ -262,6 +268,8 @@ impl WorkerMetrics {
                 "Slow or idle connections closed by a timeout.",
             ),
             malformed_frames: counter("sloop_malformed_frames_total", "Frames that could not be decoded."),
+            cross_core_client_requests: cross_core("client"),
+            cross_core_peer_requests: cross_core("peer"),
             peer_round_trip_seconds: histogram("sloop_peer_round_trip_seconds", "Latency of requests to peers."),
             engine_gauges: ENGINE_GAUGES.map(|(name, help, _)| gauge(name, help)),
             shard: ShardMetrics::register(core),

@@ -1,5 +1,5 @@
-//! Requests from other nodes. A peer's worker is connected to only one local worker, which relays the requests for
-//! other shards to their workers and sends the responses back.
+//! Requests from other nodes. A peer's worker is connected to only one local worker, which has the same partitions
+//! unless the nodes differ in their cores or salts. It relays the requests for other shards, and their responses.
 //!
 //! The peer waits as long as its link makes progress, so every request has to get a response, even if the worker that
 //! it was relayed to is stuck.
@@ -126,6 +126,7 @@ impl Worker {
             return self.reject(reply_to, Rejection::Overloaded);
         }
         *relayed_bytes += bytes;
+        self.parts.metrics.cross_core_peer_requests.increment(1);
         let expires_at = deadline + RESPONSE_GRACE;
         let ticket = self.inbound_peers.insert(Origin::Relayed { reply_to: Some(reply_to), expires_at, bytes });
         let message = WorkerMessage::Relay { from: self.parts.id, ticket, sender, request, deadline };

@@ -164,6 +164,7 @@ impl Worker {
             return self.on_outcome(id, Err(ServerError::overloaded()));
         }
         self.requests.mark_withdrawable(id, &request, core, tenant);
+        self.parts.metrics.cross_core_client_requests.increment(1);
         let message =
             WorkerMessage::Forward { from: self.parts.id, id, tenant, request, sent_at: self.now.instant, deadline };
         if let Err(error) = self.parts.inboxes[core.index()].send(message) {

@@ -1,8 +1,8 @@
 //! Batch reads and writes: many keys in few frames. A batch is not a transaction.
 //!
-//! The client groups the keys by replica and splits each group into frames that a node accepts. If a key fails only
-//! because it was part of a batch (the node is overloaded, the batch arrived too late or the response is too large),
-//! the client retries that key on its own. Linearizable keys are always sent on their own, several at a time.
+//! The client groups the keys by replica and core, and splits each group into frames that a node accepts. If a key
+//! fails only because it was part of a batch (the node is overloaded, the batch arrived too late or the response is too
+//! large), the client retries it on its own. Linearizable keys are always sent on their own, several at a time.
 
 use std::collections::BTreeMap;
 use std::iter::zip;
@@ -12,13 +12,13 @@ use bytes::Bytes;
 use sloop_wire::limits::MAX_BATCH_KEYS;
 use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Reply, Request, ServerError, WriteResult};
 use sloop_wire::request::{AGE_BYTES, MAX_BATCH_BYTES, SEND_TIME_BYTES, request_bytes};
-use sloop_wire::types::NodeId;
 use tokio::task::JoinSet;
 
 use super::client::Client;
 use super::error::{Error, Result};
 use super::operation::{Entry, Operation};
 use super::retry::{Attempts, into_reply};
+use super::ring::Target;
 
 /// Maximum number of requests for linearizable keys that one batch has in flight.
 const LANES: u64 = 64;
@@ -26,8 +26,8 @@ const LANES: u64 = 64;
 /// A part of a batch whose requests are sent in order. All requests for a key are in the same group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Group {
-    /// The ordinary keys with this preferred replica.
-    Replica(Option<NodeId>),
+    /// The ordinary keys that this core of their preferred replica serves.
+    Replica(Option<Target>),
     /// The linearizable keys in one of the [`LANES`].
     Lane(u64),
 }

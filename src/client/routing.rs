@@ -70,7 +70,7 @@ impl RoutingTable {
     ) -> (Option<(NodeId, &ConnectionHandle)>, Option<PoolCommand>) {
         let mut command = None;
         let is_eligible = |node: NodeId| !tried.contains(&node) && !self.backoff_until.contains_key(&node);
-        if let Some((topology, partition, is_single)) = self.routing_partition(request) {
+        if let Some((topology, partition)) = self.routing_partition(request) {
             let replicas = if needs_proposer(request) {
                 topology.replicas(partition).filter(|replica| topology.is_up(replica.node)).collect()
             } else {
@@ -84,7 +84,7 @@ impl RoutingTable {
                 let handle = self.connections_to(replica.node).find(|handle| handle.is_usable());
                 if exact.is_some_and(ConnectionHandle::is_suspect) {
                     command = command.or(Some(PoolCommand::RefreshRing));
-                } else if exact.is_none() && (is_single || handle.is_none()) {
+                } else if exact.is_none() {
                     command = command.or(Some(PoolCommand::Connect(replica)));
                 }
                 if let Some(handle) = handle {
@@ -145,7 +145,7 @@ impl RoutingTable {
     /// in `outside` take no part in the request.
     pub(super) fn network_time(&self, request: &ClientRequest, outside: &[NodeId]) -> Duration {
         let mut rtts = SmallVec::<[Duration; 3]>::new();
-        if let Some((topology, partition, _)) = self.routing_partition(request) {
+        if let Some((topology, partition)) = self.routing_partition(request) {
             // A region without a replica uses those of the others.
             let has_inside = topology.replicas(partition).any(|replica| !outside.contains(&replica.node));
             let takes_part = |replica: &Target| !has_inside || !outside.contains(&replica.node);
@@ -177,30 +177,30 @@ impl RoutingTable {
     pub(super) fn replicas(&self, request: &ClientRequest) -> impl Iterator<Item = NodeId> {
         self.routing_partition(request)
             .into_iter()
-            .flat_map(|(topology, partition, _)| topology.replicas(partition))
+            .flat_map(|(topology, partition)| topology.replicas(partition))
             .map(|replica| replica.node)
     }
 
-    /// Returns the partition by which a request is routed, and whether it is a single request. A batch is routed by its
-    /// first key, since all its keys share a replica. Returns `None` for node-level requests or an unknown ring.
-    fn routing_partition(&self, request: &ClientRequest) -> Option<(&Topology, Partition, bool)> {
-        let (request, is_single) = match request {
+    /// Returns the partition by which a request is routed. A batch is routed by its first key, since all its keys share
+    /// a replica and a core. Returns `None` for node-level requests or an unknown ring.
+    fn routing_partition(&self, request: &ClientRequest) -> Option<(&Topology, Partition)> {
+        let request = match request {
             ClientRequest::Single(Request::Siblings(_))
             | ClientRequest::Ping
             | ClientRequest::Info
             | ClientRequest::Ring { .. } => return None,
-            ClientRequest::Single(request) => (request, true),
-            ClientRequest::Batch(requests) => (requests.first()?, false),
+            ClientRequest::Single(request) => request,
+            ClientRequest::Batch(requests) => requests.first()?,
         };
         let topology = self.topology.as_deref()?;
         let partition = request.partition(topology.ring);
-        topology.ring.contains(partition).then_some((topology, partition, is_single))
+        topology.ring.contains(partition).then_some((topology, partition))
     }
 
-    /// Returns the nearest available replica of a key. Batches group their keys by this replica.
-    pub(super) fn preferred_replica(&self, key: &Key) -> Option<NodeId> {
+    /// Returns the nearest available replica of a key, with its core. Batches group their keys by it.
+    pub(super) fn preferred_replica(&self, key: &Key) -> Option<Target> {
         let topology = self.topology.as_ref()?;
-        self.nearest_replicas(topology, topology.ring.partition(key)).first().map(|replica| replica.node)
+        self.nearest_replicas(topology, topology.ring.partition(key)).first().copied()
     }
 
     /// Returns the open connections to a node.
@@ -368,7 +368,7 @@ mod tests {
         let (mut backed_off, _receivers) = routing_table(&open, |_| true);
         backed_off.backoff_until.insert(NodeId(1), Instant::now());
         assert_eq!(route(&backed_off, &get(), &[]), (Some(2), None));
-        assert_eq!(backed_off.preferred_replica(&Key::new("a").unwrap()), Some(NodeId(2)));
+        assert_eq!(backed_off.preferred_replica(&Key::new("a").unwrap()).unwrap().node, NodeId(2));
 
         let (suspect, _receivers) = routing_table(&open, |_| true);
         suspect.connections[&open[1]].remote.is_suspect.store(true, Ordering::Relaxed);

@@ -48,9 +48,9 @@ async fn request_goes_directly_to_primary_core() {
 }
 
 #[tokio::test]
-async fn batch_is_split_by_replica_in_order() {
-    let (cluster, client) = start_cluster(4, 1, |_| {}).await;
-    warm_up(&cluster, &client, 30).await;
+async fn batch_is_split_by_replica_and_core_in_order() {
+    let (cluster, client) = start_cluster(4, 3, |_| {}).await;
+    warm_up(&cluster, &client, 300).await;
     let pairs = keys(300).into_iter().map(|key| (key.clone(), key));
     for written in client.put_many(pairs).await {
         drop(written.unwrap());

@@ -25,7 +25,8 @@ impl Metrics {
         self.values(name, filter).sum()
     }
 
-    fn values(&self, name: &str, filter: &str) -> impl Iterator<Item = f64> {
+    /// Returns the finite values of the series whose labels contain `filter`.
+    pub fn values(&self, name: &str, filter: &str) -> impl Iterator<Item = f64> {
         self.0.lines().filter_map(move |line| {
             let (labels, value) = line.strip_prefix(name)?.rsplit_once(' ')?;
             let is_same_metric = labels.is_empty() || labels.starts_with('{');

@@ -1,35 +1,18 @@
 //! The number of connections between nodes with many cores, and the file descriptors that are reserved beside them.
 
-use super::test_cluster::{SECRET, TestCluster};
+use super::test_cluster::TestCluster;
 use crate::harness::{NodeBuilder, eventually, strings};
 
 /// An upper bound on the sockets of a node that are not links: listeners, signals, scrapes and membership exchanges.
 const OTHER_SOCKETS: usize = 15;
 
-/// Sets the number of cores of the nodes that start from now on. They leave the user's locked memory to other tests.
-fn set_cores(cluster: &mut TestCluster, cores: usize) {
-    let (count, memory) = (cores.to_string(), format!("{}MiB", 96 * cores));
-    let flags =
-        ["--cores", &count, "--memory", &memory, "--no-pin", "--io-backend", "blocking", "--cluster-secret", SECRET];
-    cluster.local.config.flags = strings(&flags);
-}
-
 #[test]
 fn connections_grow_linearly_with_cores() {
     const CORES: usize = 4;
-    let mut cluster = TestCluster::empty(&[]);
-    set_cores(&mut cluster, CORES);
-    let cluster = cluster.with_nodes(2, |_| {});
+    let cluster = TestCluster::empty(&[]).with_cores(&[CORES as u16]).with_nodes(2, |_| {});
     for node in cluster.nodes() {
         eventually("each core has one link", || node.metric("sloop_peer_connections") == CORES as f64);
         eventually("each link has two connections", || node.sockets() <= 2 * 2 * CORES + OTHER_SOCKETS);
-    }
-
-    // Most of these requests are relayed between the cores of the other node, some with large responses.
-    for i in 0..16 {
-        let (key, value) = (format!("key-{i}"), "v".repeat(if i % 4 == 0 { 100_000 } else { 10 }));
-        cluster.node(0).put(&key, &value);
-        assert!(cluster.node(1).values(&key) == [value], "{key}");
     }
 }
 
@@ -39,7 +22,7 @@ fn large_node_cannot_exhaust_file_descriptors() {
     let mut cluster = TestCluster::empty(&[]).with_nodes(1, |node| {
         node.wrapper = strings(&["sh", "-c", "ulimit -n 176 && exec \"$@\"", "sh"]);
     });
-    set_cores(&mut cluster, 8);
+    cluster.cores = &[8];
     cluster.add_stopped();
     let _large = cluster.spawn(1);
     let node = cluster.node(0);

@@ -74,8 +74,8 @@ impl Fault {
 fn run(fault: Fault, timing: Timing) {
     let duration = Duration::from_secs(setting("SLOOP_TEST_FAULT_SECONDS", 3));
     let mut cluster = match fault {
-        Fault::Kill | Fault::Pause => TestCluster::new(3, &[]).without_seeds(),
-        _ => TestCluster::with_proxies(3, &[]),
+        Fault::Kill | Fault::Pause => TestCluster::mixed(3, &[]).without_seeds(),
+        _ => TestCluster::mixed_with_proxies(3, &[]),
     };
     let load = SteadyLoad::start(&cluster.addresses());
     load.run_for(duration + Duration::from_secs(1));

@@ -31,7 +31,7 @@ fn assert_has_all_keys(cluster: &TestCluster, index: usize) {
 #[test]
 #[ignore = "slow"]
 fn replacement_restores_a_lost_disk() {
-    let (mut cluster, mut recorder) = preloaded_cluster(TestCluster::new);
+    let (mut cluster, mut recorder) = preloaded_cluster(TestCluster::mixed);
     let addresses = cluster.addresses();
     let victim = 1 + seeded_rng().index(2);
     cluster.wipe(victim);
@@ -72,7 +72,7 @@ fn replacement_joins_through_a_recently_paused_member() {
 #[test]
 #[ignore = "slow"]
 fn new_node_replaces_a_dead_node() {
-    let (mut cluster, recorder) = preloaded_cluster(TestCluster::new);
+    let (mut cluster, recorder) = preloaded_cluster(TestCluster::mixed);
     cluster.kill(2);
     cluster.wait_for_liveness();
     cluster.add();
@@ -91,7 +91,7 @@ fn new_node_replaces_a_dead_node() {
 #[test]
 #[ignore = "slow"]
 fn transfer_resumes_after_target_and_source_crash() {
-    let (mut cluster, recorder) = preloaded_cluster(TestCluster::new);
+    let (mut cluster, recorder) = preloaded_cluster(TestCluster::mixed);
     let target = cluster.add();
     let mut transfers = TransferTracker::new(&cluster);
     let needed = dataset_bytes() * 3.0 / 4.0;

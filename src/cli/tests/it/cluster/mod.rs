@@ -9,6 +9,7 @@ mod backup;
 mod bootstrap;
 mod bulk;
 mod connections;
+mod cores;
 mod corruption;
 mod dns;
 mod drain;

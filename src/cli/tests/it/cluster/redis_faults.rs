@@ -192,7 +192,7 @@ fn set_in_minority_does_not_outlive_later_del() {
 #[test]
 #[ignore = "slow"]
 fn rolling_restart_loses_no_increment() {
-    let mut cluster = TestCluster::new(3, &FLAGS);
+    let mut cluster = TestCluster::mixed(3, &FLAGS);
     let mut rounds = vec![];
     for index in 0..3 {
         let clients = [1, 2].map(|offset| connect(&cluster, (index + offset) % 3));

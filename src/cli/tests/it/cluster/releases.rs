@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::json;
 use sloop_admin_api::scrub::ClusterScrubs;
 
-use super::test_cluster::TestCluster;
+use super::test_cluster::{MIXED_CORES, TestCluster};
 use crate::harness::{NodeBuilder, TestNode, base64, eventually, list_files};
 use crate::redis::RedisClient;
 
@@ -133,6 +133,7 @@ fn cluster_starts_on_data_of_every_release() {
         let expected = Expected::load(&release);
         // A periodic scrub could correct a Merkle tree before the test sees the mismatch.
         let mut cluster = TestCluster::empty(&["--scrub-interval", "never", "--anti-entropy-interval", "200ms"]);
+        cluster.cores = MIXED_CORES;
         let archive = File::open(release.join("cluster.tar.gz")).unwrap();
         tar::Archive::new(GzDecoder::new(archive)).unpack(cluster.path("")).unwrap();
         for _ in 0..3 {

@@ -36,7 +36,7 @@ fn cluster_with_lost_disk(victim: usize) -> TestCluster {
 #[test]
 #[ignore = "slow"]
 fn nodes_can_restart_in_any_order() {
-    let mut cluster = TestCluster::new(3, &[]).without_seeds();
+    let mut cluster = TestCluster::mixed(3, &[]).without_seeds();
     for (round, order) in [[2, 1, 0], [1, 0, 2], [0, 2, 1]].into_iter().enumerate() {
         write_keys(&cluster, round);
         for index in 0..3 {
@@ -46,6 +46,7 @@ fn nodes_can_restart_in_any_order() {
                 cluster.kill(index);
             }
         }
+        cluster.cores = [&[1, 4, 3][..], &[3], &[2, 3]][round];
         for index in order {
             cluster.start(index);
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use rustix::process::Signal;
 
-use super::test_cluster::{SECRET, SMALL_NODE, TestCluster};
+use super::test_cluster::{SECRET, TestCluster};
 use crate::harness::{TestNode, eventually, strings};
 use crate::recorder::Recorder;
 
@@ -22,7 +22,7 @@ fn reload(node: &TestNode, is_successful: bool) {
 
 fn start_cluster() -> TestCluster {
     let mut cluster = TestCluster::empty(&[]);
-    cluster.local.config.flags = strings(&SMALL_NODE);
+    cluster.local.config.flags.clear();
     cluster = cluster.with_nodes(3, |node| {
         write_config(&node.data_dir, &format!("cluster_secret = '{SECRET}'"));
         node.flags = strings(&["--config", node.data_dir.with_extension("toml").to_str().unwrap()]);

@@ -19,14 +19,16 @@ use crate::settings::seed;
 
 pub(super) const SECRET: &str = "open-sesame-for-all-nodes";
 
-/// The options that let many nodes share a small machine.
-pub(super) const SMALL_NODE: [&str; 5] = ["--cores", "1", "--no-pin", "--memory", "96MiB"];
+/// Numbers of cores that give three nodes both equal peers and unequal ones, between which requests are relayed.
+pub(super) const MIXED_CORES: &[u16] = &[3, 3, 1];
 
 pub(super) struct TestCluster {
     /// The process of each node, or `None` while it is down.
     processes: Vec<Option<TestNode>>,
     /// The configuration of the nodes. A change takes effect when a node starts.
     pub(super) local: LocalCluster,
+    /// The numbers of cores, which are assigned to the nodes round-robin. A change takes effect when a node starts.
+    pub(super) cores: &'static [u16],
     dir: TempDir,
 }
 
@@ -44,7 +46,7 @@ impl TestCluster {
         machine::reserve();
         let dir = temp_dir();
         let config = ClusterConfig { seed: seed(), ..ClusterConfig::new(SLOOP.into(), dir.path().to_owned(), vec![]) };
-        let mut cluster = TestCluster { processes: vec![], local: LocalCluster::new(config), dir };
+        let mut cluster = TestCluster { processes: vec![], local: LocalCluster::new(config), cores: &[1], dir };
         cluster.set_flags(flags);
         cluster
     }
@@ -52,6 +54,18 @@ impl TestCluster {
     /// Starts `count` nodes, and waits until they have formed a cluster.
     pub(super) fn new(count: usize, flags: &[&str]) -> TestCluster {
         TestCluster::empty(flags).with_nodes(count, |_| {})
+    }
+
+    /// Like [`TestCluster::new`], but with [`MIXED_CORES`].
+    pub(super) fn mixed(count: usize, flags: &[&str]) -> TestCluster {
+        TestCluster::empty(flags).with_cores(MIXED_CORES).with_nodes(count, |_| {})
+    }
+
+    /// Like [`TestCluster::mixed`], but with proxies.
+    pub(super) fn mixed_with_proxies(count: usize, flags: &[&str]) -> TestCluster {
+        let mut cluster = TestCluster::empty(flags).with_cores(MIXED_CORES);
+        cluster.set_delays(Delays::NONE);
+        cluster.with_nodes(count, |_| {})
     }
 
     /// Like [`TestCluster::new`], but with proxies that count frames, and can cut links and delay frames.
@@ -71,6 +85,11 @@ impl TestCluster {
         self
     }
 
+    pub(super) fn with_cores(mut self, cores: &'static [u16]) -> TestCluster {
+        self.cores = cores;
+        self
+    }
+
     /// Makes nodes start without `--join`, so that they rely on their persisted member list.
     pub(super) fn without_seeds(mut self) -> TestCluster {
         self.local.config.seeds = Some(vec![]);
@@ -79,7 +98,7 @@ impl TestCluster {
 
     /// Sets the additional options of the nodes that start from now on.
     pub(super) fn set_flags(&mut self, flags: &[&str]) {
-        self.local.config.flags = strings(&[&SMALL_NODE[..], &["--cluster-secret", SECRET], flags].concat());
+        self.local.config.flags = strings(&[&["--cluster-secret", SECRET], flags].concat());
     }
 
     /// Adds a node without starting it.
@@ -111,7 +130,15 @@ impl TestCluster {
     /// Starts a node without waiting for it. The cluster does not track the process.
     pub(super) fn spawn(&self, index: usize) -> TestNode {
         assert!(self.processes[index].is_none(), "n{index} is running");
-        TestNode::spawn(&self.local.node_command(index), self.local.nodes[index].addrs)
+        let cores = self.cores[index % self.cores.len()];
+        let mut command = self.local.node_command(index);
+        command.args.extend(strings(&["--cores", &cores.to_string(), "--memory", &format!("{}MiB", 96 * cores)]));
+        command.args.push("--no-pin".to_owned());
+        // Each core locks memory for io_uring, and concurrent tests share the user's limit.
+        if cores > 1 && index > 0 {
+            command.args.extend(strings(&["--io-backend", "blocking"]));
+        }
+        TestNode::spawn(&command, self.local.nodes[index].addrs)
     }
 
     /// Starts a node on this data directory, and asserts that it fails to start.
@@ -314,8 +341,8 @@ pub(super) struct ClusterView {
     pub(super) up: f64,
     suspect: f64,
     pub(super) down: f64,
-    /// Number of peer connections. Gossip can report a node as up before it is connected, and until then requests may
-    /// lack a quorum.
+    /// Number of peer connections per core. Gossip can report a node as up before it is connected, and until then
+    /// requests may lack a quorum.
     peer_connections: f64,
     /// Whether a layout change is in progress. During its last step, the node already reports the new layout.
     is_changing: bool,
@@ -326,13 +353,14 @@ impl ClusterView {
         let metrics = node.metrics();
         let [up, suspect, down] = ["up", "suspect", "down"]
             .map(|liveness| metrics.sum_where("sloop_members", &format!("liveness=\"{liveness}\"")));
+        let cores = metrics.values("sloop_core_saturated", "").count();
         ClusterView {
             layout_number: metrics.sum("sloop_layout_number"),
             layout_nodes: metrics.sum("sloop_layout_nodes"),
             up,
             suspect,
             down,
-            peer_connections: metrics.sum("sloop_peer_connections"),
+            peer_connections: metrics.sum("sloop_peer_connections") / cores as f64,
             is_changing: metrics.sum("sloop_layout_change_step") != 0.0,
         }
     }

@@ -59,7 +59,7 @@ struct Scenario {
 
 impl Scenario {
     fn new() -> Scenario {
-        let (cluster, recorder) = preloaded_cluster(TestCluster::with_proxies);
+        let (cluster, recorder) = preloaded_cluster(TestCluster::mixed_with_proxies);
         Scenario { cluster, recorder, rng: seeded_rng() }
     }
 
@@ -153,7 +153,7 @@ impl Scenario {
 fn bulk_transfer_resumes_after_a_kill() {
     const KEYS: u64 = 200;
     // The hash tags make two partitions of several pages each, and the rate stretches their transfer to three seconds.
-    let mut cluster = TestCluster::new(1, &["--background-rate", "1MiB", "--latency-objective", "10s"]);
+    let mut cluster = TestCluster::mixed(1, &["--background-rate", "1MiB", "--latency-objective", "10s"]);
     let key = |i: u64| format!("%7B{}%7D{i}", i % 2);
     let value = |i: u64| format!("{i:016}").repeat(1_000);
     for i in 0..KEYS {
@@ -201,7 +201,7 @@ fn reads_see_writes_despite_delayed_messages() {
 #[test]
 #[ignore = "slow"]
 fn delays_kill_and_pause_lose_no_write() {
-    let cluster = TestCluster::with_proxies(3, &[]);
+    let cluster = TestCluster::mixed_with_proxies(3, &[]);
     let addresses = cluster.addresses();
     let mut scenario = Scenario { cluster, recorder: Recorder::new(), rng: seeded_rng() };
     scenario.recorder.preload(&addresses, 200, VALUE_BYTES);
@@ -257,7 +257,7 @@ fn resizing_node_by_node_loses_no_write() {
 
 #[test]
 fn replication_factor_changes_under_load() {
-    let mut cluster = TestCluster::new(3, &["--replicas", "2"]);
+    let mut cluster = TestCluster::mixed(3, &["--replicas", "2"]);
     let mut recorder = Recorder::new();
     recorder.preload(&cluster.addresses(), 100, VALUE_BYTES);
     let clients = recorder.start_clients(&cluster.addresses());

@@ -39,12 +39,18 @@ fn start(flags: &[&str]) -> TestNode {
 }
 
 fn start_with_builder(builder: &NodeBuilder, flags: &[&str]) -> TestNode {
+    start_with_cores(builder, 1, flags)
+}
+
+fn start_with_cores(builder: &NodeBuilder, cores: u16, flags: &[&str]) -> TestNode {
     let line = |(name, permissions): (&str, &str)| {
         format!("{name} sha256:{} {permissions}\n", hex::encode(TokenHash::of(name.as_bytes()).0))
     };
     let acl = builder.data_dir().with_extension("acl");
     std::fs::write(&acl, TOKENS.map(line).concat()).unwrap();
-    builder.start_with(&[&["--cores", "1", "--memory", "256MiB", "--acl-file", acl.to_str().unwrap()], flags].concat())
+    let (count, memory) = (cores.to_string(), format!("{}MiB", 256 * cores));
+    builder
+        .start_with(&[&["--cores", &count, "--memory", &memory, "--acl-file", acl.to_str().unwrap()], flags].concat())
 }
 
 fn run(scenario: impl Future<Output = ()>) {
@@ -233,7 +239,13 @@ fn stalled_headers_do_not_block_complete_request() {
 
 #[test]
 fn listings_do_not_starve_other_tokens() {
-    let node = start(&[]);
+    for cores in [1, 3] {
+        flood_with_listings(cores);
+    }
+}
+
+fn flood_with_listings(cores: u16) {
+    let node = start_with_cores(&NodeBuilder::new(), cores, &[]);
     let keys =
         ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: 1_000, options: options() };
     let page = ClientRequest::Single(Request::ListKeys(keys));
@@ -248,12 +260,18 @@ fn listings_do_not_starve_other_tokens() {
 
 #[test]
 fn unread_responses_do_not_starve_other_tokens() {
-    let node = start(&[]);
+    for cores in [1, 3] {
+        leave_responses_unread(cores);
+    }
+}
+
+fn leave_responses_unread(cores: u16) {
+    let node = start_with_cores(&NodeBuilder::new(), cores, &[]);
     run(async {
         let mut app = Connection::open(&node, "app").await.unwrap();
         app.succeed(&put(10 * MIB), 1).await;
         let mut attackers = vec![];
-        for _ in 0..8 {
+        for _ in 0..8 * cores {
             let mut attacker = Connection::open(&node, "reader").await.unwrap();
             attacker.send(&frames(&get(), 1)).await;
             attacker.receive().await;

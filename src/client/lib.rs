@@ -2,7 +2,9 @@
 
 mod error;
 mod config;
-mod ring;
+// Public only for the load generator, which routes as this client does.
+#[doc(hidden)]
+pub mod ring;
 #[cfg_attr(not(feature = "tls"), path = "transport/plain.rs")]
 mod transport;
 #[doc(hidden)]

@@ -1,22 +1,25 @@
 //! The client's copy of the ring, which maps each key to its replicas.
 
 use core::net::SocketAddr;
+use core::time::Duration;
 
+use sloop_hedging::distance::{Distance, Proximity};
 use sloop_wire::message::{Request, RingMap, RingNode, RingRegions};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId};
+use smallvec::SmallVec;
 
 /// The destination of a connection: one core of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Target {
+pub struct Target {
     pub node: NodeId,
     pub core: CoreId,
 }
 
 /// The ring, its nodes and the replicas of each partition.
 #[derive(Debug)]
-pub(super) struct Topology {
+pub struct Topology {
     pub layout_id: LayoutId,
     pub ring: Ring,
     replication_factor: usize,
@@ -30,7 +33,7 @@ pub(super) struct Topology {
 impl Topology {
     /// Builds the topology from the ring that `source` reported. A report omits the replicas if the layout is
     /// unchanged, in which case they are taken from `previous`. Returns `None` if `previous` has a different layout.
-    pub(super) fn from_report(report: RingMap, source: NodeId, previous: Option<&Topology>) -> Option<Topology> {
+    pub fn from_report(report: RingMap, source: NodeId, previous: Option<&Topology>) -> Option<Topology> {
         let replicas = match report.replicas {
             Some(replicas) => replicas,
             None => previous.filter(|previous| previous.layout_id == report.layout_id)?.replicas.clone(),
@@ -58,7 +61,7 @@ impl Topology {
     }
 
     /// Returns whether a request uses a local quorum, by its own choice or by the cluster's default.
-    pub(super) fn is_local(&self, request: &Request) -> bool {
+    pub fn is_local(&self, request: &Request) -> bool {
         match (request.options().quorum, &self.regions) {
             _ if request.key().is_some_and(Key::is_linearizable) => false,
             (0, Some(regions)) if request.is_write() => regions.has_local_writes,
@@ -73,7 +76,7 @@ impl Topology {
     }
 
     /// Returns the region of a node, or `None` if it is not in the layout.
-    pub(super) fn region(&self, node: NodeId) -> Option<&str> {
+    pub fn region(&self, node: NodeId) -> Option<&str> {
         self.regions().find(|(other, _)| *other == node).map(|(_, region)| region)
     }
 
@@ -84,7 +87,7 @@ impl Topology {
     }
 
     /// Returns the replicas of a partition and their cores, in preference list order.
-    pub(super) fn replicas(&self, partition: Partition) -> impl Iterator<Item = Target> {
+    pub fn replicas(&self, partition: Partition) -> impl Iterator<Item = Target> {
         let first = usize::from(partition.0) * self.replication_factor;
         self.replicas[first..first + self.replication_factor].iter().map(move |index| {
             let node = &self.nodes[usize::from(*index)];
@@ -92,8 +95,22 @@ impl Topology {
         })
     }
 
+    /// Returns the live replicas of a partition, nearest first, and otherwise in preference list order. A replica
+    /// without an `rtt` counts as near, so that the client connects to it before it settles for a distant one.
+    pub fn nearest_replicas(
+        &self,
+        partition: Partition,
+        rtt: impl Fn(Target) -> Option<Duration>,
+    ) -> SmallVec<[Target; 3]> {
+        let live = self.replicas(partition).filter(|replica| self.is_up(replica.node));
+        let distance = |replica| Distance::new(rtt(replica).unwrap_or_default(), Proximity::default());
+        let mut replicas: SmallVec<[_; 3]> = live.map(|replica| (distance(replica), replica)).collect();
+        replicas.sort_by_key(|(distance, _)| *distance);
+        replicas.into_iter().map(|(_, replica)| replica).collect()
+    }
+
     /// Returns whether a node is in the layout and not down.
-    pub(super) fn is_up(&self, node: NodeId) -> bool {
+    pub fn is_up(&self, node: NodeId) -> bool {
         self.node(node).is_some_and(|node| node.is_up)
     }
 
@@ -104,12 +121,12 @@ impl Topology {
         nodes.iter().map(|node| node.address.to_string()).collect()
     }
 
-    pub(super) fn node(&self, node: NodeId) -> Option<&RingNode> {
+    pub fn node(&self, node: NodeId) -> Option<&RingNode> {
         self.nodes.iter().find(|known| known.id == node)
     }
 }
 
 /// Returns whether an address cannot be dialed from another machine.
-pub(super) fn is_unroutable(address: SocketAddr) -> bool {
+pub fn is_unroutable(address: SocketAddr) -> bool {
     address.port() == 0 || address.ip().is_unspecified()
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sloop_hedging::distance::{Distance, Proximity, with_jitter};
+use sloop_hedging::distance::with_jitter;
 use sloop_wire::message::{ClientRequest, Request};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Key, NodeId};
@@ -108,15 +108,11 @@ impl RoutingTable {
         (handle, command.or(is_suspect.then_some(PoolCommand::RefreshRing)))
     }
 
-    /// Returns the available replicas of a partition, nearest first, and otherwise in preference list order. A replica
-    /// without a connection counts as near, so that the client connects to it before it settles for a distant one.
+    /// Returns the available replicas of a partition, nearest first.
     fn nearest_replicas(&self, topology: &Topology, partition: Partition) -> SmallVec<[Target; 3]> {
-        let is_available = |node| !self.backoff_until.contains_key(&node) && topology.is_up(node);
-        let available = topology.replicas(partition).filter(|replica| is_available(replica.node));
-        let distance = |replica| Distance::new(self.rtt(replica).unwrap_or_default(), Proximity::default());
-        let mut replicas: SmallVec<[_; 3]> = available.map(|replica| (distance(replica), replica)).collect();
-        replicas.sort_by_key(|(distance, _)| *distance);
-        replicas.into_iter().map(|(_, replica)| replica).collect()
+        let mut replicas = topology.nearest_replicas(partition, |replica| self.rtt(replica));
+        replicas.retain(|replica| !self.backoff_until.contains_key(&replica.node));
+        replicas
     }
 
     /// Returns the round-trip time to a target's node, or `None` if there is no connection to it.

@@ -13,6 +13,7 @@ use sloop_harness::addrs::NodeAddrs;
 use sloop_harness::local::{ClusterConfig, LocalCluster};
 use sloop_loadgen::driver::{self, Limit, LoadConfig};
 use sloop_loadgen::now;
+use sloop_loadgen::ring_watcher;
 use sloop_loadgen::sloop_codec::{RequestConfig, SloopCodec};
 use sloop_loadgen::stats::RunStats;
 use sloop_loadgen::workload::{OpGenerator, Workload};
@@ -238,8 +239,8 @@ impl Server {
         self.cluster.is_some() || self.is_etcd()
     }
 
-    /// Runs a closed loop. The connections of a linearizable workload go to the proposer of their key or to the leader,
-    /// and all others are distributed over the nodes.
+    /// Runs a closed loop. Requests to sloop are routed as its clients route them. Those of a linearizable workload go
+    /// to etcd's leader, and all others are distributed over the nodes.
     pub(crate) fn run_load(
         &mut self,
         workload: &Workload,
@@ -248,12 +249,15 @@ impl Server {
         generators: Vec<OpGenerator>,
         config: &RunConfig,
     ) -> io::Result<RunStats> {
-        let addresses = match &self.protocol {
-            _ if !workload.is_linearizable() => self.addresses(),
-            Protocol::Sloop(codec) => codec.proposers(self.addrs[0].listen, None, workload)?,
-            _ => vec![self.addresses()[self.wait_until(config, Server::leader)?]],
+        let addresses = if self.is_etcd() && workload.is_linearizable() {
+            vec![self.addresses()[self.wait_until(config, Server::leader)?]]
+        } else {
+            self.addresses()
         };
-        let load = LoadConfig { pipeline, ..LoadConfig::new(addresses, connections, limit) };
+        let mut load = LoadConfig { pipeline, ..LoadConfig::new(addresses, connections, limit) };
+        if let Protocol::Sloop(codec) = &self.protocol {
+            load.router = Some(ring_watcher::start(&load.addresses, None, codec)?);
+        }
         let handle = match &self.protocol {
             Protocol::Sloop(codec) => driver::start(&load, generators, &**codec, None)?,
             Protocol::Resp => driver::start(&load, generators, &RespCodec::default(), None)?,

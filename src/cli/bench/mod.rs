@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde_json::json;
 use sloop_loadgen::driver;
 use sloop_loadgen::driver::{Limit, LoadConfig, LoadHandle};
+use sloop_loadgen::ring_watcher;
 use sloop_loadgen::sloop_codec::SloopCodec;
 use sloop_loadgen::stats::RunStats;
 use sloop_loadgen::workload::OpGenerator;
@@ -34,9 +35,10 @@ impl Bench {
         let codec = SloopCodec::new(self.token()?, config.requests)?;
         config.load.tls = self.client_args().client_tls()?;
         config.load.addresses = probe_nodes(&self.client_args().addresses()?, config.load.tls.as_ref(), &codec)?;
-        if config.workload.is_linearizable() {
-            let LoadConfig { addresses, tls, .. } = &config.load;
-            config.load.addresses = codec.proposers(addresses[0], tls.as_ref(), &config.workload)?;
+        if !self.no_routing {
+            let router = ring_watcher::start(&config.load.addresses, config.load.tls.as_ref(), &codec);
+            let failed = |error| CliError::failure(format!("cannot route requests: {error}; try --no-routing"));
+            config.load.router = Some(router.map_err(failed)?);
         }
         if !config.ignored.is_empty() {
             print_stderr(&format!("sloop: note: {}: ignored properties: {}", self.workload, config.ignored.join(", ")));

@@ -49,10 +49,11 @@ pub(crate) struct Bench {
     /// number of replicas that reads and writes wait for, or `local` (default: the cluster's R and W)
     #[argh(option, from_str_fn(parse_quorum))]
     pub(super) quorum: Option<u8>,
-    /// number of connections (default: 64)
+    /// number of connections, rounded up so that each thread has equally many to every core; the rounding adds no
+    /// requests in flight (default: 64)
     #[argh(option, default = "64")]
     pub(super) connections: usize,
-    /// requests in flight per connection (default: 1)
+    /// requests in flight per connection, on average (default: 1)
     #[argh(option, default = "1")]
     pub(super) pipeline: u16,
     /// number of client threads (default: 1)
@@ -77,6 +78,9 @@ pub(crate) struct Bench {
     /// omit the operation ids that the bundled clients attach to writes
     #[argh(switch)]
     pub(super) no_operation_ids: bool,
+    /// spread the connections over --addr, instead of sending each request to the core that serves its key
+    #[argh(switch)]
+    pub(super) no_routing: bool,
     /// random seed; the same seed generates the same operations (default: 0)
     #[argh(option, default = "0")]
     pub(super) seed: u64,
@@ -86,7 +90,7 @@ pub(crate) struct Bench {
     /// print the result as JSON
     #[argh(switch)]
     pub(super) json: bool,
-    /// comma-separated node addresses over which to spread the connections (default: $SLOOP_ADDR, or 127.0.0.1:7600)
+    /// comma-separated node addresses (default: $SLOOP_ADDR, or 127.0.0.1:7600)
     #[argh(option)]
     pub(super) addr: Option<String>,
     /// authentication token (default: $SLOOP_TOKEN, or read from $SLOOP_TOKEN_FILE)
@@ -221,6 +225,7 @@ impl Bench {
             "value_bytes": workload.value_bytes,
             "connections": load.connections,
             "pipeline": load.pipeline,
+            "routing": !self.no_routing,
             "threads": self.threads,
             "rate": load.rate,
             "warmup": load.warmup.as_secs_f64(),

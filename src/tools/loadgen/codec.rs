@@ -3,10 +3,11 @@
 use std::fmt::Display;
 use std::time::Instant;
 
+use sloop_wire::types::CoreId;
+
 use super::workload::KEY_BYTES;
 
-/// Identifies an in-flight request on its connection. It is less than
-/// [`LoadConfig::pipeline`](crate::driver::LoadConfig::pipeline), and is reused after the response.
+/// Identifies an in-flight request on its connection. It is reused after the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Slot(pub u16);
 
@@ -140,6 +141,9 @@ impl RequestError {
 pub trait Codec: Clone + Send + 'static {
     /// Whether responses include quorum reports, which are required to record a history.
     const HAS_QUORUM_REPORTS: bool = false;
+
+    /// Makes new connections ask for this core of the server, if the protocol can.
+    fn request_core(&mut self, _core: CoreId) {}
 
     /// Resets the state for a new connection, and encodes its first message.
     fn open(&mut self, out: &mut Vec<u8>) -> HandshakeState;

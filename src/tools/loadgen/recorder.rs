@@ -17,13 +17,13 @@ pub const UNIQUE_BYTES: usize = 16;
 pub struct Recorder {
     sender: SyncSender<(Timestamp, Event)>,
     epoch: Instant,
-    /// The client number of the first connection.
+    /// The client number of the first client.
     first_client: u32,
     options: Options,
     ttl_ms: Option<u64>,
 }
 
-/// Records the operations of one connection, which is one client in the history.
+/// Records the operations of one client.
 #[derive(Debug)]
 pub(super) struct ClientRecorder {
     recorder: Recorder,
@@ -46,8 +46,8 @@ impl Recorder {
         Recorder { first_client, ..self.clone() }
     }
 
-    pub(super) fn for_connection(&self, connection: usize) -> ClientRecorder {
-        let number = u32::try_from(connection).expect("there are fewer connections than ports");
+    pub(super) fn for_client(&self, index: usize) -> ClientRecorder {
+        let number = u32::try_from(index).expect("there are fewer clients than ports");
         ClientRecorder { recorder: self.clone(), client: self.first_client + number, operations: 0 }
     }
 

@@ -1,7 +1,6 @@
 //! A connection to the server, and its in-flight requests.
 
 use std::io;
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use mio::net::TcpStream;
@@ -9,15 +8,15 @@ use mio::{Interest, Registry, Token};
 use sloop_tls::ClientTls;
 use sloop_wire::backoff::Backoff;
 
-use super::LoadConfig;
 use super::buffer::{InputBuffer, OutputBuffer, ReadStatus};
 use super::scheduler::Scheduler;
 use super::socket::Socket;
 use crate::codec::{Codec, HandshakeState, KeyRequest, Message, Outcome, RequestError, Slot};
 use crate::recorder::ClientRecorder;
-use crate::workload::{OpKind, Operation};
+use crate::routing::Destination;
+use crate::workload::{KEY_BYTES, OpGenerator, OpKind, Operation};
 
-/// Backpressure: the connection starts no new requests while this many bytes are waiting to be sent.
+/// Backpressure: a client starts no new requests while this many bytes are waiting to be sent.
 const MAX_UNSENT_BYTES: usize = 256 * 1024;
 
 const RECONNECT_BACKOFF: Backoff = Backoff { min: Duration::from_millis(50), max: Duration::from_millis(800) };
@@ -25,11 +24,14 @@ const RECONNECT_BACKOFF: Backoff = Backoff { min: Duration::from_millis(50), max
 /// The connection is closed if the server sends nothing for this long while requests are in flight.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The same for a retired connection. Its node may be down, and its requests keep the client from starting others.
+const RETIRED_TIMEOUT: Duration = Duration::from_secs(1);
+
 #[derive(Debug)]
 pub(super) struct Connection<C> {
-    /// The position among all connections of the run.
-    index: usize,
-    address: SocketAddr,
+    pub(super) destination: Destination,
+    /// Whether the routes no longer need this connection. It then closes after its last response.
+    pub(super) is_retired: bool,
     tls: Option<ClientTls>,
     token: Token,
     codec: C,
@@ -43,7 +45,6 @@ pub(super) struct Connection<C> {
     received_at: Instant,
     connect_at: Instant,
     failures: u32,
-    recorder: Option<ClientRecorder>,
 }
 
 /// The in-flight operation in a slot.
@@ -61,114 +62,116 @@ struct SlotState {
 
 impl<C: Codec> Connection<C> {
     pub(super) fn new(
-        config: &LoadConfig,
-        index: usize,
+        destination: Destination,
+        tls: Option<ClientTls>,
         token: Token,
         codec: C,
         now: Instant,
-        recorder: Option<ClientRecorder>,
     ) -> Connection<C> {
-        let state = SlotState { operation: None, start: now, context: None, is_writing: false, recorded_op: None };
         Connection {
-            index,
-            address: config.addresses[index % config.addresses.len()],
-            tls: config.tls.clone(),
+            destination,
+            is_retired: false,
+            tls,
             token,
             codec,
             socket: None,
             is_ready: false,
             input: InputBuffer::new(),
             output: OutputBuffer::default(),
-            slots: vec![state; config.pipeline.into()],
-            free: (0..config.pipeline).rev().map(Slot).collect(),
+            slots: vec![],
+            free: vec![],
             received_at: now,
             connect_at: now,
             failures: 0,
-            recorder,
         }
     }
 
-    /// Returns whether the first connection attempt has succeeded or failed.
-    pub(super) fn has_tried_connecting(&self) -> bool {
-        self.is_ready || self.failures > 0
+    /// Returns whether the first connection attempt has yet to succeed or fail.
+    pub(super) fn is_first_attempt(&self) -> bool {
+        !self.is_ready && !self.is_retired && self.failures == 0
+    }
+
+    /// Returns whether the connection accepts requests.
+    pub(super) fn is_usable(&self) -> bool {
+        self.is_ready && !self.is_retired
     }
 
     pub(super) fn has_unsent(&self) -> bool {
         self.output.unsent() > 0
     }
 
-    /// Does the periodic work: reconnects, times out an unresponsive server, and starts operations that are due.
-    pub(super) fn maintain(&mut self, registry: &Registry, now: Instant, scheduler: &mut Scheduler) {
+    pub(super) fn is_backlogged(&self) -> bool {
+        self.output.unsent() >= MAX_UNSENT_BYTES
+    }
+
+    pub(super) fn in_flight(&self) -> usize {
+        self.slots.len() - self.free.len()
+    }
+
+    /// Does the periodic work: reconnects, closes after retirement, and fails if the server is unresponsive.
+    pub(super) fn maintain(&mut self, registry: &Registry, now: Instant) -> Result<(), RequestError> {
         if self.socket.is_none() {
-            if now >= self.connect_at
-                && let Err(error) = self.connect(registry, now)
-            {
-                self.disconnect(&no_connection(&error), now, scheduler);
+            if now >= self.connect_at && !self.is_retired {
+                self.connect(registry, now).map_err(|error| no_connection(&error))?;
             }
-            return;
+        } else if self.is_retired && self.in_flight() == 0 {
+            self.disconnect(now);
+        } else if !self.is_ready || self.in_flight() > 0 {
+            let timeout = if self.is_retired { RETIRED_TIMEOUT } else { RESPONSE_TIMEOUT };
+            if now.saturating_duration_since(self.received_at) >= timeout {
+                return Err(connection_lost(format!("{} did not respond for {timeout:?}", self.destination.address)));
+            }
         }
-        let is_waiting = !self.is_ready || self.free.len() < self.slots.len();
-        if is_waiting && now.saturating_duration_since(self.received_at) >= RESPONSE_TIMEOUT {
-            let error = connection_lost(format!("{} did not respond for {RESPONSE_TIMEOUT:?}", self.address));
-            self.disconnect(&error, now, scheduler);
-        } else if !scheduler.is_open_loop() {
-            self.start_due_operations(now, scheduler);
-            self.flush(now, scheduler);
-        }
+        Ok(())
     }
 
     fn connect(&mut self, registry: &Registry, now: Instant) -> io::Result<()> {
-        let mut socket = TcpStream::connect(self.address)?;
+        let mut socket = TcpStream::connect(self.destination.address)?;
         socket.set_nodelay(true)?;
         registry.register(&mut socket, self.token, Interest::READABLE | Interest::WRITABLE)?;
-        self.socket = Some(Socket::new(socket, self.address, self.tls.as_ref())?);
+        self.socket = Some(Socket::new(socket, self.destination.address, self.tls.as_ref())?);
         self.received_at = now;
         self.is_ready = self.codec.open(&mut self.output.bytes) == HandshakeState::Ready;
         Ok(())
     }
 
-    /// Handles a readiness event. In a closed loop, each completed operation immediately starts the next.
-    pub(super) fn on_event(&mut self, is_closed: bool, now: impl Fn() -> Instant, scheduler: &mut Scheduler) {
-        let read_at = match self.receive(is_closed, &now, scheduler) {
-            Ok(read_at) => read_at,
-            Err(error) => return self.disconnect(&error, now(), scheduler),
-        };
-        if !scheduler.is_open_loop() {
-            self.start_due_operations(read_at, scheduler);
-        }
-        self.flush(read_at, scheduler);
-    }
-
     /// Reads and handles all available bytes, usually with a single system call, and returns the time of the last read.
     /// All responses in one read share that timestamp, and the following operations start at it.
-    fn receive(
+    pub(super) fn receive(
         &mut self,
         is_closed: bool,
-        now: impl Fn() -> Instant,
         scheduler: &mut Scheduler,
+        recorder: &mut Option<ClientRecorder>,
     ) -> Result<Instant, RequestError> {
         loop {
-            let Some(socket) = &mut self.socket else { return Ok(now()) };
+            let Some(socket) = &mut self.socket else { return Ok(crate::now()) };
             let received = self.input.receive(socket);
-            let read_at = now();
+            let read_at = crate::now();
             match received {
                 Ok(ReadStatus::WouldBlock) => return Ok(read_at),
                 Ok(ReadStatus::Closed) => {
-                    return Err(connection_lost(format!("{} closed the connection", self.address)));
+                    return Err(connection_lost(format!("{} closed the connection", self.destination.address)));
                 }
                 Ok(received) => {
-                    self.read_messages(read_at, scheduler)?;
+                    self.read_messages(read_at, scheduler, recorder)?;
                     if received == ReadStatus::Drained && !is_closed {
                         return Ok(read_at);
                     }
                 }
-                Err(error) if self.is_ready => return Err(connection_lost(format!("{}: {error}", self.address))),
+                Err(error) if self.is_ready => {
+                    return Err(connection_lost(format!("{}: {error}", self.destination.address)));
+                }
                 Err(error) => return Err(no_connection(&error)),
             }
         }
     }
 
-    fn read_messages(&mut self, now: Instant, scheduler: &mut Scheduler) -> Result<(), RequestError> {
+    fn read_messages(
+        &mut self,
+        now: Instant,
+        scheduler: &mut Scheduler,
+        recorder: &mut Option<ClientRecorder>,
+    ) -> Result<(), RequestError> {
         while let Some(decoded) = self.codec.decode(self.input.unread(), &mut self.output.bytes)? {
             match decoded.message {
                 Message::Ready => {
@@ -181,7 +184,7 @@ impl<C: Codec> Connection<C> {
                     let state =
                         state.ok_or_else(|| connection_lost(format!("response to no request, id {}", slot.0)))?;
                     let read = state.recorded_op.take();
-                    if let (Some(recorder), Some(pending)) = (&self.recorder, read) {
+                    if let (Some(recorder), Some(pending)) = (&*recorder, read) {
                         recorder.end(pending, now, self.codec.recorded_outcome(&self.input.unread()[..decoded.bytes]));
                     }
                     if state.on_response(outcome, now, scheduler) {
@@ -192,8 +195,7 @@ impl<C: Codec> Connection<C> {
                         let context = state.context.as_deref();
                         let put = KeyRequest::Put { key: &key, value: scheduler.generator.value(), context };
                         let context_source = if context.is_some() { read } else { None };
-                        state.recorded_op =
-                            self.recorder.as_mut().map(|recorder| recorder.begin(put, context_source, now));
+                        state.recorded_op = recorder.as_mut().map(|recorder| recorder.begin(put, context_source, now));
                         self.codec.encode(slot, put, now, &mut self.output.bytes);
                     }
                 }
@@ -204,56 +206,50 @@ impl<C: Codec> Connection<C> {
         Ok(())
     }
 
-    /// Starts operations that are due until all slots are in use.
-    fn start_due_operations(&mut self, now: Instant, scheduler: &mut Scheduler) {
-        while self.start_one_operation(now, scheduler) {}
-    }
-
-    /// Starts one operation if one is due and a slot is free, and returns whether it did.
-    pub(super) fn start_one_operation(&mut self, now: Instant, scheduler: &mut Scheduler) -> bool {
-        if !self.is_ready || self.output.unsent() >= MAX_UNSENT_BYTES {
-            return false;
-        }
-        let Some(&slot) = self.free.last() else { return false };
-        let Some((operation, start)) = scheduler.next(now) else { return false };
-        self.free.pop();
-        if self.free.len() + 1 == self.slots.len() {
+    /// Encodes the first request of an operation that was due at `start`.
+    pub(super) fn start(
+        &mut self,
+        (operation, start): (Operation, Instant),
+        key: &[u8; KEY_BYTES],
+        now: Instant,
+        generator: &mut OpGenerator,
+        recorder: &mut Option<ClientRecorder>,
+    ) {
+        if self.in_flight() == 0 {
             // The connection was idle, so the response timeout starts now.
             self.received_at = now;
         }
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(SlotState { operation: None, start, context: None, is_writing: false, recorded_op: None });
+            Slot(self.slots.len() as u16 - 1)
+        });
         let state = &mut self.slots[usize::from(slot.0)];
         state.operation = Some(operation);
         state.start = start;
         state.is_writing = false;
-        let key = scheduler.generator.key(scheduler.generator.key_of_connection(self.index).unwrap_or(operation.key));
         let request = match operation.kind {
-            OpKind::Get | OpKind::ReadModifyWrite => KeyRequest::Get { key: &key },
-            OpKind::Put | OpKind::Insert => {
-                KeyRequest::Put { key: &key, value: scheduler.generator.value(), context: None }
-            }
-            OpKind::Delete => KeyRequest::Delete { key: &key },
-            OpKind::CompareAndSet => KeyRequest::CompareAndSet { key: &key, value: scheduler.generator.value() },
-            OpKind::Add => KeyRequest::Add { key: &key },
+            OpKind::Get | OpKind::ReadModifyWrite => KeyRequest::Get { key },
+            OpKind::Put | OpKind::Insert => KeyRequest::Put { key, value: generator.value(), context: None },
+            OpKind::Delete => KeyRequest::Delete { key },
+            OpKind::CompareAndSet => KeyRequest::CompareAndSet { key, value: generator.value() },
+            OpKind::Add => KeyRequest::Add { key },
         };
-        state.recorded_op = self.recorder.as_mut().map(|recorder| recorder.begin(request, None, now));
+        state.recorded_op = recorder.as_mut().map(|recorder| recorder.begin(request, None, now));
         self.codec.encode(slot, request, now, &mut self.output.bytes);
-        true
     }
 
-    pub(super) fn flush(&mut self, now: Instant, scheduler: &mut Scheduler) {
-        let Some(socket) = &mut self.socket else { return };
+    pub(super) fn flush(&mut self) -> Result<(), RequestError> {
+        let Some(socket) = &mut self.socket else { return Ok(()) };
         match self.output.send(socket) {
-            Ok(()) => {}
+            Ok(()) => Ok(()),
             // Still connecting. A writable event will follow.
-            Err(error) if error.kind() == io::ErrorKind::NotConnected => {}
-            Err(error) => self.disconnect(&connection_lost(format!("{}: {error}", self.address)), now, scheduler),
+            Err(error) if error.kind() == io::ErrorKind::NotConnected => Ok(()),
+            Err(error) => Err(connection_lost(format!("{}: {error}", self.destination.address))),
         }
     }
 
-    /// Closes the connection and fails all in-flight operations.
-    fn disconnect(&mut self, error: &RequestError, now: Instant, scheduler: &mut Scheduler) {
-        scheduler.stats.errors.add(error.kind, 1, &error.message);
-        self.fail_in_flight(now, scheduler);
+    /// Closes the connection, which must have no operations in flight.
+    pub(super) fn disconnect(&mut self, now: Instant) {
         self.failures += 1;
         self.connect_at = now + RECONNECT_BACKOFF.delay(self.failures);
         self.socket = None;
@@ -263,13 +259,18 @@ impl<C: Codec> Connection<C> {
     }
 
     /// Counts all in-flight operations as failed.
-    pub(super) fn fail_in_flight(&mut self, now: Instant, scheduler: &mut Scheduler) {
+    pub(super) fn fail_in_flight(
+        &mut self,
+        now: Instant,
+        scheduler: &mut Scheduler,
+        recorder: Option<&ClientRecorder>,
+    ) {
         let error = RequestError::retryable("no response", "the connection broke before the response");
         for (slot, state) in self.slots.iter_mut().enumerate() {
             if let Some(operation) = state.operation.take() {
                 scheduler.on_failure(operation, state.start, now, &error);
                 self.free.push(Slot(slot as u16));
-                if let (Some(recorder), Some(pending)) = (&self.recorder, state.recorded_op.take()) {
+                if let (Some(recorder), Some(pending)) = (recorder, state.recorded_op.take()) {
                     recorder.end(pending, now, sloop_checker::Outcome::Unknown);
                 }
             }

@@ -10,6 +10,7 @@ mod scheduler;
 mod buffer;
 mod socket;
 mod connection;
+mod client;
 mod worker;
 #[cfg(test)]
 mod tests;
@@ -23,13 +24,14 @@ use std::time::Duration;
 
 use sloop_tls::ClientTls;
 
-use self::connection::Connection;
+use self::client::Client;
 use self::scheduler::{LoopMode, Schedule, Scheduler};
 use self::socket::Socket;
 use self::worker::Worker;
 use super::codec::{Codec, Decoded, HandshakeState, Message};
 use super::now;
 use super::recorder::Recorder;
+use super::routing::Router;
 use super::stats::RunStats;
 use super::workload::OpGenerator;
 
@@ -39,13 +41,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The offered load of a run, and its limits.
 #[derive(Clone, Debug)]
 pub struct LoadConfig {
-    /// The server addresses. Connections are assigned to them round-robin.
+    /// The server addresses. Connections are assigned to them round-robin, unless there is a `router`.
     pub addresses: Vec<SocketAddr>,
+    /// Sends each request to the core that serves its key. The `addresses` are then only a fallback.
+    pub router: Option<Router>,
     /// The CA of the servers, if connections use TLS.
     pub tls: Option<ClientTls>,
-    /// Total number of connections, at least one per thread.
+    /// Total number of connections, at least one per thread. With a `router`, each thread rounds its share up to a
+    /// multiple of the number of cores in the cluster, which does not add requests in flight.
     pub connections: usize,
-    /// Maximum number of requests in flight on each connection.
+    /// Maximum number of requests in flight per connection. With a `router`, this is an average.
     pub pipeline: u16,
     /// Operations that start during the warm-up are not counted.
     pub warmup: Duration,
@@ -61,10 +66,11 @@ pub struct LoadConfig {
 }
 
 impl LoadConfig {
-    /// Creates the configuration of a closed loop without TLS, pipelining, warm-up, deadline or samples.
+    /// Creates the configuration of a closed loop without routing, TLS, pipelining, warm-up, deadline or samples.
     pub fn new(addresses: Vec<SocketAddr>, connections: usize, limit: Limit) -> LoadConfig {
         LoadConfig {
             addresses,
+            router: None,
             tls: None,
             connections,
             pipeline: 1,
@@ -150,13 +156,9 @@ pub fn start<C: Codec>(
     let barrier = Arc::new(Barrier::new(threads));
     let mut handles = vec![];
     for (thread, generator) in generators.into_iter().enumerate() {
-        let mut connections = vec![];
-        for i in (thread..config.connections).step_by(threads) {
-            let token = mio::Token(connections.len());
-            let recorder = recorder.map(|recorder| recorder.for_connection(i));
-            connections.push(Connection::new(config, i, token, codec.clone(), now(), recorder));
-        }
-        let mut worker = Worker::new(connections, Scheduler::new(generator, now()), shared.clone(), thread)?;
+        let clients = create_clients(config, (thread, threads), &generator, codec, recorder);
+        let scheduler = Scheduler::new(generator, now());
+        let mut worker = Worker::new(clients, config.router.clone(), scheduler, shared.clone(), thread)?;
         let config = config.clone();
         let barrier = barrier.clone();
         handles.push(Builder::new().name(format!("loadgen-{thread}")).spawn(move || {
@@ -173,6 +175,30 @@ pub fn start<C: Codec>(
         })?);
     }
     Ok(LoadHandle { threads: handles, shared })
+}
+
+/// Divides a thread's share of the connections among its clients.
+fn create_clients<C: Codec>(
+    config: &LoadConfig,
+    (thread, threads): (usize, usize),
+    generator: &OpGenerator,
+    codec: &C,
+    recorder: Option<&Recorder>,
+) -> Vec<Client<C>> {
+    let connections = (thread..config.connections).step_by(threads).len();
+    let destinations = match &config.router {
+        Some(router) if generator.key_of_client(0).is_none() => router.routes().destinations.len(),
+        _ => 1,
+    };
+    // All requests of a client may go to one connection, whose slots have 16 bits.
+    let count = connections.div_ceil(destinations.clamp(1, usize::from(u16::MAX / config.pipeline)));
+    let create = |position| {
+        let index = thread + position * threads;
+        let capacity = (position..connections).step_by(count).len() as u16 * config.pipeline;
+        let recorder = recorder.map(|recorder| recorder.for_client(index));
+        Client::new(config, (index, position), capacity, codec.clone(), generator, recorder)
+    };
+    (0..count).map(create).collect()
 }
 
 impl LoadHandle {
@@ -213,20 +239,19 @@ impl LoadHandle {
 /// # Errors
 /// Returns a description of what went wrong.
 pub fn probe<C: Codec>(address: SocketAddr, tls: Option<&ClientTls>, codec: &C) -> Result<(), String> {
-    connect(address, tls, codec).map(drop)
+    connect(address, tls, &mut codec.clone()).map(drop)
 }
 
 /// Opens a blocking connection, and completes the handshake.
 pub(crate) fn connect<C: Codec>(
     address: SocketAddr,
     tls: Option<&ClientTls>,
-    codec: &C,
+    codec: &mut C,
 ) -> Result<impl Read + Write + use<C>, String> {
     let failed = |error: io::Error| error.to_string();
     let socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).map_err(failed)?;
     socket.set_read_timeout(Some(CONNECT_TIMEOUT)).map_err(failed)?;
     let mut socket = Socket::new(socket, address, tls).map_err(failed)?;
-    let mut codec = codec.clone();
     let mut out = vec![];
     let mut received = vec![];
     if codec.open(&mut out) == HandshakeState::Ready {

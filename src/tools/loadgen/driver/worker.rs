@@ -1,4 +1,4 @@
-//! A load generator thread: an event loop over its connections.
+//! A load generator thread: an event loop over the connections of its clients.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -12,23 +12,27 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 
-use super::connection::Connection;
+use super::client::{Client, split_token};
 use super::scheduler::Scheduler;
 use super::{CONNECT_TIMEOUT, Shared};
 use crate::codec::Codec;
 use crate::now as clock;
+use crate::routing::{Router, Routes};
 use crate::stats::RunStats;
 
 /// Maximum number of events that one poll returns.
 const MAX_EVENTS: usize = 1_024;
 
-/// How often to run [`Connection::maintain`] and check the stop flag.
+/// How often to run [`Client::maintain`], and to check the routes and the stop flag.
 const MAINTAIN_INTERVAL: Duration = Duration::from_millis(10);
 
 const TIMER: Token = Token(usize::MAX);
 
 pub(super) struct Worker<C> {
-    connections: Vec<Connection<C>>,
+    clients: Vec<Client<C>>,
+    router: Option<Router>,
+    /// The routes that the clients have.
+    routes: Option<Arc<Routes>>,
     pub(super) scheduler: Scheduler,
     poll: Poll,
     events: Events,
@@ -37,13 +41,14 @@ pub(super) struct Worker<C> {
     shared: Arc<Shared>,
     thread: usize,
     maintain_at: Instant,
-    /// The connection that gets the next operation in an open loop.
-    next_connection: usize,
+    /// The client that gets the next operation in an open loop.
+    next_client: usize,
 }
 
 impl<C: Codec> Worker<C> {
     pub(super) fn new(
-        connections: Vec<Connection<C>>,
+        clients: Vec<Client<C>>,
+        router: Option<Router>,
         scheduler: Scheduler,
         shared: Arc<Shared>,
         thread: usize,
@@ -51,8 +56,10 @@ impl<C: Codec> Worker<C> {
         let poll = Poll::new()?;
         let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
         poll.registry().register(&mut SourceFd(&timer.as_raw_fd()), TIMER, Interest::READABLE)?;
-        Ok(Worker {
-            connections,
+        let mut worker = Worker {
+            clients,
+            router,
+            routes: None,
             scheduler,
             poll,
             events: Events::with_capacity(MAX_EVENTS),
@@ -60,14 +67,26 @@ impl<C: Codec> Worker<C> {
             shared,
             thread,
             maintain_at: clock(),
-            next_connection: 0,
-        })
+            next_client: 0,
+        };
+        worker.update_routes();
+        Ok(worker)
+    }
+
+    fn update_routes(&mut self) {
+        let Some(latest) = self.router.as_ref().map(Router::routes) else { return };
+        if self.routes.as_ref().is_none_or(|routes| !Arc::ptr_eq(routes, &latest)) {
+            for client in &mut self.clients {
+                client.set_routes(&latest, &self.scheduler.generator);
+            }
+            self.routes = Some(latest);
+        }
     }
 
     /// Opens all connections, and returns once each has connected or failed, or after [`CONNECT_TIMEOUT`].
     pub(super) fn connect(&mut self) -> io::Result<()> {
         let start = clock();
-        while !self.connections.iter().all(Connection::has_tried_connecting) && start.elapsed() < CONNECT_TIMEOUT {
+        while !self.clients.iter().all(Client::has_tried_connecting) && start.elapsed() < CONNECT_TIMEOUT {
             self.poll_once()?;
             if self.shared.stop.load(Ordering::Relaxed) {
                 break;
@@ -95,8 +114,9 @@ impl<C: Codec> Worker<C> {
         let now = clock();
         if now >= self.maintain_at {
             self.maintain_at = now + MAINTAIN_INTERVAL;
-            for connection in &mut self.connections {
-                connection.maintain(self.poll.registry(), now, &mut self.scheduler);
+            self.update_routes();
+            for client in &mut self.clients {
+                client.maintain(self.poll.registry(), now, &mut self.scheduler);
             }
         }
         self.dispatch(now);
@@ -106,29 +126,28 @@ impl<C: Codec> Worker<C> {
             result => result?,
         }
         for event in &self.events {
-            if let Some(connection) = self.connections.get_mut(event.token().0) {
+            let (position, connection) = split_token(event.token());
+            if let Some(client) = self.clients.get_mut(position) {
                 let is_closed = event.is_read_closed() || event.is_error();
-                connection.on_event(is_closed, clock, &mut self.scheduler);
+                client.on_event(connection, is_closed, &mut self.scheduler);
             }
         }
         Ok(())
     }
 
-    /// In an open loop, distributes the due operations round-robin over the connections, and sets the timer for the
+    /// In an open loop, distributes the due operations round-robin over the clients, and sets the timer for the
     /// next one.
     fn dispatch(&mut self, now: Instant) {
         let Some(due) = self.scheduler.due() else { return };
         let mut full = 0;
-        while full < self.connections.len() && self.scheduler.due().is_some_and(|due| due <= now) {
-            let started = self.connections[self.next_connection].start_one_operation(now, &mut self.scheduler);
+        while full < self.clients.len() && self.scheduler.due().is_some_and(|due| due <= now) {
+            let started = self.clients[self.next_client].start_one_operation(now, &mut self.scheduler);
             full = if started { 0 } else { full + 1 };
-            self.next_connection = (self.next_connection + 1) % self.connections.len();
+            self.next_client = (self.next_client + 1) % self.clients.len();
         }
         if due <= now {
-            for connection in &mut self.connections {
-                if connection.has_unsent() {
-                    connection.flush(now, &mut self.scheduler);
-                }
+            for client in &mut self.clients {
+                client.flush(now, &mut self.scheduler);
             }
         }
         if let Some(next) = self.scheduler.due()
@@ -145,8 +164,8 @@ impl<C: Codec> Worker<C> {
     }
 
     fn finish(mut self, now: Instant) -> RunStats {
-        for connection in &mut self.connections {
-            connection.fail_in_flight(now, &mut self.scheduler);
+        for client in self.clients.drain(..) {
+            client.finish(now, &mut self.scheduler);
         }
         self.publish_progress();
         self.scheduler.finish(now)

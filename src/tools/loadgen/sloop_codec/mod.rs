@@ -9,39 +9,39 @@
 
 mod linearizable;
 
-use std::io::{self, Read, Write};
-use std::net::SocketAddr;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use sloop_tls::ClientTls;
-use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
+use sloop_client::ring::Topology;
 use sloop_wire::handshake::{ConnectionKind, Features, Handshake, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
 use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_TIMEOUT};
 use sloop_wire::message::{
-    ClientRequest, ClientResponse, Delete, Expiry, Get, Put, Reply, Request, RequestOptions, RingMap, SendTime,
-    ServerError, WriteMode,
+    ClientRequest, ClientResponse, Delete, Expiry, Get, Put, Reply, Request, RequestOptions, SendTime, ServerError,
+    WriteMode,
 };
-use sloop_wire::ring::{LayoutId, Ring};
 use sloop_wire::transfer::is_progress;
-use sloop_wire::types::{Key, OperationId, Value};
-use sloop_wire::{CorrelationId, Frame, Peek, decode_response, encode_request, frame_len, peek};
+use sloop_wire::types::{CoreId, Key, NodeId, OperationId, Value};
+use sloop_wire::{CorrelationId, Frame, Peek, decode_response, encode_request, peek};
 
 use self::linearizable::Writers;
 use super::codec::{Codec, Decoded, HandshakeState, KeyRequest, Message, Outcome, RequestError, Slot};
 use super::workload::{KEY_BYTES, write_digits};
 use crate::driver::{self, LoadConfig, LoadHandle};
 use crate::recorder::Recorder;
-use crate::workload::{OpGenerator, Workload};
+use crate::workload::OpGenerator;
 
 /// The protocol state of one connection to a node. Clones share a sequence of operation ids, like the connections of a
 /// client.
 #[derive(Clone, Debug)]
 pub struct SloopCodec {
     token: Token,
-    is_ready: bool,
+    /// The core to ask for in the handshake.
+    core: Option<CoreId>,
+    /// The node that has completed the handshake.
+    node: Option<NodeId>,
     /// The instant from which [`SendTime::sent_at_ms`] counts.
     epoch: Instant,
     operation_ids: Option<Arc<OperationIds>>,
@@ -88,7 +88,8 @@ impl SloopCodec {
         let operation_ids = if options.operation_ids { Some(Arc::new(OperationIds::new()?)) } else { None };
         Ok(SloopCodec {
             token,
-            is_ready: false,
+            core: None,
+            node: None,
             epoch: crate::now(),
             operation_ids,
             writers: Writers::new(None),
@@ -113,41 +114,16 @@ impl SloopCodec {
         driver::start(config, generators, self, recorder)
     }
 
-    /// Asks the node at `address` for the ring, and returns the proposer of each key of a [`Workload::linearizable`].
-    /// As [`LoadConfig::addresses`], they route each request as the bundled clients would.
-    ///
-    /// # Errors
-    /// Fails if the node does not report the ring.
-    pub fn proposers(
-        &self,
-        address: SocketAddr,
-        tls: Option<&ClientTls>,
-        workload: &Workload,
-    ) -> io::Result<Vec<SocketAddr>> {
-        let mut socket = driver::connect(address, tls, self).map_err(io::Error::other)?;
-        let mut bytes = BytesMut::new();
-        let request = ClientRequest::Ring { known: LayoutId::default(), wants_regions: false };
-        encode_request(&mut bytes, CorrelationId(1), &request).map_err(io::Error::other)?;
-        socket.write_all(&bytes)?;
-        let mut frame = vec![0; ID_OFFSET];
-        socket.read_exact(&mut frame)?;
-        frame.resize(frame_len(&frame, MAX_RESPONSE_FRAME_BYTES).map_err(io::Error::other)?.unwrap_or(ID_OFFSET), 0);
-        socket.read_exact(&mut frame[ID_OFFSET..])?;
-        let Ok(ClientResponse::Ring(RingMap {
-            partitions, replication_factor, nodes, replicas: Some(replicas), ..
-        })) = decode_response(Frame::borrowed(&frame))
-        else {
-            return Err(io::Error::other(format!("{address} does not report the ring")));
-        };
-        let generator = workload.generators(0, 1).remove(0);
-        let proposer = |number| {
-            let key = Key::new(generator.key(number)).expect("the key length is valid");
-            let replicas =
-                replicas.chunks(replication_factor.into()).nth(Ring::new(partitions).partition(&key).0.into())?;
-            let node = replicas.iter().map(|index| &nodes[usize::from(*index)]).find(|node| node.is_up)?;
-            (nodes.len() > 1 && !node.address.ip().is_unspecified()).then_some(node.address)
-        };
-        Ok((0..workload.keys).map(|number| proposer(number).unwrap_or(address)).collect())
+    /// Returns the node at the other end, once the handshake is complete.
+    pub(crate) fn node(&self) -> Option<NodeId> {
+        self.node
+    }
+
+    /// Returns whether reads or writes of ordinary keys have a local quorum.
+    pub(crate) fn has_local_quorum(&self, topology: &Topology) -> bool {
+        [&self.get, &self.delete].into_iter().any(|template| {
+            topology.is_local(&Template::request(template.method, template.options, Lengths::default()))
+        })
     }
 
     fn encode_linearizable(&mut self, slot: Slot, request: KeyRequest<'_>, sent_at_ms: u32, out: &mut Vec<u8>) {
@@ -162,14 +138,18 @@ impl SloopCodec {
 impl Codec for SloopCodec {
     const HAS_QUORUM_REPORTS: bool = true;
 
+    fn request_core(&mut self, core: CoreId) {
+        self.core = Some(core);
+    }
+
     fn open(&mut self, out: &mut Vec<u8>) -> HandshakeState {
-        self.is_ready = false;
+        self.node = None;
         self.writers = Writers::new(self.operation_ids.as_deref().map(OperationIds::next_writers));
         let handshake = Handshake {
             versions: SUPPORTED_VERSIONS,
             features: Features::PROGRESS,
             kind: ConnectionKind::Client,
-            core: None,
+            core: self.core,
             token: self.token.clone(),
         };
         let mut encoded = BytesMut::new();
@@ -199,11 +179,11 @@ impl Codec for SloopCodec {
     }
 
     fn decode<'a>(&mut self, from: &'a [u8], _out: &mut Vec<u8>) -> Result<Option<Decoded<'a>>, RequestError> {
-        if !self.is_ready {
+        if self.node.is_none() {
             return match decode_handshake_reply(from).map_err(RequestError::malformed)? {
                 None => Ok(None),
-                Some((Ok(_welcome), bytes)) => {
-                    self.is_ready = true;
+                Some((Ok(welcome), bytes)) => {
+                    self.node = Some(NodeId::from_name(&welcome.node));
                     Ok(Some(Decoded { bytes, message: Message::Ready }))
                 }
                 Some((Err(error), _)) => Err(request_error(&error)),
@@ -331,7 +311,7 @@ const ID_OFFSET: usize = 4;
 const KEY_OFFSET: usize = ID_OFFSET + 8 + 1 + 2;
 
 impl Template {
-    fn new(method: Method, options: RequestOptions, lengths: Lengths) -> Template {
+    fn request(method: Method, options: RequestOptions, lengths: Lengths) -> Request {
         let key = Key::new([0; KEY_BYTES]).expect("the key length is valid");
         let mode = match lengths.context {
             None => WriteMode::Blind,
@@ -339,11 +319,15 @@ impl Template {
         };
         let operation = OperationId::new(vec![0; lengths.operation]).ok();
         let value = Value::new(vec![0; lengths.value]).expect("the caller has checked the length");
-        let request = match method {
+        match method {
             Method::Get => Request::Get(Get { key, options, after: None }),
             Method::Put => Request::Put(Put { key, value, mode, operation, options }),
             Method::Delete => Request::Delete(Delete { key, mode, operation, options }),
-        };
+        }
+    }
+
+    fn new(method: Method, options: RequestOptions, lengths: Lengths) -> Template {
+        let request = Template::request(method, options, lengths);
         let mut frame = BytesMut::new();
         let encoded = encode_request(&mut frame, CorrelationId::NONE, &ClientRequest::Single(request));
         encoded.expect("a key, a value and a context from a node fit in a frame");

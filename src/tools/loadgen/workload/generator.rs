@@ -96,11 +96,19 @@ impl OpGenerator {
         key
     }
 
-    /// Returns the number of the only key that a connection may use, if the workload is [`Workload::linearizable`].
-    pub(crate) fn key_of_connection(&self, connection: usize) -> Option<u64> {
+    /// Returns the number of the only key that a client may use, if the workload is [`Workload::linearizable`].
+    pub(crate) fn key_of_client(&self, client: usize) -> Option<u64> {
         match &self.sequence {
-            Sequence::Mixed(mixed) if self.prefix[0] == b'=' => Some(connection as u64 % mixed.keys),
+            Sequence::Mixed(mixed) if self.prefix[0] == b'=' => Some(client as u64 % mixed.keys),
             _ => None,
+        }
+    }
+
+    /// Returns whether any of the operations writes.
+    pub(crate) fn has_writes(&self) -> bool {
+        match &self.sequence {
+            Sequence::Mixed(mixed) => mixed.mix.proportions.iter().any(|(kind, _)| *kind != OpKind::Get),
+            Sequence::Preload(_) => true,
         }
     }
 

@@ -6,6 +6,7 @@
 mod abandoned;
 mod anti_entropy;
 mod backup;
+mod bench;
 mod bootstrap;
 mod bulk;
 mod connections;

@@ -1,5 +1,6 @@
 //! `sloop torture`: injects faults into a cluster of real processes, and checks the history of its clients.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -29,7 +30,7 @@ pub(crate) struct Torture {
     /// initial number of nodes, from 3 to 30 (default: 5)
     #[argh(option, default = "5")]
     nodes: usize,
-    /// random seed; the same seed reproduces the same faults (default: random)
+    /// random seed; the same seed reproduces the same faults and numbers of cores (default: random)
     #[argh(option)]
     seed: Option<u64>,
     /// file in which to record all operations for `sloop check`
@@ -118,6 +119,7 @@ impl Drop for WorkDir {
 fn summary(report: &TortureReport) -> String {
     let TortureReport {
         faults,
+        cores,
         delayed_messages,
         quiescent_checks,
         checked_backups,
@@ -132,6 +134,11 @@ fn summary(report: &TortureReport) -> String {
         text += &format!("  {kind:<16} {count:>6}\n");
     }
     text += &format!("  {:<16} {delayed_messages:>6}\n", "delayed messages");
+    text += "cores at each start:\n";
+    for (node, counts) in cores {
+        let counts: Vec<String> = counts.iter().map(ToString::to_string).collect();
+        text += &format!("  {node:<4} {}\n", counts.join(" "));
+    }
     text += &format!(
         "{} operations: {reads} reads, {writes} writes, {failed} failed, {unknown} unknown; slowest {:.1} s\n",
         counts.total(),
@@ -153,6 +160,7 @@ fn to_json(config: &TortureConfig, report: &TortureReport, kept_dir: Option<&Pat
     json!({
         "seed": config.seed,
         "nodes": config.nodes,
+        "cores": report.cores.iter().cloned().collect::<BTreeMap<_, _>>(),
         "seconds": report.elapsed.as_secs_f64(),
         "faults": report.faults,
         "delayed_messages": report.delayed_messages,

@@ -46,6 +46,7 @@ pub async fn run(
     progress: &dyn Fn(&str),
 ) -> Result<()> {
     let mut config = cluster_config(program, dir, seed);
+    config.flags.extend(["--cores", "1", "--memory", "96MiB"].map(str::to_owned));
     config.flags.extend(["--partitions".to_owned(), PARTITIONS.to_string()]);
     let run = TestRun::new(config, HistoryRecorder::new(seed), EventLog::create(dir, std::iter::empty(), progress)?);
     run.add_nodes(nodes).await?;

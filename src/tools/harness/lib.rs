@@ -10,6 +10,7 @@ pub mod addrs;
 pub mod network;
 pub mod proxy;
 pub mod process;
+pub mod cores;
 pub mod local;
 mod redis_keys;
 pub mod worker;

@@ -10,9 +10,13 @@ use rustix::process::Signal;
 use sloop_wire::ring::region_of;
 
 use crate::addrs::NodeAddrs;
+use crate::cores::RandomCores;
 use crate::network::Network;
 use crate::process::{self, EnvFilter, NodeCommand, NodeProcess, is_host_variable};
 use crate::proxy::{Delays, Proxy};
+
+/// The memory of a node with [`ClusterConfig::random_cores`], which is the minimum.
+const MIB_PER_CORE: u64 = 96;
 
 /// The settings that all nodes share. A change applies to the nodes that start afterwards.
 #[derive(Clone, Debug)]
@@ -23,6 +27,8 @@ pub struct ClusterConfig {
     pub dir: PathBuf,
     /// Options of `sloop serve`.
     pub flags: Vec<String>,
+    /// If set, chooses `--cores` and `--memory` whenever a node starts.
+    pub random_cores: Option<RandomCores>,
     /// The seed nodes (`--join`). `None` stands for all nodes of the cluster.
     pub seeds: Option<Vec<String>>,
     /// Zones, which are assigned to the nodes round-robin.
@@ -47,6 +53,7 @@ impl ClusterConfig {
             program,
             dir,
             flags,
+            random_cores: None,
             seeds: None,
             zones: vec![],
             link_delays: None,
@@ -87,6 +94,8 @@ pub struct LocalNode {
     pub wrapper: Vec<String>,
     /// Options of `sloop serve` for this node only.
     pub flags: Vec<String>,
+    /// What [`ClusterConfig::random_cores`] has drawn for each start of this node.
+    pub(crate) cores: Vec<u64>,
     pub proxy: Option<Proxy>,
     /// `None` while the node is down.
     pub process: Option<NodeProcess>,
@@ -132,6 +141,7 @@ impl LocalCluster {
             data_dir,
             wrapper: vec![],
             flags: vec![],
+            cores: vec![],
             proxy,
             process: None,
             membership: Membership::Active,
@@ -153,6 +163,10 @@ impl LocalCluster {
 
     /// Starts a node that is down, on its existing data. Does not wait until it is ready.
     pub fn start(&mut self, index: usize) -> io::Result<&mut NodeProcess> {
+        if let Some(random) = &mut self.config.random_cores {
+            let cores = &mut self.nodes[index].cores;
+            cores.push(random.draw(!cores.is_empty()));
+        }
         let command = self.node_command(index);
         let node = &mut self.nodes[index];
         Ok(node.process.insert(NodeProcess::spawn(&command, node.log_path.as_deref())?))
@@ -177,6 +191,10 @@ impl LocalCluster {
         }
         if let Some(zone) = config.zone(index) {
             options.push(("--zone", zone.to_owned()));
+        }
+        if let Some(cores) = node.cores.last() {
+            options.push(("--cores", cores.to_string()));
+            options.push(("--memory", format!("{}MiB", cores * MIB_PER_CORE)));
         }
         if config.has_slow_disks {
             options.push(("--disk-delay", node.disk_delay_path().display().to_string()));

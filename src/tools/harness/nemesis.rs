@@ -106,7 +106,8 @@ impl TestRun<'_> {
         // The node may have left the cluster in the meantime.
         if self.cluster.borrow().nodes[index].membership != Membership::Gone {
             self.cluster.borrow_mut().start(index)?;
-            self.log.event(&format!("{name} restarts"))?;
+            let cores = self.cluster.borrow().nodes[index].cores.last().map(|cores| format!(" with cores = {cores}"));
+            self.log.event(&format!("{name} restarts{}", cores.unwrap_or_default()))?;
         }
         Ok(())
     }

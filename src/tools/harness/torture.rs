@@ -1,8 +1,8 @@
 //! `sloop torture`: injects random faults into a local cluster, and checks the history of its clients.
 //!
-//! Up to two transient faults and one topology change overlap. The seed determines the faults, but not the timing of
-//! the processes. Backups are taken meanwhile. At the end, the cluster recovers, all keys are read through every node
-//! and backed up once more, and the history is checked.
+//! Up to two transient faults and one topology change overlap. The seed determines the faults and the numbers of cores,
+//! but not the timing of the processes. Backups are taken meanwhile. At the end, the cluster recovers, all keys are
+//! read through every node and backed up once more, and the history is checked.
 //!
 //! A node loses its disk only after all replicas have converged, so with W = 2 every write survives on some replica.
 //! Only one disk is lost at a time, so a majority of the replicas of each linearizable key keep theirs.
@@ -15,6 +15,7 @@ use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
 use crate::clients::{GroupConfig, HistoryRecorder, OpCounts, RequestOptions};
+use crate::cores::RandomCores;
 use crate::event_log::EventLog;
 use crate::faults::{FAULTS, TOPOLOGY_CHANGES};
 use crate::local::ClusterConfig;
@@ -24,8 +25,8 @@ use crate::{Error, POLL_INTERVAL, Result, TestRun};
 
 /// The options of all nodes, which share one machine. Anti-entropy runs often, and tombstones are garbage-collected
 /// even within a short run, though not before the last retry of a request.
-const NODE_FLAGS: &str = "--cores 1 --no-pin --memory 96MiB --anti-entropy-interval 1s --tombstone-grace 30s \
-                          --log-level info --cluster-secret torture";
+const NODE_FLAGS: &str =
+    "--no-pin --anti-entropy-interval 1s --tombstone-grace 30s --log-level info --cluster-secret torture";
 
 /// Number of clients for ordinary keys.
 const CLIENTS: u32 = 12;
@@ -66,6 +67,8 @@ pub struct TortureConfig {
 pub struct TortureReport {
     /// Number of faults of each kind, including kinds that never occurred.
     pub faults: BTreeMap<&'static str, u64>,
+    /// The name of each node, and its number of cores at each of its starts.
+    pub cores: Vec<(String, Vec<u64>)>,
     /// Number of messages between nodes that were delayed.
     pub delayed_messages: u64,
     /// Number of times that the cluster was quiesced and all keys were read.
@@ -93,10 +96,14 @@ impl TortureConfig {
 /// Returns [`Error::Io`] for a problem of this machine, such as a full disk. Failures of the cluster are in the report.
 pub async fn run(config: &TortureConfig, progress: &dyn Fn(&str)) -> Result<TortureReport> {
     let mut rng = Rng::new(config.seed);
-    let cluster_config = cluster_config(config.program.clone(), &config.dir, config.seed);
+    let mut cluster_config = cluster_config(config.program.clone(), &config.dir, config.seed);
+    let cores = RandomCores::new(config.nodes, rng.split());
+    let announcement = format!("starting {} nodes with {cores}, seed {}", config.nodes, config.seed);
+    cluster_config.random_cores = Some(cores);
     let recorder = HistoryRecorder::with_file(config.seed, &config.history_path())?;
     let kinds = FAULTS.map(|(_, name)| name).into_iter().chain(TOPOLOGY_CHANGES.map(|(_, name)| name));
     let run = TestRun::new(cluster_config, recorder, EventLog::create(&config.dir, kinds, progress)?);
+    run.log.progress(&announcement)?;
 
     let result = inject_and_recover(&run, config, &mut rng).await;
     let mut failures = Vec::from_iter(run.failure_reason(result).await?);
@@ -107,6 +114,7 @@ pub async fn run(config: &TortureConfig, progress: &dyn Fn(&str)) -> Result<Tort
     failures.extend(recorder.check().iter().map(ToString::to_string));
     Ok(TortureReport {
         faults: run.log.fault_counts(),
+        cores: run.cluster.borrow().nodes.iter().map(|node| (node.name.clone(), node.cores.clone())).collect(),
         delayed_messages: run.cluster.borrow().delayed_messages(),
         quiescent_checks: run.quiescent_checks.get(),
         checked_backups: run.checked_backups.get(),
@@ -150,7 +158,6 @@ async fn inject_and_recover(run: &TestRun<'_>, config: &TortureConfig, rng: &mut
 }
 
 async fn start_nodes_and_clients(run: &TestRun<'_>, config: &TortureConfig) -> Result<()> {
-    run.log.progress(&format!("starting {} nodes, seed {}", config.nodes, config.seed))?;
     run.add_nodes(config.nodes).await?;
     // The recorder is moved out, so that it is not borrowed across an `await`. Nothing else uses it yet.
     let mut recorder = run.recorder.replace(HistoryRecorder::new(config.seed));

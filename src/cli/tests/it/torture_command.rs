@@ -37,6 +37,7 @@ fn short_run_passes_and_leaves_only_history() {
     let output = command.arg("--data-dir").arg(&data).arg("--history").arg(&history).run().expect_code(0);
     let report = output.json();
     assert_eq!((report["seed"].to_string(), report["nodes"].as_u64()), (seed, Some(4)));
+    assert!((1..=4).contains(&report["cores"]["n1"][0].as_u64().unwrap()), "{report}");
     let faults = report["faults"].as_object().expect("kinds and counts");
     assert!(faults.contains_key("kill") && faults.contains_key("wipe"), "all kinds of faults are listed: {report}");
     assert!(faults.values().filter_map(Value::as_u64).sum::<u64>() > 0, "{report}");

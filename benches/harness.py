@@ -1,4 +1,4 @@
-"""What the comparisons with Cassandra and Valkey share: servers, resource accounting, results and plots."""
+"""What the benchmarks in Python share: servers, resource accounting, results and plots."""
 
 import argparse
 import importlib.util
@@ -44,7 +44,7 @@ def positive(text):
 
 
 def option_parser(description, port):
-    """Returns a parser for the options that both comparisons have."""
+    """Returns a parser for the options that all of them have."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--sloop", type=Path, default=ROOT / "target/release/sloop", help="the binary (default: target/release/sloop)")

@@ -4,27 +4,19 @@ use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::test_cluster::{SECRET, TestCluster};
+use super::test_cluster::TestCluster;
 use crate::command::Finished;
-use crate::harness::{eventually, strings};
+use crate::harness::{TestNode, eventually};
 
-/// Sets the number of cores of the nodes that start from now on. They leave the user's locked memory to other tests.
-fn set_cores(cluster: &mut TestCluster, cores: &str) {
-    let flags =
-        ["--cores", cores, "--memory", "288MiB", "--no-pin", "--io-backend", "blocking", "--cluster-secret", SECRET];
-    cluster.local.config.flags = strings(&flags);
-}
-
-/// Returns the number of requests that were first sent to the wrong place.
+/// Returns the number of requests that were first sent to the wrong node or core.
 fn misrouted(cluster: &TestCluster) -> f64 {
-    cluster.sum("sloop_requests_forwarded_total")
+    let crossed = |node: &TestNode| node.metrics().sum_where("sloop_cross_core_requests_total", r#"source="client""#);
+    cluster.sum("sloop_requests_forwarded_total") + cluster.nodes().map(crossed).sum::<f64>()
 }
 
 #[test]
 fn bench_routes_requests_and_follows_the_ring() {
-    let mut cluster = TestCluster::empty(&[]);
-    set_cores(&mut cluster, "2");
-    let mut cluster = cluster.with_nodes(4, |_| {});
+    let mut cluster = TestCluster::empty(&[]).with_cores(&[2]).with_nodes(4, |_| {});
     cluster.wait_for_layout();
     cluster.wait_for_liveness();
     let bench = ["bench", "--workload", "a", "--distribution", "uniform", "--connections", "2"];
@@ -43,7 +35,7 @@ fn bench_routes_requests_and_follows_the_ring() {
     cluster.kill(0);
     let before = cluster.sum("sloop_operations_total");
     eventually("the other nodes get requests", || cluster.sum("sloop_operations_total") > before + 20.0);
-    set_cores(&mut cluster, "3");
+    cluster.cores = &[3];
     cluster.start(0);
     eventually("requests are routed to the new cores", || {
         let on_new_core = || cluster.node(0).metrics().sum_where("sloop_operations_total", r#"core="2""#);

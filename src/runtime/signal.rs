@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
-use std::task::{Context, Poll, Waker};
+use std::task::{Poll, Waker};
 
 /// A flag that one task waits for.
 #[derive(Debug, Default)]
@@ -12,33 +12,23 @@ pub struct Signal {
 }
 
 impl Signal {
-    /// Raises the flag. Returns true if that woke a task.
-    pub fn raise(&self) -> bool {
+    /// Raises the flag, and wakes the task that waits for it.
+    pub fn raise(&self) {
         self.raised.set(true);
-        let waiter = self.waiter.borrow_mut().take();
-        waiter.map(Waker::wake).is_some()
-    }
-
-    /// Returns whether a task is blocked on the flag.
-    pub fn is_awaited(&self) -> bool {
-        self.waiter.borrow().is_some()
-    }
-
-    pub fn lower(&self) {
-        self.raised.set(false);
+        if let Some(waiter) = self.waiter.take() {
+            waiter.wake();
+        }
     }
 
     /// Waits until the flag is raised, and then clears it.
     pub async fn wait(&self) {
-        poll_fn(|context| if self.poll_raised(context) { Poll::Ready(()) } else { Poll::Pending }).await;
-    }
-
-    /// Clears the flag and returns true if it was raised. Otherwise registers the task to be woken.
-    pub fn poll_raised(&self, context: &Context) -> bool {
-        let raised = self.raised.take();
-        if !raised {
-            *self.waiter.borrow_mut() = Some(context.waker().clone());
-        }
-        raised
+        poll_fn(|context| {
+            if self.raised.take() {
+                return Poll::Ready(());
+            }
+            self.waiter.replace(Some(context.waker().clone()));
+            Poll::Pending
+        })
+        .await;
     }
 }

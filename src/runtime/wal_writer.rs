@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
@@ -147,19 +147,12 @@ pub(crate) async fn create_segment(
 
 /// Tests durable direct I/O by writing one block to a temporary file and reading it back.
 ///
-/// Each worker calls this before it opens any other file: glommio decides whether to use polled I/O on a device at the
-/// thread's first read from it, and decides wrongly if that file is empty.
-///
 /// # Errors
 /// Returns [`WalIoError::NoDirectIo`] if direct I/O is unsupported, and another variant for other I/O errors.
 pub(crate) async fn probe_direct_io(backend: &impl Backend, directory: &Path, core: CoreId) -> Result<()> {
     let path = directory.join(format!("probe-{core}"));
     let block = [0x5a; BLOCK];
-    let prepared = fs::File::create(&path).and_then(|mut file| {
-        file.write_all(&block)?;
-        file.sync_all()
-    });
-    prepared.map_err(|cause| WalIoError::new("writing", &path, cause))?;
+    fs::File::create(&path).map_err(|cause| WalIoError::new("writing", &path, cause))?;
     let result = write_and_read_back(backend, &path, &block).await;
     fs::remove_file(&path).map_err(|cause| WalIoError::new("removing", &path, cause))?;
     result.map_err(|error| match error {
@@ -175,10 +168,9 @@ pub(crate) async fn probe_direct_io(backend: &impl Backend, directory: &Path, co
 async fn write_and_read_back(backend: &impl Backend, path: &Path, block: &[u8]) -> Result<()> {
     let file = open(backend, path).await?;
     let written = write_all(backend, &file, path, block, 0).await;
-    let read = backend.read_at(&file, block.len(), 0).await;
     backend.close(file).await;
     written?;
-    let read = read.map_err(|cause| WalIoError::new("reading", path, cause))?;
+    let read = fs::read(path).map_err(|cause| WalIoError::new("reading", path, cause))?;
     if read[..] == *block {
         Ok(())
     } else {

@@ -4,25 +4,20 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::BorrowedFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_lite::future::or;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::io::Errno;
 use sloop_store::wal::segment::BLOCK;
 use sloop_wire::types::CoreId;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
-use super::{Backend, OpenMode, Watch};
-use crate::signal::Signal;
+use super::{Backend, IoState, OpenMode};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Blocking {
@@ -40,14 +35,13 @@ pub(crate) struct BlockingFile {
 }
 
 impl Backend for Blocking {
-    type Watch = AsyncFd<OwnedFd>;
     type File = BlockingFile;
     type Error = io::Error;
 
     fn run<T>(core: CoreId, main: impl AsyncFnOnce(Blocking) -> T) -> io::Result<T> {
         let wal = BlockingThread::start(format!("log-{core}"))?;
         let segments = BlockingThread::start(format!("segments-{core}"))?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         Ok(LocalSet::new().block_on(&runtime, main(Blocking { wal, segments })))
     }
 
@@ -56,21 +50,19 @@ impl Backend for Blocking {
     }
 
     async fn sleep(duration: Duration) {
-        // tokio rounds sleeps up to a millisecond, which would slow down every group commit under slight backpressure.
-        if duration < Duration::from_millis(1) {
-            Blocking::yield_to_io().await;
-        } else {
-            tokio::time::sleep(duration).await;
-        }
+        tokio::time::sleep(duration).await;
     }
 
-    async fn yield_to_io() {
-        tokio::task::yield_now().await;
+    fn completion_queues(&self, _: impl FnMut(BorrowedFd) -> io::Result<()>) -> io::Result<()> {
+        Ok(())
     }
 
-    #[expect(deprecated, reason = "it is sound for an `OwnedFd`, and its replacement is `unsafe`")]
-    fn watch(epoll: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-        AsyncFd::with_interest(epoll, Interest::READABLE)
+    fn io_state(&self) -> IoState {
+        IoState::Idle
+    }
+
+    async fn poll_io(&self, wait: impl FnOnce() + 'static) {
+        wait();
     }
 
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<BlockingFile> {
@@ -88,13 +80,6 @@ impl Backend for Blocking {
         buffer.bytes().copy_from_slice(bytes);
         let file = Arc::clone(&target.file);
         target.thread.call(move || file.write_at(buffer.bytes(), offset)).await
-    }
-
-    async fn read_at(&self, source: &BlockingFile, length: usize, offset: u64) -> io::Result<Vec<u8>> {
-        let mut buffer = AlignedBuffer::zeroed(length);
-        let file = Arc::clone(&source.file);
-        let read = move || file.read_exact_at(buffer.bytes(), offset).map(|()| buffer.bytes().to_vec());
-        source.thread.call(read).await
     }
 
     async fn sync_data(&self, target: &BlockingFile) -> io::Result<()> {
@@ -119,7 +104,7 @@ impl Backend for Blocking {
 
 fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
     let mut options = File::options();
-    options.read(true).write(true);
+    options.write(true);
     match mode {
         OpenMode::Durable => options.custom_flags(OFlags::DSYNC.bits().cast_signed()),
         OpenMode::CreateNew => options.create_new(true),
@@ -129,27 +114,6 @@ fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
         // Without direct I/O, writes pass through the page cache. They are slower then, but just as durable.
         Ok(()) | Err(Errno::INVAL) => Ok(file),
         Err(error) => Err(error.into()),
-    }
-}
-
-impl Watch for AsyncFd<OwnedFd> {
-    async fn ready(&mut self, interrupt: &Signal) -> io::Result<bool> {
-        // Under load the epoll set is rarely empty. Without this yield, a completed write could wait for many
-        // iterations.
-        Blocking::yield_to_io().await;
-        let interrupted = async {
-            interrupt.wait().await;
-            Ok(false)
-        };
-        // tokio is edge-triggered, so it has to be told when the epoll set is empty.
-        let events = self.async_io(Interest::READABLE, |epoll| {
-            match poll(&mut [PollFd::new(epoll, PollFlags::IN)], Some(&Timespec::default())) {
-                Ok(0) => Err(io::ErrorKind::WouldBlock.into()),
-                Ok(_) | Err(Errno::INTR) => Ok(true),
-                Err(error) => Err(error.into()),
-            }
-        });
-        or(interrupted, events).await
     }
 }
 

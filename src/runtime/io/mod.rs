@@ -13,7 +13,7 @@ mod blocking;
 pub mod probe;
 mod uring;
 
-use std::os::fd::OwnedFd;
+use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::time::Duration;
 use std::{fmt, io};
@@ -22,7 +22,6 @@ use sloop_wire::types::CoreId;
 
 pub(crate) use self::blocking::Blocking;
 pub(crate) use self::uring::Uring;
-use crate::signal::Signal;
 
 /// Names an I/O backend in the configuration, the log and the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,11 +50,21 @@ pub(crate) enum OpenMode {
     CreateNew,
 }
 
+/// What the executor has to do for the file I/O in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IoState {
+    /// Nothing.
+    Idle,
+    /// An operation does not start until [`Backend::poll_io`] is called.
+    Queued,
+    /// All operations have started. [`Backend::poll_io`] collects their completions.
+    Submitted,
+}
+
 /// The executor and the file I/O of one worker. A value is a cheap handle that stays on the worker's thread.
 ///
 /// File offsets and lengths are multiples of [`BLOCK`](sloop_store::wal::segment::BLOCK), as direct I/O requires.
 pub(crate) trait Backend: Clone + 'static {
-    type Watch: Watch;
     type File;
     /// Why an executor cannot be created.
     type Error: fmt::Debug;
@@ -66,20 +75,25 @@ pub(crate) trait Backend: Clone + 'static {
     /// Spawns a task that runs until the executor exits.
     fn spawn(task: impl Future<Output = ()> + 'static);
 
+    /// Waits for a timer of the executor, which fires only if the thread does not block elsewhere.
     async fn sleep(duration: Duration);
 
-    /// Yields until the executor has submitted pending I/O, and woken the tasks whose I/O has completed.
-    async fn yield_to_io();
+    /// Calls `add` for each descriptor that is readable while [`Backend::poll_io`] has completions to collect. Other
+    /// I/O wakes its task from another thread.
+    fn completion_queues(&self, add: impl FnMut(BorrowedFd) -> io::Result<()>) -> io::Result<()>;
 
-    /// Registers an epoll set with the executor.
-    fn watch(epoll: OwnedFd) -> io::Result<Self::Watch>;
+    fn io_state(&self) -> IoState;
 
+    /// Submits queued I/O, calls `wait`, and then wakes the tasks whose I/O has completed. The executor does not sleep.
+    ///
+    /// `wait` may block the thread, unless a task has been woken. It is skipped if the executor has other work.
+    async fn poll_io(&self, wait: impl FnOnce() + 'static);
+
+    /// Opens a file for writing.
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Self::File>;
 
     /// Writes at `offset`, and returns the number of bytes written, which may be less than `bytes.len()`.
     async fn write_at(&self, file: &Self::File, bytes: &[u8], offset: u64) -> io::Result<usize>;
-
-    async fn read_at(&self, file: &Self::File, length: usize, offset: u64) -> io::Result<Vec<u8>>;
 
     /// Calls `fdatasync`.
     async fn sync_data(&self, file: &Self::File) -> io::Result<()>;
@@ -92,13 +106,4 @@ pub(crate) trait Backend: Clone + 'static {
     async fn close(&self, file: Self::File);
 
     async fn remove(&self, path: &Path) -> io::Result<()>;
-}
-
-/// Waits for a worker's epoll set while the executor keeps running the other tasks.
-pub(crate) trait Watch: 'static {
-    /// Waits until the epoll set has events or `interrupt` is raised. Returns true if there are events.
-    async fn ready(&mut self, interrupt: &Signal) -> io::Result<bool>;
-
-    /// Tells the executor that the worker is about to block in `epoll_wait` itself.
-    fn mute(&mut self) {}
 }

@@ -30,6 +30,9 @@ pub enum UringError {
     /// glommio cannot read the properties of the data directory's disk.
     #[error("the io_uring backend needs {} to describe the disk, but cannot read it: {cause}", .path.display())]
     Sysfs { path: PathBuf, cause: io::Error },
+    /// The descriptors of the executor's rings cannot be found.
+    #[error("the io_uring backend needs /proc/self/fd to find its rings: {0}. Mount /proc")]
+    Rings(io::Error),
     #[error("io_uring cannot be used: {0}")]
     Other(io::Error),
 }

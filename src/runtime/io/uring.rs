@@ -1,25 +1,30 @@
 //! The default backend: a glommio executor, which does file I/O through io_uring.
+//!
+//! glommio calls `membarrier` before it sleeps, which interrupts every CPU that runs the process. So a worker sleeps in
+//! `epoll_wait` instead, with glommio's rings in its epoll set. See docs/internals/workarounds.md.
 
+use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::future::poll_fn;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::{Context, Poll};
-use std::time::Duration;
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::task::{Context, Wake, Waker};
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use futures_lite::AsyncRead;
 use glommio::io::{Directory, DmaFile, OpenOptions};
-use glommio::net::TcpStream;
 use glommio::timer::Timer;
-use glommio::{GlommioError, LocalExecutorBuilder};
-use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
+use glommio::{GlommioError, LocalExecutor, LocalExecutorBuilder};
 use rustix::fs::OFlags;
 use sloop_wire::types::CoreId;
+use socket2::SockRef;
+use tokio::sync::oneshot;
 
 use super::probe::{self, UringError};
-use super::{Backend, OpenMode, Watch};
+use super::{Backend, IoState, OpenMode};
 use crate::signal::Signal;
 
 /// A timer period long enough to disable glommio's preemption, which is unnecessary because it only acts between tasks
@@ -27,18 +32,35 @@ use crate::signal::Signal;
 /// glommio considers it idle and puts it to sleep although it has runnable tasks.
 const PREEMPT_NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Uring;
+/// The number of rings that glommio creates for an executor.
+const RINGS: usize = 3;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Uring(Rc<State>);
+
+#[derive(Debug)]
+struct State {
+    /// The descriptors of the rings, which the executor owns.
+    rings: Vec<RawFd>,
+    /// The number of file operations in progress.
+    operations: Cell<usize>,
+    /// Whether an operation may have been queued since the last [`Backend::poll_io`].
+    has_queued: Cell<bool>,
+    /// Wakes the caller of [`Backend::poll_io`].
+    polled: Signal,
+    after_submit: Waker,
+}
 
 impl Backend for Uring {
-    type Watch = RingWatch;
     type File = DmaFile;
     type Error = UringError;
 
     fn run<T>(_: CoreId, main: impl AsyncFnOnce(Uring) -> T) -> Result<T, UringError> {
-        probe::io_uring()?;
-        let executor = builder().make().map_err(|error| UringError::from_io(to_io_error(error)))?;
-        Ok(executor.run(main(Uring)))
+        let (executor, backend) = create(builder())?;
+        let result = executor.run(main(backend));
+        let _lock = lock_rings();
+        drop(executor);
+        Ok(result)
     }
 
     fn spawn(task: impl Future<Output = ()> + 'static) {
@@ -49,81 +71,189 @@ impl Backend for Uring {
         glommio::timer::sleep(duration).await;
     }
 
-    /// Blocks on a short timer, because glommio submits and completes I/O only if no task is ready.
-    async fn yield_to_io() {
-        // The timer has its own task, because a signal could wake the caller before the executor has polled its I/O.
-        glommio::spawn_local(async {
-            let mut pause = Duration::from_micros(1);
-            let mut has_yielded = false;
-            // A timer that has already expired when first polled does not yield. That can happen if reading the clock
-            // takes over 1 µs, so retry with a longer pause.
-            while !has_yielded {
-                let mut timer = Timer::new(pause);
-                poll_fn(|context| {
-                    let polled = Pin::new(&mut timer).poll(context);
-                    has_yielded |= polled.is_pending();
-                    polled.map(drop)
-                })
-                .await;
-                pause *= 2;
-            }
-        })
-        .await;
+    fn completion_queues(&self, mut add: impl FnMut(BorrowedFd) -> io::Result<()>) -> io::Result<()> {
+        let _lock = lock_rings();
+        for ring in &self.0.rings {
+            // `SockRef` borrows any raw descriptor, and these are open for as long as the executor runs.
+            let duplicate = std::net::TcpStream::from(SockRef::from(ring).try_clone()?);
+            add(duplicate.as_fd())?;
+        }
+        Ok(())
     }
 
-    fn watch(inner: OwnedFd) -> io::Result<RingWatch> {
-        let outer = epoll::create(CreateFlags::CLOEXEC)?;
-        epoll::add(&outer, &inner, EventData::new_u64(0), EventFlags::empty())?;
-        Ok(RingWatch { inner, outer, is_muted: true, armed: None })
+    fn io_state(&self) -> IoState {
+        if self.0.has_queued.get() {
+            IoState::Queued
+        } else if self.0.operations.get() > 0 {
+            IoState::Submitted
+        } else {
+            IoState::Idle
+        }
+    }
+
+    /// When no task is runnable, glommio submits I/O and fires the expired timers. If one has fired, it does not sleep,
+    /// but collects completions and starts over, at the price of three system calls. So `wait` runs in the waker of an
+    /// expired timer, and a write pays that price once rather than for both its submission and its completion.
+    async fn poll_io(&self, wait: impl FnOnce() + 'static) {
+        let state = Rc::clone(&self.0);
+        AFTER_SUBMIT.set(Some(Box::new(move || {
+            // If glommio has been preempted, it fires the timers first, and submits I/O afterwards.
+            if !glommio::executor().need_preempt() {
+                wait();
+            }
+            state.has_queued.set(false);
+            state.polled.raise();
+        })));
+        let _timer = expired_timer(&self.0.after_submit);
+        self.0.polled.wait().await;
     }
 
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<DmaFile> {
-        let mut options = OpenOptions::new();
-        options.read(true).write(true);
-        let held = options.clone().create_new(mode == OpenMode::CreateNew).buffered_open(path).await;
-        let held = held.map_err(to_io_error)?;
-        if mode == OpenMode::Durable {
-            options.custom_flags(OFlags::DSYNC.bits().cast_signed());
-        }
-        // `dma_open` panics if its path disappears while it runs, so it gets the path of an open descriptor.
-        let reopened = async { options.dma_open(descriptor_path(&held)?).await }.await;
-        let _ = held.close().await;
-        match reopened {
-            Ok(file) => Ok(file),
-            // /proc may be inaccessible, or there was no second descriptor left.
-            Err(_) => options.dma_open(path).await.map_err(to_io_error),
-        }
+        self.track(open(path, mode)).await
     }
 
     async fn write_at(&self, file: &DmaFile, bytes: &[u8], offset: u64) -> io::Result<usize> {
         // Each write gets its own buffer, because glommio has a pool of registered memory for small ones.
         let mut buffer = file.alloc_dma_buffer(bytes.len());
         buffer.as_bytes_mut().copy_from_slice(bytes);
-        file.write_rc_at(Rc::new(buffer), offset).await.map_err(to_io_error)
-    }
-
-    async fn read_at(&self, file: &DmaFile, length: usize, offset: u64) -> io::Result<Vec<u8>> {
-        Ok(file.read_at_aligned(offset, length).await.map_err(to_io_error)?.to_vec())
+        self.track(file.write_rc_at(Rc::new(buffer), offset)).await.map_err(to_io_error)
     }
 
     async fn sync_data(&self, file: &DmaFile) -> io::Result<()> {
-        file.fdatasync().await.map_err(to_io_error)
+        self.track(file.fdatasync()).await.map_err(to_io_error)
     }
 
     async fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        let directory = Directory::open(path).await.map_err(to_io_error)?;
-        let synced = directory.sync().await.map_err(to_io_error);
-        let _ = directory.close().await;
+        let directory = self.track(Directory::open(path)).await.map_err(to_io_error)?;
+        let synced = self.track(directory.sync()).await.map_err(to_io_error);
+        let _ = self.track(directory.close()).await;
         synced
     }
 
     async fn close(&self, file: DmaFile) {
         // All writes that matter are durable already, so a failed close loses nothing.
-        let _ = file.close().await;
+        let _ = self.track(file.close()).await;
     }
 
     async fn remove(&self, path: &Path) -> io::Result<()> {
-        glommio::io::remove(path).await.map_err(to_io_error)
+        // glommio's blocking thread only wakes an executor that sleeps, so the result takes a channel of its own.
+        let (sender, result) = oneshot::channel();
+        let path = path.to_owned();
+        Uring::spawn(glommio::executor().spawn_blocking(move || {
+            // The worker may have exited in the meantime.
+            let _ = sender.send(fs::remove_file(path));
+        }));
+        result.await.map_err(io::Error::other)?
+    }
+}
+
+impl Uring {
+    /// Runs an operation that uses the rings, and reflects it in the [`IoState`].
+    async fn track<T>(&self, operation: impl Future<Output = T>) -> T {
+        let mut operation = pin!(operation);
+        self.0.operations.update(|count| count + 1);
+        let result = poll_fn(|context| {
+            let polled = operation.as_mut().poll(context);
+            if polled.is_pending() {
+                self.0.has_queued.set(true);
+            }
+            polled
+        })
+        .await;
+        self.0.operations.update(|count| count - 1);
+        result
+    }
+}
+
+thread_local! {
+    /// What [`AfterSubmit`] calls. A waker cannot hold it, because wakers are `Send`.
+    static AFTER_SUBMIT: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
+}
+
+/// The waker of the timer in [`Backend::poll_io`].
+struct AfterSubmit;
+
+impl Wake for AfterSubmit {
+    fn wake(self: Arc<Self>) {
+        if let Some(call) = AFTER_SUBMIT.take() {
+            call();
+        }
+    }
+}
+
+/// Returns a timer that calls `waker` as soon as glommio checks its timers. It never reaches the kernel.
+#[expect(clippy::disallowed_methods, reason = "this is the clock of glommio's timers")]
+fn expired_timer(waker: &Waker) -> Timer {
+    let mut duration = Duration::from_nanos(250);
+    loop {
+        let mut timer = Timer::new(duration);
+        let expires_by = Instant::now() + duration;
+        // A timer registers its waker only if it has not expired yet.
+        if Pin::new(&mut timer).poll(&mut Context::from_waker(waker)).is_pending() {
+            while Instant::now() <= expires_by {
+                std::hint::spin_loop();
+            }
+            return timer;
+        }
+        duration *= 2;
+    }
+}
+
+/// Creates an executor, and finds its rings by listing the rings of the process before and after.
+fn create(builder: LocalExecutorBuilder) -> Result<(LocalExecutor, Uring), UringError> {
+    let _lock = lock_rings();
+    probe::io_uring()?;
+    let before = open_rings().map_err(UringError::Rings)?;
+    let executor = builder.make().map_err(|error| UringError::from_io(to_io_error(error)))?;
+    let rings: Vec<RawFd> = open_rings().map_err(UringError::Rings)?.difference(&before).copied().collect();
+    if rings.len() != RINGS {
+        return Err(UringError::Rings(io::Error::other(format!("it lists {} instead of {RINGS}", rings.len()))));
+    }
+    let state = State {
+        rings,
+        operations: Cell::new(0),
+        has_queued: Cell::new(false),
+        polled: Signal::default(),
+        after_submit: Waker::from(Arc::new(AfterSubmit)),
+    };
+    Ok((executor, Uring(Rc::new(state))))
+}
+
+/// Keeps other threads from opening or closing the descriptor of a ring.
+#[expect(clippy::disallowed_types, reason = "it is only taken when an executor starts or exits")]
+fn lock_rings() -> MutexGuard<'static, ()> {
+    static LOCK: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    LOCK.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn open_rings() -> io::Result<BTreeSet<RawFd>> {
+    let mut rings = BTreeSet::new();
+    for entry in fs::read_dir("/proc/self/fd")? {
+        let entry = entry?;
+        // Other descriptors may be closed in the meantime.
+        if fs::read_link(entry.path()).is_ok_and(|target| target == Path::new("anon_inode:[io_uring]")) {
+            rings.extend(entry.file_name().to_string_lossy().parse::<RawFd>());
+        }
+    }
+    Ok(rings)
+}
+
+async fn open(path: &Path, mode: OpenMode) -> io::Result<DmaFile> {
+    let mut options = OpenOptions::new();
+    // glommio uses polled I/O if a test read succeeds. epoll would not report those completions, so the read must fail.
+    options.read(false).write(true);
+    let held = options.clone().create_new(mode == OpenMode::CreateNew).buffered_open(path).await;
+    let held = held.map_err(to_io_error)?;
+    if mode == OpenMode::Durable {
+        options.custom_flags(OFlags::DSYNC.bits().cast_signed());
+    }
+    // `dma_open` panics if its path disappears while it runs, so it gets the path of an open descriptor.
+    let reopened = async { options.dma_open(descriptor_path(&held)?).await }.await;
+    let _ = held.close().await;
+    match reopened {
+        Ok(file) => Ok(file),
+        // There may have been no second descriptor left.
+        Err(_) => options.dma_open(path).await.map_err(to_io_error),
     }
 }
 
@@ -144,87 +274,18 @@ fn to_io_error(error: GlommioError<()>) -> io::Error {
     }
 }
 
-/// Waits for a worker's epoll set through the executor's io_uring.
-///
-/// The executor polls an outer epoll set that contains the worker's. Before the worker blocks in `epoll_wait`, it mutes
-/// the inner set and leaves the poll in the ring, because cancelling it would take three more system calls.
-#[derive(Debug)]
-pub(crate) struct RingWatch {
-    inner: OwnedFd,
-    outer: OwnedFd,
-    is_muted: bool,
-    armed: Option<TcpStream>,
-}
-
-impl Watch for RingWatch {
-    async fn ready(&mut self, interrupt: &Signal) -> io::Result<bool> {
-        self.set_muted(false);
-        // Handle a completed poll left over from an earlier wait. Otherwise this wait would return immediately, and no
-        // other task would run.
-        poll_fn(|context| {
-            self.armed.take_if(|armed| has_completed(armed, context));
-            Poll::Ready(())
-        })
-        .await;
-        let mut armed = match self.armed.take() {
-            Some(armed) => armed,
-            None => as_pollable(&self.outer)?,
-        };
-        let has_events = poll_fn(|context| {
-            if interrupt.poll_raised(context) {
-                Poll::Ready(false)
-            } else if has_completed(&mut armed, context) {
-                Poll::Ready(true)
-            } else {
-                Poll::Pending
-            }
-        })
-        .await;
-        if !has_events {
-            self.armed = Some(armed);
-        }
-        Ok(has_events)
-    }
-
-    /// Mutes the inner set, so that its events do not wake the executor while the worker blocks in `epoll_wait`.
-    fn mute(&mut self) {
-        self.set_muted(true);
-    }
-}
-
-impl RingWatch {
-    fn set_muted(&mut self, is_muted: bool) {
-        if std::mem::replace(&mut self.is_muted, is_muted) != is_muted {
-            let events = if is_muted { EventFlags::empty() } else { EventFlags::IN };
-            let changed = epoll::modify(&self.outer, &self.inner, EventData::new_u64(0), events);
-            changed.expect("the outer set contains the inner one");
-        }
-    }
-}
-
-/// Wraps a descriptor in a stream: glommio cannot wait for a plain descriptor, but its streams poll before they read.
-fn as_pollable(descriptor: &OwnedFd) -> io::Result<TcpStream> {
-    let stream = std::net::TcpStream::from(descriptor.try_clone()?);
-    Ok(TcpStream::from(socket2::Socket::from(stream)))
-}
-
-/// Returns whether the poll has completed. The descriptor is not a socket, so from then on reads fail immediately.
-fn has_completed(armed: &mut TcpStream, context: &mut Context) -> bool {
-    Pin::new(armed).poll_read(context, &mut []).is_ready()
-}
-
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-    use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+    use std::task::Poll;
     use std::thread::JoinHandle;
 
     use metrics::Counter;
+    use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
     use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
 
     use super::*;
-    use crate::clock::Clock;
     use crate::metrics::heartbeat::Heartbeats;
 
     const CORE: CoreId = CoreId(0);
@@ -264,22 +325,34 @@ mod tests {
         }
     }
 
+    /// Runs `main` on an executor from `builder`, as [`Backend::run`] does.
+    fn run(builder: LocalExecutorBuilder, main: impl AsyncFnOnce(Uring)) {
+        let (executor, backend) = create(builder).unwrap();
+        executor.run(main(backend));
+        let _lock = lock_rings();
+        drop(executor);
+    }
+
+    fn spawn_thread(work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
+        std::thread::Builder::new().name("executor".to_owned()).spawn(work).unwrap()
+    }
+
     #[test]
     #[ignore = "needs io_uring"]
     fn executor_makes_progress_on_a_contended_cpu() {
         let hogs = CpuHogs::start();
         let (step, steps) = flume::unbounded();
         let cpu = hogs.cpu;
-        let work = move || async move {
+        let work = async move |backend: Uring| {
             sched_setaffinity(None, &cpu).unwrap();
             for _ in 0..20 {
                 for _ in 0..1_000 {
-                    Uring::yield_to_io().await;
+                    backend.poll_io(|| {}).await;
                 }
                 step.send(()).unwrap();
             }
         };
-        let executor = builder().spawn(work).unwrap();
+        let executor = spawn_thread(|| run(builder(), work));
         let taken = (0..20).take_while(|_| steps.recv_timeout(Duration::from_secs(5)).is_ok()).count();
         drop(hogs);
         assert_eq!(taken, 20, "the executor sleeps with work to do");
@@ -294,19 +367,19 @@ mod tests {
         let (exited, has_exited) = flume::bounded(1);
         let (worker_heartbeats, worker_stalls) = (Arc::clone(&heartbeats), Arc::clone(&stalls));
         let cpu = hogs.cpu;
-        let work = move || async move {
+        let work = async move |backend: Uring| {
             sched_setaffinity(None, &cpu).unwrap();
             let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
             worker_heartbeats.record_heartbeat(CORE);
             worker_heartbeats.register_waker(CORE, waker, Counter::from_arc(Arc::clone(&worker_stalls)));
             while worker_stalls.load(Ordering::Relaxed) == 0 {
                 worker_heartbeats.record_heartbeat(CORE);
-                Uring::yield_to_io().await;
+                backend.poll_io(|| {}).await;
             }
             exited.send(()).unwrap();
         };
         // With this preemption timer, an executor on a contended CPU stalls within seconds.
-        let executor = builder().preempt_timer(Duration::from_millis(5)).spawn(work).unwrap();
+        let executor = spawn_thread(|| run(builder().preempt_timer(Duration::from_millis(5)), work));
         let is_woken = (0..1_000).any(|_| {
             heartbeats.wake_stalled();
             has_exited.recv_timeout(Duration::from_millis(20)).is_ok()
@@ -319,56 +392,82 @@ mod tests {
     #[test]
     #[ignore = "needs io_uring"]
     fn directory_may_move_at_any_step_of_an_open() {
-        let executor = builder().make().unwrap();
-        for mode in [OpenMode::Durable, OpenMode::CreateNew] {
-            for step in 0.. {
-                let parent = tempfile::tempdir().unwrap();
-                let directory = parent.path().join("wal");
-                let path = directory.join("segment");
-                fs::create_dir(&directory).unwrap();
-                if matches!(mode, OpenMode::Durable) {
-                    fs::write(&path, [0; 4_096]).unwrap();
-                }
-                let mut open = std::pin::pin!(Uring.open(&path, mode));
-                let mut polls = 0;
-                let opened = executor.run(poll_fn(|context| {
-                    if polls == step {
-                        fs::rename(&directory, parent.path().join("moved")).unwrap();
+        run(builder(), async |backend| {
+            for mode in [OpenMode::Durable, OpenMode::CreateNew] {
+                for step in 0.. {
+                    let parent = tempfile::tempdir().unwrap();
+                    let directory = parent.path().join("wal");
+                    let path = directory.join("segment");
+                    fs::create_dir(&directory).unwrap();
+                    if matches!(mode, OpenMode::Durable) {
+                        fs::write(&path, [0; 4_096]).unwrap();
                     }
-                    polls += 1;
-                    open.as_mut().poll(context)
-                }));
-                match opened {
-                    Ok(file) => executor.run(Uring.close(file)),
-                    Err(error) => assert!(polls > step && error.kind() == io::ErrorKind::NotFound, "{error}"),
-                }
-                if polls <= step {
-                    break;
+                    let mut open = pin!(backend.open(&path, mode));
+                    let mut polls = 0;
+                    let opened = poll_fn(|context| {
+                        if polls == step {
+                            fs::rename(&directory, parent.path().join("moved")).unwrap();
+                        }
+                        polls += 1;
+                        open.as_mut().poll(context)
+                    })
+                    .await;
+                    match opened {
+                        Ok(file) => backend.close(file).await,
+                        Err(error) => assert!(polls > step && error.kind() == io::ErrorKind::NotFound, "{error}"),
+                    }
+                    if polls <= step {
+                        break;
+                    }
                 }
             }
-        }
+        });
     }
 
     #[test]
     #[ignore = "needs io_uring"]
-    fn yield_polls_io_despite_a_pending_wakeup() {
-        let executor = builder().make().unwrap();
-        executor.run(async {
-            // Like a WAL write, this timer completes only when the executor polls for I/O.
-            let (has_passed, timer) = (Rc::new(Cell::new(false)), Duration::from_millis(20));
-            let passed = Rc::clone(&has_passed);
-            let task = glommio::spawn_local(async move {
-                Timer::new(timer).await;
-                passed.set(true);
-            });
-            futures_lite::future::yield_now().await;
-            let clock = Clock::start();
-            while clock.instant().since(Default::default()) <= timer {}
+    fn write_is_submitted_before_the_wait_and_collected_after_it() {
+        let directory = tempfile::tempdir().unwrap();
+        run(builder(), async |backend| {
+            let epoll = Rc::new(epoll::create(CreateFlags::CLOEXEC).unwrap());
+            let add = |queue: BorrowedFd| Ok(epoll::add(&*epoll, queue, EventData::new_u64(0), EventFlags::IN)?);
+            backend.completion_queues(add).unwrap();
+            let file = Rc::new(backend.open(&directory.path().join("segment"), OpenMode::CreateNew).await.unwrap());
+            for block in 0..100 {
+                let (writer, file) = (backend.clone(), Rc::clone(&file));
+                let mut write = pin!(writer.write_at(&file, &[7; 4_096], block * 4_096));
+                let is_woken = Arc::new(Flag::default());
+                let waker = Waker::from(Arc::clone(&is_woken));
+                assert!(write.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+                assert_eq!(backend.io_state(), IoState::Queued);
 
-            poll_fn(|context| Poll::Ready(context.waker().clone())).await.wake();
-            Uring::yield_to_io().await;
-            assert!(has_passed.get());
-            task.await;
+                let (epoll, has_completed) = (Rc::clone(&epoll), Arc::clone(&is_woken));
+                let wait = move || {
+                    let timeout = Timespec { tv_sec: 60, tv_nsec: 0 };
+                    // The write may have completed during its submission.
+                    while !has_completed.0.load(Ordering::Relaxed) {
+                        match poll(&mut [PollFd::new(&*epoll, PollFlags::IN)], Some(&timeout)) {
+                            Err(rustix::io::Errno::INTR) => {}
+                            _ => break,
+                        }
+                    }
+                };
+                backend.poll_io(wait).await;
+                assert!(is_woken.0.load(Ordering::Relaxed), "write {block} has not completed");
+                assert_eq!(backend.io_state(), IoState::Submitted);
+                assert_eq!(write.await.unwrap(), 4_096);
+                assert_eq!(backend.io_state(), IoState::Idle);
+            }
         });
+    }
+
+    /// A waker that sets a flag.
+    #[derive(Default)]
+    struct Flag(AtomicBool);
+
+    impl Wake for Flag {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
     }
 }

@@ -29,15 +29,25 @@ impl Notifier {
     /// Wakes the worker. Call this after queueing a message.
     pub fn notify(&self) {
         self.has_messages.store(true, SeqCst);
-        if self.is_sleeping.swap(false, SeqCst) {
+        self.interrupt_sleep();
+    }
+
+    /// Wakes the worker if it is asleep. Call this after setting a flag that it checks after [`Notifier::begin_sleep`].
+    pub fn interrupt_sleep(&self) {
+        if self.is_sleeping.load(SeqCst) && self.is_sleeping.swap(false, SeqCst) {
             // The write fails only if the eventfd's counter is full, in which case the worker is woken anyway.
             let _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
         }
     }
 
+    /// Returns whether messages were queued since the last [`Notifier::take`].
+    pub fn has_messages(&self) -> bool {
+        self.has_messages.load(Relaxed)
+    }
+
     /// Returns whether messages were queued since the last call.
     pub fn take(&self) -> bool {
-        self.has_messages.load(Relaxed) && self.has_messages.swap(false, SeqCst)
+        self.has_messages() && self.has_messages.swap(false, SeqCst)
     }
 
     /// Announces that the worker is about to sleep. Returns false if messages are pending, in which case it must stay

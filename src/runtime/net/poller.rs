@@ -4,12 +4,11 @@
 //! connections, that costs more than the requests themselves (docs/internals/performance-log.md). So each worker
 //! registers its sockets once in an edge-triggered epoll set, and one call per iteration reports all of them.
 //!
-//! A timerfd and the worker's [`Notifier`] are in the set too. If the executor has nothing else to do, the worker waits
-//! on the set directly, with one system call. Otherwise it waits through the executor, which takes a dozen with
-//! glommio.
+//! A timerfd, the worker's [`Notifier`] and the executor's completion queues are in the set too, so the worker waits
+//! for everything with one system call.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 use rustix::event::Timespec;
@@ -24,7 +23,10 @@ const MAX_EVENTS: usize = 512;
 const NO_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
 
 /// The epoll token of the timer and the notifier, whose only purpose is to interrupt a wait.
-const NO_SOCKET: u64 = u64::MAX;
+const WAKE_UP: u64 = u64::MAX;
+
+/// The epoll token of the completion queues. The tokens of sockets are lower.
+const COMPLETIONS: u64 = u64::MAX - 1;
 
 /// The events on a socket since the last poll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +48,7 @@ pub struct Poller {
     events: Vec<epoll::Event>,
     /// Whether `events` holds the results of a wait that have not been reported yet.
     has_waited: bool,
+    has_completions: bool,
 }
 
 impl Poller {
@@ -58,9 +61,9 @@ impl Poller {
         let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
         // These descriptors are never read. The timer is level-triggered, so every wait sees its expiry until it is
         // rearmed. The notifier stays readable after its first write, so it must be edge-triggered.
-        epoll::add(&epoll, &timer, EventData::new_u64(NO_SOCKET), EventFlags::IN)?;
-        epoll::add(&epoll, notifier, EventData::new_u64(NO_SOCKET), EventFlags::IN | EventFlags::ET)?;
-        Ok(Poller { epoll, timer, events: Vec::with_capacity(MAX_EVENTS), has_waited: false })
+        epoll::add(&epoll, &timer, EventData::new_u64(WAKE_UP), EventFlags::IN)?;
+        epoll::add(&epoll, notifier, EventData::new_u64(WAKE_UP), EventFlags::IN | EventFlags::ET)?;
+        Ok(Poller { epoll, timer, events: Vec::with_capacity(MAX_EVENTS), has_waited: false, has_completions: false })
     }
 
     /// Arms the timer that interrupts a wait, replacing the previous expiry.
@@ -77,7 +80,7 @@ impl Poller {
         self.has_waited = true;
     }
 
-    /// Adds a socket under a `token` below `u64::MAX`. If the socket is already ready, the next poll reports it.
+    /// Adds a socket under a `token` below `u64::MAX - 1`. If the socket is already ready, the next poll reports it.
     ///
     /// # Errors
     /// If the system call fails, usually because of the limit on epoll watches.
@@ -86,12 +89,25 @@ impl Poller {
         Ok(epoll::add(&self.epoll, socket, EventData::new_u64(token), interest)?)
     }
 
+    /// Adds a completion queue. It is level-triggered, so every poll sees it and no wait blocks until it is empty.
+    ///
+    /// # Errors
+    /// If the system call fails, usually because of the limit on epoll watches.
+    pub fn add_completion_queue(&self, queue: impl AsFd) -> io::Result<()> {
+        Ok(epoll::add(&self.epoll, queue, EventData::new_u64(COMPLETIONS), EventFlags::IN)?)
+    }
+
+    /// Returns whether a poll or a wait has found completed I/O since the last call.
+    pub fn take_completions(&mut self) -> bool {
+        std::mem::take(&mut self.has_completions)
+    }
+
     /// Returns the events since the last call, without blocking.
     pub fn poll(&mut self) -> impl Iterator<Item = Readiness> {
         if !std::mem::take(&mut self.has_waited) {
             self.epoll_wait(Some(&NO_WAIT));
         }
-        self.events.iter().filter(|event| event.data.u64() != NO_SOCKET).map(|event| {
+        self.events.iter().filter(|event| event.data.u64() < COMPLETIONS).map(|event| {
             let flags = event.flags;
             let hung_up = flags.intersects(EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR);
             Readiness {
@@ -106,14 +122,11 @@ impl Poller {
     fn epoll_wait(&mut self, timeout: Option<&Timespec>) {
         self.events.clear();
         if let Err(error) = epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut self.events), timeout) {
-            // A signal interrupted the call. The next call reports the events.
+            // The call was interrupted, and the next one reports the events. The usual cause is io_uring, which
+            // interrupts a thread in order to post its completions.
             tracing::trace!(%error, "epoll");
+            self.has_completions = true;
         }
-    }
-}
-
-impl AsFd for Poller {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.epoll.as_fd()
+        self.has_completions |= self.events.iter().any(|event| event.data.u64() == COMPLETIONS);
     }
 }

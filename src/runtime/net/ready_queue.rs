@@ -6,21 +6,20 @@ use std::rc::Rc;
 use sloop_replication::io::tenant::Tenant;
 
 use crate::fair::FairQueue;
-use crate::signal::Signal;
 
 /// The ready connections of one kind, served round-robin by tenant and in FIFO order within a tenant.
 #[derive(Debug)]
 pub struct ReadyQueue<T> {
     waiting: RefCell<FairQueue<Rc<T>>>,
-    signal: Rc<Signal>,
+}
+
+impl<T> Default for ReadyQueue<T> {
+    fn default() -> ReadyQueue<T> {
+        ReadyQueue { waiting: RefCell::default() }
+    }
 }
 
 impl<T> ReadyQueue<T> {
-    /// Creates an empty queue that raises `signal` on every push.
-    pub fn new(signal: Rc<Signal>) -> ReadyQueue<T> {
-        ReadyQueue { waiting: RefCell::default(), signal }
-    }
-
     pub fn is_empty(&self) -> bool {
         self.waiting.borrow().is_empty()
     }
@@ -36,6 +35,5 @@ impl<T> ReadyQueue<T> {
 
     pub fn push(&self, tenant: Tenant, connection: &Rc<T>) {
         self.waiting.borrow_mut().push(tenant, Rc::clone(connection));
-        self.signal.raise();
     }
 }

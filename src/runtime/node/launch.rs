@@ -3,7 +3,6 @@
 //! All executors start before any of them gets its [`WorkerSetup`]. So if io_uring fails for one worker, for example
 //! because the user has run out of locked memory, the whole node can still fall back to the blocking backend.
 
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -123,11 +122,11 @@ impl Launcher<'_> {
                 if pin {
                     pin_to_cpu(core);
                 }
-                let (poller, watch) = with_timer::<B, _>(prepare(&backend, &wal_dir, core, &notifier)).await?;
+                let poller = with_timer::<B, _>(prepare(&backend, &wal_dir, core, &notifier)).await?;
                 // After a timeout the receiver is gone, and no setup will arrive.
                 let _ = report.send(Ok(()));
                 match with_timer::<B, _>(setups.recv_async()).await {
-                    Ok(setup) => Ok(Some(event_loop::run(backend, setup, poller, watch).await)),
+                    Ok(setup) => Ok(Some(event_loop::run(backend, setup, poller).await)),
                     Err(flume::RecvError::Disconnected) => Ok(None),
                 }
             };
@@ -157,12 +156,12 @@ async fn prepare<B: Backend>(
     wal_dir: &Path,
     core: CoreId,
     notifier: &Notifier,
-) -> Result<(Poller, B::Watch), StartError> {
+) -> Result<Poller, StartError> {
     wal_writer::probe_direct_io(backend, wal_dir, core).await.map_err(StartError::Wal)?;
     let failed = |error: io::Error| StartError::Executor { core, reason: format!("cannot poll sockets: {error}") };
     let poller = Poller::new(notifier).map_err(failed)?;
-    let watch = poller.as_fd().try_clone_to_owned().and_then(B::watch).map_err(failed)?;
-    Ok((poller, watch))
+    backend.completion_queues(|queue| poller.add_completion_queue(queue)).map_err(failed)?;
+    Ok(poller)
 }
 
 /// Runs `work` alongside a periodic timer that keeps the executor awake. glommio 0.9 can sleep with runnable tasks

@@ -3,21 +3,19 @@
 //! Each worker thread runs three tasks. The event loop handles requests, peer responses, messages from other threads
 //! and timers. The WAL writer performs group commits, and the segment allocator preallocates WAL segments.
 //!
-//! While the other two tasks are idle, the event loop blocks the thread in `epoll_wait`. That takes one system call,
-//! where glommio needs a dozen. The executor handles no completions or timers in the meantime.
+//! The event loop does all the waiting: it blocks the thread in `epoll_wait`, which also reports completed disk I/O.
+//! It lets the executor poll only when there is I/O to submit or to collect, so the executor never sleeps, and the
+//! other tasks cannot use its timers.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::fs;
-use std::future::poll_fn;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
 use futures_lite::future::yield_now;
-use sloop_store::driver::BUSY_TICK;
 use sloop_store::wal::{SegmentId, SegmentSalt};
 use sloop_wire::types::{CoreId, Instant, WallTime};
 use tokio::sync::watch;
@@ -25,10 +23,11 @@ use tokio::sync::watch;
 use super::connections::Connections;
 use super::mailbox::{ControlMessage, WorkerMessage};
 use super::schedule::TickSchedule;
+use super::tasks::{Tasks, current_waker};
 use super::{Phase, Worker, WorkerParts};
 use crate::data_dir::ShutdownState;
 use crate::entropy;
-use crate::io::{Backend, Watch};
+use crate::io::{Backend, IoState};
 use crate::metrics::heartbeat::Heartbeats;
 use crate::net::auth::Authenticator;
 use crate::net::inbound::{Accepted, Caller, PeerIdentity};
@@ -42,14 +41,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time that a graceful shutdown gives requests in flight to complete.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Maximum time that the event loop runs before it lets the executor poll for disk completions, which takes three
-/// system calls.
-const YIELD_INTERVAL: Duration = Duration::from_micros(200);
-
-/// The yield interval while the other tasks are idle. glommio counts wake-ups from other threads
-/// ([`Heartbeats::wake_stalled`]) until the executor runs, and panics at 32,767.
-const IDLE_YIELD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of messages to receive from each channel per iteration, so that connections are not starved.
 const MESSAGES_PER_ITERATION: usize = 256;
@@ -102,21 +93,23 @@ struct EventLoop<B> {
     worker: Rc<RefCell<Worker>>,
     connections: Rc<RefCell<Connections>>,
     heartbeats: Arc<Heartbeats>,
-    /// Raised when a connection is ready or has responses to send, and when the WAL writer becomes idle.
-    ready: Rc<Signal>,
     /// Raised when there may be records to write to the WAL, or segments to delete.
     wal_signal: Rc<Signal>,
-    /// Set when a WAL write has completed and the next one follows immediately.
-    has_next_write: Rc<Cell<bool>>,
+    wal_pause: Rc<Pause>,
     /// Raised when a segment is needed.
     segment_signal: Rc<Signal>,
-    /// Raised when the worker starts draining, and again when it must exit.
-    stop: Rc<Signal>,
+}
+
+/// A timer that the event loop fires.
+#[derive(Default)]
+struct Pause {
+    ends_at: Cell<Option<Instant>>,
+    ended: Signal,
 }
 
 /// Runs a worker until the node shuts down. Returns the state that the next boot needs in order to reuse the worker's
 /// actor id.
-pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poller, watch: B::Watch) -> ShutdownState {
+pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poller) -> ShutdownState {
     let wal_signal = Rc::new(Signal::default());
     let segment_signal = Rc::new(Signal::default());
     // Incoming requests may use as much memory as outgoing responses.
@@ -125,28 +118,22 @@ pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poll
         backend,
         id: setup.parts.id,
         worker: Rc::new(RefCell::new(Worker::new(setup.parts, Rc::clone(&wal_signal), Rc::clone(&segment_signal)))),
-        ready: Rc::clone(&connections.signal),
         connections: Rc::new(RefCell::new(connections)),
         heartbeats: setup.heartbeats,
         wal_signal,
-        has_next_write: Rc::default(),
+        wal_pause: Rc::default(),
         segment_signal,
-        stop: Rc::default(),
     };
     this.heartbeats.record_heartbeat(this.id);
-    let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-    this.heartbeats.register_waker(this.id, waker, this.worker.borrow().metrics().stalls.clone());
-    let timers = Timers { schedule: TickSchedule::default(), swept_at: Instant(0), idle_timeout: setup.idle_timeout };
-    B::spawn(this.clone().serve(watch, setup.inbox, timers));
+    let mut tasks = Tasks::new(Arc::clone(&setup.inbox.notifier));
+    let (id, heartbeats, stalls) = (this.id, Arc::clone(&this.heartbeats), this.worker().metrics().stalls.clone());
+    // The watchdog gets a task of its own, so that the event loop notices each wake-up and has the executor handle it.
+    tasks.spawn::<B>(async move { heartbeats.register_waker(id, current_waker().await, stalls) });
     let writer = WalWriter::new(this.backend.clone(), &setup.wal_dir);
-    B::spawn(this.clone().run_wal_writer(writer, setup.disk_delay));
-    B::spawn(this.clone().run_segment_allocator(setup.wal_dir, setup.last_segment));
-    this.stop.wait().await;
-    // If the node has stopped waiting, it exits without recording a clean shutdown.
-    let _ = setup.drain_results.send(this.drain().await);
-    while this.worker.borrow().phase != Phase::Stopped {
-        this.stop.wait().await;
-    }
+    tasks.spawn::<B>(this.clone().run_wal_writer(writer, setup.disk_delay));
+    tasks.spawn::<B>(this.clone().run_segment_allocator(setup.wal_dir, setup.last_segment));
+    let timers = Timers { schedule: TickSchedule::default(), swept_at: Instant(0), idle_timeout: setup.idle_timeout };
+    this.serve(Rc::new(tasks), setup.inbox, timers, &setup.drain_results).await;
     // Read the state last, because a drained worker keeps taking part in repair and cleanup until all workers have
     // drained.
     this.worker.borrow().shutdown_state()
@@ -161,76 +148,98 @@ struct Timers {
 }
 
 impl<B: Backend> EventLoop<B> {
-    /// Runs the event loop. The executor submits and completes disk I/O only if no task is ready, so the loop yields
-    /// immediately after it has woken the WAL writer, and otherwise every [`YIELD_INTERVAL`].
+    /// Runs the event loop until the worker has drained and is told to exit.
     ///
     /// Under load, the clients form two groups, often of unequal size. The disk writes the records of one group while
     /// the worker responds to the other group and reads its next requests. The worker must read those requests before
     /// it handles the write's completion. Otherwise both groups end up in the same group commit, and the worker is idle
-    /// while the disk is busy.
-    async fn serve(self, mut watch: B::Watch, inbox: Inbox, mut timers: Timers) {
-        // The time of the first iteration since the executor last ran.
-        let mut running_since = None;
+    /// while the disk is busy. For the same reason, it submits the next write before it responds for the completed one.
+    async fn serve(&self, tasks: Rc<Tasks>, inbox: Inbox, mut timers: Timers, drained: &flume::Sender<DrainResult>) {
         let mut was_idle = true;
+        let mut drain_started_at = None;
+        let mut has_drained = false;
         loop {
-            let (stats, is_idle, now) = {
+            let (stats, must_collect) = {
                 let mut worker = self.worker();
                 let mut connections = self.connections.borrow_mut();
                 worker.update_saturation(was_idle);
                 self.receive_messages(&mut worker, &mut connections, &inbox);
                 let stats = connections.run_iteration(&mut worker);
-                self.run_timers(&mut worker, &mut connections, &mut timers);
-                (stats, stats.allows_sleep() && connections.are_idle(), worker.instant())
+                let has_ticked = self.run_timers(&mut worker, &mut connections, &mut timers);
+                if worker.phase != Phase::Serving && !has_drained {
+                    let started_at = *drain_started_at.get_or_insert(worker.instant());
+                    if let Some(result) = self.try_drain(&mut worker, &connections, started_at) {
+                        // If the node has stopped waiting, it exits without recording a clean shutdown.
+                        let _ = drained.send(result);
+                        has_drained = true;
+                    }
+                }
+                if worker.phase == Phase::Stopped && has_drained {
+                    return;
+                }
+                // The kernel may refuse a submission for lack of memory. The executor retries it when it polls again.
+                let must_retry = has_ticked && self.backend.io_state() == IoState::Submitted;
+                (stats, connections.poller.take_completions() || must_retry)
             };
-            let others_are_idle = self.other_tasks_are_idle();
-            was_idle = is_idle && inbox.notifier.begin_sleep();
+            // The executor needs a poll to notice a wake-up from another thread, so such a task stays runnable here.
+            if !Self::run_tasks(&tasks).await || must_collect {
+                self.poll_io(|| {}).await;
+                Self::run_tasks(&tasks).await;
+            }
+            was_idle = stats.allows_sleep() && !tasks.is_any_runnable() && self.is_idle(&inbox);
             if was_idle {
-                self.sleep(&mut watch).await;
-                inbox.notifier.end_sleep();
+                self.arm_timer(&mut timers.schedule);
+                self.sleep(&tasks, &inbox.notifier).await;
+            } else if self.backend.io_state() == IoState::Queued {
+                self.poll_io(|| {}).await;
             }
-            let yield_interval = if others_are_idle { IDLE_YIELD_INTERVAL } else { YIELD_INTERVAL };
-            let running_for = now.since(*running_since.get_or_insert(now));
-            // If other tasks were busy, the sleep went through the executor, which counts as a yield.
-            let has_yielded = was_idle && !others_are_idle;
-            if !has_yielded {
-                if !stats.woke_wal_writer && running_for <= yield_interval {
-                    continue;
-                }
-                B::yield_to_io().await;
-            }
-            self.submit_next_write().await;
-            running_since = None;
         }
     }
 
-    /// Lets the WAL writer handle a completed write. If that starts another write, it is submitted to the kernel before
-    /// the worker sends the responses for the completed one.
-    async fn submit_next_write(&self) {
-        yield_now().await;
-        if self.has_next_write.take() {
-            B::yield_to_io().await;
+    /// Runs the tasks that have been woken, without a system call. Returns false if one is still runnable.
+    async fn run_tasks(tasks: &Tasks) -> bool {
+        if tasks.is_any_runnable() {
+            yield_now().await;
         }
+        !tasks.is_any_runnable()
     }
 
-    /// Waits until a socket is ready, a message arrives, or another task has something to send.
-    async fn sleep(&self, watch: &mut B::Watch) {
-        while !self.other_tasks_are_idle() {
-            match watch.ready(&self.ready).await {
-                Ok(false) if self.other_tasks_are_idle() && self.connections.borrow().are_idle() => {}
-                Ok(_) => return,
-                Err(error) => {
-                    tracing::warn!(core = %self.id, %error, "cannot poll the sockets: retrying soon");
-                    return B::sleep(BUSY_TICK).await;
-                }
+    /// Lets the executor submit I/O, calls `wait`, and lets it collect the completions, including any that `wait` saw.
+    async fn poll_io(&self, wait: impl FnOnce() + 'static) {
+        self.backend.poll_io(wait).await;
+        self.connections.borrow_mut().poller.take_completions();
+    }
+
+    /// Returns whether there is nothing to read or to send.
+    fn is_idle(&self, inbox: &Inbox) -> bool {
+        self.connections.borrow().are_idle()
+            && !self.worker.borrow().has_pending_output()
+            && !inbox.notifier.has_messages()
+    }
+
+    /// Submits queued I/O, and blocks the thread until a socket is ready, a message arrives, the timer expires, I/O
+    /// completes or a task is woken.
+    async fn sleep(&self, tasks: &Rc<Tasks>, notifier: &Arc<Notifier>) {
+        let (tasks, notifier, connections) = (Rc::clone(tasks), Arc::clone(notifier), Rc::clone(&self.connections));
+        let wait = move || {
+            if notifier.begin_sleep() && !tasks.is_any_runnable() {
+                connections.borrow_mut().poller.wait();
             }
+            notifier.end_sleep();
+        };
+        if self.backend.io_state() == IoState::Queued {
+            self.poll_io(wait).await;
+        } else {
+            wait();
         }
-        watch.mute();
-        self.connections.borrow_mut().poller.wait();
     }
 
-    /// Returns whether all other tasks are waiting for a signal, which only the event loop can raise.
-    fn other_tasks_are_idle(&self) -> bool {
-        [&self.wal_signal, &self.segment_signal, &self.stop].iter().all(|signal| signal.is_awaited())
+    /// Arms the timer that interrupts the next sleep.
+    fn arm_timer(&self, schedule: &mut TickSchedule) {
+        let mut worker = self.worker.borrow_mut();
+        if let Some(after) = schedule.next_timer(worker.instant(), worker.next_timer(), self.wal_pause.ends_at.get()) {
+            self.connections.borrow().poller.set_timer(after);
+        }
     }
 
     /// Borrows the worker and refreshes its cached time.
@@ -261,21 +270,21 @@ impl<B: Backend> EventLoop<B> {
         if !inbox.control.is_empty() || !inbox.messages.is_empty() || worker.has_queued_forwards() {
             inbox.notifier.notify();
         }
-        if worker.phase != Phase::Serving {
-            self.stop.raise();
-        }
     }
 
-    /// Fires the timers and the tick that are due, and arms the timer that interrupts the next sleep.
-    fn run_timers(&self, worker: &mut Worker, connections: &mut Connections, timers: &mut Timers) {
-        let mut next_timer = worker.next_timer();
-        if next_timer.is_some_and(|due| due <= worker.instant()) {
+    /// Fires the timers and the tick that are due. Returns whether the worker has ticked.
+    fn run_timers(&self, worker: &mut Worker, connections: &mut Connections, timers: &mut Timers) -> bool {
+        if self.wal_pause.ends_at.get().is_some_and(|due| due <= worker.instant()) {
+            self.wal_pause.ends_at.set(None);
+            self.wal_pause.ended.raise();
+        }
+        if worker.next_timer().is_some_and(|due| due <= worker.instant()) {
             connections.check_timers(worker);
             worker.flush();
-            next_timer = worker.next_timer();
         }
         let Timers { schedule, swept_at, idle_timeout } = timers;
-        if schedule.is_tick_due(worker.instant(), worker.is_busy()) {
+        let is_tick_due = schedule.is_tick_due(worker.instant(), worker.is_busy());
+        if is_tick_due {
             self.heartbeats.record_heartbeat(self.id);
             connections.tick(worker);
             worker.flush();
@@ -291,11 +300,14 @@ impl<B: Backend> EventLoop<B> {
                 connections.close_timed_out(worker, *swept_at, *idle_timeout);
             }
             schedule.on_tick(worker.instant(), worker.is_busy());
-            next_timer = worker.next_timer();
         }
-        if let Some(after) = schedule.next_timer(worker.instant(), next_timer) {
-            connections.poller.set_timer(after);
-        }
+        is_tick_due
+    }
+
+    /// Suspends the WAL writer for `duration`.
+    async fn pause_wal_writer(&self, duration: Duration) {
+        self.wal_pause.ends_at.set(Some(self.worker().instant() + duration));
+        self.wal_pause.ended.wait().await;
     }
 
     /// Runs group commit without a timer: each write starts when the previous one has completed, and takes all queued
@@ -307,7 +319,7 @@ impl<B: Backend> EventLoop<B> {
             if !delay.is_zero() {
                 // The disk is falling behind, so apply backpressure.
                 self.worker.borrow_mut().on_write_delayed(delay);
-                B::sleep(delay).await;
+                self.pause_wal_writer(delay).await;
             }
             let next = self.worker.borrow_mut().engine().next_write(|| SegmentSalt(entropy::random_u64()));
             let Some(write) = next else {
@@ -316,7 +328,6 @@ impl<B: Backend> EventLoop<B> {
                     worker.flush();
                     worker.request_segment();
                 }
-                self.ready.raise();
                 let surplus = self.worker.borrow_mut().engine().take_surplus_segment();
                 match surplus {
                     Some(segment) => {
@@ -328,9 +339,6 @@ impl<B: Backend> EventLoop<B> {
                 }
                 continue;
             };
-            if self.worker.borrow().has_pending_output() {
-                self.ready.raise();
-            }
             let started_at = self.worker().instant();
             self.heartbeats.start_commit(self.id);
             let written = if self.heartbeats.is_directory_missing() {
@@ -339,7 +347,7 @@ impl<B: Backend> EventLoop<B> {
                 writer.write(&write).await
             };
             if let Some(file) = &disk_delay {
-                B::sleep(read_delay(file)).await;
+                self.pause_wal_writer(read_delay(file)).await;
             }
             self.heartbeats.finish_commit(self.id);
             let mut worker = self.worker();
@@ -348,7 +356,6 @@ impl<B: Backend> EventLoop<B> {
                     let elapsed = worker.instant().since(started_at);
                     worker.on_written(write, elapsed);
                     self.heartbeats.record_append(self.id);
-                    self.has_next_write.set(worker.engine().is_writing());
                 }
                 Err(error) => {
                     tracing::error!(core = %self.id, %error, "a WAL write failed: this core accepts no writes \
@@ -366,7 +373,6 @@ impl<B: Backend> EventLoop<B> {
             let now = self.worker().instant();
             let request = self.worker.borrow_mut().engine().next_segment(now);
             let Some(request) = request else {
-                self.ready.raise();
                 self.segment_signal.wait().await;
                 continue;
             };
@@ -384,21 +390,18 @@ impl<B: Backend> EventLoop<B> {
         }
     }
 
-    /// Waits up to [`DRAIN_TIMEOUT`] for requests in flight to complete, and then closes all connections.
-    async fn drain(&self) -> DrainResult {
-        let started_at = self.worker().instant();
-        while !self.is_drained() && self.worker().instant().since(started_at) <= DRAIN_TIMEOUT {
-            B::sleep(BUSY_TICK / 2).await;
+    /// Closes all connections and returns the result, if the requests in flight have completed or [`DRAIN_TIMEOUT`] has
+    /// passed since `started_at`.
+    fn try_drain(&self, worker: &mut Worker, connections: &Connections, started_at: Instant) -> Option<DrainResult> {
+        let drained = !worker.is_busy();
+        let is_idle = drained && connections.iter().all(|connection| connection.is_idle());
+        if !is_idle && worker.instant().since(started_at) <= DRAIN_TIMEOUT {
+            return None;
         }
-        let drained = !self.worker.borrow().is_busy();
-        for connection in self.connections.borrow().iter() {
+        for connection in connections.iter() {
             connection.close();
         }
-        DrainResult { core: self.id, drained, gc_clock: self.worker.borrow_mut().engine().clock() }
-    }
-
-    fn is_drained(&self) -> bool {
-        self.connections.borrow().iter().all(|connection| connection.is_idle()) && !self.worker.borrow().is_busy()
+        Some(DrainResult { core: self.id, drained, gc_clock: worker.engine().clock() })
     }
 }
 

@@ -331,23 +331,24 @@ impl Worker {
     }
 
     /// Ends an iteration: submits its cache misses to the readers, wakes the WAL writer for its appends, and sends
-    /// its responses and peer requests. Returns true if it woke the WAL writer.
-    pub fn flush(&mut self) -> bool {
+    /// its responses and peer requests.
+    pub fn flush(&mut self) {
         if !self.fetches.is_empty() {
             let keys = std::mem::take(&mut self.fetches);
             self.submit_io(IoJob::Fetch(keys));
         }
-        let woke_wal_writer = std::mem::take(&mut self.has_appended) && self.wal_signal.raise();
+        if std::mem::take(&mut self.has_appended) {
+            self.wal_signal.raise();
+        }
         for connection in self.dirty_connections.drain(..) {
             self.response_memory.release(connection.account, connection.send(self.now.instant));
         }
         self.links.flush();
-        woke_wal_writer
     }
 
-    /// Returns whether responses or peer requests are waiting for [`Worker::flush`].
+    /// Returns whether cache misses, responses or peer requests are waiting for [`Worker::flush`].
     pub fn has_pending_output(&self) -> bool {
-        !self.dirty_connections.is_empty() || self.links.has_requests()
+        !self.fetches.is_empty() || !self.dirty_connections.is_empty() || self.links.has_requests()
     }
 
     /// Writes the buffered responses of a connection until its socket is full.
@@ -470,5 +471,6 @@ mod peer_requests;
 pub mod connections;
 pub mod event_loop;
 mod schedule;
+mod tasks;
 #[cfg(test)]
 mod tests;

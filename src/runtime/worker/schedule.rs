@@ -32,9 +32,15 @@ impl TickSchedule {
     }
 
     /// Returns the duration to arm the timer with, or `None` if it is already armed early enough. `shard_timer` is when
-    /// the shard's next timer is due.
-    pub(super) fn next_timer(&mut self, now: Instant, shard_timer: Option<Instant>) -> Option<Duration> {
+    /// the shard's next timer is due, and `wal_timer` when the WAL writer's pause ends.
+    pub(super) fn next_timer(
+        &mut self,
+        now: Instant,
+        shard_timer: Option<Instant>,
+        wal_timer: Option<Instant>,
+    ) -> Option<Duration> {
         let next = shard_timer.map_or(self.next_tick, |due| self.next_tick.min(due.max(now + TIMER_RESOLUTION)));
+        let next = wal_timer.map_or(next, |due| next.min(due));
         if now < self.timer_expires_at && self.timer_expires_at <= next {
             return None;
         }
@@ -54,11 +60,11 @@ mod tests {
         let (mut schedule, now) = (TickSchedule::default(), Instant(1_000_000));
         assert!(schedule.is_tick_due(now, false));
         schedule.on_tick(now, false);
-        assert_eq!(schedule.next_timer(now, None), Some(IDLE_TICK));
+        assert_eq!(schedule.next_timer(now, None, None), Some(IDLE_TICK));
 
         let started_at = now + MS;
         assert!(!schedule.is_tick_due(started_at, true));
-        assert_eq!(schedule.next_timer(started_at, None), Some(BUSY_TICK));
+        assert_eq!(schedule.next_timer(started_at, None, None), Some(BUSY_TICK));
         assert!(schedule.is_tick_due(started_at + BUSY_TICK, true));
     }
 
@@ -66,10 +72,11 @@ mod tests {
     fn only_an_earlier_deadline_rearms_the_timer() {
         let (mut schedule, now) = (TickSchedule::default(), Instant(1_000_000));
         schedule.on_tick(now, true);
-        assert_eq!(schedule.next_timer(now, Some(now + 25 * MS)), Some(BUSY_TICK));
-        assert_eq!(schedule.next_timer(now + MS, Some(now + 25 * MS)), None);
-        assert_eq!(schedule.next_timer(now + MS, Some(now + 9 * MS)), Some(8 * MS));
-        assert_eq!(schedule.next_timer(now + MS, Some(now + 2 * MS)), Some(TIMER_RESOLUTION));
+        assert_eq!(schedule.next_timer(now, Some(now + 25 * MS), None), Some(BUSY_TICK));
+        assert_eq!(schedule.next_timer(now + MS, Some(now + 25 * MS), None), None);
+        assert_eq!(schedule.next_timer(now + MS, Some(now + 9 * MS), None), Some(8 * MS));
+        assert_eq!(schedule.next_timer(now + MS, Some(now + 2 * MS), None), Some(TIMER_RESOLUTION));
+        assert_eq!(schedule.next_timer(now + MS, None, Some(now + MS + MS / 10)), Some(MS / 10));
     }
 
     #[test]
@@ -80,7 +87,7 @@ mod tests {
             if schedule.is_tick_due(now, true) {
                 schedule.on_tick(now, true);
             }
-            armed += schedule.next_timer(now, Some(now + MS)).iter().count();
+            armed += schedule.next_timer(now, Some(now + MS), None).iter().count();
             now = now + MS / 10;
         }
         assert!((45..=60).contains(&armed), "{armed} in 100 ms");

@@ -150,3 +150,22 @@ fn io_uring_is_default_and_format_compatible() {
         assert_eq!(builder.start_with(&["--io-backend", reader]).values("writer"), [writer]);
     }
 }
+
+/// glommio calls `membarrier` before it sleeps, which would interrupt all other workers.
+#[test]
+#[ignore = "needs io_uring and strace"]
+fn waiting_for_the_log_needs_no_memory_barrier() {
+    let trace = tempfile::NamedTempFile::new().unwrap();
+    let output = trace.path().to_str().unwrap();
+    // With `-D`, the node stays the child of this process.
+    let strace = ["strace", "-D", "-f", "-qq", "-e", "trace=membarrier,io_uring_enter", "-o", output];
+    let node = NodeBuilder::new().with_wrapper(&strace).start_with(&["--io-backend", "io_uring", "--cores", "1"]);
+    let count = |call: &str| fs::read_to_string(output).unwrap().matches(&format!("{call}(")).count();
+    node.put("first", "value");
+    let (barriers, submissions) = (count("membarrier"), count("io_uring_enter"));
+    for key in 0..100 {
+        node.put(&key.to_string(), "value");
+    }
+    assert_eq!(count("membarrier"), barriers);
+    assert!(count("io_uring_enter") >= submissions + 100);
+}

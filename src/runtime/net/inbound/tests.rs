@@ -17,7 +17,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn pair() -> (TestSocket, Rc<Connection>, Rc<ReadyQueue<Connection>>) {
     let (client, accepted) = accepted();
-    let ready = Rc::new(ReadyQueue::new(Rc::default()));
+    let ready = Rc::new(ReadyQueue::default());
     (client, Connection::new(1, START, accepted, Rc::clone(&ready)).unwrap(), ready)
 }
 

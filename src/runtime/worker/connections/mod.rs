@@ -33,7 +33,6 @@ use crate::net::lane::Lane;
 use crate::net::link::{Link, LinkError, LinkId};
 use crate::net::poller::{Poller, Readiness};
 use crate::net::ready_queue::ReadyQueue;
-use crate::signal::Signal;
 
 /// Maximum number of bytes to read from one lane of a link per iteration.
 const LINK_BYTES_PER_ITERATION: usize = 4 * READ_BYTES;
@@ -60,8 +59,6 @@ pub struct Connections {
     /// The secret with which the links were dialed.
     secret: Option<SecretId>,
     events: Vec<Readiness>,
-    /// Raised whenever a connection or link becomes ready.
-    pub(super) signal: Rc<Signal>,
     ready_clients: Rc<ReadyQueue<Connection>>,
     ready_peers: Rc<ReadyQueue<Connection>>,
     ready_links: Rc<ReadyQueue<Link>>,
@@ -81,18 +78,14 @@ pub struct IterationStats {
     requests: usize,
     /// Number of connections that were sent responses.
     connections_flushed: usize,
-    /// Whether the iteration has woken the WAL writer.
-    pub woke_wal_writer: bool,
 }
 
 impl IterationStats {
     /// Returns whether the worker may sleep without polling its sockets again.
     pub fn allows_sleep(self) -> bool {
-        // After a single write request, sleeping waits for the WAL and for new requests at once, which saves a pass
-        // through the executor. After responding to several connections, however, the first clients have already sent
-        // new requests, so a sleep would return immediately and the busy worker would count as idle.
-        let is_single_write = self.woke_wal_writer && self.served == 1 && self.requests == 1;
-        (self.served == 0 || is_single_write) && self.connections_flushed <= 1
+        // After serving several requests or connections, the first clients have already sent new requests, so a sleep
+        // would return immediately and the busy worker would count as idle.
+        self.served <= 1 && self.requests <= 1 && self.connections_flushed <= 1
     }
 }
 
@@ -110,7 +103,6 @@ impl Connections {
     /// Creates an empty set of connections. Large requests from clients may reserve `max_request_bytes` in total, and
     /// those from peers the same amount.
     pub fn new(poller: Poller, authenticator: watch::Receiver<Authenticator>, max_request_bytes: usize) -> Connections {
-        let signal = Rc::<Signal>::default();
         let secret = authenticator.borrow().secret_id();
         Connections {
             secret,
@@ -119,10 +111,9 @@ impl Connections {
             poller,
             authenticator,
             events: Vec::new(),
-            ready_clients: Rc::new(ReadyQueue::new(Rc::clone(&signal))),
-            ready_peers: Rc::new(ReadyQueue::new(Rc::clone(&signal))),
-            ready_links: Rc::new(ReadyQueue::new(Rc::clone(&signal))),
-            signal,
+            ready_clients: Rc::default(),
+            ready_peers: Rc::default(),
+            ready_links: Rc::default(),
             scratch: vec![0; READ_BYTES],
             intake: Intake::new(max_request_bytes),
             resumed_at: None,
@@ -202,13 +193,9 @@ impl Connections {
         served += self.serve_ready(worker, &Rc::clone(&self.ready_peers), READ_QUOTA);
         served += self.serve_ready(worker, &Rc::clone(&self.ready_clients), client_quota);
         let requests = self.intake.dispatch(worker);
-        self.signal.lower();
-        IterationStats {
-            served,
-            requests,
-            connections_flushed: worker.dirty_connections.len(),
-            woke_wal_writer: worker.flush(),
-        }
+        let connections_flushed = worker.dirty_connections.len();
+        worker.flush();
+        IterationStats { served, requests, connections_flushed }
     }
 
     /// Re-authenticates all connections after a configuration reload, and closes those whose access token or secret

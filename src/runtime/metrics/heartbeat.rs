@@ -67,7 +67,9 @@ pub enum DirectoryFault {
     Unwritable(PathBuf, String),
 }
 
+/// A worker writes this at every commit, so it shares no cache line, or prefetched pair of them, with another.
 #[derive(Debug, Default)]
+#[repr(align(128))]
 struct Heartbeat {
     /// Time of the last heartbeat, in milliseconds since `started`.
     last_beat_ms: AtomicU64,

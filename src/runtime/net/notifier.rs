@@ -7,8 +7,10 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 use rustix::event::{EventfdFlags, eventfd};
 
-/// The wake-up state of one worker, shared with all threads that send to it.
+/// The wake-up state of one worker, shared with all threads that send to it. The worker writes it at every sleep, so
+/// it shares no cache line with another worker's.
 #[derive(Debug)]
+#[repr(align(128))]
 pub struct Notifier {
     /// An eventfd in the worker's epoll set.
     event: OwnedFd,

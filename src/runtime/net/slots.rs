@@ -35,18 +35,21 @@ impl ConnectionSlots {
     /// tenant has used up its share of the slots, fails with the number of open connections.
     pub fn take(&self, tenant: Tenant, preferred: Option<CoreId>) -> Result<Slot, u32> {
         let permit = self.limiter.try_acquire(tenant, 1).ok_or_else(|| self.count())?;
-        let core = preferred.filter(|core| core.index() < self.open.len()).unwrap_or_else(|| self.least_loaded());
+        let taken = self.taken.fetch_add(1, Ordering::Relaxed);
+        let core = preferred.filter(|core| core.index() < self.open.len()).unwrap_or_else(|| self.least_loaded(taken));
         self.open[core.index()].fetch_add(1, Ordering::Relaxed);
-        let id = self.taken.fetch_add(1, Ordering::Relaxed) + 1;
-        Ok(Slot { open: self.open.clone(), id, core, permit })
+        Ok(Slot { open: self.open.clone(), id: taken + 1, core, permit })
     }
 
     pub fn count(&self) -> u32 {
         self.open.iter().map(|open| open.load(Ordering::Relaxed)).sum()
     }
 
-    fn least_loaded(&self) -> CoreId {
-        let cores = (0..).map(CoreId).zip(self.open.iter());
+    /// Returns the worker with the fewest connections. Ties go to the workers in turn, or one of them would serve all
+    /// short connections.
+    fn least_loaded(&self, turn: u64) -> CoreId {
+        let first = (turn % self.open.len() as u64) as usize;
+        let cores = (0..).map(CoreId).zip(self.open.iter()).cycle().skip(first).take(self.open.len());
         cores.min_by_key(|(_, open)| open.load(Ordering::Relaxed)).expect("a node has at least one core").0
     }
 }
@@ -84,6 +87,13 @@ mod tests {
         let unknown = slots.take(Tenant::SOLE, Some(CoreId(9))).unwrap();
         let any = slots.take(Tenant::SOLE, None).unwrap();
         assert_eq!([unknown.core(), any.core()], [CoreId(1), CoreId(2)]);
+    }
+
+    #[test]
+    fn short_connections_take_turns_on_the_cores() {
+        let slots = ConnectionSlots::new(3, 10);
+        let cores = [(); 4].map(|()| slots.take(Tenant::SOLE, None).unwrap().core());
+        assert_eq!(cores, [0, 1, 2, 0].map(CoreId));
     }
 
     #[test]

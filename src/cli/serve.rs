@@ -15,11 +15,13 @@ use sloop_control::acceptor::Acceptor;
 use sloop_control::cluster_snapshot::ClusterSnapshot;
 use sloop_control::descriptors::{PeerSlots, raise_descriptor_limit};
 use sloop_control::dialer::Dialer;
+use sloop_control::frontend::Frontend;
 use sloop_control::gossip::Gossip;
 use sloop_control::http::server;
 use sloop_control::listener::{BindError, Listener};
 use sloop_control::metrics::Metrics;
 use sloop_control::node::{BenchRequest, Experiment, ExperimentLauncher, NodeContext, Phase, Workload};
+use sloop_control::pool::Pool;
 use sloop_control::redis::{self, RedisPort};
 use sloop_control::startup::{StartupConfig, StartupError, StartupPlan};
 use sloop_control::systemd::Notifier;
@@ -36,6 +38,7 @@ use sloop_runtime::net::slots::ConnectionSlots;
 use sloop_runtime::node::Node;
 use sloop_runtime::node::config::NodeConfig;
 use sloop_runtime::worker::event_loop::DRAIN_TIMEOUT;
+use sloop_runtime::worker::handle::RESPONSE_GRACE;
 use tokio::process::Command;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
@@ -48,8 +51,8 @@ use super::logging::{self, Logger};
 use super::reload::Reloader;
 use super::signals::{StopSignals, stop_on_stdin_eof};
 
-/// Two threads for slow HTTP work, such as converting large values to JSON, and three that a hung disk can occupy: one
-/// persists the membership, and two measure the disk and the store.
+/// Two threads to read the configuration and check for data, and three that a hung disk can occupy: one persists the
+/// membership, and two measure the disk and the store.
 const MAX_BLOCKING_THREADS: usize = 5;
 
 /// Maximum time that startup waits for connections to the other nodes.
@@ -113,12 +116,10 @@ async fn run_control_thread(
     }
     // From here on, the node answers health checks.
     let gate = HttpGate::new();
-    let http_requests = server::spawn(
-        Listener::new(http_listener, limits.http)?,
-        gate.routers.subscribe(),
-        reload.tls.subscribe(),
-        config.http_idle_timeout,
-    );
+    let frontend = Frontend::start(limits.frontend_threads)?;
+    let http_listener = Listener::new(http_listener, limits.http, &frontend)?;
+    let http_pool = http_listener.pool.clone();
+    server::spawn(http_listener, gate.routers.subscribe(), reload.tls.subscribe(), config.http_idle_timeout);
     let mut signals = StopSignals::listen()?;
     // Waiting for a cluster and crash recovery can both take a long time. Handle signals during that time as well,
     // because the kernel applies no default action for PID 1, as in a container.
@@ -140,12 +141,12 @@ async fn run_control_thread(
     let (dialer, dial_requests) = (Dialer::new(&context, peer_slots), node.dial_requests.clone());
     let notify = Notifier::from_env();
     let mut membership = Gossip::start(gossip, membership_config)?;
-    let binary = Listener::new(binary, limits.binary)?;
+    let binary = Listener::new(binary, limits.binary, &frontend)?;
     let (redis_acceptor, pool) = (acceptor.clone(), binary.pool.clone());
     let opening = async {
         wait_for_first_members(&context, &gate).await;
         wait_for_links(&context).await;
-        let redis_listener = redis_port.map(|port| port.listen(pool)).transpose()?;
+        let redis_listener = redis_port.map(|port| port.listen(&pool)).transpose()?;
         gate.open(http::router(context.clone()));
         logging::announce(&ready);
         notify.ready();
@@ -168,8 +169,9 @@ async fn run_control_thread(
                 metrics.watch_disk(data_dir, node.lsm.space()),
                 metrics.watch_lsm(node.lsm_stats_reader()),
                 metrics.watch_store(context.store_health.clone()),
-                timeseries::record(context.snapshot.clone(), Arc::clone(context.metrics.recorder()), time_series),
-                health::monitor::run(&context),
+                // The cost of these two grows with the cores and the members, so they must not delay gossip.
+                frontend.run(timeseries::record(context.snapshot.clone(), Arc::clone(metrics.recorder()), time_series)),
+                frontend.run(health::monitor::run(context.clone())),
                 notify.run_watchdog(Arc::clone(&context.heartbeats)),
                 reload.run(hangups, context.snapshot.clone()),
             )
@@ -183,12 +185,14 @@ async fn run_control_thread(
         signals.next().await;
         notify.stopping();
         if signals.is_terminated {
-            gate.drain(config.drain_period, &http_requests, &mut signals).await;
+            gate.drain(config.drain_period, &http_pool, &mut signals).await;
         }
     };
     let rejection = tokio::select! {
         error = serving => return Err(error.into()),
-        () = dialer.serve(dial_requests) => return Err(CliError::failure("all workers have exited unexpectedly")),
+        () = dialer.serve(dial_requests, frontend.clone()) => {
+            return Err(CliError::failure("all workers have exited unexpectedly"));
+        }
         rejection = membership.run() => {
             notify.stopping();
             Some(rejection)
@@ -198,6 +202,8 @@ async fn run_control_thread(
     membership.leave();
     gate.close(Phase::Stopping);
     stop(node, signals).await?;
+    // The front-end threads may still be sending the workers' last responses.
+    let _ = timeout(RESPONSE_GRACE, http_pool.wait_for_requests()).await;
     rejection.map_or(Ok(CommandOutput::default()), |rejection| Err(rejection_error(rejection)))
 }
 
@@ -228,7 +234,7 @@ impl HttpGate {
 
     /// Fails the readiness check, but serves until `period` has passed or another signal arrives. Then waits for the
     /// HTTP requests in progress. Does nothing if the node has never served.
-    async fn drain(&self, period: Duration, requests: &watch::Sender<()>, signals: &mut StopSignals) {
+    async fn drain(&self, period: Duration, pool: &Pool, signals: &mut StopSignals) {
         if period.is_zero() || self.phase.borrow().is_some() {
             return;
         }
@@ -237,7 +243,7 @@ impl HttpGate {
         self.routers.send_modify(|router| *router = http::add_connection_close(router.clone()));
         signals.sleep(period).await;
         tokio::select! {
-            () = requests.closed() => {}
+            () = pool.wait_for_requests() => {}
             () = signals.sleep(DRAIN_TIMEOUT) => {}
         }
     }

@@ -1,10 +1,10 @@
 //! Accepts and authenticates connections on the binary port, and hands client and peer connections to a worker.
 //!
-//! A slow, idle or invalid connection costs a few KiB and some time on the control thread, but never touches a worker.
+//! A slow, idle or invalid connection costs a few KiB and some time on a front-end thread, but never touches a worker.
 //!
 //! After an optional TLS handshake, a client sends the protocol handshake with its access token. The node replies, and
 //! passes the socket to a worker along with any bytes that followed the handshake. Nodes prove that they know the
-//! cluster secret instead of sending a token. Membership and gossip connections stay on this thread.
+//! cluster secret instead of sending a token. Gossip connections then move to the control thread.
 
 use std::convert::Infallible;
 use std::io;
@@ -27,6 +27,7 @@ use sloop_wire::handshake::{
 use sloop_wire::message::ServerError;
 use sloop_wire::types::CoreId;
 use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::auth_failures;
@@ -68,15 +69,17 @@ pub struct Acceptor {
     pub(super) node: NodeContext,
     pub(super) client_slots: ConnectionSlots,
     peer_slots: PeerSlots,
+    control_thread: Handle,
 }
 
 impl Acceptor {
-    /// Creates an acceptor that admits clients and peers while their slots have room.
+    /// Creates an acceptor that admits clients and peers while their slots have room. Must be called on the control
+    /// thread.
     pub fn new(node: NodeContext, client_slots: ConnectionSlots, peer_slots: PeerSlots) -> Acceptor {
-        Acceptor { node, client_slots, peer_slots }
+        Acceptor { node, client_slots, peer_slots, control_thread: Handle::current() }
     }
 
-    /// Accepts connections on the binary port until the future is dropped. Must run on the control thread.
+    /// Accepts connections on the binary port until the future is dropped.
     pub async fn serve(self, listener: Listener) -> Infallible {
         self.serve_with(listener, Acceptor::run_handshake).await
     }
@@ -91,20 +94,27 @@ impl Acceptor {
         F: Future<Output = Result<(), AcceptError>> + Send + 'static,
     {
         let acceptor = Arc::new(self);
-        loop {
-            let (socket, peer) = listener::accept(&listener.socket).await;
-            if listener.pool.wait_for_capacity(|| acceptor.client_slots.count() as usize).await {
-                acceptor.node.metrics.record_handshake(false);
-            }
-            let acceptor = Arc::clone(&acceptor);
-            listener.pool.spawn(|ticket| async move {
-                let outcome = admit(Arc::clone(&acceptor), socket, peer, ticket).await;
-                if let Err(error) = &outcome {
-                    tracing::debug!(%peer, reason = %error, "rejected a connection");
+        let frontend = listener.pool.frontend.clone();
+        let accept_loop = async move {
+            loop {
+                let (socket, peer) = listener::accept(&listener.socket).await;
+                if listener.pool.wait_for_capacity(|| acceptor.client_slots.count() as usize).await {
+                    acceptor.node.metrics.record_handshake(false);
                 }
-                acceptor.node.metrics.record_handshake(outcome.is_ok());
-            });
-        }
+                let acceptor = Arc::clone(&acceptor);
+                listener.pool.spawn(|ticket| async move {
+                    let outcome = match ticket.take_over(socket) {
+                        Ok(socket) => admit(Arc::clone(&acceptor), socket, peer, ticket).await,
+                        Err(error) => Err(error.into()),
+                    };
+                    if let Err(error) = &outcome {
+                        tracing::debug!(%peer, reason = %error, "rejected a connection");
+                    }
+                    acceptor.node.metrics.record_handshake(outcome.is_ok());
+                });
+            }
+        };
+        frontend.run(accept_loop).await
     }
 
     async fn run_handshake(
@@ -246,7 +256,7 @@ impl Acceptor {
         };
         if handshake.kind == ConnectionKind::Gossip {
             let messages = self.node.messages.clone();
-            tokio::spawn(async move {
+            self.control_thread.spawn(async move {
                 let _slot = slot;
                 // The peer reconnects after an error.
                 let _ = member_rpc::receive_gossip(socket, buffer, &messages).await;
@@ -337,6 +347,7 @@ mod tests {
 
     use super::*;
     use crate::descriptors::ConnectionLimits;
+    use crate::frontend::Frontend;
     use crate::pool::PoolLimits;
     use crate::testing;
 
@@ -374,7 +385,7 @@ mod tests {
             let address = listener.local_addr().unwrap();
             let limits = ConnectionLimits::new(1 << 20, 0, 1 << 30, 1).unwrap().binary;
             let limits = PoolLimits { unauthenticated: TEST_MAX_UNAUTHENTICATED, ..limits };
-            let listener = Listener::new(listener, limits).unwrap();
+            let listener = Listener::new(listener, limits, &Frontend::current()).unwrap();
             tokio::spawn(Acceptor::new(node, slots.clone(), PeerSlots::new(2, 8)).serve(listener));
             TestAcceptor { address, slots, accepted }
         }

@@ -16,7 +16,7 @@ const LOG_PERIOD: Duration = Duration::from_secs(60);
 const MAX_ADDRESSES: usize = 10;
 
 /// Rate limit for the log, shared by all ports.
-#[expect(clippy::disallowed_types, reason = "only the control thread locks it")]
+#[expect(clippy::disallowed_types, reason = "only failed attempts lock it")]
 static LOG_LIMIT: std::sync::Mutex<LogLimit> = std::sync::Mutex::new(LogLimit::new());
 
 struct LogLimit {

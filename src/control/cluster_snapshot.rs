@@ -1,4 +1,4 @@
-//! The membership state that the gossip task publishes to the rest of the control thread.
+//! The membership state that the gossip task publishes to the rest of the node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -18,8 +18,15 @@ use super::pool::PoolLimits;
 /// File descriptors of one worker: its io_uring, epoll set, timers, eventfds and WAL segments.
 const DESCRIPTORS_PER_CORE: usize = 16;
 
+/// File descriptors of the Tokio runtime of one front-end thread.
+const DESCRIPTORS_PER_FRONTEND_THREAD: usize = 4;
+
+/// The front-end threads after the first take at most `1 / FRONTEND_SHARE_DIVISOR` of the file descriptors for HTTP.
+const FRONTEND_SHARE_DIVISOR: usize = 4;
+
 /// Bounds of the file descriptors for everything else that is not a cached table or a connection counted below: tables
-/// that are being written, listeners, and outbound membership connections. They get a sixteenth of the limit.
+/// that are being written, listeners, the first front-end thread, evicted connections that are closing, and outbound
+/// membership connections. They get a sixteenth of the limit.
 const MIN_OTHER_DESCRIPTORS: usize = 48;
 const MAX_OTHER_DESCRIPTORS: usize = 512;
 
@@ -70,6 +77,8 @@ pub struct ConnectionLimits {
     pub binary: PoolLimits,
     /// The limits of the HTTP port.
     pub http: PoolLimits,
+    /// Number of front-end threads: one per core, file descriptors permitting.
+    pub frontend_threads: usize,
 }
 
 /// The limit on file descriptors is too low to run a node.
@@ -118,7 +127,10 @@ impl ConnectionLimits {
         let sockets = all_sockets - peers;
         let clients = max_clients.min(sockets - CONTROL_DESCRIPTORS.min(sockets / 2));
         let handshakes = (sockets - clients) / 4;
-        let http = sockets - clients - handshakes;
+        let remaining = sockets - clients - handshakes;
+        let frontend_threads =
+            usize::from(cores).min(1 + remaining / FRONTEND_SHARE_DIVISOR / DESCRIPTORS_PER_FRONTEND_THREAD);
+        let http = remaining - frontend_threads.saturating_sub(1) * DESCRIPTORS_PER_FRONTEND_THREAD;
         let unauthenticated = (memory / MEMORY_PER_UNAUTHENTICATED).clamp(MIN_UNAUTHENTICATED, MAX_UNAUTHENTICATED);
         let authenticated = (memory / MEMORY_PER_HTTP_CONNECTION).min(MAX_HTTP_CONNECTIONS).min(http / 2);
         Ok(ConnectionLimits {
@@ -131,6 +143,7 @@ impl ConnectionLimits {
                 grace: BINARY_GRACE,
             },
             http: PoolLimits { descriptors: http, unauthenticated, authenticated, grace: HTTP_GRACE },
+            frontend_threads,
         })
     }
 }
@@ -213,8 +226,10 @@ mod tests {
         for (descriptors, cores) in
             [(200, 1), (300, 2), (1_024, 8), (1_024, 40), (8_192, 64), (20_000, 2), (1 << 20, 256)]
         {
-            let ConnectionLimits { clients, peers, binary, http } = limits(descriptors, cores).unwrap();
-            let reserved = descriptors - peers as usize - binary.descriptors - http.descriptors;
+            let ConnectionLimits { clients, peers, binary, http, frontend_threads } =
+                limits(descriptors, cores).unwrap();
+            let frontend = (frontend_threads - 1) * DESCRIPTORS_PER_FRONTEND_THREAD;
+            let reserved = descriptors - frontend - peers as usize - binary.descriptors - http.descriptors;
             assert_eq!(reserved, reserved_for_files(descriptors, cores));
             assert!(peers > 0 && binary.descriptors > clients as usize && http.descriptors > http.authenticated);
             assert_eq!(clients == 4_096, descriptors >= 20_000);
@@ -230,6 +245,12 @@ mod tests {
             let taken: Result<Vec<Slot>, _> = connections.map(|node| slots.take(node, CoreId(0))).collect();
             assert!(taken.is_ok(), "{nodes} nodes with {cores} cores under a limit of {descriptors}");
         }
+    }
+
+    #[test]
+    fn each_core_has_a_frontend_thread_if_descriptors_permit() {
+        let threads = |(descriptors, cores)| limits(descriptors, cores).unwrap().frontend_threads;
+        assert_eq!([(200, 1), (1_024, 8), (65_536, 128), (1_024, 40)].map(threads), [1, 8, 128, 1]);
     }
 
     #[test]

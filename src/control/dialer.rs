@@ -1,4 +1,4 @@
-//! Opens peer connections for the workers. The handshakes run on the control thread, off the data path.
+//! Opens peer connections for the workers. The handshakes run on the front-end threads, off the data path.
 //!
 //! Each dial request is attempted and answered at most once; the worker decides when to retry. The remote side must
 //! prove that it knows the cluster secret. It must also be the expected node with the expected shard map, or keys would
@@ -20,6 +20,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::descriptors::PeerSlots;
+use super::frontend::Frontend;
 use super::handshake::{self, ConnectionError, LocalIdentity, with_timeout};
 use super::node::NodeContext;
 
@@ -50,12 +51,13 @@ impl Dialer {
         Dialer { workers: node.workers.clone(), identity: node.identity.clone(), slots }
     }
 
-    /// Serves dial requests until all workers have exited. Must run on the control thread.
-    pub async fn serve(self, dial_requests: flume::Receiver<DialRequest>) {
+    /// Serves dial requests until all workers have exited.
+    pub async fn serve(self, dial_requests: flume::Receiver<DialRequest>, frontend: Frontend) {
         let mut permits = BTreeMap::<NodeId, Arc<Semaphore>>::new();
         while let Ok(request) = dial_requests.recv_async().await {
             let node_permits = permits.entry(request.node).or_insert_with(|| Arc::new(Semaphore::new(MAX_DIALS)));
-            tokio::spawn(self.clone().handle_request(request, Arc::clone(node_permits)));
+            let thread = frontend.thread(request.from.index());
+            thread.spawn(self.clone().handle_request(request, Arc::clone(node_permits)));
         }
     }
 
@@ -156,7 +158,7 @@ mod tests {
             let (dial_requests, requests) = flume::unbounded();
             let workers = WorkerHandle::new(Ring::new(16), LOCAL_SHARDS, vec![inbox.into()]);
             let local = NodeContext { workers, identity: testing::identity("node-b", secret), ..remote.clone() };
-            tokio::spawn(Dialer::new(&local, PeerSlots::new(1, local_slots)).serve(requests));
+            tokio::spawn(Dialer::new(&local, PeerSlots::new(1, local_slots)).serve(requests, Frontend::current()));
             Pair { dial_requests, mailbox, remote, address, accepted }
         }
 
@@ -265,7 +267,10 @@ mod tests {
             let dialer = Dialer::new(&context, PeerSlots::new(2, 64));
             let dial_requests = node.dial_requests.clone();
             let serving = tokio::spawn(async move {
-                tokio::join!(acceptor.serve(Listener::unlimited(listener)), dialer.serve(dial_requests));
+                tokio::join!(
+                    acceptor.serve(Listener::unlimited(listener)),
+                    dialer.serve(dial_requests, Frontend::current())
+                );
             });
             FullNode { node, metrics, serving }
         }

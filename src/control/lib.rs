@@ -1,11 +1,12 @@
-//! The control thread: the HTTP API, metrics, membership, and the acceptor of the binary and Redis ports. It reaches
-//! the workers only through the bounded channels of a [`WorkerHandle`](sloop_runtime::worker::handle::WorkerHandle), so
-//! it never blocks the data path.
+//! Membership, which runs on the control thread, and the HTTP API and the handshakes of all ports, which run on the
+//! [`frontend`] threads. They reach the workers only through the bounded channels of a
+//! [`WorkerHandle`](sloop_runtime::worker::handle::WorkerHandle), so they never block the data path.
 
 #![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
 
 pub mod cluster_snapshot;
 pub mod node;
+pub mod frontend;
 pub mod pool;
 pub mod health;
 pub mod descriptors;

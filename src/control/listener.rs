@@ -9,6 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
+use super::frontend::Frontend;
 use super::pool::{Pool, PoolLimits};
 
 /// Why a port could not be bound. `setting` is `listen`, `http` or `redis`.
@@ -59,19 +60,20 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Registers a listener with the current Tokio runtime. An error names the address.
-    pub fn new(listener: TcpListener, limits: PoolLimits) -> io::Result<Listener> {
+    /// Registers a listener with the first thread of `frontend`. An error names the address.
+    pub fn new(listener: TcpListener, limits: PoolLimits, frontend: &Frontend) -> io::Result<Listener> {
+        let _runtime = frontend.first_thread().enter();
         let address = listener.local_addr()?;
         let listener = listener.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(listener));
         let socket = listener.map_err(|cause| io::Error::other(format!("cannot serve {address}: {cause}")))?;
-        Ok(Listener { socket, pool: Pool::new(limits) })
+        Ok(Listener { socket, pool: Pool::new(limits, frontend.clone()) })
     }
 
     /// Creates a listener with the limits of a large machine.
     #[cfg(test)]
     pub(crate) fn unlimited(listener: TcpListener) -> Listener {
         let limits = crate::descriptors::ConnectionLimits::new(1 << 20, 0, 1 << 30, 1).unwrap();
-        Listener::new(listener, limits.http).unwrap()
+        Listener::new(listener, limits.http, &Frontend::current()).unwrap()
     }
 }
 

@@ -219,6 +219,8 @@ pub(super) async fn receive_gossip(
     mut buffer: BytesMut,
     messages: &MessageSender,
 ) -> io::Result<()> {
+    // Otherwise, packets would wait for the front-end thread that accepted the connection.
+    socket.move_to_current_runtime()?;
     loop {
         while let Some(packet) = take_packet(&mut buffer)? {
             // The packet is dropped if the channel is full.

@@ -1,4 +1,4 @@
-//! The handles through which the control thread reaches the rest of the node.
+//! The handles through which the front-end threads reach the rest of the node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,20 +1,28 @@
-//! Connection limits and fairness for one port of the control thread (docs/reference/limits.md).
+//! Connection limits and fairness for one port (docs/reference/limits.md).
 //!
 //! A full pool evicts an old, idle connection instead of rejecting the new one, so that stalled connections cannot
-//! keep out health checks or clients. The pool also divides the thread's CPU time between tenants.
+//! keep out health checks or clients. The pool also assigns connections to the front-end threads in turn, and divides
+//! each thread's CPU time between tenants. The requests of an authenticated connection do not take the pool's lock.
 
+#![expect(clippy::disallowed_types, reason = "the front-end threads share the limits of a port")]
+
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::pin::pin;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use sloop_replication::io::tenant::Tenant;
 use sloop_runtime::fair::FairShare;
 use sloop_wire::message::ServerError;
-use tokio::sync::{Mutex, Notify};
+use tokio::net::TcpStream;
+use tokio::sync::Notify;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
+
+use super::frontend::Frontend;
 
 /// Maximum number of connections at [`Stage::Buffered`]. Each has 16 KiB of buffers, or up to 100 KiB with TLS.
 const MAX_BUFFERED: usize = 256;
@@ -30,9 +38,15 @@ const EVICTION_INTERVAL: Duration = Duration::from_micros(100);
 /// How often a full pool checks whether a connection has ended or can be evicted.
 const FULL_POLL_PERIOD: Duration = Duration::from_millis(1);
 
+/// Maximum number of evicted connections that their threads have not closed yet. Each still has a file descriptor.
+const MAX_CLOSING: usize = 8;
+
+/// How often [`Pool::wait_for_requests`] checks the connections.
+const REQUEST_POLL_PERIOD: Duration = Duration::from_millis(10);
+
 /// Number of connections accepted in a row before the thread serves the open ones. Accepting has to outpace TLS
 /// handshakes, or health checks would wait behind TLS clients in the listen backlog.
-const ACCEPT_BATCH: u64 = 8;
+const ACCEPT_BATCH: usize = 8;
 
 /// CPU time that a [`Class`] may use before the thread polls its sockets and serves the other classes.
 const TIME_SLICE: Duration = Duration::from_micros(100);
@@ -53,6 +67,8 @@ pub struct PoolLimits {
 /// The progress of an unauthenticated connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
+    /// The connection's thread has not looked at it yet.
+    Accepted,
     /// The connection's first message is incomplete or was rejected. It has no buffers.
     Waiting,
     /// The connection has sent a complete ClientHello and is waiting for the node to start the handshake. It has no
@@ -74,50 +90,79 @@ enum Class {
     Authenticated(Tenant),
 }
 
+/// The CPU time that a class has used of its time slice on one thread. The class's tasks take turns holding the lock.
+type Slice = Arc<tokio::sync::Mutex<Duration>>;
+
 /// The connections of one port, or of several that share their limits. Clones refer to the same pool.
 #[derive(Clone)]
-#[expect(clippy::disallowed_types, reason = "only the control thread locks it, but tasks must be Send")]
-pub struct Pool(Arc<std::sync::Mutex<PoolState>>);
+pub struct Pool {
+    pub(crate) frontend: Frontend,
+    state: Arc<Mutex<PoolState>>,
+}
 
 struct PoolState {
     limits: PoolLimits,
-    next_id: u64,
-    entries: BTreeMap<u64, Entry>,
-    /// Connections that may be evicted, oldest first: all except authenticated ones with a request in progress.
-    evictable: BTreeMap<Class, BTreeSet<(Instant, u64)>>,
+    next_id: usize,
+    entries: BTreeMap<usize, Entry>,
+    /// The connections of each class, in the order of [`Entry::changed_at`].
+    classes: BTreeMap<Class, BTreeSet<(Instant, usize)>>,
+    /// Number of connections that have been evicted, but still have a ticket.
+    closing: usize,
     authenticated: FairShare,
-    /// The CPU time that each class has used of its current time slice. The class's tasks take turns holding the lock.
-    slices: BTreeMap<Class, Arc<Mutex<Duration>>>,
+    /// The time slices, by thread and class.
+    slices: BTreeMap<(usize, Class), Slice>,
 }
 
 struct Entry {
     class: Class,
-    /// When the entry last changed.
+    /// When the connection last changed its class or, if it is unauthenticated, started a request.
     changed_at: Instant,
-    requests: usize,
+    activity: Arc<Mutex<Activity>>,
     task: Option<AbortHandle>,
+}
+
+/// The state that a connection needs for each request. It may be locked while the pool is, but not the other way round.
+struct Activity {
+    /// A copy of [`Entry::class`].
+    class: Class,
+    slice: Slice,
+    /// Number of requests in progress.
+    requests: usize,
+    /// When the last request finished, or else when the connection was accepted.
+    idle_since: Instant,
 }
 
 /// A connection's entry in the pool. Dropping it removes the entry.
 pub(crate) struct Ticket {
-    pool: Pool,
-    id: u64,
+    pool: Arc<Mutex<PoolState>>,
+    id: usize,
+    /// Index of the connection's front-end thread.
+    thread: usize,
+    activity: Arc<Mutex<Activity>>,
 }
 
 /// A guard that marks a request as in progress.
 pub(crate) struct InProgress(Arc<Ticket>);
 
 impl Pool {
-    pub(crate) fn new(limits: PoolLimits) -> Pool {
+    pub(crate) fn new(limits: PoolLimits, frontend: Frontend) -> Pool {
         let state = PoolState {
             limits,
             next_id: 0,
             entries: BTreeMap::new(),
-            evictable: BTreeMap::new(),
+            classes: BTreeMap::new(),
+            closing: 0,
             authenticated: FairShare::new(limits.authenticated),
             slices: BTreeMap::new(),
         };
-        Pool(Arc::new(state.into()))
+        Pool { frontend, state: Arc::new(state.into()) }
+    }
+
+    /// Waits until no request is in progress.
+    pub async fn wait_for_requests(&self) {
+        while self.lock().entries.values().any(|entry| lock(&entry.activity).requests > 0) {
+            sleep(REQUEST_POLL_PERIOD).await;
+        }
     }
 
     /// Waits until there is room for another connection, and returns whether one was evicted to make room. New clients
@@ -137,85 +182,108 @@ impl Pool {
         has_evicted
     }
 
-    /// Adds a connection, and spawns the task that serves it. Eviction aborts the task.
+    /// Adds a connection, and spawns the task that serves it on the next thread. Eviction aborts the task.
     pub(crate) fn spawn<F>(&self, serve: impl FnOnce(Arc<Ticket>) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let id = {
-            let mut state = self.lock();
-            state.next_id += 1;
-            let id = state.next_id;
-            let class = Class::Unauthenticated(Stage::Waiting);
-            state.insert(id, Entry { class, changed_at: Instant::now(), requests: 0, task: None });
-            id
-        };
-        let ticket = Arc::new(Ticket { pool: self.clone(), id });
-        let task = tokio::spawn(run_in_slices(Arc::clone(&ticket), Box::pin(serve(ticket))));
-        if let Some(entry) = self.lock().entries.get_mut(&id) {
-            entry.task = Some(task.abort_handle());
+        let ticket = Arc::new(self.add());
+        let (id, thread) = (ticket.id, self.frontend.thread(ticket.thread));
+        let task = thread.spawn(run_in_slices(Arc::clone(&ticket), Box::pin(serve(ticket))));
+        match self.lock().entries.get_mut(&id) {
+            Some(entry) => entry.task = Some(task.abort_handle()),
+            // The connection has already ended, or another thread has evicted it.
+            None => task.abort(),
         }
+    }
+
+    fn add(&self) -> Ticket {
+        let mut state = self.lock();
+        state.next_id += 1;
+        let id = state.next_id;
+        let thread = id % self.frontend.thread_count();
+        let class = Class::Unauthenticated(Stage::Accepted);
+        let now = Instant::now();
+        let slice = state.slice(thread, class);
+        let activity = Arc::new(Mutex::new(Activity { class, slice, requests: 0, idle_since: now }));
+        state.insert(id, Entry { class, changed_at: now, activity: Arc::clone(&activity), task: None });
+        Ticket { pool: Arc::clone(&self.state), id, thread, activity }
     }
 
     fn lock(&self) -> MutexGuard<'_, PoolState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl PoolState {
-    fn insert(&mut self, id: u64, entry: Entry) {
+    fn insert(&mut self, id: usize, entry: Entry) {
         if let Class::Authenticated(tenant) = entry.class {
             self.authenticated.charge(tenant, 1);
         }
-        if entry.requests == 0 || matches!(entry.class, Class::Unauthenticated(_)) {
-            self.evictable.entry(entry.class).or_default().insert((entry.changed_at, id));
-        }
+        self.classes.entry(entry.class).or_default().insert((entry.changed_at, id));
         self.entries.insert(id, entry);
     }
 
-    fn remove(&mut self, id: u64) -> Option<Entry> {
+    fn remove(&mut self, id: usize) -> Option<Entry> {
         let entry = self.entries.remove(&id)?;
         if let Class::Authenticated(tenant) = entry.class {
             self.authenticated.release(tenant, 1);
         }
-        if let Some(evictable) = self.evictable.get_mut(&entry.class) {
-            evictable.remove(&(entry.changed_at, id));
+        if let Some(connections) = self.classes.get_mut(&entry.class) {
+            connections.remove(&(entry.changed_at, id));
         }
         Some(entry)
     }
 
-    /// Updates a connection's entry, unless it has been evicted.
-    fn update(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
-        if let Some(mut entry) = self.remove(id) {
-            change(&mut entry);
-            entry.changed_at = Instant::now();
-            self.insert(id, entry);
-        }
+    /// Makes a connection the newest of a class, unless it has been evicted.
+    fn set_class(&mut self, ticket: &Ticket, class: Class) {
+        let Some(entry) = self.remove(ticket.id) else { return };
+        self.insert(ticket.id, Entry { class, changed_at: Instant::now(), ..entry });
+        let mut activity = lock(&ticket.activity);
+        activity.class = class;
+        activity.slice = self.slice(ticket.thread, class);
+    }
+
+    fn slice(&mut self, thread: usize, class: Class) -> Slice {
+        Arc::clone(self.slices.entry((thread, class)).or_default())
     }
 
     fn count(&self, class: Class) -> usize {
-        self.evictable.get(&class).map_or(0, BTreeSet::len)
+        self.classes.get(&class).map_or(0, BTreeSet::len)
     }
 
-    /// Evicts the oldest evictable connection of a class, unless it is younger than `min_age`. Returns whether one was
-    /// evicted.
-    fn evict(&mut self, class: Class, min_age: Duration) -> bool {
-        let Some(&(changed_at, id)) = self.evictable.get(&class).and_then(BTreeSet::first) else { return false };
+    fn evict(&mut self, id: usize) {
+        let Some(Entry { class, task, .. }) = self.remove(id) else { return };
+        tracing::debug!(?class, "closed the oldest idle connection to make room for a new one");
+        self.closing += 1;
+        if let Some(task) = task {
+            task.abort();
+        }
+    }
+
+    /// Evicts the oldest connection of a class, unless it is younger than `min_age`. Returns whether one was evicted.
+    fn evict_oldest(&mut self, class: Class, min_age: Duration) -> bool {
+        let Some(&(changed_at, id)) = self.classes.get(&class).and_then(BTreeSet::first) else { return false };
         if changed_at.elapsed() < min_age {
             return false;
         }
-        tracing::debug!(?class, "closed the oldest idle connection to make room for a new one");
-        if let Some(task) = self.remove(id).and_then(|entry| entry.task) {
-            task.abort();
-        }
+        self.evict(id);
         true
     }
 
     /// Tries to make room for a new connection. Returns whether that took an eviction, or `None` if there is no room
     /// yet.
     fn try_free_capacity(&mut self, worker_connections: usize) -> Option<bool> {
-        let classes = [Stage::LargeHead, Stage::Buffered, Stage::Handshaking, Stage::Queued, Stage::Waiting]
-            .map(Class::Unauthenticated);
+        if self.closing >= MAX_CLOSING {
+            return None;
+        }
+        let classes =
+            [Stage::LargeHead, Stage::Buffered, Stage::Handshaking, Stage::Queued, Stage::Accepted, Stage::Waiting]
+                .map(Class::Unauthenticated);
         let count: usize = classes.iter().map(|class| self.count(*class)).sum();
         let has_descriptor = self.entries.len() + worker_connections < self.limits.descriptors;
         if count == 0 || (count < self.limits.unauthenticated && has_descriptor) {
@@ -224,47 +292,44 @@ impl PoolState {
         // Evict from the fullest stage, so that a flood of connections that stall at one stage does not displace those
         // at another.
         let largest = classes.into_iter().max_by_key(|class| self.count(*class))?;
-        if largest == Class::Unauthenticated(Stage::Queued) {
-            // Queued connections are not stalled. They are waiting for this node.
+        if matches!(largest, Class::Unauthenticated(Stage::Accepted | Stage::Queued)) {
+            // These connections are not stalled. They are waiting for this node.
             return None;
         }
         let mut min_age = EVICTION_INTERVAL * u32::try_from(count).unwrap_or(u32::MAX);
         if largest != Class::Unauthenticated(Stage::Waiting) {
             min_age = min_age.max(self.limits.grace);
         }
-        self.evict(largest, min_age).then_some(true)
+        self.evict_oldest(largest, min_age).then_some(true)
     }
 
-    /// Makes room for `tenant` by evicting an idle connection of the tenant with the most connections, provided that it
-    /// has at least as many as `tenant`.
+    /// Makes room for `tenant` by evicting the longest-idle connection of the tenant with the most connections,
+    /// provided that it has at least as many as `tenant`.
     fn evict_for_tenant(&mut self, tenant: Tenant) -> bool {
-        let candidates = self.evictable.iter().filter_map(|(class, idle)| match class {
-            Class::Authenticated(other) if !idle.is_empty() => Some((self.authenticated.usage(*other), *class)),
-            _ => None,
+        let own_usage = self.authenticated.usage(tenant);
+        let candidates = self.entries.iter().filter_map(|(id, entry)| {
+            let Class::Authenticated(other) = entry.class else { return None };
+            let usage = self.authenticated.usage(other);
+            let activity = lock(&entry.activity);
+            (usage >= own_usage && activity.requests == 0).then_some((Reverse(usage), activity.idle_since, *id))
         });
-        match candidates.max() {
-            Some((usage, class)) if usage >= self.authenticated.usage(tenant) => self.evict(class, Duration::ZERO),
-            _ => false,
-        }
-    }
-
-    fn class(&self, id: u64) -> Class {
-        self.entries.get(&id).map_or(Class::Unauthenticated(Stage::Waiting), |entry| entry.class)
-    }
-
-    fn tenant(&self, id: u64) -> Tenant {
-        match self.class(id) {
-            Class::Authenticated(tenant) => tenant,
-            Class::Unauthenticated(_) => Tenant::UNAUTHENTICATED,
-        }
+        let Some((_, _, id)) = candidates.min() else { return false };
+        self.evict(id);
+        true
     }
 }
 
 impl Ticket {
+    /// Moves the connection's socket from the first thread, which has accepted it, to the connection's own thread. Must
+    /// be called in the connection's task.
+    pub(crate) fn take_over(&self, socket: TcpStream) -> io::Result<TcpStream> {
+        if self.thread == 0 { Ok(socket) } else { TcpStream::from_std(socket.into_std()?) }
+    }
+
     /// Moves an unauthenticated connection to another stage. If that stage is full, evicts its oldest connection and
     /// returns true. A connection never releases its buffers, so one that has them cannot return to an earlier stage.
     pub(crate) fn set_stage(&self, stage: Stage) -> bool {
-        let mut state = self.pool.lock();
+        let mut state = lock(&self.pool);
         let class = Class::Unauthenticated(stage);
         let Some(&Entry { class: Class::Unauthenticated(current), .. }) = state.entries.get(&self.id) else {
             return false;
@@ -273,12 +338,12 @@ impl Ticket {
             return false;
         }
         let max_count = match stage {
-            Stage::Waiting | Stage::Queued | Stage::Handshaking => usize::MAX,
+            Stage::Accepted | Stage::Waiting | Stage::Queued | Stage::Handshaking => usize::MAX,
             Stage::Buffered => MAX_BUFFERED,
             Stage::LargeHead => MAX_LARGE_HEAD,
         };
-        let has_evicted = state.count(class) >= max_count && state.evict(class, Duration::ZERO);
-        state.update(self.id, |entry| entry.class = class);
+        let has_evicted = state.count(class) >= max_count && state.evict_oldest(class, Duration::ZERO);
+        state.set_class(self, class);
         has_evicted
     }
 
@@ -308,59 +373,76 @@ impl Ticket {
     /// # Errors
     /// [`ServerError::TooManyConnections`] if the tenant has used up its share and no idle connection can be evicted.
     pub(crate) fn authenticate(&self, tenant: Tenant) -> Result<(), ServerError> {
-        let mut state = self.pool.lock();
-        if state.tenant(self.id) == tenant {
+        if self.tenant() == tenant {
             return Ok(());
         }
+        let mut state = lock(&self.pool);
         if !state.authenticated.admits(tenant, 1) && !state.evict_for_tenant(tenant) {
             let open = u32::try_from(state.authenticated.usage(tenant)).unwrap_or(u32::MAX);
             return Err(ServerError::TooManyConnections { open, max: open });
         }
-        state.update(self.id, |entry| entry.class = Class::Authenticated(tenant));
+        state.set_class(self, Class::Authenticated(tenant));
         Ok(())
     }
 
     /// Returns the tenant that the connection is charged to.
     pub(crate) fn tenant(&self) -> Tenant {
-        self.pool.lock().tenant(self.id)
+        match self.class() {
+            Class::Authenticated(tenant) => tenant,
+            Class::Unauthenticated(_) => Tenant::UNAUTHENTICATED,
+        }
     }
 
     /// Marks a request as in progress, which protects an authenticated connection from eviction.
     pub(crate) fn start_request(self: &Arc<Self>) -> InProgress {
-        self.pool.lock().update(self.id, |entry| entry.requests += 1);
+        lock(&self.activity).requests += 1;
+        if let class @ Class::Unauthenticated(_) = self.class() {
+            // Any unauthenticated connection may be evicted, but those in use come last.
+            lock(&self.pool).set_class(self, class);
+        }
         InProgress(Arc::clone(self))
     }
 
     /// Returns whether a request is in progress.
     pub(crate) fn is_busy(&self) -> bool {
-        self.pool.lock().entries.get(&self.id).is_some_and(|entry| entry.requests > 0)
+        lock(&self.activity).requests > 0
     }
 
-    fn slice(&self) -> Arc<Mutex<Duration>> {
-        let mut state = self.pool.lock();
-        let class = state.class(self.id);
-        Arc::clone(state.slices.entry(class).or_default())
+    fn class(&self) -> Class {
+        lock(&self.activity).class
+    }
+
+    fn slice(&self) -> Slice {
+        Arc::clone(&lock(&self.activity).slice)
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.pool.lock().remove(self.id);
+        let mut state = lock(&self.pool);
+        if state.remove(self.id).is_none() {
+            state.closing -= 1;
+        }
     }
 }
 
 impl Drop for InProgress {
     fn drop(&mut self) {
-        self.0.pool.lock().update(self.0.id, |entry| entry.requests -= 1);
+        let mut activity = lock(&self.0.activity);
+        activity.requests -= 1;
+        activity.idle_since = Instant::now();
     }
 }
 
 /// Runs a connection's task within the time slices of its class.
 ///
 /// Tokio polls ready tasks in FIFO order, so a tenant with 1,000 busy connections would get 1,000 times the CPU time of
-/// a tenant with one. To prevent that, all tasks of a class share a lock, and the task that uses up the time slice
-/// yields while still holding it.
+/// a tenant with one. To prevent that, a thread's tasks of one class share a lock, and the task that uses up the time
+/// slice yields while still holding it.
 async fn run_in_slices(ticket: Arc<Ticket>, task: impl Future<Output = ()>) {
+    if ticket.class() == Class::Unauthenticated(Stage::Accepted) {
+        ticket.set_stage(Stage::Waiting);
+    }
     let mut task = pin!(task);
     // The task has its own waker, so that a wakeup during the wait for the lock is not lost.
     let wakeup = Arc::new(Wakeup::default());
@@ -398,7 +480,8 @@ mod tests {
     use super::*;
 
     fn pool(unauthenticated: usize, authenticated: usize) -> Pool {
-        Pool::new(PoolLimits { descriptors: 1_000, unauthenticated, authenticated, grace: Duration::ZERO })
+        let limits = PoolLimits { descriptors: 1_000, unauthenticated, authenticated, grace: Duration::ZERO };
+        Pool::new(limits, Frontend::current())
     }
 
     /// Adds a connection that does nothing.
@@ -412,7 +495,7 @@ mod tests {
     }
 
     fn is_open(ticket: &Ticket) -> bool {
-        ticket.pool.lock().entries.contains_key(&ticket.id)
+        lock(&ticket.pool).entries.contains_key(&ticket.id)
     }
 
     #[tokio::test]
@@ -500,6 +583,62 @@ mod tests {
 
         queued.set_stage(Stage::Handshaking);
         assert!(pool.wait_for_capacity(|| 0).await);
+    }
+
+    #[tokio::test]
+    async fn full_pool_does_not_evict_connections_before_their_thread_has_run() {
+        let pool = pool(1, 0);
+        let accepted = pool.add();
+        sleep(EVICTION_INTERVAL).await;
+        assert_eq!(pool.lock().try_free_capacity(0), None);
+        assert!(is_open(&accepted));
+    }
+
+    #[tokio::test]
+    async fn accepting_waits_for_evicted_connections_to_close() {
+        let pool = pool(1_000, 0);
+        let mut evicted: Vec<Ticket> = (0..MAX_CLOSING).map(|_| pool.add()).collect();
+        for ticket in &evicted {
+            pool.lock().evict(ticket.id);
+        }
+        assert_eq!(pool.lock().try_free_capacity(0), None);
+
+        evicted.pop();
+        assert_eq!(pool.lock().try_free_capacity(0), Some(false));
+    }
+
+    #[tokio::test]
+    async fn authenticated_requests_do_not_lock_the_pool() {
+        let pool = pool(1, 1);
+        let ticket = Arc::new(pool.add());
+        ticket.authenticate(Tenant::SOLE).unwrap();
+        let (done, served) = flume::bounded(1);
+        let _locked = pool.lock();
+
+        std::thread::Builder::new()
+            .spawn(move || {
+                let request = ticket.start_request();
+                ticket.authenticate(Tenant::SOLE).unwrap();
+                drop((ticket.slice(), request));
+                done.send(ticket.is_busy()).unwrap();
+            })
+            .unwrap();
+
+        assert_eq!(served.recv_timeout(Duration::from_secs(60)), Ok(false));
+    }
+
+    #[tokio::test]
+    async fn connections_take_turns_on_the_threads() {
+        let limits = pool(100, 0).lock().limits;
+        let pool = Pool::new(limits, Frontend::start(3).unwrap());
+        let (done, threads) = flume::unbounded();
+        for _ in 0..6 {
+            let done = done.clone();
+            pool.spawn(|_| async move { done.send(std::thread::current().name().unwrap().to_owned()).unwrap() });
+        }
+        let mut threads: Vec<String> = threads.iter().take(6).collect();
+        threads.sort();
+        assert_eq!(threads, [0, 0, 1, 1, 2, 2].map(|index| format!("frontend-{index}")));
     }
 
     #[tokio::test]

@@ -67,13 +67,14 @@ impl RedisPort {
     ///
     /// # Errors
     /// If another program has started to listen on the address in the meantime.
-    pub fn listen(self, pool: Pool) -> Result<Listener, BindError> {
+    pub fn listen(self, pool: &Pool) -> Result<Listener, BindError> {
+        let _runtime = pool.frontend.first_thread().enter();
         let socket = self.socket.listen(LISTEN_BACKLOG.cast_unsigned());
-        Ok(Listener { socket: socket.map_err(|cause| bind_error("redis", self.address, cause))?, pool })
+        Ok(Listener { socket: socket.map_err(|cause| bind_error("redis", self.address, cause))?, pool: pool.clone() })
     }
 }
 
-/// Accepts Redis clients until the future is dropped. Must run on the control thread.
+/// Accepts Redis clients until the future is dropped.
 pub async fn serve(acceptor: Acceptor, listener: Listener) -> Infallible {
     acceptor.serve_with(listener, admit).await
 }

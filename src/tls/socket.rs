@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io::{self, IoSlice};
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -138,6 +139,19 @@ impl Socket {
             TlsStream::Server(stream) => stream.get_ref().1.export_keying_material(out, label, Some(&[])),
         };
         exported.map_err(io::Error::other)
+    }
+
+    /// Makes the current Tokio runtime poll the socket, instead of the one that created it.
+    ///
+    /// # Errors
+    /// If the process has run out of file descriptors.
+    pub fn move_to_current_runtime(&mut self) -> io::Result<()> {
+        let socket = match self {
+            Transport::Plain(socket) => socket,
+            Transport::Tls(stream) => &mut stream.get_mut().0.socket,
+        };
+        *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
     }
 
     /// Returns the TCP socket and the TLS session, if there is one. Flush first, because unsent data stays in the

@@ -17,9 +17,9 @@ const INTERVAL_PER_MEMBER: Duration = Duration::from_secs(1);
 const DISK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Monitors the cluster and this node's disk. Never returns.
-pub async fn run(node: &NodeContext) {
+pub async fn run(node: NodeContext) {
     node.wait_until_serving().await;
-    tokio::join!(watch_cluster(node), log_disk_failures(node));
+    tokio::join!(watch_cluster(&node), log_disk_failures(&node));
 }
 
 async fn watch_cluster(node: &NodeContext) {

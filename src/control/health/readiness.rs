@@ -117,11 +117,12 @@ pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
     if node.heartbeats.voting().is_rejoining {
         problems.push(Problem::Rejoining);
     }
-    let tls = node.identity.tls.borrow();
+    // These are copies, because the control thread cannot publish changes while they are borrowed.
+    let tls = node.identity.tls.borrow().clone();
     if tls.is_required && tls.server.as_ref().is_some_and(|identity| identity.problem().is_some()) {
         problems.push(Problem::CertificateInvalid);
     }
-    let snapshot = node.snapshot.borrow();
+    let snapshot = node.snapshot.borrow().clone();
     if snapshot.members.get(node.identity.node).is_some_and(MemberRecord::is_removed) {
         problems.push(Problem::Removed);
     }

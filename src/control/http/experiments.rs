@@ -115,29 +115,35 @@ impl Experiments {
         response::json(&self.runs.borrow().retained_runs)
     }
 
-    /// Records the start of an experiment. Fails if another one is running.
-    fn try_start(&self, experiment: &Experiment) -> Result<()> {
+    /// Starts an experiment with its command. Fails if another one is running.
+    fn try_start(self: &Arc<Self>, experiment: &Experiment, command: Command) -> Result<()> {
         let (load, job) = match experiment {
             Experiment::Bench(load) => (Some(*load), None),
             Experiment::Lab(job) => (None, Some(job.clone())),
         };
-        let run = ExperimentRun { load, job, started_at: self.clock.now().wall.0, ..ExperimentRun::default() };
+        let record = ExperimentRun { load, job, started_at: self.clock.now().wall.0, ..ExperimentRun::default() };
         let is_started = self.runs.send_if_modified(|runs| {
             let is_idle = runs.running().is_none();
             if is_idle {
                 let id = runs.retained_runs.first().map_or(1, |last| last.id + 1);
-                runs.retained_runs.insert(0, ExperimentRun { id, ..run });
+                runs.retained_runs.insert(0, ExperimentRun { id, ..record });
                 runs.retained_runs.truncate(MAX_RUNS);
+                let experiments = Arc::clone(self);
+                runs.task = Some(tokio::spawn(async move { experiments.finish(run(command).await) }).abort_handle());
             }
             is_idle
         });
         if is_started { Ok(()) } else { Err(ApiError::ExperimentRunning) }
     }
 
-    /// Records the outcome of the running experiment, if there is one.
+    /// Records the outcome of the running experiment, if there is one, and ends it.
     fn finish(&self, outcome: Result<Outcome, String>) {
         let now = self.clock.now().wall.0;
         self.runs.send_modify(|runs| {
+            // Aborting the task kills the process if it is still running.
+            if let Some(task) = runs.task.take() {
+                task.abort();
+            }
             let Some(run) = runs.running() else { return };
             run.ended_at = Some(now);
             match outcome {
@@ -187,13 +193,10 @@ pub(super) async fn start_job(
 fn launch(state: &AppState, requester: &Requester, headers: &HeaderMap, experiment: &Experiment) -> Result {
     let launcher = launcher(state)?;
     let view = state.view()?;
-    let experiments = Arc::clone(&state.experiments);
-    let started = experiments.try_start(experiment);
+    let command = launcher(experiment, &addresses(&view), bearer_token(headers));
+    let started = state.experiments.try_start(experiment, command);
     requester.audit("start an experiment", &started);
     started?;
-    let command = launcher(experiment, &addresses(&view), bearer_token(headers));
-    let task = tokio::spawn(async move { experiments.finish(run(command).await) });
-    state.experiments.runs.send_modify(|runs| runs.task = Some(task.abort_handle()));
     Ok(state.experiments.json())
 }
 
@@ -203,10 +206,6 @@ pub(super) async fn stop(AuthorizedRequest { state, requester, uri, .. }: Author
     let enabled = launcher(&state);
     requester.audit("stop the experiment", &enabled);
     enabled?;
-    // Aborting the task kills the process if it is still running.
-    if let Some(task) = &state.experiments.runs.borrow().task {
-        task.abort();
-    }
     state.experiments.finish(Err("stopped".to_owned()));
     Ok(state.experiments.json())
 }

@@ -132,12 +132,13 @@ impl OverviewCache {
             let network = network.map(|flow| flow.bytes).sum();
             Some((&*member.name, self.node_activity(*node, activity, member.cores.count, network)))
         });
+        let cluster = cluster_status(&state.node, snapshot, view, &self.stats);
         let history = state.node.time_series.borrow();
         let skipped = history.events.len().saturating_sub(MAX_EVENTS);
         Overview {
             at: self.refreshed_at_ms,
             every_ms: u64::try_from(SAMPLE_INTERVAL.as_millis()).unwrap_or(u64::MAX),
-            cluster: cluster_status(&state.node, snapshot, view, &self.stats),
+            cluster,
             nodes: nodes.collect(),
             events: history.events.range(skipped..).cloned().collect(),
             history: self.series.since(since, self.refreshed_at_ms),

@@ -30,7 +30,7 @@ static SIBLINGS: HeaderName = HeaderName::from_static("x-sloop-siblings");
 /// Header with the quorum that the request achieved.
 static LEVEL: HeaderName = HeaderName::from_static("x-sloop-level");
 
-/// Values up to this size are encoded on the control thread, which takes about a millisecond.
+/// Values up to this size are encoded on a front-end thread, which takes about a millisecond.
 const MAX_INLINE_BYTES: usize = 256 * 1_024;
 
 /// Write counters by node name.
@@ -367,8 +367,7 @@ pub(super) fn json(body: &impl Serialize) -> Response {
     typed_response(encode_json(body).into(), JSON)
 }
 
-/// Runs `work`, on a blocking thread if its input is large, because the control thread also serves health checks and
-/// gossip.
+/// Runs `work`, on a blocking thread if its input is large, because a front-end thread also serves health checks.
 pub(super) async fn offload_if_large<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
     if bytes < MAX_INLINE_BYTES {
         return work();

@@ -76,8 +76,6 @@ struct Server {
     large_heads: Limiter,
     /// A connection whose large request head has evicted another holds this lock for [`LARGE_HEAD_INTERVAL`].
     large_head_pacing: Mutex<()>,
-    /// Tracks the requests in progress: each holds a receiver until its response has been sent.
-    requests: watch::Sender<()>,
 }
 
 /// The state that a connection's socket and its requests share.
@@ -90,8 +88,8 @@ struct Connection {
     large_head: OnceLock<Permit>,
 }
 
-/// Spawns the server on the control thread. It serves the latest router, and closes connections that are idle for
-/// `idle_timeout`. [`watch::Sender::closed`] on the result waits until no request is in progress.
+/// Spawns the server on the front-end threads. It serves the latest router, and closes connections that are idle for
+/// `idle_timeout`.
 ///
 /// This function is not `async`, so that the server is compiled with the optimisation level of this crate instead of
 /// the caller's.
@@ -100,19 +98,11 @@ pub fn spawn(
     routers: watch::Receiver<Router>,
     tls: watch::Receiver<TlsConfig>,
     idle_timeout: Duration,
-) -> watch::Sender<()> {
+) {
     let large_heads = Limiter::new(MAX_LARGE_HEADS);
-    let requests = watch::Sender::new(());
-    let server = Server {
-        routers,
-        tls,
-        idle_timeout,
-        large_heads,
-        large_head_pacing: Mutex::new(()),
-        requests: requests.clone(),
-    };
-    tokio::spawn(serve(listener, Arc::new(server)));
-    requests
+    let server = Server { routers, tls, idle_timeout, large_heads, large_head_pacing: Mutex::new(()) };
+    let thread = listener.pool.frontend.first_thread().clone();
+    thread.spawn(serve(listener, Arc::new(server)));
 }
 
 async fn serve(listener: Listener, server: Arc<Server>) -> Infallible {
@@ -137,6 +127,7 @@ impl Server {
         peer: SocketAddr,
         ticket: Arc<Ticket>,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let socket = ticket.take_over(socket)?;
         // Each response is written in one piece, so Nagle's algorithm would only add latency.
         let _ = socket.set_nodelay(true);
         let connection = Connection { ticket, head_bytes: AtomicUsize::new(0), large_head: OnceLock::new() };
@@ -167,7 +158,6 @@ impl Server {
             let client = client.clone();
             let connection = Arc::clone(&connection);
             let in_progress = Arc::new(connection.ticket.start_request());
-            let unfinished = self.requests.subscribe();
             connection.head_bytes.store(0, Relaxed);
             async move {
                 let expects_continue = request.headers().contains_key(EXPECT);
@@ -184,7 +174,7 @@ impl Server {
                 if connection.large_head.get().is_some() {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
-                Ok::<_, Infallible>(response.map(|body| Body::new(PermitBody::new(body, (in_progress, unfinished)))))
+                Ok::<_, Infallible>(response.map(|body| Body::new(PermitBody::new(body, in_progress))))
             }
         });
         let mut server = http1::Builder::new();

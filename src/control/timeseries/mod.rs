@@ -71,7 +71,7 @@ impl TimeSeries {
     }
 }
 
-/// Records samples and cluster events. Runs on the control thread, and never returns.
+/// Records samples and cluster events. Never returns.
 pub async fn record(
     mut snapshots: watch::Receiver<ClusterSnapshot>,
     recorder: Arc<Recorder>,
@@ -98,7 +98,10 @@ pub async fn record(
                 }
             }
             changed = snapshots.changed() => {
-                changed.expect("the gossip task runs as long as the node serves");
+                if changed.is_err() {
+                    // The node is shutting down.
+                    return std::future::pending().await;
+                }
                 let summary = snapshots.borrow().view.as_deref().map(ClusterSummary::of);
                 if let (Some(summary), Some(before)) = (&summary, &previous) {
                     let texts = summary.events_since(before);

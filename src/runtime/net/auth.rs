@@ -1,7 +1,7 @@
 //! Authentication and authorization of clients: access tokens (bearer tokens), their permissions and their key
 //! prefixes.
 //!
-//! The control thread checks a connection's token once, in the handshake. The worker that serves the connection caches
+//! A front-end thread checks a connection's token once, in the handshake. The worker that serves the connection caches
 //! the token's [`Access`] until the configuration is reloaded, so authorizing a request of an unrestricted token costs
 //! almost nothing.
 

@@ -1,4 +1,4 @@
-//! Messages between a worker and the dialer, which opens outbound connections on the control thread.
+//! Messages between a worker and the dialer, which opens outbound connections on the front-end threads.
 
 use std::net::{SocketAddr, TcpStream};
 

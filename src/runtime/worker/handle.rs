@@ -1,8 +1,8 @@
-//! The control thread's interface to the workers, which HTTP requests go through.
+//! The interface of the control and front-end threads to the workers, which HTTP requests go through.
 //!
 //! HTTP requests must not slow down the binary protocol, so their concurrency is limited and the excess is queued by
-//! tenant. Each request times out at its deadline, even if its worker is stuck or has exited. Only the control thread's
-//! tokio runtime polls these futures.
+//! tenant. Each request times out at its deadline, even if its worker is stuck or has exited. These futures need a
+//! Tokio runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use crate::net::dial::{DialRequest, Dialed};
 use crate::net::inbound::Accepted;
 use crate::net::inbound::client::ClientInfo;
 
-/// Maximum number of requests in flight. There is only one control thread, so a higher limit gains nothing.
+/// Maximum number of requests in flight to one worker.
 pub const MAX_CONTROL_REQUESTS: usize = 1_024;
 
 /// Grace period after a request's deadline, during which its worker can still report the outcome.
@@ -33,13 +33,13 @@ pub const RESPONSE_GRACE: Duration = Duration::from_millis(250);
 /// Timeout for flushing the memtables of all workers. A disk that takes longer will not recover soon.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Sends requests to the workers of a node. Clones share the concurrency limit.
+/// Sends requests to the workers of a node. Clones share the concurrency limits.
 #[derive(Clone, Debug)]
 pub struct WorkerHandle {
     ring: Ring,
     cores: ShardMap,
-    mailboxes: Arc<[Mailbox<ControlMessage>]>,
-    permits: Limiter,
+    /// Each worker's mailbox, and the permits for client requests to it.
+    workers: Arc<[(Mailbox<ControlMessage>, Limiter)]>,
     client: Option<Arc<HttpClient>>,
 }
 
@@ -47,13 +47,8 @@ impl WorkerHandle {
     /// Creates a handle from one mailbox per worker, in the order of their core ids.
     pub fn new(ring: Ring, cores: ShardMap, mailboxes: Vec<Mailbox<ControlMessage>>) -> WorkerHandle {
         assert_eq!(mailboxes.len(), usize::from(cores.count), "one mailbox per worker");
-        WorkerHandle {
-            ring,
-            cores,
-            mailboxes: mailboxes.into(),
-            permits: Limiter::new(MAX_CONTROL_REQUESTS),
-            client: None,
-        }
+        let workers = mailboxes.into_iter().map(|mailbox| (mailbox, Limiter::new(MAX_CONTROL_REQUESTS))).collect();
+        WorkerHandle { ring, cores, workers, client: None }
     }
 
     /// Returns a clone whose requests are attributed to this client, and charged to its tenant.
@@ -72,7 +67,9 @@ impl WorkerHandle {
         let client = self.client.clone();
         let tenant = client.as_ref().map_or(Tenant::SOLE, |client| client.access.tenant());
         let arrived = Instant::now();
-        let permit = timeout(request.timeout(), self.permits.acquire(tenant, 1)).await;
+        let core = self.cores.core_of(request.partition(self.ring));
+        let (_, permits) = &self.workers[core.index()];
+        let permit = timeout(request.timeout(), permits.acquire(tenant, 1)).await;
         let _permit = permit.map_err(|_elapsed| ServerError::overloaded())?;
         let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
         let remaining_ms = millis(request.timeout()).saturating_sub(millis(arrived.elapsed()));
@@ -81,7 +78,6 @@ impl WorkerHandle {
             options.timeout_ms = remaining_ms.max(1);
         }
         request.add_age(arrived.elapsed());
-        let core = self.cores.core_of(request.partition(self.ring));
         let limit = request.timeout() + RESPONSE_GRACE;
         let (reply, response) = oneshot::channel();
         self.send_request(
@@ -123,7 +119,7 @@ impl WorkerHandle {
     /// Lists the binary protocol and Redis clients. Fails if a mailbox is full or a worker times out.
     pub async fn clients(&self) -> Result<Vec<ClientInfo>, ServerError> {
         let mut clients = Vec::new();
-        for mailbox in self.mailboxes.iter() {
+        for (mailbox, _) in self.workers.iter() {
             let (reply, response) = oneshot::channel();
             mailbox.send(ControlMessage::ListClients(reply))?;
             clients.extend(receive_within(DEFAULT_TIMEOUT, response).await?);
@@ -170,7 +166,8 @@ impl WorkerHandle {
     }
 
     fn send(&self, core: CoreId, message: ControlMessage) -> Result<(), ServerError> {
-        self.mailboxes[core.index()].send(message)
+        let (mailbox, _) = &self.workers[core.index()];
+        mailbox.send(message)
     }
 }
 

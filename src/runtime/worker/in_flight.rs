@@ -26,7 +26,7 @@ pub enum Origin {
     Batch(DefaultKey, usize),
     /// Another worker, with that worker's id for the request.
     Worker(CoreId, RequestId),
-    /// The control thread, which serves HTTP.
+    /// A front-end thread, which serves HTTP.
     Control(oneshot::Sender<Outcome>, Option<Arc<HttpClient>>),
 }
 

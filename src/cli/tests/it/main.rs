@@ -17,6 +17,7 @@ mod dev;
 mod diagnostics;
 mod environment;
 mod expiry;
+mod frontend;
 mod harness;
 mod http;
 mod http_caching;

@@ -144,7 +144,7 @@ impl Connections {
             let connection = Connection::new(key.data().as_ffi(), now, accepted, Rc::clone(ready_queue))?;
             connection.reauthenticate(&authenticator).map_err(std::io::Error::other)?;
             self.poller.add(connection.socket(), connection.token)?;
-            // The control thread may also have stalled on its own.
+            // The front-end thread may also have stalled on its own.
             connection.on_stall(self.resumed_at.map_or(MIN_STALL, |at| now.since(at).min(MIN_STALL)));
             connection.schedule();
             Ok(connection)

@@ -12,7 +12,8 @@ fn connections_grow_linearly_with_cores() {
     let cluster = TestCluster::empty(&[]).with_cores(&[CORES as u16]).with_nodes(2, |_| {});
     for node in cluster.nodes() {
         eventually("each core has one link", || node.metric("sloop_peer_connections") == CORES as f64);
-        eventually("each link has two connections", || node.sockets() <= 2 * 2 * CORES + OTHER_SOCKETS);
+        // The Tokio runtime of each front-end thread has a socket for signals.
+        eventually("each link has two connections", || node.sockets() <= 2 * 2 * CORES + CORES + OTHER_SOCKETS);
     }
 }
 

@@ -47,6 +47,7 @@ use tokio::time::{sleep, timeout};
 
 use super::command::{CliError, CommandOutput};
 use super::config::{Config, Serve, try_claim_cpus};
+use super::format;
 use super::logging::{self, Logger};
 use super::reload::Reloader;
 use super::signals::{StopSignals, stop_on_stdin_eof};
@@ -70,6 +71,8 @@ pub(super) fn run(flags: Serve) -> Result<CommandOutput, CliError> {
     let metrics = Arc::new(Metrics::new(env!("BUILD_COMMIT")));
     let logs = Logger::start(&config, metrics.log_lines_lost.clone())?;
     abort_on_panic(logs.clone());
+    let (cores, memory) = (config.cores, format::bytes(config.memory));
+    tracing::info!(cores, memory, cores_from = %config.origin("cores"), "sized the node");
     let reload = Reloader::new(flags, config.clone(), logs.clone(), Arc::clone(&metrics));
     let result = serve(config, metrics, reload);
     logs.flush();

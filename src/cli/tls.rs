@@ -10,7 +10,7 @@ use argh::FromArgs;
 use sloop_tls::ca::{CertificateAuthority, IssuedCertificate};
 
 use super::command::{CliError, CommandOutput};
-use super::config::Host;
+use super::config::hostname;
 use super::options::parse_bounded_duration;
 
 const CA: &str = "ca";
@@ -46,7 +46,7 @@ impl Command {
     pub(super) fn run(self) -> Result<CommandOutput, CliError> {
         let Init { dir, nodes, valid } = self.init;
         let valid = parse_bounded_duration("--valid", &valid, MAX_VALIDITY)?;
-        let nodes = if nodes.is_empty() { vec![Host::detect().hostname] } else { nodes };
+        let nodes = if nodes.is_empty() { vec![hostname()] } else { nodes };
         let nodes: Vec<Vec<&str>> = nodes.iter().map(|names| names.split(',').map(str::trim).collect()).collect();
         // The files of such a node would replace those of the CA, or the key of another node.
         if let Some(names) = nodes.iter().find(|names| names[0] == CA || names[0].ends_with("-key")) {

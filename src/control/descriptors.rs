@@ -109,7 +109,10 @@ fn wanted_descriptors(max_connections: u32, cores: u16) -> usize {
 
 impl ConnectionLimits {
     /// Divides the `allowed` file descriptors. `memory` is in bytes.
-    pub(crate) fn new(
+    ///
+    /// # Errors
+    /// If the files of `cores` workers leave almost no descriptors for connections.
+    pub fn new(
         allowed: u64,
         max_connections: u32,
         memory: u64,

@@ -59,7 +59,7 @@ pub struct PoolLimits {
     /// Maximum number of unauthenticated connections.
     pub(crate) unauthenticated: usize,
     /// Maximum number of authenticated connections that stay in the pool.
-    pub(crate) authenticated: usize,
+    pub authenticated: usize,
     /// How long a connection that has sent a complete first message is safe from eviction by new ones.
     pub(crate) grace: Duration,
 }

@@ -1,78 +1,90 @@
-//! Finds the cgroup memory limit of this process, as set by systemd or a container runtime.
+//! Finds the cgroup limits of this process, as set by systemd or a container runtime.
 //!
 //! `/proc/self/cgroup` names the cgroup of the process, and `/proc/self/mountinfo` says where the hierarchy is mounted.
 //! Every cgroup up to the root may have a limit, and the lowest one applies.
 
-use std::fs::read_to_string;
+use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The memory limit files of cgroup v2 and v1. Above `memory.high`, the kernel throttles the process almost to a halt.
-const LIMIT_FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
+use procfs::process::{MountInfo, Process};
+use procfs::{ProcessCGroup, ProcessCGroups};
 
-/// Returns the lowest memory limit that applies to this process in bytes, if there is one.
-pub(super) fn memory_limit() -> Option<u64> {
-    let groups = read_to_string("/proc/self/cgroup").ok()?;
-    let mounts = read_to_string("/proc/self/mountinfo").ok()?;
-    lowest_limit(&groups, &mounts, |file| read_to_string(file).ok())
+/// A cgroup controller, and its limit files in cgroup v2 and v1.
+pub(super) struct Controller {
+    name: &'static str,
+    files: &'static [&'static str],
 }
 
-fn lowest_limit(groups: &str, mounts: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let directories = groups.lines().filter_map(Cgroup::parse).flat_map(|group| group.directories(mounts));
-    let limits =
-        directories.flat_map(|directory| LIMIT_FILES.map(|name| read(&directory.join(name))?.trim().parse().ok()));
-    limits.flatten().min()
-}
+/// Limits memory, in bytes. Above `memory.high`, the kernel throttles the process almost to a halt.
+pub(super) const MEMORY: Controller =
+    Controller { name: "memory", files: &["memory.max", "memory.high", "memory.limit_in_bytes"] };
 
-/// The cgroup of a process in one hierarchy.
-struct Cgroup<'a> {
-    /// Whether this is the memory hierarchy of cgroup v1, rather than the unified hierarchy of v2.
-    is_version_1: bool,
-    path: &'a Path,
-}
+/// Limits the number of threads.
+pub(super) const PIDS: Controller = Controller { name: "pids", files: &["pids.max"] };
 
-impl Cgroup<'_> {
-    /// Parses a line such as `0::/system.slice/sloop.service` or `4:memory:/docker/cafe`.
-    fn parse(line: &str) -> Option<Cgroup<'_>> {
-        let (_id, rest) = line.split_once(':')?;
-        let (controllers, path) = rest.split_once(':')?;
-        let is_version_1 = controllers.split(',').any(|controller| controller == "memory");
-        (is_version_1 || controllers.is_empty()).then_some(Cgroup { is_version_1, path: Path::new(path) })
+impl Controller {
+    /// Returns the lowest limit that applies to this process, if there is one.
+    pub(super) fn limit(&self) -> Option<u64> {
+        let groups = Process::myself().ok()?.cgroups().ok()?;
+        let mountinfo = fs::read("/proc/self/mountinfo").ok()?;
+        self.lowest_limit(&groups, &String::from_utf8_lossy(&mountinfo), |file| fs::read_to_string(file).ok())
     }
 
-    /// Returns the directories of the cgroup and of those ancestors that are visible to this process.
-    fn directories(&self, mounts: &str) -> Vec<PathBuf> {
-        let Some((root, mount_point)) = mounts.lines().find_map(|line| self.parse_mount(line)) else {
-            return Vec::new();
-        };
-        // A container may see its own group as the root.
-        let inner = self.path.strip_prefix(root).unwrap_or(Path::new(""));
-        inner.ancestors().map(|group| Path::new(mount_point).join(group)).collect()
+    fn lowest_limit(
+        &self,
+        groups: &ProcessCGroups,
+        mountinfo: &str,
+        read: impl Fn(&Path) -> Option<String>,
+    ) -> Option<u64> {
+        // `Process::mountinfo` would fail as a whole on any unusual mount, such as one with an empty source.
+        let mounts: Vec<MountInfo> = mountinfo.lines().filter_map(|line| MountInfo::from_line(line).ok()).collect();
+        let directories = groups.into_iter().flat_map(|group| self.directories(group, &mounts));
+        let files = directories.flat_map(|directory| self.files.iter().map(move |name| directory.join(name)));
+        files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
     }
 
-    /// Returns the root cgroup and the mount point, if this line of `mountinfo` describes the hierarchy.
-    fn parse_mount<'a>(&self, line: &'a str) -> Option<(&'a str, &'a str)> {
-        let (mount, filesystem) = line.split_once(" - ")?;
-        let mut filesystem = filesystem.split(' ');
-        let is_ours = match filesystem.next()? {
-            "cgroup2" => !self.is_version_1,
-            "cgroup" => self.is_version_1 && filesystem.nth(1)?.split(',').any(|option| option == "memory"),
+    /// Returns the directories of `group` and of its visible ancestors, if its hierarchy may have this controller.
+    fn directories(&self, group: &ProcessCGroup, mounts: &[MountInfo]) -> Vec<PathBuf> {
+        let has_controller = group.controllers.iter().any(|name| name == self.name);
+        let mount = mounts.iter().find(|mount| match mount.fs_type.as_str() {
+            "cgroup2" => group.hierarchy == 0,
+            "cgroup" => has_controller && mount.super_options.contains_key(self.name),
             _ => false,
-        };
-        let mut fields = mount.split(' ').skip(3);
-        is_ours.then_some((fields.next()?, fields.next()?))
+        });
+        let Some(mount) = mount else { return Vec::new() };
+        // A container may see its own group as the root.
+        let inner = Path::new(&group.pathname).strip_prefix(&mount.root).unwrap_or(Path::new(""));
+        inner.ancestors().map(|group| mount.mount_point.join(group)).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use procfs::FromBufRead;
+
     use super::*;
 
     const VERSION_2: &str = "29 22 0:26 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate";
 
     fn limit(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
+        limit_of(&MEMORY, groups, mounts, files)
+    }
+
+    fn limit_of(controller: &Controller, groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
         let read =
             |path: &Path| files.iter().find(|(file, _)| Path::new(file) == path).map(|(_, text)| text.to_string());
-        lowest_limit(groups, mounts, read)
+        controller.lowest_limit(&ProcessCGroups::from_buf_read(groups.as_bytes()).unwrap(), mounts, read)
+    }
+
+    #[test]
+    fn finds_thread_limit_despite_unusual_mount() {
+        let mounts = format!("28 22 0:25 / /mnt rw - tmpfs  rw\n{VERSION_2}");
+        let files = [("/sys/fs/cgroup/a/pids.max", "512\n"), ("/sys/fs/cgroup/a/b/pids.max", "max\n")];
+        assert_eq!(limit_of(&PIDS, "0::/a/b\n", &mounts, &files), Some(512));
+
+        let mounts = "40 32 0:33 / /sys/fs/cgroup/pids rw - cgroup cgroup rw,pids";
+        let files = [("/sys/fs/cgroup/pids/a/pids.max", "100\n"), ("/sys/fs/cgroup/pids/b/pids.max", "1\n")];
+        assert_eq!(limit_of(&PIDS, "5:pids:/a\n4:memory:/b\n", mounts, &files), Some(100));
     }
 
     #[test]

@@ -12,7 +12,9 @@ use sloop_runtime::io::IoBackend;
 use sloop_runtime::net::auth::Grant;
 use sloop_tls::{TlsConfig, TlsFiles};
 
+use super::sizing::Limit;
 use super::snapshot::FileSnapshot;
+use super::values::LogFormat;
 use crate::secret::Token;
 
 /// The configuration of a node. The fields without a comment are documented in `SETTINGS`.
@@ -46,6 +48,8 @@ pub(crate) struct Config {
     pub(crate) hedge_percent: u8,
     pub(crate) tombstone_grace: Duration,
     pub(crate) cores: u16,
+    /// The limit that decided `cores`, unless that was set explicitly.
+    pub(crate) cores_limit: Option<Limit>,
     pub(crate) pin: bool,
     /// The I/O backend, or `None` to select it automatically.
     pub(crate) io_backend: Option<IoBackend>,
@@ -73,8 +77,8 @@ pub(crate) struct Config {
     pub(crate) test_options: TestOptions,
     /// The origin of each setting that was set explicitly.
     pub(crate) origins: BTreeMap<&'static str, Origin>,
-    /// Warnings about environment variables that are not settings.
-    pub(crate) environment_warnings: Vec<String>,
+    /// Warnings about environment variables that are not settings, and about resources that are low.
+    pub(crate) host_warnings: Vec<String>,
 }
 
 /// Hidden options of `sloop serve`, for experiments and tests.
@@ -88,27 +92,29 @@ pub(crate) struct TestOptions {
     pub(crate) disk_delay: Option<PathBuf>,
 }
 
-/// The log format: human-readable text, or one JSON object per line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LogFormat {
-    Text,
-    Json,
-}
-
 /// The source of a setting. Later variants override earlier ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     Default,
-    File { path: PathBuf, line: usize },
-    Environment { variable: String },
-    Flag { flag: String },
+    /// A default that a limit of the host has decided.
+    Limited(Limit),
+    File {
+        path: PathBuf,
+        line: usize,
+    },
+    Environment {
+        variable: String,
+    },
+    Flag {
+        flag: String,
+    },
 }
 
 impl Origin {
     /// Returns the precedence. A higher one overrides a lower one.
     pub(super) fn precedence(&self) -> u8 {
         match self {
-            Origin::Default => 0,
+            Origin::Default | Origin::Limited(_) => 0,
             Origin::File { .. } => 1,
             Origin::Environment { .. } => 2,
             Origin::Flag { .. } => 3,
@@ -120,6 +126,7 @@ impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Origin::Default => f.write_str("default"),
+            Origin::Limited(limit) => write!(f, "default, decided by {limit}"),
             Origin::File { path, line } => write!(f, "{} line {line}", path.display()),
             Origin::Environment { variable } => write!(f, "environment {variable}"),
             Origin::Flag { flag } => write!(f, "flag {flag}"),

@@ -6,7 +6,6 @@ use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand, print_subcommands};
 use sloop_replication::repair::RepairOrder;
 
 use super::effective::{Config, TestOptions};
-use super::host::Host;
 use super::layers::{Layers, closest_setting};
 use super::settings::{SETTINGS, Setting, Value};
 use crate::command::CliError;
@@ -91,6 +90,6 @@ impl Serve {
         for (setting, text) in self.flags {
             layers.add_flag(setting, text);
         }
-        Ok(Config { test_options: self.test_options, ..Config::resolve(&layers, &Host::detect())? })
+        Ok(Config { test_options: self.test_options, ..Config::for_this_host(&layers)? })
     }
 }

@@ -4,8 +4,12 @@ use std::fs::read_to_string;
 use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::path::{Path, absolute};
 
+use rustix::fs::statvfs;
+use rustix::process::{Resource, getrlimit};
 use rustix::thread::sched_getaffinity;
+use sloop_runtime::data_dir::cluster_file;
 
 use super::cgroup;
 use super::values::{MAX_NAME_BYTES, name};
@@ -20,19 +24,69 @@ pub(crate) struct Host {
     pub(crate) cores: u16,
     /// Bytes of memory that this process may use.
     pub(crate) memory: u64,
+    pub(crate) disk: Disk,
+    /// The hard limit on open files, to which a node raises its soft limit.
+    pub(crate) descriptors: u64,
+    pub(crate) threads: ThreadLimit,
+}
+
+/// The file system of the data directory. Sizes are in bytes, and `u64::MAX` if they are unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Disk {
+    pub(crate) size: u64,
+    pub(crate) free: u64,
+    /// The number of cores with which the node last ran on this disk, or `None` if it is new.
+    pub(crate) previous_cores: Option<u16>,
+}
+
+impl Disk {
+    const UNKNOWN: Disk = Disk { size: u64::MAX, free: u64::MAX, previous_cores: None };
+
+    /// Measures the file system of `data_dir`, which need not exist. Returns `None` if that fails or the directory is
+    /// unreadable, which startup explains better.
+    fn detect(data_dir: &Path) -> Option<Disk> {
+        let state = cluster_file::read(data_dir).ok()?;
+        let disk = absolute(data_dir).ok()?.ancestors().find_map(|ancestor| statvfs(ancestor).ok())?;
+        (disk.f_blocks > 0).then(|| Disk {
+            size: disk.f_blocks.saturating_mul(disk.f_frsize),
+            free: disk.f_bavail.saturating_mul(disk.f_frsize),
+            previous_cores: state.and_then(|state| Some(state.members.get(state.me)?.boot.shard_map.count)),
+        })
+    }
+}
+
+/// The lowest limit on the number of threads, which other processes of the user or the cgroup count against too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ThreadLimit {
+    pub(crate) count: u64,
+    /// Where an operator sets the limit.
+    pub(crate) source: &'static str,
+}
+
+impl ThreadLimit {
+    fn detect() -> ThreadLimit {
+        let of_user = getrlimit(Resource::Nproc).current.unwrap_or(u64::MAX);
+        match cgroup::PIDS.limit() {
+            Some(count) if count < of_user => ThreadLimit { count, source: "pids.max, TasksMax" },
+            _ => ThreadLimit { count: of_user, source: "ulimit -u, LimitNPROC" },
+        }
+    }
 }
 
 impl Host {
-    /// Reads the resources of this machine, taking cgroup limits into account.
-    pub(crate) fn detect() -> Host {
+    /// Reads the resources of a node with this data directory, taking cgroup limits into account.
+    pub(super) fn detect(data_dir: &Path) -> Host {
         let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(1_024));
         let allowed = sched_getaffinity(None).map_or(cores, |cpus| (cpus.count() as usize).min(1_024));
         let total = read_to_string("/proc/meminfo").ok().and_then(|text| memory_total(&text));
         Host {
-            hostname: read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
+            hostname: hostname(),
             cpus: u16::try_from(allowed).expect("at most 1,024"),
             cores: u16::try_from(cores).expect("at most 1,024"),
-            memory: total.unwrap_or(u64::MAX).min(cgroup::memory_limit().unwrap_or(u64::MAX)),
+            memory: total.unwrap_or(u64::MAX).min(cgroup::MEMORY.limit().unwrap_or(u64::MAX)),
+            disk: Disk::detect(data_dir).unwrap_or(Disk::UNKNOWN),
+            descriptors: getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX),
+            threads: ThreadLimit::detect(),
         }
     }
 
@@ -41,6 +95,11 @@ impl Host {
         let host: String = self.hostname.chars().take(MAX_NAME_BYTES).collect();
         name(&host).unwrap_or_else(|_| "node".to_owned())
     }
+}
+
+/// Returns the name of this machine, or an empty string if it is unknown.
+pub(crate) fn hostname() -> String {
+    read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 
 /// Claims the right to pin threads to CPUs, or returns false if another node on this machine has it. If two nodes
@@ -80,8 +139,9 @@ mod tests {
     }
 
     #[test]
-    fn detects_cores_and_memory() {
-        let host = Host::detect();
+    fn detects_resources() {
+        let host = Host::detect("missing/data".as_ref());
         assert!(host.cores > 0 && host.cores <= host.cpus && host.memory > 0, "{host:?}");
+        assert!(host.disk.size < u64::MAX && host.disk.previous_cores.is_none(), "{host:?}");
     }
 }

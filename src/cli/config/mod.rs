@@ -11,6 +11,7 @@ mod snapshot;
 mod effective;
 mod values;
 mod host;
+mod sizing;
 mod settings;
 mod layers;
 mod resolve;
@@ -23,13 +24,13 @@ use std::path::PathBuf;
 
 use argh::FromArgs;
 
-pub(crate) use self::effective::{Config, LogFormat};
+pub(crate) use self::effective::Config;
 pub(crate) use self::flags::Serve;
-pub(crate) use self::host::{Host, try_claim_cpus};
+pub(crate) use self::host::{hostname, try_claim_cpus};
 pub(crate) use self::layers::Layers;
 pub(crate) use self::settings::{SETTINGS, Setting, Value};
 pub(crate) use self::snapshot::FileSnapshot;
-pub(crate) use self::values::rate as parse_rate;
+pub(crate) use self::values::{LogFormat, rate as parse_rate};
 use super::command::{CliError, CommandOutput};
 
 /// Validate or print a node's configuration.
@@ -67,7 +68,7 @@ struct Show {
 
 impl Command {
     pub(crate) fn run(self) -> Result<CommandOutput, CliError> {
-        let config = |file| Config::resolve(&Layers::load(file)?, &Host::detect());
+        let config = |file| Config::for_this_host(&Layers::load(file)?);
         match self.subcommand {
             Subcommand::Check(Check { config: file }) => Ok(render_check(&config(file)?)),
             Subcommand::Show(Show { config: file }) => Ok(render(&config(file)?)),

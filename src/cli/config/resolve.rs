@@ -12,19 +12,19 @@ use sloop_replication::limits::{
 };
 use sloop_replication::ring::ReplicationConfig;
 use sloop_runtime::net::auth::TokenHash;
-use sloop_runtime::node::memory::MIN_BYTES_PER_CORE;
 use sloop_runtime::tunables::Tunables;
 use sloop_tls::{ServerTls, TlsConfig, TlsFiles};
 use sloop_wire::limits::{DEFAULT_PARTITIONS, MAX_REPLICATION_FACTOR, MAX_WEIGHT};
 use sloop_wire::quorum::{LOCAL_QUORUM, parse_quorum};
 
 use super::acl;
-use super::effective::{Config, LogFormat, Origin, TestOptions};
+use super::effective::{Config, Origin, TestOptions};
 use super::host::Host;
 use super::layers::Layers;
+use super::sizing::{Requested, Size, size_node};
 use super::snapshot::FileSnapshot;
 use super::values::{
-    addresses, boolean, byte_size, duration, duration_or_never, duration_or_zero, format_bytes, host_and_port, integer,
+    LogFormat, addresses, boolean, byte_size, duration, duration_or_never, duration_or_zero, host_and_port, integer,
     io_backend, listen_address, log_format, log_level, name, partitions, rate, zone,
 };
 use crate::command::CliError;
@@ -32,9 +32,6 @@ use crate::options::parse_path;
 use crate::secret::{GENERATE_HINT, Token, parse_secret, read_secret};
 
 const TLS_INIT_ADVICE: &str = "`sloop tls init` creates all files";
-
-/// Upper bound of the default memory limit, unless the number of cores requires more.
-const MAX_DEFAULT_MEMORY: u64 = 2 << 30;
 
 /// Settings whose value is the path of a file that a running node reloads when it changes.
 const WATCHED_SETTINGS: [&str; 7] =
@@ -48,17 +45,22 @@ pub(super) const MIN_SECRET_CHARS: usize = 16;
 const MIN_SECRET_DISTINCT_CHARS: usize = 5;
 
 impl Config {
+    /// Resolves the layers with the resources of this machine.
+    pub(crate) fn for_this_host(layers: &Layers) -> Result<Config, CliError> {
+        Config::resolve(layers, &Host::detect(&data_dir(layers)?))
+    }
+
     /// Parses all layers and fills in the defaults. Fails if a value is invalid, or if the node would be exposed
     /// without authentication.
-    pub(crate) fn resolve(layers: &Layers, host: &Host) -> Result<Config, CliError> {
-        // The defaults of `cores` and `memory` depend on each other: less memory means fewer cores, and more cores need
-        // more memory.
-        let memory = layers.parse("memory", byte_size)?;
-        let affordable_cores = memory.unwrap_or(host.memory / 2) / MIN_BYTES_PER_CORE;
-        let cores = layers.parse("cores", |text| integer(text, 1..=1_024))?;
-        let cores = cores.unwrap_or_else(|| u16::try_from(affordable_cores).unwrap_or(u16::MAX).clamp(1, host.cores));
-        let min_memory = MIN_BYTES_PER_CORE * u64::from(cores);
-        let memory = memory.unwrap_or((host.memory / 2).min(MAX_DEFAULT_MEMORY.max(2 * min_memory)).max(min_memory));
+    pub(super) fn resolve(layers: &Layers, host: &Host) -> Result<Config, CliError> {
+        let max_connections = layers.parse("max_connections", |text| integer(text, 1..=65_536))?.unwrap_or(4_096);
+        let requested = Requested {
+            memory: layers.parse("memory", byte_size)?,
+            cores: layers.parse("cores", |text| integer(text, 1..=1_024))?,
+            max_connections,
+        };
+        let Size { cores, memory, limit, warnings } =
+            size_node(host, requested).map_err(|rejection| layers.invalid(rejection.setting, &rejection.reason))?;
         let default_rate = BACKGROUND_BYTES_PER_SECOND.max(BACKGROUND_BYTES_PER_CORE_SECOND * u64::from(cores));
         let files = FileSnapshot::capture(
             WATCHED_SETTINGS.iter().filter_map(|name| Some(PathBuf::from(&layers.get(name)?.text))),
@@ -66,7 +68,7 @@ impl Config {
         let tls_files = tls_files(layers)?;
         let config = Config {
             name: layers.parse("name", name)?.unwrap_or_else(|| host.default_node_name()),
-            data_dir: layers.parse("data_dir", parse_path)?.unwrap_or_else(|| "./sloop-data".into()),
+            data_dir: data_dir(layers)?,
             listen: layers.parse("listen", listen_address)?.unwrap_or(([127, 0, 0, 1], 7600).into()),
             http: layers.parse("http", listen_address)?.unwrap_or(([127, 0, 0, 1], 7601).into()),
             redis: layers.parse("redis", listen_address)?,
@@ -91,6 +93,7 @@ impl Config {
                 .unwrap_or(DEFAULT_HEDGE_PERCENT),
             tombstone_grace: layers.parse("tombstone_grace", duration)?.unwrap_or(TOMBSTONE_GRACE),
             cores,
+            cores_limit: limit,
             // If other processes share the CPUs, the scheduler must be free to move the workers.
             pin: layers.parse("pin", boolean)?.unwrap_or([cores, host.cores] == [host.cpus; 2]),
             io_backend: layers.parse("io_backend", io_backend)?.flatten(),
@@ -103,7 +106,7 @@ impl Config {
             watched_files: files,
             insecure: layers.parse("insecure", boolean)?.unwrap_or(false),
             experiments: layers.parse("experiments", boolean)?.unwrap_or(false),
-            max_connections: layers.parse("max_connections", |text| integer(text, 1..=65_536))?.unwrap_or(4_096),
+            max_connections,
             idle_timeout: layers.parse("idle_timeout", duration)?.unwrap_or(Duration::from_secs(600)),
             // Load balancers keep idle connections for 60 s. If the node closed a connection first, the next request on
             // it would be lost.
@@ -118,10 +121,9 @@ impl Config {
                 .unwrap_or(Tunables::default().slow_request_threshold),
             test_options: TestOptions::default(),
             origins: layers.settings.iter().map(|(setting, given)| (*setting, given.origin.clone())).collect(),
-            environment_warnings: layers.warnings.clone(),
+            host_warnings: [layers.warnings.clone(), warnings].concat(),
         };
         config.check_join_or_bootstrap(layers)?;
-        config.check_memory(layers, host)?;
         config.check_ports(layers)?;
         config.check_authentication(&config)?;
         config.check_advertised_address(layers)?;
@@ -143,21 +145,6 @@ impl Config {
             }
             _ => Ok(()),
         }
-    }
-
-    fn check_memory(&self, layers: &Layers, host: &Host) -> Result<(), CliError> {
-        let min_memory = MIN_BYTES_PER_CORE * u64::from(self.cores);
-        let given = format_bytes(self.memory);
-        let cores = self.cores;
-        let reason = if self.memory < min_memory {
-            let min_memory = format_bytes(min_memory);
-            format!("{given} is not enough for cores = {cores}: set at least {min_memory}, or fewer cores")
-        } else if self.memory > host.memory.max(min_memory) {
-            format!("{given} is more than this process may use: {}", format_bytes(host.memory))
-        } else {
-            return Ok(());
-        };
-        Err(layers.invalid("memory", &reason))
     }
 
     /// Rejects equal listen addresses, which would otherwise fail with a misleading "address in use".
@@ -264,6 +251,10 @@ impl Config {
 
 pub(super) fn is_guessable(secret: &str) -> bool {
     secret.len() < MIN_SECRET_CHARS || BTreeSet::from_iter(secret.bytes()).len() < MIN_SECRET_DISTINCT_CHARS
+}
+
+fn data_dir(layers: &Layers) -> Result<PathBuf, CliError> {
+    Ok(layers.parse("data_dir", parse_path)?.unwrap_or_else(|| "./sloop-data".into()))
 }
 
 /// Returns the host names of this machine.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use sloop_wire::quorum::{LOCAL_QUORUM, format_quorum};
 
 use self::Value::{Flag, Number, Quorum, Secret, Text};
-use super::effective::{Config, LogFormat, Origin};
-use super::values::{NEVER, format_bytes};
+use super::effective::{Config, Origin};
+use super::values::{LogFormat, NEVER, format_bytes};
 
 /// A setting. Its name is the same in the file (`data_dir`), the environment (`SLOOP_DATA_DIR`) and among the options
 /// of `sloop serve` (`--data-dir`).
@@ -82,7 +82,8 @@ pub(crate) const SETTINGS: [Setting; 46] = [
         .help("maximum percentage of reads that may be hedged because a replica is slow; 0 for none (default: 5)"),
     setting("tombstone_grace", Text(|config| duration(config.tombstone_grace)))
         .help("grace period before tombstones are garbage-collected (default: 1h)"),
-    setting("cores", Number(|config| number(config.cores))).help("number of worker threads (default: one per CPU)"),
+    setting("cores", Number(|config| number(config.cores)))
+        .help("number of worker threads (default: one per CPU, or fewer if another resource is scarce)"),
     setting("pin", Flag(|config| config.pin))
         .help("pin each worker thread to a CPU (default: on if the node uses all CPUs)"),
     setting("io_backend", Text(|config| config.io_backend.map_or(text("auto"), text)))
@@ -175,7 +176,14 @@ impl Setting {
 impl Config {
     /// Returns each setting with its value in TOML syntax and its origin. The values of secrets are omitted.
     pub(crate) fn effective_settings(&self) -> impl Iterator<Item = (&'static Setting, Option<String>, Origin)> {
-        let origin = |name| self.origins.get(name).cloned().unwrap_or(Origin::Default);
-        SETTINGS.iter().map(move |setting| (setting, setting.toml_value(self), origin(setting.name)))
+        SETTINGS.iter().map(|setting| (setting, setting.toml_value(self), self.origin(setting.name)))
+    }
+
+    /// Returns where the value of a setting comes from.
+    pub(crate) fn origin(&self, setting: &str) -> Origin {
+        match self.cores_limit {
+            Some(limit) if setting == "cores" => Origin::Limited(limit),
+            _ => self.origins.get(setting).cloned().unwrap_or(Origin::Default),
+        }
     }
 }

@@ -6,11 +6,20 @@ use proptest::prelude::*;
 use sloop_replication::ring::ReplicationConfig;
 use sloop_runtime::net::auth::TokenHash;
 
+use super::host::{Disk, Host, ThreadLimit};
 use super::settings::SETTINGS;
 use super::*;
 
 fn host() -> Host {
-    Host { hostname: "alder".to_owned(), cpus: 8, cores: 8, memory: 16 << 30 }
+    Host {
+        hostname: "alder".to_owned(),
+        cpus: 8,
+        cores: 8,
+        memory: 16 << 30,
+        disk: Disk { size: 1 << 40, free: 1 << 40, previous_cores: None },
+        descriptors: 65_536,
+        threads: ThreadLimit { count: u64::MAX, source: "ulimit -u" },
+    }
 }
 
 fn from_file_on(host: &Host, text: &str) -> Result<Config, CliError> {
@@ -420,10 +429,10 @@ fn any_value() -> impl Strategy<Value = String> {
 }
 
 #[test]
-fn default_memory_is_valid_when_explicit() {
-    let default = from_file("cores = 171").unwrap().memory;
-    assert!(default > host().memory, "the cores need more than the machine has");
-    assert_eq!(from_file(&format!("cores = 171\nmemory = '{}MiB'", default >> 20)).unwrap().memory, default);
+fn origin_of_default_cores_names_the_limit() {
+    let origin = |text| from_file(text).unwrap().origin("cores").to_string();
+    assert_eq!(origin("memory = '200MiB'"), "default, decided by the memory setting of 200MiB");
+    assert_eq!(origin("cores = 2"), "s.toml line 1");
 }
 
 proptest! {
@@ -450,7 +459,7 @@ proptest! {
 fn weak_settings_cause_warnings() {
     let warnings = |flags: &str| {
         let serve = Serve::from_args(&["serve"], &Vec::from_iter(flags.split(' '))).unwrap();
-        Config { environment_warnings: vec![], ..serve.config().unwrap() }.warnings().join("\n")
+        Config { host_warnings: vec![], ..serve.config().unwrap() }.warnings().join("\n")
     };
     for flags in ["--token a", "--replicas 1", "--read-quorum local --write-quorum local", "--experiments"] {
         assert_eq!(warnings(flags), "", "{flags}");

@@ -9,7 +9,6 @@ use sloop_wire::duration::parse_duration;
 use sloop_wire::limits::{MAX_BOOTSTRAP_PARTITIONS, MAX_ZONE_BYTES, MIN_PARTITIONS};
 use tracing_subscriber::filter::Targets;
 
-use super::effective::LogFormat;
 use crate::options::is_address;
 
 /// Maximum length of a name in bytes. A node's name is sent in every handshake and shown with each of its versions.
@@ -124,6 +123,13 @@ pub(super) fn io_backend(text: &str) -> Result<Option<IoBackend>, String> {
         "blocking" => Ok(Some(IoBackend::Blocking)),
         _ => Err(format!("{text:?} is not an I/O backend: use auto, io_uring or blocking")),
     }
+}
+
+/// The log format: human-readable text, or one JSON object per line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LogFormat {
+    Text,
+    Json,
 }
 
 pub(super) fn log_format(text: &str) -> Result<LogFormat, String> {

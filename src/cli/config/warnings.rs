@@ -11,7 +11,7 @@ use crate::secret::GENERATE_HINT;
 impl Config {
     /// Returns the likely misconfigurations.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.environment_warnings.clone();
+        let mut warnings = self.host_warnings.clone();
         if self.token.is_none() && self.cluster_secret.is_none() && !self.acl.is_empty() {
             let warning = "without cluster_secret_file, anyone who can reach this node can join the cluster and read \
                            all data, regardless of acl_file. Nodes also do not share their statistics, so `sloop \

@@ -13,7 +13,7 @@ use sloop_runtime::data_dir::cluster_file;
 use sloop_wire::types::NodeId;
 
 use crate::command::CliError;
-use crate::config::{Config, Host, Layers, Setting};
+use crate::config::{Config, Layers, Setting};
 
 /// The number of nodes if there is neither `--nodes` nor existing data.
 const DEFAULT_NODES: u16 = 3;
@@ -202,6 +202,7 @@ fn resolve_config(node: &LocalNode, settings: &[(&'static str, String)]) -> Resu
     let mut layers = Layers::default();
     layers.add_environment(std::env::vars().filter(|(name, _)| is_inherited(name)));
     layers.add_flag("name", node.name.clone());
+    layers.add_flag("data_dir", node.data_dir.display().to_string());
     layers.add_flag("listen", node.addrs.listen.to_string());
     layers.add_flag("http", node.addrs.http.to_string());
     if let Some(redis) = node.addrs.redis {
@@ -210,7 +211,7 @@ fn resolve_config(node: &LocalNode, settings: &[(&'static str, String)]) -> Resu
     for (setting, value) in settings {
         layers.add_flag(setting, value.clone());
     }
-    Config::resolve(&layers, &Host::detect())
+    Config::for_this_host(&layers)
 }
 
 #[cfg(test)]

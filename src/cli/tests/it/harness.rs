@@ -112,7 +112,7 @@ impl NodeBuilder {
 
     /// Starts a node, and waits until it is ready or has exited.
     pub(crate) fn try_start(&self, flags: &[&str]) -> Result<TestNode, Exit> {
-        self.spawn_with_defaults(flags).try_wait_for_startup()
+        self.spawn_with_defaults(flags).try_wait_for_startup(TIMEOUT)
     }
 
     /// Starts a node, and asserts that it fails to start.
@@ -172,17 +172,21 @@ impl TestNode {
 
     /// Waits until the node serves clients.
     pub(crate) fn wait_for_startup(self) -> TestNode {
-        self.try_wait_for_startup().unwrap_or_else(|exit| panic!("the node failed to start: {}", exit.stderr))
+        self.wait_for_startup_within(TIMEOUT)
     }
 
-    fn try_wait_for_startup(mut self) -> Result<TestNode, Exit> {
+    pub(crate) fn wait_for_startup_within(self, timeout: Duration) -> TestNode {
+        self.try_wait_for_startup(timeout).unwrap_or_else(|exit| panic!("the node failed to start: {}", exit.stderr))
+    }
+
+    fn try_wait_for_startup(mut self, timeout: Duration) -> Result<TestNode, Exit> {
         let started = now();
         loop {
             let is_running = self.is_running();
             if let Some(addrs) = self.process.poll_ready().unwrap() {
                 return Ok(TestNode { addr: addrs.listen, http: addrs.http, redis: addrs.redis, ..self });
             }
-            if !is_running || started.elapsed() > TIMEOUT {
+            if !is_running || started.elapsed() > timeout {
                 return Err(self.kill());
             }
             sleep(POLL_INTERVAL);

@@ -35,6 +35,7 @@ mod redis_programs;
 mod regressions;
 mod settings;
 mod sim;
+mod sizing;
 mod slow_link;
 mod start;
 mod systemd;

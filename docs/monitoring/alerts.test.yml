@@ -21,7 +21,7 @@ tests:
       - {series: 'sloop_flush_written_bytes_total{job="sloop"}', values: "0+600000000x4500"}
       - {series: 'sloop_compaction_written_bytes_total{job="sloop"}', values: "0+6000000000x4500"}
       - {series: 'sloop_lsm_disk_bytes{job="sloop"}', values: "60x60 44x4439"}
-      - {series: 'sloop_bytes{job="sloop", core="0"}', values: "20x4500"}
+      - {series: 'sloop_bytes{job="sloop"}', values: "20x4500"}
       - {series: 'sloop_data_disk_size_bytes{job="sloop"}', values: "100x4500"}
       - {series: 'sloop_config_last_reload_successful{job="sloop"}', values: "1x4500"}
       - {series: 'sloop_replication_lag_seconds{job="sloop", region="eu"}', values: "+Inf 5x4499"}
@@ -29,7 +29,7 @@ tests:
       - {series: 'sloop_layout_change_step{job="sloop"}', values: "2x30 0x4469"}
       - {series: 'sloop_transfer_bytes_total{job="sloop"}', values: "0+900x30 27000x4469"}
       - {series: 'sloop_cleanup_partitions{job="sloop"}', values: "9x50 0x4449"}
-      - {series: 'sloop_tombstone_collection_lag_seconds{job="sloop", core="0"}', values: "0+60x30 10x4469"}
+      - {series: 'sloop_tombstone_collection_lag_seconds{job="sloop"}', values: "0+60x30 10x4469"}
       - {series: 'sloop_core_stalls_total{job="sloop", core="0"}', values: "0+1x4500"}
       - {series: 'sloop_log_lines_lost_total{job="sloop"}', values: "5x4500"}
       - series: 'sloop_partitions_lost{job="sloop"}'
@@ -196,7 +196,7 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'sloop_tombstone_collection_lag_seconds{job="sloop", core="0"}', values: "0+60x420"}
+      - {series: 'sloop_tombstone_collection_lag_seconds{job="sloop"}', values: "0+60x420"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 7h
@@ -240,8 +240,7 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'sloop_lsm_disk_bytes{job="sloop"}', values: "50x200"}
-      - {series: 'sloop_bytes{job="sloop", core="0"}', values: "10x200"}
-      - {series: 'sloop_bytes{job="sloop", core="1"}', values: "10x200"}
+      - {series: 'sloop_bytes{job="sloop"}', values: "20x200"}
       - {series: 'sloop_data_disk_size_bytes{job="sloop"}', values: "100x200"}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})

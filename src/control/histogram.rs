@@ -64,6 +64,14 @@ impl Histogram {
         Histogram { exported_bounds, scale, counts: [const { AtomicU64::new(0) }; BUCKETS], sum: AtomicU64::new(0) }
     }
 
+    /// Adds the samples of a histogram with the same bounds.
+    pub(crate) fn merge(&mut self, other: &Histogram) {
+        for (total, count) in self.counts.iter_mut().zip(&other.counts) {
+            *total.get_mut() += count.load(Relaxed);
+        }
+        GaugeFn::increment(&self.sum, other.sum());
+    }
+
     /// Adds the count of each bucket to `totals`.
     pub(crate) fn add_to(&self, totals: &mut [u64]) {
         for (total, count) in totals.iter_mut().zip(&self.counts) {

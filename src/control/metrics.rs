@@ -308,8 +308,11 @@ impl Metrics {
 
 #[cfg(test)]
 mod tests {
+    use sloop_replication::Stats;
+    use sloop_replication::merkle::PartitionSummary;
     use sloop_replication::shard::Health;
     use sloop_replication::shard::RegionLag;
+    use sloop_resp::CommandId;
     use sloop_runtime::metrics::worker::{DeadlineClass, OperationKind};
     use sloop_wire::message::{Request, ServerError};
     use sloop_wire::types::Instant;
@@ -336,10 +339,10 @@ mod tests {
         let text = metrics.render(1_500);
 
         let has = |line: &str| assert!(text.contains(line), "{line} is missing in\n{text}");
-        has(r#"sloop_operations_total{core="3",kind="siblings",outcome="error"} 1"#);
+        has(r#"sloop_operations_total{kind="siblings",outcome="error"} 1"#);
         has(r#"sloop_operations_total{core="3",kind="put",outcome="ok"} 0"#);
-        has(r#"sloop_wal_batch_records_bucket{core="3",le="8"} 1"#);
-        has(r#"sloop_wal_sync_duration_seconds_bucket{core="3",le="0.00016"} 1"#);
+        has(r#"sloop_wal_batch_records_bucket{le="8"} 1"#);
+        has(r#"sloop_wal_sync_duration_seconds_bucket{le="0.00016"} 1"#);
         has(r#"sloop_peer_requests_dropped_total{peer="node-b"} 3"#);
         has(r#"sloop_gossip_packets_total{outcome="accepted"} 0"#);
         has("sloop_uptime_seconds 1.5");
@@ -355,22 +358,68 @@ mod tests {
     }
 
     #[test]
-    fn series_do_not_multiply_cores_by_peers() {
-        let render = |nodes: u16| {
-            let metrics = Metrics::new("test");
-            for worker in (0..4).map(|core| metrics.worker(CoreId(core))) {
-                for peer in (1..nodes).map(|node| worker.peer(&format!("n{node}"))) {
-                    peer.links.set(1);
-                    peer.set_health((Health::Slow, Duration::ZERO));
-                }
+    fn node_with_64_cores_and_63_peers_exports_at_most_3000_series() {
+        let metrics = Metrics::new("test");
+        let peers: Vec<String> = (1..64).map(|node| format!("n{node}")).collect();
+        for mut worker in (0..64).map(|core| metrics.worker(CoreId(core))) {
+            for peer in &peers {
+                worker.peer(peer);
             }
-            metrics.render(0)
-        };
-        let series = |text: &str| text.lines().filter(|line| line.starts_with("sloop_")).count();
-        let (small, large) = (render(3), render(12));
-        assert!(10 * series(&large) <= 12 * series(&small), "{} and {} series", series(&small), series(&large));
-        assert!(small.contains("sloop_peer_connections{peer=\"n1\"} 4\n"), "the sum over the workers");
-        assert!(small.contains("sloop_peer_health{peer=\"n1\"} 1\n"), "the maximum over the workers");
+            for command in CommandId::all() {
+                worker.redis.record_command(command);
+            }
+            worker.token_requests("shop").increment(1);
+            worker.lag.publish(Instant(0), || vec![lag("eu", None), lag("us", None)]);
+        }
+        for peer in &peers {
+            metrics.set_clock_offset(peer, 0);
+            metrics.set_rtt(peer, Duration::ZERO);
+        }
+        let text = metrics.render(0);
+        let series = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).count();
+        let findings = 4 * peers.len();
+        assert!(series + findings <= 3_000, "{series} series leave no room for {findings} findings");
+    }
+
+    #[test]
+    fn values_of_the_cores_are_combined() {
+        let metrics = Metrics::new("test");
+        for (core, amount, repair_left) in [(0, 2, Some(Duration::ZERO)), (1, 3, None)] {
+            let worker = metrics.worker(CoreId(core));
+            let stats = Stats {
+                hints_pending: amount,
+                hints_stored: amount,
+                leaves_differing: amount,
+                members_cleaning_up: amount,
+                collection_lag_seconds: amount,
+                dedup_window: Duration::from_secs(amount),
+                ..Stats::default()
+            };
+            worker.shard.publish(Instant(0), &PartitionSummary::default(), &stats, repair_left);
+            worker.flush_seconds.record(Duration::from_secs(amount));
+            worker.stalls.increment(amount);
+            worker.peer("n1").set_health((Health::Slow, Duration::ZERO));
+            // The second registration finds the first.
+            worker.peer("n1").links.set(1);
+            worker.peer("n1").links.set(1);
+        }
+        let text = metrics.render(0);
+        for line in [
+            "sloop_hints 5",
+            "sloop_hints_stored_total 5",
+            "sloop_members_cleaning_up 3",
+            "sloop_tombstone_collection_lag_seconds 3",
+            "sloop_dedup_window_seconds 2",
+            "sloop_repair_left_seconds NaN",
+            r#"sloop_flush_duration_seconds_bucket{le="2.62144"} 1"#,
+            "sloop_flush_duration_seconds_count 2",
+            "sloop_flush_duration_seconds_sum 5",
+            r#"sloop_core_stalls_total{core="1"} 3"#,
+            r#"sloop_peer_health{peer="n1"} 1"#,
+            r#"sloop_peer_connections{peer="n1"} 2"#,
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line} is missing in\n{text}");
+        }
     }
 
     #[tokio::test]

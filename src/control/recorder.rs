@@ -2,7 +2,7 @@
 //!
 //! The exporter's own recorder is not used, because the dashboard needs numbers rather than text, and because its
 //! histograms buffer every sample until another thread drains them.
-#![expect(clippy::disallowed_types, reason = "the lock is taken to describe and render metrics, never to update them")]
+#![expect(clippy::disallowed_types, reason = "locks are taken to register and read metrics, never to update them")]
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -13,8 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use metrics::{Counter, Gauge, Key, KeyName, Metadata, SharedString, Unit};
 use metrics_exporter_prometheus::LabelSet;
 use metrics_exporter_prometheus::formatting::{write_help_line, write_metric_line, write_type_line};
-use metrics_util::registry::{Registry, Storage};
-use sloop_runtime::metrics::worker::{MAX_GAUGES, RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
+use sloop_runtime::metrics::export::{CORE, combine_gauges, is_per_core};
+use sloop_runtime::metrics::worker::{RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
 
 use crate::histogram::Histogram;
 
@@ -22,14 +22,21 @@ const NO_EXTRA_LABEL: Option<(&str, &str)> = None;
 
 /// The metrics backend of a node.
 pub struct Recorder {
-    pub(crate) registry: Registry<Key, AtomicStorage>,
+    pub(crate) counters: Registry<AtomicU64>,
+    pub(crate) gauges: Registry<AtomicU64>,
+    pub(crate) histograms: Registry<Histogram>,
     /// Help texts by metric name.
     help: Mutex<BTreeMap<String, SharedString>>,
 }
 
 impl Recorder {
     pub(crate) fn new() -> Recorder {
-        Recorder { registry: Registry::new(AtomicStorage), help: Mutex::default() }
+        Recorder {
+            counters: Registry::new(),
+            gauges: Registry::new(),
+            histograms: Registry::new(),
+            help: Mutex::default(),
+        }
     }
 
     /// Renders all metrics, sorted by name and labels. No lock is held while formatting, so workers can register new
@@ -37,17 +44,18 @@ impl Recorder {
     pub(crate) fn render(&self) -> String {
         let mut families = BTreeMap::<(String, &str), Vec<String>>::new();
         let mut add = |key: &Key, kind, text| families.entry((key.name().to_owned(), kind)).or_default().push(text);
-        for (key, count) in self.counters() {
-            add(&key, "counter", sample_line(&key, count));
+        for (key, counter) in self.counters.series() {
+            add(&key, "counter", sample_line(&key, counter.count()));
         }
-        for (key, value) in self.gauges() {
+        for (key, gauge) in self.gauges.series() {
+            let value = gauge.value(&key);
             let value: &dyn Display = if value == f64::INFINITY { &"+Inf" } else { &value };
             add(&key, "gauge", sample_line(&key, value));
         }
-        for (key, histogram) in self.registry.get_histogram_handles() {
-            add(&key, "histogram", histogram_lines(&key, &histogram));
+        for (key, histogram) in self.histograms.series() {
+            add(&key, "histogram", histogram_lines(&key, &histogram.merged(&key)));
         }
-        let help = self.help().clone();
+        let help = lock(&self.help).clone();
         let mut text = String::new();
         for ((name, kind), mut series) in families {
             if let Some(help) = help.get(&name) {
@@ -61,44 +69,81 @@ impl Recorder {
         text
     }
 
-    /// Returns the exported counters.
-    fn counters(&self) -> BTreeMap<Key, u64> {
-        let mut counters = BTreeMap::new();
-        for (key, counter) in self.registry.get_counter_handles() {
-            *counters.entry(exported_key(key)).or_default() += counter.load(Relaxed);
-        }
-        counters
-    }
-
-    /// Returns the exported gauges.
-    fn gauges(&self) -> BTreeMap<Key, f64> {
-        let mut gauges = BTreeMap::<Key, f64>::new();
-        for (key, gauge) in self.registry.get_gauge_handles() {
-            let value = f64::from_bits(gauge.load(Relaxed));
-            let is_max = MAX_GAUGES.contains(&key.name());
-            let total = gauges.entry(exported_key(key)).or_default();
-            *total = if is_max { total.max(value) } else { *total + value };
-        }
-        gauges
-    }
-
     fn describe(&self, name: &KeyName, help: SharedString) {
-        self.help().entry(name.as_str().to_owned()).or_insert(help);
-    }
-
-    fn help(&self) -> MutexGuard<'_, BTreeMap<String, SharedString>> {
-        self.help.lock().expect("a panic aborts the process")
+        lock(&self.help).entry(name.as_str().to_owned()).or_insert(help);
     }
 }
 
-/// Drops the `core` label from a series about a peer, region or token, so that the cores do not multiply their number.
-fn exported_key(key: Key) -> Key {
-    if !key.labels().any(|label| matches!(label.key(), "peer" | "region" | "token")) {
-        return key;
+/// Returns the name and labels of the series that a registered metric is a part of.
+fn exported_key(key: &Key) -> Key {
+    if is_per_core(key) {
+        return key.clone();
     }
-    let (name, mut labels) = key.into_parts();
-    labels.retain(|label| label.key() != "core");
+    let (name, mut labels) = key.clone().into_parts();
+    labels.retain(|label| label.key() != CORE);
     Key::from_parts(name, labels)
+}
+
+fn empty_histogram(key: &Key) -> Histogram {
+    Histogram::new(if RECORDS_HISTOGRAMS.contains(&key.name()) { &RECORDS_BUCKETS } else { &SECONDS_BUCKETS })
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("a panic aborts the process")
+}
+
+/// The series of one type, by the name and labels with which they are exported.
+pub(crate) struct Registry<T>(Mutex<BTreeMap<Key, Arc<Series<T>>>>);
+
+impl<T> Registry<T> {
+    fn new() -> Registry<T> {
+        Registry(Mutex::default())
+    }
+
+    /// Returns the part of a series that belongs to the core in `key`, and creates it if necessary.
+    fn register(&self, key: &Key, create: impl FnOnce() -> T) -> Arc<T> {
+        let core = key.labels().find(|label| label.key() == CORE).and_then(|label| label.value().parse().ok());
+        let exported = exported_key(key);
+        let empty = || Arc::new(Series { parts: Mutex::default() });
+        let series = Arc::clone(lock(&self.0).entry(exported).or_insert_with(empty));
+        Arc::clone(lock(&series.parts).entry(core).or_insert_with(|| Arc::new(create())))
+    }
+
+    /// Returns all series.
+    pub(crate) fn series(&self) -> Vec<(Key, Arc<Series<T>>)> {
+        lock(&self.0).iter().map(|(key, series)| (key.clone(), Arc::clone(series))).collect()
+    }
+}
+
+/// One exported series. Each core updates the atomics of its own part, and the parts are combined when it is read.
+pub(crate) struct Series<T> {
+    /// The parts by their `core` label, which a metric of the whole node lacks.
+    parts: Mutex<BTreeMap<Option<u16>, Arc<T>>>,
+}
+
+impl Series<AtomicU64> {
+    /// Returns the value of a counter.
+    pub(crate) fn count(&self) -> u64 {
+        lock(&self.parts).values().map(|part| part.load(Relaxed)).sum()
+    }
+
+    /// Returns the value of the gauge `key`.
+    pub(crate) fn value(&self, key: &Key) -> f64 {
+        let parts = lock(&self.parts);
+        let values = parts.values().map(|part| f64::from_bits(part.load(Relaxed)));
+        values.reduce(|a, b| combine_gauges(key.name(), a, b)).unwrap_or(0.0)
+    }
+}
+
+impl Series<Histogram> {
+    /// Returns the samples that all cores have recorded in the histogram `key`.
+    pub(crate) fn merged(&self, key: &Key) -> Histogram {
+        let mut merged = empty_histogram(key);
+        for part in lock(&self.parts).values() {
+            merged.merge(part);
+        }
+        merged
+    }
 }
 
 fn histogram_lines(key: &Key, histogram: &Histogram) -> String {
@@ -139,37 +184,15 @@ impl metrics::Recorder for Recorder {
     }
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        Counter::from_arc(self.registry.get_or_create_counter(key, Arc::clone))
+        Counter::from_arc(self.counters.register(key, AtomicU64::default))
     }
 
     fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        Gauge::from_arc(self.registry.get_or_create_gauge(key, Arc::clone))
+        Gauge::from_arc(self.gauges.register(key, AtomicU64::default))
     }
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> metrics::Histogram {
-        metrics::Histogram::from_arc(self.registry.get_or_create_histogram(key, Arc::clone))
-    }
-}
-
-/// Backs each series with atomics, so that updates take no lock.
-pub(crate) struct AtomicStorage;
-
-impl Storage<Key> for AtomicStorage {
-    type Counter = Arc<AtomicU64>;
-    type Gauge = Arc<AtomicU64>;
-    type Histogram = Arc<Histogram>;
-
-    fn counter(&self, _: &Key) -> Arc<AtomicU64> {
-        Arc::default()
-    }
-
-    fn gauge(&self, _: &Key) -> Arc<AtomicU64> {
-        Arc::default()
-    }
-
-    fn histogram(&self, key: &Key) -> Arc<Histogram> {
-        let bounds = if RECORDS_HISTOGRAMS.contains(&key.name()) { &RECORDS_BUCKETS[..] } else { &SECONDS_BUCKETS };
-        Arc::new(Histogram::new(bounds))
+        metrics::Histogram::from_arc(self.histograms.register(key, || empty_histogram(key)))
     }
 }
 
@@ -183,9 +206,9 @@ mod tests {
     #[test]
     fn series_match_those_of_the_exporters_own_recorder() {
         let record = || {
-            counter!(description: "A\ncounter.", "a_total", "core" => "0").increment(7);
+            counter!(description: "A\ncounter.", "a_total", "kind" => "0").increment(7);
             gauge!(description: "A gauge.", "b").set(1.5);
-            let seconds = histogram!(description: "Time.", "c_seconds", "core" => "0", "peer" => "a\"b");
+            let seconds = histogram!(description: "Time.", "c_seconds", "kind" => "0", "peer" => "a\"b");
             for sample in [0.0, 0.000_02, 0.000_021, 0.5, 0.5, 60.0] {
                 seconds.record(sample);
             }

@@ -1,7 +1,6 @@
 //! Selects the metrics that the dashboard shows, and sums them over all workers.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering::Relaxed;
 
 use metrics::Key;
 use sloop_runtime::metrics::worker::{
@@ -64,26 +63,26 @@ pub(super) struct Reading {
 impl Reading {
     pub(super) fn take(recorder: &Recorder) -> Reading {
         let mut reading = Reading::default();
-        recorder.registry.visit_counters(|key, counter| {
-            let count = counter.load(Relaxed);
+        for (key, counter) in &recorder.counters.series() {
             for selector in COUNTERS.iter().filter(|selector| selector.matches(key)) {
-                *reading.counters.entry(selector.name).or_default() += count;
+                *reading.counters.entry(selector.name).or_default() += counter.count();
             }
             if let Some(i) = TRAFFIC.iter().position(|metric| *metric == key.name()) {
                 let peer_and_kind = (label_value(key, "peer").to_owned(), label_value(key, "kind").to_owned());
-                reading.traffic.entry(peer_and_kind).or_default()[i] += count;
+                reading.traffic.entry(peer_and_kind).or_default()[i] += counter.count();
             }
-        });
-        recorder.registry.visit_histograms(|key, histogram| {
+        }
+        for (key, histogram) in &recorder.histograms.series() {
             for selector in HISTOGRAMS.iter().filter(|selector| selector.matches(key)) {
-                histogram.add_to(reading.histograms.entry(selector.name).or_insert_with(|| vec![0; BUCKETS]));
+                let totals = reading.histograms.entry(selector.name).or_insert_with(|| vec![0; BUCKETS]);
+                histogram.merged(key).add_to(totals);
             }
-        });
-        recorder.registry.visit_gauges(|key, gauge| {
+        }
+        for (key, gauge) in &recorder.gauges.series() {
             for selector in GAUGES.iter().filter(|selector| selector.matches(key)) {
-                *reading.gauges.entry(selector.name).or_default() += f64::from_bits(gauge.load(Relaxed));
+                *reading.gauges.entry(selector.name).or_default() += gauge.value(key);
             }
-        });
+        }
         reading
     }
 }

@@ -9,7 +9,7 @@ use sloop_wire::types::Instant;
 
 use super::register::{SharedRecorder, gauge};
 
-pub(super) const REPLICATION_LAG: &str = "sloop_replication_lag_seconds";
+const REPLICATION_LAG: &str = "sloop_replication_lag_seconds";
 
 const HELP: &str = "Upper bound on how far this node is behind the region; +Inf until one is proven.";
 

@@ -155,7 +155,7 @@ const COMPARISONS: Family =
 const FOUND: Family = ("sloop_stale_replicas_found_total", "Stale replicas detected, by mechanism.", "cause");
 const REPAIRED: Family = ("sloop_replica_repairs_total", "Keys copied between replicas, by mechanism.", "cause");
 const SPENT: Family = ("sloop_background_bytes_total", "Cost of background work: bytes, plus a fee per key.", "work");
-const ROUNDS: Family = ("sloop_tombstone_collections_total", "Garbage collection rounds led by the core.", "outcome");
+const ROUNDS: Family = ("sloop_tombstone_collections_total", "Garbage collection rounds led by the node.", "outcome");
 
 pub struct ShardMetrics {
     counters: Vec<(Counter, Getter<Stats>)>,

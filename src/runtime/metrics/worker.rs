@@ -2,6 +2,7 @@
 //! nanoseconds.
 //!
 //! Labels have low cardinality: a core, an operation kind, an outcome, a peer or a token, but never a key or a client.
+//! Most series [lose the core](super::export) when they are exported.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use sloop_store::EngineStats;
 use sloop_wire::message::{Outcome, Reply, Request, ServerError};
 use sloop_wire::types::CoreId;
 
-use super::lag::{LagMetrics, REPLICATION_LAG};
+use super::lag::LagMetrics;
 use super::redis::RedisMetrics;
 pub use super::register::SharedRecorder;
 use super::register::{counter, gauge, histogram};
@@ -43,12 +44,6 @@ pub const PEER_REQUESTS: &str = "sloop_peer_requests_total";
 pub const PEER_SENT_BYTES: &str = "sloop_peer_sent_bytes_total";
 /// Bytes received from other nodes, by peer and kind of traffic.
 pub const PEER_RECEIVED_BYTES: &str = "sloop_peer_received_bytes_total";
-
-const PEER_READ_P99: &str = "sloop_peer_read_p99_seconds";
-const PEER_HEALTH: &str = "sloop_peer_health";
-
-/// The gauges of a peer or region that are exported as their maximum over the workers, instead of their sum.
-pub const MAX_GAUGES: [&str; 3] = [PEER_READ_P99, PEER_HEALTH, REPLICATION_LAG];
 
 /// Values of the `kind` label.
 const KINDS: [&str; 6] = ["get", "put", "delete", "siblings", "keys", "edit"];
@@ -172,8 +167,7 @@ impl WorkerMetrics {
         with_local_recorder(&Arc::clone(&recorder), || WorkerMetrics::register(&core.to_string(), recorder))
     }
 
-    /// Registers the metrics of a peer, or returns the existing ones. Each worker updates series of its own, so that
-    /// workers share no cache line. They are combined, and lose their `core` label, when they are exported.
+    /// Registers the metrics of a peer, or returns the existing ones.
     pub fn peer(&self, name: &str) -> PeerMetrics {
         with_local_recorder(&self.recorder, || {
             let labels = &[("core", self.core.clone()), ("peer", name.to_owned())];
@@ -197,13 +191,13 @@ impl WorkerMetrics {
                     "sloop_peer_requests_dropped_total",
                     "Requests to the peer dropped because the connection was down or full.",
                 ),
-                read_p99_seconds: gauge(PEER_READ_P99, "p99 read latency of the peer's slowest core."),
-                health: gauge(PEER_HEALTH, "0 if the peer is healthy, 1 if slow, 2 if unresponsive."),
+                read_p99_seconds: gauge("sloop_peer_read_p99_seconds", "p99 read latency of the peer's slowest core."),
+                health: gauge("sloop_peer_health", "0 if the peer is healthy, 1 if slow, 2 if unresponsive."),
             }
         })
     }
 
-    /// Registers the counter of a token's requests. Like the series of a peer, it is exported without its `core` label.
+    /// Registers the counter of a token's requests.
     pub fn token_requests(&self, name: &str) -> Counter {
         let labels = [("core", self.core.clone()), ("token", name.to_owned())];
         let help = "Completed requests, by token name.";

@@ -113,15 +113,13 @@ impl MembershipState {
         self.run_swim_actions(Some((packet.sender, transport)), env);
     }
 
-    /// Sends an announcement, which SWIM answers at once, to the members whose round trip or clock is outdated.
+    /// Pings the members whose round trip or clock is outdated.
     pub(super) fn sample_round_trips(&mut self, env: &mut Env) {
         let others = self.table.iter().filter(|record| record.node != self.table.local_id() && !record.is_removed());
         let up = others.map(|record| record.node).filter(|node| self.detector.is_up(*node));
         let now = env.now.instant;
         for node in self.round_trips.take_due(now, up, |node| self.clocks.is_outdated(now, node)) {
-            if let Some(record) = self.table.get(node) {
-                self.detector.swim.announce(node, record.boot.address);
-            }
+            self.detector.swim.ping(node);
         }
         self.run_swim_actions(None, env);
     }

@@ -213,6 +213,21 @@ impl Swim {
         let _ = self.foca.announce(Identity { node, session, address }, &mut self.actions);
     }
 
+    /// Asks a member that is up or suspect for an ack, outside the probe cycle. A missing ack has no consequence.
+    pub(super) fn ping(&mut self, node: NodeId) {
+        let Some(dst) = self.foca.iter_members().map(|member| *member.id()).find(|id| id.node == node) else { return };
+        // foca can only be asked for an announcement, whose reply fills a packet with members. Its header provides
+        // this node's incarnation.
+        let mut announced = SwimActions::default();
+        let _ = self.foca.announce(dst, &mut announced);
+        for (_, announcement) in announced.sends {
+            let header = WireCodec.decode_header(&announcement[..]).expect("foca has just encoded it");
+            let mut ping = Vec::new();
+            WireCodec.encode_header(&Header { message: Message::Ping(0), ..header }, &mut ping).expect("a Vec grows");
+            self.actions.send_to(dst, &ping);
+        }
+    }
+
     /// Starts a new session at another address.
     pub(super) fn change_address(&mut self, address: SocketAddr) {
         let renewed = foca::Identity::renew(self.foca.identity()).unwrap_or(*self.foca.identity());

@@ -3,6 +3,7 @@
 mod changes;
 mod clones;
 mod regions;
+mod traffic;
 mod upgrades;
 mod world;
 

@@ -94,6 +94,8 @@ pub(super) struct World {
     pub(super) loss: u64,
     /// The round-trip time between a node with an even index and one with an odd index.
     pub(super) rtt: Duration,
+    /// The transport and payload size of every gossip packet that has been sent.
+    pub(super) sent: Vec<(Transport, usize)>,
     /// Nodes that cannot reach any other node, or be reached.
     pub(super) isolated: BTreeSet<usize>,
     /// Nodes that can reach only each other.
@@ -118,6 +120,7 @@ impl World {
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             loss: 0,
             rtt: Duration::ZERO,
+            sent: vec![],
             isolated: BTreeSet::new(),
             island: BTreeSet::new(),
             auto_join: false,
@@ -587,9 +590,11 @@ impl World {
     fn perform(&mut self, index: usize, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::Send { to, transport: Transport::Udp, packet } => self.send(index, to, &packet),
                 Effect::Send { to, transport, packet } => {
-                    if let Some(other) = self.route(index, to) {
+                    self.sent.push((transport, packet.payload.len()));
+                    if transport == Transport::Udp {
+                        self.send(index, to, &packet);
+                    } else if let Some(other) = self.route(index, to) {
                         let latency = self.latency() + self.distance(index, other);
                         self.after(latency, other, Event::Packet { from: index, transport, packet });
                     }

@@ -69,9 +69,18 @@ impl FailureDetector {
         self.liveness(node) != Liveness::Down
     }
 
-    pub(super) fn on_packet(&mut self, packet: &Packet, transport: Transport, table: &LocalTable, env: &mut Env) {
+    /// Handles a packet, and returns whether it has started the TCP fallback for its sender.
+    pub(super) fn on_packet(
+        &mut self,
+        packet: &Packet,
+        transport: Transport,
+        table: &LocalTable,
+        env: &mut Env,
+    ) -> bool {
+        let starts_fallback = transport == Transport::Tcp && !self.tcp_fallback.is_used_for(packet.sender);
         self.tcp_fallback.on_packet(packet, transport, table, env);
         self.swim.on_payload(&packet.payload);
+        starts_fallback
     }
 
     /// Updates the local health with the `delay` of a tick.
@@ -129,7 +138,7 @@ impl FailureDetector {
     }
 
     /// Sends the messages and sets the timers that SWIM has queued. `wrap` builds the packet around a payload, and
-    /// `reply_to` is the sender and transport of the packet that SWIM has just handled, if any.
+    /// `reply_to` is the sender of the packet that SWIM has just handled, if any, and the only transport to use for it.
     pub(super) fn flush(
         &mut self,
         wrap: impl Fn(NodeId, Bytes) -> Packet,

@@ -109,8 +109,12 @@ impl MembershipState {
             }
         }
         self.table.observe_watermark(packet);
-        self.detector.on_packet(packet, transport, &self.table, env);
+        let starts_fallback = self.detector.on_packet(packet, transport, &self.table, env);
         self.run_swim_actions(Some((packet.sender, transport)), env);
+        if starts_fallback {
+            self.detector.swim.ping(packet.sender);
+            self.run_swim_actions(Some((packet.sender, Transport::Udp)), env);
+        }
     }
 
     /// Pings the members whose round trip or clock is outdated.
@@ -139,7 +143,7 @@ impl MembershipState {
     }
 
     /// Sends the messages that SWIM has queued, with this node's digests and timestamps piggybacked on each. `reply_to`
-    /// is the sender and transport of the packet that SWIM has just handled, if any.
+    /// is the sender of the packet that SWIM has just handled, if any, and the only transport to use for it.
     pub(super) fn run_swim_actions(&mut self, reply_to: Option<(NodeId, Transport)>, env: &mut Env) {
         let now = env.now;
         let wrap = |to, payload| Packet {

@@ -2,6 +2,9 @@
 //!
 //! A reply uses the same transport as the packet that it answers, so a reply over UDP proves that UDP works in both
 //! directions. Once a member has been suspect or down, packets to it use both transports until such a reply arrives.
+//!
+//! The same applies once a member has sent a packet over TCP. It is then pinged at once over UDP alone, because the
+//! next regular probe would use TCP too, and the two nodes would keep each other in the fallback forever.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +38,12 @@ impl TcpFallback {
         if liveness != Liveness::Up {
             self.peers.entry(to).or_default();
         }
-        if self.peers.contains_key(&to) { &[Transport::Udp, Transport::Tcp] } else { &[Transport::Udp] }
+        if self.is_used_for(to) { &[Transport::Udp, Transport::Tcp] } else { &[Transport::Udp] }
+    }
+
+    /// Returns whether packets to a member use both transports.
+    pub(super) fn is_used_for(&self, node: NodeId) -> bool {
+        self.peers.contains_key(&node)
     }
 
     /// Updates whether a packet's sender is reachable over UDP, based on the transport that the packet arrived on.

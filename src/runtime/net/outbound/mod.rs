@@ -25,7 +25,7 @@ use sloop_replication::shard::Health;
 use sloop_wire::backoff::Backoff;
 use sloop_wire::types::{CoreId, Instant, NodeId};
 
-use self::peer::{DialState, Peer, linked_core, probe_interval};
+use self::peer::{DialState, Peer, first_probe_delay, linked_core, probe_interval};
 use super::dial::DialRequest;
 use super::lane::Lane;
 use super::link::{Link, OutboundRequest, ReceivedResponse};
@@ -319,8 +319,7 @@ impl LinkPool {
 
     fn add_peer(&mut self, now: Instant, member: &Member, (me, local_cores): (NodeId, u16), metrics: &WorkerMetrics) {
         let core = linked_core((me, self.me), local_cores, member.cores.count);
-        // The workers' probes are staggered, so that the node notices a failure early.
-        let next_probe_at = now + self.probe_interval * (u32::from(self.me.0) + 1) / u32::from(local_cores);
+        let next_probe_at = now + first_probe_delay(self.probe_interval, (self.me, local_cores), self.peers.len());
         let metrics = self.metrics_of(&member.name, metrics);
         self.peers.insert(member.node, Peer::new(member.clone(), core, next_probe_at, metrics));
         self.dial_now(now, member.node);

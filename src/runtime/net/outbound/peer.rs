@@ -71,6 +71,15 @@ pub(super) fn probe_interval(peers: usize, local_cores: u16) -> Duration {
     interval.max(MIN_PROBE_INTERVAL) * u32::from(local_cores.div_ceil(PROBING_WORKERS))
 }
 
+/// Returns the time until a worker first probes its peer number `index`. The workers take turns, so that the node
+/// notices a failure early. Within a turn, the peers are spread out, so that the probes do not form a burst.
+pub(super) fn first_probe_delay(interval: Duration, (core, local_cores): (CoreId, u16), index: usize) -> Duration {
+    let turn = interval / u32::from(local_cores);
+    let lead = PROBE_INTERVAL_PER_PEER / u32::from(PROBING_WORKERS.min(local_cores));
+    let lead = lead.saturating_mul(u32::try_from(index).unwrap_or(u32::MAX));
+    (turn * (u32::from(core.0) + 1)).saturating_sub(lead)
+}
+
 impl Peer {
     pub(super) fn new(member: Member, core: CoreId, next_probe_at: Instant, metrics: Rc<PeerMetrics>) -> Peer {
         Peer {
@@ -160,6 +169,19 @@ mod tests {
                 let linked = linked_core((NodeId(u64::MAX), CoreId(core)), local_cores, peer_cores);
                 assert_eq!(linked.0 % common, core % common, "core {core} of {local_cores} to {peer_cores}");
             }
+        }
+    }
+
+    #[test]
+    fn probes_of_a_node_form_no_burst() {
+        for (peers, cores) in [(2, 1), (63, 1), (63, 2), (30, 16)] {
+            let interval = probe_interval(peers, cores);
+            let of_core = |core| (0..peers).map(move |peer| first_probe_delay(interval, (CoreId(core), cores), peer));
+            let mut delays: Vec<Duration> = (0..cores).flat_map(of_core).collect();
+            delays.sort_unstable();
+            assert!(delays.iter().all(|delay| *delay <= interval));
+            let is_spread = delays.windows(2).all(|pair| pair[0] + Duration::from_millis(250) <= pair[1]);
+            assert!(is_spread, "{peers} peers and {cores} cores: {delays:?}");
         }
     }
 

@@ -23,6 +23,9 @@ const STALL_THRESHOLD_MS: u64 = 200;
 /// A disk operation that has been in flight for this long means that the disk hangs.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// If the watchdog has not run for this long, the whole process or virtual machine was paused.
+const PAUSE_THRESHOLD_MS: u64 = 2_000;
+
 /// Interval between two calls of [`Heartbeats::wake_stalled`].
 pub const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -31,6 +34,10 @@ pub const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Heartbeats {
     started: Instant,
     heartbeats: Box<[Heartbeat]>,
+    /// When the watchdog last ran, in milliseconds since `started`.
+    watched_at_ms: AtomicU64,
+    /// When the process last resumed after a pause, in milliseconds since `started`.
+    resumed_at_ms: AtomicU64,
     directory_check: InFlight,
     directory_fault: watch::Sender<Option<DirectoryFault>>,
     /// Whether the fault is [`DirectoryFault::Missing`]. Workers read this before each commit, without a lock.
@@ -121,6 +128,8 @@ impl Heartbeats {
         Heartbeats {
             started: Instant::now(),
             heartbeats: (0..cores).map(|_| Heartbeat::default()).collect(),
+            watched_at_ms: AtomicU64::new(0),
+            resumed_at_ms: AtomicU64::new(0),
             directory_check: InFlight::default(),
             directory_fault: watch::Sender::default(),
             is_directory_missing: AtomicBool::new(false),
@@ -179,6 +188,7 @@ impl Heartbeats {
     }
 
     /// Returns for how long a group commit or a check of the data directory has been in flight, if the disk hangs.
+    /// The time until the end of a pause of the process does not count.
     pub fn disk_stall(&self) -> Option<Duration> {
         self.disk_stall_at(self.uptime_ms())
     }
@@ -262,8 +272,18 @@ impl Heartbeats {
     }
 
     fn disk_stall_at(&self, now_ms: u64) -> Option<Duration> {
+        if self.was_paused(now_ms) {
+            return None;
+        }
+        let running = Duration::from_millis(now_ms.saturating_sub(self.resumed_at_ms.load(Ordering::Relaxed)));
         let operations = self.heartbeats.iter().map(|heartbeat| &heartbeat.commit).chain([&self.directory_check]);
-        operations.map(|operation| operation.elapsed(now_ms)).max().filter(|elapsed| *elapsed >= DISK_STALL_TIMEOUT)
+        let elapsed = operations.map(|operation| operation.elapsed(now_ms)).max()?.min(running);
+        (elapsed >= DISK_STALL_TIMEOUT).then_some(elapsed)
+    }
+
+    /// Returns whether the process has just resumed, and the watchdog has not run since.
+    fn was_paused(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.watched_at_ms.load(Ordering::Acquire)) > PAUSE_THRESHOLD_MS
     }
 
     fn beat_at(&self, core: CoreId, now_ms: u64) {
@@ -287,6 +307,10 @@ impl Heartbeats {
     }
 
     fn wake_stalled_at(&self, now_ms: u64) {
+        if self.was_paused(now_ms) {
+            self.resumed_at_ms.store(now_ms, Ordering::Relaxed);
+        }
+        self.watched_at_ms.store(now_ms, Ordering::Release);
         for heartbeat in &self.heartbeats {
             let Some(watchdog) = heartbeat.watchdog.get() else { continue };
             let last_beat_ms = heartbeat.last_beat_ms.load(Ordering::Relaxed);
@@ -355,10 +379,25 @@ mod tests {
     fn commit_in_flight_for_ten_seconds_is_a_disk_stall() {
         let heartbeats = Heartbeats::new(2);
         heartbeats.heartbeats[1].commit.start(5_000);
+        for now_ms in (0..15_000).step_by(100) {
+            heartbeats.wake_stalled_at(now_ms);
+        }
         assert_eq!(heartbeats.disk_stall_at(14_999), None);
         assert_eq!(heartbeats.disk_stall_at(15_000), Some(DISK_STALL_TIMEOUT));
         heartbeats.finish_commit(CoreId(1));
         assert_eq!(heartbeats.disk_stall_at(15_000), None);
+    }
+
+    #[test]
+    fn pause_of_the_process_is_not_a_disk_stall() {
+        let heartbeats = Heartbeats::new(1);
+        heartbeats.heartbeats[0].commit.start(1_000);
+        heartbeats.wake_stalled_at(1_000);
+        for now_ms in (21_000..31_000).step_by(100) {
+            assert_eq!(heartbeats.disk_stall_at(now_ms), None);
+            heartbeats.wake_stalled_at(now_ms);
+        }
+        assert_eq!(heartbeats.disk_stall_at(31_000), Some(DISK_STALL_TIMEOUT));
     }
 
     #[test]

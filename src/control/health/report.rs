@@ -19,6 +19,9 @@ use crate::timeseries::{Sample, TimeSeries};
 
 /// Number of samples in which failed and slow requests are reported, which cover 30 s.
 const RECENT_SAMPLES: usize = 15;
+/// Failed requests are critical from this number and this percentage of all requests. A few fail whenever a node stops.
+const CRITICAL_FAILURES: u64 = 10;
+const CRITICAL_FAILURE_PERCENT: u64 = 1;
 const MAX_P99_MS: f64 = 500.0;
 const MAX_BACKPRESSURE: f64 = 0.25;
 /// Minimum fraction of the disk that should be available for puts.
@@ -184,7 +187,10 @@ pub(super) fn load_findings(name: &str, series: &TimeSeries) -> Vec<Finding> {
     if let failed @ 1.. = count("quorum") + count("error") {
         let cause = format!("{failed} requests failed in the last 30 s because of replica timeouts or errors.");
         let advice = "Unless another finding explains it, look for a node with a slow disk or a busy CPU.";
-        findings.push(Kind::REQUESTS_FAILING.of_node(name, "has failed requests", cause, advice));
+        let is_critical =
+            failed >= CRITICAL_FAILURES && 100 * failed >= CRITICAL_FAILURE_PERCENT * (failed + count("ok"));
+        let kind = if is_critical { Kind::REQUESTS_FAILING } else { Kind::FEW_REQUESTS_FAILING };
+        findings.push(kind.of_node(name, "has failed requests", cause, advice));
     }
     if let rejected @ 1.. = count("overloaded") {
         let cause = format!("It rejected {rejected} requests in the last 30 s.");

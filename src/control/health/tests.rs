@@ -222,3 +222,14 @@ fn failed_requests_are_reported_for_thirty_seconds() {
         assert_eq!(load_findings("n0", &series).len(), usize::from(t < 15));
     }
 }
+
+#[test]
+fn few_failed_requests_are_not_critical() {
+    use sloop_admin_api::health::Severity::{Critical, Warning};
+    for (failed, ok, severity) in [(1, 0, Warning), (50, 100_000, Warning), (50, 1_000, Critical)] {
+        let mut series = TimeSeries::default();
+        let counts = [("quorum".to_owned(), failed), ("ok".to_owned(), ok)].into();
+        series.add((Sample { counts, ..Sample::default() }, CurrentStats::default()));
+        assert_eq!(load_findings("n0", &series)[0].severity, severity, "{failed} failed and {ok} succeeded");
+    }
+}

@@ -39,7 +39,7 @@ pub struct ChangePlan {
     pub partitions_without_majority: usize,
     /// Partitions that lose all of their replicas, in ascending order. A commit must list them in `acceptDataLoss`.
     pub lost_partitions: Vec<u16>,
-    /// Likely mistakes that do not prevent a commit, such as a lack of disk space or a missing zone.
+    /// Likely mistakes that do not prevent a commit, such as a missing zone.
     pub warnings: Vec<String>,
     /// Why a commit would be rejected, or null if it would be accepted.
     pub rejection: Option<String>,

@@ -13,14 +13,16 @@ use std::time::Duration;
 
 use sloop_control::acceptor::Acceptor;
 use sloop_control::cluster_snapshot::ClusterSnapshot;
-use sloop_control::descriptors::{PeerSlots, raise_descriptor_limit};
+use sloop_control::descriptors::raise_descriptor_limit;
 use sloop_control::dialer::Dialer;
 use sloop_control::frontend::Frontend;
 use sloop_control::gossip::Gossip;
 use sloop_control::http::server;
+use sloop_control::link_failures::LinkFailures;
 use sloop_control::listener::{BindError, Listener};
 use sloop_control::metrics::Metrics;
 use sloop_control::node::{BenchRequest, Experiment, ExperimentLauncher, NodeContext, Phase, Workload};
+use sloop_control::peer_slots::{DescriptorBudget, PeerSlots};
 use sloop_control::pool::Pool;
 use sloop_control::redis::{self, RedisPort};
 use sloop_control::startup::{StartupConfig, StartupError, StartupPlan};
@@ -104,6 +106,7 @@ async fn run_control_thread(
     // From here on, SIGHUP does not kill the process. It is handled once the node is serving.
     let hangups = signal(SignalKind::hangup())?;
     let limits = raise_descriptor_limit(config.max_connections, config.memory, config.cores)?;
+    let budget = DescriptorBudget::of_process(config.max_connections, &limits);
     let (binary, http_listener) = (listener::bind("listen", config.listen)?, listener::bind("http", config.http)?);
     let redis_port = config.redis.map(RedisPort::bind).transpose()?;
     // With port 0, the operating system has chosen the actual port.
@@ -127,7 +130,7 @@ async fn run_control_thread(
     // Waiting for a cluster and crash recovery can both take a long time. Handle signals during that time as well,
     // because the kernel applies no default action for PID 1, as in a container.
     let Started { node, binary, context, time_series, gossip, membership_config } = tokio::select! {
-        started = start(&config, sockets, addresses, &reload, &metrics, &gate) => {
+        started = start(&config, sockets, addresses, budget, &reload, &metrics, &gate) => {
             started.map_err(|error| with_inode_hint(error, &config.data_dir))?
         }
         () = signals.next() => {
@@ -138,12 +141,10 @@ async fn run_control_thread(
     tokio::spawn(wake_stalled_workers(Arc::clone(&node.heartbeats)));
     let data_dir = absolute(&config.data_dir)?;
     let ready = ready_line(&config, addresses, redis_port.as_ref(), &data_dir);
-    let peer_slots = PeerSlots::new(config.cores, limits.peers);
-    let acceptor =
-        Acceptor::new(context.clone(), ConnectionSlots::new(config.cores, limits.clients), peer_slots.clone());
-    let (dialer, dial_requests) = (Dialer::new(&context, peer_slots), node.dial_requests.clone());
+    let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(config.cores, limits.clients));
+    let (dialer, dial_requests) = (Dialer::new(&context), node.dial_requests.clone());
     let notify = Notifier::from_env();
-    let mut membership = Gossip::start(gossip, membership_config)?;
+    let mut membership = Gossip::start(gossip, context.clone(), membership_config)?;
     let binary = Listener::new(binary, limits.binary, &frontend)?;
     let (redis_acceptor, pool) = (acceptor.clone(), binary.pool.clone());
     let opening = async {
@@ -267,6 +268,7 @@ async fn start(
     config: &Config,
     (binary, socket): (TcpListener, UdpSocket),
     (listen, http): (SocketAddr, SocketAddr),
+    budget: DescriptorBudget,
     reload: &Reloader,
     metrics: &Arc<Metrics>,
     gate: &HttpGate,
@@ -320,6 +322,8 @@ async fn start(
         metrics: Arc::clone(metrics),
         authenticator: reload.authenticator_sender.subscribe(),
         identity: identity.clone(),
+        peer_slots: PeerSlots::new(config.cores, budget, members.clone()),
+        link_failures: LinkFailures::default(),
         messages,
         admin_commands: orders,
         tunables: reload.tunables.subscribe(),

@@ -31,7 +31,6 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::auth_failures;
-use super::descriptors::PeerSlots;
 use super::handshake::{self, ConnectionError};
 use super::listener::{self, Listener, NOT_THE_REDIS_PORT, is_redis_command, send_and_close, wait_for_client_hello};
 use super::member_rpc;
@@ -68,15 +67,14 @@ pub(super) enum AcceptError {
 pub struct Acceptor {
     pub(super) node: NodeContext,
     pub(super) client_slots: ConnectionSlots,
-    peer_slots: PeerSlots,
     control_thread: Handle,
 }
 
 impl Acceptor {
     /// Creates an acceptor that admits clients and peers while their slots have room. Must be called on the control
     /// thread.
-    pub fn new(node: NodeContext, client_slots: ConnectionSlots, peer_slots: PeerSlots) -> Acceptor {
-        Acceptor { node, client_slots, peer_slots, control_thread: Handle::current() }
+    pub fn new(node: NodeContext, client_slots: ConnectionSlots) -> Acceptor {
+        Acceptor { node, client_slots, control_thread: Handle::current() }
     }
 
     /// Accepts connections on the binary port until the future is dropped.
@@ -243,7 +241,7 @@ impl Acceptor {
         let admit = |node| {
             // A membership exchange is short and ends within this function, so it counts as a handshake.
             if handshake.kind != ConnectionKind::Membership {
-                slot = Some(self.peer_slots.take(node, core)?);
+                slot = Some(self.node.peer_slots.take(node, handshake.kind, core)?);
             }
             Ok(())
         };
@@ -274,6 +272,7 @@ impl Acceptor {
         if !matches!(timeout(STARTUP_WAIT_TIMEOUT, is_member).await, Ok(Ok(_))) {
             return Err(malformed("the node has been removed, or is a copy of a member").into());
         }
+        self.node.peer_slots.confirm(remote.identity.node)?;
         self.pass_to_worker(socket, buffer, (peer, slot, Caller::Peer(remote.identity)), features)
     }
 
@@ -386,7 +385,7 @@ mod tests {
             let limits = ConnectionLimits::new(1 << 20, 0, 1 << 30, 1).unwrap().binary;
             let limits = PoolLimits { unauthenticated: TEST_MAX_UNAUTHENTICATED, ..limits };
             let listener = Listener::new(listener, limits, &Frontend::current()).unwrap();
-            tokio::spawn(Acceptor::new(node, slots.clone(), PeerSlots::new(2, 8)).serve(listener));
+            tokio::spawn(Acceptor::new(node, slots.clone()).serve(listener));
             TestAcceptor { address, slots, accepted }
         }
 

@@ -1,17 +1,9 @@
 //! Divides the process's file descriptors among files, peers, clients and HTTP, so that none can starve another.
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sloop_lsm::{max_open_files, max_open_tables};
-use sloop_replication::io::tenant::Tenant;
-use sloop_runtime::net::slots::{ConnectionSlots, Slot};
-use sloop_wire::message::ServerError;
-use sloop_wire::types::{CoreId, NodeId};
-use tokio::time::Instant;
 
 use super::pool::PoolLimits;
 
@@ -36,15 +28,12 @@ const MIN_SOCKETS: usize = 64;
 /// Peers get at least `1 / PEER_SHARE_DIVISOR` of the file descriptors for connections.
 const PEER_SHARE_DIVISOR: usize = 4;
 
-/// File descriptors per core for the links of three equal nodes: four for each peer, and room for the reserve of
-/// [`PeerSlots`]. Peers get this many even if it exceeds their share, as long as a quarter remains for everything else.
+/// File descriptors per core for the links of three equal nodes: four for each peer, and some
+/// spare ones. Peers get this many even if it exceeds their share, as long as a quarter remains for everything else.
 const MIN_PEER_DESCRIPTORS_PER_CORE: usize = 10;
 
 /// The number of file descriptors that HTTP and handshakes can use at most. Peers get any that are left beyond those.
 const MAX_CONTROL_DESCRIPTORS: usize = 2 * MAX_UNAUTHENTICATED;
-
-/// Minimum time between two warnings about rejected peer connections.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// File descriptors that binary protocol clients must leave for HTTP and handshakes, but at most half of those that
 /// files and peers leave.
@@ -152,7 +141,7 @@ impl ConnectionLimits {
 }
 
 /// Raises the soft limit on file descriptors, often only 1,024, to the hard limit, and derives the connection limits
-/// from it. Logs a warning if the limit is still too low for `max_connections`. `memory` is in bytes.
+/// from it. `memory` is in bytes.
 ///
 /// # Errors
 /// If the files of `cores` workers leave almost no descriptors for connections.
@@ -164,56 +153,7 @@ pub fn raise_descriptor_limit(
     let limit = getrlimit(Resource::Nofile);
     // If this fails, the old limit is read below.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
-    let allowed = max_open_files();
-    let limits = ConnectionLimits::new(allowed, max_connections, memory, cores)?;
-    if limits.clients < max_connections {
-        tracing::warn!(
-            allowed,
-            wanted = wanted_descriptors(max_connections, cores),
-            clients = limits.clients,
-            "too few file descriptors for max_connections, so fewer clients can connect: raise their limit (ulimit -n, \
-             LimitNOFILE), or lower max_connections"
-        );
-    }
-    Ok(limits)
-}
-
-/// The file descriptors for inbound and outbound connections with other nodes. Clones share them. No node can take them
-/// all, so the connections of existing members can be reopened while a new, large node exceeds the limit.
-#[derive(Clone, Debug)]
-pub struct PeerSlots {
-    slots: ConnectionSlots,
-    max: u32,
-    created_at: Instant,
-    /// The earliest time of the next warning, in seconds since `created_at`.
-    next_warning: Arc<AtomicU64>,
-}
-
-impl PeerSlots {
-    /// Creates the slots for `max` connections of a node with `cores` workers.
-    pub fn new(cores: u16, max: u32) -> PeerSlots {
-        let slots = ConnectionSlots::new(cores, max);
-        PeerSlots { slots, max, created_at: Instant::now(), next_warning: Arc::default() }
-    }
-
-    /// Takes a slot for a connection between the local worker `core` and `node`, or logs why there is none.
-    pub(crate) fn take(&self, node: NodeId, core: CoreId) -> Result<Slot, ServerError> {
-        self.slots.take(Tenant::of_node(node), Some(core)).map_err(|open| {
-            let now = self.created_at.elapsed().as_secs();
-            if now >= self.next_warning.load(Relaxed) {
-                self.next_warning.store(now + WARNING_INTERVAL.as_secs(), Relaxed);
-                tracing::warn!(
-                    %node,
-                    open,
-                    max = self.max,
-                    allowed = max_open_files(),
-                    "too few file descriptors for the connections with other nodes, which need 2 for each core of \
-                     either node: raise their limit (ulimit -n, LimitNOFILE)"
-                );
-            }
-            ServerError::TooManyConnections { open, max: self.max }
-        })
-    }
+    ConnectionLimits::new(max_open_files(), max_connections, memory, cores)
 }
 
 #[cfg(test)]
@@ -240,17 +180,6 @@ mod tests {
     }
 
     #[test]
-    fn documented_cluster_sizes_fit_their_limits() {
-        let three_nodes = (1..=25).map(|cores| (1_024, cores, 3));
-        for (descriptors, cores, nodes) in three_nodes.chain([(8_192, 64, 6), (65_536, 64, 160)]) {
-            let slots = PeerSlots::new(cores, limits(descriptors, cores).unwrap().peers);
-            let connections = (1..nodes).flat_map(|node| (0..4 * cores).map(move |_| NodeId(node)));
-            let taken: Result<Vec<Slot>, _> = connections.map(|node| slots.take(node, CoreId(0))).collect();
-            assert!(taken.is_ok(), "{nodes} nodes with {cores} cores under a limit of {descriptors}");
-        }
-    }
-
-    #[test]
     fn each_core_has_a_frontend_thread_if_descriptors_permit() {
         let threads = |(descriptors, cores)| limits(descriptors, cores).unwrap().frontend_threads;
         assert_eq!([(200, 1), (1_024, 8), (65_536, 128), (1_024, 40)].map(threads), [1, 8, 128, 1]);
@@ -261,13 +190,5 @@ mod tests {
         let error = limits(1_024, 64).unwrap_err();
         assert!(error.to_string().starts_with("the limit of 1024 open files is too low for 64 cores"), "{error}");
         assert_eq!(limits(error.wanted, 64).unwrap().clients, 4_096);
-    }
-
-    #[test]
-    fn one_node_cannot_take_all_peer_slots() {
-        let slots = PeerSlots::new(1, 64);
-        let flood: Vec<Slot> = std::iter::from_fn(|| slots.take(NodeId(1), CoreId(0)).ok()).collect();
-        assert_eq!(flood.len(), 56);
-        assert!(slots.take(NodeId(2), CoreId(0)).is_ok());
     }
 }

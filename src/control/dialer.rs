@@ -19,10 +19,11 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::descriptors::PeerSlots;
 use super::frontend::Frontend;
 use super::handshake::{self, ConnectionError, LocalIdentity, with_timeout};
+use super::link_failures::LinkFailures;
 use super::node::NodeContext;
+use super::peer_slots::PeerSlots;
 
 /// Maximum number of concurrent attempts per node, so that an unresponsive node does not delay dials to others.
 const MAX_DIALS: usize = 32;
@@ -43,12 +44,18 @@ pub struct Dialer {
     workers: WorkerHandle,
     identity: LocalIdentity,
     slots: PeerSlots,
+    failures: LinkFailures,
 }
 
 impl Dialer {
-    /// Creates a dialer that opens connections while `slots` has room.
-    pub fn new(node: &NodeContext, slots: PeerSlots) -> Dialer {
-        Dialer { workers: node.workers.clone(), identity: node.identity.clone(), slots }
+    /// Creates a dialer that opens connections while the node's peer slots have room.
+    pub fn new(node: &NodeContext) -> Dialer {
+        Dialer {
+            workers: node.workers.clone(),
+            identity: node.identity.clone(),
+            slots: node.peer_slots.clone(),
+            failures: node.link_failures.clone(),
+        }
     }
 
     /// Serves dial requests until all workers have exited.
@@ -63,7 +70,9 @@ impl Dialer {
 
     async fn handle_request(self, request: DialRequest, permits: Arc<Semaphore>) {
         let Ok(_permit) = timeout(QUEUE_TIMEOUT, permits.acquire()).await else { return };
-        let lanes = match tokio::try_join!(self.dial(&request), self.dial(&request)) {
+        let result = tokio::try_join!(self.dial(&request), self.dial(&request));
+        self.failures.record(request.node, request.from, result.as_ref().err());
+        let lanes = match result {
             Ok(lanes) => Some(lanes.into()),
             Err(error) => {
                 let DialRequest { node, address, core, failures, .. } = request;
@@ -81,7 +90,8 @@ impl Dialer {
 
     /// Opens one of the two connections of a link.
     async fn dial(&self, request: &DialRequest) -> Result<Dialed, ConnectionError> {
-        let slot = self.slots.take(request.node, request.from).map_err(ConnectionError::NotAdmitted)?;
+        let slot =
+            self.slots.take(request.node, ConnectionKind::Peer, request.from).map_err(ConnectionError::NotAdmitted)?;
         let socket = with_timeout(CONNECT_TIMEOUT, TcpStream::connect(request.address)).await?;
         let mut buffer = BytesMut::new();
         let purpose = (ConnectionKind::Peer, Some(request.core));
@@ -145,20 +155,23 @@ mod tests {
         fn with_slots(secret: &[u8], local_slots: u32, remote_slots: u32) -> Pair {
             sloop_testkit::ignore_stalls();
             let (mut remote, accepted) = testing::node(Some("token"));
+            remote.peer_slots = testing::peer_slots(remote_slots);
             remote.snapshot = with_member("node-b");
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
             let listener = Listener::unlimited(listener);
-            tokio::spawn(
-                Acceptor::new(remote.clone(), ConnectionSlots::new(2, 1), PeerSlots::new(2, remote_slots))
-                    .serve(listener),
-            );
+            tokio::spawn(Acceptor::new(remote.clone(), ConnectionSlots::new(2, 1)).serve(listener));
 
             let (inbox, mailbox) = flume::bounded(8);
             let (dial_requests, requests) = flume::unbounded();
             let workers = WorkerHandle::new(Ring::new(16), LOCAL_SHARDS, vec![inbox.into()]);
-            let local = NodeContext { workers, identity: testing::identity("node-b", secret), ..remote.clone() };
-            tokio::spawn(Dialer::new(&local, PeerSlots::new(1, local_slots)).serve(requests, Frontend::current()));
+            let local = NodeContext {
+                workers,
+                identity: testing::identity("node-b", secret),
+                peer_slots: testing::peer_slots(local_slots),
+                ..remote.clone()
+            };
+            tokio::spawn(Dialer::new(&local).serve(requests, Frontend::current()));
             Pair { dial_requests, mailbox, remote, address, accepted }
         }
 
@@ -172,6 +185,11 @@ mod tests {
                 core: CoreId(1),
                 failures: 0,
             }
+        }
+
+        /// Returns the cause of the last failure. Both nodes share their record of failures.
+        fn failure(&self) -> String {
+            self.remote.link_failures.get(NodeId::from_name("node-a")).cause
         }
 
         async fn dial(&self, request: DialRequest) -> Option<[Dialed; 2]> {
@@ -203,10 +221,11 @@ mod tests {
 
     #[tokio::test]
     async fn both_ends_limit_their_peer_connections() {
-        for (local_slots, remote_slots) in [(4, 64), (64, 4)] {
+        for (local_slots, remote_slots, cause) in [(3, 64, "this node has too few"), (64, 3, "it has too few")] {
             let pair = Pair::with_slots(testing::SECRET, local_slots, remote_slots);
             let _first = pair.dial(pair.dial_request()).await.expect("there is room for one link");
-            assert!(pair.dial(pair.dial_request()).await.is_none(), "one slot is left for other nodes");
+            assert!(pair.dial(pair.dial_request()).await.is_none(), "a link takes two slots");
+            assert!(pair.failure().contains(cause), "{}", pair.failure());
         }
     }
 
@@ -237,6 +256,16 @@ mod tests {
         let pair = Pair::new(b"another");
         assert!(pair.dial(pair.dial_request()).await.is_none());
         assert!(pair.accepted.is_empty());
+        assert!(pair.failure().contains("cluster_secret"), "{}", pair.failure());
+    }
+
+    #[tokio::test]
+    async fn cause_of_a_failure_is_kept_until_a_dial_succeeds() {
+        let pair = Pair::new(testing::SECRET);
+        pair.dial(DialRequest { address: ([127, 0, 0, 1], 1).into(), ..pair.dial_request() }).await;
+        assert!(pair.failure().contains("refused"), "{}", pair.failure());
+        pair.dial(pair.dial_request()).await;
+        assert!(!pair.failure().contains("refused"));
     }
 
     /// A complete node with two workers, as `sloop serve` runs it.
@@ -263,8 +292,8 @@ mod tests {
                 snapshot: with_member(if name == "node-a" { "node-b" } else { "node-a" }),
                 ..testing::node(None).0
             };
-            let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(2, 8), PeerSlots::new(2, 64));
-            let dialer = Dialer::new(&context, PeerSlots::new(2, 64));
+            let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(2, 8));
+            let dialer = Dialer::new(&context);
             let dial_requests = node.dial_requests.clone();
             let serving = tokio::spawn(async move {
                 tokio::join!(

@@ -4,7 +4,7 @@
 //! [`sloop_replication::membership`] makes all decisions. Slow operations run as separate tasks, whose results come
 //! back as inputs. Packets are read before timers fire, so that a stalled event loop does not cause false suspicions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use sloop_replication::codec::gossip::{DropReason, MAX_PACKET_BYTES, cluster_of, decode_packet, encode_packet};
 use sloop_replication::membership::{
     ClusterState, CommandId, Effect, ExchangeError, Input, MemberRequestId, Membership, MembershipConfig,
-    MembershipEvent, NodeRejection, PersistedState, Transport,
+    MembershipEvent, NodeRejection, PersistedState, PlannedLoad, Transport,
 };
 use sloop_replication::ring::{Liveness, View};
 use sloop_runtime::clock::Clock;
@@ -29,9 +29,11 @@ use tokio::time::sleep;
 use super::cluster_snapshot::ClusterSnapshot;
 use super::dns::Resolver;
 use super::handshake::{ConnectionError, LocalIdentity};
+use super::http::check_joins;
 use super::listener::{BindError, bind_error};
 use super::member_rpc::{CommandResult, MemberMessage, PendingCommand, TcpGossip, exchange};
 use super::metrics::Metrics;
+use super::node::NodeContext;
 
 /// Maximum number of packets read per event loop iteration.
 const MAX_PACKETS_PER_POLL: usize = 64;
@@ -78,6 +80,9 @@ pub struct GossipContext {
 /// The gossip task, which owns the membership state machine.
 pub struct Gossip {
     context: GossipContext,
+    node: NodeContext,
+    /// Why the last automatic join did not start, if it did not.
+    join_rejection: watch::Sender<Option<String>>,
     socket: tokio::net::UdpSocket,
     tcp_gossip: TcpGossip,
     clock: Clock,
@@ -99,7 +104,7 @@ pub struct Gossip {
 
 impl Gossip {
     /// Starts the membership protocol. Must run on the control thread.
-    pub fn start(context: GossipContext, config: MembershipConfig) -> io::Result<Gossip> {
+    pub fn start(context: GossipContext, node: NodeContext, config: MembershipConfig) -> io::Result<Gossip> {
         context.socket.set_nonblocking(true)?;
         let socket = tokio::net::UdpSocket::from_std(context.socket.try_clone()?)?;
         let clock = context.clock;
@@ -108,6 +113,8 @@ impl Gossip {
         let mut gossip = Gossip {
             tcp_gossip: TcpGossip::new(context.identity.clone()),
             context,
+            node,
+            join_rejection: watch::Sender::default(),
             socket,
             clock,
             membership,
@@ -307,6 +314,7 @@ impl Gossip {
                     // The HTTP client may have disconnected.
                     let _ = responder.send(result);
                 }
+                Effect::CheckJoins { joins, loads } => self.start_join_check(joins, loads),
                 Effect::View(view) => self.on_view(view),
                 Effect::Stop(rejection) => self.stop_reason = Some(rejection),
                 Effect::Event(event) => {
@@ -317,6 +325,20 @@ impl Gossip {
                 }
             }
         }
+    }
+
+    /// Starts checking whether automatic joins fit. The check repeats until they do, so each reason is logged once.
+    fn start_join_check(&mut self, joins: BTreeSet<NodeId>, loads: Vec<PlannedLoad>) {
+        let (node, last_rejection) = (self.node.clone(), self.join_rejection.clone());
+        self.tasks.spawn(async move {
+            let rejection = check_joins(&node, &loads).await.err();
+            let previous = last_rejection.send_replace(rejection.clone());
+            let Some(reason) = &rejection else { return Input::JoinsChecked(joins) };
+            if previous != rejection {
+                tracing::warn!("nodes have joined, but cannot get their share yet: {reason}");
+            }
+            Input::JoinsChecked(BTreeSet::new())
+        });
     }
 
     /// Starts checking whether the node holds data, if membership needs to know and a check is due.

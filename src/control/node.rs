@@ -20,8 +20,10 @@ use tokio::sync::watch;
 
 use super::cluster_snapshot::ClusterSnapshot;
 use super::handshake::LocalIdentity;
+use super::link_failures::LinkFailures;
 use super::member_rpc::{CommandSender, MessageSender};
 use super::metrics::Metrics;
+use super::peer_slots::PeerSlots;
 use super::timeseries::TimeSeries;
 
 /// The state that the HTTP API and the acceptor share. It is built once, at startup.
@@ -48,6 +50,8 @@ pub struct NodeContext {
     /// Checks the access tokens of clients against the current configuration.
     pub authenticator: watch::Receiver<Authenticator>,
     pub identity: LocalIdentity,
+    pub peer_slots: PeerSlots,
+    pub link_failures: LinkFailures,
     pub messages: MessageSender,
     pub admin_commands: CommandSender,
     /// The current values of the settings that a reload can change.

@@ -26,8 +26,10 @@ use tokio::sync::watch;
 
 use super::cluster_snapshot::ClusterSnapshot;
 use super::handshake::LocalIdentity;
+use super::link_failures::LinkFailures;
 use super::metrics::Metrics;
 use super::node::NodeContext;
+use super::peer_slots::{DescriptorBudget, PeerSlots};
 use super::timeseries::TimeSeries;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0xc1);
@@ -59,6 +61,8 @@ pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Accepte
         metrics: Arc::new(Metrics::new("test")),
         authenticator: watch::channel(Authenticator::simple(token)).1,
         identity: identity("node-a", SECRET),
+        peer_slots: peer_slots(1_000),
+        link_failures: LinkFailures::default(),
         messages: super::member_rpc::message_channel().0,
         admin_commands: super::member_rpc::command_channel().0,
         tunables: watch::channel(Tunables { background_rate: 1 << 20, ..Tunables::default() }).1,
@@ -76,6 +80,16 @@ pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Accepte
         }),
     };
     (node, accepted)
+}
+
+/// Returns a budget that allows this many connections with other nodes.
+pub(super) fn budget(peer_connections: u32) -> DescriptorBudget {
+    DescriptorBudget { limit: 1_024, max_connections: 8, peer_connections }
+}
+
+/// Returns slots for `max` connections with other nodes, none of which is reserved.
+pub(super) fn peer_slots(max: u32) -> PeerSlots {
+    PeerSlots::new(CORES.count, budget(max), watch::channel(ClusterSnapshot::default()).1)
 }
 
 /// Returns the handshake identity of a member of the test cluster.

@@ -240,6 +240,11 @@ impl Limiter {
         permit
     }
 
+    /// Returns the amount that a tenant holds.
+    pub fn usage(&self, tenant: Tenant) -> usize {
+        self.lock().usage(tenant)
+    }
+
     /// Returns whether any tenant is waiting.
     pub fn has_waiters(&self) -> bool {
         !self.lock().waiters.is_empty()

@@ -43,6 +43,7 @@ impl Kind {
     pub(super) const RESTORING: Kind = Kind("restoring", Warning, DEGRADED);
     pub(super) const NOT_VOTING: Kind = Kind("not_voting", Warning, DEGRADED);
     pub(super) const FEW_REQUESTS_FAILING: Kind = Kind("requests_failing", Warning, &[]);
+    pub(super) const DESCRIPTORS_LOW: Kind = Kind("descriptors_low", Warning, &[]);
     pub(super) const DISK_LOW: Kind = Kind("disk_low", Warning, &[]);
     pub(super) const COMPACTION_BEHIND: Kind = Kind("compaction_behind", Warning, &[]);
     pub(super) const REQUESTS_SLOW: Kind = Kind("requests_slow", Warning, &[]);

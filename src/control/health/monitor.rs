@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use sloop_replication::ring::View;
 use tokio::time::sleep;
 
 use super::readiness::{self, Problem};
 use super::report::Disk;
 use crate::http::{cluster_status, collect_stats};
 use crate::node::NodeContext;
+use crate::peer_slots::peer_cores;
 
 /// Every node queries all others, so the interval grows with the cluster to keep the load on each node constant.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_secs(1);
@@ -24,10 +26,12 @@ pub async fn run(node: NodeContext) {
 
 async fn watch_cluster(node: &NodeContext) {
     let mut findings = Vec::new();
+    let mut recommended_limit = 0;
     loop {
         let snapshot = node.snapshot.borrow().clone();
         let mut members = 1;
         if let Some(view) = &snapshot.view {
+            warn_of_descriptors(node, view, &mut recommended_limit);
             let stats = collect_stats(node, view, |_| None).await;
             // A peer that is reachable but has sent no report is assumed to work.
             let has_working_peer = readiness::peers(view).any(|peer| match stats.get(&peer.node) {
@@ -41,6 +45,23 @@ async fn watch_cluster(node: &NodeContext) {
             members = u32::try_from(view.members.len()).unwrap_or(u32::MAX);
         }
         sleep(INTERVAL_PER_MEMBER * members).await;
+    }
+}
+
+/// Logs the limit on open files that the node should have in this cluster, if it exceeds its own and the `logged` one.
+fn warn_of_descriptors(node: &NodeContext, view: &View, logged: &mut u64) {
+    let (budget, peers) = (node.peer_slots.budget, peer_cores(view));
+    if let Some(wanted) = budget.recommended_limit(node.cores.count, &peers)
+        && wanted > *logged
+    {
+        *logged = wanted;
+        tracing::warn!(
+            allowed = budget.limit,
+            wanted,
+            nodes = peers.len() + 1,
+            "too few file descriptors for both max_connections clients and the links to the other nodes: raise their \
+             limit (ulimit -n, LimitNOFILE)"
+        );
     }
 }
 

@@ -16,10 +16,8 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, NodeId};
 
 use super::finding::Kind;
+use crate::link_failures::LinkFailure;
 use crate::node::{NodeContext, Phase};
-
-pub(super) const CHECK_NETWORK: &str =
-    "Check the firewall for the TCP port of `listen`, the certificates, and the packet size (MTU) between the nodes.";
 
 /// A reason to send requests to another node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,10 +38,10 @@ pub(crate) enum Problem {
     Rejoining,
     #[error("a TLS certificate has expired or is not valid yet, and tls_required is set")]
     CertificateInvalid,
-    /// Too few members are reachable for a quorum. `up` members of the layout respond to gossip, and `reachable` of
-    /// those also have working data links.
+    /// Too few members are reachable for a quorum. `reachable` members of the layout respond to gossip and have working
+    /// data links.
     #[error("too few members are reachable ({reachable} of {all}; a read needs {read}, and a write {write})")]
-    NoQuorum { reachable: usize, up: usize, all: usize, read: u8, write: u8 },
+    NoQuorum { reachable: usize, all: usize, read: u8, write: u8, advice: &'static str },
 }
 
 impl Problem {
@@ -83,10 +81,7 @@ impl Problem {
             }
             Problem::Rejoining => "Wait a few seconds before you restart another node.",
             Problem::CertificateInvalid => "Renew it (`sloop tls init`), or correct the clock. The log names it.",
-            Problem::NoQuorum { reachable, up, .. } if reachable == up => {
-                "Start the members that are down, or restore the network to them."
-            }
-            Problem::NoQuorum { .. } => CHECK_NETWORK,
+            Problem::NoQuorum { advice, .. } => advice,
         }
     }
 
@@ -162,6 +157,26 @@ pub(super) fn can_reach(node: &NodeContext, view: &View, member: NodeId) -> bool
     member == view.me || (view.is_up(member) && node.heartbeats.link_state(member) == LinkState::Working)
 }
 
+/// Explains why the data links to a peer do not work, unless they do.
+pub(super) fn link_problem(node: &NodeContext, peer: NodeId) -> Option<(Kind, LinkFailure)> {
+    let (kind, cause, advice) = match node.heartbeats.link_state(peer) {
+        LinkState::Working => return None,
+        LinkState::Connecting => (Kind::LINK_CONNECTING, "its data links are not connected yet", "Wait a few seconds."),
+        LinkState::Disconnected => {
+            let LinkFailure { cause, advice } = node.link_failures.get(peer);
+            let cause = format!("TCP connections to it fail: {cause}");
+            return Some((Kind::LINK_DISCONNECTED, LinkFailure { cause, advice }));
+        }
+        LinkState::Stalled => (
+            Kind::LINK_STALLED,
+            "large messages to or from it do not arrive",
+            "Check the packet size (MTU) on the path, for example with `ping -M do -s 1472`, and look for packet loss \
+             in one direction or a stalled core.",
+        ),
+    };
+    Some((kind, LinkFailure { cause: cause.to_owned(), advice }))
+}
+
 /// Reports a problem if too few members are reachable for both reads and writes, or for one of them while a larger part
 /// of the cluster may be serving both. For a local quorum, only the members in this node's region count.
 fn quorum_problem(node: &NodeContext, view: &View) -> Option<Problem> {
@@ -181,8 +196,14 @@ fn quorum_problem(node: &NodeContext, view: &View) -> Option<Problem> {
                 let all = layout.nodes().iter().map(|node| node.id).filter(counts);
                 let up = all.clone().filter(|peer| view.is_up(*peer));
                 let reachable = up.clone().filter(is_linked).count();
-                let problem = Problem::NoQuorum { reachable, up: up.count(), all: all.count(), read, write };
-                (reachable < usize::from(needed)).then_some(problem)
+                if reachable >= usize::from(needed) {
+                    return None;
+                }
+                let advice = match up.filter(|peer| *peer != view.me).find_map(|peer| link_problem(node, peer)) {
+                    Some((_, failure)) => failure.advice,
+                    None => "Start the members that are down, or restore the network to them.",
+                };
+                Some(Problem::NoQuorum { reachable, all: all.count(), read, write, advice })
             });
         // Reads use only one of the layouts.
         let serves_nothing = layout.id() == view.layout.id() && problems.iter().all(Option::is_some);

@@ -9,12 +9,13 @@ use sloop_admin_api::health::Finding;
 use sloop_lsm::Shortage;
 use sloop_replication::ring::{Member, View};
 use sloop_runtime::disk_threads::maintenance::StoreHealth;
-use sloop_runtime::metrics::heartbeat::LinkState;
 use sloop_wire::types::NodeId;
 
 use super::finding::Kind;
 use super::readiness::{self, Problem, peers};
+use crate::link_failures::LinkFailure;
 use crate::node::NodeContext;
+use crate::peer_slots::peer_cores;
 use crate::timeseries::{Sample, TimeSeries};
 
 /// Number of samples in which failed and slow requests are reported, which cover 30 s.
@@ -103,6 +104,7 @@ impl NodeReport {
         let view = node.snapshot.borrow().view.clone();
         let mut unreachable = BTreeSet::new();
         if let Some(view) = &view {
+            findings.extend(descriptor_finding(node, view));
             findings.extend(peers(view).filter_map(|peer| link_finding(node, view, peer)));
             let cut_off = peers(view).filter(|peer| !readiness::can_reach(node, view, peer.node));
             unreachable.extend(cut_off.map(|peer| peer.name.to_string()));
@@ -224,21 +226,19 @@ fn certificate_finding(node: &NodeContext) -> Option<Finding> {
     Some(kind.of_node(&node.name, &state, "Clients and nodes reject an expired certificate.", advice))
 }
 
+fn descriptor_finding(node: &NodeContext, view: &View) -> Option<Finding> {
+    let (budget, peers) = (node.peer_slots.budget, peer_cores(view));
+    let needed = budget.needed_limit(node.cores.count, &peers)?;
+    let cause = format!("Its limit of {} open files is too low for links to {} nodes.", budget.limit, peers.len());
+    let advice = format!("Raise it to {needed} or more (ulimit -n, LimitNOFILE), or use fewer cores (--cores).");
+    Some(Kind::DESCRIPTORS_LOW.of_node(&node.name, "has too few file descriptors", cause, advice))
+}
+
 fn link_finding(node: &NodeContext, view: &View, peer: &Member) -> Option<Finding> {
     if !view.is_up(peer.node) {
         return None;
     }
-    let (kind, symptom, advice) = match node.heartbeats.link_state(peer.node) {
-        LinkState::Working => return None,
-        LinkState::Connecting => (Kind::LINK_CONNECTING, "its data links are not connected yet", "Wait a few seconds."),
-        LinkState::Disconnected => (Kind::LINK_DISCONNECTED, "TCP connections to it fail", readiness::CHECK_NETWORK),
-        LinkState::Stalled => (
-            Kind::LINK_STALLED,
-            "large messages to or from it do not arrive",
-            "Check the packet size (MTU) on the path, for example with `ping -M do -s 1472`, and look for packet loss \
-             in one direction or a stalled core.",
-        ),
-    };
-    let cause = format!("{} responds to gossip, but {symptom}.", peer.name);
+    let (kind, LinkFailure { cause, advice }) = readiness::link_problem(node, peer.node)?;
+    let cause = format!("{} responds to gossip, but {cause}.", peer.name);
     Some(kind.of_node(&node.name, &format!("cannot reach {}", peer.name), cause, advice))
 }

@@ -13,7 +13,6 @@ use sloop_wire::types::NodeId;
 
 use super::availability::Availability;
 use super::finding::Kind;
-use super::readiness::CHECK_NETWORK;
 use super::report::Reports;
 
 /// Under load, a few hints are always pending, and replicas always differ briefly.
@@ -46,7 +45,7 @@ pub(crate) fn assess(
     findings.extend(rules.layout_change());
     for node in nodes {
         findings.extend(rules.membership(node));
-        findings.extend(reports.get(&id(node)).into_iter().flat_map(|report| report.findings.clone()));
+        findings.extend(rules.reported(node));
     }
     findings.extend(rules.under_replicated(partitions.under_replicated, availability.wanted_replicas()));
     findings.extend(rules.outdated_layouts());
@@ -138,6 +137,18 @@ impl Rules<'_> {
         })
     }
 
+    /// Returns the findings that a node has reported. Those of another node that is only staged block no goal, so that
+    /// the members can be restarted to make room for it.
+    fn reported(&self, node: &MemberStatus) -> Vec<Finding> {
+        let mut findings = self.reports.get(&id(node)).map_or_else(Vec::new, |report| report.findings.clone());
+        if node.state == MemberState::Staged && !self.has_partitions(node) && id(node) != self.view.me {
+            for finding in &mut findings {
+                finding.blocks.clear();
+            }
+        }
+        findings
+    }
+
     /// Reports a node that is down or suspect, or has sent no report.
     fn liveness(&self, node: &MemberStatus, no_quorum: NoQuorum) -> Option<Finding> {
         let MemberStatus { name, http, .. } = node;
@@ -151,7 +162,9 @@ impl Rules<'_> {
             Liveness::Up if self.reports.contains_key(&id(node)) => return None,
             Liveness::Up if node.ready == Some(false) => {
                 let cause = "It responds to gossip, but not on its data links.";
-                Kind::UNREACHABLE.of_node(name, "is unreachable", cause, CHECK_NETWORK)
+                let me = self.view.node_name(self.view.me);
+                let advice = format!("The other findings or the log of {me} give the cause.");
+                Kind::UNREACHABLE.of_node(name, "is unreachable", cause, advice)
             }
             Liveness::Up => Kind::NO_REPORT.of_node(
                 name,
@@ -217,7 +230,7 @@ impl Rules<'_> {
             MemberState::Staged => {
                 let is_empty = self.nodes.iter().all(|node| node.holds_data != Some(true));
                 let advice = if is_empty && view.change.is_none() {
-                    "It gets its share within seconds, provided that all members are up."
+                    "It gets its share within seconds, unless `sloop cluster plan` names an obstacle."
                 } else {
                     finish
                 };

@@ -49,6 +49,8 @@ pub(super) enum ApiError {
     WriteFailed { error: ServerError, is_linearizable: bool },
     #[error(transparent)]
     CommandRejected(#[from] CommandError),
+    #[error("{reason}")]
+    DoesNotFit { reason: String },
     #[error(transparent)]
     NotReady(#[from] Phase),
     #[error(transparent)]
@@ -75,7 +77,10 @@ impl ApiError {
             ApiError::CrossOrigin { .. } | ApiError::UnknownHost { .. } | ApiError::ExperimentsDisabled => {
                 StatusCode::FORBIDDEN
             }
-            ApiError::Busy | ApiError::ExperimentRunning | ApiError::CommandRejected(_) => StatusCode::CONFLICT,
+            ApiError::Busy
+            | ApiError::ExperimentRunning
+            | ApiError::CommandRejected(_)
+            | ApiError::DoesNotFit { .. } => StatusCode::CONFLICT,
             ApiError::NotReady(_) => StatusCode::SERVICE_UNAVAILABLE,
             ApiError::WriteFailed { error, is_linearizable: true } if error.may_have_written() => {
                 StatusCode::GATEWAY_TIMEOUT

@@ -19,6 +19,7 @@ mod dashboard;
 mod experiments;
 mod overview;
 mod cluster_series;
+mod capacity;
 mod plan_warnings;
 mod topology;
 mod transfers;
@@ -52,6 +53,7 @@ use sloop_wire::types::WallTime;
 use tokio::sync::{Mutex, Semaphore};
 
 use self::access::Policy;
+pub(crate) use self::capacity::check_joins;
 pub(crate) use self::cluster::cluster_status;
 use self::conditional::Preconditions;
 use self::error::ApiError;

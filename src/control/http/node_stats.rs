@@ -19,6 +19,7 @@ use super::access::AuthorizedRequest;
 use super::{Result, request, response};
 use crate::health::NodeReport;
 use crate::node::NodeContext;
+use crate::peer_slots::DescriptorBudget;
 use crate::timeseries::{CurrentStats, Sample};
 
 /// Timeout for all responses of a fan-out. Slower members are left out.
@@ -42,6 +43,9 @@ pub(crate) struct NodeStats {
     #[serde(flatten)]
     pub(super) stats: MemberStats,
     pub(crate) health: NodeReport,
+    /// Absent in version 0.1.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) descriptors: Option<DescriptorBudget>,
     /// Recent activity. Present only if the request has the `since` parameter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) activity: Option<RecentActivity>,
@@ -102,6 +106,7 @@ fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         stats,
         health: NodeReport::of(node),
+        descriptors: Some(node.peer_slots.budget),
         activity: since.map(|since| RecentActivity::new(node, since)),
     }
 }

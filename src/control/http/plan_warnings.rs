@@ -5,23 +5,8 @@ use std::collections::BTreeSet;
 use sloop_replication::membership::{Plan, PlannedLoad};
 use sloop_wire::ring::region_of;
 
-const MIB: u64 = 1024 * 1024;
-
 /// A share is outsized from this percentage of what the node's weight alone would give it.
 const OUTSIZED_PERCENT: u64 = 150;
-
-/// Warns if a node has to copy more bytes than its disk has room for. The partitions that it gives up do not count,
-/// because it deletes them only after the change.
-pub(super) fn space_warning(name: &str, needed: u64, available: u64) -> Option<String> {
-    (needed > available).then(|| {
-        format!(
-            "{name} has room for {} MiB, but has to copy about {} MiB, so the change may stall. Free some space or \
-             add nodes first.",
-            available / MIB,
-            needed.div_ceil(MIB)
-        )
-    })
-}
 
 /// Warns about missing zones, new regions, outsized shares, and lost replicas that no node can take over.
 pub(super) fn placement_warnings(plan: &Plan) -> Vec<String> {

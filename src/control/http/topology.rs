@@ -7,18 +7,19 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use sloop_admin_api::quorum::DefaultQuorum;
 use sloop_admin_api::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange, format_partitions};
-use sloop_replication::membership::{AdminCommand, Plan};
+use sloop_replication::membership::{AdminCommand, CommandError, Plan};
 use sloop_replication::ring::View;
-use sloop_replication::throttle::ingest_cost;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 
 use super::access::AuthorizedRequest;
+use super::capacity::{MeanPartitionSize, Shortages, wait_for_reports};
 use super::cluster::member_name;
 use super::node_stats::{NodeStats, collect_stats};
-use super::plan_warnings::{placement_warnings, space_warning};
+use super::plan_warnings::placement_warnings;
 use super::{ApiError, AppState, Phase, Result, request, response};
+use crate::node::NodeContext;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -209,13 +210,30 @@ fn command_line(command: &AdminCommand, view: &View) -> String {
 /// Sends a command to the membership task, and responds with the resulting plan.
 async fn submit(state: &AppState, view: &View, command: AdminCommand) -> Result {
     let node = &state.node;
-    let (responder, result) = oneshot::channel();
-    node.admin_commands.send((command, responder)).await.map_err(|_stopping| Phase::Stopping)?;
-    let plan = result.await.map_err(|_stopping| Phase::Stopping)??;
+    if matches!(command, AdminCommand::Commit | AdminCommand::CommitWithLoss(_)) {
+        check_capacity(node).await?;
+    }
+    let plan = send_command(node, command).await?;
     let stats = collect_stats(node, view, |_| None).await;
     let cores = view.member(view.me).map_or(1, |member| member.cores.count);
     let rate = node.tunables.borrow().background_rate.min(MAX_TRANSFER_BYTES_PER_CORE_SECOND * u64::from(cores));
     Ok(response::json(&estimate(&plan, view, &stats, rate)))
+}
+
+async fn send_command(node: &NodeContext, command: AdminCommand) -> Result<Box<Plan>> {
+    let (responder, result) = oneshot::channel();
+    node.admin_commands.send((command, responder)).await.map_err(|_stopping| Phase::Stopping)?;
+    Ok(result.await.map_err(|_stopping| Phase::Stopping)??)
+}
+
+/// Fails if the staged changes do not fit the nodes. It is up to the commit to report any other obstacle.
+async fn check_capacity(node: &NodeContext) -> Result<()> {
+    let plan = send_command(node, AdminCommand::Plan).await?;
+    if plan.pending.is_some() || !matches!(plan.error, None | Some(CommandError::LosesData { .. })) {
+        return Ok(());
+    }
+    let (view, stats) = wait_for_reports(node, &plan.loads).await.ok_or(Phase::Connecting)?;
+    Shortages::of_plan(&plan, &view, &stats).rejection.map_or(Ok(()), |reason| Err(ApiError::DoesNotFit { reason }))
 }
 
 /// Roughly how fast one core can receive, flush and compact a transfer, however high the rate limit is.
@@ -229,10 +247,8 @@ const TRANSFER_OVERHEAD_MS: u64 = 500;
 fn estimate(plan: &Plan, view: &View, stats: &BTreeMap<NodeId, NodeStats>, rate: u64) -> ChangePlan {
     let mean = MeanPartitionSize::new(view, stats);
     let mut warnings = placement_warnings(plan);
-    warnings.extend(plan.loads.iter().filter_map(|load| {
-        let available = stats.get(&load.node)?.stats.transferable_bytes?;
-        space_warning(&load.name, mean.estimate_bytes(load.gains.into())?, available)
-    }));
+    let shortages = Shortages::of_plan(plan, view, stats);
+    warnings.extend(shortages.warnings);
     warnings.sort_unstable();
     // The old nodes share the sending, and each is subject to the same rate limit.
     let senders = plan.loads.iter().filter(|load| load.before > 0).count().max(1) as u64;
@@ -281,50 +297,11 @@ fn estimate(plan: &Plan, view: &View, stats: &BTreeMap<NodeId, NodeStats>, rate:
         partitions_without_majority: plan.without_majority,
         lost_partitions: plan.lost.iter().map(|partition| partition.0).collect(),
         warnings,
-        rejection: plan.error.as_ref().map(ToString::to_string),
+        rejection: plan.error.as_ref().map(ToString::to_string).or(shortages.rejection),
     }
 }
 
 /// Returns how long it takes to copy `bytes` at `rate` bytes per second.
 pub(super) fn transfer_millis(bytes: u64, rate: u64) -> u64 {
     u64::try_from(u128::from(bytes) * 1_000 / u128::from(rate.max(1))).unwrap_or(u64::MAX)
-}
-
-/// The mean size of a partition replica, stored as totals over the nodes that reported their size.
-#[derive(Clone, Copy, Default)]
-pub(super) struct MeanPartitionSize {
-    bytes: u64,
-    keys: u64,
-    partitions: u64,
-}
-
-impl MeanPartitionSize {
-    pub(super) fn new(view: &View, stats: &BTreeMap<NodeId, NodeStats>) -> MeanPartitionSize {
-        let mut totals = MeanPartitionSize::default();
-        for (node, partitions) in view.layout.nodes().iter().zip(view.layout.partition_counts()) {
-            if let Some(NodeStats { stats, .. }) = stats.get(&node.id)
-                && view.has_data(&view.layout, node.id)
-            {
-                totals.bytes += stats.bytes.unwrap_or(0);
-                totals.keys += stats.keys.unwrap_or(0);
-                totals.partitions += u64::from(partitions);
-            }
-        }
-        totals
-    }
-
-    /// Estimates the size of this many partitions. Returns `None` if no node reported its size.
-    pub(super) fn estimate_bytes(self, partitions: u64) -> Option<u64> {
-        self.scale(self.bytes, partitions)
-    }
-
-    /// Estimates the bytes that the throttle charges for transferring this many partitions.
-    fn estimate_throttle_cost(self, partitions: u64) -> Option<u64> {
-        self.scale(ingest_cost(self.keys, self.bytes), partitions)
-    }
-
-    fn scale(self, total: u64, partitions: u64) -> Option<u64> {
-        let product = u128::from(total) * u128::from(partitions);
-        Some(u64::try_from(product.checked_div(u128::from(self.partitions))?).unwrap_or(u64::MAX))
-    }
 }

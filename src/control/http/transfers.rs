@@ -8,8 +8,9 @@ use sloop_replication::ring::{ChangeStep, LayoutChange, Liveness, View};
 use sloop_wire::types::NodeId;
 
 use super::access::AuthorizedRequest;
+use super::capacity::MeanPartitionSize;
 use super::node_stats::{NodeStats, collect_stats};
-use super::topology::{MeanPartitionSize, transfer_millis};
+use super::topology::transfer_millis;
 use super::{Phase, Result, request, response};
 use crate::cluster_snapshot::ClusterSnapshot;
 

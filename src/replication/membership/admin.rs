@@ -196,6 +196,7 @@ fn check_down(state: &MembershipState, node: NodeId) -> Result<(), CommandError>
 pub(super) struct AutoCommit {
     /// Whether to commit joins even if members already store data.
     auto_join: bool,
+    /// Whether changes are being batched or checked.
     is_scheduled: bool,
     /// The layout under which this node last reported that joins are waiting for an operator.
     waiting_joins_reported_for: Option<LayoutId>,
@@ -224,9 +225,27 @@ impl AutoCommit {
         }
     }
 
-    pub(super) fn on_timer(&mut self, state: &mut MembershipState) {
+    /// Has the joins of the batch checked, or starts the change if there are none.
+    pub(super) fn on_timer(&mut self, state: &mut MembershipState, env: &mut Env) {
+        let staged = changes_to_consider(state);
+        let is_automatic = |change: &&StagedChange| !change.is_committed && self.is_automatic_join(state, change);
+        let joins: BTreeSet<NodeId> = staged.iter().filter(is_automatic).map(|change| change.node).collect();
+        match self.next_nodes(state, staged) {
+            Some(nodes) if !joins.is_empty() => {
+                let base = state.layouts.accepted().newest();
+                let loads = Planner::new(state).loads(base, &base.next(nodes, base.replication()));
+                env.effects.push(Effect::CheckJoins { joins, loads });
+            }
+            _ => self.start(state, &joins),
+        }
+    }
+
+    /// Starts the committed changes, and those of the `joins` that still need no operator.
+    pub(super) fn start(&mut self, state: &mut MembershipState, joins: &BTreeSet<NodeId>) {
         self.is_scheduled = false;
-        if let Some(nodes) = self.next_nodes(state, changes_to_consider(state)) {
+        let mut staged = changes_to_consider(state);
+        staged.retain(|change| change.kind != ChangeKind::Join || change.is_committed || joins.contains(&change.node));
+        if let Some(nodes) = self.next_nodes(state, staged) {
             let replication = state.layouts.accepted().newest().replication();
             state.layouts.start_change(&state.table, nodes, replication);
             state.persister.request_broadcast();
@@ -242,14 +261,16 @@ impl AutoCommit {
         if staged.iter().any(|change| is_loss(change) && !change.is_committed) {
             return None;
         }
-        staged.retain(|change| {
-            change.is_committed || (change.kind == ChangeKind::Join && !self.needs_operator(state, change.node))
-        });
+        staged.retain(|change| change.is_committed || self.is_automatic_join(state, change));
         if staged.is_empty() {
             return None;
         }
         let nodes = Planner::new(state).nodes_after(&staged);
         (nodes.len() >= state.layouts.accepted().current.replica_count()).then_some(nodes)
+    }
+
+    fn is_automatic_join(&self, state: &MembershipState, change: &StagedChange) -> bool {
+        change.kind == ChangeKind::Join && !self.needs_operator(state, change.node)
     }
 
     fn needs_operator(&self, state: &MembershipState, joining: NodeId) -> bool {

@@ -2,6 +2,7 @@
 
 use core::net::SocketAddr;
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use bytes::Bytes;
 use sloop_wire::ring::{InvalidLayout, LayoutId};
 use sloop_wire::types::{ClusterId, CoreId, NodeId, WallTime};
 
-use super::command::{AdminCommand, CommandError, CommandId, Plan};
+use super::command::{AdminCommand, CommandError, CommandId, Plan, PlannedLoad};
 use super::member_table::{CompletedStep, MemberTable};
 use super::rejection::NodeRejection;
 use crate::causality::ContextKey;
@@ -130,6 +131,8 @@ pub enum Input {
     Response { exchange: ExchangeId, result: Result<Box<ClusterState>, ExchangeError> },
     /// Completes an [`Effect::Persist`], with `true` if the state was fsynced.
     Persisted(bool),
+    /// Completes an [`Effect::CheckJoins`], with its `joins` if they fit, and otherwise with none.
+    JoinsChecked(BTreeSet<NodeId>),
     /// Whether the node stores any keys or hints. Required about once per second while
     /// [`Membership::needs_data_report`](super::Membership::needs_data_report) is true.
     HasData(bool),
@@ -172,6 +175,9 @@ pub enum Effect {
     CommandDone { id: CommandId, result: Result<Box<Plan>, CommandError> },
     /// Write this state to disk and fsync it. Completed by [`Input::Persisted`]. At most one write is in flight.
     Persist(Box<PersistedState>),
+    /// Check that the nodes have the resources for `loads`, before these nodes join without an operator. Completed by
+    /// [`Input::JoinsChecked`]. At most one check is in flight.
+    CheckJoins { joins: BTreeSet<NodeId>, loads: Vec<PlannedLoad> },
     /// Publish this view to the shards.
     View(Arc<View>),
     /// Stop the node, because its cluster has rejected it.

@@ -224,6 +224,7 @@ impl Membership {
             Input::Response { exchange, result } => self.push_pull.on_response(state, exchange, result, env)?,
             Input::PeerLayout(layout_id) => self.push_pull.on_peer_layout(state, layout_id, env),
             Input::Persisted(is_durable) => self.on_persisted(now, is_durable, effects),
+            Input::JoinsChecked(joins) => self.auto_commit.start(state, &joins),
             Input::RolledBack => self.on_rollback(now, effects),
             Input::HasData(has_data) => self.decommission.on_data_report(state, has_data),
             Input::Appended => state.persister.watermark.request_increment(),
@@ -265,7 +266,7 @@ impl Membership {
                     self.push_pull.announce_departure(state, env);
                     self.rejoin.on_timer(state, &mut self.push_pull, env);
                 }
-                Timer::AutoCommit => self.auto_commit.on_timer(state),
+                Timer::AutoCommit => self.auto_commit.on_timer(state, env),
                 Timer::RetryPersist => state.persister.on_retry_timer(),
             }
         }

@@ -127,7 +127,7 @@ impl<'a> Planner<'a> {
         self.table.get(node).map_or_else(|| node.to_string(), |record| record.name.to_string())
     }
 
-    fn loads(&self, base: &Layout, next: &Layout) -> Vec<PlannedLoad> {
+    pub(super) fn loads(&self, base: &Layout, next: &Layout) -> Vec<PlannedLoad> {
         let nodes: BTreeSet<NodeId> = base.nodes().iter().chain(next.nodes()).map(|node| node.id).collect();
         let mut loads = Vec::new();
         for node in nodes {

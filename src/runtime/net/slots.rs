@@ -45,6 +45,11 @@ impl ConnectionSlots {
         self.open.iter().map(|open| open.load(Ordering::Relaxed)).sum()
     }
 
+    /// Returns the number of open connections of one tenant.
+    pub fn count_of(&self, tenant: Tenant) -> u32 {
+        u32::try_from(self.limiter.usage(tenant)).unwrap_or(u32::MAX)
+    }
+
     /// Returns the worker with the fewest connections. Ties go to the workers in turn, or one of them would serve all
     /// short connections.
     fn least_loaded(&self, turn: u64) -> CoreId {

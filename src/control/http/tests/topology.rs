@@ -66,7 +66,9 @@ async fn plan_reports_changes_costs_and_rejection() {
 async fn commands_reach_membership_unchanged() {
     let (sender, received) = flume::unbounded();
     let server = TestServer::with_membership(None, move |command| {
-        sender.send(command).unwrap();
+        if command != AdminCommand::Plan {
+            sender.send(command).unwrap();
+        }
         Ok(Box::new(plan()))
     })
     .await;

@@ -104,6 +104,24 @@ fn auto_join_commits_joins_despite_data() {
     world.until("it has its share", 10, |world| world.agree(4));
 }
 
+#[test]
+fn automatic_join_waits_until_it_fits() {
+    let mut world = cluster(3, 3);
+    world.auto_join = true;
+    for index in 0..3 {
+        world.kill(index);
+        world.start(index);
+    }
+    world.until("all agree", 10, |world| world.agree(3));
+    let before = layout_number(&world, 0);
+    world.joins_fit = false;
+    world.join("n3", 1).unwrap();
+    world.run(Duration::from_secs(10));
+    assert_eq!(layout_number(&world, 0), before);
+    world.joins_fit = true;
+    world.until("it has its share", 10, |world| world.agree(4));
+}
+
 /// Creates a cluster in which all but the first three nodes have been dropped from the layout, but still store data.
 fn with_leaving_nodes(seed: u64, nodes: usize) -> World {
     let mut world = cluster(seed, nodes);

@@ -32,6 +32,7 @@ enum Event {
     Request { from: usize, id: ExchangeId, to: Option<NodeId>, request: Box<ClusterState> },
     Response { id: ExchangeId, result: Result<Box<ClusterState>, ExchangeError> },
     Persisted,
+    JoinsChecked(BTreeSet<NodeId>),
     StepCompleted(CoreId),
     DataReport,
 }
@@ -102,6 +103,7 @@ pub(super) struct World {
     pub(super) island: BTreeSet<usize>,
     /// Whether nodes commit joins while members hold data.
     pub(super) auto_join: bool,
+    pub(super) joins_fit: bool,
     /// The newest cluster version that the binary of a new node supports.
     pub(super) max_version: ClusterVersion,
     last_command_id: u64,
@@ -124,6 +126,7 @@ impl World {
             isolated: BTreeSet::new(),
             island: BTreeSet::new(),
             auto_join: false,
+            joins_fit: true,
             max_version: ClusterVersion::FIRST,
             last_command_id: 0,
             finished: BTreeMap::new(),
@@ -466,6 +469,7 @@ impl World {
                 self.nodes[index].disk = written.or(self.nodes[index].disk.take());
                 self.handle(index, Input::Persisted(true));
             }
+            Event::JoinsChecked(joins) => self.handle(index, Input::JoinsChecked(joins)),
             Event::StepCompleted(core) => self.report_step(index, core),
             Event::DataReport => {
                 let has_data = self.nodes[index].has_data;
@@ -635,6 +639,10 @@ impl World {
                             self.after(latency, index, Event::StepCompleted(CoreId(core)));
                         }
                     }
+                }
+                Effect::CheckJoins { joins, .. } => {
+                    let joins = if self.joins_fit { joins } else { BTreeSet::new() };
+                    self.after(Duration::ZERO, index, Event::JoinsChecked(joins));
                 }
                 Effect::Stop(rejection) => {
                     self.nodes[index].rejection = Some(rejection);

@@ -158,6 +158,7 @@ impl SimControl {
 
     fn perform(&mut self, effects: Vec<Effect>, env: &mut Env) -> bool {
         let mut must_stop = false;
+        let mut checked_joins = None;
         for effect in effects {
             match effect {
                 Effect::Send { to, transport, packet } => self.send(to, transport, &packet, env),
@@ -183,6 +184,8 @@ impl SimControl {
                     env.coverage.hit(point);
                     env.command_results.insert(id, result.map(|_| ()));
                 }
+                // Simulated nodes have no limits that a join could exceed.
+                Effect::CheckJoins { joins, .. } => checked_joins = Some(joins),
                 Effect::View(view) => self.publish_view(view, env),
                 Effect::Stop(rejection) => {
                     env.log(|_| format!("n{} must exit: {rejection}", self.node));
@@ -200,6 +203,9 @@ impl SimControl {
                     env.log(|_| format!("n{} membership: {}", self.node, trace_format::membership_event(&event)));
                 }
             }
+        }
+        if let Some(joins) = checked_joins {
+            must_stop |= self.handle(Input::JoinsChecked(joins), env);
         }
         must_stop
     }

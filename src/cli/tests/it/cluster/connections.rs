@@ -17,23 +17,67 @@ fn connections_grow_linearly_with_cores() {
     }
 }
 
-#[test]
-fn large_node_cannot_exhaust_file_descriptors() {
-    // The limit leaves 17 descriptors for peers, but the large node needs 18.
-    let mut cluster = TestCluster::empty(&[]).with_nodes(1, |node| {
-        node.wrapper = strings(&["sh", "-c", "ulimit -n 176 && exec \"$@\"", "sh"]);
-    });
-    cluster.cores = &[8];
-    cluster.add_stopped();
-    let _large = cluster.spawn(1);
-    let node = cluster.node(0);
+/// Returns a command that runs a node under a hard limit on open files.
+fn with_limit(limit: u64) -> Vec<String> {
+    strings(&["sh", "-c", &format!("ulimit -n {limit} && exec \"$@\""), "sh"])
+}
 
-    node.wait_for_log("too few file descriptors for the connections with other nodes");
-    assert_eq!(node.get("/health/live").status, 200);
-    // The large node may have become a replica by now.
-    node.put("key?w=1", "value");
-    node.flush();
-    assert_eq!(node.values("key?r=1"), ["value"]);
+/// A limit under which a node with one core has room for the links of two such nodes, but not for a large one too.
+const LOW_LIMIT: u64 = 176;
+
+/// Returns the limit that a rejection asks for.
+fn needed_limit(rejection: &str) -> u64 {
+    let (_, rest) = rejection.split_once(&format!("from {LOW_LIMIT} to ")).expect(rejection);
+    rest.split(' ').next().unwrap().parse().unwrap()
+}
+
+#[test]
+fn join_that_does_not_fit_is_rejected_and_takes_no_links() {
+    let mut cluster = TestCluster::empty(&[]).with_cores(&[1, 1, 1, 4]).with_nodes(3, |node| {
+        if node.name == "n0" {
+            node.wrapper = with_limit(LOW_LIMIT);
+        }
+    });
+    cluster.node(0).put("key?w=3", "value");
+    cluster.wait_until_all_hold_data(1);
+    cluster.stop(2);
+    cluster.add();
+    cluster.start(2);
+    cluster.sloop(0, &["wait", "--for", "ready", "--timeout", "60s"]).ok();
+    cluster.node(2).put("other?w=3", "value");
+
+    eventually("the plan is rejected", || cluster.admin(1, &["plan"]).contains("or more on n0"));
+    let commit = cluster.sloop(1, &["cluster", "commit", "--yes"]);
+    assert!(commit.code != Some(0) && commit.stderr.contains("or more on n0"), "{}", commit.stderr);
+    eventually("the status gives the cause", || {
+        let status = cluster.status(1)["health"].to_string();
+        status.contains("n0 has too few file descriptors") && status.contains("fail: it has too few file descriptors")
+    });
+
+    cluster.stop(0);
+    cluster.local.nodes[0].wrapper = with_limit(needed_limit(&commit.stderr));
+    cluster.start(0);
+    cluster.admin(1, &["commit", "--yes"]);
+    cluster.wait_for_layout();
+}
+
+#[test]
+fn automatic_join_waits_until_the_new_node_fits() {
+    let mut cluster = TestCluster::empty(&[]).with_cores(&[8, 1]).with_nodes(1, |_| {});
+    cluster.add_stopped().wrapper = with_limit(LOW_LIMIT);
+    cluster.start(1);
+    cluster.node(0).wait_for_log("cannot get their share yet");
+    assert_eq!(cluster.node(0).metric("sloop_layout_nodes"), 1.0);
+    let mut plan = String::new();
+    eventually("the plan names the node", || {
+        plan = cluster.admin(0, &["plan"]);
+        plan.contains("or more on n1")
+    });
+
+    cluster.stop(1);
+    cluster.local.nodes[1].wrapper = with_limit(needed_limit(&plan));
+    cluster.start(1);
+    cluster.wait_until_stable();
 }
 
 #[test]

@@ -180,9 +180,19 @@ fn change_that_lacks_space_leaves_room_for_puts_and_can_be_cancelled() {
         put(&mut scenario);
     }
     scenario.cluster.add_stopped().data_dir = small.path().join("data");
+    scenario.cluster.set_flags(&["--background-rate", "64KiB"]);
     scenario.cluster.start(1);
-    eventually("the plan warns", || scenario.cluster.admin(0, &["plan"]).contains("Warning: n1 has room for"));
+    let rejection = "Cannot commit yet: n1 has room for";
+    eventually("the plan is rejected", || scenario.cluster.admin(0, &["plan"]).contains(rejection));
+    assert!(scenario.cluster.sloop(0, &["cluster", "commit", "--yes"]).stderr.contains("n1 has room for"));
+
+    // The space is there for the commit, but gone before the slow transfers have used it.
+    small.resize(512);
     scenario.cluster.admin(0, &["commit", "--yes"]);
+    scenario.cluster.stop(1);
+    small.resize(72);
+    scenario.cluster.set_flags(&[]);
+    scenario.cluster.start(1);
     eventually("the transfers pause", || scenario.cluster.admin(0, &["transfers"]).contains("n1 has paused"));
     scenario.cluster.node(1).flush();
     for _ in 0..10 {

@@ -6,8 +6,9 @@ use super::netns::Namespaces;
 use super::test_cluster::TestCluster;
 use crate::harness::{TestNode, eventually, strings};
 
-/// Breaks the TCP connections of n2 in an idle cluster with `set_broken(true)`, and then repairs them.
-fn break_connections(network: &Namespaces, set_broken: impl Fn(bool)) {
+/// Breaks the TCP connections of n2 in an idle cluster with `set_broken(true)`, and then repairs them. The advice
+/// must mention `cause`.
+fn break_connections(network: &Namespaces, cause: &str, set_broken: impl Fn(bool)) {
     let mut cluster = TestCluster::empty(&["--insecure"]);
     for index in 0..3 {
         let node = cluster.add_stopped();
@@ -19,15 +20,15 @@ fn break_connections(network: &Namespaces, set_broken: impl Fn(bool)) {
     eventually("all nodes are ready", || cluster.nodes().all(TestNode::is_ready));
 
     set_broken(true);
-    eventually("n2 is not ready, and mentions the packet size", || {
+    eventually("n2 is not ready, and mentions the cause", || {
         let ready = cluster.node(2).get("/health/ready");
-        ready.status == 503 && ready.json()["status"].as_str().unwrap().contains("packet size")
+        ready.status == 503 && ready.json()["status"].as_str().unwrap().contains(cause)
     });
     eventually("the status on another node explains it", || {
         let status = cluster.status_text(0);
         (status.contains("n2 is not ready") || status.contains("n2 is unreachable"))
             && status.contains("n0 cannot reach n2")
-            && status.contains("packet size")
+            && status.contains(cause)
     });
     for node in cluster.nodes().take(2) {
         assert!(node.is_ready());
@@ -35,21 +36,21 @@ fn break_connections(network: &Namespaces, set_broken: impl Fn(bool)) {
     }
 
     set_broken(false);
-    eventually("n2 has recovered", || cluster.node(2).is_ready() && !cluster.status_text(0).contains("packet size"));
+    eventually("n2 has recovered", || cluster.node(2).is_ready() && !cluster.status_text(0).contains(cause));
 }
 
 #[test]
 #[ignore = "needs root"]
 fn mtu_black_hole_makes_one_node_unready() {
     let network = Namespaces::new(0);
-    break_connections(&network, |is_broken| network.set_mtu(2, if is_broken { 1_400 } else { 1_500 }));
+    break_connections(&network, "packet size", |is_broken| network.set_mtu(2, if is_broken { 1_400 } else { 1_500 }));
 }
 
 #[test]
 #[ignore = "needs root"]
 fn blocked_tcp_makes_one_node_unready() {
     let network = Namespaces::new(1);
-    break_connections(&network, |is_broken| network.set_tcp_blocked(2, is_broken));
+    break_connections(&network, "firewall", |is_broken| network.set_tcp_blocked(2, is_broken));
 }
 
 #[test]

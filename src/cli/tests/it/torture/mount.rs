@@ -41,6 +41,11 @@ impl Mount {
         mount
     }
 
+    /// Changes the size of a tmpfs.
+    pub(crate) fn resize(&self, mib: u64) {
+        run_as_root(&["mount", "-o", &format!("remount,size={mib}M"), self.path().to_str().unwrap()]);
+    }
+
     /// Creates a read-only bind mount of a directory.
     pub(crate) fn read_only(source: &Path) -> Mount {
         let mount = Mount::new();

@@ -4,6 +4,7 @@ import contextlib
 import os
 import socket
 import subprocess
+from http.client import HTTPConnection
 from pathlib import Path
 
 PORT, HTTP_PORT, REDIS_PORT = 7600, 7601, 7602
@@ -44,6 +45,20 @@ class Node:
             command = [self.binary, "wait", "--for", condition, "--http", f"{self.ip}:{self.port + 1}", *options]
             if subprocess.run(command, env=ENV, stdout=subprocess.DEVNULL).returncode != 0:
                 raise RuntimeError(f"{self.name} is not ready. Its log is:\n{self.log.read_text()}")
+
+    def request(self, method, path, body=None, headers=None):
+        """Sends an HTTP request, which must succeed, and returns the body of the response."""
+        with contextlib.closing(HTTPConnection(self.ip, self.port + 1, timeout=60)) as connection:
+            connection.request(method, path, body, headers or {})
+            response = connection.getresponse()
+            text = response.read().decode()
+        assert response.status == 200, f"{method} {path}: {text}"
+        return text
+
+    def metric(self, name):
+        """Returns the sum of the series of a metric, or the value of one series if `name` includes its labels."""
+        lines = self.request("GET", "/metrics").splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith((name + " ", name + "{")))
 
 
 @contextlib.contextmanager

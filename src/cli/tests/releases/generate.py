@@ -21,7 +21,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from http.client import HTTPConnection
 from pathlib import Path
 
 TESTS = Path(__file__).resolve().parents[1]
@@ -36,14 +35,6 @@ OPTIONS = ["--cores", "1", "--memory", "96MiB", "--partitions", "16", "--cluster
 
 
 class Node(launcher.Node):
-    def request(self, method, path, body=None, headers=None):
-        with contextlib.closing(HTTPConnection(self.ip, self.port + 1, timeout=60)) as connection:
-            connection.request(method, path, body, headers or {})
-            response = connection.getresponse()
-            text = response.read().decode()
-        assert response.status == 200, f"{method} {path}: {text}"
-        return text
-
     def redis(self, command):
         words = [f"${len(word)}\r\n{word}\r\n" for word in command.split()]
         with socket.create_connection((self.ip, self.port + 2), timeout=60) as connection:
@@ -53,10 +44,6 @@ class Node(launcher.Node):
     def run(self, *arguments):
         addresses = {"SLOOP_ADDR": f"{self.ip}:{self.port}", "SLOOP_HTTP_ADDR": f"{self.ip}:{self.port + 1}"}
         subprocess.run([self.binary, *arguments], env=launcher.ENV | addresses, check=True)
-
-    def metric(self, name):
-        lines = self.request("GET", "/metrics").splitlines()
-        return sum(float(line.split()[-1]) for line in lines if line.startswith((name + " ", name + "{")))
 
     def flush(self):
         self.request("GET", "/admin/anti-entropy/merkle-snapshot")

@@ -19,6 +19,8 @@ class Node:
         self.binary = os.path.abspath(binary) if os.path.dirname(binary) else binary
         self.directory, self.log = Path(directory), Path(directory, f"{name}.log")
         self.name, self.ip, self.port = name, ip, port
+        # The address at which `request` reaches the node, which differs if its ports are forwarded.
+        self.client_ip = ip
         self.options = [str(option).replace("{name}", name) for option in options]
         self.peers = []
 
@@ -48,7 +50,7 @@ class Node:
 
     def request(self, method, path, body=None, headers=None):
         """Sends an HTTP request, which must succeed, and returns the body of the response."""
-        with contextlib.closing(HTTPConnection(self.ip, self.port + 1, timeout=60)) as connection:
+        with contextlib.closing(HTTPConnection(self.client_ip, self.port + 1, timeout=60)) as connection:
             connection.request(method, path, body, headers or {})
             response = connection.getresponse()
             text = response.read().decode()

@@ -61,8 +61,11 @@ impl ClusterVersion {
     /// The formats of sloop 0.1.0.
     pub const FIRST: ClusterVersion = ClusterVersion(1);
 
+    /// Adds Redis sorted sets, and programs with further commands.
+    pub const SECOND: ClusterVersion = ClusterVersion(2);
+
     /// The newest version that this build supports.
-    pub const LATEST: ClusterVersion = ClusterVersion(1);
+    pub const LATEST: ClusterVersion = ClusterVersion::SECOND;
 
     /// Whether this build reads the formats of the version.
     pub fn is_supported(self) -> bool {

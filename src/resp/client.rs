@@ -8,11 +8,11 @@ use crate::database::{Database, Pattern, put_scan, too_long};
 use crate::error::{Error, quote};
 use crate::format::{Format, Gather};
 use crate::parser::{Args, Parsed, Parser, keyword};
-use crate::program;
+use crate::program::{Tag, not_finalized};
 use crate::query::Query;
 use crate::reply::{OK, Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_map, put_time};
 use crate::scripts::parse_eval;
-use crate::strings::{MultiKeyCommand, Requests, get, integer, scan_count, scan_cursor};
+use crate::strings::{MultiKeyCommand, Requests, get, scan_count, scan_cursor};
 use crate::table::{CommandId, Kind};
 use crate::value::ValueType;
 
@@ -78,6 +78,8 @@ pub struct Client {
     pub db: Database,
     /// The [tenant](Program::tenant) of its programs.
     pub tenant: u64,
+    /// Whether the cluster version is at least 2. Until then, the client creates only what sloop 0.1.0 understands.
+    pub has_second_version: bool,
     id: u64,
     name: Option<Box<[u8]>>,
 }
@@ -85,7 +87,24 @@ pub struct Client {
 impl Client {
     /// Creates the state of a new connection. `id` is what CLIENT ID and HELLO report.
     pub fn new(id: u64) -> Client {
-        Client { protocol: Protocol::default(), db: Database::default(), tenant: 0, id, name: None }
+        Client {
+            protocol: Protocol::default(),
+            db: Database::default(),
+            tenant: 0,
+            has_second_version: true,
+            id,
+            name: None,
+        }
+    }
+
+    /// Checks a command before it runs, or before a MULTI queues it.
+    ///
+    /// # Errors
+    /// Those of [`CommandId::check`], or a rejection if the command needs a later cluster version.
+    #[inline]
+    pub fn check(&self, id: CommandId, args: &Args) -> Result<(), Error> {
+        id.check(args)?;
+        if !self.has_second_version && id.needs_second_version() { Err(not_finalized(id)) } else { Ok(()) }
     }
 
     /// Translates a command, and applies it if it only changes the connection's settings. `now` is the cluster time.
@@ -95,7 +114,7 @@ impl Client {
     /// The reply to a command that is unsupported or has invalid arguments. The connection remains usable.
     #[inline]
     pub fn command(&mut self, id: CommandId, mut args: Args, now: WallTime) -> Result<Command, Error> {
-        id.check(&args)?;
+        self.check(id, &args)?;
         let whole = args.clone();
         args.next();
         match id.kind() {
@@ -108,10 +127,14 @@ impl Client {
                     Command::Key(request, format)
                 })
             }
-            Kind::Query => Ok(Command::Query(get(self.db.key(args.required()?)?), Query::new(id.name(), &args)?)),
-            Kind::HashWrite => {
+            Kind::Query(value_type) => {
+                Ok(Command::Query(get(self.db.key(args.required()?)?), Query::new(id.name(), value_type, &args)?))
+            }
+            Kind::Rewrite(_) => {
                 let edit = self.program(self.db.key(args.required()?)?, ProgramEffect::Write, whole);
-                Ok(Command::Key(Request::Edit(edit), Format::Output))
+                // These replies can be as large as the value.
+                let returns_previous = id.name().starts_with("zpop");
+                Ok(Command::Key(Request::Edit(Edit { returns_previous, ..edit }), Format::Output))
             }
             Kind::Script => self.script(id.name(), args, whole),
             // With one key, only MGET has a reply of its own.
@@ -126,7 +149,8 @@ impl Client {
     }
 
     fn program(&self, key: Key, effect: ProgramEffect, command: Args) -> Edit {
-        let program = Program { code: program::encode(self.protocol, command), effect, tenant: self.tenant };
+        let tag = Tag { protocol: self.protocol, db: self.has_second_version.then_some(self.db) };
+        let program = Program { code: tag.encode(command), effect, tenant: self.tenant };
         Edit::new(key, Change::Program(Box::new(program)))
     }
 
@@ -228,7 +252,7 @@ impl Client {
         }
         let is_named =
             |value_type: &ValueType| type_name.is_some_and(|name| keyword(name, &[value_type.name()]).is_some());
-        let value_type = [ValueType::String, ValueType::Hash].into_iter().find(is_named);
+        let value_type = [ValueType::String, ValueType::Hash, ValueType::SortedSet].into_iter().find(is_named);
         if type_name.is_none() || value_type.is_some() {
             return Ok(Command::Scan { cursor, count, pattern, value_type });
         }
@@ -265,10 +289,7 @@ impl Client {
     /// Runs a command whose reply is `OK`.
     fn configure(&mut self, name: &str, mut args: Args) -> Result<(), Error> {
         match name {
-            "select" => {
-                self.db =
-                    Database::new(integer(args.required()?)?).ok_or(Error::new("ERR DB index is out of range"))?;
-            }
+            "select" => self.db = Database::parse(args.required()?)?,
             "client|setname" => self.set_name(check_name(args.required()?)?),
             "client|setinfo" => {
                 let attribute = args.required()?;

@@ -7,6 +7,7 @@ use sloop_wire::types::Key;
 use crate::error::Error;
 use crate::glob::Glob;
 use crate::reply::{put_array, put_bulk};
+use crate::strings::integer;
 
 /// The prefixes of the databases.
 const PREFIXES: [&str; 16] = [
@@ -33,6 +34,15 @@ impl Database {
 
     pub(crate) fn all() -> impl Iterator<Item = Database> {
         (0..PREFIXES.len()).map(|index| Database { index })
+    }
+
+    pub(crate) fn number(self) -> u8 {
+        self.index as u8
+    }
+
+    /// Parses the argument of SELECT.
+    pub(crate) fn parse(number: &[u8]) -> Result<Database, Error> {
+        Database::new(integer(number)?).ok_or(Error::new("ERR DB index is out of range"))
     }
 
     fn prefix(self) -> &'static [u8] {

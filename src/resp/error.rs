@@ -35,6 +35,7 @@ impl Error {
     pub const EXEC_ABORT: Error = Error::fixed("EXECABORT Transaction discarded because of previous errors.");
     pub(crate) const SYNTAX: Error = Error::fixed("ERR syntax error");
     pub(crate) const NOT_AN_INTEGER: Error = Error::fixed("ERR value is not an integer or out of range");
+    pub(crate) const NOT_A_FLOAT: Error = Error::fixed("ERR value is not a valid float");
     pub(crate) const WRONG_TYPE: Error =
         Error::fixed("WRONGTYPE Operation against a key holding the wrong kind of value");
     pub(crate) const OVERFLOW: Error = Error::fixed("ERR increment or decrement would overflow");

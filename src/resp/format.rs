@@ -19,7 +19,7 @@ pub enum Format {
     Exists,
     /// The length of the value, or 0.
     Length,
-    /// `string`, `hash` or `none`.
+    /// `string`, `hash`, `zset` or `none`.
     Type,
     /// When the value expires; -1 for never, and -2 if there is no value.
     Expiry {
@@ -50,7 +50,7 @@ impl Format {
         matches!(self, Format::Ok | Format::Applied | Format::Previous | Format::Sum | Format::Output)
     }
 
-    /// Whether the command is a write that must leave a hash alone.
+    /// Whether the command is a write that must leave other types alone.
     pub(crate) fn edits_string(self) -> bool {
         matches!(self, Format::Previous | Format::Sum)
     }

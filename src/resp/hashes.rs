@@ -3,21 +3,30 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BytesMut;
-use sloop_wire::message::{Change, SetCondition, parse_integer};
+use sloop_wire::message::parse_integer;
 use sloop_wire::types::Value;
 
 use crate::error::Error;
+use crate::float::Decimal;
 use crate::parser::Args;
-use crate::reply::{OK, put_integer};
+use crate::reply::{OK, put_bulk, put_integer};
 use crate::strings::integer;
-use crate::value::{Hash, MAX_FIELDS, decode_hash, encode_hash};
+use crate::value::{Hash, ValueType, decode_hash, encode_hash};
 
-/// Runs the command `name`, whose `args` follow its key. Appends its reply, and returns how the key changes.
-pub(crate) fn write(out: &mut BytesMut, name: &str, mut args: Args, value: Option<&Value>) -> Result<Change, Error> {
+/// Runs the command `name`, whose `args` follow its key. Appends its reply, and returns the key's new value.
+pub(crate) fn write(
+    out: &mut BytesMut,
+    name: &str,
+    mut args: Args,
+    value: Option<&Value>,
+) -> Result<Option<Value>, Error> {
     if name != "hdel" && args.len() % 2 == 1 {
         return Err(Error::arity(name));
     }
-    check_fields(args.len() / 2)?;
+    if name == "hincrbyfloat" {
+        return add_float(out, args.required()?, args.required()?, value).map(Some);
+    }
+    ValueType::Hash.check_len(args.len() / 2)?;
     let amount = if name == "hincrby" { args.clone().last().map(integer).transpose()? } else { None };
     let mut digits = itoa::Buffer::new();
     let mut hash = decode_hash(value)?;
@@ -44,27 +53,26 @@ pub(crate) fn write(out: &mut BytesMut, name: &str, mut args: Args, value: Optio
             hash[position][1] = value;
         }
     }
-    check_fields(hash.len())?;
     let value = encode_hash(&hash)?;
     if name == "hmset" {
         out.extend_from_slice(OK);
     } else {
         put_integer(out, sum.unwrap_or(hash.len().abs_diff(old_len) as i64));
     }
-    Ok(if hash.is_empty() {
-        Change::Delete
-    } else {
-        Change::Set { value, condition: SetCondition::Always, keeps_expiry: true }
-    })
+    Ok((!hash.is_empty()).then_some(value))
 }
 
-pub(crate) fn check_fields(count: usize) -> Result<(), Error> {
-    if count <= MAX_FIELDS {
-        return Ok(());
+fn add_float(out: &mut BytesMut, field: &[u8], amount: &[u8], value: Option<&Value>) -> Result<Value, Error> {
+    let amount = Decimal::parse(amount, Error::NOT_A_FLOAT)?;
+    if amount == Decimal::Infinite {
+        return Err(Error::new("ERR value is NaN or Infinity"));
     }
-    Err(Error::new(format!(
-        "ERR a hash can have at most {MAX_FIELDS} fields, because each write copies all of them: use several keys"
-    )))
+    let mut hash = decode_hash(value)?;
+    let number = Decimal::parse(get(&hash, field).unwrap_or(b"0"), Error::new("ERR hash value is not a float"))?;
+    let sum = number.format_sum(amount)?;
+    set(&mut hash, field, sum.as_bytes());
+    put_bulk(out, &sum);
+    encode_hash(&hash)
 }
 
 pub(crate) fn get<'a>(hash: &Hash<'a>, field: &[u8]) -> Option<&'a [u8]> {

@@ -1,4 +1,4 @@
-//! The Redis protocol (RESP2 and RESP3) for strings, small hashes and scripts on one key.
+//! The Redis protocol (RESP2 and RESP3) for strings, small hashes and sorted sets, and scripts on one key.
 //! This crate does no I/O.
 //!
 //! A command passes through four steps: [`Parser`] finds its [`Args`] in the input, [`CommandId`] looks up its name,
@@ -14,10 +14,12 @@ mod error;
 mod parser;
 mod glob;
 mod database;
+mod float;
 mod value;
 mod format;
 mod strings;
 mod hashes;
+mod sorted_sets;
 mod query;
 mod table;
 mod cpu_share;
@@ -27,6 +29,8 @@ mod program;
 mod client;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod program_tests;
 
 pub use client::{Client, Command, Credentials, ServerStats, credentials};
 pub use cpu_share::Clocks;

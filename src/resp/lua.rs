@@ -229,7 +229,7 @@ fn decode_reply(lua: &Lua, input: &mut &[u8]) -> mlua::Result<Value> {
     *input = &input[end + 2..];
     Ok(match (marker, parse_integer(text)) {
         (b':', Some(number)) => Value::Integer(number),
-        (b'$', Some(-1)) => Value::Boolean(false),
+        (b'$' | b'*', Some(-1)) => Value::Boolean(false),
         (b'$', Some(len)) => {
             let (text, rest) = input.split_at(len as usize);
             *input = &rest[2..];

@@ -1,32 +1,64 @@
-//! Runs Redis commands at a key's proposer. The code of a program is the client's protocol version in one byte,
-//! followed by the command.
+//! Runs Redis commands at a key's proposer. The code of a program is a tag of one byte, followed by the command.
+//!
+//! ```text
+//! cluster version 1: tag = protocol version
+//! cluster version 2: tag = 16 * protocol version + database
+//! ```
+//! The tag decides which commands a program may use, so the proposer's own view of the cluster version does not matter.
 
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sloop_wire::message::{ApplyRequest, Edit, Program, ProgramEffect, Reply, Request};
+use sloop_wire::limits::MAX_VALUE_BYTES;
+use sloop_wire::message::{ApplyRequest, Change, Edit, Program, ProgramEffect, Reply, Request, SetCondition};
 use sloop_wire::types::{Key, Value, WallTime};
 
 use crate::cpu_share::{Clocks, CpuShares};
 use crate::database::Database;
 use crate::error::{Error, quote};
 use crate::format::{Format, value};
-use crate::hashes;
 use crate::lua::Sandbox;
 use crate::parser::Args;
 use crate::query::Query;
-use crate::reply::{Protocol, put_bulks, put_time};
+use crate::reply::{OK, Protocol, put_bulks, put_time};
 use crate::scripts::parse_eval;
 use crate::strings::{Requests, get};
 use crate::table::{CommandId, Kind};
-use crate::value::decode_string;
+use crate::value::{ValueType, decode_string};
+use crate::{hashes, sorted_sets, strings};
 
-/// Returns the code of the program that runs a command.
-pub(crate) fn encode(protocol: Protocol, command: Args) -> Bytes {
-    let mut code = BytesMut::with_capacity(command.encoded().len() + 32);
-    code.extend_from_slice(&[protocol as u8]);
-    put_bulks(&mut code, command);
-    code.freeze()
+/// What a program knows about its client's connection.
+#[derive(Clone, Copy)]
+pub(crate) struct Tag {
+    pub(crate) protocol: Protocol,
+    /// `None` in cluster version 1.
+    pub(crate) db: Option<Database>,
+}
+
+impl Tag {
+    /// Returns the code of the program that runs a command.
+    pub(crate) fn encode(self, command: Args) -> Bytes {
+        let protocol = self.protocol as u8;
+        let mut code = BytesMut::with_capacity(command.encoded().len() + 32);
+        code.extend_from_slice(&[self.db.map_or(protocol, |db| 16 * protocol + db.number())]);
+        put_bulks(&mut code, command);
+        code.freeze()
+    }
+
+    fn decode(code: &[u8]) -> Option<(Tag, Args<'_>)> {
+        let (&tag, command) = code.split_first()?;
+        let (protocol, db) = if tag < 16 { (tag, None) } else { (tag / 16, Database::new((tag % 16).into())) };
+        let protocol = [Protocol::Resp2, Protocol::Resp3].into_iter().find(|known| *known as u8 == protocol)?;
+        Some((Tag { protocol, db }, Args::parse(command)?))
+    }
+}
+
+/// Rejects a command that needs cluster version 2.
+pub(crate) fn not_finalized(id: CommandId) -> Error {
+    Error::unsupported(format!(
+        "{} needs cluster version 2, so upgrade all nodes and run `sloop cluster finalize-upgrade`",
+        id.name().to_uppercase()
+    ))
 }
 
 /// Runs the programs that [`Client::command`](crate::Client::command) creates. It has the Lua VM of one core,
@@ -60,7 +92,7 @@ impl ProgramRunner {
     /// # Errors
     /// The error reply of a program that has failed.
     pub fn run(&mut self, program: &Program, now: WallTime, apply: &mut ApplyRequest) -> Result<Option<Value>, Value> {
-        Run { runner: self, program, now, apply, key: None }.start().map_err(|error| {
+        Run { runner: self, program, now, apply, key: None, db: None }.start().map_err(|error| {
             let mut out = BytesMut::new();
             error.put(&mut out);
             output(&out)
@@ -79,17 +111,14 @@ struct Run<'a, 'b> {
     apply: &'a mut ApplyRequest<'b>,
     /// The key that commands may use. It is only compared with theirs, so all are in the default database.
     key: Option<Key>,
+    /// The client's database, if the program is of cluster version 2.
+    db: Option<Database>,
 }
 
 impl Run<'_, '_> {
     fn start(mut self) -> Result<Option<Value>, Error> {
-        let (protocol, code) = self.program.code.split_first().ok_or(Error::SYNTAX)?;
-        let protocol = match *protocol {
-            2 => Protocol::Resp2,
-            3 => Protocol::Resp3,
-            _ => return Err(Error::SYNTAX),
-        };
-        let command = Args::parse(code).ok_or(Error::SYNTAX)?;
+        let (Tag { protocol, db }, command) = Tag::decode(&self.program.code).ok_or(Error::SYNTAX)?;
+        self.db = db;
         let id = CommandId::of(&command);
         let mut args = command.clone();
         args.next();
@@ -111,8 +140,8 @@ impl Run<'_, '_> {
             }
             checked?;
             format.put(&mut out, protocol, &Ok(self.request(&request)?), self.now);
-        } else if let Kind::HashWrite = id.kind() {
-            self.metered(false, |run, _| run.execute(&mut out, command))?;
+        } else if let Kind::Rewrite(_) = id.kind() {
+            self.metered(false, |run, _| run.execute(&mut out, protocol, command))?;
         } else {
             return Err(Error::SYNTAX);
         }
@@ -124,7 +153,8 @@ impl Run<'_, '_> {
         self.key = script.key.map(key_of).transpose()?;
         let sandbox = self.runner.sandbox.take().map_or_else(|| Sandbox::new(self.runner.clocks), Ok)?;
         let reply = self.metered(true, |run, started_at| {
-            Ok(sandbox.run(script, protocol, started_at, &mut |out, command| run.execute(out, command))?)
+            Ok(sandbox
+                .run(script, protocol, started_at, &mut |out, command| run.execute(out, Protocol::Resp2, command))?)
         });
         self.runner.sandbox = Some(sandbox).filter(Sandbox::is_reusable);
         reply
@@ -144,11 +174,14 @@ impl Run<'_, '_> {
         result
     }
 
-    /// Runs a command, and appends its RESP2 reply unless it returns an error.
-    fn execute(&mut self, out: &mut BytesMut, mut args: Args) -> Result<(), Error> {
+    /// Runs a command, and appends its reply unless it returns an error.
+    fn execute(&mut self, out: &mut BytesMut, protocol: Protocol, mut args: Args) -> Result<(), Error> {
         let id = CommandId::of(&args);
         if id.is_supported() && id.check(&args).is_err() {
             return Err(Error::new("ERR Wrong number of args calling Redis command from script"));
+        }
+        if self.db.is_none() && (id.needs_second_version() || id.name() == "select") {
+            return Err(not_finalized(id));
         }
         if id.is_write() && self.program.effect == ProgramEffect::Read && self.key.is_some() {
             return Err(Error::new("ERR Write commands are not allowed from read-only scripts."));
@@ -161,27 +194,53 @@ impl Run<'_, '_> {
                 if format.edits_string() {
                     self.read(&key)?.as_ref().map(decode_string).transpose()?;
                 }
-                format.put(out, Protocol::Resp2, &Ok(self.request(&request)?), self.now);
+                format.put(out, protocol, &Ok(self.request(&request)?), self.now);
             }
             Kind::MultiKey(command) => {
                 let (mut requests, mut gather) = Requests::new(Database::default(), command, args)?;
                 let (Some(request), None) = (requests.next(), requests.next()) else { return Err(other_key()) };
                 gather.add(0, Ok(self.request(&request)?));
-                gather.put(out, Protocol::Resp2);
+                gather.put(out, protocol);
             }
-            Kind::Query => {
+            Kind::Query(value_type) => {
                 let found = self.request(&get(key_of(args.required()?)?))?;
-                Query::new(id.name(), &args)?.put(out, Protocol::Resp2, &Ok(found));
+                Query::new(id.name(), value_type, &args)?.reply(out, protocol, value(&found))?;
             }
-            Kind::HashWrite => {
-                let key = key_of(args.required()?)?;
-                let change = hashes::write(out, id.name(), args, self.read(&key)?.as_ref())?;
-                self.request(&Request::Edit(Edit::new(key, change))).inspect_err(|_| out.clear())?;
+            Kind::Rewrite(value_type) => {
+                self.rewrite(out, protocol, id.name(), value_type, args).inspect_err(|_| out.clear())?;
+            }
+            _ if id.name() == "select" => {
+                if Some(Database::parse(args.required()?)?) != self.db {
+                    return Err(Error::unsupported("a script can select only the database of its connection"));
+                }
+                out.extend_from_slice(OK);
             }
             _ if id.name() == "time" => put_time(out, self.now),
             _ => return Err(Error::unsupported(format!("scripts cannot call '{}'", quote(name)))),
         }
         Ok(())
+    }
+
+    fn rewrite(
+        &mut self,
+        out: &mut BytesMut,
+        protocol: Protocol,
+        name: &str,
+        value_type: ValueType,
+        mut args: Args,
+    ) -> Result<(), Error> {
+        let key = key_of(args.required()?)?;
+        let old = self.read(&key)?;
+        let new = match value_type {
+            ValueType::String => strings::write(out, name, args, old.as_ref()),
+            ValueType::Hash => hashes::write(out, name, args, old.as_ref()),
+            ValueType::SortedSet => sorted_sets::write(out, protocol, name, args, old.as_ref()),
+        }?;
+        if out.len() > MAX_VALUE_BYTES {
+            return Err(Error::reply_too_large(MAX_VALUE_BYTES));
+        }
+        let set = |value| Change::Set { value, condition: SetCondition::Always, keeps_expiry: true };
+        self.request(&Request::Edit(Edit::new(key, new.map_or(Change::Delete, set)))).map(drop)
     }
 
     fn read(&mut self, key: &Key) -> Result<Option<Value>, Error> {

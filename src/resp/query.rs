@@ -1,4 +1,4 @@
-//! The commands that return a part of a value: GETRANGE, and the reads of a hash.
+//! The commands that return a part of a value: GETRANGE, and the reads of a hash or a sorted set.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +9,14 @@ use sloop_wire::types::Value;
 
 use crate::database::{checked_glob, too_long};
 use crate::error::Error;
+use crate::float::format_score;
 use crate::format::value;
-use crate::hashes::{check_fields, get};
+use crate::hashes::get;
 use crate::parser::{Args, keyword};
 use crate::reply::{Protocol, put_array, put_bulk, put_bulk_or_null, put_bulks, put_integer, put_map};
+use crate::sorted_sets;
 use crate::strings::{integer, scan_count, scan_cursor};
-use crate::value::{decode_hash, decode_string};
+use crate::value::{Hash, ValueType, decode_hash, decode_sorted_set, decode_string};
 
 /// Computes a reply from the result of a get.
 #[derive(Clone, Debug)]
@@ -26,8 +28,8 @@ pub struct Query {
 
 impl Query {
     /// Creates the query for the command `name`, whose `args` follow its key.
-    pub(crate) fn new(name: &'static str, args: &Args) -> Result<Query, Error> {
-        check_fields(args.len())?;
+    pub(crate) fn new(name: &'static str, value_type: ValueType, args: &Args) -> Result<Query, Error> {
+        value_type.check_len(args.len())?;
         Ok(Query { name, encoded: Bytes::copy_from_slice(args.encoded()), args: args.len() })
     }
 
@@ -44,16 +46,18 @@ impl Query {
         }
     }
 
-    fn reply(&self, out: &mut BytesMut, protocol: Protocol, value: Option<&Value>) -> Result<(), Error> {
+    /// Appends the reply, unless it returns an error.
+    pub(crate) fn reply(&self, out: &mut BytesMut, protocol: Protocol, value: Option<&Value>) -> Result<(), Error> {
         let mut args = Args::new(&self.encoded, self.args);
         let hash = || decode_hash(value);
         match self.name {
-            "getrange" => {
+            "getrange" | "substr" => {
                 let (start, end) = (integer(args.required()?)?, integer(args.required()?)?);
                 put_bulk(out, range(value.map(decode_string).transpose()?.unwrap_or_default(), start, end));
             }
             "hget" => put_bulk_or_null(out, protocol, get(&hash()?, args.required()?)),
             "hexists" => put_integer(out, get(&hash()?, args.required()?).is_some().into()),
+            "hstrlen" => put_integer(out, get(&hash()?, args.required()?).map_or(0, <[u8]>::len) as i64),
             "hlen" => put_integer(out, hash()?.len() as i64),
             "hkeys" => put_bulks(out, hash()?.iter().map(|[field, _]| field)),
             "hvals" => put_bulks(out, hash()?.iter().map(|[_, value]| value)),
@@ -73,18 +77,30 @@ impl Query {
                     put_bulk_or_null(out, protocol, value);
                 }
             }
-            _ => scan(out, args, value)?,
+            "hscan" => {
+                scan_cursor(args.required()?)?;
+                scan(out, args, hash()?)?;
+            }
+            "zscan" => {
+                scan_cursor(args.required()?)?;
+                let set = decode_sorted_set(value)?;
+                let scores: Vec<_> = set.iter().map(|entry| format_score(entry.score)).collect();
+                scan(
+                    out,
+                    args,
+                    set.iter().zip(&scores).map(|(entry, score)| [entry.member, score.as_bytes()]).collect(),
+                )?;
+            }
+            name => sorted_sets::read(out, protocol, name, args, value)?,
         }
         Ok(())
     }
 }
 
-/// Runs HSCAN, which returns all fields in one page.
-fn scan(out: &mut BytesMut, mut args: Args, value: Option<&Value>) -> Result<(), Error> {
-    scan_cursor(args.required()?)?;
-    let mut hash = decode_hash(value)?;
+/// Runs HSCAN or ZSCAN, whose `args` follow its cursor. It returns all elements in one page.
+fn scan(out: &mut BytesMut, mut args: Args, mut hash: Hash) -> Result<(), Error> {
     let mut pattern = None;
-    while value.is_some()
+    while !hash.is_empty()
         && let Some(option) = args.next()
     {
         match keyword(option, &["match", "count"]).ok_or(Error::SYNTAX)? {
@@ -94,7 +110,7 @@ fn scan(out: &mut BytesMut, mut args: Args, value: Option<&Value>) -> Result<(),
     }
     if let Some(glob) = pattern.filter(|pattern| pattern != b"*").map(checked_glob).transpose()? {
         if let Some([field, _]) = hash.iter().find(|[field, _]| field.len() > MAX_KEY_BYTES) {
-            return Err(too_long("field to match", field.len(), MAX_KEY_BYTES));
+            return Err(too_long("name to match", field.len(), MAX_KEY_BYTES));
         }
         hash.retain(|[field, _]| glob.matches(field));
     }

@@ -3,13 +3,15 @@
 use bytes::BytesMut;
 use sloop_wire::types::WallTime;
 
+use crate::float::format_score;
+
 /// The reply of a command that succeeded and has no result.
 pub const OK: &[u8] = b"+OK\r\n";
 
 /// The reply to a command between MULTI and EXEC.
 pub const QUEUED: &[u8] = b"+QUEUED\r\n";
 
-/// The protocol version of a connection. Of the types that sloop sends, only null and map differ between the two.
+/// The protocol version of a connection. Of the types that sloop sends, only null, double and map differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
     /// The version of a new connection.
@@ -57,6 +59,18 @@ pub(crate) fn put_bulk_or_null(out: &mut BytesMut, protocol: Protocol, bytes: Op
         (Some(bytes), _) => put_bulk(out, bytes),
         (None, Protocol::Resp2) => out.extend_from_slice(b"$-1\r\n"),
         (None, Protocol::Resp3) => out.extend_from_slice(b"_\r\n"),
+    }
+}
+
+pub(crate) fn put_null_array(out: &mut BytesMut, protocol: Protocol) {
+    out.extend_from_slice(if protocol == Protocol::Resp2 { b"*-1\r\n" } else { b"_\r\n" });
+}
+
+/// Appends the score of a member, or null.
+pub(crate) fn put_score(out: &mut BytesMut, protocol: Protocol, score: Option<f64>) {
+    match (score.map(format_score), protocol) {
+        (Some(text), Protocol::Resp3) => put_line(out, b',', text.as_bytes()),
+        (text, _) => put_bulk_or_null(out, protocol, text.as_deref().map(str::as_bytes)),
     }
 }
 

@@ -1,19 +1,23 @@
 //! Translates the commands that read and write keys into sloop requests.
 
-use bytes::{Buf, Bytes};
-use sloop_wire::limits::MAX_TTL;
+use bytes::{Buf, Bytes, BytesMut};
+use sloop_wire::limits::{MAX_TTL, MAX_VALUE_BYTES};
 use sloop_wire::message::{
     Change, Edit, Expiry, Get, Put, Request, RequestOptions, SetCondition, TouchCondition, WriteMode, parse_integer,
 };
 use sloop_wire::types::{Key, Value, WallTime};
 
-use crate::database::Database;
+use crate::database::{Database, too_long};
 use crate::error::{Error, quote};
+use crate::float::Decimal;
 use crate::format::{Format, Gather};
 use crate::parser::{Args, keyword};
-use crate::value::{check_string, encode_string};
+use crate::reply::{put_bulk, put_integer};
+use crate::value::{check_string, decode_string, encode_string};
 
 const MAX_TTL_MS: u64 = MAX_TTL.as_secs() * 1_000;
+
+const REDIS_MAX_STRING_BYTES: usize = 512 * 1024 * 1024;
 
 /// An absolute expiry is capped this far below [`MAX_TTL`], because the coordinator checks it against its own clock.
 const CLOCK_MARGIN_MS: u64 = 3_600_000;
@@ -264,6 +268,41 @@ impl Iterator for Requests {
 }
 
 impl ExactSizeIterator for Requests {}
+
+/// Runs APPEND, SETRANGE or INCRBYFLOAT, whose `args` follow its key. Appends its reply, and returns the key's new value.
+pub(crate) fn write(
+    out: &mut BytesMut,
+    name: &str,
+    mut args: Args,
+    value: Option<&Value>,
+) -> Result<Option<Value>, Error> {
+    let offset = if name == "setrange" { Some(integer(args.required()?)?) } else { None };
+    let offset = offset.map(usize::try_from).transpose().map_err(|_| Error::new("ERR offset is out of range"))?;
+    let (old, arg) = (value.map(decode_string).transpose()?, args.required()?);
+    if name == "incrbyfloat" {
+        let number = Decimal::parse(old.unwrap_or(b"0"), Error::NOT_A_FLOAT)?;
+        let sum = number.format_sum(Decimal::parse(arg, Error::NOT_A_FLOAT)?)?;
+        put_bulk(out, &sum);
+        return encode_string(sum.as_bytes()).map(Some);
+    }
+    let old = old.unwrap_or_default();
+    if offset.is_some() && arg.is_empty() {
+        put_integer(out, old.len() as i64);
+        return Ok(value.cloned());
+    }
+    let start = offset.unwrap_or(old.len());
+    let end = start.saturating_add(arg.len());
+    if end > REDIS_MAX_STRING_BYTES {
+        return Err(Error::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
+    } else if end > MAX_VALUE_BYTES {
+        return Err(too_long("value", end, MAX_VALUE_BYTES));
+    }
+    let mut text = vec![0; end.max(old.len())];
+    text[..old.len()].copy_from_slice(old);
+    text[start..end].copy_from_slice(arg);
+    put_integer(out, text.len() as i64);
+    encode_string(&text).map(Some)
+}
 
 pub(crate) fn integer(arg: &[u8]) -> Result<i64, Error> {
     parse_integer(arg).ok_or(Error::NOT_AN_INTEGER)

@@ -4,6 +4,7 @@ use crate::error::{Error, quote};
 use crate::format::Format;
 use crate::parser::Args;
 use crate::strings::{ExpiryOption, KeyCommand, MultiKeyCommand};
+use crate::value::ValueType;
 
 /// What a command does.
 #[derive(Clone, Copy, Debug)]
@@ -11,8 +12,9 @@ pub(crate) enum Kind {
     Key(KeyCommand),
     MultiKey(MultiKeyCommand),
     /// A read that returns a part of its key's value.
-    Query,
-    HashWrite,
+    Query(ValueType),
+    /// A write that computes its key's new value from the old one.
+    Rewrite(ValueType),
     /// EVAL and its relatives.
     Script,
     /// Any other supported command. These are rare enough to be dispatched by name.
@@ -72,20 +74,44 @@ const COMMANDS: &[(&str, isize, Kind)] = &[
     ("eval", -3, Kind::Script),
     ("evalsha_ro", -3, Kind::Script),
     ("eval_ro", -3, Kind::Script),
-    ("hset", -4, Kind::HashWrite),
-    ("hmset", -4, Kind::HashWrite),
-    ("hsetnx", 4, Kind::HashWrite),
-    ("hdel", -3, Kind::HashWrite),
-    ("hincrby", 4, Kind::HashWrite),
-    ("hget", 3, Kind::Query),
-    ("hmget", -3, Kind::Query),
-    ("hgetall", 2, Kind::Query),
-    ("hexists", 3, Kind::Query),
-    ("hlen", 2, Kind::Query),
-    ("hkeys", 2, Kind::Query),
-    ("hvals", 2, Kind::Query),
-    ("hscan", -3, Kind::Query),
-    ("getrange", 4, Kind::Query),
+    ("hset", -4, Kind::Rewrite(ValueType::Hash)),
+    ("hmset", -4, Kind::Rewrite(ValueType::Hash)),
+    ("hsetnx", 4, Kind::Rewrite(ValueType::Hash)),
+    ("hdel", -3, Kind::Rewrite(ValueType::Hash)),
+    ("hincrby", 4, Kind::Rewrite(ValueType::Hash)),
+    ("hget", 3, Kind::Query(ValueType::Hash)),
+    ("hmget", -3, Kind::Query(ValueType::Hash)),
+    ("hgetall", 2, Kind::Query(ValueType::Hash)),
+    ("hexists", 3, Kind::Query(ValueType::Hash)),
+    ("hlen", 2, Kind::Query(ValueType::Hash)),
+    ("hkeys", 2, Kind::Query(ValueType::Hash)),
+    ("hvals", 2, Kind::Query(ValueType::Hash)),
+    ("hscan", -3, Kind::Query(ValueType::Hash)),
+    ("zadd", -4, Kind::Rewrite(ValueType::SortedSet)),
+    ("zincrby", 4, Kind::Rewrite(ValueType::SortedSet)),
+    ("zrem", -3, Kind::Rewrite(ValueType::SortedSet)),
+    ("zremrangebyscore", 4, Kind::Rewrite(ValueType::SortedSet)),
+    ("zremrangebyrank", 4, Kind::Rewrite(ValueType::SortedSet)),
+    ("zpopmin", -2, Kind::Rewrite(ValueType::SortedSet)),
+    ("zpopmax", -2, Kind::Rewrite(ValueType::SortedSet)),
+    ("zcard", 2, Kind::Query(ValueType::SortedSet)),
+    ("zcount", 4, Kind::Query(ValueType::SortedSet)),
+    ("zscore", 3, Kind::Query(ValueType::SortedSet)),
+    ("zmscore", -3, Kind::Query(ValueType::SortedSet)),
+    ("zrank", -3, Kind::Query(ValueType::SortedSet)),
+    ("zrevrank", -3, Kind::Query(ValueType::SortedSet)),
+    ("zrange", -4, Kind::Query(ValueType::SortedSet)),
+    ("zrevrange", -4, Kind::Query(ValueType::SortedSet)),
+    ("zrangebyscore", -4, Kind::Query(ValueType::SortedSet)),
+    ("zrevrangebyscore", -4, Kind::Query(ValueType::SortedSet)),
+    ("zscan", -3, Kind::Query(ValueType::SortedSet)),
+    ("hincrbyfloat", 4, Kind::Rewrite(ValueType::Hash)),
+    ("hstrlen", 3, Kind::Query(ValueType::Hash)),
+    ("incrbyfloat", 3, Kind::Rewrite(ValueType::String)),
+    ("append", 3, Kind::Rewrite(ValueType::String)),
+    ("setrange", 4, Kind::Rewrite(ValueType::String)),
+    ("getrange", 4, Kind::Query(ValueType::String)),
+    ("substr", 4, Kind::Query(ValueType::String)),
     ("msetnx", -3, Kind::Key(KeyCommand::SetNx)),
     ("rename", 3, Kind::Other),
     ("readonly", 1, Kind::Other),
@@ -122,7 +148,6 @@ const COMMANDS: &[(&str, isize, Kind)] = &[
     ("lpush", -1, Kind::Unknown),
     ("rpush", -1, Kind::Unknown),
     ("sadd", -1, Kind::Unknown),
-    ("zadd", -1, Kind::Unknown),
     ("xadd", -1, Kind::Unknown),
     ("publish", -1, Kind::Unknown),
     ("subscribe", -1, Kind::Unknown),
@@ -200,8 +225,16 @@ impl CommandId {
         match self.kind() {
             Kind::Key(command) => !matches!(command, KeyCommand::Read(_)),
             Kind::MultiKey(command) => matches!(command, MultiKeyCommand::Set | MultiKeyCommand::Delete),
-            kind => matches!(kind, Kind::HashWrite),
+            kind => matches!(kind, Kind::Rewrite(_)),
         }
+    }
+
+    /// Whether the command came with cluster version 2.
+    pub(crate) fn needs_second_version(self) -> bool {
+        matches!(
+            self.kind(),
+            Kind::Query(ValueType::SortedSet) | Kind::Rewrite(ValueType::SortedSet | ValueType::String)
+        ) || matches!(self.name(), "hincrbyfloat" | "hstrlen" | "substr")
     }
 
     /// Whether the command runs or manages scripts.

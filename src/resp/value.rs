@@ -1,12 +1,15 @@
 //! Stores the Redis types in sloop values.
 //!
 //! ```text
-//! hash   = MARKER, a RESP array of fields and values
-//! string = its bytes, after another MARKER if they begin with one
+//! hash       = MARKER, a RESP array of fields and values
+//! sorted set = MARKER, "z", the number of entries (u16), the entries in ascending order
+//! entry      = score (f64), length (u8, or 255 and a u32), member
+//! string     = its bytes, after another MARKER if they begin with one
 //! ```
-//! Any other value that begins with MARKER is reserved for later types, and cannot be read as a string or a hash.
+//! Numbers are little-endian. Sorted sets need cluster version 2. Any other value that begins with MARKER is reserved
+//! for later types, and cannot be read as one of these.
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::types::Value;
 
@@ -18,11 +21,21 @@ use crate::reply::put_bulks;
 /// No UTF-8 text begins like this.
 const MARKER: &[u8] = b"\xffsloop";
 
-/// Maximum number of fields in a hash.
-pub(crate) const MAX_FIELDS: usize = 1_024;
+/// Maximum number of fields in a hash, or of members in a sorted set.
+const MAX_ELEMENTS: usize = 1_024;
 
 /// The fields of a hash with their values, in the order of their creation.
 pub(crate) type Hash<'a> = Vec<[&'a [u8]; 2]>;
+
+/// Entries with different members, in ascending order.
+pub(crate) type SortedSet<'a> = Vec<Entry<'a>>;
+
+/// A member of a sorted set. Its score is never NaN.
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
+pub(crate) struct Entry<'a> {
+    pub(crate) score: f64,
+    pub(crate) member: &'a [u8],
+}
 
 /// The Redis type of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,23 +44,37 @@ pub enum ValueType {
     String,
     /// Fields with values.
     Hash,
+    /// Members in the order of their scores.
+    SortedSet,
 }
 
 impl ValueType {
     /// Returns the type of a stored value.
     #[inline]
     pub fn of(value: &Value) -> ValueType {
-        if value.as_bytes().strip_prefix(MARKER).is_some_and(|rest| rest.starts_with(b"*")) {
-            ValueType::Hash
-        } else {
-            ValueType::String
+        match value.as_bytes().strip_prefix(MARKER) {
+            Some([b'*', ..]) => ValueType::Hash,
+            Some([b'z', ..]) => ValueType::SortedSet,
+            _ => ValueType::String,
         }
+    }
+
+    /// Checks the number of elements in a hash or a sorted set, or in a command on one.
+    pub(crate) fn check_len(self, len: usize) -> Result<(), Error> {
+        if len <= MAX_ELEMENTS {
+            return Ok(());
+        }
+        let (name, elements) = if self == ValueType::Hash { ("hash", "fields") } else { ("sorted set", "members") };
+        Err(Error::unsupported(format!(
+            "a {name} can have at most {MAX_ELEMENTS} {elements}, because each write copies all of them"
+        )))
     }
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             ValueType::String => "string",
             ValueType::Hash => "hash",
+            ValueType::SortedSet => "zset",
         }
     }
 }
@@ -79,15 +106,62 @@ pub(crate) fn encode_string(text: &[u8]) -> Result<Value, Error> {
 pub(crate) fn decode_hash(value: Option<&Value>) -> Result<Hash<'_>, Error> {
     let Some(value) = value else { return Ok(Hash::new()) };
     let elements = value.as_bytes().strip_prefix(MARKER).and_then(Args::parse);
-    let mut elements = elements.filter(|elements| elements.len() <= 2 * MAX_FIELDS).ok_or(Error::WRONG_TYPE)?;
+    let mut elements = elements.filter(|elements| elements.len() <= 2 * MAX_ELEMENTS).ok_or(Error::WRONG_TYPE)?;
     Ok(std::iter::from_fn(|| Some([elements.next()?, elements.next()?])).collect())
 }
 
 pub(crate) fn encode_hash(hash: &Hash) -> Result<Value, Error> {
+    ValueType::Hash.check_len(hash.len())?;
     let mut out = BytesMut::from(MARKER);
     put_bulks(&mut out, hash.as_flattened().iter());
     // The copy leaves the buffer's spare capacity out of the cache.
     Value::new(Bytes::copy_from_slice(&out)).map_err(|_| too_long("hash", out.len(), MAX_VALUE_BYTES))
+}
+
+/// Decodes a sorted set, which is empty if its key has no value.
+pub(crate) fn decode_sorted_set(value: Option<&Value>) -> Result<SortedSet<'_>, Error> {
+    let Some(value) = value else { return Ok(SortedSet::new()) };
+    value.as_bytes().strip_prefix(MARKER).and_then(parse_sorted_set).ok_or(Error::WRONG_TYPE)
+}
+
+fn parse_sorted_set(input: &[u8]) -> Option<SortedSet<'_>> {
+    let mut input = input.strip_prefix(b"z")?;
+    let count = input.try_get_u16_le().ok().map(usize::from).filter(|count| (1..=MAX_ELEMENTS).contains(count))?;
+    // ZADD usually adds one entry.
+    let mut set = SortedSet::with_capacity(count + 1);
+    for _ in 0..count {
+        let ([score @ .., len], rest) = input.split_first_chunk::<9>()?;
+        input = rest;
+        let len = if *len == u8::MAX { input.try_get_u32_le().ok()? as usize } else { usize::from(*len) };
+        let entry = Entry { score: f64::from_le_bytes(*score), member: input.split_off(..len)? };
+        if !set.last().map_or(!entry.score.is_nan(), |last| *last < entry) {
+            return None;
+        }
+        set.push(entry);
+    }
+    input.is_empty().then_some(set)
+}
+
+pub(crate) fn encode_sorted_set(set: &[Entry]) -> Result<Value, Error> {
+    ValueType::SortedSet.check_len(set.len())?;
+    let is_long = |entry: &Entry| entry.member.len() >= u8::MAX.into();
+    let entry_bytes = |entry: &Entry| entry.member.len() + if is_long(entry) { 13 } else { 9 };
+    let bytes = MARKER.len() + 3 + set.iter().map(entry_bytes).sum::<usize>();
+    let mut out = Vec::with_capacity(bytes);
+    out.extend_from_slice(MARKER);
+    out.push(b'z');
+    out.put_u16_le(set.len() as u16);
+    for entry in set {
+        out.extend_from_slice(&entry.score.to_le_bytes());
+        if is_long(entry) {
+            out.push(u8::MAX);
+            out.put_u32_le(entry.member.len() as u32);
+        } else {
+            out.push(entry.member.len() as u8);
+        }
+        out.extend_from_slice(entry.member);
+    }
+    Value::new(Bytes::from(out)).map_err(|_| too_long("sorted set", bytes, MAX_VALUE_BYTES))
 }
 
 #[cfg(test)]
@@ -98,6 +172,25 @@ mod tests {
     fn encoding_matches_golden_bytes() {
         assert_eq!(encode_hash(&vec![[b"f", b"v"]]).unwrap().as_bytes(), b"\xffsloop*2\r\n$1\r\nf\r\n$1\r\nv\r\n");
         assert_eq!(encode_string(b"\xffsloop!").unwrap().as_bytes(), b"\xffsloop\xffsloop!");
+    }
+
+    #[test]
+    fn sorted_set_matches_golden_bytes() {
+        let long = [b'x'; 255];
+        let set = [Entry { score: -2.0, member: b"a" }, Entry { score: 1.5, member: &long }];
+        let golden = [b"\xffsloopz\x02\0\0\0\0\0\0\0\0\xc0\x01a\0\0\0\0\0\0\xf8\x3f\xff\xff\0\0\0", &long[..]].concat();
+        let value = encode_sorted_set(&set).unwrap();
+        assert_eq!(value.as_bytes(), golden);
+        assert_eq!(decode_sorted_set(Some(&value)).unwrap(), set);
+        assert!((MARKER.len()..golden.len()).all(|end| parse_sorted_set(&golden[MARKER.len()..end]).is_none()));
+    }
+
+    #[test]
+    fn sorted_set_must_be_in_order() {
+        for scores in [&[][..], &[f64::NAN], &[1.0, f64::NAN], &[2.0, 1.0], &[1.0, 1.0]] {
+            let set: SortedSet = scores.iter().map(|&score| Entry { score, member: b"a" }).collect();
+            assert_eq!(decode_sorted_set(Some(&encode_sorted_set(&set).unwrap())), Err(Error::WRONG_TYPE));
+        }
     }
 
     #[test]

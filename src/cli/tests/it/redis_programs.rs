@@ -72,7 +72,7 @@ fn hash_is_limited_and_keeps_its_expiry_when_renamed() {
     let fields: Vec<String> = (0..1_024).map(|field| format!("{field} v")).collect();
     client.check(&[
         (&format!("HSET h {}", fields.join(" ")), ":1024"),
-        ("HSET h 0 new extra v", "-ERR a hash can have at most 1024 fields.."),
+        ("HSET h 0 new extra v", "-UNSUPPORTED a hash can have at most 1024 fields.."),
         ("EXPIREAT h 4000000000", ":1"),
         ("GETDEL h", "-WRONGTYPE .."),
         ("RENAME h g", "OK"),

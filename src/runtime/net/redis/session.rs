@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::io::tenant::Tenant;
 use sloop_resp::{
     Args, Client, Command, CommandId, Error, OK, Parsed, Parser, Pattern, QUEUED, Requests, credentials, put_array,
@@ -40,6 +41,7 @@ const MAX_WRONG_PASSWORDS: u8 = 3;
 pub struct Context<'a> {
     pub now: Instant,
     pub cluster_time: WallTime,
+    pub cluster_version: ClusterVersion,
     pub ring: Ring,
     pub metrics: &'a WorkerMetrics,
     /// The resident memory of the node.
@@ -206,6 +208,8 @@ impl Session {
             return next;
         }
         self.exec_time = None;
+        // Like the time, this must not change during an EXEC.
+        self.client.has_second_version = cx.cluster_version >= ClusterVersion::SECOND;
         if self.reserved_bytes > 0 { Next::Blocked } else { self.read_command(cx, input, out) }
     }
 
@@ -232,7 +236,7 @@ impl Session {
             _ if args.len() == 0 => Ok(Next::Continue),
             _ if id.is_script() && self.exec_time.is_none() => self.on_script(cx, out, id, args, &input[..bytes]),
             Some(multi) if !ends_queue || id.check(&args).is_err() => {
-                multi.push(cx, id.check(&args), &input[..bytes]).map(|()| self.reply(out, QUEUED))
+                multi.push(cx, self.client.check(id, &args), &input[..bytes]).map(|()| self.reply(out, QUEUED))
             }
             // Earlier commands must complete with the old token and protocol version.
             _ if matches!(id, CommandId::AUTH | CommandId::HELLO) && !self.steps.is_empty() => {

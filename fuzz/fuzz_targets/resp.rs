@@ -1,5 +1,6 @@
 //! Fuzzes the Redis front end. The parser must agree with an independent one, and with itself when the input arrives
 //! byte by byte. No command may cause a panic, an invalid request, or a reply that is not exactly one frame.
+//! The input also serves as a stored sorted set, since a client of the binary protocol can write any value.
 
 #![no_main]
 
@@ -7,13 +8,18 @@ use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
 use resp_rs::resp2::{self, Frame};
 use resp_rs::resp3;
-use sloop_resp::{Args, Client, Command, CommandId, Error, Parsed, Parser, credentials};
-use sloop_wire::types::{Key, WallTime};
+use sloop_resp::{Args, Client, Clocks, Command, CommandId, Error, Parsed, Parser, ProgramRunner, credentials};
+use sloop_wire::message::{EditResult, Reply, Request};
+use sloop_wire::types::{Key, Value, WallTime};
 
 const MAX_BYTES: usize = 1_024;
 const NOW: WallTime = WallTime(1_800_000_000_000);
 
+/// A sorted set with one member.
+const SORTED_SET: &[u8] = b"\xffsloopz\x01\0\0\0\0\0\0\0\xf8\x3f\x01a";
+
 fuzz_target!(|input: &[u8]| {
+    check_decoder(input);
     let mut input = input;
     let mut client = Client::new(1);
     let mut parser = Parser::default();
@@ -71,7 +77,11 @@ fn run(client: &mut Client, args: Args) {
     }
     match client.command(id, args.clone(), NOW) {
         Ok(Command::Reply(reply)) => check_reply(reply),
-        Ok(Command::Key(request, _)) => request.validate().expect("the request is valid"),
+        Ok(command @ (Command::Key(..) | Command::Query(..))) => {
+            for stored in [None, Some(&b"1.5"[..]), Some(SORTED_SET)] {
+                run_on_value(&command, client, stored);
+            }
+        }
         Ok(Command::MultiKey(requests, _)) => {
             assert_eq!(requests.len(), requests.filter(|r| r.validate().is_ok()).count())
         }
@@ -83,6 +93,46 @@ fn run(client: &mut Client, args: Args) {
         Ok(_) => {}
         Err(error) => check_error(&error),
     }
+}
+
+/// Whatever a write makes of a stored sorted set must decode, and encode to the same bytes again.
+fn check_decoder(input: &[u8]) {
+    let run = |command: &[u8], stored: &[u8]| {
+        let args = Args::parse(command).expect("the command is valid");
+        let mut client = Client::new(1);
+        let command = client.command(CommandId::of(&args), args, NOW).expect("the command is supported");
+        run_on_value(&command, &client, Some(stored))
+    };
+    const REMOVE_NOTHING: &[u8] = b"*4\r\n$15\r\nZREMRANGEBYRANK\r\n$1\r\nk\r\n$1\r\n1\r\n$1\r\n0\r\n";
+    let stored = [&b"\xffsloopz"[..], input].concat();
+    run(b"*3\r\n$5\r\nZSCAN\r\n$1\r\nk\r\n$1\r\n0\r\n", &stored);
+    if let Some(added) = run(b"*4\r\n$7\r\nZINCRBY\r\n$1\r\nk\r\n$1\r\n1\r\n$1\r\na\r\n", &stored) {
+        assert_eq!(run(REMOVE_NOTHING, added.as_bytes()).as_ref(), Some(&added));
+    }
+}
+
+/// Runs a command on a key for which every request returns `stored`. Returns the value that a program has written.
+fn run_on_value(command: &Command, client: &Client, stored: Option<&[u8]>) -> Option<Value> {
+    let previous = stored.map(|stored| Value::new(Bytes::copy_from_slice(stored)).expect("the input is small"));
+    let found = || Ok(Reply::Edit(EditResult { applied: true, previous: previous.clone(), ..EditResult::default() }));
+    let (mut reply, mut written) = (BytesMut::new(), None);
+    match command {
+        Command::Query(_, query) => query.put(&mut reply, client.protocol, &found()),
+        Command::Key(request, format) => {
+            request.validate().expect("the request is valid");
+            let mut apply = |request: &Request| {
+                written = request.value().cloned();
+                found()
+            };
+            let clocks = Clocks { monotonic_time: Default::default, cpu_time: Default::default };
+            let previous = ProgramRunner::new(clocks).run(request.program()?, NOW, &mut apply).unwrap_or_else(Some);
+            let outcome = Ok(Reply::Edit(EditResult { previous, ..EditResult::default() }));
+            format.put(&mut reply, client.protocol, &outcome, NOW);
+        }
+        _ => return None,
+    }
+    check_reply(reply.freeze());
+    written
 }
 
 fn check_error(error: &Error) {

@@ -39,10 +39,44 @@ const NUMBERS: [&str; 14] = [
     "",
 ];
 
+const SCORES: [&str; 24] = [
+    "0",
+    "1",
+    "1",
+    "2",
+    "2",
+    "-3",
+    "1.5",
+    "0.1",
+    "+.5",
+    "7.",
+    "1e3",
+    "inf",
+    "-inf",
+    "+Infinity",
+    "1800000000123456",
+    "1800000000.123456",
+    "9223372036854775807",
+    "1e-7",
+    "-1.5e300",
+    "1e999",
+    "nan",
+    " 1",
+    "(",
+    "",
+];
+
+/// Binary fractions, whose sums have no rounding errors in Redis either.
+const AMOUNTS: [&str; 10] = ["1", "-3", "0.5", "-.125", "2.5E2", "+1e9", "-0", "inf", "nan", "1 "];
+
 const GLOBS: [&str; 10] = ["*", "a*", "?", "*b*", "[a-c]", "[^a]*", "k\\*", "{t}*", "*?c", "\\[k]"];
 
 /// None of these fails after it has written, because only sloop would undo that write.
-const SCRIPTS: [&str; 10] = [
+const SCRIPTS: [&str; 13] = [
+    "redis.call('zremrangebyscore', KEYS[1], '-inf', 0) \
+     return redis.call('zcard', KEYS[1]) < 3 and redis.call('zadd', KEYS[1], 5 / 2, ARGV[1])",
+    "return {redis.call('zrange', KEYS[1], 0, -1), redis.call('zscore', KEYS[1], 'none'), redis.call('zrank', KEYS[1], 'a')}",
+    "return {redis.pcall('append', KEYS[1], ARGV[1]), redis.pcall('zcount', KEYS[1], ARGV[2], 'inf')}",
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end",
     "return redis.call('set', KEYS[1], ARGV[1], 'NX')",
     "return redis.call('incrby', KEYS[1], ARGV[2]) > 0",
@@ -108,6 +142,39 @@ const TEMPLATES: &[&str] = &[
     "HVALS key",
     "HSCAN key 0",
     "HSCAN key 0 MATCH field",
+    "HSTRLEN key field",
+    "HINCRBYFLOAT key SUM amount",
+    "INCRBYFLOAT SUM amount",
+    "INCRBYFLOAT z x",
+    "APPEND key value",
+    "SETRANGE key rank value",
+    "SUBSTR key rank rank",
+    "ZADD zset score field",
+    "ZADD zset 1 field 2 field 2 field",
+    "ZADD zset score field score field",
+    "ZADD zset zadd-option score field",
+    "ZADD zset zadd-option zadd-option score field",
+    "ZADD zset zadd-option CH score field score field",
+    "ZINCRBY zset score field",
+    "ZREM zset field field",
+    "ZREMRANGEBYSCORE zset bound bound",
+    "ZREMRANGEBYRANK zset rank rank",
+    "ZPOPMIN zset",
+    "ZPOPMAX zset rank",
+    "ZCARD zset",
+    "ZCOUNT zset bound bound",
+    "ZSCORE zset field",
+    "ZMSCORE zset field field",
+    "ZRANK zset field",
+    "ZREVRANK zset field",
+    "ZRANK zset field WITHSCORE",
+    "ZRANGE zset 0 -1 WITHSCORES",
+    "ZRANGE zset rank rank range-option",
+    "ZRANGE zset bound bound BYSCORE range-option range-option",
+    "ZREVRANGE zset rank rank",
+    "ZRANGEBYSCORE zset bound bound range-option",
+    "ZREVRANGEBYSCORE zset inf bound range-option",
+    "ZSCAN zset 0 MATCH field",
     "EVAL script 1 key value number",
     "EVAL script 1 key value number",
     "EVAL script 1 key value number",
@@ -131,6 +198,7 @@ struct Generator {
     start: i64,
     /// The number of the last relative expiry.
     ttl_number: i64,
+    is_before_7_2: bool,
 }
 
 impl Generator {
@@ -167,6 +235,11 @@ impl Generator {
                 "set-option" => &["NX", "XX", "GET", "GET", "KEEPTTL", "getex-option", "getex-option"],
                 "getex-option" => &["EX ex", "PX px", "EXAT exat", "PXAT pxat", "PERSIST"],
                 "condition" => &["NX", "XX", "GT", "LT"],
+                "zset" => &["z", "z", "z", "key"],
+                "zadd-option" => &["NX", "XX", "GT", "LT", "CH", "INCR"],
+                "range-option" => &["WITHSCORES", "WITHSCORES", "REV", "LIMIT rank rank", "LIMIT 1 2"],
+                "bound" => &["score", "score", "(score", "-inf", "+inf"],
+                "rank" => &["0", "0", "1", "2", "9", "-1", "-1", "-2", "-9", "1.5", "4000000000"],
                 "db" => &["0", "0", "1", "15", "16", "-1"],
                 _ => {
                     args.push(self.argument(word));
@@ -184,6 +257,9 @@ impl Generator {
             "field" => self.pick(&["a", "b", "1", "", "?"]).to_owned(),
             "script" => self.pick(&SCRIPTS).to_owned(),
             "number" => self.pick(&NUMBERS).to_owned(),
+            "score" => self.pick(&SCORES).to_owned(),
+            "(score" => format!("({}", self.pick(&SCORES)),
+            "amount" => self.pick(&AMOUNTS).to_owned(),
             "ex" | "exat" => self.time(word == "exat", 1),
             "px" | "pxat" => self.time(word == "pxat", 1_000),
             _ if self.one_in(4) => word.to_lowercase(),
@@ -206,7 +282,10 @@ impl Generator {
                     args.push("extra".to_owned());
                 }
             }
-            commands.push(args);
+            // Redis 7.2 has added an option to these.
+            if !(self.is_before_7_2 && template.contains("RANK zset field") && args.len() > 3) {
+                commands.push(args);
+            }
         }
         commands.push(strings(&["EXEC"]));
         commands.push(strings(&["RENAME", self.pick(&KEYS), self.pick(&KEYS)]));
@@ -220,7 +299,7 @@ impl Generator {
             3 => strings(&["HELLO", "3"]),
             4..8 => strings(&["DBSIZE"]),
             8..12 => strings(&["KEYS", glob]),
-            12..14 => strings(&["SCAN", "0", "TYPE", self.pick(&["hash", "string", "set"]), "COUNT", "1000"]),
+            12..14 => strings(&["SCAN", "0", "TYPE", self.pick(&["hash", "string", "zset", "set"]), "COUNT", "1000"]),
             _ => strings(&["SCAN", "0", "MATCH", glob, "COUNT", "1000"]),
         });
         commands
@@ -240,7 +319,8 @@ enum Reply {
 impl Reply {
     /// Removes what may differ between the servers: the elapsed time, the order of listings, the server's name,
     /// and where a script has failed.
-    fn normalize(&mut self, command: &[String], start: i64) {
+    fn normalize(&mut self, command: &[String], generator: &Generator) {
+        let start = generator.start;
         let steps = |seconds: i64| (seconds + TIME_STEP / 2) / TIME_STEP;
         match (&*command[0].to_uppercase(), self) {
             ("TTL", Reply::Integer(time @ 0..)) => *time = steps(*time),
@@ -248,10 +328,25 @@ impl Reply {
             ("EXPIRETIME", Reply::Integer(time @ 0..)) => *time = steps(*time - start),
             ("PEXPIRETIME", Reply::Integer(time @ 0..)) => *time = steps(*time / 1_000 - start),
             ("KEYS", Reply::Aggregate(_, keys)) => keys.sort(),
-            ("SCAN", Reply::Aggregate(_, parts)) => parts[1].normalize(&strings(&["KEYS"]), start),
+            ("SCAN", Reply::Aggregate(_, parts)) => parts[1].normalize(&strings(&["KEYS"]), generator),
             ("EVAL" | "EVAL_RO", Reply::Line(error)) => error.truncate(error.find(" script: ").unwrap_or(error.len())),
             ("HELLO", Reply::Aggregate(_, fields)) => fields.clear(),
+            (name, reply) if name.starts_with('Z') && generator.is_before_7_2 => reply.reprint_scores(),
             _ => {}
+        }
+    }
+
+    /// Prints all numbers in one way, because Redis 7.0 prints scores with more digits than later versions.
+    fn reprint_scores(&mut self) {
+        match self {
+            Reply::Integer(_) => {}
+            Reply::Aggregate(_, elements) => elements.iter_mut().for_each(Reply::reprint_scores),
+            Reply::Bulk(text) | Reply::Line(text) => {
+                let number = text.trim_start_matches(',').trim_end_matches("\\r\\n");
+                if let Ok(score) = number.parse::<f64>() {
+                    *text = text.replace(number, &score.to_string());
+                }
+            }
         }
     }
 }
@@ -267,7 +362,7 @@ impl Connection {
     }
 
     /// Sends a pipeline, and returns its normalized replies.
-    fn run(&mut self, commands: &[Vec<String>], start: i64) -> Vec<Reply> {
+    fn run(&mut self, commands: &[Vec<String>], generator: &Generator) -> Vec<Reply> {
         let mut encoded = String::new();
         for args in commands {
             encoded += &format!("*{}\r\n", args.len());
@@ -282,10 +377,10 @@ impl Connection {
                 Reply::Line(line) if line == "+QUEUED" => queued.push(command),
                 Reply::Aggregate(_, results) if command[0].eq_ignore_ascii_case("EXEC") => {
                     for (result, command) in results.iter_mut().rev().zip(queued.iter().rev()) {
-                        result.normalize(command, start);
+                        result.normalize(command, generator);
                     }
                 }
-                reply => reply.normalize(command, start),
+                reply => reply.normalize(command, generator),
             }
             replies.push(reply);
         }
@@ -339,11 +434,13 @@ fn random_commands_get_the_replies_of_redis() {
     let (mut redis, mut sloop) = (Connection::open(redis_addr), Connection::open(node.redis()));
     #[expect(clippy::disallowed_methods, reason = "absolute expiry times have to be in the future")]
     let start = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().cast_signed();
-    let mut generator = Generator { rng: seeded_rng(), start, ttl_number: 0 };
+    let mut generator = Generator { rng: seeded_rng(), start, ttl_number: 0, is_before_7_2: false };
+    let info = redis.run(&[strings(&["INFO", "server"])], &generator);
+    generator.is_before_7_2 = matches!(&info[0], Reply::Bulk(text) if text.contains("redis_version:7.0."));
     let mut sent = 0;
     while sent < setting("SLOOP_TEST_REDIS_COMMANDS", 10_000) {
         let commands = generator.pipeline();
-        let (expected, found) = (redis.run(&commands, start), sloop.run(&commands, start));
+        let (expected, found) = (redis.run(&commands, &generator), sloop.run(&commands, &generator));
         for (i, (expected, found)) in expected.iter().zip(&found).enumerate() {
             assert_eq!(
                 found,

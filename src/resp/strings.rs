@@ -269,7 +269,7 @@ impl Iterator for Requests {
 
 impl ExactSizeIterator for Requests {}
 
-/// Runs APPEND, SETRANGE or INCRBYFLOAT, whose `args` follow its key. Appends its reply, and returns the key's new value.
+/// Runs APPEND, SETRANGE or INCRBYFLOAT, whose `args` follow its key. Appends its reply, and returns the new value.
 pub(crate) fn write(
     out: &mut BytesMut,
     name: &str,

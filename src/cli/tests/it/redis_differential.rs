@@ -75,7 +75,8 @@ const GLOBS: [&str; 10] = ["*", "a*", "?", "*b*", "[a-c]", "[^a]*", "k\\*", "{t}
 const SCRIPTS: [&str; 13] = [
     "redis.call('zremrangebyscore', KEYS[1], '-inf', 0) \
      return redis.call('zcard', KEYS[1]) < 3 and redis.call('zadd', KEYS[1], 5 / 2, ARGV[1])",
-    "return {redis.call('zrange', KEYS[1], 0, -1), redis.call('zscore', KEYS[1], 'none'), redis.call('zrank', KEYS[1], 'a')}",
+    "return {redis.call('zrange', KEYS[1], 0, -1), redis.call('zscore', KEYS[1], 'none'), \
+     redis.call('zrank', KEYS[1], 'a')}",
     "return {redis.pcall('append', KEYS[1], ARGV[1]), redis.pcall('zcount', KEYS[1], ARGV[2], 'inf')}",
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end",
     "return redis.call('set', KEYS[1], ARGV[1], 'NX')",

@@ -172,7 +172,11 @@ impl Client {
         if name.starts_with("evalsha") {
             return Err(Error::new("NOSCRIPT No matching script. Please use EVAL."));
         }
-        let effect = if name == "eval" && script.key.is_some() { ProgramEffect::Write } else { ProgramEffect::Read };
+        if name == "eval_ro" && script.declares_writes == Some(true) {
+            return Err(Error::new("ERR Can not execute a script with write flag using *_ro command."));
+        }
+        let may_write = name == "eval" && script.key.is_some() && script.declares_writes != Some(false);
+        let effect = if may_write { ProgramEffect::Write } else { ProgramEffect::Read };
         // A script without a key runs at the proposer of the empty key, but cannot use that key.
         let edit = self.program(self.db.key(script.key.unwrap_or_default())?, effect, command);
         Ok(Command::Key(Request::Edit(Edit { returns_previous: true, ..edit }), Format::Output))
@@ -267,7 +271,7 @@ impl Client {
             "ping" if args.len() == 0 => out.extend_from_slice(b"+PONG\r\n"),
             "ping" if args.len() > 1 => return Err(Error::arity(name)),
             "ping" | "echo" => put_bulk(out, args.required()?),
-            "time" => put_time(out, now),
+            "time" => put_time(out, now.0.saturating_mul(1_000)),
             "hello" => self.hello(out, Hello::parse(args)?),
             "client|getname" => put_bulk_or_null(out, self.protocol, self.name.as_deref()),
             "client|id" => put_integer(out, self.id.cast_signed()),

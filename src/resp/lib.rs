@@ -23,6 +23,8 @@ mod sorted_sets;
 mod query;
 mod table;
 mod cpu_share;
+mod lua_numbers;
+mod lua_syntax;
 mod lua;
 mod scripts;
 mod program;
@@ -31,6 +33,8 @@ mod client;
 mod tests;
 #[cfg(test)]
 mod program_tests;
+#[cfg(test)]
+mod script_tests;
 
 pub use client::{Client, Command, Credentials, ServerStats, credentials};
 pub use cpu_share::Clocks;

@@ -3,17 +3,24 @@
 //! `sandbox.lua` has the allow list.
 
 use std::cell::Cell;
+use std::fmt::Write;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mlua::{Function, HookTriggers, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState};
+use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, VmState};
+use sha1::{Digest, Sha1};
 use sloop_wire::message::parse_integer;
+use sloop_wire::types::WallTime;
 
 use crate::cpu_share::Clocks;
 use crate::error::Error;
+use crate::lua_numbers::{float, format_float, to_number, until_zero};
+use crate::lua_syntax::translate;
 use crate::parser::Args;
-use crate::reply::{Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_line};
+use crate::reply::{
+    Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_line, put_map, put_set, put_verbatim,
+};
 
 const MAX_INSTRUCTIONS: u32 = 100_000;
 const MAX_CPU_TIME: Duration = Duration::from_millis(4);
@@ -33,17 +40,41 @@ pub(crate) const MAX_ARGS: usize = 4_096;
 
 const MAX_REPLY_DEPTH: usize = 32;
 
-/// Errors and status replies are cut off at this length.
+/// Errors are cut off at this length.
 const MAX_LINE_BYTES: usize = 512;
+
+/// How far the time of scripts may be ahead of the clock. Beyond that, the clock must have been set back.
+const MAX_LEAD_MICROS: u64 = 10_000;
 
 /// Runs a command of a script, and appends its RESP2 reply.
 pub(crate) type Execute<'a> = dyn FnMut(&mut BytesMut, Args) -> Result<(), Error> + 'a;
 
 /// A script with its arguments.
 pub(crate) struct Script<'a> {
+    /// The source without its shebang.
     pub(crate) source: &'a [u8],
+    /// Whether the shebang allows writes, if there is one.
+    pub(crate) declares_writes: Option<bool>,
     pub(crate) key: Option<&'a [u8]>,
     pub(crate) args: Args<'a>,
+}
+
+/// Gives each run on a core its own microsecond, because scripts name the entries of a sliding window after `TIME`.
+#[derive(Default)]
+pub(crate) struct ScriptClock(u64);
+
+impl ScriptClock {
+    /// Starts a run, and returns its time.
+    pub(crate) fn advance(&mut self, now: WallTime) -> u64 {
+        let (now, next) = (now.0.saturating_mul(1_000), self.0.saturating_add(1));
+        self.0 = if next.checked_sub(now).is_some_and(|lead| lead <= MAX_LEAD_MICROS) { next } else { now };
+        self.0
+    }
+
+    /// Returns the time of the current run, in microseconds since the Unix epoch.
+    pub(crate) fn micros(&self) -> u64 {
+        self.0
+    }
 }
 
 /// A Lua VM that runs one script at a time.
@@ -81,8 +112,8 @@ impl Limits {
         if self.instructions.get() > 0 {
             return Ok(());
         }
-        Err(raise(Error::new(format!(
-            "ERR the script was stopped at its limit of {MAX_INSTRUCTIONS} instructions or {MAX_CPU_TIME:?}, and has \
+        Err(raise(Error::unsupported(format!(
+            "the script was stopped at its limit of {MAX_INSTRUCTIONS} instructions or {MAX_CPU_TIME:?}, and has \
              written nothing"
         ))))
     }
@@ -91,7 +122,13 @@ impl Limits {
 impl Sandbox {
     pub(crate) fn new(clocks: Clocks) -> mlua::Result<Sandbox> {
         let lua = Lua::new_with(StdLib::MATH | StdLib::STRING | StdLib::TABLE, LuaOptions::default())?;
-        let runner = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(())?;
+        let helpers = (
+            lua.create_function(|_, what: String| Err::<(), _>(raise(cannot_use(&what))))?,
+            lua.create_function(|lua, source: LuaString| lua.create_string(translate(&source.as_bytes())))?,
+            lua.create_function(|_, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?,
+            lua.create_function(to_number)?,
+        );
+        let runner = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(helpers)?;
         let (is_in_last_slice, instructions, cpu_deadline, earliest_deadline) = Default::default();
         let limits = Rc::new(Limits { clocks, is_in_last_slice, instructions, cpu_deadline, earliest_deadline });
         let shared = Rc::clone(&limits);
@@ -107,11 +144,12 @@ impl Sandbox {
         self.lua.used_memory() <= MAX_IDLE_BYTES
     }
 
-    /// Runs a script, and returns its reply. `started_at` is the current CPU time.
+    /// Runs a script, and returns its reply. `micros` is its time, and `started_at` is the current CPU time.
     pub(crate) fn run(
         &self,
         script: Script,
         protocol: Protocol,
+        micros: u64,
         started_at: Duration,
         execute: &mut Execute,
     ) -> mlua::Result<BytesMut> {
@@ -120,9 +158,11 @@ impl Sandbox {
         limits.is_in_last_slice.set(false);
         limits.start_slice(started_at, MAX_CPU_TIME.saturating_sub(LAST_SLICE));
         let (keys, args) = (strings(lua, script.key.into_iter())?, strings(lua, script.args)?);
+        // Fibonacci hashing gives consecutive times unrelated seeds.
+        let seed = (micros.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16) as i64;
         let (has_succeeded, result) = lua.scope(|scope| {
             let execute = scope.create_function_mut(|lua, args| call(lua, &args, execute))?;
-            runner.call::<(bool, Value)>((lua.create_string(script.source)?, keys, args, execute))
+            runner.call::<(bool, Value)>((lua.create_string(script.source)?, keys, args, execute, seed))
         })?;
         if !has_succeeded {
             return Err(thrown(result));
@@ -135,26 +175,64 @@ impl Sandbox {
     fn put_value(&self, out: &mut BytesMut, protocol: Protocol, value: &Value, depth: usize) -> mlua::Result<()> {
         self.limits.check(&self.lua)?;
         if depth > MAX_REPLY_DEPTH {
-            return Err(raise(Error::new(format!("ERR a reply can nest at most {MAX_REPLY_DEPTH} tables"))));
+            return Err(raise(Error::unsupported(format!("a reply can nest at most {MAX_REPLY_DEPTH} tables"))));
         }
         match value {
             Value::Boolean(true) => put_integer(out, 1),
             Value::Integer(number) => put_integer(out, *number),
-            Value::Number(number) => put_integer(out, *number as i64),
+            Value::Number(number) if number.abs() < i64::MAX as f64 => put_integer(out, *number as i64),
+            // This is the result of Redis's cast on x86-64.
+            Value::Number(_) => put_integer(out, i64::MIN),
             Value::String(text) => put_bulk(out, text.as_bytes()),
-            Value::Table(table) => match (table.raw_get("err")?, table.raw_get("ok")?) {
-                (Value::String(text), _) => put_line(out, b'-', line(&text.as_bytes()).as_bytes()),
-                (_, Value::String(text)) => put_line(out, b'+', line(&text.as_bytes()).as_bytes()),
-                _ => {
-                    put_array(out, table.sequence_values::<bool>().count());
-                    for element in table.sequence_values() {
-                        self.put_value(out, protocol, &element?, depth + 1)?;
-                    }
-                }
-            },
+            Value::Table(table) => self.put_table(out, protocol, table, depth + 1)?,
             _ => put_bulk_or_null(out, protocol, None),
         }
         if out.len() > MAX_BYTES { Err(raise(Error::reply_too_large(MAX_BYTES))) } else { Ok(()) }
+    }
+
+    /// Appends a table, whose fields select the type of the reply. `depth` is that of its elements.
+    fn put_table(&self, out: &mut BytesMut, protocol: Protocol, table: &Table, depth: usize) -> mlua::Result<()> {
+        if let Value::String(text) = table.raw_get("err")? {
+            put_line(out, b'-', line(&text.as_bytes()).as_bytes());
+        } else if let Value::String(text) = table.raw_get("ok")? {
+            put_line(out, b'+', until_zero(&text.as_bytes()));
+        } else if let Some(number) = float(&table.raw_get("double")?) {
+            let text = if number.is_nan() { "nan".to_owned() } else { format_float(number) };
+            put_numeral(out, protocol, b',', text.as_bytes());
+        } else if let Value::String(text) = table.raw_get("big_number")? {
+            put_numeral(out, protocol, b'(', &text.as_bytes());
+        } else if let Value::Table(verbatim) = table.raw_get("verbatim_string")?
+            && let (Value::String(format), Value::String(text)) =
+                (verbatim.raw_get("format")?, verbatim.raw_get("string")?)
+        {
+            let format = format.as_bytes();
+            let padded = std::array::from_fn(|i| until_zero(&format).get(i).copied().unwrap_or(b' '));
+            put_verbatim(out, protocol, padded, &text.as_bytes());
+        } else if let Value::Table(map) = table.raw_get("map")? {
+            put_map(out, protocol, self.count_pairs(&map)?);
+            map.for_each(|key: Value, value: Value| {
+                self.put_value(out, protocol, &key, depth)?;
+                self.put_value(out, protocol, &value, depth)
+            })?;
+        } else if let Value::Table(set) = table.raw_get("set")? {
+            put_set(out, protocol, self.count_pairs(&set)?);
+            set.for_each(|key: Value, _: bool| self.put_value(out, protocol, &key, depth))?;
+        } else {
+            put_array(out, table.sequence_values::<bool>().count());
+            for element in table.sequence_values() {
+                self.put_value(out, protocol, &element?, depth)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn count_pairs(&self, table: &Table) -> mlua::Result<usize> {
+        let mut count = 0;
+        table.for_each(|_: bool, _: bool| {
+            count += 1;
+            self.limits.check(&self.lua)
+        })?;
+        Ok(count)
     }
 }
 
@@ -162,7 +240,8 @@ impl From<mlua::Error> for Error {
     fn from(error: mlua::Error) -> Error {
         match error {
             mlua::Error::CallbackError { cause, .. } => (*cause).clone().into(),
-            error => error.downcast_ref().cloned().unwrap_or_else(|| Error::new(format!("ERR {error}"))),
+            mlua::Error::MemoryError(_) => cannot_use("so much memory"),
+            error => error.downcast_ref().cloned().unwrap_or_else(|| Error::unsupported(error)),
         }
     }
 }
@@ -171,12 +250,35 @@ fn raise(error: Error) -> mlua::Error {
     mlua::Error::external(error)
 }
 
+fn cannot_use(what: &str) -> Error {
+    Error::unsupported(format!("scripts cannot use {what}"))
+}
+
+/// Returns the SHA-1 of `bytes` in lower-case hexadecimal.
+pub(crate) fn sha1_hex(bytes: &[u8]) -> String {
+    let mut digest = String::new();
+    for byte in Sha1::digest(bytes) {
+        write!(digest, "{byte:02x}").expect("writing to a string succeeds");
+    }
+    digest
+}
+
+/// Appends a number that has its own type in RESP3, and is a bulk string in RESP2.
+fn put_numeral(out: &mut BytesMut, protocol: Protocol, marker: u8, text: &[u8]) {
+    let mut line = BytesMut::new();
+    put_line(&mut line, marker, text);
+    match protocol {
+        Protocol::Resp2 => put_bulk(out, &line[1..=text.len()]),
+        Protocol::Resp3 => out.extend_from_slice(&line),
+    }
+}
+
 /// Converts the argument of Lua's `error`.
 fn thrown(value: Value) -> mlua::Error {
     let text = match value {
         Value::Error(error) => return *error,
         Value::String(text) => Some(format!("ERR {}", line(&text.as_bytes()))),
-        Value::Table(table) => table.raw_get::<mlua::LuaString>("err").ok().map(|text| line(&text.as_bytes())),
+        Value::Table(table) => table.raw_get::<LuaString>("err").ok().map(|text| line(&text.as_bytes())),
         _ => None,
     };
     raise(text.map_or(Error::new("ERR the script has raised an error without a message"), Error::new))
@@ -211,12 +313,12 @@ fn encode_args(args: &MultiValue) -> Result<BytesMut, Error> {
         match arg {
             Value::String(text) => put_bulk(&mut out, text.as_bytes()),
             Value::Integer(number) => put_bulk(&mut out, itoa::Buffer::new().format(*number)),
-            // A whole float is written like an integer, and the addition turns -0 into 0.
-            Value::Number(number) => put_bulk(&mut out, (number + 0.0).to_string()),
+            // The addition turns -0 into 0.
+            Value::Number(number) => put_bulk(&mut out, format_float(number + 0.0)),
             _ => return Err(Error::new("ERR Lua redis lib command arguments must be strings or integers")),
         }
         if out.len() > MAX_BYTES {
-            return Err(Error::new(format!("ERR a command of a script can have at most {MAX_BYTES} bytes")));
+            return Err(Error::unsupported(format!("a command of a script can have at most {MAX_BYTES} bytes")));
         }
     }
     Ok(out)

@@ -17,7 +17,7 @@ use crate::cpu_share::{Clocks, CpuShares};
 use crate::database::Database;
 use crate::error::{Error, quote};
 use crate::format::{Format, value};
-use crate::lua::Sandbox;
+use crate::lua::{Sandbox, ScriptClock};
 use crate::parser::Args;
 use crate::query::Query;
 use crate::reply::{OK, Protocol, put_bulks, put_time};
@@ -67,12 +67,13 @@ pub struct ProgramRunner {
     clocks: Clocks,
     sandbox: Option<Sandbox>,
     shares: CpuShares,
+    script_clock: ScriptClock,
 }
 
 impl ProgramRunner {
     /// Creates a runner, which starts Lua when it first needs to.
     pub fn new(clocks: Clocks) -> ProgramRunner {
-        ProgramRunner { clocks, sandbox: None, shares: CpuShares::default() }
+        ProgramRunner { clocks, sandbox: None, shares: CpuShares::default(), script_clock: ScriptClock::default() }
     }
 
     /// Implements [`Interpreter::admit`](sloop_wire::message::Interpreter::admit).
@@ -152,9 +153,11 @@ impl Run<'_, '_> {
         let script = parse_eval(args)?;
         self.key = script.key.map(key_of).transpose()?;
         let sandbox = self.runner.sandbox.take().map_or_else(|| Sandbox::new(self.runner.clocks), Ok)?;
+        let micros = self.runner.script_clock.advance(self.now);
         let reply = self.metered(true, |run, started_at| {
-            Ok(sandbox
-                .run(script, protocol, started_at, &mut |out, command| run.execute(out, Protocol::Resp2, command))?)
+            Ok(sandbox.run(script, protocol, micros, started_at, &mut |out, command| {
+                run.execute(out, Protocol::Resp2, command)
+            })?)
         });
         self.runner.sandbox = Some(sandbox).filter(Sandbox::is_reusable);
         reply
@@ -215,7 +218,7 @@ impl Run<'_, '_> {
                 }
                 out.extend_from_slice(OK);
             }
-            _ if id.name() == "time" => put_time(out, self.now),
+            _ if id.name() == "time" => put_time(out, self.runner.script_clock.micros()),
             _ => return Err(Error::unsupported(format!("scripts cannot call '{}'", quote(name)))),
         }
         Ok(())

@@ -1,7 +1,6 @@
 //! Encodes the types that replies are made of.
 
 use bytes::BytesMut;
-use sloop_wire::types::WallTime;
 
 use crate::float::format_score;
 
@@ -11,7 +10,7 @@ pub const OK: &[u8] = b"+OK\r\n";
 /// The reply to a command between MULTI and EXEC.
 pub const QUEUED: &[u8] = b"+QUEUED\r\n";
 
-/// The protocol version of a connection. Of the types that sloop sends, only null, double and map differ.
+/// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
     /// The version of a new connection.
@@ -42,6 +41,22 @@ pub(crate) fn put_map(out: &mut BytesMut, protocol: Protocol, len: usize) {
     match protocol {
         Protocol::Resp2 => put_array(out, 2 * len),
         Protocol::Resp3 => put_number(out, b'%', len),
+    }
+}
+
+/// Appends the header of a set, which `len` elements must follow.
+pub(crate) fn put_set(out: &mut BytesMut, protocol: Protocol, len: usize) {
+    put_number(out, if protocol == Protocol::Resp2 { b'*' } else { b'~' }, len);
+}
+
+/// Appends a text together with the three bytes that name its format.
+pub(crate) fn put_verbatim(out: &mut BytesMut, protocol: Protocol, format: [u8; 3], text: &[u8]) {
+    if protocol == Protocol::Resp2 {
+        return put_bulk(out, text);
+    }
+    put_number(out, b'=', "txt:".len() + text.len());
+    for part in [&format[..], b":", text, b"\r\n"] {
+        out.extend_from_slice(part);
     }
 }
 
@@ -90,6 +105,6 @@ pub(crate) fn put_line(out: &mut BytesMut, marker: u8, text: &[u8]) {
 }
 
 /// Appends the reply to TIME: seconds and microseconds.
-pub(crate) fn put_time(out: &mut BytesMut, now: WallTime) {
-    put_bulks(out, [now.0 / 1_000, now.0 % 1_000 * 1_000].iter().map(u64::to_string));
+pub(crate) fn put_time(out: &mut BytesMut, micros: u64) {
+    put_bulks(out, [micros / 1_000_000, micros % 1_000_000].iter().map(u64::to_string));
 }

@@ -1,121 +1,439 @@
--- Builds the environment of scripts, and returns the function that runs one.
+-- Builds the environment of scripts, and returns the function that runs one. The environment behaves like the Lua 5.1
+-- of Redis, and rejects what it cannot imitate. script_tests.txt has the cases.
 --
 -- A hook enforces the time limit between Lua instructions, so every C function here must finish quickly whatever its
--- arguments are. That rules out patterns, string.rep and table.sort. pcall is missing because it would catch the
--- hook's error. All shared tables are read-only, so that no state survives a run.
+-- arguments are. That rules out patterns. All shared tables are read-only, so that no state survives a run.
+
+local unsupported, translate, sha1hex, to_number = ...
+local type, select, math, string, table = type, select, math, string, table
+local math_type, tointeger = math.type, math.tointeger
 
 local MAX_ELEMENTS = 4096
+local MAX_BYTE_STEPS = 1 << 18
 local PIECE_BYTES = 256
 local MAX_FORMAT_BYTES, MAX_FORMAT_ARGUMENTS = 1024, 64
+-- Beyond this length, Lua 5.4 chooses other pivots than Lua 5.1.
+local MAX_SORT_WITH_TIES = 100
 
-local function unsupported(what)
-  error({ err = "UNSUPPORTED scripts cannot use " .. what .. ": see docs/redis.md" })
+-- Arguments
+
+local function expected(kind, value)
+  error("bad argument (" .. kind .. " expected, got " .. type(value) .. ")", 0)
 end
 
-local function read_only(prefix, members)
-  setmetatable(members, { __index = function(_, name)
-    unsupported("'" .. prefix .. (type(name) == "string" and name or type(name)) .. "'")
-  end })
-  local function refuse() error("Attempt to modify a readonly table", 2) end
-  return setmetatable({}, { __index = members, __newindex = refuse })
+local function as_number(value)
+  return math_type(value) and value or to_number(value) or expected("number", value)
 end
 
--- Writes whole floats as Lua 5.1 does, and reveals no addresses.
-local function to_string(value)
-  local kind = type(value)
-  if kind == "table" or kind == "function" then return kind end
-  return tostring(kind == "number" and math.tointeger(value) or value)
+-- Converts like a cast in C on x86-64.
+local function truncate(value)
+  return tointeger((math.modf(as_number(value)))) or math.mininteger
 end
 
-local function format(text, ...)
-  if #text > MAX_FORMAT_BYTES or select("#", ...) > MAX_FORMAT_ARGUMENTS then unsupported("so long a format") end
-  local arguments, index = { ... }, 0
-  for conversion in string.gmatch(text, "%%[-+ #.%d]*(.?)") do
-    if conversion ~= "%" then index = index + 1 end
-    if conversion == "p" or conversion == "q" then
-      unsupported("the format %" .. conversion)
-    elseif conversion == "s" then
-      arguments[index] = to_string(arguments[index])
-    elseif conversion == "d" or conversion == "i" then
-      arguments[index] = math.modf(arguments[index])
-    end
-  end
-  return string.format(text, table.unpack(arguments, 1, index))
+local function as_integer(value, default)
+  if value == nil and default then return default end
+  if math_type(value) ~= "integer" then value = truncate(value) end
+  if value < -0x80000000 or value > 0x7fffffff then unsupported("an index or a count beyond 32 bits") end
+  return value
+end
+
+local function as_string(value)
+  if type(value) == "string" then return value end
+  return math_type(value) and string.format("%.14g", value) or expected("string", value)
+end
+
+local function as_table(value)
+  return type(value) == "table" and value or expected("table", value)
 end
 
 -- A table with 60 elements can have a length of 2^60, over which the C functions would loop.
 local function check_length(length)
   if length > MAX_ELEMENTS then unsupported("more than " .. MAX_ELEMENTS .. " elements at once") end
+  return length
 end
 
-local function bounded(operation)
-  return function(list, ...)
-    check_length(#list)
-    return operation(list, ...)
+-- Shared tables
+
+local is_shared = {}
+
+local function reject_write() error("Attempt to modify a readonly table", 2) end
+
+-- `missing` lists the other members that Redis has. `on_unknown` gets the names that Redis lacks too.
+local function read_only(prefix, members, missing, on_unknown)
+  local is_missing = {}
+  for name in string.gmatch(missing, "%S+") do is_missing[name] = true end
+  setmetatable(members, { __index = function(_, name)
+    if is_missing[name] then unsupported("'" .. prefix .. name .. "'") end
+    if on_unknown then on_unknown(name) end
+  end })
+  local proxy = setmetatable({}, {
+    __index = members, __newindex = reject_write, __pairs = function() unsupported("'pairs' on a library") end,
+  })
+  is_shared[proxy] = true
+  return proxy
+end
+
+-- Operators
+
+local string_metatable = getmetatable("")
+function string_metatable.__add(a, b) return as_number(a) + as_number(b) end
+function string_metatable.__sub(a, b) return as_number(a) - as_number(b) end
+function string_metatable.__mul(a, b) return as_number(a) * as_number(b) end
+function string_metatable.__div(a, b) return as_number(a) / as_number(b) end
+function string_metatable.__pow(a, b) return as_number(a) ^ as_number(b) end
+function string_metatable.__unm(a) return -as_number(a) end
+string_metatable.__mod = nil
+
+-- `translate` turns `a % b` into `a % modulo % b`, because Lua 5.4 rounds differently and fails if b is 0.
+local dividend_metatable = { __mod = function(dividend, b)
+  local a, b = as_number(dividend[1]), as_number(b)
+  if b ~= 0 and math_type(a) == "integer" and math_type(b) == "integer" then return a % b end
+  return a - a / b // 1 * b
+end }
+local modulo = setmetatable({}, {
+  __mod = function(a) return setmetatable({ a }, dividend_metatable) end, __newindex = reject_write,
+})
+is_shared[modulo] = true
+
+-- The math library
+
+local numbers = { huge = math.huge, pi = math.pi }
+
+for name in string.gmatch("abs acos asin atan cos cosh deg exp frexp log log10 rad sin sinh sqrt tan tanh", "%S+") do
+  local operation = math[name]
+  numbers[name] = function(x) return operation(as_number(x)) end
+end
+
+-- Lua 5.1 lacks these, but scripts that were written for sloop may use them.
+for name in string.gmatch("maxinteger mininteger tointeger type ult", "%S+") do numbers[name] = math[name] end
+
+-- An integer cannot be -0.
+local function with_sign_of(x, result)
+  return result == 0 and 1 / x < 0 and -0.0 or result
+end
+
+for _, name in ipairs({ "ceil", "floor" }) do
+  local round = math[name]
+  numbers[name] = function(x)
+    x = as_number(x)
+    return with_sign_of(x, round(x))
   end
 end
 
--- Formatting a float is slow, so that happens here, where the hook runs.
-local function concat(list, separator, first, last)
-  local parts = {}
-  for index = first or 1, last or #list do
-    local part = list[index]
-    parts[#parts + 1] = type(part) == "number" and to_string(part) or part or false
-  end
-  return table.concat(parts, separator)
+function numbers.modf(x)
+  x = as_number(x)
+  local whole, fraction = math.modf(x)
+  return with_sign_of(x, tointeger(whole) or whole), with_sign_of(x, fraction)
 end
 
-local function unpack(list, first, last)
-  check_length((last or #list) + 1.0 - (first or 1))
-  return table.unpack(list, first, last)
+function numbers.fmod(a, b)
+  a, b = as_number(a), as_number(b)
+  return with_sign_of(a, math.fmod(a, b == 0 and 0.0 or b))
 end
+numbers.mod = numbers.fmod
 
-local numbers = { pow = function(base, exponent) return base ^ exponent end }
-for name, member in pairs(math) do
-  if name ~= "random" and name ~= "randomseed" then numbers[name] = member end
-end
--- These would also compare any number of long strings.
+function numbers.atan2(y, x) return math.atan(as_number(y), as_number(x)) end
+function numbers.ldexp(x, exponent) return math.ldexp(as_number(x), as_integer(exponent)) end
+function numbers.pow(x, exponent) return as_number(x) ^ as_number(exponent) end
+
 for _, name in ipairs({ "min", "max" }) do
+  local choose = math[name]
   numbers[name] = function(best, ...)
-    best = best + 0
-    for index = 1, select("#", ...) do best = math[name](best, select(index, ...) + 0) end
+    local others = { ... }
+    best = as_number(best)
+    for index = 1, select("#", ...) do best = choose(best, as_number(others[index])) end
     return best
   end
 end
 
-local strings = read_only("string.", {
-  format = format, len = string.len, lower = string.lower, sub = string.sub, upper = string.upper,
-})
-getmetatable("").__index = strings
+-- The state of POSIX's lrand48, in the lower 48 bits. Each run seeds it with its time.
+local random_state
+
+function numbers.randomseed(seed) random_state = as_integer(seed) << 16 | 0x330e end
+
+function numbers.random(...)
+  random_state = random_state * 0x5deece66d + 11
+  local fraction = (random_state >> 17 & 0x7fffffff) % 0x7fffffff / 0x7fffffff
+  local count, low, high = select("#", ...), ...
+  if count == 0 then return fraction end
+  if count == 1 then low, high = 1, low end
+  low, high = as_integer(low), as_integer(high)
+  if count > 2 or low > high then error("bad arguments to 'random'", 2) end
+  return math.floor(fraction * (high - low + 1)) + low
+end
+
+-- The string library
+
+local strings = {}
+
+for _, name in ipairs({ "len", "lower", "reverse", "upper" }) do
+  local operation = string[name]
+  strings[name] = function(text) return operation(as_string(text)) end
+end
+
+function strings.sub(text, first, last) return string.sub(as_string(text), as_integer(first), as_integer(last, -1)) end
+
+function strings.byte(text, first, last)
+  first = as_integer(first, 1)
+  local part = strings.sub(text, first, as_integer(last, first))
+  return string.byte(part, 1, check_length(#part))
+end
+
+function strings.char(...)
+  local codes = table.pack(...)
+  for index = 1, codes.n do codes[index] = as_integer(codes[index]) end
+  return string.char(table.unpack(codes))
+end
+
+function strings.rep(text, count)
+  count = as_integer(count)
+  if count > MAX_BYTE_STEPS then unsupported("more than " .. MAX_BYTE_STEPS .. " repetitions") end
+  return string.rep(as_string(text), count)
+end
+
+function strings.find(text, part, first, is_plain)
+  text, part = as_string(text), as_string(part)
+  if (#text + 1) * #part > MAX_BYTE_STEPS then unsupported("'string.find' on such long strings") end
+  if not is_plain and (#part > MAX_FORMAT_BYTES or string.find(part, "[%^$*+?.(%[%%-]")) then
+    unsupported("patterns")
+  end
+  return string.find(text, part, math.min(as_integer(first, 1), #text + 1), true)
+end
+
+local function format_unsigned(value)
+  value = as_number(value)
+  if value >= 2 ^ 64 or value ~= value then unsupported("a format of more than 64 bits") end
+  return truncate(value >= 2 ^ 63 and value - 2 ^ 64 or value)
+end
+
+local FORMAT_ARGUMENTS = {
+  d = truncate, i = truncate, o = format_unsigned, u = format_unsigned, x = format_unsigned, X = format_unsigned,
+  e = as_number, E = as_number, f = as_number, g = as_number, G = as_number,
+  c = function(code)
+    code = as_integer(code)
+    return code & 0xff ~= 0 and code or unsupported("a zero byte with the format %c")
+  end,
+  s = function(text, options)
+    text = as_string(text)
+    if (options ~= "" or #text < 100) and string.find(text, "\0", 1, true) then
+      unsupported("a zero byte with the format %s")
+    end
+    return text
+  end,
+  q = function() unsupported("the format %q") end,
+}
+
+function strings.format(text, ...)
+  text = as_string(text)
+  if #text > MAX_FORMAT_BYTES or select("#", ...) > MAX_FORMAT_ARGUMENTS then unsupported("so long a format") end
+  local arguments, index = { ... }, 0
+  for options, conversion in string.gmatch(text, "%%([-+ #.%d]*)(.?)") do
+    if conversion ~= "%" then
+      local convert = FORMAT_ARGUMENTS[conversion] or error("invalid option '%" .. conversion .. "' to 'format'", 2)
+      index = index + 1
+      arguments[index] = convert(arguments[index], options)
+    end
+  end
+  return string.format(text, table.unpack(arguments, 1, index))
+end
+
+strings = read_only("string.", strings, "dump gfind gmatch gsub match")
+string_metatable.__index = strings
+
+-- The table library
+
+local tables = {}
+
+function tables.getn(list) return #as_table(list) end
+
+function tables.maxn(list)
+  local max = 0
+  for key in next, as_table(list) do
+    if math_type(key) and key > max then max = key end
+  end
+  return max
+end
+
+-- Formatting a number is slow, so that happens here, where the hook runs.
+function tables.concat(list, separator, first, last)
+  local parts = {}
+  for index = as_integer(first, 1), as_integer(last, #as_table(list)) do parts[#parts + 1] = as_string(list[index]) end
+  return table.concat(parts, separator == nil and "" or as_string(separator))
+end
+
+function tables.insert(list, ...)
+  local count, last = select("#", ...), #as_table(list)
+  if count == 1 then
+    list[last + 1] = ...
+    return
+  end
+  if count ~= 2 then error("wrong number of arguments to 'insert'", 2) end
+  local position, value = ...
+  position = as_integer(position)
+  check_length(last + 0.0 - position)
+  table.move(list, position, last, position + 1)
+  list[position] = value
+end
+
+function tables.remove(list, position)
+  local last = #as_table(list)
+  position = as_integer(position, last)
+  if position < 1 or position > last then return end
+  check_length(last - position)
+  return table.remove(list, position)
+end
+
+local function is_less(a, b) return a < b end
+
+function tables.sort(list, precedes)
+  local length = check_length(#as_table(list))
+  if precedes == nil then return table.sort(list, is_less) end
+  if type(precedes) ~= "function" then expected("function", precedes) end
+  -- The hook would not run in a C function.
+  table.sort(list, function(a, b) return precedes(a, b) end)
+  if length <= MAX_SORT_WITH_TIES then return end
+  for index = 2, length do
+    if list[index - 1] ~= list[index] and not precedes(list[index - 1], list[index]) then
+      unsupported("'table.sort' on more than " .. MAX_SORT_WITH_TIES .. " elements with ties")
+    end
+  end
+end
+
+function tables.unpack(list, first, last)
+  first, last = as_integer(first, 1), as_integer(last, #as_table(list))
+  check_length(last + 1.0 - first)
+  return table.unpack(list, first, last)
+end
+
+-- The redis library
 
 -- Runs a Redis command for the current script.
 local execute
 
-local environment = read_only("", {
-  assert = assert, error = error, ipairs = ipairs, next = next, pairs = pairs, select = select,
-  tonumber = tonumber, tostring = to_string, type = type, unpack = unpack,
-  math = read_only("math.", numbers),
+local redis = {
+  LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+  REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
+  REDIS_VERSION = "7.2.0", REDIS_VERSION_NUM = 0x070200,
+}
+
+function redis.call(...)
+  local reply = execute(...)
+  if type(reply) == "table" and reply.err then error(reply) end
+  return reply
+end
+
+function redis.pcall(...) return execute(...) end
+
+local function with_one_string(make_reply)
+  return function(...)
+    if select("#", ...) == 1 and type((...)) == "string" then return make_reply(...) end
+    return { err = "ERR wrong number or type of arguments" }
+  end
+end
+
+redis.status_reply = with_one_string(function(text) return { ok = text } end)
+
+redis.error_reply = with_one_string(function(text)
+  text = string.sub(text, 1, (string.find(text, "\0", 1, true) or 0) - 1)
+  if string.sub(text, 1, 1) == "-" then text = string.sub(text, 2) end
+  return { err = string.find(text, " ", 1, true) and text or "ERR " .. text }
+end)
+
+function redis.sha1hex(...)
+  if select("#", ...) ~= 1 then error("wrong number of arguments", 2) end
+  local text = ...
+  return sha1hex((type(text) == "string" or math_type(text)) and as_string(text) or "")
+end
+
+function redis.log(level, ...)
+  level = as_integer(level)
+  if select("#", ...) == 0 or level < 0 or level > 3 then error("redis.log() requires a level and a message", 2) end
+end
+
+function redis.replicate_commands() return true end
+
+function redis.set_repl(targets)
+  if as_integer(targets) ~= redis.REPL_ALL then unsupported("'redis.set_repl' except with REPL_ALL") end
+end
+
+function redis.setresp(version)
+  if as_integer(version) ~= 2 then unsupported("'redis.setresp' except with 2") end
+end
+
+-- The base library
+
+-- Parts of the errors that Lua 5.1 in Redis would not have raised, and what the script has used.
+local REJECTIONS = {
+  { "not enough memory", "so much memory" },
+  { "stack overflow", "so many nested calls" },
+  { "'for' step is zero", "a loop with a step of 0" },
+  { "invalid conversion", "these flags in a format" },
+  { "invalid order function", "an inconsistent order in 'table.sort'" },
+}
+
+-- Takes the results of pcall, and raises the errors that a script must not catch. Those from Rust are userdata.
+local function raise_rejection(has_succeeded, ...)
+  if has_succeeded then return true, ... end
+  local problem = ...
+  if type(problem) == "userdata" then error(problem) end
+  if type(problem) == "string" then
+    local start = string.sub(problem, 1, PIECE_BYTES)
+    for _, rejection in ipairs(REJECTIONS) do
+      if string.find(start, rejection[1], 1, true) then unsupported(rejection[2]) end
+    end
+  end
+  return false, problem
+end
+
+local function after_pcall(handler, has_succeeded, ...)
+  if has_succeeded then return true, ... end
+  return false, (handler((...)))
+end
+
+local function error_text(problem)
+  return type(problem) == "table" and type(problem.err) == "string" and problem.err or problem
+end
+
+local base = {
+  _VERSION = "Lua 5.1", assert = assert, error = error, next = next, rawequal = rawequal, type = type,
+  tonumber = to_number, unpack = tables.unpack,
+  math = read_only("math.", numbers, ""),
   string = strings,
-  table = read_only("table.", {
-    concat = concat, insert = bounded(table.insert), remove = bounded(table.remove), unpack = unpack,
-    getn = function(list) return #list end,
-  }),
-  redis = read_only("redis.", {
-    call = function(...)
-      local reply = execute(...)
-      if type(reply) == "table" and reply.err then error(reply) end
-      return reply
-    end,
-    pcall = function(...) return execute(...) end,
-    error_reply = function(text)
-      if string.sub(text, 1, 1) == "-" then text = string.sub(text, 2) end
-      return { err = string.find(text, " ", 1, true) and text or "ERR " .. text }
-    end,
-    status_reply = function(text) return { ok = text } end,
-    log = function() end, LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
-    replicate_commands = function() return true end,
-  }),
-})
+  table = read_only("table.", tables, "foreach foreachi setn"),
+  redis = read_only("redis.", redis, "acl_check_cmd breakpoint debug"),
+}
+
+function base.pcall(...) return after_pcall(error_text, raise_rejection(pcall(...))) end
+
+-- The real xpcall would run the handler inside the hook, where no limit applies.
+function base.xpcall(body, handler) return after_pcall(handler, raise_rejection(pcall(body))) end
+
+function base.ipairs(list) return ipairs(as_table(list)) end
+function base.pairs(list) return pairs(as_table(list)) end
+function base.rawget(list, key) return as_table(list)[key] end
+
+function base.rawset(list, key, value)
+  if is_shared[list] then reject_write() end
+  return rawset(list, key, value)
+end
+
+function base.select(index, ...) return select(index == "#" and index or as_integer(index), ...) end
+
+-- Reveals no addresses.
+function base.tostring(value)
+  local kind = type(value)
+  if kind == "table" or kind == "function" then return kind end
+  return kind == "number" and as_string(value) or tostring(value)
+end
+
+local environment = read_only("", base, [[
+  _G arg bit cjson cmsgpack collectgarbage coroutine gcinfo getfenv getmetatable load loadstring newproxy os server
+  setfenv setmetatable struct
+]], function(name)
+  error("Script attempted to access nonexistent global variable '" .. base.tostring(name) .. "'", 3)
+end)
+
+-- Running scripts
 
 -- Compiling can take quadratic time. The hook runs whenever the compiler asks for the next piece.
 local function in_pieces(text)
@@ -127,16 +445,27 @@ local function in_pieces(text)
 end
 
 local compiled = {}
+local keys, arguments
 
-return function(source, keys, arguments, execute_command)
+-- A chunk gets this function as its _ENV. Its local _ENV then hides that upvalue, to which it could otherwise assign.
+local function take_locals()
+  local own_keys, own_arguments = keys, arguments
+  keys, arguments = nil, nil
+  return environment, own_keys, own_arguments, modulo
+end
+
+return function(source, ...)
   local script, problem = compiled[source]
   if not script then
-    -- The local _ENV hides the chunk's upvalue, to which a script could otherwise assign.
-    script, problem = load(in_pieces("local _ENV, KEYS, ARGV = ...; " .. source), "=user_script", "t", environment)
-    if not script then return false, "Error compiling script (new function): " .. problem end
+    local text = "local _ENV, KEYS, ARGV, __modulo = _ENV(); " .. translate(source)
+    script, problem = load(in_pieces(text), "=user_script", "t", take_locals)
+    if not script then
+      raise_rejection(false, problem)
+      if string.find(source, "%f[%w_]goto%f[^%w_]") then unsupported("'goto' as a name") end
+      return false, "Error compiling script (new function): " .. problem
+    end
     compiled[source] = script
   end
-  execute = execute_command
-  local has_succeeded, result = pcall(script, environment, keys, arguments)
-  return has_succeeded, result
+  keys, arguments, execute, random_state = ...
+  return raise_rejection(pcall(script))
 end

@@ -1,14 +1,12 @@
 //! The arguments of EVAL, and the cache of sources for EVALSHA.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt::Write;
 
 use bytes::BytesMut;
-use sha1::{Digest, Sha1};
 
 use crate::database::too_long;
 use crate::error::{Error, quote};
-use crate::lua::{MAX_ARGS, Script};
+use crate::lua::{MAX_ARGS, Script, sha1_hex};
 use crate::parser::{Args, keyword};
 use crate::reply::{OK, put_array, put_bulk, put_bulks, put_integer};
 use crate::strings::integer;
@@ -34,7 +32,37 @@ pub(crate) fn parse_eval(mut args: Args<'_>) -> Result<Script<'_>, Error> {
     if args.len() > MAX_ARGS {
         return Err(Error::unsupported(format!("a script can have at most {MAX_ARGS} arguments")));
     }
-    Ok(Script { source, key, args })
+    let (source, declares_writes) = parse_shebang(source)?;
+    Ok(Script { source, declares_writes, key, args })
+}
+
+/// Removes a first line such as `#!lua flags=no-writes`. If there is one, also returns whether it allows writes.
+fn parse_shebang(source: &[u8]) -> Result<(&[u8], Option<bool>), Error> {
+    if !source.starts_with(b"#!") {
+        return Ok((source, None));
+    }
+    let end = source.iter().position(|byte| *byte == b'\n').ok_or(Error::new("ERR Invalid script shebang"))?;
+    let invalid = |what: &str, word: &[u8]| Error::new(format!("ERR {what}: {}", quote(word)));
+    let mut words = source[..end].split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+    let engine = words.next().unwrap_or_default();
+    if engine != b"#!lua" {
+        return Err(invalid("Unexpected engine in script shebang", engine));
+    }
+    let mut may_write = true;
+    for word in words {
+        let flags = word.strip_prefix(b"flags=").ok_or_else(|| invalid("Unknown lua shebang option", word))?;
+        if flags.is_empty() {
+            continue;
+        }
+        for flag in flags.split(|byte| *byte == b',') {
+            match flag {
+                b"no-writes" => may_write = false,
+                b"allow-oom" | b"allow-stale" | b"no-cluster" | b"allow-cross-slot-keys" => {}
+                _ => return Err(invalid("Unexpected flag in script shebang", flag)),
+            }
+        }
+    }
+    Ok((&source[end..], Some(may_write)))
 }
 
 fn check_source(source: &[u8]) -> Result<&[u8], Error> {
@@ -97,10 +125,7 @@ impl ScriptCache {
     }
 
     fn insert(&mut self, source: &[u8]) -> String {
-        let mut digest = String::new();
-        for byte in Sha1::digest(source) {
-            write!(digest, "{byte:02x}").expect("writing to a string succeeds");
-        }
+        let digest = sha1_hex(source);
         if !self.sources.contains_key(&digest) {
             self.sources.insert(digest.clone(), source.into());
             self.oldest_first.push_back(digest.clone());

@@ -12,17 +12,17 @@ fn failed_script_writes_nothing() {
         ("redis.pcall('del', KEYS[1], 'other')", "-UNSUPPORTED a script can use only KEYS[1]"),
         ("redis.pcall('flushall')", "-UNSUPPORTED scripts cannot call 'flushall'"),
         ("cjson.encode(1)", "-UNSUPPORTED scripts cannot use 'cjson'"),
-        ("pcall(type)", "-UNSUPPORTED scripts cannot use 'pcall'"),
-        ("KEYS[1]:find('k')", "-UNSUPPORTED scripts cannot use 'string.find'"),
+        ("pcall(redis.call, 'get', 'other')", "-UNSUPPORTED a script can use only KEYS[1]"),
+        ("KEYS[1]:match('k')", "-UNSUPPORTED scripts cannot use 'string.match'"),
         ("local t = {} for i = 60, 0, -1 do t[1 << i] = 1 end table.insert(t, 1, 1) error()", "-"),
         ("return math.max('a', 'b')", "-ERR "),
         ("error(table.concat({1, 10 / 2, 'a'}, ','), 0)", "-ERR 1,5,a"),
-        ("while true do end", "-ERR the script was stopped"),
-        ("while true do redis.pcall('get') end", "-ERR the script was stopped"),
-        ("local function f() return 1 + f() end f()", "-ERR "),
-        ("local s = 'x' while true do s = s .. s end", "-ERR "),
-        ("local t = {} t[1] = t return t", "-ERR a reply can nest"),
-        ("local t = {} for i = 1, 30 do t = {t, t} end return t", "-ERR the script was stopped"),
+        ("while true do end", "-UNSUPPORTED the script was stopped"),
+        ("while true do redis.pcall('get') end", "-UNSUPPORTED the script was stopped"),
+        ("local function f() return 1 + f() end f()", "-UNSUPPORTED "),
+        ("local s = 'x' while true do s = s .. s end", "-UNSUPPORTED "),
+        ("local t = {} t[1] = t return t", "-UNSUPPORTED a reply can nest"),
+        ("local t = {} for i = 1, 30 do t = {t, t} end return t", "-UNSUPPORTED the script was stopped"),
     ] {
         let reply = client.eval(&format!("redis.call('set', KEYS[1], 'v'); {rest}"));
         assert!(reply.starts_with(expected), "{rest}: {reply}");
@@ -35,7 +35,7 @@ fn failed_script_writes_nothing() {
 fn script_that_uses_up_its_share_gets_its_own_error() {
     let (_node, mut client) = start();
     let reply = client.eval("local s = '\\0' for i = 1, 20 do s = s .. s end while s <= s do end");
-    assert!(reply.starts_with("-ERR the script was stopped"), "{reply}");
+    assert!(reply.starts_with("-UNSUPPORTED the script was stopped"), "{reply}");
 }
 
 #[test]

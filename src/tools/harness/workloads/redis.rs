@@ -27,7 +27,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 const BACKOFF: Duration = Duration::from_millis(200);
 
 /// How the errors begin that guarantee that nothing was written. On a busy machine, any script can run out of time.
-const REJECTIONS: [&str; 2] = ["-TRYAGAIN ", "-ERR the script was stopped "];
+const REJECTIONS: [&str; 2] = ["-TRYAGAIN ", "-UNSUPPORTED the script was stopped "];
 
 /// The fields of each hash. A write that loses a concurrent write to the other field breaks that field's register.
 const FIELDS: [&str; 2] = ["a", "b"];

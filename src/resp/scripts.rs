@@ -104,7 +104,9 @@ impl ScriptCache {
         args.nth(1);
         match id.name() {
             "script|load" => put_bulk(&mut out, self.insert(check_source(args.required()?)?)),
-            "script|exists" if args.len() > MAX_ARGS => return Err(Error::arity(id.name())),
+            "script|exists" if args.len() > MAX_ARGS => {
+                return Err(Error::unsupported(format!("SCRIPT EXISTS takes at most {MAX_ARGS} digests")));
+            }
             "script|exists" => {
                 put_array(&mut out, args.len());
                 args.for_each(|digest| put_integer(&mut out, self.get(digest).is_some().into()));

@@ -102,7 +102,7 @@ pub(crate) async fn send_and_close(socket: &mut (impl AsyncRead + AsyncWrite + U
 
 /// The reply to a Redis client on the binary or the HTTP port.
 pub(crate) const NOT_THE_REDIS_PORT: &[u8] =
-    b"-ERR this is not sloop's Redis port: connect to the address in its `redis` setting, see docs/redis.md\r\n";
+    b"-UNSUPPORTED this is not sloop's Redis port: use the address in its `redis` setting, see docs/redis.md\r\n";
 
 /// Returns whether the first bytes of a connection are those of a Redis command.
 pub(crate) fn is_redis_command(bytes: &[u8]) -> bool {

@@ -312,7 +312,7 @@ mod tests {
     use sloop_replication::merkle::PartitionSummary;
     use sloop_replication::shard::Health;
     use sloop_replication::shard::RegionLag;
-    use sloop_resp::CommandId;
+    use sloop_resp::{CommandId, Error, redis_commands};
     use sloop_runtime::metrics::worker::{DeadlineClass, OperationKind};
     use sloop_wire::message::{Request, ServerError};
     use sloop_wire::types::Instant;
@@ -367,6 +367,9 @@ mod tests {
             }
             for command in CommandId::all() {
                 worker.redis.record_command(command);
+            }
+            for command in redis_commands().chain(CommandId::all().map(CommandId::name)) {
+                worker.redis.record_rejection(command, &Error::unsupported("a limit"));
             }
             worker.token_requests("shop").increment(1);
             worker.lag.publish(Instant(0), || vec![lag("eu", None), lag("us", None)]);

@@ -94,7 +94,7 @@ async fn admit(
     let (socket, _) = acceptor.negotiate_tls(socket, &ticket).await?;
     let mut client = NewClient { acceptor: &acceptor, socket, input: BytesMut::new(), peer, ticket: &ticket };
     if matches!(client.socket, Transport::Plain(_)) && tls.borrow().is_required {
-        return Err(client.reject(Error::new("ERR this node accepts only TLS: use a rediss:// URL")).await);
+        return Err(client.reject(Error::unsupported("this node accepts only TLS, so use a rediss:// URL")).await);
     }
     let (token, tenant) = client.authenticate().await?;
     let Ok(slot) = acceptor.client_slots.take(tenant, None) else {

@@ -65,6 +65,8 @@ pub enum Command {
     Exec,
     /// Drop the queued commands.
     Discard,
+    /// Forget a rejected WATCH, and reply with [`OK`].
+    Unwatch,
     /// Reply with [`OK`], and close the connection.
     Quit,
 }
@@ -183,28 +185,21 @@ impl Client {
     }
 
     /// Returns the requests for single keys that the `queued` commands of a MULTI will translate into, without changing
-    /// the connection. `None` stands for a command that lists, flushes or renames keys, in several steps.
-    pub fn requests_of(&self, mut queued: &[u8], now: WallTime) -> impl Iterator<Item = Option<Request>> {
+    /// the connection.
+    pub fn requests_of(&self, mut queued: &[u8], now: WallTime) -> impl Iterator<Item = Request> {
         let mut client = Client { name: None, ..*self };
         let mut parser = Parser::with_inline_commands();
         let mut requests: Option<Requests> = None;
         std::iter::from_fn(move || {
             loop {
                 if let Some(request) = requests.as_mut().and_then(Requests::next) {
-                    return Some(Some(request));
+                    return Some(request);
                 }
                 let Ok(Parsed::Complete { args, bytes }) = parser.parse(queued, usize::MAX) else { return None };
                 queued = &queued[bytes..];
                 match client.command(CommandId::of(&args), args, now) {
-                    Ok(Command::Key(request, _) | Command::Query(request, _)) => return Some(Some(request)),
+                    Ok(Command::Key(request, _) | Command::Query(request, _)) => return Some(request),
                     Ok(Command::MultiKey(all, _)) => requests = Some(all),
-                    Ok(
-                        Command::Scan { .. }
-                        | Command::ListKeys(_)
-                        | Command::DbSize(_)
-                        | Command::Flush(_)
-                        | Command::Rename(..),
-                    ) => return Some(None),
                     _ => {}
                 }
             }
@@ -231,6 +226,7 @@ impl Client {
             "multi" => Command::Multi,
             "exec" => Command::Exec,
             "discard" => Command::Discard,
+            "unwatch" => Command::Unwatch,
             "quit" => Command::Quit,
             _ => {
                 let mut reply = BytesMut::new();

@@ -90,7 +90,7 @@ pub(crate) fn checked_glob(glob: &[u8]) -> Result<Glob, Error> {
 }
 
 pub(crate) fn too_long(what: &str, bytes: usize, max: usize) -> Error {
-    Error::new(format!("ERR the {what} has {bytes} bytes, but the limit is {max}: see docs/redis.md"))
+    Error::unsupported(format!("the {what} has {bytes} bytes, but the limit is {max}"))
 }
 
 /// Appends an array of keys that were listed for a [`Pattern`], without the prefix of their database.

@@ -1,4 +1,8 @@
 //! Error replies. Client libraries choose an exception by the first word, and sometimes by the whole text.
+//!
+//! phpredis throws no exception for `ERR`, `NOSCRIPT` or `WRONGTYPE`. It returns `false`, which a rate limiter takes
+//! for a low count. These codes are therefore only for errors that Redis gives too. Whatever Redis would do and sloop
+//! will not is a rejection, which [`Error::unsupported`] creates.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,6 +15,10 @@ use crate::reply::put_line;
 
 /// Maximum number of bytes of an argument that an error repeats.
 const MAX_QUOTED_BYTES: usize = 128;
+
+const UNSUPPORTED: &str = "UNSUPPORTED ";
+const UNKNOWN_COMMAND: &str = "ERR unknown command ";
+const EXEC_ABORT_BECAUSE: &str = "EXECABORT Transaction discarded because of: ";
 
 /// An error reply: a code in upper case, followed by a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +41,8 @@ impl Error {
     pub const EXEC_WITHOUT_MULTI: Error = Error::fixed("ERR EXEC without MULTI");
     pub const DISCARD_WITHOUT_MULTI: Error = Error::fixed("ERR DISCARD without MULTI");
     pub const EXEC_ABORT: Error = Error::fixed("EXECABORT Transaction discarded because of previous errors.");
+    pub const EXEC_AFTER_WATCH: Error =
+        Error::fixed("EXECABORT Transaction discarded because its WATCH was rejected: use a script instead.");
     pub(crate) const SYNTAX: Error = Error::fixed("ERR syntax error");
     pub(crate) const NOT_AN_INTEGER: Error = Error::fixed("ERR value is not an integer or out of range");
     pub(crate) const NOT_A_FLOAT: Error = Error::fixed("ERR value is not a valid float");
@@ -59,24 +69,43 @@ impl Error {
             (ServerError::EditRejected(EditError::Overflow), _) => return Error::OVERFLOW,
             (ServerError::Unauthorized, _) => return Error::NO_AUTH,
             (ServerError::Forbidden { .. }, _) => "NOPERM",
-            (_, ..100) => "ERR",
             (_, 200..) if is_write => "UNCERTAIN",
+            (_, ..100) | (ServerError::ReplyTooLarge { .. }, _) => return Error::unsupported(error),
             _ => "TRYAGAIN",
         };
         Error::new(format!("{code} {error}"))
     }
 
-    /// This is not an `ERR`, which phpredis turns into `false`. A rate limiter would then let every request pass.
-    pub(crate) fn unsupported(reason: impl fmt::Display) -> Error {
-        Error::new(format!("UNSUPPORTED {reason}: see docs/redis.md"))
+    /// Rejects something that Redis would do, because sloop lacks a feature or has a lower limit.
+    pub fn unsupported(reason: impl fmt::Display) -> Error {
+        Error::new(format!("{UNSUPPORTED}{reason}: see docs/redis.md"))
     }
 
     pub(crate) fn is_unsupported(&self) -> bool {
-        self.0.starts_with("UNSUPPORTED")
+        self.0.starts_with(UNSUPPORTED)
+    }
+
+    pub(crate) fn unknown_command(name: &str) -> Error {
+        Error::new(format!("{UNKNOWN_COMMAND}'{name}': sloop supports only the commands in docs/redis.md"))
+    }
+
+    /// Returns the reply to an EXEC that runs nothing because of this error.
+    pub fn abort_exec(self) -> Error {
+        Error::new(format!("{EXEC_ABORT_BECAUSE}{self}"))
+    }
+
+    /// Returns the error in an encoded reply if it is a rejection or reports an unknown command. It takes the encoded
+    /// form because that is how the reply of a program arrives from its proposer.
+    #[inline]
+    pub fn rejection_in(reply: &[u8]) -> Option<Error> {
+        let text = reply.strip_prefix(b"-")?.trim_ascii_end();
+        let cause = text.strip_prefix(EXEC_ABORT_BECAUSE.as_bytes()).unwrap_or(text);
+        let is_rejection = [UNSUPPORTED, UNKNOWN_COMMAND].iter().any(|start| cause.starts_with(start.as_bytes()));
+        is_rejection.then(|| Error::new(String::from_utf8_lossy(text).into_owned()))
     }
 
     pub(crate) fn reply_too_large(max: usize) -> Error {
-        Error::new(format!("ERR the reply would be larger than {max} bytes: ask for less"))
+        Error::unsupported(format!("the reply would be larger than {max} bytes, so ask for less"))
     }
 
     pub(crate) fn arity(command: &str) -> Error {

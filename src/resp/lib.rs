@@ -21,6 +21,7 @@ mod strings;
 mod hashes;
 mod sorted_sets;
 mod query;
+mod catalog;
 mod table;
 mod cpu_share;
 mod lua_numbers;
@@ -36,6 +37,7 @@ mod program_tests;
 #[cfg(test)]
 mod script_tests;
 
+pub use catalog::redis_commands;
 pub use client::{Client, Command, Credentials, ServerStats, credentials};
 pub use cpu_share::Clocks;
 pub use database::{Database, Pattern, put_keys, put_scan};

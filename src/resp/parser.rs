@@ -7,10 +7,14 @@
 //! The parser only validates the framing, and [`Args`] reads the lengths again. That is cheaper than storing them, and
 //! it takes constant memory for any number of arguments.
 
+use crate::catalog;
 use crate::error::Error;
 
 /// Maximum size in bytes of a command from a client that has not authenticated.
 pub const MAX_UNAUTHENTICATED_BYTES: usize = 16 * 1024;
+
+/// Redis accepts arguments up to this size in bytes, once the client has authenticated.
+const MAX_REDIS_BYTES: usize = 512 * 1024 * 1024;
 
 /// Maximum number of digits in a length, which therefore fits into 32 bits.
 const MAX_DIGITS: usize = 9;
@@ -57,21 +61,24 @@ impl Parser {
     /// same bytes.
     ///
     /// # Errors
-    /// A protocol error if the input is malformed, or as soon as it announces a command of more than `max_bytes`. The
-    /// framing is lost, so the connection must be closed.
+    /// If the input is malformed, or as soon as it announces a command of more than `max_bytes`. The framing is
+    /// lost, so the connection must be closed.
     pub fn parse<'a>(&mut self, input: &'a [u8], max_bytes: usize) -> Result<Parsed<'a>, Error> {
         if input.first() != Some(&b'*') {
             return parse_inline(input, self.has_sent_array);
         }
-        let too_large = || protocol_error(&format!("the command is larger than {max_bytes} bytes"));
         let incomplete = |bytes: usize| {
-            if bytes > max_bytes { Err(too_large()) } else { Ok(Parsed::Incomplete { missing: bytes - input.len() }) }
+            if bytes > max_bytes {
+                Err(too_large(bytes, max_bytes))
+            } else {
+                Ok(Parsed::Incomplete { missing: bytes - input.len() })
+            }
         };
         let Some((count, start)) = parse_length(input, "invalid multibulk length")? else {
             return incomplete(input.len() + 1);
         };
         if count > max_bytes / MIN_ARG_BYTES {
-            return Err(too_large());
+            return Err(too_large(count * MIN_ARG_BYTES, max_bytes));
         }
         let mut position = start + self.checked_bytes;
         while self.checked_args < count {
@@ -120,7 +127,10 @@ fn parse_inline(input: &[u8], has_sent_array: bool) -> Result<Parsed<'_>, Error>
     } else {
         ("PING\r\n".len(), "the only inline commands on a new connection are PING and QUIT")
     };
-    let rejected = || protocol_error(&format!("expected '*': {rule}"));
+    let rejected = || {
+        let name = input.trim_ascii_start().split(u8::is_ascii_whitespace).next().and_then(catalog::find);
+        if name.is_some() { Error::unsupported(rule) } else { protocol_error(&format!("expected '*': {rule}")) }
+    };
     let Some(end) = input.iter().take(max_bytes).position(|byte| *byte == b'\n') else {
         return if input.len() < max_bytes { Ok(Parsed::Incomplete { missing: 1 }) } else { Err(rejected()) };
     };
@@ -132,6 +142,14 @@ fn parse_inline(input: &[u8], has_sent_array: bool) -> Result<Parsed<'_>, Error>
     }
     let count = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).count();
     Ok(Parsed::Complete { args: Args::new(line, count), bytes: end + 1 })
+}
+
+/// Returns a rejection if Redis would accept a command of `bytes`, and otherwise a protocol error, as Redis does.
+#[cold]
+fn too_large(bytes: usize, max_bytes: usize) -> Error {
+    let reason = format!("the command is larger than {max_bytes} bytes");
+    let is_authenticated = max_bytes > MAX_UNAUTHENTICATED_BYTES;
+    if is_authenticated && bytes <= MAX_REDIS_BYTES { Error::unsupported(reason) } else { protocol_error(&reason) }
 }
 
 #[cold]

@@ -308,8 +308,13 @@ pub(crate) fn integer(arg: &[u8]) -> Result<i64, Error> {
     parse_integer(arg).ok_or(Error::NOT_AN_INTEGER)
 }
 
+/// Parses a cursor as C's `strtoul` does: an empty one is 0, and a negative one wraps around.
 pub(crate) fn scan_cursor(arg: &[u8]) -> Result<u64, Error> {
-    quote(arg).parse().map_err(|_| Error::new("ERR invalid cursor"))
+    match quote(arg).parse::<i128>() {
+        Ok(cursor) if u64::try_from(cursor.unsigned_abs()).is_ok() => Ok(cursor as u64),
+        _ if arg.is_empty() => Ok(0),
+        _ => Err(Error::new("ERR invalid cursor")),
+    }
 }
 
 pub(crate) fn scan_count(arg: &[u8]) -> Result<usize, Error> {

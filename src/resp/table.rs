@@ -1,6 +1,7 @@
-//! The names and arities of all commands.
+//! The names and arities of the supported commands.
 
-use crate::error::{Error, quote};
+use crate::catalog;
+use crate::error::Error;
 use crate::format::Format;
 use crate::parser::Args;
 use crate::strings::{ExpiryOption, KeyCommand, MultiKeyCommand};
@@ -21,12 +22,8 @@ pub(crate) enum Kind {
     Other,
     /// A command that only groups subcommands.
     Container,
-    /// A command that needs a feature that sloop lacks.
-    Unsupported(&'static str),
     Unknown,
 }
-
-const FUNCTION: Kind = Kind::Unsupported("has no functions");
 
 const fn read(format: Format) -> Kind {
     Kind::Key(KeyCommand::Read(format))
@@ -141,20 +138,11 @@ const COMMANDS: &[(&str, isize, Kind)] = &[
     ("script|load", 3, Kind::Script),
     ("script|exists", -3, Kind::Script),
     ("script|flush", -2, Kind::Script),
-    ("fcall", -1, FUNCTION),
-    ("fcall_ro", -1, FUNCTION),
-    ("watch", -1, Kind::Unsupported("cannot watch keys")),
-    // The usual first commands of libraries that need other data types, so that the metrics show which one it is.
-    ("lpush", -1, Kind::Unknown),
-    ("rpush", -1, Kind::Unknown),
-    ("sadd", -1, Kind::Unknown),
-    ("xadd", -1, Kind::Unknown),
-    ("publish", -1, Kind::Unknown),
-    ("subscribe", -1, Kind::Unknown),
+    ("unwatch", 1, Kind::Other),
     ("unknown", -1, Kind::Unknown),
 ];
 
-/// A command's position in the table of names. Unsupported commands have ids too, so that they can be counted.
+/// A command's position in the table of names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandId(u8);
 
@@ -243,10 +231,33 @@ impl CommandId {
         matches!(self.kind(), Kind::Script)
     }
 
+    /// Whether the command lists, flushes or renames keys. That takes several steps, which cannot be atomic.
+    pub fn has_several_steps(self) -> bool {
+        matches!(self.name(), "scan" | "keys" | "dbsize" | "flushdb" | "flushall" | "rename")
+    }
+
+    /// Whether the command may read or write keys.
+    pub fn uses_keys(self) -> bool {
+        match self.kind() {
+            Kind::Other | Kind::Container | Kind::Unknown => self.has_several_steps(),
+            _ => !self.name().starts_with("script|"),
+        }
+    }
+
+    /// Returns the name under which a command with this id is counted: its own if Redis has it, or else `unknown`.
+    #[inline]
+    pub fn label(self, args: &Args) -> &'static str {
+        if self.is_supported() {
+            self.name()
+        } else {
+            args.clone().next().and_then(catalog::find).unwrap_or(self.name())
+        }
+    }
+
     /// Whether sloop implements the command.
     #[inline]
     pub fn is_supported(self) -> bool {
-        !matches!(self.kind(), Kind::Unsupported(_) | Kind::Unknown)
+        self != CommandId::UNKNOWN
     }
 
     /// Checks what Redis checks before it queues a command of a MULTI.
@@ -257,24 +268,11 @@ impl CommandId {
     pub fn check(self, args: &Args) -> Result<(), Error> {
         let (name, arity, _) = COMMANDS[self.index()];
         if !self.is_supported() {
-            Err(self.rejection(args.clone()))
+            Err(catalog::reject(args.clone()))
         } else if args.len() == arity.unsigned_abs() || (arity < 0 && args.len() > arity.unsigned_abs()) {
             Ok(())
         } else {
             Err(Error::arity(name))
         }
-    }
-
-    #[cold]
-    fn rejection(self, mut args: Args) -> Error {
-        if let Kind::Unsupported(reason) = self.kind() {
-            return Error::unsupported(format!("sloop {reason} ({})", self.name().to_uppercase()));
-        }
-        let command = args.next().unwrap_or_default();
-        let name = match (CommandId::named(command).kind(), args.next()) {
-            (Kind::Container, Some(subcommand)) => format!("{} {}", quote(command), quote(subcommand)),
-            _ => quote(command).into_owned(),
-        };
-        Error::new(format!("ERR unknown command '{name}': sloop supports only the commands in docs/redis.md"))
     }
 }

@@ -98,7 +98,6 @@ fn malformed_or_oversized_input_fails_early() {
         "*1\r\n$-1",
         "*1\r\n$90\r\n",
         "*1\r\n$1\r\nabc",
-        "GET k\r\n",
         "POST / HTTP/1.1",
     ] {
         let error = Parser::default().parse(input.as_bytes(), 100).unwrap_err();
@@ -144,9 +143,9 @@ fn ids_match_their_names() {
 #[test]
 fn unsupported_commands_fail_in_one_line() {
     let client = &mut Client::new(1);
-    assert_eq!(reply(client, "fcall x 0"), "-UNSUPPORTED sloop has no functions (FCALL): see docs/redis.md\r\n");
-    assert_eq!(reply(client, "WATCH k"), "-UNSUPPORTED sloop cannot watch keys (WATCH): see docs/redis.md\r\n");
-    for (line, name) in [("SADD k secret", "SADD"), ("CONFIG SET a b", "CONFIG SET"), ("x\r\n+OK", "x  +OK")] {
+    assert_eq!(reply(client, "fcall x 0"), "-UNSUPPORTED sloop lacks the command 'fcall': see docs/redis.md\r\n");
+    assert_eq!(reply(client, "SADD k secret"), "-UNSUPPORTED sloop lacks the command 'SADD': see docs/redis.md\r\n");
+    for (line, name) in [("DELEX k secret", "DELEX"), ("CONFIG SET a b", "CONFIG SET"), ("x\r\n+OK", "x  +OK")] {
         let expected = format!("-ERR unknown command '{name}': sloop supports only the commands in docs/redis.md\r\n");
         assert_eq!(reply(client, line), expected);
     }
@@ -197,7 +196,7 @@ fn keys_have_the_prefix_of_their_database() {
     assert_eq!(request("GET ").key().unwrap().as_bytes(), b"=db0/");
     let longest = "k".repeat(MAX_KEY_BYTES - 5);
     assert_eq!(request(&format!("GET {longest}")).key().unwrap().as_bytes(), format!("=db0/{longest}").as_bytes());
-    assert!(reply(&mut Client::new(1), &format!("MSET a 1 {longest}k 2")).starts_with("-ERR the key has "));
+    assert!(reply(&mut Client::new(1), &format!("MSET a 1 {longest}k 2")).starts_with("-UNSUPPORTED the key has "));
 }
 
 #[test]
@@ -219,7 +218,8 @@ fn server_errors_say_whether_to_retry() {
     assert_eq!(code(Format::Sum, ServerError::QuorumNotMet { needed: 2, got: 1 }), "-UNCERTAIN");
     assert_eq!(code(Format::Ok, ServerError::DiskFull), "-TRYAGAIN");
     assert_eq!(code(Format::Ok, ServerError::Forbidden { reason: String::new() }), "-NOPERM");
-    assert_eq!(code(Format::Ok, ServerError::OperationReused), "-ERR");
+    assert_eq!(code(Format::Ok, ServerError::OperationReused), "-UNSUPPORTED");
+    assert_eq!(code(Format::Value, ServerError::ReplyTooLarge { bytes: 2, max: 1 }), "-UNSUPPORTED");
 }
 
 fn gathered(line: &str, outcomes: Vec<Outcome>) -> String {
@@ -243,7 +243,7 @@ fn one_failure_fails_the_whole_command() {
     assert!(gathered("MGET a b", vec![found(None), Err(ServerError::overloaded())]).starts_with("-TRYAGAIN "));
     assert!(gathered("MSET a 1 b 2", vec![Err(ServerError::DiskFull); 2]).starts_with("-UNCERTAIN "));
     let large = found(Some(vec![0; MAX_VALUE_BYTES].into()));
-    assert!(gathered("MGET a a a a a a a", vec![large; 7]).starts_with("-ERR the reply would be larger "));
+    assert!(gathered("MGET a a a a a a a", vec![large; 7]).starts_with("-UNSUPPORTED the reply would be larger "));
 }
 
 #[test]

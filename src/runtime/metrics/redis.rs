@@ -1,8 +1,9 @@
-//! Counts the commands of Redis connections by name, and logs those that sloop does not support.
+//! Counts the commands of Redis connections by name, and counts and logs their rejections.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use metrics::{Counter, with_local_recorder};
@@ -11,8 +12,12 @@ use sloop_wire::types::Instant;
 
 use super::register::{SharedRecorder, counter};
 
-/// Maximum number of different unsupported commands that one worker logs.
+/// Maximum number of different rejections that one worker logs.
 const MAX_LOGGED_REJECTIONS: usize = 64;
+
+/// The commands whose rejections have a series of their own: the first that any worker has rejected. Redis has too many
+/// to give each one.
+static REJECTED_COMMANDS: [OnceLock<&str>; 64] = [const { OnceLock::new() }; 64];
 
 /// Minimum time between two log lines of one worker about wrong passwords.
 const WRONG_PASSWORD_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -20,6 +25,7 @@ const WRONG_PASSWORD_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The counters of one worker. Most are registered on first use, because an application uses few commands.
 pub struct RedisMetrics {
     commands: [OnceCell<Counter>; CommandId::COUNT],
+    rejections: RefCell<BTreeMap<&'static str, Counter>>,
     logged_rejections: RefCell<BTreeSet<String>>,
     next_password_log: Cell<Instant>,
     core: String,
@@ -31,6 +37,7 @@ impl RedisMetrics {
         let commands = [const { OnceCell::new() }; CommandId::COUNT];
         let metrics = RedisMetrics {
             commands,
+            rejections: RefCell::default(),
             logged_rejections: RefCell::default(),
             next_password_log: Cell::default(),
             core: core.to_owned(),
@@ -38,7 +45,7 @@ impl RedisMetrics {
         };
         // Both metrics exist from the start, so that alerts can refer to them.
         metrics.counter(CommandId::AUTH);
-        metrics.counter(CommandId::UNKNOWN);
+        metrics.add_rejections(CommandId::UNKNOWN.name(), 0);
         metrics
     }
 
@@ -47,12 +54,15 @@ impl RedisMetrics {
         self.counter(id).increment(1);
     }
 
-    /// Counts an unsupported command, and logs the first of each name.
-    pub fn record_rejection(&self, id: CommandId, error: &Error) {
-        self.counter(id).increment(1);
+    /// Counts a rejection under the [label](CommandId::label) of its command. Logs it unless an earlier one differed
+    /// only in its numbers.
+    pub fn record_rejection(&self, command: &'static str, error: &Error) {
+        self.add_rejections(command, 1);
         let mut logged = self.logged_rejections.borrow_mut();
-        if logged.len() < MAX_LOGGED_REJECTIONS && logged.insert(error.to_string()) {
-            tracing::warn!(reply = ?error.to_string(), "rejected an unsupported Redis command");
+        if logged.len() < MAX_LOGGED_REJECTIONS
+            && logged.insert(format!("{command} {error}").replace(|c: char| c.is_ascii_digit(), ""))
+        {
+            tracing::warn!(command, reply = ?error.to_string(), "rejected an unsupported Redis command");
         }
     }
 
@@ -65,14 +75,21 @@ impl RedisMetrics {
     }
 
     fn counter(&self, id: CommandId) -> &Counter {
-        self.commands[id.index()].get_or_init(|| {
-            let labels = [("core", self.core.clone()), ("command", id.name().to_owned())];
-            let (name, help) = if id.is_supported() {
-                ("sloop_redis_commands_total", "Supported Redis commands, by name.")
-            } else {
-                ("sloop_redis_rejected_total", "Unsupported Redis commands, by name.")
-            };
-            with_local_recorder(&self.recorder, || counter(name, help, &labels))
-        })
+        let register = || self.register("sloop_redis_commands_total", "Supported Redis commands, by name.", id.name());
+        self.commands[id.index()].get_or_init(register)
+    }
+
+    fn add_rejections(&self, command: &'static str, count: u64) {
+        let help = "Redis commands that were unknown, unsupported or over a limit, by name.";
+        let register = || {
+            let has_series = REJECTED_COMMANDS.iter().any(|slot| *slot.get_or_init(|| command) == command);
+            self.register("sloop_redis_rejected_total", help, if has_series { command } else { "other" })
+        };
+        self.rejections.borrow_mut().entry(command).or_insert_with(register).increment(count);
+    }
+
+    fn register(&self, name: &'static str, help: &'static str, command: &str) -> Counter {
+        let labels = [("core", self.core.clone()), ("command", command.to_owned())];
+        with_local_recorder(&self.recorder, || counter(name, help, &labels))
     }
 }

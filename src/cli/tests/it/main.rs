@@ -32,6 +32,7 @@ mod redis;
 mod redis_access;
 mod redis_differential;
 mod redis_programs;
+mod redis_rejections;
 mod regressions;
 mod settings;
 mod sim;

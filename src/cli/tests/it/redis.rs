@@ -56,7 +56,7 @@ impl<T: Read + Write> RedisClient<T> {
         count
     }
 
-    fn write(&mut self, bytes: &[u8]) {
+    pub(crate) fn write(&mut self, bytes: &[u8]) {
         self.0.get_mut().write_all(bytes).unwrap();
     }
 
@@ -119,7 +119,7 @@ fn pipelined_commands_behave_as_if_sequential() {
         ("SELECT 3", "OK"),
         ("GET a", "nil"),
         ("SET a other", "OK"),
-        ("SADD s v", "-ERR unknown command 'SADD'.."),
+        ("SADD s v", "-UNSUPPORTED .."),
         ("FCALL x 0", "-UNSUPPORTED .."),
         ("GET b", "nil"),
         ("HELLO 3", "[server sloop version 7.2.0 proto :3 .."),
@@ -131,7 +131,7 @@ fn pipelined_commands_behave_as_if_sequential() {
     assert_eq!([node.values("=db0/a"), node.values("=db3/a")], [["42"], ["other"]]);
     assert_eq!(node.metric("sloop_redis_rejected_total"), 2.0);
     assert_eq!(node.metrics().sum_where("sloop_redis_rejected_total", "command=\"sadd\""), 1.0);
-    node.wait_for_log("unknown command 'SADD'");
+    node.wait_for_log("lacks the command 'SADD'");
 }
 
 #[test]

@@ -118,7 +118,10 @@ fn tls_required_rejects_plaintext() {
     let flags = certificates.flags("n1");
     let node = start(&NodeBuilder::new(), &[as_strs(&flags), vec!["--tls-required", "--token", "sesame"]].concat());
     let mut plain = RedisClient::connect(node.redis());
-    assert_eq!(plain.call("AUTH sesame"), "-ERR this node accepts only TLS: use a rediss:// URL");
+    assert_eq!(
+        plain.call("AUTH sesame"),
+        "-UNSUPPORTED this node accepts only TLS, so use a rediss:// URL: see docs/redis.md"
+    );
     assert!(plain.is_closed());
 
     // The TLS session holds most of this pipeline when the worker takes over.
@@ -147,7 +150,7 @@ fn other_ports_redirect_redis_clients() {
     let node = start(&NodeBuilder::new(), &[]);
     for address in [node.addr, node.http] {
         assert!(
-            RedisClient::connect(address).call("PING").starts_with("-ERR this is not sloop's Redis port"),
+            RedisClient::connect(address).call("PING").starts_with("-UNSUPPORTED this is not sloop's Redis port"),
             "{address}"
         );
     }

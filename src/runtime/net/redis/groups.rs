@@ -40,39 +40,26 @@ struct Completed {
 }
 
 impl Groups {
-    /// Finds the groups of a command. `requests` yields `None` for a RENAME or a listing, and is called twice so that
-    /// only the requests that share a key are held in memory.
+    /// Finds the groups of a command. `requests` is called twice, so that only the requests that share a key are held
+    /// in memory.
     ///
     /// # Errors
-    /// If the groups are too large, or if a RENAME or a listing is not alone. Their steps cannot be part of a group.
-    pub(super) fn plan<I: Iterator<Item = Option<Request>>>(&mut self, requests: impl Fn() -> I) -> Result<(), Error> {
-        let mut hashes = Vec::new();
-        let mut ungroupable = 0;
-        for request in requests() {
-            match request {
-                Some(request) => hashes.extend(request.key().map(Key::ring_hash)),
-                None => ungroupable += 1,
-            }
-        }
-        if ungroupable > 0 && ungroupable + hashes.len() > 1 {
-            return Err(Error::new(
-                "ERR a command that lists, flushes or renames keys must be the only command on keys in its MULTI: \
-                 send it separately",
-            ));
-        }
+    /// If the groups are too large.
+    pub(super) fn plan<I: Iterator<Item = Request>>(&mut self, requests: impl Fn() -> I) -> Result<(), Error> {
+        let mut hashes: Vec<u64> = requests().filter_map(|request| request.key().map(Key::ring_hash)).collect();
         hashes.sort_unstable();
         let shared: Vec<u64> = hashes.chunk_by(u64::eq).filter(|run| run.len() > 1).flatten().copied().collect();
         if shared.is_empty() {
             return Ok(());
         }
         if shared.len() > MAX_GROUP_REQUESTS {
-            return Err(Error::new(format!(
-                "ERR {} operations share a key, but the limit is {MAX_GROUP_REQUESTS}: send fewer at once",
+            return Err(Error::unsupported(format!(
+                "{} operations share a key, but the limit is {MAX_GROUP_REQUESTS}",
                 shared.len()
             )));
         }
         let mut planned: BTreeMap<Key, Planned> = BTreeMap::new();
-        for request in requests().flatten() {
+        for request in requests() {
             let Some(key) = request.key().filter(|key| shared.binary_search(&key.ring_hash()).is_ok()) else {
                 continue;
             };

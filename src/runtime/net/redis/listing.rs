@@ -141,8 +141,8 @@ impl Listing {
         }
         match self.goal {
             _ if self.key_bytes > MAX_RESPONSE_FRAME_BYTES => {
-                self.fail(Error::new(format!(
-                    "ERR the keys would take more than {MAX_RESPONSE_FRAME_BYTES} bytes: use SCAN with a lower COUNT, \
+                self.fail(Error::unsupported(format!(
+                    "the keys would take more than {MAX_RESPONSE_FRAME_BYTES} bytes, so use SCAN with a lower COUNT, \
                      or a narrower pattern"
                 )));
             }

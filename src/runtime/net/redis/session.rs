@@ -90,6 +90,8 @@ pub struct Session {
     /// A lower bound on the size of the incomplete command.
     partial_bytes: Option<usize>,
     multi: Option<Multi>,
+    /// Whether a WATCH has been rejected, so that the next transaction would run without its precondition.
+    has_rejected_watch: bool,
     /// The rest of the commands of an EXEC. They run like any others, because their replies form its array.
     exec_queue: BytesMut,
     /// The cluster time at which that EXEC was planned. Its commands must translate into the same requests again.
@@ -109,7 +111,9 @@ pub struct Session {
 struct Multi {
     commands: BytesMut,
     count: usize,
-    is_aborted: bool,
+    first_on_keys: Option<CommandId>,
+    /// The reply to EXEC, if the transaction has been aborted.
+    error: Option<Error>,
     started_at: Instant,
 }
 
@@ -125,6 +129,7 @@ impl Session {
             parser: Parser::default(),
             partial_bytes: None,
             multi: None,
+            has_rejected_watch: false,
             exec_queue: BytesMut::new(),
             exec_time: None,
             requests: None,
@@ -152,10 +157,23 @@ impl Session {
     pub fn on_outcome(&mut self, cx: Context, out: &mut BytesMut, position: u64, outcome: Outcome, must_shed: bool) {
         self.steps.on_outcome(cx.now, position, outcome, must_shed, cx.client_status);
         self.steps.put_replies(out, self.client.protocol, cx.cluster_time);
+        self.count_rejections(cx);
     }
 
     /// Adds one step, from the current command or from the next one in `input`.
     pub fn advance(&mut self, cx: Context, input: &mut BytesMut, out: &mut BytesMut) -> Next {
+        let next = self.add_step(cx, input, out);
+        self.count_rejections(cx);
+        next
+    }
+
+    fn count_rejections(&mut self, cx: Context) {
+        for (command, error) in mem::take(&mut self.steps.rejections) {
+            cx.metrics.redis.record_rejection(command, &error);
+        }
+    }
+
+    fn add_step(&mut self, cx: Context, input: &mut BytesMut, out: &mut BytesMut) -> Next {
         if cx.is_throttled {
             self.steps.shed_collected();
         }
@@ -176,7 +194,7 @@ impl Session {
         if let Some(mut listing) = self.steps.listing.take() {
             return match listing.next_request() {
                 None if self.steps.is_empty() => {
-                    listing.put(out);
+                    self.steps.push_reply(out, |out| listing.put(out));
                     Next::Continue
                 }
                 request => {
@@ -188,13 +206,13 @@ impl Session {
                 }
             };
         }
-        if let Some(rename) = &mut self.steps.rename {
+        if let Some(mut rename) = self.steps.rename.take() {
             if let Some(request) = rename.next_request.take() {
+                self.steps.rename = Some(rename);
                 self.steps.push_request(request, Target::Rename);
                 self.has_barrier = true;
             } else {
-                rename.put(out);
-                self.steps.rename = None;
+                self.steps.push_reply(out, |out| rename.put(out));
             }
             return Next::Continue;
         }
@@ -226,17 +244,20 @@ impl Session {
             }
             Err(error) => {
                 cx.metrics.malformed_frames.increment(1);
+                self.steps.command = CommandId::UNKNOWN.name();
                 self.steps.push_reply(out, |out| error.put(out));
                 return Next::Close;
             }
         };
         let id = CommandId::of(&args);
+        self.steps.command = id.label(&args);
+        self.has_rejected_watch |= self.steps.command == "watch" && self.multi.is_none();
         let ends_queue = matches!(id, CommandId::EXEC | CommandId::DISCARD | CommandId::MULTI | CommandId::QUIT);
         let result = match &mut self.multi {
             _ if args.len() == 0 => Ok(Next::Continue),
             _ if id.is_script() && self.exec_time.is_none() => self.on_script(cx, out, id, args, &input[..bytes]),
             Some(multi) if !ends_queue || id.check(&args).is_err() => {
-                multi.push(cx, self.client.check(id, &args), &input[..bytes]).map(|()| self.reply(out, QUEUED))
+                multi.push(cx, id, self.client.check(id, &args), &input[..bytes]).map(|()| self.reply(out, QUEUED))
             }
             // Earlier commands must complete with the old token and protocol version.
             _ if matches!(id, CommandId::AUTH | CommandId::HELLO) && !self.steps.is_empty() => {
@@ -252,9 +273,6 @@ impl Session {
             input.advance(bytes);
         }
         result.unwrap_or_else(|error| {
-            if !id.is_supported() {
-                cx.metrics.redis.record_rejection(id, &error);
-            }
             self.steps.push_reply(out, |out| error.put(out));
             Next::Continue
         })
@@ -274,7 +292,9 @@ impl Session {
         let resolve = || with_scripts(cx.tenant(), |scripts| scripts.resolve(id, args.clone()));
         let resolved = if checked.is_ok() { resolve() } else { None };
         if let Some(multi) = &mut self.multi {
-            return multi.push(cx, checked, resolved.as_deref().unwrap_or(encoded)).map(|()| self.reply(out, QUEUED));
+            return multi
+                .push(cx, id, checked, resolved.as_deref().unwrap_or(encoded))
+                .map(|()| self.reply(out, QUEUED));
         }
         checked?;
         let args = resolved.as_deref().and_then(Args::parse).unwrap_or(args);
@@ -318,7 +338,7 @@ impl Session {
             Command::MultiKey(requests, gather) => {
                 if self.exec_time.is_none() {
                     check_access(cx, requests.clone())?;
-                    self.steps.groups.plan(|| requests.clone().map(Some))?;
+                    self.steps.groups.plan(|| requests.clone())?;
                 }
                 self.steps.gathers.push_back(gather);
                 self.requests = Some(requests.enumerate().peekable());
@@ -332,24 +352,29 @@ impl Session {
             Command::Flush(patterns) => self.list(cx, Goal::Delete, patterns),
             Command::Multi if self.multi.is_some() => return Err(Error::NESTED_MULTI),
             Command::Multi => {
-                self.multi = Some(Multi { started_at: cx.now, ..Multi::default() });
+                let error = mem::take(&mut self.has_rejected_watch).then_some(Error::EXEC_AFTER_WATCH);
+                self.multi = Some(Multi { started_at: cx.now, error, ..Multi::default() });
                 self.reply(out, OK);
             }
             Command::Exec => {
                 let multi = self.multi.take().ok_or(Error::EXEC_WITHOUT_MULTI)?;
-                if multi.is_aborted {
-                    return Err(Error::EXEC_ABORT);
+                if let Some(error) = multi.error {
+                    return Err(error);
                 }
                 let requests = || self.client.requests_of(&multi.commands, cx.cluster_time);
-                check_access(cx, requests().flatten())
+                check_access(cx, requests())
                     .and_then(|()| self.steps.groups.plan(requests))
-                    .map_err(|error| Error::new(format!("EXECABORT Transaction discarded because of: {error}")))?;
+                    .map_err(Error::abort_exec)?;
                 self.exec_time = Some(cx.cluster_time);
                 self.steps.push_reply(out, |out| put_array(out, multi.count));
                 self.exec_queue = multi.commands;
             }
             Command::Discard => {
                 self.multi.take().ok_or(Error::DISCARD_WITHOUT_MULTI)?;
+                self.reply(out, OK);
+            }
+            Command::Unwatch => {
+                self.has_rejected_watch = false;
                 self.reply(out, OK);
             }
             Command::Quit => {
@@ -416,7 +441,8 @@ impl Session {
         let Some(multi) = &mut self.multi else { return false };
         let has_timed_out = multi.commands.len() > MAX_IDLE_QUEUE_BYTES && now.since(multi.started_at) > MULTI_TIMEOUT;
         if has_timed_out {
-            multi.abort();
+            let reason = format!("a MULTI of over {MAX_IDLE_QUEUE_BYTES} bytes must end within {MULTI_TIMEOUT:?}");
+            multi.abort(Error::unsupported(reason).abort_exec());
         }
         has_timed_out
     }
@@ -433,27 +459,43 @@ fn check_access(cx: Context, requests: impl Iterator<Item = Request>) -> Result<
 }
 
 impl Multi {
-    fn abort(&mut self) {
+    fn abort(&mut self, reply: Error) {
         self.commands = BytesMut::new();
-        self.is_aborted = true;
+        self.error.get_or_insert(reply);
     }
 
-    /// Queues an `encoded` command that has been `checked`. If it is rejected, EXEC will fail.
-    fn push(&mut self, cx: Context, checked: Result<(), Error>, encoded: &[u8]) -> Result<(), Error> {
+    /// Queues an `encoded` command that has been `checked`. If it is rejected, EXEC will fail. Limits are checked here
+    /// where possible, because phpredis does not report an error that replaces the array of an EXEC.
+    fn push(&mut self, cx: Context, id: CommandId, checked: Result<(), Error>, encoded: &[u8]) -> Result<(), Error> {
         let bytes = self.commands.len() + encoded.len();
         let result = if bytes > MAX_REQUEST_FRAME_BYTES {
-            Err(Error::new(format!("ERR MULTI can queue at most {MAX_REQUEST_FRAME_BYTES} bytes: send fewer commands")))
+            Err(Error::unsupported(format!("MULTI can queue at most {MAX_REQUEST_FRAME_BYTES} bytes")))
         } else if cx.is_throttled && bytes > MAX_THROTTLED_QUEUE_BYTES {
             Err(Error::from_server(&ServerError::overloaded(), false))
         } else {
-            checked
+            checked.and_then(|()| self.check_atomic(id))
         };
         if result.is_err() {
-            self.abort();
-        } else if !self.is_aborted {
+            self.abort(Error::EXEC_ABORT);
+        } else if self.error.is_none() {
             self.commands.extend_from_slice(encoded);
             self.count += 1;
         }
         result
+    }
+
+    /// Checks that the transaction remains atomic for each key if this command joins it.
+    fn check_atomic(&mut self, id: CommandId) -> Result<(), Error> {
+        match self.first_on_keys {
+            _ if !id.uses_keys() => {}
+            None => self.first_on_keys = Some(id),
+            Some(first) if first.has_several_steps() || id.has_several_steps() => {
+                return Err(Error::unsupported(
+                    "a command that lists, flushes or renames keys must be the only command on keys in its MULTI",
+                ));
+            }
+            Some(_) => {}
+        }
+        Ok(())
     }
 }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sloop_resp::{Error, Format, Gather, Protocol, Query};
+use sloop_resp::{CommandId, Error, Format, Gather, Protocol, Query};
 use sloop_wire::limits::{DEFAULT_TIMEOUT, RETRY_AFTER};
 use sloop_wire::message::{Edit, Outcome, Request, ServerError};
 use sloop_wire::request::request_bytes;
@@ -71,10 +71,15 @@ enum Step {
     Gathered,
 }
 
-/// The steps of one connection, each with the bytes that it counts against [`MAX_HELD_BYTES`].
+/// The steps of one connection, each with the bytes that it counts against [`MAX_HELD_BYTES`], and the label of its
+/// command. All replies pass through here.
 #[derive(Debug)]
 pub(super) struct Steps {
-    pipeline: Pipeline<(Step, usize)>,
+    pipeline: Pipeline<(Step, usize, &'static str)>,
+    /// The [label](CommandId::label) of the command that new steps belong to.
+    pub(super) command: &'static str,
+    /// The rejections among the replies, with the labels of their commands, until the session has counted them.
+    pub(super) rejections: Vec<(&'static str, Error)>,
     held_bytes: usize,
     /// No request starts before this time, because one was shed.
     backoff_until: Instant,
@@ -89,6 +94,8 @@ impl Steps {
         let (pipeline, gathers) = (Pipeline::new(), VecDeque::new());
         Steps {
             pipeline,
+            command: CommandId::UNKNOWN.name(),
+            rejections: Vec::new(),
             held_bytes: 0,
             backoff_until: Instant::default(),
             groups: Groups::default(),
@@ -121,7 +128,8 @@ impl Steps {
     pub(super) fn push_request(&mut self, request: Request, target: Target) {
         let (key_hash, bytes) = (request.key().map(Key::ring_hash), request_bytes(&request) + target.bytes());
         self.held_bytes += bytes;
-        self.pipeline.push((Step::Request { request, target, started_at: None, outcome: None }, bytes), key_hash);
+        self.pipeline
+            .push((Step::Request { request, target, started_at: None, outcome: None }, bytes, self.command), key_hash);
     }
 
     /// Like [`Steps::push_request`], for a request that may belong to a group. If that has completed, the next call of
@@ -133,7 +141,7 @@ impl Steps {
             Err(key) => {
                 let bytes = target.bytes();
                 self.held_bytes += bytes;
-                self.pipeline.push_finished((Step::Grouped(key, target), bytes));
+                self.pipeline.push_finished((Step::Grouped(key, target), bytes, self.command));
             }
         }
     }
@@ -141,24 +149,26 @@ impl Steps {
     /// Appends the reply that `put` encodes to `out`, or queues it behind the earlier steps.
     pub(super) fn push_reply(&mut self, out: &mut BytesMut, put: impl FnOnce(&mut BytesMut)) {
         if self.is_empty() {
-            return put(out);
+            let start = out.len();
+            put(out);
+            return self.note_rejection(self.command, &out[start..]);
         }
         let mut reply = BytesMut::new();
         put(&mut reply);
         let bytes = reply.len();
         self.held_bytes += bytes;
-        self.pipeline.push_finished((Step::Reply(reply.freeze()), bytes));
+        self.pipeline.push_finished((Step::Reply(reply.freeze()), bytes, self.command));
     }
 
     /// Ends the newest [`Gather`]. This must directly follow its last request.
     pub(super) fn push_gathered(&mut self) {
-        self.pipeline.push_finished((Step::Gathered, 0));
+        self.pipeline.push_finished((Step::Gathered, 0, self.command));
     }
 
     /// Returns the next request to run, with its position. Fewer run at once if each is expected to return
     /// `expected_bytes`, so that their values need not be shed.
     pub(super) fn start(&mut self, now: Instant, mut expected_bytes: usize) -> Option<(u64, Request)> {
-        let (position, (step, _)) = self.pipeline.peek()?;
+        let (position, (step, ..)) = self.pipeline.peek()?;
         if matches!(step, Step::Request { request, .. } if writes_and_returns_value(request)) {
             expected_bytes = expected_bytes.max(MIN_PREVIOUS_BYTES);
         }
@@ -169,7 +179,7 @@ impl Steps {
             return None;
         }
         let position = self.pipeline.start()?;
-        let (Step::Request { request, started_at, .. }, _) = self.pipeline.get_mut(position) else {
+        let (Step::Request { request, started_at, .. }, ..) = self.pipeline.get_mut(position) else {
             unreachable!("only requests run");
         };
         started_at.get_or_insert(now);
@@ -195,7 +205,7 @@ impl Steps {
     ) {
         let mut result_bytes = value_bytes(&result) + key_bytes(&result);
         let fits = self.may_hold(position, result_bytes);
-        let (Step::Request { request, target, started_at, outcome }, bytes) = self.pipeline.get_mut(position) else {
+        let (Step::Request { request, target, started_at, outcome }, bytes, _) = self.pipeline.get_mut(position) else {
             unreachable!("only requests run");
         };
         let is_sheddable = result_bytes > 0 && !request.is_write();
@@ -223,7 +233,8 @@ impl Steps {
 
     /// Appends the replies whose turn has come. `now` is the cluster time.
     pub(super) fn put_replies(&mut self, out: &mut BytesMut, protocol: Protocol, now: WallTime) {
-        while let Some((step, bytes)) = self.pipeline.pop() {
+        while let Some((step, bytes, command)) = self.pipeline.pop() {
+            let start = out.len();
             self.held_bytes -= bytes;
             match step {
                 Step::Request { request, target, outcome, .. } => {
@@ -239,6 +250,14 @@ impl Steps {
                 Step::Reply(reply) => out.extend_from_slice(&reply),
                 Step::Gathered => self.gathers.pop_front().expect("a gather ends once").put(out, protocol),
             }
+            self.note_rejection(command, &out[start..]);
+        }
+    }
+
+    #[inline]
+    fn note_rejection(&mut self, command: &'static str, reply: &[u8]) {
+        if let Some(error) = Error::rejection_in(reply) {
+            self.rejections.push((command, error));
         }
     }
 

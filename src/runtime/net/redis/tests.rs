@@ -74,7 +74,9 @@ fn large_multi_is_aborted_after_timeout() {
     run(&mut session, &["MULTI", &format!("SET app:a {}", "v".repeat(5_000))], false);
     assert!(!session.sweep(START + Duration::from_secs(29)) && session.queued_bytes() > 5_000);
     assert!(session.sweep(START + Duration::from_secs(31)) && session.queued_bytes() == 0);
-    assert!(run(&mut session, &["EXEC"], false).0.starts_with("-EXECABORT "));
+    assert!(
+        run(&mut session, &["EXEC"], false).0.starts_with("-EXECABORT Transaction discarded because of: UNSUPPORTED")
+    );
 }
 
 #[test]

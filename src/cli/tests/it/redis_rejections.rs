@@ -1,0 +1,122 @@
+//! What Redis would do and sloop will not: the reply is never an `ERR`, and is counted once.
+
+use crate::harness::TestNode;
+use crate::redis::{RedisClient, start};
+
+const REJECTED: &str = "sloop_redis_rejected_total";
+
+fn rejected(node: &TestNode, command: &str) -> f64 {
+    node.metrics().sum_where(REJECTED, &format!("command=\"{command}\""))
+}
+
+#[test]
+fn missing_commands_and_limits_are_rejected_and_counted() {
+    let (node, mut client) = start();
+    let fields: String = (0..1_024).map(|field| format!(" {field} 1")).collect();
+    assert_eq!(client.call(&format!("HSET h{fields}")), ":1024");
+    let long = "k".repeat(1_100);
+    let cases = [
+        ("SISMEMBER k a", "sismember"),
+        ("RPUSH k a", "rpush"),
+        ("ZUNIONSTORE k 1 a", "zunionstore"),
+        ("OBJECT ENCODING k", "object"),
+        ("FUNCTION LOAD x", "function"),
+        ("MSETNX a 1 b 2", "msetnx"),
+        ("HINCRBY h new 1", "hincrby"),
+        (&format!("GET {long}"), "get"),
+        (&format!("MGET a {long}"), "mget"),
+        (&format!("KEYS {long}{long}"), "keys"),
+        (&format!("HSCAN h 0 MATCH {long}{long}"), "hscan"),
+        (&format!("DEL{}", " a".repeat(100_001)), "del"),
+    ];
+    for (command, label) in cases {
+        client.check(&[("EXISTS k", ":0"), (command, "-UNSUPPORTED .."), ("PING", "PONG")]);
+        assert_eq!(rejected(&node, label), 1.0, "{label}");
+    }
+    client.check(&[
+        ("DELEX k", "-ERR unknown command 'DELEX'.."),
+        ("CLIENT MAINT_NOTIFICATIONS ON", "-ERR unknown command 'CLIENT MAINT_NOTIFICATIONS'.."),
+        ("GET", "-ERR wrong number .."),
+        ("INCR h", "-WRONGTYPE .."),
+        ("SCAN -1", "[0 []]"),
+    ]);
+    assert_eq!([rejected(&node, "unknown"), rejected(&node, "client")], [1.0; 2]);
+    assert_eq!(node.metric(REJECTED), cases.len() as f64 + 2.0);
+}
+
+#[test]
+fn commands_on_one_key_work_or_are_rejected() {
+    let (_node, mut client) = start();
+    for (command, redis_reply) in [("ZADD k 1 a", ":1"), ("ZCOUNT k 0 inf", ":1"), ("INCRBYFLOAT f 0.5", "0.5")] {
+        let reply = client.call(command);
+        assert!(reply == redis_reply || reply.starts_with("-UNSUPPORTED "), "{command}: {reply}");
+    }
+}
+
+#[test]
+fn rejections_in_scripts_are_counted() {
+    let (node, mut client) = start();
+    let sources = [
+        "return redis.call('RPUSH', KEYS[1], 'a')",
+        "return redis.pcall('GET', 'other')",
+        "return cmsgpack.pack(1)",
+        "for i = 1, 200000 do end return 1",
+    ];
+    for source in sources {
+        let reply = client.eval(source);
+        assert!(reply.starts_with("-UNSUPPORTED "), "{source}: {reply}");
+    }
+    assert!(client.eval("error('no')").starts_with("-ERR "));
+    assert_eq!([rejected(&node, "eval"), node.metric(REJECTED)], [sources.len() as f64; 2]);
+    node.wait_for_log("cmsgpack");
+}
+
+#[test]
+fn rejections_in_transactions_are_counted_once() {
+    let (node, mut client) = start();
+    for (first, second, label) in [("SET k 1", "SADD s a", "sadd"), ("SET k 1", "RENAME k a", "rename")] {
+        client.check(&[("MULTI", "OK"), (first, "QUEUED"), (second, "-UNSUPPORTED .."), ("EXEC", "-EXECABORT ..")]);
+        assert_eq!(rejected(&node, label), 1.0);
+    }
+    let large = format!("DEL{}", " k".repeat(100_001));
+    client.check(&[("MULTI", "OK"), (&large, "QUEUED"), ("EXEC", "-EXECABORT ..")]);
+    client.check(&[
+        ("MULTI", "OK"),
+        ("GET k", "QUEUED"),
+        ("EVAL cmsgpack.pack(1) 1 k", "QUEUED"),
+        ("EXEC", "[nil -UNSUPPORTED .."),
+    ]);
+    assert_eq!([rejected(&node, "exec"), rejected(&node, "eval"), node.metric(REJECTED)], [1.0, 1.0, 4.0]);
+}
+
+#[test]
+fn input_that_only_redis_accepts_is_rejected() {
+    let (node, _) = start();
+    for input in ["*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$20000000\r\n", "INCR k\r\n", "*0\r\nSET k \"a b\"\r\n"] {
+        let mut client = RedisClient::connect(node.redis());
+        client.write(input.as_bytes());
+        assert!(client.reply().starts_with("-UNSUPPORTED ") && client.is_closed(), "{input:?}");
+    }
+    assert_eq!(node.metric(REJECTED), 3.0);
+}
+
+#[test]
+fn transaction_does_not_run_after_a_rejected_watch() {
+    let (node, mut client) = start();
+    let cases: [(&[&str], bool); 7] = [
+        (&["MULTI"], false),
+        (&["MULTI", "UNWATCH"], false),
+        (&["EXEC", "DISCARD", "MULTI"], false),
+        (&["UNWATCH", "MULTI"], true),
+        (&["MULTI", "DISCARD", "MULTI"], true),
+        (&["MULTI", "EXEC", "MULTI"], true),
+        (&["MULTI", "WATCH k", "DISCARD", "MULTI"], true),
+    ];
+    for (commands, runs) in cases {
+        client.check(&[("SET k 1", "OK"), ("WATCH k", "-UNSUPPORTED .."), ("SET k 2", "OK")]);
+        client.pipeline(commands);
+        let (reply, value) = if runs { ("[OK]", "3") } else { ("-EXECABORT ..", "2") };
+        client.check(&[("SET k 3", "QUEUED"), ("EXEC", reply), ("GET k", value)]);
+    }
+    assert_eq!([rejected(&node, "watch"), node.metric(REJECTED)], [8.0; 2]);
+}

@@ -47,19 +47,20 @@ pub(crate) fn parse_bound(text: &[u8]) -> Result<f64, Error> {
     }
 }
 
-/// Prints a score with the fewest digits that identify it, and with an exponent where Redis uses one.
-pub(crate) fn format_score(score: f64) -> String {
-    if score != 0.0 && score.fract() == 0.0 && score.abs() <= (1_u64 << 62) as f64 {
-        return (score as i64).to_string();
+/// Writes a float as Redis 7.2 does: like an integer up to 2^62, and otherwise with the fewest digits that identify it.
+pub(crate) fn format_float(number: f64) -> String {
+    if number.fract() == 0.0 && number.abs() <= (1_u64 << 62) as f64 {
+        return format!("{number:.0}");
     }
-    let scientific = format!("{score:e}");
-    let Some((mantissa, Ok(exponent))) = scientific.split_once('e').map(|(left, right)| (left, right.parse::<i32>()))
-    else {
-        return scientific;
+    let scientific = format!("{number:e}");
+    let Some((mantissa, exponent)) = scientific.split_once('e') else {
+        let sign = if number.is_sign_negative() { "-" } else { "" };
+        return format!("{sign}{}", if number.is_nan() { "nan" } else { "inf" });
     };
-    let places = mantissa.split_once('.').map_or(0, |(_, fraction)| fraction.len() as i32) - exponent;
-    if (-7..7).contains(&places) || (places > 0 && exponent.abs() < 4) {
-        score.to_string()
+    let exponent: i32 = exponent.parse().expect("an exponent is an integer");
+    let last_exponent = exponent + 1 - mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
+    if (-6..=7).contains(&last_exponent) || (last_exponent < 0 && exponent.abs() < 4) {
+        number.to_string()
     } else {
         format!("{mantissa}e{exponent:+}")
     }
@@ -137,7 +138,7 @@ mod tests {
             "1e+19",
             "-1.5e+300",
         ] {
-            assert_eq!(format_score(parse_score(text.as_bytes()).unwrap()), text);
+            assert_eq!(format_float(parse_score(text.as_bytes()).unwrap()), text);
         }
     }
 

@@ -15,7 +15,8 @@ use sloop_wire::types::WallTime;
 
 use crate::cpu_share::Clocks;
 use crate::error::Error;
-use crate::lua_numbers::{float, format_float, to_number, until_zero};
+use crate::float::format_float;
+use crate::lua_numbers::{float, to_number, until_zero};
 use crate::lua_syntax::translate;
 use crate::parser::Args;
 use crate::reply::{

@@ -3,6 +3,7 @@
 use mlua::{Lua, Value};
 
 use crate::error::Error;
+use crate::float::format_float;
 
 /// Implements `tonumber`. It is not in `sandbox.lua` because scripts call it in loops, where each instruction is slow.
 pub(crate) fn to_number(lua: &Lua, (value, base): (Value, Value)) -> mlua::Result<Value> {
@@ -65,25 +66,6 @@ pub(crate) fn float(value: &Value) -> Option<f64> {
         Value::Integer(number) => Some(*number as f64),
         Value::Number(number) => Some(*number),
         _ => None,
-    }
-}
-
-/// Writes a float as Redis 7.2 does: like an integer up to 2^62, and otherwise with the fewest digits that identify it.
-pub(crate) fn format_float(number: f64) -> String {
-    if number.fract() == 0.0 && number.abs() <= (1_u64 << 62) as f64 {
-        return format!("{number:.0}");
-    }
-    let scientific = format!("{number:e}");
-    let Some((mantissa, exponent)) = scientific.split_once('e') else {
-        let sign = if number.is_sign_negative() { "-" } else { "" };
-        return format!("{sign}{}", if number.is_nan() { "nan" } else { "inf" });
-    };
-    let exponent: i32 = exponent.parse().expect("an exponent is an integer");
-    let last_exponent = exponent + 1 - mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
-    if (-6..=7).contains(&last_exponent) || (last_exponent < 0 && exponent.abs() < 4) {
-        number.to_string()
-    } else {
-        format!("{mantissa}e{exponent:+}")
     }
 }
 

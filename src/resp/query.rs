@@ -9,7 +9,7 @@ use sloop_wire::types::Value;
 
 use crate::database::{checked_glob, too_long};
 use crate::error::Error;
-use crate::float::format_score;
+use crate::float::format_float;
 use crate::format::value;
 use crate::hashes::get;
 use crate::parser::{Args, keyword};
@@ -84,7 +84,7 @@ impl Query {
             "zscan" => {
                 scan_cursor(args.required()?)?;
                 let set = decode_sorted_set(value)?;
-                let scores: Vec<_> = set.iter().map(|entry| format_score(entry.score)).collect();
+                let scores: Vec<_> = set.iter().map(|entry| format_float(entry.score)).collect();
                 scan(
                     out,
                     args,

@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 
-use crate::float::format_score;
+use crate::float::format_float;
 
 /// The reply of a command that succeeded and has no result.
 pub const OK: &[u8] = b"+OK\r\n";
@@ -83,7 +83,7 @@ pub(crate) fn put_null_array(out: &mut BytesMut, protocol: Protocol) {
 
 /// Appends the score of a member, or null.
 pub(crate) fn put_score(out: &mut BytesMut, protocol: Protocol, score: Option<f64>) {
-    match (score.map(format_score), protocol) {
+    match (score.map(format_float), protocol) {
         (Some(text), Protocol::Resp3) => put_line(out, b',', text.as_bytes()),
         (text, _) => put_bulk_or_null(out, protocol, text.as_deref().map(str::as_bytes)),
     }

@@ -41,6 +41,7 @@ mod releases;
 mod repair_priority;
 mod restart;
 mod secrets;
+mod sliding_window;
 mod steady_load;
 mod test_cluster;
 mod tombstones;

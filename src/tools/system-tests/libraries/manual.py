@@ -30,6 +30,7 @@ def snippet(language):
 def contents(client):
     """Returns the value and the expiry time of each key."""
     read = {b"string": client.get, b"hash": client.hgetall}
+    read[b"zset"] = lambda key: client.zrange(key, 0, -1, withscores=True)
     return {key: (read[client.type(key)](key), client.pexpiretime(key)) for key in client.keys()}
 
 
@@ -55,6 +56,8 @@ class Procedures(unittest.TestCase):
             original.set(f"string{i}", bytes(range(256)) * i)
             # Redis writes a hash with more than 64 fields as several commands.
             original.hset(f"hash{i}", mapping={field: i for field in range(i + 1)})
+            original.zadd(f"zset{i}", {bytes([255, member]): (member - 50) / 7 for member in range(i + 1)})
+        original.zadd("extremes", {"a": "-inf", "b": 5e-324, "c": 1_800_000_000_000_001, "d": 1e308, "e": "inf"})
         for key in original.keys("*[02468]"):
             original.expire(key, 3600)
         self.connect(REDIS_PORT, db=3).set("other", "database")
@@ -72,15 +75,32 @@ class Procedures(unittest.TestCase):
         self.output(sys.executable, "-c", move_out)
         self.assertEqual(contents(original), expected)
 
+    def test_dump_and_backup_restore_every_type(self):
+        client = self.connect(SLOOP_PORT)
+        client.set("string", "value")
+        client.hset("hash", "field", "value")
+        client.zadd("zset", {b"\xff": 0.1, "last": "inf"})
+        client.expire("zset", 3600)
+        expected = contents(client)
+        self.env |= {"SLOOP_TOKEN": self.cluster.token, "SLOOP_ADDR": f"{HOST}:{Cluster.PORTS[0]}"}
+        for save, restore in [("dump >", "load <"), ("backup create", "backup restore --yes")]:
+            shell = [self.cluster.binary, Path(self.directory, save.split()[0])]
+            self.output("sh", "-c", f'"$0" {save} "$1"', *shell)
+            client.flushall()
+            self.output("sh", "-c", f'"$0" {restore} "$1"', *shell)
+            self.assertEqual(contents(client), expected)
+
     def test_redis_cli_inspects_keys(self):
         client = self.connect(SLOOP_PORT)
         client.mset({"short": "a", "long": "abc"})
         client.hset("hash", mapping={"a": 1, "b": 2})
+        client.zadd("zset", {"a": 1})
         cli = ["redis-cli", "-h", HOST, "-p", str(SLOOP_PORT)]
-        self.assertCountEqual(self.output(*cli, "--scan").split(), ["short", "long", "hash"])
+        self.assertCountEqual(self.output(*cli, "--scan").split(), ["short", "long", "hash", "zset"])
         summary = self.output(*cli, "--bigkeys")
         self.assertRegex(summary, r"Biggest +string found \W+long\W+ has 3 bytes")
         self.assertRegex(summary, r"Biggest +hash found \W+hash\W+ has 2 fields")
+        self.assertRegex(summary, r"Biggest +zset found \W+zset\W+ has 1 members")
         # --stat runs until its output is closed.
         stat = self.output("sh", "-c", 'stdbuf -oL "$@" --stat -i 0.01 | head -n 4', "sh", *cli)
         self.assertRegex(stat.splitlines()[3], r"^0 +[\d.]+[BKMG] +\d+ +0 +\d+ \(\+\d+\) +\d+")

@@ -23,8 +23,8 @@ def section(title):
     return (ROOT / "docs/redis.md").read_text().split(f"\n## {title}\n")[1].split("\n## ")[0]
 
 
-def snippet(language):
-    return section("Moving data").split(f"```{language}\n")[1].split("```")[0]
+def snippet(title, language):
+    return section(title).split(f"```{language}\n")[1].split("```")[0]
 
 
 def contents(client):
@@ -47,6 +47,13 @@ class Procedures(unittest.TestCase):
     def output(self, *command):
         return subprocess.check_output(command, env=self.env, text=True, timeout=TIMEOUT_SECONDS)
 
+    def test_trial_shows_rejections(self):
+        with self.assertRaises(redis.ResponseError):
+            self.connect(SLOOP_PORT).sadd("set", "member")
+        command = snippet("Does my application fit?", "sh").replace("127.0.0.1", HOST)
+        command = command.replace("curl", f"curl --noproxy '*' --oauth2-bearer {self.cluster.token}")
+        self.assertIn('command="sadd"} 1', self.output("sh", "-c", command))
+
     def test_data_moves_in_and_out(self):
         command = ["redis-server", "--bind", HOST, "--port", str(REDIS_PORT), "--requirepass", self.cluster.token]
         self.cluster.spawn(command, cwd=self.directory, stdout=subprocess.DEVNULL)
@@ -64,13 +71,13 @@ class Procedures(unittest.TestCase):
         expected = contents(original)
 
         # Only the addresses, the password and the directory differ from the manual. The last -p takes precedence.
-        move_in = snippet("sh").replace("redis-cli", f"redis-cli -h {HOST} -p {REDIS_PORT}")
+        move_in = snippet("Moving data", "sh").replace("redis-cli", f"redis-cli -h {HOST} -p {REDIS_PORT}")
         self.assertIn("errors: 0,", self.output("sh", "-ec", move_in.replace("/var/lib/redis", self.directory)))
         self.assertEqual(contents(self.connect(SLOOP_PORT)), expected)
         self.assertEqual(contents(self.connect(SLOOP_PORT, db=3)), {b"other": (b"database", -1)})
 
         original.flushall()
-        move_out = snippet("python").replace("6379", str(REDIS_PORT))
+        move_out = snippet("Moving data", "python").replace("6379", str(REDIS_PORT))
         move_out = move_out.replace("Redis(", f"Redis({HOST!r}, password={self.cluster.token!r}, ")
         self.output(sys.executable, "-c", move_out)
         self.assertEqual(contents(original), expected)
@@ -129,7 +136,7 @@ class Tables(unittest.TestCase):
     def test_listed_commands_are_the_supported_ones(self):
         rows = re.findall(r'^    \("([\w|]+)", -?\d+, (.+)\),$', (ROOT / "src/resp/table.rs").read_text(), re.M)
         supported = " ".join(name for name, kind in rows if not re.search("Unsupported|Unknown|FUNCTION", kind))
-        listed = set(re.findall(r"[A-Z_]{2,}", table("Commands"))) - {"OK"}
+        listed = set(re.findall(r"[A-Z_]{2,}", table("Commands"))) - {"OK", "BYLEX"}
         self.assertEqual(listed, set(re.findall(r"\w+", supported.upper())))
 
 

@@ -94,13 +94,11 @@ impl Change<'_> {
         let mut reasons = Vec::new();
         let mut warnings = Vec::new();
         if let Some(shortage) = self.descriptor_shortage(view, stats) {
-            let has_joins = self.loads.iter().any(|load| load.old_zone.is_none());
-            let has_departures = self.loads.iter().any(|load| load.zone.is_none());
-            // A smaller cluster needs fewer links.
-            if has_departures && !has_joins {
-                warnings.push(format!("The change may stall, because {shortage}."));
-            } else {
+            // Only a join adds links. Any other change, such as a replacement, leaves the shortage as it is.
+            if self.loads.iter().any(|load| load.old_zone.is_none()) {
                 reasons.push(shortage);
+            } else {
+                warnings.push(format!("The change may stall, because {shortage}."));
             }
         }
         let is_repair = !self.removed.is_empty() || !self.replaced.is_empty();

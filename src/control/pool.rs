@@ -393,7 +393,8 @@ impl Ticket {
         }
     }
 
-    /// Marks a request as in progress, which protects an authenticated connection from eviction.
+    /// Marks a request as in progress, which protects an authenticated connection from eviction, unless another thread
+    /// has just chosen it. To its client, that looks like any idle connection that closes as a request is sent.
     pub(crate) fn start_request(self: &Arc<Self>) -> InProgress {
         lock(&self.activity).requests += 1;
         if let class @ Class::Unauthenticated(_) = self.class() {

@@ -14,6 +14,7 @@ use serde_json::Value as Json;
 use sloop_replication::ring::{Liveness, View};
 use sloop_runtime::clock::Clock;
 use tokio::process::Command;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
@@ -90,6 +91,8 @@ struct BenchResult {
 pub(super) struct Experiments {
     clock: Clock,
     runs: watch::Sender<Runs>,
+    /// Runs the tasks that own the processes. Unlike a front-end thread, it drops them when the node stops.
+    control_thread: Handle,
 }
 
 #[derive(Default)]
@@ -107,8 +110,13 @@ impl Runs {
 }
 
 impl Experiments {
+    /// Must be called on the control thread.
     pub(super) fn new() -> Arc<Experiments> {
-        Arc::new(Experiments { clock: Clock::start(), runs: watch::Sender::default() })
+        Arc::new(Experiments {
+            clock: Clock::start(),
+            runs: watch::Sender::default(),
+            control_thread: Handle::current(),
+        })
     }
 
     fn json(&self) -> Response {
@@ -129,7 +137,8 @@ impl Experiments {
                 runs.retained_runs.insert(0, ExperimentRun { id, ..record });
                 runs.retained_runs.truncate(MAX_RUNS);
                 let experiments = Arc::clone(self);
-                runs.task = Some(tokio::spawn(async move { experiments.finish(run(command).await) }).abort_handle());
+                let task = self.control_thread.spawn(async move { experiments.finish(run(command).await) });
+                runs.task = Some(task.abort_handle());
             }
             is_idle
         });

@@ -1,5 +1,6 @@
 //! Tests of `sloop bench` against a real node, including interrupted runs and node failures.
 
+use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Stdio};
@@ -105,11 +106,11 @@ fn check_accepts_history_and_finds_lost_write() {
     assert_eq!(number(&checked["outcomes"]["read"]), 2_000.0, "{checked}");
 
     // Change the last read so that it misses the key's value.
-    let recorded = std::fs::read_to_string(&path).unwrap();
+    let recorded = fs::read_to_string(&path).unwrap();
     let last = recorded.lines().rfind(|line| line.contains("\"versions\"")).unwrap();
     let mut event: Value = serde_json::from_str(last).unwrap();
     event["versions"] = Value::Array(vec![]);
-    std::fs::write(&path, recorded.replace(last, &event.to_string())).unwrap();
+    fs::write(&path, recorded.replace(last, &event.to_string())).unwrap();
     let checked = check(&path).expect_error(1, "violation").json();
     assert_eq!(checked["violations"][0]["kind"], "missed-write");
 }
@@ -134,7 +135,7 @@ fn history_records_ttl_and_quorum() {
     let path = dir.path().join("a.jsonl");
     let history = ["--history", path.to_str().unwrap(), "--workload", "a", "--operations", "1000"];
     Bench::start(&node, &[&history[..], &["--ttl", "1ms", "--quorum", "1"]].concat()).report(0);
-    assert!(std::fs::read_to_string(&path).unwrap().contains(r#""quorum":1,"ttlMs":1}"#));
+    assert!(fs::read_to_string(&path).unwrap().contains(r#""quorum":1,"ttlMs":1}"#));
     check(&path).expect_code(0);
 }
 
@@ -149,7 +150,7 @@ fn invalid_histories_and_options_are_rejected() {
     bench().run().expect_error(5, "exists");
 
     check(&dir.path().join("none")).expect_error(2, "none: ");
-    std::fs::write(&path, "{\"sloop\":\"history\",\"format\":3}\n{}\n").unwrap();
+    fs::write(&path, "{\"sloop\":\"history\",\"format\":3}\n{}\n").unwrap();
     check(&path).expect_error(2, "a.jsonl:2: expected `at`");
 }
 
@@ -267,4 +268,20 @@ fn stall_node_during_run(timing: Timing) {
 fn errors_name_the_address_or_option() {
     sloop(&["bench", "--addr", "127.0.0.1:1"]).run().expect_error(5, "no node responds at 127.0.0.1:1");
     sloop(&["bench", "--workload", "e"]).run().expect_error(2, "--workload e");
+}
+
+#[test]
+fn load_test_of_the_dashboard_ends_with_its_node() {
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--experiments"]);
+    let load = br#"{"workload": "get", "rate": 10, "seconds": 120}"#;
+    node.request("POST", "/admin/experiments", &[("Content-Type", "application/json")], load).ok();
+    eventually("the load test runs", || node.metric("sloop_operations_total") > 0.0);
+    let threads = fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap();
+    let children = threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("children")).ok());
+    let child: u32 = children.collect::<String>().trim().parse().unwrap();
+
+    node.terminate();
+    // A process that has exited has no command line.
+    eventually("the load test has ended", || fs::read(format!("/proc/{child}/cmdline")).unwrap_or_default().is_empty());
 }

@@ -366,6 +366,7 @@ end
 local REJECTIONS = {
   { "not enough memory", "so much memory" },
   { "stack overflow", "so many nested calls" },
+  { "too many local variables", "so many local variables" },
   { "'for' step is zero", "a loop with a step of 0" },
   { "invalid conversion", "these flags in a format" },
   { "invalid order function", "an inconsistent order in 'table.sort'" },
@@ -395,7 +396,7 @@ local function error_text(problem)
 end
 
 local base = {
-  _VERSION = "Lua 5.1", assert = assert, error = error, next = next, rawequal = rawequal, type = type,
+  _VERSION = "Lua 5.1", assert = assert, error = error, rawequal = rawequal, type = type,
   tonumber = to_number, unpack = tables.unpack,
   math = read_only("math.", numbers, ""),
   string = strings,
@@ -410,6 +411,12 @@ function base.xpcall(body, handler) return after_pcall(handler, raise_rejection(
 
 function base.ipairs(list) return ipairs(as_table(list)) end
 function base.pairs(list) return pairs(as_table(list)) end
+
+function base.next(list, key)
+  if is_shared[list] then unsupported("'next' on a library") end
+  return next(list, key)
+end
+
 function base.rawget(list, key) return as_table(list)[key] end
 
 function base.rawset(list, key, value)
@@ -419,11 +426,18 @@ end
 
 function base.select(index, ...) return select(index == "#" and index or as_integer(index), ...) end
 
--- Reveals no addresses.
+-- The current run numbers its tables and functions, so that it reveals no addresses.
+local object_numbers, object_count
+
 function base.tostring(value)
   local kind = type(value)
-  if kind == "table" or kind == "function" then return kind end
-  return kind == "number" and as_string(value) or tostring(value)
+  if kind ~= "table" and kind ~= "function" then return kind == "number" and as_string(value) or tostring(value) end
+  object_numbers = object_numbers or {}
+  if not object_numbers[value] then
+    object_count = object_count + 1
+    object_numbers[value] = object_count
+  end
+  return string.format("%s: 0x%012x", kind, object_numbers[value])
 end
 
 local environment = read_only("", base, [[
@@ -467,5 +481,6 @@ return function(source, ...)
     compiled[source] = script
   end
   keys, arguments, execute, random_state = ...
+  object_numbers, object_count = nil, 0
   return raise_rejection(pcall(script))
 end

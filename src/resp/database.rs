@@ -2,12 +2,12 @@
 
 use bytes::{Bytes, BytesMut};
 use sloop_wire::limits::MAX_KEY_BYTES;
+use sloop_wire::message::parse_integer;
 use sloop_wire::types::Key;
 
 use crate::error::Error;
 use crate::glob::Glob;
 use crate::reply::{put_array, put_bulk};
-use crate::strings::integer;
 
 /// The prefixes of the databases.
 const PREFIXES: [&str; 16] = [
@@ -42,7 +42,8 @@ impl Database {
 
     /// Parses the argument of SELECT.
     pub(crate) fn parse(number: &[u8]) -> Result<Database, Error> {
-        Database::new(integer(number)?).ok_or(Error::new("ERR DB index is out of range"))
+        Database::new(parse_integer(number).ok_or(Error::NOT_AN_INTEGER)?)
+            .ok_or(Error::new("ERR DB index is out of range"))
     }
 
     fn prefix(self) -> &'static [u8] {

@@ -1,4 +1,4 @@
-//! Parses and prints numbers with a fraction: the scores of sorted sets, and the operands of INCRBYFLOAT.
+//! Parses numbers with a fraction: the scores of sorted sets, and the operands of INCRBYFLOAT.
 
 use std::iter;
 
@@ -44,25 +44,6 @@ pub(crate) fn parse_bound(text: &[u8]) -> Result<f64, Error> {
     match split(text, b"\0").0 {
         b"" => Ok(0.0),
         text => parse(text.trim_ascii_start(), Error::new("ERR min or max is not a float")),
-    }
-}
-
-/// Writes a float as Redis 7.2 does: like an integer up to 2^62, and otherwise with the fewest digits that identify it.
-pub(crate) fn format_float(number: f64) -> String {
-    if number.fract() == 0.0 && number.abs() <= (1_u64 << 62) as f64 {
-        return format!("{number:.0}");
-    }
-    let scientific = format!("{number:e}");
-    let Some((mantissa, exponent)) = scientific.split_once('e') else {
-        let sign = if number.is_sign_negative() { "-" } else { "" };
-        return format!("{sign}{}", if number.is_nan() { "nan" } else { "inf" });
-    };
-    let exponent: i32 = exponent.parse().expect("an exponent is an integer");
-    let last_exponent = exponent + 1 - mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
-    if (-6..=7).contains(&last_exponent) || (last_exponent < 0 && exponent.abs() < 4) {
-        number.to_string()
-    } else {
-        format!("{mantissa}e{exponent:+}")
     }
 }
 
@@ -118,6 +99,7 @@ fn too_large() -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::reply::format_float;
 
     #[test]
     fn scores_are_printed_as_in_redis() {

@@ -15,12 +15,12 @@ use sloop_wire::types::WallTime;
 
 use crate::cpu_share::Clocks;
 use crate::error::Error;
-use crate::float::format_float;
 use crate::lua_numbers::{float, to_number, until_zero};
 use crate::lua_syntax::translate;
 use crate::parser::Args;
 use crate::reply::{
-    Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_line, put_map, put_set, put_verbatim,
+    Protocol, format_float, put_array, put_bulk, put_bulk_or_null, put_integer, put_line, put_map, put_set,
+    put_verbatim,
 };
 
 const MAX_INSTRUCTIONS: u32 = 100_000;

@@ -3,7 +3,7 @@
 use mlua::{Lua, Value};
 
 use crate::error::Error;
-use crate::float::format_float;
+use crate::reply::format_float;
 
 /// Implements `tonumber`. It is not in `sandbox.lua` because scripts call it in loops, where each instruction is slow.
 pub(crate) fn to_number(lua: &Lua, (value, base): (Value, Value)) -> mlua::Result<Value> {

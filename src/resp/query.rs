@@ -9,11 +9,10 @@ use sloop_wire::types::Value;
 
 use crate::database::{checked_glob, too_long};
 use crate::error::Error;
-use crate::float::format_float;
 use crate::format::value;
 use crate::hashes::get;
 use crate::parser::{Args, keyword};
-use crate::reply::{Protocol, put_array, put_bulk, put_bulk_or_null, put_bulks, put_integer, put_map};
+use crate::reply::{Protocol, format_float, put_array, put_bulk, put_bulk_or_null, put_bulks, put_integer, put_map};
 use crate::sorted_sets;
 use crate::strings::{integer, scan_count, scan_cursor};
 use crate::value::{Hash, ValueType, decode_hash, decode_sorted_set, decode_string};

@@ -2,8 +2,6 @@
 
 use bytes::BytesMut;
 
-use crate::float::format_float;
-
 /// The reply of a command that succeeded and has no result.
 pub const OK: &[u8] = b"+OK\r\n";
 
@@ -107,4 +105,23 @@ pub(crate) fn put_line(out: &mut BytesMut, marker: u8, text: &[u8]) {
 /// Appends the reply to TIME: seconds and microseconds.
 pub(crate) fn put_time(out: &mut BytesMut, micros: u64) {
     put_bulks(out, [micros / 1_000_000, micros % 1_000_000].iter().map(u64::to_string));
+}
+
+/// Writes a float as Redis 7.2 does: like an integer up to 2^62, and otherwise with the fewest digits that identify it.
+pub(crate) fn format_float(number: f64) -> String {
+    if number.fract() == 0.0 && number.abs() <= (1_u64 << 62) as f64 {
+        return format!("{number:.0}");
+    }
+    let scientific = format!("{number:e}");
+    let Some((mantissa, exponent)) = scientific.split_once('e') else {
+        let sign = if number.is_sign_negative() { "-" } else { "" };
+        return format!("{sign}{}", if number.is_nan() { "nan" } else { "inf" });
+    };
+    let exponent: i32 = exponent.parse().expect("an exponent is an integer");
+    let last_exponent = exponent + 1 - mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
+    if (-6..=7).contains(&last_exponent) || (last_exponent < 0 && exponent.abs() < 4) {
+        number.to_string()
+    } else {
+        format!("{mantissa}e{exponent:+}")
+    }
 }

@@ -396,7 +396,7 @@ local function error_text(problem)
 end
 
 local base = {
-  _VERSION = "Lua 5.1", assert = assert, error = error, rawequal = rawequal, type = type,
+  _VERSION = "Lua 5.1", assert = assert, error = error, next = next, rawequal = rawequal, type = type,
   tonumber = to_number, unpack = tables.unpack,
   math = read_only("math.", numbers, ""),
   string = strings,
@@ -411,12 +411,6 @@ function base.xpcall(body, handler) return after_pcall(handler, raise_rejection(
 
 function base.ipairs(list) return ipairs(as_table(list)) end
 function base.pairs(list) return pairs(as_table(list)) end
-
-function base.next(list, key)
-  if is_shared[list] then unsupported("'next' on a library") end
-  return next(list, key)
-end
-
 function base.rawget(list, key) return as_table(list)[key] end
 
 function base.rawset(list, key, value)

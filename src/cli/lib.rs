@@ -38,6 +38,7 @@ use std::process::ExitCode;
 use argh::FromArgs;
 use rustix::fs::Mode;
 use rustix::process::umask;
+use sloop_control::descriptors::raise_descriptor_limit;
 
 use self::command::{CliError, CommandOutput, print_stdout};
 use self::options::{AdminArgs, ClientArgs, WithGlobalArgs};
@@ -130,9 +131,11 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
         Ok(Sloop { command }) => {
             // Data directories, backups and dumps hold unencrypted values, so only this user may access them. A umask
             // also covers the files that libraries create. The few public files get their permissions explicitly.
-            // `sloop lock` creates no files, and its command inherits the user's umask.
+            // Load generators and proxies need as many connections as nodes do.
+            // `sloop lock` needs neither, and its command inherits the user's umask and limits.
             if !matches!(command, Command::Lock(_)) {
                 umask(Mode::RWXG | Mode::RWXO);
+                raise_descriptor_limit();
             }
             finish(command.run())
         }

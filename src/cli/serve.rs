@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use sloop_control::acceptor::Acceptor;
 use sloop_control::cluster_snapshot::ClusterSnapshot;
-use sloop_control::descriptors::raise_descriptor_limit;
+use sloop_control::descriptors::ConnectionLimits;
 use sloop_control::dialer::Dialer;
 use sloop_control::frontend::Frontend;
 use sloop_control::gossip::Gossip;
@@ -105,7 +105,7 @@ async fn run_control_thread(
 ) -> Result<CommandOutput, CliError> {
     // From here on, SIGHUP does not kill the process. It is handled once the node is serving.
     let hangups = signal(SignalKind::hangup())?;
-    let limits = raise_descriptor_limit(config.max_connections, config.memory, config.cores)?;
+    let limits = ConnectionLimits::of_process(config.max_connections, config.memory, config.cores)?;
     let budget = DescriptorBudget::of_process(config.max_connections, &limits);
     let (binary, http_listener) = (listener::bind("listen", config.listen)?, listener::bind("http", config.http)?);
     let redis_port = config.redis.map(RedisPort::bind).transpose()?;

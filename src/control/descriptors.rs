@@ -97,6 +97,14 @@ fn wanted_descriptors(max_connections: u32, cores: u16) -> usize {
 }
 
 impl ConnectionLimits {
+    /// Divides the file descriptors that this process may open, like [`ConnectionLimits::new`].
+    ///
+    /// # Errors
+    /// If the files of `cores` workers leave almost no descriptors for connections.
+    pub fn of_process(max_connections: u32, memory: u64, cores: u16) -> Result<ConnectionLimits, TooFewDescriptors> {
+        ConnectionLimits::new(max_open_files(), max_connections, memory, cores)
+    }
+
     /// Divides the `allowed` file descriptors. `memory` is in bytes.
     ///
     /// # Errors
@@ -140,20 +148,11 @@ impl ConnectionLimits {
     }
 }
 
-/// Raises the soft limit on file descriptors, often only 1,024, to the hard limit, and derives the connection limits
-/// from it. `memory` is in bytes.
-///
-/// # Errors
-/// If the files of `cores` workers leave almost no descriptors for connections.
-pub fn raise_descriptor_limit(
-    max_connections: u32,
-    memory: u64,
-    cores: u16,
-) -> Result<ConnectionLimits, TooFewDescriptors> {
-    let limit = getrlimit(Resource::Nofile);
-    // If this fails, the old limit is read below.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
-    ConnectionLimits::new(max_open_files(), max_connections, memory, cores)
+/// Raises the process's soft limit on file descriptors, often only 1,024, to the hard limit. If that fails, the old
+/// limit stays.
+pub fn raise_descriptor_limit() {
+    let hard = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard });
 }
 
 #[cfg(test)]

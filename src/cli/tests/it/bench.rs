@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use sloop_harness::process::{self, is_host_variable};
 
 use crate::command::{Finished, Run, sloop};
-use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
+use crate::harness::{NodeBuilder, SLOOP, TIMEOUT, TestNode, eventually};
 use crate::machine::private_listen;
 use crate::timing::Timing;
 
@@ -69,6 +70,15 @@ fn reads_find_all_preloaded_keys() {
         let percentiles = ["p50_us", "p95_us", "p99_us", "p999_us", "max_us"].map(|name| number(&latency[name]));
         assert!(percentiles.is_sorted() && percentiles[0] > 0.0, "{latency}");
     }
+}
+
+#[test]
+fn connections_may_exceed_the_soft_limit_on_open_files() {
+    let node = NodeBuilder::new().start();
+    let script = format!("ulimit -S -n 32 && exec \"$0\" bench --json --addr {} \"$@\"", node.addr);
+    let mut bench = process::command(&[], "sh".as_ref(), is_host_variable);
+    let report = bench.args(["-c", &script, SLOOP, "--connections", "64", "--operations", "200"]).run().expect_code(0);
+    assert_eq!(report.json()["errors"], 0);
 }
 
 #[test]

@@ -4,7 +4,8 @@
 use std::net::SocketAddr;
 use std::sync::{Condvar, Mutex, PoisonError};
 
-use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
+use rustix::process::{Resource, geteuid, getrlimit};
+use sloop_control::descriptors::raise_descriptor_limit;
 use sloop_harness::addrs::NodeAddrs;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
@@ -22,6 +23,8 @@ struct Permit;
 
 impl Permit {
     fn acquire() -> Permit {
+        // The proxies and clients of all tests share this process.
+        raise_descriptor_limit();
         let running = RUNNING_TESTS.lock().unwrap_or_else(PoisonError::into_inner);
         let running = TEST_FINISHED.wait_while(running, |running| *running >= MAX_CONCURRENT_TESTS);
         *running.unwrap_or_else(PoisonError::into_inner) += 1;
@@ -58,9 +61,8 @@ pub(crate) fn runtime() -> Runtime {
 pub(crate) fn require_descriptors(count: u64) {
     /// Headroom for the node's files, and for the connections of concurrent tests.
     const HEADROOM: u64 = 3_000;
-    let hard = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard }).expect("a process may raise its soft limit");
-    let allowed = hard.unwrap_or(u64::MAX);
+    raise_descriptor_limit();
+    let allowed = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let needed = count + HEADROOM;
     assert!(allowed >= needed, "this test needs {needed} open files, but the hard limit (ulimit -Hn) is {allowed}");
 }

@@ -171,6 +171,8 @@ pub(crate) struct RunConfig {
     pub spares: usize,
     /// Maximum number of cores per node.
     pub cores: u16,
+    /// Whether each node maps partitions to cores in its own way, like those that version 0.1.0 has created.
+    pub has_own_salts: bool,
     /// Whether joining nodes are added to the layout without a commit.
     pub auto_join: bool,
     /// Minimum one-way network latency. The maximum is twice as long.
@@ -231,8 +233,9 @@ impl RunConfig {
         // Leave room for one memtable to fill while another is being flushed, as on a real node.
         let flush_bytes = rng.pick(&[6, 16, 64]) * kib;
         let max_memtable_bytes = (rng.pick(&[64, 128, 512]) * kib).max(2 * flush_bytes);
+        let cluster = rng.next_u64();
         let mut config = RunConfig {
-            cluster: ClusterId(u128::from(rng.next_u64())),
+            cluster: ClusterId(u128::from(cluster)),
             context_key: ContextKey::new(7),
             secret: Secret::new(b"simulation"),
             partitions: rng.pick(&[8, 16, 32]),
@@ -240,6 +243,7 @@ impl RunConfig {
             nodes,
             spares: rng.index(3),
             cores: rng.pick(&[1, 1, 2, 3]),
+            has_own_salts: cluster.is_multiple_of(3),
             auto_join: rng.per_mille(300),
             network_latency: Duration::from_micros(rng.between(50, 400)),
             regions: None,

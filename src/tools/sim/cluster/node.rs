@@ -55,6 +55,8 @@ pub(crate) struct SimNode {
     /// Whether the node has been permanently removed from the cluster.
     pub is_removed: bool,
     pub has_bit_flip: bool,
+    /// Whether the node ignores the salt that it is given when it joins.
+    has_own_salt: bool,
     /// The actor ids and counters that the last process saved at a clean shutdown, and that the next process reuses.
     saved_actors: Vec<(ActorId, u64)>,
 }
@@ -94,6 +96,7 @@ impl SimNode {
             paused: None,
             is_removed: false,
             has_bit_flip: false,
+            has_own_salt: env.config.has_own_salts,
             saved_actors: Vec::new(),
         }
     }
@@ -124,7 +127,9 @@ impl SimNode {
         let state = admit(&self.name, self.data_dir_id, self.boot_info(0), cluster).ok()?;
         let record = state.members.get(state.me)?;
         self.data_dir_id = record.data_dir_id;
-        self.cores.salt = record.boot.shard_map.salt;
+        if !self.has_own_salt {
+            self.cores.salt = record.boot.shard_map.salt;
+        }
         self.store = empty_store(self.cores);
         self.persisted = Some(state);
         Some(())

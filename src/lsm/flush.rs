@@ -90,6 +90,7 @@ impl Tree {
             })?;
             ingestion.finish().map_err(failed)
         });
+        self.update_filters();
         written.inspect_err(|error| self.lsm.space.record_failure(error))
     }
 }

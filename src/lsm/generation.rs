@@ -12,6 +12,7 @@ use fjall::{Database, Keyspace};
 use sloop_store::TreeId;
 
 use super::error::error;
+use super::filters::KeyspaceFilters;
 use super::{Lsm, LsmError, Tree, internals, manifest, tree_options};
 
 /// The metadata entry that holds the last generation that was complete.
@@ -22,11 +23,12 @@ const COMPLETE_KEY: &[u8] = b"mcomplete";
 pub(super) struct Generation {
     number: u64,
     deleted: OnceLock<Keyspace>,
+    pub(super) filters: KeyspaceFilters,
 }
 
 impl Generation {
     fn new(number: u64) -> Arc<Generation> {
-        Arc::new(Generation { number, deleted: OnceLock::new() })
+        Arc::new(Generation { number, deleted: OnceLock::new(), filters: KeyspaceFilters::default() })
     }
 }
 
@@ -112,6 +114,7 @@ impl Tree {
         self.delete()?;
         let mut current = self.lsm.slots[self.id.index()].current.write().unwrap_or_else(PoisonError::into_inner);
         *current = (successor.data.clone(), Arc::clone(&successor.generation));
+        self.lsm.filters.set(self.id, &successor.generation.filters);
         Ok(())
     }
 

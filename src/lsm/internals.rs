@@ -4,7 +4,7 @@
 //! The hidden items may change in any release, so `Cargo.toml` pins both crates exactly. Review this file, and the
 //! on-disk format in `manifest.rs`, when upgrading them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +14,12 @@ use std::{fs, io};
 use fjall::{AbstractTree, Database, DatabaseBuilder, Keyspace, KvSeparationOptions, Slice};
 use lsm_tree::compaction::{MoveDown, PullDown};
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
-use lsm_tree::{AnyIngestion, AnyTree, BlobFile, Config, SeqNo, SequenceNumberCounter, Table};
+use lsm_tree::table::filter::block::FilterBlock;
+use lsm_tree::table::filter::standard_bloom::Builder as BloomBuilder;
+use lsm_tree::table::{Block, IndexBlock};
+use lsm_tree::{
+    AnyIngestion, AnyTree, BlobFile, Cache, Config, KeyRange, SeqNo, SequenceNumberCounter, Table, TableId, TreeId,
+};
 
 use super::error::error;
 use super::garbage::Footprint;
@@ -38,6 +43,62 @@ const SNAPSHOTS_PER_WATERMARK: usize = 10_000;
 pub(super) struct Merged {
     pub(super) input_bytes: u64,
     pub(super) output_bytes: u64,
+}
+
+/// Locates the Bloom filters of a keyspace's tables in the block cache. It keeps no files open.
+pub(super) struct TableFilters {
+    cache: Arc<Cache>,
+    tree: TreeId,
+    runs: Vec<Vec<TableFilter>>,
+}
+
+struct TableFilter {
+    id: TableId,
+    keys: KeyRange,
+    /// The last key and the offset of each block, or `None` if the table has no such index or it cannot be read.
+    index: Option<IndexBlock>,
+}
+
+impl TableFilters {
+    /// Lists the current tables, and reads the filter indexes that `previous` lacks.
+    pub(super) fn read(data: &Keyspace, previous: Option<TableFilters>) -> TableFilters {
+        let previous = previous.into_iter().flat_map(|previous| previous.runs).flatten();
+        let mut indexes: BTreeMap<_, _> = previous.filter_map(|table| Some((table.id, table.index?))).collect();
+        let mut runs = Vec::new();
+        let version = data.tree.current_version();
+        for run in version.iter_levels().flat_map(|level| level.iter()) {
+            let tables = run.iter().map(|table| TableFilter {
+                id: table.id(),
+                keys: table.metadata.key_range.clone(),
+                index: indexes.remove(&table.id()).or_else(|| read_filter_index(table)),
+            });
+            runs.push(tables.collect());
+        }
+        TableFilters { cache: Arc::clone(&data.tree.tree_config().cache), tree: data.tree.id(), runs }
+    }
+
+    /// Returns whether a key is certainly in none of the tables. It checks the same blocks as `Table::get`.
+    pub(super) fn excludes(&self, key: &[u8]) -> bool {
+        let hash = BloomBuilder::get_hash(key);
+        self.runs.iter().all(|run| {
+            let next = run.get(run.partition_point(|table| **table.keys.max() < *key));
+            let Some(table) = next.filter(|table| table.keys.contains_key(key)) else { return true };
+            self.cached_block(table, key).is_some_and(|block| matches!(block.maybe_contains_hash(hash), Ok(false)))
+        })
+    }
+
+    fn cached_block(&self, table: &TableFilter, key: &[u8]) -> Option<FilterBlock> {
+        let mut blocks = table.index.as_ref()?.iter();
+        blocks.seek(key, SeqNo::MAX);
+        self.cache.get_block((self.tree, table.id).into(), blocks.next()?.offset).map(FilterBlock::new)
+    }
+}
+
+/// Reads the index of a table's filter, of which fjall keeps its own copy private. An error only costs time: lookups
+/// then go to the readers, which report any lasting problem.
+fn read_filter_index(table: &Table) -> Option<IndexBlock> {
+    let file = fs::File::open(&*table.path).ok()?;
+    Block::from_file(&file, table.regions.filter_tli?, table.metadata.index_block_compression).ok().map(IndexBlock::new)
 }
 
 /// Returns a builder for a database without background threads. fjall's own worker would compact whether or not the
@@ -246,7 +307,9 @@ impl Tree {
     /// Runs a merge. fjall compresses its output, and splits it into tables of 64 MB.
     fn pull_down(&self, source: u8, dest: u8) -> Result<(), LsmError> {
         let strategy = Arc::new(PullDown(source, dest));
-        self.data.tree.compact(strategy, self.oldest_snapshot()).map_err(|cause| self.compaction_error(cause))
+        let merged = self.data.tree.compact(strategy, self.oldest_snapshot());
+        self.update_filters();
+        merged.map_err(|cause| self.compaction_error(cause))
     }
 
     /// Waits briefly for the snapshots that are open now to be closed.

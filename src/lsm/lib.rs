@@ -1,11 +1,13 @@
 //! The node's store: several LSM trees, each a keyspace of one fjall database (docs/internals/storage.md).
 //!
-//! Every function here blocks, so only I/O threads call them, plus the main thread during startup and shutdown.
+//! Every function here but [`BloomFilters::excludes`] blocks, so only I/O threads call them, plus the main thread
+//! during startup and shutdown.
 
-#![expect(clippy::disallowed_types, reason = "only threads that block on the disk anyway take these locks")]
+#![expect(clippy::disallowed_types, reason = "only threads that block on the disk anyway wait for these locks")]
 
 mod compaction;
 mod error;
+mod filters;
 mod flush;
 mod garbage;
 mod generation;
@@ -38,6 +40,7 @@ use sloop_wire::ring::{Partition, ShardMap};
 pub use self::compaction::{Compaction, Rewrite};
 use self::error::error;
 pub use self::error::{LsmError, ReadFailure};
+pub use self::filters::BloomFilters;
 pub use self::garbage::Footprint;
 pub use self::generation::move_unopenable_trees;
 use self::generation::{Generation, open_keyspace};
@@ -75,6 +78,7 @@ pub struct Lsm {
     map: TreeMap,
     /// Indexed by [`TreeId`].
     slots: Arc<[TreeSlot]>,
+    filters: BloomFilters,
     /// The trees that were missing or incomplete when the store was opened, or whose WAL positions were unreadable.
     incomplete: Arc<[TreeId]>,
     /// The positions that the trees store.
@@ -120,6 +124,7 @@ impl Lsm {
             database,
             map,
             slots,
+            filters: BloomFilters::new(map),
             incomplete: Arc::default(),
             positions: Arc::default(),
             failed_flush_bytes: Arc::default(),
@@ -129,6 +134,8 @@ impl Lsm {
         };
         let mut incomplete = Vec::new();
         for tree in lsm.trees() {
+            tree.update_filters();
+            lsm.filters.set(tree.id, &tree.generation.filters);
             match tree.read_positions(&mut lsm.positions()).and_then(|()| tree.is_complete()) {
                 Ok(true) => {}
                 Err(error) if !error.is_corruption() => return Err(error),

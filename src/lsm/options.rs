@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use fjall::config::PartitioningPolicy;
+use fjall::config::{BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, PartitioningPolicy};
 use fjall::{KeyspaceCreateOptions, KvSeparationOptions};
 
 use super::space::free_bytes;
@@ -24,6 +24,10 @@ pub(super) const BLOB_GC_STALE_DIVISOR: u8 = 5;
 /// memory for one value for each. fjall rounds down, so the last two files of a tree wait until a third is eligible.
 pub(super) const BLOB_GC_DIVISOR: u8 = 3;
 
+/// Bloom filter bits per key, by level. Flushes use the entry of level 1, and the last one applies to the rest.
+/// A lookup checks up to a dozen flushed tables, so each has 0.05% false positives rather than 0.8%.
+const FILTER_BITS: [f32; 3] = [16.0, 16.0, 10.0];
+
 /// Returns the options for a new tree of the store in `path`. fjall stores them with the tree.
 ///
 /// Bloom filters and indexes are partitioned into blocks of 4 KiB, so a read that misses the block cache loads only the
@@ -34,7 +38,9 @@ pub(super) fn tree_options(path: &Path) -> KeyspaceCreateOptions {
         .file_target_size((free_bytes(path) / MIN_BLOB_FILES).clamp(MIN_BLOB_FILE_BYTES, MAX_BLOB_FILE_BYTES))
         .staleness_threshold(1.0 / f32::from(BLOB_GC_STALE_DIVISOR))
         .age_cutoff(1.0 / f32::from(BLOB_GC_DIVISOR));
+    let filters = FILTER_BITS.map(|bits| FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(bits)));
     KeyspaceCreateOptions::default()
+        .filter_policy(FilterPolicy::new(filters))
         .with_kv_separation(Some(blob_options))
         .filter_block_partitioning_policy(PartitioningPolicy::all(true))
         .index_block_partitioning_policy(PartitioningPolicy::all(true))

@@ -89,9 +89,9 @@ impl TestWorker {
         let view = View::standalone("node-a", CORES, 16);
         let shard = Shard::new(clock.instant(), ShardConfig::new(ContextKey::new(7), id, ActorId(1), view));
         let memory = MemoryBudget::divide_among_workers(MIN_BYTES_PER_CORE, 1).unwrap();
-        // The key exists, so that a read of it needs a fetch.
+        let stored_key = key_of(id);
         let mut trees = MerkleTrees::default();
-        trees.add_key(ring(), &key_of(id), &versions(1, 1));
+        trees.add_key(ring(), &stored_key, &versions(1, 1));
         let engine = Engine::new(memory.engine_config(ring(), LogId { start: 1, core: id }), vec![], trees);
         let parts = WorkerParts {
             id,
@@ -102,6 +102,7 @@ impl TestWorker {
             info,
             inboxes: vec![own_inbox.into(), other_inbox.into()],
             submit_io: Box::new(move |job| io_jobs.send(job).unwrap()),
+            lsm_excludes: Box::new(move |key| *key != stored_key),
             space: Arc::default(),
             activity: Arc::default(),
             maintenance: flume::unbounded().0,

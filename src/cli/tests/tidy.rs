@@ -39,10 +39,7 @@ const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
     ),
     // Only these modules may use hash tables directly, because they do not expose the iteration order.
     ("foldhash", &["src/replication/collections/table.rs"]),
-    (
-        "hashbrown",
-        &["src/replication/collections/table.rs", "src/store/memtable/mod.rs", "src/store/engine/key_filter.rs"],
-    ),
+    ("hashbrown", &["src/replication/collections/table.rs", "src/store/memtable/mod.rs"]),
     ("plotters", &["src/tools/lab/plot/"]),
     ("png", &["src/tools/lab/plot/"]),
 ];

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use std::path::Path;
 use std::sync::{OnceLock, PoisonError, RwLockWriteGuard};
 
-use fjall::{Keyspace, Slice};
+use fjall::Slice;
 use sloop_replication::merkle::{MerkleTree, MerkleTrees};
 use sloop_store::keyspace;
 use sloop_wire::ring::{Partition, Ring};
@@ -28,7 +28,7 @@ const REINDEX_BATCH_ENTRIES: usize = 65_536;
 
 /// The part of a rebuild that writes to the tree have to know about.
 pub(super) struct Mirror {
-    target: Keyspace,
+    target: Tree,
     /// The lower bound of the keys that have not been copied yet, or `None` after the last chunk.
     remaining: Option<Bound<Slice>>,
     /// The first error in writing to `target`. It fails the rebuild, but not the write to the tree.
@@ -66,11 +66,10 @@ impl Mirror {
                 put(key, value)
             })
         })?;
-        let target = Tree { data: self.target.clone(), ..tree.clone() };
         if !mirrored.is_empty()
             && self.failure.get().is_none()
             && let Err(error) =
-                target.ingest(|put| mirrored.iter().try_for_each(|(key, value)| put(key, value.as_deref())))
+                self.target.ingest(|put| mirrored.iter().try_for_each(|(key, value)| put(key, value.as_deref())))
         {
             self.failure.get_or_init(|| error);
         }
@@ -95,14 +94,14 @@ impl Tree {
         self.lsm.ensure_space(self.size().bytes_on_disk)?;
         let target = self.create_successor()?;
         let remaining = Some(Bound::Unbounded);
-        *self.block_writes() = Some(Mirror { target: target.data.clone(), remaining, failure: OnceLock::new() });
+        *self.block_writes() = Some(Mirror { target: target.clone(), remaining, failure: OnceLock::new() });
         Ok(Rebuild { source: self.clone(), target, ring, suspects: BTreeSet::new(), is_finished: false })
     }
 
     /// Returns the number of level 0 tables in the new keyspace, or 0 if the tree is not being rebuilt.
     pub(super) fn copy_level_0_tables(&self) -> usize {
         let mirror = self.lsm.slots[self.id.index()].mirror.read().unwrap_or_else(PoisonError::into_inner);
-        mirror.as_ref().map_or(0, |mirror| Tree { data: mirror.target.clone(), ..self.clone() }.level_0_tables())
+        mirror.as_ref().map_or(0, |mirror| mirror.target.level_0_tables())
     }
 
     fn block_writes(&self) -> RwLockWriteGuard<'_, Option<Mirror>> {

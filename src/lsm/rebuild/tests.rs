@@ -152,6 +152,7 @@ fn concurrent_writes_survive_switch_and_crash() {
     assert!(rebuild.copy_chunk().unwrap(), "the tree has two chunks");
     let expected = entries(1_200, 10, 2);
     write(&lsm, &expected);
+    assert!(lost_keys(&lsm, &expected).is_empty() && !expected.keys().any(|key| lsm.filters().excludes(key)));
     let during = crash_image(&dir);
     finish(rebuild);
     let after = crash_image(&dir);

@@ -20,7 +20,7 @@ use sloop_replication::ids::LogId;
 use sloop_replication::ring::View;
 use sloop_replication::shard::{Shard, ShardConfig};
 use sloop_store::wal::SpareSegment;
-use sloop_store::{Engine, Flush, ShardDriver};
+use sloop_store::{Engine, Flush, PartitionKey, ShardDriver};
 use sloop_wire::message::NodeInfo;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, NodeId};
@@ -207,6 +207,7 @@ impl Node {
             for partition in corruption.suspended.iter().filter(|partition| is_local(**partition)) {
                 driver.suspend(*partition);
             }
+            let filters = node.lsm.filters().clone();
             let parts = WorkerParts {
                 id,
                 clock,
@@ -216,6 +217,7 @@ impl Node {
                 info: NodeInfo { core: id, ..node.info.clone() },
                 inboxes: node.inboxes.clone(),
                 submit_io,
+                lsm_excludes: Box::new(move |key| filters.excludes(&PartitionKey::of(ring, key))),
                 space: node.lsm.space(),
                 activity: Arc::clone(node.lsm.activity()),
                 maintenance: node.maintenance.commands.clone(),

@@ -23,12 +23,11 @@ use sloop_replication::io::ingest::Ingest;
 use sloop_replication::io::scan::Scanner;
 use sloop_replication::io::store::{AdmissionError, LocalStore};
 use sloop_replication::io::{Append, Cached, Mutation, Scan, ScanMode};
-use sloop_replication::merkle::{KeyContent, LeafDelta, MerkleTree, MerkleTrees, PartitionSummary};
+use sloop_replication::merkle::{LeafDelta, MerkleTree, MerkleTrees, PartitionSummary};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, WallTime};
 
 use self::idle::IdleTimer;
-use self::key_filter::KeyFilter;
 use self::suspension::Suspension;
 use super::dedup::{BlockId, DedupBlockTracker, InheritedBlocks};
 use super::gc_queue::QueueRead;
@@ -40,7 +39,6 @@ use crate::memtable::flush::{Flush, StoredVersions, UnflushedKey};
 
 mod admission;
 mod idle;
-mod key_filter;
 mod suspension;
 
 /// Age at which the memtable is flushed while the disk is full. It is short, because compaction cannot reclaim the
@@ -53,9 +51,6 @@ const FLUSH_AGE_WHEN_SHRINKING: Duration = Duration::from_secs(10);
 /// A memtable removes much data if the shard's data has shrunk by this fraction, and by at least this many bytes.
 const SHRINK_DIVISOR: u64 = 64;
 const MIN_SHRINK_BYTES: u64 = 1024 * 1024;
-
-/// The key filter may use this fraction of the cache's size.
-const FILTER_DIVISOR: u64 = 6;
 
 /// The limits of a shard's engine. The `memory` setting is divided among the first three.
 #[derive(Clone, Copy, Debug)]
@@ -144,7 +139,6 @@ pub struct Engine {
     config: EngineConfig,
     log: Wal,
     memtable: Memtable,
-    key_filter: KeyFilter,
     dedup_blocks: DedupBlockTracker,
     /// The Merkle trees of the shard's durable data.
     merkle_trees: MerkleTrees,
@@ -205,7 +199,6 @@ impl Engine {
         Engine {
             log: Wal::new(config.log, spares),
             memtable: Memtable::new(config.ring, config.cache_bytes, config.seed),
-            key_filter: KeyFilter::new(config.ring.partitions(), config.cache_bytes / FILTER_DIVISOR, config.seed),
             dedup_blocks: DedupBlockTracker::new(config.dedup_capacity),
             flushed_data_bytes: merkle_trees.total().bytes,
             merkle_trees,
@@ -269,11 +262,7 @@ impl Engine {
     pub fn on_fetched(&mut self, key: Key, found: Option<Arc<VersionSet>>) -> Lookup {
         let is_stale = self.fetches.remove(&key).expect("the fetch is in flight");
         if !is_stale {
-            let partition = self.config.ring.partition(&key);
-            let is_suspended = self.suspension.contains(partition);
-            if found.is_some() {
-                self.key_filter.on_found(partition, self.merkle_trees.summary(partition).keys, key.as_bytes());
-            }
+            let is_suspended = self.suspension.contains(self.config.ring.partition(&key));
             // The memtable holds only complete versions, so that a cache hit can serve any request.
             if !is_suspended && !found.as_deref().is_some_and(VersionSet::is_head) {
                 self.memtable.cache(&key, found.as_ref());
@@ -474,7 +463,6 @@ impl Engine {
         let difference = stored.summary().root ^ found.summary().root;
         let is_new = self.corrected_trees.insert(partition, difference) != Some(difference);
         if is_new {
-            self.key_filter.clear(partition);
             self.merkle_trees.correct(partition, stored, found);
             self.unflushed_trees.insert(partition);
         }
@@ -548,11 +536,6 @@ impl Engine {
         if let Some(is_stale) = self.fetches.get_mut(key) {
             *is_stale = true;
         }
-        if versions.is_none() {
-            self.key_filter.on_removed(self.config.ring.partition(key), key.as_bytes());
-        } else if leaf_delta.before == KeyContent::Absent {
-            self.key_filter.on_created(self.config.ring.partition(key), key.as_bytes());
-        }
         self.memtable.update_gc_queue_entry(key, leaf_delta, versions.map(Arc::as_ref));
         self.memtable.update_values_entry(key, leaf_delta, versions.map(Arc::as_ref), self.config.min_large_set_bytes);
         self.memtable.put(key, versions);
@@ -563,17 +546,8 @@ impl Engine {
         for (key, is_stale) in &mut self.fetches {
             *is_stale |= ingest.run.find(self.config.ring, key).is_some();
         }
-        for entry in ingest.run.entries().iter() {
-            self.key_filter.on_created(ingest.run.partition(), entry.key);
-        }
         self.merkle_trees.add_tree(ingest.run.partition(), &ingest.tree);
         self.memtable.ingest(record, ingest, self.config.min_large_set_bytes);
-    }
-
-    fn is_certainly_absent(&self, key: &Key) -> bool {
-        let partition = self.config.ring.partition(key);
-        self.key_filter.excludes(partition, self.merkle_trees.summary(partition).keys, key.as_bytes())
-            && !self.suspension.contains(partition)
     }
 
     fn flush_age(&self) -> Duration {
@@ -645,10 +619,7 @@ impl Engine {
 impl LocalStore for Engine {
     #[inline]
     fn get(&mut self, key: &Key) -> Cached {
-        let cached = match self.memtable.get(key) {
-            Cached::Miss if self.is_certainly_absent(key) => Cached::Hit(None),
-            cached => cached,
-        };
+        let cached = self.memtable.get(key);
         self.cache_hits += u64::from(matches!(cached, Cached::Hit(_)));
         cached
     }

@@ -86,7 +86,6 @@ impl Engine {
     pub fn resume(&mut self, partition: Partition, merkle_tree: MerkleTree) {
         self.suspension.partitions.remove(&partition);
         self.merkle_trees.insert(partition, merkle_tree);
-        self.key_filter.clear(partition);
         self.corrected_trees.remove(&partition);
         // A correction from before the suspension may have been flushed over the new Merkle tree.
         self.unflushed_trees.insert(partition);

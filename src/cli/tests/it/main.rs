@@ -26,6 +26,7 @@ mod lab;
 mod lock;
 mod logs;
 mod machine;
+mod new_keys;
 mod protocol;
 mod recorder;
 mod redis;

@@ -46,11 +46,6 @@ fn engine_with_cache(cache_bytes: u64) -> Engine {
     Engine::new(config, vec![spare(0), spare(1)], MerkleTrees::default())
 }
 
-/// Pretends that the partition of "a" has a key on disk, so that only a fetch can tell whether "a" exists.
-fn add_unread_key(engine: &mut Engine) {
-    engine.merkle_trees.add_key(ring(), &key("a"), &with_value(b"0"));
-}
-
 fn write(engine: &mut Engine, append: Append) {
     engine.append(append);
     commit(engine);
@@ -73,9 +68,9 @@ fn write_is_readable_only_once_durable() {
     let (mut engine, mut shard) = setup();
     let append = shard.insert("a", b"1");
     engine.append(append.clone());
-    assert_eq!(engine.lookup(&append.key), Lookup::Absent);
+    assert_eq!(engine.lookup(&append.key), Lookup::Fetch);
     let write = engine.next_write(|| SegmentSalt(7)).unwrap();
-    assert_eq!(engine.lookup(&append.key), Lookup::Absent);
+    assert_eq!(engine.lookup(&append.key), Lookup::Fetching);
 
     assert_eq!(engine.on_written(write), Lsn(1));
     assert_eq!(engine.lookup(&append.key), Lookup::Found(versions_of(&append)));
@@ -154,7 +149,6 @@ fn stale_fetch_is_neither_served_nor_cached() {
 #[test]
 fn absence_is_cached_until_key_is_written() {
     let (mut engine, mut shard) = setup();
-    add_unread_key(&mut engine);
     assert!(matches!(engine.get(&key("a")), Cached::Miss), "no fetch is started");
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
     assert_eq!(engine.on_fetched(key("a"), None), Lookup::Absent);
@@ -170,7 +164,6 @@ fn absence_is_cached_until_key_is_written() {
 #[test]
 fn failed_fetch_is_retried() {
     let mut engine = engine();
-    add_unread_key(&mut engine);
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
     engine.on_fetch_failed(&key("a"));
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
@@ -434,7 +427,6 @@ fn merged_versions_are_readable_once_durable() {
 #[test]
 fn fetch_racing_with_write_returns_new_versions() {
     let mut engine = engine_with_cache(0);
-    add_unread_key(&mut engine);
     let mut shard = TestShard::new();
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
     let incoming = with_value(b"1");
@@ -451,7 +443,7 @@ fn only_latest_hint_or_delivery_is_flushed() {
     for mutation in [hint(one), hint(two), delivered(one)] {
         write(&mut engine, shard.append("a", mutation));
     }
-    assert_eq!(engine.lookup(&key("a")), Lookup::Absent, "a hint does not create the key");
+    assert_eq!(engine.lookup(&key("a")), Lookup::Fetch, "a hint does not create the key");
     assert_eq!(engine.stats().memtable_keys, 2);
     assert_eq!(flush_and_list(&mut engine, NOW, HINT_PREFIX), [false, true]);
 
@@ -613,7 +605,7 @@ fn suspended_partition_settles_once_flushed_and_evicted() {
     engine.on_fetched(lost.key.clone(), Some(versions_of(&lost)));
     assert_eq!(engine.lookup(&lost.key), Lookup::Fetch);
     engine.resume(partition, MerkleTree::default());
-    assert_eq!(engine.on_fetched(lost.key.clone(), Some(versions_of(&lost))), Lookup::Absent);
+    assert_eq!(engine.on_fetched(lost.key.clone(), Some(versions_of(&lost))), Lookup::Fetch);
     assert_eq!(engine.summary().keys, 1);
     assert_eq!(engine.admit_to(|| partition, || false), Ok(()));
 }

@@ -4,7 +4,7 @@
 
 mod corruption;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use sloop_replication::codec::peer;
 use sloop_replication::ids::{PeerRequestId, RequestId, ScanId, TicketId};
 use sloop_replication::io::ingest::Run;
 use sloop_replication::io::tenant::Tenant;
-use sloop_replication::io::{Append, Effect, Effects, Input, Mutation, Scan, SenderState};
+use sloop_replication::io::{Append, Effect, Effects, Input, LoadMode, Mutation, Scan, SenderState};
 use sloop_replication::limits::LATENCY_OBJECTIVE;
 use sloop_replication::peer::{PeerRequest, PeerResponse, RpcError};
 use sloop_replication::ring::ChangeStep;
@@ -66,6 +66,10 @@ pub(super) struct SimWorker {
     /// The WAL segment of the most recently started write.
     last_segment: Option<SegmentId>,
     last_durable_segment: Option<SegmentId>,
+    /// The cache misses of the current event.
+    fetches: Vec<Fetch>,
+    /// The partitions whose Bloom filters count as not cached: those that had keys at startup.
+    cold_partitions: BTreeSet<Partition>,
     is_allocating_segment: bool,
     is_flushing: bool,
     client_requests: BTreeMap<RequestId, InFlight>,
@@ -89,6 +93,8 @@ impl SimWorker {
         env.schedule_local(addr.node, BUSY_TICK, Event::Core(addr, CoreEvent::Tick(0)));
         SimWorker {
             addr,
+            fetches: Vec::new(),
+            cold_partitions: engine.partition_summaries().map(|(partition, _)| partition).collect(),
             driver: ShardDriver::new(shard, engine, LATENCY_OBJECTIVE),
             effects: Effects::new(),
             unsynced: VecDeque::new(),
@@ -162,6 +168,7 @@ impl SimWorker {
             CoreEvent::PeerRequest { reply_to, frame } => self.on_peer_request(reply_to, &frame, env),
             CoreEvent::PeerResponse { request, response } => self.on_peer_response(request, response, env),
         }
+        self.start_fetches(store, env);
         self.start_disk_io(store, env);
         self.set_timer(env);
     }
@@ -354,9 +361,7 @@ impl SimWorker {
         if stored.as_ref().is_err_and(|error| error.is_corrupt) {
             self.start_rebuild(env.ring().partition(&key), store, env);
         }
-        if let Some(fetch) = self.driver.on_fetched(key, stored) {
-            self.fetch(fetch, env);
-        }
+        self.fetches.extend(self.driver.on_fetched(key, stored));
         self.drain_inputs(env);
     }
 
@@ -424,11 +429,7 @@ impl SimWorker {
                     self.notify_members(MembersEvent::PeerLayoutDiffers(layout_id), env);
                 }
             }
-            Effect::Load { load, key, mode } => {
-                if let Some(fetch) = self.driver.load(load, key, mode) {
-                    self.fetch(fetch, env);
-                }
-            }
+            Effect::Load { load, key, mode } => self.fetches.extend(self.driver.load(load, key, mode)),
             Effect::Scan { id, scan } => {
                 if let Some(unflushed) = self.driver.scan(id, &scan) {
                     let latency = env.config.read_time(&mut env.rng);
@@ -535,9 +536,20 @@ impl SimWorker {
         env.schedule(latency, Event::Members(self.addr.node, self.addr.pid, event));
     }
 
-    fn fetch(&self, fetch: Fetch, env: &mut Env) {
-        let latency = env.config.read_time(&mut env.rng);
-        env.schedule(latency, Event::Core(self.addr, CoreEvent::Fetched(fetch)));
+    /// Starts the reads for the cache misses. Those that a Bloom filter would answer complete at once.
+    fn start_fetches(&mut self, store: &mut SimStorage, env: &mut Env) {
+        while !self.fetches.is_empty() {
+            for fetch in std::mem::take(&mut self.fetches) {
+                let key = PartitionKey::of(env.ring(), &fetch.key);
+                if !self.cold_partitions.contains(&key.partition) && matches!(store.get(&key, LoadMode::Head), Ok(None))
+                {
+                    self.on_fetched(fetch, store, env);
+                } else {
+                    let latency = env.config.read_time(&mut env.rng);
+                    env.schedule(latency, Event::Core(self.addr, CoreEvent::Fetched(fetch)));
+                }
+            }
+        }
     }
 
     /// Starts the next group commit, flush and segment allocation, if they are due.

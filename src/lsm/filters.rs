@@ -1,0 +1,165 @@
+//! Proves that a key is absent without blocking, so that the first write of a key needs no reader thread.
+//!
+//! fjall has no read that stops at its block cache, and its list of tables is locked during fsyncs. Each keyspace
+//! therefore has a second list, with only what it takes to find a key's Bloom filter blocks in that cache.
+//!
+//! Invariant: when an ingestion returns, the list covers its tables. A merge adds no keys, so a list from before it is
+//! still correct.
+
+use std::sync::{Arc, PoisonError, RwLock};
+
+use sloop_store::{PartitionKey, TreeId, TreeMap};
+
+use super::internals::TableFilters;
+use super::{Lsm, Tree};
+
+/// The filters of one keyspace, or `None` until its first update.
+pub(super) type KeyspaceFilters = Arc<RwLock<Option<TableFilters>>>;
+
+/// A handle to the Bloom filters of a store. It is cheap to clone, and does not keep the store open.
+#[derive(Clone)]
+pub struct BloomFilters {
+    map: TreeMap,
+    /// The filters of each tree's current keyspace, indexed by [`TreeId`].
+    trees: Arc<[RwLock<KeyspaceFilters>]>,
+}
+
+impl BloomFilters {
+    pub(super) fn new(map: TreeMap) -> BloomFilters {
+        BloomFilters { map, trees: map.ids().map(|_| RwLock::default()).collect() }
+    }
+
+    /// Returns whether the filters in the block cache prove that the store lacks a key. It never waits for the disk. If
+    /// a filter is not cached, it returns false, and reading the key then caches the filter.
+    pub fn excludes(&self, key: &PartitionKey) -> bool {
+        let Ok(keyspace) = self.trees[self.map.tree_of(key.partition).index()].try_read() else { return false };
+        let Ok(tables) = keyspace.try_read() else { return false };
+        tables.as_ref().is_some_and(|tables| tables.excludes(&key.data_key()))
+    }
+
+    /// Switches to the filters of a tree's new keyspace. Writes to the tree must be blocked.
+    pub(super) fn set(&self, id: TreeId, filters: &KeyspaceFilters) {
+        *self.trees[id.index()].write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(filters);
+    }
+}
+
+impl Lsm {
+    /// Returns the Bloom filters of all trees.
+    pub fn filters(&self) -> &BloomFilters {
+        &self.filters
+    }
+}
+
+impl Tree {
+    /// Updates the filters of this handle's keyspace after its tables have changed.
+    pub(super) fn update_filters(&self) {
+        // The tables are listed under the lock, so that an older list cannot replace a newer one.
+        let mut filters = self.generation.filters.write().unwrap_or_else(PoisonError::into_inner);
+        *filters = Some(TableFilters::read(&self.data, filters.take()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::ops::Range;
+
+    use sloop_store::fixtures::{flush_at, ring, with_value};
+
+    use super::*;
+    use crate::tests::{new_lsm, nth_key, only_tree, open, random_bytes};
+
+    /// Keys that no test writes.
+    const ABSENT: Range<usize> = 90_000..91_000;
+
+    fn put(lsm: &Lsm, keys: impl Iterator<Item = usize>) {
+        let versions = with_value(b"x");
+        lsm.write_flush(&flush_at(keys.map(|n| (nth_key(n), Some(versions.clone()))))).unwrap();
+    }
+
+    fn remove(lsm: &Lsm, keys: impl Iterator<Item = usize>) {
+        lsm.write_flush(&flush_at(keys.map(|n| (nth_key(n), None)))).unwrap();
+    }
+
+    fn merge_level_0(lsm: &Lsm) {
+        let tree = only_tree(lsm);
+        let merge = tree.levels().level_0_merge(&[]).unwrap();
+        tree.start_compaction(merge).unwrap().unwrap().run().unwrap();
+    }
+
+    /// Looks up the absent keys as a worker does, and returns how many of them needed a read.
+    fn reads_of_absent_keys(lsm: &Lsm) -> usize {
+        let mut reads = 0;
+        for key in ABSENT.map(nth_key) {
+            if !lsm.filters().excludes(&key) {
+                assert_eq!(lsm.get(&key).unwrap(), None);
+                reads += 1;
+            }
+        }
+        reads
+    }
+
+    #[test]
+    fn few_absent_keys_need_a_read_after_a_restart() {
+        let (dir, lsm) = new_lsm();
+        assert_eq!(reads_of_absent_keys(&lsm), 0);
+        put(&lsm, 0..8_000);
+        merge_level_0(&lsm);
+        for start in (8_000..8_800).step_by(100) {
+            put(&lsm, start..start + 100);
+        }
+        lsm.close().unwrap();
+
+        let lsm = open(&dir).unwrap();
+        let reads = reads_of_absent_keys(&lsm);
+        assert!((1..30).contains(&reads), "{reads} reads");
+        assert!((0..8_800).all(|n| !lsm.filters().excludes(&nth_key(n))));
+    }
+
+    #[test]
+    fn filters_that_are_not_cached_prove_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let lsm = Lsm::open(dir.path(), TreeMap::SINGLE, 0).unwrap();
+        put(&lsm, 0..1_000);
+        assert!(reads_of_absent_keys(&lsm) > ABSENT.len() * 9 / 10);
+        assert!((0..1_000).all(|n| !lsm.filters().excludes(&nth_key(n))));
+    }
+
+    #[test]
+    fn stored_keys_are_never_excluded() {
+        let (dir, mut lsm) = new_lsm();
+        let mut stored = BTreeSet::new();
+        for (step, random) in random_bytes(0, 24).into_iter().enumerate() {
+            let start = usize::from(random) * 4;
+            let keys = start..start + 200;
+            match step % 8 {
+                1 | 5 => {
+                    remove(&lsm, keys.clone());
+                    stored.retain(|n| !keys.contains(n));
+                }
+                3 => merge_level_0(&lsm),
+                6 if step == 14 => {
+                    let mut rebuild = only_tree(&lsm).start_rebuild(ring()).unwrap();
+                    while rebuild.copy_chunk().unwrap() {}
+                    put(&lsm, keys.clone());
+                    stored.extend(keys);
+                    rebuild.finish().unwrap();
+                    put(&lsm, 2_000..2_100);
+                    stored.extend(2_000..2_100);
+                }
+                6 => {
+                    lsm.close().unwrap();
+                    lsm = open(&dir).unwrap();
+                }
+                _ => {
+                    put(&lsm, keys.clone());
+                    stored.extend(keys);
+                }
+            }
+            // This also caches the filters, without which no key would be excluded.
+            let reads = reads_of_absent_keys(&lsm);
+            assert!(reads < 50, "step {step}: {reads} reads");
+            assert_eq!(stored.iter().find(|n| lsm.filters().excludes(&nth_key(**n))), None, "step {step}");
+        }
+    }
+}

@@ -263,6 +263,15 @@ pub const DOWN_SOURCE_WAIT: Duration = Duration::from_millis(500);
 /// Like [`DOWN_SOURCE_WAIT`], for a replica that is up but does not serve the recovery, for example with a hung disk.
 pub const UNRESPONSIVE_SOURCE_WAIT: Duration = Duration::from_secs(2);
 
+/// Maximum time for which a restarted node waits for its hints, rather than scanning for the writes that it missed.
+pub const MAX_HINT_WAIT: Duration = Duration::from_secs(20);
+
+/// Interval at which such a node asks each peer core how many hints are left.
+pub const HINT_COUNT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The age from which a hint counts as backlog. A recovering node refuses accepts, so there are always younger ones.
+pub const MIN_BACKLOG_AGE: Duration = Duration::from_millis(200);
+
 /// A node verifies its Merkle tree of a partition after this many consecutive repair sessions have found the same tree
 /// difference but nothing to copy.
 pub const MAX_EMPTY_SESSIONS: u32 = 3;

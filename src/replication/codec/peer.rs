@@ -25,6 +25,7 @@
 //! 0x34  confirm   key, epoch u64, flags u8 (1 stored), [digest u64]
 //! 0x35  read      key
 //! 0x36  withdraw  key, writer u64, number u64
+//! 0x37  hints     partition u16, node u64
 //!
 //! kind  response  body
 //! 0xa0  stored
@@ -43,12 +44,13 @@
 //! 0xad  rewound   by_ms u32, count u32, digests (u64 each)
 //! 0xae  replicas  count u32, entries (nodes, kind u8, body of that response)
 //! 0xaf  outbid    ballot
+//! 0xc0  backlog   hints u64
 //! 0xff  error     the request was not understood, and had no effect
 //!
 //! kind  both      body
 //! 0x2a  probe     flags u8 (1 bulk lane), send time u32, optional padding. It is echoed; id 0 reports progress
 //! ```
-//! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf. `sets` defines bitmaps and sets of
+//! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf and 0xc0. `sets` defines bitmaps and sets of
 //! partitions, [`versions`](crate::causality::encoding) defines versions and replacements,
 //! [`entries`](crate::causality::entries) defines entries, and the other fields are those of the client protocol. Both
 //! sides are authenticated cluster members, so a frame in either direction may be as large as the largest client
@@ -102,6 +104,7 @@ const PING: u8 = 0x33;
 const CONFIRM: u8 = 0x34;
 const QUORUM_READ: u8 = 0x35;
 const WITHDRAW: u8 = 0x36;
+const COUNT_HINTS: u8 = 0x37;
 
 const STORED: u8 = 0xa0;
 const DIGEST_MATCH: u8 = 0xa1;
@@ -119,6 +122,7 @@ const ACCEPTORS: u8 = 0xac;
 const REWOUND: u8 = 0xad;
 const PER_REPLICA: u8 = 0xae;
 const OUTBID: u8 = 0xaf;
+const BACKLOG: u8 = 0xc0;
 
 const READS_USE_LAYOUT: u8 = 1;
 const IS_RESTRICTED: u8 = 2;
@@ -229,6 +233,7 @@ fn request_kind(request: &PeerRequest) -> u8 {
         PeerRequest::Confirm(_) => CONFIRM,
         PeerRequest::QuorumRead(_) => QUORUM_READ,
         PeerRequest::Withdraw { .. } => WITHDRAW,
+        PeerRequest::CountHints { .. } => COUNT_HINTS,
         PeerRequest::List(_) => LIST,
         PeerRequest::Gc(_) => GC_REQUEST,
     }
@@ -273,6 +278,10 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
             out.put_u64_le(operation.writer);
             out.put_u64_le(operation.number);
         }
+        PeerRequest::CountHints { partition, target } => {
+            out.put_u16_le(partition.0);
+            out.put_u64_le(target.0);
+        }
         PeerRequest::Ping(partition) => out.put_u16_le(partition.0),
     }
 }
@@ -284,7 +293,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 /// read the next frame.
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
-    if !matches!(frame.kind, MERGE | FETCH | FORWARD..=LIST | OFFER..=WITHDRAW) {
+    if !matches!(frame.kind, MERGE | FETCH | FORWARD..=LIST | OFFER..=COUNT_HINTS) {
         return Err(unknown_tag("request kind", frame.kind));
     }
     let layout = get_layout_id(body)?;
@@ -324,6 +333,7 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
             key: body.key()?,
             operation: OperationNumber { writer: body.u64("writer")?, number: body.u64("number")? },
         },
+        COUNT_HINTS => PeerRequest::CountHints { partition: body.partition()?, target: NodeId(body.u64("node")?) },
         PING => PeerRequest::Ping(body.partition()?),
         RECOVER => PeerRequest::Recover(get_recover(body)?),
         GC_REQUEST => PeerRequest::Gc(Box::new(get_gc_request(body)?)),
@@ -454,7 +464,7 @@ pub fn is_probe(frame: &Frame<'_>) -> bool {
 
 /// Whether the worker that sent this response is saturated.
 pub fn is_saturated(frame: &Frame<'_>) -> bool {
-    frame.kind & 0xf0 == STORED + SATURATED
+    frame.kind & 0xf0 == STORED + SATURATED || frame.kind == BACKLOG + SATURATED
 }
 
 /// Appends the error for a request that was not understood. With [`CorrelationId::NONE`], it means that the framing is
@@ -471,6 +481,10 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
         PeerResponse::Stored => out.put_u8(STORED),
         PeerResponse::Wanted(is_wanted) => out.put_slice(&[WANTED, u8::from(*is_wanted)]),
         PeerResponse::Ack => out.put_u8(ACK),
+        PeerResponse::Backlog(hints) => {
+            out.put_u8(BACKLOG);
+            out.put_u64_le(*hints);
+        }
         PeerResponse::DigestMatch => out.put_u8(DIGEST_MATCH),
         PeerResponse::Versions(versions) => {
             out.put_u8(VERSIONS);
@@ -538,6 +552,7 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
     let response = match kind {
         WANTED => Ok(PeerResponse::Wanted(body.flag("flags")?)),
         ACK => Ok(PeerResponse::Ack),
+        BACKLOG => Ok(PeerResponse::Backlog(body.u64("hints")?)),
         DIGEST_MATCH => Ok(PeerResponse::DigestMatch),
         VERSIONS => Ok(PeerResponse::Versions(get_optional_versions(body)?)),
         REPLACED => Ok(PeerResponse::Replaced {

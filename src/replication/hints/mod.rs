@@ -17,7 +17,7 @@ use crate::ids::Lsn;
 use crate::io::Hint;
 use crate::limits::{
     HINT_RETRY_DELAY, LOCAL_HINTS_IN_FLIGHT, MAX_BACKGROUND_BYTES_IN_FLIGHT, MAX_HINT_OPERATIONS, MAX_HINTS_IN_FLIGHT,
-    MIN_HINTS_IN_FLIGHT, OFFER_RETRY_DELAY,
+    MIN_BACKLOG_AGE, MIN_HINTS_IN_FLIGHT, OFFER_RETRY_DELAY,
 };
 use crate::throttle::pipelining::MessageSize;
 
@@ -43,14 +43,16 @@ pub(crate) struct HintTable {
     count: usize,
     /// The time of the last tick, which is the timestamp of new hints.
     now: Instant,
-    /// Number of hints per timestamp.
-    counts_by_timestamp: BTreeMap<Instant, usize>,
 }
 
 /// The hints for one target.
 #[derive(Debug)]
 struct TargetHints {
     keys: BTreeMap<Key, StoredHint>,
+    /// Number of hints per timestamp.
+    counts_by_timestamp: BTreeMap<Instant, usize>,
+    /// Whether the target has missed a write for which no hint could be stored.
+    is_incomplete: bool,
     in_flight: usize,
     /// Maximum number of hints in flight. It grows by one with each success, and halves with each failure (AIMD).
     window: usize,
@@ -119,6 +121,8 @@ impl HintTable {
     pub(crate) fn insert(&mut self, target: NodeId, key: Key, counted: bool, lsn: Lsn) {
         let target_hints = self.targets.entry(target).or_insert_with(|| TargetHints {
             keys: BTreeMap::new(),
+            counts_by_timestamp: BTreeMap::new(),
+            is_incomplete: false,
             in_flight: 0,
             window: MIN_HINTS_IN_FLIGHT,
             hint_size: MessageSize::default(),
@@ -136,7 +140,7 @@ impl HintTable {
                     key,
                     StoredHint { counted, lsn, in_flight: false, not_before: Instant(0), since: self.now },
                 );
-                *self.counts_by_timestamp.entry(self.now).or_default() += 1;
+                *target_hints.counts_by_timestamp.entry(self.now).or_default() += 1;
                 self.bytes += bytes;
                 self.count += 1;
             }
@@ -300,13 +304,29 @@ impl HintTable {
 
     /// Returns the timestamp of the oldest hint. Hints that were recovered from disk have the time of startup.
     pub(crate) fn oldest(&self) -> Option<Instant> {
-        self.counts_by_timestamp.first_key_value().map(|(since, _)| *since)
+        self.targets.values().filter_map(|target_hints| target_hints.counts_by_timestamp.keys().next()).min().copied()
+    }
+
+    /// Records that a hint for this target could not be stored.
+    pub(crate) fn on_dropped(&mut self, target: NodeId) {
+        if let Some(target_hints) = self.targets.get_mut(&target) {
+            target_hints.is_incomplete = true;
+        }
+    }
+
+    /// Returns how many hints a target should wait for: those that are at least [`MIN_BACKLOG_AGE`] old, or none if it
+    /// has to scan anyway because others were dropped.
+    pub(crate) fn backlog(&self, target: NodeId) -> usize {
+        let Some(target_hints) = self.targets.get(&target).filter(|hints| !hints.is_incomplete) else { return 0 };
+        let recent = target_hints.counts_by_timestamp.iter().rev();
+        let recent = recent.take_while(|(since, _)| self.now.since(**since) < MIN_BACKLOG_AGE);
+        target_hints.keys.len() - recent.map(|(_, count)| count).sum::<usize>()
     }
 
     fn remove(&mut self, target: NodeId, key: &Key) {
         let target_hints = self.targets.get_mut(&target).expect("the caller has just found the target");
         if let Some(StoredHint { since, .. }) = target_hints.keys.remove(key)
-            && let Entry::Occupied(mut count) = self.counts_by_timestamp.entry(since)
+            && let Entry::Occupied(mut count) = target_hints.counts_by_timestamp.entry(since)
         {
             *count.get_mut() -= 1;
             if *count.get() == 0 {

@@ -10,7 +10,8 @@
 //! transfer then does not finish until the operator accepts the loss, so requests fail rather than go back in time.
 //!
 //! One request to each peer core [compares](super::source) many partitions, and only the leaves that differ are then
-//! [copied](super::copy). A partition without linearizable keys needs no disk access on either side.
+//! [copied](super::copy). A partition without linearizable keys needs no disk access on either side. A copy
+//! scans whole leaves, so a restarted node first waits for its hints (`state/hint_wait.rs`), and then compares again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,7 +88,8 @@ struct Source {
     stage: Stage,
     failures: u32,
     not_before: Instant,
-    is_damaged: bool,
+    /// The status in its last response.
+    status: Option<AcceptorStatus>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -95,6 +97,8 @@ enum Stage {
     #[default]
     Due,
     Comparing,
+    /// Some leaves differ, but hints may yet make them equal.
+    AwaitingHints,
     Copying,
     Copied,
 }
@@ -229,7 +233,12 @@ impl Recovery {
         // A request says only once whether its sender is restricted.
         let mut batches: BTreeMap<(PeerCore, bool), Vec<_>> = BTreeMap::new();
         for (&partition, job) in &mut self.jobs {
+            let awaits_hints = job.awaits_hints(state, partition);
             for (&node, source) in &mut job.sources {
+                if source.stage == Stage::AwaitingHints && !awaits_hints {
+                    source.stage = Stage::Due;
+                    job.waiting_since = state.now.instant;
+                }
                 if source.stage == Stage::Due
                     && state.now.instant >= source.not_before
                     && state.can_reach(partition, node)
@@ -266,6 +275,7 @@ impl Recovery {
         };
         for (i, &(partition, id)) in jobs.iter().enumerate() {
             let Some(job) = self.jobs.get_mut(&partition).filter(|job| job.id == id) else { continue };
+            let awaits_hints = job.awaits_hints(state, partition);
             let Some(source) = job.sources.get_mut(&node) else { continue };
             let Some(AcceptorState { record, status, leaves }) = states.get(i).copied().flatten() else {
                 source.on_failure(state.now.instant);
@@ -275,12 +285,13 @@ impl Recovery {
             if state.ballots.current(partition).is_some_and(|own| own < record.promise) {
                 state.end_ballot(partition);
             }
-            source.is_damaged = status == AcceptorStatus::Damaged;
+            source.status = Some(status);
             match job.goal {
                 Goal::CatchUp(ballot) if status != AcceptorStatus::Recovered || record.promise != ballot => {
                     source.on_failure(state.now.instant);
                 }
                 _ if leaves.is_empty() => source.stage = Stage::Copied,
+                _ if awaits_hints => source.stage = Stage::AwaitingHints,
                 goal => {
                     source.stage = Stage::Copying;
                     let scope = if matches!(goal, Goal::CatchUp(_)) { PullScope::Votes } else { PullScope::Registers };
@@ -327,6 +338,17 @@ impl Recovery {
 }
 
 impl Job {
+    /// Whether to leave the differences to hints for now. A partition that needs this node's vote cannot wait.
+    fn awaits_hints(&self, state: &ShardState, partition: Partition) -> bool {
+        let may_vote = |node| {
+            self.sources.get(&node).is_some_and(|source| {
+                source.status.is_none_or(|status| status == AcceptorStatus::Recovered)
+                    && (state.can_reach(partition, node) || state.hint_wait.is_connecting(state.now.instant))
+            })
+        };
+        self.goal == Goal::Restart && !state.hint_wait.is_over() && state.is_majority_where(partition, may_vote)
+    }
+
     /// Whether the job has all that it needs on disk, or has lost its purpose.
     fn is_over(&mut self, state: &ShardState, partition: Partition) -> bool {
         let copied = self.sources.iter().filter(|(_, source)| source.stage == Stage::Copied);
@@ -340,9 +362,10 @@ impl Job {
         let waited = state.now.instant.since(self.waiting_since);
         let is_settled = |(&node, source): (&NodeId, &Source)| {
             let max_wait = if state.view.is_up(node) { UNRESPONSIVE_SOURCE_WAIT } else { DOWN_SOURCE_WAIT };
+            let is_responding = matches!(source.stage, Stage::AwaitingHints | Stage::Copying);
             source.stage == Stage::Copied
                 || is_removed(state, node)
-                || (self.goal == Goal::Restart && source.stage != Stage::Copying && waited >= max_wait)
+                || (self.goal == Goal::Restart && !is_responding && waited >= max_wait)
         };
         state.is_durable(self.lsn) && self.sources.iter().all(is_settled)
     }
@@ -351,7 +374,7 @@ impl Job {
     /// If they have all been removed or replaced instead, the operator has accepted the loss with the layout change.
     fn has_lost_majority(&self, state: &ShardState, partition: Partition) -> bool {
         let is_damaged = |node: NodeId| match self.sources.get(&node) {
-            Some(source) => source.is_damaged,
+            Some(source) => source.is_damaged(),
             None => node == state.view.me && self.goal == Goal::Damage,
         };
         let has_found_corruption = match self.goal {
@@ -382,7 +405,7 @@ impl Job {
             state.effects.push(Effect::Event(Event::MajorityDamaged(partition)));
             state.missing.await_operator(partition);
         }
-        for source in self.sources.values_mut().filter(|source| source.is_damaged && source.stage == Stage::Copied) {
+        for source in self.sources.values_mut().filter(|source| source.is_damaged() && source.stage == Stage::Copied) {
             source.on_failure(state.now.instant);
             source.not_before = state.now.instant + SESSION_BACKOFF.delay(source.failures);
         }
@@ -390,6 +413,10 @@ impl Job {
 }
 
 impl Source {
+    fn is_damaged(&self) -> bool {
+        self.status == Some(AcceptorStatus::Damaged)
+    }
+
     fn on_failure(&mut self, now: Instant) {
         self.stage = Stage::Due;
         self.failures += 1;

@@ -62,6 +62,9 @@ pub enum PeerRequest {
     QuorumRead(Key),
     /// Fail the forwarded attempts of a waiting put, whose client has hung up. Answered by [`PeerResponse::Ack`].
     Withdraw { key: Key, operation: OperationNumber },
+    /// Count the backlog of hints that the shard of this partition has for `target`, in all of its partitions. Answered
+    /// by [`PeerResponse::Backlog`]. Needs cluster version 2.
+    CountHints { partition: Partition, target: NodeId },
 }
 
 /// Asks a replica whether a register is its newest one, and whether it has durably voted for it.
@@ -358,6 +361,8 @@ pub enum PeerResponse {
     Gc(Vec<bool>),
     /// The receiver does not vote, because it has promised this higher ballot, or has a higher register of it.
     Outbid(Ballot),
+    /// The number of hints that are worth waiting for.
+    Backlog(u64),
     /// The receiver rejected the request.
     Rejected(Rejection),
 }
@@ -417,7 +422,7 @@ impl PeerRequest {
             PeerRequest::Ping(_) | PeerRequest::Confirm(_) => true,
             PeerRequest::Offer(_) | PeerRequest::Sending(_) | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) => false,
-            PeerRequest::Withdraw { .. } => false,
+            PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } => false,
         }
     }
 
@@ -435,7 +440,7 @@ impl PeerRequest {
             PeerRequest::Merge(_) | PeerRequest::Offer(_) => true,
             PeerRequest::Fetch { .. } | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) | PeerRequest::Sending(_) => false,
-            PeerRequest::Recover(_) | PeerRequest::Withdraw { .. } => false,
+            PeerRequest::Recover(_) | PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } => false,
             PeerRequest::Forward(request) => request.is_write(),
             PeerRequest::Vote(vote) => vote.is_accept(),
             PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => false,
@@ -463,7 +468,7 @@ impl PeerRequest {
             PeerRequest::Confirm(Confirm { key, .. }) | PeerRequest::QuorumRead(key) => Some(key),
             PeerRequest::Withdraw { key, .. } => Some(key),
             PeerRequest::Forward(request) => request.key(),
-            PeerRequest::Recover(_) | PeerRequest::Ping(_) => None,
+            PeerRequest::Recover(_) | PeerRequest::Ping(_) | PeerRequest::CountHints { .. } => None,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_) => None,
         }
     }
@@ -482,7 +487,7 @@ impl PeerRequest {
             PeerRequest::Forward(request) => request.partition(ring),
             PeerRequest::Compare(compare) => compare.partitions[0],
             PeerRequest::Pull(pull) => pull.partition,
-            PeerRequest::Ping(partition) => *partition,
+            PeerRequest::Ping(partition) | PeerRequest::CountHints { partition, .. } => *partition,
             PeerRequest::Recover(partitions) => partitions[0].0,
             PeerRequest::List(list) => list.partition,
             PeerRequest::Gc(request) => request.partition,
@@ -565,7 +570,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
         PeerRequest::Fetch { .. } | PeerRequest::Compare(_) => 0,
         PeerRequest::Vote(vote) => vote.register().map_or(0, |register| register.bytes()),
         PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => 0,
-        PeerRequest::Withdraw { .. } => 0,
+        PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } => 0,
     };
     OVERHEAD_BYTES + payload_bytes
 }

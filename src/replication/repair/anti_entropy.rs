@@ -23,7 +23,7 @@ use crate::io::Effect;
 use crate::io::stats::Stats;
 use crate::limits::{FAST_COMPARE_INTERVAL, MAX_PARTITIONS_PER_COMPARISON, RECOMPARE_DELAY, REWOUND_COMPARE_PERIOD};
 use crate::merkle::{LeafSet, MerkleTrees};
-use crate::peer::{PeerResponse, PeerResult, RpcError, TreeLevel};
+use crate::peer::{PeerResponse, PeerResult, Rejection, RpcError, TreeLevel};
 use crate::staleness::divergent_keys::DivergentLeaves;
 use crate::state::ShardState;
 use crate::state::config::ShardConfig;
@@ -151,7 +151,7 @@ impl AntiEntropy {
     pub(super) fn on_tick(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
         self.schedule_lost_hints(state);
         self.last_tick = state.now.instant;
-        if state.has_lost_data() {
+        if state.has_lost_data() || !state.hint_wait.is_over() {
             return;
         }
         let needs_recent_proofs = state.rewinds_trees() && state.sync_proofs.has_recent_weak_read(state.now.instant);
@@ -184,7 +184,9 @@ impl AntiEntropy {
         let Some(group) = self.groups.get_mut(&peer) else { return };
         let Some(mut comparison) = group.in_flight.take_if(|comparison| comparison.id == id) else { return };
         if comparison.level == TreeLevel::Root {
-            let delay = if response == Err(RpcError::NotConnected) || state.sync_proofs.has_recent_weak_read(now) {
+            let is_not_ready =
+                matches!(response, Err(RpcError::NotConnected) | Ok(PeerResponse::Rejected(Rejection::Overloaded)));
+            let delay = if is_not_ready || state.sync_proofs.has_recent_weak_read(now) {
                 FAST_COMPARE_INTERVAL
             } else if !group.has_compared_roots {
                 // All new groups are compared at once. Spread the later comparisons over the interval.

@@ -31,6 +31,9 @@ pub(crate) fn compare(state: &ShardState, compare: &Compare, trees: &MerkleTrees
     if lacks_data || compare.partitions.iter().any(|partition| state.is_on_other_shard(*partition)) {
         return PeerResponse::Rejected(Rejection::NoData);
     }
+    if compare.level == TreeLevel::Root && !state.hint_wait.is_over() {
+        return PeerResponse::Rejected(Rejection::Overloaded);
+    }
     let (mut local, rewound_by) = rewound_digests(state, trees, &compare.partitions, compare.level, compare.cutoff);
     for (partition, digests) in compare.partitions.iter().zip(local.chunks_mut(compare.level.digests())) {
         if state.missing.contains(*partition) {

@@ -442,6 +442,9 @@ impl Shard {
                 }
                 state.respond(reply_to.requester, PeerResponse::Ack);
             }
+            PeerRequest::CountHints { target, .. } => {
+                state.respond(reply_to.requester, state.count_hints(target));
+            }
             PeerRequest::Ping(_) => state.respond(reply_to.requester, PeerResponse::Ack),
             PeerRequest::Fetch { key, known, before_write } => {
                 replica::on_fetch(state, reply_to, Fetch { key, known, before_write }, cached)
@@ -497,6 +500,7 @@ impl Shard {
                 proposer.on_response(state, router, (&key, round, is_accept), to, response)
             }
             RpcPurpose::Ping(peer) => state.on_ping_response(partition, peer, &response),
+            RpcPurpose::CountHints(peer) => state.hint_wait.on_response(state.now.instant, peer, &response),
             RpcPurpose::Hint(hint) => hint_replay::on_response(state, &hint, &response),
             RpcPurpose::ReadRepair | RpcPurpose::Announcement | RpcPurpose::Withdrawal => {}
             RpcPurpose::Compare(id) => repair.anti_entropy.on_compared(state, id, response),
@@ -700,6 +704,7 @@ impl Shard {
     /// Continues to recover, transfer and catch up registers, which may complete the step of a layout change.
     fn poll_recovery(&mut self, trees: &MerkleTrees) {
         self.barriers.respond(&mut self.state, trees);
+        self.state.poll_hint_wait();
         let has_streamed = self.repair.transfers.is_complete(&self.state);
         self.recovery.poll(&mut self.state, trees, has_streamed);
         self.report_progress();

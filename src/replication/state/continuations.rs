@@ -118,6 +118,8 @@ pub(crate) enum RpcPurpose {
     Announcement,
     /// The withdrawal of a waiting put. The response is ignored.
     Withdrawal,
+    /// The question to a peer core how many hints it has left for this node.
+    CountHints(PeerCore),
     /// An anti-entropy comparison.
     Compare(ComparisonId),
     /// A comparison before a transfer, which finds the gained partitions that are already in sync.

@@ -7,6 +7,7 @@
 pub(crate) mod actor;
 pub(crate) mod rpc;
 mod recent_changes;
+mod hint_wait;
 pub(crate) mod key_queues;
 pub(crate) mod pending_responses;
 pub(crate) mod config;
@@ -30,6 +31,7 @@ use self::actor::Actor;
 use self::config::ShardConfig;
 use self::continuations::{GetId, Requester};
 use self::fences::Fences;
+use self::hint_wait::HintWait;
 use self::key_queues::KeyQueues;
 use self::pending_responses::PendingResponse;
 use self::recent_changes::RecentChanges;
@@ -91,6 +93,7 @@ pub(crate) struct ShardState {
     pub(crate) acceptor_records: Table<Partition, (AcceptorRecord, Lsn)>,
     pub(crate) watches: Watches,
     pub(crate) hints: HintTable,
+    pub(crate) hint_wait: HintWait,
     pub(crate) peers: PeerTracker,
     pub(crate) sync_proofs: SyncProofs,
     pub(crate) recent_changes: RecentChanges,
@@ -157,6 +160,7 @@ impl ShardState {
             acceptor_records,
             watches: Watches::default(),
             hints,
+            hint_wait: if config.is_first_boot { HintWait::Over } else { HintWait::AwaitingView },
             peers: PeerTracker::default(),
             sync_proofs: SyncProofs::default(),
             recent_changes: RecentChanges::default(),
@@ -356,6 +360,7 @@ impl ShardState {
         }
         if self.wal_failed || (!counted && !self.hints.has_capacity_for_uncounted()) {
             self.stats.hints_dropped += 1;
+            self.hints.on_dropped(target);
             self.hints.incomplete_partitions.insert(self.ring.partition(&key));
             return None;
         }

@@ -66,7 +66,7 @@ impl Lane {
 pub fn value_bytes(response: &PeerResponse) -> usize {
     match response {
         PeerResponse::Stored | PeerResponse::Ack | PeerResponse::DigestMatch => 0,
-        PeerResponse::Outbid(_) | PeerResponse::Rejected(_) => 0,
+        PeerResponse::Outbid(_) | PeerResponse::Rejected(_) | PeerResponse::Backlog(_) => 0,
         PeerResponse::Digests(_) | PeerResponse::Rewound { .. } | PeerResponse::Gc(_) | PeerResponse::Wanted(_) => 0,
         PeerResponse::Page(page) => page.entries.iter().map(|(_, versions)| versions.bytes()).sum(),
         PeerResponse::Acceptors(_) | PeerResponse::PerReplica(_) => 0,

@@ -270,7 +270,7 @@ impl Coverage {
                 TreeLevel::Leaves => CoveragePoint::RequestLeaves,
             },
             PeerRequest::Pull(_) => CoveragePoint::RequestPull,
-            PeerRequest::Recover(_) => CoveragePoint::RequestRecover,
+            PeerRequest::Recover(_) | PeerRequest::CountHints { .. } => CoveragePoint::RequestRecover,
             PeerRequest::Vote(vote) if vote.is_accept() => CoveragePoint::RequestAccept,
             PeerRequest::Vote(_) => CoveragePoint::RequestPrepare,
             PeerRequest::Confirm(_) => CoveragePoint::RequestConfirm,

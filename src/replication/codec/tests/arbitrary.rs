@@ -589,6 +589,8 @@ fn peer_request() -> BoxedStrategy<PeerRequest> {
         key().prop_map(PeerRequest::Sending),
         vote().prop_map(PeerRequest::Vote),
         partition().prop_map(PeerRequest::Ping),
+        (partition(), any::<u64>())
+            .prop_map(|(partition, node)| PeerRequest::CountHints { partition, target: NodeId(node) }),
         (key(), any::<u64>(), any::<Option<u64>>()).prop_map(|(key, epoch, digest)| PeerRequest::Confirm(Confirm {
             key,
             epoch,
@@ -653,6 +655,7 @@ pub(super) fn peer_response() -> BoxedStrategy<PeerResponse> {
         vec((node_ids(), merge_response()), 0..3).prop_map(PeerResponse::PerReplica),
         any::<bool>().prop_map(PeerResponse::Wanted),
         Just(PeerResponse::Ack),
+        any::<u64>().prop_map(PeerResponse::Backlog),
         Just(PeerResponse::DigestMatch),
         ballot().prop_map(PeerResponse::Outbid),
         (any::<u32>(), digests()).prop_map(|(by_ms, digests)| PeerResponse::Rewound { by_ms, digests: digests.into() }),

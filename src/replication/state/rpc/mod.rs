@@ -67,6 +67,7 @@ impl PendingRpc {
                     | RpcPurpose::Ping(_)
                     | RpcPurpose::Announcement
                     | RpcPurpose::Withdrawal
+                    | RpcPurpose::CountHints(_)
                     | RpcPurpose::Gc(_)
                     | RpcPurpose::Compare(_)
                     | RpcPurpose::TransferCheck(_)
@@ -114,7 +115,7 @@ impl RpcPurpose {
             RpcPurpose::QuorumRead(_) | RpcPurpose::Withdrawal => Traffic::Request,
             RpcPurpose::Hint(_) => Traffic::Hint,
             RpcPurpose::Session(_, traffic) => *traffic,
-            RpcPurpose::Recover(_) => Traffic::Check,
+            RpcPurpose::Recover(_) | RpcPurpose::CountHints(_) => Traffic::Check,
             RpcPurpose::Copy(_) => Traffic::Repair,
             RpcPurpose::Push(..) | RpcPurpose::ReadRepair => Traffic::Repair,
             RpcPurpose::Compare(_) | RpcPurpose::TransferCheck(_) | RpcPurpose::Gc(_) => Traffic::Check,

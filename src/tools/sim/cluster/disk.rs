@@ -52,6 +52,9 @@ pub(crate) struct SimStorage {
     pub corrupt_tree: Option<Partition>,
     /// Whether a WAL write has completed since the control thread was last notified of one.
     pub has_appended: bool,
+    /// Number of keys that scans have read.
+    #[cfg(test)]
+    pub scanned_keys: usize,
     last_segment: u32,
 }
 

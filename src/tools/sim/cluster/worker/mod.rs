@@ -375,6 +375,11 @@ impl SimWorker {
     ) {
         let partition = scan.partition;
         let page = store.scan(env.ring(), scan, unflushed);
+        #[cfg(test)]
+        if let Ok(page) = &page {
+            let matched = page.matched.iter().filter(|is_matched| **is_matched).count();
+            store.scanned_keys += page.digests.len() + page.encoded.len() + matched;
+        }
         if page.as_ref().is_err_and(|error| error.is_corrupt) {
             self.start_rebuild(partition, store, env);
         }

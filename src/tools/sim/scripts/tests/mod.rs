@@ -1,6 +1,7 @@
 //! Compares every script in this directory with its recorded messages. The submodules hold scripts that only check
 //! results.
 
+mod absence;
 mod changes;
 mod distance;
 mod edits;

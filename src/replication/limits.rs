@@ -170,7 +170,7 @@ pub const MAX_HINT_OPERATIONS: usize = 1_024;
 /// Initial and minimum number of hints in flight from a shard to one target. A node that has just returned also has
 /// clients to serve, so the window grows by only one with each success (AIMD).
 pub const MIN_HINTS_IN_FLIGHT: usize = 4;
-/// Number of hints in flight from a shard to a target on the same site.
+/// Number of hints in flight from a shard to a target on the same site, at the full background rate.
 pub const LOCAL_HINTS_IN_FLIGHT: usize = 64;
 /// Maximum number of hints in flight from a shard to a distant target. Each is a read in front of those of clients.
 pub const MAX_HINTS_IN_FLIGHT: usize = 2_048;
@@ -227,7 +227,7 @@ pub const DIGESTS_PER_PAGE: usize = 4_096;
 /// Number of keys that a shard scans for one page if the peer asks only for digest matches.
 pub const DIGESTS_SERVED_PER_PAGE: usize = 16_384;
 
-/// Maximum number of keys that a repair session merges or sends concurrently.
+/// Maximum number of keys that a repair session merges or sends concurrently, at the full background rate.
 pub const MAX_SESSION_KEYS_IN_FLIGHT: usize = 32;
 
 /// Maximum number of changed keys that a shard tracks for one repair session. At the limit, the session scans its keys

@@ -16,8 +16,8 @@ use crate::causality::dedup::{KeyHash, ReplacedOperation};
 use crate::ids::Lsn;
 use crate::io::Hint;
 use crate::limits::{
-    HINT_RETRY_DELAY, LOCAL_HINTS_IN_FLIGHT, MAX_BACKGROUND_BYTES_IN_FLIGHT, MAX_HINT_OPERATIONS, MAX_HINTS_IN_FLIGHT,
-    MIN_BACKLOG_AGE, MIN_HINTS_IN_FLIGHT, OFFER_RETRY_DELAY,
+    HINT_RETRY_DELAY, MAX_BACKGROUND_BYTES_IN_FLIGHT, MAX_HINT_OPERATIONS, MAX_HINTS_IN_FLIGHT, MIN_BACKLOG_AGE,
+    MIN_HINTS_IN_FLIGHT, OFFER_RETRY_DELAY,
 };
 use crate::throttle::pipelining::MessageSize;
 
@@ -192,19 +192,19 @@ impl HintTable {
         self.targets.keys().copied().collect()
     }
 
-    /// Returns the durable hints to send to the target now, and marks them as in flight. `extra_bytes` is how much more
-    /// may be in flight because of the target's distance.
+    /// Returns the durable hints to send to the target now, and marks them as in flight. Up to `local_window` hints may
+    /// be in flight, and `extra_bytes` more because of the target's distance.
     pub(crate) fn next_batch(
         &mut self,
         target: NodeId,
+        local_window: usize,
         extra_bytes: usize,
         now: Instant,
         durable: Lsn,
     ) -> Vec<HintDelivery> {
         let Some(target_hints) = self.targets.get_mut(&target) else { return Vec::new() };
         let size = target_hints.hint_size;
-        let max_window =
-            (LOCAL_HINTS_IN_FLIGHT + size.count_in(extra_bytes)).min(size.count_in(MAX_BACKGROUND_BYTES_IN_FLIGHT));
+        let max_window = (local_window + size.count_in(extra_bytes)).min(size.count_in(MAX_BACKGROUND_BYTES_IN_FLIGHT));
         target_hints.window = target_hints.window.min(max_window.max(1));
         let free_slots = target_hints.window.saturating_sub(target_hints.in_flight);
         if free_slots == 0 || now < target_hints.pause_until {

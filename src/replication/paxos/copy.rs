@@ -2,7 +2,7 @@
 //!
 //! Each page takes a local scan for the digests that this shard already has, and a pull of the rest. Within a leaf, the
 //! keys that start with `=` are adjacent, so neither side reads ordinary keys. Unlike a repair session, a copy does not
-//! wait for other work on its partition, and a replica that serves reads is not throttled, since its vote is missing.
+//! wait for other work on its partition, and a replica that serves reads never pauses, since its vote is missing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -147,7 +147,7 @@ impl Copies {
 
 impl RegisterCopy {
     fn advance(&mut self, state: &mut ShardState, id: CopyId) -> Option<Progress> {
-        while self.loading < MAX_SESSION_KEYS_IN_FLIGHT
+        while self.loading < state.throttle.concurrency(WORK, MAX_SESSION_KEYS_IN_FLIGHT)
             && let Some((key, versions)) = self.to_merge.pop_front()
         {
             if let Cached::Hit(newest) = state.newest(&key, Cached::Miss) {

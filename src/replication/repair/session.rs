@@ -301,7 +301,8 @@ impl Session {
         if self.exchange.in_flight == 0 {
             self.exchange.pushed_bytes = 0;
         }
-        while self.exchange.in_flight < MAX_SESSION_KEYS_IN_FLIGHT {
+        let max_in_flight = state.throttle.concurrency(self.work(state), MAX_SESSION_KEYS_IN_FLIGHT);
+        while self.exchange.in_flight < max_in_flight {
             if let Some((key, pulled)) = self.exchange.to_merge.pop_front() {
                 self.merge(state, &key, pulled);
                 continue;
@@ -508,5 +509,38 @@ impl Session {
             self.last_lsn = state.append_removal(key, removal);
         }
         self.last_batch = self.last_lsn;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::ring::ShardMap;
+    use sloop_wire::types::{ActorId, CoreId, Instant, Now};
+
+    use super::*;
+    use crate::causality::ContextKey;
+    use crate::io::LoadSample;
+    use crate::ring::View;
+    use crate::state::config::ShardConfig;
+
+    /// Returns how many pulled keys a session loads at once after the throttle has seen `slow` slow replies per second.
+    fn loads_in_flight(slow: u32) -> usize {
+        let view = View::standalone("a", ShardMap { count: 1, salt: 0 }, 1);
+        let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
+        let mut state = ShardState::new(Now::default(), config);
+        for second in 1..=10 {
+            let sample = LoadSample { replies: 100, slow, ..LoadSample::default() };
+            state.throttle.on_load_sample(Instant(0) + Duration::from_secs(second), sample);
+        }
+        let mut session = Session::new(SessionId(1), SessionKind::Repair, Partition(0), vec![NodeId(1)]);
+        session.start_exchange(0);
+        session.exchange.to_merge.extend((0..100).map(|i| (Key::new(i.to_string()).unwrap(), Arc::default())));
+        session.handle(&mut state, &mut PeerPacing::default(), SessionInput::Resume).unwrap();
+        state.store_reads.loads_in_flight()
+    }
+
+    #[test]
+    fn few_keys_are_in_flight_while_requests_are_slow() {
+        assert_eq!([0, 10].map(loads_in_flight), [MAX_SESSION_KEYS_IN_FLIGHT, 2]);
     }
 }

@@ -4,8 +4,13 @@
 //! amount, so less urgent work waits while urgent work is running. The allowed overdraft grows while a kind of work
 //! waits, which prevents starvation.
 //!
-//! The rate adapts by AIMD. It halves while request latency approaches the latency objective or the disk is behind, and
-//! grows linearly otherwise. A node that sends data charges its own throttle too, and asks the receiver to pause.
+//! The rate adapts by AIMD. It halves while request latency approaches the latency objective, the disk is behind or the
+//! target of hints is saturated, and grows linearly otherwise. A node that serves a pull charges its own throttle too,
+//! and asks the receiver to pause.
+//!
+//! Even the lowest rate may be more than a busy node has to spare. Keys then queue for the same CPUs and disks as
+//! requests, and each side gets a share in proportion to what it has in flight. The number of keys in flight therefore
+//! shrinks with the rate.
 //!
 //! Garbage collection must keep up with clients however low the rate is. Each delete or expiring write therefore earns
 //! the credit to collect one key, and only a backlog beyond that is throttled.
@@ -97,6 +102,8 @@ pub(crate) struct Throttle {
     gc_credit: u32,
     /// Requests since the last adjustment of the rate.
     sample: LoadSample,
+    /// Whether the target of a hint has reported being saturated since then.
+    pub(crate) is_target_saturated: bool,
     /// Whether the store is rejecting writes, in which case this shard should not pull data.
     is_store_full: bool,
     /// Whether the disk is full except for its reserve.
@@ -121,6 +128,7 @@ impl Throttle {
             spent_bytes: [0; BackgroundWork::ALL.len()],
             gc_credit: 0,
             sample: LoadSample::default(),
+            is_target_saturated: false,
             is_store_full: false,
             is_out_of_space: false,
             is_disk_full: false,
@@ -152,6 +160,20 @@ impl Throttle {
     /// Returns how many bytes must be in flight to reach the current rate across a round trip of `rtt`.
     pub(crate) fn bytes_in_flight(&self, rtt: Duration) -> usize {
         pipelining::bytes_in_flight(self.rate, rtt)
+    }
+
+    /// Returns how many operations work of this kind may have in flight, given the `max` for the full rate. The result
+    /// is at least 1 unless `max` is 0.
+    pub(crate) fn concurrency(&self, work: BackgroundWork, max: usize) -> usize {
+        (max as u128 * u128::from(self.rate_of(work))).div_ceil(u128::from(self.max_rate)) as usize
+    }
+
+    /// Returns the current rate for work of this kind, in bytes per second.
+    fn rate_of(&self, work: BackgroundWork) -> u64 {
+        match work {
+            BackgroundWork::Hints | BackgroundWork::Restore => self.rate.max(self.max_rate / MIN_URGENT_RATE_DIVISOR),
+            _ => self.rate,
+        }
     }
 
     /// Whether work of this kind may start now.
@@ -213,13 +235,7 @@ impl Throttle {
     /// Charges work that does not wait for the bucket. Nothing bounds such work, so its debt is limited to
     /// [`MAX_SLOWDOWN_DEBT`].
     pub(crate) fn charge_unthrottled(&mut self, now: Instant, work: BackgroundWork, cost: u64) {
-        let rate = match work {
-            BackgroundWork::Hints | BackgroundWork::Restore => {
-                self.rate.max(self.max_rate / MIN_URGENT_RATE_DIVISOR).max(1)
-            }
-            _ => self.rate,
-        };
-        let paid_until = self.paid_until.max(now) + time_to_pay(cost, rate);
+        let paid_until = self.paid_until.max(now) + time_to_pay(cost, self.rate_of(work));
         self.paid_until = paid_until.min(now + MAX_SLOWDOWN_DEBT).max(self.paid_until_at_max_rate);
         self.last_charged[work as usize] = now;
         self.spent_bytes[work as usize] += cost;
@@ -241,12 +257,14 @@ impl Throttle {
             return;
         }
         // Up to 1% of the replies may be slow.
-        if is_disk_behind || (slow >= MIN_SLOW_REPLIES && slow.saturating_mul(100) > replies) {
+        let is_slow = slow >= MIN_SLOW_REPLIES && slow.saturating_mul(100) > replies;
+        if is_slow || is_disk_behind || self.is_target_saturated {
             self.rate = (self.rate / 2).max(self.max_rate / MIN_RATE_DIVISOR).max(1);
         } else {
             self.rate = (self.rate + self.max_rate / RATE_STEP_DIVISOR + 1).min(self.max_rate);
         }
         self.sample = LoadSample::default();
+        self.is_target_saturated = false;
         self.adjusted_at = now;
     }
 

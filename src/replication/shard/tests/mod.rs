@@ -1,6 +1,7 @@
 //! Tests of one shard in virtual time, with a map as its store and a WAL that syncs on demand.
 
 mod cache;
+mod catching_up;
 mod hung;
 mod overload;
 mod large;

@@ -1,0 +1,101 @@
+//! Bringing a replica up to date gives way to requests.
+
+use super::*;
+use crate::ids::PeerRequestId;
+use crate::io::LoadSample;
+use crate::limits::LOCAL_HINTS_IN_FLIGHT;
+use crate::peer::Traffic;
+use crate::ring::{LayoutNode, ReplicationConfig};
+
+/// The time in which the throttle adjusts its rate once.
+const ROUND_TRIP: Duration = Duration::from_millis(100);
+
+const FAST: LoadSample = LoadSample {
+    replies: 1_000,
+    slow: 0,
+    is_disk_behind: false,
+    is_store_full: false,
+    is_out_of_space: false,
+    is_disk_full: false,
+    pauses_transfers: false,
+};
+const SLOW: LoadSample = LoadSample { slow: 100, ..FAST };
+
+/// One of three replicas, which has hints for `node-c`.
+struct Source {
+    shard: Shard,
+    now: Instant,
+    /// The versions of every key.
+    versions: Arc<VersionSet>,
+    /// The hints that have been sent and not acknowledged.
+    in_flight: Vec<PeerRequestId>,
+}
+
+impl Source {
+    fn new(hints: usize) -> Source {
+        let views =
+            ["node-a", "node-b", "node-c"].map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
+        let mut nodes: Vec<LayoutNode> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
+        nodes.sort_by_key(|node| node.id);
+        let mut members: Vec<_> = views.iter().map(|view| view.members[0].clone()).collect();
+        members.sort_by_key(|member| member.node);
+        let layout = Arc::new(views[0].layout.next(nodes, ReplicationConfig { n: 3, r: 2, w: 2 }));
+        let view = View { layout, members, epoch: 1, ..views[0].clone() };
+        let hint = Hint { target: views[2].me, counted: false };
+        let hints = (0..hints).map(|i| (key(&format!("missed {i}")), hint)).collect();
+        let config = ShardConfig { hints, ..ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(2), view) };
+        let mut writer = Harness::new();
+        writer.write(put("a", "1"));
+        Source {
+            shard: Shard::new(Instant(0), config),
+            now: Instant(0),
+            versions: Arc::clone(&writer.durable[&key("a")]),
+            in_flight: Vec::new(),
+        }
+    }
+
+    fn feed(&mut self, input: Input) {
+        let mut effects = Effects::new();
+        let now = Now { instant: self.now, wall: WallTime(0) };
+        self.shard.handle(now, input, &mut Uncached::default(), &mut effects);
+        for effect in effects {
+            match effect {
+                Effect::Load { load, .. } => {
+                    self.feed(Input::Loaded { load, result: Ok(Some(Arc::clone(&self.versions))) });
+                }
+                Effect::PeerRequest { id, traffic: Traffic::Hint, .. } => self.in_flight.push(id),
+                _ => {}
+            }
+        }
+    }
+
+    /// Delivers hints for as long as the throttle needs to cross its range, and returns how many are then in flight.
+    fn settle(&mut self, sample: LoadSample, is_target_saturated: bool) -> usize {
+        for _ in 0..40 {
+            self.now = self.now + ROUND_TRIP;
+            self.feed(Input::LoadSample(sample));
+            for request in std::mem::take(&mut self.in_flight) {
+                if is_target_saturated {
+                    self.feed(Input::PeerSaturated(request));
+                }
+                self.feed(Input::PeerResponse { request, response: Ok(PeerResponse::Stored) });
+            }
+            self.feed(Input::Tick);
+        }
+        self.in_flight.len()
+    }
+}
+
+#[test]
+fn few_hints_are_in_flight_while_requests_are_slow() {
+    let mut source = Source::new(10_000);
+    let in_flight = [FAST, SLOW, FAST].map(|sample| source.settle(sample, false));
+    assert_eq!(in_flight, [LOCAL_HINTS_IN_FLIGHT, LOCAL_HINTS_IN_FLIGHT / 4, LOCAL_HINTS_IN_FLIGHT]);
+}
+
+#[test]
+fn few_hints_are_in_flight_while_their_target_is_saturated() {
+    let mut source = Source::new(10_000);
+    let in_flight = [true, false].map(|is_saturated| source.settle(FAST, is_saturated));
+    assert_eq!(in_flight, [LOCAL_HINTS_IN_FLIGHT / 4, LOCAL_HINTS_IN_FLIGHT]);
+}

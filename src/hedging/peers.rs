@@ -73,6 +73,8 @@ pub struct Rank {
     /// response would arrive no later.
     band: u32,
     is_slow: bool,
+    /// Whether the replica is known to have missed writes. It is then busy catching up, probably with cold caches.
+    pub is_behind: bool,
     proximity: Proximity,
     tie_breaker: u64,
     /// The replica's p99 read latency.
@@ -86,6 +88,7 @@ impl Rank {
         is_unresponsive: true,
         band: u32::MAX,
         is_slow: true,
+        is_behind: true,
         proximity: Proximity::Remote,
         tie_breaker: 0,
         p99: DEFAULT_HEDGE_DELAY,
@@ -217,6 +220,7 @@ impl PeerTracker {
             is_unresponsive: health == Health::Unresponsive,
             band: Distance::new(delay, proximity).band,
             is_slow: health == Health::Slow,
+            is_behind: false,
             proximity,
             tie_breaker,
             p99,

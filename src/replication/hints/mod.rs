@@ -157,6 +157,11 @@ impl HintTable {
         self.targets.get(&target).is_some_and(|target_hints| target_hints.keys.contains_key(key))
     }
 
+    /// Returns whether there is any hint for this target.
+    pub(crate) fn has_target(&self, target: NodeId) -> bool {
+        self.targets.contains_key(&target)
+    }
+
     /// Returns the keys that have a hint for each of these targets.
     pub(crate) fn keys_missed_by_all(&self, targets: Vec<NodeId>) -> impl Iterator<Item = &Key> {
         let fewest = targets.iter().map(|target| self.targets.get(target).map(|hints| &hints.keys));

@@ -299,6 +299,7 @@ impl ShardState {
         let peer = (node, member.cores.core_of(partition));
         let mut rank = self.peers.rank(peer, member.rtt, member.proximity, partition, self.now.instant);
         rank.is_unreachable |= member.liveness == Liveness::Down;
+        rank.is_behind = self.hints.has_target(node);
         rank
     }
 

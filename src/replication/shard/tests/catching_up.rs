@@ -1,4 +1,4 @@
-//! Bringing a replica up to date gives way to requests.
+//! Bringing a replica up to date gives way to requests, and reads do not wait for that replica.
 
 use super::*;
 use crate::ids::PeerRequestId;
@@ -29,6 +29,8 @@ struct Source {
     versions: Arc<VersionSet>,
     /// The hints that have been sent and not acknowledged.
     in_flight: Vec<PeerRequestId>,
+    /// The nodes that reads have asked, in order.
+    asked: Vec<NodeId>,
 }
 
 impl Source {
@@ -51,6 +53,7 @@ impl Source {
             now: Instant(0),
             versions: Arc::clone(&writer.durable[&key("a")]),
             in_flight: Vec::new(),
+            asked: Vec::new(),
         }
     }
 
@@ -64,6 +67,10 @@ impl Source {
                     self.feed(Input::Loaded { load, result: Ok(Some(Arc::clone(&self.versions))) });
                 }
                 Effect::PeerRequest { id, traffic: Traffic::Hint, .. } => self.in_flight.push(id),
+                Effect::PeerRequest { to, id, request: PeerRequest::Fetch { .. }, .. } => {
+                    self.asked.push(to);
+                    self.feed(Input::PeerResponse { request: id, response: Ok(PeerResponse::DigestMatch) });
+                }
                 _ => {}
             }
         }
@@ -84,6 +91,18 @@ impl Source {
         }
         self.in_flight.len()
     }
+
+    /// Reads keys of many partitions, and returns the nodes that a read asked first.
+    fn read(&mut self) -> BTreeSet<NodeId> {
+        let mut first = BTreeSet::new();
+        for i in 0..30 {
+            let request = Request::Get(Get::new(key(&i.to_string())));
+            let deadline = self.now + DEFAULT_TIMEOUT;
+            self.feed(Input::Request { id: RequestId(i), tenant: Tenant::SOLE, request, deadline });
+            first.insert(std::mem::take(&mut self.asked)[0]);
+        }
+        first
+    }
 }
 
 #[test]
@@ -98,4 +117,11 @@ fn few_hints_are_in_flight_while_their_target_is_saturated() {
     let mut source = Source::new(10_000);
     let in_flight = [true, false].map(|is_saturated| source.settle(FAST, is_saturated));
     assert_eq!(in_flight, [LOCAL_HINTS_IN_FLIGHT / 4, LOCAL_HINTS_IN_FLIGHT]);
+}
+
+#[test]
+fn reads_avoid_a_replica_that_has_missed_writes() {
+    let [current, behind] = ["node-b", "node-c"].map(NodeId::from_name);
+    assert_eq!(Source::new(0).read(), [current, behind].into());
+    assert_eq!(Source::new(1).read(), [current].into());
 }

@@ -129,6 +129,8 @@ struct World {
     /// Garbage collection: the tombstone, who has agreed, and the registers that the fence keeps out.
     tombstone: Id,
     agreed: Nodes,
+    /// Only the mutant that checks before the fence tells draining from fencing.
+    is_drained: bool,
     is_fenced: bool,
     fenced_out: u8,
     is_broken: bool,
@@ -273,12 +275,10 @@ enum Mutant {
     AcceptNotFenced,
     /// Garbage collection does not wait for the rounds of proposers.
     RoundNotDrained,
-    /// Garbage collection drops a tombstone that may not be chosen.
-    CollectUnchosen,
+    /// The replicas confirm that they still hold the dead register when they have drained, rather than at their fence.
+    CheckedBeforeFence,
     /// A replica agrees to collect an expired value, but keeps that value.
     ValueNotDropped,
-    /// A replica agrees to collect an expired value although it has promised a later ballot.
-    ExpiredInOldBallot,
     /// Garbage collection leaves no floor.
     NoFloor,
     /// A transfer does not copy the floor.
@@ -307,8 +307,8 @@ const MUTANTS: &[(Mutant, &str, usize, usize)] = &[
     (BallotWithoutEpoch, "move", 3, 2), (StaleLayout, "remove", 2, 2), (NewDiskVotes, "lost-disk", 2, 2),
     (NoRecovery, "forget", 2, 2), (RecoveryWithoutPromise, "forget", 2, 2), (RecoveryWithoutBarrier, "forget", 2, 2),
     (OwnVoteNotNeeded, "forget", 2, 2), (RecoveryNotRestarted, "move-forget-d", 2, 2),
-    (AcceptNotFenced, "collect", 3, 1), (ValueNotDropped, "expire", 3, 2), (ExpiredInOldBallot, "expire", 4, 3),
-    (RoundNotDrained, "collect", 3, 2), (CollectUnchosen, "collect", 4, 3), (NoFloor, "collect-retry", 2, 1),
+    (AcceptNotFenced, "collect", 3, 1), (ValueNotDropped, "expire", 3, 2), (CheckedBeforeFence, "expire", 4, 3),
+    (RoundNotDrained, "collect", 3, 2), (CheckedBeforeFence, "collect", 4, 3), (NoFloor, "collect-retry", 2, 1),
     (ImageBeforeCollection, "collect-forget", 2, 2), (TransferWithoutFloor, "collect-move", 2, 2),
     (AllIsChosen, "crash", 4, 3), (RecoveryFromReadLayout, "move-forget-d", 2, 2),
     (CopyIsVote, "read", 4, 2), (ReaderWithoutCopy, "read-forget", 3, 2), (ReadBeforeRecovery, "read-forget", 2, 1),
@@ -483,7 +483,7 @@ impl World {
         for (op, kind) in (1..).zip(s.ops) {
             let (bit, reply) = (1 << op, self.replies[op as usize]);
             // Two gets are alike, so they begin in order. For the deepest mutant, all operations do: that saves time.
-            let is_ordered = 1 < op && (s.ops[op as usize - 2..][..2] == [Get, Get] || s.is(CollectUnchosen));
+            let is_ordered = 1 < op && (s.ops[op as usize - 2..][..2] == [Get, Get] || s.is(CheckedBeforeFence));
             let is_early = is_ordered && begun & bit >> 1 == 0;
             let is_closed = reply == Reply::Refused && self.retried & bit == 0;
             let may_retry = *kind != Get && self.retries < s.retries && !is_closed;
@@ -780,6 +780,7 @@ impl World {
         }
         self.agreed = if self.is_fenced { self.agreed & !(1 << at) } else { 0 };
         self.tombstone = if self.is_fenced { self.tombstone } else { 0 };
+        self.is_drained &= self.is_fenced;
     }
 
     fn copy(&mut self, from: usize, to: usize, has_barrier: bool, has_floor: bool) {
@@ -854,14 +855,12 @@ impl World {
         if node.stage != 0 || s.old & bit == 0 || node.recover_from != 0 {
             return;
         }
-        let is_chosen = register.ballot == node.ballot && node.round.phase == Phase::Idle;
         let is_dead = register.value == 0 || register.has_ttl;
-        if self.tombstone == 0 && node.held != 0 && is_dead && (is_chosen || s.is(CollectUnchosen)) {
+        if self.tombstone == 0 && node.held != 0 && is_dead {
             w.tombstone = node.held;
         }
         let holds_it = w.tombstone != 0 && node.held == w.tombstone;
-        let is_outbid = register.has_ttl && register.ballot < node.promise && !s.is(ExpiredInOldBallot);
-        if holds_it && !self.is_fenced && self.agreed & bit == 0 && !is_outbid {
+        if holds_it && !self.is_fenced && self.agreed & bit == 0 {
             let last_op = register.results.iter().fold(register.forgotten, |last, (op, _)| last.max(*op));
             let revision = register.revision + u8::from(register.has_ttl);
             w.raise_floor(at, if s.is(NoFloor) { (0, 0) } else { (revision, last_op) });
@@ -871,8 +870,15 @@ impl World {
             }
             next(&w, format_args!("{} agrees to collect register {}", NAME[at], node.held));
         } else if !self.is_fenced && self.agreed == s.old {
+            // The register need not be chosen, as long as no replica has a higher one when it fences.
+            if !self.is_drained && each(s.old).any(|at| self.nodes[at].held != self.tombstone) {
+                return;
+            }
             for at in (0..4).filter(|at| self.nodes[*at].round.is_old && !s.is(RoundNotDrained)) {
                 w.end_ballot(at);
+            }
+            if s.is(CheckedBeforeFence) && !self.is_drained {
+                return next(&World { is_drained: true, ..w }, format_args!("all members drain"));
             }
             let held = self.nodes.iter().fold(1 << w.tombstone, |held, node| held | 1 << node.held);
             (w.is_fenced, w.fenced_out) = (true, (1..=w.proposals).fold(0, |all, id| all | 1 << id) & !held);

@@ -61,7 +61,7 @@ impl ClusterVersion {
     /// The formats of sloop 0.1.0.
     pub const FIRST: ClusterVersion = ClusterVersion(1);
 
-    /// Adds Redis sorted sets, and programs with further commands.
+    /// Adds Redis sorted sets, programs with further commands, and GC fences that report which keys are unchanged.
     pub const SECOND: ClusterVersion = ClusterVersion(2);
 
     /// The newest version that this build supports.

@@ -332,8 +332,6 @@ pub const MAX_GC_CREDIT: u32 = 400_000;
 /// them within [`PEER_REQUEST_TIMEOUT`].
 pub const MAX_ROUND_KEYS: usize = 512;
 
-/// Garbage collection asks for no more rewrites of linearizable keys while a shard has this many Paxos rounds.
-pub const MAX_ROUNDS_FOR_REWRITES: usize = 4 * MAX_ROUND_KEYS;
 /// Minimum size of a GC round in keys, which is also the increase after each successful round. The size halves when a
 /// replica fails.
 pub const ROUND_KEYS_STEP: usize = 8;
@@ -342,7 +340,7 @@ pub const MAX_ROUND_BYTES: usize = 256 * 1024;
 
 /// Maximum number of loads in flight for all GC rounds of a shard, since client reads queue behind them. If other work
 /// has more loads in flight, the limit rises to that number so that garbage collection keeps up.
-pub const MAX_ROUND_LOADS: usize = 256;
+pub const MAX_ROUND_LOADS: usize = 32;
 /// Number of loads that each GC round may have in flight regardless of `MAX_ROUND_LOADS`.
 pub const MIN_ROUND_LOADS: usize = 8;
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_admin_api::cluster::{LayoutChange, Liveness, MemberState, MemberStatus};
 use sloop_admin_api::format::age;
 use sloop_admin_api::health::{ClusterHealth, Finding, Goal, NoQuorum};
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::limits::LATE_WRITE_MARGIN;
 use sloop_replication::membership::ClockOffset;
 use sloop_replication::quorum::Quorums;
@@ -327,9 +328,13 @@ impl Rules<'_> {
         let newest = *versions.iter().max()?;
         let upgraded = versions.iter().filter(|version| **version == newest).count();
         (newest > self.view.version.0).then(|| {
+            let mut detail = format!("{upgraded} of {} nodes support it.", versions.len());
+            if self.view.version < ClusterVersion::SECOND {
+                detail += " Until then, deleted and expired keys are not garbage-collected.";
+            }
             Kind::UPGRADING.of_cluster(
                 format!("The upgrade from cluster version {} to {newest} is not finalized", self.view.version),
-                format!("{upgraded} of {} nodes support it.", versions.len()),
+                detail,
                 "When all do, and you no longer need to downgrade, run `sloop cluster finalize-upgrade`.",
             )
         })

@@ -21,7 +21,6 @@ pub(crate) struct Ballots {
     removed_through: u64,
     current: Table<Partition, Current>,
     ended: BTreeMap<Partition, Ended>,
-    pub(crate) keys_in_rounds: Table<Key, ()>,
     /// Whether a ballot has ended whose rounds the proposer has not aborted yet.
     pub(crate) has_ended: bool,
     /// Keys that the proposer has to read although no client has asked for them.
@@ -53,7 +52,6 @@ impl Ballots {
             removed_through: 1,
             current: Table::new(seed),
             ended: BTreeMap::new(),
-            keys_in_rounds: Table::new(seed),
             has_ended: false,
             rewrites: Vec::new(),
         }
@@ -92,11 +90,6 @@ impl Ballots {
     /// Returns how the last ballot ended, unless there is a new one.
     pub(crate) fn ended(&self, partition: Partition) -> Option<Ended> {
         self.ended.get(&partition).copied()
-    }
-
-    /// Whether a round is in flight for the key. If not, a local register of the current ballot has been chosen.
-    pub(crate) fn has_round(&self, key: &Key) -> bool {
-        self.keys_in_rounds.contains(key)
     }
 
     /// Makes the proposer read a key, which moves its register into the current ballot and deletes an expired value.

@@ -13,12 +13,19 @@ use std::time::Duration;
 
 use sloop_wire::types::{Instant, WallTime};
 
+use crate::limits::DEDUP_WINDOW;
+
 /// Upper bound on the [`expiry_delay`]: twice the longest timeout of a request.
 const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(120);
 
 /// Returns the shortest time for which an expired value is kept, unless the disk is full.
 pub(super) fn expiry_delay(grace: Duration) -> Duration {
     MAX_EXPIRY_DELAY.min(grace / 2)
+}
+
+/// Returns how long an ordinary key is kept after its expiry, so that late retries of its writes are recognised.
+pub(super) fn retry_delay(grace: Duration) -> Duration {
+    DEDUP_WINDOW.min(grace)
 }
 
 /// A clock that follows cluster time, but applies forward jumps only after a grace period.

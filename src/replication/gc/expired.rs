@@ -1,11 +1,11 @@
 //! Frees the memory and disk space of expired values, without waiting for the grace period or for other nodes.
 //!
-//! Each replica drops a *value* on its own a few minutes after it has expired, and keeps the dot and expiry time of its
+//! Normally a round removes an expired key together with its value: an ordinary key after the [`retry_delay`], and a
+//! linearizable one, whose retries the partition's floor rejects, after the [`expiry_delay`].
+//!
+//! If no round has done so, each replica drops the *value* on its own, and keeps the dot and expiry time of its
 //! version. Digests cover neither values nor times, so the replicas stay in sync. Merging a version that has lost its
 //! value drops the value on the other replica too. A node whose disk is full waits for only a few seconds.
-//!
-//! A linearizable key is usually gone by then. Its tombstone is not needed to recognise retries, which the partition's
-//! floor rejects, so a round collects it after the [`expiry_delay`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,19 +13,21 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, WallTime};
 
-use super::clock::{expiry_delay, millis};
+use super::clock::{expiry_delay, millis, retry_delay};
+use super::sweep::Cursor;
 use super::{GRACE_WHEN_FULL, GarbageCollector, is_stable};
 use crate::causality::VersionSet;
 use crate::causality::deletion::{Deletion, GcQueue};
 use crate::ids::Lsn;
 use crate::io::Mutation;
+use crate::limits::{DEDUP_WINDOW, MAX_SWEEP_INTERVAL};
 use crate::merkle::LeafDelta;
 use crate::state::ShardState;
 use crate::state::continuations::KeyTask;
 use crate::state::key_queues::KeyVersions;
 
 /// Maximum time until an expired value is dropped. It leaves a round a few sweeps to remove the whole key instead.
-const MAX_DROP_DELAY: Duration = Duration::from_secs(300);
+const MAX_DROP_DELAY: Duration = DEDUP_WINDOW.saturating_add(MAX_SWEEP_INTERVAL.saturating_mul(3));
 
 /// Replaces a key's newest versions with a copy without values. Returns that copy, and the LSN that makes it durable.
 pub(super) fn drop_values_of(state: &mut ShardState, key: &Key, versions: &VersionSet) -> (Arc<VersionSet>, Lsn) {
@@ -52,7 +54,7 @@ pub(super) struct ValueDrops {
 impl GarbageCollector {
     /// Returns the cutoff for dropping values without a round: those that expired at or before this time may be
     /// dropped.
-    pub(super) fn value_drop_horizon(&self, state: &ShardState, partition: Partition) -> Option<WallTime> {
+    fn value_drop_horizon(&self, state: &ShardState, partition: Partition) -> Option<WallTime> {
         if state.throttle.is_out_of_space && state.view.clock.is_reliable() {
             let time = self.clock.time_ignoring_restart(state.now.instant)?;
             return Some(time.offset_by(-millis(self.grace.min(GRACE_WHEN_FULL))));
@@ -63,12 +65,13 @@ impl GarbageCollector {
         Some(self.expiry_time(state)?.offset_by(-millis(delay)))
     }
 
-    /// Returns the latest deletion time in a queue that a round may collect. Of the keys whose grace period is not over
-    /// yet, it takes only the linearizable ones.
-    pub(super) fn collection_horizon(&self, state: &ShardState, queue: GcQueue) -> Option<WallTime> {
-        match queue {
-            GcQueue::Tombstones => self.horizon(state),
-            GcQueue::Expiring => Some(self.expiry_time(state)?.offset_by(-millis(expiry_delay(self.grace)))),
+    /// Returns the latest deletion time that is due for a cursor, or `None` while the GC clock is unknown.
+    pub(super) fn horizon_of(&self, state: &ShardState, partition: Partition, cursor: Cursor) -> Option<WallTime> {
+        match cursor {
+            Cursor::Values => self.value_drop_horizon(state, partition),
+            Cursor::ExpiredKeys => Some(self.expiry_time(state)?.offset_by(-millis(retry_delay(self.grace)))),
+            Cursor::ExpiredRegisters => Some(self.expiry_time(state)?.offset_by(-millis(expiry_delay(self.grace)))),
+            Cursor::Tombstones => self.horizon(state),
         }
     }
 

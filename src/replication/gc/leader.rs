@@ -25,7 +25,7 @@ pub(super) struct Round {
     participants: Vec<NodeId>,
     /// The keys to collect, with their digests.
     keys: Vec<(Key, u64)>,
-    /// For each key, whether all replicas that have responded hold it with that digest.
+    /// For each key, whether all replicas that have responded hold it with that digest, and still do at their fence.
     agreed: Vec<bool>,
     /// Members that have not confirmed the current step.
     unconfirmed: BTreeSet<NodeId>,
@@ -102,6 +102,13 @@ impl Round {
         Ok(())
     }
 
+    /// Takes the keys whose flag is not set out of the round.
+    fn retain(&mut self, flags: &[bool]) {
+        for (agreed, flag) in self.agreed.iter_mut().zip(flags) {
+            *agreed &= flag;
+        }
+    }
+
     /// Counts a member's confirmation, and starts the next step once all have confirmed. A member that has not drained
     /// yet is asked again later. Any other response fails the round.
     fn on_response(
@@ -113,11 +120,7 @@ impl Round {
     ) -> Result<(), FailureReason> {
         let Ok(PeerResponse::Gc(flags)) = response else { return Err(FailureReason::unexpected(from, &response)) };
         match (self.stage, &flags[..]) {
-            (Stage::Agree, _) if flags.len() == self.keys.len() => {
-                for (agreed, has_key) in self.agreed.iter_mut().zip(&flags) {
-                    *agreed &= has_key;
-                }
-            }
+            (Stage::Agree, _) if flags.len() == self.keys.len() => self.retain(&flags),
             (Stage::Agree, _) if !state.view.layout.is_replica(from, self.partition) => {}
             (Stage::Drain, [false]) => {
                 // Most members are only waiting for one WAL write, so poll quickly at first and then back off.
@@ -126,8 +129,10 @@ impl Round {
                 self.retry_at = now + (now.since(self.started_at) / 2).min(MAX_DRAIN_RETRY_DELAY);
                 return Ok(());
             }
-            (Stage::Fence, [false]) => return Err(FailureReason::ConcurrentWrite(from)),
-            (stage, [true]) if stage != Stage::Agree => {}
+            (Stage::Fence, [false, ..]) => return Err(FailureReason::ConcurrentWrite(from)),
+            (Stage::Fence, [true, unchanged @ ..]) if unchanged.len() == self.keys.len() => self.retain(unchanged),
+            (Stage::Fence, [true]) if !state.view.layout.is_replica(from, self.partition) => {}
+            (Stage::Drain | Stage::Hide | Stage::Purge | Stage::PurgeLocally, [true]) => {}
             _ => return Err(FailureReason::InvalidResponse(from)),
         }
         self.unconfirmed.remove(&from);
@@ -135,10 +140,10 @@ impl Round {
             let next = match self.stage {
                 Stage::Agree if self.agreed.contains(&true) => Stage::Drain,
                 Stage::Drain => Stage::Fence,
-                Stage::Fence => Stage::Hide,
+                Stage::Fence if self.agreed.contains(&true) => Stage::Hide,
                 Stage::Hide => Stage::Purge,
                 Stage::Purge => Stage::PurgeLocally,
-                Stage::Agree | Stage::PurgeLocally | Stage::Complete => Stage::Complete,
+                Stage::Agree | Stage::Fence | Stage::PurgeLocally | Stage::Complete => Stage::Complete,
             };
             self.enter_stage(state, local, next);
         }
@@ -218,11 +223,11 @@ impl GarbageCollector {
         let backlog = self.backlogs.entry(partition).or_default();
         backlog.has_uncollected_keys |= result.is_err() || round.agreed.contains(&false);
         if let Err(reason) = result {
-            backlog.cancel_sweeps();
+            backlog.cancel_rounds();
             if let FailureReason::Rejected(_, Rejection::StaleRound(latest)) = reason {
                 backlog.highest_round = backlog.highest_round.max(latest);
             }
-            if matches!(round.stage, Stage::Agree | Stage::Purge) {
+            if round.stage == Stage::Agree {
                 self.round_size = (self.round_size / 2).max(ROUND_KEYS_STEP);
             }
             state.stats.rounds_failed += 1;

@@ -6,13 +6,14 @@
 //! A *round* is one run of the protocol below, which removes a batch of keys from one partition. Its *leader* is the
 //! partition's primary replica. The leader takes the keys from a queue in its store ([`sweep`]) once their grace period
 //! is over ([`clock`]). A key whose values have all expired is collected like a tombstone, after each replica has
-//! checked the expiry itself. Linearizable keys have further conditions ([`registers`]).
+//! checked the expiry itself ([`expired`]). The leader also sets the [`pace`].
 //!
 //! ```text
 //!   leader: the partition's primary            every participant              every replica
 //!   Agree ───── candidate keys ───────────▶ learns of the round        says which keys it holds with the same digest
 //!   Drain ───── repeated until done ──────▶ finishes earlier work; its requests now carry the round number
 //!   Fence ────────────────────────────────▶ rejects versions that arrive without the round number
+//!                                                                      says which keys are still unchanged
 //!   Hide ────────────────────────────────────────────────────────────▶ hides the keys from reads and repair
 //!   Purge, the leader last ──────────────────────────────────────────▶ deletes the keys that have not changed, and
 //!                                                                      hides them until no read can still find them
@@ -63,13 +64,22 @@
 //! replica that has purged the key creates a new version, that version may meet the tombstone on another replica. The
 //! two become siblings, which readers do not notice. Actor ids stay valid too: any earlier dot that a new version
 //! claims to have seen belongs to a version that was indeed seen and deleted.
+//!
+//! # Why a dead register need not be chosen
+//! Repair also spreads proposals that have failed, so a register that all replicas hold may still have a *rival*: a
+//! proposal of a higher rank that does not build on it. Reads would find the key absent after the purge, and the rival
+//! could be chosen later. But a rival is a stale copy. If every replica still holds the register at its fence, no rival
+//! is stored or can arrive, and every later proposal builds on the register or on the floor. A check before the fence
+//! would not be enough (`CheckedBeforeFence` in src/tools/models/linearizable.rs).
+//!
+//! The fences of release 0.1.0 do not report this, so no round runs before [`ClusterVersion::SECOND`].
 
 mod cleanup_report;
 mod clock;
 mod expired;
+mod pace;
 mod participant;
 mod leader;
-mod registers;
 mod sweep;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -79,12 +89,13 @@ use cleanup_report::CleanupReport;
 use clock::{GcClock, millis};
 use expired::ValueDrops;
 use leader::Round;
+use pace::Pace;
 use participant::Participant;
-pub(crate) use participant::StepInput;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, WallTime};
 use sweep::SweepState;
 
+use super::ids::ClusterVersion;
 use super::io::Effect;
 use super::limits::{MAX_ROUND_KEYS, MIN_CLOCK_FLUSH_INTERVAL};
 use super::peer::GcRequest;
@@ -130,6 +141,7 @@ pub(super) struct GarbageCollector {
     /// Maximum number of keys in the next round. It shrinks when rounds fail, since a replica with a slow disk or large
     /// values may not be able to read a large round within the RPC timeout.
     round_size: usize,
+    pub(super) pace: Pace,
     /// Requests from this shard to itself, in the rounds that it leads.
     pub(super) local_requests: VecDeque<GcRequest>,
     pub(super) cleanup_report: CleanupReport,
@@ -145,6 +157,7 @@ impl GarbageCollector {
             grace,
             clock: GcClock::new(grace, saved_clock),
             round_size: MAX_ROUND_KEYS,
+            pace: Pace::new(now),
             started_at: now,
             next_clock_flush: saved_clock.and(Some(now + MIN_CLOCK_FLUSH_INTERVAL.max(grace / 16))),
             ..GarbageCollector::default()
@@ -157,6 +170,7 @@ impl GarbageCollector {
         if state.view.epoch > 0 && state.view.clock.is_reliable() {
             self.clock.observe(state.now.instant, state.cluster_time());
         }
+        self.pace.refill(state.now.instant, self.pages_in_progress > 0 || !self.waiting_partitions.is_empty());
         self.advance_rounds(state);
         self.visit_partitions(state);
         self.read_pages(state);
@@ -164,7 +178,7 @@ impl GarbageCollector {
             self.next_housekeeping = state.now.instant + HOUSEKEEPING_PERIOD;
             state.fences.unhide_expired(state.now.instant);
             for participant in self.participants.values_mut() {
-                participant.discard_abandoned_keys(state.now.instant);
+                participant.discard_abandoned_keys(state);
             }
             self.earliest_deletion = self.find_earliest_deletion(state);
             self.save_clock(state);
@@ -223,8 +237,8 @@ fn round_participants(view: &View, partition: Partition) -> impl Iterator<Item =
     view.members.iter().filter(move |member| holders.contains(&member.node) || !view.has_cleaned_up(member.node))
 }
 
-/// Whether a round can run: all its participants are reachable and have their data, and no layout change is in
-/// progress.
+/// Whether a round can run: all its participants are reachable and have their data, and no upgrade from 0.1.0 or
+/// layout change is in progress.
 fn is_stable(state: &ShardState, partition: Partition) -> bool {
     let view = &*state.view;
     let is_ready = |member: &Member| {
@@ -233,6 +247,7 @@ fn is_stable(state: &ShardState, partition: Partition) -> bool {
             && (view.has_data(&view.layout, member.node) || !view.layout.contains(member.node))
     };
     view.epoch > 0
+        && view.version >= ClusterVersion::SECOND
         && view.change.is_none()
         && !state.wal_failed
         && view.layout.nodes().iter().all(|node| view.member(node.id).is_some())

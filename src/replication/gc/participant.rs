@@ -1,4 +1,7 @@
 //! The participant's side of a garbage collection round. The leader participates too.
+//!
+//! A replica reads each key once, for `Agree`, and watches it from before that read. A key that has not been written
+//! since is still as it was read, so the later steps need no read.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,30 +9,38 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key};
 
-use super::clock::millis;
+use super::GarbageCollector;
+use super::clock::{expiry_delay, millis, retry_delay};
 use super::expired::drop_values_of;
-use super::{GarbageCollector, registers};
-use crate::causality::{AcceptorRecord, VersionSet};
+use crate::causality::{AcceptorRecord, Floor, Register, VersionSet};
 use crate::ids::Lsn;
-use crate::io::{Cached, LoadMode, Mutation, Unreadable};
+use crate::io::{LoadMode, LoadResult, Mutation};
 use crate::limits::{HIDE_TIMEOUT, MAX_CLOCK_SKEW, MAX_ROUND_LOADS, MIN_ROUND_LOADS, PURGED_HIDE_TIME};
 use crate::merkle::{LeafDelta, MerkleTrees, key_digest};
 use crate::peer::{GcRequest, GcStep, PeerResponse, Rejection};
 use crate::state::ShardState;
-use crate::state::continuations::{InFlight, KeyTask, LoadPurpose, ReplyTo};
-use crate::state::key_queues::KeyVersions;
+use crate::state::continuations::{InFlight, LoadPurpose, ReplyTo};
 use crate::state::pending_responses::PendingResponse;
 
 /// This shard's state in the latest round of a partition.
 #[derive(Debug, Default)]
 pub(super) struct Participant {
     pub(super) round: u32,
-    /// The keys of the round, with their digests.
-    pub(super) keys: Vec<(Key, u64)>,
+    /// The keys of the round, in the leader's order.
+    pub(super) keys: Vec<Candidate>,
     /// When to discard `keys` if the round has not finished, for example because its leader has crashed.
     expires_at: Instant,
     drain_barrier: Option<DrainBarrier>,
-    pending: Option<PendingStep>,
+    pending: Option<PendingAgree>,
+}
+
+/// A key that the leader wants to collect.
+#[derive(Debug)]
+pub(super) struct Candidate {
+    key: Key,
+    digest: u64,
+    /// The effect of removing the key, once this shard has agreed to that.
+    removal: Option<LeafDelta>,
 }
 
 /// The work that was in flight when the leader first asked this shard to drain.
@@ -39,14 +50,11 @@ struct DrainBarrier {
     last_lsn: Lsn,
 }
 
-/// An `Agree` or `Purge` step in progress. Both have to read each key before they can respond.
-#[derive(Debug)]
-struct PendingStep {
+/// An `Agree` step that is reading its keys.
+#[derive(Debug, Default)]
+struct PendingAgree {
     /// Where to send the response, or `None` if this shard is the leader.
     reply_to: Option<ReplyTo>,
-    is_purge: bool,
-    /// For each key: in `Agree`, whether this shard agrees to collect it, and in `Purge`, whether to delete it.
-    flags: Vec<bool>,
     next_index: usize,
     loads_in_flight: usize,
     /// Has the floor for the linearizable keys that this shard has agreed to collect.
@@ -55,38 +63,41 @@ struct PendingStep {
     last_lsn: Lsn,
 }
 
-/// The result of a load that a pending step is waiting for.
-#[derive(Debug)]
-pub(crate) enum StepInput<'a> {
-    /// The durable versions of the key at this index, for `Agree`.
-    Loaded(usize, Result<KeyVersions, Unreadable>),
-    /// The current versions of a key to purge. Purging sets them to `None`.
-    Purge { key: &'a Key, digest: u64, current: &'a mut KeyVersions },
-    /// A key to purge could not be read.
-    ReadFailed,
+impl Candidate {
+    /// Returns the effect of removing the key, if it is still as this shard has agreed to collect it.
+    fn removal_if_unchanged(&self, state: &ShardState) -> Option<LeafDelta> {
+        if is_unchanged(state, &self.key) { self.removal } else { None }
+    }
 }
 
 impl Participant {
     /// Discards the keys of a round that its leader has abandoned.
-    pub(super) fn discard_abandoned_keys(&mut self, now: Instant) {
-        if now > self.expires_at && self.pending.is_none() {
-            self.keys = Vec::new();
+    pub(super) fn discard_abandoned_keys(&mut self, state: &mut ShardState) {
+        if state.now.instant > self.expires_at && self.pending.is_none() {
+            self.discard_keys(state);
+        }
+    }
+
+    fn discard_keys(&mut self, state: &mut ShardState) {
+        for candidate in std::mem::take(&mut self.keys) {
+            state.fences.unwatch_key(&candidate.key);
         }
     }
 
     /// Undoes everything that the round has set up, except its fence.
     pub(super) fn release(&mut self, state: &mut ShardState, partition: Partition) {
         state.fences.stop_watching(partition);
-        for (key, _) in std::mem::take(&mut self.keys) {
-            state.fences.unhide(&key);
+        for candidate in &self.keys {
+            state.fences.unhide(&candidate.key);
         }
+        self.discard_keys(state);
         self.drain_barrier = None;
-        if let Some(PendingStep { reply_to: Some(reply_to), .. }) = self.pending.take() {
+        if let Some(PendingAgree { reply_to: Some(reply_to), .. }) = self.pending.take() {
             state.respond_if_pending(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
         }
     }
 
-    /// Executes a step and returns the response, or `None` if the step is pending. `latest` is the highest round
+    /// Executes a step and returns the response, or `None` if it is sent later. `latest` is the highest round
     /// number that this shard knows for the partition.
     fn on_request(
         &mut self,
@@ -102,12 +113,11 @@ impl Participant {
             GcStep::Agree(keys) if round > latest => {
                 self.release(state, partition);
                 self.round = round;
-                self.keys = keys;
                 self.expires_at = state.now.instant + HIDE_TIMEOUT;
                 if state.wal_failed {
                     return Some(PeerResponse::Rejected(Rejection::WalFailed));
                 }
-                self.pending = Some(PendingStep::start(state, reply_to, false, vec![false; self.keys.len()]));
+                self.start_agree(state, reply_to, keys);
                 return None;
             }
             GcStep::Drain if is_current => {
@@ -123,17 +133,22 @@ impl Participant {
                     state.fences.fence(partition, round);
                 }
                 let was_quiet = state.fences.stop_watching(partition);
-                has_drained && (was_quiet || state.is_replica(partition))
+                let mut flags = vec![has_drained && (was_quiet || state.is_replica(partition))];
+                flags.extend(self.keys.iter().map(|candidate| candidate.removal_if_unchanged(state).is_some()));
+                return Some(PeerResponse::Gc(flags));
             }
             GcStep::Hide(agreed) if is_current && agreed.len() == self.keys.len() => {
-                for ((key, digest), _) in self.keys.iter().zip(agreed).filter(|(_, agreed)| *agreed) {
+                for (Candidate { key, digest, .. }, _) in self.keys.iter().zip(agreed).filter(|(_, agreed)| *agreed) {
                     state.fences.hide(key.clone(), *digest, state.now.instant + HIDE_TIMEOUT);
                 }
                 true
             }
             GcStep::Purge(agreed) if is_current && agreed.len() == self.keys.len() => {
-                self.pending = Some(PendingStep::start(state, reply_to, true, agreed));
-                return None;
+                if state.wal_failed {
+                    return Some(PeerResponse::Rejected(Rejection::WalFailed));
+                }
+                let lsn = self.purge(state, &agreed);
+                return respond_once_durable(state, reply_to, PeerResponse::Gc(vec![true]), lsn);
             }
             _ => return Some(PeerResponse::Rejected(Rejection::StaleRound(latest))),
         };
@@ -165,33 +180,48 @@ impl Participant {
         has_passed && in_flight.is_empty() && trees.summary(partition).keys == 0
     }
 
-    fn on_input(&mut self, state: &mut ShardState, input: StepInput, grace: Duration) {
-        let Some(step) = &mut self.pending else { return };
-        step.loads_in_flight -= 1;
-        match input {
-            StepInput::Loaded(index, Ok(Some(versions))) => {
-                let (key, digest) = &self.keys[index];
-                let is_leader = step.reply_to.is_none();
-                let mut agrees = key_digest(key, &versions) == *digest
-                    && is_collectable(state, key, &versions)
-                    && !(is_leader && has_recent_tombstone(state, &versions, grace));
-                if agrees && key.is_linearizable() {
-                    let floor = registers::agree(state, key, &versions, is_leader, grace);
-                    agrees = floor.is_some();
-                    if agrees && !state.wal_failed && versions.with_values().next().is_some() {
-                        step.last_lsn = drop_values_of(state, key, &versions).1;
-                    }
-                    step.acceptor =
-                        step.acceptor.join(AcceptorRecord { floor: floor.unwrap_or_default(), ..step.acceptor });
-                }
-                step.flags[index] = agrees;
+    fn start_agree(&mut self, state: &mut ShardState, reply_to: Option<ReplyTo>, keys: Vec<(Key, u64)>) {
+        for (key, digest) in keys {
+            // A load would not see a write that is not durable yet.
+            if !state.keys.is_busy(state.ring, &key) {
+                state.fences.watch_key(key.clone(), state.ring.partition(&key));
             }
-            StepInput::Purge { key, digest, current } => step.purge_if_unchanged(state, key, digest, current),
-            StepInput::Loaded(..) | StepInput::ReadFailed => {}
+            self.keys.push(Candidate { key, digest, removal: None });
         }
+        if let Some(reply_to) = reply_to {
+            state.pending_responses.insert(reply_to, PendingResponse::Gc);
+        }
+        self.pending = Some(PendingAgree { reply_to, ..PendingAgree::default() });
     }
 
-    /// Starts the next loads of the pending step, and finishes the step after its last key. Returns the response only
+    /// Decides whether this shard agrees to collect the key at `index`.
+    fn on_key_loaded(&mut self, state: &mut ShardState, index: usize, result: LoadResult, grace: Duration) {
+        let Some(step) = &mut self.pending else { return };
+        step.loads_in_flight -= 1;
+        let Ok(Some(mut versions)) = result else { return };
+        let Candidate { key, digest, removal } = &mut self.keys[index];
+        let is_leader = step.reply_to.is_none();
+        if key_digest(key, &versions) != *digest
+            || !is_collectable(state, key, &versions)
+            || (is_leader && has_recent_write(state, key, &versions, grace))
+        {
+            return;
+        }
+        if key.is_linearizable() {
+            let partition = state.ring.partition(key);
+            let floor = versions.register().and_then(|register| floor_after(state, register, &versions, grace));
+            let Some(floor) = floor.filter(|_| state.may_vote(partition)) else { return };
+            step.acceptor = step.acceptor.join(AcceptorRecord { floor, ..step.acceptor });
+            // No proposer may build on the value any more, however far behind its clock is.
+            if versions.with_values().next().is_some() {
+                (versions, step.last_lsn) = drop_values_of(state, key, &versions);
+                state.fences.watch_key(key.clone(), partition);
+            }
+        }
+        *removal = Some(LeafDelta::between(key, Some(&versions), None));
+    }
+
+    /// Starts the next loads of a pending `Agree`, and finishes the step after its last key. Returns the response only
     /// if this shard is the leader. `total_loads` counts the loads of all rounds.
     fn advance(
         &mut self,
@@ -204,68 +234,43 @@ impl Participant {
         let available = MAX_ROUND_LOADS.max(other_loads).saturating_sub(*total_loads);
         let max_loads = MIN_ROUND_LOADS.max(step.loads_in_flight + available);
         while step.next_index < self.keys.len() && step.loads_in_flight < max_loads {
-            let index = step.next_index;
-            let (key, digest) = &self.keys[index];
+            let key = self.keys[step.next_index].key.clone();
+            state.load(LoadPurpose::Agree(partition, self.round, step.next_index), key, LoadMode::Head);
             step.next_index += 1;
-            if !step.is_purge {
-                state.load(LoadPurpose::Agree(partition, self.round, index), key.clone(), LoadMode::Head);
-            } else if !step.flags[index] {
-                continue;
-            } else if let Cached::Hit(mut current) = state.newest(key, Cached::Miss) {
-                step.purge_if_unchanged(state, key, *digest, &mut current);
-                continue;
-            } else {
-                state.enqueue(key, KeyTask::Purge(self.round, *digest));
-            }
             step.loads_in_flight += 1;
             *total_loads += 1;
         }
-        let step = self.pending.take_if(|step| step.loads_in_flight == 0)?;
-        if step.is_purge {
-            // The keys stay hidden for a while, because reads in flight may still find them.
-            self.keys = Vec::new();
-        }
-        step.finish(state, partition)
-    }
-}
-
-impl PendingStep {
-    fn start(state: &mut ShardState, reply_to: Option<ReplyTo>, is_purge: bool, flags: Vec<bool>) -> PendingStep {
-        if let Some(reply_to) = reply_to {
-            state.pending_responses.insert(reply_to, PendingResponse::Gc);
-        }
-        let acceptor = AcceptorRecord::default();
-        PendingStep { reply_to, is_purge, flags, next_index: 0, loads_in_flight: 0, acceptor, last_lsn: Lsn::default() }
-    }
-
-    /// Sends the response to a remote leader, unless its request has timed out. If this shard is the leader, returns
-    /// the response instead; its drain then waits until its floor is durable.
-    fn finish(mut self, state: &mut ShardState, partition: Partition) -> Option<PeerResponse> {
+        let mut step = self.pending.take_if(|step| step.loads_in_flight == 0)?;
         let response = if state.wal_failed {
             PeerResponse::Rejected(Rejection::WalFailed)
-        } else if self.is_purge {
-            PeerResponse::Gc(vec![true])
         } else {
-            self.last_lsn = self.last_lsn.max(state.raise_acceptor(partition, self.acceptor));
-            PeerResponse::Gc(self.flags)
+            step.last_lsn = step.last_lsn.max(state.raise_acceptor(partition, step.acceptor));
+            PeerResponse::Gc(self.keys.iter().map(|candidate| candidate.removal.is_some()).collect())
         };
-        let Some(reply_to) = self.reply_to else { return Some(response) };
-        if state.pending_responses.remove(reply_to.requester).is_some() {
-            state.respond_once_durable(reply_to, response, self.last_lsn);
+        if step.reply_to.is_some_and(|reply_to| state.pending_responses.remove(reply_to.requester).is_none()) {
+            // The request has timed out.
+            return None;
         }
-        None
+        respond_once_durable(state, step.reply_to, response, step.last_lsn)
     }
 
-    fn purge_if_unchanged(&mut self, state: &mut ShardState, key: &Key, digest: u64, current: &mut KeyVersions) {
-        if state.wal_failed || state.hints.has_hint(key) {
-            return;
+    /// Removes the agreed keys that have not changed, and returns the LSN that makes this durable.
+    fn purge(&mut self, state: &mut ShardState, agreed: &[bool]) -> Lsn {
+        let mut lsn = Lsn::default();
+        for (candidate, _) in self.keys.iter().zip(agreed).filter(|(_, agreed)| **agreed) {
+            let Some(leaf_delta) = candidate.removal_if_unchanged(state) else { continue };
+            let Candidate { key, digest, .. } = candidate;
+            if key.is_linearizable() {
+                state.ballots.on_register_removed();
+            }
+            lsn = state.append_versions(key.clone(), None, Mutation::Remove { leaf_delta });
+            state.throttle.charge_collected_key(state.now.instant);
+            state.stats.tombstones_purged += 1;
+            // Reads in flight may still find the key.
+            state.fences.hide(key.clone(), *digest, state.now.instant + PURGED_HIDE_TIME);
         }
-        let Some(versions) = current.take_if(|versions| key_digest(key, versions) == digest) else { return };
-        let mutation = Mutation::Remove { leaf_delta: LeafDelta::between(key, Some(&versions), None) };
-        self.last_lsn = state.append_versions(key.clone(), None, mutation);
-        state.throttle.charge_collected_key(state.now.instant);
-        state.stats.tombstones_purged += 1;
-        state.fences.hide(key.clone(), digest, state.now.instant + PURGED_HIDE_TIME);
+        self.discard_keys(state);
+        lsn
     }
 }
 
@@ -294,30 +299,70 @@ impl GarbageCollector {
         }
     }
 
-    /// Passes the result of a load to its step, unless a later round has started.
-    pub(crate) fn on_step_input(&mut self, state: &mut ShardState, partition: Partition, round: u32, input: StepInput) {
+    /// Passes the result of a load to its `Agree` step, unless a later round has started.
+    pub(crate) fn on_key_loaded(
+        &mut self,
+        state: &mut ShardState,
+        (partition, round, index): (Partition, u32, usize),
+        result: LoadResult,
+    ) {
         self.disk_reads_in_flight -= 1;
         let participant = self.participants.get_mut(&partition);
         let Some(participant) = participant.filter(|participant| participant.round == round) else { return };
-        participant.on_input(state, input, self.grace);
+        participant.on_key_loaded(state, index, result, self.grace);
         if let Some(response) = participant.advance(state, partition, &mut self.disk_reads_in_flight) {
             self.on_round_response(state, partition, round, state.view.me, Ok(response));
         }
     }
 }
 
-/// Whether the key is deleted or expired by this replica's own clock, and has no write or hint pending.
+/// Sends a response to a remote leader once `lsn` is durable. If this shard is the leader, returns the response
+/// instead; its drain then waits until its floor is durable.
+fn respond_once_durable(
+    state: &mut ShardState,
+    reply_to: Option<ReplyTo>,
+    response: PeerResponse,
+    lsn: Lsn,
+) -> Option<PeerResponse> {
+    let Some(reply_to) = reply_to else { return Some(response) };
+    state.respond_once_durable(reply_to, response, lsn);
+    None
+}
+
+/// Whether the key has not been written since the round began, and has no write or hint pending.
+fn is_unchanged(state: &ShardState, key: &Key) -> bool {
+    state.fences.is_key_unchanged(key) && !state.keys.is_busy(state.ring, key) && !state.hints.has_hint(key)
+}
+
+/// Whether the key is deleted or expired by this replica's own clock, and `versions` are still its newest.
 fn is_collectable(state: &ShardState, key: &Key, versions: &VersionSet) -> bool {
     versions.expires_at().is_some_and(|expires_at| expires_at <= state.cluster_time())
         && state.is_replica(state.ring.partition(key))
-        && !state.keys.is_busy(state.ring, key)
-        && !state.hints.has_hint(key)
+        && !state.wal_failed
+        && is_unchanged(state, key)
 }
 
-/// Whether the key has a tombstone that is still within its grace period. A key with values is queued by their expiry
-/// time, so it can become due while a sibling tombstone is still recent.
-fn has_recent_tombstone(state: &ShardState, versions: &VersionSet, grace: Duration) -> bool {
+/// Whether the key has a tombstone within its grace period, or an ordinary value whose write may still be retried. A
+/// key with values is queued by their expiry time, which says nothing about when they or their siblings were written.
+fn has_recent_write(state: &ShardState, key: &Key, versions: &VersionSet, grace: Duration) -> bool {
     let now = state.cluster_time();
-    let recent = now.offset_by(1 - millis(grace))..now.offset_by(millis(MAX_CLOCK_SKEW));
-    versions.as_slice().iter().any(|version| version.is_tombstone() && recent.contains(&version.written_at))
+    let recent = |age: Duration| now.offset_by(1 - millis(age))..now.offset_by(millis(MAX_CLOCK_SKEW));
+    versions.as_slice().iter().any(|version| {
+        if version.is_tombstone() {
+            recent(grace).contains(&version.written_at)
+        } else {
+            !key.is_linearizable() && recent(retry_delay(grace)).contains(&version.written_at)
+        }
+    })
+}
+
+/// Returns the floor that stands for a dead register once it is removed, or `None` if it is too early for that. The
+/// floor rejects operations up to its number on every absent key, so that number has to be well in the past.
+fn floor_after(state: &ShardState, register: &Register, versions: &VersionSet, grace: Duration) -> Option<Floor> {
+    let mut floor = register.floor();
+    // An expiry takes a revision, as its tombstone would have.
+    let expires = versions.as_slice().iter().any(|version| version.expires_at().is_some());
+    floor.revision = floor.revision.saturating_add(expires.into());
+    let is_old = floor.operation / 1_000 <= state.cluster_time().offset_by(-millis(expiry_delay(grace))).0;
+    is_old.then_some(floor)
 }

@@ -4,8 +4,8 @@
 //! Concurrent sweeps of different partitions take turns between pages.
 //!
 //! A shard *visits* each of its partitions once per period, so that keys accumulate and each GC round covers many of
-//! them. The visits are spread evenly over the period. To avoid needless disk reads, the shard keeps a lower bound on
-//! the deletion times in each queue, and a visit only starts a sweep if an entry with that time would be due.
+//! them. The visits are spread evenly over the period. To avoid needless disk reads, each [`Cursor`] keeps a lower
+//! bound on the deletion times of its entries. A visit only starts a sweep if an entry with that time would be due.
 //!
 //! The lower bound advances past an entry only when a later sweep finds the entry gone. A key that was not collected is
 //! therefore retried, and a sweep only has to skip over the entries that the previous sweep deleted.
@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Instant, WallTime};
+use sloop_wire::types::{Instant, Key, WallTime};
 
 use super::clock::millis;
 use super::{GRACE_WHEN_FULL, GarbageCollector, is_stable};
@@ -24,17 +24,49 @@ use crate::limits::{
 };
 use crate::peer::background_work::BackgroundWork;
 use crate::state::ShardState;
+use crate::state::key_queues::QueuedKey;
 use crate::throttle::LOOKUP_COST;
 
-/// The throttle does not shrink a page below this many keys, because a round has a high fixed cost.
-const MIN_PAGE_KEYS: usize = 64;
+/// The throttle and the pace do not shrink a page below this many keys, because a round has a high fixed cost.
+const MIN_PAGE_KEYS: usize = 128;
+
+/// A reader of a queue. Expired entries become due for several purposes, each after a different delay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cursor {
+    /// Finds the expired values that rounds have left behind.
+    Values,
+    /// Finds expired ordinary keys.
+    ExpiredKeys,
+    /// Finds expired linearizable keys.
+    ExpiredRegisters,
+    /// Finds keys without values.
+    Tombstones,
+}
+
+impl Cursor {
+    const ALL: [Cursor; 4] = [Cursor::Values, Cursor::ExpiredKeys, Cursor::ExpiredRegisters, Cursor::Tombstones];
+    /// The cursors that find keys for rounds.
+    const COLLECTING: [Cursor; 3] = [Cursor::ExpiredKeys, Cursor::ExpiredRegisters, Cursor::Tombstones];
+
+    fn queue(self) -> GcQueue {
+        if self == Cursor::Tombstones { GcQueue::Tombstones } else { GcQueue::Expiring }
+    }
+
+    fn includes(self, key: &Key) -> bool {
+        match self {
+            Cursor::ExpiredKeys => !key.is_linearizable(),
+            Cursor::ExpiredRegisters => key.is_linearizable(),
+            Cursor::Values | Cursor::Tombstones => true,
+        }
+    }
+}
 
 /// The sweep state of one partition's queues.
 #[derive(Debug)]
 pub(super) struct SweepState {
-    /// For each queue, a lower bound on the deletion times of the entries that `sweeps` do not cover. `None` if there
+    /// For each cursor, a lower bound on the deletion times of the entries that `sweeps` do not cover. `None` if there
     /// are no such entries, and time 0 until the queue has been read.
-    oldest_deletions: [Option<WallTime>; GcQueue::ALL.len()],
+    oldest_deletions: [Option<WallTime>; Cursor::ALL.len()],
     /// Sweeps that have pages left to read. The last one runs first.
     sweeps: Vec<Sweep>,
     /// Whether the partition is waiting to read a page, or has one in progress.
@@ -59,7 +91,7 @@ pub(super) struct SweepState {
 #[derive(Debug)]
 struct Sweep {
     action: Action,
-    queue: GcQueue,
+    cursor: Cursor,
     from: QueuePosition,
     /// The last deletion time to read. It is set when the first page is read, so that it includes entries that became
     /// due while the sweep was waiting.
@@ -80,7 +112,7 @@ enum Action {
 impl Default for SweepState {
     fn default() -> SweepState {
         SweepState {
-            oldest_deletions: [Some(WallTime(0)); GcQueue::ALL.len()],
+            oldest_deletions: [Some(WallTime(0)); Cursor::ALL.len()],
             sweeps: Vec::new(),
             is_sweeping: false,
             page_keys: 0,
@@ -95,34 +127,33 @@ impl Default for SweepState {
 }
 
 impl SweepState {
-    /// Lowers a queue's bound, if necessary, to include an entry with this deletion time.
-    fn record_entry(&mut self, queue: GcQueue, time: WallTime) {
-        let oldest = &mut self.oldest_deletions[queue as usize];
+    /// Lowers a cursor's bound, if necessary, to include an entry with this deletion time.
+    fn record_entry(&mut self, cursor: Cursor, time: WallTime) {
+        let oldest = &mut self.oldest_deletions[cursor as usize];
         *oldest = Some(oldest.map_or(time, |oldest| oldest.min(time)));
     }
 
-    /// Returns the earliest deletion time that the queues are known to hold.
+    /// Returns the earliest known deletion time of the entries that are waiting for a round.
     fn earliest_deletion(&self) -> Option<WallTime> {
-        let unread = self.sweeps.iter().map(|sweep| sweep.from.time);
-        self.oldest_deletions.into_iter().flatten().chain(unread).filter(|time| *time != WallTime(0)).min()
+        let bounds = Cursor::COLLECTING.into_iter().filter_map(|cursor| self.oldest_deletions[cursor as usize]);
+        let unread = self.sweeps.iter().filter(|sweep| sweep.cursor != Cursor::Values).map(|sweep| sweep.from.time);
+        bounds.chain(unread).filter(|time| *time != WallTime(0)).min()
     }
 
-    /// Plans a sweep if the queue may have entries up to `horizon`.
-    fn plan(&mut self, action: Action, queue: GcQueue, horizon: WallTime) {
-        let planned = self.sweeps.iter().find(|sweep| sweep.queue == queue && sweep.until.is_none());
-        let oldest = self.oldest_deletions[queue as usize].take_if(|oldest| *oldest <= horizon);
-        if let Some(oldest) = oldest.or(planned.map(|sweep| sweep.from.time)) {
-            self.sweeps.push(Sweep { action, queue, from: QueuePosition::first_at(oldest), until: None });
+    /// Plans a sweep if the cursor may have entries up to `horizon`.
+    fn plan(&mut self, action: Action, cursor: Cursor, horizon: WallTime) {
+        if let Some(oldest) = self.oldest_deletions[cursor as usize].take_if(|oldest| *oldest <= horizon) {
+            self.sweeps.push(Sweep { action, cursor, from: QueuePosition::first_at(oldest), until: None });
         }
     }
 
-    /// Plans a probe for the first entry of each queue that has never been read, so that the collection lag can be
+    /// Plans a probe for the first entry of each cursor that has never been read, so that the collection lag can be
     /// reported even while rounds cannot run.
     fn plan_initial_probes(&mut self) {
-        for queue in GcQueue::ALL {
-            if let Some(start) = self.oldest_deletions[queue as usize].take_if(|oldest| *oldest == WallTime(0)) {
+        for cursor in Cursor::COLLECTING {
+            if let Some(start) = self.oldest_deletions[cursor as usize].take_if(|oldest| *oldest == WallTime(0)) {
                 let from = QueuePosition::first_at(start);
-                self.sweeps.push(Sweep { action: Action::Probe, queue, from, until: Some(start) });
+                self.sweeps.push(Sweep { action: Action::Probe, cursor, from, until: Some(start) });
             }
         }
     }
@@ -130,19 +161,26 @@ impl SweepState {
     /// Plans a sweep for tombstones with a timestamp in the future, which come from a faulty clock and might otherwise
     /// not become due for years. They are collected one grace period after a probe has found some.
     fn plan_future_tombstone_sweep(&mut self, state: &ShardState, grace: Duration) {
-        if state.now.instant < self.probe_at || self.oldest_deletions[GcQueue::Tombstones as usize].is_none() {
+        if state.now.instant < self.probe_at || self.oldest_deletions[Cursor::Tombstones as usize].is_none() {
             return;
         }
         self.probe_at = state.now.instant + grace;
         let action = if std::mem::take(&mut self.has_future_tombstones) { Action::Collect } else { Action::Probe };
         let from = QueuePosition::first_at(state.cluster_time().offset_by(millis(MAX_CLOCK_SKEW)));
-        self.sweeps.push(Sweep { action, queue: GcQueue::Tombstones, from, until: Some(WallTime(u64::MAX)) });
+        self.sweeps.push(Sweep { action, cursor: Cursor::Tombstones, from, until: Some(WallTime(u64::MAX)) });
     }
 
-    /// Cancels all sweeps of the partition. A later visit picks up their unread entries.
-    pub(super) fn cancel_sweeps(&mut self) {
-        while let Some(sweep) = self.sweeps.pop() {
-            self.record_entry(sweep.queue, sweep.from.time);
+    /// Cancels the sweeps that would start rounds. A later visit picks up their unread entries.
+    pub(super) fn cancel_rounds(&mut self) {
+        while let Some(sweep) = self.sweeps.pop_if(|sweep| sweep.cursor != Cursor::Values) {
+            self.record_entry(sweep.cursor, sweep.from.time);
+        }
+    }
+
+    /// Cancels the current sweep.
+    fn cancel_sweep(&mut self) {
+        if let Some(sweep) = self.sweeps.pop() {
+            self.record_entry(sweep.cursor, sweep.from.time);
         }
     }
 
@@ -150,7 +188,7 @@ impl SweepState {
     fn advance(&mut self, page: &QueuePage) {
         let Some(mut sweep) = self.sweeps.pop() else { return };
         if let Some((first, _)) = page.entries.first() {
-            self.record_entry(sweep.queue, first.time);
+            self.record_entry(sweep.cursor, first.time);
             if sweep.action == Action::Probe {
                 self.has_future_tombstones = true;
                 return;
@@ -161,7 +199,7 @@ impl SweepState {
                 sweep.from = next.clone();
                 self.sweeps.push(sweep);
             }
-            Some(next) => self.record_entry(sweep.queue, next.time),
+            Some(next) => self.record_entry(sweep.cursor, next.time),
             None => {}
         }
     }
@@ -182,8 +220,15 @@ impl SweepState {
 impl GarbageCollector {
     /// Updates the lower bounds of the queues with the entries that recent writes have durably added.
     pub(super) fn record_new_entries(&mut self, state: &mut ShardState) {
-        while let Some((partition, deletion)) = state.keys.next_durable_deletion() {
-            self.backlogs.entry(partition).or_default().record_entry(deletion.queue, deletion.time);
+        while let Some(QueuedKey { partition, deletion, is_new }) = state.keys.next_durable_deletion() {
+            let backlog = self.backlogs.entry(partition).or_default();
+            for cursor in Cursor::ALL.into_iter().filter(|cursor| cursor.queue() == deletion.queue) {
+                backlog.record_entry(cursor, deletion.time);
+            }
+            if is_new {
+                let action = if is_round_leader(state, partition) { Action::Collect } else { Action::DropValues };
+                self.pace.on_write(action.cost_per_key(state));
+            }
         }
     }
 
@@ -221,10 +266,10 @@ impl GarbageCollector {
 
     /// Plans the sweeps that are due in a partition.
     fn visit(&mut self, state: &ShardState, partition: Partition) {
-        let horizons = GcQueue::ALL.map(|queue| (queue, self.collection_horizon(state, queue)));
+        let horizons = Cursor::COLLECTING.map(|cursor| (cursor, self.horizon_of(state, partition, cursor)));
         // Finding that horizon takes a look at every member, and most partitions of a large cluster are elsewhere.
         let may_drop_values = Action::DropValues.is_possible(state, partition);
-        let value_drop_horizon = may_drop_values.then(|| self.value_drop_horizon(state, partition)).flatten();
+        let value_drop_horizon = may_drop_values.then(|| self.horizon_of(state, partition, Cursor::Values)).flatten();
         let backlog = self.backlogs.entry(partition).or_default();
         if backlog.is_sweeping {
             return;
@@ -232,17 +277,17 @@ impl GarbageCollector {
         let may_collect = Action::Collect.is_possible(state, partition) && backlog.backoff_until <= state.now.instant;
         // The last sweep runs first, so values are dropped only if a round leaves their keys behind.
         if let Some(horizon) = value_drop_horizon {
-            backlog.plan(Action::DropValues, GcQueue::Expiring, horizon);
+            backlog.plan(Action::DropValues, Cursor::Values, horizon);
         }
         // If the disk is full, drop values rather than wait for a round, which may fail.
         let is_urgent = state.throttle.is_out_of_space && !backlog.sweeps.is_empty();
-        for (queue, horizon) in horizons {
+        for (cursor, horizon) in horizons {
             let Some(horizon) = horizon else { continue };
-            if may_collect && queue == GcQueue::Tombstones {
+            if may_collect && cursor == Cursor::Tombstones {
                 backlog.plan_future_tombstone_sweep(state, self.grace);
             }
-            if may_collect && !(is_urgent && queue == GcQueue::Expiring) {
-                backlog.plan(Action::Collect, queue, horizon);
+            if may_collect && !(is_urgent && cursor.queue() == GcQueue::Expiring) {
+                backlog.plan(Action::Collect, cursor, horizon);
             }
         }
         if is_round_leader(state, partition) {
@@ -258,26 +303,34 @@ impl GarbageCollector {
     pub(super) fn read_pages(&mut self, state: &mut ShardState) {
         while self.pages_in_progress < MAX_CONCURRENT_SWEEPS
             && let quota @ 1.. = state.throttle.gc_quota(state.now.instant, self.page_keys)
+            && let Some(paced) = self.paced_cost(state)
             && let Some(partition) = self.waiting_partitions.pop_front()
         {
-            let horizons = GcQueue::ALL.map(|queue| self.collection_horizon(state, queue));
-            let value_drop_horizon = self.value_drop_horizon(state, partition);
+            let Some(next) = self.backlogs.get(&partition).and_then(|backlog| backlog.sweeps.last()) else { continue };
+            let horizon = self.horizon_of(state, partition, next.cursor);
             let backlog = self.backlogs.entry(partition).or_default();
             let Some(sweep) = backlog.sweeps.last_mut() else { continue };
-            let (horizon, max) = match sweep.action {
-                Action::Collect | Action::Probe => (horizons[sweep.queue as usize], self.round_size),
-                Action::DropValues => (value_drop_horizon, MAX_VALUE_DROPS_IN_FLIGHT),
-            };
-            let max = max.min(quota.max(MIN_PAGE_KEYS));
+            let cost = sweep.action.cost_per_key(state);
+            let max = if sweep.action == Action::DropValues { MAX_VALUE_DROPS_IN_FLIGHT } else { self.round_size };
+            let max = max.min(quota.min(paced / cost).max(MIN_PAGE_KEYS));
+            self.pace.charge(max * cost);
             // While the GC clock is unknown, nothing is due.
             let until = *sweep.until.get_or_insert(horizon.unwrap_or_default());
-            let range = QueueRange { partition, queue: sweep.queue, from: sweep.from.clone(), until, max };
+            let range = QueueRange { partition, queue: sweep.cursor.queue(), from: sweep.from.clone(), until, max };
             state.effects.push(Effect::ReadQueue(range));
             self.pages_in_progress += 1;
             self.page_keys += max;
             assert_eq!(backlog.page_keys, 0, "partition {partition} already has a page in progress");
             backlog.page_keys = max;
         }
+    }
+
+    /// Returns the cost that the pace allows, or `None` if the next page has to wait. A full disk cannot wait.
+    fn paced_cost(&mut self, state: &ShardState) -> Option<usize> {
+        if state.throttle.is_out_of_space {
+            self.pace.forgive_debt();
+        }
+        self.pace.available()
     }
 
     /// Handles the keys of a page that the store has read.
@@ -288,19 +341,19 @@ impl GarbageCollector {
         page: Result<QueuePage, Unreadable>,
     ) {
         state.throttle.charge(state.now.instant, BackgroundWork::Gc, LOOKUP_COST);
-        let horizon = self.horizon(state);
         let backlog = self.backlogs.entry(partition).or_default();
-        let is_expiring = backlog.sweeps.last().is_some_and(|sweep| sweep.queue == GcQueue::Expiring);
-        let action = backlog.sweeps.last().map(|sweep| sweep.action);
-        let action = action.filter(|action| action.is_possible(state, partition));
-        let (Some(action), Ok(mut page)) = (action, page) else {
-            backlog.cancel_sweeps();
+        let Some(&Sweep { action, cursor, .. }) = backlog.sweeps.last() else {
             return self.on_page_done(state, partition);
         };
+        let cost = action.cost_per_key(state);
+        let Some(mut page) = page.ok().filter(|_| action.is_possible(state, partition)) else {
+            self.pace.refund(backlog.page_keys * cost);
+            backlog.cancel_sweep();
+            return self.on_page_done(state, partition);
+        };
+        page.entries.retain(|(position, _)| cursor.includes(&position.key));
         backlog.advance(&page);
-        if action == Action::Collect && is_expiring {
-            page.entries.retain(|(position, _)| position.key.is_linearizable() || Some(position.time) <= horizon);
-        }
+        self.pace.refund((backlog.page_keys - page.entries.len()) * cost);
         self.page_keys -= backlog.page_keys - page.entries.len();
         backlog.page_keys = page.entries.len();
         let keys: Vec<_> = page.entries.into_iter().map(|(position, digest)| (position.key, digest)).collect();
@@ -326,6 +379,11 @@ impl GarbageCollector {
 }
 
 impl Action {
+    /// Returns the number of replicas that work on each key.
+    fn cost_per_key(self, state: &ShardState) -> usize {
+        if self == Action::Collect { state.view.layout.replica_count().max(1) } else { 1 }
+    }
+
     /// Whether this shard can currently perform the action on a partition.
     fn is_possible(self, state: &ShardState, partition: Partition) -> bool {
         match self {

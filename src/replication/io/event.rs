@@ -127,6 +127,7 @@ mod tests {
     use super::*;
     use crate::causality::ContextKey;
     use crate::causality::deletion::{QueuePage, QueuePosition};
+    use crate::ids::ClusterVersion;
     use crate::io::store::Uncached;
     use crate::io::{Effect, Input, ScanPage};
     use crate::peer::{GcStep, PeerRequest};
@@ -144,7 +145,7 @@ mod tests {
         members.sort_by_key(|member| member.node);
         let layout = Arc::new(views[0].layout.next(nodes, ReplicationConfig { n: 2, r: 1, w: 1 }));
         let clock = ClusterClock { offset_ms: Some(0), ..ClusterClock::default() };
-        let view = View { layout, members, clock, epoch: 1, ..views[0].clone() };
+        let view = View { layout, members, clock, epoch: 1, version: ClusterVersion::LATEST, ..views[0].clone() };
         let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
         let mut shard = Shard::new(Instant(0), ShardConfig { tombstone_grace: Duration::from_secs(4), ..config });
 

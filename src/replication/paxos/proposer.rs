@@ -299,7 +299,7 @@ impl Proposer {
     pub(super) fn abort_ended_rounds(&mut self, state: &mut ShardState, router: &mut Router) {
         for key in self.keys.keys_where(|active| active.has_lost_ballot(state)) {
             self.with_key(state, router, &key, |active, cx| {
-                active.take_requests(cx.state).into_iter().for_each(|requester| cx.router.reroute(requester));
+                active.take_requests().into_iter().for_each(|requester| cx.router.reroute(requester));
             });
         }
         self.shared
@@ -393,7 +393,6 @@ impl ActiveKey {
             return self.fail(cx, None);
         };
         cx.shared.last_round.0 += 1;
-        cx.state.ballots.keys_in_rounds.insert(self.key.clone(), ());
         cx.state.stats.paxos_rounds += 1;
         cx.state.stats.paxos_batched_requests += self.queue.len() as u64;
         (self.ballot, self.needs_round) = (Some(ballot), false);
@@ -553,7 +552,6 @@ impl ActiveKey {
 
     /// Sends the replies of a round that has succeeded.
     fn finish(&mut self, cx: &mut Context, quorum: QuorumReport) {
-        cx.state.ballots.keys_in_rounds.remove(&self.key);
         for (requester, mut outcome) in self.round.take().into_iter().flat_map(|round| round.replies) {
             match &mut outcome {
                 Ok(Reply::Read(read)) => read.quorum = QuorumReport { zones: 0, staleness_ms: Some(0), ..quorum },
@@ -576,14 +574,13 @@ impl ActiveKey {
 
     /// Passes all requests to the next replica. If the round has proposed a register, its ballot must have ended.
     fn fail(&mut self, cx: &mut Context, error: Option<&ServerError>) {
-        for requester in self.take_requests(cx.state) {
+        for requester in self.take_requests() {
             cx.router.try_next(requester, error.cloned());
         }
     }
 
     /// Drops the round, and returns all requests in the order of their arrival.
-    fn take_requests(&mut self, state: &mut ShardState) -> Vec<Requester> {
-        state.ballots.keys_in_rounds.remove(&self.key);
+    fn take_requests(&mut self) -> Vec<Requester> {
         let ActiveKey { round, waiters, queue, .. } =
             std::mem::replace(self, ActiveKey::new(self.key.clone(), self.partition));
         let (replies, requests) = round.map(|round| (round.replies, round.requests)).unwrap_or_default();

@@ -269,7 +269,8 @@ pub enum GcStep {
     /// first `Drain` request.
     Drain,
     /// Tells all participants, once all have drained, to reject writes from before this round. One that is not a
-    /// replica also reports whether it has received a write for the partition since it drained.
+    /// replica also reports whether it has received a write for the partition since it drained. A replica reports
+    /// which keys are unchanged since [`GcStep::Agree`].
     Fence,
     /// Tells the replicas to hide keys from reads and repair. The flags refer to the keys of [`GcStep::Agree`].
     Hide(Vec<bool>),
@@ -357,7 +358,7 @@ pub enum PeerResponse {
     /// For each partition of [`PeerRequest::Recover`], the receiver's state, or `None` if it is not a replica.
     Acceptors(Box<[Option<AcceptorState>]>),
     /// For [`GcStep::Agree`], whether the receiver holds each key with the given digest. For every other step, one flag
-    /// that says whether the step is complete.
+    /// that says whether the step is complete. For [`GcStep::Fence`], a flag for each key follows it.
     Gc(Vec<bool>),
     /// The receiver does not vote, because it has promised this higher ballot, or has a higher register of it.
     Outbid(Ballot),

@@ -126,6 +126,7 @@ impl Repair {
     pub(crate) fn on_suspended(&mut self, state: &mut ShardState, partition: Partition) {
         state.missing.suspend(partition);
         state.store_reads.suspend(partition);
+        state.fences.unwatch_keys_of(partition);
         // The lost keys may hold dots of the current actor.
         state.actor.record_key_removal(partition);
         self.sessions.retain(|_, session| session.partition != partition);

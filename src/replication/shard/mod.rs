@@ -35,7 +35,7 @@ use super::causality::VersionSet;
 use super::coordinator::Coordinator;
 pub use super::coordinator::staleness::RegionLag;
 use super::coordinator::staleness::replication_lag;
-use super::gc::{GarbageCollector, StepInput};
+use super::gc::GarbageCollector;
 use super::io::{Cached, Effect, Effects, Input, LoadResult, ScanResult, SenderState, Unreadable};
 use super::merkle::MerkleTrees;
 use super::paxos::recovery::Recovery;
@@ -53,7 +53,7 @@ use super::state::continuations::{InFlight, KeyTask, LoadPurpose, ReplyTo, Reque
 use super::state::key_queues::KeyVersions;
 use super::state::pending_responses::{Fetch, PendingResponse, ReplicaRequest};
 use super::state::rpc::PendingRpc;
-use crate::ids::{LoadId, Lsn, RequestId, ScanId};
+use crate::ids::{ClusterVersion, LoadId, Lsn, RequestId, ScanId};
 use crate::io::stats::Stats;
 use crate::io::store::{AdmissionError, LocalStore};
 use crate::io::tenant::Tenant;
@@ -301,6 +301,7 @@ impl Shard {
         deadline: Instant,
         store: &mut impl LocalStore,
     ) {
+        self.gc.pace.on_request();
         let reply_to = ReplyTo { requester: Requester::Client(id), deadline };
         // Listings are limited by the number of scans.
         let Some(key) = request.key() else { return self.on_request(reply_to, request, store) };
@@ -394,6 +395,9 @@ impl Shard {
         mut request: PeerRequest,
         store: &mut impl LocalStore,
     ) {
+        if !matches!(request, PeerRequest::Gc(_)) {
+            self.gc.pace.on_request();
+        }
         let Shard { state, coordinator, paxos, .. } = self;
         // A gateway passes a write on even if it cannot store its own copy.
         if let PeerRequest::Merge(merge) = &mut request
@@ -537,9 +541,7 @@ impl Shard {
             }
             LoadPurpose::Hint(hint) => hint_replay::on_loaded(state, hint, result),
             LoadPurpose::Push(id, key) => repair.on_session_input(state, id, SessionInput::Loaded(key, result)),
-            LoadPurpose::Agree(partition, round, index) => {
-                gc.on_step_input(state, partition, round, StepInput::Loaded(index, result))
-            }
+            LoadPurpose::Agree(partition, round, index) => gc.on_key_loaded(state, (partition, round, index), result),
         }
     }
 
@@ -583,11 +585,11 @@ impl Shard {
                 !versions.replaces_values_of(head)
             }
             KeyTask::Vote(_) | KeyTask::Propose(_) => true,
-            KeyTask::Purge(..) | KeyTask::DropValues => false,
+            KeyTask::DropValues => false,
         }
     }
 
-    fn run_task(&mut self, key: &Key, task: KeyTask, mut newest: KeyVersions) -> KeyVersions {
+    fn run_task(&mut self, key: &Key, task: KeyTask, newest: KeyVersions) -> KeyVersions {
         let Shard { state, coordinator, paxos: Paxos { router, proposer, .. }, repair, gc, .. } = self;
         match task {
             KeyTask::Write(requester) => coordinator.on_key_loaded(state, requester, newest),
@@ -605,11 +607,6 @@ impl Shard {
                 self.recovery.copies.on_merged(id, Some(lsn));
                 merged
             }
-            KeyTask::Purge(round, digest) => {
-                let input = StepInput::Purge { key, digest, current: &mut newest };
-                gc.on_step_input(state, state.ring.partition(key), round, input);
-                newest
-            }
             KeyTask::DropValues => gc.drop_values(state, key, newest),
         }
     }
@@ -626,9 +623,6 @@ impl Shard {
             KeyTask::Copied(id, _) => self.recovery.copies.on_merged(*id, None),
             KeyTask::DropValues => gc.on_drop_finished(state, key),
             KeyTask::Pulled(id, _) => repair.on_session_input(state, *id, SessionInput::ReadFailed(unreadable.clone())),
-            KeyTask::Purge(round, _) => {
-                gc.on_step_input(state, state.ring.partition(key), *round, StepInput::ReadFailed)
-            }
         }
     }
 
@@ -844,6 +838,10 @@ fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &Pee
     let view = &*state.view;
     if matches!(request, PeerRequest::Gc(_)) && view.layout.contains(view.me) && !view.has_data(&view.layout, view.me) {
         return Some(Rejection::NoData);
+    }
+    // The leader may run 0.1.0, whose rounds have other rules. This is the closest reason that it can decode.
+    if matches!(request, PeerRequest::Gc(_)) && view.version < ClusterVersion::SECOND {
+        return Some(Rejection::NotHolder);
     }
     // Garbage collection does not ask this node about the partitions that it must not store. A sender with a newer
     // layout may still store them here unless it is restricted, since no round of the old layout succeeds without it.

@@ -172,8 +172,6 @@ pub(crate) enum KeyTask {
     Pulled(SessionId, Arc<VersionSet>),
     /// Merge a register that a copy has pulled.
     Copied(CopyId, Arc<VersionSet>),
-    /// Remove the key in the given garbage collection round, if it still has the given digest.
-    Purge(u32, u64),
     /// Drop the key's values if they have expired and their grace period is over.
     DropValues,
 }
@@ -184,7 +182,7 @@ impl KeyTask {
         match self {
             KeyTask::Write(requester) | KeyTask::Serve(requester) | KeyTask::Vote(requester) => Some(*requester),
             KeyTask::Merge(_) | KeyTask::Pulled(..) | KeyTask::Copied(..) => None,
-            KeyTask::Propose(_) | KeyTask::Purge(..) | KeyTask::DropValues => None,
+            KeyTask::Propose(_) | KeyTask::DropValues => None,
         }
     }
 }

@@ -21,6 +21,8 @@ pub(crate) struct Fences {
     rounds: BTreeMap<Partition, RoundNumbers>,
     /// Keys that are about to be purged or were just purged, each with the digest on which all replicas agreed.
     hidden_keys: Table<Key, HiddenKey>,
+    /// The keys of rounds that have not been written since their `Agree` step, each with its partition.
+    unchanged_keys: Table<Key, Partition>,
     /// Partitions that this node does not replicate, and that have had no WAL append since this shard began to drain.
     unwritten_partitions: BTreeSet<Partition>,
 }
@@ -42,7 +44,12 @@ struct HiddenKey {
 
 impl Fences {
     pub(crate) fn new(seed: u64) -> Fences {
-        Fences { rounds: BTreeMap::new(), hidden_keys: Table::new(seed), unwritten_partitions: BTreeSet::new() }
+        Fences {
+            rounds: BTreeMap::new(),
+            hidden_keys: Table::new(seed),
+            unchanged_keys: Table::new(seed),
+            unwritten_partitions: BTreeSet::new(),
+        }
     }
 
     /// Returns the last round for which this shard has drained. Its RPCs for the partition carry this number.
@@ -83,6 +90,29 @@ impl Fences {
         if !self.unwritten_partitions.is_empty() {
             self.unwritten_partitions.remove(&partition());
         }
+    }
+
+    /// Starts watching for writes to a key.
+    pub(crate) fn watch_key(&mut self, key: Key, partition: Partition) {
+        self.unchanged_keys.insert(key, partition);
+    }
+
+    /// Whether the key is watched, and has not been written since the watch started.
+    pub(crate) fn is_key_unchanged(&self, key: &Key) -> bool {
+        self.unchanged_keys.contains(key)
+    }
+
+    /// Stops watching a key, which from now on counts as changed.
+    #[inline]
+    pub(crate) fn unwatch_key(&mut self, key: &Key) {
+        if !self.unchanged_keys.is_empty() {
+            self.unchanged_keys.remove(key);
+        }
+    }
+
+    /// Stops watching the keys of a partition.
+    pub(crate) fn unwatch_keys_of(&mut self, partition: Partition) {
+        self.unchanged_keys.retain(|other| *other != partition);
     }
 
     /// Hides a key for as long as its versions have this digest.

@@ -48,12 +48,21 @@ pub(crate) struct KeyQueues {
     /// Requests that are waiting for an fsync, by LSN.
     fsync_waiters: VecDeque<(Lsn, Requester)>,
     /// Entries that unsynced records add to the garbage collection queues, by LSN.
-    unsynced_deletions: VecDeque<(Lsn, Partition, Deletion)>,
+    unsynced_deletions: VecDeque<(Lsn, QueuedKey)>,
     last_lsn: Lsn,
     durable_lsn: Lsn,
     /// When the WAL last completed an fsync, or got a record after being idle.
     pub(crate) progress_at: Instant,
     pub(crate) dedup: DedupTable,
+}
+
+/// An entry that a record adds to a garbage collection queue.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QueuedKey {
+    pub(crate) partition: Partition,
+    pub(crate) deletion: Deletion,
+    /// Whether a write has made the key collectable. Otherwise it had an entry before, or was copied in bulk.
+    pub(crate) is_new: bool,
 }
 
 #[derive(Debug)]
@@ -136,9 +145,8 @@ impl KeyQueues {
     }
 
     /// Removes and returns the next entry that a durable record has added to a garbage collection queue.
-    pub(crate) fn next_durable_deletion(&mut self) -> Option<(Partition, Deletion)> {
-        let (_, partition, deletion) = self.unsynced_deletions.pop_front_if(|(lsn, ..)| *lsn <= self.durable_lsn)?;
-        Some((partition, deletion))
+    pub(crate) fn next_durable_deletion(&mut self) -> Option<QueuedKey> {
+        self.unsynced_deletions.pop_front_if(|(lsn, _)| *lsn <= self.durable_lsn).map(|(_, queued)| queued)
     }
 
     /// Discards all unsynced versions after a WAL failure. Returns the requests that were waiting for an fsync.
@@ -379,13 +387,16 @@ impl ShardState {
             && leaf_delta.after.queue().is_some()
             && let Some(deletion) = Deletion::of(merged)
         {
-            self.keys.unsynced_deletions.push_back((lsn, self.ring.partition(&key), deletion));
+            let is_new = leaf_delta.before.queue().is_none();
+            let queued = QueuedKey { partition: self.ring.partition(&key), deletion, is_new };
+            self.keys.unsynced_deletions.push_back((lsn, queued));
             // Dropping expired values leaves the digest unchanged, and must not earn GC credit.
             if leaf_delta.digest != 0 {
                 self.throttle.credit_gc(deletion.queue);
             }
         }
         self.watches.on_changed(self.ring, &key);
+        self.fences.unwatch_key(&key);
         if versions.as_deref().is_some_and(VersionSet::is_large) {
             self.offers.on_large_write(lsn, key.clone());
         }
@@ -427,7 +438,8 @@ impl ShardState {
         let key = Key::new(ingest.run.first().1).expect("the keys of a run are valid");
         let lsn = self.next_lsn(&key);
         for (_, deletion, _) in &ingest.queued {
-            self.keys.unsynced_deletions.push_back((lsn, ingest.run.partition(), *deletion));
+            let queued = QueuedKey { partition: ingest.run.partition(), deletion: *deletion, is_new: false };
+            self.keys.unsynced_deletions.push_back((lsn, queued));
             self.throttle.credit_gc(deletion.queue);
         }
         self.stats.ingested_keys += ingest.run.entries().len() as u64;

@@ -2,6 +2,7 @@
 
 mod cache;
 mod catching_up;
+mod collection;
 mod hung;
 mod overload;
 mod large;
@@ -75,6 +76,7 @@ struct Harness {
 
 fn config(actor: u64, replaced: Vec<(Key, Replacement)>) -> ShardConfig {
     let view = View::standalone("node-a", ShardMap { count: 1, salt: 0 }, 16);
+    let view = View { version: ClusterVersion::LATEST, ..view };
     let stored = |(key, replacement)| ReplacedOperation::new(Ring::new(16), &key, replacement);
     let replaced = replaced.into_iter().map(stored).collect();
     ShardConfig { dedup_entries: replaced, ..ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(actor), view) }

@@ -3,15 +3,19 @@
 //!
 //! Collecting too much or too early harms clients only if further faults follow, so [`Garbage`] checks each removal.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sloop_replication::causality::{Version, VersionSet};
 use sloop_replication::ids::Lsn;
 use sloop_replication::io::{Append, Mutation};
-use sloop_wire::types::{Key, WallTime};
+use sloop_replication::peer::{GcStep, PeerRequest};
+use sloop_replication::ring::View;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Key, NodeId, WallTime};
 
 use super::{CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail_on_key};
+use crate::checker::model::Rank;
 
 /// The most by which correct clocks differ, because they count milliseconds.
 const ROUNDING_MS: u64 = 3;
@@ -41,6 +45,31 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
 pub(super) struct Garbage {
     /// The removals by replicas that are not durable yet. Other nodes may remove a key at any time.
     purges: BTreeSet<(NodeIndex, Key, Lsn)>,
+    /// For a partition, a leader and a participant, the participant's registers when that leader last sent a fence.
+    before_fence: BTreeMap<(Partition, NodeId, NodeId), BTreeMap<Key, Rank>>,
+}
+
+impl Garbage {
+    fn on_fence(&mut self, model: &Model, partition: Partition, leader: NodeId, participant: NodeId) {
+        let Some(node) = model.index_of(participant) else { return };
+        let stored = model.nodes[node].data.iter().filter(|(key, _)| model.ring.partition(key) == partition);
+        let registers = stored.filter_map(|(key, versions)| Some((key.clone(), versions.rank()?)));
+        self.before_fence.insert((partition, leader, participant), registers.collect());
+    }
+
+    /// Checks that every replica held a register until the fence. It need not be chosen, so any other might be a rival.
+    fn check_unrivalled(&self, model: &Model, (node, view): (NodeIndex, &View), key: &Key) -> CheckResult {
+        let Some(rank) = model.nodes[node].data.get(key).and_then(|versions| versions.rank()) else { return Ok(()) };
+        let partition = model.ring.partition(key);
+        let replicas: Vec<NodeId> = view.layout.replicas(partition).collect();
+        for replica in &replicas {
+            let held = self.before_fence.get(&(partition, replicas[0], *replica)).and_then(|held| held.get(key));
+            if replicas.len() > 1 && held != Some(&rank) {
+                return fail_on_key(key, format!("n{node} purges {rank:?}, but {replica} had {held:?} at the fence"));
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Invariant for Garbage {
@@ -53,6 +82,12 @@ impl Invariant for Garbage {
                 ..
             } if view.is_write_replica(view.me, model.ring.partition(key)) => {
                 self.purges.insert((node, key.clone(), *lsn));
+                return self.check_unrivalled(model, (node, view), key);
+            }
+            Observation::PeerRequest { node, to, request: PeerRequest::Gc(gc) } if gc.step == GcStep::Fence => {
+                let leader = model.nodes[node].id;
+                self.on_fence(model, gc.partition, leader, leader);
+                self.on_fence(model, gc.partition, leader, to);
             }
             Observation::Restarted { node, .. } => self.purges.retain(|(other, ..)| *other != node),
             Observation::Durable { node, append: Append { lsn, key, mutation } } => {
@@ -93,15 +128,9 @@ fn check_purge(model: &Model, node: NodeIndex, key: &Key, versions: &VersionSet)
             return fail_on_key(key, format!("n{node} purges {version:?} too early"));
         }
     }
-    let Some(rank) = versions.rank() else { return Ok(()) };
     // If the round is aborted, a proposer with a slow clock would revive the value from a replica that still has it.
-    if versions.with_values().next().is_some() {
+    if versions.rank().is_some() && versions.with_values().next().is_some() {
         return fail_on_key(key, format!("n{node} purges {versions:?} without having dropped its value"));
-    }
-    let proposal = &model.keys[key].register.proposals[&rank];
-    // The model stops counting votes when the proposer is interrupted in any partition.
-    if proposal.chosen_at.is_none() && model.nodes[proposal.proposer].interrupted_at < proposal.proposed_at {
-        return fail_on_key(key, format!("n{node} purges {versions:?}, which was never chosen"));
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 
 mod absence;
 mod changes;
+mod collection_cost;
 mod distance;
 mod edits;
 mod expiry;

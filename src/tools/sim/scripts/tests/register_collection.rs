@@ -66,13 +66,14 @@ fn tombstone_of_another_ballot_is_collected() {
     ));
 }
 
-/// That all replicas hold the tombstone does not tell the restarted leader that it was chosen.
 #[test]
-fn leader_rewrites_a_tombstone_before_collecting_it() {
-    let mut script = cluster("linearizable nodes=3 grace=2s");
-    perform(&mut script, "put =k 1 at replica1 / delete =k at replica1 / kill replica1 / start replica1");
-    perform(&mut script, "wait until replica2 has purged =k");
-    assert_eq!(stats(&script, script.node("replica1")).paxos_rewrites, 1);
+fn dead_key_of_an_older_ballot_needs_no_rewrite() {
+    for write in ["put =k 1 at replica1 / delete =k at replica1", "put =k 1 at replica1 ttl=2s"] {
+        let mut script = cluster("linearizable nodes=3 grace=2s");
+        perform(&mut script, &format!("{write} / kill replica1 / start replica1"));
+        perform(&mut script, "wait until replica2 has purged =k");
+        assert_eq!(stats(&script, script.node("replica1")).paxos_rounds, 0, "{write}");
+    }
 }
 
 /// Its floor would reject all current operations on absent keys.

@@ -172,7 +172,7 @@ impl SweepState {
 
     /// Cancels the sweeps that would start rounds. A later visit picks up their unread entries.
     pub(super) fn cancel_rounds(&mut self) {
-        while let Some(sweep) = self.sweeps.pop_if(|sweep| sweep.cursor != Cursor::Values) {
+        for sweep in Vec::from_iter(self.sweeps.extract_if(.., |sweep| sweep.cursor != Cursor::Values)) {
             self.record_entry(sweep.cursor, sweep.from.time);
         }
     }
@@ -266,35 +266,37 @@ impl GarbageCollector {
 
     /// Plans the sweeps that are due in a partition.
     fn visit(&mut self, state: &ShardState, partition: Partition) {
-        let horizons = Cursor::COLLECTING.map(|cursor| (cursor, self.horizon_of(state, partition, cursor)));
+        let [expiry_horizons @ .., (_, tombstone_horizon)] =
+            Cursor::COLLECTING.map(|cursor| (cursor, self.horizon_of(state, partition, cursor)));
         // Finding that horizon takes a look at every member, and most partitions of a large cluster are elsewhere.
         let may_drop_values = Action::DropValues.is_possible(state, partition);
         let value_drop_horizon = may_drop_values.then(|| self.horizon_of(state, partition, Cursor::Values)).flatten();
         let backlog = self.backlogs.entry(partition).or_default();
-        if backlog.is_sweeping {
+        // Tombstones pile up while rounds cannot run, so their sweep may take hours. The others interrupt it.
+        if backlog.page_keys > 0 || backlog.sweeps.iter().any(|sweep| sweep.cursor != Cursor::Tombstones) {
             return;
         }
         let may_collect = Action::Collect.is_possible(state, partition) && backlog.backoff_until <= state.now.instant;
+        if let Some(horizon) = tombstone_horizon.filter(|_| may_collect && !backlog.is_sweeping) {
+            backlog.plan_future_tombstone_sweep(state, self.grace);
+            backlog.plan(Action::Collect, Cursor::Tombstones, horizon);
+        }
         // The last sweep runs first, so values are dropped only if a round leaves their keys behind.
         if let Some(horizon) = value_drop_horizon {
             backlog.plan(Action::DropValues, Cursor::Values, horizon);
         }
         // If the disk is full, drop values rather than wait for a round, which may fail.
-        let is_urgent = state.throttle.is_out_of_space && !backlog.sweeps.is_empty();
-        for (cursor, horizon) in horizons {
-            let Some(horizon) = horizon else { continue };
-            if may_collect && cursor == Cursor::Tombstones {
-                backlog.plan_future_tombstone_sweep(state, self.grace);
-            }
-            if may_collect && !(is_urgent && cursor.queue() == GcQueue::Expiring) {
+        let has_values = backlog.sweeps.last().is_some_and(|sweep| sweep.cursor == Cursor::Values);
+        let is_urgent = state.throttle.is_out_of_space && has_values;
+        for (cursor, horizon) in expiry_horizons {
+            if let Some(horizon) = horizon.filter(|_| may_collect && !is_urgent) {
                 backlog.plan(Action::Collect, cursor, horizon);
             }
         }
         if is_round_leader(state, partition) {
             backlog.plan_initial_probes();
         }
-        if !backlog.sweeps.is_empty() {
-            backlog.is_sweeping = true;
+        if !backlog.sweeps.is_empty() && !std::mem::replace(&mut backlog.is_sweeping, true) {
             self.waiting_partitions.push_back(partition);
         }
     }
@@ -413,7 +415,34 @@ fn visit_order(partitions: impl Iterator<Item = Partition>) -> Vec<Partition> {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::ring::ShardMap;
+    use sloop_wire::types::{ActorId, CoreId, Now};
+
     use super::*;
+    use crate::causality::ContextKey;
+    use crate::ids::ClusterVersion;
+    use crate::ring::View;
+    use crate::state::config::ShardConfig;
+
+    #[test]
+    fn expired_keys_do_not_wait_for_a_backlog_of_tombstones() {
+        let mut view = View::standalone("a", ShardMap { count: 1, salt: 0 }, 1);
+        (view.epoch, view.version, view.clock.offset_ms) = (1, ClusterVersion::SECOND, Some(0));
+        let now = Now { wall: WallTime(1 << 40), ..Now::default() };
+        let state = ShardState::new(now, ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view));
+        let mut gc = GarbageCollector::new(now.instant, Duration::from_secs(3_600), Some(now.wall));
+        gc.clock.observe(now.instant, now.wall);
+        let mut visit = |due: &[Cursor]| {
+            let empty = SweepState { oldest_deletions: [None; Cursor::ALL.len()], ..SweepState::default() };
+            let backlog = gc.backlogs.entry(Partition(0)).or_insert(empty);
+            due.iter().for_each(|cursor| backlog.record_entry(*cursor, WallTime(1)));
+            gc.visit(&state, Partition(0));
+            assert_eq!(gc.waiting_partitions, [Partition(0)]);
+            gc.backlogs[&Partition(0)].sweeps.last().unwrap().cursor
+        };
+        assert_eq!(visit(&[Cursor::Tombstones]), Cursor::Tombstones);
+        assert_eq!(visit(&[Cursor::Tombstones, Cursor::Values, Cursor::ExpiredKeys]), Cursor::ExpiredKeys);
+    }
 
     #[test]
     fn rounds_of_each_leader_are_spread_over_the_period() {

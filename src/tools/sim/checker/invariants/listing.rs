@@ -1,5 +1,5 @@
-//! A listing leaves out a linearizable key only for a delete or an expiry that a majority has stored. This holds if it
-//! reads a majority, or if it is strict and reads half of the replicas.
+//! A listing leaves out a linearizable key only for a delete or an expiry that a majority has stored, or on which a
+//! chosen register builds. This holds if it reads a majority, or if it is strict and reads half of the replicas.
 
 use sloop_wire::message::{Reply, Request};
 
@@ -18,12 +18,13 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
             && list.after.as_ref().is_none_or(|after| after < key)
             && page.next.as_ref().is_none_or(|next| key <= next)
             && !page.keys.contains(key);
+        let register = &key_model.register;
         let removes_value = |proposal: &Proposal| {
             // Only a strict listing asks for the majority of the layout in which the register was proposed.
             let is_spread = !is_strict && proposal.stored_by.len() >= needed.into();
-            !proposal.is_permanent() && (is_spread || proposal.is_majority(&proposal.stored_by))
+            let is_adopted = || register.chosen().any(|chosen| chosen.builds_on(proposal));
+            !proposal.is_permanent() && (is_spread || proposal.is_majority(&proposal.stored_by) || is_adopted())
         };
-        let register = &key_model.register;
         if is_left_out
             && let Some(chosen) = register.chosen().rfind(|chosen| chosen.chosen_at < Some(call.started_at))
             && !register.proposals.range(chosen.rank()..).any(|(_, proposal)| removes_value(proposal))

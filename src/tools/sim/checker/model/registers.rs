@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sloop_replication::causality::{Ballot, Register, Version, VersionSet};
+use sloop_replication::causality::{Ballot, OperationResult, Register, Version, VersionSet};
 use sloop_replication::peer::{self, PeerRequest, VoteKind};
 use sloop_replication::ring::{ChangeStep, View};
 use sloop_wire::types::{Dot, Instant, Key, NodeId};
@@ -58,6 +58,13 @@ impl Proposal {
     /// Whether the nodes include each majority that it needs.
     pub(crate) fn is_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
         self.acceptors.iter().all(|ids| 2 * ids.iter().filter(|id| nodes.contains(id)).count() > ids.len())
+    }
+
+    /// Whether it records the result of the write that `earlier` proposed, and so makes that write take effect too.
+    pub(crate) fn builds_on(&self, earlier: &Proposal) -> bool {
+        let (results, earlier) = (&self.register().results, earlier.register());
+        let is_last_write = |result: &&OperationResult| result.is_applied() && result.revision == earlier.revision;
+        earlier.results.iter().filter(is_last_write).any(|result| results.contains(result))
     }
 
     /// Whether it has a value that never expires.

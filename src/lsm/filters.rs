@@ -1,7 +1,7 @@
 //! Proves that a key is absent without blocking, so that the first write of a key needs no reader thread.
 //!
 //! fjall has no read that stops at its block cache, and its list of tables is locked during fsyncs. Each keyspace
-//! therefore has a second list, with only what it takes to find a key's Bloom filter blocks in that cache.
+//! therefore has a second list, with only the metadata needed to find a key's Bloom filter blocks in that cache.
 //!
 //! Invariant: when an ingestion returns, the list covers its tables. A merge adds no keys, so a list from before it is
 //! still correct.

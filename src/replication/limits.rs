@@ -269,7 +269,7 @@ pub const MAX_HINT_WAIT: Duration = Duration::from_secs(20);
 /// Interval at which such a node asks each peer core how many hints are left.
 pub const HINT_COUNT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The age from which a hint counts as backlog. A recovering node refuses accepts, so there are always younger ones.
+/// Minimum age of a hint that counts as backlog. A recovering node rejects accepts, so new hints keep arriving.
 pub const MIN_BACKLOG_AGE: Duration = Duration::from_millis(200);
 
 /// A node verifies its Merkle tree of a partition after this many consecutive repair sessions have found the same tree
@@ -298,8 +298,8 @@ pub const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 /// Backoff after a failed hint delivery.
 pub const HINT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Default grace period before tombstones may be garbage-collected, counted from the delete or the expiry. It must
-/// exceed [`DEDUP_WINDOW`], or else a late retry of a deleted write would resurrect the value.
+/// Default grace period before tombstones may be garbage-collected, counted from the delete. It must exceed
+/// [`DEDUP_WINDOW`], or else a late retry of a deleted write would resurrect the value.
 pub const TOMBSTONE_GRACE: Duration = Duration::from_secs(3_600);
 
 /// Maximum interval at which a shard checks each partition for collectable keys; a quarter of the grace period if that
@@ -333,7 +333,7 @@ pub const MAX_GC_CREDIT: u32 = 400_000;
 pub const MAX_ROUND_KEYS: usize = 512;
 
 /// Minimum size of a GC round in keys, which is also the increase after each successful round. The size halves when a
-/// replica fails.
+/// round fails in its `Agree` step.
 pub const ROUND_KEYS_STEP: usize = 8;
 /// Total key size in bytes at which a garbage collection round is full.
 pub const MAX_ROUND_BYTES: usize = 256 * 1024;

@@ -330,7 +330,7 @@ impl Rules<'_> {
         (newest > self.view.version.0).then(|| {
             let mut detail = format!("{upgraded} of {} nodes support it.", versions.len());
             if self.view.version < ClusterVersion::SECOND {
-                detail += " Until then, deleted and expired keys are not garbage-collected.";
+                detail += " No keys are garbage-collected until the upgrade is finalized.";
             }
             Kind::UPGRADING.of_cluster(
                 format!("The upgrade from cluster version {} to {newest} is not finalized", self.view.version),

@@ -1,4 +1,4 @@
-//! Frees the memory and disk space of expired values, without waiting for the grace period or for other nodes.
+//! Decides when expired keys are due for collection, and drops the expired values that rounds leave behind.
 //!
 //! Normally a round removes an expired key together with its value: an ordinary key after the [`retry_delay`], and a
 //! linearizable one, whose retries the partition's floor rejects, after the [`expiry_delay`].

@@ -102,8 +102,8 @@ impl Round {
         Ok(())
     }
 
-    /// Takes the keys whose flag is not set out of the round.
-    fn retain(&mut self, flags: &[bool]) {
+    /// Excludes from the round each key whose flag is not set.
+    fn retain_agreed(&mut self, flags: &[bool]) {
         for (agreed, flag) in self.agreed.iter_mut().zip(flags) {
             *agreed &= flag;
         }
@@ -120,7 +120,7 @@ impl Round {
     ) -> Result<(), FailureReason> {
         let Ok(PeerResponse::Gc(flags)) = response else { return Err(FailureReason::unexpected(from, &response)) };
         match (self.stage, &flags[..]) {
-            (Stage::Agree, _) if flags.len() == self.keys.len() => self.retain(&flags),
+            (Stage::Agree, _) if flags.len() == self.keys.len() => self.retain_agreed(&flags),
             (Stage::Agree, _) if !state.view.layout.is_replica(from, self.partition) => {}
             (Stage::Drain, [false]) => {
                 // Most members are only waiting for one WAL write, so poll quickly at first and then back off.
@@ -130,7 +130,9 @@ impl Round {
                 return Ok(());
             }
             (Stage::Fence, [false, ..]) => return Err(FailureReason::ConcurrentWrite(from)),
-            (Stage::Fence, [true, unchanged @ ..]) if unchanged.len() == self.keys.len() => self.retain(unchanged),
+            (Stage::Fence, [true, unchanged @ ..]) if unchanged.len() == self.keys.len() => {
+                self.retain_agreed(unchanged)
+            }
             (Stage::Fence, [true]) if !state.view.layout.is_replica(from, self.partition) => {}
             (Stage::Drain | Stage::Hide | Stage::Purge | Stage::PurgeLocally, [true]) => {}
             _ => return Err(FailureReason::InvalidResponse(from)),

@@ -5,8 +5,8 @@
 //!
 //! A *round* is one run of the protocol below, which removes a batch of keys from one partition. Its *leader* is the
 //! partition's primary replica. The leader takes the keys from a queue in its store ([`sweep`]) once their grace period
-//! is over ([`clock`]). A key whose values have all expired is collected like a tombstone, after each replica has
-//! checked the expiry itself ([`expired`]). The leader also sets the [`pace`].
+//! is over ([`clock`]). A key whose values have all expired is collected after a shorter delay, once each replica has
+//! checked the expiry itself ([`expired`]). The leader also limits the rate of its rounds ([`pace`]).
 //!
 //! ```text
 //!   leader: the partition's primary            every participant              every replica
@@ -65,7 +65,7 @@
 //! two become siblings, which readers do not notice. Actor ids stay valid too: any earlier dot that a new version
 //! claims to have seen belongs to a version that was indeed seen and deleted.
 //!
-//! # Why a dead register need not be chosen
+//! # Why a deleted or expired register need not be chosen
 //! Repair also spreads proposals that have failed, so a register that all replicas hold may still have a *rival*: a
 //! proposal of a higher rank that does not build on it. Reads would find the key absent after the purge, and the rival
 //! could be chosen later. But a rival is a stale copy. If every replica still holds the register at its fence, no rival
@@ -190,7 +190,7 @@ impl GarbageCollector {
         self.pages_in_progress + self.participants.values().map(|participant| participant.keys.len()).sum::<usize>()
     }
 
-    /// Returns how long the oldest tombstone in the partitions that this shard leads has been collectable.
+    /// Returns how far past the grace period the oldest deleted or expired key is, in the partitions this shard leads.
     pub(super) fn lag(&self, state: &ShardState) -> Duration {
         let Some(earliest) = self.earliest_deletion else { return Duration::ZERO };
         Duration::from_millis(state.cluster_time().0.saturating_sub(earliest.0)).saturating_sub(self.grace)

@@ -14,16 +14,16 @@ use sloop_wire::types::Instant;
 /// Number of seconds over which the cost of writes is averaged.
 const AVERAGING_SECONDS: u64 = 32;
 
-/// The spare rate is this divided by the requests per second.
+/// The spare rate is inversely proportional to the request rate. This is their product.
 const SPARE_RATE_TIMES_REQUESTS: u64 = 5_000_000;
 
 /// The spare rate of a busy shard, per second.
 const MIN_SPARE_RATE: u64 = 1_000;
 
-/// How much unused time the bucket holds while there is nothing to collect.
+/// Capacity of the bucket while there is nothing to collect, as a duration at the current rate.
 const IDLE_BURST: Duration = Duration::from_millis(20);
 
-/// How much unused time it holds during a sweep. Slow rounds, as between regions, thus get larger pages.
+/// Capacity of the bucket during a sweep. It gives slow rounds, such as those between regions, larger pages.
 const SWEEP_BURST: Duration = Duration::from_millis(250);
 
 const MICROS_PER_SECOND: i64 = 1_000_000;
@@ -79,7 +79,7 @@ impl Pace {
         self.refilled_at = now;
     }
 
-    /// Returns the cost that is covered, or `None` if the bucket is in debt.
+    /// Returns the available tokens, or `None` if the bucket is in debt.
     pub(super) fn available(&self) -> Option<usize> {
         usize::try_from(self.balance.div_euclid(MICROS_PER_SECOND)).ok()
     }

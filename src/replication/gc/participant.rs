@@ -356,7 +356,7 @@ fn has_recent_write(state: &ShardState, key: &Key, versions: &VersionSet, grace:
     })
 }
 
-/// Returns the floor that stands for a dead register once it is removed, or `None` if it is too early for that. The
+/// Returns the floor that replaces a deleted or expired register, or `None` if it is too early to remove it. The
 /// floor rejects operations up to its number on every absent key, so that number has to be well in the past.
 fn floor_after(state: &ShardState, register: &Register, versions: &VersionSet, grace: Duration) -> Option<Floor> {
     let mut floor = register.floor();

@@ -268,7 +268,7 @@ impl GarbageCollector {
     fn visit(&mut self, state: &ShardState, partition: Partition) {
         let [expiry_horizons @ .., (_, tombstone_horizon)] =
             Cursor::COLLECTING.map(|cursor| (cursor, self.horizon_of(state, partition, cursor)));
-        // Finding that horizon takes a look at every member, and most partitions of a large cluster are elsewhere.
+        // Computing this horizon checks every member, so skip it for partitions that this node does not replicate.
         let may_drop_values = Action::DropValues.is_possible(state, partition);
         let value_drop_horizon = may_drop_values.then(|| self.horizon_of(state, partition, Cursor::Values)).flatten();
         let backlog = self.backlogs.entry(partition).or_default();

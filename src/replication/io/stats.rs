@@ -124,8 +124,8 @@ pub struct Stats {
     pub rounds_failed: u64,
     /// Keys that garbage collection removed from this shard.
     pub tombstones_purged: u64,
-    /// Age in seconds of the oldest tombstone beyond its grace period, in the partitions whose GC rounds this shard
-    /// leads.
+    /// Age in seconds of the oldest deleted or expired key beyond the grace period, in the partitions whose GC rounds
+    /// this shard leads.
     pub collection_lag_seconds: u64,
     /// Members that have not announced their cleanup for the current layout, and so take part in all GC rounds.
     pub members_cleaning_up: u64,

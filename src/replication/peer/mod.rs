@@ -362,7 +362,7 @@ pub enum PeerResponse {
     Gc(Vec<bool>),
     /// The receiver does not vote, because it has promised this higher ballot, or has a higher register of it.
     Outbid(Ballot),
-    /// The number of hints that are worth waiting for.
+    /// For [`PeerRequest::CountHints`], the number of hints that the target should wait for.
     Backlog(u64),
     /// The receiver rejected the request.
     Rejected(Rejection),
@@ -508,13 +508,15 @@ pub enum Rejection {
     LayoutMismatch(LayoutId),
     /// The request is from an outdated GC round, and may carry stale versions. Holds the peer's round number.
     StaleRound(u32),
-    /// The peer cannot serve reads of the partition, because it has not received the data, or has lost it.
+    /// The peer cannot serve reads of the partition, because it has not received the data, or has lost it. In
+    /// response to [`PeerRequest::CountHints`], it means that the peer cannot vote.
     NoData,
     /// The peer has dropped corrupt keys of the partition, and is not a complete source until it has restored them.
     Restoring,
-    /// The peer must not store the partition or coordinate its requests, because it is not one of its holders.
+    /// The peer must not store the partition or coordinate its requests, because it is not one of its holders. It also
+    /// rejects GC rounds with this reason before cluster version 2.
     NotHolder,
-    /// The peer has too many requests in progress.
+    /// The peer has too many requests in progress, or postpones anti-entropy while it waits for its hints.
     Overloaded,
     /// The peer's disk is full.
     DiskFull,

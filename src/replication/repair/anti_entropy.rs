@@ -3,6 +3,7 @@
 //! Every few seconds, a shard compares all partitions that it shares with a peer core. One digest covers all their
 //! roots, so replicas that are in sync exchange only a few bytes. For partitions that differ, the leaves are compared a
 //! little later. Only a difference that persists is repaired, since any other may be a write in flight.
+//! A restarted shard first waits for its hints (`state/hint_wait.rs`).
 //!
 //! Between regions, both sides leave the latest writes out of their trees (`state/recent_changes.rs`). The comparison
 //! then counts as having taken place before the oldest of these was applied.

@@ -118,7 +118,7 @@ pub(crate) enum RpcPurpose {
     Announcement,
     /// The withdrawal of a waiting put. The response is ignored.
     Withdrawal,
-    /// The question to a peer core how many hints it has left for this node.
+    /// A request for the number of hints that a peer core has left for this node.
     CountHints(PeerCore),
     /// An anti-entropy comparison.
     Compare(ComparisonId),
@@ -172,7 +172,7 @@ pub(crate) enum KeyTask {
     Pulled(SessionId, Arc<VersionSet>),
     /// Merge a register that a copy has pulled.
     Copied(CopyId, Arc<VersionSet>),
-    /// Drop the key's values if they have expired and their grace period is over.
+    /// Drop the key's values if they expired long enough ago.
     DropValues,
 }
 

@@ -4,7 +4,7 @@
 //! a leaf grows with the store. The shard therefore asks the other replicas how many hints they have left for it. As
 //! long as one of these numbers falls, it copies no registers, and neither starts nor answers comparisons of roots.
 //!
-//! Safety does not depend on the wait. The comparisons that follow it find whatever the hints have not brought.
+//! Safety does not depend on the wait. The comparisons that follow it find whatever the hints did not deliver.
 
 use std::collections::BTreeMap;
 

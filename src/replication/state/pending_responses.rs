@@ -24,7 +24,7 @@ pub(crate) enum PendingResponse {
     Listing(Partition),
     /// All earlier WAL records have to be fsynced before registers are compared.
     Barrier,
-    /// Garbage collection has to check or remove keys.
+    /// Garbage collection has to read the keys of an `Agree` step.
     Gc,
 }
 

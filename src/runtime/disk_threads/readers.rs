@@ -1,6 +1,6 @@
 //! A pool of threads for blocking point reads, which uses as many threads as the reads need.
 //!
-//! Most reads take a few microseconds: every write of a new key reads the LSM tree, and stops at its Bloom filters.
+//! Most reads take a few microseconds: they find their blocks in the block cache or the page cache.
 //! Waking a thread costs about as much, so one thread serves all reads and returns their results in batches, with help
 //! only if it falls behind. While reads wait for the disk, each thread wakes another before it blocks, until the disk
 //! has as many reads in flight as the pool has threads. Threads start on demand and exit when idle.

@@ -74,7 +74,7 @@ pub struct WorkerParts {
     pub inboxes: Vec<Mailbox<WorkerMessage>>,
     /// Passes a job to the worker's I/O threads.
     pub submit_io: Box<dyn Fn(IoJob) + Send>,
-    /// Returns whether the LSM trees certainly lack a key, without blocking.
+    /// Returns whether the cached Bloom filters prove that a key is absent. It never blocks.
     pub lsm_excludes: Box<dyn Fn(&Key) -> bool + Send>,
     /// Tracks free disk space.
     pub space: Arc<DiskSpace>,

@@ -129,7 +129,7 @@ struct World {
     /// Garbage collection: the tombstone, who has agreed, and the registers that the fence keeps out.
     tombstone: Id,
     agreed: Nodes,
-    /// Only the mutant that checks before the fence tells draining from fencing.
+    /// Only `CheckedBeforeFence` makes the drain a separate step from the fence.
     is_drained: bool,
     is_fenced: bool,
     fenced_out: u8,

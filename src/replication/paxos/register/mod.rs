@@ -90,7 +90,7 @@ impl<'a> Batch<'a> {
         }
         if let Some(expired_at) = batch.expires_at.filter(|expires_at| *expires_at <= now || batch.value.is_none()) {
             batch.write(None, None);
-            // The grace period of the tombstone starts at the expiry, as for an ordinary key.
+            // The grace period of the tombstone starts at the expiry.
             batch.written_at = expired_at;
         }
         batch

@@ -233,7 +233,7 @@ impl ShardState {
     pub(crate) fn on_peer_saturated(&mut self, id: PeerRequestId) {
         if let Some(request) = self.rpcs.pending.get(&id) {
             self.peers.on_saturated(request.peer, self.now.instant);
-            // Quorums do without the target, so the requests of this shard do not show that its clients are waiting.
+            // Quorums form without the target, so this shard's request latency does not reveal the target's overload.
             self.throttle.is_target_saturated |= matches!(request.purpose, RpcPurpose::Hint(_));
         }
     }

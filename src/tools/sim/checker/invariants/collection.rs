@@ -57,7 +57,7 @@ impl Garbage {
         self.before_fence.insert((partition, leader, participant), registers.collect());
     }
 
-    /// Checks that every replica held a register until the fence. It need not be chosen, so any other might be a rival.
+    /// Checks that every replica held a register until the fence. It need not be chosen, so another could outrank it.
     fn check_unrivalled(&self, model: &Model, (node, view): (NodeIndex, &View), key: &Key) -> CheckResult {
         let Some(rank) = model.nodes[node].data.get(key).and_then(|versions| versions.rank()) else { return Ok(()) };
         let partition = model.ring.partition(key);

@@ -99,7 +99,7 @@ impl RoundTrips {
         let mut proposals = key_model.register.proposals.values().rev().peekable();
         let accepts = std::iter::from_fn(|| proposals.next_if(|last| last.proposed_at >= call.started_at)).count();
         let base = proposals.next();
-        // Expiry and garbage collection start rounds of their own.
+        // An expiry takes a round of its own, and garbage collection may have removed a dead base.
         let waits = matches!(call.request, Request::Put(Put { mode: WriteMode::WaitUntilAbsent, .. }));
         if waits || base.is_some_and(|base| !base.is_permanent()) {
             return Ok(());

@@ -14,9 +14,10 @@ use std::{fs, io};
 use fjall::{AbstractTree, Database, DatabaseBuilder, Keyspace, KvSeparationOptions, Slice};
 use lsm_tree::compaction::{MoveDown, PullDown};
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
+use lsm_tree::table::block::decoder::ParsedItem;
 use lsm_tree::table::filter::block::FilterBlock;
 use lsm_tree::table::filter::standard_bloom::Builder as BloomBuilder;
-use lsm_tree::table::{Block, IndexBlock};
+use lsm_tree::table::{Block, BlockOffset, IndexBlock};
 use lsm_tree::{
     AnyIngestion, AnyTree, BlobFile, Cache, Config, KeyRange, SeqNo, SequenceNumberCounter, Table, TableId, TreeId,
 };
@@ -55,9 +56,12 @@ pub(super) struct TableFilters {
 struct TableFilter {
     id: TableId,
     keys: KeyRange,
-    /// The last key and the offset of each block, or `None` if the table has no such index or it cannot be read.
-    index: Option<IndexBlock>,
+    /// `None` if the table has no such index, or it cannot be read.
+    index: Option<FilterIndex>,
 }
+
+/// The last key and the offset of each block of a filter. It is decoded once, because every new key searches it.
+type FilterIndex = Box<[(Box<[u8]>, BlockOffset)]>;
 
 impl TableFilters {
     /// Lists the current tables, and reads the filter indexes that `previous` lacks.
@@ -80,7 +84,8 @@ impl TableFilters {
     /// Returns whether a key is certainly in none of the tables. It checks the same blocks as `Table::get`.
     pub(super) fn excludes(&self, key: &[u8]) -> bool {
         let hash = BloomBuilder::get_hash(key);
-        self.runs.iter().all(|run| {
+        // A key that exists but is not in memory is most likely in the oldest run.
+        self.runs.iter().rev().all(|run| {
             let next = run.get(run.partition_point(|table| **table.keys.max() < *key));
             let Some(table) = next.filter(|table| table.keys.contains_key(key)) else { return true };
             self.cached_block(table, key).is_some_and(|block| matches!(block.maybe_contains_hash(hash), Ok(false)))
@@ -88,17 +93,20 @@ impl TableFilters {
     }
 
     fn cached_block(&self, table: &TableFilter, key: &[u8]) -> Option<FilterBlock> {
-        let mut blocks = table.index.as_ref()?.iter();
-        blocks.seek(key, SeqNo::MAX);
-        self.cache.get_block((self.tree, table.id).into(), blocks.next()?.offset).map(FilterBlock::new)
+        let index = table.index.as_ref()?;
+        let (_, offset) = index.get(index.partition_point(|(last, _)| **last < *key))?;
+        self.cache.get_block((self.tree, table.id).into(), *offset).map(FilterBlock::new)
     }
 }
 
 /// Reads the index of a table's filter, of which fjall keeps its own copy private. An error only costs time: lookups
 /// then go to the readers, which report any lasting problem.
-fn read_filter_index(table: &Table) -> Option<IndexBlock> {
+fn read_filter_index(table: &Table) -> Option<FilterIndex> {
     let file = fs::File::open(&*table.path).ok()?;
-    Block::from_file(&file, table.regions.filter_tli?, table.metadata.index_block_compression).ok().map(IndexBlock::new)
+    let block = Block::from_file(&file, table.regions.filter_tli?, table.metadata.index_block_compression).ok()?;
+    let index = IndexBlock::new(block);
+    let handles = index.iter().map(|item| item.materialize(index.as_slice()));
+    Some(handles.map(|handle| (Box::from(&**handle.end_key()), handle.offset())).collect())
 }
 
 /// Returns a builder for a database without background threads. fjall's own worker would compact whether or not the

@@ -172,6 +172,8 @@ pub const MAX_HINT_OPERATIONS: usize = 1_024;
 pub const MIN_HINTS_IN_FLIGHT: usize = 4;
 /// Number of hints in flight from a shard to a target on the same site, at the full background rate.
 pub const LOCAL_HINTS_IN_FLIGHT: usize = 64;
+/// That number at a low rate. With fewer, each hint would cost the target an fsync of its own.
+pub const BUSY_HINTS_IN_FLIGHT: usize = 16;
 /// Maximum number of hints in flight from a shard to a distant target. Each is a read in front of those of clients.
 pub const MAX_HINTS_IN_FLIGHT: usize = 2_048;
 

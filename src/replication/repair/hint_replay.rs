@@ -9,7 +9,7 @@ use crate::peer::background_work::BackgroundWork;
 
 use crate::hints::HintDelivery;
 use crate::io::{LoadMode, LoadResult, Mutation};
-use crate::limits::LOCAL_HINTS_IN_FLIGHT;
+use crate::limits::{BUSY_HINTS_IN_FLIGHT, LOCAL_HINTS_IN_FLIGHT};
 use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult};
 use crate::state::ShardState;
 use crate::state::continuations::{LoadPurpose, RpcPurpose};
@@ -31,7 +31,7 @@ fn deliver_to(state: &mut ShardState, target: NodeId) {
     if state.wal_failed || !has_view || !is_allowed || (is_member && !state.is_reachable(target)) {
         return;
     }
-    let window = state.throttle.concurrency(BackgroundWork::Hints, LOCAL_HINTS_IN_FLIGHT);
+    let window = state.throttle.concurrency(BackgroundWork::Hints, LOCAL_HINTS_IN_FLIGHT).max(BUSY_HINTS_IN_FLIGHT);
     let extra_bytes = state.throttle.bytes_in_flight(state.view.rtt(target));
     for hint in state.hints.next_batch(target, window, extra_bytes, state.now.instant, state.keys.durable_lsn()) {
         let key = hint.key.clone();

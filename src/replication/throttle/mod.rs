@@ -42,7 +42,7 @@ pub(super) const LOOKUP_COST: u64 = 512;
 /// The minimum rate is the maximum divided by this.
 const MIN_RATE_DIVISOR: u64 = 16;
 
-/// The minimum rate for work that restores redundancy is the maximum divided by this. Such work matters more than tail
+/// The minimum rate for [`BackgroundWork::Restore`] is the maximum divided by this. Such work matters more than tail
 /// latency.
 const MIN_URGENT_RATE_DIVISOR: u64 = 4;
 
@@ -171,7 +171,7 @@ impl Throttle {
     /// Returns the current rate for work of this kind, in bytes per second.
     fn rate_of(&self, work: BackgroundWork) -> u64 {
         match work {
-            BackgroundWork::Hints | BackgroundWork::Restore => self.rate.max(self.max_rate / MIN_URGENT_RATE_DIVISOR),
+            BackgroundWork::Restore => self.rate.max(self.max_rate / MIN_URGENT_RATE_DIVISOR),
             _ => self.rate,
         }
     }
@@ -390,9 +390,9 @@ mod tests {
         let mut throttle = Throttle::new(Instant(0), RATE);
         rates(&mut throttle, sample(1_000, 1_000), 9);
         let now = throttle.adjusted_at;
-        throttle.charge(now, BackgroundWork::Hints, RATE / 4);
+        throttle.charge(now, BackgroundWork::Restore, RATE / 4);
         assert_eq!(throttle.paid_until.since(now), Duration::from_secs(1));
-        throttle.charge(now, BackgroundWork::Repair, RATE / 4);
+        throttle.charge(now, BackgroundWork::Hints, RATE / 4);
         assert_eq!(throttle.paid_until.since(now), Duration::from_secs(5));
         throttle.charge(now, BackgroundWork::Repair, RATE);
         assert_eq!(throttle.paid_until.since(now), MAX_SLOWDOWN_DEBT, "other work must not starve");

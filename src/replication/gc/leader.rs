@@ -240,3 +240,31 @@ impl GarbageCollector {
         self.on_page_done(state, partition);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::ring::ShardMap;
+    use sloop_wire::types::{ActorId, CoreId, Now};
+
+    use super::*;
+    use crate::causality::ContextKey;
+    use crate::ring::View;
+    use crate::state::config::ShardConfig;
+
+    /// The change may be a rival of the register, so the other replicas must keep the key too.
+    #[test]
+    fn key_that_has_changed_at_a_fence_is_not_purged() {
+        let view = View::standalone("a", ShardMap { count: 1, salt: 0 }, 1);
+        let me = view.me;
+        let mut state =
+            ShardState::new(Now::default(), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view));
+        let mut gc = GarbageCollector::default();
+        gc.start_round(&mut state, Partition(0), ["=a", "=b"].map(|key| (Key::new(key).unwrap(), 1)).into());
+        let [agree, drain, fence, hide] = [vec![true, true], vec![true], vec![true, false, true], vec![true]];
+        for flags in [agree, drain, fence, hide] {
+            let GcRequest { partition, round, .. } = gc.local_requests.pop_front().unwrap();
+            gc.on_round_response(&mut state, partition, round, me, Ok(PeerResponse::Gc(flags)));
+        }
+        assert_eq!(gc.local_requests[0].step, GcStep::Purge(vec![false, true]));
+    }
+}

@@ -326,10 +326,6 @@ pub const LATE_WRITE_MARGIN: Duration = Duration::from_millis(15);
 /// four times per grace period.
 pub const MIN_CLOCK_FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Maximum credit for unthrottled garbage collection, in keys. A shard earns credit for each tombstone or expiring
-/// value that it stores. The limit is enough for the writes between two sweeps of a busy partition.
-pub const MAX_GC_CREDIT: u32 = 400_000;
-
 /// Maximum number of keys in a garbage collection round. They are sent in one message, and each replica has to read
 /// them within [`PEER_REQUEST_TIMEOUT`].
 pub const MAX_ROUND_KEYS: usize = 512;

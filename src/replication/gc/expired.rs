@@ -113,7 +113,6 @@ impl GarbageCollector {
             && !state.wal_failed
         {
             let (stripped, _) = drop_values_of(state, key, versions);
-            state.throttle.charge_collected_key(state.now.instant);
             newest = Some(stripped);
         }
         self.on_drop_finished(state, key);

@@ -134,8 +134,6 @@ pub(super) struct GarbageCollector {
     /// Number of queue pages in progress: being read, being collected (`rounds`) or having values dropped
     /// (`value_drops`).
     pages_in_progress: usize,
-    /// Total number of keys on the pages in progress.
-    page_keys: usize,
     rounds: BTreeMap<Partition, Round>,
     value_drops: BTreeMap<Partition, ValueDrops>,
     /// Maximum number of keys in the next round. It shrinks when rounds fail, since a replica with a slow disk or large
@@ -170,7 +168,8 @@ impl GarbageCollector {
         if state.view.epoch > 0 && state.view.clock.is_reliable() {
             self.clock.observe(state.now.instant, state.cluster_time());
         }
-        self.pace.refill(state.now.instant, self.pages_in_progress > 0 || !self.waiting_partitions.is_empty());
+        let is_sweeping = self.pages_in_progress > 0 || !self.waiting_partitions.is_empty();
+        self.pace.refill(state.now.instant, is_sweeping, &mut state.throttle);
         self.advance_rounds(state);
         self.visit_partitions(state);
         self.read_pages(state);

@@ -1,9 +1,8 @@
 //! Spreads a shard's garbage collection evenly over time.
 //!
-//! The [throttle](crate::throttle) reacts only once requests are slow, and exempts the keys that writes have paid for,
-//! however many of them become due at once. The *pace* prevents such bursts. It is a token bucket whose rate is the sum
-//! of two parts: a little more than recent writes will need, so that collection keeps up, and a spare rate for
-//! backlogs, which falls as the shard serves more requests.
+//! The *pace* is a token bucket whose rate is the sum of two parts. The first is a little more than recent writes will
+//! need, so that collection always keeps up. The second, for backlogs, is background work, and slows down with the
+//! [throttle](crate::throttle). Since that reacts only once requests are slow, it also falls as their rate rises.
 //!
 //! The unit of cost is one key on one replica. The leader of a round pays for all replicas.
 
@@ -11,13 +10,16 @@ use std::time::Duration;
 
 use sloop_wire::types::Instant;
 
+use crate::peer::background_work::BackgroundWork;
+use crate::throttle::{KEY_COST, Throttle};
+
 /// Number of seconds over which the cost of writes is averaged.
 const AVERAGING_SECONDS: u64 = 32;
 
-/// The spare rate is inversely proportional to the request rate. This is their product.
+/// The spare rate, for backlogs, is inversely proportional to the request rate. This is their product.
 const SPARE_RATE_TIMES_REQUESTS: u64 = 5_000_000;
 
-/// The spare rate of a busy shard, per second.
+/// The spare rate of a busy shard whose requests are fast, per second.
 const MIN_SPARE_RATE: u64 = 1_000;
 
 /// Capacity of the bucket while there is nothing to collect, as a duration at the current rate.
@@ -61,8 +63,8 @@ impl Pace {
         self.recent_cost += cost as u64;
     }
 
-    /// Adds the tokens for the time since the last call.
-    pub(super) fn refill(&mut self, now: Instant, is_sweeping: bool) {
+    /// Adds the tokens for the time since the last call, and charges the spare ones of a sweep to `throttle`.
+    pub(super) fn refill(&mut self, now: Instant, is_sweeping: bool, throttle: &mut Throttle) {
         let seconds = now.since(self.sampled_at).as_secs();
         if let Some(request_rate) = self.requests.checked_div(seconds) {
             self.request_rate = request_rate.max(self.request_rate / 2);
@@ -70,13 +72,20 @@ impl Pace {
             self.recent_cost -= self.recent_cost.div_ceil(AVERAGING_SECONDS);
             self.sampled_at = now;
         }
-        let needed = self.recent_cost / AVERAGING_SECONDS;
-        let spare = (SPARE_RATE_TIMES_REQUESTS / self.request_rate.max(1)).max(MIN_SPARE_RATE);
-        let rate = needed + needed / 3 + spare;
-        let tokens = |time: Duration| i64::try_from(u128::from(rate) * time.as_micros()).unwrap_or(i64::MAX);
-        let limit = tokens(if is_sweeping { SWEEP_BURST } else { IDLE_BURST });
-        self.balance = self.balance.saturating_add(tokens(now.since(self.refilled_at))).min(limit);
-        self.refilled_at = now;
+        // The margin makes up for the keys whose values are dropped on the leader too.
+        let needed = self.recent_cost * 4 / 3 / AVERAGING_SECONDS;
+        let spare = throttle.key_rate((SPARE_RATE_TIMES_REQUESTS / self.request_rate.max(1)).max(MIN_SPARE_RATE));
+        let tokens = |rate: u64, time: Duration| i64::try_from(u128::from(rate) * time.as_micros()).unwrap_or(i64::MAX);
+        let limit = tokens(needed + spare, if is_sweeping { SWEEP_BURST } else { IDLE_BURST });
+        let elapsed = now.since(std::mem::replace(&mut self.refilled_at, now));
+        self.balance = self.balance.saturating_add(tokens(needed, elapsed)).min(limit);
+        if throttle.allows(now, BackgroundWork::Gc) {
+            let added = tokens(spare, elapsed).min(limit - self.balance);
+            self.balance += added;
+            if is_sweeping {
+                throttle.charge(now, BackgroundWork::Gc, added as u64 * KEY_COST / MICROS_PER_SECOND as u64);
+            }
+        }
     }
 
     /// Returns the available tokens, or `None` if the bucket is in debt.
@@ -103,17 +112,21 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::io::LoadSample;
+    use crate::limits::BACKGROUND_BYTES_PER_SECOND;
 
-    /// Returns what an endless backlog may cost in each second, given the requests and the cost of writes per second.
-    fn spent(requests: u64, writes: usize, seconds: usize) -> Vec<usize> {
+    /// Returns what an endless backlog may cost in each second, given the requests and the cost of writes per second,
+    /// and the percentage of slow requests.
+    fn spent(requests: u64, writes: usize, slow: u32, seconds: usize) -> Vec<usize> {
         let mut now = Instant(0);
-        let mut pace = Pace::new(now);
+        let (mut pace, mut throttle) = (Pace::new(now), Throttle::new(now, BACKGROUND_BYTES_PER_SECOND));
         let mut spent = vec![0; seconds];
         for tick in 0..100 * seconds {
             now = now + Duration::from_millis(10);
             pace.requests += requests / 100;
             pace.on_write(writes / 100);
-            pace.refill(now, true);
+            throttle.on_load_sample(now, LoadSample { replies: 100, slow, ..LoadSample::default() });
+            pace.refill(now, true, &mut throttle);
             while pace.available().is_some() {
                 pace.charge(100);
                 spent[tick / 100] += 100;
@@ -124,14 +137,21 @@ mod tests {
 
     #[test]
     fn backlog_gives_way_to_requests() {
-        assert_eq!([50_000, 5_000, 500].map(|requests| spent(requests, 0, 10)[9]), [1_000, 1_000, 10_000]);
-        let idle = spent(0, 0, 10);
-        assert!(idle[0] <= 1_100 && idle[9] > 100_000, "{idle:?}");
+        assert_eq!([50_000, 5_000, 500].map(|requests| spent(requests, 0, 0, 10)[9]), [1_000, 1_000, 10_000]);
+        let idle = spent(0, 0, 0, 10);
+        assert!(idle[0] <= 1_100 && (60_000..66_000).contains(&idle[9]), "{idle:?}");
     }
 
     #[test]
     fn keeps_up_with_writes_without_a_burst() {
-        let spent = spent(50_000, 30_000, 200);
+        let spent = spent(50_000, 30_000, 0, 200);
         assert!(spent[60..].iter().all(|spent| (30_000..42_000).contains(spent)), "{spent:?}");
+    }
+
+    /// On saturated CPUs, a low request rate is no sign of spare capacity.
+    #[test]
+    fn only_keeps_up_while_requests_are_slow() {
+        let spent = spent(1_000, 3_000, 50, 200);
+        assert!(spent[100..].iter().all(|spent| (3_700..4_500).contains(spent)), "{spent:?}");
     }
 }

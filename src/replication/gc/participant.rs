@@ -264,7 +264,6 @@ impl Participant {
                 state.ballots.on_register_removed();
             }
             lsn = state.append_versions(key.clone(), None, Mutation::Remove { leaf_delta });
-            state.throttle.charge_collected_key(state.now.instant);
             state.stats.tombstones_purged += 1;
             // Reads in flight may still find the key.
             state.fences.hide(key.clone(), *digest, state.now.instant + PURGED_HIDE_TIME);

@@ -27,7 +27,7 @@ use crate::state::ShardState;
 use crate::state::key_queues::QueuedKey;
 use crate::throttle::LOOKUP_COST;
 
-/// The throttle and the pace do not shrink a page below this many keys, because a round has a high fixed cost.
+/// The pace does not shrink a page below this many keys, because a round has a high fixed cost.
 const MIN_PAGE_KEYS: usize = 128;
 
 /// A reader of a queue. Expired entries become due for several purposes, each after a different delay.
@@ -304,7 +304,7 @@ impl GarbageCollector {
     /// Reads the next page of the waiting partitions, as far as the limits allow.
     pub(super) fn read_pages(&mut self, state: &mut ShardState) {
         while self.pages_in_progress < MAX_CONCURRENT_SWEEPS
-            && let quota @ 1.. = state.throttle.gc_quota(state.now.instant, self.page_keys)
+            && state.throttle.store_allows_gc()
             && let Some(paced) = self.paced_cost(state)
             && let Some(partition) = self.waiting_partitions.pop_front()
         {
@@ -314,14 +314,13 @@ impl GarbageCollector {
             let Some(sweep) = backlog.sweeps.last_mut() else { continue };
             let cost = sweep.action.cost_per_key(state);
             let max = if sweep.action == Action::DropValues { MAX_VALUE_DROPS_IN_FLIGHT } else { self.round_size };
-            let max = max.min(quota.min(paced / cost).max(MIN_PAGE_KEYS));
+            let max = max.min((paced / cost).max(MIN_PAGE_KEYS));
             self.pace.charge(max * cost);
             // While the GC clock is unknown, nothing is due.
             let until = *sweep.until.get_or_insert(horizon.unwrap_or_default());
             let range = QueueRange { partition, queue: sweep.cursor.queue(), from: sweep.from.clone(), until, max };
             state.effects.push(Effect::ReadQueue(range));
             self.pages_in_progress += 1;
-            self.page_keys += max;
             assert_eq!(backlog.page_keys, 0, "partition {partition} already has a page in progress");
             backlog.page_keys = max;
         }
@@ -356,7 +355,6 @@ impl GarbageCollector {
         page.entries.retain(|(position, _)| cursor.includes(&position.key));
         backlog.advance(&page);
         self.pace.refund((backlog.page_keys - page.entries.len()) * cost);
-        self.page_keys -= backlog.page_keys - page.entries.len();
         backlog.page_keys = page.entries.len();
         let keys: Vec<_> = page.entries.into_iter().map(|(position, digest)| (position.key, digest)).collect();
         match action {
@@ -370,7 +368,7 @@ impl GarbageCollector {
     pub(super) fn on_page_done(&mut self, state: &mut ShardState, partition: Partition) {
         self.pages_in_progress -= 1;
         let backlog = self.backlogs.entry(partition).or_default();
-        self.page_keys -= std::mem::take(&mut backlog.page_keys);
+        backlog.page_keys = 0;
         if backlog.sweeps.is_empty() {
             backlog.finish(state.now.instant, self.grace);
         } else {

@@ -390,10 +390,6 @@ impl ShardState {
             let is_new = leaf_delta.before.queue().is_none();
             let queued = QueuedKey { partition: self.ring.partition(&key), deletion, is_new };
             self.keys.unsynced_deletions.push_back((lsn, queued));
-            // Dropping expired values leaves the digest unchanged, and must not earn GC credit.
-            if leaf_delta.digest != 0 {
-                self.throttle.credit_gc(deletion.queue);
-            }
         }
         self.watches.on_changed(self.ring, &key);
         self.fences.unwatch_key(&key);
@@ -440,7 +436,6 @@ impl ShardState {
         for (_, deletion, _) in &ingest.queued {
             let queued = QueuedKey { partition: ingest.run.partition(), deletion: *deletion, is_new: false };
             self.keys.unsynced_deletions.push_back((lsn, queued));
-            self.throttle.credit_gc(deletion.queue);
         }
         self.stats.ingested_keys += ingest.run.entries().len() as u64;
         self.keys.unsynced_runs.push_back((lsn, Arc::clone(&ingest.run)));

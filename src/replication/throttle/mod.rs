@@ -12,8 +12,8 @@
 //! requests, and each side gets a share in proportion to what it has in flight. The number of keys in flight therefore
 //! shrinks with the rate.
 //!
-//! Garbage collection must keep up with clients however low the rate is. Each delete or expiring write therefore earns
-//! the credit to collect one key, and only a backlog beyond that is throttled.
+//! Garbage collection must keep up with clients however low the rate is, so only its backlog is throttled
+//! (`gc/pace.rs`).
 
 pub(crate) mod pipelining;
 
@@ -22,8 +22,7 @@ use std::time::Duration;
 use sloop_wire::types::Instant;
 
 use super::io::LoadSample;
-use super::limits::{MAX_GC_CREDIT, PAGE_BYTES};
-use crate::causality::deletion::GcQueue;
+use super::limits::PAGE_BYTES;
 use crate::io::stats::Stats;
 use crate::peer::background_work::BackgroundWork;
 
@@ -98,8 +97,6 @@ pub(crate) struct Throttle {
     last_charged: [Instant; BackgroundWork::ALL.len()],
     /// Total cost of each kind of work, in bytes.
     spent_bytes: [u64; BackgroundWork::ALL.len()],
-    /// Number of keys that may be collected without being charged.
-    gc_credit: u32,
     /// Requests since the last adjustment of the rate.
     sample: LoadSample,
     /// Whether the target of a hint has reported being saturated since then.
@@ -126,7 +123,6 @@ impl Throttle {
             paid_until_at_max_rate: now,
             last_charged: [now; BackgroundWork::ALL.len()],
             spent_bytes: [0; BackgroundWork::ALL.len()],
-            gc_credit: 0,
             sample: LoadSample::default(),
             is_target_saturated: false,
             is_store_full: false,
@@ -186,31 +182,15 @@ impl Throttle {
         (!self.is_store_full || work == BackgroundWork::Cleanup) && self.allows(now, work)
     }
 
-    /// Returns how many more keys garbage collection may start collecting, given `in_progress` keys that have not been
-    /// charged yet. Returns 0 while the store is overloaded, unless it is out of disk space, which garbage collection
-    /// frees.
-    pub(crate) fn gc_quota(&self, now: Instant, in_progress: usize) -> usize {
-        if self.is_store_full && !self.is_out_of_space {
-            0
-        } else if self.allows(now, BackgroundWork::Gc) {
-            usize::MAX
-        } else {
-            (self.gc_credit as usize).saturating_sub(in_progress)
-        }
+    /// Returns how many keys per second background work may handle, given the `max` that it would at the full rate.
+    pub(crate) fn key_rate(&self, max: u64) -> u64 {
+        (self.concurrency(BackgroundWork::Gc, max as usize) as u64).min(self.rate.div_ceil(KEY_COST))
     }
 
-    /// Adds credit for collecting one key without being throttled. Dropping an expired value is a step of its own.
-    pub(crate) fn credit_gc(&mut self, queue: GcQueue) {
-        let steps = if queue == GcQueue::Expiring { 2 } else { 1 };
-        self.gc_credit = (self.gc_credit + steps).min(MAX_GC_CREDIT);
-    }
-
-    /// Charges the removal of a key or of its expired values, using credit if there is any.
-    pub(crate) fn charge_collected_key(&mut self, now: Instant) {
-        match self.gc_credit.checked_sub(1) {
-            Some(left) => self.gc_credit = left,
-            None => self.charge(now, BackgroundWork::Gc, KEY_COST),
-        }
+    /// Whether the store can take the writes of garbage collection. They free disk space, so a lack of it is no reason
+    /// to wait.
+    pub(crate) fn store_allows_gc(&self) -> bool {
+        !self.is_store_full || self.is_out_of_space
     }
 
     /// Returns how long work of this kind has to wait.

@@ -213,10 +213,12 @@ impl Clocks {
             ahead_ms: seconds_between(earliest, self.cluster),
             behind_ms: seconds_between(self.cluster, latest),
         });
+        let known = self.up.keys().filter(|node| !self.is_outdated(now, **node));
         ClusterClock {
             offset_ms: Some(self.cluster),
             wall_offset_ms: Some(self.stepped_base),
             uncertainty,
+            is_split: uncertainty != Uncertainty::default() && 1 + known.count() == self.members,
             is_unconfirmed: self.up.is_empty() && (self.down.is_empty() || self.dispute_seconds > 0),
             dispute_seconds: if self.confirmed.is_empty() { self.dispute_seconds } else { 0 },
             steady_since: self.steady_since,

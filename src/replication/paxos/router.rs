@@ -165,7 +165,9 @@ impl Router {
             return None;
         }
         let partition = pending.partition;
-        for node in candidates(state, partition, requester) {
+        // Any other proposer would end the current ballot only to refuse the request too.
+        let is_futile = pending.error == Some(ServerError::ClocksDisagree) && state.view.clock.is_split;
+        for node in if is_futile { Nodes::new() } else { candidates(state, partition, requester) } {
             if pending.tried.contains(&node) || !state.is_responsive(partition, node, pending.is_bulk) {
                 continue;
             }

@@ -18,6 +18,8 @@ pub struct ClusterClock {
     pub wall_offset_ms: Option<i64>,
     /// How wrong the time may be, in whole seconds and rounded down.
     pub uncertainty: Uncertainty,
+    /// Whether the time is uncertain although all clocks are known, so that no other member knows it better.
+    pub is_split: bool,
     /// Whether the time rests on the local clock alone, so that it may be far ahead or behind. The last known clock of
     /// a member that is down counts if it agrees.
     pub is_unconfirmed: bool,

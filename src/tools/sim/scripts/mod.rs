@@ -10,7 +10,8 @@
 //! cluster linearizable          the script is about the key `=k` rather than `k`
 //! > put =k 1 at replica1        also: if-revision / if-unchanged (as the client last saw it), if-absent, if-absent
 //!                               wait, op 1:5 (writer 1, whose number is 5 ms after the start of the script)
-//! > add =k 5 at replica1        other edits: touch =k, claim =k 1 (set if absent), take =k (get and delete)
+//! > add =k 5 at replica1        other edits: touch =k, claim =k 1 (set if absent), take =k (get and delete);
+//!                               also: as-program, for a key that starts with =db0/
 //! > put k 1 at replica1         also: as-sibling / in context, ttl=8s, op ID,
 //!                               retry, strict, q=2, ms=50, kib=1024 (pads the value), by ann
 //! > get k at replica2 -> found 1    the reply must contain these words

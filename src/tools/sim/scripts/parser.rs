@@ -11,6 +11,9 @@ use sloop_wire::quorum::parse_quorum;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 
+use crate::programs;
+use crate::rng::SimRng;
+
 /// Parses a request, given its client's newest context of the key, and the time at which the script started.
 pub(super) fn request(words: &[&str], context: Option<&Bytes>, started_at: WallTime, ring: Ring) -> Request {
     assert_known_options(&words[if matches!(words[0], "put" | "add" | "claim") { 3 } else { 2 }..]);
@@ -42,7 +45,11 @@ pub(super) fn request(words: &[&str], context: Option<&Bytes>, started_at: WallT
         "delete" => Request::Delete(Delete { key, mode, operation, options }),
         "add" | "touch" | "claim" | "take" => {
             let returns_previous = words[0] == "take";
-            Request::Edit(Edit { key, change: change(words), returns_previous, operation, options })
+            let edit = Edit { key, change: change(words), returns_previous, operation, options };
+            if words.contains(&"as-program") {
+                return programs::from_edit(&edit, &mut SimRng::new(1)).expect("Redis has such a command");
+            }
+            Request::Edit(edit)
         }
         _ => {
             let mut value = words[2].as_bytes().to_vec();
@@ -80,7 +87,7 @@ fn assert_known_options(mut words: &[&str]) {
             [] => return,
             ["at" | "by" | "op", _, rest @ ..] | ["in", "context", rest @ ..] => rest,
             ["if-absent", "wait", rest @ ..] | ["if-unchanged" | "if-revision" | "if-absent", rest @ ..] => rest,
-            ["as-sibling" | "strict" | "retry", rest @ ..] => rest,
+            ["as-sibling" | "as-program" | "strict" | "retry", rest @ ..] => rest,
             [word, rest @ ..] if ["q=", "ms=", "ttl=", "kib="].iter().any(|name| word.starts_with(name)) => rest,
             [word, ..] => panic!("unknown option: {word}"),
         };

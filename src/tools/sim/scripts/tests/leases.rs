@@ -1,6 +1,7 @@
 //! Leases: a minority of wrong clocks never makes the value of a linearizable key expire early.
 
 use super::check;
+use super::repair::{cluster, perform, stats};
 
 #[test]
 fn resumed_node_grants_a_full_lease() {
@@ -131,4 +132,17 @@ fn waiter_learns_of_a_lease_from_the_future() {
         set_clocks("3600s"),
         set_clocks("0s")
     ));
+}
+
+/// Only a proposer can tell that a program sets a TTL, and each new one ends the ballot for all keys of the partition.
+#[test]
+fn program_that_no_clock_allows_tries_one_proposer() {
+    let mut script = cluster("nodes=4 linearizable");
+    perform(&mut script, "clock of replica1 is 600s ahead / clock of replica2 is 600s ahead / wait 20s");
+    for node in ["replica1", "replica3", "spare1"] {
+        let command = format!("add =db0/k 1 ttl=8s as-program at {node}");
+        let result = script.perform(&Vec::from_iter(command.split(' '))).result;
+        assert!(result.contains("clocks disagree"), "{result}");
+    }
+    assert_eq!((0..4).filter(|node| stats(&script, *node).paxos_rounds > 0).count(), 1);
 }

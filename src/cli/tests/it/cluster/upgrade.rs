@@ -9,11 +9,15 @@ use sloop_replication::ids::ClusterVersion;
 use super::test_cluster::TestCluster;
 use crate::harness::{SLOOP, eventually};
 use crate::recorder::Recorder;
+use crate::redis::RedisClient;
 
 /// Number of writes that the clients complete with each mix of binaries.
 const WRITES_PER_STEP: u64 = 1_000;
 
-/// Three nodes, and clients of ordinary and linearizable keys.
+/// Numbers of cores that give the nodes both equal peers and unequal ones.
+const CORES: &[u16] = &[3, 3, 2];
+
+/// Three nodes with several cores, and clients of ordinary and linearizable keys.
 struct LoadedCluster {
     cluster: TestCluster,
     recorder: Recorder,
@@ -22,9 +26,9 @@ struct LoadedCluster {
 
 impl LoadedCluster {
     fn start(program: &Path) -> LoadedCluster {
-        let mut cluster = TestCluster::empty(&[]);
+        let mut cluster = TestCluster::empty(&[]).with_cores(CORES);
         cluster.local.config.program = program.into();
-        let cluster = cluster.with_nodes(3, |_| {});
+        let cluster = cluster.with_nodes(3, |node| node.addrs = node.addrs.with_redis());
         let addresses = cluster.addresses();
         let mut recorder = Recorder::new();
         recorder.preload(&addresses, 300, 100);
@@ -58,6 +62,20 @@ impl LoadedCluster {
         }
     }
 
+    /// Adds a fourth node, and waits until it has its share of the data.
+    fn grow(&mut self) {
+        let node = self.cluster.add_stopped();
+        node.addrs = node.addrs.with_redis();
+        self.cluster.start(3);
+        self.cluster.admin(0, &["commit", "--yes"]);
+        self.cluster.wait_for_layout();
+        self.serve();
+    }
+
+    fn redis(&self, index: usize, command: &str) -> String {
+        RedisClient::connect(self.cluster.node(index).redis()).call(command)
+    }
+
     fn version(&self, index: usize) -> ClusterVersion {
         ClusterVersion(self.cluster.status(index)["version"].as_u64().unwrap().try_into().unwrap())
     }
@@ -81,14 +99,25 @@ fn upgrade_and_downgrade_fail_no_request() {
 
     let mut loaded = LoadedCluster::start(&old);
     let old_version = loaded.version(0);
+    assert_eq!(loaded.redis(0, "HSET session user ann"), ":1");
     for program in [new, &old, new] {
         loaded.rolling_restart(program);
         assert_eq!(loaded.version(0), old_version);
+    }
+    if old_version < ClusterVersion::SECOND {
+        let reply = loaded.redis(0, "ZADD scores 1 ann");
+        assert!(reply.contains("sloop cluster finalize-upgrade"), "{reply}");
     }
 
     loaded.cluster.admin(0, &["finalize-upgrade", "--yes"]);
     eventually("all nodes use the new formats", || (0..3).all(|index| loaded.version(index) == ClusterVersion::LATEST));
     loaded.rolling_restart(new);
+    loaded.grow();
+    assert_eq!(loaded.redis(3, "ZADD scores 2 ann 1 bob"), ":2");
+    for index in 0..4 {
+        assert_eq!(loaded.redis(index, "ZRANGE scores 0 -1"), "[bob ann]");
+        assert_eq!(loaded.redis(index, "HGET session user"), "ann");
+    }
     let mut cluster = loaded.verify();
 
     // The client of the old release still works.

@@ -16,6 +16,9 @@ use super::command::{CliError, CommandOutput};
 use super::options::{AdminArgs, TOKEN_HINT, tls_error, token};
 use super::terminal::escape;
 
+/// How often a command polls a node while it waits for something.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Timeout for a GET. The node itself waits up to a second for other nodes.
 pub(super) const GET_TIMEOUT: Duration = Duration::from_secs(3);
 

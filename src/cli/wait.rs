@@ -10,10 +10,8 @@ use sloop_admin_api::health::Goal;
 use tokio::time::{Instant, sleep};
 
 use super::command::{CliError, CommandOutput, block_on};
-use super::http::{AdminClient, GET_TIMEOUT, printable};
+use super::http::{AdminClient, GET_TIMEOUT, POLL_INTERVAL, printable};
 use super::options::{AdminArgs, parse_choice, parse_duration_arg};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Minimum timeout of a poll, even close to the deadline. The node itself waits up to a second for other nodes.
 const MIN_POLL_TIMEOUT: Duration = Duration::from_millis(1_500);

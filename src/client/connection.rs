@@ -17,6 +17,7 @@ use sloop_wire::handshake::{
     ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, SUPPORTED_VERSIONS, Welcome, decode_handshake_reply,
 };
 use sloop_wire::message::{ClientRequest, ClientResponse, Put, Request, ServerError, WriteMode};
+use sloop_wire::timeouts::{BYPASS_DELAY, MAX_SILENCE, PING_INTERVAL};
 use sloop_wire::transfer::{is_progress, partial_frame};
 use sloop_wire::types::{ClusterId, CoreId, Instant as Micros, Key, NodeId};
 use sloop_wire::{CorrelationId, DecodeError, Frame, decode_response, encode_request, next_frame, reserve_frame};
@@ -46,17 +47,6 @@ const MAX_WRITE_BUFFER_BYTES: usize = 256 * 1024;
 /// How long past a request's deadline the client waits for the response before it closes the connection.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// Timeout for a ping, plus the round trip. Pings need no disk I/O, so a node that misses it is paused or unreachable.
-const PING_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// A connection becomes suspect if it has requests in flight and receives nothing for this long, plus the round trip.
-/// New requests then prefer other nodes. This is longer than a group commit on a busy disk.
-const SUSPECT_AFTER: Duration = Duration::from_millis(250);
-
-/// Requests for linearizable keys are not hedged. Instead, they fail over if a ping is unanswered for this long, plus
-/// the round trip.
-const FAIL_OVER_AFTER: Duration = Duration::from_millis(100);
-
 /// Interval between measurements of the round-trip time on a connection that is in use, once they agree.
 const SETTLED_SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -81,7 +71,7 @@ pub(super) struct SharedConnectionState {
     pub seed_index: Option<usize>,
     /// The address at which the client reached the node.
     pub address: String,
-    /// Whether requests are in flight and nothing has been received for [`SUSPECT_AFTER`].
+    /// Whether requests are in flight and nothing has been received for [`BYPASS_DELAY`].
     pub is_suspect: AtomicBool,
     /// The round-trip time in milliseconds, which is 0 within one site.
     pub rtt_ms: AtomicU32,
@@ -331,7 +321,7 @@ impl Connection {
     /// Runs the connection's event loop. Returns `Ok` when all senders of requests have been dropped.
     async fn event_loop(&mut self, requests: &mut mpsc::Receiver<QueuedRequest>, suspicion: &Notify) -> io::Result<()> {
         let mut suspected = pin!(suspicion.notified());
-        let mut liveness_timer = interval(SUSPECT_AFTER / 2);
+        let mut liveness_timer = interval(BYPASS_DELAY / 2);
         liveness_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             if self.is_draining {
@@ -360,7 +350,7 @@ impl Connection {
                 _ = liveness_timer.tick(), if !self.pending.is_empty() => self.check_liveness(suspicion)?,
                 () = &mut suspected => {
                     suspected.set(suspicion.notified());
-                    if self.pending.is_empty() && self.now() > self.received_at + SUSPECT_AFTER {
+                    if self.pending.is_empty() && self.now() > self.received_at + BYPASS_DELAY {
                         self.received_at = self.now();
                         self.ping();
                     }
@@ -470,13 +460,14 @@ impl Connection {
         let now = self.now();
         let network_time = self.rtt.network_time();
         let is_suspect = match self.pinged_at {
-            None if self.received_at + SUSPECT_AFTER + network_time < now => {
+            None if self.received_at + BYPASS_DELAY + network_time < now => {
                 let is_silence_expected = self.pending.values().all(|pending| pending.is_waiting);
                 self.pinged_at = Some(now);
                 self.ping();
                 !is_silence_expected
             }
-            Some(pinged_at) if pinged_at + FAIL_OVER_AFTER + network_time < now => {
+            // Requests for linearizable keys are not hedged. They fail over instead.
+            Some(pinged_at) if pinged_at + PING_INTERVAL + network_time < now => {
                 for pending in self.pending.values_mut().filter(|pending| pending.needs_proposer) {
                     pending.respond(Err(Error::connection(&self.remote.address, "the node stopped responding", true)));
                 }
@@ -494,11 +485,11 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends a ping that the node must answer within [`PING_TIMEOUT`]. Does nothing if the connection is at capacity.
+    /// Sends a ping that the node must answer within [`MAX_SILENCE`]. Does nothing if the connection is at capacity.
     fn ping(&mut self) {
         if self.has_capacity() {
             let id = self.write_ping();
-            let timeout_at = self.now() + PING_TIMEOUT + self.rtt.network_time();
+            let timeout_at = self.now() + MAX_SILENCE + self.rtt.network_time();
             self.pending
                 .insert(id, PendingRequest { timeout_at, responder: None, needs_proposer: false, is_waiting: false });
         }

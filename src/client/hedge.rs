@@ -16,8 +16,11 @@ use std::time::Duration;
 
 use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::PeerTracker;
-use sloop_hedging::{DEFAULT_HEDGE_DELAY, MAX_HEDGE_DELAY};
 use sloop_wire::message::{ClientRequest, ClientResponse, Reply, Request};
+use sloop_wire::timeouts::{
+    CLIENT_PROBE_TIMEOUT, DEFAULT_HEDGE_DELAY, MAX_HEDGE_DELAY, PING_INTERVAL, PING_TIMEOUT, STRAGGLER_TIMEOUT,
+    WRITE_HEDGE_DELAY,
+};
 use sloop_wire::types::{CoreId, Instant as Micros, NodeId};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout};
@@ -25,24 +28,9 @@ use tokio::time::{Instant, timeout};
 use super::clock::{LARGE_FRAME_BYTES, timeout_excluding};
 use super::error::{Error, Result, is_quorum_error};
 
-/// Minimum hedge delay for a write. Hedging one is expensive: the second node must first ask the replicas for the
-/// operation ID.
-const WRITE_HEDGE_AFTER: Duration = Duration::from_millis(50);
-
 /// Minimum hedge delay for a write of a large value. It leaves time for the node's first progress report, even if other
 /// transfers have filled the queues of a slow link.
-const LARGE_WRITE_HEDGE_AFTER: Duration = Duration::from_millis(500);
-
-/// A node counts as unresponsive if it has not responded to any request for this long. With only one request in flight,
-/// a client cannot distinguish it from a busy node any sooner, and hedging would add load to a busy cluster.
-pub(super) const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(200);
-
-/// Delay between the response to one probe and the next probe. The client probes the nodes that it avoids in order to
-/// notice when they recover.
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Timeout of a probe. Only one probe is in flight at a time, so that probes do not pile up on a paused node.
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const LARGE_WRITE_HEDGE_AFTER: Duration = STRAGGLER_TIMEOUT;
 
 /// Tracks the latency of each node and the client's hedge budget.
 #[derive(Debug)]
@@ -168,7 +156,7 @@ impl Hedger {
             }
         };
         drop(self.on_response(node, result, due_at));
-        self.state().probe_at = self.now() + PROBE_INTERVAL;
+        self.state().probe_at = self.now() + PING_INTERVAL;
     }
 
     /// Forgets the latency of a disconnected node, so that the next request reconnects to it.
@@ -187,7 +175,7 @@ impl Hedger {
     fn may_hedge(&self, slow: NodeId, other: NodeId) -> bool {
         let now = self.now();
         let mut state = self.state();
-        let is_unresponsive = state.nodes.unresponsive_for(peer(slow), now) >= UNRESPONSIVE_AFTER;
+        let is_unresponsive = state.nodes.unresponsive_for(peer(slow), now) >= PING_TIMEOUT;
         is_unresponsive || (!state.nodes.is_saturated(peer(other), now) && state.take_hedge(now))
     }
 
@@ -271,7 +259,7 @@ impl HedgeState {
             ClientRequest::Single(Request::Get(_)) => Some(network_time + 2 * delay),
             ClientRequest::Single(request) if request.operation().is_some() => {
                 let is_large = request.value().is_some_and(|value| value.len() > LARGE_FRAME_BYTES);
-                let min_wait = if is_large { LARGE_WRITE_HEDGE_AFTER } else { WRITE_HEDGE_AFTER };
+                let min_wait = if is_large { LARGE_WRITE_HEDGE_AFTER } else { WRITE_HEDGE_DELAY };
                 let max_wait = (time_left / 2).saturating_sub(network_time);
                 // The fastest replica sets the standard, so that a slow one stands out. Without routing, any node may.
                 let known =
@@ -282,11 +270,11 @@ impl HedgeState {
             _ => None,
         };
         let mut avoided = replicas.clone();
-        let is_unresponsive = |replica| self.nodes.unresponsive_for(replica, now) >= UNRESPONSIVE_AFTER;
+        let is_unresponsive = |replica| self.nodes.unresponsive_for(replica, now) >= PING_TIMEOUT;
         avoided.retain(|replica| self.nodes.is_slow(peer(*replica)) || is_unresponsive(peer(*replica)));
         let probe = if now >= self.probe_at { avoided.first().copied() } else { None };
         if probe.is_some() {
-            self.probe_at = now + PROBE_TIMEOUT;
+            self.probe_at = now + CLIENT_PROBE_TIMEOUT;
         }
         if avoided.len() == replicas.len() {
             avoided.clear();
@@ -389,7 +377,7 @@ mod tests {
     async fn distant_node_is_neither_hedged_nor_avoided() {
         let hedger = Hedger::new(100);
         let get = ClientRequest::Single(Request::Get(Get::new(Key::new("a").unwrap())));
-        let network_time = 2 * UNRESPONSIVE_AFTER;
+        let network_time = 2 * PING_TIMEOUT;
         let plan = || hedger.plan(&get, [A, B].into_iter(), network_time, Duration::MAX);
         for _ in 0..10 {
             let first = async {
@@ -485,13 +473,13 @@ mod tests {
         state.nodes.on_request(peer(A), sent_at);
         assert_eq!((plan(&mut state, sent_at).avoided.len(), plan(&mut state, sent_at).probe), (0, None));
 
-        let later = sent_at + UNRESPONSIVE_AFTER;
+        let later = sent_at + PING_TIMEOUT;
         let avoided = plan(&mut state, later);
         assert_eq!((&avoided.avoided[..], avoided.probe), (&[A][..], Some(A)));
-        assert_eq!(plan(&mut state, later + PROBE_INTERVAL).probe, None, "one probe at a time");
-        assert_eq!(plan(&mut state, later + PROBE_TIMEOUT).probe, Some(A));
+        assert_eq!(plan(&mut state, later + PING_INTERVAL).probe, None, "one probe at a time");
+        assert_eq!(plan(&mut state, later + CLIENT_PROBE_TIMEOUT).probe, Some(A));
 
         state.nodes.on_response(peer(A), None);
-        assert!(plan(&mut state, later + PROBE_INTERVAL).avoided.is_empty());
+        assert!(plan(&mut state, later + PING_INTERVAL).avoided.is_empty());
     }
 }

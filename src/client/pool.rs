@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sloop_wire::backoff::Backoff;
 use sloop_wire::message::{ClientRequest, ClientResponse, RingMap};
+use sloop_wire::timeouts::CLIENT_PROBE_TIMEOUT;
 use sloop_wire::types::NodeId;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -21,8 +22,6 @@ use super::routing::{ConnectionHandle, PoolCommand, RoutingTable};
 /// Maximum number of connections per client, enough for every core of a medium-sized cluster. Beyond it, requests for
 /// other cores share the open connections.
 const MAX_CONNECTIONS: usize = 256;
-
-const RING_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Minimum interval between ring refreshes, even if many connections are lost at once.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -304,7 +303,7 @@ impl Pool {
         let next = healthy().find(|(target, _)| self.ring_source.as_ref() < Some(*target)).or_else(|| healthy().next());
         let Some((from, handle)) = next else { return };
         let requests = handle.requests.clone();
-        let timeout = RING_REQUEST_TIMEOUT + handle.rtt();
+        let timeout = CLIENT_PROBE_TIMEOUT + handle.rtt();
         let known = self.table.topology.as_ref().map_or(Default::default(), |topology| topology.layout_id);
         self.ring_source = Some(*from);
         self.is_refreshing = true;

@@ -5,9 +5,9 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, Reply, Request, SendTime, ServerError};
+use sloop_wire::timeouts::{CLIENT_PROBE_TIMEOUT, DEFAULT_HEDGE_DELAY, PING_TIMEOUT};
 use sloop_wire::types::NodeId;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -17,7 +17,7 @@ use super::client::Client;
 use super::clock::{TransferTimer, timeout_excluding};
 use super::connection::{QueuedRequest, needs_proposer};
 use super::error::{Error, Result, is_quorum_error};
-use super::hedge::{HedgePlan, PROBE_TIMEOUT, UNRESPONSIVE_AFTER};
+use super::hedge::HedgePlan;
 use super::routing::{ConnectionHandle, PoolCommand, RoutingTable};
 use super::writers::Writer;
 
@@ -331,12 +331,11 @@ impl Client {
         let get = ClientRequest::Single(Request::Get(Get::new(key.clone())));
         let (responder, received) = oneshot::channel();
         let network_time = table.network_time(&get, &table.outside_region(&get));
-        let timeout = PROBE_TIMEOUT + network_time;
+        let timeout = CLIENT_PROBE_TIMEOUT + network_time;
         let deadline = Instant::now() + timeout;
-        let send_time =
-            SendTime { sent_at_ms: self.shared.hedger.clock_ms(), max_delay_ms: millis(UNRESPONSIVE_AFTER) };
+        let send_time = SendTime { sent_at_ms: self.shared.hedger.clock_ms(), max_delay_ms: millis(PING_TIMEOUT) };
         let queued = QueuedRequest {
-            request: prepare_attempt(get, PROBE_TIMEOUT, false, 0, Some(send_time)),
+            request: prepare_attempt(get, CLIENT_PROBE_TIMEOUT, false, 0, Some(send_time)),
             timeout,
             responder,
         };
@@ -425,7 +424,7 @@ fn max_start_delay(
 ) -> Option<Duration> {
     match request {
         ClientRequest::Single(request) if request.is_write() => hedge_after,
-        _ if has_other_replicas => hedge_after.map(|delay| delay.max(UNRESPONSIVE_AFTER)),
+        _ if has_other_replicas => hedge_after.map(|delay| delay.max(PING_TIMEOUT)),
         _ => None,
     }
 }

@@ -6,7 +6,6 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
-use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_replication::codec::gossip::{MAX_PACKET_BYTES, cluster_of, decode_packet};
@@ -21,13 +20,10 @@ use tokio::time::timeout;
 
 use super::handshake::{self, ConnectionError, LocalIdentity, read_message};
 use super::listener;
-use super::member_rpc::{self, MemberMessage, MessageSender};
+use super::member_rpc::{self, EXCHANGE_TIMEOUT, MemberMessage, MessageSender};
 
 /// Maximum number of concurrent connections. Further ones are closed.
 const MAX_CONNECTIONS: usize = 64;
-
-/// Maximum lifetime of a connection.
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The server that a node runs until it has a cluster.
 pub(crate) struct BootstrapServer {
@@ -71,7 +67,7 @@ impl BootstrapServer {
                 (socket, _) = listener::accept(&self.listener) => {
                     if connections.len() < MAX_CONNECTIONS {
                         let exchange = serve(socket, self.identity.clone(), self.name.clone(), messages.clone());
-                        connections.spawn(timeout(CONNECTION_TIMEOUT, exchange));
+                        connections.spawn(timeout(EXCHANGE_TIMEOUT, exchange));
                     }
                 }
                 Some(_finished) = connections.join_next() => {}

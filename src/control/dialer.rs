@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use sloop_replication::ring::MAX_RTT;
 use sloop_runtime::net::dial::{DialRequest, Dialed};
 use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::handshake::ConnectionKind;
 use sloop_wire::ring::ShardMap;
+use sloop_wire::timeouts::MAX_RTT;
 use sloop_wire::types::NodeId;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;

@@ -18,10 +18,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use sloop_replication::codec::gossip::MAX_PACKET_BYTES;
 use sloop_replication::codec::members::{MAX_MESSAGE_BYTES, decode_cluster_state, encode_cluster_state};
 use sloop_replication::membership::{AdminCommand, ClusterState, CommandError, Plan};
-use sloop_replication::ring::MAX_RTT;
 use sloop_tls::Socket;
 use sloop_wire::DecodeError;
 use sloop_wire::handshake::ConnectionKind;
+use sloop_wire::timeouts::MAX_RTT;
 use sloop_wire::types::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -33,7 +33,7 @@ use super::handshake::{self, ConnectionError, LocalIdentity, with_timeout};
 
 /// Timeout for an exchange, including the handshake. It takes five round trips with TLS, and a node that is joining
 /// has not measured them yet.
-const EXCHANGE_TIMEOUT: Duration = MAX_RTT.saturating_mul(5);
+pub(super) const EXCHANGE_TIMEOUT: Duration = MAX_RTT.saturating_mul(5);
 
 /// Capacity of the gossip task's queue of messages from other members.
 const MAX_QUEUED_MESSAGES: usize = 256;

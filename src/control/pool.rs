@@ -35,14 +35,11 @@ const MAX_LARGE_HEAD: usize = 24;
 /// half a second.
 const EVICTION_INTERVAL: Duration = Duration::from_micros(100);
 
-/// How often a full pool checks whether a connection has ended or can be evicted.
-const FULL_POLL_PERIOD: Duration = Duration::from_millis(1);
+/// How often a pool that is full or shutting down checks its connections.
+const POLL_PERIOD: Duration = Duration::from_millis(1);
 
 /// Maximum number of evicted connections that their threads have not closed yet. Each still has a file descriptor.
 const MAX_CLOSING: usize = 8;
-
-/// How often [`Pool::wait_for_requests`] checks the connections.
-const REQUEST_POLL_PERIOD: Duration = Duration::from_millis(10);
 
 /// Number of connections accepted in a row before the thread serves the open ones. Accepting has to outpace TLS
 /// handshakes, or health checks would wait behind TLS clients in the listen backlog.
@@ -161,7 +158,7 @@ impl Pool {
     /// Waits until no request is in progress.
     pub async fn wait_for_requests(&self) {
         while self.lock().entries.values().any(|entry| lock(&entry.activity).requests > 0) {
-            sleep(REQUEST_POLL_PERIOD).await;
+            sleep(POLL_PERIOD).await;
         }
     }
 
@@ -173,7 +170,7 @@ impl Pool {
             if let Some(has_evicted) = self.lock().try_free_capacity(worker_connections()) {
                 break has_evicted;
             }
-            sleep(FULL_POLL_PERIOD).await;
+            sleep(POLL_PERIOD).await;
         };
         // Yield, so that an evicted task closes its socket and open connections make progress.
         if has_evicted || self.lock().next_id.is_multiple_of(ACCEPT_BATCH) {

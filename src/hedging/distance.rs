@@ -6,13 +6,11 @@
 use std::time::Duration;
 
 use sloop_wire::ring::region_of;
+use sloop_wire::timeouts::MAX_RTT;
 use sloop_wire::types::Instant;
 
 /// Shorter round trips count as 0. They occur within one site, and every timer leaves room for them.
 pub const MIN_RTT: Duration = Duration::from_millis(4);
-
-/// The longest supported round trip. A longer sample is due to a stall, and is discarded.
-pub const MAX_RTT: Duration = Duration::from_secs(1);
 
 /// The interval at which to take samples until an estimate [is settled](RttEstimator::is_settled).
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);

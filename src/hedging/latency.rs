@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::DEFAULT_HEDGE_DELAY;
+use sloop_wire::timeouts::DEFAULT_HEDGE_DELAY;
 
 /// Number of buckets: four per power of two, from 32 µs to 2 s.
 const BUCKETS: usize = 64;

@@ -13,15 +13,8 @@ pub mod budget;
 
 use std::time::Duration;
 
-/// Hedge delay while the replicas' latencies are unknown. It is several times the round trip and fsync of a healthy
-/// node on the same site. Round trips to other sites are added to this and the following delays.
-pub const DEFAULT_HEDGE_DELAY: Duration = Duration::from_millis(25);
-
 /// Minimum hedge delay of a read.
 pub const MIN_HEDGE_DELAY: Duration = Duration::from_millis(1);
-
-/// Maximum hedge delay of a read. Latency estimates include past failures, which take long to decay at a low read rate.
-pub const MAX_HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 /// How long a peer core is excluded from hedged requests after it reports that it is saturated.
 pub const SATURATION_COOLDOWN: Duration = Duration::from_millis(100);

@@ -11,21 +11,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::{DEFAULT_HEDGE_DELAY, MAX_HEDGE_DELAY, PEER_COOLDOWN, STRAGGLER_TIMEOUT};
 use sloop_wire::types::{CoreId, Instant, NodeId};
 
 use super::latency::LatencyTracker;
 use crate::distance::{Distance, Proximity};
-use crate::{DEFAULT_HEDGE_DELAY, MAX_HEDGE_DELAY, MIN_HEDGE_DELAY, SATURATION_COOLDOWN};
+use crate::{MIN_HEDGE_DELAY, SATURATION_COOLDOWN};
 
 /// A late response adds this to a core's slowness score, and each response to a read subtracts 1.
 const LATE_PENALTY: u8 = 4;
 /// A core that reaches this score counts as slow until its score is back to 0.
 const SLOW_THRESHOLD: u8 = 12;
 const MAX_SLOWNESS: u8 = 16;
-
-/// How long a core stays unresponsive after a request has timed out, if it gets no further request. Other replicas are
-/// preferred meanwhile, so without this limit it might never get the chance to respond.
-const TIMEOUT_MEMORY: Duration = Duration::from_secs(10);
 
 /// A core of another node.
 pub type PeerCore = (NodeId, CoreId);
@@ -107,7 +104,7 @@ impl PeerTracker {
     /// node may have responded on its behalf.
     pub fn on_timeout(&mut self, peer: PeerCore, now: Instant) {
         match self.cores.get_mut(&peer) {
-            Some(known) if known.health(now) == Health::Unresponsive => known.forget_at = Some(now + TIMEOUT_MEMORY),
+            Some(known) if known.health(now) == Health::Unresponsive => known.forget_at = Some(now + PEER_COOLDOWN),
             _ => self.on_response(peer, None),
         }
     }
@@ -236,7 +233,7 @@ impl PeerTracker {
 impl Peer {
     /// Returns how long the core may go without any response before it counts as unresponsive.
     fn timeout(&self) -> Duration {
-        (2 * self.latency.p99()).clamp(DEFAULT_HEDGE_DELAY, 2 * MAX_HEDGE_DELAY)
+        (2 * self.latency.p99()).clamp(DEFAULT_HEDGE_DELAY, STRAGGLER_TIMEOUT)
     }
 
     fn waiting_since(&self, now: Instant) -> Option<Instant> {
@@ -332,7 +329,7 @@ mod tests {
         peers.on_request(A, Instant(0));
         peers.on_timeout(A, late);
         assert_eq!(peers.health(A, late), Health::Unresponsive);
-        let much_later = late + TIMEOUT_MEMORY;
+        let much_later = late + PEER_COOLDOWN;
         assert_eq!(peers.health(A, much_later), Health::Healthy);
         peers.on_request(A, much_later);
         assert_eq!(peers.health(A, much_later), Health::Healthy);

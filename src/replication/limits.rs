@@ -1,12 +1,11 @@
-//! Limits, timeouts and defaults of the replication protocol, with their rationale. The limits that also apply to
-//! clients are in [`sloop_wire::limits`].
-//!
-//! The delays of client requests apply within one site. Round trips to distant members are added to them.
+//! Limits, intervals and defaults of the replication protocol, with their rationale. The limits that also apply to
+//! clients are in [`sloop_wire::limits`], and the timeouts of failover in [`sloop_wire::timeouts`].
 
 use std::time::Duration;
 
 use sloop_wire::backoff::Backoff;
 use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_REPLICATION_FACTOR};
+use sloop_wire::timeouts::{MAX_BALLOT_DELAY, PING_INTERVAL, is_ascending};
 
 /// Default replication factor (N). The default R and W are majorities of N.
 pub const DEFAULT_REPLICATION_FACTOR: u8 = 3;
@@ -25,32 +24,25 @@ pub const MAX_PENDING_REQUESTS: usize = 65_536;
 /// memory. This is enough for three writes of the maximum size.
 pub const MAX_PENDING_WRITE_BYTES: usize = 32 * 1024 * 1024;
 
-/// The time that a peer has for an RPC, from its arrival. The time in transit is limited only by the link, which fails
-/// all its RPCs if it stops moving bytes. A client's large write gets half of its remaining time, if that is longer.
-pub const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Maximum number of large merges on one shard that may wait longer than [`PEER_REQUEST_TIMEOUT`] for their key to be
+/// Maximum number of large merges on one shard that may wait longer than `PEER_REQUEST_TIMEOUT` for their key to be
 /// read.
 pub const MAX_LONG_WAITING_MERGES: usize = 8;
 
 /// Delay after which a large write that is still in flight is announced to its receiver. It is well below
 /// [`RECOMPARE_DELAY`], so the receiver knows of the write before anti-entropy can mistake it for a lost one.
-pub const FIRST_ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(100);
+pub const FIRST_ANNOUNCEMENT_DELAY: Duration = PING_INTERVAL;
 
-/// Interval between further announcements.
+/// Interval between further announcements, and between offers of a hint to a target that is already receiving the key.
 pub const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a shard expects a large value after the last announcement. Until then it takes the value from no one else.
-pub const EXPECTATION_TIMEOUT: Duration = Duration::from_secs(3);
+pub const EXPECTATION_TIMEOUT: Duration = ANNOUNCEMENT_INTERVAL.saturating_mul(3);
 
 /// Maximum number of large values that a shard expects. Further ones may arrive more than once.
 pub const MAX_EXPECTED_KEYS: usize = 4_096;
 
 /// Number of large writes that a shard remembers, so that a repair does not pull what has arrived since its last scan.
 pub const RECENT_LARGE_WRITES: usize = 256;
-
-/// Delay before a hint is offered again to a target that was already receiving the key.
-pub const OFFER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Default for the maximum percentage of successful requests that may be hedged.
 pub const DEFAULT_HEDGE_PERCENT: u8 = 5;
@@ -59,26 +51,9 @@ pub const DEFAULT_HEDGE_PERCENT: u8 = 5;
 /// millisecond.
 pub const SATURATION_THRESHOLD: Duration = Duration::from_millis(20);
 
-/// How long an unresponsive node in another zone delays the writes that have reached their quorum within one zone. It
-/// outlasts a slow fsync or a TCP retransmission, so that these do not leave writes in a single zone.
-pub const SILENT_ZONE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// How long an acknowledged write waits for the remaining replicas before it stores hints for them.
-pub const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// How long a gateway waits for the other replicas of its region after the first one has responded. The time that
-/// the first one took is added, and the time to send the write at [`MIN_REGION_BYTES_PER_SECOND`].
-pub const REGION_STRAGGLER_WAIT: Duration = Duration::from_millis(25);
-
-/// The throughput that a healthy replica is assumed to reach within its region, from the network to its disk.
+/// The throughput that a healthy replica is assumed to reach within its region, from the network to its disk. A gateway
+/// allows for it when it waits for its region.
 pub const MIN_REGION_BYTES_PER_SECOND: u64 = 10 * 1024 * 1024;
-
-/// Delay after which a small write bypasses its gateway, even if that node is responding to other requests. A large
-/// write does so once the gateway has not responded to anything for this long.
-pub const GATEWAY_BYPASS_DELAY: Duration = Duration::from_millis(250);
-
-/// How long a shard prefers other replicas to a gateway that it has had to bypass.
-pub const GATEWAY_COOLDOWN: Duration = Duration::from_secs(10);
 
 /// How long replicas are compared more frequently after a read with R + W ≤ N. The resulting sync proofs bound the
 /// staleness of such reads.
@@ -103,25 +78,9 @@ pub const RECENT_CHANGE_RETENTION: Duration = Duration::from_secs(3);
 /// Memory limit for the changes that a shard can undo, in bytes. At the limit it forgets the older half.
 pub const MAX_RECENT_CHANGE_BYTES: usize = 8 * 1024 * 1024;
 
-/// Delay after which a forwarded request is sent to another coordinator regardless of the hedge budget, because the
-/// first may be partitioned from the other replicas.
-pub const FORWARD_RETRY_DELAY: Duration = Duration::from_millis(250);
-
-/// How long a proposer waits for an fsync or a read of its own disk before it treats the disk as hung, and leaves its
-/// requests to another replica.
-pub const HUNG_DISK_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// How long before its deadline a forwarded request may time out at the receiver. Its timeout is rounded down to whole
 /// milliseconds, and its queueing delay may be overestimated by up to another one.
 pub const FORWARD_DEADLINE_MARGIN: Duration = Duration::from_millis(2);
-
-/// How long a request for a linearizable key waits for a proposer or an acceptor before it pings that node, and the
-/// interval between further pings. A peer core gets at most two pings per interval, however many requests, including
-/// forwarded ones, are waiting for it.
-pub const PING_INTERVAL: Duration = Duration::from_millis(100);
-
-/// A node that has not answered a ping for this long is passed over. A slow disk does not delay it.
-pub const PING_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Size in bytes from which a linearizable value may fill the queue of a slow link, so that pings time out behind it.
 /// Its requests wait for as long as their links make progress.
@@ -135,11 +94,6 @@ pub const ROUTE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Minimum of the random delay between the end of a ballot and the same proposer's next one, which lets a rival finish.
 pub const MIN_BALLOT_DELAY: Duration = Duration::from_millis(5);
-/// Maximum of that delay.
-pub const MAX_BALLOT_DELAY: Duration = Duration::from_millis(50);
-
-/// How long a proposer passes its requests on after an earlier replica has outbid it.
-pub const YIELD_TIME: Duration = Duration::from_secs(2);
 
 /// How long a proposer assumes that an acceptor's disk is still full. Without room on a majority, it refuses puts.
 pub const FULL_ACCEPTOR_MEMORY: Duration = Duration::from_secs(1);
@@ -147,16 +101,9 @@ pub const FULL_ACCEPTOR_MEMORY: Duration = Duration::from_secs(1);
 /// A waiting put-if-absent gives up this long before its deadline, so that its refusal arrives in time.
 pub const WAIT_MARGIN: Duration = Duration::from_millis(100);
 
-/// How long a forwarded write waits for the replicas before it is sent to a fallback, which lacks their data.
-pub const FALLBACK_DELAY: Duration = Duration::from_secs(1);
-
 /// One in this many reads asks all replicas, like `read_repair_chance` in Cassandra. Read repair thus reaches replicas
 /// that other reads skip, and their latency estimates stay current.
 pub const READ_ALL_ONE_IN: u64 = 64;
-
-/// How long the first read of a key waits for R + 1 responses if the local replica may lack acknowledged writes. It
-/// covers several round trips on a healthy network.
-pub const MAX_EXTRA_REPLICA_WAIT: Duration = Duration::from_millis(25);
 
 /// Maximum number of reads that have replied and are waiting for the remaining responses before read repair.
 pub const MAX_PENDING_READ_REPAIRS: usize = 4_096;
@@ -220,9 +167,6 @@ pub const MIN_LARGE_SET_BYTES: usize = 32 * 1024;
 /// Size in bytes at which a page ends. Sending it takes a few milliseconds on a slow network.
 pub const PAGE_BYTES: usize = 256 * 1024;
 
-/// Hedge delay for a page of a listing. It is long because a page may read many blocks from the disk.
-pub const LIST_HEDGE_DELAY: Duration = Duration::from_millis(250);
-
 /// Number of key digests that two replicas exchange at a time: 32 KiB of digests, and up to 4 MiB of keys in memory.
 pub const DIGESTS_PER_PAGE: usize = 4_096;
 
@@ -257,22 +201,6 @@ pub const MAX_RECOVERY_PARTITIONS: usize = 256;
 
 /// Backoff after a failure to copy registers from a replica.
 pub const RECOVERY_BACKOFF: Backoff = Backoff { min: Duration::from_millis(50), max: Duration::from_secs(1) };
-
-/// How long a restarted node that has recovered from a majority waits for a replica that is down. Right after a start,
-/// a member also counts as down until gossip has found it.
-pub const DOWN_SOURCE_WAIT: Duration = Duration::from_millis(500);
-
-/// Like [`DOWN_SOURCE_WAIT`], for a replica that is up but does not serve the recovery, for example with a hung disk.
-pub const UNRESPONSIVE_SOURCE_WAIT: Duration = Duration::from_secs(2);
-
-/// Maximum time for which a restarted node waits for its hints, rather than scanning for the writes that it missed.
-pub const MAX_HINT_WAIT: Duration = Duration::from_secs(20);
-
-/// Interval at which such a node asks each peer core how many hints are left.
-pub const HINT_COUNT_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Minimum age of a hint that counts as backlog. A recovering node rejects accepts, so new hints keep arriving.
-pub const MIN_BACKLOG_AGE: Duration = Duration::from_millis(200);
 
 /// A node verifies its Merkle tree of a partition after this many consecutive repair sessions have found the same tree
 /// difference but nothing to copy.
@@ -327,7 +255,7 @@ pub const LATE_WRITE_MARGIN: Duration = Duration::from_millis(15);
 pub const MIN_CLOCK_FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum number of keys in a garbage collection round. They are sent in one message, and each replica has to read
-/// them within [`PEER_REQUEST_TIMEOUT`].
+/// them within `PEER_REQUEST_TIMEOUT`.
 pub const MAX_ROUND_KEYS: usize = 512;
 
 /// Minimum size of a GC round in keys, which is also the increase after each successful round. The size halves when a
@@ -353,12 +281,16 @@ pub const ROUND_BACKOFF: Backoff = Backoff { min: Duration::from_secs(1), max: D
 
 /// How long replicas hide the keys of a GC round from reads and repair. Keys that have not been purged by then become
 /// visible again.
-pub const HIDE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const HIDE_TIMEOUT: Duration = ROUND_TIMEOUT.saturating_mul(2);
 
 /// How long a replica keeps hiding a purged key. Reads that started before the removal was durable still find it.
 pub const PURGED_HIDE_TIME: Duration = DEFAULT_TIMEOUT;
 
-const _: () = assert!(DEDUP_WINDOW.as_secs() < TOMBSTONE_GRACE.as_secs());
+const _: () = assert!(is_ascending(&[DEDUP_WINDOW, TOMBSTONE_GRACE]));
+const _: () = assert!(is_ascending(&[FIRST_ANNOUNCEMENT_DELAY, RECOMPARE_DELAY, LEAF_MISMATCH_TIMEOUT]));
+const _: () = assert!(is_ascending(&[MIN_CUTOFF_MARGIN, MAX_CUTOFF_MARGIN, RECENT_CHANGE_RETENTION]));
+const _: () = assert!(is_ascending(&[MIN_BALLOT_DELAY, MAX_BALLOT_DELAY]));
+const _: () = assert!(is_ascending(&[ROUTE_RETRY_DELAY, PING_INTERVAL]));
 const _: () = assert!(MAX_ROUND_KEYS <= MAX_PAGE_ENTRIES);
 const _: () = assert!(DEFAULT_REPLICATION_FACTOR <= MAX_REPLICATION_FACTOR);
 

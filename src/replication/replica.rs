@@ -1,11 +1,12 @@
 //! The replica side of reads and writes. Serves a coordinator's requests to merge versions, read a key or
 //! list keys.
 
+use sloop_wire::timeouts::PEER_REQUEST_TIMEOUT;
 use sloop_wire::types::Key;
 
 use super::causality::{Version, VersionSet};
 use super::io::{Cached, LoadMode, LoadResult, ScanPage, ScanResult};
-use super::limits::{MAX_LONG_WAITING_MERGES, PEER_REQUEST_TIMEOUT};
+use super::limits::MAX_LONG_WAITING_MERGES;
 use super::peer::{BeforeWrite, Confirm, List, Merge, Page, PeerResponse, Rejection};
 use super::state::ShardState;
 use super::state::continuations::{KeyTask, LoadPurpose, ReplyTo, Requester, ScanPurpose};

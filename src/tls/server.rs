@@ -24,7 +24,7 @@ use super::socket::{MeteredStream, Socket};
 use super::verifier::{Names, Verifier};
 
 /// How long before its expiry a certificate causes a warning: 14 days.
-const EXPIRY_WARNING: Duration = Duration::from_secs(14 * 86_400);
+pub const EXPIRY_WARNING: Duration = Duration::from_secs(14 * 86_400);
 
 /// The paths of a node's TLS files, which are in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,6 +8,7 @@
 
 pub mod limits;
 pub mod backoff;
+pub mod timeouts;
 pub mod duration;
 pub mod types;
 pub mod ring;

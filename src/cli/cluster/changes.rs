@@ -10,12 +10,10 @@ use sloop_wire::quorum::parse_quorum;
 
 use crate::command::{CliError, CommandOutput, confirm};
 use crate::format::{age, bytes, format_or_unknown, table};
-use crate::http::{AdminClient, printable};
+use crate::http::{AdminClient, POLL_INTERVAL, printable};
 
 /// How long `cancel` waits for the members to agree.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(15);
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Stage the decommissioning of a node. It hands off its data and leaves. Takes effect on `commit`.
 #[derive(FromArgs, Debug)]

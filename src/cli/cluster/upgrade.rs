@@ -8,12 +8,10 @@ use sloop_admin_api::cluster::{ClusterStatus, MemberState};
 use tokio::time::{Instant, sleep};
 
 use crate::command::{CliError, CommandOutput, confirm};
-use crate::http::AdminClient;
+use crate::http::{AdminClient, POLL_INTERVAL};
 
 /// How long the command waits for all members to accept the new version.
 const TIMEOUT: Duration = Duration::from_secs(30);
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Switch to the formats of the release that all nodes now run. Afterwards, nodes can no longer be downgraded.
 #[derive(FromArgs, Debug)]

@@ -25,12 +25,9 @@ use self::plan::Plan;
 use super::cluster::status::summary;
 use super::command::{CliError, CommandOutput, block_on, print_stdout};
 use super::format::shell_quote;
-use super::http::{AdminClient, GET_TIMEOUT};
+use super::http::{AdminClient, GET_TIMEOUT, POLL_INTERVAL};
 use super::signals::StopSignals;
 use super::wait::poll_cluster;
-
-/// How often the nodes are polled.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often `sloop dev` prints what it is waiting for.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);

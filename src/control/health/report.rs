@@ -1,7 +1,6 @@
 //! What a node reports about its own health.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sloop_admin_api::format::age;
@@ -9,6 +8,7 @@ use sloop_admin_api::health::Finding;
 use sloop_lsm::Shortage;
 use sloop_replication::ring::{Member, View};
 use sloop_runtime::disk_threads::maintenance::StoreHealth;
+use sloop_tls::EXPIRY_WARNING;
 use sloop_wire::types::NodeId;
 
 use super::finding::Kind;
@@ -27,7 +27,6 @@ const MAX_P99_MS: f64 = 500.0;
 const MAX_BACKPRESSURE: f64 = 0.25;
 /// Minimum fraction of the disk that should be available for puts.
 const MIN_WRITABLE: f64 = 0.2;
-const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
 
 /// The reports of the members that have responded.
 pub(crate) type Reports<'a> = BTreeMap<NodeId, &'a NodeReport>;
@@ -217,7 +216,7 @@ fn certificate_finding(node: &NodeContext) -> Option<Finding> {
     let left = node.identity.tls.borrow().server.as_ref()?.time_left();
     let (kind, state) = if left.is_zero() {
         (Kind::CERTIFICATE_INVALID, "has an expired certificate".to_owned())
-    } else if left < CERTIFICATE_WARNING {
+    } else if left < EXPIRY_WARNING {
         (Kind::CERTIFICATE_EXPIRING, format!("has a certificate that expires in {}", age(1_000 * left.as_secs())))
     } else {
         return None;

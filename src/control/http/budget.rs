@@ -9,13 +9,14 @@ use axum::body::{Body, Bytes, HttpBody};
 use hyper::body::{Frame, SizeHint};
 use sloop_replication::io::tenant::Tenant;
 use sloop_runtime::fair::{Limiter, Permit};
+use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::ServerError;
 use tokio::time::{Instant, timeout_at};
 
 use super::Result;
 
 /// Timeout for acquiring a permit. By then, the client has probably given up.
-const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
+const ACQUIRE_TIMEOUT: Duration = DEFAULT_TIMEOUT;
 
 /// Responses up to this size reserve no memory, because the connection limit already bounds their total.
 const MAX_UNRESERVED_RESPONSE_BYTES: usize = 16 * 1_024;

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use sloop_replication::membership::{ChangeKind, Plan, PlannedLoad};
 use sloop_replication::ring::View;
 use sloop_replication::throttle::ingest_cost;
+use sloop_wire::timeouts::{PING_INTERVAL, REPORT_TIMEOUT};
 use sloop_wire::types::NodeId;
 use tokio::time::{Instant, sleep};
 
@@ -16,11 +16,6 @@ use super::node_stats::{NodeStats, collect_stats};
 use crate::node::NodeContext;
 
 const MIB: u64 = 1024 * 1024;
-
-/// How long a change waits for the reports of nodes that are up. A node that has just joined sends none until it
-/// serves, and some never do, because their HTTP port is unreachable.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
-const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What the nodes lack for a change.
 #[derive(Debug, Default)]
@@ -77,7 +72,7 @@ pub(super) async fn wait_for_reports(
         if is_complete || Instant::now() >= deadline {
             return Some((view, stats));
         }
-        sleep(REPORT_INTERVAL).await;
+        sleep(PING_INTERVAL).await;
     }
 }
 

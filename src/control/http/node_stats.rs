@@ -23,7 +23,7 @@ use crate::peer_slots::DescriptorBudget;
 use crate::timeseries::{CurrentStats, Sample};
 
 /// Timeout for all responses of a fan-out. Slower members are left out.
-const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Number of round trips that a request to a member takes with TLS, including one to spare.
 const REQUEST_ROUND_TRIPS: u32 = 4;

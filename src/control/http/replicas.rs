@@ -1,7 +1,6 @@
 //! `/admin/copies/{key}`: shows which replicas store which versions of a key.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sloop_admin_api::cluster::Liveness;
@@ -10,7 +9,7 @@ use sloop_wire::message::Request;
 use tokio::task::JoinSet;
 
 use super::access::AuthorizedRequest;
-use super::node_stats::send_to_member;
+use super::node_stats::{FANOUT_TIMEOUT, send_to_member};
 use super::request::VALUE_BYTES;
 use super::response::Base64;
 use super::{Result, kv, request, response};
@@ -18,9 +17,6 @@ use crate::node::NodeContext;
 
 /// Number of bytes of each value that the response includes.
 const VALUE_PREVIEW_BYTES: usize = 4_096;
-
-/// Timeout for the request to each replica.
-const REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The versions of a key on each of its replicas.
 #[derive(Serialize)]
@@ -121,7 +117,7 @@ pub(super) async fn replicas(AuthorizedRequest { state, requester, uri, .. }: Au
 
 /// Returns a replica's name and versions, or `None` if the request fails.
 async fn query_replica(node: NodeContext, replica: Member, path: String) -> Option<(String, ReplicaResponse)> {
-    let result = send_to_member(&node, &replica, None, &path, REPLICA_TIMEOUT).await;
+    let result = send_to_member(&node, &replica, None, &path, FANOUT_TIMEOUT).await;
     let response =
         result.inspect_err(|error| tracing::debug!(name = %replica.name, %error, "a replica did not respond")).ok()?;
     Some((replica.name.to_string(), serde_json::from_slice(&response.body).ok()?))

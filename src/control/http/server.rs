@@ -25,6 +25,7 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use sloop_runtime::fair::{Limiter, Permit};
+use sloop_runtime::net::inbound::CLIENT_STALL_TIMEOUT;
 use sloop_tls::{Socket, TlsConfig, Transport};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -38,9 +39,6 @@ use crate::listener::{
     wait_for_client_hello,
 };
 use crate::pool::{InProgress, Stage, Ticket};
-
-/// A connection is closed if a write makes no progress for this long.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum size of a connection's buffer. It fits a request head with the largest context.
 const MAX_BUFFER_BYTES: usize = 128 * 1_024;
@@ -60,9 +58,6 @@ const MAX_READ_BYTES: u64 = 16 * 1_024 - 1;
 const TLS_REQUIRED: &[u8] = b"HTTP/1.1 426 Upgrade Required\r\nUpgrade: TLS/1.3\r\nConnection: Upgrade, close\r\n\
     Content-Type: application/json\r\n\r\n\
     {\"error\":\"this node accepts only TLS: use an https:// URL, and pass --tls-ca to sloop commands\"}";
-
-/// Timeout for draining the rest of a body that the handler did not read.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Draining stops after this much idle time: the client is waiting for the response, or has gone away.
 const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -279,7 +274,7 @@ impl Drop for LingeringBody {
         }
         let Some(mut body) = self.body.take() else { return };
         let in_progress = Arc::clone(&self.in_progress);
-        tokio::spawn(timeout(LINGER_TIMEOUT, async move {
+        tokio::spawn(timeout(CLIENT_STALL_TIMEOUT, async move {
             let _in_progress = in_progress;
             while let Ok(Some(Ok(_dropped))) = timeout(LINGER_IDLE_TIMEOUT, body.frame()).await {}
         }));
@@ -296,13 +291,13 @@ struct LimitedSocket {
 }
 
 impl LimitedSocket {
-    /// Returns the outcome of a write, or an error once the write has been pending for [`WRITE_TIMEOUT`].
+    /// Returns the outcome of a write, or an error once the write has been pending for [`CLIENT_STALL_TIMEOUT`].
     fn limit<T>(&mut self, cx: &mut Context<'_>, outcome: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if outcome.is_ready() {
             self.write_stall_timer = None;
             return outcome;
         }
-        ready!(self.write_stall_timer.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT))).as_mut().poll(cx));
+        ready!(self.write_stall_timer.get_or_insert_with(|| Box::pin(sleep(CLIENT_STALL_TIMEOUT))).as_mut().poll(cx));
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client has stopped reading")))
     }
 }

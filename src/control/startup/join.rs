@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
-use std::time::Duration;
 
 use sloop_replication::ids::ClusterVersion;
 use sloop_replication::membership::{
@@ -12,8 +11,8 @@ use sloop_replication::membership::{
 use sloop_runtime::data_dir::cluster_file;
 use sloop_runtime::data_dir::{DataDir, NewIdentity};
 use sloop_runtime::node::config::new_cluster;
-use sloop_wire::backoff::Backoff;
 use sloop_wire::ring::ShardMap;
+use sloop_wire::timeouts::{DIAL_BACKOFF, LISTEN_BEFORE_BOOTSTRAP};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,13 +24,6 @@ use crate::bootstrap::BootstrapServer;
 use crate::dns::{Lookup, Resolver};
 use crate::handshake::{ConnectionError, LocalIdentity};
 use crate::member_rpc;
-
-/// How long a node waits to be contacted before it bootstraps a cluster alone. Members try to contact a missing member
-/// every second.
-const LISTEN_BEFORE_BOOTSTRAP: Duration = Duration::from_millis(1_500);
-
-/// Backoff between rounds of seed discovery. Each round queries all seeds once.
-const DISCOVERY_BACKOFF: Backoff = Backoff { min: Duration::from_millis(100), max: Duration::from_secs(2) };
 
 /// Joins or bootstraps a cluster, and writes the `cluster` file. Waits indefinitely for the seeds, and serves other
 /// nodes in the meantime.
@@ -154,7 +146,7 @@ impl JoiningNode<'_> {
             }
             // Once all seeds are up, the next round decides, so there is no need to back off.
             retries = if decision == Decision::Retry { retries + 1 } else { 0 };
-            sleep(DISCOVERY_BACKOFF.delay(retries + 1)).await;
+            sleep(DIAL_BACKOFF.delay(retries + 1)).await;
             resolver.refresh();
         }
     }
@@ -323,6 +315,7 @@ async fn merged_cluster_state(identity: &LocalIdentity, members: &[SocketAddr]) 
 #[cfg(test)]
 mod tests {
     use std::path::Path;
+    use std::time::Duration;
 
     use sloop_replication::codec::auth::Secret;
     use sloop_replication::ring::ReplicationConfig;

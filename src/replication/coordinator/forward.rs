@@ -9,14 +9,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_wire::message::{Delete, Outcome, Reply, Request, SendTime, ServerError, WriteMode};
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::{BYPASS_DELAY, DEFAULT_HEDGE_DELAY, FALLBACK_DELAY, MAX_HEDGE_DELAY};
 use sloop_wire::types::{ActorId, Instant, NodeId, OperationId};
 
 use super::context::{Progress, RequestContext};
 use super::timestamp::FirstSent;
-use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, has_large_value};
 use crate::quorum::FORWARDED_LOCAL_QUORUM;
 use crate::quorum::Quorums;
@@ -139,7 +138,7 @@ impl Forward {
         // After this delay a small write is retried on the next candidate, so the receiver must not start it any later.
         // 0 means no limit.
         let will_retry = request.is_write() && !has_large_value(&request) && !self.candidates.is_empty();
-        let retry_delay = FORWARD_RETRY_DELAY + self.network_time;
+        let retry_delay = BYPASS_DELAY + self.network_time;
         let max_delay_ms = if will_retry { u16::try_from(retry_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
             options.age_ms = FirstSent::new(*options, cx.reply_to.deadline).age_ms(cx.now());
@@ -200,7 +199,7 @@ impl Forward {
 
     /// Hedges the request because the coordinator that was tried last is slow.
     ///
-    /// The hedge budget applies unless that node is unresponsive, or has taken longer than [`FORWARD_RETRY_DELAY`] and
+    /// The hedge budget applies unless that node is unresponsive, or has taken longer than [`BYPASS_DELAY`] and
     /// so may be partitioned from the other replicas. A fallback does not know what the replicas hold, so it is only
     /// tried after [`FALLBACK_DELAY`] or half of the timeout. Round trips count towards neither delay.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
@@ -219,9 +218,9 @@ impl Forward {
         }
         let elapsed = cx.now().since(self.started_at + self.network_time);
         let is_silent = self.last_tried.is_none_or(|node| cx.state.is_unresponsive(self.partition, node));
-        let is_unresponsive = elapsed > FORWARD_RETRY_DELAY || is_silent;
-        let may_fall_back = elapsed >= FALLBACK_DELAY.min(cx.time_left())
-            && (cx.now() >= self.due_at + FORWARD_RETRY_DELAY || is_silent);
+        let is_unresponsive = elapsed > BYPASS_DELAY || is_silent;
+        let may_fall_back =
+            elapsed >= FALLBACK_DELAY.min(cx.time_left()) && (cx.now() >= self.due_at + BYPASS_DELAY || is_silent);
         let may_hedge = match self.candidates.front() {
             None => false,
             Some(_) if !cx.reply_to.has_time_to_fail_over(cx.now()) || self.may_be_moving(cx.state) => false,
@@ -285,7 +284,7 @@ impl Forward {
     }
 
     fn hedge_delay(&self) -> Duration {
-        if matches!(self.request, Request::ListKeys(_)) { LIST_HEDGE_DELAY } else { DEFAULT_HEDGE_DELAY }
+        if matches!(self.request, Request::ListKeys(_)) { MAX_HEDGE_DELAY } else { DEFAULT_HEDGE_DELAY }
     }
 
     /// Returns whether the request has a large value that may still be on its way to the coordinator or from there to

@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sloop_wire::message::{ListKeys, Page, QuorumReport, ServerError};
+use sloop_wire::timeouts::MAX_HEDGE_DELAY;
 use sloop_wire::types::{Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
@@ -26,7 +27,7 @@ use super::responses::merge_all;
 use super::staleness::counts_local_writes;
 use crate::causality::VersionSet;
 use crate::io::{ScanPage, ScanResult, Unreadable};
-use crate::limits::{LIST_HEDGE_DELAY, MAX_SCANS_IN_FLIGHT};
+use crate::limits::MAX_SCANS_IN_FLIGHT;
 use crate::paxos::rules::Nodes;
 use crate::peer::{List, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::{Quorum, QuorumStatus, Quorums};
@@ -105,7 +106,7 @@ impl Listing {
     }
 
     fn set_timer(&mut self, cx: &mut RequestContext) {
-        let hedge_at = self.fanout.hedge_at(cx.now(), LIST_HEDGE_DELAY);
+        let hedge_at = self.fanout.hedge_at(cx.now(), MAX_HEDGE_DELAY);
         self.fanout.set_timer(cx, hedge_at);
     }
 

@@ -10,6 +10,7 @@ use sloop_wire::message::{
     Get, QuorumReport, ReadResult, Reply, RequestOptions, ServerError, Sibling, VersionInfo, VersionList,
 };
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::EXTRA_REPLICA_WAIT;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::context::{Progress, RequestContext};
@@ -19,7 +20,7 @@ use super::staleness;
 use super::write::{PendingWrite, has_seen_operation};
 use crate::causality::{CausalHistory, Context, Operation, VersionSet};
 use crate::io::{Cached, LoadMode, LoadResult, Unreadable};
-use crate::limits::{MAX_EXTRA_REPLICA_WAIT, READ_ALL_ONE_IN};
+use crate::limits::READ_ALL_ONE_IN;
 use crate::peer::background_work::BackgroundWork;
 use crate::peer::{BeforeWrite, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::{Quorum, QuorumStatus};
@@ -234,8 +235,7 @@ impl Read {
             // This read could miss acknowledged writes, so it bypasses the throttle. It is not charged either, because
             // that would delay the repair that makes such reads unnecessary.
             let count = self.fanout.quorum.needed() + 1;
-            let wait =
-                MAX_EXTRA_REPLICA_WAIT + cx.state.read_network_time(cx.state.view.me, self.fanout.partition, count);
+            let wait = EXTRA_REPLICA_WAIT + cx.state.read_network_time(cx.state.view.me, self.fanout.partition, count);
             self.extra_replica_until = Some(now + wait.min(cx.time_left() * 7 / 8));
         } else if cx.state.throttle.allows(now, BackgroundWork::ReadRepair) {
             let remote_replicas = u64::from(cx.state.quorums.n) - 1;

@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::{BYPASS_DELAY, PEER_COOLDOWN};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::joint_quorum::Nodes;
 use crate::causality::VersionSet;
-use crate::limits::{GATEWAY_BYPASS_DELAY, GATEWAY_COOLDOWN};
 use crate::peer::{PeerResponse, PeerResult};
 use crate::state::ShardState;
 
@@ -40,7 +40,7 @@ pub(super) struct StalledGateways(BTreeMap<NodeId, Instant>);
 impl StalledGateways {
     fn insert(&mut self, gateway: NodeId, now: Instant) {
         self.0.retain(|_, until| now < *until);
-        self.0.insert(gateway, now + GATEWAY_COOLDOWN);
+        self.0.insert(gateway, now + PEER_COOLDOWN);
     }
 
     fn contains(&self, node: NodeId, now: Instant) -> bool {
@@ -83,7 +83,7 @@ impl GatewayRoutes {
         let preference = |node: &NodeId| (stalled.contains(*node, now), state.rank(partition, *node));
         let gateway = remote.iter().copied().filter(has_neighbour).min_by_key(preference)?;
         let region = remote.iter().copied().filter(|node| is_same_region(*node, gateway));
-        let overdue_at = now + state.network_time(gateway) + GATEWAY_BYPASS_DELAY;
+        let overdue_at = now + state.network_time(gateway) + BYPASS_DELAY;
         for replica in region.clone() {
             replicas.retain(|other| *other != replica);
             self.0.push(GatewayRoute { replica, gateway, versions: Arc::clone(versions), overdue_at });
@@ -127,7 +127,7 @@ impl GatewayRoute {
         // too, the link is congested, and a second copy would make that worse.
         if self.versions.is_large() {
             return urgent
-                && state.unresponsive_for(partition, self.gateway) >= GATEWAY_BYPASS_DELAY
+                && state.unresponsive_for(partition, self.gateway) >= BYPASS_DELAY
                 && !state.is_unresponsive(partition, self.replica);
         }
         let is_overdue = state.now.instant >= self.overdue_at;

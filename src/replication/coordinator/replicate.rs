@@ -15,8 +15,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_wire::message::QuorumReport;
+use sloop_wire::timeouts::{BYPASS_DELAY, DEFAULT_HEDGE_DELAY, STRAGGLER_TIMEOUT};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::context::{Progress, RequestContext};
@@ -25,7 +25,6 @@ use super::local_write::LocalWrite;
 use super::regions::{GatewayRoute, GatewayRoutes};
 use super::zones::{SecondZone, ZoneSpread};
 use crate::causality::VersionSet;
-use crate::limits::{GATEWAY_BYPASS_DELAY, STRAGGLER_TIMEOUT};
 use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::QuorumStatus;
 use crate::ring::View;
@@ -280,7 +279,7 @@ impl Replication {
             if time_left.is_zero() {
                 return self.give_up_on_stragglers(cx);
             }
-            cx.set_timer(if self.routes.is_empty() { time_left } else { time_left.min(GATEWAY_BYPASS_DELAY / 2) });
+            cx.set_timer(if self.routes.is_empty() { time_left } else { time_left.min(BYPASS_DELAY / 2) });
             return Progress::Pending;
         }
         for replica in self.stalled_replicas(cx.state) {

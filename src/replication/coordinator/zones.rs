@@ -5,12 +5,12 @@
 //! fail it. A cluster with a single zone does not use this module.
 
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::STRAGGLER_TIMEOUT;
 use sloop_wire::types::{Instant, NodeId};
 use smallvec::SmallVec;
 
 use super::context::RequestContext;
 use super::joint_quorum::{JointQuorum, Nodes};
-use crate::limits::SILENT_ZONE_TIMEOUT;
 use crate::ring::View;
 use crate::state::ShardState;
 
@@ -106,7 +106,7 @@ impl ZoneSpread {
             return SecondZone::Settled;
         }
         let state = &*cx.state;
-        let awaits_fsync = self.is_elsewhere(&state.view, state.view.me) && now.since(since) < SILENT_ZONE_TIMEOUT;
+        let awaits_fsync = self.is_elsewhere(&state.view, state.view.me) && now.since(since) < STRAGGLER_TIMEOUT;
         let awaited = self.pending.iter().filter(|(replica, to)| replica != to || !quorum.is_outside(*to));
         let mut awaited = awaited
             .map(|(_, to)| *to)
@@ -114,7 +114,7 @@ impl ZoneSpread {
         if awaits_fsync || awaited.clone().any(|to| !state.is_unresponsive(self.partition, to)) {
             return SecondZone::Expected;
         }
-        let is_slow = |to| state.unresponsive_for(self.partition, to) < SILENT_ZONE_TIMEOUT + state.view.rtt(to);
+        let is_slow = |to| state.unresponsive_for(self.partition, to) < STRAGGLER_TIMEOUT + state.view.rtt(to);
         SecondZone::Missing { may_arrive: awaited.any(is_slow) }
     }
 

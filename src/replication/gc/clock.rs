@@ -11,12 +11,13 @@
 
 use std::time::Duration;
 
+use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::types::{Instant, WallTime};
 
 use crate::limits::DEDUP_WINDOW;
 
 /// Upper bound on the [`expiry_delay`]: twice the longest timeout of a request.
-const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(120);
+const MAX_EXPIRY_DELAY: Duration = MAX_TIMEOUT.saturating_mul(2);
 
 /// Returns the shortest time for which an expired value is kept, unless the disk is full.
 pub(super) fn expiry_delay(grace: Duration) -> Duration {

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::MIN_BACKLOG_AGE;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use crate::causality::Replacement;
@@ -16,8 +17,8 @@ use crate::causality::dedup::{KeyHash, ReplacedOperation};
 use crate::ids::Lsn;
 use crate::io::Hint;
 use crate::limits::{
-    HINT_RETRY_DELAY, MAX_BACKGROUND_BYTES_IN_FLIGHT, MAX_HINT_OPERATIONS, MAX_HINTS_IN_FLIGHT, MIN_BACKLOG_AGE,
-    MIN_HINTS_IN_FLIGHT, OFFER_RETRY_DELAY,
+    ANNOUNCEMENT_INTERVAL, HINT_RETRY_DELAY, MAX_BACKGROUND_BYTES_IN_FLIGHT, MAX_HINT_OPERATIONS, MAX_HINTS_IN_FLIGHT,
+    MIN_HINTS_IN_FLIGHT,
 };
 use crate::throttle::pipelining::MessageSize;
 
@@ -260,7 +261,7 @@ impl HintTable {
     /// Tries one hint again later, because its key is unreadable or the target is getting it from another node.
     pub(crate) fn postpone(&mut self, delivery: &HintDelivery, now: Instant) {
         self.finish(delivery);
-        self.hint_mut(delivery).not_before = now + OFFER_RETRY_DELAY;
+        self.hint_mut(delivery).not_before = now + ANNOUNCEMENT_INTERVAL;
     }
 
     /// Keeps a new hint from being delivered, because the write itself is still in flight.

@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sloop_hedging::distance::MAX_RTT;
+use sloop_wire::timeouts::MAX_RTT;
 use sloop_wire::types::{Instant, NodeId, Now, WallTime};
 
 use super::Timestamps;

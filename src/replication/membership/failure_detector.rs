@@ -10,13 +10,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use sloop_wire::timeouts::PROBE_RTT;
 use sloop_wire::types::NodeId;
 
 use super::io::{Effect, MembershipEvent, Packet, Transport};
 use super::local_table::LocalTable;
 use super::member_table::MemberRecord;
 use super::round_trips::RoundTrips;
-use super::swim::{self, GOSSIP_PERIOD, Identity, PROBE_RTT, Session, Swim};
+use super::swim::{self, GOSSIP_PERIOD, Identity, Session, Swim};
 use super::tcp_fallback::TcpFallback;
 use super::timers::{Env, SwimTimer, Timer};
 use crate::ring::Liveness;

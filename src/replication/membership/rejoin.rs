@@ -5,19 +5,12 @@ use core::net::SocketAddr;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use sloop_wire::timeouts::{DIAL_BACKOFF, REJOIN_INTERVAL};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::push_pull::PushPull;
 use super::state::MembershipState;
 use super::timers::{Env, Timer};
-
-/// The interval between two rounds of contact attempts. A node that bootstraps a cluster alone first listens for longer
-/// than this.
-const INTERVAL: Duration = Duration::from_secs(1);
-
-/// The initial delay of the exponential backoff while a node cannot reach any member. The delay is capped at
-/// [`INTERVAL`].
-const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Maximum number of members to contact in one round.
 const MAX_TARGETS: usize = 5;
@@ -25,6 +18,7 @@ const MAX_TARGETS: usize = 5;
 #[derive(Debug)]
 pub(super) struct Rejoin {
     seeds: Vec<SocketAddr>,
+    /// The time between two rounds. It starts short, and doubles while no member is reachable.
     interval: Duration,
     /// The position of the round-robin over members.
     last_target: NodeId,
@@ -36,7 +30,7 @@ pub(super) struct Rejoin {
 
 impl Rejoin {
     pub(super) fn new(seeds: Vec<SocketAddr>) -> Rejoin {
-        Rejoin { seeds, interval: INITIAL_BACKOFF, last_target: NodeId(0), next_seed: 0, next_round: Instant(0) }
+        Rejoin { seeds, interval: DIAL_BACKOFF.min, last_target: NodeId(0), next_seed: 0, next_round: Instant(0) }
     }
 
     pub(super) fn set_seeds(&mut self, seeds: Vec<SocketAddr>) {
@@ -66,7 +60,7 @@ impl Rejoin {
         }
         // A renewed SWIM session triggers an extra round, which must not start a second chain of timers.
         if now >= self.next_round {
-            self.interval = if is_isolated { INTERVAL.min(self.interval * 2) } else { INTERVAL };
+            self.interval = if is_isolated { REJOIN_INTERVAL.min(self.interval * 2) } else { REJOIN_INTERVAL };
             self.next_round = now + self.interval;
             env.set_timer(self.interval, Timer::Rejoin);
         }

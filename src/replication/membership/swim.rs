@@ -23,6 +23,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::SeedableRng;
 use sloop_wire::codec::{DecodeError, Reader, put_u64s, put_variant, unknown_tag};
 use sloop_wire::ring_map::{get_address, put_address};
+use sloop_wire::timeouts::{PROBE_PERIOD, PROBE_RTT, SUSPICION_TIMEOUT};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::{MemberRecord, Packet};
@@ -32,25 +33,12 @@ use crate::ring::Liveness;
 /// is the minimum MTU of IPv6.
 pub const MAX_SWIM_PAYLOAD_BYTES: usize = 1_102;
 
-/// SWIM's protocol period: the interval between two probes, which go to the members in round-robin order. With three
-/// nodes, an unresponsive node is declared down within 1.5 s: two periods until it is probed, one until the probe
-/// fails, and [`SUSPICION_TIMEOUT`]. With more nodes it takes less time. The failure detector adds round trips to
-/// distant members to all three timeouts.
-const PROBE_PERIOD: Duration = Duration::from_millis(250);
-
-/// The timeout of a direct probe, after which other members are asked to probe indirectly. A round trip within a data
-/// center takes about a hundredth of this.
-pub(super) const PROBE_RTT: Duration = Duration::from_millis(100);
-
-/// How long a suspect has to refute the suspicion. The failure detector extends this while its own node is unhealthy.
-const SUSPICION_TIMEOUT: Duration = Duration::from_millis(750);
-
 /// SWIM forgets a node that has been down for this long. It can still come back, because its address remains in the
 /// member table.
 const FORGET_DOWN_AFTER: Duration = Duration::from_secs(24 * 3_600);
 
 /// The interval between two rounds of gossip, each with three members.
-pub(super) const GOSSIP_PERIOD: Duration = Duration::from_millis(100);
+pub(super) const GOSSIP_PERIOD: Duration = PROBE_RTT;
 
 /// The interval at which a random member is asked for its full SWIM member list, which makes up for lost packets.
 const FEED_PERIOD: Duration = Duration::from_secs(10);

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_wire::timeouts::GOSSIP_DETECTION_TIME;
 use sloop_wire::types::{Instant, NodeId};
 
 use super::io::{MembershipEvent, Packet, Transport};
@@ -18,7 +19,7 @@ use super::timers::Env;
 use crate::ring::Liveness;
 
 /// How long a member must reply only over TCP before this node reports that UDP is blocked.
-const REPORT_AFTER: Duration = Duration::from_secs(3);
+const REPORT_AFTER: Duration = GOSSIP_DETECTION_TIME.saturating_mul(2);
 
 /// The members that packets are sent to over both transports.
 #[derive(Debug, Default)]

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use sloop_wire::message::{Interpreter, Outcome, QuorumReport, Reply, Request, ServerError};
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::{HUNG_DISK_TIMEOUT, MAX_BALLOT_DELAY, PING_INTERVAL};
 use sloop_wire::types::{Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
@@ -26,7 +27,7 @@ use crate::collections::timers::Timers;
 use crate::ids::Lsn;
 use crate::io::Cached;
 use crate::io::store::LocalStore;
-use crate::limits::{HUNG_DISK_TIMEOUT, MAX_BALLOT_DELAY, MIN_BALLOT_DELAY, PING_INTERVAL};
+use crate::limits::MIN_BALLOT_DELAY;
 use crate::peer::{PeerResponse, PeerResult, Rejection, Vote, VoteKind};
 use crate::state::ShardState;
 use crate::state::continuations::{KeyTask, Requester, RoundId};

@@ -13,6 +13,7 @@ use std::time::Duration;
 use sloop_hedging::peers::hedge_delay;
 use sloop_wire::message::{Get, QuorumReport, ReadResult, Reply, Request};
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::PING_INTERVAL;
 use sloop_wire::types::{Instant, Key, NodeId};
 use smallvec::SmallVec;
 
@@ -22,7 +23,6 @@ use crate::causality::Floor;
 use crate::collections::table::Table;
 use crate::collections::timers::Timers;
 use crate::io::{Cached, LoadMode, LoadResult};
-use crate::limits::PING_INTERVAL;
 use crate::paxos::rules::Nodes;
 use crate::peer::{Confirm, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::state::ShardState;

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::{LayoutId, Partition};
+use sloop_wire::timeouts::{DISCOVERY_TIME, PEER_REQUEST_TIMEOUT};
 use sloop_wire::types::{Instant, Key, NodeId};
 use smallvec::SmallVec;
 
@@ -25,9 +26,7 @@ use crate::causality::{AcceptorRecord, Ballot};
 use crate::ids::Lsn;
 use crate::io::Effect;
 use crate::io::event::Event;
-use crate::limits::{
-    DOWN_SOURCE_WAIT, MAX_RECOVERY_PARTITIONS, RECOVERY_BACKOFF, SESSION_BACKOFF, UNRESPONSIVE_SOURCE_WAIT,
-};
+use crate::limits::{MAX_RECOVERY_PARTITIONS, RECOVERY_BACKOFF, SESSION_BACKOFF};
 use crate::merkle::{MerkleTrees, RegisterLeaves};
 use crate::peer::{AcceptorState, AcceptorStatus, PeerRequest, PeerResponse, PeerResult, PullScope};
 use crate::ring::{ChangeStep, Layout};
@@ -361,7 +360,7 @@ impl Job {
         }
         let waited = state.now.instant.since(self.waiting_since);
         let is_settled = |(&node, source): (&NodeId, &Source)| {
-            let max_wait = if state.view.is_up(node) { UNRESPONSIVE_SOURCE_WAIT } else { DOWN_SOURCE_WAIT };
+            let max_wait = if state.view.is_up(node) { PEER_REQUEST_TIMEOUT } else { DISCOVERY_TIME };
             let is_responding = matches!(source.stage, Stage::AwaitingHints | Stage::Copying);
             source.stage == Stage::Copied
                 || is_removed(state, node)

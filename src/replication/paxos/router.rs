@@ -17,14 +17,15 @@ use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::{OperationNumber, Outcome, Reply, Request, SendTime, ServerError};
 use sloop_wire::request::request_bytes;
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::{BYPASS_DELAY, PING_INTERVAL, YIELD_TIME};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId};
 
 use super::writers::{Writers, check_client_id};
 use crate::collections::timers::Timers;
 use crate::io::store::{AdmissionError, LocalStore};
 use crate::limits::{
-    FORWARD_RETRY_DELAY, FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MAX_PENDING_WRITE_BYTES, MIN_BULK_VALUE_BYTES,
-    MIN_LARGE_SET_BYTES, PING_INTERVAL, ROUTE_RETRY_DELAY, WAIT_MARGIN, YIELD_TIME,
+    FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MAX_PENDING_WRITE_BYTES, MIN_BULK_VALUE_BYTES, MIN_LARGE_SET_BYTES,
+    ROUTE_RETRY_DELAY, WAIT_MARGIN,
 };
 use crate::paxos::rules::Nodes;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
@@ -459,7 +460,7 @@ impl Pending {
         // Uncertainty about the time that outlasts new measurements of the clocks needs an operator.
         self.may_start_over |= self.error == Some(ServerError::ClocksDisagree) && age < 2 * SAMPLE_INTERVAL;
         let is_reachable = |node| node == state.view.me || state.can_reach(self.partition, node);
-        let may_succeed = age < FORWARD_RETRY_DELAY || state.is_majority_where(self.partition, is_reachable);
+        let may_succeed = age < BYPASS_DELAY || state.is_majority_where(self.partition, is_reachable);
         may_succeed && (std::mem::take(&mut self.may_start_over) || self.error.is_none())
     }
 

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use sloop_wire::message::QuorumReport;
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::PING_INTERVAL;
 use sloop_wire::types::NodeId;
 
-use crate::limits::{MIN_BULK_VALUE_BYTES, PING_INTERVAL};
+use crate::limits::MIN_BULK_VALUE_BYTES;
 use crate::paxos::rules::Nodes;
 use crate::peer::{PeerRequest, Vote};
 use crate::state::ShardState;

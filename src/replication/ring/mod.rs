@@ -11,5 +11,5 @@ mod tests;
 
 pub use clock::{ClusterClock, MIN_CLOCK_STEP_MS, Uncertainty};
 pub use layout::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig};
-pub use sloop_hedging::distance::{Distance, MAX_RTT, Proximity};
+pub use sloop_hedging::distance::{Distance, Proximity};
 pub use view::{Liveness, Member, View};

@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::{DISCOVERY_TIME, MAX_HINT_WAIT, PEER_REQUEST_TIMEOUT, PING_INTERVAL};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::ShardState;
 use super::continuations::RpcPurpose;
 use crate::ids::ClusterVersion;
-use crate::limits::{DOWN_SOURCE_WAIT, HINT_COUNT_INTERVAL, MAX_HINT_WAIT, UNRESPONSIVE_SOURCE_WAIT};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
 
 /// Whether a shard is still waiting for hints. It does so once, after its start.
@@ -54,7 +54,7 @@ impl HintWait {
     pub(crate) fn is_connecting(&self, now: Instant) -> bool {
         let HintWait::Waiting(backlogs) = self else { return false };
         backlogs.peers.values().any(|backlog| backlog.lowest.is_none())
-            && backlogs.first_response_at.is_none_or(|time| now.since(time) < DOWN_SOURCE_WAIT)
+            && backlogs.first_response_at.is_none_or(|time| now.since(time) < DISCOVERY_TIME)
     }
 
     /// Handles a peer core's count of its hints, or the failure of the RPC.
@@ -64,7 +64,7 @@ impl HintWait {
         match *response {
             Ok(PeerResponse::Backlog(hints)) => {
                 backlogs.first_response_at.get_or_insert(now);
-                backlog.ask_at = Some(now + HINT_COUNT_INTERVAL);
+                backlog.ask_at = Some(now + PING_INTERVAL);
                 if backlog.lowest.is_none_or(|(lowest, _)| hints < lowest) {
                     backlog.lowest = Some((hints, now));
                 }
@@ -78,7 +78,7 @@ impl HintWait {
     fn end_if_done(&mut self, now: Instant) {
         let HintWait::Waiting(backlogs) = &*self else { return };
         let mut counts = backlogs.peers.values().filter_map(|backlog| backlog.lowest);
-        let is_shrinking = counts.any(|(hints, since)| hints > 0 && now.since(since) < UNRESPONSIVE_SOURCE_WAIT);
+        let is_shrinking = counts.any(|(hints, since)| hints > 0 && now.since(since) < PEER_REQUEST_TIMEOUT);
         if !(is_shrinking || self.is_connecting(now)) || now.since(backlogs.started_at) >= MAX_HINT_WAIT {
             *self = HintWait::Over;
         }

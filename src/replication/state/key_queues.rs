@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::timeouts::HUNG_DISK_TIMEOUT;
 use sloop_wire::types::{Instant, Key, NodeId};
 use smallvec::SmallVec;
 
@@ -21,7 +22,6 @@ use crate::collections::table::Table;
 use crate::ids::{LoadId, Lsn};
 use crate::io::ingest::{Ingest, Run};
 use crate::io::{Append, Cached, Effect, LoadMode, Mutation};
-use crate::limits::HUNG_DISK_TIMEOUT;
 use crate::merkle::LeafDelta;
 use crate::peer::PeerRequest;
 

@@ -12,6 +12,7 @@ use sloop_replication::merkle::MerkleTree;
 use sloop_wire::ring::{Partition, Ring};
 use tokio::sync::watch;
 
+use super::STOP_TIMEOUT;
 use super::priority::{IO_THREAD_NICE, lower_priority};
 use super::rebuilder::{PartitionCommand, Rebuilder, SendToWorker};
 use super::scrub::{Scrub, ScrubProgress, ScrubResult};
@@ -21,9 +22,6 @@ use crate::entropy;
 
 /// Interval at which an idle thread checks whether the operator has deleted the corrupt files.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// How long a shutdown waits for the current step. Exiting the process in the middle of one is safe.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A message to the maintenance thread.
 #[derive(Clone, Debug, PartialEq, Eq)]

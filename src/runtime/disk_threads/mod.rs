@@ -11,3 +11,8 @@ pub mod rebuilder;
 mod scrub;
 pub use scrub::ScrubProgress;
 pub mod merkle_snapshot;
+
+use std::time::Duration;
+
+/// How long a shutdown waits for a running merge or maintenance step. Neither can be cancelled, but exiting is safe.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);

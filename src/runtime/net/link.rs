@@ -26,6 +26,7 @@ use sloop_store::driver::peer_timeout_ms;
 use sloop_wire::codec::DecodeError;
 use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::message::ServerError;
+use sloop_wire::timeouts::MAX_SILENCE;
 use sloop_wire::types::{CoreId, Instant, NodeId};
 use slotmap::{DefaultKey, Key, KeyData, SlotMap};
 
@@ -36,9 +37,6 @@ use crate::entropy;
 use crate::net::MAX_PEER_REQUESTS;
 use crate::net::ready_queue::ReadyQueue;
 use crate::net::stream::{ReadError, Stream};
-
-/// A lane is probed once it has been silent for this long while a request of at least this age is in flight.
-const SILENCE_BEFORE_PROBE: Duration = Duration::from_millis(500);
 
 /// The capacity that an empty buffer shrinks to, which is enough for the requests of one iteration.
 const IDLE_BUFFER_BYTES: usize = 64 * 1024;
@@ -249,7 +247,7 @@ impl Link {
     /// Probes the silent lanes if a request is slow, and returns the number of bytes buffered. Its response may come on
     /// either lane.
     pub(super) fn probe_silent_lanes(&self, now: Instant, suspended_for: Duration) -> usize {
-        let is_old = |time: Instant| now.since(time) >= SILENCE_BEFORE_PROBE;
+        let is_old = |time: Instant| now.since(time) >= MAX_SILENCE;
         if !self.in_flight.borrow().values().any(|sent| is_old(sent.sent_at)) {
             return 0;
         }

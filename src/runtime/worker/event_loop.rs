@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use futures_lite::future::yield_now;
 use sloop_store::wal::{SegmentId, SegmentSalt};
+use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::types::{CoreId, Instant, WallTime};
 use tokio::sync::watch;
 
@@ -40,7 +41,7 @@ use crate::wal_writer::{WalIoError, WalWriter, create_segment};
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time that a graceful shutdown gives requests in flight to complete.
-pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+pub const DRAIN_TIMEOUT: Duration = DEFAULT_TIMEOUT;
 
 /// Maximum number of messages to receive from each channel per iteration, so that connections are not starved.
 const MESSAGES_PER_ITERATION: usize = 256;

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
-use std::time::Duration;
 
 use sloop_replication::codec::peer::{PeerEnvelope, Probe};
 use sloop_replication::ids::TicketId;
@@ -17,6 +16,7 @@ use sloop_replication::peer::{PeerRequest, PeerResponse, Rejection, peer_request
 use sloop_store::driver::peer_request_deadline;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{Reply, ServerError};
+use sloop_wire::timeouts::LINK_CHECK_INTERVAL;
 use sloop_wire::types::{CoreId, Instant};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 
@@ -26,9 +26,6 @@ use super::requests::SMALL_RESPONSE_BYTES;
 use super::{Phase, Worker};
 use crate::net::inbound::Connection;
 use crate::net::lane::{Lane, value_bytes};
-
-/// Interval between progress reports on a connection, and between checks for relayed requests that have timed out.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state of a worker as the server of its peers.
 #[derive(Default)]
@@ -217,7 +214,7 @@ impl Worker {
     /// Reports progress to the peers among `connections`, disconnects former members, and times out relayed requests.
     pub(super) fn check_inbound_peers<'a>(&mut self, connections: impl Iterator<Item = &'a Rc<Connection>>) {
         let now = self.now.instant;
-        if now.since(self.inbound_peers.checked_at) < CHECK_INTERVAL {
+        if now.since(self.inbound_peers.checked_at) < LINK_CHECK_INTERVAL {
             return;
         }
         let since = std::mem::replace(&mut self.inbound_peers.checked_at, now);

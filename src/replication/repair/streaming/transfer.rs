@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::{LayoutId, Partition};
+use sloop_wire::timeouts::PEER_REQUEST_TIMEOUT;
 use sloop_wire::types::{Instant, NodeId};
 
-use crate::limits::PEER_REQUEST_TIMEOUT;
 use crate::merkle::MerkleTrees;
 use crate::peer::{PeerResult, TreeLevel};
 use crate::repair::PeerReplica;

@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sloop_wire::timeouts::EXTRA_REPLICA_WAIT;
 use sloop_wire::types::{Instant, NodeId};
 
 use crate::ids::TicketId;
 use crate::io::SenderState;
-use crate::limits::{MIN_REGION_BYTES_PER_SECOND, REGION_STRAGGLER_WAIT};
+use crate::limits::MIN_REGION_BYTES_PER_SECOND;
 use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult};
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester, RpcPurpose};
@@ -69,7 +70,7 @@ impl ShardState {
             outstanding: others.len() + 1,
             responses: Vec::new(),
             arrived_at: now,
-            max_lag: REGION_STRAGGLER_WAIT + transfer_time,
+            max_lag: EXTRA_REPLICA_WAIT + transfer_time,
             respond_at: deadline,
         };
         self.passed_writes.0.insert(ticket, write);
@@ -105,8 +106,9 @@ impl ShardState {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::timeouts::PEER_REQUEST_TIMEOUT;
+
     use super::*;
-    use crate::limits::PEER_REQUEST_TIMEOUT;
     use crate::peer::Rejection;
 
     #[test]
@@ -116,10 +118,10 @@ mod tests {
             outstanding: 1,
             responses: Vec::new(),
             arrived_at: now,
-            max_lag: REGION_STRAGGLER_WAIT,
+            max_lag: EXTRA_REPLICA_WAIT,
             respond_at: now + PEER_REQUEST_TIMEOUT,
         };
         write.record(now, NodeId(1), PeerResponse::Rejected(Rejection::StaleRound(2)));
-        assert_eq!(write.respond_at, now + REGION_STRAGGLER_WAIT);
+        assert_eq!(write.respond_at, now + EXTRA_REPLICA_WAIT);
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::{EXTRA_REPLICA_WAIT, PEER_REQUEST_TIMEOUT};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::ShardState;
@@ -19,7 +20,7 @@ use super::continuations::{RequestRpc, Requester, RpcPurpose};
 use crate::collections::table::Table;
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
-use crate::limits::{FIRST_ANNOUNCEMENT_DELAY, PEER_REQUEST_TIMEOUT, REGION_STRAGGLER_WAIT};
+use crate::limits::FIRST_ANNOUNCEMENT_DELAY;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, Traffic};
 use crate::state::rpc::offers::Offered;
 
@@ -152,7 +153,7 @@ impl ShardState {
         let is_prompt = traffic == Traffic::Request && request.expects_prompt_response();
         if is_prompt {
             let is_gateway = matches!(purpose, RpcPurpose::ToGateway(..));
-            self.peers.on_request(peer, if is_gateway { due_at + REGION_STRAGGLER_WAIT } else { due_at });
+            self.peers.on_request(peer, if is_gateway { due_at + EXTRA_REPLICA_WAIT } else { due_at });
         }
         let sent_at = self.now.instant;
         self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at, due_at, is_prompt, purpose });

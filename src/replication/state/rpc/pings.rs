@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::{PING_INTERVAL, PING_TIMEOUT};
 use sloop_wire::types::{Instant, NodeId};
 
-use crate::limits::{PING_INTERVAL, PING_TIMEOUT};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::ring::Liveness;
 use crate::state::ShardState;

@@ -12,17 +12,14 @@ use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 use std::thread::Builder;
-use std::time::Duration;
 
 use sloop_lsm::Lsm;
 
 use self::scheduler::{Event, Job, Scheduler};
+use super::STOP_TIMEOUT;
 use super::maintenance::MaintenanceCommand;
 use super::priority::{COMPACTION_NICE, run_with_priority};
 use crate::clock::Clock;
-
-/// How long a shutdown waits for running merges. fjall cannot cancel one, but exiting the process is safe.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the compaction threads need to know.
 pub struct CompactorConfig {

@@ -1,5 +1,7 @@
 use std::sync::Arc;
 
+use std::time::Duration;
+
 use sloop_replication::causality::VersionSet;
 use sloop_store::fixtures::{self, flush_at, key, ring, with_value};
 use sloop_store::{PartitionKey, TreeMap};

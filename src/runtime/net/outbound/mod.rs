@@ -22,7 +22,7 @@ use sloop_replication::ids::PeerRequestId;
 use sloop_replication::peer::{RpcError, peer_request_bytes};
 use sloop_replication::ring::{Liveness, Member, View};
 use sloop_replication::shard::Health;
-use sloop_wire::backoff::Backoff;
+use sloop_wire::timeouts::{DIAL_BACKOFF, LINK_CHECK_INTERVAL, LINK_TIMEOUT};
 use sloop_wire::types::{CoreId, Instant, NodeId};
 
 use self::peer::{DialState, Peer, first_probe_delay, linked_core, probe_interval};
@@ -32,19 +32,9 @@ use super::link::{Link, OutboundRequest, ReceivedResponse};
 use crate::metrics::heartbeat::LinkState;
 use crate::metrics::worker::{PeerMetrics, WorkerMetrics};
 
-/// Bounds of the reconnect backoff, which doubles after each failure. Jitter keeps nodes from reconnecting all at once.
-pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(50);
-pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(2);
-
 /// A dial request with no result after this long is considered lost, as happens if the worker's mailbox was full or the
 /// dialer has exited.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The backoff is reset once a link has stayed up for this long.
-const STABLE_LINK_AGE: Duration = Duration::from_secs(2);
-
-/// A link is closed once a lane has made no progress for this long, plus a few round trips.
-const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A lane accepts requests until it buffers this many bytes, or half of the pool's limit if that is more.
 const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
@@ -56,9 +46,6 @@ const GUARANTEED_QUEUED_BYTES: usize = 256 * 1024;
 /// Bytes beyond the pool's limit up to which an empty lane accepts a request of any size. A large write thus reaches
 /// the fast replicas while earlier ones are still queued for a slow replica.
 const EMPTY_LANE_HEADROOM_BYTES: usize = 32 * 1024 * 1024;
-
-/// Interval between two checks for links that have stalled.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of peers with their own metric label. Labels are never removed, so any further peers share one label.
 const MAX_PEER_LABELS: usize = 1_000;
@@ -107,7 +94,7 @@ impl LinkPool {
             checked_at: Instant::default(),
             probe_interval: Duration::ZERO,
             suspended_for: Duration::ZERO,
-            stall_timeout: STALL_TIMEOUT,
+            stall_timeout: LINK_TIMEOUT,
             metrics_by_name: BTreeMap::new(),
         }
     }
@@ -244,7 +231,7 @@ impl LinkPool {
     /// Shortens the reconnect backoff for a peer that has just connected to this worker, since it is probably up again.
     pub fn on_accepted(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get(&node) else { return };
-        let soon = now + MIN_BACKOFF;
+        let soon = now + DIAL_BACKOFF.min / 2;
         if matches!(peer.dial_state, DialState::Down) && peer.due.is_some_and(|due| due > soon) {
             self.set_due(node, Some(soon));
         }
@@ -257,7 +244,7 @@ impl LinkPool {
         if let Some(peer) = self.peers.get_mut(&node)
             && peer.link().is_some_and(|up| Rc::ptr_eq(up, link))
         {
-            if now.since(link.connected_at) > STABLE_LINK_AGE {
+            if now.since(link.connected_at) > LINK_TIMEOUT {
                 peer.failures = 0;
             }
             peer.metrics.links.decrement(1);
@@ -279,7 +266,7 @@ impl LinkPool {
         let is_done =
             |(since, link): &mut (Instant, Rc<Link>)| link.in_flight() == 0 || now.since(*since) > DIAL_TIMEOUT;
         self.replaced.extract_if(.., is_done).for_each(|(_, link)| link.close());
-        if now.since(self.checked_at) < CHECK_INTERVAL {
+        if now.since(self.checked_at) < LINK_CHECK_INTERVAL {
             return;
         }
         self.checked_at = now;
@@ -405,9 +392,10 @@ impl LinkPool {
     }
 }
 
-/// Returns the backoff after a failed attempt, given the number of earlier `failures`. Half of the delay is jitter.
+/// Returns the backoff after a failed attempt, given the number of earlier `failures`. Half of the delay is jitter,
+/// which keeps nodes from reconnecting all at once.
 fn backoff(failures: u32, jitter: u64) -> Duration {
-    let max_backoff = Backoff { min: 2 * MIN_BACKOFF, max: MAX_BACKOFF }.delay(failures.saturating_add(1));
+    let max_backoff = DIAL_BACKOFF.delay(failures.saturating_add(1));
     let half = max_backoff / 2;
     half + Duration::from_nanos(jitter % u64::try_from(half.as_nanos()).expect("a second or less").max(1))
 }

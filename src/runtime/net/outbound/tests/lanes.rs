@@ -75,7 +75,7 @@ fn small_response_overtakes_a_large_one() {
 #[test]
 fn link_times_out_only_without_progress() {
     let (mut node, mut peer) = TestWorker::linked();
-    node.worker.links.stall_timeout = STALL_TIMEOUT;
+    node.worker.links.stall_timeout = LINK_TIMEOUT;
     node.request_within(1, merge(10 * 1024 * 1024), Duration::from_millis(1));
     let (link, start) = (node.link(), node.worker.instant());
     let at = |seconds| start + Duration::from_secs(seconds);
@@ -108,7 +108,7 @@ fn request_to_paused_peer_is_lost() {
         peer.bulk.echo_probes();
         node.link().is_verified()
     });
-    node.worker.links.stall_timeout = STALL_TIMEOUT;
+    node.worker.links.stall_timeout = LINK_TIMEOUT;
     node.send_request(1, fetch());
     let (link, start) = (node.link(), node.worker.instant());
 

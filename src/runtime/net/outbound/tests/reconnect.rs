@@ -98,14 +98,14 @@ fn failed_dials_back_off_with_jitter() {
             let (wait, next) = pool.wait();
             request = next;
             assert_eq!(request.failures, failures);
-            let max_backoff = (MIN_BACKOFF * 2 * 2_u32.pow(failures - 1)).min(MAX_BACKOFF);
+            let max_backoff = (DIAL_BACKOFF.min * 2_u32.pow(failures - 1)).min(DIAL_BACKOFF.max);
             assert!(
                 (max_backoff / 2..=max_backoff + Duration::from_millis(1)).contains(&wait),
                 "{wait:?} after {failures}"
             );
             waits.push(wait);
         }
-        assert!(MAX_BACKOFF / 2 <= waits[9] && waits[0] < 2 * MIN_BACKOFF + Duration::from_millis(1));
+        assert!(DIAL_BACKOFF.max / 2 <= waits[9] && waits[0] < DIAL_BACKOFF.min + Duration::from_millis(1));
         seen.push(waits);
     }
     seen.sort_unstable();
@@ -117,7 +117,7 @@ fn failed_dials_back_off_with_jitter() {
 fn unanswered_dial_times_out_and_is_retried() {
     let (mut pool, first) = TestPool::dialing(1);
     let (wait, second) = pool.wait();
-    assert!(wait >= DIAL_TIMEOUT && wait < DIAL_TIMEOUT + MAX_BACKOFF);
+    assert!(wait >= DIAL_TIMEOUT && wait < DIAL_TIMEOUT + DIAL_BACKOFF.max);
     assert!(!pool.links.is_dialing(first.node, first.attempt));
     assert!(pool.links.is_dialing(second.node, second.attempt));
 }
@@ -138,7 +138,7 @@ fn recovered_peer_is_dialed_immediately() {
     let request = pool.dial_requests().remove(0);
     assert_eq!(request.failures, 0);
     pool.fail(&request);
-    assert!(pool.wait().0 <= 2 * MIN_BACKOFF, "the backoff is reset");
+    assert!(pool.wait().0 <= DIAL_BACKOFF.min, "the backoff is reset");
 }
 
 #[test]
@@ -173,5 +173,5 @@ fn inbound_connection_shortens_backoff() {
     assert!(pool.links.states().eq([(node_b(), LinkState::Disconnected)]));
 
     pool.links.on_accepted(pool.now, node_b());
-    assert_eq!(pool.wait().0, MIN_BACKOFF);
+    assert_eq!(pool.wait().0, DIAL_BACKOFF.min / 2);
 }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use sloop_replication::limits::STRAGGLER_TIMEOUT;
 use sloop_replication::peer::PeerRequest;
 use sloop_replication::shard::Shard;
 use sloop_store::{Engine, EngineStats};
 use sloop_wire::message::Request;
+use sloop_wire::timeouts::STRAGGLER_TIMEOUT;
 use sloop_wire::types::Key;
 
 use super::{CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail, fail_on_key};

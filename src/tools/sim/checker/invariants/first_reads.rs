@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sloop_replication::VERIFICATION_TTL;
-use sloop_replication::limits::MAX_EXTRA_REPLICA_WAIT;
 use sloop_wire::message::{ReadResult, Reply};
+use sloop_wire::timeouts::EXTRA_REPLICA_WAIT;
 use sloop_wire::types::{CoreId, Key};
 
 use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail_on_key};
@@ -103,7 +103,7 @@ impl FirstReads {
             && quorum.n == replication.n
             && quorum.required + replication.w <= replication.n
             && quorum.replicas <= quorum.required;
-        let max_wait = MAX_EXTRA_REPLICA_WAIT.min(call.request.timeout());
+        let max_wait = EXTRA_REPLICA_WAIT.min(call.request.timeout());
         let is_early = now.since(call.started_at) < max_wait * 3 / 4;
         let node = &model.nodes[call.node];
         let partition = model.ring.partition(key);
@@ -165,7 +165,7 @@ mod tests {
     fn divergent_replica_replies_alone_only_after_waiting() {
         let soon = Duration::from_millis(2);
         assert!(!may_reply(1, soon, [true, true]));
-        assert!(may_reply(2, soon, [true, true]) && may_reply(1, MAX_EXTRA_REPLICA_WAIT, [true, true]));
+        assert!(may_reply(2, soon, [true, true]) && may_reply(1, EXTRA_REPLICA_WAIT, [true, true]));
         assert!(may_reply(1, soon, [false, true]) && may_reply(1, soon, [true, false]));
     }
 }

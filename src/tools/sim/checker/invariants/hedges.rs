@@ -5,12 +5,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sloop_hedging::{DEFAULT_HEDGE_DELAY, MIN_HEDGE_DELAY};
+use sloop_hedging::MIN_HEDGE_DELAY;
 use sloop_replication::Stats;
 use sloop_replication::limits::DEFAULT_HEDGE_PERCENT;
 use sloop_replication::shard::Shard;
 use sloop_wire::message::{Reply, Request};
 use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::DEFAULT_HEDGE_DELAY;
 use sloop_wire::types::{CoreId, Key};
 
 use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, Observation, RunConfig, fail, fail_on_key};

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sloop_replication::limits::SILENT_ZONE_TIMEOUT;
 use sloop_wire::message::{Reply, WriteResult};
+use sloop_wire::timeouts::STRAGGLER_TIMEOUT;
 use sloop_wire::types::NodeId;
 
 use super::{Call, CheckResult, Instant, Invariant, Model, Observation, fail_on_key};
@@ -49,7 +49,7 @@ impl Zones {
             view.layout.replicas(model.ring.partition(key)).collect()
         };
         let has_other_zone = replicas.windows(2).any(|pair| view.zone_of(pair[0]) != view.zone_of(pair[1]));
-        let had_time = now.since(call.started_at) < SILENT_ZONE_TIMEOUT.min(call.request.timeout() / 4);
+        let had_time = now.since(call.started_at) < STRAGGLER_TIMEOUT.min(call.request.timeout() / 4);
         if quorum.zones == 1
             && quorum.required > 1
             && has_other_zone

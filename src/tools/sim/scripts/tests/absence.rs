@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use sloop_replication::limits::{MAX_HINT_WAIT, UNRESPONSIVE_SOURCE_WAIT};
 use sloop_wire::message::{Put, Request, RequestOptions, WriteMode};
+use sloop_wire::timeouts::{MAX_HINT_WAIT, PEER_REQUEST_TIMEOUT};
 use sloop_wire::types::{Key, Value};
 
 use super::repair::{cluster, perform, stats};
@@ -74,7 +74,7 @@ fn cost_of_anti_entropy_follows_what_was_missed() {
 
 #[test]
 fn recovery_stops_waiting_for_hints() {
-    for (fault, limit) in [("heal", MAX_HINT_WAIT), ("kill replica1", UNRESPONSIVE_SOURCE_WAIT)] {
+    for (fault, limit) in [("heal", MAX_HINT_WAIT), ("kill replica1", PEER_REQUEST_TIMEOUT)] {
         let mut script = after_absence("=", 0, 2 * 1024);
         perform(&mut script, "wait 1s");
         assert!(recovering(&script) > 0);

@@ -1,7 +1,7 @@
 //! Replies to clients, and their latency, while nodes are down, unresponsive or out of disk space.
 
-use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_replication::limits::MAX_REPLACED_OPERATIONS;
+use sloop_wire::timeouts::DEFAULT_HEDGE_DELAY;
 
 use super::repair::{cluster, perform, stats};
 use super::{check, run};

@@ -13,11 +13,10 @@ use sloop_runtime::net::dial::{DialRequest, Dialed};
 use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::handshake::ConnectionKind;
 use sloop_wire::ring::ShardMap;
-use sloop_wire::timeouts::MAX_RTT;
+use sloop_wire::timeouts::{DIAL_TIMEOUT, MAX_RTT};
 use sloop_wire::types::NodeId;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
 
 use super::frontend::Frontend;
 use super::handshake::{self, ConnectionError, LocalIdentity, with_timeout};
@@ -28,15 +27,8 @@ use super::peer_slots::PeerSlots;
 /// Maximum number of concurrent attempts per node, so that an unresponsive node does not delay dials to others.
 const MAX_DIALS: usize = 32;
 
-/// How long a dial request may queue behind other attempts to the same node before it is dropped without a reply. The
-/// worker's own timeout for the request is 10 s.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// Timeout for connecting: 1 s plus the longest supported round trip, since the actual one may not be known yet.
+/// Timeout for connecting: a round trip and one retransmission. A new attempt is faster than TCP's backoff.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1).saturating_add(MAX_RTT);
-
-/// Timeout for the handshake, which takes three round trips with TLS.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1).saturating_add(MAX_RTT.saturating_mul(3));
 
 /// Opens this node's outbound peer connections.
 #[derive(Clone)]
@@ -69,8 +61,11 @@ impl Dialer {
     }
 
     async fn handle_request(self, request: DialRequest, permits: Arc<Semaphore>) {
-        let Ok(_permit) = timeout(QUEUE_TIMEOUT, permits.acquire()).await else { return };
-        let result = tokio::try_join!(self.dial(&request), self.dial(&request));
+        let attempt = async {
+            let _permit = permits.acquire().await;
+            tokio::try_join!(self.dial(&request), self.dial(&request))
+        };
+        let result = with_timeout(DIAL_TIMEOUT, attempt).await;
         self.failures.record(request.node, request.from, result.as_ref().err());
         let lanes = match result {
             Ok(lanes) => Some(lanes.into()),
@@ -95,8 +90,8 @@ impl Dialer {
         let socket = with_timeout(CONNECT_TIMEOUT, TcpStream::connect(request.address)).await?;
         let mut buffer = BytesMut::new();
         let purpose = (ConnectionKind::Peer, Some(request.core));
-        let handshake = handshake::dial(socket, &mut buffer, purpose, Some(request.node), &self.identity);
-        let (socket, welcome) = with_timeout(HANDSHAKE_TIMEOUT, handshake).await?;
+        let (socket, welcome) =
+            handshake::dial(socket, &mut buffer, purpose, Some(request.node), &self.identity).await?;
         let cores = ShardMap { count: welcome.cores, salt: welcome.salt };
         if (welcome.core, cores) != (request.core, request.cores) {
             return Err(ConnectionError::UnexpectedShard { actual: welcome.core, cores });
@@ -124,6 +119,7 @@ mod tests {
     use sloop_wire::types::{ClusterId, CoreId};
     use tokio::net::TcpListener;
     use tokio::sync::watch;
+    use tokio::time::timeout;
 
     use super::*;
     use crate::acceptor::Acceptor;

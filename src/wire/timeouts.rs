@@ -137,8 +137,23 @@ pub const MAX_SILENCE: Duration = LINK_CHECK_INTERVAL.saturating_mul(2);
 /// Time until a link that has stopped moving bytes is closed, and its requests fail.
 pub const LINK_DETECTION_TIME: Duration = sum(&[MAX_SILENCE, LINK_CHECK_INTERVAL, LINK_TIMEOUT, LINK_CHECK_INTERVAL]);
 
-/// Backoff between attempts to connect to a peer or to the seeds.
+/// Timeout of an attempt to open a link. It takes four round trips with TLS, whose length may not be known yet.
+pub const DIAL_TIMEOUT: Duration = sum(&[MAX_RTT.saturating_mul(4), MAX_SILENCE]);
+
+/// Backoff between attempts to connect to a peer or to the seeds. For a link, it counts from the start of the attempt.
 pub const DIAL_BACKOFF: Backoff = Backoff { min: PING_INTERVAL, max: LINK_TIMEOUT };
+
+/// Nodes that have been able to reach each other for this long, plus 20 round trips, must serve requests together.
+/// `docs/concepts/guarantees.md` promises it.
+const RECOVERY_TIME: Duration = Duration::from_secs(5);
+
+// When the network heals, an attempt may be stuck, a new link may be about to be reset, or an old one may be dead
+// without its worker knowing. In each case the next attempt starts in time, and gossip has recovered too.
+const _: () = assert!(is_ascending(&[DIAL_BACKOFF.max, sum(&[DIAL_TIMEOUT, LINK_CHECK_INTERVAL]), RECOVERY_TIME]));
+const _: () = assert!(is_ascending(&[sum(&[LINK_TIMEOUT, DIAL_BACKOFF.max, LINK_CHECK_INTERVAL]), RECOVERY_TIME]));
+const _: () =
+    assert!(is_ascending(&[sum(&[LINK_DETECTION_TIME, DIAL_BACKOFF.min, LINK_CHECK_INTERVAL]), RECOVERY_TIME]));
+const _: () = assert!(is_ascending(&[sum(&[GOSSIP_DETECTION_TIME, REJOIN_INTERVAL]), RECOVERY_TIME]));
 
 // The cheap remedy comes first: a hedge, a bypass, a hint, a fallback. All leave the client time for another attempt.
 const _: () = assert!(is_ascending(&[WRITE_HEDGE_DELAY, BYPASS_DELAY, STRAGGLER_TIMEOUT, FALLBACK_DELAY]));

@@ -22,7 +22,8 @@ use sloop_replication::ids::PeerRequestId;
 use sloop_replication::peer::{RpcError, peer_request_bytes};
 use sloop_replication::ring::{Liveness, Member, View};
 use sloop_replication::shard::Health;
-use sloop_wire::timeouts::{DIAL_BACKOFF, LINK_CHECK_INTERVAL, LINK_TIMEOUT};
+use sloop_wire::limits::DEFAULT_TIMEOUT;
+use sloop_wire::timeouts::{DIAL_BACKOFF, DIAL_TIMEOUT, LINK_CHECK_INTERVAL, LINK_TIMEOUT};
 use sloop_wire::types::{CoreId, Instant, NodeId};
 
 use self::peer::{DialState, Peer, first_probe_delay, linked_core, probe_interval};
@@ -32,9 +33,8 @@ use super::link::{Link, OutboundRequest, ReceivedResponse};
 use crate::metrics::heartbeat::LinkState;
 use crate::metrics::worker::{PeerMetrics, WorkerMetrics};
 
-/// A dial request with no result after this long is considered lost, as happens if the worker's mailbox was full or the
-/// dialer has exited.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a link that has been replaced may take to finish its requests.
+const REPLACED_LINK_TIMEOUT: Duration = DEFAULT_TIMEOUT.saturating_mul(2);
 
 /// A lane accepts requests until it buffers this many bytes, or half of the pool's limit if that is more.
 const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
@@ -260,11 +260,12 @@ impl LinkPool {
         while let Some(&(_, node)) = self.due.first().filter(|(due, _)| *due <= now) {
             match self.peer(node).dial_state {
                 DialState::Down => self.dial(now, node),
-                DialState::Dialing | DialState::Up(_) => self.on_dial_failed(now, node),
+                DialState::Dialing | DialState::Up(_) => self.on_dial_failed(node),
             }
         }
-        let is_done =
-            |(since, link): &mut (Instant, Rc<Link>)| link.in_flight() == 0 || now.since(*since) > DIAL_TIMEOUT;
+        let is_done = |(since, link): &mut (Instant, Rc<Link>)| {
+            link.in_flight() == 0 || now.since(*since) > REPLACED_LINK_TIMEOUT
+        };
         self.replaced.extract_if(.., is_done).for_each(|(_, link)| link.close());
         if now.since(self.checked_at) < LINK_CHECK_INTERVAL {
             return;
@@ -348,25 +349,28 @@ impl LinkPool {
         let (from, attempt) = (self.me, self.attempts);
         let peer = self.peer(node);
         peer.attempt = Some(attempt);
+        peer.dialed_at = now;
         if matches!(peer.dial_state, DialState::Down) {
             peer.dial_state = DialState::Dialing;
         }
         let Member { address, cores, .. } = peer.member;
         let request = DialRequest { from, attempt, node, address, cores, core: peer.core, failures: peer.failures };
-        // If the dialer has exited, this request times out like any other.
+        // If the dialer has exited, or its result finds the mailbox full, this request times out like any other.
         let _ = self.dial_requests.send(request);
         self.set_due(node, Some(now + DIAL_TIMEOUT));
     }
 
     /// Handles a dial request that has failed. A link that it was to replace is closed.
-    pub fn on_dial_failed(&mut self, now: Instant, node: NodeId) {
-        let Some(link) = self.peer(node).link() else { return self.on_failed(now, node) };
+    pub fn on_dial_failed(&mut self, node: NodeId) {
+        let dialed_at = self.peer(node).dialed_at;
+        let Some(link) = self.peer(node).link() else { return self.on_failed(dialed_at, node) };
         link.close();
         self.set_due(node, None);
     }
 
-    /// Marks a link as down after a failed attempt or a lost connection, and schedules a reconnect.
-    fn on_failed(&mut self, now: Instant, node: NodeId) {
+    /// Marks a link as down after a failed attempt or a lost connection, and schedules a reconnect. The backoff counts
+    /// from `since`, so that an attempt that was stuck has already served it.
+    fn on_failed(&mut self, since: Instant, node: NodeId) {
         self.backoffs += 1;
         let jitter = seahash::hash(&[self.seed, self.backoffs].map(u64::to_le_bytes).concat());
         let peer = self.peer(node);
@@ -374,7 +378,7 @@ impl LinkPool {
         peer.attempt = None;
         let wait = backoff(peer.failures, jitter);
         peer.failures = peer.failures.saturating_add(1);
-        self.set_due(node, Some(now + wait));
+        self.set_due(node, Some(since + wait));
     }
 
     fn peer(&mut self, node: NodeId) -> &mut Peer {

@@ -39,6 +39,8 @@ pub(super) struct Peer {
     pub(super) dial_state: DialState,
     /// The dial request that is in flight. While the link is up, it is for a replacement.
     pub(super) attempt: Option<u64>,
+    /// When the last attempt started.
+    pub(super) dialed_at: Instant,
     /// Number of failed attempts since the last success.
     pub(super) failures: u32,
     /// The time of the next reconnect or dial timeout.
@@ -87,6 +89,7 @@ impl Peer {
             core,
             dial_state: DialState::Down,
             attempt: None,
+            dialed_at: Instant::default(),
             failures: 0,
             due: None,
             has_stalled: false,

@@ -165,7 +165,7 @@ impl Connections {
             }
             None => {}
         }
-        worker.links.on_dial_failed(now, to.0);
+        worker.links.on_dial_failed(to.0);
     }
 
     fn add_link(&mut self, now: Instant, to: LinkId, dialed: [Dialed; 2]) -> std::io::Result<Rc<Link>> {

@@ -41,7 +41,7 @@ impl TestPool {
 
     fn fail(&mut self, request: &DialRequest) {
         assert!(self.links.is_dialing(request.node, request.attempt));
-        self.links.on_dial_failed(self.now, request.node);
+        self.links.on_dial_failed(request.node);
     }
 
     /// Fails nine attempts in a row, which brings the backoff to its maximum.
@@ -120,6 +120,23 @@ fn unanswered_dial_times_out_and_is_retried() {
     assert!(wait >= DIAL_TIMEOUT && wait < DIAL_TIMEOUT + DIAL_BACKOFF.max);
     assert!(!pool.links.is_dialing(first.node, first.attempt));
     assert!(pool.links.is_dialing(second.node, second.attempt));
+}
+
+#[test]
+fn stuck_handshake_and_backoff_take_less_than_five_seconds() {
+    for is_reported in [true, false] {
+        let (mut pool, request) = TestPool::dialing(1);
+        pool.fail_repeatedly(request);
+        let (_, stuck) = pool.wait();
+        let healed_at = pool.now;
+        if is_reported {
+            pool.now = pool.now + Duration::from_secs(4);
+            pool.fail(&stuck);
+        }
+        pool.wait();
+        let outage = pool.now.since(healed_at);
+        assert!(outage < Duration::from_secs(5), "{outage:?}, reported: {is_reported}");
+    }
 }
 
 #[test]

@@ -521,9 +521,8 @@ fn admit(
         return Err(Some(ServerError::DiskFull));
     }
     // A ballot that cannot win would only disturb the one that can.
-    let is_hung = !state.is_durable(state.keys.last_lsn()) && state.is_wal_stalled();
     let responds = |node| state.is_responsive(partition, node, *is_bulk);
-    if is_hung || !state.may_propose(partition) || !state.is_majority_where(partition, responds) {
+    if state.is_wal_hung() || !state.may_propose(partition) || !state.is_majority_where(partition, responds) {
         return Err(None);
     }
     // Nor should a ballot begin only to refuse a TTL that another replica can grant.

@@ -92,8 +92,7 @@ impl ShardState {
         let mut shared = self.partitions().filter(|partition| {
             [self.view.me, target].into_iter().all(|node| self.view.layout.is_replica(node, *partition))
         });
-        let is_hung = self.is_wal_stalled() && !self.is_durable(self.keys.last_lsn());
-        if is_hung || !shared.all(|partition| self.may_vote(partition)) {
+        if self.is_wal_hung() || !shared.all(|partition| self.may_vote(partition)) {
             return PeerResponse::Rejected(Rejection::NoData);
         }
         PeerResponse::Backlog(self.hints.backlog(target) as u64)

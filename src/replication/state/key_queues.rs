@@ -473,6 +473,11 @@ impl ShardState {
         self.now.instant.since(self.keys.progress_at) > HUNG_DISK_TIMEOUT
     }
 
+    /// Returns whether the WAL is stalled while records are waiting for it, rather than idle.
+    pub(crate) fn is_wal_hung(&self) -> bool {
+        self.is_wal_stalled() && !self.is_durable(self.keys.last_lsn)
+    }
+
     fn next_lsn(&mut self, key: &Key) -> Lsn {
         let ring = self.ring;
         self.fences.on_append(|| ring.partition(key));

@@ -164,10 +164,9 @@ impl PeerTracker {
         self.cores.get(&peer).is_none_or(|peer| !peer.is_disconnected)
     }
 
-    /// Returns true unless all cores of the node are known to be disconnected.
-    pub fn is_node_connected(&self, node: NodeId) -> bool {
-        let mut cores = self.cores.range((node, CoreId(0))..=(node, CoreId(u16::MAX))).map(|(_, peer)| peer).peekable();
-        cores.peek().is_none() || cores.any(|peer| !peer.is_disconnected)
+    /// Returns the cores of a node about which anything is known.
+    pub fn cores_of(&self, node: NodeId) -> impl Iterator<Item = PeerCore> {
+        self.cores.range((node, CoreId(0))..=(node, CoreId(u16::MAX))).map(|(peer, _)| *peer)
     }
 
     /// Returns how long a peer core has had requests outstanding without responding to any.

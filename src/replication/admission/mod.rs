@@ -27,6 +27,7 @@ use crate::io::tenant::Tenant;
 use crate::limits::MIN_LARGE_SET_BYTES;
 use crate::merkle::MerkleTrees;
 use crate::state::ShardState;
+use crate::state::verdict::Verdict;
 
 /// The latency at which a window stops growing, not counting round trips to distant nodes. It is several times the
 /// fsync of a hard disk, and well below the delays after which nodes fail over.
@@ -208,7 +209,8 @@ impl Admission {
         let mut coordinator = state.view.me;
         if (is_linearizable && kind != Kind::Read) || !state.is_replica(partition) {
             let mut replicas = state.view.layout.replicas(partition);
-            coordinator = replicas.find(|node| state.answers_pings(partition, *node)).unwrap_or(coordinator);
+            coordinator =
+                replicas.find(|node| state.verdict(partition, *node) < Verdict::Silent).unwrap_or(coordinator);
         }
         let options = request.options();
         let mut target = TARGET_LATENCY;

@@ -11,6 +11,7 @@ use super::context::{Progress, RequestContext};
 use crate::quorum::Quorum;
 use crate::ring::View;
 use crate::state::ShardState;
+use crate::state::verdict::Verdict;
 
 /// One attempt to get responses from a quorum of a partition's replicas.
 #[derive(Debug)]
@@ -68,8 +69,10 @@ impl Fanout {
             return false;
         }
         let view = &*state.view;
-        let is_eligible =
-            |replica| state.can_reach(self.partition, replica) && !view.is_in_local_region(&view.layout, replica);
+        let is_eligible = |replica| {
+            state.verdict(self.partition, replica) < Verdict::Unreachable
+                && !view.is_in_local_region(&view.layout, replica)
+        };
         let ranked = rank_remote_replicas(state, self.partition, is_eligible);
         self.candidates.extend(ranked.iter().map(|(_, replica)| *replica));
         !ranked.is_empty()
@@ -83,12 +86,12 @@ impl Fanout {
     /// Ranks the candidate replicas, and returns the hedge delay for a single-key read from them, without round trips.
     ///
     /// Replicas that are down, have lost their data or are outside a local quorum count as failed, so a request without
-    /// enough candidates fails immediately. One that is down but has a working link is a last resort.
+    /// enough candidates fails immediately.
     pub(super) fn select_replicas(&mut self, state: &ShardState, reads_locally: bool) -> Duration {
         let view = &*state.view;
         let ranked = rank_remote_replicas(state, self.partition, |replica| {
             (!self.is_regional || view.is_in_local_region(&view.layout, replica))
-                && (view.is_up(replica) || state.can_reach(self.partition, replica))
+                && state.verdict(self.partition, replica) < Verdict::Down
         });
         self.candidates = ranked.iter().map(|(_, replica)| *replica).collect();
         self.network_time = self.candidates.first().map_or(Duration::ZERO, |first| state.network_time(*first));
@@ -172,7 +175,7 @@ fn rank_remote_replicas(
 /// Returns the hedge delay for reads of a partition and the p99 latency of its fastest remote replica, or `None` if no
 /// remote replica is available.
 pub(crate) fn read_hedge_delay(state: &ShardState, partition: Partition) -> Option<(Duration, Duration)> {
-    let ranked = rank_remote_replicas(state, partition, |replica| state.view.is_up(replica));
+    let ranked = rank_remote_replicas(state, partition, |replica| state.verdict(partition, replica) < Verdict::Down);
     let fastest = ranked.iter().map(|(rank, _)| rank.p99).min()?;
     Some((hedge_delay(std::iter::once(fastest)), fastest))
 }

@@ -21,6 +21,7 @@ use crate::quorum::FORWARDED_LOCAL_QUORUM;
 use crate::quorum::Quorums;
 use crate::ring::{Layout, View};
 use crate::state::continuations::RequestRpc;
+use crate::state::verdict::Verdict;
 use crate::state::{MaybeWritten, ShardState};
 
 /// A timer that fires this late shows that this node was paused.
@@ -217,15 +218,15 @@ impl Forward {
             return Progress::Pending;
         }
         let elapsed = cx.now().since(self.started_at + self.network_time);
-        let is_silent = self.last_tried.is_none_or(|node| cx.state.is_unresponsive(self.partition, node));
-        let is_unresponsive = elapsed > BYPASS_DELAY || is_silent;
+        let is_late = self.last_tried.is_none_or(|node| cx.state.verdict(self.partition, node) >= Verdict::Late);
+        let is_free = elapsed > BYPASS_DELAY || is_late;
         let may_fall_back =
-            elapsed >= FALLBACK_DELAY.min(cx.time_left()) && (cx.now() >= self.due_at + BYPASS_DELAY || is_silent);
+            elapsed >= FALLBACK_DELAY.min(cx.time_left()) && (cx.now() >= self.due_at + BYPASS_DELAY || is_late);
         let may_hedge = match self.candidates.front() {
             None => false,
             Some(_) if !cx.reply_to.has_time_to_fail_over(cx.now()) || self.may_be_moving(cx.state) => false,
             Some(&next) if !may_fall_back && !cx.state.view.layout.is_replica(next, self.partition) => false,
-            Some(&next) => is_unresponsive || cx.state.may_hedge(self.partition, next),
+            Some(&next) => is_free || cx.state.may_hedge(self.partition, next),
         };
         if !may_hedge {
             self.set_timer(cx, self.hedge_delay());
@@ -233,7 +234,7 @@ impl Forward {
         }
         self.hedged = true;
         cx.state.stats.hedges += 1;
-        cx.state.stats.hedges_for_slow += u64::from(!is_unresponsive);
+        cx.state.stats.hedges_for_slow += u64::from(!is_free);
         self.send_to_next(cx)
     }
 
@@ -290,7 +291,8 @@ impl Forward {
     /// Returns whether the request has a large value that may still be on its way to the coordinator or from there to
     /// the replicas. If a link stalls, its RPC fails, and the request then goes to the next candidate.
     fn may_be_moving(&self, state: &ShardState) -> bool {
-        has_large_value(&self.request) && self.last_tried.is_some_and(|node| state.can_reach(self.partition, node))
+        has_large_value(&self.request)
+            && self.last_tried.is_some_and(|node| state.verdict(self.partition, node) < Verdict::Unreachable)
     }
 
     fn has_write_in_flight(&self) -> bool {
@@ -316,7 +318,7 @@ impl Forward {
                 return self.is_available(state, node);
             }
             self.layouts(view).any(|layout| view.is_in_local_region(layout, node))
-                && state.can_reach(self.partition, node)
+                && state.verdict(self.partition, node) < Verdict::Unreachable
         };
         let mut candidates: Vec<NodeId> = view.layout.replicas(self.partition).collect();
         candidates.retain(|&node| node != view.me && self.has_data(state, node) && is_eligible(node));
@@ -374,7 +376,11 @@ impl Forward {
     }
 
     fn is_available(&self, state: &ShardState, node: NodeId) -> bool {
-        if node == state.view.me { self.may_run_locally } else { state.can_reach(self.partition, node) }
+        if node == state.view.me {
+            self.may_run_locally
+        } else {
+            state.verdict(self.partition, node) < Verdict::Unreachable
+        }
     }
 }
 

@@ -34,6 +34,7 @@ use crate::quorum::{Quorum, QuorumStatus, Quorums};
 use crate::ring::Layout;
 use crate::state::ShardState;
 use crate::state::continuations::{RequestRpc, ScanPurpose};
+use crate::state::verdict::Verdict;
 
 /// A request for one page of a listing.
 #[derive(Debug)]
@@ -148,7 +149,7 @@ impl Listing {
             let may_respond = if replica == cx.state.view.me {
                 cx.state.view.serves_reads(partition) && !cx.state.is_missing(partition)
             } else {
-                cx.state.can_reach(partition, replica)
+                cx.state.verdict(partition, replica) < Verdict::Unreachable
             };
             if may_respond && !self.awaited.contains(&replica) && !self.responded.contains(&replica) {
                 self.ask(cx, replica);

@@ -28,6 +28,7 @@ use crate::staleness::sync_proofs::Proofs;
 use crate::state::ShardState;
 use crate::state::continuations::{LoadPurpose, RequestRpc};
 use crate::state::key_queues::KeyVersions;
+use crate::state::verdict::Verdict;
 use crate::throttle::LOOKUP_COST;
 
 /// A read in flight. Its next phase is either the write that it precedes, or collecting the remaining responses for
@@ -336,7 +337,7 @@ impl Read {
         let is_overdue = cx.now() >= self.halfway_to_deadline && !cx.state.is_saturated;
         let mut unresponsive = 0;
         for &replica in &self.fanout.in_flight {
-            unresponsive += usize::from(is_overdue || cx.state.is_unresponsive(partition, replica));
+            unresponsive += usize::from(is_overdue || cx.state.verdict(partition, replica) >= Verdict::Late);
             if let Some(peer) = cx.state.peer_core((partition, replica)) {
                 cx.state.peers.on_late(peer);
             }
@@ -430,7 +431,7 @@ impl Read {
         let is_hopeless = self.has_default_quorum(cx.state)
             && matches!(error, ServerError::TooStale { .. })
             && self.responses.contains(cx.state.view.me)
-            && remaining.all(|replica| cx.state.is_unresponsive(self.fanout.partition, *replica));
+            && remaining.all(|replica| cx.state.verdict(self.fanout.partition, *replica) >= Verdict::Late);
         if (is_hopeless || self.options.degrade_at.is_none()) && self.may_reply_without_quorum(cx.state) {
             self.complete_degraded(cx)
         } else if self.has_outstanding(cx.state) {
@@ -568,13 +569,12 @@ impl Read {
     /// Returns whether waiting any longer would cost a write the time that it needs for its fallbacks.
     fn is_stalled(&self, state: &ShardState) -> bool {
         let partition = self.fanout.partition;
-        let is_unresponsive = |replica: &NodeId| state.is_unresponsive(partition, *replica);
+        let is_late = |replica: &NodeId| state.verdict(partition, *replica) >= Verdict::Late;
         let can_do_without = || {
             let fallbacks = state.view.fallbacks(partition).len();
             self.pending_write().is_some_and(|write| self.responses.len() + fallbacks >= write.needed.into())
         };
-        state.now.instant >= self.halfway_to_deadline
-            || (self.fanout.in_flight.iter().all(is_unresponsive) && can_do_without())
+        state.now.instant >= self.halfway_to_deadline || (self.fanout.in_flight.iter().all(is_late) && can_do_without())
     }
 
     fn has_found_earlier_attempt(&self) -> bool {

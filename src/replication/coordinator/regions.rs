@@ -19,6 +19,7 @@ use super::joint_quorum::Nodes;
 use crate::causality::VersionSet;
 use crate::peer::{PeerResponse, PeerResult};
 use crate::state::ShardState;
+use crate::state::verdict::Verdict;
 
 /// The replicas that a write is expected to reach through a gateway, including the gateways themselves.
 #[derive(Debug, Default)]
@@ -74,8 +75,7 @@ impl GatewayRoutes {
         // congested the link, and must not be sent several times because of that.
         let may_share = |node: &NodeId| {
             view.region_of(*node) != view.region_of(view.me)
-                && state.can_reach(partition, *node)
-                && (!state.is_unresponsive(partition, *node) || versions.is_large())
+                && state.verdict(partition, *node).unless_bulk(versions.is_large()) < Verdict::Late
         };
         let remote: Nodes = replicas.iter().copied().filter(may_share).collect();
         let is_same_region = |one: NodeId, other: NodeId| view.region_of(one) == view.region_of(other);
@@ -120,7 +120,8 @@ impl GatewayRoute {
         if self.replica == self.gateway {
             return false;
         }
-        if !state.can_reach(partition, self.gateway) {
+        let verdict = state.verdict(partition, self.gateway);
+        if verdict >= Verdict::Unreachable {
             return true;
         }
         // A large write may take any time, but the responses to its announcements are prompt. If the replica's are late
@@ -128,11 +129,11 @@ impl GatewayRoute {
         if self.versions.is_large() {
             return urgent
                 && state.unresponsive_for(partition, self.gateway) >= BYPASS_DELAY
-                && !state.is_unresponsive(partition, self.replica);
+                && state.verdict(partition, self.replica) < Verdict::Late;
         }
         let is_overdue = state.now.instant >= self.overdue_at;
-        let is_unresponsive = state.is_unresponsive(partition, self.gateway);
-        if urgent { is_overdue || is_unresponsive } else { is_overdue && is_unresponsive }
+        let is_late = verdict >= Verdict::Late;
+        if urgent { is_overdue || is_late } else { is_overdue && is_late }
     }
 }
 

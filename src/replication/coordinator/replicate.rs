@@ -31,6 +31,7 @@ use crate::ring::View;
 use crate::state::ShardState;
 use crate::state::continuations::{RequestRpc, RpcPurpose};
 use crate::state::rpc::SendOptions;
+use crate::state::verdict::Verdict;
 
 /// A write that is on its way to its replicas.
 #[derive(Debug)]
@@ -61,7 +62,7 @@ impl Replication {
     pub(super) fn start(&mut self, cx: &mut RequestContext) -> Progress {
         if !cx.state.view.is_write_replica(cx.state.view.me, self.write.spec.partition) {
             let partition = self.write.spec.partition;
-            let rank = |replica| (!cx.state.can_reach(partition, replica), cx.state.rank(partition, replica));
+            let rank = |replica| (cx.state.verdict(partition, replica), cx.state.rank(partition, replica));
             // Every replica gets the write nevertheless, since the one that seems worst may be the only one to respond.
             if let Some(replica) = self.quorum.unsent_replicas().into_iter().max_by_key(|replica| rank(*replica))
                 && let Some(lsn) = cx.state.store_hint(replica, self.write.spec.key.clone(), true)
@@ -93,7 +94,7 @@ impl Replication {
             self.send_to_gateways(cx, versions, &mut replicas);
         }
         for &replica in &replicas {
-            if cx.state.can_reach(self.write.spec.partition, replica) {
+            if cx.state.verdict(self.write.spec.partition, replica) < Verdict::Unreachable {
                 self.send(cx, replica, replica, Arc::clone(versions));
             } else {
                 self.send_to_fallback(cx, replica);
@@ -199,7 +200,10 @@ impl Replication {
         let view = &*state.view;
         fallbacks.retain(|&node| {
             let is_near = !self.quorum.is_regional() || view.region_of(node) == view.region_of(view.me);
-            is_near && node != view.me && state.can_reach(partition, node) && !self.quorum.is_stored_on(node)
+            is_near
+                && node != view.me
+                && state.verdict(partition, node) < Verdict::Unreachable
+                && !self.quorum.is_stored_on(node)
         });
         let index = pick(self.zones.as_ref(), fallbacks)?;
         Some(fallbacks.remove(index))
@@ -293,11 +297,11 @@ impl Replication {
     fn stalled_replicas(&self, state: &ShardState) -> Nodes {
         if self.write.delta.is_large() {
             // A large write may take any time, and a second copy would slow it down. If its link stalls, the RPC fails.
-            self.quorum.stalled_replicas(|node| !state.can_reach(self.write.spec.partition, node))
+            self.quorum.stalled_replicas(|node| state.verdict(self.write.spec.partition, node) >= Verdict::Unreachable)
         } else {
             // A congested direct link does not delay a write that goes through a gateway.
             self.quorum.stalled_replicas(|node| {
-                !self.routes.is_indirect(node) && state.is_unresponsive(self.write.spec.partition, node)
+                !self.routes.is_indirect(node) && state.verdict(self.write.spec.partition, node) >= Verdict::Late
             })
         }
     }

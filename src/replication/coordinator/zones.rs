@@ -13,6 +13,7 @@ use super::context::RequestContext;
 use super::joint_quorum::{JointQuorum, Nodes};
 use crate::ring::View;
 use crate::state::ShardState;
+use crate::state::verdict::Verdict;
 
 /// A write stops trying further nodes of a zone while this many have not responded.
 const MAX_PENDING_PER_ZONE: usize = 2;
@@ -77,14 +78,14 @@ impl ZoneSpread {
     /// region, and then this node's, but avoids those in which a fallback has already failed to respond.
     pub(super) fn pick_fallback(&self, state: &ShardState, replica: NodeId, candidates: &[NodeId]) -> Option<usize> {
         let view = &*state.view;
-        let is_unresponsive = |node| state.is_unresponsive(self.partition, node);
-        let stalled = self.pending.iter().filter(|(replica, to)| to != replica && is_unresponsive(*to));
+        let is_late = |node| state.verdict(self.partition, node) >= Verdict::Late;
+        let stalled = self.pending.iter().filter(|(replica, to)| to != replica && is_late(*to));
         let stalled: Nodes = stalled.map(|(_, to)| *to).collect();
         (0..candidates.len()).min_by_key(|&index| {
             let node = candidates[index];
             let near_stalled = stalled.iter().map(|other| affinity(view, node, *other)).min();
             let is_avoided = std::cmp::Reverse(near_stalled.unwrap_or(Affinity::None));
-            (is_unresponsive(node), is_avoided, affinity(view, node, replica), affinity(view, node, view.me))
+            (is_late(node), is_avoided, affinity(view, node, replica), affinity(view, node, view.me))
         })
     }
 
@@ -108,10 +109,10 @@ impl ZoneSpread {
         let state = &*cx.state;
         let awaits_fsync = self.is_elsewhere(&state.view, state.view.me) && now.since(since) < STRAGGLER_TIMEOUT;
         let awaited = self.pending.iter().filter(|(replica, to)| replica != to || !quorum.is_outside(*to));
-        let mut awaited = awaited
-            .map(|(_, to)| *to)
-            .filter(|&to| self.is_elsewhere(&state.view, to) && state.can_reach(self.partition, to));
-        if awaits_fsync || awaited.clone().any(|to| !state.is_unresponsive(self.partition, to)) {
+        let mut awaited = awaited.map(|(_, to)| *to).filter(|&to| {
+            self.is_elsewhere(&state.view, to) && state.verdict(self.partition, to) < Verdict::Unreachable
+        });
+        if awaits_fsync || awaited.clone().any(|to| state.verdict(self.partition, to) < Verdict::Late) {
             return SecondZone::Expected;
         }
         let is_slow = |to| state.unresponsive_for(self.partition, to) < STRAGGLER_TIMEOUT + state.view.rtt(to);
@@ -126,7 +127,7 @@ impl ZoneSpread {
         let is_useful = |&index: &usize| {
             let node = candidates[index];
             self.is_elsewhere(view, node)
-                && !state.is_unresponsive(self.partition, node)
+                && state.verdict(self.partition, node) < Verdict::Late
                 && pending_near(node) < MAX_PENDING_PER_ZONE
         };
         let useful = (0..candidates.len()).filter(is_useful);

@@ -101,6 +101,7 @@ use super::limits::{MAX_ROUND_KEYS, MIN_CLOCK_FLUSH_INTERVAL};
 use super::peer::GcRequest;
 use super::ring::{Member, View};
 use super::state::ShardState;
+use super::state::verdict::Verdict;
 
 /// How often a shard discards the state of abandoned rounds and saves the GC clock.
 const HOUSEKEEPING_PERIOD: Duration = Duration::from_secs(1);
@@ -242,7 +243,7 @@ fn is_stable(state: &ShardState, partition: Partition) -> bool {
     let view = &*state.view;
     let is_ready = |member: &Member| {
         !member.is_removed
-            && (member.node == view.me || state.is_reachable(member.node))
+            && state.verdict(partition, member.node) < Verdict::Unreachable
             && (view.has_data(&view.layout, member.node) || !view.layout.contains(member.node))
     };
     view.epoch > 0

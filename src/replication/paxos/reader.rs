@@ -28,6 +28,7 @@ use crate::peer::{Confirm, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::state::ShardState;
 use crate::state::continuations::{LoadPurpose, ReplyTo, Requester, RpcPurpose};
 use crate::state::key_queues::KeyVersions;
+use crate::state::verdict::Verdict;
 
 /// The quorum reads in progress.
 #[derive(Debug)]
@@ -220,7 +221,7 @@ impl Read {
     fn select_replicas(&mut self, state: &ShardState) {
         let others = state.view.layout.replicas(self.partition).filter(|node| *node != state.view.me);
         let mut ranked: SmallVec<[_; 3]> = others.map(|node| (state.rank(self.partition, node), node)).collect();
-        ranked.retain(|(_, node)| state.answers_pings(self.partition, *node));
+        ranked.retain(|(_, node)| state.verdict(self.partition, *node) < Verdict::Silent);
         ranked.sort_unstable_by_key(|ranked| Reverse(*ranked));
         self.hedge_delay = hedge_delay(ranked.iter().map(|(rank, _)| rank.p99));
         self.unasked = ranked.iter().map(|(_, node)| *node).collect();
@@ -300,7 +301,7 @@ impl Read {
             }
         }
         self.hedge(state, is_delegating);
-        self.awaited.retain(|node| state.answers_pings(self.partition, *node));
+        self.awaited.retain(|node| state.verdict(self.partition, *node) < Verdict::Silent);
         self.ask_for_quorum(state)
     }
 
@@ -308,7 +309,8 @@ impl Read {
     /// for itself, so it is replaced only if it is unresponsive.
     fn hedge(&mut self, state: &mut ShardState, is_delegating: bool) {
         let Some(&next) = self.unasked.last() else { return };
-        let responsive = self.awaited.iter().filter(|node| !state.is_unresponsive(self.partition, **node)).count();
+        let responsive =
+            self.awaited.iter().filter(|node| state.verdict(self.partition, **node) < Verdict::Late).count();
         let is_free = responsive < self.missing(state);
         if is_free || (!is_delegating && state.may_hedge(self.partition, next)) {
             state.stats.hedges += 1;

@@ -32,6 +32,7 @@ use crate::peer::{AcceptorState, AcceptorStatus, PeerRequest, PeerResponse, Peer
 use crate::ring::{ChangeStep, Layout};
 use crate::state::ShardState;
 use crate::state::continuations::{JobId, RpcPurpose};
+use crate::state::verdict::Verdict;
 
 /// The partitions whose registers this shard is copying.
 #[derive(Debug, Default)]
@@ -117,7 +118,8 @@ impl Recovery {
     /// Whether this shard has restarted, and is about to vote again in a partition that has used Paxos.
     pub(crate) fn is_rejoining(&self, state: &ShardState) -> bool {
         self.jobs.iter().any(|(&partition, job)| {
-            let up = || job.sources.keys().copied().filter(|node| state.can_reach(partition, *node));
+            let up =
+                || job.sources.keys().copied().filter(|node| state.verdict(partition, *node) < Verdict::Unreachable);
             job.goal == Goal::Restart
                 && state.acceptor(partition) != AcceptorRecord::default()
                 && state.is_readable_replica(partition)
@@ -240,7 +242,7 @@ impl Recovery {
                 }
                 if source.stage == Stage::Due
                     && state.now.instant >= source.not_before
-                    && state.can_reach(partition, node)
+                    && state.verdict(partition, node) < Verdict::Unreachable
                     && let Some(peer) = state.peer_core((partition, node))
                 {
                     source.stage = Stage::Comparing;
@@ -342,7 +344,8 @@ impl Job {
         let may_vote = |node| {
             self.sources.get(&node).is_some_and(|source| {
                 source.status.is_none_or(|status| status == AcceptorStatus::Recovered)
-                    && (state.can_reach(partition, node) || state.hint_wait.is_connecting(state.now.instant))
+                    && (state.verdict(partition, node) < Verdict::Unreachable
+                        || state.hint_wait.is_connecting(state.now.instant))
             })
         };
         self.goal == Goal::Restart && !state.hint_wait.is_over() && state.is_majority_where(partition, may_vote)

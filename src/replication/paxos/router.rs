@@ -32,6 +32,7 @@ use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester, RpcPurpose};
 use crate::state::request_table::RequestTable;
+use crate::state::verdict::Verdict;
 
 /// The requests without a reply.
 #[derive(Debug)]
@@ -169,7 +170,9 @@ impl Router {
         // Any other proposer would end the current ballot only to refuse the request too.
         let is_futile = pending.error == Some(ServerError::ClocksDisagree) && state.view.clock.is_split;
         for node in if is_futile { Nodes::new() } else { candidates(state, partition, requester) } {
-            if pending.tried.contains(&node) || !state.is_responsive(partition, node, pending.is_bulk) {
+            if pending.tried.contains(&node)
+                || state.verdict(partition, node).unless_bulk(pending.is_bulk) >= Verdict::Silent
+            {
                 continue;
             }
             pending.tried.push(node);
@@ -393,7 +396,7 @@ impl Router {
             match pending.proposer {
                 None => self.unrouted.push_back(requester),
                 Some(node) if node == state.view.me => return Some((pending.key.clone(), requester)),
-                Some(node) if state.is_responsive(pending.partition, node, pending.is_bulk) => {
+                Some(node) if state.verdict(pending.partition, node).unless_bulk(pending.is_bulk) < Verdict::Silent => {
                     state.ping(pending.partition, node);
                     self.timers.set(now, now + PING_INTERVAL, (requester, attempt));
                 }
@@ -459,8 +462,8 @@ impl Pending {
         let age = state.now.instant.since(self.arrived_at);
         // Uncertainty about the time that outlasts new measurements of the clocks needs an operator.
         self.may_start_over |= self.error == Some(ServerError::ClocksDisagree) && age < 2 * SAMPLE_INTERVAL;
-        let is_reachable = |node| node == state.view.me || state.can_reach(self.partition, node);
-        let may_succeed = age < BYPASS_DELAY || state.is_majority_where(self.partition, is_reachable);
+        let has_link = |node| state.verdict(self.partition, node) < Verdict::Unreachable;
+        let may_succeed = age < BYPASS_DELAY || state.is_majority_where(self.partition, has_link);
         may_succeed && (std::mem::take(&mut self.may_start_over) || self.error.is_none())
     }
 
@@ -521,7 +524,7 @@ fn admit(
         return Err(Some(ServerError::DiskFull));
     }
     // A ballot that cannot win would only disturb the one that can.
-    let responds = |node| state.is_responsive(partition, node, *is_bulk);
+    let responds = |node| state.verdict(partition, node).unless_bulk(*is_bulk) < Verdict::Silent;
     if state.is_wal_hung() || !state.may_propose(partition) || !state.is_majority_where(partition, responds) {
         return Err(None);
     }

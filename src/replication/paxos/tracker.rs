@@ -12,6 +12,7 @@ use crate::paxos::rules::Nodes;
 use crate::peer::{PeerRequest, Vote};
 use crate::state::ShardState;
 use crate::state::continuations::{RoundId, RpcPurpose};
+use crate::state::verdict::Verdict;
 
 /// A request for votes, and who has given them.
 #[derive(Debug)]
@@ -47,7 +48,7 @@ impl QuorumTracker {
             is_bulk,
         };
         for node in state.acceptors_of(partition).into_iter().filter(|node| *node != me) {
-            match (state.is_responsive(partition, node, is_bulk), tracker.request.is_accept()) {
+            match (state.verdict(partition, node).unless_bulk(is_bulk) < Verdict::Silent, tracker.request.is_accept()) {
                 (true, true) => tracker.ask(state, node),
                 (true, false) => tracker.unasked.push(node),
                 (false, true) => _ = state.store_hint(node, tracker.request.key.clone(), false),
@@ -107,10 +108,10 @@ impl QuorumTracker {
         if late.peek().is_some()
             && let Some(&next) = self.unasked.last()
         {
-            let is_unresponsive = was_late || late.any(|node| state.is_unresponsive(self.partition, node));
-            if is_unresponsive || state.may_hedge(self.partition, next) {
+            let is_free = was_late || late.any(|node| state.verdict(self.partition, node) >= Verdict::Late);
+            if is_free || state.may_hedge(self.partition, next) {
                 state.stats.hedges += 1;
-                state.stats.hedges_for_slow += u64::from(!is_unresponsive);
+                state.stats.hedges_for_slow += u64::from(!is_free);
                 self.unasked.pop();
                 self.ask(state, next);
             }
@@ -121,7 +122,8 @@ impl QuorumTracker {
                 state.ping(self.partition, node);
             }
             self.awaited.retain(|node| {
-                if *node == me { !is_hung } else { state.is_responsive(self.partition, *node, self.is_bulk) }
+                !(*node == me && is_hung)
+                    && state.verdict(self.partition, *node).unless_bulk(self.is_bulk) < Verdict::Silent
             });
             self.ask_for_quorum(state);
         }

@@ -29,6 +29,7 @@ use crate::staleness::divergent_keys::DivergentLeaves;
 use crate::state::ShardState;
 use crate::state::config::ShardConfig;
 use crate::state::continuations::{ComparisonId, RpcPurpose};
+use crate::state::verdict::Verdict;
 
 /// Compares this shard's partitions with the other replicas, and tracks those that have diverged.
 #[derive(Debug)]
@@ -160,7 +161,7 @@ impl AntiEntropy {
             if needs_recent_proofs {
                 group.compare_at = group.compare_at.min(group.started_at + REWOUND_COMPARE_PERIOD);
             }
-            if group.is_due(state.now.instant) && is_comparable(state, node) {
+            if group.is_due(state.now.instant) && is_comparable(state, (node, core)) {
                 self.comparisons_started += 1;
                 let id = ComparisonId((node, core), self.comparisons_started);
                 group.start_comparison(state, id, &self.divergences, trees);
@@ -276,7 +277,7 @@ impl AntiEntropy {
         // This runs after most comparisons, so a look at each replica of each partition would be quadratic in N.
         // Every replica that is comparable has a group.
         let mut overdue = self.groups.iter().filter(|(_, group)| !self.is_recent(group, state.now.instant));
-        let is_any_overdue = overdue.any(|((node, _), _)| is_comparable(state, *node));
+        let is_any_overdue = overdue.any(|(peer, _)| is_comparable(state, *peer));
         for &partition in partitions {
             let mut divergences = self.divergences.range((partition, NodeId(0))..=(partition, NodeId(u64::MAX)));
             let may_differ = is_any_overdue || divergences.next().is_some();
@@ -298,10 +299,11 @@ impl AntiEntropy {
         for node in other_replicas(state, partition) {
             let divergence = self.divergences.get(&(partition, node));
             let divergence = divergence.filter(|divergence| divergence.is_persistent(now, self.interval));
-            let group = state.peer_core((partition, node)).and_then(|peer| self.groups.get(&peer));
+            let Some(peer) = state.peer_core((partition, node)) else { continue };
+            let group = self.groups.get(&peer);
             if divergence.is_none() && group.is_some_and(|group| self.is_recent(group, now)) {
                 replicas_in_sync += 1;
-            } else if is_comparable(state, node) {
+            } else if is_comparable(state, peer) {
                 leaves.0 |= divergence.map_or(LeafSet::ALL, Divergence::leaf_set).0;
             }
         }
@@ -426,8 +428,8 @@ pub(super) fn other_replicas(state: &ShardState, partition: Partition) -> impl I
     state.view.layout.replicas(partition).filter(|node| *node != state.view.me)
 }
 
-fn is_comparable(state: &ShardState, node: NodeId) -> bool {
-    state.is_reachable(node) && state.view.has_data(&state.view.layout, node)
+fn is_comparable(state: &ShardState, peer @ (node, _): PeerCore) -> bool {
+    state.core_verdict(peer) < Verdict::Unreachable && state.view.has_data(&state.view.layout, node)
 }
 
 fn group_of<'a>(

@@ -19,15 +19,12 @@ use crate::peer::background_work::BackgroundWork;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Pull, PullScope};
 use crate::state::ShardState;
 use crate::state::continuations::RpcPurpose;
+use crate::state::verdict::Verdict;
 
 /// Starts a check, which ends with exactly one [`Effect::CopiesChecked`].
 pub(crate) fn start(state: &mut ShardState, partition: Partition) {
     let view = &state.view;
-    let is_usable = |node| {
-        state.can_reach(partition, node)
-            && view.has_data(&view.layout, node)
-            && view.member(node).is_some_and(|member| !member.is_removed)
-    };
+    let is_usable = |node| state.verdict(partition, node) < Verdict::Unreachable && view.has_data(&view.layout, node);
     let first = other_replicas(state, partition).next();
     match first {
         Some(node)

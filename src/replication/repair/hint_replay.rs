@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use sloop_wire::types::NodeId;
 
-use crate::peer::background_work::BackgroundWork;
-
 use crate::hints::HintDelivery;
 use crate::io::{LoadMode, LoadResult, Mutation};
 use crate::limits::{BUSY_HINTS_IN_FLIGHT, LOCAL_HINTS_IN_FLIGHT};
+use crate::peer::background_work::BackgroundWork;
 use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult};
 use crate::state::ShardState;
 use crate::state::continuations::{LoadPurpose, RpcPurpose};
+use crate::state::verdict::Verdict;
 use crate::throttle::copy_cost;
 
 /// Sends hints to all reachable targets.
@@ -28,7 +28,8 @@ fn deliver_to(state: &mut ShardState, target: NodeId) {
     // A hint for a former replica must be redirected to the current ones, which are unknown before the first view.
     let has_view = state.view.epoch > 0;
     let is_allowed = state.throttle.allows(state.now.instant, BackgroundWork::Hints);
-    if state.wal_failed || !has_view || !is_allowed || (is_member && !state.is_reachable(target)) {
+    let is_unreachable = is_member && state.node_verdict(target) >= Verdict::Unreachable;
+    if state.wal_failed || !has_view || !is_allowed || is_unreachable {
         return;
     }
     let window = state.throttle.concurrency(BackgroundWork::Hints, LOCAL_HINTS_IN_FLIGHT).max(BUSY_HINTS_IN_FLIGHT);

@@ -27,6 +27,7 @@ use crate::limits::{MAX_REPAIR_CANDIDATES, MAX_REPAIR_DEFERRAL};
 use crate::peer::background_work::BackgroundWork;
 use crate::ring::Proximity;
 use crate::state::ShardState;
+use crate::state::verdict::Verdict;
 
 /// One in this many repairs with a peer core picks the oldest divergence.
 pub const OLDEST_ONE_IN: u64 = 4;
@@ -153,7 +154,7 @@ impl AntiEntropy {
                     may_leave_to_others && proximity(other) < proximity(view.me) && view.has_data(&view.layout, other)
                 }
             };
-            is_nearer && state.is_reachable(other)
+            is_nearer && state.verdict(partition, other) < Verdict::Unreachable
         })
     }
 
@@ -167,7 +168,7 @@ impl AntiEntropy {
     /// each other.
     pub(super) fn is_outlier(&self, state: &ShardState, partition: Partition) -> bool {
         let mut xors = other_replicas(state, partition)
-            .filter(|node| state.is_reachable(*node))
+            .filter(|node| state.verdict(partition, *node) < Verdict::Unreachable)
             .map(|node| self.divergences.get(&(partition, node)).map_or(0, |divergence| divergence.xor));
         xors.next().is_some_and(|first| first != 0 && xors.all(|xor| xor == first))
     }

@@ -17,6 +17,7 @@ use crate::limits::{MAX_CONCURRENT_CLEANUPS, MAX_CONCURRENT_SESSIONS, MAX_EXTRA_
 use crate::merkle::MerkleTrees;
 use crate::state::ShardState;
 use crate::state::continuations::SessionId;
+use crate::state::verdict::Verdict;
 
 /// What the running sessions leave for another one of some kind.
 struct Slots {
@@ -151,7 +152,8 @@ impl Repair {
     /// Whether this replica can take part in a session. A partition is in one session at a time, since two would send
     /// the same keys. So is a peer core while it is overloaded.
     fn is_available(&self, state: &ShardState, slots: &Slots, (partition, node): PeerReplica) -> bool {
-        if !state.is_reachable(node) || slots.partitions.contains(&partition) || state.missing.is_suspended(partition) {
+        let is_unreachable = state.verdict(partition, node) >= Verdict::Unreachable;
+        if is_unreachable || slots.partitions.contains(&partition) || state.missing.is_suspended(partition) {
             return false;
         }
         let Some(peer) = state.peer_core((partition, node)) else { return false };

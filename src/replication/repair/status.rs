@@ -10,6 +10,7 @@ use super::priority::age_key;
 use super::{PeerReplica, Repair};
 use crate::io::event::SessionKind;
 use crate::state::ShardState;
+use crate::state::verdict::Verdict;
 
 /// A partition whose local replica differs from another replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +85,7 @@ impl Repair {
         let busy_until = state.peer_core(replica).and_then(|peer| self.pacing.backoff_until(peer));
         match divergence.certainty {
             _ if state.wal_failed => RepairState::WritesStopped,
-            _ if !state.is_reachable(replica.1) => RepairState::ReplicaDown,
+            _ if state.verdict(replica.0, replica.1) >= Verdict::Unreachable => RepairState::ReplicaDown,
             _ if repairs.any(|session| session.peer_replica() == replica) => RepairState::Running,
             _ if divergence.is_corrupt && now < divergence.backoff_until => RepairState::Corrupt,
             _ if state.missing.is_suspended(replica.0) => RepairState::Corrupt,

@@ -12,6 +12,7 @@ use crate::io::event::SessionKind;
 use crate::limits::MAX_CONCURRENT_SESSIONS;
 use crate::peer::background_work::BackgroundWork;
 use crate::repair::copy_check;
+use crate::state::verdict::Verdict;
 
 impl Shard {
     /// Replaces [`MIN_WINDOW`](crate::admission::MIN_WINDOW), so that a few clients are enough to fill a window.
@@ -36,7 +37,9 @@ impl Shard {
         let state = &self.state;
         let partition = state.ring.partition(key);
         let is_available = |node: NodeId| {
-            node != state.view.me && state.can_reach(partition, node) && state.view.has_data(&state.view.layout, node)
+            node != state.view.me
+                && state.verdict(partition, node) < Verdict::Unreachable
+                && state.view.has_data(&state.view.layout, node)
         };
         let divergence = state.divergence_of(key);
         divergence.is_some_and(|divergence| divergence.may_be_stale)

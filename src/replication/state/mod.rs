@@ -6,6 +6,7 @@
 
 pub(crate) mod actor;
 pub(crate) mod rpc;
+pub(crate) mod verdict;
 mod recent_changes;
 mod hint_wait;
 pub(crate) mod key_queues;
@@ -22,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_hedging::budget::HedgeBudget;
-use sloop_hedging::peers::{Health, PeerCore, PeerTracker, Rank};
+use sloop_hedging::peers::{PeerCore, PeerTracker};
 use sloop_wire::message::{Outcome, Reply, ServerError};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{ActorId, CoreId, Key, NodeId, Now, WallTime};
@@ -277,44 +278,6 @@ impl ShardState {
     /// Returns whether this node is in the layout but has lost its data.
     pub(crate) fn has_lost_data(&self) -> bool {
         self.view.layout.contains(self.view.me) && !self.has_data
-    }
-
-    /// Returns whether a node is up and connected, as far as this shard knows.
-    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
-        self.view.is_up(node) && self.peers.is_node_connected(node)
-    }
-
-    /// Returns whether a request can reach a node's shard for the partition. A working link counts for more than the
-    /// failure detector, because gossip from a node that is partly cut off reports healthy nodes as down.
-    pub(crate) fn can_reach(&self, partition: Partition, node: NodeId) -> bool {
-        let Some(member) = self.view.member(node).filter(|member| !member.is_removed) else { return false };
-        let peer = (node, member.cores.core_of(partition));
-        let is_silent = || self.pings.failed.contains(&peer) || self.is_unresponsive(partition, node);
-        self.peers.is_connected(peer) && !(member.liveness == Liveness::Down && is_silent())
-    }
-
-    /// Returns a node's rank for replica selection; lower is better.
-    pub(crate) fn rank(&self, partition: Partition, node: NodeId) -> Rank {
-        let Some(member) = self.view.member(node) else { return Rank::LAST };
-        let peer = (node, member.cores.core_of(partition));
-        let mut rank = self.peers.rank(peer, member.rtt, member.proximity, partition, self.now.instant);
-        rank.is_unreachable |= member.liveness == Liveness::Down;
-        rank.is_behind = self.hints.has_target(node);
-        rank
-    }
-
-    /// Returns whether a node's shard for the partition is disconnected, or has taken longer to respond than a healthy
-    /// one would.
-    pub(crate) fn is_unresponsive(&self, partition: Partition, node: NodeId) -> bool {
-        self.peer_core((partition, node)).is_some_and(|peer| {
-            self.peers.health(peer, self.now.instant) == Health::Unresponsive || !self.peers.is_connected(peer)
-        })
-    }
-
-    /// Returns how long the node's core for the partition has had requests outstanding without responding to any.
-    pub(crate) fn unresponsive_for(&self, partition: Partition, node: NodeId) -> Duration {
-        let peer = self.peer_core((partition, node));
-        peer.map(|peer| self.peers.unresponsive_for(peer, self.now.instant)).unwrap_or_default()
     }
 
     /// Decides whether to send a hedged request to `to` because another replica is slow, and charges the hedge budget

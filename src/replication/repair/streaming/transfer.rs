@@ -21,6 +21,7 @@ use crate::repair::comparison::{compare_request, local_digests, peer_digests};
 use crate::ring::{ChangeStep, LayoutChange};
 use crate::state::ShardState;
 use crate::state::continuations::RpcPurpose;
+use crate::state::verdict::Verdict;
 
 /// The incoming transfers of one layout change.
 #[derive(Debug, Default)]
@@ -130,9 +131,9 @@ impl Transfers {
     /// Whether a nearer source has yet to send the partition, after which this one only has to confirm digests.
     fn has_nearer_source(&self, state: &ShardState, (partition, node): PeerReplica) -> bool {
         let distance = state.view.distance(node);
-        self.remaining
-            .range(sources_of(partition))
-            .any(|(other, _)| state.view.distance(other.1) < distance && state.is_reachable(other.1))
+        self.remaining.range(sources_of(partition)).any(|(other, _)| {
+            state.view.distance(other.1) < distance && state.verdict(partition, other.1) < Verdict::Unreachable
+        })
     }
 
     pub(crate) fn retry_at(&mut self, source: PeerReplica, time: Instant) {

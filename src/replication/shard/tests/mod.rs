@@ -8,6 +8,7 @@ mod overload;
 mod large;
 mod listing;
 mod peers;
+mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,14 +1,13 @@
 //! Tells a paused or partitioned peer from a busy one.
 //!
 //! A late response to a forwarded request says nothing about its coordinator, which may be waiting for other nodes. A
-//! ping depends on nothing but the peer's core, so it counts towards the peer's health in place of that request. Paxos
-//! also fails over by pings, because replacing a proposer that is merely slow would start a ballot and slow it further.
+//! ping depends on nothing but the peer's core, so it counts towards the peer's health in place of that request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
-use sloop_wire::timeouts::{PING_INTERVAL, PING_TIMEOUT};
+use sloop_wire::timeouts::PING_INTERVAL;
 use sloop_wire::types::{Instant, NodeId};
 
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
@@ -21,7 +20,7 @@ pub(crate) struct Pings {
     /// The last ping of each peer core.
     last: BTreeMap<PeerCore, Ping>,
     /// The cores that have responded to nothing since a ping failed.
-    pub(crate) failed: BTreeSet<PeerCore>,
+    failed: BTreeSet<PeerCore>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +30,15 @@ enum Ping {
 }
 
 impl Pings {
+    /// Returns since when a core has owed the response to a ping, and has sent no other.
+    pub(crate) fn unanswered_since(&self, peer: PeerCore) -> Option<Instant> {
+        if let Some(Ping::Sent(at)) = self.last.get(&peer) { Some(*at) } else { None }
+    }
+
+    pub(crate) fn has_failed(&self, peer: PeerCore) -> bool {
+        self.failed.contains(&peer)
+    }
+
     /// Restarts the timeout of a ping that is merely queued behind the requests that its peer is answering.
     pub(crate) fn on_response(&mut self, peer: PeerCore, now: Instant) {
         self.failed.remove(&peer);
@@ -41,20 +49,6 @@ impl Pings {
 }
 
 impl ShardState {
-    /// Whether a node is this one, or is reachable and has not left a ping unanswered for [`PING_TIMEOUT`].
-    pub(crate) fn answers_pings(&self, partition: Partition, node: NodeId) -> bool {
-        let is_overdue = || match self.peer_core((partition, node)).and_then(|peer| self.pings.last.get(&peer)) {
-            Some(Ping::Sent(at)) => self.now.instant.since(*at) >= PING_TIMEOUT + self.network_time(node),
-            _ => false,
-        };
-        node == self.view.me || (self.can_reach(partition, node) && !is_overdue())
-    }
-
-    /// Whether to wait for a node. Pings say nothing while a bulk value is in transit, so then only its link counts.
-    pub(crate) fn is_responsive(&self, partition: Partition, node: NodeId, is_bulk: bool) -> bool {
-        self.answers_pings(partition, node) || (is_bulk && self.can_reach(partition, node))
-    }
-
     /// Pings a node whose response is late, unless another request has just done so.
     pub(crate) fn ping(&mut self, partition: Partition, node: NodeId) {
         let now = self.now.instant;

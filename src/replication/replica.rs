@@ -27,7 +27,7 @@ fn load_for_fetch(state: &mut ShardState, reply_to: ReplyTo, fetch: Fetch, mode:
     let key = fetch.key.clone();
     let request = Box::new(ReplicaRequest::Fetch(fetch));
     state.pending_responses.insert(reply_to, PendingResponse::Load(request));
-    state.load(LoadPurpose::Read(reply_to.requester, 0), key, mode);
+    state.load(LoadPurpose::Fetch(reply_to.requester), key, mode);
 }
 
 /// Completes a read after the store has loaded its key.

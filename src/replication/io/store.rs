@@ -27,11 +27,8 @@ pub trait LocalStore {
         is_delete: impl FnOnce() -> bool,
     ) -> Result<(), AdmissionError>;
 
-    /// Returns whether too much data is waiting for the disk.
-    #[inline]
-    fn is_backlogged(&self) -> bool {
-        matches!(self.admit_to(|| Partition(0), || true), Err(AdmissionError::Overloaded { .. }))
-    }
+    /// Returns whether writes must wait because too much data is waiting for a disk that has not failed or filled up.
+    fn is_backlogged(&self) -> bool;
 }
 
 /// A store for tests that caches nothing and accepts every write, so each key is read with an
@@ -50,6 +47,10 @@ impl LocalStore for Uncached {
 
     fn admit_to(&self, _: impl FnOnce() -> Partition, _: impl FnOnce() -> bool) -> Result<(), AdmissionError> {
         Ok(())
+    }
+
+    fn is_backlogged(&self) -> bool {
+        false
     }
 }
 

@@ -150,7 +150,7 @@ impl RegisterCopy {
         while self.loading < state.throttle.concurrency(WORK, MAX_SESSION_KEYS_IN_FLIGHT)
             && let Some((key, versions)) = self.to_merge.pop_front()
         {
-            if let Cached::Hit(newest) = state.newest(&key, Cached::Miss) {
+            if let Some(Cached::Hit(newest)) = state.busy_versions(&key) {
                 self.lsn = self.lsn.max(state.merge(&key, &versions, newest).1);
             } else {
                 self.loading += 1;

@@ -540,8 +540,7 @@ fn admit(
             .map_err(|error| Some(error.to_server_error(state.core)));
     }
     // Another replica has taken over the writes that this one cannot store, and reads must not keep ending its ballots.
-    let has_given_way = recent_winner(state, partition).is_some()
-        && matches!(store.admit_to(|| partition, || true), Err(AdmissionError::Overloaded { .. }));
+    let has_given_way = recent_winner(state, partition).is_some() && store.is_backlogged();
     if has_given_way { Err(None) } else { Ok(()) }
 }
 

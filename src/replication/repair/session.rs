@@ -445,12 +445,11 @@ impl Session {
 
     fn merge(&mut self, state: &mut ShardState, key: &Key, pulled: Arc<VersionSet>) {
         self.exchange.in_flight += 1;
-        match state.newest(key, Cached::Miss) {
-            Cached::Hit(current) => {
-                let (merged, lsn) = state.merge(key, &pulled, current);
-                self.on_merged(key, &pulled, &merged, lsn);
-            }
-            Cached::Miss => state.enqueue(key, KeyTask::Pulled(self.id, pulled)),
+        if let Some(Cached::Hit(current)) = state.busy_versions(key) {
+            let (merged, lsn) = state.merge(key, &pulled, current);
+            self.on_merged(key, &pulled, &merged, lsn);
+        } else {
+            state.enqueue(key, KeyTask::Pulled(self.id, pulled));
         }
     }
 

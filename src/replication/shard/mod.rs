@@ -528,9 +528,7 @@ impl Shard {
         let Shard { state, coordinator, repair, gc, .. } = self;
         let (purpose, result) = state.store_reads.on_loaded(load, result);
         match purpose {
-            LoadPurpose::Read(requester, _) if state.pending_responses.contains(&requester) => {
-                replica::on_fetch_loaded(state, requester, result)
-            }
+            LoadPurpose::Fetch(requester) => replica::on_fetch_loaded(state, requester, result),
             LoadPurpose::Read(requester, attempt) => coordinator.on_local_read(state, requester, attempt, result),
             LoadPurpose::QuorumRead(requester) => {
                 self.paxos.reader.on_loaded(state, &mut self.paxos.router, requester, result)

@@ -141,8 +141,10 @@ pub(crate) enum RpcPurpose {
 /// The continuation of a disk read of one key.
 #[derive(Debug)]
 pub(crate) enum LoadPurpose {
-    /// A client's or peer's read of the durable versions, with its attempt number.
+    /// A coordinator's read of the durable versions, with its attempt number.
     Read(Requester, u32),
+    /// A peer's read of the durable versions.
+    Fetch(Requester),
     /// The local copy for a quorum read of a linearizable key.
     QuorumRead(Requester),
     /// The tasks in the key's queue.

@@ -193,13 +193,17 @@ impl KeyQueues {
 impl ShardState {
     /// Returns the newest versions of a key if they are in memory. `cached` is the store's result for the durable ones.
     pub(crate) fn newest(&self, key: &Key, cached: Cached) -> Cached {
-        match (self.keys.busy_keys.get(key), cached) {
-            (Some(BusyKey::Appended(newest, _)), _) => Cached::Hit(newest.clone()),
-            (Some(BusyKey::Loading(_)), _) => Cached::Miss,
-            (None, cached) => match self.keys.find_in_runs(self.ring, key) {
-                Some((_, entry)) => Cached::Hit(Some(Run::decode(entry).1)),
-                None => cached,
-            },
+        self.busy_versions(key).unwrap_or(cached)
+    }
+
+    /// Returns the newest versions of a key with an unsynced write, a miss for a key that is being loaded, and `None`
+    /// for any other key.
+    #[inline]
+    pub(crate) fn busy_versions(&self, key: &Key) -> Option<Cached> {
+        match self.keys.busy_keys.get(key) {
+            Some(BusyKey::Appended(newest, _)) => Some(Cached::Hit(newest.clone())),
+            Some(BusyKey::Loading(_)) => Some(Cached::Miss),
+            None => self.keys.find_in_runs(self.ring, key).map(|(_, entry)| Cached::Hit(Some(Run::decode(entry).1))),
         }
     }
 
@@ -228,11 +232,10 @@ impl ShardState {
         if self.throttle.is_out_of_space && versions.with_values().next().is_some() {
             return;
         }
-        match self.newest(&key, Cached::Miss) {
-            Cached::Hit(newest) => {
-                self.merge(&key, &versions, newest);
-            }
-            Cached::Miss => self.enqueue(&key, KeyTask::Merge(versions)),
+        if let Some(Cached::Hit(newest)) = self.busy_versions(&key) {
+            self.merge(&key, &versions, newest);
+        } else {
+            self.enqueue(&key, KeyTask::Merge(versions));
         }
     }
 

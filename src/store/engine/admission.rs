@@ -71,11 +71,21 @@ impl Engine {
 
     #[inline]
     pub(super) fn admit_write(&self, is_delete: impl FnOnce() -> bool) -> Result<(), AdmissionError> {
+        let status = self.check_disk();
+        let is_full = self.is_out_of_space() || self.flush_hit_full_disk();
+        if is_full && status != Err(AdmissionError::WalFailed) && !is_delete() {
+            return Err(AdmissionError::DiskFull);
+        }
+        status
+    }
+
+    /// Checks the conditions that stop every write, including deletes.
+    #[inline]
+    pub(super) fn check_disk(&self) -> Result<(), AdmissionError> {
         if self.log.has_failed() || self.log.segment_failure() == Some(DiskError::Io) {
             return Err(AdmissionError::WalFailed);
         }
-        let is_full = self.is_out_of_space() || self.flush_hit_full_disk();
-        if self.log.segment_failure() == Some(DiskError::Full) || (is_full && !is_delete()) {
+        if self.log.segment_failure() == Some(DiskError::Full) {
             return Err(AdmissionError::DiskFull);
         }
         match self.backlog_levels().into_iter().enumerate().find(|(_, (held, max))| held >= max) {

@@ -643,6 +643,11 @@ impl LocalStore for Engine {
         let partition = partition();
         if self.suspension.contains(partition) { Err(AdmissionError::Corrupt(partition)) } else { Ok(()) }
     }
+
+    #[inline]
+    fn is_backlogged(&self) -> bool {
+        matches!(self.check_disk(), Err(AdmissionError::Overloaded { .. }))
+    }
 }
 
 fn lookup_result(versions: StoredVersions) -> Lookup {

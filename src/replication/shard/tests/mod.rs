@@ -52,6 +52,10 @@ impl LocalStore for Memory<'_> {
         let error = AdmissionError::Overloaded { pending_bytes: 1, max: 1, awaits_flush: true };
         if self.is_full { Err(error) } else { Ok(()) }
     }
+
+    fn is_backlogged(&self) -> bool {
+        self.is_full
+    }
 }
 
 /// A shard with a fake store, WAL and clock.

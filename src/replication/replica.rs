@@ -5,6 +5,7 @@ use sloop_wire::timeouts::PEER_REQUEST_TIMEOUT;
 use sloop_wire::types::Key;
 
 use super::causality::{Version, VersionSet};
+use super::io::store::LocalStore;
 use super::io::{Cached, LoadMode, LoadResult, ScanPage, ScanResult};
 use super::limits::MAX_LONG_WAITING_MERGES;
 use super::peer::{BeforeWrite, Confirm, List, Merge, Page, PeerResponse, Rejection};
@@ -14,8 +15,8 @@ use super::state::key_queues::KeyVersions;
 use super::state::pending_responses::{Fetch, PendingResponse, ReplicaRequest};
 
 /// Serves a read of a key's durable versions.
-pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, fetch: Fetch, cached: Cached) {
-    match cached {
+pub(super) fn on_fetch(state: &mut ShardState, store: &mut impl LocalStore, reply_to: ReplyTo, fetch: Fetch) {
+    match store.get(&fetch.key) {
         Cached::Hit(versions) => state.respond(reply_to.requester, fetch_response(state, &fetch, versions)),
         // The digest usually matches, and the values are then not needed.
         Cached::Miss if fetch.known.is_some() => load_for_fetch(state, reply_to, fetch, LoadMode::Head),
@@ -64,19 +65,24 @@ pub(super) fn on_list_scanned(state: &mut ShardState, requester: Requester, page
 }
 
 /// Serves a replicated write, a hint or a repair.
-pub(super) fn on_merge(state: &mut ShardState, reply_to: ReplyTo, merge: Merge, cached: Cached) {
+pub(super) fn on_merge(state: &mut ShardState, store: &mut impl LocalStore, reply_to: ReplyTo, merge: Merge) {
     if state.wal_failed {
         return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WalFailed));
     }
     if merge.hint_for.is_some() && !state.hints.has_capacity() {
         return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::HintsFull));
     }
-    serve_when_loaded(state, reply_to, ReplicaRequest::Merge(merge), cached);
+    serve_when_loaded(state, store, reply_to, ReplicaRequest::Merge(merge));
 }
 
 /// Serves a request as soon as the newest versions of its key are in memory.
-pub(super) fn serve_when_loaded(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, cached: Cached) {
-    match state.newest(request.key(), cached) {
+pub(super) fn serve_when_loaded(
+    state: &mut ShardState,
+    store: &mut impl LocalStore,
+    reply_to: ReplyTo,
+    request: ReplicaRequest,
+) {
+    match state.newest(request.key(), store.get(request.key())) {
         Cached::Hit(newest) => _ = serve(state, reply_to, request, newest),
         Cached::Miss => {
             let key = request.key().clone();

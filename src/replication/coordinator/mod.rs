@@ -12,6 +12,9 @@
 //!                                                       └─▶ Replication
 //!   list           [Forward] ─▶ Listing ─▶ PendingPage
 //! ```
+//!
+//! A phase may start with a lookup in the store, so `Coordinator::run` starts it after the input that has ended the
+//! previous one.
 
 mod context;
 pub(super) mod fanout;
@@ -31,6 +34,7 @@ mod zones;
 mod regions;
 mod timestamp;
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use context::{Progress, RequestContext, Shared};
@@ -47,7 +51,7 @@ use write::PendingWrite;
 
 use crate::causality::VersionSet;
 use crate::collections::table::Table;
-use crate::io::store::AdmissionError;
+use crate::io::store::{AdmissionError, LocalStore};
 use crate::io::{Cached, LoadResult, ScanResult, Unreadable};
 use crate::limits::MAX_PENDING_READ_REPAIRS;
 use crate::peer::{PeerResponse, PeerResult, Rejection};
@@ -64,6 +68,8 @@ pub(super) struct Coordinator {
     requests: RequestTable<ActiveRequest>,
     /// Reads that have replied, and are waiting for the remaining responses before read repair.
     read_repairs: Table<Requester, Box<Read>>,
+    /// Requests that the current input has taken out of the table, because they restart or enter their next phase.
+    ready: VecDeque<(ReplyTo, ActiveRequest, Progress)>,
     shared: Shared,
     /// Number of requests forwarded since startup.
     forwarded_count: u64,
@@ -189,6 +195,7 @@ impl Coordinator {
         Coordinator {
             requests: RequestTable::new(seed),
             read_repairs: Table::new(seed),
+            ready: VecDeque::new(),
             shared: Shared::default(),
             forwarded_count: 0,
             operation_id_prefix,
@@ -196,7 +203,13 @@ impl Coordinator {
     }
 
     /// Validates a client's request, and coordinates or forwards it.
-    pub(super) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, cached: Cached) {
+    pub(super) fn on_request(
+        &mut self,
+        state: &mut ShardState,
+        store: &mut impl LocalStore,
+        reply_to: ReplyTo,
+        request: Request,
+    ) {
         if let Err(error) = request.validate() {
             return state.reply(reply_to.requester, Err(error));
         }
@@ -206,7 +219,7 @@ impl Coordinator {
             let reason = format!("there is no partition {partition}: the ring has {count} partitions, numbered from 0");
             state.reply(reply_to.requester, Err(ServerError::Malformed { reason }));
         } else if let Request::Siblings(key) = request {
-            self.start_read(state, reply_to, Read::new(key, partition, ReadPurpose::Siblings), cached);
+            self.start_read(state, store, reply_to, Read::new(key, partition, ReadPurpose::Siblings));
         } else if !state.is_readable_replica(partition) {
             let is_suspended = state.missing.is_suspended(partition);
             let error = is_suspended.then(|| AdmissionError::Corrupt(partition).to_server_error(state.core));
@@ -215,19 +228,25 @@ impl Coordinator {
             let error = ServerError::WalFailed { core: state.core };
             self.forward(state, reply_to, request, Some(error));
         } else {
-            self.coordinate(state, reply_to, request, partition, cached);
+            self.coordinate(state, store, reply_to, request, partition);
         }
     }
 
     /// Coordinates a request that a peer has forwarded. It is never forwarded again.
-    pub(super) fn on_forwarded(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, cached: Cached) {
+    pub(super) fn on_forwarded(
+        &mut self,
+        state: &mut ShardState,
+        store: &mut impl LocalStore,
+        reply_to: ReplyTo,
+        request: Request,
+    ) {
         let partition = request.partition(state.ring);
         if matches!(request, Request::Siblings(_)) {
             state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
         } else if let Err(error) = request.validate() {
             state.reply(reply_to.requester, Err(error));
         } else if forward::can_coordinate(&state.view, &request, partition) {
-            self.coordinate(state, reply_to, request, partition, cached);
+            self.coordinate(state, store, reply_to, request, partition);
         } else {
             state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
         }
@@ -256,16 +275,16 @@ impl Coordinator {
     fn coordinate(
         &mut self,
         state: &mut ShardState,
+        store: &mut impl LocalStore,
         reply_to: ReplyTo,
         request: Request,
         partition: Partition,
-        cached: Cached,
     ) {
         let cx = &mut self.context(state, reply_to);
         let write = match request {
             Request::Get(get) => {
                 return match Read::for_get(cx, get, partition) {
-                    Ok(read) => self.start_read(state, reply_to, read, cached),
+                    Ok(read) => self.start_read(state, store, reply_to, read),
                     Err(error) => cx.reply(Err(error)),
                 };
             }
@@ -287,7 +306,7 @@ impl Coordinator {
         match write {
             Ok(write) => match write.wait_for_age(cx) {
                 Progress::Pending => self.insert(state, reply_to, ActiveRequest::EarlyRetry(Box::new(write))),
-                _ => self.prepare_write(state, reply_to, write, cached),
+                _ => self.prepare_write(state, store, reply_to, write),
             },
             Err(error) => state.reply(reply_to.requester, Err(error)),
         }
@@ -296,7 +315,8 @@ impl Coordinator {
 
 /// Transitions between phases.
 impl Coordinator {
-    fn start_read(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut read: Read, cached: Cached) {
+    fn start_read(&mut self, state: &mut ShardState, store: &mut impl LocalStore, reply_to: ReplyTo, mut read: Read) {
+        let cached = store.get(&read.key);
         let progress = read.start(&mut self.context(state, reply_to), cached);
         // A read that is served from memory is never boxed.
         if progress != Progress::Done {
@@ -310,17 +330,34 @@ impl Coordinator {
     }
 
     /// Starts a write, with a read if it needs one.
-    fn prepare_write(&mut self, state: &mut ShardState, reply_to: ReplyTo, write: PendingWrite, cached: Cached) {
-        if write.reads_first(state, &cached) {
-            self.start_read(state, reply_to, Read::before_write(write), cached);
+    fn prepare_write(
+        &mut self,
+        state: &mut ShardState,
+        store: &mut impl LocalStore,
+        reply_to: ReplyTo,
+        write: PendingWrite,
+    ) {
+        if write.reads_first(state, store) {
+            self.start_read(state, store, reply_to, Read::before_write(write));
         } else {
-            self.start_write(state, reply_to, write, cached);
+            self.start_write(state, store, reply_to, write);
         }
     }
 
     /// Creates a write's version as soon as the newest versions of its key are in memory.
-    fn start_write(&mut self, state: &mut ShardState, reply_to: ReplyTo, write: PendingWrite, cached: Cached) {
-        match state.newest(&write.spec.key, cached) {
+    fn start_write(
+        &mut self,
+        state: &mut ShardState,
+        store: &mut impl LocalStore,
+        reply_to: ReplyTo,
+        write: PendingWrite,
+    ) {
+        // The partition may have been suspended since the write was admitted.
+        if state.missing.is_suspended(write.spec.partition) {
+            let error = AdmissionError::Corrupt(write.spec.partition).to_server_error(state.core);
+            return self.fail_over(state, reply_to, write, error);
+        }
+        match state.newest(&write.spec.key, store.get(&write.spec.key)) {
             Cached::Hit(mut newest) => self.create_version(state, reply_to, write, &mut newest),
             Cached::Miss => {
                 state.enqueue(&write.spec.key, KeyTask::Write(reply_to.requester));
@@ -351,23 +388,55 @@ impl Coordinator {
         }
     }
 
-    /// Finishes, restarts or stores a request according to `progress`. The request must not be in the table.
+    /// Forwards a write to another replica because the local store cannot read its key. If the write came from a peer,
+    /// that peer gets the error instead, and tries the next replica itself.
+    fn fail_over(&mut self, state: &mut ShardState, reply_to: ReplyTo, write: PendingWrite, error: ServerError) {
+        if let Requester::Client(_) = reply_to.requester {
+            let request = write.into_request(state.context_key);
+            self.forward(state, reply_to, request, Some(error));
+        } else {
+            state.reply(reply_to.requester, Err(error));
+        }
+    }
+
+    /// Stores, drops or queues a request according to `progress`. The request must not be in the table.
     fn advance(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: ActiveRequest, progress: Progress) {
+        match progress {
+            Progress::Pending => self.insert(state, reply_to, request),
+            Progress::Done => {}
+            Progress::Restart | Progress::NextPhase => self.ready.push_back((reply_to, request, progress)),
+        }
+    }
+
+    /// Starts the next phase or attempt of the requests that are ready for it. This follows each input.
+    #[inline]
+    pub(super) fn run(&mut self, state: &mut ShardState, store: &mut impl LocalStore) {
+        while let Some((reply_to, request, progress)) = self.ready.pop_front() {
+            self.start_next(state, store, reply_to, request, progress);
+        }
+    }
+
+    fn start_next(
+        &mut self,
+        state: &mut ShardState,
+        store: &mut impl LocalStore,
+        reply_to: ReplyTo,
+        request: ActiveRequest,
+        progress: Progress,
+    ) {
         match (progress, request) {
-            (Progress::Pending, request) => self.insert(state, reply_to, request),
-            (Progress::Done, _) => {}
             (Progress::Restart, ActiveRequest::Read(read)) => {
-                self.start_read(state, reply_to, read.into_next_attempt(), Cached::Miss);
+                self.start_read(state, store, reply_to, read.into_next_attempt());
             }
             (Progress::Restart, ActiveRequest::List(listing)) => {
                 self.start_listing(state, reply_to, listing.into_next_attempt(state.quorums));
             }
             (Progress::NextPhase, ActiveRequest::Forward(forward)) => {
                 let request = forward.local_request(&mut self.context(state, reply_to));
-                self.coordinate(state, reply_to, request, forward.partition, Cached::Miss);
+                self.coordinate(state, store, reply_to, request, forward.partition);
             }
             (Progress::NextPhase, ActiveRequest::Read(read)) => match read.purpose {
-                ReadPurpose::Write(write) => self.start_write(state, reply_to, *write, Cached::Miss),
+                ReadPurpose::Write(write) => self.start_write(state, store, reply_to, *write),
                 _ if self.read_repairs.len() >= MAX_PENDING_READ_REPAIRS => read.repair(state),
                 _ => _ = self.read_repairs.insert(reply_to.requester, read),
             },
@@ -377,7 +446,7 @@ impl Coordinator {
                 self.advance(state, reply_to, ActiveRequest::PendingPage(page), progress);
             }
             (Progress::NextPhase, ActiveRequest::EarlyRetry(write)) => {
-                self.prepare_write(state, reply_to, *write, Cached::Miss)
+                self.prepare_write(state, store, reply_to, *write)
             }
             (progress, request) => unreachable!("{progress:?} does not apply to {request:?}"),
         }
@@ -520,18 +589,13 @@ impl Coordinator {
         newest
     }
 
-    /// Forwards a write to another replica because the local store cannot read its key. If the write came from a peer,
-    /// that peer gets the error instead, and tries the next replica itself.
+    /// Fails over a write whose key the store could not load.
     pub(super) fn on_key_unreadable(&mut self, state: &mut ShardState, requester: Requester, unreadable: &Unreadable) {
         let Some((reply_to, request)) = self.remove(state, requester) else { return };
         let error = ServerError::Unreadable { reason: unreadable.reason.clone() };
-        match (request, requester) {
-            (ActiveRequest::PendingWrite(write), Requester::Client(_)) => {
-                let request = write.into_request(state.context_key);
-                self.forward(state, reply_to, request, Some(error));
-            }
-            (ActiveRequest::PendingWrite(_), _) => state.reply(requester, Err(error)),
-            (request, _) => unreachable!("{request:?} is not waiting for its key"),
+        match request {
+            ActiveRequest::PendingWrite(write) => self.fail_over(state, reply_to, *write, error),
+            request => unreachable!("{request:?} is not waiting for its key"),
         }
     }
 
@@ -628,6 +692,8 @@ impl Coordinator {
     pub(super) fn requests_of(&self, partition: Partition) -> Vec<Requester> {
         let mut requests = self.requests.matching(|request| request.partition() == Some(partition));
         requests.extend(self.read_repairs.keys_where(|read| read.fanout.partition == partition));
+        let ready = self.ready.iter().filter(|(_, request, _)| request.partition() == Some(partition));
+        requests.extend(ready.map(|(reply_to, ..)| reply_to.requester));
         requests
     }
 

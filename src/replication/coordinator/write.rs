@@ -19,6 +19,7 @@ use super::responses::Responses;
 use super::timestamp::{FirstSent, protected_range};
 use crate::causality::{Context, ContextKey, Operation, Replacement, Supersedes, Version, VersionSet, Write};
 use crate::io::Cached;
+use crate::io::store::LocalStore;
 use crate::limits::MAX_PENDING_WRITE_BYTES;
 use crate::quorum::{FORWARDED_LOCAL_QUORUM, Quorum, Quorums};
 use crate::state::ShardState;
@@ -106,10 +107,10 @@ impl PendingWrite {
     }
 
     /// Returns whether the write reads from other replicas: to replace their versions, or to find an earlier attempt.
-    pub(super) fn reads_first(&self, state: &ShardState, cached: &Cached) -> bool {
+    pub(super) fn reads_first(&self, state: &ShardState, store: &mut impl LocalStore) -> bool {
         let retried = self.operation.as_ref().filter(|_| self.options.retry);
         let has_reason = match retried {
-            Some(operation) => !is_known_locally(state, &self.spec.key, operation, cached),
+            Some(operation) => !is_known_locally(state, &self.spec.key, operation, store.get(&self.spec.key)),
             None => self.is_blind(),
         };
         has_reason
@@ -355,8 +356,8 @@ fn decode_context(
 }
 
 /// Returns whether this node can tell from memory that an earlier attempt of an operation succeeded.
-fn is_known_locally(state: &ShardState, key: &Key, operation: &Operation, cached: &Cached) -> bool {
-    let Cached::Hit(Some(versions)) = state.newest(key, cached.clone()) else { return false };
+fn is_known_locally(state: &ShardState, key: &Key, operation: &Operation, cached: Cached) -> bool {
+    let Cached::Hit(Some(versions)) = state.newest(key, cached) else { return false };
     has_seen_operation(&versions, operation) || state.keys.dedup.replaced_at(key, operation.hash(), &versions) > 0
 }
 

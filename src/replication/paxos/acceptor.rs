@@ -2,6 +2,7 @@
 
 use crate::causality::VersionSet;
 use crate::io::Cached;
+use crate::io::store::LocalStore;
 use crate::peer::{PeerResponse, Rejection, Vote, VoteKind};
 use crate::state::ShardState;
 use crate::state::continuations::{KeyTask, ReplyTo, Requester};
@@ -9,8 +10,8 @@ use crate::state::key_queues::KeyVersions;
 use crate::state::pending_responses::PendingResponse;
 
 /// Votes as soon as the newest register of the key is in memory.
-pub(crate) fn on_request(state: &mut ShardState, reply_to: ReplyTo, request: Vote, cached: Cached) {
-    match state.newest(&request.key, cached) {
+pub(crate) fn on_request(state: &mut ShardState, store: &mut impl LocalStore, reply_to: ReplyTo, request: Vote) {
+    match state.newest(&request.key, store.get(&request.key)) {
         Cached::Hit(newest) => _ = vote(state, reply_to, request, newest),
         Cached::Miss => {
             state.enqueue(&request.key, KeyTask::Vote(reply_to.requester));

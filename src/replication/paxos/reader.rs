@@ -22,6 +22,7 @@ use super::router::Router;
 use crate::causality::Floor;
 use crate::collections::table::Table;
 use crate::collections::timers::Timers;
+use crate::io::store::LocalStore;
 use crate::io::{Cached, LoadMode, LoadResult};
 use crate::paxos::rules::Nodes;
 use crate::peer::{Confirm, PeerRequest, PeerResponse, PeerResult, Rejection};
@@ -85,14 +86,14 @@ impl Reader {
         self.reads.len()
     }
 
-    /// Starts to read a key for a client, or for a node that has delegated the read. `cached` is the durable copy.
+    /// Starts to read a key for a client, or for a node that has delegated the read.
     pub(crate) fn start(
         &mut self,
         state: &mut ShardState,
+        store: &mut impl LocalStore,
         router: &mut Router,
         reply_to: ReplyTo,
         key: Key,
-        cached: Cached,
     ) {
         let now = state.now.instant;
         let mut read = Read {
@@ -111,7 +112,7 @@ impl Reader {
             losses: state.acceptor_statuses.losses(),
             epoch: state.epoch(),
         };
-        let progress = match cached {
+        let progress = match store.get(&read.key) {
             _ if !state.view.reads_use_newest() || !state.has_capacity() => Progress::Unconfirmed,
             _ if !state.is_voting_replica(read.partition) => read.delegate(state),
             Cached::Hit(register) => read.confirm(state, register),

@@ -36,7 +36,7 @@ use super::coordinator::Coordinator;
 pub use super::coordinator::staleness::RegionLag;
 use super::coordinator::staleness::replication_lag;
 use super::gc::GarbageCollector;
-use super::io::{Cached, Effect, Effects, Input, LoadResult, ScanResult, SenderState, Unreadable};
+use super::io::{Effect, Effects, Input, LoadResult, ScanResult, SenderState, Unreadable};
 use super::merkle::MerkleTrees;
 use super::paxos::recovery::Recovery;
 use super::paxos::source::Barriers;
@@ -122,6 +122,7 @@ impl Shard {
         let mut budget = MAX_RESUMED_BYTES;
         // Each reply makes room for another request, which may itself be answered at once.
         loop {
+            self.coordinator.run(&mut self.state, store);
             while let Some((reply_to, get)) = self.coordinator.next_get() {
                 self.on_request(reply_to, get, store);
             }
@@ -368,8 +369,7 @@ impl Shard {
         }
         if let Some(key) = linearizable_key(&request) {
             if matches!(request, Request::Get(_)) && request.validate().is_ok() {
-                let cached = store.get(&key);
-                return paxos.reader.start(state, &mut paxos.router, reply_to, key, cached);
+                return paxos.reader.start(state, store, &mut paxos.router, reply_to, key);
             }
             return paxos.router.on_request(state, reply_to, key, request);
         }
@@ -383,8 +383,7 @@ impl Shard {
                 (_, Ok(())) => coordinator.forward(state, reply_to, request, Some(error)),
             };
         }
-        let cached = request.key().map_or(Cached::Miss, |key| store.get(key));
-        coordinator.on_request(state, reply_to, request, cached);
+        coordinator.on_request(state, store, reply_to, request);
     }
 
     /// Serves a peer's request. If the peer uses an older layout, the request is rejected with the id of the newer one.
@@ -425,17 +424,16 @@ impl Shard {
         if let Some(rejection) = check_peer_request(state, sender, &request) {
             return state.respond(reply_to.requester, PeerResponse::Rejected(rejection));
         }
-        let cached = request.key().map_or(Cached::Miss, |key| store.get(key));
         match request {
             PeerRequest::Forward(request) => match linearizable_key(&request) {
                 Some(key) => paxos.router.on_request(state, reply_to, key, *request),
-                None => coordinator.on_forwarded(state, reply_to, *request, cached),
+                None => coordinator.on_forwarded(state, store, reply_to, *request),
             },
-            PeerRequest::Vote(vote) => acceptor::on_request(state, reply_to, vote, cached),
+            PeerRequest::Vote(vote) => acceptor::on_request(state, store, reply_to, vote),
             PeerRequest::Confirm(confirm) => {
-                replica::serve_when_loaded(state, reply_to, ReplicaRequest::Confirm(confirm), cached)
+                replica::serve_when_loaded(state, store, reply_to, ReplicaRequest::Confirm(confirm))
             }
-            PeerRequest::QuorumRead(key) => paxos.reader.start(state, &mut paxos.router, reply_to, key, cached),
+            PeerRequest::QuorumRead(key) => paxos.reader.start(state, store, &mut paxos.router, reply_to, key),
             PeerRequest::Withdraw { key, operation } => {
                 self.write_stall.withdraw(|_, request| {
                     request.key() == Some(&key)
@@ -451,11 +449,11 @@ impl Shard {
             }
             PeerRequest::Ping(_) => state.respond(reply_to.requester, PeerResponse::Ack),
             PeerRequest::Fetch { key, known, before_write } => {
-                replica::on_fetch(state, reply_to, Fetch { key, known, before_write }, cached)
+                replica::on_fetch(state, store, reply_to, Fetch { key, known, before_write })
             }
-            PeerRequest::Merge(merge) => replica::on_merge(state, reply_to, merge, cached),
+            PeerRequest::Merge(merge) => replica::on_merge(state, store, reply_to, merge),
             PeerRequest::Offer(offer) => {
-                replica::serve_when_loaded(state, reply_to, ReplicaRequest::Offer(offer), cached)
+                replica::serve_when_loaded(state, store, reply_to, ReplicaRequest::Offer(offer))
             }
             PeerRequest::Sending(key) => replica::expect(state, reply_to, key),
             PeerRequest::Compare(compare) => {

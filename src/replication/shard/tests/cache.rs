@@ -69,3 +69,31 @@ fn unsynced_write_takes_precedence_over_the_cache() {
     let Ok(Reply::Write(first)) = harness.outcome(first) else { panic!("the first is written") };
     assert_eq!(second.superseded[..], [first.dot], "the cache did not have the first write");
 }
+
+/// Starts the retry of a blind write, which is held back, on a shard whose keys are all cached.
+fn early_retry() -> (Harness, RequestId) {
+    let mut harness = Harness { is_cached: true, stalled_loads: Some(vec![]), ..Harness::new() };
+    let mut retry = put_as("a", "1", WriteMode::Blind, Some("op-1"));
+    retry.options_mut().unwrap().retry = true;
+    let id = harness.request(retry);
+    assert!(harness.wal.is_empty());
+    (harness, id)
+}
+
+#[test]
+fn later_phase_of_a_write_uses_the_cache() {
+    let (mut harness, id) = early_retry();
+    harness.advance(MIN_RETRY_AGE);
+    assert_eq!(harness.stalled_loads.as_deref(), Some(&[][..]));
+    harness.sync();
+    assert!(harness.outcome(id).is_ok());
+}
+
+#[test]
+fn write_does_not_continue_from_the_cache_of_a_suspended_partition() {
+    let (mut harness, id) = early_retry();
+    harness.feed(Input::Suspended(harness.shard.state.ring.partition(&key("a"))));
+    harness.advance(MIN_RETRY_AGE);
+    assert!(harness.wal.is_empty());
+    assert!(matches!(harness.outcome(id), Err(ServerError::Unreadable { .. })));
+}

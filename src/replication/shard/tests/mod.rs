@@ -28,7 +28,7 @@ use crate::causality::{CausalHistory, Context, ContextKey, DotRange, Replacement
 use crate::ids::RequestId;
 use crate::io::scan::Scanner;
 use crate::io::store::Uncached;
-use crate::io::{Append, Hint, Mutation};
+use crate::io::{Append, Cached, Hint, Mutation};
 use crate::limits::{DEDUP_WINDOW, MAX_PENDING_REQUESTS, MAX_PENDING_WRITE_BYTES};
 use crate::merkle::MerkleTrees;
 

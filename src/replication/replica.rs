@@ -50,9 +50,8 @@ pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, resu
 
 /// Starts scanning a page for a peer's listing.
 pub(super) fn on_list(state: &mut ShardState, reply_to: ReplyTo, list: List) {
-    if state.admit_scan(reply_to, PendingResponse::Listing(list.partition)) {
-        state.scan(ScanPurpose::ServeList(reply_to.requester), list.scan(state.ring));
-    }
+    state.pending_responses.insert(reply_to, PendingResponse::Listing(list.partition));
+    state.scan(ScanPurpose::ServeList(reply_to.requester), list.scan(state.ring));
 }
 
 /// Responds with the page that the store has scanned.

@@ -11,6 +11,7 @@
 //!
 //! Requests from peers are not subject to a window, because their sender has admitted the request that they serve.
 
+pub(crate) mod capacity;
 pub(crate) mod write_stall;
 pub mod queueing_delay;
 

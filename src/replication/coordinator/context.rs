@@ -38,10 +38,6 @@ pub(super) struct Shared {
     pub(super) stalled_gateways: StalledGateways,
     /// Counts the reads that could have involved other replicas, in order to sample some of them for read repair.
     pub(super) replicated_reads: u64,
-    /// Total size in bytes of the writes whose version has not been created yet.
-    pub(super) pending_write_bytes: usize,
-    /// Number of listings in the table. Each may hold a page from several replicas.
-    pub(super) listings: usize,
     /// The listing and the key of each get that has no outcome yet.
     pub(super) gets: BTreeMap<GetId, (Requester, Key)>,
     /// The gets that the shard has yet to start.

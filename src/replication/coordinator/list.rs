@@ -27,7 +27,6 @@ use super::responses::merge_all;
 use super::staleness::counts_local_writes;
 use crate::causality::VersionSet;
 use crate::io::{ScanPage, ScanResult, Unreadable};
-use crate::limits::MAX_SCANS_IN_FLIGHT;
 use crate::paxos::rules::Nodes;
 use crate::peer::{List, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::{Quorum, QuorumStatus, Quorums};
@@ -81,11 +80,6 @@ impl Listing {
 
     /// Scans the local replica, which counts as a response, and asks as many others as the quorum needs.
     pub(super) fn start(&mut self, cx: &mut RequestContext) -> Progress {
-        let scans = cx.state.store_reads.scans_in_flight().max(cx.shared.listings);
-        if !cx.state.has_capacity() || scans >= MAX_SCANS_IN_FLIGHT {
-            cx.reply(Err(ServerError::overloaded()));
-            return Progress::Done;
-        }
         let reads_locally = cx.state.is_readable_replica(self.fanout.partition);
         if self.is_local(cx.state.quorums) {
             self.fanout.use_local_quorum(cx.state);

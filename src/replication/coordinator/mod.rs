@@ -261,9 +261,6 @@ impl Coordinator {
         request: Request,
         local_error: Option<ServerError>,
     ) {
-        if !state.has_capacity() {
-            return state.reply(reply_to.requester, Err(ServerError::overloaded()));
-        }
         self.forwarded_count += 1;
         state.stats.forwarded += 1;
         let mut forward =
@@ -708,11 +705,11 @@ impl Coordinator {
         !stragglers.is_empty()
     }
 
-    /// Returns the sum of all table sizes and byte counts, which is 0 for an idle coordinator.
+    /// Returns the number of entries in all tables.
     pub(super) fn in_flight(&self) -> usize {
         let shared = &self.shared;
         let requests = self.requests.len() + self.read_repairs.len() + shared.late_writes.len();
-        requests + shared.awaiting_layout.len() + shared.gets.len() + shared.pending_write_bytes
+        requests + shared.awaiting_layout.len() + shared.gets.len()
     }
 
     fn context<'a>(&'a mut self, state: &'a mut ShardState, reply_to: ReplyTo) -> RequestContext<'a> {
@@ -722,8 +719,8 @@ impl Coordinator {
     /// Adds a request that has passed admission control.
     fn insert(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: ActiveRequest) {
         state.coordinated_requests += 1;
-        self.shared.pending_write_bytes += request.pending_write_bytes();
-        self.shared.listings += usize::from(request.is_listing());
+        state.pending_write_bytes += request.pending_write_bytes();
+        state.listings += usize::from(request.is_listing());
         self.requests.insert(reply_to, request);
     }
 
@@ -731,8 +728,8 @@ impl Coordinator {
     fn remove(&mut self, state: &mut ShardState, requester: Requester) -> Option<(ReplyTo, ActiveRequest)> {
         let (reply_to, request) = self.requests.remove(requester)?;
         state.coordinated_requests -= 1;
-        self.shared.pending_write_bytes -= request.pending_write_bytes();
-        self.shared.listings -= usize::from(request.is_listing());
+        state.pending_write_bytes -= request.pending_write_bytes();
+        state.listings -= usize::from(request.is_listing());
         Some((reply_to, request))
     }
 }

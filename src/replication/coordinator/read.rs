@@ -141,10 +141,6 @@ impl Read {
 
     /// Reads the local replica, which counts as a response and may be all that is needed, and asks the others.
     pub(super) fn start(&mut self, cx: &mut RequestContext, cached: Cached) -> Progress {
-        if !cx.state.has_capacity() {
-            cx.reply(Err(ServerError::overloaded()));
-            return Progress::Done;
-        }
         self.halfway_to_deadline = cx.now() + cx.time_left() / 2;
         self.choose_quorum(cx.state);
         self.capture_proofs(cx.state);

@@ -1,4 +1,4 @@
-//! The first phase of a put or delete: admission, deduplication of retries, and the creation of the new version.
+//! The first phase of a put or delete: validation, deduplication of retries, and the creation of the new version.
 //! `replicate.rs` has the second phase.
 //!
 //! A blind write first reads W replicas, so that it replaces every earlier write whose quorum overlaps its own. If too
@@ -20,7 +20,6 @@ use super::timestamp::{FirstSent, protected_range};
 use crate::causality::{Context, ContextKey, Operation, Replacement, Supersedes, Version, VersionSet, Write};
 use crate::io::Cached;
 use crate::io::store::LocalStore;
-use crate::limits::MAX_PENDING_WRITE_BYTES;
 use crate::quorum::{FORWARDED_LOCAL_QUORUM, Quorum, Quorums};
 use crate::state::ShardState;
 use crate::state::key_queues::KeyVersions;
@@ -42,7 +41,7 @@ pub(super) struct PendingWrite {
 }
 
 impl PendingWrite {
-    /// Validates and admits a put or, if `value` is `None`, a delete.
+    /// Validates a put or, if `value` is `None`, a delete.
     pub(super) fn new(
         cx: &mut RequestContext,
         key: Key,
@@ -55,9 +54,6 @@ impl PendingWrite {
         let state = &mut *cx.state;
         if state.wal_failed {
             return Err(ServerError::WalFailed { core: state.core });
-        }
-        if cx.shared.pending_write_bytes >= MAX_PENDING_WRITE_BYTES {
-            return Err(ServerError::overloaded());
         }
         state.quorums.validate(options.quorum)?;
         let needed = state.required_responses(partition, options.quorum, true);
@@ -87,9 +83,6 @@ impl PendingWrite {
         if !write.is_on_replica(state) && (write.requires_replica() || !state.hints.has_capacity()) {
             state.stats.quorum_failures += 1;
             return Err(write.quorum_error());
-        }
-        if !state.has_capacity() {
-            return Err(ServerError::overloaded());
         }
         Ok(write)
     }

@@ -64,8 +64,6 @@ pub enum AdmissionError {
         pending_bytes: u64,
         /// Limit in bytes.
         max: u64,
-        /// Whether writes resume only after a flush, which takes far longer than a group commit, and may hang.
-        awaits_flush: bool,
     },
     /// The disk is full. Reads and deletes continue, and puts resume when space is freed.
     #[error("the disk is full")]

@@ -113,7 +113,7 @@ impl Reader {
             epoch: state.epoch(),
         };
         let progress = match store.get(&read.key) {
-            _ if !state.view.reads_use_newest() || !state.has_capacity() => Progress::Unconfirmed,
+            _ if !state.view.reads_use_newest() => Progress::Unconfirmed,
             _ if !state.is_voting_replica(read.partition) => read.delegate(state),
             Cached::Hit(register) => read.confirm(state, register),
             Cached::Miss => {

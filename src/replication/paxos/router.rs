@@ -24,8 +24,7 @@ use super::writers::{Writers, check_client_id};
 use crate::collections::timers::Timers;
 use crate::io::store::{AdmissionError, LocalStore};
 use crate::limits::{
-    FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MAX_PENDING_WRITE_BYTES, MIN_BULK_VALUE_BYTES, MIN_LARGE_SET_BYTES,
-    ROUTE_RETRY_DELAY, WAIT_MARGIN,
+    FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MIN_BULK_VALUE_BYTES, MIN_LARGE_SET_BYTES, ROUTE_RETRY_DELAY, WAIT_MARGIN,
 };
 use crate::paxos::rules::Nodes;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
@@ -38,8 +37,6 @@ use crate::state::verdict::Verdict;
 #[derive(Debug)]
 pub(crate) struct Router {
     requests: RequestTable<Pending>,
-    /// The total size of their values in bytes.
-    bytes: usize,
     /// The requests whose next proposer has to be chosen.
     pub(super) unrouted: VecDeque<Requester>,
     /// Each timer belongs to one attempt of a request.
@@ -89,7 +86,6 @@ impl Router {
     pub(super) fn new(seed: u64, first_writer: u64) -> Router {
         Router {
             requests: RequestTable::new(seed),
-            bytes: 0,
             unrouted: VecDeque::new(),
             timers: Timers::default(),
             writers: Writers::new(seed, first_writer),
@@ -105,7 +101,7 @@ impl Router {
         self.requests.get(requester)
     }
 
-    /// Admits a request for a linearizable key, from a client or forwarded by a peer.
+    /// Starts a request for a linearizable key, from a client or forwarded by a peer.
     pub(crate) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, key: Key, mut request: Request) {
         let bytes = request.value_bytes();
         if let Err(error) = request.validate() {
@@ -116,9 +112,6 @@ impl Router {
             && let Err(error) = check_client_id(id, request.options().retry, state.cluster_time())
         {
             return state.reply(reply_to.requester, Err(error));
-        }
-        if !state.has_capacity() || self.bytes + bytes > MAX_PENDING_WRITE_BYTES {
-            return state.reply(reply_to.requester, Err(ServerError::overloaded()));
         }
         let writer = (request.is_write() && request.operation().is_none()).then(|| self.writers.acquire(&key));
         if let Some(writer) = writer {
@@ -149,7 +142,7 @@ impl Router {
         };
         self.requests.insert(reply_to, pending);
         self.unrouted.push_back(reply_to.requester);
-        self.bytes += bytes;
+        state.pending_write_bytes += bytes;
         state.coordinated_requests += 1;
     }
 
@@ -295,7 +288,7 @@ impl Router {
             return self.reroute(requester);
         }
         let Some((_, pending)) = self.requests.remove(requester) else { return };
-        self.bytes -= pending.request.value_bytes();
+        state.pending_write_bytes -= pending.request.value_bytes();
         state.coordinated_requests -= 1;
         if let Some(writer) = pending.writer {
             self.writers.release(&pending.key, writer);

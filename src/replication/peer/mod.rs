@@ -520,7 +520,7 @@ pub enum Rejection {
     Overloaded,
     /// The peer's disk is full.
     DiskFull,
-    /// The peer is waiting for a flush or a stalled WAL, so the next replica may take over as the proposer.
+    /// The peer's store or WAL has stopped making progress, so the next replica may take over as the proposer.
     DiskHung,
     /// The peer's WAL has failed, and its shard rejects writes until the node restarts.
     WalFailed,

@@ -53,9 +53,7 @@ pub(crate) fn on_pull(state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>
     if !state.serves(pull.partition, pull.scope) {
         return state.respond(reply_to.requester, reject(state, pull.partition));
     }
-    if !state.admit_scan(reply_to, PendingResponse::Scan) {
-        return;
-    }
+    state.pending_responses.insert(reply_to, PendingResponse::Scan);
     let mode = if pull.wants_versions() {
         ScanMode::Versions { known: pull.known.clone(), max_bytes: state.throttle.page_bytes() }
     } else {

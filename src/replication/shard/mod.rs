@@ -1,7 +1,7 @@
 //! The shard: the state machine that one CPU core runs. `Shard::handle` dispatches each input to a component.
 //!
 //! ```text
-//!   admission     decides when a client's request may start
+//!   admission     decides whether a request starts, waits or is refused
 //!   coordinator   client requests, including those that peers forward
 //!   replica       peer requests for the keys of this shard
 //!   paxos         requests for linearizable keys, and votes on them
@@ -29,8 +29,8 @@ use sloop_wire::message::{OperationNumber, Request, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
-use super::admission::Admission;
 use super::admission::write_stall::{MAX_RESUMED_BYTES, Write, WriteStall};
+use super::admission::{Admission, capacity};
 use super::causality::VersionSet;
 use super::coordinator::Coordinator;
 pub use super::coordinator::staleness::RegionLag;
@@ -344,6 +344,7 @@ impl Shard {
         true
     }
 
+    /// Refuses a write for which the store has no room, and which cannot wait any longer.
     fn reject_stalled(&mut self, requester: Requester, write: &Write) {
         let is_hung = self.write_stall.is_hung(self.state.now.instant) || self.state.is_wal_stalled();
         match write {
@@ -355,35 +356,40 @@ impl Shard {
         }
     }
 
-    /// Starts a client request. A write that the local store rejects is forwarded to another replica.
+    /// Starts a client's request, unless the store or the shard has no room for it. A write that the store rejects for
+    /// another reason goes to another replica.
     #[inline]
     fn on_request(&mut self, reply_to: ReplyTo, request: Request, store: &mut impl LocalStore) {
         let Shard { state, coordinator, paxos, .. } = self;
-        let needs_store = || linearizable_key(&request).is_none() || state.is_replica(request.partition(state.ring));
-        if request.is_write()
-            && store.is_backlogged()
-            && needs_store()
+        let key = linearizable_key(&request);
+        let mut store_error = None;
+        if request.is_write() {
+            store_error = store.admit_to(|| request.partition(state.ring), || request.may_shrink()).err();
+        }
+        if let Some(AdmissionError::Overloaded { .. }) = store_error
+            && (key.is_none() || state.is_replica(request.partition(state.ring)))
             && self.write_stall.on_store_full(state.now.instant)
         {
             return self.write_stall.push(state.now.instant, reply_to, Write::Client(Box::new(request)));
         }
-        if let Some(key) = linearizable_key(&request) {
-            if matches!(request, Request::Get(_)) && request.validate().is_ok() {
-                return paxos.reader.start(state, store, &mut paxos.router, reply_to, key);
+        if let Err(error) = capacity::check_request(state, &request) {
+            return state.reply(reply_to.requester, Err(error));
+        }
+        match (key, store_error) {
+            (Some(key), _) if matches!(request, Request::Get(_)) && request.validate().is_ok() => {
+                paxos.reader.start(state, store, &mut paxos.router, reply_to, key);
             }
-            return paxos.router.on_request(state, reply_to, key, request);
+            // Only the store of the proposer matters, which may be another node.
+            (Some(key), _) => paxos.router.on_request(state, reply_to, key, request),
+            (None, None) => coordinator.on_request(state, store, reply_to, request),
+            (None, Some(AdmissionError::Overloaded { .. })) => {
+                state.reply(reply_to.requester, Err(ServerError::overloaded()));
+            }
+            (None, Some(error)) => match request.validate() {
+                Ok(()) => coordinator.forward(state, reply_to, request, Some(error.to_server_error(state.core))),
+                Err(invalid) => state.reply(reply_to.requester, Err(invalid)),
+            },
         }
-        if request.is_write()
-            && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.may_shrink())
-        {
-            let error = rejection.to_server_error(state.core);
-            return match (rejection, request.validate()) {
-                (AdmissionError::Overloaded { .. }, _) => state.reply(reply_to.requester, Err(error)),
-                (_, Err(invalid)) => state.reply(reply_to.requester, Err(invalid)),
-                (_, Ok(())) => coordinator.forward(state, reply_to, request, Some(error)),
-            };
-        }
-        coordinator.on_request(state, store, reply_to, request);
     }
 
     /// Serves a peer's request. If the peer uses an older layout, the request is rejected with the id of the newer one.
@@ -408,21 +414,21 @@ impl Shard {
         if request.is_write()
             && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.may_shrink())
         {
-            let rejection = match rejection {
+            return match rejection {
                 AdmissionError::Overloaded { .. } if self.write_stall.on_store_full(state.now.instant) => {
-                    return self.write_stall.push(state.now.instant, reply_to, Write::Peer(sender, request));
+                    self.write_stall.push(state.now.instant, reply_to, Write::Peer(sender, request))
                 }
-                AdmissionError::Overloaded { awaits_flush, .. }
-                    if is_proposal(&request) && (awaits_flush || state.is_wal_stalled()) =>
-                {
-                    Rejection::DiskHung
+                AdmissionError::Overloaded { .. } => {
+                    self.reject_stalled(reply_to.requester, &Write::Peer(sender, request))
                 }
-                rejection => rejection.into(),
+                rejection => state.respond(reply_to.requester, PeerResponse::Rejected(rejection.into())),
             };
-            return state.respond(reply_to.requester, PeerResponse::Rejected(rejection));
         }
         if let Some(rejection) = check_peer_request(state, sender, &request) {
             return state.respond(reply_to.requester, PeerResponse::Rejected(rejection));
+        }
+        if capacity::check_peer_request(state, &request).is_err() {
+            return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Overloaded));
         }
         match request {
             PeerRequest::Forward(request) => match linearizable_key(&request) {
@@ -820,9 +826,6 @@ fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &Pee
     }
     if sender.layout.is_newer_than(local_layout) {
         state.effects.push(Effect::SyncLayout(sender.layout));
-    }
-    if !state.has_capacity() {
-        return Some(Rejection::Overloaded);
     }
     if request.is_read() {
         let partition = request.partition(state.ring);

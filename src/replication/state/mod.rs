@@ -115,6 +115,10 @@ pub(crate) struct ShardState {
     pub(crate) pending_responses: RequestTable<PendingResponse>,
     /// Number of requests in the tables of the coordinator and of Paxos.
     pub(crate) coordinated_requests: usize,
+    /// Total size of those that are linearizable writes, or writes whose version has not been created yet.
+    pub(crate) pending_write_bytes: usize,
+    /// Number of those that are listings. Each may hold a page from several replicas.
+    pub(crate) listings: usize,
     /// Forwarded writes that another coordinator may have applied.
     maybe_written: BTreeMap<Requester, MaybeWritten>,
     /// The outcomes of the gets of listings, until the coordinator takes them.
@@ -179,6 +183,8 @@ impl ShardState {
             store_reads: StoreReads::new(seed),
             pending_responses: RequestTable::new(seed),
             coordinated_requests: 0,
+            pending_write_bytes: 0,
+            listings: 0,
             maybe_written: BTreeMap::new(),
             finished_gets: Vec::new(),
             fences: Fences::new(seed),
@@ -186,11 +192,16 @@ impl ShardState {
         }
     }
 
-    /// Returns the number of entries in all tables.
+    /// Returns the sum of all table sizes and byte counts, which is 0 for an idle shard.
     pub(crate) fn in_flight(&self) -> usize {
         let requests = self.rpcs.in_flight() + self.pending_responses.len() + self.maybe_written.len();
         let reads = self.store_reads.loads_in_flight() + self.store_reads.scans_in_flight();
-        self.keys.len() + requests + self.passed_writes.len() + reads + self.fences.hidden_count()
+        self.keys.len()
+            + requests
+            + self.passed_writes.len()
+            + reads
+            + self.fences.hidden_count()
+            + self.pending_write_bytes
     }
 
     /// Returns the cluster time, on which all nodes agree to within about a second. Timestamps and TTLs use it.
@@ -309,8 +320,7 @@ impl ShardState {
         self.view.member(node).map(|member| (node, member.cores.core_of(partition)))
     }
 
-    /// Admission control: returns whether there is room for another pending request. If not, the shard rejects new
-    /// requests as overloaded.
+    /// Returns whether there is room for another pending request.
     pub(crate) fn has_capacity(&self) -> bool {
         (self.coordinated_requests + self.pending_responses.len()).max(self.store_reads.loads_in_flight())
             < MAX_PENDING_REQUESTS

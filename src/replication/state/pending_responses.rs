@@ -6,7 +6,6 @@ use sloop_wire::types::Key;
 use super::ShardState;
 use super::continuations::{ReplyTo, Requester};
 use crate::ids::Lsn;
-use crate::limits::MAX_SCANS_IN_FLIGHT;
 use crate::peer::{BeforeWrite, Confirm, Merge, PeerResponse, Rejection, Vote};
 
 /// What the response to a peer's request is waiting for.
@@ -80,17 +79,6 @@ impl ShardState {
         if self.pending_responses.remove(requester).is_some() {
             self.respond(requester, response);
         }
-    }
-
-    /// Admits a request that needs a scan, or rejects it as overloaded and returns false.
-    pub(crate) fn admit_scan(&mut self, reply_to: ReplyTo, pending: PendingResponse) -> bool {
-        let is_admitted = self.store_reads.scans_in_flight() < MAX_SCANS_IN_FLIGHT;
-        if is_admitted {
-            self.pending_responses.insert(reply_to, pending);
-        } else {
-            self.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Overloaded));
-        }
-        is_admitted
     }
 
     /// Responds to a peer once a WAL record has been fsynced.

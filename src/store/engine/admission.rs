@@ -88,11 +88,9 @@ impl Engine {
         if self.log.segment_failure() == Some(DiskError::Full) {
             return Err(AdmissionError::DiskFull);
         }
-        match self.backlog_levels().into_iter().enumerate().find(|(_, (held, max))| held >= max) {
+        match self.backlog_levels().into_iter().find(|(held, max)| held >= max) {
             Some(_) if self.flush_hit_full_disk() => Err(AdmissionError::DiskFull),
-            Some((level, (held, max))) => {
-                Err(AdmissionError::Overloaded { pending_bytes: held, max, awaits_flush: level > 0 })
-            }
+            Some((held, max)) => Err(AdmissionError::Overloaded { pending_bytes: held, max }),
             None => Ok(()),
         }
     }

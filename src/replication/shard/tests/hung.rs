@@ -51,12 +51,14 @@ fn timed_out_writes_leave_the_queues() {
 #[test]
 fn hung_store_limits_pending_write_bytes() {
     let mut harness = hung();
-    let value = "x".repeat(MAX_PENDING_WRITE_BYTES / 4);
-    let admitted: Vec<RequestId> = (0..4).map(|n| harness.request(put(&format!("key {n}"), &value))).collect();
-    assert!(is_overloaded(harness.call(put("one more", "x"))));
+    let value = "x".repeat(MAX_PENDING_WRITE_BYTES * 2 / 7);
+    let admitted = ["a", "b", "c"].map(|name| harness.request(put(name, &value)));
+    assert!(is_overloaded(harness.call(put("one more", &value))));
+    assert!(is_overloaded(harness.call(put("=linearizable", &value))), "both kinds of keys share the limit");
+    let small = harness.request(put("small", "x"));
 
     harness.finish_loads();
     harness.sync();
-    assert!(admitted.into_iter().all(|id| harness.outcome(id).is_ok()));
-    harness.write(put("one more", "x"));
+    assert!(admitted.into_iter().chain([small]).all(|id| harness.outcome(id).is_ok()));
+    harness.write(put("one more", &value));
 }

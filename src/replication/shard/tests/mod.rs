@@ -49,7 +49,7 @@ impl LocalStore for Memory<'_> {
     }
 
     fn admit_to(&self, _: impl FnOnce() -> Partition, _: impl FnOnce() -> bool) -> Result<(), AdmissionError> {
-        let error = AdmissionError::Overloaded { pending_bytes: 1, max: 1, awaits_flush: true };
+        let error = AdmissionError::Overloaded { pending_bytes: 1, max: 1 };
         if self.is_full { Err(error) } else { Ok(()) }
     }
 

@@ -267,8 +267,7 @@ fn only_corrupt_partition_rejects_writes() {
 fn backlog_rejects_writes_as_overloaded() {
     let (mut engine, mut shard) = setup();
     engine.append(shard.insert("a", &[0; 5_000]));
-    let Err(AdmissionError::Overloaded { pending_bytes: held, max: 4_096, awaits_flush: false }) = engine.admit()
-    else {
+    let Err(AdmissionError::Overloaded { pending_bytes: held, max: 4_096 }) = engine.admit() else {
         panic!("{:?}", engine.admit());
     };
     assert!(held > 5_000);
@@ -297,10 +296,7 @@ fn wal_stays_bounded_while_flushes_fail() {
             engine.on_segment_ready(SpareSegment { id: SegmentId(10 + segments), bytes: request.bytes });
         }
     }
-    assert!(matches!(
-        engine.admit(),
-        Err(AdmissionError::Overloaded { pending_bytes: 131_072.., max: 131_072, awaits_flush: true })
-    ));
+    assert!(matches!(engine.admit(), Err(AdmissionError::Overloaded { pending_bytes: 131_072.., max: 131_072 })));
     assert!(engine.next_flush(NOW + SECOND).is_some());
     engine.on_flushed();
     flush_all(&mut engine);

@@ -349,7 +349,7 @@ mod tests {
 
     #[tokio::test]
     async fn hedged_write_reports_ambiguous_outcome() {
-        let overloaded = || async { Ok(ClientResponse::Single(Err(ServerError::overloaded()))) };
+        let overloaded = || async { Ok(ClientResponse::Single(Err(ServerError::overloaded(None)))) };
         let lost = || async { Err(Error::disconnected(true)) };
         for is_first_lost in [true, false] {
             let hedger = Hedger::new(100);

@@ -401,7 +401,7 @@ async fn take_slot<'a>(slots: &'a Semaphore, backlog: &Semaphore, deadline: Inst
         return Ok(slot);
     }
     // A retry would only join the same queue again.
-    Err(ServerError::Overloaded { retry_after_ms: millis(time_left).into() }.into())
+    Err(ServerError::Overloaded { retry_after_ms: millis(time_left).into(), cause: None }.into())
 }
 
 /// Sends a request with its timeout, and waits for the response. If the caller gives up while the request is still
@@ -468,7 +468,7 @@ fn millis(time: Duration) -> u16 {
 /// Returns the delay before the next attempt, or `None` if the request must not be retried.
 fn retry_delay(error: &Error, request: &ClientRequest, backoff: Duration) -> Option<Duration> {
     match error {
-        Error::Server(ServerError::Overloaded { retry_after_ms }) => {
+        Error::Server(ServerError::Overloaded { retry_after_ms, .. }) => {
             Some(backoff.max(Duration::from_millis((*retry_after_ms).into())))
         }
         Error::Server(ServerError::ShuttingDown | ServerError::TooManyConnections { .. }) => Some(backoff),

@@ -136,7 +136,7 @@ fn spawn_worker(core: u16, connections: flume::Sender<Accepted>) -> flume::Sende
                 ControlMessage::Request(ControlRequest::Hotspots { reply }) => {
                     let _ = reply.send(Hotspots::default());
                 }
-                ControlMessage::Request(ControlRequest::View(_)) => {}
+                ControlMessage::Request(ControlRequest::View(_) | ControlRequest::Refused(_)) => {}
                 ControlMessage::ListClients(reply) => {
                     let _ = reply.send(vec![]);
                 }

@@ -240,7 +240,7 @@ fn results_are_gathered_in_any_order() {
 
 #[test]
 fn one_failure_fails_the_whole_command() {
-    assert!(gathered("MGET a b", vec![found(None), Err(ServerError::overloaded())]).starts_with("-TRYAGAIN "));
+    assert!(gathered("MGET a b", vec![found(None), Err(ServerError::overloaded(None))]).starts_with("-TRYAGAIN "));
     assert!(gathered("MSET a 1 b 2", vec![Err(ServerError::DiskFull); 2]).starts_with("-UNCERTAIN "));
     let large = found(Some(vec![0; MAX_VALUE_BYTES].into()));
     assert!(gathered("MGET a a a a a a a", vec![large; 7]).starts_with("-UNSUPPORTED the reply would be larger "));

@@ -11,7 +11,7 @@
 use bytes::{BufMut, BytesMut};
 
 use super::codec::{DecodeError, Reader, Result, UNKNOWN_STALENESS, put_bytes32, put_text, put_u64s, unknown_tag};
-use crate::message::{ContextError, EditError, Precondition, ServerError, VersionLimit};
+use crate::message::{ContextError, EditError, Precondition, Refusal, ServerError, VersionLimit};
 use crate::types::{CoreId, LengthError, WallTime};
 
 /// Maximum length of an error message in bytes. Longer ones are truncated.
@@ -89,7 +89,7 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
         ServerError::Unauthorized => (40, 0, 0),
         ServerError::UnsupportedVersion { min, max } => (41, min.into(), max.into()),
         ServerError::Forbidden { .. } => (42, 0, 0),
-        ServerError::Overloaded { retry_after_ms } => (100, retry_after_ms.into(), 0),
+        ServerError::Overloaded { retry_after_ms, .. } => (100, retry_after_ms.into(), 0),
         ServerError::DiskFull => (101, 0, 0),
         ServerError::ShuttingDown => (102, 0, 0),
         ServerError::TooManyConnections { open, max } => (103, open.into(), max.into()),
@@ -149,7 +149,7 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         40 => ServerError::Unauthorized,
         41 => ServerError::UnsupportedVersion { min: checked_narrow(first)?, max: checked_narrow(second)? },
         42 => ServerError::Forbidden { reason: text },
-        100 => ServerError::Overloaded { retry_after_ms: checked_narrow(first)? },
+        100 => ServerError::Overloaded { retry_after_ms: checked_narrow(first)?, cause: Refusal::from_message(&text) },
         101 => ServerError::DiskFull,
         102 => ServerError::ShuttingDown,
         103 => ServerError::TooManyConnections { open: checked_narrow(first)?, max: checked_narrow(second)? },

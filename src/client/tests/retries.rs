@@ -67,7 +67,7 @@ async fn reads_are_retried() {
 #[tokio::test]
 async fn retry_honors_retry_after() {
     let (node, client) = start_node().await;
-    node.inject(Fault::Reject(ServerError::Overloaded { retry_after_ms: 30 })).await;
+    node.inject(Fault::Reject(ServerError::Overloaded { retry_after_ms: 30, cause: None })).await;
     let started = Instant::now();
     client.put("a", "1").await.unwrap();
     assert!(started.elapsed() >= Duration::from_millis(30));
@@ -105,7 +105,7 @@ async fn write_is_incomplete_if_another_attempt_may_run() {
     let (node, client) = start_node().await;
     for (key, fault, is_incomplete) in [
         ("a", Fault::None, false),
-        ("a", Fault::Reject(ServerError::overloaded()), false),
+        ("a", Fault::Reject(ServerError::overloaded(None)), false),
         ("a", Fault::DropRequest, true),
         ("=a", Fault::DropRequest, false),
     ] {
@@ -117,7 +117,7 @@ async fn write_is_incomplete_if_another_attempt_may_run() {
 #[tokio::test]
 async fn retry_has_the_timestamp_of_the_first_attempt() {
     let (node, client) = start_node().await;
-    node.inject(Fault::Reject(ServerError::Overloaded { retry_after_ms: 100 })).await;
+    node.inject(Fault::Reject(ServerError::Overloaded { retry_after_ms: 100, cause: None })).await;
     let retried = client.put("a", "1").await.unwrap();
     let next = client.put("b", "1").await.unwrap();
     assert!(retried.written_at.0 + 100 <= next.written_at.0, "{retried:?}, {next:?}");

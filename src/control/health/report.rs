@@ -194,7 +194,7 @@ pub(super) fn load_findings(name: &str, series: &TimeSeries) -> Vec<Finding> {
         findings.push(kind.of_node(name, "has failed requests", cause, advice));
     }
     if let rejected @ 1.. = count("overloaded") {
-        let cause = format!("It rejected {rejected} requests in the last 30 s.");
+        let cause = format!("It rejected {rejected} requests in the last 30 s. Its log names the cause.");
         findings.push(Kind::OVERLOADED.of_node(name, "is overloaded", cause, reduce_load));
     }
     if series.current.levels.get("backpressure").is_some_and(|level| *level > MAX_BACKPRESSURE) {

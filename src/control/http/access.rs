@@ -21,7 +21,7 @@ use sloop_runtime::fair::Limiter;
 use sloop_runtime::net::auth::{Access, NODE, Permission};
 use sloop_runtime::net::client_status::MIN_STALL;
 use sloop_runtime::worker::mailbox::HttpClient;
-use sloop_wire::message::{Outcome, Request as KeyRequest, ServerError};
+use sloop_wire::message::{Outcome, Refusal, Request as KeyRequest, ServerError};
 use sloop_wire::types::Key;
 
 use super::budget::{Budget, PermitBody};
@@ -122,6 +122,10 @@ pub(super) async fn authenticate(state: &AppState, mut request: Request, next: N
             error.into_response()
         }
     };
+    // The workers have recorded the refusals with other causes.
+    if response.extensions().get() == Some(&Refusal::HttpLimit) {
+        state.node.workers.record_refusal(Refusal::HttpLimit);
+    }
     // Prevent browsers from running a stored value as a script in the dashboard's origin.
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response

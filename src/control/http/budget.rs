@@ -10,7 +10,7 @@ use hyper::body::{Frame, SizeHint};
 use sloop_replication::io::tenant::Tenant;
 use sloop_runtime::fair::{Limiter, Permit};
 use sloop_wire::limits::DEFAULT_TIMEOUT;
-use sloop_wire::message::ServerError;
+use sloop_wire::message::{Refusal, ServerError};
 use tokio::time::{Instant, timeout_at};
 
 use super::Result;
@@ -72,7 +72,9 @@ impl Budget {
 
     async fn acquire_until(&self, deadline: Instant, amount: usize) -> Result<Permit> {
         let permit = timeout_at(deadline, self.limiter.acquire(self.tenant, amount)).await;
-        permit.map_err(|_elapsed| ServerError::Overloaded { retry_after_ms: 1_000 }.into())
+        permit.map_err(|_elapsed| {
+            ServerError::Overloaded { retry_after_ms: 1_000, cause: Some(Refusal::HttpLimit) }.into()
+        })
     }
 }
 

@@ -106,7 +106,7 @@ impl ApiError {
             ServerError::QuorumImpossible { requested, replication_factor } => {
                 json!({"asked": requested, "copies": replication_factor})
             }
-            ServerError::Overloaded { retry_after_ms } => json!({"retryAfterMs": retry_after_ms}),
+            ServerError::Overloaded { retry_after_ms, .. } => json!({"retryAfterMs": retry_after_ms}),
             ServerError::TooStale { max_staleness_ms, staleness_ms } => {
                 json!({"acceptedMs": max_staleness_ms, "provenMs": staleness_ms})
             }
@@ -123,7 +123,7 @@ impl ApiError {
         }
         match self.server_error()? {
             ServerError::Unauthorized => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
-            ServerError::Overloaded { retry_after_ms } => {
+            ServerError::Overloaded { retry_after_ms, .. } => {
                 Some((RETRY_AFTER, HeaderValue::from(retry_after_ms.div_ceil(1_000))))
             }
             ServerError::PreconditionFailed { context, .. } => Some((CONTEXT.clone(), context_header(context)?)),
@@ -184,6 +184,9 @@ impl IntoResponse for ApiError {
         }
         let mut response = (self.status(), axum::Json(body)).into_response();
         response.headers_mut().extend(self.header());
+        if let Some(ServerError::Overloaded { cause: Some(cause), .. }) = self.server_error() {
+            response.extensions_mut().insert(*cause);
+        }
         response.headers_mut().extend(revision.and_then(revision_tag).map(|tag| (ETAG, tag)));
         response
     }

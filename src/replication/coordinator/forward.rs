@@ -171,7 +171,7 @@ impl Forward {
             Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(layout))) => {
                 return if cx.wait_for_layout(layout) { Progress::Pending } else { self.resume(cx) };
             }
-            Ok(PeerResponse::Rejected(Rejection::Overloaded)) => (Some(ServerError::overloaded()), false),
+            Ok(PeerResponse::Rejected(Rejection::Overloaded)) => (Some(ServerError::overloaded(None)), false),
             Ok(PeerResponse::Rejected(Rejection::DiskFull)) => (Some(ServerError::DiskFull), false),
             // A relay also reports a timeout for a worker that got stuck after it had started the request.
             Err(RpcError::Lost) | Ok(PeerResponse::Rejected(Rejection::Timeout)) => (None, true),

@@ -187,7 +187,7 @@ impl Listing {
                 });
             }
             Ok(PeerResponse::Rejected(Rejection::Overloaded)) => {
-                self.on_replica_failed(cx, Some(ServerError::overloaded()));
+                self.on_replica_failed(cx, Some(ServerError::overloaded(None)));
             }
             _ => self.on_replica_failed(cx, None),
         }

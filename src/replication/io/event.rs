@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use sloop_wire::message::Refusal;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
@@ -10,6 +11,8 @@ use crate::peer::{PeerResponse, PeerResult, Rejection, RpcError};
 /// Something that an operator may need to know about. `Display` gives the log message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
+    /// A request of a client or a peer was refused as overloaded.
+    Refused(Refusal),
     /// A majority of a partition's replicas has lost data, so its linearizable keys wait for the operator.
     MajorityDamaged(Partition),
     /// A repair session has failed. The partition is retried after a backoff.
@@ -35,6 +38,10 @@ pub enum Event {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Event::Refused(cause) => write!(
+                f,
+                "requests are refused as overloaded ({cause}): see `sloop_refusals_total` and docs/reference/limits.md"
+            ),
             Event::MajorityDamaged(partition) => write!(
                 f,
                 "a majority of the replicas of partition {partition} have lost data, so its linearizable keys are \

@@ -1,7 +1,7 @@
 //! The part of the local store that a shard calls directly, because it only accesses memory. Everything that may need
 //! disk I/O is an [`Effect`](crate::io::Effect).
 
-use sloop_wire::message::ServerError;
+use sloop_wire::message::{Refusal, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Key};
 
@@ -81,7 +81,7 @@ impl AdmissionError {
     /// Converts the rejection into the error for a client.
     pub fn to_server_error(self, core: CoreId) -> ServerError {
         match self {
-            AdmissionError::Overloaded { .. } => ServerError::overloaded(),
+            AdmissionError::Overloaded { .. } => ServerError::overloaded(Refusal::DiskBacklog),
             AdmissionError::DiskFull => ServerError::DiskFull,
             AdmissionError::WalFailed => ServerError::WalFailed { core },
             AdmissionError::Corrupt(_) => ServerError::Unreadable { reason: self.to_string() },

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_wire::message::{Interpreter, Outcome, QuorumReport, Reply, Request, ServerError};
+use sloop_wire::message::{Interpreter, Outcome, QuorumReport, Refusal, Reply, Request, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::{HUNG_DISK_TIMEOUT, MAX_BALLOT_DELAY, PING_INTERVAL};
 use sloop_wire::types::{Instant, Key, NodeId, WallTime};
@@ -567,6 +567,7 @@ impl ActiveKey {
                     cx.router.on_disk_full(cx.state, requester);
                     continue;
                 }
+                Err(ServerError::Overloaded { cause: Some(cause), .. }) => cx.state.record_refusal(*cause),
                 _ => {}
             }
             cx.router.reply(cx.state, requester, outcome);
@@ -615,7 +616,7 @@ fn admit_programs(cx: &Context, pending: &Pending) -> Result<(), ServerError> {
     if is_within_share || pending.request.options().retry {
         pending.is_admitted.set(true);
     }
-    if pending.is_admitted.get() { Ok(()) } else { Err(ServerError::overloaded()) }
+    if pending.is_admitted.get() { Ok(()) } else { Err(ServerError::overloaded(Refusal::ScriptTime)) }
 }
 
 /// Returns where a new waiter goes. A retry follows its earlier attempt, so that it gets its reply in the round in

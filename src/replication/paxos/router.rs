@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use sloop_hedging::distance::SAMPLE_INTERVAL;
 use sloop_wire::limits::DEFAULT_TIMEOUT;
-use sloop_wire::message::{OperationNumber, Outcome, Reply, Request, SendTime, ServerError};
+use sloop_wire::message::{OperationNumber, Outcome, Refusal, Reply, Request, SendTime, ServerError};
 use sloop_wire::request::request_bytes;
 use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::{BYPASS_DELAY, PING_INTERVAL, YIELD_TIME};
@@ -184,6 +184,7 @@ impl Router {
                 }
                 // This proposer is still making progress, so no other one may take over.
                 Err(Some(error @ ServerError::Overloaded { .. })) => {
+                    state.record_refusal(Refusal::DiskBacklog);
                     self.reply(state, requester, Err(error));
                     return None;
                 }
@@ -223,7 +224,7 @@ impl Router {
                 outcome => return self.reply(state, requester, outcome),
             },
             Ok(PeerResponse::Rejected(Rejection::Overloaded)) => {
-                return self.reply(state, requester, Err(ServerError::overloaded()));
+                return self.reply(state, requester, Err(ServerError::overloaded(None)));
             }
             Ok(PeerResponse::Rejected(Rejection::DiskFull)) => (Some(ServerError::DiskFull), false),
             Ok(PeerResponse::Rejected(Rejection::Timeout)) | Err(RpcError::Lost) => (None, true),

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use sloop_hedging::peers::Health;
-use sloop_wire::message::{OperationNumber, Request, ServerError};
+use sloop_wire::message::{OperationNumber, Refusal, Request};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
@@ -309,7 +309,7 @@ impl Shard {
         let class = self.admission.classify(&self.state, store.merkle_trees(), tenant, key, &request);
         // A large write waits for memory in its socket, and may have used up its time there.
         if has_large_value(&request) && deadline.since(self.state.now.instant) < request.timeout() / 2 {
-            return self.state.reply(reply_to.requester, Err(ServerError::overloaded()));
+            return self.state.refuse(reply_to.requester, Refusal::RequestMemory);
         }
         if !self.admission.admits(&class) {
             return self.admission.enqueue(self.state.now.instant, id, &class, request, deadline);
@@ -337,7 +337,7 @@ impl Shard {
         } else if let Some((id, request, deadline)) = self.admission.next_admitted(now) {
             self.on_request(ReplyTo { requester: Requester::Client(id), deadline }, *request, store);
         } else if let Some(id) = self.admission.next_rejected() {
-            self.state.reply(Requester::Client(id), Err(ServerError::overloaded()));
+            self.state.refuse(Requester::Client(id), Refusal::Queue);
         } else {
             return false;
         }
@@ -346,14 +346,24 @@ impl Shard {
 
     /// Refuses a write for which the store has no room, and which cannot wait any longer.
     fn reject_stalled(&mut self, requester: Requester, write: &Write) {
-        let is_hung = self.write_stall.is_hung(self.state.now.instant) || self.state.is_wal_stalled();
         match write {
-            Write::Client(_) => self.state.reply(requester, Err(ServerError::overloaded())),
-            Write::Peer(_, request) if is_hung && is_proposal(request) => {
-                self.state.respond(requester, PeerResponse::Rejected(Rejection::DiskHung));
-            }
-            Write::Peer(..) => self.state.respond(requester, PeerResponse::Rejected(Rejection::Overloaded)),
+            Write::Client(_) => self.state.refuse(requester, Refusal::DiskBacklog),
+            Write::Peer(_, request) => self.refuse_peer(requester, request, Refusal::DiskBacklog),
         }
+    }
+
+    /// Refuses a peer's request. The peer turns to another replica, except that only a hung disk changes the proposer.
+    fn refuse_peer(&mut self, requester: Requester, request: &PeerRequest, cause: Refusal) {
+        let is_hung = self.write_stall.is_hung(self.state.now.instant) || self.state.is_wal_stalled();
+        let rejection = if !is_proposal(request) {
+            Rejection::Overloaded
+        } else if cause == Refusal::DiskBacklog && is_hung {
+            Rejection::DiskHung
+        } else {
+            return self.state.refuse(requester, cause);
+        };
+        self.state.record_refusal(cause);
+        self.state.respond(requester, PeerResponse::Rejected(rejection));
     }
 
     /// Starts a client's request, unless the store or the shard has no room for it. A write that the store rejects for
@@ -372,8 +382,8 @@ impl Shard {
         {
             return self.write_stall.push(state.now.instant, reply_to, Write::Client(Box::new(request)));
         }
-        if let Err(error) = capacity::check_request(state, &request) {
-            return state.reply(reply_to.requester, Err(error));
+        if let Err(cause) = capacity::check_request(state, &request) {
+            return state.refuse(reply_to.requester, cause);
         }
         match (key, store_error) {
             (Some(key), _) if matches!(request, Request::Get(_)) && request.validate().is_ok() => {
@@ -382,9 +392,7 @@ impl Shard {
             // Only the store of the proposer matters, which may be another node.
             (Some(key), _) => paxos.router.on_request(state, reply_to, key, request),
             (None, None) => coordinator.on_request(state, store, reply_to, request),
-            (None, Some(AdmissionError::Overloaded { .. })) => {
-                state.reply(reply_to.requester, Err(ServerError::overloaded()));
-            }
+            (None, Some(AdmissionError::Overloaded { .. })) => state.refuse(reply_to.requester, Refusal::DiskBacklog),
             (None, Some(error)) => match request.validate() {
                 Ok(()) => coordinator.forward(state, reply_to, request, Some(error.to_server_error(state.core))),
                 Err(invalid) => state.reply(reply_to.requester, Err(invalid)),
@@ -419,7 +427,7 @@ impl Shard {
                     self.write_stall.push(state.now.instant, reply_to, Write::Peer(sender, request))
                 }
                 AdmissionError::Overloaded { .. } => {
-                    self.reject_stalled(reply_to.requester, &Write::Peer(sender, request))
+                    self.refuse_peer(reply_to.requester, &request, Refusal::DiskBacklog)
                 }
                 rejection => state.respond(reply_to.requester, PeerResponse::Rejected(rejection.into())),
             };
@@ -427,8 +435,8 @@ impl Shard {
         if let Some(rejection) = check_peer_request(state, sender, &request) {
             return state.respond(reply_to.requester, PeerResponse::Rejected(rejection));
         }
-        if capacity::check_peer_request(state, &request).is_err() {
-            return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Overloaded));
+        if let Err(cause) = capacity::check_peer_request(state, &request) {
+            return self.refuse_peer(reply_to.requester, &request, cause);
         }
         match request {
             PeerRequest::Forward(request) => match linearizable_key(&request) {

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::{PeerCore, PeerTracker};
-use sloop_wire::message::{Outcome, Reply, ServerError};
+use sloop_wire::message::{Outcome, Refusal, Reply, ServerError};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{ActorId, CoreId, Key, NodeId, Now, WallTime};
 
@@ -51,6 +51,7 @@ use crate::causality::{AcceptorRecord, ContextKey, Register, VersionSet};
 use crate::collections::table::Table;
 use crate::hints::HintTable;
 use crate::ids::Lsn;
+use crate::io::event::Event;
 use crate::io::stats::Stats;
 use crate::io::{Effect, Effects, Hint, Mutation};
 use crate::limits::MAX_PENDING_REQUESTS;
@@ -396,6 +397,17 @@ impl ShardState {
     /// Records that another coordinator may have applied this write, so that the reply can account for it.
     pub(crate) fn record_maybe_written(&mut self, requester: Requester, write: MaybeWritten) {
         self.maybe_written.insert(requester, write);
+    }
+
+    /// Reports that this shard refuses a request, for the metrics and the log.
+    pub(crate) fn record_refusal(&mut self, cause: Refusal) {
+        self.effects.push(Effect::Event(Event::Refused(cause)));
+    }
+
+    /// Refuses a client's request, which a peer may have forwarded.
+    pub(crate) fn refuse(&mut self, requester: Requester, cause: Refusal) {
+        self.record_refusal(cause);
+        self.reply(requester, Err(ServerError::overloaded(cause)));
     }
 
     /// Replies to a client, or to the peer that forwarded the client's request.

@@ -4,6 +4,7 @@
 //! Labels have low cardinality: a core, an operation kind, an outcome, a peer or a token, but never a key or a client.
 //! Most series [lose the core](super::export) when they are exported.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use metrics::{Counter, Gauge, Histogram, with_local_recorder};
 use sloop_replication::peer::Traffic;
 use sloop_replication::shard::Health;
 use sloop_store::EngineStats;
-use sloop_wire::message::{Outcome, Reply, Request, ServerError};
+use sloop_wire::message::{Outcome, Refusal, Reply, Request, ServerError};
 use sloop_wire::types::CoreId;
 
 use super::lag::LagMetrics;
@@ -73,6 +74,9 @@ pub struct WorkerMetrics {
     operations: [[Counter; OUTCOMES.len()]; KINDS.len()],
     operation_seconds: [Histogram; KINDS.len()],
     deadlines: [[Counter; DEADLINES.len()]; CLASSES.len()],
+    refusals: [Counter; Refusal::ALL.len()],
+    /// The cause of the latest refusal, until the worker takes it for its log.
+    pub latest_refusal: Cell<Option<Refusal>>,
     staleness_seconds: Histogram,
     unbounded_reads: Counter,
     pub wal_syncs: Counter,
@@ -219,6 +223,10 @@ impl WorkerMetrics {
             let labels = [("core", core.to_owned()), ("class", class.to_owned()), ("outcome", outcome.to_owned())];
             counter("sloop_deadlines_total", "Requests by deadline class and outcome.", &labels)
         };
+        let refusals = |cause: Refusal| {
+            let labels = [("core", core.to_owned()), ("cause", cause.label().to_owned())];
+            counter("sloop_refusals_total", "Requests of clients and peers refused as overloaded, by cause.", &labels)
+        };
         let cross_core = |source: &str| {
             let labels = [("core", core.to_owned()), ("source", source.to_owned())];
             counter("sloop_cross_core_requests_total", "Requests relayed to another core of this node.", &labels)
@@ -238,6 +246,8 @@ impl WorkerMetrics {
             deadlines: CLASSES.map(|class| DEADLINES.map(|outcome| deadline(class, outcome))),
             operations: KINDS.map(|kind| OUTCOMES.map(|outcome| operation(kind, outcome))),
             operation_seconds: KINDS.map(seconds),
+            refusals: Refusal::ALL.map(refusals),
+            latest_refusal: Cell::new(None),
             wal_syncs: counter("sloop_wal_syncs_total", "Group commits, each of which is one durable WAL write."),
             wal_records: counter("sloop_wal_records_total", "Records written to the WAL."),
             wal_bytes: counter("sloop_wal_written_bytes_total", "Bytes written to the WAL, including padding."),
@@ -281,6 +291,13 @@ impl WorkerMetrics {
         }
         self.cache_hits.absolute(stats.cache_hits);
         self.cache_misses.absolute(stats.cache_misses);
+    }
+
+    /// Records that a request was refused as overloaded, and returns the error for its client.
+    pub fn record_refusal(&self, cause: Refusal) -> ServerError {
+        self.refusals[cause as usize].increment(1);
+        self.latest_refusal.set(Some(cause));
+        ServerError::overloaded(cause)
     }
 
     /// Records a completed request. The latency of failed requests is not recorded, so that they do not look like fast

@@ -10,7 +10,7 @@ use sloop_replication::admission::{REQUEST_BYTES, request_charge};
 use sloop_replication::ids::RequestId;
 use sloop_replication::io::Input;
 use sloop_replication::io::tenant::Tenant;
-use sloop_wire::message::{Request, ServerError};
+use sloop_wire::message::{Refusal, Request};
 use sloop_wire::types::Instant;
 
 use super::Worker;
@@ -175,7 +175,7 @@ impl Worker {
             page.deadline > now
         });
         for id in expired {
-            self.on_outcome(id, Err(ServerError::overloaded()));
+            self.refuse(id, Refusal::Listings);
         }
     }
 

@@ -11,7 +11,7 @@ use sloop_replication::io::tenant::Tenant;
 use sloop_replication::repair::OutOfSync;
 use sloop_replication::ring::View;
 use sloop_wire::limits::DEFAULT_TIMEOUT;
-use sloop_wire::message::{Outcome, Request, ServerError};
+use sloop_wire::message::{Outcome, Refusal, Request, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::CoreId;
 use tokio::sync::oneshot::{self, Receiver};
@@ -70,7 +70,7 @@ impl WorkerHandle {
         let core = self.cores.core_of(request.partition(self.ring));
         let (_, permits) = &self.workers[core.index()];
         let permit = timeout(request.timeout(), permits.acquire(tenant, 1)).await;
-        let _permit = permit.map_err(|_elapsed| ServerError::overloaded())?;
+        let _permit = permit.map_err(|_elapsed| ServerError::overloaded(Refusal::HttpLimit))?;
         let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
         let remaining_ms = millis(request.timeout()).saturating_sub(millis(arrived.elapsed()));
         if let Some(options) = request.options_mut() {
@@ -125,6 +125,11 @@ impl WorkerHandle {
             clients.extend(receive_within(DEFAULT_TIMEOUT, response).await?);
         }
         Ok(clients)
+    }
+
+    /// Has a worker count and log a refusal of the HTTP port, unless its mailbox is full.
+    pub fn record_refusal(&self, cause: Refusal) {
+        let _ = self.send_request(CoreId(0), ControlRequest::Refused(cause));
     }
 
     /// Sends a new cluster view to every worker. Fails if a mailbox is full, in which case the caller should retry.

@@ -9,7 +9,7 @@ use sloop_replication::io::tenant::Tenant;
 use sloop_replication::peer::{PeerRequest, PeerResponse};
 use sloop_replication::repair::OutOfSync;
 use sloop_replication::ring::{ChangeStep, View};
-use sloop_wire::message::{Outcome, Request, ServerError};
+use sloop_wire::message::{Outcome, Refusal, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{CoreId, Instant, Key};
 use tokio::sync::oneshot;
@@ -53,7 +53,7 @@ impl<T> Mailbox<T> {
     /// [`ServerError::Overloaded`] if the queue is full, or [`ServerError::ShuttingDown`] if the worker has exited.
     pub fn send(&self, message: T) -> Result<(), ServerError> {
         self.queue.try_send(message).map_err(|error| match error {
-            flume::TrySendError::Full(_) => ServerError::overloaded(),
+            flume::TrySendError::Full(_) => ServerError::overloaded(Refusal::CoreStalled),
             flume::TrySendError::Disconnected(_) => ServerError::ShuttingDown,
         })?;
         self.notifier.notify();
@@ -119,6 +119,8 @@ pub enum ControlRequest {
         sent_at: std::time::Instant,
         reply: oneshot::Sender<Outcome>,
     },
+    /// Count and log a refusal of the HTTP port.
+    Refused(Refusal),
     /// Flush all durable writes to the LSM tree, from which Merkle snapshots are built.
     Checkpoint { done: oneshot::Sender<Result<(), ServerError>> },
     /// List the partitions that differ from another replica.

@@ -15,11 +15,12 @@ use std::time::Duration;
 
 use sloop_lsm::{Activity, DiskSpace};
 use sloop_replication::ids::Lsn;
+use sloop_replication::io::event::Event;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Effect, Effects, Input};
 use sloop_replication::limits::SATURATION_THRESHOLD;
 use sloop_store::{Engine, Fetch, MAX_PREFETCH, ShardDriver};
-use sloop_wire::message::{NodeInfo, ServerError};
+use sloop_wire::message::{NodeInfo, Refusal, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{CoreId, Instant, Key, Now};
 use slotmap::{DefaultKey, SlotMap};
@@ -230,6 +231,7 @@ impl Worker {
                 // The requester may have timed out.
                 let _ = reply.send(Hotspots { partitions, ..self.hot_keys.report(self.now.instant) });
             }
+            ControlRequest::Refused(cause) => _ = self.parts.metrics.record_refusal(cause),
             ControlRequest::View(view) => self.on_view(view),
         }
     }
@@ -253,7 +255,8 @@ impl Worker {
                 let (origin, now) = (Origin::Worker(from, id), self.now.instant);
                 // Only the sender can tell whether the client has given up during a stall. If not, it tries again.
                 if request.is_write() && now.since(sent_at) >= MIN_STALL && now < deadline {
-                    self.fail_request(origin, &request, Duration::ZERO, ServerError::overloaded());
+                    let error = self.parts.metrics.record_refusal(Refusal::CoreStalled);
+                    self.fail_request(origin, &request, Duration::ZERO, error);
                 } else {
                     self.start_request(origin, tenant, request, Duration::ZERO, deadline);
                 }
@@ -309,6 +312,9 @@ impl Worker {
         self.start_flush();
         self.request_segment();
         self.publish_metrics();
+        if let Some(cause) = self.parts.metrics.latest_refusal.take() {
+            self.event_log.log(self.now.instant, self.parts.id, &Event::Refused(cause));
+        }
     }
 
     /// Returns when the shard's next hedge or fallback timer is due.
@@ -437,6 +443,7 @@ impl Worker {
             Effect::CheckTree { partition } => {
                 let _ = self.parts.maintenance.send(MaintenanceCommand::CheckTree(partition));
             }
+            Effect::Event(Event::Refused(cause)) => _ = self.parts.metrics.record_refusal(cause),
             Effect::Event(event) => self.event_log.log(self.now.instant, self.parts.id, &event),
             Effect::Reply { id, outcome } => self.on_outcome(id, outcome),
         }

@@ -15,7 +15,7 @@ use sloop_replication::limits::MAX_PENDING_WRITE_BYTES;
 use sloop_replication::peer::{PeerRequest, PeerResponse, Rejection, peer_request_bytes};
 use sloop_store::driver::peer_request_deadline;
 use sloop_wire::frame::CorrelationId;
-use sloop_wire::message::{Reply, ServerError};
+use sloop_wire::message::{Refusal, Reply, ServerError};
 use sloop_wire::timeouts::LINK_CHECK_INTERVAL;
 use sloop_wire::types::{CoreId, Instant};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
@@ -120,6 +120,7 @@ impl Worker {
         let bytes = peer_request_bytes(&request);
         let relayed_bytes = &mut self.inbound_peers.relayed_bytes[Lane::of_size(bytes).index()];
         if *relayed_bytes >= self.parts.max_response_bytes.max(MAX_PENDING_WRITE_BYTES) {
+            self.parts.metrics.record_refusal(Refusal::RequestMemory);
             return self.reject(reply_to, Rejection::Overloaded);
         }
         *relayed_bytes += bytes;
@@ -191,6 +192,7 @@ impl Worker {
                     && !is_edit_result(response)
                     && self.is_response_memory_full(Tenant::PEERS) =>
             {
+                self.parts.metrics.record_refusal(Refusal::ResponseMemory);
                 return self.reject((connection, id), Rejection::Overloaded);
             }
             Lane::Bulk => self.inbound_peers.bulk_lane_of(&connection),

@@ -13,7 +13,7 @@ use sloop_store::driver::{is_load_sampled, request_deadline};
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{
-    ClientRequest, ClientResponse, NodeInfo, Outcome, Reply, Request, ServerError, validate_batch,
+    ClientRequest, ClientResponse, NodeInfo, Outcome, Refusal, Reply, Request, ServerError, validate_batch,
 };
 use sloop_wire::types::Instant;
 use slotmap::DefaultKey;
@@ -145,6 +145,12 @@ impl Worker {
         self.on_outcome(id, Err(error));
     }
 
+    /// Refuses a request that has not reached its shard.
+    pub(super) fn refuse(&mut self, id: RequestId, cause: Refusal) {
+        let error = self.parts.metrics.record_refusal(cause);
+        self.on_outcome(id, Err(error));
+    }
+
     /// Starts or forwards a request that has been queued for `delay`, unless its client has already timed out.
     #[inline(always)]
     pub(super) fn route_request(&mut self, origin: Origin, tenant: Tenant, request: Request, delay: Duration) {
@@ -161,7 +167,7 @@ impl Worker {
         }
         let id = self.track(origin, &request, delay, Some(deadline + RESPONSE_GRACE));
         if !self.try_charge(id, tenant, &request) {
-            return self.on_outcome(id, Err(ServerError::overloaded()));
+            return self.refuse(id, Refusal::RequestMemory);
         }
         self.requests.mark_withdrawable(id, &request, core, tenant);
         self.parts.metrics.cross_core_client_requests.increment(1);
@@ -191,7 +197,7 @@ impl Worker {
             return self.on_outcome(id, Err(ServerError::TooLate { waited_ms }));
         }
         if !self.try_charge(id, tenant, &request) {
-            return self.on_outcome(id, Err(ServerError::overloaded()));
+            return self.refuse(id, Refusal::RequestMemory);
         }
         if matches!(request, Request::ListKeys(_)) {
             return self.enqueue_page(id, tenant, request, deadline);
@@ -279,11 +285,18 @@ impl Worker {
         }
     }
 
-    /// Returns whether there is no memory for the values of a response.
+    /// Returns whether there is no memory for the values of a response, which counts as a refusal.
     #[inline]
     fn must_shed(&self, connection: &Connection, value_bytes: impl FnOnce() -> usize) -> bool {
-        self.is_response_memory_full(connection.account)
-            && (connection.has_response_backlog() || value_bytes() > SMALL_RESPONSE_BYTES)
+        if !self.is_response_memory_full(connection.account) {
+            return false;
+        }
+        let max_bytes = if connection.has_response_backlog() { 0 } else { SMALL_RESPONSE_BYTES };
+        let must_shed = value_bytes() > max_bytes;
+        if must_shed {
+            self.parts.metrics.record_refusal(Refusal::ResponseMemory);
+        }
+        must_shed
     }
 
     fn send(&mut self, connection: &Rc<Connection>, id: CorrelationId, response: &ClientResponse) {
@@ -321,7 +334,9 @@ fn value_bytes(response: &ClientResponse) -> usize {
 /// always sent.
 fn without_values(response: &ClientResponse) -> ClientResponse {
     let shed = |outcome: &Outcome| match outcome {
-        Ok(Reply::Read(_) | Reply::Siblings(_) | Reply::Keys(_)) => Err(ServerError::overloaded()),
+        Ok(Reply::Read(_) | Reply::Siblings(_) | Reply::Keys(_)) => {
+            Err(ServerError::overloaded(Refusal::ResponseMemory))
+        }
         other => other.clone(),
     };
     match response {

@@ -25,7 +25,8 @@ impl TestWorker {
     }
 
     fn admits(&mut self, tenant: &str, request: &Request) -> bool {
-        self.request(Tenant::named(tenant), request.clone()).try_recv() != Ok(Err(ServerError::overloaded()))
+        let outcome = self.request(Tenant::named(tenant), request.clone()).try_recv();
+        !matches!(outcome, Ok(Err(ServerError::Overloaded { .. })))
     }
 
     fn forwarded_id(&self) -> RequestId {

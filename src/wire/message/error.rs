@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::edit::EditError;
+use super::refusal::Refusal;
 use crate::limits::{MAX_OPERATION_LEAD, RETRY_AFTER};
 use crate::types::{CoreId, LengthError, WallTime};
 
@@ -82,8 +83,8 @@ pub enum ServerError {
     #[error("quorum not met: {got} of {needed} required replicas responded before the deadline")]
     QuorumNotMet { needed: u8, got: u8 },
     /// Admission control shed the request. Nothing was written.
-    #[error("the node is overloaded: retry after {retry_after_ms} ms")]
-    Overloaded { retry_after_ms: u32 },
+    #[error("the node is overloaded{}: retry after {retry_after_ms} ms", in_parentheses(*cause))]
+    Overloaded { retry_after_ms: u32, cause: Option<Refusal> },
     /// The disk is full. Nothing was written; reads and deletes still work.
     #[error(
         "the disk of this node is full, or out of inodes or quota (`sloop cluster status` says which): delete keys or \
@@ -139,9 +140,10 @@ pub enum ServerError {
 }
 
 impl ServerError {
-    /// Returns [`ServerError::Overloaded`] with the default backoff.
-    pub fn overloaded() -> ServerError {
+    /// Returns [`ServerError::Overloaded`] with the default backoff. The cause is `None` only for a peer's refusal.
+    pub fn overloaded(cause: impl Into<Option<Refusal>>) -> ServerError {
         ServerError::Overloaded {
+            cause: cause.into(),
             retry_after_ms: u32::try_from(RETRY_AFTER.as_millis()).expect("the backoff fits into a u32"),
         }
     }
@@ -188,6 +190,10 @@ pub fn describe_failed_write(message: &str, may_have_written: bool) -> String {
     } else {
         format!("{message}. Nothing was written")
     }
+}
+
+fn in_parentheses(cause: Option<Refusal>) -> String {
+    cause.map(|cause| format!(" ({cause})")).unwrap_or_default()
 }
 
 fn too_stale_message(max_staleness_ms: u32, staleness_ms: Option<u32>) -> String {

@@ -5,6 +5,7 @@ mod error;
 mod group;
 mod linearizable;
 mod program;
+mod refusal;
 
 use core::net::SocketAddr;
 use std::time::Duration;
@@ -15,6 +16,7 @@ pub use error::{ContextError, Precondition, ServerError, VersionLimit, describe_
 pub use group::Group;
 pub use linearizable::{OperationNumber, context_revision, revision_context};
 pub use program::{ApplyRequest, Interpreter, Program, ProgramEffect};
+pub use refusal::Refusal;
 
 use super::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap};
 use super::types::{ClusterId, CoreId, Dot, DotList, Key, NodeId, OperationId, Value, WallTime};

@@ -446,7 +446,7 @@ async fn quorum_errors_include_their_numbers() {
 
 #[tokio::test]
 async fn overload_sets_retry_after() {
-    let full = ApiError::from(ServerError::Overloaded { retry_after_ms: 50 }).into_response();
+    let full = ApiError::from(ServerError::Overloaded { retry_after_ms: 50, cause: None }).into_response();
     assert_eq!(full.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(full.headers()["retry-after"], "1");
 }

@@ -13,9 +13,9 @@ use sloop_wire::handshake::{
 use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::message::{
     Change, ClientRequest, ClientResponse, ContextError, Delete, Edit, Expiry, Get, ListKeys, NodeInfo,
-    OperationNumber, Outcome, Page, Precondition, Put, QuorumReport, ReadResult, Reply, Request, RequestOptions,
-    RingMap, RingNode, SendTime, ServerError, SetCondition, Sibling, TouchCondition, VersionInfo, VersionLimit,
-    VersionList, WriteMode, WriteResult,
+    OperationNumber, Outcome, Page, Precondition, Put, QuorumReport, ReadResult, Refusal, Reply, Request,
+    RequestOptions, RingMap, RingNode, SendTime, ServerError, SetCondition, Sibling, TouchCondition, VersionInfo,
+    VersionLimit, VersionList, WriteMode, WriteResult,
 };
 use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
@@ -417,7 +417,8 @@ fn simple_error() -> BoxedStrategy<ServerError> {
             remaining_seconds
         }),
         any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::QuorumNotMet { needed, got }),
-        any::<u32>().prop_map(|retry_after_ms| ServerError::Overloaded { retry_after_ms }),
+        (any::<u32>(), prop::option::of(prop::sample::select(Refusal::ALL.to_vec())))
+            .prop_map(|(retry_after_ms, cause)| ServerError::Overloaded { retry_after_ms, cause }),
         any::<u32>().prop_map(|waited_ms| ServerError::TooLate { waited_ms }),
         any::<(u32, Option<u32>)>().prop_map(|(max_staleness_ms, staleness_ms)| ServerError::TooStale {
             max_staleness_ms,

@@ -434,7 +434,7 @@ fn errors() -> Vec<Sample> {
             "forbidden",
             ServerError::Forbidden { reason: "the token \"shop\" does not have the right \"write\"".to_owned() },
         ),
-        ("overloaded", ServerError::Overloaded { retry_after_ms: 50 }),
+        ("overloaded", ServerError::Overloaded { retry_after_ms: 50, cause: None }),
         ("disk-full", ServerError::DiskFull),
         ("shutting-down", ServerError::ShuttingDown),
         ("too-late", ServerError::TooLate { waited_ms: 800 }),

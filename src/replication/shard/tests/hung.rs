@@ -10,7 +10,7 @@ fn hung() -> Harness {
 }
 
 fn is_overloaded(outcome: Outcome) -> bool {
-    matches!(outcome, Err(ServerError::Overloaded { .. }))
+    outcome == Err(ServerError::overloaded(Refusal::Pending))
 }
 
 #[test]

@@ -5,6 +5,7 @@ use sloop_wire::ring::Partition;
 
 use super::*;
 use crate::io::ScanPage;
+use crate::io::event::Event;
 use crate::limits::MAX_SCANS_IN_FLIGHT;
 
 fn keys(prefix: &'static str, after: Option<Key>, limit: u16) -> ListKeys {
@@ -83,7 +84,9 @@ fn scans_in_flight_are_limited() {
     effects.clear();
 
     request(&mut shard, MAX_SCANS_IN_FLIGHT, &mut effects);
-    assert!(matches!(&effects[..], [Effect::Reply { outcome: Err(ServerError::Overloaded { .. }), .. }]));
+    let [Effect::Event(event), Effect::Reply { outcome, .. }] = &effects[..] else { panic!("{effects:?}") };
+    assert_eq!(*event, Event::Refused(Refusal::Listings));
+    assert_eq!(*outcome, Err(ServerError::overloaded(Refusal::Listings)));
     effects.clear();
     for effect in scans {
         let Effect::Scan { id: scan, .. } = effect else { unreachable!("they are all scans") };

@@ -36,7 +36,7 @@ fn excess_load_is_rejected_before_it_is_written() {
     let mut harness = Harness::new();
     let outcomes = harness.offer(800, 5 * RECORDS_PER_TICK);
     assert_eq!(outcomes.iter().flatten().count(), 800 * RECORDS_PER_TICK, "the disk never idles");
-    assert!(outcomes.iter().all(|outcome| outcome.is_ok() || *outcome == Err(ServerError::overloaded())));
+    assert!(outcomes.iter().all(|outcome| outcome.is_ok() || *outcome == Err(ServerError::overloaded(Refusal::Queue))));
     assert!(TICK * (harness.wal.len() / RECORDS_PER_TICK) as u32 <= 2 * TARGET_LATENCY);
 
     harness.offer(200, 0);
@@ -88,7 +88,7 @@ fn withdrawn_write_leaves_the_queue() {
     harness.offer(1, 100);
     let id = harness.request(put("a", "v"));
     harness.feed(Input::Withdraw(id));
-    assert_eq!(harness.outcome(id), Err(ServerError::overloaded()));
+    assert_eq!(harness.outcome(id), Err(ServerError::overloaded(Refusal::Queue)));
 }
 
 #[test]
@@ -104,6 +104,6 @@ fn write_waits_for_a_full_store_but_not_for_a_hung_one() {
     harness.is_store_full = true;
     let rejected = harness.request(put("b", "v"));
     harness.advance(DEFAULT_TIMEOUT / 2);
-    assert_eq!(harness.outcome(rejected), Err(ServerError::overloaded()));
-    assert_eq!(harness.call(put("c", "v")), Err(ServerError::overloaded()));
+    assert_eq!(harness.outcome(rejected), Err(ServerError::overloaded(Refusal::DiskBacklog)));
+    assert_eq!(harness.call(put("c", "v")), Err(ServerError::overloaded(Refusal::DiskBacklog)));
 }

@@ -13,7 +13,7 @@ use sloop_resp::{
     Args, Client, Command, CommandId, Error, OK, Parsed, Parser, Pattern, QUEUED, Requests, credentials, put_array,
 };
 use sloop_wire::frame::MAX_REQUEST_FRAME_BYTES;
-use sloop_wire::message::{Change, Edit, Outcome, Request, ServerError};
+use sloop_wire::message::{Change, Edit, Outcome, Refusal, Request, ServerError};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, WallTime};
 
@@ -175,7 +175,7 @@ impl Session {
 
     fn add_step(&mut self, cx: Context, input: &mut BytesMut, out: &mut BytesMut) -> Next {
         if cx.is_throttled {
-            self.steps.shed_collected();
+            self.steps.shed_collected(cx.metrics);
         }
         self.has_barrier &= !self.steps.is_empty();
         if self.has_barrier || self.steps.is_full(cx.is_throttled || cx.is_congested) {
@@ -471,7 +471,7 @@ impl Multi {
         let result = if bytes > MAX_REQUEST_FRAME_BYTES {
             Err(Error::unsupported(format!("MULTI can queue at most {MAX_REQUEST_FRAME_BYTES} bytes")))
         } else if cx.is_throttled && bytes > MAX_THROTTLED_QUEUE_BYTES {
-            Err(Error::from_server(&ServerError::overloaded(), false))
+            Err(Error::from_server(&cx.metrics.record_refusal(Refusal::RequestMemory), false))
         } else {
             checked.and_then(|()| self.check_atomic(id))
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use sloop_resp::{CommandId, Error, Format, Gather, Protocol, Query};
 use sloop_wire::limits::{DEFAULT_TIMEOUT, RETRY_AFTER};
-use sloop_wire::message::{Edit, Outcome, Request, ServerError};
+use sloop_wire::message::{Edit, Outcome, Refusal, Request, ServerError};
 use sloop_wire::request::request_bytes;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, WallTime};
@@ -15,6 +15,7 @@ use super::groups::Groups;
 use super::listing::Listing;
 use super::pipeline::Pipeline;
 use super::rename::Rename;
+use crate::metrics::worker::WorkerMetrics;
 use crate::net::MAX_CLIENT_REQUESTS;
 use crate::net::batch::{key_bytes, value_bytes};
 use crate::net::client_status::ClientStatus;
@@ -212,7 +213,7 @@ impl Steps {
         let is_sent = matches!(request, Request::Group(_))
             || !matches!(*target, Target::Reply(format) if format != Format::Value);
         if is_sheddable && is_sent && must_shed {
-            result = Err(ServerError::overloaded());
+            result = Err(ServerError::overloaded(Refusal::ResponseMemory));
             result_bytes = 0;
         }
         let age = started_at.map_or(Duration::MAX, |at| now.since(at));
@@ -292,14 +293,15 @@ impl Steps {
     }
 
     /// Fails the command whose reply is being collected, if that reply is large.
-    pub(super) fn shed_collected(&mut self) {
+    pub(super) fn shed_collected(&mut self, metrics: &WorkerMetrics) {
         if self.collected_bytes() <= MAX_HELD_BYTES {
             return;
         }
+        let error = metrics.record_refusal(Refusal::ResponseMemory);
         if let Some(gather) = self.gathers.front_mut() {
-            gather.add(0, Err(ServerError::overloaded()));
+            gather.add(0, Err(error));
         } else if let Some(listing) = &mut self.listing {
-            listing.fail(Error::from_server(&ServerError::overloaded(), false));
+            listing.fail(Error::from_server(&error, false));
         }
     }
 
@@ -364,10 +366,16 @@ mod tests {
     fn overloaded_request_is_retried_until_timeout() {
         let mut steps = gets(&["a"]);
         assert_eq!(start_all(&mut steps, START), [0]);
-        steps.on_outcome(START, 0, Err(ServerError::overloaded()), false, ClientStatus::default());
+        steps.on_outcome(START, 0, Err(ServerError::overloaded(None)), false, ClientStatus::default());
         assert!(start_all(&mut steps, START).is_empty() && steps.has_waiting());
         assert_eq!(start_all(&mut steps, START + RETRY_AFTER), [0]);
-        steps.on_outcome(START + DEFAULT_TIMEOUT, 0, Err(ServerError::overloaded()), false, ClientStatus::default());
+        steps.on_outcome(
+            START + DEFAULT_TIMEOUT,
+            0,
+            Err(ServerError::overloaded(None)),
+            false,
+            ClientStatus::default(),
+        );
         assert!(replies(&mut steps).starts_with("-TRYAGAIN "));
     }
 

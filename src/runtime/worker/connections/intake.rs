@@ -7,7 +7,7 @@ use std::rc::Rc;
 use sloop_replication::io::tenant::Tenant;
 use sloop_store::MAX_PREFETCH;
 use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
-use sloop_wire::message::{ClientRequest, ServerError};
+use sloop_wire::message::{ClientRequest, Refusal, ServerError};
 use sloop_wire::types::{Instant, Key};
 
 use super::ReadStatus;
@@ -216,7 +216,7 @@ impl Intake {
             }
             if !self.reserve(connection, max_unreserved) {
                 if is_throttled && connection.buffered_bytes() > MAX_UNRESERVED_BYTES {
-                    return Err(Disconnect::Malformed(ServerError::overloaded()));
+                    return Err(Disconnect::Malformed(worker.metrics().record_refusal(Refusal::RequestMemory)));
                 }
                 return Ok(ReadStatus::Blocked);
             }

@@ -236,7 +236,7 @@ fn operation_ids_differ_between_connections_and_runs() {
 fn responses_are_decoded_in_any_order() {
     let mut codec = connected();
     let written = WriteResult::default();
-    let busy = ServerError::Overloaded { retry_after_ms: 5 };
+    let busy = ServerError::Overloaded { retry_after_ms: 5, cause: None };
     let error = RequestError::retryable("overloaded", busy.to_string());
     let responses = [
         (8, found(2), Outcome::Found { context: b"seen" }),

@@ -15,6 +15,7 @@ pub(crate) mod mount;
 mod garbage_input;
 pub(crate) mod raw;
 mod read_only;
+mod refusals;
 mod workload;
 mod idle_clients;
 mod pause;

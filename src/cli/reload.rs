@@ -8,13 +8,14 @@ use std::time::Duration;
 use sloop_control::cluster_snapshot::ClusterSnapshot;
 use sloop_control::metrics::Metrics;
 use sloop_replication::codec::auth::Secret;
+use sloop_runtime::log_limit::LogLimit;
 use sloop_runtime::net::auth::{Authenticator, Grant, Permissions, TokenHash};
 use sloop_runtime::tunables::Tunables;
 use sloop_tls::TlsConfig;
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::command::CliError;
 use super::config::{Config, FileSnapshot, Serve, acl};
@@ -48,8 +49,8 @@ pub(super) struct Reloader {
     initial: Config,
     /// The configuration of the last successful reload, or else the original one.
     current: Config,
-    /// When the last warning about the certificate was logged, and whether the certificate was already unusable.
-    last_expiry_warning: Option<(Instant, bool)>,
+    /// Limits the warnings about the current certificate, by whether it is already unusable.
+    expiry_warnings: LogLimit<bool>,
     logs: Logger,
     metrics: Arc<Metrics>,
     /// Publishes the authenticator for the current access tokens.
@@ -112,7 +113,7 @@ impl Reloader {
             tunables: watch::Sender::new(tunables(&started)),
             current: started.clone(),
             initial: started,
-            last_expiry_warning: None,
+            expiry_warnings: LogLimit::new(2, WARNING_INTERVAL),
             logs,
             metrics,
             authenticator_sender,
@@ -153,7 +154,7 @@ impl Reloader {
                     watcher = Watcher::new(config.watched_files.clone(), false);
                     self.apply(&config);
                     self.current = config;
-                    self.last_expiry_warning = None;
+                    self.expiry_warnings = LogLimit::new(2, WARNING_INTERVAL);
                 }
                 Err(CliError { message: error, .. }) => {
                     watcher = Watcher::new(files, !is_signal);
@@ -184,14 +185,10 @@ impl Reloader {
     fn warn_of_expiry(&mut self) {
         let Some(identity) = &self.current.tls.server else { return };
         let Some(warning) = identity.warning() else { return };
-        let (now, is_unusable) = (Instant::now(), identity.problem().is_some());
-        if self
-            .last_expiry_warning
-            .is_some_and(|(at, was_unusable)| was_unusable == is_unusable && now - at < WARNING_INTERVAL)
-        {
+        let is_unusable = identity.problem().is_some();
+        if self.expiry_warnings.admit(is_unusable).is_none() {
             return;
         }
-        self.last_expiry_warning = Some((now, is_unusable));
         if is_unusable {
             tracing::error!("{warning}. Until then, clients and other nodes reject TLS connections to this node");
         } else {

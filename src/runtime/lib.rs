@@ -19,6 +19,7 @@
 #![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
 
 pub mod clock;
+pub mod log_limit;
 pub mod tunables;
 pub mod entropy;
 pub mod fair;

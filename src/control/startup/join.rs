@@ -8,22 +8,25 @@ use sloop_replication::ids::ClusterVersion;
 use sloop_replication::membership::{
     BootInfo, Candidate, ClusterState, Decision, MemberRecord, NodeRejection, PersistedState, admit,
 };
-use sloop_runtime::data_dir::cluster_file;
-use sloop_runtime::data_dir::{DataDir, NewIdentity};
+use sloop_runtime::data_dir::{DataDir, NewIdentity, cluster_file};
+use sloop_runtime::log_limit::LogLimit;
 use sloop_runtime::node::config::new_cluster;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::timeouts::{DIAL_BACKOFF, LISTEN_BEFORE_BOOTSTRAP};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::{
-    DNS_TIMEOUT, FAILURE_DETECTION_QUERIES, LOG_INTERVAL, MAX_QUERIED_MEMBERS, QUERY_INTERVAL, QUERY_TIMEOUT,
-    StartupConfig, StartupError, local_identity, merge_other_responses,
+    DNS_TIMEOUT, FAILURE_DETECTION_QUERIES, MAX_QUERIED_MEMBERS, QUERY_INTERVAL, QUERY_TIMEOUT, StartupConfig,
+    StartupError, local_identity, merge_other_responses,
 };
 use crate::bootstrap::BootstrapServer;
 use crate::dns::{Lookup, Resolver};
 use crate::handshake::{ConnectionError, LocalIdentity};
 use crate::member_rpc;
+
+/// Maximum number of different decisions that are logged per minute.
+const MAX_LOGGED_DECISIONS: usize = 128;
 
 /// Joins or bootstraps a cluster, and writes the `cluster` file. Waits indefinitely for the seeds, and serves other
 /// nodes in the meantime.
@@ -57,7 +60,8 @@ pub(super) async fn first_start(
         record.weight.set(record.node, weight);
     }
     let candidate = Candidate::new(record, config.partitions);
-    let node = JoiningNode { config, new_ids, candidate, state_sender, contacted_by, last_log: None };
+    let log_limit = LogLimit::per_minute(MAX_LOGGED_DECISIONS);
+    let node = JoiningNode { config, new_ids, candidate, state_sender, contacted_by, log_limit };
     tokio::select! {
         result = node.run(resolver) => result,
         never = server.serve() => match never {},
@@ -74,8 +78,7 @@ struct JoiningNode<'a> {
     state_sender: watch::Sender<ClusterState>,
     /// The address of a member that has contacted this node as a fellow member of its cluster.
     contacted_by: watch::Receiver<Option<SocketAddr>>,
-    /// The last log message, and its time.
-    last_log: Option<(String, Instant)>,
+    log_limit: LogLimit<String>,
 }
 
 /// The outcome of querying the seeds.
@@ -221,7 +224,7 @@ impl JoiningNode<'_> {
         Some(format!("{} ({error})", seed.name))
     }
 
-    /// Logs the decision if it has changed, and otherwise once per `LOG_INTERVAL`.
+    /// Logs the decision unless it has been logged recently.
     fn log(&mut self, decision: &Decision, unreachable: &[String]) {
         let message = match decision {
             Decision::Bootstrap => {
@@ -252,13 +255,12 @@ impl JoiningNode<'_> {
                                 use --bootstrap instead of --join for a single node"
                 .to_owned(),
         };
-        if self.last_log.as_ref().is_none_or(|(logged, time)| *logged != message || time.elapsed() >= LOG_INTERVAL) {
+        if self.log_limit.admit(message.clone()).is_some() {
             if matches!(decision, Decision::Bootstrap | Decision::Retry | Decision::WaitFor(_)) {
                 tracing::info!("{message}");
             } else {
                 tracing::warn!("{message}");
             }
-            self.last_log = Some((message, Instant::now()));
         }
     }
 

@@ -13,12 +13,13 @@ use sloop_replication::membership::{ClusterState, LastBoot, MemberRecord, Member
 use sloop_replication::ring::ReplicationConfig;
 use sloop_runtime::data_dir::cluster_file;
 use sloop_runtime::data_dir::{DataDir, DataDirError, NewIdentity, NodeIdentity};
+use sloop_runtime::log_limit::LogLimit;
 use sloop_runtime::node::config::new_cluster;
 use sloop_tls::TlsConfig;
 use sloop_wire::types::{ClusterId, NodeId};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::dns::{Lookup, Resolver};
 use super::handshake::{ConnectionError, LocalIdentity};
@@ -36,9 +37,6 @@ const EXTRA_RESPONSES_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How long startup waits for DNS. Slower lookups continue in the background.
 pub(super) const DNS_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// How often a node that is waiting to start logs the reason.
-pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How many times startup repeats its query until the failure detector has marked a previous process with this name as
 /// down. This takes 4 s within one site, and longer between regions, as does the detection.
@@ -227,13 +225,12 @@ pub async fn resolve_advertised_address(
     }
     resolver.wait_for_first_results(DNS_TIMEOUT).await;
     let last = cluster_file::read(data_dir)?.and_then(|state| Some(state.members.get(state.me)?.boot.address));
-    let mut last_logged = None;
+    let mut log_limit = LogLimit::per_minute(1);
     loop {
         if let Some(address) = resolver.pick_address(last.unwrap_or(listen)).or(last) {
             return Ok((address, resolver));
         }
-        if last_logged.is_none_or(|time: Instant| time.elapsed() >= LOG_INTERVAL) {
-            last_logged = Some(Instant::now());
+        if log_limit.admit(()).is_some() {
             for Lookup { name, error, .. } in resolver.results() {
                 let error = error.unwrap_or_else(|| "no name server has responded yet".to_owned());
                 tracing::warn!("waiting for the address of this node: advertise is {name}: {error}");

@@ -1,16 +1,16 @@
 //! Counts the commands of Redis connections by name, and counts and logs their rejections.
 
-use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use metrics::{Counter, with_local_recorder};
 use sloop_resp::{CommandId, Error};
-use sloop_wire::types::Instant;
 
 use super::register::{SharedRecorder, counter};
+use crate::log_limit::LogLimit;
 
 /// Maximum number of different rejections that one worker logs.
 const MAX_LOGGED_REJECTIONS: usize = 64;
@@ -19,15 +19,12 @@ const MAX_LOGGED_REJECTIONS: usize = 64;
 /// to give each one.
 static REJECTED_COMMANDS: [OnceLock<&str>; 64] = [const { OnceLock::new() }; 64];
 
-/// Minimum time between two log lines of one worker about wrong passwords.
-const WRONG_PASSWORD_LOG_INTERVAL: Duration = Duration::from_secs(60);
-
 /// The counters of one worker. Most are registered on first use, because an application uses few commands.
 pub struct RedisMetrics {
     commands: [OnceCell<Counter>; CommandId::COUNT],
     rejections: RefCell<BTreeMap<&'static str, Counter>>,
-    logged_rejections: RefCell<BTreeSet<String>>,
-    next_password_log: Cell<Instant>,
+    logged_rejections: RefCell<LogLimit<String>>,
+    logged_passwords: RefCell<LogLimit<()>>,
     core: String,
     recorder: SharedRecorder,
 }
@@ -38,8 +35,8 @@ impl RedisMetrics {
         let metrics = RedisMetrics {
             commands,
             rejections: RefCell::default(),
-            logged_rejections: RefCell::default(),
-            next_password_log: Cell::default(),
+            logged_rejections: LogLimit::new(MAX_LOGGED_REJECTIONS, Duration::MAX).into(),
+            logged_passwords: LogLimit::per_minute(1).into(),
             core: core.to_owned(),
             recorder,
         };
@@ -58,19 +55,16 @@ impl RedisMetrics {
     /// only in its numbers.
     pub fn record_rejection(&self, command: &'static str, error: &Error) {
         self.add_rejections(command, 1);
-        let mut logged = self.logged_rejections.borrow_mut();
-        if logged.len() < MAX_LOGGED_REJECTIONS
-            && logged.insert(format!("{command} {error}").replace(|c: char| c.is_ascii_digit(), ""))
-        {
+        let subject = format!("{command} {error}").replace(|c: char| c.is_ascii_digit(), "");
+        if self.logged_rejections.borrow_mut().admit(subject).is_some() {
             tracing::warn!(command, reply = ?error.to_string(), "rejected an unsupported Redis command");
         }
     }
 
     /// Logs a wrong password on a connection that has already authenticated.
-    pub fn log_wrong_password(&self, now: Instant, peer: SocketAddr) {
-        if now >= self.next_password_log.get() {
-            self.next_password_log.set(now + WRONG_PASSWORD_LOG_INTERVAL);
-            tracing::warn!(%peer, "authentication failed: wrong token");
+    pub fn log_wrong_password(&self, peer: SocketAddr) {
+        if let Some(suppressed) = self.logged_passwords.borrow_mut().admit(()) {
+            tracing::warn!(%peer, suppressed, "authentication failed: wrong token");
         }
     }
 

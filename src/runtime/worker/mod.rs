@@ -27,7 +27,7 @@ use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::{oneshot, watch};
 
 use self::admission::TenantQuotas;
-use self::event_log::EventLog;
+use self::event_log::EventLimit;
 use self::in_flight::{InFlightRequests, Origin};
 use self::mailbox::{ControlRequest, Mailbox, Notice, WorkerMessage};
 use self::peer_requests::InboundPeers;
@@ -126,7 +126,7 @@ pub struct Worker {
     response_memory: FairShare,
     resident_memory: ResidentMemory,
     hot_keys: HotKeys,
-    event_log: EventLog,
+    event_limit: EventLimit,
     request_log: RequestLog,
     /// Whether this iteration has appended to the WAL.
     has_appended: bool,
@@ -163,8 +163,8 @@ impl Worker {
             checkpoints: Vec::new(),
             dirty_connections: Vec::new(),
             hot_keys: HotKeys::new(entropy::random_u64()),
-            event_log: EventLog::default(),
-            request_log: RequestLog::default(),
+            event_limit: EventLimit::per_minute(usize::MAX),
+            request_log: RequestLog::new(),
             has_appended: false,
             phase: Phase::Serving,
             idle_at: Instant::default(),
@@ -313,7 +313,7 @@ impl Worker {
         self.request_segment();
         self.publish_metrics();
         if let Some(cause) = self.parts.metrics.latest_refusal.take() {
-            self.event_log.log(self.now.instant, self.parts.id, &Event::Refused(cause));
+            self.log_event(&Event::Refused(cause));
         }
     }
 
@@ -444,7 +444,7 @@ impl Worker {
                 let _ = self.parts.maintenance.send(MaintenanceCommand::CheckTree(partition));
             }
             Effect::Event(Event::Refused(cause)) => _ = self.parts.metrics.record_refusal(cause),
-            Effect::Event(event) => self.event_log.log(self.now.instant, self.parts.id, &event),
+            Effect::Event(event) => self.log_event(&event),
             Effect::Reply { id, outcome } => self.on_outcome(id, outcome),
         }
     }

@@ -1,36 +1,35 @@
 //! Attributes requests to their clients: counts them by access token, and logs the slow ones.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::Counter;
 use sloop_wire::message::Outcome;
-use sloop_wire::types::Instant;
+use sloop_wire::types::{Instant, Key};
 
 use super::Worker;
 use super::in_flight::{InFlight, Origin};
+use crate::log_limit::LogLimit;
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::auth::Access;
 
-/// A worker logs up to `BURST_LINES` slow requests at once, and then one per `LINE_INTERVAL`.
-const BURST_LINES: u32 = 10;
-const LINE_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of slow requests that a worker logs per minute.
+const MAX_LINES: usize = 12;
 
 /// Keys are truncated to this length in the log.
 const MAX_LOGGED_KEY_BYTES: usize = 64;
 
 /// The counters and the rate limit of one worker.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct RequestLog {
     pub(super) threshold: Option<Duration>,
     counters: BTreeMap<String, Counter>,
     /// The token and the counter of the previous request, which usually save the lookup.
     latest: Option<(Arc<Access>, Counter)>,
-    /// When a full burst of lines is allowed again.
-    refilled_at: Instant,
-    suppressed: u64,
+    /// Limits the lines about each client and key.
+    limit: LogLimit<(IpAddr, Option<Key>)>,
 }
 
 struct Client<'a> {
@@ -61,6 +60,10 @@ impl Worker {
 }
 
 impl RequestLog {
+    pub(super) fn new() -> RequestLog {
+        RequestLog { threshold: None, counters: BTreeMap::new(), latest: None, limit: LogLimit::per_minute(MAX_LINES) }
+    }
+
     #[inline]
     fn record(
         &mut self,
@@ -78,7 +81,7 @@ impl RequestLog {
         let latency = request.delay + now.since(request.started_at);
         if self.threshold.is_some_and(|threshold| latency >= threshold)
             && !request.may_wait
-            && let Some(suppressed) = self.admit(now)
+            && let Some(suppressed) = self.limit.admit((client.address.ip(), request.key.clone()))
         {
             log(client, request, outcome, latency, suppressed);
         }
@@ -92,17 +95,6 @@ impl RequestLog {
         };
         counter.increment(1);
         self.latest = Some((Arc::clone(access), counter.clone()));
-    }
-
-    /// Returns how many lines were suppressed since the last one, or `None` to suppress this one too.
-    fn admit(&mut self, now: Instant) -> Option<u64> {
-        let refilled_at = self.refilled_at.max(now) + LINE_INTERVAL;
-        if refilled_at > now + BURST_LINES * LINE_INTERVAL {
-            self.suppressed += 1;
-            return None;
-        }
-        self.refilled_at = refilled_at;
-        Some(std::mem::take(&mut self.suppressed))
     }
 }
 
@@ -123,20 +115,4 @@ fn log(client: &Client, request: &InFlight, outcome: &Outcome, latency: Duration
         suppressed,
         "slow request"
     );
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lines_are_rate_limited_after_a_burst() {
-        let mut log = RequestLog::default();
-        let mut burst =
-            |seconds| Vec::from_iter((0..100).filter_map(|_| log.admit(Instant(0) + Duration::from_secs(seconds))));
-        assert_eq!(burst(0), [0; 10]);
-        assert!(burst(4).is_empty());
-        assert_eq!(burst(5), [190]);
-        assert_eq!(burst(3_600).len(), 10);
-    }
 }

@@ -386,7 +386,7 @@ impl Session {
     }
 
     fn on_wrong_password(&mut self, cx: Context, out: &mut BytesMut) -> Next {
-        cx.metrics.redis.log_wrong_password(cx.now, self.peer);
+        cx.metrics.redis.log_wrong_password(self.peer);
         self.steps.push_reply(out, |out| Error::WRONG_PASSWORD.put(out));
         self.wrong_passwords += 1;
         if self.wrong_passwords < MAX_WRONG_PASSWORDS { Next::Continue } else { Next::Close }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use sloop_lab::experiment;
 use toml::de::{DeTable, DeValue};
 
 use super::effective::Origin;
@@ -169,5 +168,6 @@ fn toml_to_text(value: &DeValue<'_>, is_list: bool) -> Result<String, String> {
 
 /// Returns the setting with the most similar name.
 pub(super) fn closest_setting(name: &str) -> &'static str {
-    experiment::closest_name(name, SETTINGS.iter().map(|setting| setting.name)).expect("there are settings")
+    let names = SETTINGS.iter().map(|setting| setting.name);
+    names.min_by_key(|known| strsim::osa_distance(name, known)).expect("there are settings")
 }

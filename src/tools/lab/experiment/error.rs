@@ -37,7 +37,7 @@ fn with_suggestion(message: &str) -> String {
 
 /// Returns the name that is most similar to `name`, by edit distance.
 pub fn closest_name<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    names.into_iter().min_by_key(|valid| strsim::levenshtein(name, valid))
+    names.into_iter().min_by_key(|valid| strsim::osa_distance(name, valid))
 }
 
 #[cfg(test)]

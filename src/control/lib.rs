@@ -7,6 +7,7 @@
 pub mod cluster_snapshot;
 pub mod node;
 pub mod frontend;
+mod time_slice;
 pub mod pool;
 pub mod health;
 pub mod descriptors;

@@ -2,27 +2,26 @@
 //!
 //! A full pool evicts an old, idle connection instead of rejecting the new one, so that stalled connections cannot
 //! keep out health checks or clients. The pool also assigns connections to the front-end threads in turn, and divides
-//! each thread's CPU time between tenants. The requests of an authenticated connection do not take the pool's lock.
+//! each thread's CPU time between tenants (`time_slice.rs`). The requests of an authenticated connection do not take
+//! the pool's lock.
 
 #![expect(clippy::disallowed_types, reason = "the front-end threads share the limits of a port")]
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use sloop_replication::io::tenant::Tenant;
 use sloop_runtime::fair::FairShare;
 use sloop_wire::message::ServerError;
 use tokio::net::TcpStream;
-use tokio::sync::Notify;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
 use super::frontend::Frontend;
+use super::time_slice::{Slice, run_in_slices};
 
 /// Maximum number of connections at [`Stage::Buffered`]. Each has 16 KiB of buffers, or up to 100 KiB with TLS.
 const MAX_BUFFERED: usize = 256;
@@ -44,9 +43,6 @@ const MAX_CLOSING: usize = 8;
 /// Number of connections accepted in a row before the thread serves the open ones. Accepting has to outpace TLS
 /// handshakes, or health checks would wait behind TLS clients in the listen backlog.
 const ACCEPT_BATCH: usize = 8;
-
-/// CPU time that a [`Class`] may use before the thread polls its sockets and serves the other classes.
-const TIME_SLICE: Duration = Duration::from_micros(100);
 
 /// The limits of one port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,9 +82,6 @@ enum Class {
     Unauthenticated(Stage),
     Authenticated(Tenant),
 }
-
-/// The CPU time that a class has used of its time slice on one thread. The class's tasks take turns holding the lock.
-type Slice = Arc<tokio::sync::Mutex<Duration>>;
 
 /// The connections of one port, or of several that share their limits. Clones refer to the same pool.
 #[derive(Clone)]
@@ -186,7 +179,13 @@ impl Pool {
     {
         let ticket = Arc::new(self.add());
         let (id, thread) = (ticket.id, self.frontend.thread(ticket.thread));
-        let task = thread.spawn(run_in_slices(Arc::clone(&ticket), Box::pin(serve(ticket))));
+        let connection = Box::pin(serve(Arc::clone(&ticket)));
+        let task = thread.spawn(async move {
+            if ticket.class() == Class::Unauthenticated(Stage::Accepted) {
+                ticket.set_stage(Stage::Waiting);
+            }
+            run_in_slices(|| ticket.slice(), connection).await;
+        });
         match self.lock().entries.get_mut(&id) {
             Some(entry) => entry.task = Some(task.abort_handle()),
             // The connection has already ended, or another thread has evicted it.
@@ -432,50 +431,12 @@ impl Drop for InProgress {
     }
 }
 
-/// Runs a connection's task within the time slices of its class.
-///
-/// Tokio polls ready tasks in FIFO order, so a tenant with 1,000 busy connections would get 1,000 times the CPU time of
-/// a tenant with one. To prevent that, a thread's tasks of one class share a lock, and the task that uses up the time
-/// slice yields while still holding it.
-async fn run_in_slices(ticket: Arc<Ticket>, task: impl Future<Output = ()>) {
-    if ticket.class() == Class::Unauthenticated(Stage::Accepted) {
-        ticket.set_stage(Stage::Waiting);
-    }
-    let mut task = pin!(task);
-    // The task has its own waker, so that a wakeup during the wait for the lock is not lost.
-    let wakeup = Arc::new(Wakeup::default());
-    let waker = Waker::from(Arc::clone(&wakeup));
-    loop {
-        let mut used = ticket.slice().lock_owned().await;
-        let started = Instant::now();
-        let is_finished = task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
-        *used += started.elapsed();
-        if *used >= TIME_SLICE {
-            *used = Duration::ZERO;
-            yield_now().await;
-        }
-        drop(used);
-        if is_finished {
-            return;
-        }
-        wakeup.0.notified().await;
-    }
-}
-
-#[derive(Default)]
-struct Wakeup(Notify);
-
-impl Wake for Wakeup {
-    fn wake(self: Arc<Self>) {
-        self.0.notify_one();
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::future::pending;
 
     use super::*;
+    use crate::time_slice::TIME_SLICE;
 
     fn pool(unauthenticated: usize, authenticated: usize) -> Pool {
         let limits = PoolLimits { descriptors: 1_000, unauthenticated, authenticated, grace: Duration::ZERO };

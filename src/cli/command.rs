@@ -73,11 +73,6 @@ impl CliError {
         CliError { message: message.to_string(), code: 3 }
     }
 
-    /// Creates an error that only sets the exit code, because a child process has reported its own failure.
-    pub(super) fn silent(code: u8) -> CliError {
-        CliError { message: String::new(), code }
-    }
-
     /// Returns a function that prefixes an I/O error with a path.
     pub(super) fn for_path<E: Display>(path: &Path) -> impl Fn(E) -> CliError {
         move |error| CliError::failure(format!("{}: {error}", path.display()))

@@ -81,8 +81,9 @@ enum Command {
 }
 
 impl Command {
-    fn run(self) -> Result<CommandOutput, CliError> {
-        match self {
+    /// Runs the command, prints its output, and returns its exit code.
+    fn run(self) -> Result<u8, CliError> {
+        let output = match self {
             Command::Dev(dev) => dev.run(),
             Command::Serve(serve) => serve::run(*serve),
             Command::Config(config) => config.run(),
@@ -100,7 +101,7 @@ impl Command {
             Command::Add(WithGlobalArgs { options, command }) => {
                 data::run_write(options, |client| command.execute(client))
             }
-            Command::Lock(WithGlobalArgs { options, command }) => command.run(&options),
+            Command::Lock(WithGlobalArgs { options, command }) => return command.run(&options),
             Command::Siblings(WithGlobalArgs { options, command }) => {
                 data::run(options, |client| command.execute(client))
             }
@@ -117,7 +118,8 @@ impl Command {
             Command::Sim(sim) => sim.run(),
             Command::Torture(torture) => torture.run(),
             Command::Lab(lab) => lab.run(),
-        }
+        };
+        print(&output?).map(|()| 0)
     }
 }
 
@@ -139,19 +141,18 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
             }
             finish(command.run())
         }
-        Err(exit) if exit.status.is_ok() => finish(Ok(CommandOutput::from(exit.output))),
+        Err(exit) if exit.status.is_ok() => finish(print(&CommandOutput::from(exit.output)).map(|()| 0)),
         Err(exit) => finish(Err(CliError::usage(exit.output))),
     }
 }
 
-fn finish(result: Result<CommandOutput, CliError>) -> ExitCode {
-    let error = match result.map(|output| print_stdout(&output.0)) {
-        Ok(Ok(())) => return ExitCode::SUCCESS,
-        Ok(Err(error)) => CliError::failure(format!("standard output: {error}")),
-        Err(error) => error,
-    };
-    if !error.message.is_empty() {
+fn print(output: &CommandOutput) -> Result<(), CliError> {
+    print_stdout(&output.0).map_err(|error| CliError::failure(format!("standard output: {error}")))
+}
+
+fn finish(result: Result<u8, CliError>) -> ExitCode {
+    ExitCode::from(result.unwrap_or_else(|error| {
         logging::print_error(&error.message);
-    }
-    ExitCode::from(error.code)
+        error.code
+    }))
 }

@@ -20,7 +20,7 @@ use rustix::process::{
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep};
 
-use super::command::{CliError, CommandOutput, block_on};
+use super::command::{CliError, block_on};
 
 /// The hidden subcommand that runs the supervisor: `sloop __supervise PARENT_PID GRACE_MS COMMAND...`.
 pub(super) const SUBCOMMAND: &str = "__supervise";
@@ -116,14 +116,13 @@ pub(super) async fn run(
     Ok(exit_code(status))
 }
 
-/// Runs the supervisor.
-pub(super) fn main(arguments: &[OsString]) -> Result<CommandOutput, CliError> {
+/// Runs the supervisor, and returns the exit code of its command.
+pub(super) fn main(arguments: &[OsString]) -> Result<u8, CliError> {
     let number = |index: usize| arguments.get(index)?.to_str()?.parse::<u64>().ok();
     let (Some(parent), Some(grace_ms), [_, _, program, arguments @ ..]) = (number(0), number(1), arguments) else {
         return Err(CliError::usage(format!("{SUBCOMMAND} is internal to `sloop lock`")));
     };
-    let code = block_on(supervise(parent, Duration::from_millis(grace_ms), Command::new(program).args(arguments)))?;
-    Err(CliError::silent(code))
+    block_on(supervise(parent, Duration::from_millis(grace_ms), Command::new(program).args(arguments)))
 }
 
 async fn supervise(parent: u64, grace: Duration, command: &mut Command) -> Result<u8, CliError> {

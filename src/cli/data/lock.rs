@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use argh::FromArgs;
+use rustix::process::Signal;
 use sloop_client::{Client, Error, Key, ServerError};
 use sloop_wire::message::describe_failed_write;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::retry::RETRY_DELAY;
 use super::run::{client_config, explain_connect_error};
-use crate::command::{CliError, CommandOutput, block_on, print_stderr};
+use crate::command::{CliError, block_on, print_stderr};
 use crate::format::key;
 use crate::options::{ClientArgs, parse_duration_arg, tls_error};
 use crate::supervisor::{self, Signals, signal_exit_code};
@@ -44,7 +45,8 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
-    pub(crate) fn run(self, node: &ClientArgs) -> Result<CommandOutput, CliError> {
+    /// Returns the exit code of the command, or that of a signal that has interrupted the wait for the lock.
+    pub(crate) fn run(self, node: &ClientArgs) -> Result<u8, CliError> {
         let key = key(&self.key, false)?;
         if !key.is_linearizable() {
             let message = format!("a lock needs a linearizable key, which starts with \"=\": use \"={}\"", self.key);
@@ -58,7 +60,7 @@ impl Lock {
             |option, text: Option<&str>| text.map_or(Ok(Duration::MAX), |text| parse_duration_arg(option, text));
         let max_wait = limit("--timeout", self.timeout.as_deref())?;
         let kill_after = limit("--kill-after", self.kill_after.as_deref())?;
-        let code = block_on(async {
+        block_on(async {
             let mut signals = Signals::listen()?;
             let started = Instant::now();
             let client = tokio::select! {
@@ -66,14 +68,16 @@ impl Lock {
                 signal = signals.next() => return Ok(signal_exit_code(signal.as_raw())),
             };
             let left = max_wait.saturating_sub(started.elapsed());
-            let Some(lock) = acquire(&client, &key, ttl, left, &mut signals).await? else {
-                let timed_out = if max_wait.is_zero() { "" } else { "timed out: " };
-                let message = format!("{timed_out}another client holds the lock {key}");
-                return Err(CliError { message, code: self.conflict_exit_code });
-            };
-            self.run_command(lock, ttl, kill_after, &mut signals).await
-        })?;
-        Err(CliError::silent(code))
+            match acquire(&client, &key, ttl, left, &mut signals).await? {
+                Wait::Acquired(lock) => self.run_command(lock, ttl, kill_after, &mut signals).await,
+                Wait::Interrupted(signal) => Ok(signal_exit_code(signal.as_raw())),
+                Wait::TimedOut => {
+                    let timed_out = if max_wait.is_zero() { "" } else { "timed out: " };
+                    let message = format!("{timed_out}another client holds the lock {key}");
+                    Err(CliError { message, code: self.conflict_exit_code })
+                }
+            }
+        })
     }
 
     /// Runs the command, releases the lock, and returns the command's exit code.
@@ -129,14 +133,22 @@ async fn connect(node: &ClientArgs, max_wait: Duration) -> Result<Client, CliErr
     }
 }
 
-/// Waits for the lock, until the timeout or a signal. Returns `None` if another client still holds it.
+/// How the wait for a lock has ended.
+enum Wait {
+    Acquired(sloop_client::Lock),
+    /// Another client still holds the lock.
+    TimedOut,
+    Interrupted(Signal),
+}
+
+/// Waits for the lock, until the timeout or a signal.
 async fn acquire(
     client: &Client,
     key: &Key,
     ttl: Duration,
     timeout: Duration,
     signals: &mut Signals,
-) -> Result<Option<sloop_client::Lock>, CliError> {
+) -> Result<Wait, CliError> {
     let mut interruption = None;
     let acquired = if timeout.is_zero() {
         client.try_lock(key, ttl).await
@@ -150,8 +162,8 @@ async fn acquire(
         client.lock_until(key, ttl, cancel).await
     };
     match (acquired, interruption) {
-        (_, Some(signal)) => Err(CliError::silent(signal_exit_code(signal.as_raw()))),
-        (Ok(lock), None) => Ok(lock),
+        (_, Some(signal)) => Ok(Wait::Interrupted(signal)),
+        (Ok(lock), None) => Ok(lock.map_or(Wait::TimedOut, Wait::Acquired)),
         (Err(Error::Server(ServerError::Malformed { reason })), None) => {
             Err(CliError::usage(format!("--ttl: {reason}")))
         }

@@ -8,11 +8,11 @@ use super::causality::{Version, VersionSet};
 use super::io::store::LocalStore;
 use super::io::{Cached, LoadMode, LoadResult, ScanPage, ScanResult};
 use super::limits::MAX_LONG_WAITING_MERGES;
-use super::peer::{BeforeWrite, Confirm, List, Merge, Page, PeerResponse, Rejection};
+use super::peer::{BeforeWrite, Confirm, Fetch, List, Merge, Page, PeerResponse, Rejection};
 use super::state::ShardState;
 use super::state::continuations::{KeyTask, LoadPurpose, ReplyTo, Requester, ScanPurpose};
 use super::state::key_queues::KeyVersions;
-use super::state::pending_responses::{Fetch, PendingResponse, ReplicaRequest};
+use super::state::pending_responses::{PendingResponse, ReplicaRequest};
 
 /// Serves a read of a key's durable versions.
 pub(super) fn on_fetch(state: &mut ShardState, store: &mut impl LocalStore, reply_to: ReplyTo, fetch: Fetch) {

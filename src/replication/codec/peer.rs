@@ -82,8 +82,8 @@ use crate::limits::{MAX_PAGE_ENTRIES, MAX_RECOVERY_PARTITIONS};
 use crate::merkle::{LeafSet, RegisterLeaves};
 use crate::peer::background_work::BackgroundWork;
 use crate::peer::{
-    AcceptorState, AcceptorStatus, BeforeWrite, Compare, Confirm, GcRequest, GcStep, List, Merge, Page, PeerRequest,
-    PeerResponse, Pull, PullScope, PulledPage, Rejection, TreeLevel, Vote, VoteKind,
+    AcceptorState, AcceptorStatus, BeforeWrite, Compare, Confirm, Fetch, GcRequest, GcStep, List, Merge, Page,
+    PeerRequest, PeerResponse, Pull, PullScope, PulledPage, Rejection, TreeLevel, Vote, VoteKind,
 };
 
 const MERGE: u8 = 0x21;
@@ -219,7 +219,7 @@ fn request_kind(request: &PeerRequest) -> u8 {
         PeerRequest::Merge(_) => MERGE,
         PeerRequest::Offer(_) => OFFER,
         PeerRequest::Sending(_) => SENDING,
-        PeerRequest::Fetch { .. } => FETCH,
+        PeerRequest::Fetch(_) => FETCH,
         PeerRequest::Forward(_) => FORWARD,
         PeerRequest::Compare(compare) => match compare.level {
             TreeLevel::Root => COMPARE,
@@ -243,7 +243,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
     match request {
         PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => put_merge(out, merge),
         PeerRequest::Sending(key) => put_key(out, key),
-        PeerRequest::Fetch { key, known, before_write } => {
+        PeerRequest::Fetch(Fetch { key, known, before_write }) => {
             put_key(out, key);
             put_option(out, *known, |out, digest| out.put_u64_le(digest));
             put_option(out, before_write.as_deref(), |out, BeforeWrite { seen, operation }| {
@@ -293,9 +293,6 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 /// read the next frame.
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
-    if !matches!(frame.kind, MERGE | FETCH | FORWARD..=LIST | OFFER..=COUNT_HINTS) {
-        return Err(unknown_tag("request kind", frame.kind));
-    }
     let layout = get_layout_id(body)?;
     let flags = body.flags("flags", READS_USE_LAYOUT | IS_RESTRICTED)?;
     let sender = SenderState {
@@ -309,11 +306,11 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
         MERGE => PeerRequest::Merge(get_merge(body)?),
         OFFER => PeerRequest::Offer(get_merge(body)?),
         SENDING => PeerRequest::Sending(body.key()?),
-        FETCH => PeerRequest::Fetch {
+        FETCH => PeerRequest::Fetch(Fetch {
             key: body.key()?,
             known: body.option("flags", |body| body.u64("digest"))?,
             before_write: body.option("flags", get_before_write)?,
-        },
+        }),
         FORWARD => {
             let kind = body.u8("forwarded request kind")?;
             PeerRequest::Forward(Box::new(get_request(body, kind)?))

@@ -22,7 +22,7 @@ use crate::causality::{CausalHistory, Context, Operation, VersionSet};
 use crate::io::{Cached, LoadMode, LoadResult, Unreadable};
 use crate::limits::READ_ALL_ONE_IN;
 use crate::peer::background_work::BackgroundWork;
-use crate::peer::{BeforeWrite, PeerRequest, PeerResponse, PeerResult, Rejection};
+use crate::peer::{BeforeWrite, Fetch, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::{Quorum, QuorumStatus};
 use crate::staleness::sync_proofs::Proofs;
 use crate::state::ShardState;
@@ -252,7 +252,7 @@ impl Read {
                 let seen = self.local.as_ref().map(|local| local.history().clone()).unwrap_or_default();
                 Box::new(BeforeWrite { seen, operation: write.operation.as_ref().map(Operation::hash) })
             });
-            let request = PeerRequest::Fetch { key, known, before_write };
+            let request = PeerRequest::Fetch(Fetch { key, known, before_write });
             cx.send(replica, self.fanout.partition, request, RequestRpc::Read { attempt: self.fanout.attempt });
         }
     }

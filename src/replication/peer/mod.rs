@@ -31,10 +31,9 @@ pub enum PeerRequest {
     Offer(Merge),
     /// Announce that a large merge of this key is still on its way. Answered by [`PeerResponse::Wanted`].
     Sending(Key),
-    /// Read the durable versions of a key. `known` is the [`VersionSet::digest`] of the sender's versions; if it
-    /// matches, the receiver need not send its own. Answered by [`PeerResponse::Versions`] or
-    /// [`PeerResponse::DigestMatch`], or by [`PeerResponse::Replaced`] if the read precedes a write.
-    Fetch { key: Key, known: Option<u64>, before_write: Option<Box<BeforeWrite>> },
+    /// Read the durable versions of a key. Answered by [`PeerResponse::Versions`] or [`PeerResponse::DigestMatch`], or
+    /// by [`PeerResponse::Replaced`] if the read precedes a write.
+    Fetch(Fetch),
     /// Coordinate this request, and do not forward it again. Answered by [`PeerResponse::Outcome`].
     Forward(Box<Request>),
     /// Compare the Merkle trees of partitions that belong to one shard of the receiver. Answered by
@@ -294,6 +293,17 @@ pub struct Merge {
     pub pass_to: Box<[NodeId]>,
 }
 
+/// A read of a key's durable versions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fetch {
+    /// The key to read.
+    pub key: Key,
+    /// The [`VersionSet::digest`] of the sender's versions. If it matches, the receiver need not send its own.
+    pub known: Option<u64>,
+    /// The write that this read precedes, if any.
+    pub before_write: Option<Box<BeforeWrite>>,
+}
+
 /// What a replica needs to know about the write that a [`PeerRequest::Fetch`] precedes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BeforeWrite {
@@ -416,7 +426,7 @@ impl PeerRequest {
     /// instead.
     pub(super) fn expects_prompt_response(&self) -> bool {
         match self {
-            PeerRequest::Fetch { .. } => true,
+            PeerRequest::Fetch(_) => true,
             PeerRequest::Merge(merge) => !merge.versions.is_large(),
             PeerRequest::Forward(_) | PeerRequest::QuorumRead(_) | PeerRequest::Recover(_) => false,
             PeerRequest::Vote(vote) => vote.register().is_none_or(|register| !register.is_large()),
@@ -429,17 +439,14 @@ impl PeerRequest {
 
     /// Returns whether a client's read or a Paxos round depends on the response, so that the receiver needs its data.
     pub fn is_read(&self) -> bool {
-        matches!(
-            self,
-            PeerRequest::Fetch { .. } | PeerRequest::List(_) | PeerRequest::Vote(_) | PeerRequest::Confirm(_)
-        )
+        matches!(self, PeerRequest::Fetch(_) | PeerRequest::List(_) | PeerRequest::Vote(_) | PeerRequest::Confirm(_))
     }
 
     /// Returns whether the request writes data.
     pub fn is_write(&self) -> bool {
         match self {
             PeerRequest::Merge(_) | PeerRequest::Offer(_) => true,
-            PeerRequest::Fetch { .. } | PeerRequest::List(_) => false,
+            PeerRequest::Fetch(_) | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) | PeerRequest::Sending(_) => false,
             PeerRequest::Recover(_) | PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } => false,
             PeerRequest::Forward(request) => request.is_write(),
@@ -465,7 +472,7 @@ impl PeerRequest {
         match self {
             PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => Some(&merge.key),
             PeerRequest::Sending(key) | PeerRequest::Vote(Vote { key, .. }) => Some(key),
-            PeerRequest::Fetch { key, .. } => Some(key),
+            PeerRequest::Fetch(Fetch { key, .. }) => Some(key),
             PeerRequest::Confirm(Confirm { key, .. }) | PeerRequest::QuorumRead(key) => Some(key),
             PeerRequest::Withdraw { key, .. } => Some(key),
             PeerRequest::Forward(request) => request.key(),
@@ -484,7 +491,7 @@ impl PeerRequest {
             | PeerRequest::QuorumRead(key)
             | PeerRequest::Withdraw { key, .. }
             | PeerRequest::Vote(Vote { key, .. })
-            | PeerRequest::Fetch { key, .. } => ring.partition(key),
+            | PeerRequest::Fetch(Fetch { key, .. }) => ring.partition(key),
             PeerRequest::Forward(request) => request.partition(ring),
             PeerRequest::Compare(compare) => compare.partitions[0],
             PeerRequest::Pull(pull) => pull.partition,
@@ -570,7 +577,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
             GcStep::Agree(keys) => keys.iter().map(|(key, _)| key.as_bytes().len() + 10).sum(),
             GcStep::Drain | GcStep::Fence | GcStep::Hide(_) | GcStep::Purge(_) => 0,
         },
-        PeerRequest::Fetch { .. } | PeerRequest::Compare(_) => 0,
+        PeerRequest::Fetch(_) | PeerRequest::Compare(_) => 0,
         PeerRequest::Vote(vote) => vote.register().map_or(0, |register| register.bytes()),
         PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => 0,
         PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } => 0,

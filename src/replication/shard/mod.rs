@@ -51,7 +51,7 @@ use super::state::ShardState;
 pub use super::state::config::ShardConfig;
 use super::state::continuations::{InFlight, KeyTask, LoadPurpose, ReplyTo, Requester, RpcPurpose, ScanPurpose};
 use super::state::key_queues::KeyVersions;
-use super::state::pending_responses::{Fetch, PendingResponse, ReplicaRequest};
+use super::state::pending_responses::{PendingResponse, ReplicaRequest};
 use super::state::rpc::PendingRpc;
 use crate::ids::{ClusterVersion, LoadId, Lsn, RequestId, ScanId};
 use crate::io::stats::Stats;
@@ -462,9 +462,7 @@ impl Shard {
                 state.respond(reply_to.requester, state.count_hints(target));
             }
             PeerRequest::Ping(_) => state.respond(reply_to.requester, PeerResponse::Ack),
-            PeerRequest::Fetch { key, known, before_write } => {
-                replica::on_fetch(state, store, reply_to, Fetch { key, known, before_write })
-            }
+            PeerRequest::Fetch(fetch) => replica::on_fetch(state, store, reply_to, fetch),
             PeerRequest::Merge(merge) => replica::on_merge(state, store, reply_to, merge),
             PeerRequest::Offer(offer) => {
                 replica::serve_when_loaded(state, store, reply_to, ReplicaRequest::Offer(offer))

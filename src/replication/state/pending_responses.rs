@@ -6,7 +6,7 @@ use sloop_wire::types::Key;
 use super::ShardState;
 use super::continuations::{ReplyTo, Requester};
 use crate::ids::Lsn;
-use crate::peer::{BeforeWrite, Confirm, Merge, PeerResponse, Rejection, Vote};
+use crate::peer::{Confirm, Fetch, Merge, PeerResponse, Rejection, Vote};
 
 /// What the response to a peer's request is waiting for.
 #[derive(Debug)]
@@ -36,14 +36,6 @@ pub(crate) enum ReplicaRequest {
     Fetch(Fetch),
 }
 
-/// The fields of [`PeerRequest::Fetch`](crate::peer::PeerRequest::Fetch).
-#[derive(Debug)]
-pub(crate) struct Fetch {
-    pub(crate) key: Key,
-    pub(crate) known: Option<u64>,
-    pub(crate) before_write: Option<Box<BeforeWrite>>,
-}
-
 impl ReplicaRequest {
     pub(crate) fn is_large(&self) -> bool {
         matches!(self, ReplicaRequest::Merge(merge) if merge.versions.is_large())
@@ -53,7 +45,7 @@ impl ReplicaRequest {
         match self {
             ReplicaRequest::Merge(merge) | ReplicaRequest::Offer(merge) => &merge.key,
             ReplicaRequest::Confirm(confirm) => &confirm.key,
-            ReplicaRequest::Fetch(Fetch { key, .. }) => key,
+            ReplicaRequest::Fetch(fetch) => &fetch.key,
         }
     }
 }

@@ -11,10 +11,10 @@ use bytes::Bytes;
 use sloop_replication::codec::members::{get_persisted_state, put_persisted_state};
 use sloop_replication::membership::PersistedState;
 
-use super::envelope::{Envelope, read_optional};
+use super::envelope::{self, read_optional};
 use super::{DataDirError, write_atomically};
 
-const ENVELOPE: Envelope = Envelope { magic: b"SLOOPCLU" };
+const MAGIC: &[u8; 8] = b"SLOOPCLU";
 const FILE: &str = "cluster";
 
 /// Reads the persisted membership state. Returns `None` if the node has never written it.
@@ -23,7 +23,7 @@ const FILE: &str = "cluster";
 /// Fails if the file is unreadable, corrupt or in an unsupported format.
 pub fn read(dir: &Path) -> Result<Option<PersistedState>, DataDirError> {
     let path = dir.join(FILE);
-    read_optional(&path)?.map(|bytes| ENVELOPE.decode(&path, &bytes, get_persisted_state)).transpose()
+    read_optional(&path)?.map(|bytes| envelope::decode(MAGIC, &path, &bytes, get_persisted_state)).transpose()
 }
 
 /// Writes the membership state atomically and fsyncs it.
@@ -36,7 +36,7 @@ pub fn write(dir: &Path, state: &PersistedState) -> Result<(), DataDirError> {
 
 fn encode(state: &PersistedState) -> Bytes {
     let own = state.members.get(state.me).expect("a node is in its own member table");
-    ENVELOPE.encode(own.min_version, |out| put_persisted_state(out, state))
+    envelope::encode(MAGIC, own.min_version, |out| put_persisted_state(out, state))
 }
 
 #[cfg(test)]

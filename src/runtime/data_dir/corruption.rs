@@ -19,11 +19,11 @@ use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::ring::Partition;
 use sloop_wire::{DecodeError, Reader};
 
-use super::envelope::{Envelope, read_optional};
+use super::envelope::{self, read_optional};
 use super::{DataDirError, io_error, write_atomically};
 use crate::entropy;
 
-const ENVELOPE: Envelope = Envelope { magic: b"SLOOPDMG" };
+const MAGIC: &[u8; 8] = b"SLOOPDMG";
 const FILE: &str = "damage";
 const KEPT_DIR: &str = "lsm-damaged";
 
@@ -50,7 +50,7 @@ impl Corruption {
     pub fn read(dir: &Path) -> Result<Corruption, DataDirError> {
         let path = dir.join(FILE);
         match read_optional(&path)? {
-            Some(bytes) => ENVELOPE.decode(&path, &bytes, get_corruption),
+            Some(bytes) => envelope::decode(MAGIC, &path, &bytes, get_corruption),
             None => Ok(Corruption::default()),
         }
     }
@@ -60,7 +60,7 @@ impl Corruption {
     /// # Errors
     /// Returns [`DataDirError::Io`] if the file cannot be written.
     pub fn write(&self, dir: &Path) -> Result<(), DataDirError> {
-        let bytes = ENVELOPE.encode(ClusterVersion::FIRST, |out| {
+        let bytes = envelope::encode(MAGIC, ClusterVersion::FIRST, |out| {
             put_ids(out, self.trees.iter().map(|tree| tree.0));
             put_ids(out, self.suspended.iter().map(|partition| partition.0));
             put_ids(out, self.missing.iter().map(|partition| partition.0));

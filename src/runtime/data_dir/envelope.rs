@@ -14,49 +14,42 @@ use sloop_wire::{DecodeError, Reader};
 
 use super::{DataDirError, io_error};
 
-/// The header of one kind of file.
-pub(super) struct Envelope {
-    pub magic: &'static [u8; 8],
+/// Returns the contents of a file whose body is written by `put_body`.
+pub(super) fn encode(magic: &[u8; 8], version: ClusterVersion, put_body: impl FnOnce(&mut BytesMut)) -> Bytes {
+    let mut out = BytesMut::new();
+    out.put_slice(magic);
+    out.put_u32_le(version.0.into());
+    put_body(&mut out);
+    out.put_u32_le(crc32c::crc32c(&out));
+    out.freeze()
 }
 
-impl Envelope {
-    /// Returns the contents of a file whose body is written by `put_body`.
-    pub(super) fn encode(&self, version: ClusterVersion, put_body: impl FnOnce(&mut BytesMut)) -> Bytes {
-        let mut out = BytesMut::new();
-        out.put_slice(self.magic);
-        out.put_u32_le(version.0.into());
-        put_body(&mut out);
-        out.put_u32_le(crc32c::crc32c(&out));
-        out.freeze()
+/// Verifies the header and the checksum of the file at `path`, and decodes its body with `get_body`.
+pub(super) fn decode<T>(
+    magic: &[u8; 8],
+    path: &Path,
+    bytes: &[u8],
+    get_body: impl FnOnce(&mut Reader) -> Result<T, DecodeError>,
+) -> Result<T, DataDirError> {
+    let corrupt = |reason: &str| DataDirError::Corrupt { path: path.to_owned(), reason: reason.to_owned() };
+    let (version, rest) = split_header(magic, bytes).ok_or_else(|| corrupt("it was not written by sloop"))?;
+    let (body, checksum) = rest.split_last_chunk::<4>().ok_or_else(|| corrupt("it is truncated"))?;
+    if crc32c::crc32c(&bytes[..bytes.len() - checksum.len()]) != u32::from_le_bytes(*checksum) {
+        return Err(corrupt("its checksum does not match"));
     }
+    if !u16::try_from(version).is_ok_and(|version| ClusterVersion(version).is_supported()) {
+        return Err(DataDirError::UnsupportedVersion { path: path.to_owned(), version });
+    }
+    let mut reader = Reader::new(body);
+    let value = get_body(&mut reader).map_err(|error| corrupt(&error.to_string()))?;
+    reader.finish().map_err(|error| corrupt(&error.to_string()))?;
+    Ok(value)
+}
 
-    /// Verifies the header and the checksum of the file at `path`, and decodes its body with `get_body`.
-    pub(super) fn decode<T>(
-        &self,
-        path: &Path,
-        bytes: &[u8],
-        get_body: impl FnOnce(&mut Reader) -> Result<T, DecodeError>,
-    ) -> Result<T, DataDirError> {
-        let corrupt = |reason: &str| DataDirError::Corrupt { path: path.to_owned(), reason: reason.to_owned() };
-        let (version, rest) = self.split_header(bytes).ok_or_else(|| corrupt("it was not written by sloop"))?;
-        let (body, checksum) = rest.split_last_chunk::<4>().ok_or_else(|| corrupt("it is truncated"))?;
-        if crc32c::crc32c(&bytes[..bytes.len() - checksum.len()]) != u32::from_le_bytes(*checksum) {
-            return Err(corrupt("its checksum does not match"));
-        }
-        if !u16::try_from(version).is_ok_and(|version| ClusterVersion(version).is_supported()) {
-            return Err(DataDirError::UnsupportedVersion { path: path.to_owned(), version });
-        }
-        let mut reader = Reader::new(body);
-        let value = get_body(&mut reader).map_err(|error| corrupt(&error.to_string()))?;
-        reader.finish().map_err(|error| corrupt(&error.to_string()))?;
-        Ok(value)
-    }
-
-    /// Returns the version and the bytes after it, or `None` if the bytes do not start with this header.
-    pub(super) fn split_header<'a>(&self, bytes: &'a [u8]) -> Option<(u32, &'a [u8])> {
-        let (version, rest) = bytes.strip_prefix(self.magic)?.split_first_chunk()?;
-        Some((u32::from_le_bytes(*version), rest))
-    }
+/// Returns the version and the bytes after it, or `None` if the bytes do not start with `magic`.
+pub(super) fn split_header<'a>(magic: &[u8; 8], bytes: &'a [u8]) -> Option<(u32, &'a [u8])> {
+    let (version, rest) = bytes.strip_prefix(magic)?.split_first_chunk()?;
+    Some((u32::from_le_bytes(*version), rest))
 }
 
 /// Reads a whole file. Returns `None` if it does not exist.

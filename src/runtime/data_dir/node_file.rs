@@ -17,10 +17,10 @@ use sloop_wire::codec::put_count;
 use sloop_wire::types::{ActorId, ClusterId};
 use sloop_wire::{DecodeError, Reader};
 
-use super::envelope::Envelope;
+use super::envelope;
 use super::{DataDirError, NewIdentity};
 
-const ENVELOPE: Envelope = Envelope { magic: b"SLOOPNOD" };
+const MAGIC: &[u8; 8] = b"SLOOPNOD";
 
 /// Maximum number of past actors in the file. An older actor is displayed as a number instead of the node's name.
 pub(super) const MAX_ACTORS: usize = 4_096;
@@ -82,7 +82,7 @@ pub(super) fn new_identity(new: NewIdentity) -> NodeIdentity {
 }
 
 pub(super) fn encode(identity: &NodeIdentity) -> Bytes {
-    ENVELOPE.encode(ClusterVersion::FIRST, |out| put_identity(out, identity))
+    envelope::encode(MAGIC, ClusterVersion::FIRST, |out| put_identity(out, identity))
 }
 
 fn put_identity(out: &mut BytesMut, identity: &NodeIdentity) {
@@ -111,11 +111,11 @@ fn put_identity(out: &mut BytesMut, identity: &NodeIdentity) {
 }
 
 pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<NodeIdentity, DataDirError> {
-    if ENVELOPE.split_header(bytes).is_none() {
+    if envelope::split_header(MAGIC, bytes).is_none() {
         let reason = "its file \"node\" was not written by sloop".to_owned();
         return Err(DataDirError::Foreign { path: path.to_owned(), reason });
     }
-    let identity = ENVELOPE.decode(path, bytes, get_identity)?;
+    let identity = envelope::decode(MAGIC, path, bytes, get_identity)?;
     if !identity.partitions.is_power_of_two() {
         let reason = format!("it has {} partitions, which is not a power of two", identity.partitions);
         return Err(DataDirError::Corrupt { path: path.to_owned(), reason });

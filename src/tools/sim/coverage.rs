@@ -263,7 +263,7 @@ impl Coverage {
             PeerRequest::Merge(_) => CoveragePoint::RequestMerge,
             PeerRequest::Offer(_) => CoveragePoint::RequestOffer,
             PeerRequest::Sending(_) => CoveragePoint::RequestSending,
-            PeerRequest::Fetch { .. } => CoveragePoint::RequestFetch,
+            PeerRequest::Fetch(_) => CoveragePoint::RequestFetch,
             PeerRequest::Forward(_) | PeerRequest::Withdraw { .. } => CoveragePoint::RequestForward,
             PeerRequest::Compare(compare) => match compare.level {
                 TreeLevel::Root => CoveragePoint::RequestCompare,

@@ -137,7 +137,7 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
         PeerRequest::CountHints { .. } => "count hints".to_owned(),
         PeerRequest::Ping(_) => "ping".to_owned(),
         PeerRequest::Sending(key) => format!("still sending {key}"),
-        PeerRequest::Fetch { key, .. } => format!("fetch {key}"),
+        PeerRequest::Fetch(fetch) => format!("fetch {}", fetch.key),
         PeerRequest::Forward(forwarded) => format!("forward {}", self::request(forwarded)),
         PeerRequest::Compare(compare) => match compare.level {
             TreeLevel::Root => format!("compare {} partitions", compare.partitions.len()),

@@ -30,7 +30,7 @@ use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet, RegisterLeaves};
 use crate::peer::background_work::BackgroundWork;
 use crate::peer::{
-    AcceptorState, AcceptorStatus, BeforeWrite, Compare, Confirm, GcRequest, GcStep, List, Merge, PeerRequest,
+    AcceptorState, AcceptorStatus, BeforeWrite, Compare, Confirm, Fetch, GcRequest, GcStep, List, Merge, PeerRequest,
     PeerResponse, Pull, PullScope, Rejection, TreeLevel, Vote, VoteKind,
 };
 
@@ -605,7 +605,7 @@ fn peer_request() -> BoxedStrategy<PeerRequest> {
             |(key, known, write)| {
                 let before_write = write
                     .map(|(versions, operation)| Box::new(BeforeWrite { seen: versions.history().clone(), operation }));
-                PeerRequest::Fetch { key, known, before_write }
+                PeerRequest::Fetch(Fetch { key, known, before_write })
             }
         ),
         request().prop_map(|request| PeerRequest::Forward(Box::new(request))),

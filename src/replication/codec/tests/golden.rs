@@ -30,8 +30,8 @@ use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::background_work::BackgroundWork;
 use crate::peer::{
-    BeforeWrite, Compare, Confirm, GcRequest, GcStep, List, Merge, Page as PeerPage, PeerRequest, PeerResponse, Pull,
-    Rejection, TreeLevel, Vote, VoteKind,
+    BeforeWrite, Compare, Confirm, Fetch, GcRequest, GcStep, List, Merge, Page as PeerPage, PeerRequest, PeerResponse,
+    Pull, Rejection, TreeLevel, Vote, VoteKind,
 };
 
 const BALLOT: Ballot = Ballot { epoch: 2, count: 3, proposer: ActorId(0xa) };
@@ -486,7 +486,7 @@ fn peer_requests() -> Vec<Sample> {
         let before_write = operation.is_some().then(|| {
             Box::new(BeforeWrite { seen: CausalHistory::from_iter([Dot { actor: ActorId(1), counter: 2 }]), operation })
         });
-        PeerRequest::Fetch { key: key("cart:17"), known, before_write }
+        PeerRequest::Fetch(Fetch { key: key("cart:17"), known, before_write })
     };
     let get = Request::Get(Get { key: key("cart:17"), options: options(), after: None });
     let prefix = Bytes::from_static(b"cart:");

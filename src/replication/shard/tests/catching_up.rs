@@ -67,7 +67,7 @@ impl Source {
                     self.feed(Input::Loaded { load, result: Ok(Some(Arc::clone(&self.versions))) });
                 }
                 Effect::PeerRequest { id, traffic: Traffic::Hint, .. } => self.in_flight.push(id),
-                Effect::PeerRequest { to, id, request: PeerRequest::Fetch { .. }, .. } => {
+                Effect::PeerRequest { to, id, request: PeerRequest::Fetch(_), .. } => {
                     self.asked.push(to);
                     self.feed(Input::PeerResponse { request: id, response: Ok(PeerResponse::DigestMatch) });
                 }

@@ -7,7 +7,7 @@ use crate::causality::{Ballot, Register};
 use crate::ids::TicketId;
 use crate::io::SenderState;
 use crate::merkle::key_digest;
-use crate::peer::{GcRequest, GcStep, Merge};
+use crate::peer::{Fetch, GcRequest, GcStep, Merge};
 use crate::ring;
 use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 use crate::state::continuations::RequestRpc;
@@ -99,7 +99,12 @@ fn timeout_does_not_make_a_core_healthy() {
     let mut state = ShardState::new(Now::default(), config(1, vec![]));
     let stuck = NodeId(7);
     let purpose = RpcPurpose::Coordinator(Requester::Client(RequestId(1)), RequestRpc::Read { attempt: 0 });
-    state.send(stuck, Partition(0), PeerRequest::Fetch { key: key("a"), known: None, before_write: None }, purpose);
+    state.send(
+        stuck,
+        Partition(0),
+        PeerRequest::Fetch(Fetch { key: key("a"), known: None, before_write: None }),
+        purpose,
+    );
     let Some(&Effect::PeerRequest { id, deadline, .. }) = state.effects.last() else { panic!("no request") };
     state.now.instant = deadline;
     state.complete_rpc(id, &Ok(PeerResponse::Rejected(Rejection::Timeout)));
@@ -273,7 +278,7 @@ fn delete_succeeds_when_all_replicas_are_undecodable() {
                 }
                 Effect::PeerRequest { id, request, .. } => {
                     let response = match request {
-                        PeerRequest::Fetch { .. } => UNDECODABLE,
+                        PeerRequest::Fetch(_) => UNDECODABLE,
                         _ => PeerResponse::Stored,
                     };
                     inputs.push_back(Input::PeerResponse { request: id, response: Ok(response) });

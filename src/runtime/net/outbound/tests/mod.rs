@@ -14,7 +14,7 @@ use sloop_replication::codec::peer::{
 };
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Effect, Input, SenderState};
-use sloop_replication::peer::{PeerRequest, PeerResponse, Traffic};
+use sloop_replication::peer::{Fetch, PeerRequest, PeerResponse, Traffic};
 use sloop_wire::message::ServerError;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::{CorrelationId, Frame};
@@ -54,7 +54,7 @@ fn node_b() -> NodeId {
 }
 
 fn fetch() -> PeerRequest {
-    PeerRequest::Fetch { key: key_of(CoreId(0)), known: None, before_write: None }
+    PeerRequest::Fetch(Fetch { key: key_of(CoreId(0)), known: None, before_write: None })
 }
 
 /// Builds a replica write with a value of `bytes` bytes.

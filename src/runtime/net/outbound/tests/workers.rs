@@ -18,7 +18,7 @@ pub(super) struct Pair {
 }
 
 fn fetch_of(core: CoreId) -> PeerRequest {
-    PeerRequest::Fetch { key: key_of(core), known: Some(9), before_write: None }
+    PeerRequest::Fetch(Fetch { key: key_of(core), known: Some(9), before_write: None })
 }
 
 fn forward(request: Request) -> PeerRequest {

@@ -179,7 +179,7 @@ fn is_prefix(pending: &VecDeque<Pending>, before: Stored<'_>, after: Stored<'_>)
 
 #[cfg(test)]
 mod tests {
-    use sloop_replication::peer::{PeerRequest, Rejection};
+    use sloop_replication::peer::{Fetch, PeerRequest, Rejection};
 
     use super::super::fixture::{Fixture, append, append_merge, append_of, dot, key, version, version_set, with_lsn};
     use super::*;
@@ -250,7 +250,7 @@ mod tests {
     fn corrupt_partition_is_neither_read_nor_written() {
         let mut fixture = Fixture::new(1);
         let partition = fixture.model.ring.partition(&key());
-        let fetch = PeerRequest::Fetch { key: key(), known: None, before_write: None };
+        let fetch = PeerRequest::Fetch(Fetch { key: key(), known: None, before_write: None });
         let is_allowed = |model: &Model, response: &PeerResponse| {
             let access = model.access_of(0, &fetch);
             let observation = Observation::PeerResponse { node: 0, access, response };

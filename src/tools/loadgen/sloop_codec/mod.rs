@@ -3,9 +3,6 @@
 //! Requests are those that the bundled clients send by default: each has a deadline and the time at which it was sent,
 //! and each write has an operation id. The generator neither retries nor hedges, so like the Python client it sets no
 //! [`SendTime::max_delay_ms`].
-//!
-//! To save CPU time, each kind of request is encoded once as a template. Sending a request copies the template and
-//! fills in the variable fields.
 
 mod linearizable;
 
@@ -28,7 +25,7 @@ use sloop_wire::{CorrelationId, Frame, Peek, decode_response, encode_request, pe
 
 use self::linearizable::Writers;
 use super::codec::{Codec, Decoded, HandshakeState, KeyRequest, Message, Outcome, RequestError, Slot};
-use super::workload::{KEY_BYTES, write_digits};
+use super::workload::write_digits;
 use crate::driver::{self, LoadConfig, LoadHandle};
 use crate::recorder::Recorder;
 use crate::workload::OpGenerator;
@@ -46,10 +43,10 @@ pub struct SloopCodec {
     epoch: Instant,
     operation_ids: Option<Arc<OperationIds>>,
     writers: Writers,
-    get: Template,
-    put: Template,
-    put_with_context: Template,
-    delete: Template,
+    /// The options of each kind of request, without its send time.
+    get: RequestOptions,
+    put: RequestOptions,
+    delete: RequestOptions,
 }
 
 /// The options of all requests. The defaults are those of the bundled clients.
@@ -80,11 +77,9 @@ impl SloopCodec {
     /// Fails if the operating system cannot provide random numbers for the operation ids.
     pub fn new(token: Token, options: RequestConfig) -> io::Result<SloopCodec> {
         let timeout_ms = (options.deadline.min(MAX_TIMEOUT).as_millis() as u32 * 9 / 10).max(1);
-        let send_time = Some(SendTime { sent_at_ms: 0, max_delay_ms: 0 });
-        let read = RequestOptions { quorum: options.read_quorum, timeout_ms, send_time, ..RequestOptions::default() };
+        let read = RequestOptions { quorum: options.read_quorum, timeout_ms, ..RequestOptions::default() };
         let write = RequestOptions { quorum: options.write_quorum, ..read };
         let expiry = options.ttl.map(|ttl| Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)));
-        let put = RequestOptions { expiry, ..write };
         let operation_ids = if options.operation_ids { Some(Arc::new(OperationIds::new()?)) } else { None };
         Ok(SloopCodec {
             token,
@@ -93,10 +88,9 @@ impl SloopCodec {
             epoch: crate::now(),
             operation_ids,
             writers: Writers::new(None),
-            get: Template::new(Method::Get, read, Lengths::default()),
-            put: Template::new(Method::Put, put, Lengths::default()),
-            put_with_context: Template::new(Method::Put, put, Lengths::default()),
-            delete: Template::new(Method::Delete, write, Lengths::default()),
+            get: read,
+            put: RequestOptions { expiry, ..write },
+            delete: write,
         })
     }
 
@@ -121,17 +115,35 @@ impl SloopCodec {
 
     /// Returns whether reads or writes of ordinary keys have a local quorum.
     pub(crate) fn has_local_quorum(&self, topology: &Topology) -> bool {
-        [&self.get, &self.delete].into_iter().any(|template| {
-            topology.is_local(&Template::request(template.method, template.options, Lengths::default()))
-        })
+        let key = Key::new("ordinary").expect("the key length is valid");
+        let get = Get { key: key.clone(), options: self.get, after: None };
+        let delete = Delete { key, mode: WriteMode::Blind, operation: None, options: self.delete };
+        topology.is_local(&Request::Get(get)) || topology.is_local(&Request::Delete(delete))
     }
 
-    fn encode_linearizable(&mut self, slot: Slot, request: KeyRequest<'_>, sent_at_ms: u32, out: &mut Vec<u8>) {
-        let options = RequestOptions { send_time: Some(SendTime { sent_at_ms, max_delay_ms: 0 }), ..self.put.options };
-        let request = ClientRequest::Single(self.writers.request(slot, request, options));
-        let mut frame = BytesMut::new();
-        encode_request(&mut frame, CorrelationId(u64::from(slot.0) + 1), &request).expect("a value fits in a frame");
-        out.extend_from_slice(&frame);
+    fn request(&mut self, slot: Slot, request: KeyRequest<'_>, send_time: Option<SendTime>) -> Request {
+        let timed = |options| RequestOptions { send_time, ..options };
+        let key = || Key::new(request.key()).expect("the key length is valid");
+        let operation = || self.operation_ids.as_deref().map(OperationIds::next);
+        match request {
+            KeyRequest::Put { key: [b'=', ..], .. } | KeyRequest::CompareAndSet { .. } | KeyRequest::Add { .. } => {
+                self.writers.request(slot, request, timed(self.put))
+            }
+            KeyRequest::Get { .. } => Request::Get(Get { key: key(), options: timed(self.get), after: None }),
+            KeyRequest::Put { value, context, .. } => Request::Put(Put {
+                key: key(),
+                value: Value::new(value.to_vec()).expect("the caller has checked the length"),
+                mode: context.map_or(WriteMode::Blind, |context| WriteMode::Context(Bytes::copy_from_slice(context))),
+                operation: operation(),
+                options: timed(self.put),
+            }),
+            KeyRequest::Delete { .. } => Request::Delete(Delete {
+                key: key(),
+                mode: WriteMode::Blind,
+                operation: operation(),
+                options: timed(self.delete),
+            }),
+        }
     }
 }
 
@@ -160,22 +172,12 @@ impl Codec for SloopCodec {
 
     fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, now: Instant, out: &mut Vec<u8>) {
         // The protocol lets this clock wrap around.
-        let sent_ms = now.saturating_duration_since(self.epoch).as_millis() as u32;
-        let (template, key, context, value) = match request {
-            KeyRequest::Put { key: [b'=', ..], .. } | KeyRequest::CompareAndSet { .. } | KeyRequest::Add { .. } => {
-                return self.encode_linearizable(slot, request, sent_ms, out);
-            }
-            KeyRequest::Get { key } => (&mut self.get, key, None, &[][..]),
-            KeyRequest::Put { key, value, context: None } => (&mut self.put, key, None, value),
-            KeyRequest::Put { key, value, context } => (&mut self.put_with_context, key, context, value),
-            KeyRequest::Delete { key } => (&mut self.delete, key, None, &[][..]),
-        };
-        let mut buffer = [0; MAX_OPERATION_ID_BYTES];
-        let operation = match &self.operation_ids {
-            Some(ids) if template.method != Method::Get => ids.next(&mut buffer),
-            _ => &[],
-        };
-        template.write(&Fields { slot, key, sent_ms, context, operation, value }, out);
+        let sent_at_ms = now.saturating_duration_since(self.epoch).as_millis() as u32;
+        let request = self.request(slot, request, Some(SendTime { sent_at_ms, max_delay_ms: 0 }));
+        let mut frame = BytesMut::new();
+        encode_request(&mut frame, CorrelationId(u64::from(slot.0) + 1), &ClientRequest::Single(request))
+            .expect("a key, a value and a context from a node fit in a frame");
+        out.extend_from_slice(&frame);
     }
 
     fn decode<'a>(&mut self, from: &'a [u8], _out: &mut Vec<u8>) -> Result<Option<Decoded<'a>>, RequestError> {
@@ -259,110 +261,14 @@ impl OperationIds {
         self.writer.fetch_add(1 << u16::BITS, Ordering::Relaxed)
     }
 
-    /// Writes the next id to the start of `buffer`, and returns that part.
-    fn next<'a>(&self, buffer: &'a mut [u8; MAX_OPERATION_ID_BYTES]) -> &'a [u8] {
+    fn next(&self) -> OperationId {
+        let mut buffer = [0; MAX_OPERATION_ID_BYTES];
         let count = self.count.fetch_add(1, Ordering::Relaxed);
         let digits = count.max(1).ilog(16) as usize + 1;
         let id = &mut buffer[..OPERATION_PREFIX_BYTES + digits];
         id[..OPERATION_PREFIX_BYTES].copy_from_slice(&self.prefix);
         write_digits::<16>(&mut id[OPERATION_PREFIX_BYTES..], count);
-        id
-    }
-}
-
-/// The fields that vary between requests. `operation` and `value` are empty if the request has none.
-struct Fields<'a> {
-    slot: Slot,
-    key: &'a [u8; KEY_BYTES],
-    sent_ms: u32,
-    context: Option<&'a [u8]>,
-    operation: &'a [u8],
-    value: &'a [u8],
-}
-
-/// The lengths of the variable-size [`Fields`], in bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Lengths {
-    context: Option<usize>,
-    operation: usize,
-    value: usize,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Method {
-    Get,
-    Put,
-    Delete,
-}
-
-/// An encoded request with zeros in place of its [`Fields`].
-#[derive(Clone, Debug)]
-struct Template {
-    frame: Vec<u8>,
-    method: Method,
-    options: RequestOptions,
-    lengths: Lengths,
-}
-
-/// Offset of the correlation id, which follows the frame length.
-const ID_OFFSET: usize = 4;
-
-/// Offset of the key, which follows the correlation id, the request kind and the key length.
-const KEY_OFFSET: usize = ID_OFFSET + 8 + 1 + 2;
-
-impl Template {
-    fn request(method: Method, options: RequestOptions, lengths: Lengths) -> Request {
-        let key = Key::new([0; KEY_BYTES]).expect("the key length is valid");
-        let mode = match lengths.context {
-            None => WriteMode::Blind,
-            Some(length) => WriteMode::Context(Bytes::from(vec![0; length])),
-        };
-        let operation = OperationId::new(vec![0; lengths.operation]).ok();
-        let value = Value::new(vec![0; lengths.value]).expect("the caller has checked the length");
-        match method {
-            Method::Get => Request::Get(Get { key, options, after: None }),
-            Method::Put => Request::Put(Put { key, value, mode, operation, options }),
-            Method::Delete => Request::Delete(Delete { key, mode, operation, options }),
-        }
-    }
-
-    fn new(method: Method, options: RequestOptions, lengths: Lengths) -> Template {
-        let request = Template::request(method, options, lengths);
-        let mut frame = BytesMut::new();
-        let encoded = encode_request(&mut frame, CorrelationId::NONE, &ClientRequest::Single(request));
-        encoded.expect("a key, a value and a context from a node fit in a frame");
-        Template { frame: frame.to_vec(), method, options, lengths }
-    }
-
-    /// Appends a request to `out`, re-encoding the template first if the length of a field has changed.
-    fn write(&mut self, fields: &Fields<'_>, out: &mut Vec<u8>) {
-        let &Fields { slot, key, sent_ms, context, operation, value } = fields;
-        let lengths = Lengths { context: context.map(<[u8]>::len), operation: operation.len(), value: value.len() };
-        if self.lengths != lengths {
-            *self = Template::new(self.method, self.options, lengths);
-        }
-        let start = out.len();
-        out.extend_from_slice(&self.frame[..self.frame.len() - value.len()]);
-        out.extend_from_slice(value);
-        // Fills in a field, and returns the offset of its end.
-        let mut fill = |offset: usize, field: &[u8]| {
-            out[start + offset..][..field.len()].copy_from_slice(field);
-            offset + field.len()
-        };
-        fill(ID_OFFSET, &(u64::from(slot.0) + 1).to_le_bytes());
-        let mut offset = fill(KEY_OFFSET, key);
-        offset += 1 + 1 + 4; // quorum, flags and deadline
-        if self.options.expiry.is_some() {
-            offset += 8;
-        }
-        offset = fill(offset, &sent_ms.to_le_bytes());
-        offset += 2 + 1; // maximum delay, and tag of the write mode
-        if let Some(context) = context {
-            offset = fill(offset + 4, context);
-        }
-        if !operation.is_empty() {
-            fill(offset + 2, operation);
-        }
+        OperationId::new(id).expect("the length is valid")
     }
 }
 

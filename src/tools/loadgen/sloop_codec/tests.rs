@@ -11,6 +11,7 @@ use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, WallTime};
 use sloop_wire::{Frame, decode_request, encode_response, next_frame};
 
 use super::*;
+use crate::workload::KEY_BYTES;
 
 const DOT: Dot = Dot { actor: ActorId(1), counter: 2 };
 

@@ -161,7 +161,7 @@ pub const MAX_SCANS_IN_FLIGHT: usize = 64;
 
 /// Size in bytes from which the LSM tree stores a key's values apart from its versions, so that digests, listings and
 /// overwrites need not read them. A read of the values then takes a second lookup. Nodes also take care to send each
-/// other such values only once (`state/offers.rs`).
+/// other such values only once (`state/rpc/offers.rs`).
 pub const MIN_LARGE_SET_BYTES: usize = 32 * 1024;
 
 /// Size in bytes at which a page ends. Sending it takes a few milliseconds on a slow network.

@@ -343,6 +343,33 @@ fn undefined_names(text: &str, read: impl Fn(&str) -> String) -> Vec<String> {
     undefined
 }
 
+/// Returns the source files and pages that comments cite but that do not exist, and the `Type::member` paths whose last
+/// part occurs nowhere in the code. A file may be cited by the end of its path.
+fn broken_citations(files: &[File]) -> Vec<String> {
+    let sources = || files.iter().filter(|file| file.is_rust());
+    let is_in_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let names: BTreeSet<&str> =
+        sources().flat_map(File::code).flat_map(|(_, line)| line.split(|c| !is_in_name(c))).collect();
+    let paths: Vec<String> = files.iter().map(|file| format!("/{}", file.path)).collect();
+    let is_missing = |word: &&str| match word.rsplit_once("::") {
+        Some((_, name)) => !name.is_empty() && name.chars().all(is_in_name) && !names.contains(name),
+        None if word.ends_with(".rs") || word.ends_with(".md") => {
+            let end = format!("/{}", word.trim_start_matches(['.', '/']));
+            !paths.iter().any(|path| path.ends_with(&end))
+        }
+        None => false,
+    };
+    let mut violations = vec![];
+    for file in sources() {
+        for (line_number, line) in file.lines().filter(|(_, line)| line.trim_start().starts_with("//")) {
+            let words = line.split(|c| !is_in_name(c) && !":./-".contains(c));
+            let missing = words.map(|word| word.trim_end_matches(['.', ':'])).filter(is_missing);
+            violations.extend(missing.map(|word| file.violation(line_number, format!("{word} does not exist"))));
+        }
+    }
+    violations
+}
+
 /// Returns every text file of the project.
 fn files() -> Vec<File> {
     let root = Path::new(ROOT);
@@ -468,6 +495,16 @@ fn lines_are_well_formed() {
     assert_can_fail(line_format, "docs/A.md", "a\tb\n", &format!("{}\n", "a".repeat(200)));
     let long = format!("{}\n", "a".repeat(MAX_LINE_CHARS + 1));
     assert_can_fail(line_format, "src/a.rs", &long, &long[1..]);
+}
+
+#[test]
+fn comments_cite_existing_code() {
+    let found = broken_citations(&files());
+    assert!(found.is_empty(), "\n{}", found.join("\n"));
+
+    let text = "// See `a/b.rs`, c/b.rs, [`B::run`] and `B::walk`.\nfn run() {}\n".to_owned();
+    let found = broken_citations(&[File { path: "src/a/b.rs".to_owned(), text }]);
+    assert_eq!(found, ["src/a/b.rs:1: c/b.rs does not exist", "src/a/b.rs:1: B::walk does not exist"]);
 }
 
 #[test]

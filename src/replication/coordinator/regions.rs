@@ -1,5 +1,5 @@
 //! Sends a write to each other region once, like Cassandra's forwarding within a remote datacenter. One replica there,
-//! the *gateway*, passes it on and returns the responses of its region (`state/gateway.rs`).
+//! the *gateway*, passes it on and returns the responses of its region (`state/rpc/gateway.rs`).
 //!
 //! ```text
 //!   coordinator ── merge, pass to e and f ──▶ gateway d ──┬── merge ──▶ replica e

@@ -43,7 +43,7 @@
 //!   or may be removed without a layout change. Their writes are [marked](crate::io::SenderState::is_restricted). If
 //!   the holder loses the newer layout along with its disk, its replacement confirms no step until the next layout.
 //!
-//! A gateway that passes a write on in its region (`state/gateway.rs`) keeps the coordinator's round number instead of
+//! A gateway that passes a write on in its region (`rpc/gateway.rs`) keeps the coordinator's round number instead of
 //! using its own. Each copy is therefore one of these messages, however long the detour takes.
 //!
 //! A sender whose write is rejected by a fence adopts the round number and retries. This is safe because all

@@ -63,7 +63,7 @@ pub enum CompletedStep {
     /// The change is complete: the member uses only this layout.
     Switched,
     /// The member stores nothing of the partitions that it does not [hold](crate::ring::Layout::holders) in this
-    /// layout, and rejects writes to them. The sessions of `repair/cleanup.rs` and hinted handoff get it there. The
+    /// layout, and rejects writes to them. The sessions of `streaming/cleanup.rs` and hinted handoff get it there. The
     /// next change does not wait for this step.
     Cleanup,
 }

@@ -12,7 +12,7 @@
 //! Invariants, and where they are asserted:
 //! - Each request gets exactly one reply, no later than one tick after its deadline (`RequestTable::insert`,
 //!   `Replication::mark_replied`, `RequestTable::finish_expiry`).
-//! - An actor creates its dots in order, and uses each of them once (`Actor::use_dot`).
+//! - An actor creates its dots in order, and uses each of them once (`Actor::mark_dot_used`).
 //! - A key has a single newest version set, on which every write and merge builds (`ShardState::enqueue`,
 //!   `ShardState::append_versions`).
 //! - Nothing is acknowledged before it has been fsynced (`KeyQueues::on_durable`, and `on_durable` of the writes).

@@ -9,7 +9,7 @@
 //! `put` makes any entry dirty again, and `cache` adds a clean one after a cache miss. Each entry stores the generation
 //! in which it became dirty, so freezing and completing a flush only change a counter.
 //!
-//! Each entry occupies a slot in the slab (`slab.rs`), and a [`Flush`] lists the slots of its keys. A write overwrites
+//! Each entry occupies a slot in the slab (`slab/`), and a [`Flush`] lists the slots of its keys. A write overwrites
 //! the key's slot in place, unless that slot is frozen. In that case the key gets a new slot, and the old one is
 //! *retired*: it retains its contents until the flush completes.
 //!

@@ -5,7 +5,7 @@
 //! sequence numbers (LSNs).
 //!
 //! [`replay()`] reads the segments of all WALs, and distinguishes a torn tail from corruption. The file I/O, and with
-//! it the fsync, is in `runtime/storage/wal_writer.rs`.
+//! it the fsync, is in `runtime/wal_writer.rs`.
 
 pub mod log;
 pub mod segment;

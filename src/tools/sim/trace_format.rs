@@ -314,11 +314,11 @@ fn options(options: RequestOptions) -> String {
     format!("{quorum}{strict}{retry}{timeout}{expiry}{staleness}")
 }
 
-/// Formats versions as their dots.
 fn ballot(ballot: Ballot) -> String {
     format!("{}.{}", ballot.epoch, ballot.count)
 }
 
+/// Formats versions as their dots.
 fn versions(versions: &VersionSet) -> String {
     joined(versions.as_slice().iter().map(|version| short_dot(version.dot)))
 }

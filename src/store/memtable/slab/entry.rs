@@ -6,6 +6,10 @@
 //! The versions use the LSM tree's encoding, so a flush only has to copy them. Their length is 0 if the key is absent
 //! or they are stored out of line. Large versions stay decoded outside the slot, and share their values with the WAL
 //! queue and with responses.
+//!
+//! A slot consists of atomic words only so that two threads can share its page without `unsafe`: the I/O thread reads
+//! frozen slots while the worker writes their neighbours. The atomics synchronize nothing, and compile to plain loads
+//! and stores. Since they cannot be borrowed as bytes, readers copy the part that they need.
 
 use std::hint::black_box;
 use std::ops::Range;

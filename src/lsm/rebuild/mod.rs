@@ -86,11 +86,15 @@ impl Mirror {
 }
 
 impl Tree {
-    /// Starts to rebuild this tree. A tree must have only one rebuild at a time.
+    /// Starts to rebuild this tree.
     ///
     /// # Errors
     /// Fails on an I/O error, or if the disk has no space for a copy of the tree.
+    ///
+    /// # Panics
+    /// Panics if the tree is already being rebuilt.
     pub fn start_rebuild(&self, ring: Ring) -> Result<Rebuild, LsmError> {
+        assert!(self.block_writes().is_none(), "a tree has one rebuild at a time");
         self.lsm.ensure_space(self.size().bytes_on_disk)?;
         let target = self.create_successor()?;
         let remaining = Some(Bound::Unbounded);
@@ -260,13 +264,17 @@ impl Rebuild {
         super::generation::link_files(self.source.path(), dir)
     }
 
-    /// Replaces the corrupt tree with the new keyspace, atomically and durably. The copy must be complete.
+    /// Replaces the corrupt tree with the new keyspace, atomically and durably.
     ///
     /// # Errors
     /// Fails on an I/O error, or if a write could not be mirrored. The corrupt tree then stays in use.
+    ///
+    /// # Panics
+    /// Panics unless [`Rebuild::copy_chunk`] has returned false.
     pub fn finish(mut self) -> Result<(), LsmError> {
         let mut guard = self.source.block_writes();
-        healthy_mirror(&mut guard)?;
+        let mirror = healthy_mirror(&mut guard)?;
+        assert!(mirror.remaining.is_none(), "only a complete copy replaces a tree");
         self.source.replace_with(&self.target)?;
         *guard = None;
         self.is_finished = true;

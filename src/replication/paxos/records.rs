@@ -39,6 +39,7 @@ impl ShardState {
     }
 
     fn append_acceptor(&mut self, partition: Partition, record: AcceptorRecord) -> Lsn {
+        assert_eq!(self.acceptor(partition).join(record), record, "an acceptor record only ever rises");
         let mut lsn = Lsn(u64::MAX);
         if !self.wal_failed {
             lsn = self.allocate_lsn();

@@ -461,6 +461,7 @@ impl Memtable {
 
     fn remove(&mut self, slot: Slot) {
         let entry = self.entry(slot);
+        assert!(entry.age().generation <= self.flushed, "a dirty entry is never evicted");
         let hash = entry.with_key(|key| self.hash(key));
         let bytes = entry.bytes();
         self.index_entry(hash, slot).remove();

@@ -233,7 +233,11 @@ impl Wal {
     }
 
     /// Recycles the segments that have no records after `position`, the last LSN flushed to the LSM tree.
+    ///
+    /// # Panics
+    /// Panics if `position` is not durable.
     pub fn recycle(&mut self, position: Lsn) {
+        assert!(position <= self.durable_lsn, "a flush covers only durable records");
         while let Some((file, _)) = self.sealed_segments.pop_front_if(|(_, last)| *last <= position) {
             self.spares.push_back(file);
         }
@@ -370,6 +374,7 @@ impl Wal {
     fn start_write(&mut self, active: ActiveSegment, bytes: Vec<u8>, records: usize) -> WalWrite {
         let end = active.offset + bytes.len() as u64;
         assert!(end <= active.file.bytes, "a write ends within its segment");
+        assert_eq!(self.queue[0].lsn, self.durable_lsn.next(), "all earlier records are durable when a write starts");
         self.active = Some(ActiveSegment { offset: end, ..active });
         let appends: Vec<Append> = self.queue.drain(..records).collect();
         let memory_bytes =

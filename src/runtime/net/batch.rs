@@ -2,16 +2,16 @@
 
 use std::rc::Rc;
 
-use sloop_wire::frame::{CorrelationId, MAX_RESPONSE_FRAME_BYTES};
+use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::message::{ClientResponse, Outcome, Reply, ServerError};
 
-use super::inbound::Connection;
+use super::inbound::{Connection, RequestTag};
 
 /// The outcomes of a batch, which arrive in any order.
 #[derive(Debug)]
 pub struct Batch {
     connection: Rc<Connection>,
-    id: CorrelationId,
+    tag: RequestTag,
     outcomes: Vec<Option<Outcome>>,
     missing_results: usize,
     /// Bytes of the values in `outcomes`.
@@ -19,8 +19,8 @@ pub struct Batch {
 }
 
 impl Batch {
-    pub fn new(connection: Rc<Connection>, id: CorrelationId, count: usize) -> Batch {
-        Batch { connection, id, outcomes: vec![None; count], missing_results: count, total_value_bytes: 0 }
+    pub fn new(connection: Rc<Connection>, tag: RequestTag, count: usize) -> Batch {
+        Batch { connection, tag, outcomes: vec![None; count], missing_results: count, total_value_bytes: 0 }
     }
 
     pub fn connection(&self) -> &Connection {
@@ -52,9 +52,9 @@ impl Batch {
         }
     }
 
-    pub fn into_response(self) -> (Rc<Connection>, CorrelationId, ClientResponse) {
+    pub fn into_response(self) -> (Rc<Connection>, RequestTag, ClientResponse) {
         let outcomes = self.outcomes.into_iter().map(|outcome| outcome.expect("every item has completed"));
-        (self.connection, self.id, ClientResponse::Batch(outcomes.collect()))
+        (self.connection, self.tag, ClientResponse::Batch(outcomes.collect()))
     }
 }
 

@@ -18,7 +18,7 @@ impl Worker {
         let (now, batches) = (self.now.instant, &self.batches);
         let writes = self.requests.take_withdrawable(|InFlight { origin, started_at, may_wait, .. }| {
             let connection: &Connection = match origin {
-                Origin::Connection(connection, _) => connection,
+                Origin::Binary(connection, _) | Origin::Redis(connection, _) => connection,
                 Origin::Batch(batch, _) => batches[*batch].connection(),
                 Origin::Control(reply, _) => return reply.is_closed(),
                 Origin::Worker(..) => return false,

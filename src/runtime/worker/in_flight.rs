@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use sloop_replication::ids::RequestId;
 use sloop_replication::io::tenant::Tenant;
-use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{Outcome, Request};
 use sloop_wire::types::{CoreId, Instant, Key};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
@@ -15,13 +14,15 @@ use tokio::sync::oneshot;
 
 use super::mailbox::HttpClient;
 use crate::metrics::worker::{DeadlineClass, OperationKind};
-use crate::net::inbound::Connection;
+use crate::net::inbound::{Connection, RequestTag};
 
 /// The source of a request, which is where its response goes.
 #[derive(Debug)]
 pub enum Origin {
-    /// A client connection.
-    Connection(Rc<Connection>, CorrelationId),
+    /// A client of the binary protocol.
+    Binary(Rc<Connection>, RequestTag),
+    /// A Redis session, with the request's position in its pipeline.
+    Redis(Rc<Connection>, u64),
     /// An item of a batch, with its index.
     Batch(DefaultKey, usize),
     /// Another worker, with that worker's id for the request.

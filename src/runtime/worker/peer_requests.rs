@@ -24,7 +24,7 @@ use super::handle::RESPONSE_GRACE;
 use super::mailbox::WorkerMessage;
 use super::requests::SMALL_RESPONSE_BYTES;
 use super::{Phase, Worker};
-use crate::net::inbound::Connection;
+use crate::net::inbound::{Connection, Protocol};
 use crate::net::lane::{Lane, value_bytes};
 
 /// The state of a worker as the server of its peers.
@@ -220,8 +220,9 @@ impl Worker {
             return;
         }
         let since = std::mem::replace(&mut self.inbound_peers.checked_at, now);
-        for connection in connections.filter(|connection| !connection.is_client()) {
-            if connection.is_former_member(now, self.parts.driver.shard.view()) {
+        for connection in connections {
+            let Protocol::Peer(peer) = &connection.protocol else { continue };
+            if peer.is_former_member(now, self.parts.driver.shard.view()) {
                 connection.close();
                 continue;
             }

@@ -45,7 +45,7 @@ impl Worker {
     pub(super) fn attribute(&mut self, request: &InFlight, outcome: &Outcome) {
         let (now, metrics) = (self.now.instant, &self.parts.metrics);
         let connection = match &request.origin {
-            Origin::Connection(connection, _) => &**connection,
+            Origin::Binary(connection, _) | Origin::Redis(connection, _) => &**connection,
             Origin::Batch(batch, _) => self.batches[*batch].connection(),
             Origin::Control(_, Some(http)) => {
                 let client = Client { address: http.address, protocol: "http", access: Some(&http.access) };
@@ -54,7 +54,7 @@ impl Worker {
             Origin::Control(_, None) | Origin::Worker(..) => return,
         };
         let access = connection.access();
-        let client = Client { address: connection.peer, protocol: connection.protocol(), access: access.as_ref() };
+        let client = Client { address: connection.peer, protocol: connection.protocol.name(), access: access.as_ref() };
         self.request_log.record(now, metrics, &client, request, outcome);
     }
 }

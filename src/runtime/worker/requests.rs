@@ -26,8 +26,8 @@ use crate::metrics::worker::{DeadlineClass, OperationKind};
 use crate::net::batch;
 use crate::net::batch::Batch;
 use crate::net::client_status::ClientStatus;
-use crate::net::inbound::{Connection, ReceivedRequest};
-use crate::net::redis::Context;
+use crate::net::inbound::{Connection, ReceivedRequest, RequestTag};
+use crate::net::redis::{Attempt, Context};
 
 /// Maximum size of the values that are still sent while the response memory is full. Clients that are behind on reading
 /// their responses get no values at all.
@@ -36,41 +36,56 @@ pub(super) const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
 impl Worker {
     /// Starts a request that has arrived on a connection.
     #[expect(clippy::boxed_local, reason = "each move would copy the request")]
-    pub fn on_received_request(
-        &mut self,
-        connection: &Rc<Connection>,
-        id: CorrelationId,
-        request: Box<ReceivedRequest>,
-    ) {
+    pub fn on_received_request(&mut self, connection: &Rc<Connection>, request: Box<ReceivedRequest>) {
         match *request {
-            ReceivedRequest::Client(ClientRequest::Single(request)) => match connection.check(&request) {
-                Err(error) => self.send_outcome(connection, id, Err(error)),
+            ReceivedRequest::Binary(tag, ClientRequest::Single(request)) => match connection.check(&request) {
+                Err(error) => self.send(connection, tag, &ClientResponse::Single(Err(error))),
                 Ok(()) => {
                     let delay = connection.queueing_delay(self.now.instant, &request);
-                    let origin = Origin::Connection(Rc::clone(connection), id);
-                    self.route_received(origin, connection, request, delay);
+                    self.route_binary(Origin::Binary(Rc::clone(connection), tag), connection, request, delay);
                 }
             },
-            ReceivedRequest::Client(ClientRequest::Batch(requests)) => {
+            ReceivedRequest::Binary(tag, ClientRequest::Batch(requests)) => {
                 match validate_batch(&requests, self.parts.driver.shard.cluster_time()) {
-                    Ok(()) => self.start_batch(connection, id, requests),
-                    Err(error) => self.send(connection, id, &ClientResponse::Single(Err(error))),
+                    Ok(()) => self.start_batch(connection, tag, requests),
+                    Err(error) => self.send(connection, tag, &ClientResponse::Single(Err(error))),
                 }
             }
-            ReceivedRequest::Client(ClientRequest::Ping) => self.send(connection, id, &ClientResponse::Pong),
-            ReceivedRequest::Client(ClientRequest::Info) => {
+            ReceivedRequest::Binary(tag, ClientRequest::Ping) => self.send(connection, tag, &ClientResponse::Pong),
+            ReceivedRequest::Binary(tag, ClientRequest::Info) => {
                 let uptime_ms = self.now.instant.0 / 1_000;
                 let time_ms = self.parts.driver.shard.view().clock.time_at(self.now).0;
                 let info = NodeInfo { uptime_ms, time_ms, ..self.parts.info.clone() };
-                self.send(connection, id, &ClientResponse::Info(info));
+                self.send(connection, tag, &ClientResponse::Info(info));
             }
-            ReceivedRequest::Client(ClientRequest::Ring { known, wants_regions }) => {
+            ReceivedRequest::Binary(tag, ClientRequest::Ring { known, wants_regions }) => {
                 let map = self.parts.driver.shard.view().ring_map(known, wants_regions);
-                self.send(connection, id, &ClientResponse::Ring(map));
+                self.send(connection, tag, &ClientResponse::Ring(map));
             }
-            ReceivedRequest::Peer(envelope) => self.on_peer_request(connection, id, envelope),
-            ReceivedRequest::Probe(probe) => self.on_probe(connection, id, probe),
+            ReceivedRequest::Redis(attempt) => self.on_redis_request(connection, attempt),
+            ReceivedRequest::Peer(id, envelope) => self.on_peer_request(connection, id, envelope),
+            ReceivedRequest::Probe(id, probe) => self.on_probe(connection, id, probe),
         }
+    }
+
+    /// Routes a request of a Redis session, unless it is forbidden or has been abandoned.
+    #[inline(always)]
+    fn on_redis_request(&mut self, connection: &Rc<Connection>, Attempt { position, mut request }: Attempt) {
+        if let Err(error) = connection.check(&request) {
+            return self.send_to_redis(connection, position, Err(error));
+        }
+        let origin = Origin::Redis(Rc::clone(connection), position);
+        if let Err(error) = connection.check_abandoned(&request) {
+            return self.fail_request(origin, &request, Duration::ZERO, error);
+        }
+        // A Redis client cannot choose a deadline, and any command may have to send a large value over a slow link.
+        // After a stall or without a majority, it still fails after the default timeout.
+        if request.key().is_some()
+            && let Some(options) = request.options_mut()
+        {
+            options.timeout_ms = MAX_TIMEOUT.as_millis() as u32;
+        }
+        self.route_request(origin, connection.tenant(), request, Duration::ZERO);
     }
 
     /// Rejects a frame that is not a valid request. The connection stays open, because later frames can still be read.
@@ -94,16 +109,16 @@ impl Worker {
     }
 
     /// Starts the items of a batch. An item that the client's access token does not permit fails immediately.
-    fn start_batch(&mut self, connection: &Rc<Connection>, id: CorrelationId, requests: Vec<Request>) {
+    fn start_batch(&mut self, connection: &Rc<Connection>, tag: RequestTag, requests: Vec<Request>) {
         let delay = requests.first().map_or(Duration::ZERO, |first| connection.queueing_delay(self.now.instant, first));
-        let batch_key = self.batches.insert(Batch::new(Rc::clone(connection), id, requests.len()));
+        let batch_key = self.batches.insert(Batch::new(Rc::clone(connection), tag, requests.len()));
         if requests.is_empty() {
             self.complete_batch(batch_key);
         }
         self.prefetch(requests.iter().filter_map(Request::key));
         for (index, request) in requests.into_iter().enumerate() {
             match connection.check(&request) {
-                Ok(()) => self.route_received(Origin::Batch(batch_key, index), connection, request, delay),
+                Ok(()) => self.route_binary(Origin::Batch(batch_key, index), connection, request, delay),
                 Err(error) => self.complete_batch_item(batch_key, index, Err(error)),
             }
         }
@@ -118,23 +133,15 @@ impl Worker {
 
     fn complete_batch(&mut self, batch_key: DefaultKey) {
         let batch = self.batches.remove(batch_key).expect("a batch completes once");
-        let (connection, id, response) = batch.into_response();
-        self.send(&connection, id, &response);
+        let (connection, tag, response) = batch.into_response();
+        self.send(&connection, tag, &response);
     }
 
-    /// Routes a request from a connection, unless it has been abandoned.
+    /// Routes a request of the binary protocol, unless it has been abandoned.
     #[inline(always)]
-    fn route_received(&mut self, origin: Origin, connection: &Connection, mut request: Request, delay: Duration) {
+    fn route_binary(&mut self, origin: Origin, connection: &Connection, request: Request, delay: Duration) {
         if let Err(error) = connection.check_abandoned(&request) {
             return self.fail_request(origin, &request, delay, error);
-        }
-        // A Redis client cannot choose a deadline, and any command may have to send a large value over a slow link.
-        // Without a majority, it still fails after the default timeout.
-        if connection.is_redis()
-            && request.key().is_some()
-            && let Some(options) = request.options_mut()
-        {
-            options.timeout_ms = MAX_TIMEOUT.as_millis() as u32;
         }
         self.route_request(origin, connection.tenant(), request, delay);
     }
@@ -246,7 +253,8 @@ impl Worker {
             self.parts.driver.record_reply(id, &outcome, latency);
         }
         match origin {
-            Origin::Connection(connection, correlation_id) => self.send_outcome(&connection, correlation_id, outcome),
+            Origin::Binary(connection, tag) => self.send(&connection, tag, &ClientResponse::Single(outcome)),
+            Origin::Redis(connection, position) => self.send_to_redis(&connection, position, outcome),
             Origin::Batch(batch_key, index) => self.complete_batch_item(batch_key, index, outcome),
             Origin::Worker(from, id) => {
                 // If that worker has exited, the node is shutting down and nobody is waiting.
@@ -260,12 +268,9 @@ impl Worker {
     }
 
     #[inline(always)]
-    fn send_outcome(&mut self, connection: &Rc<Connection>, id: CorrelationId, outcome: Outcome) {
-        if !connection.is_redis() {
-            return self.send(connection, id, &ClientResponse::Single(outcome));
-        }
+    fn send_to_redis(&mut self, connection: &Rc<Connection>, position: u64, outcome: Outcome) {
         let must_shed = self.must_shed(connection, || batch::value_bytes(&outcome) + batch::key_bytes(&outcome));
-        let bytes = connection.respond_to_redis(self.redis_context(), id, outcome, must_shed);
+        let bytes = connection.respond_to_redis(self.redis_context(), position, outcome, must_shed);
         self.on_buffered(connection, bytes);
     }
 
@@ -299,11 +304,11 @@ impl Worker {
         must_shed
     }
 
-    fn send(&mut self, connection: &Rc<Connection>, id: CorrelationId, response: &ClientResponse) {
+    fn send(&mut self, connection: &Rc<Connection>, tag: RequestTag, response: &ClientResponse) {
         let bytes = if self.must_shed(connection, || value_bytes(response)) {
-            connection.respond_to_client(id, &without_values(response))
+            connection.respond_to_client(tag, &without_values(response))
         } else {
-            connection.respond_to_client(id, response)
+            connection.respond_to_client(tag, response)
         };
         self.on_buffered(connection, bytes);
     }

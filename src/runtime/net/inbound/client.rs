@@ -30,7 +30,7 @@ impl Connection {
     pub fn client_info(&self, now: Instant) -> Option<ClientInfo> {
         Some(ClientInfo {
             address: self.peer,
-            protocol: self.protocol(),
+            protocol: self.protocol.name(),
             token: self.access().as_ref()?.name().to_owned(),
             in_flight: self.in_flight.get(),
             unsent_bytes: self.stream.unsent_bytes(),
@@ -42,11 +42,5 @@ impl Connection {
     #[inline]
     pub fn access(&self) -> Ref<'_, Option<Arc<Access>>> {
         self.access.borrow()
-    }
-
-    /// Returns the name of the protocol that the client speaks.
-    #[inline]
-    pub fn protocol(&self) -> &'static str {
-        if self.is_redis() { "redis" } else { "binary" }
     }
 }

@@ -1,4 +1,4 @@
-//! An inbound connection from a client or a peer, with its backpressure limits and timeouts.
+//! An inbound connection: a socket with its backpressure and timeouts, and the [`Protocol`] that it speaks.
 //!
 //! Nothing here blocks: [`connections`](crate::worker::connections) calls these methods when the socket is ready. The
 //! worker stops reading from a connection that has too many requests in flight or too many unsent response bytes, so a
@@ -13,34 +13,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sloop_replication::admission::queueing_delay::QueueingDelay;
 use sloop_replication::codec::auth::SecretId;
-use sloop_replication::codec::peer::{
-    MAX_PEER_FRAME_BYTES, PeerEnvelope, Probe, decode_peer_request, decode_probe, encode_peer_error, is_probe,
-};
+use sloop_replication::codec::peer::encode_peer_error;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::ring::View;
 use sloop_tls::Session;
-use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
+use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::handshake::Features;
-use sloop_wire::message::{ClientRequest, ClientResponse, Request, ServerError};
-use sloop_wire::request::decode_request;
-use sloop_wire::response::encode_response;
-use sloop_wire::transfer::{UploadTracker, encode_progress, partial_frame};
-use sloop_wire::types::{Instant, Key, NodeId};
+use sloop_wire::message::{ClientResponse, Request, ServerError};
+use sloop_wire::types::{Instant, NodeId};
 
+pub use self::binary::RequestTag;
+use self::protocol::Limits;
+pub use self::protocol::{Polled, Protocol, ReceivedRequest};
 use super::auth::{Access, Authenticator, TokenHash};
 use super::client_status::{ClientStatus, input_age, unread_bytes};
 use super::slots::Slot;
 use crate::net::ready_queue::ReadyQueue;
-use crate::net::redis::Session as RedisSession;
 use crate::net::stream::{ReadError, Stream};
-use crate::net::{MAX_CLIENT_REQUESTS, MAX_PEER_REQUESTS};
-
-/// Limits on unsent response bytes, above which the worker stops reading from a connection. Peers read promptly, but
-/// need a higher limit because one connection carries the responses for all of their clients.
-const MAX_UNSENT_CLIENT_BYTES: usize = 1024 * 1024;
-const MAX_UNSENT_PEER_BYTES: usize = 8 * 1024 * 1024;
 
 /// Timeout for a client to send the rest of a frame or `MIN_UPLOAD_BYTES` of it, and for it to make progress reading
 /// its responses.
@@ -56,9 +46,6 @@ const PEER_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a client to make progress reading its responses while the response memory is full.
 const OVERLOADED_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long a node that has left the cluster may keep its connections, to finish its last requests.
-const DEPARTURE_GRACE: Duration = Duration::from_secs(1);
 
 /// Decay of the estimate of a client's response size: each smaller response lowers it by `1 / RESPONSE_DECAY_DIVISOR`.
 const RESPONSE_DECAY_DIVISOR: usize = 16;
@@ -113,7 +100,8 @@ pub struct Connection {
     /// Identifies the socket in the epoll set.
     pub token: u64,
     pub peer: SocketAddr,
-    pub caller: Caller,
+    pub protocol: Protocol,
+    limits: &'static Limits,
     /// The client's authorization. `None` for a peer, or if the access token has been revoked.
     access: RefCell<Option<Arc<Access>>>,
     tenant: Cell<Tenant>,
@@ -121,34 +109,24 @@ pub struct Connection {
     /// tokens are reloaded, so memory is always released from the tenant that it was charged to.
     pub account: Tenant,
     stream: Stream,
-    redis: Option<Box<RefCell<RedisSession>>>,
-    /// For a peer, the id of the link that this connection is a lane of, once its first probe has arrived.
-    link: Cell<Option<CorrelationId>>,
-    /// For a peer, since when it has been missing from the view.
-    departed_at: Cell<Option<Instant>>,
     /// Bytes of memory that are reserved for the incoming request.
     reserved_bytes: Cell<usize>,
     awaits_reservation: Cell<bool>,
-    /// The reservations of the large requests in flight, and the total of those that have finished.
-    kept_reservations: RefCell<Vec<(CorrelationId, usize)>>,
+    /// Bytes that are reserved for the large requests in flight, and bytes that are no longer needed.
+    kept_reservations: Cell<usize>,
     finished_reservations: Cell<usize>,
     /// Bytes read since the connection was last scheduled.
     read_bytes: Cell<usize>,
     /// Bytes charged for input that has no memory reservation: buffered bytes and deferred requests.
     input_charge: Cell<usize>,
     /// Requests that have been read, but are waiting until there is memory for their responses.
-    deferred_requests: RefCell<VecDeque<QueuedRequest>>,
+    deferred_requests: RefCell<VecDeque<Box<ReceivedRequest>>>,
     in_flight: Cell<usize>,
-    max_in_flight: usize,
-    max_unsent_bytes: usize,
     /// The size of a client's largest recent response, in bytes.
     response_bytes: Cell<usize>,
     dirty: Cell<bool>,
     is_draining: Cell<bool>,
-    delay: RefCell<QueueingDelay>,
     client_status: RefCell<ClientStatus>,
-    /// `None` unless the client has asked for progress reports.
-    uploads: Option<Box<RefCell<UploadTracker>>>,
     /// Whether reading is paused until memory is available (backpressure).
     is_paused: Cell<bool>,
     is_scheduled: Cell<bool>,
@@ -169,37 +147,6 @@ pub enum Disconnect {
     Io(io::Error),
 }
 
-/// A request that arrived on a connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ReceivedRequest {
-    Client(ClientRequest),
-    Peer(PeerEnvelope),
-    /// A peer is testing its link.
-    Probe(Probe),
-}
-
-/// A request that has been read but not yet dispatched.
-#[derive(Debug)]
-pub struct QueuedRequest {
-    pub id: CorrelationId,
-    pub request: Box<ReceivedRequest>,
-}
-
-/// A decoded frame, or the reason why it is invalid. In either case, later frames can still be read. Both variants are
-/// boxed, because a request takes 200 bytes and is moved often.
-pub type Decoded = Result<Box<ReceivedRequest>, Box<ServerError>>;
-
-impl ReceivedRequest {
-    /// Returns the key of a single-key request.
-    pub fn key(&self) -> Option<&Key> {
-        match self {
-            ReceivedRequest::Client(ClientRequest::Single(request)) => request.key(),
-            ReceivedRequest::Client(_) | ReceivedRequest::Probe(_) => None,
-            ReceivedRequest::Peer(envelope) => envelope.request.key(),
-        }
-    }
-}
-
 impl Connection {
     /// Wraps an accepted socket. `token` identifies it in the epoll set, and `ready_queue` schedules it.
     pub fn new(
@@ -209,22 +156,14 @@ impl Connection {
         ready_queue: Rc<ReadyQueue<Self>>,
     ) -> io::Result<Rc<Connection>> {
         let Accepted { socket, tls, leftover, peer, slot, caller, features } = accepted;
-        let (max_frame_bytes, max_unsent_bytes, max_in_flight) = match caller {
-            Caller::Client(_) | Caller::Redis(_) => {
-                (MAX_REQUEST_FRAME_BYTES, MAX_UNSENT_CLIENT_BYTES, MAX_CLIENT_REQUESTS)
-            }
-            Caller::Peer(_) => (MAX_PEER_FRAME_BYTES, MAX_UNSENT_PEER_BYTES, MAX_PEER_REQUESTS),
-        };
-        let mut stream = Stream::new(now, socket, tls, &leftover, max_frame_bytes, IDLE_BUFFER_BYTES)?;
+        let protocol = Protocol::new(caller, features, slot.id(), peer);
+        let limits = protocol.limits();
+        let mut stream = Stream::new(now, socket, tls, &leftover, limits.frame_bytes, IDLE_BUFFER_BYTES)?;
         let mut tenant = slot.tenant();
-        let mut redis = None;
-        match caller {
-            Caller::Client(_) => {}
-            Caller::Redis(token_hash) => {
-                stream.disable_framing();
-                redis = Some(Box::new(RefCell::new(RedisSession::new(slot.id(), peer, token_hash))));
-            }
-            Caller::Peer(_) => {
+        match protocol {
+            Protocol::Binary(_) => {}
+            Protocol::Redis(_) => stream.disable_framing(),
+            Protocol::Peer(_) => {
                 stream.enable_keepalive()?;
                 tenant = Tenant::PEERS;
             }
@@ -232,30 +171,24 @@ impl Connection {
         Ok(Rc::new(Connection {
             token,
             peer,
-            caller,
+            protocol,
+            limits,
             access: RefCell::default(),
             tenant: Cell::new(tenant),
             account: tenant,
             stream,
-            redis,
-            link: Cell::new(None),
-            departed_at: Cell::new(None),
             reserved_bytes: Cell::new(0),
             awaits_reservation: Cell::new(false),
-            kept_reservations: RefCell::default(),
+            kept_reservations: Cell::new(0),
             finished_reservations: Cell::new(0),
             read_bytes: Cell::new(0),
             input_charge: Cell::new(0),
             deferred_requests: RefCell::default(),
             in_flight: Cell::new(0),
-            max_in_flight,
-            max_unsent_bytes,
             response_bytes: Cell::new(0),
             dirty: Cell::new(false),
             is_draining: Cell::new(false),
-            delay: RefCell::default(),
             client_status: RefCell::default(),
-            uploads: features.contains(Features::PROGRESS).then(Box::default),
             is_paused: Cell::new(false),
             is_scheduled: Cell::new(false),
             ready_queue,
@@ -270,7 +203,7 @@ impl Connection {
     }
 
     pub fn is_client(&self) -> bool {
-        !matches!(self.caller, Caller::Peer(_))
+        !matches!(self.protocol, Protocol::Peer(_))
     }
 
     /// Returns the tenant of the connection's requests.
@@ -280,30 +213,15 @@ impl Connection {
 
     /// Re-authenticates the caller after a configuration reload. Fails if its access token or secret has been revoked.
     pub fn reauthenticate(&self, authenticator: &Authenticator) -> Result<(), ServerError> {
-        let token = match (self.redis(), self.caller) {
-            (Some(mut session), _) => session.set_authenticator(authenticator),
-            (None, Caller::Client(token)) => token,
-            (None, Caller::Peer(peer)) if !authenticator.accepts_secret(peer.secret) => {
-                return Err(ServerError::Unauthorized);
-            }
-            (None, _) => return Ok(()),
+        let token = match &self.protocol {
+            Protocol::Binary(binary) => binary.token,
+            Protocol::Redis(session) => session.borrow_mut().set_authenticator(authenticator),
+            Protocol::Peer(peer) if authenticator.accepts_secret(peer.identity.secret) => return Ok(()),
+            Protocol::Peer(_) => return Err(ServerError::Unauthorized),
         };
         self.access.replace(None);
         self.set_access(authenticator.authenticate(&token)?);
         Ok(())
-    }
-
-    /// Returns whether the caller is a node that has been removed or replaced, or has left.
-    pub fn is_former_member(&self, now: Instant, view: &View) -> bool {
-        let Caller::Peer(peer) = self.caller else { return false };
-        peer.is_member(view).map_or_else(
-            || {
-                let departed_at = self.departed_at.get().unwrap_or(now);
-                self.departed_at.set(Some(departed_at));
-                view.epoch > 0 && now.since(departed_at) >= DEPARTURE_GRACE
-            },
-            |is_member| !is_member,
-        )
     }
 
     fn set_access(&self, access: Arc<Access>) {
@@ -380,7 +298,10 @@ impl Connection {
 
     /// Returns the full size of a partially received frame. For a Redis command, this is only a lower bound.
     pub fn partial_frame_bytes(&self) -> Option<usize> {
-        self.redis().map_or_else(|| self.stream.partial_frame_bytes(), |session| session.partial_bytes())
+        match &self.protocol {
+            Protocol::Binary(_) | Protocol::Peer(_) => self.stream.partial_frame_bytes(),
+            Protocol::Redis(session) => session.borrow().partial_bytes(),
+        }
     }
 
     /// Returns the number of bytes that have been received but not decoded.
@@ -397,7 +318,7 @@ impl Connection {
     /// estimate, in bytes. `max_read_bytes` is the size of one socket read.
     pub fn update_input_charge(&self, max_read_bytes: usize) -> (usize, usize) {
         let previous = self.input_charge.get();
-        let queued = self.redis().map_or(0, |session| session.queued_bytes());
+        let queued = self.protocol.queued_bytes();
         let buffered = self.stream.buffered_bytes() + queued;
         let charge = if self.is_closed() {
             0
@@ -428,15 +349,7 @@ impl Connection {
         self.reserved_bytes.replace(bytes)
     }
 
-    /// Transfers the current reservation, if any, to a request until it has been answered.
-    #[inline]
-    pub fn keep_reservation_for(&self, id: CorrelationId) {
-        if self.has_reservation() {
-            self.kept_reservations.borrow_mut().push((id, self.reserved_bytes.take()));
-        }
-    }
-
-    /// Returns the bytes that were reserved for requests that have been answered.
+    /// Returns the reserved bytes that are no longer needed. The caller must release them.
     #[inline]
     pub fn take_finished_reservations(&self) -> usize {
         self.finished_reservations.take()
@@ -444,17 +357,23 @@ impl Connection {
 
     /// Returns whether a large request is in flight.
     pub fn has_kept_reservations(&self) -> bool {
-        !self.kept_reservations.borrow().is_empty()
+        self.kept_reservations.get() > 0
     }
 
-    /// Ends the reservation of a request, if it has one.
     #[inline]
-    pub fn finish_reservation(&self, id: CorrelationId) {
-        let mut kept = self.kept_reservations.borrow_mut();
-        if let Some(index) = kept.iter().position(|(other, _)| *other == id) {
-            self.finished_reservations.set(self.finished_reservations.get() + kept.swap_remove(index).1);
-            // Sending the response resumes the connection, and the next read releases the memory.
-            self.is_paused.set(true);
+    fn finish_reservation(&self, bytes: usize) {
+        self.finished_reservations.update(|finished| finished + bytes);
+    }
+
+    /// Drops the requests of a closed connection that have not started, and finishes their reservations.
+    pub fn drop_unstarted(&self) {
+        for request in self.take_deferred() {
+            if let ReceivedRequest::Binary(tag, _) = *request {
+                self.finish_kept_reservation(tag);
+            }
+        }
+        if let Protocol::Redis(session) = &self.protocol {
+            self.finish_reservation(session.borrow_mut().set_reservation(0));
         }
     }
 
@@ -467,7 +386,7 @@ impl Connection {
     }
 
     /// Queues a request until there is memory for its response, and pauses the connection.
-    pub fn defer(&self, request: QueuedRequest) {
+    pub fn defer(&self, request: Box<ReceivedRequest>) {
         self.deferred_requests.borrow_mut().push_back(request);
         self.pause();
     }
@@ -477,50 +396,29 @@ impl Connection {
         !self.deferred_requests.borrow().is_empty()
     }
 
-    pub fn take_deferred(&self) -> VecDeque<QueuedRequest> {
+    pub fn take_deferred(&self) -> VecDeque<Box<ReceivedRequest>> {
         self.deferred_requests.take()
     }
 
-    /// Decodes the next complete request, and returns it with its correlation id. Fails if framing is lost.
-    pub fn next_request(&self, now: Instant) -> Result<Option<(CorrelationId, Decoded)>, Disconnect> {
+    /// Decodes the next complete frame with `decode`. Fails if framing is lost.
+    #[inline]
+    fn next_frame(
+        &self,
+        now: Instant,
+        decode: impl Fn(Frame<'_>) -> Result<Box<ReceivedRequest>, ServerError>,
+    ) -> Result<Polled, Disconnect> {
         if self.is_draining.get() {
-            return Ok(None);
+            return Ok(Polled::NeedsInput);
         }
-        let decoded = self.stream.next_frame(|frame| {
-            let id = frame.id;
-            let request = match self.caller {
-                Caller::Peer(_) if is_probe(&frame) => {
-                    decode_probe(frame).map(|probe| Box::new(ReceivedRequest::Probe(probe)))
-                }
-                Caller::Peer(_) => decode_peer_request(frame).map(|envelope| Box::new(ReceivedRequest::Peer(envelope))),
-                _ => decode_request(frame).map(|request| Box::new(ReceivedRequest::Client(request))),
-            };
-            (id, request.map_err(|error| Box::new(error.into())))
-        });
+        let decoded = self.stream.next_frame(|frame| (frame.id, decode(frame).map_err(Box::new)));
         let decoded = decoded.map_err(|error| Disconnect::Malformed(error.into()))?;
         self.track_partial_frame(now, decoded.is_none());
-        let Some((id, request)) = decoded else { return Ok(None) };
+        let Some((id, request)) = decoded else { return Ok(Polled::NeedsInput) };
         if id == CorrelationId::NONE {
             return Err(Disconnect::Malformed(ServerError::Malformed { reason: "id 0 is not a request".to_owned() }));
         }
-        if let Some(uploads) = &self.uploads {
-            uploads.borrow_mut().on_complete_frame(now);
-        }
         self.in_flight.set(self.in_flight.get() + 1);
-        Ok(Some((id, request)))
-    }
-
-    /// Buffers a progress report if a request is arriving slowly, and returns its size in bytes, or 0 if none is due.
-    #[inline]
-    pub fn report_upload_progress(&self, now: Instant) -> usize {
-        if let Some(uploads) = &self.uploads
-            && self.read_bytes.get() > 0
-            && let Some((id, _)) = self.stream.read_incoming(|input| partial_frame(input))
-            && uploads.borrow_mut().on_partial_frame(now)
-        {
-            return self.stream.enqueue(|out| encode_progress(out, id));
-        }
-        0
+        Ok(request.map_or_else(|error| Polled::Malformed(id, error), Polled::Request))
     }
 
     /// Starts the timeout of a partial frame if the worker `needs_input` to complete it, or else cancels it.
@@ -538,18 +436,11 @@ impl Connection {
 
     /// Estimates how long a request spent in queues before it was read. Returns zero if it carries no send time.
     pub fn queueing_delay(&self, now: Instant, request: &Request) -> Duration {
-        let Some(sent) = request.options().send_time else { return Duration::ZERO };
-        let delay = self.delay.borrow_mut().measure(now, sent.sent_at_ms);
-        self.uploads.as_ref().map_or(delay, |uploads| uploads.borrow().exclude_transfers(now, delay))
-    }
-
-    /// Appends a response to the send buffer, and returns its size in bytes, or 0 if the connection is closed.
-    #[inline]
-    pub fn respond_to_client(&self, id: CorrelationId, response: &ClientResponse) -> usize {
-        let bytes = self.complete_request(id, |out| encode_response(out, id, response));
-        self.finish_reservation(id);
-        self.record_response_bytes(bytes);
-        bytes
+        match (&self.protocol, request.options().send_time) {
+            (Protocol::Binary(binary), Some(sent)) => binary.queueing_delay(now, sent.sent_at_ms),
+            (Protocol::Peer(peer), Some(sent)) => peer.delay.borrow_mut().measure(now, sent.sent_at_ms),
+            (Protocol::Redis(_), _) | (_, None) => Duration::ZERO,
+        }
     }
 
     #[inline]
@@ -565,11 +456,11 @@ impl Connection {
 
     /// Buffers the error for an invalid frame like [`Connection::respond_to_client`].
     pub fn reject_malformed(&self, id: CorrelationId, error: &ServerError) -> usize {
-        match self.caller {
-            Caller::Client(_) => self.respond_to_client(id, &ClientResponse::Single(Err(error.clone()))),
+        match self.protocol {
+            Protocol::Binary(_) => self.respond_to_client(id.into(), &ClientResponse::Single(Err(error.clone()))),
             // The client would take the error for the reply to its next command.
-            Caller::Redis(_) => 0,
-            Caller::Peer(_) => self.complete_request(id, |out| encode_peer_error(out, id, error)),
+            Protocol::Redis(_) => 0,
+            Protocol::Peer(_) => self.complete_request(id, |out| encode_peer_error(out, id, error)),
         }
     }
 
@@ -636,9 +527,7 @@ impl Connection {
 
     /// Returns whether no request is in flight and all responses have been sent.
     pub fn is_idle(&self) -> bool {
-        self.in_flight.get() == 0
-            && !self.has_unsent_responses()
-            && self.redis().is_none_or(|session| session.is_idle())
+        self.in_flight.get() == 0 && !self.has_unsent_responses() && self.protocol.is_idle()
     }
 
     /// Returns whether the connection has hit its idle, read or write timeout. The write timeout is shorter while the
@@ -647,20 +536,16 @@ impl Connection {
         let exceeds = |since: Option<Instant>, timeout| since.is_some_and(|since| now.since(since) > timeout);
         let idle_for = now.since(self.stream.read_at());
         let partial_frame_since = self.partial_frame_since.get().map(|(since, _)| since);
-        let read_timed_out = match self.caller {
-            Caller::Client(_) => {
+        let read_timed_out = match self.protocol {
+            Protocol::Binary(_) => {
                 exceeds(partial_frame_since, CLIENT_STALL_TIMEOUT) || (self.is_idle() && idle_for > idle_timeout)
             }
             // Some Redis libraries crash their application if an idle connection is closed.
-            Caller::Redis(_) => exceeds(partial_frame_since, CLIENT_STALL_TIMEOUT),
+            Protocol::Redis(_) => exceeds(partial_frame_since, CLIENT_STALL_TIMEOUT),
             // Peers have no idle timeout, because TCP keepalive detects dead peers.
-            Caller::Peer(_) => exceeds(partial_frame_since, PEER_STALL_TIMEOUT) && idle_for > PEER_STALL_TIMEOUT,
+            Protocol::Peer(_) => exceeds(partial_frame_since, PEER_STALL_TIMEOUT) && idle_for > PEER_STALL_TIMEOUT,
         };
-        let write_timeout = match self.caller {
-            _ if !overloaded => CLIENT_STALL_TIMEOUT,
-            Caller::Client(_) | Caller::Redis(_) => OVERLOADED_WRITE_TIMEOUT,
-            Caller::Peer(_) => PEER_STALL_TIMEOUT,
-        };
+        let write_timeout = if overloaded { self.limits.overloaded_write_timeout } else { CLIENT_STALL_TIMEOUT };
         read_timed_out || exceeds(self.unsent_since.get(), write_timeout)
     }
 
@@ -683,17 +568,24 @@ impl Connection {
 
     /// Returns whether the unsent responses exceed the limit for one connection.
     pub fn has_response_backlog(&self) -> bool {
-        self.stream.unsent_bytes() > self.max_unsent_bytes
+        self.stream.unsent_bytes() > self.limits.unsent_bytes
+    }
+
+    /// Returns whether more input may be buffered although the remote end is not reading its responses.
+    pub fn may_read_ahead(&self) -> bool {
+        self.buffered_bytes() < self.limits.read_ahead_bytes
     }
 
     /// Returns whether the connection has reached its limit of requests in flight or of unsent responses.
     pub fn is_full(&self) -> bool {
-        self.in_flight.get() >= self.max_in_flight || self.has_response_backlog()
+        self.in_flight.get() >= self.limits.requests || self.has_response_backlog()
     }
 }
 
+mod binary;
 pub mod client;
 mod peer;
+mod protocol;
 mod redis;
 #[cfg(test)]
 mod tests;

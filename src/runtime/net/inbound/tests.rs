@@ -4,7 +4,7 @@ use std::io::Read;
 use std::net::Shutdown;
 
 use rustix::event::PollFlags;
-use sloop_wire::message::{QuorumReport, ReadResult, Reply, Sibling};
+use sloop_wire::message::{ClientRequest, QuorumReport, ReadResult, Reply, Sibling};
 use sloop_wire::types::{ActorId, Dot, Value, WallTime};
 
 use super::*;
@@ -21,20 +21,24 @@ fn pair() -> (TestSocket, Rc<Connection>, Rc<ReadyQueue<Connection>>) {
     (client, Connection::new(1, START, accepted, Rc::clone(&ready)).unwrap(), ready)
 }
 
+fn tag_of_ping(request: &ReceivedRequest) -> RequestTag {
+    let ReceivedRequest::Binary(tag, ClientRequest::Ping) = request else { panic!("{request:?}") };
+    *tag
+}
+
 /// Returns the ids of the requests that have arrived, and the reason if the connection has ended.
 fn receive_requests(connection: &Connection, now: Instant) -> (Vec<u64>, Option<Disconnect>) {
+    let Protocol::Binary(binary) = &connection.protocol else { panic!("{connection:?}") };
     let (mut ids, mut scratch) = (vec![], [0; 4_096]);
     let disconnect = loop {
-        match connection.next_request(now) {
-            Ok(Some((id, request))) => {
-                assert_eq!(request, Ok(Box::new(ReceivedRequest::Client(ClientRequest::Ping))));
-                ids.push(id.0);
-            }
-            Ok(None) => match connection.receive(now, &mut scratch) {
+        match binary.poll(connection, now) {
+            Ok(Polled::Request(request)) => ids.push(tag_of_ping(&request).id.0),
+            Ok(Polled::NeedsInput) => match connection.receive(now, &mut scratch) {
                 Ok(0) => break None,
                 Ok(_) => {}
                 Err(disconnect) => break Some(disconnect),
             },
+            Ok(other) => panic!("{other:?}"),
             Err(disconnect) => break Some(disconnect),
         }
     };
@@ -77,18 +81,16 @@ fn draining_connection_answers_deferred_requests() {
     let (ids, _disconnect) = receive_requests(&connection, START);
 
     for &id in &ids[1..] {
-        let request = Box::new(ReceivedRequest::Client(ClientRequest::Ping));
-        connection.defer(QueuedRequest { id: CorrelationId(id), request });
+        connection.defer(Box::new(ReceivedRequest::Binary(CorrelationId(id).into(), ClientRequest::Ping)));
     }
     connection.drain();
-    connection.respond_to_client(CorrelationId(1), &ClientResponse::Pong);
+    connection.respond_to_client(CorrelationId(1).into(), &ClientResponse::Pong);
     connection.send(START);
     assert!(!connection.is_closed() && connection.has_deferred());
     assert_eq!(ready.len(), 1, "the connection is resumed");
 
-    for QueuedRequest { id, request, .. } in connection.take_deferred() {
-        assert_eq!(request, Box::new(ReceivedRequest::Client(ClientRequest::Ping)));
-        connection.respond_to_client(id, &ClientResponse::Pong);
+    for request in connection.take_deferred() {
+        connection.respond_to_client(tag_of_ping(&request), &ClientResponse::Pong);
     }
     connection.send(START);
     assert!(connection.is_closed() && connection.is_idle());
@@ -110,7 +112,7 @@ fn partial_write_resumes_when_writable() {
     let siblings = vec![Sibling { dot, value, written_at: WallTime(1), expires_at: None }; 4];
     let read =
         ReadResult { siblings, context: bytes::Bytes::new(), quorum: QuorumReport::default(), replica_names: vec![] };
-    let total = connection.respond_to_client(CorrelationId(1), &ClientResponse::Single(Ok(Reply::Read(read))));
+    let total = connection.respond_to_client(CorrelationId(1).into(), &ClientResponse::Single(Ok(Reply::Read(read))));
     let mut sent = connection.send(START);
     let mut received = 0;
     let mut later_sends = 0;
@@ -199,10 +201,10 @@ fn send_detects_reset_and_discards_responses() {
     drop(client);
     wait_for(&[(connection.socket(), PollFlags::HUP)]);
 
-    let bytes = connection.respond_to_client(CorrelationId(1), &ClientResponse::Pong);
+    let bytes = connection.respond_to_client(CorrelationId(1).into(), &ClientResponse::Pong);
     assert_eq!(connection.send(START), bytes, "discarded bytes count as freed");
     assert!(connection.is_closed());
     assert_eq!(ready.len(), 1, "the connection is scheduled for removal");
-    assert_eq!(connection.respond_to_client(CorrelationId(2), &ClientResponse::Pong), 0);
+    assert_eq!(connection.respond_to_client(CorrelationId(2).into(), &ClientResponse::Pong), 0);
     assert!(connection.is_idle());
 }

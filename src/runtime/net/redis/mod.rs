@@ -20,4 +20,4 @@ mod steps;
 mod tests;
 
 pub use self::session::{Context, Next, Session};
-pub use self::steps::MAX_HELD_BYTES;
+pub use self::steps::{Attempt, MAX_HELD_BYTES};

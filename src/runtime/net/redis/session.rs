@@ -20,7 +20,7 @@ use sloop_wire::types::{Instant, WallTime};
 use super::listing::{Goal, Listing};
 use super::rename::Rename;
 use super::shared::{Counters, with_scripts};
-use super::steps::{Steps, Target};
+use super::steps::{Attempt, Steps, Target};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::auth::{Access, Authenticator, Permission, TokenHash};
 use crate::net::client_status::ClientStatus;
@@ -146,9 +146,8 @@ impl Session {
         self.token
     }
 
-    /// Returns the next request to run, with the position under which its outcome is expected. `expected_bytes` is the
-    /// size of recent values.
-    pub fn start(&mut self, now: Instant, expected_bytes: usize) -> Option<(u64, Request)> {
+    /// Returns the next request to run. `expected_bytes` is the size of recent values.
+    pub fn start(&mut self, now: Instant, expected_bytes: usize) -> Option<Attempt> {
         self.steps.start(now, expected_bytes)
     }
 

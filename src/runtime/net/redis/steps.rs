@@ -34,6 +34,14 @@ const MIN_PREVIOUS_BYTES: usize = 64 * 1024;
 /// The number of steps that an idle connection keeps memory for.
 const IDLE_STEPS: usize = 16;
 
+/// A request that is ready to run.
+#[derive(Debug)]
+pub struct Attempt {
+    /// Its place in the pipeline, under which its outcome is expected.
+    pub position: u64,
+    pub request: Request,
+}
+
 /// Where the outcome of a request goes.
 #[derive(Debug)]
 pub(super) enum Target {
@@ -166,9 +174,9 @@ impl Steps {
         self.pipeline.push_finished((Step::Gathered, 0, self.command));
     }
 
-    /// Returns the next request to run, with its position. Fewer run at once if each is expected to return
+    /// Returns the next request to run. Fewer run at once if each is expected to return
     /// `expected_bytes`, so that their values need not be shed.
-    pub(super) fn start(&mut self, now: Instant, mut expected_bytes: usize) -> Option<(u64, Request)> {
+    pub(super) fn start(&mut self, now: Instant, mut expected_bytes: usize) -> Option<Attempt> {
         let (position, (step, ..)) = self.pipeline.peek()?;
         if matches!(step, Step::Request { request, .. } if writes_and_returns_value(request)) {
             expected_bytes = expected_bytes.max(MIN_PREVIOUS_BYTES);
@@ -185,8 +193,8 @@ impl Steps {
         };
         started_at.get_or_insert(now);
         // One hedged read serves a whole group of reads.
-        let request = if request.is_write() { &*request } else { &request.parts()[0] };
-        Some((position, request.clone()))
+        let request = if request.is_write() { request.clone() } else { request.parts()[0].clone() };
+        Some(Attempt { position, request })
     }
 
     /// Returns whether there is room for a result of `bytes`. That of the first step leaves at once.
@@ -347,7 +355,7 @@ mod tests {
     }
 
     fn start_all(steps: &mut Steps, now: Instant) -> Vec<u64> {
-        std::iter::from_fn(|| steps.start(now, 0)).map(|(position, _)| position).collect()
+        std::iter::from_fn(|| steps.start(now, 0)).map(|attempt| attempt.position).collect()
     }
 
     fn found(bytes: usize) -> Outcome {

@@ -11,7 +11,7 @@ use sloop_wire::message::{
 };
 use sloop_wire::types::{CoreId, Instant, WallTime};
 
-use super::{Context, Next, Session};
+use super::{Attempt, Context, Next, Session};
 use crate::fixtures::{grant, redis_commands, ring};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::auth::{Authenticator, TokenHash};
@@ -47,7 +47,7 @@ fn context(metrics: &WorkerMetrics) -> Context<'_> {
 /// Completes the only request that can start, and returns it with the replies.
 fn complete(session: &mut Session, outcome: Outcome) -> (Request, String) {
     let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
-    let (position, request) = session.start(START, 0).unwrap();
+    let Attempt { position, request, .. } = session.start(START, 0).unwrap();
     let mut out = BytesMut::new();
     session.on_outcome(context(&metrics), &mut out, position, outcome, false);
     assert!(session.is_idle());
@@ -115,7 +115,7 @@ fn forbidden_key_fails_the_whole_command() {
 fn exec_sends_one_request_for_each_key() {
     let mut session = session();
     run(&mut session, &["MULTI", "GET app:a", "MSET app:b 1 app:a 2", "PING", "DEL app:a app:c", "EXEC"], false);
-    let sizes = std::iter::from_fn(|| session.start(START, 0)).map(|(_, request)| request.parts().len());
+    let sizes = std::iter::from_fn(|| session.start(START, 0)).map(|attempt| attempt.request.parts().len());
     assert_eq!(sizes.collect::<Vec<_>>(), [3, 1, 1]);
     assert!(!session.has_waiting());
 }
@@ -166,7 +166,7 @@ fn rename(commands: &[&str], writes: Vec<Outcome>) -> String {
     let mut session = session();
     let (mut replies, _) = run(&mut session, commands, false);
     for outcome in std::iter::once(Ok(found)).chain(writes) {
-        let (position, _) = session.start(START, 0).unwrap();
+        let Attempt { position, .. } = session.start(START, 0).unwrap();
         session.on_outcome(context(&metrics), &mut BytesMut::new(), position, outcome, false);
         replies += &run(&mut session, &[], false).0;
     }

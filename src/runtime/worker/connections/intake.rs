@@ -12,8 +12,8 @@ use sloop_wire::types::{Instant, Key};
 
 use super::ReadStatus;
 use crate::fair::FairShare;
-use crate::net::inbound::{Caller, Connection, Disconnect, QueuedRequest, ReceivedRequest};
-use crate::net::redis::{Context, MAX_HELD_BYTES, Next};
+use crate::net::inbound::{Connection, Disconnect, Polled, Protocol, ReceivedRequest};
+use crate::net::redis::Context;
 use crate::worker::{Phase, Worker};
 
 /// Maximum number of requests to read from one connection per iteration.
@@ -74,17 +74,9 @@ impl ReadQuota {
     }
 }
 
-/// The result of looking for a connection's next request.
-enum Progress {
-    Made,
-    NeedsInput,
-    /// Earlier requests must complete first.
-    Blocked,
-}
-
 /// The result of reading one frame.
 enum Received {
-    Request(QueuedRequest),
+    Request(Box<ReceivedRequest>),
     Malformed(CorrelationId, Box<ServerError>),
     Disconnect(Box<Disconnect>),
 }
@@ -121,9 +113,7 @@ impl Intake {
         if connection.is_client() {
             worker.record_tenant(connection.tenant());
         }
-        if let bytes @ 1.. = connection.take_finished_reservations() {
-            release(&mut self.reservations, connection.account, bytes);
-        }
+        self.release_finished(connection);
         match self.read_requests(worker, connection, scratch) {
             // A request is slow to arrive only if the socket is empty. Otherwise it is waiting for this worker.
             Ok(ReadStatus::Drained) => {
@@ -138,7 +128,7 @@ impl Intake {
                 self.received.push_back((Rc::clone(connection), Received::Disconnect(Box::new(disconnect))));
             }
         }
-        if connection.redis().is_some_and(|session| session.has_waiting()) {
+        if connection.protocol.has_waiting() {
             // The next outcome or tick resumes the connection, even if no more input arrives.
             connection.pause();
         }
@@ -164,12 +154,9 @@ impl Intake {
 
     /// Releases the memory of a closed connection.
     pub(super) fn release_all(&mut self, connection: &Rc<Connection>) {
-        for deferred in connection.take_deferred() {
-            connection.finish_reservation(deferred.id);
-        }
+        connection.drop_unstarted();
+        self.release_finished(connection);
         self.closed.push(Rc::clone(connection));
-        let command_bytes = connection.redis().map_or(0, |mut session| session.set_reservation(0));
-        release(&mut self.reservations, connection.account, command_bytes);
         self.release_reservation(connection);
         charge_input(&mut self.input, connection);
     }
@@ -196,7 +183,7 @@ impl Intake {
                 // Leave the reservation queue, so that other large requests do not have to wait for this client to read
                 // its responses.
                 self.release_reservation(connection);
-                if connection.is_redis() && is_overloaded(worker, connection) && !is_throttled {
+                if connection.may_read_ahead() && is_overloaded(worker, connection) && !is_throttled {
                     return self.read_ahead(now, connection, scratch);
                 }
                 return Ok(ReadStatus::Blocked);
@@ -204,15 +191,23 @@ impl Intake {
             if self.quota.is_spent() {
                 break;
             }
-            let progress = if connection.is_redis() {
-                self.read_command(worker, connection, is_throttled)
-            } else {
-                self.read_frame(now, connection)?
-            };
-            match progress {
-                Progress::Made => continue,
-                Progress::Blocked => return Ok(ReadStatus::Blocked),
-                Progress::NeedsInput => {}
+            let polled = self.poll(worker, connection, is_throttled)?;
+            self.release_finished(connection);
+            match polled {
+                Polled::Request(request) => {
+                    self.push(connection, Received::Request(request));
+                    continue;
+                }
+                Polled::Malformed(id, error) => {
+                    self.push(connection, Received::Malformed(id, error));
+                    continue;
+                }
+                Polled::Continue => {
+                    self.quota.requests -= 1;
+                    continue;
+                }
+                Polled::Blocked => return Ok(ReadStatus::Blocked),
+                Polled::NeedsInput => {}
             }
             if !self.reserve(connection, max_unreserved) {
                 if is_throttled && connection.buffered_bytes() > MAX_UNRESERVED_BYTES {
@@ -238,76 +233,35 @@ impl Intake {
         Ok(ReadStatus::More)
     }
 
-    /// Decodes the next frame of a binary protocol connection.
+    /// Asks a connection's protocol for its next request.
     #[inline]
-    fn read_frame(&mut self, now: Instant, connection: &Rc<Connection>) -> Result<Progress, Disconnect> {
-        let Some((id, decoded)) = connection.next_request(now)? else { return Ok(Progress::NeedsInput) };
-        let received = match decoded {
-            Ok(request) => {
-                // A peer's request does not keep its reservation, because it may wait for requests to that same peer.
-                // Likewise, a put that waits for a lock must not block the request that releases it.
-                let may_wait =
-                    matches!(&*request, ReceivedRequest::Client(ClientRequest::Single(put)) if put.may_wait());
-                if connection.is_client() && !may_wait {
-                    connection.keep_reservation_for(id);
+    fn poll(&self, worker: &mut Worker, connection: &Rc<Connection>, is_throttled: bool) -> Result<Polled, Disconnect> {
+        match &connection.protocol {
+            Protocol::Binary(binary) => binary.poll(connection, worker.instant()),
+            Protocol::Peer(_) => connection.poll_peer(worker.instant()),
+            Protocol::Redis(session) => {
+                if worker.phase != Phase::Serving {
+                    // The client reconnects to another node, whereas it would pass an error on to its application.
+                    connection.drain();
                 }
-                Received::Request(QueuedRequest { id, request })
-            }
-            Err(error) => Received::Malformed(id, error),
-        };
-        if connection.has_reservation() {
-            self.release_reservation(connection);
-        }
-        self.push(connection, received);
-        Ok(Progress::Made)
-    }
-
-    /// Advances the session of a Redis connection by one step, and takes a request from it if one may start.
-    fn read_command(&mut self, worker: &mut Worker, connection: &Rc<Connection>, is_throttled: bool) -> Progress {
-        if worker.phase != Phase::Serving {
-            // The client reconnects to another node, whereas it would pass an error on to its application.
-            connection.drain();
-        }
-        let completed = connection.redis().filter(|session| session.is_idle());
-        if let Some(bytes @ 1..) = completed.map(|mut session| session.set_reservation(0)) {
-            release(&mut self.reservations, connection.account, bytes);
-        }
-        let is_congested = worker.is_congested(connection.tenant(), self.received.len());
-        let cx = Context { is_throttled, is_congested, ..worker.redis_context() };
-        let (next, reply_bytes) = connection.advance_redis(cx);
-        if connection.has_reservation()
-            && let Some(mut session) = connection.redis().filter(|session| session.partial_bytes().is_none())
-        {
-            // The command is complete. One that fits into the pipeline is charged as input from now on.
-            match connection.set_reservation(0) {
-                bytes @ ..=MAX_HELD_BYTES => release(&mut self.reservations, connection.account, bytes),
-                bytes => _ = session.set_reservation(bytes),
+                let is_congested = worker.is_congested(connection.tenant(), self.received.len());
+                let cx = Context { is_throttled, is_congested, ..worker.redis_context() };
+                let (polled, reply_bytes) = connection.poll_redis(session, cx);
+                if reply_bytes > 0 {
+                    worker.on_buffered(connection, reply_bytes);
+                }
+                Ok(polled)
             }
         }
-        let request = connection.start_redis_request(cx);
-        if reply_bytes > 0 {
-            worker.on_buffered(connection, reply_bytes);
-        }
-        match (request, next) {
-            (Some(request), _) => self.push(connection, Received::Request(request)),
-            (None, Next::NeedsInput) => return Progress::NeedsInput,
-            (None, Next::Blocked) => return Progress::Blocked,
-            (None, _) => self.quota.requests = self.quota.requests.saturating_sub(1),
-        }
-        Progress::Made
     }
 
-    /// Buffers the input of a Redis client that is not reading its replies. Many libraries write a whole pipeline
-    /// before they read, and would otherwise deadlock.
+    /// Buffers the input of a client that is not reading its replies.
     fn read_ahead(
         &mut self,
         now: Instant,
         connection: &Connection,
         scratch: &mut [u8],
     ) -> Result<ReadStatus, Disconnect> {
-        if connection.buffered_bytes() >= MAX_REQUEST_FRAME_BYTES {
-            return Ok(ReadStatus::Blocked);
-        }
         match connection.receive(now, scratch) {
             // EOF is reported again after the buffered commands have run.
             Ok(0) | Err(Disconnect::Closed) => Ok(ReadStatus::Blocked),
@@ -342,7 +296,7 @@ impl Intake {
             bytes = MAX_REQUEST_FRAME_BYTES;
         } else if bytes <= max_unreserved {
             return true;
-        } else if connection.is_redis() {
+        } else if let Protocol::Redis(_) = connection.protocol {
             // Options may follow the value.
             bytes += max_unreserved;
         }
@@ -366,11 +320,15 @@ impl Intake {
         release(reservations, connection.account, connection.set_reservation(0));
     }
 
-    fn reservations_for(&mut self, connection: &Connection) -> &mut FairShare<Rc<Connection>> {
-        match connection.caller {
-            Caller::Client(_) | Caller::Redis(_) => &mut self.reservations,
-            Caller::Peer(_) => &mut self.peer_reservations,
+    #[inline]
+    fn release_finished(&mut self, connection: &Connection) {
+        if let bytes @ 1.. = connection.take_finished_reservations() {
+            release(self.reservations_for(connection), connection.account, bytes);
         }
+    }
+
+    fn reservations_for(&mut self, connection: &Connection) -> &mut FairShare<Rc<Connection>> {
+        if connection.is_client() { &mut self.reservations } else { &mut self.peer_reservations }
     }
 }
 
@@ -378,8 +336,8 @@ impl Received {
     /// Returns the number of requests to count against the quota.
     fn requests(&self) -> usize {
         match self {
-            Received::Request(queued) => match &*queued.request {
-                ReceivedRequest::Client(ClientRequest::Batch(batch)) => batch.len().max(1),
+            Received::Request(request) => match &**request {
+                ReceivedRequest::Binary(_, ClientRequest::Batch(batch)) => batch.len().max(1),
                 _ => 1,
             },
             Received::Malformed(..) | Received::Disconnect(_) => 1,
@@ -388,7 +346,7 @@ impl Received {
 
     fn key(&self) -> Option<&Key> {
         match self {
-            Received::Request(queued) => queued.request.key(),
+            Received::Request(request) => request.key(),
             Received::Malformed(..) | Received::Disconnect(_) => None,
         }
     }
@@ -433,7 +391,7 @@ fn dispatch_one(worker: &mut Worker, input: &mut FairShare, connection: &Rc<Conn
             connection.defer(request);
             charge_input(input, connection);
         }
-        Received::Request(QueuedRequest { id, request }) => worker.on_received_request(connection, id, request),
+        Received::Request(request) => worker.on_received_request(connection, request),
         Received::Malformed(id, error) => worker.on_malformed(connection, id, &error),
         Received::Disconnect(disconnect) => on_disconnect(worker, connection, *disconnect),
     }

@@ -245,7 +245,7 @@ impl Connections {
     /// Closes connections that have hit the idle timeout, or the timeout for slow reads or writes.
     pub fn close_timed_out(&mut self, worker: &mut Worker, now: Instant, idle_timeout: Duration) {
         for connection in self.open.values() {
-            if connection.redis().is_some_and(|mut session| session.sweep(now)) {
+            if connection.protocol.sweep(now) {
                 // The next read releases the memory.
                 connection.schedule();
             }
